@@ -1,8 +1,8 @@
 //! The data plane: a node that holds replicas of chains (DESIGN §3).
 //!
 //! `replica` is the protocol, pure; `node_log` keeps what it persists, `engine`
-//! its state; `probation` which settings it acts by; `repair` what becomes of damaged rows; `runtime` is the thin rest; `stage` plays replicas by hand for
-//! tests and proofs.
+//! its state; `probation` which settings it acts by; `testimony` what it owes to restored masters; `repair` what
+//! becomes of damaged rows; `runtime` is the thin rest; `stage` plays replicas by hand for tests and proofs.
 
 pub mod engine;
 pub mod node_log;
@@ -15,3 +15,4 @@ pub mod replica;
 )]
 pub mod runtime;
 pub mod stage;
+pub mod testimony;

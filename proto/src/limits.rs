@@ -161,6 +161,9 @@ pub const APPEND_WHOLE_BYTES_DEFAULT: u64 = 4 << 10;
 pub const REPAIR_BYTES_PER_S_DEFAULT: u64 = 32 << 20;
 /// Configs that a node keeps on disk besides the newest.
 pub const CONFIGS_KEPT: usize = 5;
+/// A node that told restored masters what it holds takes nothing older than theirs for so long after their last word.
+/// They are silent for 3 s at most, also while they choose a leader; a chain that does need the news can wait for it.
+pub const TESTIMONY: Duration = Duration::from_secs(10);
 /// Largest encoded cluster configuration (a snapshot object).
 pub const CONFIG_BYTES_MAX: usize = 64 << 20;
 

@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use crate::config::{ClusterConfig, ConfigPosition, Role};
 use crate::figures::Figures;
-use crate::ids::{ClusterId, DiskId, Epoch, Incarnation, NodeId, Seq, SettingsVersion, ShardId};
+use crate::ids::{
+    ClusterId, DiskId, Epoch, Generation, Incarnation, NodeId, Seq, SettingsVersion, ShardId,
+};
 use crate::level::Speaks;
 
 /// Who opens a subscription, and where it stands.
@@ -192,6 +194,7 @@ pub enum MasterFrame {
     ReadSnapshot(ConfigPosition),
     /// Nothing to push.
     Alive,
-    /// The node shall say what it holds: the masters were restored from a backup.
-    Tell,
+    /// The node shall say what it holds: the masters were restored from a backup, and will go on in a generation beyond
+    /// this one.
+    Tell(Generation),
 }

@@ -508,6 +508,12 @@ impl Replica {
         self.chain.as_ref()
     }
 
+    /// The newest config that it has taken: in force as soon as it is persisted.
+    #[must_use]
+    pub fn newest_config(&self) -> Option<&ChainConfig> {
+        self.meta.as_ref().map(|meta| &meta.chain)
+    }
+
     /// Records at or below this are needed neither for recovery nor for a learner. On a full disk learners come last: they
     /// can copy the state anew.
     #[must_use]

@@ -12,12 +12,13 @@ use catena_proto::config::{
     Acceptance, ChainPhase, ClusterConfig, ConfigError, ConfigPosition, Delta, DeltaItem, NodeInfo,
 };
 use catena_proto::conversion::config::ParsedDelta;
-use catena_proto::ids::{ClusterId, NodeId};
+use catena_proto::ids::{ClusterId, Generation, NodeId};
 use catena_proto::report::ItemRefused;
 use catena_proto::{limits, snapshot};
 use catena_snapshots::SnapshotStore;
 use parking_lot::Mutex;
 
+use super::clock;
 use super::folder::replace;
 use super::report::cut;
 use super::shared::{Shared, Work};
@@ -97,6 +98,9 @@ pub(crate) enum AcceptError {
     /// It cannot be persisted, so it may not be used.
     #[error("the config cannot be kept on disk, so it is not used: {0}")]
     Keep(std::io::Error),
+    /// This node has told restored masters what it holds, and waits for what they make of it.
+    #[error("generation {} is of the masters before a restore; this node waits for the restored ones", .0.generation)]
+    Outdated(ConfigPosition),
     /// A test wants it refused.
     #[error("testing switch")]
     Switch,
@@ -140,6 +144,7 @@ impl Acceptor {
                 held: held.position,
             });
         }
+        self.check_testimony(offered.position)?;
         let delta = held.delta_to(offered);
         let (next, verdicts) = judge(&held, &delta)?;
         for (item, verdict) in delta.items.iter().zip(verdicts) {
@@ -187,6 +192,7 @@ impl Acceptor {
         if delta.to == held.position && delta.base != held.position {
             return Ok(outcome);
         }
+        self.check_testimony(delta.to)?;
         let (next, verdicts) = judge(&held, delta)?;
         for ((index, item), verdict) in places(pushed).zip(&delta.items).zip(verdicts) {
             if let Err(why) = verdict {
@@ -209,6 +215,33 @@ impl Acceptor {
         }
         self.adopt(next, "push")?;
         Ok(outcome)
+    }
+
+    /// Tells restored masters what this node holds, with the chains that a replica or a fellow knows better. From then on
+    /// it takes no config of the masters before. Blocks while another config is being taken.
+    pub(crate) fn testify(&self, beyond: Generation) -> Box<ClusterConfig> {
+        let _one_at_a_time = self.gate.lock();
+        // First: what a replica hears of a fellow meanwhile is told as well, or not taken.
+        self.shared.testimony.lock().give(clock::now(), beyond);
+        let mut config = (*self.shared.config()).clone();
+        for (shard, replica) in self.shared.shards.read().iter() {
+            let replica = replica.replica.read();
+            if let (Some(told), Some(newest)) =
+                (config.chains.get_mut(shard), replica.newest_config())
+            {
+                if newest.epoch > told.epoch {
+                    newest.clone_into(told);
+                }
+            }
+        }
+        Box::new(config)
+    }
+
+    fn check_testimony(&self, offered: ConfigPosition) -> Result<(), AcceptError> {
+        match self.shared.testimony.lock().admits(clock::now(), offered) {
+            true => Ok(()),
+            false => Err(AcceptError::Outdated(offered)),
+        }
     }
 
     /// C2: whoever offers it, the replica has to see a conflict, and stops.
@@ -260,6 +293,7 @@ impl Acceptor {
             .map_err(AcceptError::Keep)?;
         tracing::info!(version = %next.position.version, source, "config accepted");
         *self.shared.config_source.lock() = source;
+        self.shared.testimony.lock().took(next.position);
         let next = Arc::new(next);
         *self.shared.config.write() = Arc::clone(&next);
         if self.shared.switch.is_off() {

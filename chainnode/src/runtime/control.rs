@@ -8,15 +8,17 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use catena_proto::config::{ClusterConfig, ConfigError, ConfigPosition};
+use catena_proto::config::{ConfigError, ConfigPosition};
 use catena_proto::conversion::config::ParsedDelta;
 use catena_proto::conversion::control::Pushed;
 use catena_proto::errors::Refusal;
+use catena_proto::ids::Generation;
 use catena_proto::report::{ItemRefused, NodeFrame, NodeOpen, PushOutcome};
 use catena_proto::time::Mono;
 use catena_proto::{limits, redirect, wire};
 use catena_snapshots::SnapshotStore;
 use tokio::sync::mpsc;
+use tokio::task::JoinHandle;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Status, Streaming};
@@ -74,7 +76,7 @@ enum Ended {
 
 type Client = wire::control_client::ControlClient<Channel>;
 /// A push that is being accepted, off the runtime: a hung disk must not stop the reports.
-type Accepting = tokio::task::JoinHandle<(ParsedDelta, Result<Vec<ItemRefused>, AcceptError>)>;
+type Accepting = JoinHandle<(ParsedDelta, Result<Vec<ItemRefused>, AcceptError>)>;
 
 impl Control {
     /// Subscribes again and again, until the node stops.
@@ -179,6 +181,7 @@ impl Control {
                     frames,
                     down: down.into_inner(),
                     accepting: None,
+                    telling: None,
                     next: None,
                     heard: now,
                     reported: now,
@@ -248,6 +251,8 @@ struct Session<'a> {
     frames: mpsc::Sender<wire::NodeFrame>,
     down: Streaming<wire::MasterFrame>,
     accepting: Option<Accepting>,
+    /// It was asked what it holds, by restored masters.
+    telling: Option<JoinHandle<()>>,
     /// A push that came before the last one was judged.
     next: Option<ParsedDelta>,
     heard: Mono,
@@ -331,14 +336,16 @@ impl Session<'_> {
         };
         self.heard = clock::now();
         let shared = &self.control.shared;
+        if self.telling.is_some() {
+            shared.testimony.lock().renew(self.heard);
+        }
         if !shared.master_connected.swap(true, Ordering::Relaxed) {
             tracing::info!(master = self.addr, "a master is connected");
         }
         match pushed {
             Pushed::Alive => None,
-            Pushed::Tell => {
-                // A full queue is no loss: it asks again.
-                let _ = self.frames.try_send(NodeFrame::Held(held(shared)).into());
+            Pushed::Tell(beyond) => {
+                self.testify(beyond);
                 None
             }
             Pushed::ReadSnapshot(_) => Some(Ended::ReadSnapshot),
@@ -353,6 +360,19 @@ impl Session<'_> {
                 None
             }
         }
+    }
+
+    /// Says what this node holds, once no config is being taken any more.
+    fn testify(&mut self, beyond: Generation) {
+        if self.telling.as_ref().is_some_and(|it| !it.is_finished()) {
+            return;
+        }
+        let acceptor = Arc::clone(&self.control.acceptor);
+        let frames = self.frames.clone();
+        self.telling = Some(tokio::task::spawn_blocking(move || {
+            // A full queue is no loss: it asks again.
+            let _ = frames.try_send(NodeFrame::Held(acceptor.testify(beyond)).into());
+        }));
     }
 
     fn accept(&mut self, pushed: ParsedDelta) {
@@ -412,15 +432,6 @@ async fn accepted(
         Some(accepting) => accepting.await,
         None => std::future::pending().await,
     }
-}
-
-/// What this node holds: its config, with the chains that a replica or a fellow knows better.
-fn held(shared: &Shared) -> Box<ClusterConfig> {
-    let mut config = (*shared.config()).clone();
-    let newest = config.chains.values().cloned();
-    let newest = newest.map(|chain| (chain.shard, shared.newest(chain)));
-    config.chains = newest.collect();
-    Box::new(config)
 }
 
 /// What a master's refusal asks for.

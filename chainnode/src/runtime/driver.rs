@@ -255,6 +255,9 @@ impl Driver {
         let mut out = std::mem::take(&mut self.round.out);
         let (moved, commit) = {
             let mut replica = shard.replica.write();
+            if self.is_old_news(&replica, &input) {
+                return;
+            }
             let mark = |r: &Replica| (r.commit(), r.chain().map(|c| c.epoch));
             let (before, last) = (mark(&replica), replica.last());
             replica.step(clock::now(), input, &mut out);
@@ -267,6 +270,18 @@ impl Driver {
         }
         self.collect(id, &mut out);
         self.round.out = out;
+    }
+
+    /// Whoever has told restored masters what it holds hears no news of the masters before (DESIGN §4.1). Looked at while
+    /// the replica is locked: what it has taken by then is told.
+    fn is_old_news(&self, replica: &Replica, input: &Input) -> bool {
+        let Input::Message { from, message } = input else {
+            return false;
+        };
+        matches!(message.body, Body::Refuse(_)) && {
+            let testimony = *self.shared.testimony.lock();
+            !testimony.hears(clock::now(), *from, replica.newest_config())
+        }
     }
 
     /// Sorts a step's outputs by where they go.

@@ -30,6 +30,7 @@ use super::switch::Switch;
 use super::watch::Watches;
 use crate::engine::SharedEngine;
 use crate::replica::{Identity, Refusal, Replica, ReplicaSettings, Reply, ReplyTo, Request};
+use crate::testimony::Testimony;
 
 /// Who this process is.
 #[derive(Clone, Copy, Debug)]
@@ -169,6 +170,8 @@ pub(crate) struct Shared {
     /// The newest cluster config: routes and addresses. The epochs in force are the replicas'.
     pub(crate) config: RwLock<Arc<ClusterConfig>>,
     pub(crate) config_source: Mutex<&'static str>,
+    /// What it owes to restored masters.
+    pub(crate) testimony: Mutex<Testimony>,
     pub(crate) settings: InForce,
     /// The newest state that was seen to be in force on every replica that it names.
     pub(crate) effective: Mutex<ConfigPosition>,
@@ -251,6 +254,7 @@ impl Shared {
             shards: RwLock::default(),
             config: RwLock::new(Arc::new(config)),
             config_source: Mutex::new("disk"),
+            testimony: Mutex::default(),
             settings,
             effective: Mutex::default(),
             fellows: Fellows::default(),

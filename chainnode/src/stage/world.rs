@@ -19,6 +19,7 @@ use super::{show, state};
 use crate::replica::{
     Apply, Event, Input, Mutant, Outputs, Refusal, Replica, ReplicaSettings, Timer,
 };
+use crate::testimony::Testimony;
 
 pub(super) const SETTINGS: ReplicaSettings = ReplicaSettings {
     lease_ms: 500,
@@ -73,6 +74,8 @@ pub struct World {
     cut: BTreeSet<(u64, u64)>,
     /// Nodes that take no newer config.
     deaf: BTreeSet<u64>,
+    /// What nodes owe to restored masters.
+    pub testimonies: BTreeMap<u64, Testimony>,
     pub(super) chain: Option<ChainConfig>,
     /// Every config that was made, by epoch.
     pub(super) made: Vec<ChainConfig>,
@@ -151,12 +154,17 @@ impl World {
     }
 
     fn is_unheard(&self, n: u64, input: &Input) -> bool {
-        let tells = match input {
-            Input::Config(_) => true,
-            Input::Message { message, .. } => matches!(message.body, Body::Refuse(_)),
+        let is_deaf = self.deaf.contains(&n);
+        match input {
+            Input::Config(_) => is_deaf,
+            Input::Message { from, message } if matches!(message.body, Body::Refuse(_)) => {
+                let replica = self.nodes.get(&n).and_then(|node| node.replica.as_ref());
+                let held = replica.and_then(|replica| replica.newest_config());
+                let testimony = self.testimonies.get(&n);
+                is_deaf || testimony.is_some_and(|it| !it.hears(self.clock(n), *from, held))
+            }
             _ => false,
-        };
-        tells && self.deaf.contains(&n)
+        }
     }
 
     /// One input to one replica, if it is up.

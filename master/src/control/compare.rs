@@ -25,7 +25,7 @@ pub fn compare(desired: &MasterState, observed: &Observed, now: Mono) -> Vec<Dis
         return Vec::new();
     };
     if desired.frozen().is_some() {
-        return told::compare(config, observed);
+        return told::compare(config, observed, now);
     }
     let compared = Compared {
         desired,

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use catena_proto::config::{ClusterConfig, ConfigPosition};
-use catena_proto::ids::{DiskId, Incarnation, NodeId, Seq, ShardId};
+use catena_proto::ids::{DiskId, Generation, Incarnation, NodeId, Seq, ShardId};
 use catena_proto::level::Speaks;
 use catena_proto::limits::NODES_MAX;
 use catena_proto::report::{LinkReport, NodeOpen, PushOutcome, ReplicaReport, Report};
@@ -217,6 +217,7 @@ impl Observed {
             // More nodes cannot be registered either (limits), so nothing is lost by not seeing it.
             return;
         }
+        self.told.forget(open.node);
         let same_start =
             |seen: &NodeSeen| seen.incarnation == open.incarnation && seen.disk == open.disk;
         let before = self.nodes.remove(&open.node).filter(same_start);
@@ -301,9 +302,9 @@ impl Observed {
         &self.told
     }
 
-    /// A node was asked for its config.
-    pub fn on_asked(&mut self, now: Mono, node: NodeId) {
-        self.told.asked(now, node);
+    /// A node was asked for its config, by masters that will go on beyond this generation.
+    pub fn on_asked(&mut self, now: Mono, node: NodeId, beyond: Generation) {
+        self.told.asked(now, node, beyond);
     }
 
     /// It told.

@@ -5,6 +5,9 @@
 //! that both have, since it could commit nothing without it. So members are waited
 //! for, chain by chain, until no newer config turns up. Then everything thaws at once.
 //!
+//! Whoever has told takes no newer config of the old masters after that, for as long as it hears from these: the word
+//! of a node that was silent for half of that time counts no more, nor one given on an earlier subscription.
+//!
 //! Other nodes have a moment to tell as well. One that had heard of an earlier restore, in whose chains nobody acts yet,
 //! spreads them along the links as soon as it likes (rule C3).
 
@@ -12,7 +15,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use catena_proto::config::{ChainConfig, ClusterConfig, ConfigPosition, NodeInfo};
-use catena_proto::ids::{DiskId, NodeId, SettingsVersion, ShardId};
+use catena_proto::ids::{DiskId, Generation, NodeId, SettingsVersion, ShardId};
+use catena_proto::limits::TESTIMONY;
 use catena_proto::time::Mono;
 
 use super::act::Turn;
@@ -40,6 +44,8 @@ pub struct Told {
     nodes: BTreeMap<NodeId, NodeInfo>,
     newest: ConfigPosition,
     settings: SettingsVersion,
+    /// Nodes were promised that these masters go on beyond this generation.
+    beyond: Generation,
 }
 
 impl Told {
@@ -64,8 +70,15 @@ impl Told {
         self.settings = self.settings.max(newest);
     }
 
-    pub(super) fn asked(&mut self, now: Mono, node: NodeId) {
+    pub(super) fn asked(&mut self, now: Mono, node: NodeId, beyond: Generation) {
         self.asked.insert(node, now);
+        self.beyond = self.beyond.max(beyond);
+    }
+
+    /// The node begins anew: nothing binds it any more.
+    pub(super) fn forget(&mut self, node: NodeId) {
+        self.by.remove(&node);
+        self.asked.remove(&node);
     }
 }
 
@@ -94,7 +107,7 @@ pub fn to_ask(observed: &Observed, now: Mono) -> Vec<NodeId> {
 }
 
 /// *Compare*, for a frozen state: members of each chain's newest config that have not told, with the disk it names.
-pub(super) fn compare(config: &ClusterConfig, observed: &Observed) -> Vec<Discrepancy> {
+pub(super) fn compare(config: &ClusterConfig, observed: &Observed, now: Mono) -> Vec<Discrepancy> {
     let told = observed.told();
     let mut chains = config.chains.clone();
     for (shard, chain) in &told.chains {
@@ -106,8 +119,9 @@ pub(super) fn compare(config: &ClusterConfig, observed: &Observed) -> Vec<Discre
     let members = chains
         .values()
         .flat_map(|chain| chain.members.iter().map(|member| (chain.shard, member)));
+    let is_bound = |node| now.since(observed.last_sign(node)) < TESTIMONY / 2;
     members
-        .filter(|(_, member)| told.by.get(&member.node) != Some(&member.disk))
+        .filter(|(_, m)| told.by.get(&m.node) != Some(&m.disk) || !is_bound(m.node))
         .map(|(shard, member)| Discrepancy::Untold {
             shard,
             node: member.node,
@@ -144,7 +158,11 @@ pub(super) fn act(turn: &mut Turn<'_>, frozen: Frozen) {
             true => "every member of every chain has told what it holds".to_owned(),
             false => format!("an operator goes on without node {}", named(&missing)),
         };
-        let (seen, settings_seen) = (told.newest, told.settings);
+        let seen = ConfigPosition {
+            generation: told.newest.generation.max(told.beyond),
+            ..told.newest
+        };
+        let settings_seen = told.settings;
         turn.propose(
             cause,
             Change::Thaw {

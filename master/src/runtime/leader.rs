@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use catena_proto::config::ConfigPosition;
-use catena_proto::ids::NodeId;
+use catena_proto::ids::{Generation, NodeId};
 use catena_proto::report::{MasterFrame, NodeOpen};
 use catena_proto::time::Mono;
 use catena_proto::wire;
@@ -470,12 +470,14 @@ impl Term {
 
     /// A restored state is pushed to nobody: nodes know more than it does.
     fn ask_what_they_hold(&mut self, now: Mono) {
+        // Also the generation of an earlier restore of the same backup was the moment at which it began.
+        let beyond = Generation::new(clock::wall().0);
         for node in control::to_ask(&self.observed, now) {
             if !self.pace.allows(0) {
                 return;
             }
-            self.observed.on_asked(now, node);
-            self.send(node, MasterFrame::Tell.into(), now);
+            self.observed.on_asked(now, node, beyond);
+            self.send(node, MasterFrame::Tell(beyond).into(), now);
         }
     }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use catena_master::control::{Action, Discrepancy, Observed, Since, act, compare, limits, to_ask};
 use catena_master::state::{Applied, Change, Command, Controller, Frozen, MasterState, WallMs};
 use catena_proto::config::{ChainConfig, ClusterConfig, Member};
-use catena_proto::ids::{DiskId, Epoch, Incarnation, NodeId, ShardId};
+use catena_proto::ids::{DiskId, Epoch, Generation, Incarnation, NodeId, ShardId};
 use catena_proto::level::Level;
 use catena_proto::report::NodeOpen;
 use catena_proto::time::Mono;
@@ -13,6 +13,8 @@ use catena_proto::time::Mono;
 use crate::world::World;
 
 const SHARD: ShardId = ShardId::new(1);
+/// What nodes were promised: the restored masters go on in a later generation.
+const BEYOND: u64 = 1_000;
 
 /// A leader of restored masters, and the nodes that come to it.
 struct Restored {
@@ -74,7 +76,8 @@ impl Restored {
         };
         self.observed.on_open(self.now, &open);
         assert_eq!(to_ask(&self.observed, self.now), [node]);
-        self.observed.on_asked(self.now, node);
+        self.observed
+            .on_asked(self.now, node, Generation::new(BEYOND));
         self.observed.on_told(self.now, node, self.held.clone());
         assert_eq!(to_ask(&self.observed, self.now), []);
     }
@@ -159,11 +162,18 @@ fn a_chain_is_known_once_every_member_of_its_newest_config_has_told() {
         "node 3 is in no chain, but may have news"
     );
     restored.now = restored.now.plus(limits::GRACE);
+    assert_eq!(
+        restored.settle(),
+        [1],
+        "a node that is silent may have taken another config since"
+    );
+    restored.tells(1, one);
     assert_eq!(restored.settle(), Vec::<u64>::new());
     assert_eq!(restored.state.frozen(), None);
     assert!(restored.epoch() > 1_000 && before < 9);
     let position = restored.state.position();
     assert!(position.generation > restored.held.position.generation);
+    assert!(position.generation > Generation::new(BEYOND));
 }
 
 /// Found by the simulation (seed 500627): nodes that had taken the first restored state held the newer one for old.

@@ -6,7 +6,9 @@ use super::config::{ParsedDelta, speaks};
 use super::{ParseError, bounded, counted, each, id_bytes};
 use crate::config::{ConfigPosition, Delta, Role};
 use crate::figures::{Figures, LATENCY_STEPS, Latencies};
-use crate::ids::{ClusterId, DiskId, Epoch, Incarnation, NodeId, Seq, SettingsVersion, ShardId};
+use crate::ids::{
+    ClusterId, DiskId, Epoch, Generation, Incarnation, NodeId, Seq, SettingsVersion, ShardId,
+};
 use crate::level::Speaks;
 use crate::report::{
     ItemRefused, LinkReport, MasterFrame, NodeFrame, NodeOpen, Pace, PushOutcome, ReplicaReport,
@@ -357,7 +359,9 @@ impl From<MasterFrame> for wire::MasterFrame {
                 newest: Some(newest.into()),
             }),
             MasterFrame::Alive => Frame::Alive(wire::Alive {}),
-            MasterFrame::Tell => Frame::Tell(wire::Tell {}),
+            MasterFrame::Tell(beyond) => Frame::Tell(wire::Tell {
+                beyond: beyond.get(),
+            }),
         };
         Self { frame: Some(frame) }
     }
@@ -372,8 +376,8 @@ pub enum Pushed {
     ReadSnapshot(ConfigPosition),
     /// Nothing to push.
     Alive,
-    /// Say what you hold.
-    Tell,
+    /// Say what you hold, and take nothing older than a generation beyond this one.
+    Tell(Generation),
 }
 
 impl TryFrom<wire::MasterFrame> for Pushed {
@@ -385,7 +389,7 @@ impl TryFrom<wire::MasterFrame> for Pushed {
             Frame::Push(delta) => Self::Delta(delta.try_into()?),
             Frame::ReadSnapshot(read) => Self::ReadSnapshot(position("newest", read.newest)?),
             Frame::Alive(_) => Self::Alive,
-            Frame::Tell(_) => Self::Tell,
+            Frame::Tell(tell) => Self::Tell(Generation::new(tell.beyond)),
         })
     }
 }

@@ -35,6 +35,8 @@ pub(super) struct Subscribed {
     pub(super) stream: u64,
     pub(super) master: usize,
     pub(super) heard: Mono,
+    /// Its master was restored, and has asked what the node holds.
+    pub(super) asked: bool,
 }
 
 /// What became of a push, seen from the node.
@@ -124,6 +126,7 @@ impl Agent {
         self.probation.start(world.now, "sim", told);
         self.incarnation = inc;
         self.running = true;
+        world.testimonies.remove(&n);
         self.started = world.now;
         self.looked = world.now;
         self.put_in_force(n, world);
@@ -159,16 +162,23 @@ impl Agent {
                 let held = config.chains.get(&shard);
                 held.is_none_or(|held| held.epoch < chain.epoch)
             };
-            if let Some(chain) = replica.chain().filter(newer).cloned() {
+            if let Some(chain) = replica.newest_config().filter(newer).cloned() {
                 config.chains.insert(shard, chain);
             }
         }
         config
     }
 
+    /// What it told restored masters may bind it (DESIGN §4.1).
+    fn admits(n: u64, world: &World, offered: ConfigPosition) -> bool {
+        let testimony = world.testimonies.get(&n);
+        testimony.is_none_or(|it| it.admits(world.clock(n), offered))
+    }
+
     /// A whole config from the store: newer ones only (C1).
     pub(super) fn accept(&mut self, n: u64, world: &mut World, offered: &ClusterConfig) -> bool {
-        let older = offered.position <= self.config.position;
+        let older =
+            offered.position <= self.config.position || !Self::admits(n, world, offered.position);
         if self.mode != Mode::Normal || older || offered.cluster != CLUSTER {
             return false;
         }
@@ -213,6 +223,9 @@ impl Agent {
         if delta.to == held && delta.base != held {
             return taken(Vec::new());
         }
+        if !Self::admits(n, world, delta.to) {
+            return refused("it is of the masters before a restore");
+        }
         let mut next = self.config.clone();
         let verdicts = match next.apply(delta) {
             Err(ConfigError::WrongBase { .. }) => return Pushed::Missed,
@@ -235,6 +248,9 @@ impl Agent {
     fn adopt(&mut self, n: u64, world: &mut World, next: ClusterConfig, source: &'static str) {
         self.config = next;
         self.source = source;
+        if let Some(testimony) = world.testimonies.get_mut(&n) {
+            testimony.took(self.config.position);
+        }
         self.put_in_force(n, world);
     }
 

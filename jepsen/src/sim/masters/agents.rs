@@ -102,6 +102,12 @@ impl Masters {
             };
             if let Some(subscribed) = &mut agent.subscribed {
                 subscribed.heard = now;
+                subscribed.asked |= matches!(said, Down::Tell(_));
+                let clock = world.clock(n);
+                if let Some(testimony) = world.testimonies.get_mut(&n).filter(|_| subscribed.asked)
+                {
+                    testimony.renew(clock);
+                }
             }
             match said {
                 Down::Alive => {}
@@ -111,7 +117,10 @@ impl Masters {
                     agent.retry_at = now.plus(RETRY);
                     self.links.drop_stream(subscribed.stream);
                 }
-                Down::Tell => {
+                Down::Tell(beyond) => {
+                    let clock = world.clock(n);
+                    let testimony = world.testimonies.entry(n).or_default();
+                    testimony.give(clock, beyond);
                     let told = Up::Told(Box::new(agent.tell(n, world)));
                     self.links.say_up(subscribed.stream, now, told);
                 }
@@ -178,6 +187,7 @@ impl Masters {
             stream,
             master,
             heard: now,
+            asked: false,
         });
         agent.forget_said();
         self.links.say_up(stream, now, Up::Open(agent.open(n)));

@@ -9,7 +9,7 @@ use catena_master::push::{Due, Pushes, everything};
 use catena_master::rollout::Progress;
 use catena_master::state::{Change, Command, Controller, MasterState, Mutant, WallMs};
 use catena_proto::config::{ConfigPosition, Settings};
-use catena_proto::ids::NodeId;
+use catena_proto::ids::{Generation, NodeId};
 use catena_proto::level::Level;
 use catena_proto::report::NodeOpen;
 use catena_proto::time::Mono;
@@ -235,10 +235,11 @@ impl Masters {
 
     /// A restored state is pushed to nobody: nodes know more than it does.
     fn ask_what_they_hold(&mut self, term: &mut Term, now: Mono) {
+        let beyond = Generation::new(Self::wall(now).0);
         for node in control::to_ask(&term.observed, now) {
-            term.observed.on_asked(now, node);
+            term.observed.on_asked(now, node, beyond);
             if let Some((stream, ..)) = term.subscribers.get(&node) {
-                self.links.say_down(*stream, now, Down::Tell);
+                self.links.say_down(*stream, now, Down::Tell(beyond));
             }
         }
     }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use catena_proto::config::{ClusterConfig, Delta};
+use catena_proto::ids::Generation;
 use catena_proto::report::{NodeOpen, PushOutcome, Report};
 use catena_proto::time::Mono;
 
@@ -22,8 +23,8 @@ pub(super) enum Up {
 pub(super) enum Down {
     Push(Delta),
     ReadSnapshot,
-    /// It is to say what it holds.
-    Tell,
+    /// It is to say what it holds, to masters that go on beyond this generation.
+    Tell(Generation),
     Alive,
     Closed,
 }

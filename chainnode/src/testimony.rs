@@ -1,0 +1,147 @@
+//! What a node owes to restored masters that it has told what it holds (DESIGN §4.1).
+//!
+//! They go on from what members told. So no member may learn of a newer config of the *old* masters afterwards: one that
+//! still lay in the snapshot store, or that only a node outside the chain had heard of. In it, members could
+//! acknowledge writes without one that the restored masters count on, and lose them when it comes back.
+//!
+//! It is the promise of a Paxos acceptor (Lamport, *The Part-Time Parliament*), with generations for ballots. But a
+//! node has to work without any master too: so it is a lease, which ends a while after those masters are silent.
+
+use std::time::Duration;
+
+use catena_proto::config::{ChainConfig, ConfigPosition};
+use catena_proto::ids::{Generation, NodeId};
+use catena_proto::time::Mono;
+
+/// It binds for so long after the last word of the masters that asked. They count on half of it.
+pub const BINDS: Duration = catena_proto::limits::TESTIMONY;
+
+/// Whether a node has told restored masters what it holds, and waits for what they make of it. Not kept over a restart.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Testimony {
+    given: Option<Given>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Given {
+    /// The masters that asked go on in a generation beyond this one.
+    beyond: Generation,
+    until: Mono,
+}
+
+impl Testimony {
+    /// It tells what it holds. Whoever asked last is the one that counts; masters of the first release ask for no promise.
+    pub fn give(&mut self, now: Mono, beyond: Generation) {
+        let until = now.plus(BINDS);
+        self.given = (beyond > Generation::new(0)).then_some(Given { beyond, until });
+    }
+
+    /// The masters that asked are heard.
+    pub fn renew(&mut self, now: Mono) {
+        if let Some(given) = self.binding(now) {
+            self.given = Some(Given {
+                until: now.plus(BINDS),
+                ..given
+            });
+        }
+    }
+
+    /// A config was taken: with one of theirs it is over.
+    pub fn took(&mut self, position: ConfigPosition) {
+        let over = |given: &Given| position.generation > given.beyond;
+        self.given = self.given.filter(|given| !over(given));
+    }
+
+    /// Whether a cluster's config may be taken, from whatever source.
+    #[must_use]
+    pub fn admits(&self, now: Mono, offered: ConfigPosition) -> bool {
+        let given = self.binding(now);
+        given.is_none_or(|given| offered.generation > given.beyond)
+    }
+
+    /// Whether a fellow's word on a chain's config counts (C3); else it is as good as lost. Members of the config that
+    /// is `held` always teach each other: the masters wait for what each of them tells.
+    #[must_use]
+    pub fn hears(&self, now: Mono, from: NodeId, held: Option<&ChainConfig>) -> bool {
+        let is_member = |chain: &ChainConfig| chain.position(from).is_some();
+        self.binding(now).is_none() || held.is_some_and(is_member)
+    }
+
+    fn binding(&self, now: Mono) -> Option<Given> {
+        self.given.filter(|given| now < given.until)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use catena_proto::config::{ChainPhase, KeyRange, Member};
+    use catena_proto::ids::{ConfigVersion, DiskId, Epoch, ShardId};
+
+    use super::*;
+
+    fn position(generation: u64) -> ConfigPosition {
+        ConfigPosition {
+            generation: Generation::new(generation),
+            version: ConfigVersion::new(7),
+        }
+    }
+
+    fn chain_of(node: u64) -> ChainConfig {
+        ChainConfig {
+            shard: ShardId::new(1),
+            epoch: Epoch::new(4),
+            range: KeyRange::all(),
+            phase: ChainPhase::Serving,
+            recovered: Epoch::ZERO,
+            members: vec![Member {
+                node: NodeId::new(node),
+                disk: DiskId::new(1),
+                joined_epoch: Epoch::new(1),
+            }],
+        }
+    }
+
+    #[test]
+    fn whoever_told_takes_nothing_of_the_masters_before() {
+        let (now, mut testimony) = (Mono::from_millis(1), Testimony::default());
+        assert!(testimony.admits(now, position(1)));
+        testimony.give(now, Generation::new(50));
+        assert!(
+            !testimony.admits(now, position(50)),
+            "of an earlier restore"
+        );
+        assert!(testimony.admits(now, position(51)));
+        let (one, two) = (NodeId::new(1), NodeId::new(2));
+        assert!(testimony.hears(now, one, Some(&chain_of(1))));
+        assert!(!testimony.hears(now, two, Some(&chain_of(1))));
+        assert!(!testimony.hears(now, two, None));
+        testimony.took(position(50));
+        assert!(!testimony.hears(now, two, None));
+        testimony.took(position(51));
+        assert!(testimony.hears(now, two, None));
+    }
+
+    #[test]
+    fn it_ends_when_those_who_asked_are_silent() {
+        let mut testimony = Testimony::default();
+        let begin = Mono::from_millis(1);
+        testimony.give(begin, Generation::new(50));
+        let later = begin.plus(BINDS / 2);
+        testimony.renew(later);
+        assert!(!testimony.admits(begin.plus(BINDS), position(2)));
+        let end = later.plus(BINDS);
+        assert!(testimony.admits(end, position(2)));
+        testimony.renew(end);
+        assert!(
+            testimony.admits(end, position(2)),
+            "what is over stays over"
+        );
+    }
+
+    #[test]
+    fn masters_of_the_first_release_ask_for_no_promise() {
+        let mut testimony = Testimony::default();
+        testimony.give(Mono::ZERO, Generation::new(0));
+        assert!(testimony.admits(Mono::ZERO, position(0)));
+    }
+}
