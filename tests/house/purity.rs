@@ -314,5 +314,5 @@ fn boundaries_have_their_rights_and_no_others() {
     assert!(!breaches_of("proto/src/config.rs", "use crate::wire;").is_empty());
     assert!(!breaches_of("proto/src/config.rs", "use tonic::Status;").is_empty());
     assert!(!breaches_of("wal/src/segment.rs", "use crate::disk::real::Folder;").is_empty());
-    assert!(!is_pure("wal/src/disk/real.rs"));
+    assert!(!is_pure("wal/src/disk/real/mod.rs"));
 }

@@ -180,7 +180,7 @@ impl<D: Disk> Log<D> {
         let name = segment::name(start.segment);
         let done = self
             .disk
-            .write_at(&name, u64::from(start.offset), &self.buffer);
+            .append_at(&name, u64::from(start.offset), &self.buffer);
         self.must(done)?;
         self.buffer.clear();
         self.buffer.shrink_to(BUFFER_KEPT_BYTES);

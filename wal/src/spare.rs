@@ -22,7 +22,9 @@ pub fn make_spare(
     working_name: &str,
     segment_bytes: u32,
 ) -> Result<bool, DiskError> {
-    let is_there = ready(disk, segment_bytes)?.iter().any(|name| name == SPARE);
+    let is_there = disk
+        .list()?
+        .contains(&(SPARE.to_owned(), segment_bytes.into()));
     if !is_there {
         make(disk, working_name, SPARE, segment_bytes)?;
     }

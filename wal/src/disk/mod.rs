@@ -59,6 +59,14 @@ pub trait Disk {
     /// [`DiskError::Failed`]: what is there now is not known.
     fn write_at(&mut self, file: &str, at: u64, bytes: &[u8]) -> Result<(), DiskError>;
 
+    /// As [`Disk::write_at`], where nothing from `at` on is needed: what follows the bytes may become zeros.
+    ///
+    /// # Errors
+    /// As [`Disk::write_at`].
+    fn append_at(&mut self, file: &str, at: u64, bytes: &[u8]) -> Result<(), DiskError> {
+        self.write_at(file, at, bytes)
+    }
+
     /// Makes a file's bytes durable.
     ///
     /// # Errors

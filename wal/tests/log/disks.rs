@@ -159,3 +159,26 @@ fn a_spare_made_by_somebody_else_becomes_the_next_segment() {
     let names = left.list().expect("listed");
     assert!(names.iter().all(|(name, _)| name != "spare.new"));
 }
+
+#[test]
+fn appends_to_a_real_file_keep_what_lies_before_them() {
+    // The second length is no multiple of a block: that file is written through the page cache.
+    for len in [3 << 20, (3 << 20) + 1] {
+        let folder = tempfile::tempdir().expect("a temporary folder");
+        let mut disk = RealDisk::open(folder.path()).expect("opened");
+        disk.create("f", len as u64).expect("created");
+        let (mut expected, mut end) = (vec![0; len], 0);
+        for (no, more) in (1..).zip([1, 4095, 4096, 5000, 7, (2 << 20) + 3, 9, 100]) {
+            expected[end..end + more].fill(no);
+            disk.append_at("f", end as u64, &expected[end..end + more])
+                .expect("appended");
+            end += more;
+            if more == 7 {
+                expected[end - 1] = 99;
+                disk.write_at("f", end as u64 - 1, &[99]).expect("written");
+            }
+            assert!(bytes(&disk, "f", len) == expected, "append {no}");
+        }
+        assert_eq!(disk.list().expect("listed"), [("f".into(), len as u64)]);
+    }
+}
