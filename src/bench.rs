@@ -5,6 +5,7 @@
 //! of the cluster is not hidden by a client that politely waited for it.
 
 pub(crate) mod cpu;
+mod idle;
 mod keys;
 mod load;
 mod meter;
@@ -49,6 +50,8 @@ Examples:
   catena bench --workload put --clients 64
   catena bench --workload get --clients 256 --spread --distribution zipf
   catena bench --workload put --rate 5000 --seconds 30 --output json
+  catena bench --clients 256 --own-connections
+  catena bench --idle --seconds 30
   catena bench --gap --seconds 20                 while you kill a node")]
 pub(crate) struct Args {
     /// What the clients do
@@ -63,6 +66,9 @@ pub(crate) struct Args {
     /// Connections to each node, shared by all clients
     #[arg(long, default_value_t = 1, value_name = "C", value_parser = clap::value_parser!(u32).range(1..=64))]
     connections: u32,
+    /// Each client has connections and sessions of its own, as separate programs would
+    #[arg(long, conflicts_with_all = ["connections", "gap"])]
+    own_connections: bool,
     /// Bytes of each value
     #[arg(long, default_value_t = 100, value_name = "BYTES")]
     value_size: usize,
@@ -84,6 +90,9 @@ pub(crate) struct Args {
     /// One patient writer; reports the longest stretch without an acknowledged write
     #[arg(long, conflicts_with_all = ["rate", "pipeline", "workload", "clients"])]
     gap: bool,
+    /// No load; reports what the servers take of CPU and memory all the same
+    #[arg(long, conflicts_with_all = ["gap", "rate", "pipeline", "workload", "clients", "own_connections"])]
+    idle: bool,
     /// Which members of a chain answer reads
     #[arg(long, value_enum, default_value_t = From::Any, value_name = "MEMBER")]
     read_from: From,
@@ -106,6 +115,17 @@ pub(crate) struct Args {
     ready_file: Option<PathBuf>,
 }
 
+impl Args {
+    /// The processes whose CPU time and memory are the servers'.
+    fn servers(&self, client: &Client) -> Result<Vec<u32>, Failure> {
+        cpu::pids(
+            self.server_pids.as_deref(),
+            self.ready_file.as_deref(),
+            client.cluster(),
+        )
+    }
+}
+
 /// Who answers reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 enum From {
@@ -124,17 +144,16 @@ pub(crate) fn run(args: Args, global: &Global, output: &mut Output) -> Result<()
             "choose a smaller value",
         ));
     }
+    if args.idle {
+        return crate::on_one_thread(idle::measure(&args, global))?.write(output);
+    }
     let report = crate::on_many_threads(measure(args, global))?;
     report.write(output)
 }
 
 async fn measure(args: Args, global: &Global) -> Result<Report, Failure> {
     let client = connect(&args, global).await?;
-    let pids = cpu::pids(
-        args.server_pids.as_deref(),
-        args.ready_file.as_deref(),
-        client.cluster(),
-    )?;
+    let pids = args.servers(&client)?;
     let load = Arc::new(Load {
         client,
         workload: if args.gap {
@@ -149,8 +168,20 @@ async fn measure(args: Args, global: &Global) -> Result<Report, Failure> {
         preload(&load).await?;
     }
 
+    let mut loads = vec![Arc::clone(&load)];
+    if args.own_connections {
+        crate::serve::open_many_files();
+        for _ in 1..args.clients {
+            let client = connect(&args, global).await?;
+            loads.push(Arc::new(Load {
+                client,
+                ..Load::clone(&load)
+            }));
+        }
+    }
+
     let meter = Arc::new(Meter::new(Instant::now()));
-    let mut running = start(&args, &load, &meter);
+    let mut running = start(&args, &loads, &meter);
     tokio::time::sleep(WARM_UP).await;
 
     let before = cpu::Reading::now(&pids);
@@ -170,7 +201,7 @@ async fn measure(args: Args, global: &Global) -> Result<Report, Failure> {
             return Err(Failure::local("bench", why, "report this as a bug"));
         }
     }
-    load.client.clone().close().await;
+    futures::future::join_all(loads.iter().map(|load| load.client.clone().close())).await;
     let totals = meter.totals();
     if totals.done == 0 {
         return Err(Failure {
@@ -191,6 +222,7 @@ async fn measure(args: Args, global: &Global) -> Result<Report, Failure> {
         &totals,
         ended - began,
         &after.since(&before),
+        cpu::memory_mib_max(&pids),
     ))
 }
 
@@ -222,14 +254,15 @@ async fn connect(args: &Args, global: &Global) -> Result<Client, Failure> {
 }
 
 /// Starts the clients; they run until the meter ends.
-fn start(args: &Args, load: &Arc<Load>, meter: &Arc<Meter>) -> tokio::task::JoinSet<()> {
+fn start(args: &Args, loads: &[Arc<Load>], meter: &Arc<Meter>) -> tokio::task::JoinSet<()> {
     let mut running = tokio::task::JoinSet::new();
     if args.gap {
-        running.spawn(writer::patient(load.clone(), meter.clone(), args.seed));
+        running.spawn(writer::patient(loads[0].clone(), meter.clone(), args.seed));
         return running;
     }
     let pace = args.rate.map(|rate| pace::start(rate, meter.clone()));
-    for client in 0..u64::from(args.clients) * u64::from(args.pipeline) {
+    let in_flight = u64::from(args.clients) * u64::from(args.pipeline);
+    for (client, load) in (0..in_flight).zip(loads.iter().cycle()) {
         // Different clients draw different keys, the same ones in every run.
         let seed = keys::mix(args.seed).wrapping_add(client);
         let (load, meter) = (load.clone(), meter.clone());

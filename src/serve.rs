@@ -136,7 +136,7 @@ fn begin_with_large_pages() {
 
 /// Raises the number of files that this process may open as far as it is let: each connection is one, and the usual
 /// 1024 are for programs that cannot handle more.
-fn open_many_files() {
+pub(crate) fn open_many_files() {
     let mut files = getrlimit(Resource::Nofile);
     files.current = files.maximum;
     if let Err(why) = setrlimit(Resource::Nofile, files) {

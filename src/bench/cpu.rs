@@ -132,6 +132,12 @@ pub(crate) fn memory_bytes(pid: u32) -> Option<u64> {
     Some(kib * 1024)
 }
 
+/// The same of the largest one among some processes, in MiB.
+pub(crate) fn memory_mib_max(pids: &[u32]) -> Option<u64> {
+    let largest = pids.iter().copied().filter_map(memory_bytes).max();
+    largest.map(|bytes| bytes.div_ceil(1 << 20))
+}
+
 /// Sockets that a process has open: its connections, and the few that it listens on.
 pub(crate) fn connections(pid: u32) -> Option<usize> {
     let files = std::fs::read_dir(format!("/proc/{pid}/fd")).ok()?;

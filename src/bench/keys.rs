@@ -12,7 +12,7 @@ pub(crate) enum Distribution {
 }
 
 /// A key space and the way it is drawn from.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Keys {
     count: u64,
     spread: bool,
@@ -120,7 +120,7 @@ impl Random {
 
 /// Ranks by Zipf's law in constant time, after Gray et al., "Quickly generating
 /// billion-record synthetic databases" (SIGMOD 1994), as YCSB uses it.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Zipf {
     count: f64,
     alpha: f64,

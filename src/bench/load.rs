@@ -45,10 +45,10 @@ impl Workload {
     }
 }
 
-/// What every client shares.
-#[derive(Debug)]
+/// What clients share: all of them, unless each has connections of its own.
+#[derive(Clone, Debug)]
 pub(crate) struct Load {
-    /// The one SDK client: its connections carry the operations of all.
+    /// The SDK client whose connections carry their operations.
     pub(crate) client: Client,
     /// What they do.
     pub(crate) workload: Workload,
@@ -90,7 +90,7 @@ pub(crate) async fn closed(load: Arc<Load>, meter: Arc<Meter>, seed: u64) {
     while !meter.has_ended() {
         let answer = load.operation(&mut random).await;
         let answered = Instant::now();
-        meter.report(seed, started, answered, &answer);
+        meter.report(started, answered, &answer);
         started = answered;
         if answer.is_err() {
             tokio::time::sleep(PAUSE_AFTER_ERROR).await;
@@ -104,7 +104,7 @@ pub(crate) async fn open(load: Arc<Load>, meter: Arc<Meter>, pace: Arc<Pace>, se
     let mut random = Random::new(seed);
     while let Some(intended) = pace.next().await {
         let answer = load.operation(&mut random).await;
-        meter.report(seed, intended, Instant::now(), &answer);
+        meter.report(intended, Instant::now(), &answer);
         // When the cluster cannot keep up, a backlog of starts is left at the end.
         if meter.has_ended() {
             return;

@@ -1,6 +1,6 @@
 //! Counts what the clients report while the measured stretch lasts, and nothing before or after.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -14,6 +14,12 @@ const DIGITS: u8 = 3;
 /// Histograms side by side, so that clients on different cores seldom wait for each other.
 const LANES: usize = 16;
 
+static THREADS: AtomicUsize = AtomicUsize::new(0);
+thread_local! {
+    /// A thread keeps to one histogram, which its core has at hand: counting is a part of the client's CPU time.
+    static LANE: usize = THREADS.fetch_add(1, Ordering::Relaxed) % LANES;
+}
+
 /// Everything that is measured.
 #[derive(Debug)]
 pub(crate) struct Meter {
@@ -22,7 +28,6 @@ pub(crate) struct Meter {
     measuring: AtomicBool,
     ended: AtomicBool,
     lanes: Vec<Mutex<Lane>>,
-    done: AtomicU64,
     last_done_ns: AtomicU64,
     gap_ns_max: AtomicU64,
     first_error: Mutex<Option<String>>,
@@ -60,7 +65,6 @@ impl Meter {
             measuring: AtomicBool::new(false),
             ended: AtomicBool::new(false),
             lanes: (0..LANES).map(|_| Mutex::new(Lane::new())).collect(),
-            done: AtomicU64::new(0),
             last_done_ns: AtomicU64::new(0),
             gap_ns_max: AtomicU64::new(0),
             first_error: Mutex::new(None),
@@ -87,17 +91,12 @@ impl Meter {
 
     /// Operations answered well so far.
     pub(crate) fn done(&self) -> u64 {
-        self.done.load(Ordering::Relaxed)
+        let lanes = self.lanes.iter().filter_map(|lane| lane.lock().ok());
+        lanes.map(|lane| lane.latencies.len()).sum()
     }
 
-    /// Client number `client` got its answer `now`, to an operation that started at `started`.
-    pub(crate) fn report(
-        &self,
-        client: u64,
-        started: Instant,
-        now: Instant,
-        answer: &Result<(), Error>,
-    ) {
+    /// A client got its answer `now`, to an operation that started at `started`.
+    pub(crate) fn report(&self, started: Instant, now: Instant, answer: &Result<(), Error>) {
         if let Err(error) = answer {
             let mut first = self
                 .first_error
@@ -108,7 +107,7 @@ impl Meter {
         if !self.measuring.load(Ordering::Acquire) {
             return;
         }
-        let lane = usize::try_from(client).unwrap_or(0) % LANES;
+        let lane = LANE.with(|lane| *lane);
         let mut lane = self.lanes[lane]
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
@@ -117,7 +116,6 @@ impl Meter {
                 let nanos = u64::try_from((now - started).as_nanos()).unwrap_or(u64::MAX);
                 lane.latencies.saturating_record(nanos);
                 drop(lane);
-                self.done.fetch_add(1, Ordering::Relaxed);
                 self.note_gap(now);
             }
             Err(error) if error.is_unknown() => lane.unknown += 1,
@@ -128,8 +126,10 @@ impl Meter {
     fn note_gap(&self, now: Instant) {
         let now = self.nanos(now);
         let last = self.last_done_ns.fetch_max(now, Ordering::Relaxed);
-        self.gap_ns_max
-            .fetch_max(now.saturating_sub(last), Ordering::Relaxed);
+        let gap = now.saturating_sub(last);
+        if gap > self.gap_ns_max.load(Ordering::Relaxed) {
+            self.gap_ns_max.fetch_max(gap, Ordering::Relaxed);
+        }
     }
 
     fn nanos(&self, now: Instant) -> u64 {
@@ -189,24 +189,14 @@ mod tests {
         let origin = Instant::now();
         let at = |ms| origin + Duration::from_millis(ms);
         let meter = Meter::new(origin);
-        meter.report(0, at(0), at(5), &Ok(()));
+        meter.report(at(0), at(5), &Ok(()));
         meter.begin(at(1_000));
-        meter.report(0, at(1_000), at(1_010), &Ok(()));
-        meter.report(17, at(1_000), at(1_310), &Ok(()));
-        meter.report(
-            1,
-            at(1_000),
-            at(1_500),
-            &Err(Error::Failed(Cause::Overflow)),
-        );
-        meter.report(
-            1,
-            at(1_000),
-            at(1_500),
-            &Err(Error::Unknown(Cause::Overflow)),
-        );
+        meter.report(at(1_000), at(1_010), &Ok(()));
+        meter.report(at(1_000), at(1_310), &Ok(()));
+        meter.report(at(1_000), at(1_500), &Err(Error::Failed(Cause::Overflow)));
+        meter.report(at(1_000), at(1_500), &Err(Error::Unknown(Cause::Overflow)));
         meter.end(at(2_000));
-        meter.report(0, at(1_900), at(2_100), &Ok(()));
+        meter.report(at(1_900), at(2_100), &Ok(()));
 
         let totals = meter.totals();
         assert_eq!((totals.done, totals.errors, totals.unknown), (2, 1, 1));

@@ -24,6 +24,7 @@ pub(crate) struct Report {
     unknown: u64,
     server_cpu_us_per_op: Option<f64>,
     client_cpu_us_per_op: Option<f64>,
+    server_memory_peak_mib: Option<u64>,
     longest_gap_ms: f64,
     clients: u32,
     pipeline: u32,
@@ -40,7 +41,13 @@ pub(crate) struct Report {
 
 impl Report {
     /// Puts the figures together.
-    pub(crate) fn new(args: &Args, totals: &Totals, length: Duration, used: &Used) -> Self {
+    pub(crate) fn new(
+        args: &Args,
+        totals: &Totals,
+        length: Duration,
+        used: &Used,
+        server_memory_peak_mib: Option<u64>,
+    ) -> Self {
         let us = |quantile: f64| tenths(totals.latencies.value_at_quantile(quantile) as f64 / 1e3);
         let per_op = |used: Option<Duration>| {
             used.map(|used| hundredths(used.as_secs_f64() * 1e6 / totals.done as f64))
@@ -61,10 +68,15 @@ impl Report {
             unknown: totals.unknown,
             server_cpu_us_per_op: per_op(used.servers),
             client_cpu_us_per_op: per_op(used.client),
+            server_memory_peak_mib,
             longest_gap_ms: hundredths(totals.gap.as_secs_f64() * 1e3),
             clients: if args.gap { 1 } else { args.clients },
             pipeline: args.pipeline,
-            connections_per_node: args.connections,
+            connections_per_node: if args.own_connections {
+                args.clients
+            } else {
+                args.connections
+            },
             value_size: args.value_size,
             keys: args.keys,
             seconds: hundredths(length.as_secs_f64()),
@@ -103,6 +115,7 @@ impl Report {
             row("unknown", self.unknown.to_string()),
             row("server CPU", cpu(self.server_cpu_us_per_op)),
             row("client CPU", cpu(self.client_cpu_us_per_op)),
+            memory_row(self.server_memory_peak_mib),
         ];
         if let Some(first) = &self.first_error {
             rows.push(row("first error", first.clone()));
@@ -111,10 +124,16 @@ impl Report {
     }
 }
 
+/// The line of a table that tells of the largest server process.
+pub(super) fn memory_row(peak_mib: Option<u64>) -> Vec<String> {
+    let told = peak_mib.map(|mib| format!("{mib} MiB at its peak, in the largest server"));
+    vec!["memory".into(), told.unwrap_or_else(|| "-".into())]
+}
+
 fn tenths(number: f64) -> f64 {
     (number * 10.0).round() / 10.0
 }
 
-fn hundredths(number: f64) -> f64 {
+pub(super) fn hundredths(number: f64) -> f64 {
     (number * 100.0).round() / 100.0
 }

@@ -17,7 +17,7 @@ pub(crate) async fn patient(load: Arc<Load>, meter: Arc<Meter>, seed: u64) {
         let key = load.keys.key(load.keys.draw(&mut random));
         let started = Instant::now();
         let answer = load.client.put(key, load.value.clone()).await.map(drop);
-        meter.report(0, started, Instant::now(), &answer);
+        meter.report(started, Instant::now(), &answer);
         if answer.is_err() {
             tokio::time::sleep(PAUSE).await;
         }

@@ -89,3 +89,21 @@ fn clients_of_many_shards_share_them_too() {
         },
     );
 }
+
+#[test]
+fn bench_tells_what_separate_clients_and_an_idle_cluster_take() {
+    let cluster = Cluster::start(&[]);
+    let idle = cluster.json(&["bench", "--idle", "--seconds", "1"]);
+    assert!(idle["server_cpu_percent"].is_number(), "{idle}");
+    assert!(idle["server_memory_peak_mib"].as_u64() > Some(0), "{idle}");
+    let own = cluster.json(&[
+        "bench",
+        "--own-connections",
+        "--clients",
+        "5",
+        "--seconds",
+        "2",
+    ]);
+    assert_eq!(own["connections_per_node"], 5, "{own}");
+    assert!(own["ops"].as_u64() > Some(0), "{own}");
+}
