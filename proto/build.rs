@@ -20,6 +20,14 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     })?;
     let mut config = tonic_prost_build::Config::new();
     config.enable_type_names();
+    // What is rare and large would make every request and answer of a pipe as large.
+    for rare in [
+        "Request.op.batch",
+        "Request.op.cas",
+        "Response.result.error",
+    ] {
+        config.boxed(format!(".catena.v1.{rare}"));
+    }
     tonic_prost_build::configure()
         .bytes(".")
         .codec_path("crate::codec::BoundedCodec")

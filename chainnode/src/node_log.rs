@@ -176,6 +176,7 @@ impl<D: Disk> NodeLog<D> {
             first: *first,
         };
         Recovered {
+            held_since: None,
             meta,
             state,
             sessions,

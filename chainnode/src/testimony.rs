@@ -16,7 +16,7 @@ use catena_proto::time::Mono;
 /// It binds for so long after the last word of the masters that asked. They count on half of it.
 pub const BINDS: Duration = catena_proto::limits::TESTIMONY;
 
-/// Whether a node has told restored masters what it holds, and waits for what they make of it. Not kept over a restart.
+/// Whether a node has told restored masters what it holds, and waits for what they make of it. It outlives a restart.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Testimony {
     given: Option<Given>,
@@ -46,10 +46,16 @@ impl Testimony {
         }
     }
 
-    /// A config was taken: with one of theirs it is over.
-    pub fn took(&mut self, position: ConfigPosition) {
-        let over = |given: &Given| position.generation > given.beyond;
-        self.given = self.given.filter(|given| !over(given));
+    /// After a start, with what was kept on disk: nobody knows how long ago the masters were heard.
+    pub fn resume(&mut self, now: Mono) {
+        if let Some(given) = self.given {
+            self.give(now, given.beyond);
+        }
+    }
+
+    /// A config was taken; true if that ends it: it is one of theirs, or they are silent.
+    pub fn took(&mut self, now: Mono, position: ConfigPosition) -> bool {
+        self.admits(now, position) && self.given.take().is_some()
     }
 
     /// Whether a cluster's config may be taken, from whatever source.
@@ -115,9 +121,9 @@ mod tests {
         assert!(testimony.hears(now, one, Some(&chain_of(1))));
         assert!(!testimony.hears(now, two, Some(&chain_of(1))));
         assert!(!testimony.hears(now, two, None));
-        testimony.took(position(50));
+        testimony.took(now, position(50));
         assert!(!testimony.hears(now, two, None));
-        testimony.took(position(51));
+        testimony.took(now, position(51));
         assert!(testimony.hears(now, two, None));
     }
 

@@ -7,6 +7,9 @@ use std::collections::VecDeque;
 
 use allocation_counter::measure;
 use bytes::Bytes;
+use catena_chainnode::engine::{
+    self, Batch, EngineKind, EngineOptions, Progress, RowChange, StoredRow,
+};
 use catena_chainnode::node_log::NodeLog;
 use catena_chainnode::replica::{Apply, Input, Outputs, Replica, ReplyTo, Request};
 use catena_chainnode::stage::{World, execute};
@@ -24,6 +27,7 @@ const VALUE_BYTES: usize = 100;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Cost {
     allocations: u64,
+    allocated_bytes: u64,
     messages: u64,
     log_writes: u64,
     log_syncs: u64,
@@ -77,6 +81,7 @@ impl Chain {
         reserve(&mut out);
         let counted = measure(|| member.replica.step(now, input, &mut out));
         self.cost.allocations += counted.count_total;
+        self.cost.allocated_bytes += counted.bytes_total;
         self.cost.messages += out.send.len() as u64;
         self.cost.answered += out.replies.iter().filter(|r| r.result.is_ok()).count() as u64;
         let from = member.node;
@@ -182,7 +187,51 @@ fn a_record_costs_few_allocations() {
     let records = BATCHES * (256 - 16);
     let each = (large.allocations - small.allocations) as f64 / records as f64;
     assert!(
-        each <= 0.5,
+        each <= 0.1,
         "{each:.2} allocations a record on three members"
+    );
+    // The record itself, once, and the head's decision while it makes the group.
+    let bytes = (large.allocated_bytes - small.allocated_bytes) / records;
+    assert!(
+        bytes <= 450,
+        "{bytes} bytes allocated for a record on three members"
+    );
+}
+
+#[test]
+fn the_engine_allocates_by_the_batch_and_once_for_a_read() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let engine =
+        engine::open::open(EngineKind::Fjall, folder.path(), EngineOptions::default()).expect("it opens");
+    let keys: Vec<Bytes> = (0..1_000).map(|at| format!("key-{at:08}").into()).collect();
+    for seq in (1..=4).map(Seq::new) {
+        let row = Some(StoredRow {
+            value: Bytes::from_static(&[b'x'; VALUE_BYTES]),
+            version: seq,
+            expires: None,
+        });
+        let change = |key: &Bytes| RowChange {
+            key: key.clone(),
+            row: row.clone(),
+            seq,
+        };
+        let batch = Batch {
+            rows: keys.iter().map(change).collect(),
+            unknown: Vec::new(),
+            sessions: Vec::new(),
+            progress: Progress::default(),
+            merge: false,
+        };
+        let counted = measure(|| engine.apply(SHARD, batch).expect("it writes"));
+        assert!(counted.count_total <= 40, "a thousand rows: {counted:?}");
+    }
+    let counted = measure(|| {
+        for key in &keys {
+            assert!(engine.get(key).expect("it reads").is_some());
+        }
+    });
+    assert!(
+        counted.count_total <= 1_010,
+        "a thousand reads: {counted:?}"
     );
 }

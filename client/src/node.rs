@@ -127,13 +127,7 @@ impl Node {
 
     /// A pipe to it, connected or about to be.
     pub(crate) fn pipe(&self, runtime: &Handle) -> &Pipe {
-        let line = match self.lines.len() {
-            1 => &self.lines[0],
-            len => {
-                let turn = self.turn.fetch_add(1, Ordering::Relaxed) / READ_STRIDE;
-                &self.lines[turn as usize % len]
-            }
-        };
+        let line = self.next_line();
         if !line.pipe.is_started() {
             let mut task = line.task.lock();
             if task.is_none() {
@@ -143,6 +137,22 @@ impl Node {
             }
         }
         &line.pipe
+    }
+
+    /// Connections take turns every so many requests, but not in the middle of a frame.
+    fn next_line(&self) -> &Line {
+        if let [only] = &self.lines[..] {
+            return only;
+        }
+        let line_at = |turn: u32| &self.lines[(turn / READ_STRIDE) as usize % self.lines.len()];
+        let turn = self.turn.load(Ordering::Relaxed);
+        let next = turn.wrapping_add(1);
+        if next.is_multiple_of(READ_STRIDE) && line_at(turn).pipe.is_gathering() {
+            return line_at(turn);
+        }
+        // Two threads may count one turn: it is only a matter of spreading.
+        self.turn.store(next, Ordering::Relaxed);
+        line_at(next)
     }
 
     /// Whether no connection to it works, as far as is known.

@@ -53,7 +53,10 @@ impl Sessions {
 
     /// Something of the shard was written or read at this position.
     pub(crate) fn saw(&self, seq: Seq) {
-        self.seen.fetch_max(seq.get(), Ordering::Relaxed);
+        // Most reads bring no news, and need not write to what all threads look at.
+        if seq > self.seen() {
+            self.seen.fetch_max(seq.get(), Ordering::Relaxed);
+        }
     }
 
     /// How far this client has seen the shard.

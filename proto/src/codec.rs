@@ -8,14 +8,13 @@ use std::collections::BTreeMap;
 use std::marker::PhantomData;
 use std::sync::LazyLock;
 
-use bytes::Buf;
+use bytes::{Buf, BufMut};
 use prost::encoding::{WireType, decode_key, decode_varint};
 use prost::{Message, Name};
 use prost_types::FileDescriptorSet;
 use prost_types::field_descriptor_proto::Type;
 use tonic::Status;
-use tonic::codec::{Codec, DecodeBuf, Decoder};
-use tonic_prost::{ProstCodec, ProstDecoder, ProstEncoder};
+use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 
 use crate::errors::{Reason, Refusal};
 use crate::limits::{LINK_FRAME_PARTS_MAX, NODE_FRAME_PARTS_MAX, REQUEST_PARTS_MAX};
@@ -41,21 +40,44 @@ where
 {
     type Encode = T;
     type Decode = U;
-    type Encoder = ProstEncoder<T>;
+    type Encoder = PlainEncoder<T>;
     type Decoder = BoundedDecoder<U>;
 
     fn encoder(&mut self) -> Self::Encoder {
-        ProstEncoder::default()
+        PlainEncoder(PhantomData)
     }
 
     fn decoder(&mut self) -> Self::Decoder {
-        BoundedDecoder(ProstCodec::<T, U>::default().decoder())
+        BoundedDecoder(PhantomData)
+    }
+}
+
+/// The writing half of [`BoundedCodec`].
+#[derive(Clone, Debug)]
+pub struct PlainEncoder<T>(PhantomData<T>);
+
+impl<T: Message> Encoder for PlainEncoder<T> {
+    type Item = T;
+    type Error = Status;
+
+    /// The transport's buffer takes a call for each byte of a number: for a small message one more copy is cheaper.
+    fn encode(&mut self, message: T, buf: &mut EncodeBuf<'_>) -> Result<(), Status> {
+        let bytes = message.encoded_len();
+        buf.reserve(bytes);
+        if bytes > SMALL_BYTES {
+            message.encode_raw(buf);
+        } else {
+            let mut plain = Vec::with_capacity(bytes);
+            message.encode_raw(&mut plain);
+            buf.put_slice(&plain);
+        }
+        Ok(())
     }
 }
 
 /// The reading half of [`BoundedCodec`].
 #[derive(Clone, Debug)]
-pub struct BoundedDecoder<U>(ProstDecoder<U>);
+pub struct BoundedDecoder<U>(PhantomData<U>);
 
 impl<U: Message + Name + Default> Decoder for BoundedDecoder<U> {
     type Item = U;
@@ -72,7 +94,11 @@ impl<U: Message + Name + Default> Decoder for BoundedDecoder<U> {
             );
             return Err(Refusal::new(Reason::Invalid, why).to_status());
         }
-        self.0.decode(buf)
+        // Fields are read faster from plain bytes than through the transport's buffer; nothing is copied.
+        let message = U::decode(buf.copy_to_bytes(buf.remaining()));
+        message
+            .map(Some)
+            .map_err(|why| Status::internal(why.to_string()))
     }
 }
 

@@ -5,15 +5,16 @@
 //! head that made it; its bytes are logged, forwarded and re-sent as they are.
 
 mod outcome;
+mod read;
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
+use bytes::{BufMut, Bytes, BytesMut};
 use smallvec::SmallVec;
 
-use crate::ids::{Incarnation, LogTime, Origin, RequestNo, Seq, SessionId, ShardId, SlotNo};
-use crate::limits;
+use crate::ids::{Incarnation, LogTime, Origin, Seq, SessionId, ShardId};
 use crate::op::{Outcome, RequestId};
 
 pub use self::outcome::{decode_outcome, encode_outcome};
+pub use self::read::{EffectAt, Header, RecordView};
 
 /// A contiguous batch of records of one origin.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -203,42 +204,6 @@ impl Group {
         crc.finalize()
     }
 
-    /// Decodes every record, in order, without copying keys or values.
-    ///
-    /// # Errors
-    /// The bytes are not `count()` whole records, or break a limit.
-    pub fn decode(&self) -> Result<Vec<(Seq, Record)>, RecordError> {
-        if self.last < self.first || self.first == Seq::ZERO {
-            return Err(RecordError::Malformed("numbered backwards"));
-        }
-        if self.records.len() > limits::GROUP_BYTES_MAX {
-            return Err(RecordError::TooLarge {
-                bytes: self.records.len(),
-                max: limits::GROUP_BYTES_MAX,
-            });
-        }
-        // A record takes at least a few bytes: a count beyond the bytes is a lie.
-        if self.count() > self.records.len() as u64 {
-            return Err(RecordError::Malformed("missing"));
-        }
-        let mut rest = self.records.clone();
-        let mut records = Vec::with_capacity(usual(self.count()));
-        let mut seq = self.first;
-        while seq <= self.last {
-            let len = usize::try_from(get_varint(&mut rest)?)
-                .map_err(|_| RecordError::Malformed("too long"))?;
-            if len > rest.len() {
-                return Err(RecordError::Malformed("cut short"));
-            }
-            records.push((seq, Record::decode(rest.split_to(len))?));
-            seq = seq.next();
-        }
-        if rest.has_remaining() {
-            return Err(RecordError::Malformed("followed by stray bytes"));
-        }
-        Ok(records)
-    }
-
     /// The part of the group after `seq`; `None` if nothing is left.
     ///
     /// # Errors
@@ -278,19 +243,12 @@ impl Group {
     }
 
     fn split_after(&self, seq: Seq) -> Result<(Bytes, Bytes), RecordError> {
-        let mut rest = self.records.clone();
-        let mut at = self.first;
-        while at <= seq {
-            let len = usize::try_from(get_varint(&mut rest)?)
-                .map_err(|_| RecordError::Malformed("too long"))?;
-            if len > rest.len() {
-                return Err(RecordError::Malformed("cut short"));
-            }
-            rest.advance(len);
-            at = at.next();
+        let mut rest = &self.records[..];
+        for _ in 0..=seq.since(self.first) {
+            read::get_record(&mut rest)?;
         }
-        let head = self.records.slice(..self.records.len() - rest.len());
-        Ok((head, rest))
+        let at = self.records.len() - rest.len();
+        Ok((self.records.slice(..at), self.records.slice(at..)))
     }
 }
 
@@ -300,8 +258,7 @@ pub struct GroupBuilder {
     origin: Origin,
     first: Seq,
     next: Seq,
-    bytes: BytesMut,
-    scratch: BytesMut,
+    bytes: Vec<u8>,
 }
 
 impl GroupBuilder {
@@ -312,17 +269,31 @@ impl GroupBuilder {
             origin,
             first,
             next: first,
-            bytes: BytesMut::new(),
-            scratch: BytesMut::new(),
+            bytes: Vec::new(),
         }
+    }
+
+    /// Makes room for so many more bytes of records, so that they need not be moved while they come.
+    pub fn reserve(&mut self, bytes: usize) {
+        self.bytes.reserve(bytes);
     }
 
     /// Appends a record; its `seq` is the return value.
     pub fn push(&mut self, record: &Record) -> Seq {
-        self.scratch.clear();
-        record.encode(&mut self.scratch);
-        put_varint(&mut self.bytes, self.scratch.len() as u64);
-        self.bytes.extend_from_slice(&self.scratch);
+        // Its length goes before it, and takes two bytes as a rule; where it does not, the record is moved.
+        let usual = self.bytes.len()..self.bytes.len() + 2;
+        self.bytes.resize(usual.end, 0);
+        record.encode(&mut self.bytes);
+        let (len, mut told) = (self.bytes.len() - usual.end, [0; 10]);
+        let mut unused = &mut told[..];
+        put_varint(&mut unused, len as u64);
+        let unused = unused.len();
+        let told = &told[..told.len() - unused];
+        if told.len() == usual.len() {
+            self.bytes[usual].copy_from_slice(told);
+        } else {
+            self.bytes.splice(usual, told.iter().copied());
+        }
         let seq = self.next;
         self.next = seq.next();
         seq
@@ -345,11 +316,15 @@ impl GroupBuilder {
         if self.is_empty() {
             return None;
         }
+        // It is kept for long, and counted by its length.
+        if self.bytes.capacity() > 2 * self.bytes.len() {
+            self.bytes.shrink_to_fit();
+        }
         let group = Group {
             origin: self.origin,
             first: self.first,
             last: self.next.prev(),
-            records: self.bytes.split().freeze(),
+            records: std::mem::take(&mut self.bytes).into(),
         };
         self.first = self.next;
         Some(group)
@@ -366,7 +341,7 @@ const EFFECT_EXPIRES: u8 = 2;
 const EFFECT_LONGER: u8 = 4;
 
 impl Record {
-    fn encode(&self, out: &mut BytesMut) {
+    fn encode(&self, out: &mut impl BufMut) {
         let mut flags = 0;
         if self.request.is_some() {
             flags |= HAS_REQUEST;
@@ -413,101 +388,10 @@ impl Record {
             }
         }
     }
-
-    fn decode(mut from: Bytes) -> Result<Self, RecordError> {
-        let flags = get_u8(&mut from)?;
-        if flags & !(HAS_REQUEST | OPENS_SESSION | CLOSES_SESSION) != 0 {
-            return Err(RecordError::Malformed("of an unknown kind"));
-        }
-        let at = LogTime::new(get_varint(&mut from)?);
-        let request = if flags & HAS_REQUEST != 0 {
-            Some(RequestId {
-                session: SessionId::new(get_varint(&mut from)?),
-                slot: SlotNo::new(
-                    u16::try_from(get_varint(&mut from)?)
-                        .map_err(|_| RecordError::Malformed("naming an impossible slot"))?,
-                ),
-                no: RequestNo::new(get_varint(&mut from)?),
-            })
-        } else {
-            None
-        };
-        let session = match flags & (OPENS_SESSION | CLOSES_SESSION) {
-            0 => SessionChange::None,
-            OPENS_SESSION => SessionChange::Open,
-            CLOSES_SESSION => SessionChange::Close(SessionId::new(get_varint(&mut from)?)),
-            _ => {
-                return Err(RecordError::Malformed(
-                    "opening and closing a session at once",
-                ));
-            }
-        };
-        let outcome = decode_outcome(&mut from)?;
-        let count = get_varint(&mut from)?;
-        if count > from.len() as u64 {
-            return Err(RecordError::Malformed("cut short"));
-        }
-        let mut effects = Effects::with_capacity(usual(count));
-        for _ in 0..count {
-            let flags = get_u8(&mut from)?;
-            if flags & !(EFFECT_VALUE | EFFECT_EXPIRES | EFFECT_LONGER) != 0 {
-                return Err(RecordError::Malformed("of an unknown effect"));
-            }
-            let key = get_bytes(&mut from, limits::KEY_BYTES_MAX)?;
-            let value = match flags & (EFFECT_VALUE | EFFECT_LONGER) {
-                0 => NewValue::Gone,
-                EFFECT_VALUE => NewValue::Whole(get_bytes(&mut from, limits::VALUE_BYTES_MAX)?),
-                EFFECT_LONGER => NewValue::Longer(decode_longer(&mut from)?),
-                _ => return Err(RecordError::Malformed("whole and longer at once")),
-            };
-            let expires = if flags & EFFECT_EXPIRES != 0 {
-                Some(LogTime::new(get_varint(&mut from)?))
-            } else {
-                None
-            };
-            effects.push(Effect {
-                key,
-                value,
-                expires,
-            });
-        }
-        if from.has_remaining() {
-            return Err(RecordError::Malformed("followed by stray bytes"));
-        }
-        Ok(Self {
-            at,
-            request,
-            outcome,
-            effects,
-            session,
-        })
-    }
 }
 
-fn decode_longer(from: &mut Bytes) -> Result<Longer, RecordError> {
-    let base = Seq::new(get_varint(from)?);
-    let base_bytes = get_varint(from)?;
-    let suffix = get_bytes(from, limits::VALUE_BYTES_MAX)?;
-    let bytes = usize::try_from(base_bytes).unwrap_or(usize::MAX);
-    let bytes = bytes.saturating_add(suffix.len());
-    let (max, base_bytes) = (limits::VALUE_BYTES_MAX, u32::try_from(base_bytes));
-    match base_bytes {
-        Ok(base_bytes) if bytes <= max => Ok(Longer {
-            base,
-            base_bytes,
-            suffix,
-        }),
-        _ => Err(RecordError::TooLarge { bytes, max }),
-    }
-}
-
-/// Room for as many as the bytes claim, as far as that is usual: what is read takes a hundred times the bytes that a
-/// false claim needs.
-fn usual(count: u64) -> usize {
-    usize::try_from(count).map_or(limits::BATCH_OPS_MAX, |n| n.min(limits::BATCH_OPS_MAX))
-}
-
-fn put_varint(out: &mut BytesMut, mut n: u64) {
+#[inline]
+fn put_varint(out: &mut impl BufMut, mut n: u64) {
     while n >= 0x80 {
         out.put_u8((n as u8) | 0x80);
         n >>= 7;
@@ -515,44 +399,9 @@ fn put_varint(out: &mut BytesMut, mut n: u64) {
     out.put_u8(n as u8);
 }
 
-fn put_bytes(out: &mut BytesMut, bytes: &[u8]) {
+fn put_bytes(out: &mut impl BufMut, bytes: &[u8]) {
     put_varint(out, bytes.len() as u64);
-    out.extend_from_slice(bytes);
-}
-
-fn get_u8(from: &mut Bytes) -> Result<u8, RecordError> {
-    if from.has_remaining() {
-        Ok(from.get_u8())
-    } else {
-        Err(RecordError::Malformed("cut short"))
-    }
-}
-
-fn get_varint(from: &mut Bytes) -> Result<u64, RecordError> {
-    let mut n = 0_u64;
-    for shift in (0..64).step_by(7) {
-        let byte = get_u8(from)?;
-        let bits = u64::from(byte & 0x7f);
-        if shift == 63 && bits > 1 {
-            break;
-        }
-        n |= bits << shift;
-        if byte & 0x80 == 0 {
-            return Ok(n);
-        }
-    }
-    Err(RecordError::Malformed("numbered beyond 64 bits"))
-}
-
-fn get_bytes(from: &mut Bytes, max: usize) -> Result<Bytes, RecordError> {
-    let len = usize::try_from(get_varint(from)?).unwrap_or(usize::MAX);
-    if len > max {
-        return Err(RecordError::TooLarge { bytes: len, max });
-    }
-    if len > from.len() {
-        return Err(RecordError::Malformed("cut short"));
-    }
-    Ok(from.split_to(len))
+    out.put_slice(bytes);
 }
 
 /// The origin of nothing: what stands before the first record.

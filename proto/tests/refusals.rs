@@ -35,7 +35,7 @@ fn keys_values_and_slots_beyond_their_limits_are_refused_by_name() {
     let big = Bytes::from(vec![0; limits::VALUE_BYTES_MAX + 1]);
     refused_call(|r| r.op = Some(wire::request::Op::Put(big.clone())));
     refused_call(|r| r.op = Some(wire::request::Op::Append(big)));
-    refused_call(|r| r.op = Some(wire::request::Op::Cas(wire::PipeCas::default())));
+    refused_call(|r| r.op = Some(wire::request::Op::Cas(Box::default())));
     for (session_id, slot, request_no) in [(0, 0, 1), (1, 0, 0), (1, 1024, 1), (1, u32::MAX, 1)] {
         let session = wire::SessionRef {
             session_id,

@@ -11,6 +11,7 @@ pub(crate) const PURE: &[&str] = &[
     "chainnode/src/repair",
     "chainnode/src/replica",
     "chainnode/src/stage",
+    "chainnode/src/testimony",
     "master/src/bootstrap",
     "master/src/state",
     "master/src/control",
@@ -53,13 +54,7 @@ pub(crate) const BOUNDARIES: &[Boundary] = &[
     },
     Boundary {
         prefix: "proto/src/codec",
-        may_use: &[
-            "crate::wire",
-            "tonic",
-            "tonic_prost",
-            "prost",
-            "prost_types",
-        ],
+        may_use: &["crate::wire", "tonic", "prost", "prost_types"],
         because: "it stands between gRPC and the wire types",
     },
     Boundary {

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 
 use super::EngineError;
-use super::store::{Change, Reads, Space, Span, Store};
+use super::store::{ChangeList, Reads, Space, Span, Store};
 use super::versions::{CommitNo, OpenViews, VersionedMap};
 
 /// The store in memory.
@@ -56,7 +56,7 @@ impl Store for MemoryStore {
         MemorySnapshot { store: self, no }
     }
 
-    fn commit(&self, changes: Vec<Change>) -> Result<(), EngineError> {
+    fn commit(&self, changes: ChangeList) -> Result<(), EngineError> {
         let mut state = self.state.write();
         let open = {
             let views = self.views.lock();
@@ -70,14 +70,14 @@ impl Store for MemoryStore {
         let no = state.no;
         state.rows.prune(open);
         state.meta.prune(open);
-        for change in changes {
+        for change in changes.iter() {
             // A copy of its own for each value: a slice would keep its whole batch in memory.
-            let value = change.value.map(|value| Bytes::copy_from_slice(&value));
+            let value = change.value.map(Bytes::copy_from_slice);
             let space = match change.space {
                 Space::Rows => &mut state.rows,
                 Space::Meta => &mut state.meta,
             };
-            space.set(&change.key, value, no, open);
+            space.set(change.key, value, no, open);
         }
         Ok(())
     }

@@ -14,6 +14,7 @@ mod fjall;
 mod memory;
 mod meta;
 pub mod open;
+mod prefetch;
 mod recent;
 mod row_cache;
 mod rows;
@@ -320,6 +321,9 @@ pub trait Engine: Send + Sync {
     /// # Errors
     /// [`EngineError`].
     fn get(&self, key: &[u8]) -> Result<Option<StoredRow>, EngineError>;
+
+    /// These keys are about to be read: what is in memory of them is fetched side by side. It never waits for the disk.
+    fn prefetch(&self, keys: &[&[u8]]);
 
     /// An atomic view.
     ///

@@ -1,130 +1,238 @@
 //! Changes that were committed and are not in a store's tables yet: sorted runs in memory.
 //!
 //! The node's log has all of them, so they need no log of their own, and nothing that is searched at every write. Each
-//! commit is a run; a run takes in the one before it unless that is longer. It is the logarithmic method (Bentley and
+//! commit is a run; a run takes in the one before it unless that is of a larger order. It is the logarithmic method (Bentley and
 //! Saxe, 1980), and what a log-structured merge tree does on disk (O'Neil et al., 1996). A key that is written again and
 //! again reaches the tables once.
+//!
+//! A run is made of small slots that hold the beginnings of their keys: sorting and merging seldom look at the bytes of a
+//! commit, which the processor no longer has at hand.
 
-use std::ops::ControlFlow;
+use std::cmp::Ordering;
+use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 
 use bytes::Bytes;
 
 use super::EngineError;
-use super::store::{Change, Space, Span};
+use super::store::{ChangeList, Extent, Space, Span};
 
-/// What a change takes beside its bytes: its two places in memory, and as much again while runs are merged.
-const CHANGE_BYTES: usize = 128;
+/// What a change takes beside its bytes.
+const CHANGE_BYTES: usize = size_of::<Slot>();
+/// So much of a key is in its slot.
+const PREFIX_BYTES: usize = 24;
 
-/// A key's newest change.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Entry {
-    /// The key.
-    pub(super) key: Bytes,
-    /// Its bytes, or `None` if it is removed.
-    pub(super) value: Option<Bytes>,
+/// A key's newest change, where it lies.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Entry<'a> {
+    slot: &'a Slot,
+    commits: &'a [Bytes],
 }
 
-impl Entry {
+impl<'a> Entry<'a> {
+    pub(super) fn key(self) -> &'a [u8] {
+        &self.commit()[self.slot.extent.key()]
+    }
+
+    /// Its bytes, or `None` if it is removed.
+    pub(super) fn value(self) -> Option<&'a [u8]> {
+        Some(&self.commit()[self.slot.extent.value()?])
+    }
+
     /// The value in memory of its own: whoever keeps it must not keep all that was committed with it.
-    pub(super) fn copied(&self) -> Option<Bytes> {
-        self.value.as_deref().map(Bytes::copy_from_slice)
+    pub(super) fn copied(self) -> Option<Bytes> {
+        self.value().map(Bytes::copy_from_slice)
+    }
+
+    /// Key and value, in the memory of their commit.
+    pub(super) fn shared(self) -> (Bytes, Option<Bytes>) {
+        let (extent, part) = (self.slot.extent, |part| self.commit().slice(part));
+        (part(extent.key()), extent.value().map(part))
+    }
+
+    fn commit(self) -> &'a Bytes {
+        &self.commits[self.slot.commit as usize]
+    }
+
+    #[inline]
+    fn order(self, other: Entry<'_>) -> Ordering {
+        let by_prefix = self.slot.prefix.cmp(&other.slot.prefix);
+        by_prefix.then_with(|| self.order_behind_prefix(other.key()))
+    }
+
+    /// Of two keys with the same prefix, one that ends inside it is the other one's beginning.
+    fn order_behind_prefix(self, other: &[u8]) -> Ordering {
+        let key = self.key();
+        match key.len().min(other.len()) {
+            ..=PREFIX_BYTES => key.len().cmp(&other.len()),
+            _ => key.cmp(other),
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Slot {
+    prefix: Prefix,
+    /// Which of its run's commits it lies in, and where.
+    commit: u32,
+    extent: Extent,
+}
+
+/// The beginning of a key, filled with zeros, as numbers that compare as its bytes do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Prefix(u64, u64, u64);
+
+impl Prefix {
+    fn of(key: &[u8]) -> Self {
+        let (mut words, len) = ([[0; 8]; PREFIX_BYTES / 8], key.len().min(PREFIX_BYTES));
+        words.as_flattened_mut()[..len].copy_from_slice(&key[..len]);
+        let [first, second, third] = words.map(u64::from_be_bytes);
+        Self(first, second, third)
+    }
+}
+
+/// Changes in the order of their keys, each key once.
+#[derive(Debug)]
+struct Run {
+    slots: Vec<Slot>,
+    commits: Vec<Bytes>,
+}
+
+impl Run {
+    /// Of two changes of the same key the later one counts.
+    fn of(commit: &Bytes, changes: &[(Space, Extent)], space: Space) -> Self {
+        let extents = changes.iter().filter(|(of, _)| *of == space);
+        let mut slots = Vec::with_capacity(extents.clone().count());
+        slots.extend(extents.map(|&(_, extent)| Slot {
+            prefix: Prefix::of(&commit[extent.key()]),
+            commit: 0,
+            extent,
+        }));
+        let mut run = Self {
+            slots: Vec::new(),
+            commits: vec![commit.clone()],
+        };
+        let order = |one: &Slot, other: &Slot| run.entry(one).order(run.entry(other));
+        let start = |slot: &Slot| slot.extent.key().start;
+        slots.sort_unstable_by(|one, other| {
+            order(one, other).then_with(|| start(other).cmp(&start(one)))
+        });
+        slots.dedup_by(|one, other| order(one, other).is_eq());
+        run.slots = slots;
+        run
+    }
+
+    fn entry<'a>(&'a self, slot: &'a Slot) -> Entry<'a> {
+        Entry {
+            slot,
+            commits: &self.commits,
+        }
+    }
+
+    /// Where `key` is, or would be.
+    fn search(&self, key: &[u8]) -> Result<usize, usize> {
+        let prefix = Prefix::of(key);
+        self.slots.binary_search_by(|slot| {
+            let by_prefix = slot.prefix.cmp(&prefix);
+            by_prefix.then_with(|| self.entry(slot).order_behind_prefix(key))
+        })
+    }
+
+    /// Two runs as one; where both have a key, the newer one's change stays. A commit of which nothing stays is let go.
+    fn merged(older: &Self, newer: &Self) -> Self {
+        let mut slots = Vec::with_capacity(older.slots.len() + newer.slots.len());
+        let mut commits = Vec::new();
+        let mut numbers = [older, newer].map(|run| vec![None; run.commits.len()]);
+        let mut keep = |is_newer: bool, slot: &Slot| {
+            let (side, no) = (usize::from(is_newer), slot.commit as usize);
+            let commit = *numbers[side][no].get_or_insert_with(|| {
+                commits.push([older, newer][side].commits[no].clone());
+                commits.len() as u32 - 1
+            });
+            slots.push(Slot { commit, ..*slot });
+        };
+        let (mut old, mut new) = (0, 0);
+        while let (Some(one), Some(other)) = (older.slots.get(old), newer.slots.get(new)) {
+            let order = older.entry(one).order(newer.entry(other));
+            keep(order.is_ge(), if order.is_ge() { other } else { one });
+            old += usize::from(order.is_le());
+            new += usize::from(order.is_ge());
+        }
+        older.slots[old..].iter().for_each(|slot| keep(false, slot));
+        newer.slots[new..].iter().for_each(|slot| keep(true, slot));
+        Self { slots, commits }
     }
 }
 
 /// Sorted runs of one space, the oldest and longest first. Cheap to clone.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Runs(Vec<Arc<Vec<Entry>>>);
+pub(super) struct Runs(Vec<Arc<Run>>);
 
 impl Runs {
-    /// Adds changes that are newer than all others; of two of the same key the later one counts.
-    pub(super) fn add(&mut self, mut run: Vec<Entry>) {
-        if run.is_empty() {
+    /// Adds changes that are newer than all others.
+    fn add(&mut self, mut run: Run) {
+        if run.slots.is_empty() {
             return;
         }
-        run.sort_by(|one, other| one.key.cmp(&other.key));
-        run.dedup_by(|later, earlier| {
-            let same = later.key == earlier.key;
-            if same {
-                std::mem::swap(later, earlier);
-            }
-            same
-        });
-        while let Some(older) = self.0.pop_if(|older| older.len() <= run.len()) {
-            run = merged(&older, run);
+        let size = |run: &Run| run.slots.len().ilog2();
+        while let Some(older) = self.0.pop_if(|older| size(older) <= size(&run)) {
+            run = Run::merged(&older, &run);
         }
         self.0.push(Arc::new(run));
     }
 
     /// The newest change of `key`.
-    pub(super) fn get(&self, key: &[u8]) -> Option<&Entry> {
-        let found = |run: &Arc<Vec<Entry>>| run.binary_search_by(|entry| entry.key[..].cmp(key));
+    pub(super) fn get(&self, key: &[u8]) -> Option<Entry<'_>> {
         let mut runs = self.0.iter().rev();
-        runs.find_map(|run| found(run).ok().map(|at| &run[at]))
+        runs.find_map(|run| Some(run.entry(&run.slots[run.search(key).ok()?])))
     }
 
     /// The newest change of each key in `span`, in order (descending if `reverse`).
     pub(super) fn within(&self, span: Span<'_>, reverse: bool) -> Within<'_> {
-        let part = |run: &'_ Arc<Vec<Entry>>| {
-            let start = run.partition_point(|entry| entry.key[..] < *span.start);
-            let before = |end: &[u8]| run.partition_point(|entry| entry.key[..] < *end);
-            start..span.end.map_or(run.len(), before).max(start)
+        let part = |run: &Run| {
+            let before = |key| run.search(key).unwrap_or_else(|at| at);
+            before(span.start)..span.end.map_or(run.slots.len(), before)
         };
         let runs = self.0.iter().rev();
         Within {
-            rest: runs.map(|run| &run[part(run)]).collect(),
+            rest: runs.map(|run| (&**run, part(run))).collect(),
             reverse,
         }
     }
-}
-
-/// Two runs as one; where both have a key, the newer one's change stays.
-fn merged(older: &[Entry], newer: Vec<Entry>) -> Vec<Entry> {
-    let mut both = Vec::with_capacity(older.len() + newer.len());
-    let mut older = older.iter().peekable();
-    for entry in newer {
-        while let Some(before) = older.next_if(|other| other.key < entry.key) {
-            both.push(before.clone());
-        }
-        older.next_if(|other| other.key == entry.key);
-        both.push(entry);
-    }
-    both.extend(older.cloned());
-    both
 }
 
 /// See [`Runs::within`].
 #[derive(Debug)]
 pub(super) struct Within<'a> {
     /// What is left of each run, the newest first.
-    rest: Vec<&'a [Entry]>,
+    rest: Vec<(&'a Run, Range<usize>)>,
     reverse: bool,
 }
 
 impl<'a> Iterator for Within<'a> {
-    type Item = &'a Entry;
+    type Item = Entry<'a>;
 
-    fn next(&mut self) -> Option<&'a Entry> {
+    fn next(&mut self) -> Option<Entry<'a>> {
         let reverse = self.reverse;
-        let front = |run: &&'a [Entry]| if reverse { run.last() } else { run.first() };
-        let mut fronts = self.rest.iter().filter_map(front);
-        // Of equal keys the first one is the newest.
-        let first = fronts.next()?;
-        let next = fronts.fold(first, |next, other| {
-            let is_before = if reverse {
-                other.key > next.key
+        let take = |left: &mut Range<usize>| {
+            if reverse {
+                left.next_back()
             } else {
-                other.key < next.key
-            };
-            if is_before { other } else { next }
-        });
-        for run in &mut self.rest {
-            if front(run).is_some_and(|entry| entry.key == next.key) {
-                *run = if reverse {
-                    &run[..run.len() - 1]
-                } else {
-                    &run[1..]
-                };
+                left.next()
+            }
+        };
+        let front = |(run, left): &(&'a Run, Range<usize>)| {
+            Some(run.entry(&run.slots[take(&mut left.clone())?]))
+        };
+        // Of equal keys the first one is the newest.
+        let fronts = self.rest.iter().filter_map(front);
+        let next = fronts.min_by(|one, other| match reverse {
+            true => other.order(*one),
+            false => one.order(*other),
+        })?;
+        for rest in &mut self.rest {
+            if front(rest).is_some_and(|entry| entry.order(next).is_eq()) {
+                take(&mut rest.1);
             }
         }
         Some(next)
@@ -150,18 +258,11 @@ impl Recent {
     }
 
     /// Adds a commit.
-    pub(super) fn add(&mut self, changes: Vec<Change>) {
-        let (mut rows, mut meta) = (Vec::with_capacity(changes.len()), Vec::new());
-        for Change { space, key, value } in changes {
-            self.bytes += CHANGE_BYTES + key.len() + value.as_ref().map_or(0, Bytes::len);
-            let entry = Entry { key, value };
-            match space {
-                Space::Rows => rows.push(entry),
-                Space::Meta => meta.push(entry),
-            }
-        }
-        self.rows.add(rows);
-        self.meta.add(meta);
+    pub(super) fn add(&mut self, changes: ChangeList) {
+        let (commit, changes) = changes.into_parts();
+        self.bytes += commit.len() + CHANGE_BYTES * changes.len();
+        self.rows.add(Run::of(&commit, &changes, Space::Rows));
+        self.meta.add(Run::of(&commit, &changes, Space::Meta));
     }
 
     /// Memory that they hold, roughly.
@@ -188,11 +289,11 @@ pub(super) fn walk_both<'a>(
             (Some(_), None) => false,
             (None, Some(_)) | (_, Some(Err(_))) => true,
             (Some(change), Some(Ok((key, _)))) => {
-                if change.key == key {
+                if change.key() == &key[..] {
                     stored.next();
                     false
                 } else {
-                    (*key < change.key) != reverse
+                    (&key[..] < change.key()) != reverse
                 }
             }
         };
@@ -205,7 +306,7 @@ pub(super) fn walk_both<'a>(
             let Some(change) = newer.next() else {
                 return Ok(());
             };
-            (change.key.clone(), change.value.clone())
+            change.shared()
         };
         if let Some(value) = value
             && visit(key, value)?.is_break()
@@ -236,19 +337,42 @@ mod tests {
     type Model = BTreeMap<u8, Option<u8>>;
 
     fn made_of(commits: &[Vec<(u8, Option<u8>)>]) -> (Runs, Model) {
-        let (mut runs, mut model) = (Runs::default(), Model::new());
+        let (mut recent, mut model) = (Recent::default(), Model::new());
         for commit in commits {
-            let entry = |(key, value): &(u8, Option<u8>)| Entry {
-                key: bytes(*key),
-                value: value.map(bytes),
-            };
-            runs.add(commit.iter().map(entry).collect());
+            let mut changes = ChangeList::default();
+            for (key, value) in commit {
+                changes.raw(Space::Rows, &[*key], value.map(bytes).as_deref());
+            }
+            recent.add(changes);
             model.extend(commit.iter().copied());
         }
-        (runs, model)
+        (recent.rows, model)
+    }
+
+    fn remove(recent: &mut Recent, key: &[u8]) {
+        let mut changes = ChangeList::default();
+        changes.raw(Space::Rows, key, None);
+        recent.add(changes);
     }
 
     proptest! {
+        #[test]
+        fn keys_that_differ_around_the_end_of_their_prefix_keep_their_order(
+            ends in prop::collection::vec(prop::collection::vec(0..2_u8, 0..5), 1..30),
+        ) {
+            let key = |end: &Vec<u8>| [&[7; PREFIX_BYTES - 2][..], end].concat();
+            let mut keys: Vec<Vec<u8>> = ends.iter().map(key).collect();
+            let mut recent = Recent::default();
+            keys.iter().for_each(|key| remove(&mut recent, key));
+            keys.sort();
+            keys.dedup();
+            let found = recent.rows.within(Span { start: &[], end: None }, false);
+            prop_assert_eq!(&found.map(Entry::key).collect::<Vec<_>>(), &keys);
+            for key in &keys {
+                prop_assert_eq!(recent.rows.get(key).map(Entry::key), Some(&key[..]));
+            }
+        }
+
         #[test]
         fn the_newest_change_of_each_key_counts(
             commits in commits(),
@@ -257,13 +381,13 @@ mod tests {
         ) {
             let (runs, model) = made_of(&commits);
             for key in 0..20 {
-                let found = runs.get(&[key]).map(|entry| entry.value.clone());
+                let found = runs.get(&[key]).map(|entry| entry.copied());
                 prop_assert_eq!(found, model.get(&key).map(|value| value.map(bytes)));
             }
             let (start, end) = (ends.0 % 20, ends.1.map(|end| end % 20));
             let (first, last) = ([start], end.map(|end| [end]));
             let span = Span { start: &first, end: last.as_ref().map(|end| &end[..]) };
-            let found: Vec<_> = runs.within(span, reverse).map(|e| e.key[0]).collect();
+            let found: Vec<_> = runs.within(span, reverse).map(|e| e.key()[0]).collect();
             let inside = |key: &u8| *key >= start && end.is_none_or(|end| *key < end);
             let mut expected: Vec<u8> = model.keys().copied().filter(inside).collect();
             if reverse {
@@ -305,11 +429,10 @@ mod tests {
 
     #[test]
     fn there_are_few_runs_whatever_the_commits() {
-        let mut runs = Runs::default();
+        let mut recent = Recent::default();
         for no in 0..1_000_u32 {
-            let key = Bytes::copy_from_slice(&no.wrapping_mul(0x9e37_79b9).to_be_bytes());
-            runs.add(vec![Entry { key, value: None }]);
-            assert!(runs.0.len() <= 10, "{} runs", runs.0.len());
+            remove(&mut recent, &no.wrapping_mul(0x9e37_79b9).to_be_bytes());
+            assert!(recent.rows.0.len() <= 10, "{} runs", recent.rows.0.len());
         }
     }
 }

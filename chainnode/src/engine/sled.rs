@@ -16,7 +16,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::aside::{Aside, Views};
-use super::store::{Change, Reads, Space, Span, Store};
+use super::store::{ChangeList, Reads, Space, Span, Store};
 use super::{EngineError, EngineOptions, open};
 
 const NAME: &str = "sled";
@@ -185,18 +185,18 @@ impl Store for SledStore {
         }
     }
 
-    fn commit(&self, changes: Vec<Change>) -> Result<(), EngineError> {
+    fn commit(&self, changes: ChangeList) -> Result<(), EngineError> {
         let mut batch = Batch::default();
         let mut bytes = 0;
-        for change in &changes {
-            let key = placed(change.space, &change.key);
-            bytes += key.len() + change.value.as_ref().map_or(0, Bytes::len);
-            match &change.value {
-                Some(value) => batch.insert(key, IVec::from(&value[..])),
+        for change in changes.iter() {
+            let key = placed(change.space, change.key);
+            bytes += key.len() + change.value.map_or(0, <[u8]>::len);
+            match change.value {
+                Some(value) => batch.insert(key, IVec::from(value)),
                 None => batch.remove(key),
             }
         }
-        let keys = changes.iter().map(|c| placed(c.space, &c.key));
+        let keys = changes.iter().map(|c| placed(c.space, c.key));
         let alone = self.views.write(keys, |key| match self.db.get(key) {
             Ok(held) => Ok(held.map(|value| Bytes::copy_from_slice(&value))),
             // Damage can be overwritten. A view finds what is too short to be taken for anything whole.

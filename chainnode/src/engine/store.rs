@@ -2,6 +2,7 @@
 //!
 //! A store knows nothing of rows, sessions or shards; [`super::tables`] does.
 
+use std::num::NonZeroU32;
 use std::ops::{ControlFlow, Range};
 
 use bytes::{Bytes, BytesMut};
@@ -48,14 +49,33 @@ impl Span<'_> {
 }
 
 /// One write of a commit.
-#[derive(Clone, Debug)]
-pub(super) struct Change {
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Change<'a> {
     /// Where.
     pub(super) space: Space,
     /// The key; never empty.
-    pub(super) key: Bytes,
+    pub(super) key: &'a [u8],
     /// The new bytes, or `None` to remove the key.
-    pub(super) value: Option<Bytes>,
+    pub(super) value: Option<&'a [u8]>,
+}
+
+/// Where a change lies in the bytes of its commit: the key, and the value right behind it.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Extent {
+    start: u32,
+    key_end: u32,
+    /// `None` if the key is removed.
+    end: Option<NonZeroU32>,
+}
+
+impl Extent {
+    pub(super) const fn key(self) -> Range<usize> {
+        self.start as usize..self.key_end as usize
+    }
+
+    pub(super) fn value(self) -> Option<Range<usize>> {
+        Some(self.key_end as usize..self.end?.get() as usize)
+    }
 }
 
 /// What reads a store at one moment.
@@ -90,7 +110,7 @@ pub(super) trait Store: Send + Sync {
     fn snapshot(&self) -> Self::Snapshot<'_>;
 
     /// Writes all changes at once; also at once for a crash. Commits exclude each other: the caller sees to that.
-    fn commit(&self, changes: Vec<Change>) -> Result<(), EngineError>;
+    fn commit(&self, changes: ChangeList) -> Result<(), EngineError>;
 
     /// Makes all earlier commits durable. Nobody commits meanwhile.
     fn flush(&self) -> Result<(), EngineError>;
@@ -100,9 +120,10 @@ pub(super) trait Store: Send + Sync {
 ///
 /// The copies are on purpose: a batch's keys and values are slices of frames
 /// from the network, which an engine must not keep alive for the sake of a key.
+#[derive(Default)]
 pub(super) struct ChangeList {
     buf: BytesMut,
-    changes: Vec<(Space, Range<usize>, Option<Range<usize>>)>,
+    changes: Vec<(Space, Extent)>,
 }
 
 impl ChangeList {
@@ -116,66 +137,94 @@ impl ChangeList {
 
     /// Sets or removes a user's row.
     pub(super) fn row(&mut self, key: &[u8], row: Option<&StoredRow>) {
-        let key_at = self.append(key);
-        let row_at = row.map(|row| {
-            let start = self.buf.len();
-            rows::put_row(&mut self.buf, key, row);
-            start..self.buf.len()
+        self.add(Space::Rows, key, row, |buf, row| {
+            rows::put_row(buf, key, row)
         });
-        self.changes.push((Space::Rows, key_at, row_at));
     }
 
     /// Puts what is no row in the place of one. It is too short ever to be taken for one.
     pub(super) fn unknown(&mut self, key: &[u8], seq: Seq) {
-        let key_at = self.append(key);
-        let row_at = self.append(&seq.get().to_le_bytes());
-        self.changes.push((Space::Rows, key_at, Some(row_at)));
+        self.raw(Space::Rows, key, Some(&seq.get().to_le_bytes()));
     }
 
     /// Sets or removes an entry of the second space; the checksum is added here.
     pub(super) fn meta(&mut self, key: &[u8], payload: Option<&[u8]>) {
-        let key_at = self.append(key);
-        let entry_at = payload.map(|payload| {
-            let start = self.buf.len();
-            meta::put_entry(&mut self.buf, key, payload);
-            start..self.buf.len()
+        self.add(Space::Meta, key, payload, |buf, payload| {
+            meta::put_entry(buf, key, payload)
         });
-        self.changes.push((Space::Meta, key_at, entry_at));
     }
 
-    /// Removes a key, whatever its bytes mean.
-    pub(super) fn remove(&mut self, space: Space, key: &[u8]) {
-        let key_at = self.append(key);
-        self.changes.push((space, key_at, None));
+    /// Sets or removes a key, whatever its bytes mean.
+    pub(super) fn raw(&mut self, space: Space, key: &[u8], value: Option<&[u8]>) {
+        self.add(space, key, value, BytesMut::extend_from_slice);
     }
 
-    fn append(&mut self, bytes: &[u8]) -> Range<usize> {
-        let start = self.buf.len();
-        self.buf.extend_from_slice(bytes);
-        start..self.buf.len()
+    fn add<V>(
+        &mut self,
+        space: Space,
+        key: &[u8],
+        value: Option<V>,
+        put: impl FnOnce(&mut BytesMut, V),
+    ) {
+        // A list that is too long for these numbers is never committed.
+        let start = self.buf.len() as u32;
+        self.buf.extend_from_slice(key);
+        let key_end = self.buf.len() as u32;
+        let end = value.and_then(|value| {
+            put(&mut self.buf, value);
+            NonZeroU32::new(self.buf.len() as u32)
+        });
+        self.changes.push((
+            space,
+            Extent {
+                start,
+                key_end,
+                end,
+            },
+        ));
+    }
+
+    /// The changes, in the order in which they were added.
+    pub(super) fn iter(&self) -> impl Iterator<Item = Change<'_>> {
+        self.changes.iter().map(|&(space, extent)| Change {
+            space,
+            key: &self.buf[extent.key()],
+            value: extent.value().map(|value| &self.buf[value]),
+        })
+    }
+
+    /// The bytes, and where each change lies in them.
+    pub(super) fn into_parts(self) -> (Bytes, Vec<(Space, Extent)>) {
+        (self.buf.freeze(), self.changes)
     }
 
     /// Hands the list to the store.
     ///
     /// # Errors
-    /// A key that no store takes; its edges refuse such a key long before, and engines would panic on it.
+    /// A key or a list that no store takes; the edges refuse such a key long before, and engines would panic on it.
     pub(super) fn commit_to(self, store: &impl Store) -> Result<(), EngineError> {
-        let buf = self.buf.freeze();
-        let mut changes = Vec::with_capacity(self.changes.len());
-        for (space, key, value) in self.changes {
-            if key.is_empty() || key.len() > STORE_KEY_BYTES_MAX {
-                return Err(EngineError::Failed {
-                    engine: store.name(),
-                    what: "write",
-                    why: format!("a key of {} bytes", key.len()),
-                });
-            }
-            changes.push(Change {
-                space,
-                key: buf.slice(key),
-                value: value.map(|value| buf.slice(value)),
-            });
+        let mut keys = self.changes.iter().map(|(_, extent)| extent.key().len());
+        let why = if u32::try_from(self.buf.len()).is_err() {
+            format!("{} bytes at once", self.buf.len())
+        } else if let Some(bytes) = keys.find(|bytes| !(1..=STORE_KEY_BYTES_MAX).contains(bytes)) {
+            format!("a key of {bytes} bytes")
+        } else {
+            return store.commit(self);
+        };
+        Err(EngineError::Failed {
+            engine: store.name(),
+            what: "write",
+            why,
+        })
+    }
+}
+
+impl<'a> FromIterator<Change<'a>> for ChangeList {
+    fn from_iter<I: IntoIterator<Item = Change<'a>>>(changes: I) -> Self {
+        let mut list = Self::default();
+        for Change { space, key, value } in changes {
+            list.raw(space, key, value);
         }
-        store.commit(changes)
+        list
     }
 }

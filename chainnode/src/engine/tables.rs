@@ -140,7 +140,7 @@ impl<S: Store> Tables<S> {
         let bytes = keys.iter().map(Bytes::len).sum();
         let mut changes = ChangeList::with_capacity(keys.len(), bytes);
         for key in &keys {
-            changes.remove(space, key);
+            changes.raw(space, key, None);
         }
         if !keys.is_empty() {
             changes.commit_to(&self.store)?;
@@ -270,6 +270,12 @@ impl<S: Store> Engine for Tables<S> {
         }
     }
 
+    fn prefetch(&self, keys: &[&[u8]]) {
+        if let Some(cache) = &self.cache {
+            cache.prefetch(keys);
+        }
+    }
+
     fn view(&self) -> Result<Box<dyn View + '_>, EngineError> {
         Ok(Box::new(TablesView(self.store.snapshot())))
     }
@@ -302,10 +308,7 @@ impl<S: Store> Engine for Tables<S> {
         changes.commit_to(&self.store)?;
         match &self.cache {
             // Of a merge nobody knows here which rows it has changed.
-            Some(cache) if !batch.merge => {
-                let rows = batch.rows.iter();
-                cache.renew(rows.map(|change| (&change.key, change.row.as_ref())));
-            }
+            Some(cache) if !batch.merge => cache.renew(&batch.rows),
             _ => self.forget(rows()),
         }
         self.forget(unknown());
@@ -356,11 +359,9 @@ impl<S: Store> Engine for Tables<S> {
         if let Some(last) = raw.last_mut() {
             *last ^= 1;
         }
-        self.store.commit(vec![super::store::Change {
-            space: Space::Rows,
-            key: Bytes::copy_from_slice(key),
-            value: Some(raw.into()),
-        }])?;
+        let mut changes = ChangeList::default();
+        changes.raw(Space::Rows, key, Some(&raw));
+        changes.commit_to(&self.store)?;
         self.forget(std::iter::once(&Bytes::copy_from_slice(key)));
         Ok(true)
     }
@@ -415,7 +416,7 @@ impl<S: Store> Engine for Tables<S> {
             let bytes = left_behind.iter().map(Bytes::len).sum();
             let mut changes = ChangeList::with_capacity(left_behind.len(), bytes);
             for place in &left_behind {
-                changes.remove(Space::Meta, place);
+                changes.raw(Space::Meta, place, None);
             }
             changes.commit_to(&self.store)?;
         }

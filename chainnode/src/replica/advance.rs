@@ -106,9 +106,11 @@ impl Replica {
 
     /// Hands the engine what was committed since the last time, in order.
     fn apply_committed(&mut self, out: &mut Outputs) {
+        if self.commit <= self.applying {
+            return;
+        }
         self.sessions.commit(self.commit);
-        let scanning = self.state.scan.is_some() || self.scan_needed;
-        if self.commit <= self.applying || scanning {
+        if self.state.scan.is_some() || self.scan_needed {
             return;
         }
         // Everything above `applying` is in memory: only what is applied is released.

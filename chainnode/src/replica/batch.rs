@@ -186,7 +186,7 @@ mod tests {
     fn decided(batch: &Batch, state: &State) -> Result<Decided, Refusal> {
         let present = |key: &Bytes| {
             Ok(state.get(key).map(|(value, version, expires)| Present {
-                value: Held::Whole(value),
+                value: Held::Whole(std::borrow::Cow::Borrowed(value)),
                 version: *version,
                 expires: *expires,
             }))

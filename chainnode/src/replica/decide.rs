@@ -25,7 +25,7 @@ pub(super) struct Present<'a> {
 #[derive(Clone, Debug)]
 pub(super) enum Held<'a> {
     /// Whole.
-    Whole(&'a Bytes),
+    Whole(Cow<'a, Bytes>),
     /// So long that nothing is asked of it but its length.
     Long(usize),
     /// In pieces, which are put together only for those who need all of it.
@@ -226,7 +226,7 @@ mod tests {
     fn run(op: WriteOp, present: Option<&'static str>) -> Decision {
         let value = present.map(Bytes::from_static_str);
         let present = value.as_ref().map(|value| Present {
-            value: Held::Whole(value),
+            value: Held::Whole(Cow::Borrowed(value)),
             version: Seq::new(4),
             expires: None,
         });

@@ -54,7 +54,8 @@ impl DownLink {
 impl Replica {
     /// Opens the link to the successor as soon as that is allowed (S1, R3).
     pub(super) fn open_links(&mut self, now: Mono, out: &mut Outputs) {
-        if !self.may_hand_over() || self.down.iter().any(|d| !d.learner) {
+        let is_last = matches!(self.role(), Some(Role::Tail | Role::Solo));
+        if is_last || !self.may_hand_over() || self.down.iter().any(|d| !d.learner) {
             return;
         }
         let successor = self

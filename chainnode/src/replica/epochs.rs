@@ -149,6 +149,7 @@ impl Replica {
         // A scan that began while the config was being persisted copied a history that is over (M3).
         self.scan_needed |= descends.is_some_and(|descends| descends != chain.recovered);
         let old = self.chain.replace(chain);
+        self.seat = self.find_seat();
         let fellows = |c: &ChainConfig| c.members.iter().map(|m| m.node).collect::<Vec<_>>();
         self.unheard = old.as_ref().map(fellows).unwrap_or_default();
         if let Some(chain) = &self.chain {

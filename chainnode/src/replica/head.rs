@@ -1,5 +1,6 @@
 //! The head: requests, decisions, log time, answers (DESIGN §3.1, §3.2, §3.4).
 
+use std::borrow::Cow;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -88,6 +89,8 @@ impl Replica {
         }
         let at = self.clock.tick(now);
         let mut batch = self.batch(at);
+        let bytes: usize = requests.iter().map(usual_record_bytes).sum();
+        batch.builder.reserve(bytes.min(limits::GROUP_BYTES_TARGET));
         for request in requests {
             let to = request.reply_to;
             match self.execute(now, &mut batch, request, out) {
@@ -118,10 +121,12 @@ impl Replica {
         if self.read_only {
             return Some(Refusal::ReadOnly);
         }
-        let uncommitted = self.log.bytes_after(self.commit);
-        let unapplied = self.log.bytes_after(self.state.applied);
-        if uncommitted > self.room.pending
-            || unapplied > 2 * self.room.pending
+        if self
+            .log
+            .exceeds(self.commit, self.last(), self.room.pending)
+            || self
+                .log
+                .exceeds(self.state.applied, self.last(), 2 * self.room.pending)
             || self.waiters.len() > limits::PENDING_RECORDS_MAX
         {
             return Some(Refusal::Overloaded { shard });
@@ -316,9 +321,9 @@ impl Replica {
         // The engine's row counts only if it is at least as new as what the overlay forgot.
         let prior = prior.filter(|p| p.as_of >= self.overlay.floor());
         if let Some(entry) = self.overlay.newest(key) {
-            let value = match &entry.value {
+            let value = match entry.value {
                 NewValue::Gone => return Ok(None),
-                NewValue::Whole(value) => Held::Whole(value),
+                NewValue::Whole(value) => Held::Whole(Cow::Owned(value)),
                 NewValue::Longer(end) => Held::Pieces {
                     bytes: end.bytes(),
                     overlay: &self.overlay,
@@ -372,6 +377,7 @@ impl Replica {
 
     pub(super) fn finish(&mut self, mut batch: Batch, out: &mut Outputs) {
         batch.groups.extend(batch.builder.take());
+        self.overlay.logged(&batch.groups);
         for group in batch.groups {
             self.log.append(group.clone());
             out.persist.push(Persist::Append(group));
@@ -500,6 +506,18 @@ pub(super) struct Batch {
     pub(super) next: Seq,
     builder: GroupBuilder,
     groups: Vec<Group>,
+}
+
+/// What the record of a request takes, as far as that is known before it is decided.
+fn usual_record_bytes(request: &Request) -> usize {
+    const HEADER_BYTES: usize = 32;
+    match &request.command {
+        Command::Write {
+            key,
+            op: WriteOp::Put { value },
+        } => HEADER_BYTES + key.len() + value.len(),
+        _ => HEADER_BYTES,
+    }
 }
 
 /// Bytes of the rows that a batch read.

@@ -98,6 +98,8 @@ pub struct MetaNo(pub u64);
 /// What a process finds of a replica when it starts.
 #[derive(Clone, Debug, Default)]
 pub struct Recovered {
+    /// Since when this process holds the folder: no earlier one has promised anything after it (R4). `None`: since now.
+    pub held_since: Option<Mono>,
     /// The newest persisted metadata; `None` if this disk never held the replica.
     pub meta: Option<Meta>,
     /// The state's progress, from the engine.

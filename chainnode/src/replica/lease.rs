@@ -76,6 +76,9 @@ impl Lease {
 
     /// The round is complete: every member has promised. The lease counts from this round's own sighting (R2).
     pub(super) fn complete(&mut self, round: Round) {
+        if self.completed == Some(round) {
+            return;
+        }
         let Some(at) = self.find(round).map(|seen| seen.at) else {
             return;
         };

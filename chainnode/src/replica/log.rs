@@ -258,6 +258,11 @@ impl LogWindow {
         usize::try_from(self.weight() - before).unwrap_or(usize::MAX)
     }
 
+    /// Whether the groups in memory in (`after`, `to`] have more than `bytes`. As a rule not even all of them do.
+    pub(super) fn exceeds(&self, after: Seq, to: Seq, bytes: usize) -> bool {
+        self.bytes() > bytes && self.bytes_after(after).saturating_sub(self.bytes_after(to)) > bytes
+    }
+
     /// Appends a group that follows the log's end without a gap.
     pub(super) fn append(&mut self, group: Group) {
         assert_eq!(group.first, self.last.next(), "L2: a log has no gaps");

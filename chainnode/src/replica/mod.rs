@@ -16,7 +16,7 @@
 //! | `uplink` | the follower's end of a link: handshake, cut, records, rounds, scan (L, M4) |
 //! | `downlink` | the predecessor's and source's end of a link (L, M4) |
 //! | `advance` | in sync, commit, apply: what follows from the rest (S2, DESIGN §3.2) |
-//! | `log`, `overlay`, `sessions` | the log's end, pending effects, results |
+//! | `log`, `overlay`, `key_index`, `sessions` | the log's end, pending effects by key, results |
 //! | `recover` | a start, and cutting the log (L5) |
 //! | `read`, `page` | the read path (DESIGN §3.3) |
 //! | `pieces` | long values that the log holds in pieces (DESIGN §3.1) |
@@ -34,6 +34,7 @@ mod epochs;
 mod expiry;
 mod head;
 mod io;
+mod key_index;
 mod lease;
 mod log;
 mod meta;
@@ -81,7 +82,6 @@ pub use self::io::{
 };
 pub use self::meta::{Meta, MetaError};
 pub use self::mutant::{MUTANTS, Mutant};
-pub(crate) use self::overlay::ByKey;
 pub use self::page::{PageLimit, ReadPage, merge};
 pub use self::pieces::{Pieces, Torn, lengthen};
 pub use self::prior::Prior;
@@ -102,6 +102,8 @@ pub struct Replica {
 
     /// The config in force; `None` on a disk that has not accepted any.
     chain: Option<ChainConfig>,
+    /// Our entry and role in it, if we are a member: every step asks several times.
+    seat: Option<(Member, Role)>,
     /// The config in force when the process started: what may have been promised and forgotten (R4).
     chain_at_start: Option<ChainConfig>,
     /// The metadata as last asked to persist; `None` before the first config.
@@ -291,23 +293,24 @@ impl Replica {
         self.chain.as_ref().map_or(Epoch::ZERO, |c| c.epoch)
     }
 
-    /// Our member entry in the config in force (rule C4).
-    fn membership(&self) -> Option<Member> {
+    /// Our place in the config in force (rule C4).
+    fn find_seat(&self) -> Option<(Member, Role)> {
         let chain = self.chain.as_ref()?;
-        if self.planted(Mutant::DiskIdIgnored) {
-            return chain
-                .members
-                .iter()
-                .find(|m| m.node == self.id.node)
-                .copied();
-        }
-        chain.member(self.id.node, self.id.disk).copied()
+        let member = match self.planted(Mutant::DiskIdIgnored) {
+            true => chain.members.iter().find(|m| m.node == self.id.node),
+            false => chain.member(self.id.node, self.id.disk),
+        };
+        member.copied().zip(chain.role(self.id.node))
+    }
+
+    /// Our member entry, if we are a member.
+    fn membership(&self) -> Option<Member> {
+        self.seat.map(|(member, _)| member)
     }
 
     /// Our role, if we are a member.
     fn role(&self) -> Option<Role> {
-        self.membership()?;
-        self.chain.as_ref()?.role(self.id.node)
+        self.seat.map(|(_, role)| role)
     }
 
     fn is_head(&self) -> bool {
@@ -380,6 +383,11 @@ impl Replica {
             // A planted bug shall be found by what it does, not by an assertion next to it.
             return;
         }
+        assert_eq!(
+            self.seat,
+            self.find_seat(),
+            "C4: the config in force says who is a member"
+        );
         assert!(
             self.state.applied <= self.commit,
             "only what is committed is applied"

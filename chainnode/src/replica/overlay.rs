@@ -4,19 +4,24 @@
 //! until its record is applied *and* one further step of `applied` has come in,
 //! so that a row read from the engine shortly before is never newer or older
 //! than what the overlay says.
+//!
+//! It is an index into the log's groups, and holds no key or value of its own.
 
 use std::collections::VecDeque;
-use std::collections::hash_map::{Entry as Place, HashMap};
+use std::collections::hash_set::HashSet;
 
 use bytes::Bytes;
 use catena_proto::config::KeyRange;
 use catena_proto::ids::{LogTime, Seq};
 use catena_proto::op::Row;
-use catena_proto::record::{Effect, NewValue};
+use catena_proto::record::{Effect, EffectAt, Group, NewValue, RecordView};
 use foldhash::fast::FixedState;
 
+use super::key_index::KeyIndex;
 use super::pieces::Pieces;
 use super::read::KeyState;
+
+const CHECKED: &str = "groups are checked before they enter the log";
 
 /// One effect on a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -26,99 +31,29 @@ pub(super) struct Entry {
     pub(super) expires: Option<LogTime>,
 }
 
-/// A key's effects, oldest first. One is the rule, so it costs no allocation.
-#[derive(Clone, Debug)]
-enum Effects {
-    One(Entry),
-    Many(VecDeque<Entry>),
+/// Where an effect of the record at `seq` is.
+#[derive(Clone, Copy, Debug)]
+struct Place {
+    seq: Seq,
+    lies: Lies,
 }
 
-impl Effects {
-    fn newest(&self) -> Option<&Entry> {
-        match self {
-            Self::One(entry) => Some(entry),
-            Self::Many(entries) => entries.back(),
-        }
-    }
-
-    /// Those up to `commit`, the newest first.
-    fn back_from(&self, commit: Seq) -> impl Iterator<Item = &Entry> {
-        let (one, many) = match self {
-            Self::One(entry) => (Some(entry), None),
-            Self::Many(entries) => (None, Some(entries.iter().rev())),
-        };
-        let all = one.into_iter().chain(many.into_iter().flatten());
-        all.skip_while(move |entry| entry.seq > commit)
-    }
-
-    /// The key as of `commit`, as a read finds it at a log time.
-    fn state_at(&self, commit: Seq, now: LogTime) -> KeyState {
-        let mut entries = self.back_from(commit);
-        let Some(newest) = entries.next() else {
-            return KeyState::InEngine;
-        };
-        let mut pieces = match &newest.value {
-            NewValue::Gone => return KeyState::Committed(None),
-            NewValue::Whole(value) => {
-                return KeyState::Committed(Some(Row {
-                    value: value.clone(),
-                    version: newest.seq,
-                    ttl: newest.expires.map(|at| at.since(now)),
-                }));
-            }
-            NewValue::Longer(end) => Pieces::new(newest.seq, end.clone(), newest.expires, now),
-        };
-        for entry in entries {
-            match &entry.value {
-                NewValue::Longer(end) => pieces.follows(entry.seq, end.clone()),
-                NewValue::Whole(value) => {
-                    pieces.begins(entry.seq, value.clone());
-                    break;
-                }
-                // Nothing follows a tombstone; whoever puts the pieces together finds out.
-                NewValue::Gone => break,
-            }
-        }
-        KeyState::Pieces(pieces)
-    }
-
-    fn push(&mut self, entry: Entry) {
-        match self {
-            Self::One(first) => {
-                *self = Self::Many(VecDeque::from([first.clone(), entry]));
-            }
-            Self::Many(entries) => entries.push_back(entry),
-        }
-    }
-
-    /// Drops the entry at `seq`; true if none is left.
-    fn drop_at(&mut self, seq: Seq) -> bool {
-        match self {
-            Self::One(entry) => entry.seq == seq,
-            Self::Many(entries) => {
-                // What is applied leaves at the front, what is cut at the back.
-                if entries.front().is_some_and(|e| e.seq == seq) {
-                    entries.pop_front();
-                } else if entries.back().is_some_and(|e| e.seq == seq) {
-                    entries.pop_back();
-                }
-                entries.is_empty()
-            }
-        }
-    }
+#[derive(Clone, Copy, Debug)]
+enum Lies {
+    /// Among what the head decides in this step.
+    Decided(u32),
+    /// In the group of its record.
+    Logged(EffectAt),
 }
-
-/// A map for what comes and goes with every record: a quarter of what an ordered one costs. Its hasher is fixed, so that a
-/// run can be repeated; who chooses keys to fall into one place slows down a node that serves him.
-pub(crate) type ByKey<V> = HashMap<Bytes, V, FixedState>;
 
 /// The overlay of one replica.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Overlay {
-    /// A scan sorts what it needs.
-    keys: ByKey<Effects>,
-    /// Every entry in `seq` order, for dropping from either end.
-    order: VecDeque<(Seq, Bytes)>,
+    /// In `seq` order.
+    places: KeyIndex<Place>,
+    groups: VecDeque<Group>,
+    /// The newest effects, whose groups the head has not closed yet; empty between steps.
+    decided: Vec<Effect>,
     /// Entries at or below this may have been dropped.
     floor: Seq,
 }
@@ -136,83 +71,115 @@ impl Overlay {
         self.floor
     }
 
-    /// Adds an effect of the record at `seq`, the newest so far.
-    pub(super) fn add(&mut self, seq: Seq, effect: Effect) {
-        debug_assert!(self.order.back().is_none_or(|(newest, _)| *newest <= seq));
-        let entry = Entry {
-            seq,
-            value: effect.value,
-            expires: effect.expires,
-        };
-        self.order.push_back((seq, effect.key.clone()));
-        match self.keys.entry(effect.key) {
-            Place::Vacant(slot) => {
-                slot.insert(Effects::One(entry));
+    /// Adds the effects of a checked group, the newest so far; `each` sees its records on the way.
+    pub(super) fn take_in(&mut self, group: Group, mut each: impl FnMut(&RecordView<'_>)) {
+        for record in group.views() {
+            each(&record);
+            for (key, at) in record.keys() {
+                let (seq, lies) = (record.seq, Lies::Logged(at));
+                self.places.push(key, Place { seq, lies });
             }
-            Place::Occupied(mut slot) => slot.get_mut().push(entry),
         }
+        self.groups.push_back(group);
+    }
+
+    /// Adds an effect that the head has just decided; [`Overlay::logged`] follows in the same step.
+    pub(super) fn add(&mut self, seq: Seq, effect: Effect) {
+        let lies = Lies::Decided(self.decided.len() as u32);
+        self.places.push(&effect.key, Place { seq, lies });
+        self.decided.push(effect);
+    }
+
+    /// All that was decided is in these groups: the clients' frames that it came in need not be kept.
+    pub(super) fn logged(&mut self, groups: &[Group]) {
+        let mut places = self.places.newest_mut(self.decided.len());
+        for group in groups {
+            for record in group.views() {
+                for ((_, at), place) in record.keys().zip(&mut places) {
+                    debug_assert_eq!(place.seq, record.seq);
+                    place.lies = Lies::Logged(at);
+                }
+            }
+            self.groups.push_back(group.clone());
+        }
+        assert!(places.next().is_none(), "what is decided is logged");
+        self.decided = Vec::new();
     }
 
     /// Drops what is at or below `floor`: it is applied, and readers of the engine know.
     pub(super) fn drop_to(&mut self, floor: Seq) {
-        while let Some((seq, _)) = self.order.front() {
-            if *seq > floor {
-                break;
-            }
-            let (seq, key) = self.order.pop_front().expect("the front was just seen");
-            self.drop_entry(key, seq);
-        }
+        self.places.drop_oldest(|place| place.seq <= floor);
+        while self
+            .groups
+            .pop_front_if(|group| group.last <= floor)
+            .is_some()
+        {}
         self.floor = self.floor.max(floor);
     }
 
     /// Drops what is above `after`: the log was cut there (rule L2).
     pub(super) fn cut(&mut self, after: Seq) {
-        while let Some((seq, _)) = self.order.back() {
-            if *seq <= after {
-                break;
-            }
-            let (seq, key) = self.order.pop_back().expect("the back was just seen");
-            self.drop_entry(key, seq);
-        }
-    }
-
-    fn drop_entry(&mut self, key: Bytes, seq: Seq) {
-        if let Place::Occupied(mut slot) = self.keys.entry(key)
-            && slot.get_mut().drop_at(seq)
-        {
-            slot.remove();
+        self.places.keep_oldest(|place| place.seq <= after);
+        while let Some(group) = self.groups.pop_back_if(|group| group.last > after) {
+            self.groups.extend(group.prefix_to(after).expect(CHECKED));
         }
     }
 
     /// The newest effect on a key, committed or not: what the head decides by.
-    pub(super) fn newest(&self, key: &[u8]) -> Option<&Entry> {
-        self.keys.get(key)?.newest()
+    pub(super) fn newest(&self, key: &[u8]) -> Option<Entry> {
+        self.back_from(key, Seq::new(u64::MAX)).next()
     }
 
     /// What a read of `key` has to do, given the commit point.
     pub(super) fn key_state(&self, key: &[u8], commit: Seq, now: LogTime) -> KeyState {
-        match self.newest(key) {
+        let mut places = self.places.candidates(key);
+        match places.find(|place| self.key_of(place) == key) {
             None => KeyState::InEngine,
-            Some(entry) if entry.seq > commit => KeyState::WaitFor(entry.seq),
+            Some(place) if place.seq > commit => KeyState::WaitFor(place.seq),
             Some(_) => self.committed(key, commit, now),
         }
     }
 
-    /// The newest committed effect on a key, whatever is pending.
+    /// The newest committed effect on a key, whatever is pending, as a read finds it at a log time.
     pub(super) fn committed(&self, key: &[u8], commit: Seq, now: LogTime) -> KeyState {
-        let effects = self.keys.get(key);
-        effects.map_or(KeyState::InEngine, |effects| effects.state_at(commit, now))
+        let mut entries = self.back_from(key, commit);
+        let Some(newest) = entries.next() else {
+            return KeyState::InEngine;
+        };
+        let mut pieces = match newest.value {
+            NewValue::Gone => return KeyState::Committed(None),
+            NewValue::Whole(value) => {
+                return KeyState::Committed(Some(Row {
+                    value,
+                    version: newest.seq,
+                    ttl: newest.expires.map(|at| at.since(now)),
+                }));
+            }
+            NewValue::Longer(end) => Pieces::new(newest.seq, end, newest.expires, now),
+        };
+        for entry in entries {
+            match entry.value {
+                NewValue::Longer(end) => pieces.follows(entry.seq, end),
+                NewValue::Whole(value) => {
+                    pieces.begins(entry.seq, value);
+                    break;
+                }
+                // Nothing follows a tombstone; whoever puts the pieces together finds out.
+                NewValue::Gone => break,
+            }
+        }
+        KeyState::Pieces(pieces)
     }
 
     /// The newest record above `commit` that touches the range: what a scan waits for.
     pub(super) fn range_wait(&self, range: &KeyRange, commit: Seq) -> Option<Seq> {
         // Only what is pending matters; it is at the back of the queue.
-        self.order
+        self.places
             .iter()
             .rev()
-            .take_while(|(seq, _)| *seq > commit)
-            .find(|(_, key)| range.contains(key))
-            .map(|(seq, _)| *seq)
+            .take_while(|place| place.seq > commit)
+            .find(|place| range.contains(self.key_of(place)))
+            .map(|place| place.seq)
     }
 
     /// What is committed of each key of the range that is here, in key order.
@@ -222,22 +189,66 @@ impl Overlay {
         commit: Seq,
         now: LogTime,
     ) -> Vec<(Bytes, KeyState)> {
-        let inside = self.keys.iter().filter(|(key, _)| range.contains(key));
-        let mut found: Vec<_> = inside
-            .map(|(key, effects)| (key.clone(), effects.state_at(commit, now)))
-            .filter(|(_, state)| *state != KeyState::InEngine)
-            .collect();
-        found.sort_unstable_by(|(one, _), (other, _)| one.cmp(other));
-        found
+        let committed = self.places.iter().take_while(|place| place.seq <= commit);
+        // Places and groups are in the same order: nothing is searched for.
+        let mut groups = self.groups.iter().peekable();
+        let keys = committed.map(|place| {
+            while groups.next_if(|group| group.last < place.seq).is_some() {}
+            match (place.lies, groups.peek()) {
+                (Lies::Logged(at), Some(group)) => group.key_at(at).expect(CHECKED),
+                _ => self.key_of(place),
+            }
+        });
+        let keys: HashSet<&[u8], FixedState> = keys.filter(|key| range.contains(key)).collect();
+        let mut keys = Vec::from_iter(keys);
+        keys.sort_unstable();
+        let state = |key| {
+            (
+                Bytes::copy_from_slice(key),
+                self.committed(key, commit, now),
+            )
+        };
+        keys.into_iter().map(state).collect()
     }
 
     pub(super) fn len(&self) -> usize {
-        self.order.len()
+        self.places.len()
+    }
+
+    /// The effects on a key up to `until`, the newest first.
+    fn back_from(&self, key: &[u8], until: Seq) -> impl Iterator<Item = Entry> {
+        let places = self.places.candidates(key);
+        let places = places.skip_while(move |place| place.seq > until);
+        places.filter_map(move |&Place { seq, lies }| {
+            let effect = match lies {
+                Lies::Decided(no) => self.decided[no as usize].clone(),
+                Lies::Logged(at) => self.group_of(seq).effect_at(at).expect(CHECKED),
+            };
+            (effect.key == key).then_some(Entry {
+                seq,
+                value: effect.value,
+                expires: effect.expires,
+            })
+        })
+    }
+
+    fn key_of(&self, place: &Place) -> &[u8] {
+        match place.lies {
+            Lies::Decided(no) => &self.decided[no as usize].key,
+            Lies::Logged(at) => self.group_of(place.seq).key_at(at).expect(CHECKED),
+        }
+    }
+
+    fn group_of(&self, seq: Seq) -> &Group {
+        &self.groups[self.groups.partition_point(|group| group.last < seq)]
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use catena_proto::op::Outcome;
+    use catena_proto::record::{GroupBuilder, ORIGIN_NONE, Record, SessionChange};
+
     use super::*;
 
     const NOW: LogTime = LogTime::new(100);
@@ -279,7 +290,7 @@ mod tests {
         overlay.cut(Seq::new(1));
         assert_eq!(
             overlay.newest(b"a"),
-            Some(&Entry {
+            Some(Entry {
                 seq: Seq::new(1),
                 value: NewValue::Whole(Bytes::from("1")),
                 expires: None
@@ -288,6 +299,35 @@ mod tests {
         overlay.drop_to(Seq::new(1));
         assert_eq!(overlay.newest(b"a"), None);
         assert_eq!(overlay.len(), 0);
+    }
+
+    #[test]
+    fn effects_are_found_in_their_groups_also_behind_a_cut_through_one() {
+        let group = |first, effects: &[Effect]| {
+            let mut builder = GroupBuilder::new(ORIGIN_NONE, Seq::new(first));
+            for effect in effects {
+                builder.push(&Record {
+                    at: NOW,
+                    request: None,
+                    outcome: Outcome::SessionClosed,
+                    effects: [effect.clone()].into(),
+                    session: SessionChange::None,
+                });
+            }
+            builder.take().expect("records")
+        };
+        let mut overlay = Overlay::default();
+        overlay.take_in(
+            group(1, &[put("a", "1"), put("b", "2"), put("a", "3")]),
+            |_| (),
+        );
+        overlay.cut(Seq::new(2));
+        overlay.add(Seq::new(3), put("c", "4"));
+        overlay.logged(&[group(3, &[put("c", "4")])]);
+        for effect in [put("a", "1"), put("b", "2"), put("c", "4")] {
+            let found = overlay.newest(&effect.key);
+            assert_eq!(found.map(|entry| entry.value), Some(effect.value));
+        }
     }
 
     #[test]

@@ -4,6 +4,8 @@
 
 use std::collections::BTreeMap;
 
+use std::borrow::Cow;
+
 use bytes::Bytes;
 use catena_proto::batch::{Change, ChangeOp};
 use catena_proto::ids::{LogTime, Seq};
@@ -98,9 +100,9 @@ impl PriorRow {
         }
     }
 
-    pub(super) const fn held(&self) -> Held<'_> {
+    pub(super) fn held(&self) -> Held<'_> {
         match &self.value {
-            Some(value) => Held::Whole(value),
+            Some(value) => Held::Whole(Cow::Borrowed(value)),
             None => Held::Long(self.bytes),
         }
     }

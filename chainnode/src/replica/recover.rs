@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, VecDeque};
 use catena_proto::ids::{Origin, Seq};
 use catena_proto::level::Level;
 use catena_proto::message::OriginSpan;
-use catena_proto::record::{Group, ORIGIN_NONE, Record};
+use catena_proto::record::{Group, ORIGIN_NONE};
 use catena_proto::time::Mono;
 
 use super::catch_up::CatchUp;
@@ -65,8 +65,9 @@ impl Replica {
             settings,
             room: Room::of_one_among(1),
             level: Level::NEWEST,
-            started: now,
+            started: recovered.held_since.unwrap_or(now),
             chain: meta.as_ref().map(|m| m.chain.clone()),
+            seat: None,
             chain_at_start: meta.as_ref().map(|m| m.chain.clone()),
             meta_durable: meta.clone(),
             meta,
@@ -113,6 +114,7 @@ impl Replica {
             #[cfg(feature = "mutants")]
             mutant,
         };
+        replica.seat = replica.find_seat();
         replica.take_in_log(recovered, out);
         if let Some(mut meta) = replica.meta.take() {
             replica.give_up_void_data(&mut meta);
@@ -158,10 +160,9 @@ impl Replica {
             self.log = LogWindow::new(log_start, applied, origins, generation);
             for group in &groups {
                 let whole = log::slice(group, self.log.last(), log_end)
-                    .filter(|g| g.first == self.log.last().next())
-                    .and_then(|g| Some((g.decode().ok()?, g)));
+                    .filter(|g| g.first == self.log.last().next() && g.check().is_ok());
                 match whole {
-                    Some((records, group)) => self.take_in(group, records),
+                    Some(group) => self.take_in(group),
                     None => break,
                 }
             }
@@ -194,15 +195,12 @@ impl Replica {
         }
     }
 
-    /// Adds a decoded group to the end of the log, the overlay and the sessions.
-    pub(super) fn take_in(&mut self, group: Group, records: Vec<(Seq, Record)>) {
-        for (seq, record) in records {
-            self.sessions.add(seq, &record);
-            self.clock.saw(record.at);
-            for effect in record.effects {
-                self.overlay.add(seq, effect);
-            }
-        }
+    /// Adds a checked group to the end of the log, the overlay and the sessions.
+    pub(super) fn take_in(&mut self, group: Group) {
+        self.overlay.take_in(group.clone(), |record| {
+            self.sessions.add(record.seq, record.header);
+            self.clock.saw(record.header.at);
+        });
         self.log.append(group);
     }
 
@@ -231,5 +229,36 @@ impl Replica {
             origin,
             generation: self.log.generation(),
         });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use catena_proto::ids::Epoch;
+    use catena_proto::limits::LEASE_MAX;
+
+    use super::*;
+    use crate::stage::{World, execute};
+
+    #[test]
+    fn who_is_not_sure_is_in_debt_from_the_moment_it_holds_its_folder() {
+        let mut world = World::default();
+        for line in ["nodes 1,2", "chain 1,2", "run 1000"] {
+            execute(&mut world, line).expect("a command");
+        }
+        let before = world.nodes[&1].replica.as_ref().expect("it runs");
+        let mut meta = before.meta.clone().expect("it has a config");
+        meta.paid = Epoch::ZERO;
+        let (held, now) = (Mono::from_millis(5_000), Mono::from_millis(6_000));
+        for (held_since, from) in [(Some(held), held), (None, now)] {
+            let found = Recovered {
+                held_since,
+                meta: Some(meta.clone()),
+                ..Recovered::default()
+            };
+            let out = &mut Outputs::default();
+            let replica = Replica::recover(before.id, before.settings, found, now, out);
+            assert_eq!(replica.debts.next_end(), Some(from.plus(LEASE_MAX)));
+        }
     }
 }

@@ -9,12 +9,50 @@ use catena_proto::ids::{LogTime, Seq, SessionId, SlotNo};
 use catena_proto::limits;
 use catena_proto::message::{SessionState, SlotState};
 use catena_proto::op::RequestId;
-use catena_proto::record::{Record, SessionChange};
+use catena_proto::record::{Header, SessionChange};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Session {
     used: LogTime,
-    slots: BTreeMap<SlotNo, SlotState>,
+    slots: Slots,
+}
+
+/// The slots of a session that hold a result, in order.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+struct Slots(Vec<SlotState>);
+
+impl Slots {
+    fn len(&self) -> usize {
+        self.0.len()
+    }
+
+    /// Clients use their slots from the first one on, so as a rule a slot's number is its place.
+    fn find(&self, slot: SlotNo) -> Result<usize, usize> {
+        let usual = usize::from(slot.get());
+        match self.0.get(usual) {
+            Some(state) if state.slot == slot => Ok(usual),
+            _ => self.0.binary_search_by_key(&slot, |state| state.slot),
+        }
+    }
+
+    fn get(&self, slot: SlotNo) -> Option<&SlotState> {
+        self.find(slot).ok().map(|at| &self.0[at])
+    }
+
+    /// Returns what the slot held before.
+    fn set(&mut self, state: SlotState) -> Option<SlotState> {
+        match self.find(state.slot) {
+            Ok(at) => Some(std::mem::replace(&mut self.0[at], state)),
+            Err(at) => {
+                self.0.insert(at, state);
+                None
+            }
+        }
+    }
+
+    fn remove(&mut self, slot: SlotNo) -> Option<SlotState> {
+        self.find(slot).ok().map(|at| self.0.remove(at))
+    }
 }
 
 /// How to take one record back.
@@ -57,7 +95,10 @@ impl Sessions {
         let open: BTreeMap<SessionId, Session> = states
             .into_iter()
             .map(|s| {
-                let slots = s.slots.into_iter().map(|slot| (slot.slot, slot)).collect();
+                let mut slots = Slots::default();
+                for state in s.slots {
+                    slots.set(state);
+                }
                 (
                     s.session,
                     Session {
@@ -82,7 +123,7 @@ impl Sessions {
         let Some(session) = self.open.get(&request.session) else {
             return Seen::UnknownSession;
         };
-        match session.slots.get(&request.slot) {
+        match session.slots.get(request.slot) {
             Some(done) if done.no == request.no => Seen::Done(*done),
             Some(done) if done.no > request.no => Seen::Superseded,
             _ => Seen::New,
@@ -93,7 +134,7 @@ impl Sessions {
     pub(super) fn lacks_room_for(&self, request: RequestId, max: usize) -> bool {
         let held = |table: &Self| {
             let session = table.open.get(&request.session);
-            session.is_some_and(|s| s.slots.contains_key(&request.slot))
+            session.is_some_and(|s| s.slots.get(request.slot).is_some())
         };
         // The search is for the few that come near the limit.
         self.slots_used >= max && !held(self)
@@ -104,7 +145,8 @@ impl Sessions {
     }
 
     /// Takes a record in, the newest so far.
-    pub(super) fn add(&mut self, seq: Seq, record: &Record) {
+    pub(super) fn add(&mut self, seq: Seq, record: impl Into<Header>) {
+        let record: Header = record.into();
         if let Some(request) = record.request
             && let Some(session) = self.open.get_mut(&request.session)
         {
@@ -114,7 +156,7 @@ impl Sessions {
                 seq,
                 outcome: record.outcome,
             };
-            let before = session.slots.insert(request.slot, state);
+            let before = session.slots.set(state);
             self.slots_used += usize::from(before.is_none());
             let used = std::mem::replace(&mut session.used, record.at);
             let undo = Undo::Slot {
@@ -133,7 +175,7 @@ impl Sessions {
                     id,
                     Session {
                         used: record.at,
-                        slots: BTreeMap::new(),
+                        slots: Slots::default(),
                     },
                 );
                 self.undo.push_back((seq, Undo::Opened(id)));
@@ -160,10 +202,10 @@ impl Sessions {
                     if let Some(session) = self.open.get_mut(&session) {
                         session.used = used;
                         match before {
-                            Some(state) => session.slots.insert(slot, state),
+                            Some(state) => session.slots.set(state),
                             None => {
                                 self.slots_used -= 1;
-                                session.slots.remove(&slot)
+                                session.slots.remove(slot)
                             }
                         };
                     }
@@ -202,6 +244,7 @@ mod tests {
     use super::*;
     use catena_proto::ids::RequestNo;
     use catena_proto::op::Outcome;
+    use catena_proto::record::Record;
 
     fn request(no: u64) -> RequestId {
         RequestId {

@@ -310,28 +310,23 @@ impl Replica {
             if group.last <= self.log.last() {
                 continue;
             }
-            let records = match group.decode() {
-                Ok(records) if group.first == self.log.last().next() => records,
-                found => {
-                    let why = match found {
-                        Ok(_) => format!(
-                            "records from {} on do not follow {}",
-                            group.first,
-                            self.log.last()
-                        ),
-                        Err(error) => error.to_string(),
-                    };
-                    out.events.push(Event::PeerRefused { from, why });
-                    self.up = None;
-                    return self.send(from, Body::Unlink { link: forward.link }, out);
-                }
+            let (first, last) = (group.first, self.log.last());
+            let refused = match group.check() {
+                Ok(()) if first == last.next() => None,
+                Ok(()) => Some(format!("records from {first} on do not follow {last}")),
+                Err(error) => Some(error.to_string()),
             };
+            if let Some(why) = refused {
+                out.events.push(Event::PeerRefused { from, why });
+                self.up = None;
+                return self.send(from, Body::Unlink { link: forward.link }, out);
+            }
             if let Some(up) = &mut self.up {
                 up.unsaid_bytes += group.weight();
             }
             self.catch_up.records(group.weight(), group.last);
             out.persist.push(Persist::Append(group.clone()));
-            self.take_in(group, records);
+            self.take_in(group);
         }
         if let Some(up) = &mut self.up {
             up.watermark = up.watermark.max(forward.watermark);
@@ -386,9 +381,8 @@ impl Replica {
         }
         // The window stays shut while the engine lags: memory is bounded by what the sender may send. What is not
         // committed is no lag, and has to come: it may take all of it to reach the barrier, and nothing is committed before.
-        let unapplied = self.log.bytes_after(self.state.applied);
-        let lag = unapplied.saturating_sub(self.log.bytes_after(commit));
-        let received = match lag > 2 * self.room.pending {
+        let lag_max = 2 * self.room.pending;
+        let received = match self.log.exceeds(self.state.applied, commit, lag_max) {
             true => up.sent_received,
             false => received,
         };

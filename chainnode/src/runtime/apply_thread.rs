@@ -20,11 +20,12 @@ use rustix::thread::gettid;
 use super::clock;
 use super::expiry;
 use super::inbox::Inbox;
+use super::newest_rows::NewestRows;
 use super::shared::{Fatal, Shared, Work};
 use crate::engine::{
     Batch, EngineError, Progress, RowChange, ScanProgress, SessionRowChange, SlotRow, StoredRow,
 };
-use crate::replica::{self, Apply, ByKey, Input, StateProgress};
+use crate::replica::{self, Apply, Input, StateProgress};
 
 /// Something for the engine.
 #[derive(Debug)]
@@ -87,7 +88,7 @@ pub(crate) struct ApplyThread {
 /// Records of one shard that become one batch.
 #[derive(Default)]
 struct Gathered {
-    rows: ByKey<(Seq, Option<StoredRow>)>,
+    rows: NewestRows,
     /// Rows whose value cannot be known here, with the newest record about them.
     unknown: BTreeMap<Bytes, Seq>,
     used: HashMap<SessionId, LogTime, FixedState>,
@@ -95,6 +96,21 @@ struct Gathered {
     sessions: Vec<SessionRowChange>,
     bytes: usize,
     merge: bool,
+}
+
+impl Gathered {
+    fn with_room_for(work: &[ApplyWork]) -> Self {
+        /// About as many small rows fill a batch.
+        const ROWS_MAX: u64 = 32 << 10;
+        let records = work.iter().map(|item| match &item.apply {
+            Apply::Groups { groups, .. } => groups.iter().map(Group::count).sum(),
+            Apply::Wipe | Apply::Page { .. } => 0,
+        });
+        Self {
+            rows: NewestRows::with_capacity(records.sum::<u64>().min(ROWS_MAX) as usize),
+            ..Self::default()
+        }
+    }
 }
 
 impl ApplyThread {
@@ -171,7 +187,7 @@ impl ApplyThread {
             by_shard.entry(item.shard).or_default().push(item);
         }
         for (shard, items) in by_shard {
-            let mut gathered = Gathered::default();
+            let mut gathered = Gathered::with_room_for(&items);
             for ApplyWork { range, apply, .. } in items {
                 match apply {
                     Apply::Groups {
@@ -225,14 +241,19 @@ impl ApplyThread {
             into.merge = merge;
         }
         into.bytes += group.weight();
-        // The group was decoded when it entered the log: it is whole.
-        for (seq, record) in group.decode().unwrap_or_default() {
-            for effect in record.effects {
+        // The group was checked when it entered the log: it is whole.
+        let mut log_time = LogTime::ZERO;
+        for view in group.views() {
+            let (seq, record) = (view.seq, view.header);
+            for effect in view.effects() {
                 let earlier = &self.shared.watches.earlier;
                 // After a copy the engine may be past this record: what it holds is not what was replaced.
-                if !merge && earlier.is_wanted(shard, &effect.key) {
-                    let row = match into.rows.get(&effect.key) {
-                        Some((_, row)) => Ok(row.clone()),
+                if !merge
+                    && earlier.is_wanted(shard, &effect.key)
+                    && !into.unknown.contains_key(&effect.key)
+                {
+                    let row = match into.rows.get_mut(&effect.key) {
+                        Some(change) => Ok(change.row.clone()),
                         None => self.shared.engine.get(&effect.key),
                     };
                     // What cannot be read is not known; whoever reads the key finds the damage.
@@ -254,7 +275,8 @@ impl ApplyThread {
                     expires: effect.expires,
                 });
                 into.unknown.remove(&effect.key);
-                into.rows.insert(effect.key, (seq, row));
+                let key = effect.key;
+                into.rows.set(RowChange { key, row, seq });
             }
             if let Some(request) = record.request {
                 into.used.insert(request.session, record.at);
@@ -278,12 +300,13 @@ impl ApplyThread {
                     into.sessions.push(SessionRowChange::Closed(id));
                 }
             }
-            let progress = self.progress.entry(shard).or_default();
-            progress.applied = seq;
-            progress.applied_origin = Some(group.origin);
-            progress.log_time = progress.log_time.max(record.at);
-            progress.merge_until = merge_until;
+            log_time = log_time.max(record.at);
         }
+        let progress = self.progress.entry(shard).or_default();
+        progress.applied = group.last;
+        progress.applied_origin = Some(group.origin);
+        progress.log_time = progress.log_time.max(log_time);
+        progress.merge_until = merge_until;
         Ok(())
     }
 
@@ -300,13 +323,13 @@ impl ApplyThread {
             *newest = seq;
             return Ok(None);
         }
-        let row = match into.rows.get_mut(key) {
+        let row = match into.rows.get_mut(key).map(|change| &mut change.row) {
             // Taken out, so that nobody else holds it and it grows in place.
-            Some((_, Some(row))) if row.version == end.base => {
+            Some(Some(row)) if row.version == end.base => {
                 into.bytes += end.suffix.len();
                 Some((std::mem::take(&mut row.value), row.version))
             }
-            Some((_, row)) => row.as_ref().map(|row| (row.value.clone(), row.version)),
+            Some(row) => row.as_ref().map(|row| (row.value.clone(), row.version)),
             None => match self.shared.engine.get(key) {
                 Ok(row) => {
                     into.bytes += end.bytes();
@@ -334,7 +357,6 @@ impl ApplyThread {
 
     fn cannot_know(&self, key: &Bytes, seq: Seq, why: &EngineError, into: &mut Gathered) {
         tracing::error!(%why, "what an addition was made to is not there: the row has to come from a fellow");
-        into.rows.remove(key);
         into.unknown.insert(key.clone(), seq);
         self.shared.repairs.suspect(why);
     }
@@ -353,12 +375,10 @@ impl ApplyThread {
                 .map(|(id, at)| SessionRowChange::Used(id, at)),
         );
         sessions.extend(gathered.slots.into_values().map(SessionRowChange::Slot));
-        let rows = gathered.rows.into_iter();
-        let mut rows: Vec<RowChange> = rows
-            .map(|(key, (seq, row))| RowChange { key, row, seq })
-            .collect();
-        // Neighbours find their places in the engine faster one after the other.
-        rows.sort_unstable_by(|one, other| one.key.cmp(&other.key));
+        let mut rows = gathered.rows.into_rows();
+        if !gathered.unknown.is_empty() {
+            rows.retain(|change| !gathered.unknown.contains_key(&change.key));
+        }
         self.unflushed_bytes += gathered.bytes;
         let batch = Batch {
             rows,

@@ -1,9 +1,11 @@
 //! The one clock of a node (rule R2).
 
+use std::pin::Pin;
 use std::time::Duration;
 
 use catena_proto::time::Mono;
 use rustix::time::{ClockId, clock_gettime};
+use tokio::time::{Instant, Sleep};
 
 /// `CLOCK_BOOTTIME`: monotonic, and it counts suspend.
 pub(crate) fn now() -> Mono {
@@ -22,6 +24,34 @@ pub(crate) fn until(at: Mono) -> Duration {
 pub(crate) fn until_next(span: Duration) -> Duration {
     let now = now();
     now.next(span).since(now)
+}
+
+/// One timer for a task that waits thousands of times a second: setting one anew each time would wake the runtime.
+pub(crate) struct Alarm {
+    sleep: Pin<Box<Sleep>>,
+    set_to: Option<Mono>,
+}
+
+impl Alarm {
+    pub(crate) fn new() -> Self {
+        Self {
+            sleep: Box::pin(tokio::time::sleep(Duration::ZERO)),
+            set_to: None,
+        }
+    }
+
+    /// Resolves at `latest`, or at an earlier moment that was asked for before; never for `None`. Cancel-safe.
+    pub(crate) async fn rings_by(&mut self, latest: Option<Mono>) {
+        let Some(latest) = latest else {
+            return std::future::pending().await;
+        };
+        if self.set_to.is_none_or(|at| latest < at) {
+            self.set_to = Some(latest);
+            self.sleep.as_mut().reset(Instant::now() + until(latest));
+        }
+        self.sleep.as_mut().await;
+        self.set_to = None;
+    }
 }
 
 /// The wall clock in milliseconds since 1970: for people and for names that should not repeat, never for the protocol.

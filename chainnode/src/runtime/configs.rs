@@ -24,10 +24,13 @@ use super::report::cut;
 use super::shared::{Shared, Work};
 use super::switch::Mode;
 use crate::replica::Input;
+use crate::testimony::Testimony;
 
 /// How often the store is looked at while no master is connected, and while a shard is being created.
 const POLL_EVERY: Duration = Duration::from_secs(1);
 const POLL_CREATING_EVERY: Duration = Duration::from_millis(100);
+/// Beside the configs, while the node waits for restored masters: the generation that they go on beyond.
+const TESTIMONY_FILE: &str = "testimony";
 /// A delta that makes the state inconsistent is taken apart to find the item; a larger one is refused as a whole.
 const TAKEN_APART_ITEMS_MAX: usize = 1_000;
 
@@ -43,6 +46,22 @@ pub(crate) fn newest_on_disk(folder: &Path, cluster: ClusterId) -> Option<Cluste
         }
     }
     None
+}
+
+/// What the process before had promised to restored masters, unless the config that is `held` is theirs.
+pub(crate) fn testimony_on_disk(folder: &Path, held: ConfigPosition) -> Testimony {
+    let (now, mut testimony) = (clock::now(), Testimony::default());
+    if let Ok(text) = std::fs::read_to_string(folder.join(TESTIMONY_FILE)) {
+        // A damaged one admits nothing, until masters ask anew or its time is over.
+        testimony.give(now, Generation::new(text.parse().unwrap_or(u64::MAX)));
+        testimony.took(now, held);
+    }
+    testimony
+}
+
+fn keep_testimony(folder: &Path, beyond: Generation) -> std::io::Result<()> {
+    std::fs::create_dir_all(folder)?;
+    replace(folder, TESTIMONY_FILE, beyond.get().to_string().as_bytes())
 }
 
 /// Names of the kept configs, oldest first.
@@ -219,8 +238,9 @@ impl Acceptor {
 
     /// Tells restored masters what this node holds, with the chains that a replica or a fellow knows better. From then on
     /// it takes no config of the masters before. Blocks while another config is being taken.
-    pub(crate) fn testify(&self, beyond: Generation) -> Box<ClusterConfig> {
+    pub(crate) fn testify(&self, beyond: Generation) -> std::io::Result<Box<ClusterConfig>> {
         let _one_at_a_time = self.gate.lock();
+        keep_testimony(&self.folder, beyond)?;
         // First: what a replica hears of a fellow meanwhile is told as well, or not taken.
         self.shared.testimony.lock().give(clock::now(), beyond);
         let mut config = (*self.shared.config()).clone();
@@ -228,13 +248,12 @@ impl Acceptor {
             let replica = replica.replica.read();
             if let (Some(told), Some(newest)) =
                 (config.chains.get_mut(shard), replica.newest_config())
+                && newest.epoch > told.epoch
             {
-                if newest.epoch > told.epoch {
-                    newest.clone_into(told);
-                }
+                newest.clone_into(told);
             }
         }
-        Box::new(config)
+        Ok(Box::new(config))
     }
 
     fn check_testimony(&self, offered: ConfigPosition) -> Result<(), AcceptError> {
@@ -293,7 +312,15 @@ impl Acceptor {
             .map_err(AcceptError::Keep)?;
         tracing::info!(version = %next.position.version, source, "config accepted");
         *self.shared.config_source.lock() = source;
-        self.shared.testimony.lock().took(next.position);
+        if self
+            .shared
+            .testimony
+            .lock()
+            .took(clock::now(), next.position)
+        {
+            // One that stays means nothing beside a newer config.
+            let _ = std::fs::remove_file(self.folder.join(TESTIMONY_FILE));
+        }
         let next = Arc::new(next);
         *self.shared.config.write() = Arc::clone(&next);
         if self.shared.switch.is_off() {
@@ -397,4 +424,26 @@ fn judge(
     let verdicts = one_by_one.collect();
     next.position = delta.to;
     Ok((next, verdicts))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_restored_masters_were_told_binds_the_next_start_too() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let of = |generation| ConfigPosition {
+            generation: Generation::new(generation),
+            ..ConfigPosition::default()
+        };
+        let now = clock::now();
+        assert!(testimony_on_disk(folder.path(), of(1)).admits(now, of(2)));
+        keep_testimony(folder.path(), Generation::new(50)).expect("it is written");
+        assert!(!testimony_on_disk(folder.path(), of(1)).admits(now, of(2)));
+        assert_eq!(
+            testimony_on_disk(folder.path(), of(51)),
+            Testimony::default()
+        );
+    }
 }

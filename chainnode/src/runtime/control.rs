@@ -334,7 +334,16 @@ impl Session<'_> {
             Ok(pushed) => pushed,
             Err(why) => return Some(Ended::Senseless(format!("a frame is refused: {why}"))),
         };
-        self.heard = clock::now();
+        let now = clock::now();
+        if matches!(pushed, Pushed::Delta(_)) {
+            // They have thawed.
+            self.telling = None;
+        }
+        if self.telling.is_some() && now.since(self.heard) >= SILENCE {
+            // Its word may have run out: on a new subscription it is asked again.
+            return Some(Ended::Lost("this node stood still".to_owned()));
+        }
+        self.heard = now;
         let shared = &self.control.shared;
         if self.telling.is_some() {
             shared.testimony.lock().renew(self.heard);
@@ -370,8 +379,13 @@ impl Session<'_> {
         let acceptor = Arc::clone(&self.control.acceptor);
         let frames = self.frames.clone();
         self.telling = Some(tokio::task::spawn_blocking(move || {
-            // A full queue is no loss: it asks again.
-            let _ = frames.try_send(NodeFrame::Held(acceptor.testify(beyond)).into());
+            match acceptor.testify(beyond) {
+                // A full queue is no loss: it asks again.
+                Ok(held) => drop(frames.try_send(NodeFrame::Held(held).into())),
+                Err(why) => {
+                    tracing::warn!(%why, "the folder cannot be written: restored masters are told nothing")
+                }
+            }
         }));
     }
 

@@ -5,7 +5,7 @@
 //! It runs among the tasks that read and write the sockets, so that a message
 //! finds its way from one to the other without waking a thread.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::Poll;
@@ -15,9 +15,10 @@ use catena_proto::config::{ChainConfig, ClusterConfig};
 use catena_proto::ids::{NodeId, ShardId};
 use catena_proto::message::{Body, Message};
 use catena_proto::time::Mono;
+use foldhash::fast::FixedState;
 
 use super::apply_thread::{ApplyQueue, ApplyWork};
-use super::clock;
+use super::clock::{self, Alarm};
 use super::company::Company;
 use super::expiry;
 use super::fellows;
@@ -38,7 +39,7 @@ pub(crate) struct Driver {
     tokio: tokio::runtime::Handle,
     timers: BTreeSet<(Mono, ShardId, Timer)>,
     armed: BTreeMap<(ShardId, Timer), Mono>,
-    shards: BTreeMap<ShardId, Arc<Shard>>,
+    shards: HashMap<ShardId, Arc<Shard>, FixedState>,
     /// Requests that wait to share a group.
     company: Company,
     /// Which replicas copy a state now.
@@ -84,7 +85,7 @@ impl Driver {
             tokio,
             timers: BTreeSet::new(),
             armed: BTreeMap::new(),
-            shards: BTreeMap::new(),
+            shards: HashMap::default(),
             company: Company::default(),
             turns: Turns::default(),
             leaving: Leaving::default(),
@@ -102,9 +103,9 @@ impl Driver {
         self.on_config(&config);
         self.hand_out();
         let shared = Arc::clone(&self.shared);
-        let mut taken = Vec::new();
+        let (mut taken, mut alarm) = (Vec::new(), Alarm::new());
         loop {
-            self.wait().await;
+            self.wait(&mut alarm).await;
             if !shared.inbox.take(&mut taken, Some(Duration::ZERO)) {
                 break;
             }
@@ -123,6 +124,11 @@ impl Driver {
                         }
                     }
                     Work::Input { shard, input } => self.step(shard, input),
+                    Work::Inputs(inputs) => {
+                        for (shard, input) in inputs {
+                            self.step(shard, input);
+                        }
+                    }
                     Work::LinkLost { to } => self.step_all(|| Input::LinkLost { to }),
                     Work::Config(config) => self.on_config(&config),
                     Work::ReadOnly(read_only) => {
@@ -152,13 +158,13 @@ impl Driver {
     }
 
     /// Waits for work or a timer.
-    async fn wait(&self) {
-        let fills = self.shared.inbox.fills();
+    async fn wait(&self, alarm: &mut Alarm) {
         let timer = self.timers.first().map(|(at, ..)| *at);
-        match timer.into_iter().chain(self.company.next_at()).min() {
-            // Either way there is something to look at.
-            Some(next) => drop(tokio::time::timeout(clock::until(next), fills).await),
-            None => fills.await,
+        let next = timer.into_iter().chain(self.company.next_at()).min();
+        tokio::select! {
+            biased;
+            () = self.shared.inbox.fills() => {}
+            () = alarm.rings_by(next) => {}
         }
         others_first().await;
     }
@@ -197,13 +203,11 @@ impl Driver {
     fn start(&mut self, shard: ShardId, recovered: Recovered) {
         let id = self.shared.me.identity(shard);
         let settings = self.shared.replica_settings();
-        let mut out = std::mem::take(&mut self.round.out);
-        let replica = Replica::recover(id, settings, recovered, clock::now(), &mut out);
+        let replica = Replica::recover(id, settings, recovered, clock::now(), &mut self.round.out);
         let held = Arc::new(Shard::new(shard, replica));
         self.shared.shards.write().insert(shard, Arc::clone(&held));
         self.shards.insert(shard, held);
-        self.collect(shard, &mut out);
-        self.round.out = out;
+        self.collect(shard);
     }
 
     /// Every chain config goes through the replica's own acceptance (C1), whatever its source.
@@ -241,7 +245,7 @@ impl Driver {
     }
 
     fn step(&mut self, id: ShardId, input: Input) {
-        let Some(shard) = self.shards.get(&id).cloned() else {
+        let Some(shard) = self.shards.get(&id) else {
             // A fellow may know of a shard that this node has not heard of: nothing is lost.
             if let Input::Requests(requests) = input {
                 let refusal = crate::replica::Refusal::NotInCharge { shard: id };
@@ -252,7 +256,6 @@ impl Driver {
             }
             return;
         };
-        let mut out = std::mem::take(&mut self.round.out);
         let (moved, commit) = {
             let mut replica = shard.replica.write();
             if self.is_old_news(&replica, &input) {
@@ -260,7 +263,7 @@ impl Driver {
             }
             let mark = |r: &Replica| (r.commit(), r.chain().map(|c| c.epoch));
             let (before, last) = (mark(&replica), replica.last());
-            replica.step(clock::now(), input, &mut out);
+            replica.step(clock::now(), input, &mut self.round.out);
             // A log that is cut may never commit what a read waits for.
             let moved = mark(&replica) != before || replica.last() < last;
             (moved, replica.commit())
@@ -268,8 +271,7 @@ impl Driver {
         if moved && shard.moved.receiver_count() > 0 {
             shard.moved.send_replace(commit);
         }
-        self.collect(id, &mut out);
-        self.round.out = out;
+        self.collect(id);
     }
 
     /// Whoever has told restored masters what it holds hears no news of the masters before (DESIGN §4.1). Looked at while
@@ -285,8 +287,9 @@ impl Driver {
     }
 
     /// Sorts a step's outputs by where they go.
-    fn collect(&mut self, id: ShardId, out: &mut Outputs) {
+    fn collect(&mut self, id: ShardId) {
         let round = &mut self.round;
+        let out = &mut round.out;
         round
             .log
             .extend(out.persist.drain(..).map(|p| LogWork::Persist(id, p)));
@@ -406,8 +409,10 @@ impl Driver {
             self.renew_fellows();
         }
         let round = &mut self.round;
-        for (to, messages) in std::mem::take(&mut round.messages) {
-            self.links.send(to, messages);
+        for (to, messages) in &mut round.messages {
+            if !messages.is_empty() {
+                self.links.send(*to, take_all(messages));
+            }
         }
         if !round.log.is_empty() {
             self.log.push(take_all(&mut round.log));

@@ -35,9 +35,9 @@ impl Tally {
         self.reads.add(count, took);
     }
 
-    /// A write was answered.
-    pub(crate) fn wrote(&self, took: Duration) {
-        self.writes.add(1, took);
+    /// Writes were answered.
+    pub(crate) fn wrote(&self, count: u64, took: Duration) {
+        self.writes.add(count, took);
     }
 
     /// A request was refused. It counts if the fault lies here, and not with the request or its route.

@@ -4,7 +4,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use futures::task::AtomicWaker;
-use parking_lot::{Condvar, Mutex};
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 /// A queue whose only consumer swaps the whole of it out.
 #[derive(Debug)]
@@ -45,24 +45,25 @@ impl<T> Inbox<T> {
 
     /// Adds work that may be refused.
     pub(crate) fn offer(&self, item: T, weight: usize) -> Result<(), Full<T>> {
-        let mut queue = self.queue.lock();
+        let queue = self.queue.lock();
         if queue.weight.saturating_add(weight) > self.weight_max && !queue.items.is_empty() {
             return Err(Full(item));
         }
-        self.add(&mut queue, item, weight);
+        self.add(queue, item, weight);
         Ok(())
     }
 
     /// Adds work that is bounded elsewhere (completions of what this side asked for).
     pub(crate) fn push(&self, item: T) {
-        let mut queue = self.queue.lock();
-        self.add(&mut queue, item, 0);
+        self.add(self.queue.lock(), item, 0);
     }
 
-    fn add(&self, queue: &mut Queue<T>, item: T, weight: usize) {
+    fn add(&self, mut queue: MutexGuard<'_, Queue<T>>, item: T, weight: usize) {
         let was_empty = queue.items.is_empty();
         queue.items.push(item);
         queue.weight += weight;
+        // Who is woken may take this very core, and would find the lock held.
+        drop(queue);
         if was_empty {
             self.filled.notify_one();
             self.waker.wake();
@@ -75,6 +76,7 @@ impl<T> Inbox<T> {
         let mut queue = self.queue.lock();
         if queue.items.is_empty() && !queue.closed {
             match patience {
+                Some(Duration::ZERO) => {}
                 Some(patience) => {
                     let _ = self.filled.wait_for(&mut queue, patience);
                 }

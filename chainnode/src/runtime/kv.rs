@@ -127,7 +127,7 @@ impl KvService {
             match reply.map(|reply| reply.map(|reply| (reply.result, reply.found))) {
                 Ok(Ok((Ok(outcome), found))) => {
                     self.shared.metrics.writes.inc();
-                    self.shared.tally.wrote(clock::now().since(began));
+                    self.shared.tally.wrote(1, clock::now().since(began));
                     return Ok((outcome, found));
                 }
                 Ok(Ok((Err(ReplicaRefusal::ReadAgain), _))) => {}

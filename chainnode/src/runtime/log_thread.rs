@@ -77,7 +77,7 @@ const TRIM_EVERY: Duration = Duration::from_secs(1);
 const SPARE_NAME: &str = "spare.new";
 /// Where segments last no longer than this, large groups make them, each of which hides what its sync costs; the zeros
 /// of a filled one would be a third of all that the disk has to write.
-const USED_FAST: Duration = Duration::from_secs(4);
+const USED_FAST: Duration = Duration::from_secs(1);
 /// Room that writes leave free, so that what is under way still finds its way into the state, and a start its files:
 /// an engine that meets a full disk stops for good. It is this part of a disk, and never more than the second figure.
 const RESERVED_PART: u64 = 16;
@@ -160,8 +160,8 @@ impl LogThread {
     }
 
     fn tell(&self, told: Vec<(ShardId, Input)>) {
-        for (shard, input) in told {
-            self.shared.inbox.push(Work::Input { shard, input });
+        if !told.is_empty() {
+            self.shared.inbox.push(Work::Inputs(told));
         }
     }
 

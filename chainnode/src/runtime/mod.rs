@@ -39,6 +39,7 @@ mod log_thread;
 mod masters;
 mod measure;
 mod metrics;
+mod newest_rows;
 mod node;
 mod opening;
 mod pages;

@@ -49,6 +49,9 @@ use crate::node_log::{Found, NodeLog};
 
 /// How long a stopping node waits for its threads and connections.
 const STOP_WITHIN: Duration = Duration::from_secs(5);
+/// A frame of a pipe, or a usual one of a link, is one frame of HTTP/2: each of those is a write to the socket.
+const HTTP2_FRAME_BYTES: u32 = limits::PIPE_FRAME_BYTES_MAX as u32;
+
 /// What a node is started with; everything else is a setting of the cluster.
 #[derive(Clone, Debug)]
 pub struct NodeConfig {
@@ -161,6 +164,8 @@ impl Node {
     /// [`StartError`]; nothing was changed that a later start would miss.
     pub async fn start(config: NodeConfig) -> Result<RunningNode, StartError> {
         let mut folder = take_folder(&config).await?;
+        // R4: the process before is gone, and its promises run out while this one reads its log.
+        let started = clock::now();
         let store = config
             .snapshot_store
             .as_deref()
@@ -181,7 +186,6 @@ impl Node {
         };
         tracing::info!(node = %me.node, disk = %me.disk, incarnation = %me.incarnation, %addr, "starting");
         let engine = open_engine(&folder, config.engine, &found)?;
-        let started = clock::now();
         let log_dir = folder.log_dir();
         let (alive, gone) = mpsc::channel(1);
         let shared = Arc::new(Shared::new(
@@ -198,6 +202,8 @@ impl Node {
         ));
         *shared.config_source.lock() = first.1;
         let config_dir = shared.held.folder.config_dir();
+        *shared.testimony.lock() =
+            configs::testimony_on_disk(&config_dir, shared.config().position);
         let (shards, mut threads) = start_threads(&shared, &engine, log, &found)?;
         drop(engine);
         tracing::info!(shards, "recovered");
@@ -347,7 +353,8 @@ fn start_threads(
         }
         let kept = witness::read(&shared.held.folder.epochs_dir(), shard);
         let known = kept.as_ref().map(|meta| meta.chain.epoch);
-        let replica = recover_shard(engine, &log, found, shard, kept)?;
+        let mut replica = recover_shard(engine, &log, found, shard, kept)?;
+        replica.held_since = Some(shared.started);
         // The process before may have ended between the log and the copy.
         let newer = replica.meta.iter().find(|m| Some(m.chain.epoch) > known);
         if let Some(meta) = newer {
@@ -429,6 +436,7 @@ async fn serve(
     let mut server = tonic::transport::Server::builder()
         .initial_stream_window_size(WINDOW_BYTES)
         .initial_connection_window_size(WINDOW_BYTES)
+        .max_frame_size(HTTP2_FRAME_BYTES)
         .max_concurrent_streams(STREAMS_MAX)
         .http2_keepalive_interval(Some(Duration::from_secs(10)))
         .http2_keepalive_timeout(Some(Duration::from_secs(10)));

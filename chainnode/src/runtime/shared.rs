@@ -115,6 +115,8 @@ pub(crate) enum Work {
         shard: ShardId,
         input: crate::replica::Input,
     },
+    /// Inputs for several replicas, which are to share a round.
+    Inputs(Vec<(ShardId, crate::replica::Input)>),
     /// The stream to a fellow broke.
     LinkLost { to: NodeId },
     /// A newer cluster config was accepted by the node.

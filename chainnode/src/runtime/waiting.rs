@@ -15,7 +15,7 @@ pub(crate) struct Waiting {
     /// When it came.
     pub(crate) since: Mono,
     /// For writes that are decided by the key's row, in case it was read too early.
-    pub(crate) again: Option<(Option<RequestId>, Command, Mono)>,
+    pub(crate) again: Option<Box<(Option<RequestId>, Command, Mono)>>,
 }
 
 /// Writes by number. A number is used once, so that an answer never meets another write.

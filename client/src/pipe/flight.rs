@@ -22,6 +22,9 @@ use crate::plan::retry::Trouble;
 /// Bits of a request's name that name its cell; the rest count the cell's uses.
 const CELL_BITS: u32 = 16;
 
+/// Beyond so many requests a frame gains nothing, and a connection that stalls would hold up all of them.
+const GATHERED_MAX: usize = 256;
+
 /// Whether the connection takes requests.
 #[derive(Clone, Debug)]
 enum Phase {
@@ -248,6 +251,14 @@ impl Flight {
         !self.queue.is_empty()
     }
 
+    /// Whether more should join what waits, where other connections could take it.
+    pub(crate) fn frame_has_room(&self) -> bool {
+        let under_way = self.cells.len() - self.vacant.len();
+        self.queue.len() < GATHERED_MAX
+            && self.queue_bytes < limits::PIPE_FRAME_BYTES_MAX / 2
+            && under_way < self.in_flight_max / 2
+    }
+
     /// The one to wake after a request was submitted.
     pub(crate) const fn take_writer(&mut self) -> Option<Waker> {
         self.writer.take()
@@ -330,7 +341,10 @@ fn finish(cell: &mut Cell, result: Result<Answer, Trouble>, woken: &mut Vec<Wake
 
 /// In whole milliseconds, rounded up: zero would leave the deadline to the node.
 fn millis(left: Duration) -> u32 {
-    u32::try_from(left.as_nanos().div_ceil(1_000_000)).unwrap_or(u32::MAX)
+    let seconds = u32::try_from(left.as_secs()).unwrap_or(u32::MAX);
+    seconds
+        .saturating_mul(1_000)
+        .saturating_add(left.subsec_nanos().div_ceil(1_000_000))
 }
 
 #[cfg(test)]

@@ -2,6 +2,7 @@
 
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
@@ -69,6 +70,7 @@ impl Stream for Frames {
             return Poll::Pending;
         }
         this.gathered = false;
+        this.pipe.gathering.store(false, Ordering::Relaxed);
         let now = now();
         let packed = flight.pack(this.connection, now, context.waker());
         let sent = now.saturating_duration_since(this.opened).as_millis();

@@ -33,6 +33,8 @@ pub(crate) struct Pipe {
     flight: Mutex<Flight>,
     /// A copy of the flight's phase that is read without its lock.
     down: AtomicBool,
+    /// A frame is about to leave, and has room.
+    gathering: AtomicBool,
     /// Somebody keeps it connected.
     started: AtomicBool,
     /// Somebody wanted this connection since it was last tried.
@@ -45,6 +47,7 @@ impl Pipe {
         Self {
             flight: Mutex::new(Flight::new(options.in_flight_max, options.queue_bytes_max)),
             down: AtomicBool::new(false),
+            gathering: AtomicBool::new(false),
             started: AtomicBool::new(false),
             wanted: AtomicBool::new(false),
             wanting: Notify::new(),
@@ -69,6 +72,11 @@ impl Pipe {
     /// Whether requests are refused because the connection is broken.
     pub(crate) fn is_down(&self) -> bool {
         self.down.load(Ordering::Relaxed)
+    }
+
+    /// Whether another request would share a frame with others.
+    pub(crate) fn is_gathering(&self) -> bool {
+        self.gathering.load(Ordering::Relaxed) && !self.is_down()
     }
 
     /// Whether somebody keeps it connected.
@@ -146,6 +154,9 @@ impl Future for Call<'_> {
                     Ok(ticket) => ticket,
                     Err(trouble) => return Poll::Ready(Err(trouble)),
                 };
+                this.pipe
+                    .gathering
+                    .store(flight.frame_has_room(), Ordering::Relaxed);
                 let writer = flight.take_writer();
                 drop(flight);
                 this.stage = Stage::Waiting(ticket);

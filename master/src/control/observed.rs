@@ -302,9 +302,10 @@ impl Observed {
         &self.told
     }
 
-    /// A node was asked for its config, by masters that will go on beyond this generation.
-    pub fn on_asked(&mut self, now: Mono, node: NodeId, beyond: Generation) {
-        self.told.asked(now, node, beyond);
+    /// A node is asked for its config; returns the generation that it is told these masters go on beyond. That is the first
+    /// one offered here: a later one could be newer than that of a thaw which is under way.
+    pub fn on_asked(&mut self, now: Mono, node: NodeId, beyond: Generation) -> Generation {
+        self.told.asked(now, node, beyond)
     }
 
     /// It told.

@@ -45,7 +45,7 @@ pub struct Told {
     newest: ConfigPosition,
     settings: SettingsVersion,
     /// Nodes were promised that these masters go on beyond this generation.
-    beyond: Generation,
+    beyond: Option<Generation>,
 }
 
 impl Told {
@@ -70,12 +70,12 @@ impl Told {
         self.settings = self.settings.max(newest);
     }
 
-    pub(super) fn asked(&mut self, now: Mono, node: NodeId, beyond: Generation) {
+    pub(super) fn asked(&mut self, now: Mono, node: NodeId, beyond: Generation) -> Generation {
         self.asked.insert(node, now);
-        self.beyond = self.beyond.max(beyond);
+        *self.beyond.get_or_insert(beyond)
     }
 
-    /// The node begins anew: nothing binds it any more.
+    /// The node subscribes anew: its word may have run out meanwhile.
     pub(super) fn forget(&mut self, node: NodeId) {
         self.by.remove(&node);
         self.asked.remove(&node);
@@ -159,7 +159,7 @@ pub(super) fn act(turn: &mut Turn<'_>, frozen: Frozen) {
             false => format!("an operator goes on without node {}", named(&missing)),
         };
         let seen = ConfigPosition {
-            generation: told.newest.generation.max(told.beyond),
+            generation: told.newest.generation.max(told.beyond.unwrap_or_default()),
             ..told.newest
         };
         let settings_seen = told.settings;

@@ -476,7 +476,7 @@ impl Term {
             if !self.pace.allows(0) {
                 return;
             }
-            self.observed.on_asked(now, node, beyond);
+            let beyond = self.observed.on_asked(now, node, beyond);
             self.send(node, MasterFrame::Tell(beyond).into(), now);
         }
     }

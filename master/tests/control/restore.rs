@@ -174,6 +174,13 @@ fn a_chain_is_known_once_every_member_of_its_newest_config_has_told() {
     let position = restored.state.position();
     assert!(position.generation > restored.held.position.generation);
     assert!(position.generation > Generation::new(BEYOND));
+    let late = restored
+        .observed
+        .on_asked(restored.now, NodeId::new(3), position.generation);
+    assert!(
+        position.generation > late,
+        "who is asked during the thaw takes its config"
+    );
 }
 
 /// Found by the simulation (seed 500627): nodes that had taken the first restored state held the newer one for old.
@@ -184,7 +191,7 @@ fn a_second_restore_lies_beyond_the_first_though_nobody_tells_of_that_one() {
         level: Level::RELEASE_0_2,
     });
     let mut generations = Vec::new();
-    for at in [100, 200] {
+    for at in [BEYOND + 100, BEYOND + 200] {
         let mut restored = Restored::of(&world);
         restored.now = Mono::from_millis(at);
         for node in [1, 2, 3] {

@@ -46,7 +46,7 @@ impl From<Call> for wire::Request {
                         key_part = key;
                         write_op(op)
                     }
-                    Command::Batch(batch) => Op::Batch(batch.into()),
+                    Command::Batch(batch) => Op::Batch(Box::new(batch.into())),
                     Command::OpenSession => Op::OpenSession(wire::PipeOpenSession {}),
                     Command::CloseSession(id) => Op::CloseSession(id.get()),
                 }
@@ -76,10 +76,10 @@ fn write_op(op: WriteOp) -> wire::request::Op {
     match op {
         WriteOp::Put { value } => Op::Put(value),
         WriteOp::Delete => Op::Delete(wire::PipeDelete {}),
-        WriteOp::Cas { expect, value } => Op::Cas(wire::PipeCas {
+        WriteOp::Cas { expect, value } => Op::Cas(Box::new(wire::PipeCas {
             expect: Some(expect.into()),
             value,
-        }),
+        })),
         WriteOp::Incr { by } => Op::Increment(by),
         WriteOp::Append { suffix } => Op::Append(suffix),
     }
@@ -106,7 +106,7 @@ impl TryFrom<wire::Request> for Call {
             },
             Op::Batch(batch) => CallBody::Command {
                 request: request(from.session)?,
-                command: Command::Batch(batch.try_into()?),
+                command: Command::Batch((*batch).try_into()?),
             },
             op => CallBody::Command {
                 request: request(from.session)?,
@@ -167,7 +167,7 @@ pub fn response(id: CallId, answer: Answer) -> wire::Response {
             lag_ms: freshness.lag_ms,
         }),
         Answer::Outcome(outcome) => Wire::Outcome(outcome.into()),
-        Answer::Refused(refusal) => Wire::Error((&refusal).into()),
+        Answer::Refused(refusal) => Wire::Error(Box::new((&refusal).into())),
     };
     wire::Response {
         id: id.get(),
@@ -200,6 +200,6 @@ pub fn answer(result: Option<wire::response::Result>) -> Result<Answer, ParseErr
             },
         },
         Wire::Outcome(outcome) => Answer::Outcome(Outcome::try_from(outcome)?),
-        Wire::Error(error) => Answer::Refused(Refusal::from(error)),
+        Wire::Error(error) => Answer::Refused(Refusal::from(*error)),
     })
 }

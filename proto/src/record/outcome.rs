@@ -1,13 +1,14 @@
 //! Outcomes as records and the results of sessions hold them.
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
+use bytes::{Buf, BufMut};
 
-use super::{RecordError, get_u8, get_varint, put_varint};
+use super::read::{get_u8, get_varint};
+use super::{RecordError, put_varint};
 use crate::ids::{Seq, SessionId};
 use crate::op::Outcome;
 
 /// Appends an outcome's encoding; also used for the results that sessions keep.
-pub fn encode_outcome(outcome: &Outcome, out: &mut BytesMut) {
+pub fn encode_outcome(outcome: &Outcome, out: &mut impl BufMut) {
     match *outcome {
         Outcome::Written { version } => {
             out.put_u8(1);
@@ -56,7 +57,8 @@ pub fn encode_outcome(outcome: &Outcome, out: &mut BytesMut) {
 ///
 /// # Errors
 /// An unknown kind, or bytes that end early.
-pub fn decode_outcome(from: &mut Bytes) -> Result<Outcome, RecordError> {
+#[inline]
+pub fn decode_outcome(from: &mut impl Buf) -> Result<Outcome, RecordError> {
     Ok(match get_u8(from)? {
         1 => Outcome::Written {
             version: Seq::new(get_varint(from)?),
@@ -106,7 +108,7 @@ pub fn decode_outcome(from: &mut Bytes) -> Result<Outcome, RecordError> {
 }
 
 /// A condition that did not hold, and its key's version.
-fn decode_condition(from: &mut Bytes) -> Result<(u16, Option<Seq>), RecordError> {
+fn decode_condition(from: &mut impl Buf) -> Result<(u16, Option<Seq>), RecordError> {
     let condition = u16::try_from(get_varint(from)?)
         .map_err(|_| RecordError::Malformed("naming an impossible condition"))?;
     let actual = Seq::new(get_varint(from)?);

@@ -19,7 +19,7 @@ use parking_lot::RwLock;
 
 use self::note::Notes;
 use super::recent::{self, Recent};
-use super::store::{Change, Reads, Space, Span, Store};
+use super::store::{ChangeList, Reads, Space, Span, Store};
 use super::table_list::{self, ListError};
 use super::{EngineError, EngineOptions, background, open};
 
@@ -196,7 +196,7 @@ impl Store for FjallStore {
         }
     }
 
-    fn commit(&self, changes: Vec<Change>) -> Result<(), EngineError> {
+    fn commit(&self, changes: ChangeList) -> Result<(), EngineError> {
         let mut recent = self.latest.read().recent.clone();
         // Readers go on meanwhile.
         recent.add(changes);

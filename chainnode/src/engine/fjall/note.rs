@@ -12,9 +12,7 @@ use std::path::Path;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use super::super::open;
-use super::super::recent::{Entry, Runs};
 use super::super::rows::checksum;
-use super::write_out::ALL;
 
 const NAME: &str = "hand-over";
 /// Length of what follows, and its checksum.
@@ -22,13 +20,16 @@ const HEAD_BYTES: usize = 8 + 4;
 /// In place of a value's length: the key is removed.
 const REMOVED: u32 = u32::MAX;
 
+/// A key, and its bytes unless it is removed.
+pub(super) type Noted = (Bytes, Option<Bytes>);
+
 /// See [`super::write_out`].
 #[derive(Debug)]
 pub(super) struct Note {
     /// A row of the tables.
-    pub(super) witness: Entry,
-    /// What belongs to them in the second space.
-    pub(super) changes: Runs,
+    pub(super) witness: Noted,
+    /// What belongs to them in the second space, in key order.
+    pub(super) changes: Vec<Noted>,
 }
 
 /// The file of notes. A write that a crash cuts short leaves none.
@@ -71,8 +72,8 @@ impl Note {
     /// `length | crc32 | witness | changes`, each `key length | value length | key | value`.
     fn encode(&self) -> BytesMut {
         let mut buf = BytesMut::zeroed(HEAD_BYTES);
-        let all = std::iter::once(&self.witness).chain(self.changes.within(ALL, false));
-        for Entry { key, value } in all {
+        let all = std::iter::once(&self.witness).chain(&self.changes);
+        for (key, value) in all {
             let len = |bytes: &Bytes| {
                 u32::try_from(bytes.len()).expect("keys and values are bounded far below")
             };
@@ -108,10 +109,9 @@ impl Note {
             }
             let key = from.split_to(key);
             let value = value.map(|len| from.split_to(len));
-            entries.push(Entry { key, value });
+            entries.push((key, value));
         }
-        let mut changes = Runs::default();
-        changes.add(entries.split_off(1.min(entries.len())));
+        let changes = entries.split_off(1.min(entries.len()));
         Some(Self {
             witness: entries.pop()?,
             changes,
@@ -124,20 +124,19 @@ mod tests {
     use super::*;
 
     fn note(keys: &'static [&'static str]) -> Note {
-        let entry = |key: &&'static str| Entry {
-            key: Bytes::from_static(key.as_bytes()),
-            value: (!key.starts_with('-')).then(|| Bytes::from_static(key.as_bytes())),
+        let entry = |key: &&'static str| {
+            let bytes = Bytes::from_static(key.as_bytes());
+            (bytes.clone(), (!key.starts_with('-')).then_some(bytes))
         };
-        let mut changes = Runs::default();
-        changes.add(keys.iter().map(entry).collect());
+        let changes = keys.iter().map(entry).collect();
         Note {
             witness: entry(&"row"),
             changes,
         }
     }
 
-    fn parts(note: &Note) -> Vec<Entry> {
-        let all = std::iter::once(&note.witness).chain(note.changes.within(ALL, false));
+    fn parts(note: &Note) -> Vec<Noted> {
+        let all = std::iter::once(&note.witness).chain(&note.changes);
         all.cloned().collect()
     }
 

@@ -59,12 +59,10 @@ impl<S: Store + 'static> AnyTables for Tables<S> {
     }
 
     fn put_raw(&self, space: Space, key: &[u8], value: Option<&[u8]>) {
-        let change = Change {
-            space,
-            key: Bytes::copy_from_slice(key),
-            value: value.map(Bytes::copy_from_slice),
-        };
-        self.store.commit(vec![change]).expect("the store writes");
+        let change = Change { space, key, value };
+        self.store
+            .commit(ChangeList::from_iter([change]))
+            .expect("the store writes");
     }
 
     fn reopened(self: Box<Self>) -> Result<Box<dyn AnyTables>, EngineError> {

@@ -202,6 +202,7 @@ impl Connection {
         let mut gets: Vec<Get> = Vec::new();
         let mut writes: Vec<(ShardId, Vec<Request>)> = Vec::new();
         let mut prior_bytes = 0;
+        let count = frame.requests.len();
         for request in frame.requests {
             let id = CallId::new(request.id);
             let call = match Call::try_from(request) {
@@ -219,14 +220,17 @@ impl Connection {
             let deadline = now.plus(timeout - late);
             let shard = call.shard;
             match call.body {
-                CallBody::Get { key, stale } => gets.push(Get {
-                    shard,
-                    call: id,
-                    key,
-                    stale,
-                    since: now,
-                    deadline,
-                }),
+                CallBody::Get { key, stale } => {
+                    gets.reserve(count - gets.len());
+                    gets.push(Get {
+                        shard,
+                        call: id,
+                        key,
+                        stale,
+                        since: now,
+                        deadline,
+                    });
+                }
                 CallBody::Command {
                     command: Command::Batch(batch),
                     ..
@@ -241,7 +245,12 @@ impl Connection {
                             prior_bytes += write.prior.as_ref().map_or(0, Prior::bytes);
                             match writes.iter_mut().find(|(s, _)| *s == shard) {
                                 Some((_, batch)) => batch.push(write),
-                                None => writes.push((shard, vec![write])),
+                                None => {
+                                    // The more shards have come up, the smaller the share of each.
+                                    let mut batch = Vec::with_capacity(count / (writes.len() + 1));
+                                    batch.push(write);
+                                    writes.push((shard, batch));
+                                }
                             }
                         }
                         Err(refusal) => self.refuse(id, refusal),
@@ -296,7 +305,7 @@ impl Connection {
         // A write that is decided by what there is may have to be handed in again.
         let again = command
             .needs_prior()
-            .then(|| (id, command.clone(), deadline));
+            .then(|| Box::new((id, command.clone(), deadline)));
         let request = self.waiting.add(Waiting {
             call,
             shard,
@@ -352,30 +361,37 @@ impl Connection {
     fn take_replies(&mut self, context: &Context<'_>) {
         let mut replies = std::mem::take(&mut self.replies);
         self.queue.take(&mut replies, context.waker());
-        for reply in replies.drain(..) {
-            self.on_reply(reply);
+        if !replies.is_empty() {
+            let now = clock::now();
+            // Those that came in one frame have taken the same time, and are counted together.
+            let mut done = Vec::with_capacity(replies.len());
+            done.extend(replies.drain(..).filter_map(|reply| self.on_reply(reply)));
+            for same in done.chunk_by(Mono::eq) {
+                self.shared
+                    .tally
+                    .wrote(same.len() as u64, now.since(same[0]));
+            }
+            self.shared.metrics.writes.inc_by(done.len() as u64);
         }
         self.replies = replies;
     }
 
-    fn on_reply(&mut self, reply: Reply) {
-        let Some(waiting) = self.waiting.remove(reply.to.request) else {
-            return;
-        };
+    /// When the write came, if it is done now.
+    fn on_reply(&mut self, reply: Reply) -> Option<Mono> {
+        let waiting = self.waiting.remove(reply.to.request)?;
+        let done = reply.result.is_ok().then_some(waiting.since);
         let answer = match (reply.result, waiting.again) {
-            (Ok(outcome), _) => {
-                self.shared.metrics.writes.inc();
-                let took = clock::now().since(waiting.since);
-                self.shared.tally.wrote(took);
-                Answer::Outcome(outcome)
-            }
-            (Err(ReplicaRefusal::ReadAgain), Some((id, command, deadline))) => {
+            (Ok(outcome), _) => Answer::Outcome(outcome),
+            (Err(ReplicaRefusal::ReadAgain), Some(again)) => {
+                let (id, command, deadline) = *again;
                 let (call, shard, since) = (waiting.call, waiting.shard, waiting.since);
-                return self.hand_in_again((call, shard, since), id, command, deadline);
+                self.hand_in_again((call, shard, since), id, command, deadline);
+                return None;
             }
             (Err(refusal), _) => Answer::Refused(self.shared.explain(waiting.shard, &refusal)),
         };
         self.answer(waiting.call, answer);
+        done
     }
 
     /// The key's row was read too early, or not at all: it is read now.
@@ -390,7 +406,7 @@ impl Connection {
             Ok(prior) => prior,
             Err(refusal) => return self.refuse(call, refusal),
         };
-        let again = Some((id, command.clone(), deadline));
+        let again = Some(Box::new((id, command.clone(), deadline)));
         let request = self.waiting.add(Waiting {
             call,
             shard,

@@ -75,6 +75,10 @@ impl Connection {
     /// All reads of a frame: one lock and one check a shard, before and after. What finds no room any more is postponed.
     pub(super) fn get_all(&mut self, mut gets: Vec<Get>) {
         gets.sort_by_key(|get| (get.stale.is_some(), get.shard));
+        if gets.len() > 1 {
+            let keys = gets.iter().take(READS_AT_ONCE).map(|get| &get.key[..]);
+            self.shared.engine.prefetch(&keys.collect::<Vec<_>>());
+        }
         let mut rest = gets.as_slice();
         while let Some(first) = rest.first() {
             if !self.has_room() {

@@ -126,7 +126,10 @@ impl Agent {
         self.probation.start(world.now, "sim", told);
         self.incarnation = inc;
         self.running = true;
-        world.testimonies.remove(&n);
+        let clock = world.clock(n);
+        if let Some(testimony) = world.testimonies.get_mut(&n) {
+            testimony.resume(clock);
+        }
         self.started = world.now;
         self.looked = world.now;
         self.put_in_force(n, world);
@@ -248,8 +251,9 @@ impl Agent {
     fn adopt(&mut self, n: u64, world: &mut World, next: ClusterConfig, source: &'static str) {
         self.config = next;
         self.source = source;
+        let clock = world.clock(n);
         if let Some(testimony) = world.testimonies.get_mut(&n) {
-            testimony.took(self.config.position);
+            testimony.took(clock, self.config.position);
         }
         self.put_in_force(n, world);
     }

@@ -103,6 +103,7 @@ impl Masters {
             if let Some(subscribed) = &mut agent.subscribed {
                 subscribed.heard = now;
                 subscribed.asked |= matches!(said, Down::Tell(_));
+                subscribed.asked &= !matches!(said, Down::Push(_));
                 let clock = world.clock(n);
                 if let Some(testimony) = world.testimonies.get_mut(&n).filter(|_| subscribed.asked)
                 {

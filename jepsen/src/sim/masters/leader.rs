@@ -237,7 +237,7 @@ impl Masters {
     fn ask_what_they_hold(&mut self, term: &mut Term, now: Mono) {
         let beyond = Generation::new(Self::wall(now).0);
         for node in control::to_ask(&term.observed, now) {
-            term.observed.on_asked(now, node, beyond);
+            let beyond = term.observed.on_asked(now, node, beyond);
             if let Some((stream, ..)) = term.subscribers.get(&node) {
                 self.links.say_down(*stream, now, Down::Tell(beyond));
             }

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use crate::Failed;
+use crate::etcd::Etcd;
 use crate::load::{Line, preload};
 use crate::servers::{Servers, System};
 
@@ -94,9 +95,7 @@ async fn after_kill(servers: &Servers, victim: Victim) -> Result<Duration, Faile
 /// etcd's leader: the member that names itself.
 async fn leader(servers: &Servers) -> Result<u32, Failed> {
     for (endpoint, pid) in servers.endpoints.iter().zip(&servers.pids) {
-        let mut client = etcd_client::Client::connect([endpoint], None).await?;
-        let status = client.status().await?;
-        if status.header().map(etcd_client::ResponseHeader::member_id) == Some(status.leader()) {
+        if Etcd::new(std::slice::from_ref(endpoint))?.leads().await? {
             return Ok(*pid);
         }
     }

@@ -4,15 +4,17 @@
 //! machine disturbs everybody. Ratios are what counts.
 //!
 //! ```text
-//! cargo build --release && cargo run --release --manifest-path bench/peers/Cargo.toml -- --catena target/release/catena \
+//! cargo build --release && cargo run --release -p catena-client --example peers -- --catena target/release/catena \
 //!     --etcd /usr/bin/etcd --redis /usr/bin/redis-server --out docs/performance
 //! ```
 
 #![allow(
     clippy::disallowed_methods,
+    clippy::print_stdout,
     reason = "a program that starts processes, reads the clock and tells people what it found"
 )]
 
+mod etcd;
 mod gaps;
 mod load;
 mod pace;

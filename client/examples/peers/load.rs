@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use catena_client::{Client, Options};
-use hdrhistogram::Histogram;
 use redis::aio::MultiplexedConnection;
 
 use crate::Failed;
+use crate::etcd::Etcd;
 use crate::pace;
 use crate::servers::{Servers, System};
 
@@ -59,7 +59,7 @@ pub(crate) struct Figures {
 #[derive(Clone)]
 pub(crate) enum Line {
     Catena(Client),
-    Etcd(etcd_client::KvClient),
+    Etcd(Etcd),
     Redis(MultiplexedConnection),
 }
 
@@ -73,10 +73,7 @@ impl Line {
                 };
                 Self::Catena(Client::connect(servers.endpoints.clone(), options).await?)
             }
-            System::Etcd => {
-                let client = etcd_client::Client::connect(&servers.endpoints, None).await?;
-                Self::Etcd(client.kv_client())
-            }
+            System::Etcd => Self::Etcd(Etcd::new(&servers.endpoints)?),
             System::Redis => {
                 let client = redis::Client::open(servers.endpoints[0].as_str())?;
                 Self::Redis(client.get_multiplexed_async_connection().await?)
@@ -93,7 +90,7 @@ impl Line {
     pub(crate) async fn put(&mut self, key: Bytes, value: &Bytes) -> Result<(), Failed> {
         match self {
             Self::Catena(client) => drop(client.put(key, value.clone()).await?),
-            Self::Etcd(client) => drop(client.put(&key[..], &value[..], None).await?),
+            Self::Etcd(client) => client.put(key, value.clone()).await?,
             Self::Redis(line) => {
                 let mut both = redis::pipe();
                 both.cmd("SET").arg(&key[..]).arg(&value[..]).ignore();
@@ -111,7 +108,7 @@ impl Line {
     async fn get(&mut self, key: Bytes) -> Result<bool, Failed> {
         Ok(match self {
             Self::Catena(client) => client.get(key).await?.is_some(),
-            Self::Etcd(client) => client.get(&key[..], None).await?.count() > 0,
+            Self::Etcd(client) => client.get(key).await?,
             Self::Redis(line) => {
                 let mut get = redis::cmd("GET");
                 let found: Option<Vec<u8>> = get.arg(&key[..]).query_async(line).await?;
@@ -139,8 +136,14 @@ async fn open(servers: &Servers, load: &Load) -> Result<Vec<Line>, Failed> {
     Ok(opened)
 }
 
-fn key(at: u64) -> Bytes {
-    Bytes::from(format!("bench/{at:010}"))
+/// By hand: what the loop costs counts as the clients' CPU time.
+fn key(mut at: u64) -> Bytes {
+    let mut key = *b"bench/0000000000";
+    for digit in key[6..].iter_mut().rev() {
+        *digit += (at % 10) as u8;
+        at /= 10;
+    }
+    Bytes::copy_from_slice(&key)
 }
 
 /// The finaliser of SplitMix64.
@@ -208,11 +211,11 @@ pub(crate) async fn measure(servers: &Servers, load: Load) -> Result<Figures, Fa
         let mut line = opened[client % opened.len()].clone();
         let (value, pace) = (value.clone(), pace.clone());
         running.spawn(async move {
-            let mut latencies = histogram();
+            let (mut latencies, mut now) = (Vec::new(), Instant::now());
             let (mut errors, mut trouble, mut draw) = (0, None, mix(client as u64));
             loop {
                 let from = match &pace {
-                    None => Instant::now(),
+                    None => now,
                     Some(pace) => pace.next().await,
                 };
                 if from >= end {
@@ -227,17 +230,16 @@ pub(crate) async fn measure(servers: &Servers, load: Load) -> Result<Figures, Fa
                         done => done.map(drop),
                     },
                 };
-                let now = Instant::now();
+                now = Instant::now();
                 match done {
-                    Ok(()) if from >= begin && now < end => {
-                        let micros = (now - from).as_nanos() / 100;
-                        latencies.saturating_record(u64::try_from(micros).unwrap_or(u64::MAX));
-                    }
+                    // Also what ends after the end: else the slowest would be left out.
+                    Ok(()) if from >= begin => latencies.push((now - from).as_secs_f32()),
                     Ok(()) => {}
                     Err(why) => {
                         errors += 1;
                         trouble = Some(why);
                         tokio::time::sleep(Duration::from_millis(1)).await;
+                        now = Instant::now();
                     }
                 }
             }
@@ -257,10 +259,10 @@ pub(crate) async fn measure(servers: &Servers, load: Load) -> Result<Figures, Fa
     let before = cpu();
     tokio::time::sleep_until(end.into()).await;
     let after = cpu();
-    let (mut latencies, mut errors, mut trouble) = (histogram(), 0, None);
+    let (mut latencies, mut errors, mut trouble) = (Vec::new(), 0, None);
     while let Some(done) = running.join_next().await {
         let (of_one, failed, why) = done?;
-        latencies.add(of_one)?;
+        latencies.extend(of_one);
         errors += failed;
         trouble = trouble.or(why);
     }
@@ -271,19 +273,19 @@ pub(crate) async fn measure(servers: &Servers, load: Load) -> Result<Figures, Fa
         line.close().await;
     }
     let count = latencies.len().max(1) as f64;
+    latencies.sort_unstable_by(f32::total_cmp);
+    let micros = |quantile: f64| {
+        let seconds = latencies.get((count * quantile) as usize);
+        seconds.map_or(0.0, |seconds| f64::from(*seconds) * 1e6)
+    };
     Ok(Figures {
         per_second: latencies.len() as f64 / load.length.as_secs_f64(),
-        p50_us: latencies.value_at_quantile(0.5) as f64 / 10.0,
-        p99_us: latencies.value_at_quantile(0.99) as f64 / 10.0,
+        p50_us: micros(0.5),
+        p99_us: micros(0.99),
         server_cpu_us: (after.1 - before.1) * 1e6 / count,
         client_cpu_us: (after.0 - before.0) * 1e6 / count,
         errors,
     })
-}
-
-/// Latencies in tenths of a microsecond, up to ten minutes.
-fn histogram() -> Histogram<u64> {
-    Histogram::new_with_max(6_000_000_000, 3).expect("the bounds are right")
 }
 
 /// Seconds of CPU that a process has used.

@@ -1,0 +1,308 @@
+//! Reading a group where it lies.
+//!
+//! Every member reads every record, and most of them need no more than its session and its keys. So nothing is
+//! allocated, copied or counted until somebody asks for an [`Effect`].
+
+use bytes::Buf;
+
+use super::{
+    CLOSES_SESSION, EFFECT_EXPIRES, EFFECT_LONGER, EFFECT_VALUE, HAS_REQUEST, OPENS_SESSION,
+};
+use super::{Effect, Group, Longer, NewValue, Record, RecordError, SessionChange, decode_outcome};
+use crate::ids::{LogTime, RequestNo, Seq, SessionId, SlotNo};
+use crate::limits;
+use crate::op::{Outcome, RequestId};
+
+/// A [`Record`] without its effects.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Header {
+    /// The replicated clock at the head when it decided.
+    pub at: LogTime,
+    /// The request that it answers, if it came in a session.
+    pub request: Option<RequestId>,
+    /// What the client is told.
+    pub outcome: Outcome,
+    /// A session that it opens or closes.
+    pub session: SessionChange,
+}
+
+/// A record inside its group.
+#[derive(Clone, Copy, Debug)]
+pub struct RecordView<'a> {
+    /// Its position in the log.
+    pub seq: Seq,
+    /// All of it but its effects.
+    pub header: Header,
+    group: &'a Group,
+    effects: &'a [u8],
+    /// Where the record ends in the group's bytes.
+    end: usize,
+}
+
+/// Where an effect lies in the bytes of its group.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct EffectAt(u32);
+
+impl Group {
+    /// Whether the bytes are `count()` whole records, each within its limits.
+    ///
+    /// # Errors
+    /// The first thing that is wrong with them.
+    pub fn check(&self) -> Result<(), RecordError> {
+        if self.last < self.first || self.first == Seq::ZERO {
+            return Err(RecordError::Malformed("numbered backwards"));
+        }
+        let (bytes, max) = (self.records.len(), limits::GROUP_BYTES_MAX);
+        if bytes > max {
+            return Err(RecordError::TooLarge { bytes, max });
+        }
+        // A record takes at least a few bytes: a count beyond the bytes is a lie.
+        if self.count() > bytes as u64 {
+            return Err(RecordError::Malformed("missing"));
+        }
+        let mut rest = &self.records[..];
+        for _ in 0..self.count() {
+            let mut record = get_record(&mut rest)?;
+            get_header(&mut record)?;
+            for _ in 0..get_varint(&mut record)? {
+                get_effect(&mut record)?;
+            }
+            check_end(record)?;
+        }
+        check_end(rest)
+    }
+
+    /// The records of a group that has passed [`Group::check`], in order; of any other, those that can be read.
+    #[inline]
+    pub fn views(&self) -> impl Iterator<Item = RecordView<'_>> {
+        let mut rest = &self.records[..];
+        (self.first.get()..=self.last.get()).map_while(move |seq| {
+            let mut record = get_record(&mut rest).ok()?;
+            let header = get_header(&mut record).ok()?;
+            get_varint(&mut record).ok()?;
+            Some(RecordView {
+                seq: Seq::new(seq),
+                header,
+                group: self,
+                effects: record,
+                end: self.records.len() - rest.len(),
+            })
+        })
+    }
+
+    /// Decodes every record, in order, without copying keys or values.
+    ///
+    /// # Errors
+    /// As [`Group::check`].
+    pub fn decode(&self) -> Result<Vec<(Seq, Record)>, RecordError> {
+        self.check()?;
+        let whole = |view: RecordView<'_>| Record {
+            at: view.header.at,
+            request: view.header.request,
+            outcome: view.header.outcome,
+            effects: view.effects().collect(),
+            session: view.header.session,
+        };
+        Ok(self.views().map(|view| (view.seq, whole(view))).collect())
+    }
+
+    /// The effect at a place that [`RecordView::keys`] named for this group.
+    #[must_use]
+    pub fn effect_at(&self, at: EffectAt) -> Option<Effect> {
+        let found = get_effect(&mut self.records.get(at.0 as usize..)?);
+        Some(found.ok()?.shared_with(self))
+    }
+
+    /// Its key alone.
+    #[must_use]
+    pub fn key_at(&self, at: EffectAt) -> Option<&[u8]> {
+        let mut behind_flags = self.records.get(at.0 as usize + 1..)?;
+        get_bytes(&mut behind_flags, limits::KEY_BYTES_MAX).ok()
+    }
+}
+
+impl<'a> RecordView<'a> {
+    /// The keys that it changes, and where each one's effect lies.
+    #[inline]
+    pub fn keys(&self) -> impl Iterator<Item = (&'a [u8], EffectAt)> + use<'a> {
+        let (mut rest, end) = (self.effects, self.end);
+        std::iter::from_fn(move || {
+            let at = EffectAt(u32::try_from(end - rest.len()).ok()?);
+            Some((get_effect(&mut rest).ok()?.key, at))
+        })
+    }
+
+    /// What it changes; keys and values share the group's memory.
+    #[inline]
+    pub fn effects(&self) -> impl Iterator<Item = Effect> + use<'a> {
+        let (mut rest, group) = (self.effects, self.group);
+        std::iter::from_fn(move || Some(get_effect(&mut rest).ok()?.shared_with(group)))
+    }
+}
+
+impl From<&Record> for Header {
+    fn from(record: &Record) -> Self {
+        Self {
+            at: record.at,
+            request: record.request,
+            outcome: record.outcome,
+            session: record.session,
+        }
+    }
+}
+
+/// An [`Effect`] inside its group.
+struct EffectView<'a> {
+    key: &'a [u8],
+    /// The value, or its new end; `None` for a tombstone.
+    bytes: Option<&'a [u8]>,
+    /// Version and length of what a new end follows.
+    base: Option<(Seq, u32)>,
+    expires: Option<LogTime>,
+}
+
+impl EffectView<'_> {
+    #[inline]
+    fn shared_with(self, group: &Group) -> Effect {
+        let bytes = self.bytes.map(|bytes| group.records.slice_ref(bytes));
+        let value = match (bytes, self.base) {
+            (Some(suffix), Some((base, base_bytes))) => NewValue::Longer(Longer {
+                base,
+                base_bytes,
+                suffix,
+            }),
+            (whole, _) => whole.into(),
+        };
+        Effect {
+            key: group.records.slice_ref(self.key),
+            value,
+            expires: self.expires,
+        }
+    }
+}
+
+/// The bytes of the next record.
+#[inline]
+pub(super) fn get_record<'a>(from: &mut &'a [u8]) -> Result<&'a [u8], RecordError> {
+    get_bytes(from, usize::MAX)
+}
+
+#[inline(always)]
+fn get_header(from: &mut &[u8]) -> Result<Header, RecordError> {
+    let flags = get_u8(from)?;
+    if flags & !(HAS_REQUEST | OPENS_SESSION | CLOSES_SESSION) != 0 {
+        return Err(RecordError::Malformed("of an unknown kind"));
+    }
+    let at = LogTime::new(get_varint(from)?);
+    let request = if flags & HAS_REQUEST != 0 {
+        Some(RequestId {
+            session: SessionId::new(get_varint(from)?),
+            slot: SlotNo::new(
+                u16::try_from(get_varint(from)?)
+                    .map_err(|_| RecordError::Malformed("naming an impossible slot"))?,
+            ),
+            no: RequestNo::new(get_varint(from)?),
+        })
+    } else {
+        None
+    };
+    let session = match flags & (OPENS_SESSION | CLOSES_SESSION) {
+        0 => SessionChange::None,
+        OPENS_SESSION => SessionChange::Open,
+        CLOSES_SESSION => SessionChange::Close(SessionId::new(get_varint(from)?)),
+        _ => {
+            return Err(RecordError::Malformed(
+                "opening and closing a session at once",
+            ));
+        }
+    };
+    Ok(Header {
+        at,
+        request,
+        outcome: decode_outcome(from)?,
+        session,
+    })
+}
+
+#[inline(always)]
+fn get_effect<'a>(from: &mut &'a [u8]) -> Result<EffectView<'a>, RecordError> {
+    let flags = get_u8(from)?;
+    if flags & !(EFFECT_VALUE | EFFECT_EXPIRES | EFFECT_LONGER) != 0 {
+        return Err(RecordError::Malformed("of an unknown effect"));
+    }
+    let key = get_bytes(from, limits::KEY_BYTES_MAX)?;
+    let (bytes, base) = match flags & (EFFECT_VALUE | EFFECT_LONGER) {
+        0 => (None, None),
+        EFFECT_VALUE => (Some(get_bytes(from, limits::VALUE_BYTES_MAX)?), None),
+        EFFECT_LONGER => {
+            let (base, base_bytes) = (Seq::new(get_varint(from)?), get_varint(from)?);
+            let suffix = get_bytes(from, limits::VALUE_BYTES_MAX)?;
+            (
+                Some(suffix),
+                Some((base, check_longer(base_bytes, suffix)?)),
+            )
+        }
+        _ => return Err(RecordError::Malformed("whole and longer at once")),
+    };
+    let expires = match flags & EFFECT_EXPIRES {
+        0 => None,
+        _ => Some(LogTime::new(get_varint(from)?)),
+    };
+    Ok(EffectView {
+        key,
+        bytes,
+        base,
+        expires,
+    })
+}
+
+/// The length of a value's beginning, if the whole of it is within its limit.
+fn check_longer(base_bytes: u64, suffix: &[u8]) -> Result<u32, RecordError> {
+    let bytes = usize::try_from(base_bytes).unwrap_or(usize::MAX);
+    let (bytes, max) = (bytes.saturating_add(suffix.len()), limits::VALUE_BYTES_MAX);
+    match u32::try_from(base_bytes) {
+        Ok(base_bytes) if bytes <= max => Ok(base_bytes),
+        _ => Err(RecordError::TooLarge { bytes, max }),
+    }
+}
+
+const fn check_end(rest: &[u8]) -> Result<(), RecordError> {
+    match rest {
+        [] => Ok(()),
+        _ => Err(RecordError::Malformed("followed by stray bytes")),
+    }
+}
+
+#[inline(always)]
+pub(super) fn get_u8(from: &mut impl Buf) -> Result<u8, RecordError> {
+    let byte = from.chunk().first().copied();
+    let byte = byte.ok_or(RecordError::Malformed("cut short"))?;
+    from.advance(1);
+    Ok(byte)
+}
+
+#[inline(always)]
+pub(super) fn get_varint(from: &mut impl Buf) -> Result<u64, RecordError> {
+    let (mut n, mut shift) = (0_u64, 0);
+    loop {
+        let byte = get_u8(from)?;
+        if shift == 63 && byte > 1 {
+            return Err(RecordError::Malformed("numbered beyond 64 bits"));
+        }
+        n |= u64::from(byte & 0x7f) << shift;
+        if byte & 0x80 == 0 {
+            return Ok(n);
+        }
+        shift += 7;
+    }
+}
+
+#[inline(always)]
+fn get_bytes<'a>(from: &mut &'a [u8], max: usize) -> Result<&'a [u8], RecordError> {
+    let bytes = usize::try_from(get_varint(from)?).unwrap_or(usize::MAX);
+    if bytes > max {
+        return Err(RecordError::TooLarge { bytes, max });
+    }
+    from.split_off(..bytes)
+        .ok_or(RecordError::Malformed("cut short"))
+}
