@@ -201,8 +201,8 @@ fn a_record_costs_few_allocations() {
 #[test]
 fn the_engine_allocates_by_the_batch_and_once_for_a_read() {
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let engine =
-        engine::open::open(EngineKind::Fjall, folder.path(), EngineOptions::default()).expect("it opens");
+    let engine = engine::open::open(EngineKind::Fjall, folder.path(), EngineOptions::default())
+        .expect("it opens");
     let keys: Vec<Bytes> = (0..1_000).map(|at| format!("key-{at:08}").into()).collect();
     for seq in (1..=4).map(Seq::new) {
         let row = Some(StoredRow {
