@@ -169,7 +169,8 @@ fn appends_to_a_real_file_keep_what_lies_before_them() {
         disk.create("f", len as u64).expect("created");
         let (mut expected, mut end) = (vec![0; len], 0);
         for (no, more) in (1..).zip([1, 4095, 4096, 5000, 7, (2 << 20) + 3, 9, 100]) {
-            expected[end..end + more].fill(no);
+            // No block looks like its neighbour.
+            (end..end + more).for_each(|at| expected[at] = no + (at % 241) as u8);
             disk.append_at("f", end as u64, &expected[end..end + more])
                 .expect("appended");
             end += more;
