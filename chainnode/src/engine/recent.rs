@@ -89,6 +89,20 @@ impl Prefix {
         let [first, second, third] = words.map(u64::from_be_bytes);
         Self(first, second, third)
     }
+
+    /// How many of their first bits are the same; 128 at most.
+    fn shared_bits(self, other: Self) -> u32 {
+        (u128::from(self.0 ^ other.0) << 64 | u128::from(self.1 ^ other.1)).leading_zeros()
+    }
+
+    /// The 64 bits that follow the first `skipped`, of 128 at most.
+    fn bits_from(self, skipped: u32) -> u64 {
+        let (high, low, skipped) = match skipped {
+            ..64 => (self.0, self.1, skipped),
+            _ => (self.1, self.2, skipped - 64),
+        };
+        ((u128::from(high) << 64 | u128::from(low)) << skipped >> 64) as u64
+    }
 }
 
 /// Changes in the order of their keys, each key once.
@@ -114,7 +128,7 @@ impl Run {
         };
         let order = |one: &Slot, other: &Slot| run.entry(one).order(run.entry(other));
         let start = |slot: &Slot| slot.extent.key().start;
-        slots.sort_unstable_by(|one, other| {
+        let mut slots = sorted(&slots, |one, other| {
             order(one, other).then_with(|| start(other).cmp(&start(one)))
         });
         slots.dedup_by(|one, other| order(one, other).is_eq());
@@ -162,6 +176,28 @@ impl Run {
         newer.slots[new..].iter().for_each(|slot| keep(true, slot));
         Self { slots, commits }
     }
+}
+
+/// The slots by `order`, which agrees with their prefixes.
+///
+/// What is sorted are plain numbers: the first bits in which prefixes differ, and a slot's place behind them ("abbreviated
+/// keys" in PostgreSQL). Only where those bits are the same is `order` asked.
+fn sorted(slots: &[Slot], order: impl Fn(&Slot, &Slot) -> Ordering) -> Vec<Slot> {
+    let shared = slots
+        .iter()
+        .map(|slot| slot.prefix.shared_bits(slots[0].prefix));
+    let shared = shared.min().unwrap_or(0);
+    let places = slots.len().next_power_of_two() as u64 - 1;
+    let number = |(place, slot): (u64, &Slot)| slot.prefix.bits_from(shared) & !places | place;
+    let mut numbers: Vec<u64> = (0..).zip(slots).map(number).collect();
+    numbers.sort_unstable();
+    let mut sorted = Vec::with_capacity(slots.len());
+    for alike in numbers.chunk_by(|one, other| one ^ other <= places) {
+        let start = sorted.len();
+        sorted.extend(alike.iter().map(|number| slots[(number & places) as usize]));
+        sorted[start..].sort_unstable_by(&order);
+    }
+    sorted
 }
 
 /// Sorted runs of one space, the oldest and longest first. Cheap to clone.
@@ -371,6 +407,24 @@ mod tests {
             for key in &keys {
                 prop_assert_eq!(recent.rows.get(key).map(Entry::key), Some(&key[..]));
             }
+        }
+
+        #[test]
+        fn a_commit_is_sorted_wherever_its_keys_begin_to_differ(
+            shared in 0..=PREFIX_BYTES,
+            ends in prop::collection::vec((0..3_u8, 0..10_usize, 0..4_u8), 1..80),
+        ) {
+            let (mut changes, mut model) = (ChangeList::default(), BTreeMap::new());
+            for (no, (first, gap, last)) in (0..).zip(ends) {
+                let key = [vec![7; shared], vec![first * 127], vec![0; gap], vec![last]].concat();
+                changes.raw(Space::Rows, &key, Some(&[no]));
+                model.insert(key, Some(bytes(no)));
+            }
+            let mut recent = Recent::default();
+            recent.add(changes);
+            let found = recent.rows.within(Span { start: &[], end: None }, false);
+            let found: Vec<_> = found.map(|entry| (entry.key().to_vec(), entry.copied())).collect();
+            prop_assert_eq!(found, Vec::from_iter(model));
         }
 
         #[test]
