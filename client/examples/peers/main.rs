@@ -101,7 +101,6 @@ fn loads(args: &Args) -> Vec<(&'static str, Load)> {
             "get, 256 clients, a connection each",
             load(Work::Get, 256, 0, 100),
         ),
-        // Before the large values: what these leave to be merged and written is no part of it.
         (HALF, load(Work::Put, OPEN_CLIENTS, 8, 100)),
         ("put of 4 KiB, 64 clients", load(Work::Put, 64, 8, 4 << 10)),
         (
@@ -136,27 +135,11 @@ async fn main() -> Result<(), Failed> {
         until_it_serves(servers, args.keys).await?;
     }
     let mut results = Results::default();
-    for run in 1..=args.runs {
-        if run > 1 {
-            tokio::time::sleep(REST).await;
-        }
-        for (name, load) in loads(&args) {
-            for servers in &all {
-                let figures = match name {
-                    HALF => at_part(servers, &args, &results, Work::Put, 0.5).await?,
-                    _ => measure(servers, load).await?,
-                };
-                eprintln!(
-                    "{run}/{}  {name:36} {:7} {:>9.0}/s  p50 {:>8.1} us",
-                    args.runs,
-                    servers.system.name(),
-                    figures.per_second,
-                    figures.p50_us
-                );
-                results.add(name, servers.system, figures);
-            }
-        }
-    }
+    // Large values come last: all systems go on merging and rewriting them long after, which is no part of the other loads.
+    let (small, large): (Vec<_>, Vec<_>) = loads(&args)
+        .into_iter()
+        .partition(|(_, load)| load.first_key == 0);
+    rounds(&all, &args, &small, Duration::ZERO, &mut results).await?;
     if !args.no_plots {
         for work in [Work::Put, Work::Get] {
             for servers in &all {
@@ -172,6 +155,7 @@ async fn main() -> Result<(), Failed> {
             }
         }
     }
+    rounds(&all, &args, &large, REST, &mut results).await?;
     print!("{}\n{}", results.table(), results.ratios());
     if let Some(out) = &args.out {
         std::fs::create_dir_all(out)?;
@@ -179,6 +163,38 @@ async fn main() -> Result<(), Failed> {
         if !args.no_plots {
             std::fs::write(out.join("put.svg"), plot::svg(&results.points, Work::Put))?;
             std::fs::write(out.join("get.svg"), plot::svg(&results.points, Work::Get))?;
+        }
+    }
+    Ok(())
+}
+
+/// Each load on each system in turn, round after round, with a rest between them.
+async fn rounds(
+    all: &[Servers],
+    args: &Args,
+    loads: &[(&'static str, Load)],
+    rest: Duration,
+    results: &mut Results,
+) -> Result<(), Failed> {
+    for run in 1..=args.runs {
+        if run > 1 {
+            tokio::time::sleep(rest).await;
+        }
+        for &(name, load) in loads {
+            for servers in all {
+                let figures = match name {
+                    HALF => at_part(servers, args, results, Work::Put, 0.5).await?,
+                    _ => measure(servers, load).await?,
+                };
+                eprintln!(
+                    "{run}/{}  {name:36} {:7} {:>9.0}/s  p50 {:>8.1} us",
+                    args.runs,
+                    servers.system.name(),
+                    figures.per_second,
+                    figures.p50_us
+                );
+                results.add(name, servers.system, figures);
+            }
         }
     }
     Ok(())
