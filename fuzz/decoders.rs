@@ -10,12 +10,15 @@ use catena_client::plan::watch::{parse_token, token};
 use catena_proto::call::{
     BatchCall, Call, CallId, GetAnswer, GetCall, RoutesPage, ScanCall, ScanPage,
 };
+use catena_proto::codec::Frame;
 use catena_proto::config::ClusterConfig;
 use catena_proto::conversion::chain::{LinkOpen, page_checksum};
 use catena_proto::conversion::config::ParsedDelta;
+use catena_proto::conversion::frames::{Answers, Calls, put_answer};
 use catena_proto::conversion::pipe;
 use catena_proto::conversion::write::WriteOrBatch;
 use catena_proto::ids::{Epoch, Incarnation, Origin, Seq, ShardId};
+use catena_proto::limits::PIPE_FRAME_REQUESTS_MAX;
 use catena_proto::message::{Body, Message as ChainMessage};
 use catena_proto::record::{Group, decode_outcome};
 use catena_proto::report::NodeFrame;
@@ -107,24 +110,45 @@ pub fn link_frame(data: &[u8]) {
     }
 }
 
-/// Between the SDK and a node, both ways.
+/// Between the SDK and a node, both ways. What is read in place is what the generated types make of the same bytes.
 pub fn pipe_frame(data: &[u8]) {
-    if let Ok(frame) = wire::PipeRequest::decode(data)
-        && pipe::check_frame(&frame).is_ok()
+    let frame = Bytes::copy_from_slice(data);
+    pipe_calls(&frame);
+    pipe_answers(&frame);
+}
+
+fn pipe_calls(frame: &Bytes) {
+    let read = Calls::of(frame)
+        .and_then(|(head, calls)| Ok((head, calls.collect::<Result<Vec<_>, _>>()?)));
+    let generated = wire::PipeRequest::decode(&frame[..]).ok();
+    let generated = generated.filter(|frame| frame.requests.len() <= PIPE_FRAME_REQUESTS_MAX);
+    let generated = generated.map(|mut head| {
+        let requests = std::mem::take(&mut head.requests).into_iter();
+        let calls = requests.map(|request| (CallId::new(request.id), Call::try_from(request)));
+        (head, calls.collect::<Vec<_>>())
+    });
+    assert_eq!(read.ok(), generated);
+    for call in generated
+        .into_iter()
+        .flat_map(|(_, calls)| calls)
+        .flat_map(|(_, call)| call)
     {
-        for request in frame.requests {
-            if let Ok(call) = Call::try_from(request) {
-                comes_back::<Call, wire::Request>(call);
-            }
-        }
+        comes_back::<Call, wire::Request>(call);
     }
-    if let Ok(frame) = wire::PipeResponse::decode(data) {
-        for response in frame.responses {
-            if let Ok(answer) = pipe::answer(response.result) {
-                let again = pipe::response(CallId::new(response.id), answer.clone());
-                assert_eq!(pipe::answer(again.result), Ok(answer));
-            }
-        }
+}
+
+fn pipe_answers(frame: &Bytes) {
+    let read = |frame: &Bytes| Answers::of(frame).collect::<Result<Vec<_>, _>>().ok();
+    let generated = wire::PipeResponse::decode(&frame[..]).ok().map(|frame| {
+        let answer = |told: wire::Response| (CallId::new(told.id), pipe::answer(told.result));
+        frame.responses.into_iter().map(answer).collect::<Vec<_>>()
+    });
+    assert_eq!(read(frame), generated);
+    for (id, answer) in generated.unwrap_or_default() {
+        let Ok(answer) = answer else { continue };
+        let mut again = Frame::default();
+        put_answer(&mut again, id, &answer);
+        assert_eq!(read(&again.to_bytes()), Some(vec![(id, Ok(answer))]));
     }
 }
 

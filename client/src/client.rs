@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use catena_proto::call::WriteAnswer;
 use catena_proto::config::{ChainConfig, KeyRange, NodeInfo};
 use catena_proto::ids::{ClusterId, NodeId, ShardId};
 use catena_proto::limits::BATCH_OPS_MAX;
@@ -68,7 +69,9 @@ impl Client {
     /// # Errors
     /// Always [`Error::Failed`]: a read changes nothing.
     pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<Value>, Error> {
-        self.get_with(key, Consistency::Linearizable).await
+        self.shared()
+            .get(key.into(), Consistency::Linearizable)
+            .await
     }
 
     /// Reads a key with the guarantee asked for.
@@ -124,7 +127,10 @@ impl Client {
         value: impl Into<Bytes>,
     ) -> Result<Written, Error> {
         let value = value.into();
-        let (shard, outcome) = self.write(key.into(), WriteOp::Put { value }).await?;
+        let WriteAnswer { shard, outcome, .. } = self
+            .shared()
+            .write(key.into(), WriteOp::Put { value })
+            .await?;
         written(shard, outcome)
     }
 
@@ -133,7 +139,8 @@ impl Client {
     /// # Errors
     /// See [`Error`].
     pub async fn delete(&self, key: impl Into<Bytes>) -> Result<Deleted, Error> {
-        let (shard, outcome) = self.write(key.into(), WriteOp::Delete).await?;
+        let WriteAnswer { shard, outcome, .. } =
+            self.shared().write(key.into(), WriteOp::Delete).await?;
         match outcome {
             Outcome::Deleted { version, existed } => Ok(Deleted {
                 version,
@@ -156,7 +163,7 @@ impl Client {
     ) -> Result<Swap, Error> {
         let value = value.into();
         let write = WriteOp::Cas { expect, value };
-        let (shard, outcome) = self.write(key.into(), write).await?;
+        let WriteAnswer { shard, outcome, .. } = self.shared().write(key.into(), write).await?;
         match outcome {
             Outcome::CasFailed { actual } => Ok(Swap::Mismatch { actual, shard }),
             outcome => written(shard, outcome).map(Swap::Swapped),
@@ -168,7 +175,10 @@ impl Client {
     /// # Errors
     /// See [`Error`]; [`Cause::NotANumber`] and [`Cause::Overflow`] change nothing.
     pub async fn increment(&self, key: impl Into<Bytes>, by: i64) -> Result<Counter, Error> {
-        let (shard, outcome) = self.write(key.into(), WriteOp::Incr { by }).await?;
+        let WriteAnswer { shard, outcome, .. } = self
+            .shared()
+            .write(key.into(), WriteOp::Incr { by })
+            .await?;
         match outcome {
             Outcome::Incremented { version, value } => Ok(Counter {
                 value,
@@ -189,7 +199,10 @@ impl Client {
         suffix: impl Into<Bytes>,
     ) -> Result<Written, Error> {
         let suffix = suffix.into();
-        let (shard, outcome) = self.write(key.into(), WriteOp::Append { suffix }).await?;
+        let WriteAnswer { shard, outcome, .. } = self
+            .shared()
+            .write(key.into(), WriteOp::Append { suffix })
+            .await?;
         written(shard, outcome)
     }
 
@@ -210,10 +223,6 @@ impl Client {
             }
         }
         Ok(deleted)
-    }
-
-    async fn write(&self, key: Bytes, write: WriteOp) -> Result<(ShardId, Outcome), Error> {
-        self.shared().write(key, write).await
     }
 
     /// Visits keys in order, over shards, a page at a time.

@@ -10,21 +10,23 @@ use std::sync::Arc;
 use bytes::Bytes;
 use catena_proto::batch::{Batch, BatchError};
 use catena_proto::call::{
-    Answer, BatchCall, Call, CallBody, CallId, GetAnswer, GetCall, StaleBound, WriteAnswer,
-    WriteCall,
+    Answer, BatchCall, GetAnswer, GetCall, StaleBound, WriteAnswer, WriteCall,
 };
+use catena_proto::conversion::frames::{Ask, Route};
 use catena_proto::conversion::write::UnaryWrite;
 use catena_proto::errors::{Reason, Refusal};
-use catena_proto::ids::{NodeId, Seq, ShardId};
+use catena_proto::ids::{NodeId, Seq};
 use catena_proto::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use catena_proto::op::{Command, Expect, Found, Outcome, RequestId, WriteOp};
 use catena_proto::wire;
 use futures::FutureExt;
+use futures::future::BoxFuture;
 use tokio::time::Instant;
 
 use crate::answer::{Consistency, Value};
 use crate::limits::{CLOSE_TRY, PIPE_REQUEST_BYTES_MAX, REQUEST_OVERHEAD_BYTES_MAX};
 use crate::node::Node;
+use crate::pipe::Request;
 use crate::plan::retry::{Kind, Trouble};
 use crate::session::Name;
 use crate::shared::{Op, Shared, Step, Target};
@@ -57,12 +59,9 @@ impl Shared {
             let tried = if unary {
                 Box::pin(self.get_unary(node, &key, stale, until)).await
             } else {
-                let body = CallBody::Get {
-                    key: key.clone(),
-                    stale,
-                };
+                let ask = Ask::Get(&key, stale.as_ref());
                 let weight = key.len() + REQUEST_OVERHEAD_BYTES_MAX;
-                self.pipe_call(lane, node, body, weight, until).await
+                self.pipe_call(lane, node, ask, weight, until).await
             };
             let trouble = match tried {
                 Ok(Answer::Row { freshness, .. } | Answer::Absent { freshness })
@@ -96,39 +95,23 @@ impl Shared {
     }
 
     /// Changes a key.
-    pub(crate) async fn write(&self, key: Bytes, op: WriteOp) -> Result<(ShardId, Outcome), Error> {
-        check_key(&key)?;
-        let weight = key.len() + check_write(&op)? + REQUEST_OVERHEAD_BYTES_MAX;
-        let command = Command::Write {
-            key: key.clone(),
-            op,
-        };
-        let answer = self.command(key, command, weight).await?;
-        Ok((answer.shard, answer.outcome))
+    pub(crate) fn write(
+        &self,
+        key: Bytes,
+        op: WriteOp,
+    ) -> impl Future<Output = Result<WriteAnswer, Error>> {
+        self.command(Command::Write { key, op })
     }
 
     /// Changes several keys of one shard.
-    pub(crate) async fn batch(&self, batch: Batch) -> Result<WriteAnswer, Error> {
-        let invalid = |why: BatchError| Error::Failed(Cause::Invalid(why.to_string()));
-        batch.check().map_err(invalid)?;
-        batch.keys().try_for_each(check_key)?;
-        for value in batch.values() {
-            check_value_len(value.len())?;
-        }
-        // The node looks at every key: it knows the shard's range for certain.
-        let first = batch.first_key().cloned();
-        let first = first.ok_or_else(|| invalid(BatchError::Empty))?;
-        let weight = batch.bytes() + (1 + batch.count()) * REQUEST_OVERHEAD_BYTES_MAX;
-        self.command(first, Command::Batch(batch), weight).await
+    pub(crate) fn batch(&self, batch: Batch) -> impl Future<Output = Result<WriteAnswer, Error>> {
+        self.command(Command::Batch(batch))
     }
 
-    /// Has the head of the shard that holds `key` do something.
-    async fn command(
-        &self,
-        key: Bytes,
-        command: Command,
-        weight: usize,
-    ) -> Result<WriteAnswer, Error> {
+    /// Has the head of a shard do something.
+    async fn command(&self, command: Command) -> Result<WriteAnswer, Error> {
+        let command = &command;
+        let (key, weight) = check_command(command)?;
         let kind = match self.topology.ground().options.sessions {
             true => Kind::Session,
             false => Kind::Once,
@@ -136,29 +119,33 @@ impl Shared {
         let mut op = self.begin(kind);
         let mut name: Option<Name> = None;
         // Rows that it reads may not fit a frame either.
-        let reads = matches!(&command, Command::Batch(batch) if !batch.reads.is_empty());
+        let reads = matches!(command, Command::Batch(batch) if !batch.reads.is_empty());
         let mut unary = reads || weight > PIPE_REQUEST_BYTES_MAX;
         loop {
-            let lane = self.topology.lane(&key);
+            let lane = self.topology.lane(key);
             let node = lane.as_deref().and_then(Lane::head);
             let (Some(lane), Some(node)) = (&lane, node) else {
-                self.lost_route(&mut op, &key, lane.as_deref()).await?;
+                self.lost_route(&mut op, key, lane.as_deref()).await?;
                 continue;
             };
+            let mut now = op.now();
             if kind == Kind::Session && name.is_none() {
                 name = Some(match lane.sessions.name_now() {
                     Ok(name) => name,
-                    Err(_) => Box::pin(self.name(&op, &key, lane)).await?,
+                    Err(_) => {
+                        let name = Box::pin(self.name(&op, key, lane)).await?;
+                        now = Instant::now();
+                        name
+                    }
                 });
             }
             let request = name.as_ref().map(|name| name.request);
-            let until = op.try_until(Instant::now());
-            let command = command.clone();
+            let until = op.try_until(now);
             let tried = if unary {
-                Box::pin(self.write_unary(node, command, request, until)).await
+                Box::pin(self.write_unary(node, command.clone(), request, until)).await
             } else {
-                let body = CallBody::Command { request, command };
-                let answer = self.pipe_call(lane, node, body, weight, until).await;
+                let ask = Ask::Command(command, request.as_ref());
+                let answer = self.pipe_call(lane, node, ask, weight, until).await;
                 answer.map(|answer| (answer, None))
             };
             let trouble = match tried {
@@ -176,7 +163,7 @@ impl Shared {
                 }
                 Err(trouble) => trouble,
             };
-            let step = self.again(&mut op, trouble, &key, lane, node.id()).await?;
+            let step = self.again(&mut op, trouble, key, lane, node.id()).await?;
             unary |= step == Step::Unary;
             if step == Step::NewSession
                 && let Some(name) = name.take()
@@ -221,14 +208,10 @@ impl Shared {
                 self.lost_route(&mut op, key, lane.as_deref()).await?;
                 continue;
             };
-            let command = Command::OpenSession;
-            let body = CallBody::Command {
-                request: None,
-                command,
-            };
+            let ask = Ask::Command(&Command::OpenSession, None);
             let until = op.try_until(Instant::now());
             let tried = self
-                .pipe_call(lane, node, body, REQUEST_OVERHEAD_BYTES_MAX, until)
+                .pipe_call(lane, node, ask, REQUEST_OVERHEAD_BYTES_MAX, until)
                 .await;
             let trouble = match tried {
                 Ok(Answer::Outcome(Outcome::SessionOpened { session })) => {
@@ -250,11 +233,11 @@ impl Shared {
         let closing = lanes.iter().filter_map(|lane| {
             let command = Command::CloseSession(lane.sessions.session()?);
             let node = lane.head()?;
-            let body = CallBody::Command {
-                request: None,
-                command,
-            };
-            Some(self.pipe_call(lane, node, body, REQUEST_OVERHEAD_BYTES_MAX, until))
+            Some(async move {
+                let ask = Ask::Command(&command, None);
+                self.pipe_call(lane, node, ask, REQUEST_OVERHEAD_BYTES_MAX, until)
+                    .await
+            })
         });
         // One that cannot be closed ends by itself.
         futures::future::join_all(closing).await;
@@ -265,19 +248,22 @@ impl Shared {
         &self,
         lane: &Lane,
         node: &'a Node,
-        body: CallBody,
+        ask: Ask<'a>,
         weight: usize,
         until: Instant,
     ) -> impl Future<Output = Result<Answer, Trouble>> + use<'a> {
-        let request = wire::Request::from(Call {
-            id: CallId::new(0),
+        let route = Route {
             shard: lane.shard,
-            epoch: Some(lane.epoch),
-            timeout: None,
-            body,
-        });
+            epoch: lane.epoch,
+        };
+        let request = Request {
+            route,
+            ask,
+            weight,
+            deadline: until,
+        };
         let pipe = node.pipe(&self.topology.ground().runtime);
-        pipe.call(request, weight, until).inspect(|tried| {
+        pipe.call(request).inspect(|tried| {
             if let Err(Trouble::NotSent(_)) = tried {
                 node.want();
             }
@@ -285,28 +271,33 @@ impl Shared {
     }
 
     /// No node is known to ask: find out.
-    async fn lost_route(&self, op: &mut Op, key: &Bytes, lane: Option<&Lane>) -> Result<(), Error> {
+    fn lost_route<'a>(
+        &'a self,
+        op: &'a mut Op,
+        key: &'a Bytes,
+        lane: Option<&'a Lane>,
+    ) -> BoxFuture<'a, Result<Step, Error>> {
         let trouble = Trouble::NotSent("the chain that holds the key is not known yet".into());
         let node = None;
         let target = Target { key, lane, node };
-        Box::pin(self.recover(op, trouble, target)).await.map(drop)
+        Box::pin(self.recover(op, trouble, target))
     }
 
     /// Apart and boxed, so that the usual way stays small.
-    async fn again(
-        &self,
-        op: &mut Op,
+    fn again<'a>(
+        &'a self,
+        op: &'a mut Op,
         trouble: Trouble,
-        key: &Bytes,
-        lane: &Lane,
+        key: &'a Bytes,
+        lane: &'a Lane,
         node: NodeId,
-    ) -> Result<Step, Error> {
+    ) -> BoxFuture<'a, Result<Step, Error>> {
         let target = Target {
             key,
             lane: Some(lane),
             node: Some(node),
         };
-        Box::pin(self.recover(op, trouble, target)).await
+        Box::pin(self.recover(op, trouble, target))
     }
 
     /// One try of a read whose answer does not fit the pipe.
@@ -442,6 +433,38 @@ fn own(value: Bytes) -> Bytes {
         Bytes::copy_from_slice(&value)
     } else {
         value
+    }
+}
+
+/// The key by which a command finds its shard, and its bytes at most.
+fn check_command(command: &Command) -> Result<(&Bytes, usize), Error> {
+    let invalid = |why: BatchError| Error::Failed(Cause::Invalid(why.to_string()));
+    match command {
+        Command::Write { key, op } => {
+            check_key(key)?;
+            Ok((
+                key,
+                key.len() + check_write(op)? + REQUEST_OVERHEAD_BYTES_MAX,
+            ))
+        }
+        Command::Batch(batch) => {
+            batch.check().map_err(invalid)?;
+            batch.keys().try_for_each(check_key)?;
+            for value in batch.values() {
+                check_value_len(value.len())?;
+            }
+            // The node looks at every key: it knows the shard's range for certain.
+            let first = batch
+                .first_key()
+                .ok_or_else(|| invalid(BatchError::Empty))?;
+            Ok((
+                first,
+                batch.bytes() + (1 + batch.count()) * REQUEST_OVERHEAD_BYTES_MAX,
+            ))
+        }
+        Command::OpenSession | Command::CloseSession(_) => Err(Error::Failed(Cause::Internal(
+            "sessions have no key to be routed by".into(),
+        ))),
     }
 }
 

@@ -4,11 +4,13 @@
 //! within its size could fill a machine. What a stranger sends is therefore counted before it is decoded, once it is
 //! large enough to matter.
 
+mod frame;
+
 use std::collections::BTreeMap;
 use std::marker::PhantomData;
 use std::sync::LazyLock;
 
-use bytes::{Buf, BufMut};
+use bytes::{Buf, BufMut, Bytes};
 use prost::encoding::{WireType, decode_key, decode_varint};
 use prost::{Message, Name};
 use prost_types::FileDescriptorSet;
@@ -16,6 +18,7 @@ use prost_types::field_descriptor_proto::Type;
 use tonic::Status;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 
+pub use self::frame::{Frame, FrameCodec, PIPE_PATH};
 use crate::errors::{Reason, Refusal};
 use crate::limits::{LINK_FRAME_PARTS_MAX, NODE_FRAME_PARTS_MAX, REQUEST_PARTS_MAX};
 use crate::wire;
@@ -23,7 +26,7 @@ use crate::wire;
 /// Messages up to this size are not counted: all their parts together take some MiB at most.
 const SMALL_BYTES: usize = 32 << 10;
 
-/// The codec of every service: prost's, with a bound on what servers read.
+/// The codec of every generated service: prost's, with a bound on what servers read.
 #[derive(Clone, Debug)]
 pub struct BoundedCodec<T, U>(PhantomData<(T, U)>);
 
@@ -84,22 +87,24 @@ impl<U: Message + Name + Default> Decoder for BoundedDecoder<U> {
     type Error = Status;
 
     fn decode(&mut self, buf: &mut DecodeBuf<'_>) -> Result<Option<U>, Status> {
-        if let Some(max) = parts_max(U::NAME)
-            && buf.remaining() > SMALL_BYTES
-            && !SHAPES.fits(U::NAME, buf.chunk(), max)
-        {
-            let why = format!(
-                "{} with more than {max} parts, or that cannot be read: send fewer at once",
-                U::NAME
-            );
-            return Err(Refusal::new(Reason::Invalid, why).to_status());
-        }
         // Fields are read faster from plain bytes than through the transport's buffer; nothing is copied.
-        let message = U::decode(buf.copy_to_bytes(buf.remaining()));
-        message
-            .map(Some)
-            .map_err(|why| Status::internal(why.to_string()))
+        decode_bounded(buf.copy_to_bytes(buf.remaining())).map(Some)
     }
+}
+
+/// Decodes a message unless it has too many parts.
+pub(crate) fn decode_bounded<U: Message + Name + Default>(bytes: Bytes) -> Result<U, Status> {
+    if bytes.len() > SMALL_BYTES
+        && let Some(max) = parts_max(U::NAME)
+        && !SHAPES.fits(U::NAME, &bytes, max)
+    {
+        let why = format!(
+            "{} with more than {max} parts, or that cannot be read: send fewer at once",
+            U::NAME
+        );
+        return Err(Refusal::new(Reason::Invalid, why).to_status());
+    }
+    U::decode(bytes).map_err(|why| Status::internal(why.to_string()))
 }
 
 /// What servers read is bounded. Answers and configs are read by those who asked for them.
@@ -204,7 +209,6 @@ fn next_field<'a>(bytes: &mut &'a [u8]) -> Option<(u32, Option<&'a [u8]>)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use bytes::Bytes;
 
     #[test]
     fn what_takes_two_bytes_is_counted_at_every_depth() {

@@ -14,6 +14,7 @@ use crate::ids::{Incarnation, LogTime, Origin, Seq, SessionId, ShardId};
 use crate::op::{Outcome, RequestId};
 
 pub use self::outcome::{decode_outcome, encode_outcome};
+pub(crate) use self::read::get_varint;
 pub use self::read::{EffectAt, Header, RecordView};
 
 /// A contiguous batch of records of one origin.

@@ -5,8 +5,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use catena_proto::batch::*;
 use catena_proto::call::*;
+use catena_proto::codec::Frame;
 use catena_proto::config::*;
 use catena_proto::conversion::config::ParsedDelta;
+use catena_proto::conversion::frames::{Answers, Ask, CallQueue, Calls, Route, put_answer};
 use catena_proto::conversion::pipe;
 use catena_proto::conversion::write::{UnaryWrite, WriteOrBatch};
 use catena_proto::errors::{Reason, Refusal};
@@ -25,6 +27,12 @@ fn bytes(max: usize) -> impl Strategy<Value = Bytes> {
 
 fn key() -> impl Strategy<Value = Bytes> {
     prop::collection::vec(any::<u8>(), 1..24).prop_map(Bytes::from)
+}
+
+/// Small, or too large to be copied into a frame.
+fn value() -> impl Strategy<Value = Bytes> {
+    let large = |byte| Bytes::from(vec![byte; Frame::COPIED_BYTES_MAX + 1]);
+    prop_oneof![bytes(32), any::<u8>().prop_map(large)]
 }
 
 fn seq() -> impl Strategy<Value = Seq> {
@@ -227,7 +235,7 @@ fn expect() -> impl Strategy<Value = Expect> {
 
 fn write_op() -> impl Strategy<Value = WriteOp> {
     prop_oneof![
-        bytes(32).prop_map(|value| WriteOp::Put { value }),
+        value().prop_map(|value| WriteOp::Put { value }),
         Just(WriteOp::Delete),
         (expect(), bytes(32)).prop_map(|(expect, value)| WriteOp::Cas { expect, value }),
         any::<i64>().prop_map(|by| WriteOp::Incr { by }),
@@ -345,12 +353,13 @@ fn outcome() -> impl Strategy<Value = Outcome> {
 }
 
 fn freshness() -> impl Strategy<Value = Freshness> {
-    (seq(), any::<u64>()).prop_map(|(applied, lag_ms)| Freshness { applied, lag_ms })
+    let stale = (seq(), any::<u64>()).prop_map(|(applied, lag_ms)| Freshness { applied, lag_ms });
+    prop_oneof![stale, Just(Freshness::default())]
 }
 
 fn row() -> impl Strategy<Value = Row> {
     let ttl = prop::option::of(any::<u64>().prop_map(Duration::from_millis));
-    (bytes(32), seq(), ttl).prop_map(|(value, version, ttl)| Row {
+    (value(), seq(), ttl).prop_map(|(value, version, ttl)| Row {
         value,
         version,
         ttl,
@@ -422,16 +431,47 @@ proptest! {
     }
 
     #[test]
-    fn calls_travel_unchanged(call in call()) {
-        let wire = travel(wire::Request::from(call.clone()));
-        prop_assert_eq!(Call::try_from(wire), Ok(call));
+    fn calls_travel_unchanged_unless_given_up(calls in prop::collection::vec((call(), any::<bool>()), 0..12)) {
+        let mut queue = CallQueue::default();
+        for (call, _) in &calls {
+            let ask = match &call.body {
+                CallBody::Get { key, stale } => Ask::Get(key, stale.as_ref()),
+                CallBody::Command { request, command } => Ask::Command(command, request.as_ref()),
+            };
+            let route = Route { shard: call.shard, epoch: call.epoch.unwrap_or(Epoch::ZERO) };
+            queue.push(call.id, route, ask);
+        }
+        let (room, mut asked) = (queue.bytes(), calls.iter());
+        let frame = queue.pack(Duration::from_millis(7), |_| {
+            let (call, wanted) = asked.next()?;
+            wanted.then(|| call.timeout.map_or(0, |left| left.as_millis() as u32))
+        });
+        let frame = frame.unwrap_or_default().to_bytes();
+        prop_assert!(frame.len() <= room && queue.bytes() == 0);
+        let sent: Vec<_> = calls.into_iter().filter_map(|(call, wanted)| wanted.then_some(Ok(call))).collect();
+        let wire = wire::PipeRequest::decode(frame.clone())?;
+        prop_assert_eq!(wire.sent_ms, sent.first().map(|_| 7));
+        // Either end may be one that has the generated types only.
+        for frame in [frame, Frame::of(&wire).to_bytes()] {
+            let read: Vec<_> = Calls::of(&frame)?.1.map(|part| part?.1).collect();
+            prop_assert_eq!(&read, &sent);
+        }
+        prop_assert_eq!(wire.requests.into_iter().map(Call::try_from).collect::<Vec<_>>(), sent);
     }
 
     #[test]
-    fn answers_travel_unchanged(id in any::<u64>(), answer in answer()) {
-        let wire = travel(pipe::response(CallId::new(id), answer.clone()));
-        prop_assert_eq!(wire.id, id);
-        prop_assert_eq!(pipe::answer(wire.result), Ok(answer));
+    fn answers_travel_unchanged(answers in prop::collection::vec((any::<u64>(), answer()), 0..12)) {
+        let (mut frame, mut wire, mut sent) = (Frame::default(), wire::PipeResponse::default(), Vec::new());
+        for (id, answer) in answers {
+            let id = CallId::new(id);
+            put_answer(&mut frame, id, &answer);
+            wire.responses.push(pipe::response(id, answer.clone()));
+            sent.push(Ok((id, Ok(answer))));
+        }
+        prop_assert_eq!(&wire::PipeResponse::decode(frame.to_bytes())?, &wire);
+        for frame in [frame, Frame::of(&wire)] {
+            prop_assert_eq!(&Answers::of(&frame.to_bytes()).collect::<Vec<_>>(), &sent);
+        }
     }
 
     #[test]
@@ -585,6 +625,41 @@ proptest! {
             parse_everything(&raw);
         }
     }
+}
+
+#[test]
+fn a_long_queue_leaves_in_frames_that_allocate_nothing_for_each_call() {
+    const CALLS: u64 = 10_000;
+    let route = Route {
+        shard: ShardId::new(1),
+        epoch: Epoch::new(1),
+    };
+    let keys: Vec<Bytes> = (0..CALLS).map(|no| no.to_string().into()).collect();
+    let (mut queue, mut wanted) = (CallQueue::default(), keys.iter());
+    let cost = allocation_counter::measure(|| {
+        for (no, key) in (0..).zip(&keys) {
+            queue.push(CallId::new(no), route, Ask::Get(key, None));
+        }
+        while let Some(frame) = queue.pack(Duration::ZERO, |_| Some(1)) {
+            let frame = frame.to_bytes();
+            assert!(frame.len() <= limits::PIPE_FRAME_BYTES_MAX);
+            for part in Calls::of(&frame).expect("a frame").1 {
+                let Ok((
+                    _,
+                    Ok(Call {
+                        body: CallBody::Get { key, .. },
+                        ..
+                    }),
+                )) = part
+                else {
+                    panic!("{part:?}");
+                };
+                assert_eq!(Some(&key), wanted.next());
+            }
+        }
+    });
+    assert_eq!(wanted.next(), None);
+    assert!(cost.count_total <= CALLS / 100, "{cost:?}");
 }
 
 fn parse_everything(raw: &[u8]) {

@@ -2,9 +2,11 @@
 
 use bytes::Bytes;
 use catena_proto::call::Call;
+use catena_proto::codec::Frame;
 use catena_proto::config::*;
+use catena_proto::conversion::ParseError;
 use catena_proto::conversion::config::ParsedDelta;
-use catena_proto::conversion::{ParseError, pipe};
+use catena_proto::conversion::frames::Calls;
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::*;
 use catena_proto::{limits, wire};
@@ -19,7 +21,14 @@ fn refused_call(change: impl FnOnce(&mut wire::Request)) -> ParseError {
     };
     assert!(Call::try_from(request.clone()).is_ok());
     change(&mut request);
-    Call::try_from(request).expect_err("it breaks a limit")
+    let frame = wire::PipeRequest {
+        requests: vec![request],
+        ..wire::PipeRequest::default()
+    };
+    let frame = Frame::of(&frame).to_bytes();
+    let (_, mut calls) = Calls::of(&frame).expect("a frame");
+    let (_, call) = calls.next().expect("a call").expect("it can be read");
+    call.expect_err("it is refused")
 }
 
 #[test]
@@ -52,9 +61,10 @@ fn a_frame_with_too_many_requests_is_refused_before_they_are_read() {
         requests: vec![wire::Request::default(); limits::PIPE_FRAME_REQUESTS_MAX],
         ..wire::PipeRequest::default()
     };
-    assert_eq!(pipe::check_frame(&frame), Ok(()));
+    let check = |frame: &wire::PipeRequest| Calls::of(&Frame::of(frame).to_bytes()).map(drop);
+    assert_eq!(check(&frame), Ok(()));
     frame.requests.push(wire::Request::default());
-    assert!(pipe::check_frame(&frame).is_err());
+    assert!(matches!(check(&frame), Err(ParseError::TooMany { .. })));
 }
 
 #[test]

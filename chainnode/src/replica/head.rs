@@ -91,6 +91,7 @@ impl Replica {
         let mut batch = self.batch(at);
         let bytes: usize = requests.iter().map(usual_record_bytes).sum();
         batch.builder.reserve(bytes.min(limits::GROUP_BYTES_TARGET));
+        self.overlay.reserve(requests.len());
         for request in requests {
             let to = request.reply_to;
             match self.execute(now, &mut batch, request, out) {

@@ -347,7 +347,7 @@ impl LogWindow {
             return None;
         }
         let mut bytes = 0;
-        let mut found = Vec::new();
+        let mut found = Vec::with_capacity(1);
         for Kept { group, .. } in self.groups.range(from..) {
             if group.first > to || (bytes > 0 && bytes + group.weight() > bytes_max) {
                 break;

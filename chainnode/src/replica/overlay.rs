@@ -83,6 +83,11 @@ impl Overlay {
         self.groups.push_back(group);
     }
 
+    /// The head is about to decide so many effects, or so.
+    pub(super) fn reserve(&mut self, effects: usize) {
+        self.decided.reserve_exact(effects);
+    }
+
     /// Adds an effect that the head has just decided; [`Overlay::logged`] follows in the same step.
     pub(super) fn add(&mut self, seq: Seq, effect: Effect) {
         let lies = Lies::Decided(self.decided.len() as u32);

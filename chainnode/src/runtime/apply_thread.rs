@@ -83,6 +83,15 @@ pub(crate) struct ApplyThread {
     pub(crate) flushed: BTreeMap<ShardId, Seq>,
     /// Bytes of records that were written since the last flush.
     pub(crate) unflushed_bytes: usize,
+    pub(crate) news: News,
+}
+
+/// What replicas hear of the engine: many small batches wake the driver once.
+#[derive(Default)]
+pub(crate) struct News {
+    untold: Vec<(ShardId, Input)>,
+    /// Bytes of the records that it is about.
+    bytes: usize,
 }
 
 /// Records of one shard that become one batch.
@@ -200,6 +209,8 @@ impl ApplyThread {
                     }
                     Apply::Wipe => {
                         self.write(shard, std::mem::take(&mut gathered))?;
+                        // No news waits for what may take long.
+                        self.tell();
                         let progress = Progress::default();
                         let range = range.map_or_else(KeyRange::all, |range| *range);
                         self.shared.engine.wipe(shard, &range, progress.clone())?;
@@ -213,18 +224,21 @@ impl ApplyThread {
                         page_no,
                     } => {
                         self.write(shard, std::mem::take(&mut gathered))?;
+                        self.tell();
                         self.page(shard, rows, sessions, &progress)?;
                         if progress.scan.is_none() {
                             // S2: a copied state counts once it has survived a flush.
                             self.flush()?;
                         }
                         let input = Input::PageApplied { page_no };
-                        self.shared.inbox.push(Work::Input { shard, input });
+                        self.news.untold.push((shard, input));
+                        self.tell();
                     }
                 }
             }
             self.write(shard, gathered)?;
         }
+        self.tell();
         Ok(())
     }
 
@@ -388,7 +402,11 @@ impl ApplyThread {
             merge: gathered.merge,
         };
         self.shared.engine.apply(shard, batch)?;
-        self.tell(shard, applied);
+        self.note(shard, applied);
+        self.news.bytes += gathered.bytes;
+        if self.news.bytes >= BATCH_BYTES {
+            self.tell();
+        }
         Ok(())
     }
 
@@ -448,7 +466,7 @@ impl ApplyThread {
         self.shared.engine.apply(shard, batch)
     }
 
-    fn tell(&self, shard: ShardId, applied: Seq) {
+    fn note(&mut self, shard: ShardId, applied: Seq) {
         let flushed = self
             .flushed
             .get(&shard)
@@ -456,7 +474,14 @@ impl ApplyThread {
             .unwrap_or(Seq::ZERO)
             .min(applied);
         let input = Input::Applied { applied, flushed };
-        self.shared.inbox.push(Work::Input { shard, input });
+        self.news.untold.push((shard, input));
+    }
+
+    fn tell(&mut self) {
+        let News { untold, .. } = std::mem::take(&mut self.news);
+        if !untold.is_empty() {
+            self.shared.inbox.push(Work::Inputs(untold));
+        }
     }
 
     fn flush(&mut self) -> Result<(), EngineError> {
@@ -477,8 +502,9 @@ impl ApplyThread {
         self.unflushed_bytes = 0;
         for (shard, applied) in behind {
             self.flushed.insert(shard, applied);
-            self.tell(shard, applied);
+            self.note(shard, applied);
         }
+        self.tell();
         Ok(())
     }
 }

@@ -266,10 +266,7 @@ impl Acceptor {
     /// C2: whoever offers it, the replica has to see a conflict, and stops.
     fn raise(&self, item: &DeltaItem, why: &ConfigError) {
         if let (DeltaItem::Chain(chain), ConfigError::Conflict { shard, .. }) = (item, why) {
-            self.shared.inbox.push(Work::Input {
-                shard: *shard,
-                input: Input::Config(chain.clone()),
-            });
+            self.shared.tell(*shard, Input::Config(chain.clone()));
         }
     }
 

@@ -19,7 +19,7 @@ use foldhash::fast::FixedState;
 
 use super::apply_thread::{ApplyQueue, ApplyWork};
 use super::clock::{self, Alarm};
-use super::company::Company;
+use super::company::{Company, by_shard};
 use super::expiry;
 use super::fellows;
 use super::leave::{self, Leaving, Writes};
@@ -112,10 +112,12 @@ impl Driver {
             let mut stop = false;
             for work in taken.drain(..) {
                 match work {
-                    Work::Requests { shard, requests } => match self.leaving.writes {
-                        Writes::Taken => self.company.add(shard, requests, clock::now()),
+                    Work::Requests(requests) => match self.leaving.writes {
+                        Writes::Taken => self.company.add(requests, clock::now()),
                         Writes::HeldBack | Writes::Refused => {
-                            self.leaving.hold(shard, requests, &mut self.round.replies);
+                            for (shard, requests) in by_shard(vec![requests]) {
+                                self.leaving.hold(shard, requests, &mut self.round.replies);
+                            }
                         }
                     },
                     Work::Messages { from, messages } => {
@@ -123,7 +125,6 @@ impl Driver {
                             self.step(message.shard, Input::Message { from, message });
                         }
                     }
-                    Work::Input { shard, input } => self.step(shard, input),
                     Work::Inputs(inputs) => {
                         for (shard, input) in inputs {
                             self.step(shard, input);

@@ -2,7 +2,7 @@
 
 use catena_proto::ids::{LogTime, ShardId};
 
-use super::shared::{Shared, Work};
+use super::shared::Shared;
 use crate::engine::{DueKeys, EngineError};
 use crate::replica::{Due, DueRead, Input};
 
@@ -23,7 +23,7 @@ pub(crate) fn serve(shared: &Shared, shard: ShardId, read: DueRead) {
         next: found.next,
     };
     let input = Input::Due(due);
-    shared.inbox.push(Work::Input { shard, input });
+    shared.tell(shard, input);
 }
 
 /// Clears away what overwritten and expired rows left in the index, up to the log time that is applied.

@@ -4,8 +4,8 @@
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use bytes::Bytes;
 use catena_proto::time::Mono;
-use catena_proto::wire;
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt};
 use tonic::Streaming;
@@ -48,16 +48,16 @@ pub(crate) fn crash_if_due(shared: &Shared) {
 
 /// A frame of a pipe that is taken longer over.
 #[derive(Default)]
-pub(crate) struct HeldUp(Option<(Mono, wire::PipeRequest, BoxFuture<'static, ()>)>);
+pub(crate) struct HeldUp(Option<(Mono, Bytes, BoxFuture<'static, ()>)>);
 
 impl HeldUp {
     /// The next frame and when it came; `None` after the last one.
     pub(crate) fn poll_next(
         &mut self,
         shared: &Shared,
-        inbound: &mut Streaming<wire::PipeRequest>,
+        inbound: &mut Streaming<Bytes>,
         context: &mut Context<'_>,
-    ) -> Poll<Option<(Mono, wire::PipeRequest)>> {
+    ) -> Poll<Option<(Mono, Bytes)>> {
         if self.0.is_none() {
             let Some(Ok(frame)) = ready!(inbound.poll_next_unpin(context)) else {
                 return Poll::Ready(None);
@@ -94,7 +94,7 @@ pub(crate) fn row_by_query(shared: &Shared, query: &str) -> Result<(), String> {
         let harmed = shared.engine.harm(key.as_bytes()).map_err(why)?;
         return if harmed { Ok(()) } else { Err(absent()) };
     };
-    let row = bytes::Bytes::from(key.clone());
+    let row = Bytes::from(key.clone());
     // The search for damage may look at another key at the same moment.
     for _ in 0..TRIES {
         shared.engine.look_at(&row);

@@ -113,10 +113,7 @@ impl KvService {
                 deadline,
             };
             let weight = weight(&request);
-            let work = Work::Requests {
-                shard,
-                requests: vec![request],
-            };
+            let work = Work::Requests(vec![(shard, request)]);
             if self.shared.inbox.offer(work, weight).is_err() {
                 return Err(self
                     .shared

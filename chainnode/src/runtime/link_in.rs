@@ -11,6 +11,7 @@ use catena_proto::message::{Body, Message};
 use catena_proto::repair::{CompareCall, FetchRowCall};
 use catena_proto::wire;
 use parking_lot::Mutex;
+use tokio::task::JoinSet;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::clock;
@@ -27,11 +28,12 @@ const OPEN_WITHIN: Duration = Duration::from_secs(2);
 const BACK_PRESSURE: Duration = Duration::from_millis(1);
 
 /// The `Chain` service.
+#[derive(Clone)]
 pub(crate) struct ChainService {
     shared: Arc<Shared>,
     acceptor: Arc<Acceptor>,
     /// Of each fellow: only the newest one counts.
-    streams: Mutex<BTreeMap<NodeId, Streams>>,
+    streams: Arc<Mutex<BTreeMap<NodeId, Streams>>>,
 }
 
 /// The streams that one fellow has opened.
@@ -63,9 +65,12 @@ impl wire::chain_server::Chain for ChainService {
         &self,
         request: Request<Streaming<wire::LinkFrame>>,
     ) -> Result<Response<wire::LinkClosed>, Status> {
-        let mut frames = request.into_inner();
+        let (service, mut frames) = (self.clone(), request.into_inner());
+        // A task of its own, which ends with this call: here each frame would pass every layer of the server.
+        let mut receiving = JoinSet::new();
+        receiving.spawn(async move { service.receive(&mut frames).await });
         tokio::select! {
-            ended = self.receive(&mut frames) => ended,
+            Some(ended) = receiving.join_next() => ended.map_err(|why| Status::internal(why.to_string()))?,
             () = self.shared.closed() => Ok(()),
             () = self.shared.disk.hangs() => Err(Refusal::new(Reason::NotReady, "the disk of this node hangs").to_status()),
         }?;
@@ -109,11 +114,11 @@ async fn answer<T: Send + 'static>(
 }
 
 impl ChainService {
-    pub(crate) const fn new(shared: Arc<Shared>, acceptor: Arc<Acceptor>) -> Self {
+    pub(crate) fn new(shared: Arc<Shared>, acceptor: Arc<Acceptor>) -> Self {
         Self {
             shared,
             acceptor,
-            streams: Mutex::new(BTreeMap::new()),
+            streams: Arc::default(),
         }
     }
 

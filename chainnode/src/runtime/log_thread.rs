@@ -210,7 +210,7 @@ impl LogThread {
             link: read.link,
             groups,
         };
-        self.shared.inbox.push(Work::Input { shard, input });
+        self.shared.tell(shard, input);
     }
 
     fn trim(&mut self) -> Result<(), LogError> {
@@ -286,7 +286,7 @@ pub(crate) fn keep_spare(shared: &Shared, folder: PathBuf, options: LogOptions) 
                 return;
             }
         }
-        let is_idle = ready_at.is_some_and(|at| clock::now().since(at) >= IDLE_AFTER);
+        let is_idle = clock::now().since(ready_at.unwrap_or(shared.started)) >= IDLE_AFTER;
         std::thread::sleep(if is_idle && !full {
             ROOM_EVERY_IDLE
         } else {

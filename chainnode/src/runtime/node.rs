@@ -17,7 +17,7 @@ use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
 
 use super::admin::{self, AdminService};
-use super::apply_thread::{ApplyQueue, ApplyThread};
+use super::apply_thread::{ApplyQueue, ApplyThread, News};
 use super::calls::{Callers, Guarded};
 use super::clock;
 use super::configs::{self, Acceptor};
@@ -391,6 +391,7 @@ fn start_threads(
         progress,
         flushed,
         unflushed_bytes: 0,
+        news: News::default(),
     };
     let threads = vec![
         spawn(shared, "catena-log", move || log_thread.run())?,
@@ -424,11 +425,7 @@ async fn serve(
     })
     .max_decoding_message_size(limits::UNARY_BYTES_MAX)
     .max_encoding_message_size(limits::UNARY_BYTES_MAX);
-    let pipe = wire::kv_stream_server::KvStreamServer::new(PipeService {
-        shared: Arc::clone(&shared),
-    })
-    .max_decoding_message_size(2 * limits::PIPE_FRAME_BYTES_MAX)
-    .max_encoding_message_size(2 * limits::PIPE_FRAME_BYTES_MAX);
+    let pipe = PipeService(Arc::clone(&shared));
     let chain =
         wire::chain_server::ChainServer::new(ChainService::new(Arc::clone(&shared), acceptor))
             .max_decoding_message_size(limits::LINK_FRAME_BYTES_MAX);

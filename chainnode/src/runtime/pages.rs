@@ -10,7 +10,7 @@ use catena_proto::record::ORIGIN_NONE;
 
 use super::measure;
 use super::repairs::Size;
-use super::shared::{Shared, Work};
+use super::shared::Shared;
 use crate::engine::{EngineError, PageLimit, StoredSession};
 use crate::repair::Amount;
 use crate::replica::{Input, PageRead};
@@ -39,7 +39,7 @@ pub(crate) async fn serve(shared: Arc<Shared>, shard: ShardId, range: KeyRange, 
                 to: read.to,
                 page: Box::new(page),
             };
-            shared.inbox.push(Work::Input { shard, input });
+            shared.tell(shard, input);
         }
         Ok(Err(why)) => {
             // The follower asks again, and the row is mended meanwhile.

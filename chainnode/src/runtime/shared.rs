@@ -29,7 +29,7 @@ use super::settings::InForce;
 use super::switch::Switch;
 use super::watch::Watches;
 use crate::engine::SharedEngine;
-use crate::replica::{Identity, Refusal, Replica, ReplicaSettings, Reply, ReplyTo, Request};
+use crate::replica::{Identity, Input, Refusal, Replica, ReplicaSettings, Reply, ReplyTo, Request};
 use crate::testimony::Testimony;
 
 /// Who this process is.
@@ -105,18 +105,10 @@ pub(crate) enum Work {
         from: NodeId,
         messages: Vec<catena_proto::message::Message>,
     },
-    /// Clients' requests.
-    Requests {
-        shard: ShardId,
-        requests: Vec<Request>,
-    },
-    /// Any other input.
-    Input {
-        shard: ShardId,
-        input: crate::replica::Input,
-    },
-    /// Inputs for several replicas, which are to share a round.
-    Inputs(Vec<(ShardId, crate::replica::Input)>),
+    /// Clients' requests, each with its shard.
+    Requests(Vec<(ShardId, Request)>),
+    /// Any other inputs; they share a round.
+    Inputs(Vec<(ShardId, Input)>),
     /// The stream to a fellow broke.
     LinkLost { to: NodeId },
     /// A newer cluster config was accepted by the node.
@@ -304,6 +296,11 @@ impl Shared {
     pub(crate) async fn pause(&self, span: std::time::Duration) {
         // Either way the caller looks at what it waits for.
         let _ = tokio::time::timeout(span, self.closed()).await;
+    }
+
+    /// Hands a replica the outcome of something that it asked for, or that is bounded in another way.
+    pub(crate) fn tell(&self, shard: ShardId, input: Input) {
+        self.inbox.push(Work::Inputs(vec![(shard, input)]));
     }
 
     pub(crate) fn config(&self) -> Arc<ClusterConfig> {

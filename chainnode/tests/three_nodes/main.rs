@@ -8,10 +8,12 @@ mod cluster;
 
 use catena_chainnode::engine::EngineKind;
 use catena_proto::call::Answer;
+use catena_proto::codec::{Frame, FrameCodec, PIPE_PATH};
+use catena_proto::conversion::frames::Answers;
 use catena_proto::op::{Outcome, WriteOp};
 use catena_proto::wire;
 
-use cluster::{Cluster, channel, eventually, get, write};
+use cluster::{Cluster, SHARD, channel, eventually, get, write};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_write_is_read_at_every_member_and_survives_restarts_of_one_and_of_all() {
@@ -364,4 +366,54 @@ async fn strangers_and_garbage_are_refused_and_serving_goes_on() {
         cluster.read_everywhere("a").await,
         vec![Some("1".to_owned()); 3]
     );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_pipe_that_cannot_be_read_any_further_answers_all_that_it_has_done() {
+    let cluster = Cluster::start(EngineKind::Memory).await;
+    let mut head = cluster.pipe(1).await;
+    head.put("ready", "").await;
+    let put = |id: u64| {
+        let request = wire::Request {
+            id,
+            shard_id: SHARD.get(),
+            key: id.to_string().into(),
+            op: Some(wire::request::Op::Put("v".into())),
+            ..Default::default()
+        };
+        Frame::of(&request).to_bytes()
+    };
+    // It has any bytes where a frame has its requests.
+    let frame = |keys| {
+        Frame::of(&wire::GetManyRequest {
+            keys,
+            ..Default::default()
+        })
+    };
+    let cut_short = "\x08".into();
+    let frames = [vec![put(1)], vec![put(2), cut_short, put(3)], vec![put(4)]].map(frame);
+    let mut grpc = tonic::client::Grpc::new(channel(cluster.addr(1)).await.expect("connected"));
+    grpc.ready().await.expect("ready");
+    let frames = tonic::Request::new(futures::stream::iter(frames));
+    let opened = grpc.streaming(frames, PIPE_PATH.parse().expect("a path"), FrameCodec);
+    let (mut answers, mut answered) = (opened.await.expect("opened").into_inner(), Vec::new());
+    let status = loop {
+        match answers
+            .message()
+            .await
+            .transpose()
+            .expect("it says why it ends")
+        {
+            Ok(frame) => answered.extend(Answers::of(&frame).flatten().map(|(id, _)| id.get())),
+            Err(status) => break status,
+        }
+    };
+    assert_eq!(status.code(), tonic::Code::InvalidArgument);
+    assert_eq!(answered, [1, 2]);
+    for id in 1..=4 {
+        assert_eq!(
+            head.get(&id.to_string()).await.is_some(),
+            answered.contains(&id)
+        );
+    }
 }

@@ -10,12 +10,13 @@ use std::sync::atomic::Ordering;
 use std::task::Waker;
 
 use backon::{BackoffBuilder, ExponentialBuilder};
+use catena_proto::codec::{FrameCodec, PIPE_PATH};
 use catena_proto::errors::Refusal;
 use catena_proto::ids::ClusterId;
 use catena_proto::limits;
-use catena_proto::wire;
-use catena_proto::wire::kv_stream_client::KvStreamClient;
 use tokio::sync::watch;
+use tonic::client::Grpc;
+use tonic::codegen::http::uri::PathAndQuery;
 use tonic::transport::Endpoint;
 
 use super::Pipe;
@@ -77,10 +78,13 @@ async fn run(pipe: &Arc<Pipe>, dial: &Dial) -> Ended {
         Ok(channel) => channel,
         Err(error) => return Ended::Never(format!("{addr}: {}", root(&error))),
     };
-    let mut client =
-        KvStreamClient::new(channel).max_decoding_message_size(limits::UNARY_BYTES_MAX);
-    let frames = Frames::new(Arc::clone(pipe), dial.cluster);
-    let mut answers = match client.pipe(frames).await {
+    let mut client = Grpc::new(channel).max_decoding_message_size(limits::UNARY_BYTES_MAX);
+    if let Err(error) = client.ready().await {
+        return Ended::Never(format!("{addr}: {}", root(&error)));
+    }
+    let frames = tonic::Request::new(Frames::new(Arc::clone(pipe), dial.cluster));
+    let path = PathAndQuery::from_static(PIPE_PATH);
+    let mut answers = match client.streaming(frames, path, FrameCodec).await {
         Ok(response) => response.into_inner(),
         Err(status) => return Ended::Never(format!("{addr}: {}", words(&status))),
     };
@@ -90,9 +94,12 @@ async fn run(pipe: &Arc<Pipe>, dial: &Dial) -> Ended {
     let mut woken: Vec<Waker> = Vec::new();
     loop {
         match answers.message().await {
-            Ok(Some(wire::PipeResponse { responses })) => {
-                pipe.flight.lock().complete(responses, &mut woken);
+            Ok(Some(frame)) => {
+                let read = pipe.flight.lock().complete(&frame, &mut woken);
                 woken.drain(..).for_each(Waker::wake);
+                if let Err(why) = read {
+                    return Ended::After(format!("{addr}: {why}"));
+                }
             }
             Ok(None) => return Ended::After(format!("{addr}: the node closed the connection")),
             Err(status) => return Ended::After(format!("{addr}: {}", words(&status))),

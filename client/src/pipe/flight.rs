@@ -6,15 +6,17 @@
 //! nothing. One lock guards it all, held for a few instructions per request, and
 //! once per frame by the two ends of the connection.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
+use bytes::Bytes;
 use catena_proto::call::{Answer, CallId};
-use catena_proto::conversion::pipe;
+use catena_proto::codec::Frame;
+use catena_proto::conversion::ParseError;
+use catena_proto::conversion::frames::{Answers, Ask, CallQueue, Route};
 use catena_proto::errors::{Reason, Refusal};
-use catena_proto::{limits, wire};
+use catena_proto::limits;
 use tokio::time::Instant;
 
 use crate::plan::retry::Trouble;
@@ -34,6 +36,16 @@ enum Phase {
     Down(Arc<str>),
 }
 
+/// One try of an operation.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Request<'a> {
+    pub(crate) route: Route,
+    pub(crate) ask: Ask<'a>,
+    /// Its bytes, at most.
+    pub(crate) weight: usize,
+    pub(crate) deadline: Instant,
+}
+
 /// A place in a connection's flight.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Ticket {
@@ -46,7 +58,14 @@ impl Ticket {
         CallId::new(((self.uses as u64) << CELL_BITS) | self.cell as u64)
     }
 
-    const fn of(id: u64) -> Self {
+    /// Its cell, unless that was left since.
+    fn cell(self, cells: &mut [Cell]) -> Option<&mut Cell> {
+        let cell = cells.get_mut(self.cell as usize);
+        cell.filter(|cell| cell.uses == self.uses && !matches!(cell.state, State::Vacant))
+    }
+
+    const fn of(id: CallId) -> Self {
+        let id = id.get();
         Self {
             cell: (id & ((1 << CELL_BITS) - 1)) as u32,
             uses: (id >> CELL_BITS) as u32,
@@ -79,8 +98,7 @@ pub(crate) struct Flight {
     connection: u64,
     cells: Vec<Cell>,
     vacant: Vec<u32>,
-    queue: VecDeque<(wire::Request, usize)>,
-    queue_bytes: usize,
+    queue: CallQueue,
     writer: Option<Waker>,
     in_flight_max: usize,
     queue_bytes_max: usize,
@@ -95,8 +113,7 @@ impl Flight {
             connection: 0,
             cells: Vec::new(),
             vacant: Vec::new(),
-            queue: VecDeque::new(),
-            queue_bytes: 0,
+            queue: CallQueue::default(),
             writer: None,
             in_flight_max,
             queue_bytes_max,
@@ -104,27 +121,25 @@ impl Flight {
         }
     }
 
-    /// Takes a request of `weight` bytes at most; its name is set here.
+    /// Takes a request, and gives it its name.
     ///
     /// # Errors
     /// [`Trouble::NotSent`] when the connection is down, [`Trouble::Full`] when it holds all it may.
     pub(crate) fn submit(
         &mut self,
-        mut request: wire::Request,
-        weight: usize,
-        deadline: Instant,
+        request: &Request<'_>,
         waker: &Waker,
     ) -> Result<Ticket, Trouble> {
         if let Phase::Down(why) = &self.phase {
             return Err(Trouble::NotSent(Arc::clone(why)));
         }
-        if self.queue_bytes + weight > self.queue_bytes_max {
-            let why = format!("{} bytes wait for one connection", self.queue_bytes);
+        if self.queue.bytes() + request.weight > self.queue_bytes_max {
+            let why = format!("{} bytes wait for one connection", self.queue.bytes());
             return Err(Trouble::Full(why.into()));
         }
         let state = State::Waiting {
             sent: false,
-            deadline,
+            deadline: request.deadline,
             waker: waker.clone(),
         };
         let cell = match self.vacant.pop() {
@@ -148,16 +163,14 @@ impl Flight {
             cell,
             uses: place.uses,
         };
-        request.id = ticket.id().get();
-        self.queue.push_back((request, weight));
-        self.queue_bytes += weight;
+        self.queue.push(ticket.id(), request.route, request.ask);
         self.asked += 1;
         Ok(ticket)
     }
 
     /// The answer to a request, once; until then `waker` is called when it comes.
     pub(crate) fn poll(&mut self, ticket: Ticket, waker: &Waker) -> Poll<Result<Answer, Trouble>> {
-        let Some(cell) = self.cell(ticket) else {
+        let Some(cell) = ticket.cell(&mut self.cells) else {
             // Only a caller that polls on after its answer gets here.
             return Poll::Ready(Err(Trouble::Silent));
         };
@@ -175,16 +188,10 @@ impl Flight {
 
     /// The caller went away: whatever still comes for it hits nothing.
     pub(crate) fn cancel(&mut self, ticket: Ticket) {
-        if let Some(cell) = self.cell(ticket) {
+        if let Some(cell) = ticket.cell(&mut self.cells) {
             cell.state = State::Vacant;
             self.vacate(ticket.cell);
         }
-    }
-
-    fn cell(&mut self, ticket: Ticket) -> Option<&mut Cell> {
-        self.cells
-            .get_mut(ticket.cell as usize)
-            .filter(|cell| cell.uses == ticket.uses && !matches!(cell.state, State::Vacant))
     }
 
     fn vacate(&mut self, at: u32) {
@@ -200,45 +207,30 @@ impl Flight {
         &mut self,
         connection: u64,
         now: Instant,
+        open_for: Duration,
         writer: &Waker,
-    ) -> Poll<Option<Vec<wire::Request>>> {
+    ) -> Poll<Option<Frame>> {
         if connection != self.connection {
             return Poll::Ready(None);
         }
-        let count = self.queue.len().min(limits::PIPE_FRAME_REQUESTS_MAX);
-        let mut frame = Vec::with_capacity(count);
-        let mut bytes = 0;
-        while let Some((_, weight)) = self.queue.front() {
-            bytes += *weight;
-            if bytes > limits::PIPE_FRAME_BYTES_MAX || frame.len() == count {
-                break;
-            }
-            let Some((mut request, weight)) = self.queue.pop_front() else {
-                break;
-            };
-            self.queue_bytes -= weight;
-            let Some(cell) = self.cell(Ticket::of(request.id)) else {
-                continue;
-            };
+        let frame = self.queue.pack(open_for, |id| {
+            let cell = Ticket::of(id).cell(&mut self.cells)?;
             let State::Waiting { sent, deadline, .. } = &mut cell.state else {
-                continue;
+                return None;
             };
+            // Without time left, `expire` tells the caller.
             let left = deadline.saturating_duration_since(now);
-            if left.is_zero() {
-                continue; // `expire` tells the caller.
-            }
-            *sent = true;
-            request.timeout_ms = millis(left);
-            frame.push(request);
-        }
-        if frame.is_empty() {
+            *sent = !left.is_zero();
+            sent.then(|| millis(left))
+        });
+        if frame.is_none() {
             match &mut self.writer {
                 Some(held) => held.clone_from(writer),
                 none => *none = Some(writer.clone()),
             }
             return Poll::Pending;
         }
-        Poll::Ready(Some(frame))
+        Poll::Ready(frame)
     }
 
     /// The number of the present connection.
@@ -255,7 +247,7 @@ impl Flight {
     pub(crate) fn frame_has_room(&self) -> bool {
         let under_way = self.cells.len() - self.vacant.len();
         self.queue.len() < GATHERED_MAX
-            && self.queue_bytes < limits::PIPE_FRAME_BYTES_MAX / 2
+            && self.queue.bytes() < limits::PIPE_FRAME_BYTES_MAX / 2
             && under_way < self.in_flight_max / 2
     }
 
@@ -265,12 +257,20 @@ impl Flight {
     }
 
     /// Hands out the answers of a frame. Those that nobody waits for any more are dropped.
-    pub(crate) fn complete(&mut self, responses: Vec<wire::Response>, woken: &mut Vec<Waker>) {
-        for response in responses {
-            let Some(cell) = self.cell(Ticket::of(response.id)) else {
+    ///
+    /// # Errors
+    /// The rest of the frame cannot be read.
+    pub(crate) fn complete(
+        &mut self,
+        frame: &Bytes,
+        woken: &mut Vec<Waker>,
+    ) -> Result<(), ParseError> {
+        for answer in Answers::of(frame) {
+            let (id, answer) = answer?;
+            let Some(cell) = Ticket::of(id).cell(&mut self.cells) else {
                 continue;
             };
-            let answer = pipe::answer(response.result).map_err(|error| {
+            let answer = answer.map_err(|error| {
                 // What a newer node means by it is not known, nor whether it acted.
                 let mut refusal = Refusal::new(Reason::Internal, error.to_string());
                 refusal.indefinite = true;
@@ -278,14 +278,14 @@ impl Flight {
             });
             finish(cell, answer, woken);
         }
+        Ok(())
     }
 
     /// The connection is gone: what was sent is lost, what was not goes elsewhere, and new requests are refused.
     pub(crate) fn break_down(&mut self, why: &Arc<str>, woken: &mut Vec<Waker>) {
         self.phase = Phase::Down(Arc::clone(why));
         self.connection += 1;
-        self.queue.clear();
-        self.queue_bytes = 0;
+        self.queue = CallQueue::default();
         for cell in &mut self.cells {
             if let State::Waiting { sent, .. } = cell.state {
                 let trouble = if sent {
@@ -353,9 +353,10 @@ fn millis(left: Duration) -> u32 {
     reason = "one reading of the clock to count from"
 )]
 mod tests {
-    use bytes::Bytes;
-    use catena_proto::call::Freshness;
-    use catena_proto::op::Row;
+    use catena_proto::call::{Call, Freshness};
+    use catena_proto::conversion::frames::{Calls, put_answer};
+    use catena_proto::ids::{Epoch, ShardId};
+    use catena_proto::op::{Command, Row, WriteOp};
 
     use super::*;
 
@@ -374,20 +375,43 @@ mod tests {
 
         fn submit(&mut self, weight: usize, ms: u64) -> Result<Ticket, Trouble> {
             let deadline = self.start + Duration::from_millis(ms);
-            let request = wire::Request::default();
-            self.flight.submit(request, weight, deadline, Waker::noop())
+            let command = Command::Write {
+                key: "k".into(),
+                op: WriteOp::Put {
+                    value: vec![0; weight].into(),
+                },
+            };
+            let request = Request {
+                route: Route {
+                    shard: ShardId::new(1),
+                    epoch: Epoch::new(1),
+                },
+                ask: Ask::Command(&command, None),
+                weight,
+                deadline,
+            };
+            self.flight.submit(&request, Waker::noop())
         }
 
-        fn pack(&mut self, at_ms: u64) -> Vec<wire::Request> {
+        fn pack(&mut self, at_ms: u64) -> Vec<Call> {
             let connection = self.flight.connection();
             let now = self.start + Duration::from_millis(at_ms);
-            match self.flight.pack(connection, now, Waker::noop()) {
-                Poll::Ready(frame) => frame.expect("the connection lives"),
+            match self
+                .flight
+                .pack(connection, now, Duration::ZERO, Waker::noop())
+            {
+                Poll::Ready(frame) => {
+                    let frame = frame.expect("the connection lives").to_bytes();
+                    let (_, calls) = Calls::of(&frame).expect("a frame");
+                    calls
+                        .map(|call| call.expect("whole").1.expect("a call"))
+                        .collect()
+                }
                 Poll::Pending => Vec::new(),
             }
         }
 
-        fn answer(&mut self, id: u64, version: u64) {
+        fn answer(&mut self, id: CallId, version: u64) {
             let row = Answer::Row {
                 row: Row {
                     value: Bytes::new(),
@@ -396,8 +420,11 @@ mod tests {
                 },
                 freshness: Freshness::default(),
             };
-            let response = pipe::response(CallId::new(id), row);
-            self.flight.complete(vec![response], &mut Vec::new());
+            let mut frame = Frame::default();
+            put_answer(&mut frame, id, &row);
+            self.flight
+                .complete(&frame.to_bytes(), &mut Vec::new())
+                .expect("a frame");
         }
 
         fn result(&mut self, ticket: Ticket) -> Option<Result<u64, Trouble>> {
@@ -443,7 +470,9 @@ mod tests {
         assert_eq!(refused, Err(Trouble::NotSent(why)));
         bench.flight.open();
         bench.submit(1, 100).expect("it is there again");
-        let stray = bench.flight.pack(old, bench.start, Waker::noop());
+        let stray = bench
+            .flight
+            .pack(old, bench.start, Duration::ZERO, Waker::noop());
         assert!(
             matches!(stray, Poll::Ready(None)),
             "the old sending side ends"
@@ -458,7 +487,7 @@ mod tests {
         let good = bench.submit(1, 100).expect("room");
         let frame = bench.pack(10);
         assert_eq!(frame.len(), 1);
-        assert_eq!(frame[0].timeout_ms, 90);
+        assert_eq!(frame[0].timeout, Some(Duration::from_millis(90)));
         let now = bench.start + Duration::from_millis(10);
         bench.flight.expire(now, &mut Vec::new());
         assert!(matches!(bench.result(late), Some(Err(Trouble::NotSent(_)))));

@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
+use catena_proto::codec::Frame;
 use catena_proto::ids::ClusterId;
 use catena_proto::level::Speaks;
 use catena_proto::wire;
@@ -48,18 +49,18 @@ impl Frames {
 }
 
 impl Stream for Frames {
-    type Item = wire::PipeRequest;
+    type Item = Frame;
 
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = self.get_mut();
         if let Some(cluster) = this.opening.take() {
             // Sent at once and alone: a foreign cluster refuses before it is given any work.
-            return Poll::Ready(Some(wire::PipeRequest {
+            return Poll::Ready(Some(Frame::of(&wire::PipeRequest {
                 cluster_id: Bytes::copy_from_slice(&cluster.to_bytes()),
                 requests: Vec::new(),
                 sent_ms: Some(0),
                 speaks: Some((&Speaks::as_program(env!("CARGO_PKG_VERSION"))).into()),
-            }));
+            })));
         }
         let mut flight = this.pipe.flight.lock();
         // Tasks that are ready to run get their turn first, once: their requests share the frame.
@@ -72,15 +73,7 @@ impl Stream for Frames {
         this.gathered = false;
         this.pipe.gathering.store(false, Ordering::Relaxed);
         let now = now();
-        let packed = flight.pack(this.connection, now, context.waker());
-        let sent = now.saturating_duration_since(this.opened).as_millis();
-        packed.map(|requests| {
-            Some(wire::PipeRequest {
-                cluster_id: Bytes::new(),
-                requests: requests?,
-                sent_ms: u64::try_from(sent).ok(),
-                speaks: None,
-            })
-        })
+        let open_for = now.saturating_duration_since(this.opened);
+        flight.pack(this.connection, now, open_for, context.waker())
     }
 }

@@ -16,12 +16,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Waker};
 
 use catena_proto::call::Answer;
-use catena_proto::wire;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
 pub(crate) use connection::{Dial, keep_connected, root};
+pub(crate) use flight::Request;
 use flight::{Flight, Ticket};
 
 use crate::Options;
@@ -54,17 +54,10 @@ impl Pipe {
         }
     }
 
-    /// Sends a request of at most `weight` bytes; its id and time-out are set on the way.
-    pub(crate) fn call(
-        &self,
-        request: wire::Request,
-        weight: usize,
-        deadline: Instant,
-    ) -> Call<'_> {
+    /// Sends a request; its id and time-out are set on the way.
+    pub(crate) const fn call<'a>(&'a self, request: Request<'a>) -> Call<'a> {
         Call {
             pipe: self,
-            deadline,
-            weight,
             stage: Stage::New(request),
         }
     }
@@ -129,14 +122,12 @@ impl Pipe {
 #[must_use = "a call is sent when it is polled"]
 pub(crate) struct Call<'a> {
     pipe: &'a Pipe,
-    deadline: Instant,
-    weight: usize,
-    stage: Stage,
+    stage: Stage<'a>,
 }
 
 #[derive(Debug)]
-enum Stage {
-    New(wire::Request),
+enum Stage<'a> {
+    New(Request<'a>),
     Waiting(Ticket),
     Over,
 }
@@ -150,7 +141,7 @@ impl Future for Call<'_> {
         match std::mem::replace(&mut this.stage, Stage::Over) {
             Stage::New(request) => {
                 let mut flight = this.pipe.flight.lock();
-                let ticket = match flight.submit(request, this.weight, this.deadline, waker) {
+                let ticket = match flight.submit(&request, waker) {
                     Ok(ticket) => ticket,
                     Err(trouble) => return Poll::Ready(Err(trouble)),
                 };

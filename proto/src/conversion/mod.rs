@@ -8,6 +8,7 @@ pub mod chain;
 pub mod config;
 pub mod control;
 mod expect;
+pub mod frames;
 pub mod kv;
 pub mod pipe;
 pub mod repair;

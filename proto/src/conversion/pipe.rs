@@ -11,21 +11,7 @@ use crate::call::{Answer, Call, CallBody, CallId, Freshness, StaleBound};
 use crate::errors::Refusal;
 use crate::ids::{Epoch, Seq, SessionId, ShardId};
 use crate::op::{Command, Outcome, Row, WriteOp};
-use crate::{limits, wire};
-
-/// Whether a frame's number of requests is within its limit; looked at before any of them is.
-///
-/// # Errors
-/// [`ParseError::TooMany`].
-pub fn check_frame(frame: &wire::PipeRequest) -> Result<(), ParseError> {
-    let count = frame.requests.len();
-    let max = limits::PIPE_FRAME_REQUESTS_MAX;
-    if count > max {
-        let field = "requests";
-        return Err(ParseError::TooMany { field, count, max });
-    }
-    Ok(())
-}
+use crate::wire;
 
 impl From<Call> for wire::Request {
     fn from(call: Call) -> Self {

@@ -282,7 +282,7 @@ pub(super) fn get_u8(from: &mut impl Buf) -> Result<u8, RecordError> {
 }
 
 #[inline(always)]
-pub(super) fn get_varint(from: &mut impl Buf) -> Result<u64, RecordError> {
+pub(crate) fn get_varint(from: &mut impl Buf) -> Result<u64, RecordError> {
     let (mut n, mut shift) = (0_u64, 0);
     loop {
         let byte = get_u8(from)?;

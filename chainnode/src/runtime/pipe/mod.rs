@@ -3,10 +3,11 @@
 //! One task a connection does all of it, as the transport asks for the next
 //! frame: it takes the replies that are there, reads what the client sent,
 //! answers the reads with one lock a shard before and one after, hands writes to
-//! the driver as one batch a shard, and packs whatever is ready. A client that
+//! the driver as one batch, and packs whatever is ready. A client that
 //! does not read is thus not read from either.
 
 mod reads;
+mod service;
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -15,20 +16,24 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use catena_proto::call::{Answer, Call, CallBody, CallId, StaleBound};
-use catena_proto::conversion::pipe;
+use catena_proto::call::{Answer, CallBody, CallId, StaleBound};
+use catena_proto::codec::Frame;
+use catena_proto::conversion::ParseError;
+use catena_proto::conversion::frames::{Calls, put_answer};
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::ShardId;
+use catena_proto::limits;
 use catena_proto::op::{Command, RequestId};
 use catena_proto::time::Mono;
-use catena_proto::{limits, wire};
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, Stream};
-use tonic::{Response, Status, Streaming};
+use tonic::{Status, Streaming};
 
+pub(crate) use self::service::PipeService;
 use super::clock;
 use super::harm::HeldUp;
+use super::inbox::Full;
 use super::limits::PIPE_UNDER_WAY_MAX;
 use super::prior::{prior, weight};
 use super::shared::{ReplyQueue, Shared, Work};
@@ -43,43 +48,9 @@ const FRAMES_AT_ONCE: usize = 4;
 pub(crate) const TIMEOUT_DEFAULT: Duration = Duration::from_secs(5);
 /// A deadline further away than this is cut.
 pub(crate) const TIMEOUT_MAX: Duration = Duration::from_secs(600);
+/// What an answer takes in a frame beside its value, at most.
+const ANSWER_BYTES: usize = 64;
 const HOLD_OFF: Duration = Duration::from_millis(50);
-
-/// The `KvStream` service.
-pub(crate) struct PipeService {
-    pub(crate) shared: Arc<Shared>,
-}
-
-#[tonic::async_trait]
-impl wire::kv_stream_server::KvStream for PipeService {
-    type PipeStream = Connection;
-
-    async fn pipe(
-        &self,
-        request: tonic::Request<Streaming<wire::PipeRequest>>,
-    ) -> Result<Response<Connection>, Status> {
-        let shared = Arc::clone(&self.shared);
-        let (number, queue) = shared.connect();
-        Ok(Response::new(Connection {
-            closed: shared.closed().boxed(),
-            shared,
-            number,
-            queue,
-            inbound: Some(request.into_inner()),
-            held_up: HeldUp::default(),
-            transit: Transit::default(),
-            reads: Vec::new(),
-            answers_bytes: 0,
-            waiting: WaitingList::default(),
-            late: FuturesUnordered::new(),
-            replies: Vec::new(),
-            answers: VecDeque::new(),
-            ended: None,
-            opened: false,
-            closing: false,
-        }))
-    }
-}
 
 /// A read of a frame.
 #[derive(Clone)]
@@ -99,7 +70,7 @@ pub(crate) struct Connection {
     number: u64,
     queue: Arc<ReplyQueue>,
     /// `None` once the client sends no more.
-    inbound: Option<Streaming<wire::PipeRequest>>,
+    inbound: Option<Streaming<Bytes>>,
     held_up: HeldUp,
     transit: Transit,
     waiting: WaitingList,
@@ -111,7 +82,7 @@ pub(crate) struct Connection {
     answers: VecDeque<(CallId, Answer)>,
     /// Bytes of the values among them.
     answers_bytes: usize,
-    /// Why the stream ends, once what is ready has been sent.
+    /// Why the stream ends, once all that was taken has been answered: what has no answer then was not done.
     ended: Option<Refusal>,
     /// The first frame came: it says which cluster is meant, and what the client speaks.
     opened: bool,
@@ -126,7 +97,7 @@ impl Drop for Connection {
 }
 
 impl Stream for Connection {
-    type Item = Result<wire::PipeResponse, Status>;
+    type Item = Result<Frame, Status>;
 
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = self.get_mut();
@@ -141,7 +112,7 @@ impl Stream for Connection {
         let mut begun = !this.reads.is_empty();
         this.resume_reads();
         let mut frames = 0;
-        while this.ended.is_none() && frames < FRAMES_AT_ONCE && this.has_room() {
+        while frames < FRAMES_AT_ONCE && this.has_room() {
             let Some(inbound) = &mut this.inbound else {
                 break;
             };
@@ -149,11 +120,11 @@ impl Stream for Connection {
                 Poll::Pending => break,
                 Poll::Ready(Some((now, frame))) => {
                     frames += 1;
-                    match this.on_frame(now, frame) {
+                    match this.on_frame(now, &frame) {
                         // The driver waits for this thread, and reads would hold it up.
                         Ok(Wrote(true)) => frames = FRAMES_AT_ONCE,
                         Ok(Wrote(false)) => {}
-                        Err(why) => this.ended = Some(why),
+                        Err(why) => (this.inbound, this.ended) = (None, Some(why)),
                     }
                 }
                 // What is under way is still answered.
@@ -168,17 +139,8 @@ impl Stream for Connection {
         if !this.answers.is_empty() {
             return Poll::Ready(Some(Ok(this.pack())));
         }
-        if let Some(why) = &this.ended {
-            let status = why.to_status();
-            this.inbound = None;
-            this.waiting = WaitingList::default();
-            this.late.clear();
-            this.reads.clear();
-            this.ended = None;
-            return Poll::Ready(Some(Err(status)));
-        }
         if this.inbound.is_none() && this.waiting.is_empty() && this.late.is_empty() {
-            return Poll::Ready(None);
+            return Poll::Ready(this.ended.take().map(|why| Err(why.to_status())));
         }
         if frames == FRAMES_AT_ONCE {
             context.waker().wake_by_ref();
@@ -191,8 +153,31 @@ impl Stream for Connection {
 struct Wrote(bool);
 
 impl Connection {
-    fn on_frame(&mut self, now: Mono, frame: wire::PipeRequest) -> Result<Wrote, Refusal> {
-        pipe::check_frame(&frame).map_err(|e| Refusal::new(Reason::Invalid, e.to_string()))?;
+    fn new(shared: Arc<Shared>, inbound: Streaming<Bytes>) -> Self {
+        let (number, queue) = shared.connect();
+        Self {
+            closed: shared.closed().boxed(),
+            shared,
+            number,
+            queue,
+            inbound: Some(inbound),
+            held_up: HeldUp::default(),
+            transit: Transit::default(),
+            reads: Vec::new(),
+            answers_bytes: 0,
+            waiting: WaitingList::default(),
+            late: FuturesUnordered::new(),
+            replies: Vec::new(),
+            answers: VecDeque::new(),
+            ended: None,
+            opened: false,
+            closing: false,
+        }
+    }
+
+    fn on_frame(&mut self, now: Mono, frame: &Bytes) -> Result<Wrote, Refusal> {
+        let invalid = |why: ParseError| Refusal::new(Reason::Invalid, why.to_string());
+        let (frame, calls) = Calls::of(frame).map_err(invalid)?;
         check_cluster_id(&self.shared, &frame.cluster_id)?;
         if !std::mem::replace(&mut self.opened, true) {
             check_speaks(&self.shared, frame.speaks)?;
@@ -200,15 +185,19 @@ impl Connection {
         let sent = frame.sent_ms.map(Duration::from_millis);
         let late = sent.map_or(Duration::ZERO, |sent| self.transit.late(now, sent));
         let mut gets: Vec<Get> = Vec::new();
-        let mut writes: Vec<(ShardId, Vec<Request>)> = Vec::new();
+        let mut writes: Vec<(ShardId, Request)> = Vec::new();
         let mut prior_bytes = 0;
-        let count = frame.requests.len();
-        for request in frame.requests {
-            let id = CallId::new(request.id);
-            let call = match Call::try_from(request) {
-                Ok(call) => call,
+        let count = calls.len();
+        let mut read = Ok(());
+        for call in calls {
+            let (id, call) = match call {
+                Ok((id, Ok(call))) => (id, call),
                 Err(why) => {
-                    self.refuse(id, Refusal::new(Reason::Invalid, why.to_string()));
+                    read = Err(invalid(why));
+                    break;
+                }
+                Ok((id, Err(why))) => {
+                    self.refuse(id, invalid(why));
                     continue;
                 }
             };
@@ -243,30 +232,23 @@ impl Connection {
                     match self.write(shard, id, request, command, (now, deadline)) {
                         Ok(write) => {
                             prior_bytes += write.prior.as_ref().map_or(0, Prior::bytes);
-                            match writes.iter_mut().find(|(s, _)| *s == shard) {
-                                Some((_, batch)) => batch.push(write),
-                                None => {
-                                    // The more shards have come up, the smaller the share of each.
-                                    let mut batch = Vec::with_capacity(count / (writes.len() + 1));
-                                    batch.push(write);
-                                    writes.push((shard, batch));
-                                }
-                            }
+                            writes.reserve(count - writes.len());
+                            writes.push((shard, write));
                         }
                         Err(refusal) => self.refuse(id, refusal),
                     }
                     if prior_bytes > limits::BATCH_BYTES_MAX {
                         // A small frame may bring many large rows along: before there are more, these find room or do not.
                         prior_bytes = 0;
-                        self.submit_all(&mut writes);
+                        self.submit(std::mem::take(&mut writes));
                     }
                 }
             }
         }
         self.get_all(gets);
         let wrote = Wrote(!writes.is_empty());
-        self.submit_all(&mut writes);
-        Ok(wrote)
+        self.submit(writes);
+        read.map(|()| wrote)
     }
 
     fn answer(&mut self, id: CallId, answer: Answer) {
@@ -334,25 +316,22 @@ impl Connection {
         Refusal::new(Reason::Overloaded, why).retry_after(HOLD_OFF)
     }
 
-    fn submit_all(&mut self, writes: &mut Vec<(ShardId, Vec<Request>)>) {
-        for (shard, requests) in writes.drain(..) {
-            self.submit(shard, requests);
+    fn submit(&mut self, mut writes: Vec<(ShardId, Request)>) {
+        if writes.is_empty() {
+            return;
         }
-    }
-
-    fn submit(&mut self, shard: ShardId, requests: Vec<Request>) {
-        let weight = requests.iter().map(weight).sum();
-        let work = Work::Requests { shard, requests };
-        let Err(full) = self.shared.inbox.offer(work, weight) else {
+        // Room that other calls of their frame have left would wait in the inbox uncounted.
+        writes.shrink_to_fit();
+        let weight = writes.iter().map(|(_, write)| weight(write)).sum();
+        let offered = self.shared.inbox.offer(Work::Requests(writes), weight);
+        let Err(Full(Work::Requests(writes))) = offered else {
             return;
         };
-        let Work::Requests { requests, .. } = full.0 else {
-            return;
-        };
-        let refusal = ReplicaRefusal::Overloaded { shard };
-        for request in requests {
-            if let Some(waiting) = self.waiting.remove(request.reply_to.request) {
-                let refusal = self.shared.explain(shard, &refusal);
+        for (shard, write) in writes {
+            if let Some(waiting) = self.waiting.remove(write.reply_to.request) {
+                let refusal = self
+                    .shared
+                    .explain(shard, &ReplicaRefusal::Overloaded { shard });
                 self.refuse(waiting.call, refusal);
             }
         }
@@ -420,12 +399,14 @@ impl Connection {
             prior,
             deadline,
         };
-        self.submit(shard, vec![request]);
+        self.submit(vec![(shard, request)]);
     }
 
     /// One frame of what is ready; the rest stays for the next one.
-    fn pack(&mut self) -> wire::PipeResponse {
-        let mut responses = Vec::with_capacity(self.answers.len());
+    fn pack(&mut self) -> Frame {
+        let count = self.answers.len();
+        let room = count * ANSWER_BYTES + self.answers_bytes.min(count * Frame::COPIED_BYTES_MAX);
+        let mut frame = Frame::with_capacity(room.min(limits::PIPE_FRAME_BYTES_MAX));
         let mut bytes = 0;
         while let Some((call, mut answer)) = self.answers.pop_front() {
             self.answers_bytes -= value_bytes(&answer);
@@ -444,9 +425,9 @@ impl Connection {
                 self.shared.tally.refused(refusal.reason);
             }
             bytes += weight;
-            responses.push(pipe::response(call, answer));
+            put_answer(&mut frame, call, &answer);
         }
-        wire::PipeResponse { responses }
+        frame
     }
 }
 
@@ -461,7 +442,7 @@ fn value_bytes(answer: &Answer) -> usize {
 /// Bytes that an answer takes in a frame, at most.
 fn answer_weight(answer: &Answer) -> usize {
     match answer {
-        Answer::Row { row, .. } => row.value.len() + 64,
+        Answer::Row { row, .. } => row.value.len() + ANSWER_BYTES,
         Answer::Refused(refusal) => {
             let nodes = refusal
                 .nodes
@@ -473,6 +454,6 @@ fn answer_weight(answer: &Answer) -> usize {
             });
             128 + refusal.message.len() + chain + nodes.sum::<usize>()
         }
-        Answer::Absent { .. } | Answer::Outcome(_) => 64,
+        Answer::Absent { .. } | Answer::Outcome(_) => ANSWER_BYTES,
     }
 }

@@ -1,0 +1,130 @@
+//! From a node to a client.
+
+use bytes::Bytes;
+use prost::Message;
+
+use super::super::pipe;
+use super::fields::{
+    Fields, number_bytes, number_key, open_part, part_bytes, part_key, put_number,
+};
+use super::{Part, unreadable};
+use crate::call::{Answer, CallId, Freshness};
+use crate::codec::Frame;
+use crate::ids::Seq;
+use crate::limits::VALUE_BYTES_MAX;
+use crate::op::{Outcome, Row};
+use crate::wire;
+
+// `PipeResponse`
+const RESPONSES: u8 = part_key(1);
+// `Response`
+const ID: u8 = number_key(1);
+const ROW: u8 = part_key(2);
+const OUTCOME: u8 = part_key(4);
+// `PipeRow` and `Outcome`
+const VALUE: u8 = part_key(1);
+const KIND: u8 = number_key(1);
+const VERSION: u8 = number_key(2);
+
+const WRITTEN: u64 = wire::OutcomeKind::Written as u64;
+
+/// Adds the answer to `id` to a frame.
+pub fn put_answer(frame: &mut Frame, id: CallId, answer: &Answer) {
+    let open = |out: &mut Vec<u8>, result, bytes| {
+        open_part(out, RESPONSES, number_bytes(id.get()) + part_bytes(bytes));
+        put_number(out, ID, id.get());
+        open_part(out, result, bytes);
+    };
+    let out = frame.plain();
+    match answer {
+        Answer::Row { row, freshness }
+            if row.ttl.is_none() && *freshness == Freshness::default() =>
+        {
+            let version = row.version.get();
+            open(
+                out,
+                ROW,
+                part_bytes(row.value.len()) + number_bytes(version),
+            );
+            open_part(out, VALUE, row.value.len());
+            frame.put_value(&row.value);
+            put_number(frame.plain(), VERSION, version);
+        }
+        Answer::Outcome(Outcome::Written { version }) => {
+            open(
+                out,
+                OUTCOME,
+                number_bytes(WRITTEN) + number_bytes(version.get()),
+            );
+            put_number(out, KIND, WRITTEN);
+            put_number(out, VERSION, version.get());
+        }
+        _ => {
+            let response = pipe::response(id, answer.clone());
+            open_part(out, RESPONSES, response.encoded_len());
+            response.encode_raw(out);
+        }
+    }
+}
+
+/// The answers of a frame that came. Their values share its memory.
+#[derive(Debug)]
+pub struct Answers<'a> {
+    frame: &'a Bytes,
+    rest: &'a [u8],
+}
+
+impl<'a> Answers<'a> {
+    /// Nothing is read before it is asked for.
+    #[must_use]
+    pub fn of(frame: &'a Bytes) -> Self {
+        Self { frame, rest: frame }
+    }
+}
+
+impl Iterator for Answers<'_> {
+    type Item = Part<Answer>;
+
+    #[inline]
+    fn next(&mut self) -> Option<Part<Answer>> {
+        let mut fields = Fields(std::mem::take(&mut self.rest));
+        let response = match fields.element(RESPONSES, &mut wire::PipeResponse::default()) {
+            Ok(response) => response?,
+            Err(why) => return Some(Err(why)),
+        };
+        self.rest = fields.0;
+        Some(match usual_answer(self.frame, Fields(response)) {
+            Some((id, answer)) => Ok((id, Ok(answer))),
+            None => any_answer(self.frame.slice_ref(response)),
+        })
+    }
+}
+
+#[inline]
+fn usual_answer(frame: &Bytes, mut fields: Fields<'_>) -> Option<(CallId, Answer)> {
+    let id = CallId::new(fields.number(ID)?);
+    let is_row = fields.has(ROW);
+    let mut result = Fields((is_row || fields.has(OUTCOME)).then(|| fields.part())??);
+    fields.end()?;
+    let answer = if is_row {
+        let value = result.has(VALUE).then(|| result.part())?;
+        let value = value.filter(|value| value.len() <= VALUE_BYTES_MAX)?;
+        let row = Row {
+            version: Seq::new(result.number(VERSION)?),
+            value: frame.slice_ref(value),
+            ttl: None,
+        };
+        let freshness = Freshness::default();
+        Answer::Row { row, freshness }
+    } else {
+        result.number(KIND).filter(|kind| *kind == WRITTEN)?;
+        let version = Seq::new(result.number(VERSION)?);
+        Answer::Outcome(Outcome::Written { version })
+    };
+    result.end().map(|()| (id, answer))
+}
+
+fn any_answer(response: Bytes) -> Part<Answer> {
+    let response = wire::Response::decode(response).map_err(unreadable)?;
+    Ok((CallId::new(response.id), pipe::answer(response.result)))
+}

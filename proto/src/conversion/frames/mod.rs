@@ -1,0 +1,25 @@
+//! The pipe's frames, from bytes to calls and answers and back, with no wire types in between.
+//!
+//! The bytes are those of `PipeRequest` and `PipeResponse` in `kv.proto`. Only the usual cases are known here:
+//! linearizable gets, puts, and their answers. All others, and all that is wrong, take the way through the generated types
+//! and [`super::pipe`], so that there is one meaning and one set of errors (`docs/decisions/045-frames-in-place.md`).
+
+mod answers;
+mod calls;
+mod fields;
+
+pub use self::answers::{Answers, put_answer};
+pub use self::calls::{Ask, CallQueue, Calls, Route};
+use super::ParseError;
+use crate::call::CallId;
+
+/// One call or answer of a frame, or what is wrong with it. The outer error: the frame cannot be read any further.
+pub type Part<T> = Result<(CallId, Result<T, ParseError>), ParseError>;
+
+#[cold]
+fn unreadable(why: impl ToString) -> ParseError {
+    ParseError::Invalid {
+        field: "frame",
+        why: why.to_string(),
+    }
+}
