@@ -10,7 +10,7 @@ use catena_proto::ids::{Epoch, NodeId, Seq, ShardId};
 use parking_lot::RwLock;
 use tokio::time::Instant;
 
-use crate::limits::{AVOID, READ_STRIDE};
+use crate::limits::{AVOID, READ_STRIDE, READ_STRIDE_MAX};
 use crate::node::{Ground, Node};
 use crate::pipe::Pipe;
 use crate::plan::routes::{Learned, RouteTable};
@@ -67,10 +67,7 @@ impl Lane {
     ) -> Option<&Arc<Node>> {
         let len = self.members.len();
         let first = match from {
-            ReadFrom::Any => {
-                let turn = self.turn.fetch_add(1, Ordering::Relaxed) / READ_STRIDE;
-                turn as usize + tries
-            }
+            ReadFrom::Any => self.next_turn() + tries,
             ReadFrom::Tail => len.checked_sub(1)? + tries,
         };
         let order = |at: usize| {
@@ -82,6 +79,23 @@ impl Lane {
             .find(|seat| seat.serves(now_ms))
             .or_else(|| (0..len).find_map(order))
             .map(|seat| &seat.node)
+    }
+
+    /// Members take turns every so many reads, and rather between two frames: half a frame costs nearly as much as a whole one.
+    fn next_turn(&self) -> usize {
+        let count = self.turn.fetch_add(1, Ordering::Relaxed);
+        let turn = count / READ_STRIDE_MAX;
+        let is_gathering = || {
+            let seat = self.members.get(turn as usize % self.members.len().max(1));
+            seat.is_some_and(|seat| seat.node.pipes().any(Pipe::is_gathering))
+        };
+        if count % READ_STRIDE_MAX < READ_STRIDE || is_gathering() {
+            return turn as usize;
+        }
+        // Two threads may end one turn: it is only a matter of spreading.
+        let next = (turn + 1).wrapping_mul(READ_STRIDE_MAX);
+        self.turn.store(next + 1, Ordering::Relaxed);
+        (next / READ_STRIDE_MAX) as usize
     }
 
     /// What a read that asks for no lease has to keep to; `None` for a linearizable one.

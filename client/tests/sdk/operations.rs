@@ -256,3 +256,17 @@ async fn nodes_tell_their_status_by_name_and_by_address() {
     assert_eq!(client.nodes().len(), 2);
     assert_ne!(client.put("k", "v").await.expect("put").version, Seq::ZERO);
 }
+
+#[tokio::test]
+async fn reads_that_fit_a_frame_are_not_split_among_members() {
+    let cluster = Cluster::start(3, &[]);
+    let client = cluster.client(Options::default()).await;
+    for expected in [[200, 0, 0], [200, 200, 0], [200, 200, 200]] {
+        let read = client.get_many(["k"; 200], catena_client::Consistency::Linearizable);
+        read.await.expect("gets");
+        assert_eq!(
+            [1, 2, 3].map(|node| cluster.world().node(node).reads),
+            expected
+        );
+    }
+}
