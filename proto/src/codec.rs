@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::marker::PhantomData;
 use std::sync::LazyLock;
 
-use bytes::{Buf, BufMut, Bytes};
+use bytes::{Buf, BufMut};
 use prost::encoding::{WireType, decode_key, decode_varint};
 use prost::{Message, Name};
 use prost_types::FileDescriptorSet;
@@ -87,16 +87,20 @@ impl<U: Message + Name + Default> Decoder for BoundedDecoder<U> {
     type Error = Status;
 
     fn decode(&mut self, buf: &mut DecodeBuf<'_>) -> Result<Option<U>, Status> {
+        check_parts::<U>(buf.chunk())?;
         // Fields are read faster from plain bytes than through the transport's buffer; nothing is copied.
-        decode_bounded(buf.copy_to_bytes(buf.remaining())).map(Some)
+        let message = U::decode(buf.copy_to_bytes(buf.remaining()));
+        message
+            .map(Some)
+            .map_err(|why| Status::internal(why.to_string()))
     }
 }
 
-/// Decodes a message unless it has too many parts.
-pub(crate) fn decode_bounded<U: Message + Name + Default>(bytes: Bytes) -> Result<U, Status> {
+/// Refuses a message that has too many parts.
+pub(crate) fn check_parts<U: Name>(bytes: &[u8]) -> Result<(), Status> {
     if bytes.len() > SMALL_BYTES
         && let Some(max) = parts_max(U::NAME)
-        && !SHAPES.fits(U::NAME, &bytes, max)
+        && !SHAPES.fits(U::NAME, bytes, max)
     {
         let why = format!(
             "{} with more than {max} parts, or that cannot be read: send fewer at once",
@@ -104,7 +108,7 @@ pub(crate) fn decode_bounded<U: Message + Name + Default>(bytes: Bytes) -> Resul
         );
         return Err(Refusal::new(Reason::Invalid, why).to_status());
     }
-    U::decode(bytes).map_err(|why| Status::internal(why.to_string()))
+    Ok(())
 }
 
 /// What servers read is bounded. Answers and configs are read by those who asked for them.
@@ -209,6 +213,7 @@ fn next_field<'a>(bytes: &mut &'a [u8]) -> Option<(u32, Option<&'a [u8]>)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use bytes::Bytes;
 
     #[test]
     fn what_takes_two_bytes_is_counted_at_every_depth() {

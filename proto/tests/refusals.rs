@@ -167,3 +167,22 @@ fn addresses_without_host_or_port_are_refused() {
         assert!(NodeInfo::try_from(info).is_err(), "{addr}");
     }
 }
+
+#[test]
+fn the_parts_of_all_requests_of_a_frame_count_together() {
+    let batch = wire::Batch {
+        reads: vec![Bytes::new(); limits::REQUEST_PARTS_MAX / 16],
+        ..Default::default()
+    };
+    let request = wire::Request {
+        op: Some(wire::request::Op::Batch(Box::new(batch))),
+        ..Default::default()
+    };
+    for (count, fits) in [(15, true), (16, false)] {
+        let frame = wire::PipeRequest {
+            requests: vec![request.clone(); count],
+            ..Default::default()
+        };
+        assert_eq!(Calls::of(&Frame::of(&frame).to_bytes()).is_ok(), fits);
+    }
+}

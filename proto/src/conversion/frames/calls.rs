@@ -9,10 +9,11 @@ use prost::Message;
 use super::fields::{Fields, number_bytes, number_key, open_part, part_key, put_number};
 use super::{ParseError, Part, unreadable};
 use crate::call::{Call, CallBody, CallId, StaleBound};
-use crate::codec::{Frame, decode_bounded};
+use crate::codec::{Frame, check_parts};
 use crate::ids::{Epoch, ShardId};
 use crate::limits::{
-    KEY_BYTES_MAX, PIPE_FRAME_BYTES_MAX, PIPE_FRAME_REQUESTS_MAX, VALUE_BYTES_MAX,
+    KEY_BYTES_MAX, PIPE_FRAME_BYTES_MAX, PIPE_FRAME_REQUESTS_MAX, REQUEST_PARTS_MAX,
+    VALUE_BYTES_MAX,
 };
 use crate::op::{Command, RequestId, WriteOp};
 use crate::wire;
@@ -236,8 +237,12 @@ impl<'a> Calls<'a> {
     /// What a frame says beside its calls, and these.
     ///
     /// # Errors
-    /// It is no `PipeRequest`, or has too many calls; none of them was looked at.
+    /// It is no `PipeRequest`, or has too many calls or parts; none of them was looked at.
     pub fn of(frame: &'a Bytes) -> Result<(wire::PipeRequest, Self), ParseError> {
+        // A part takes two bytes at least.
+        if frame.len() > 2 * REQUEST_PARTS_MAX {
+            check_parts::<wire::PipeRequest>(frame).map_err(|why| unreadable(why.message()))?;
+        }
         let (mut fields, mut head) = (Fields(frame), wire::PipeRequest::default());
         let (mut requests, mut count, max) = (Vec::new(), 0, PIPE_FRAME_REQUESTS_MAX);
         while let Some(request) = fields.element(REQUESTS, &mut head)? {
@@ -321,7 +326,6 @@ fn usual_session(mut fields: Fields<'_>) -> Option<RequestId> {
 }
 
 fn any_call(request: Bytes) -> Part<Call> {
-    let request: wire::Request =
-        decode_bounded(request).map_err(|why| unreadable(why.message()))?;
+    let request = wire::Request::decode(request).map_err(unreadable)?;
     Ok((CallId::new(request.id), request.try_into()))
 }
