@@ -20,6 +20,7 @@ mod session;
 mod shared;
 mod status;
 mod topology;
+mod turns;
 mod watch;
 
 pub use admin::{Events, Masters, Told, replica_sizes_at, status_at};

@@ -6,7 +6,7 @@
 )]
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use catena_proto::config::NodeInfo;
@@ -19,8 +19,9 @@ use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinHandle;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::limits::{BULK_IN_FLIGHT_MAX, CONNECT_TRY, PROBE_EVERY, PROBE_TIMEOUT, READ_STRIDE};
+use crate::limits::{BULK_IN_FLIGHT_MAX, CONNECT_TRY, PROBE_EVERY, PROBE_TIMEOUT};
 use crate::pipe::{Dial, Pipe, keep_connected};
+use crate::turns::Turns;
 use crate::{Cause, Error, Options};
 
 /// A task that ends with its owner.
@@ -75,7 +76,7 @@ impl Seeds {
 pub(crate) struct Node {
     pub(crate) info: NodeInfo,
     lines: Vec<Line>,
-    turn: AtomicU32,
+    turns: Turns,
     bulk: Channel,
     /// For watches: one that is not read must not hold up what shares its connection.
     watches: Channel,
@@ -109,7 +110,7 @@ impl Node {
         Ok(Self {
             info,
             lines,
-            turn: AtomicU32::new(0),
+            turns: Turns::default(),
             watches: endpoint
                 .clone()
                 .initial_stream_window_size(WATCH_WINDOW_BYTES)
@@ -127,7 +128,9 @@ impl Node {
 
     /// A pipe to it, connected or about to be.
     pub(crate) fn pipe(&self, runtime: &Handle) -> &Pipe {
-        let line = self.next_line();
+        let line = &self.lines[self
+            .turns
+            .next(&self.lines, |line| line.pipe.is_gathering())];
         if !line.pipe.is_started() {
             let mut task = line.task.lock();
             if task.is_none() {
@@ -137,22 +140,6 @@ impl Node {
             }
         }
         &line.pipe
-    }
-
-    /// Connections take turns every so many requests, but not in the middle of a frame.
-    fn next_line(&self) -> &Line {
-        if let [only] = &self.lines[..] {
-            return only;
-        }
-        let line_at = |turn: u32| &self.lines[(turn / READ_STRIDE) as usize % self.lines.len()];
-        let turn = self.turn.load(Ordering::Relaxed);
-        let next = turn.wrapping_add(1);
-        if next.is_multiple_of(READ_STRIDE) && line_at(turn).pipe.is_gathering() {
-            return line_at(turn);
-        }
-        // Two threads may count one turn: it is only a matter of spreading.
-        self.turn.store(next, Ordering::Relaxed);
-        line_at(next)
     }
 
     /// Whether no connection to it works, as far as is known.

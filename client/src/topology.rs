@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use catena_proto::call::StaleBound;
 use catena_proto::config::{ChainConfig, KeyRange, NodeInfo};
@@ -10,11 +10,12 @@ use catena_proto::ids::{Epoch, NodeId, Seq, ShardId};
 use parking_lot::RwLock;
 use tokio::time::Instant;
 
-use crate::limits::{AVOID, READ_STRIDE, READ_STRIDE_MAX};
+use crate::limits::AVOID;
 use crate::node::{Ground, Node};
 use crate::pipe::Pipe;
 use crate::plan::routes::{Learned, RouteTable};
 use crate::session::Sessions;
+use crate::turns::Turns;
 use crate::{Consistency, ReadFrom};
 
 /// A chain at one epoch, ready to be asked.
@@ -27,7 +28,7 @@ pub(crate) struct Lane {
     /// Head first; without those whose address is not known.
     members: Vec<Seat>,
     pub(crate) sessions: Arc<Sessions>,
-    turn: AtomicU32,
+    turns: Turns,
 }
 
 /// A member, and whether reads leave it alone.
@@ -67,7 +68,7 @@ impl Lane {
     ) -> Option<&Arc<Node>> {
         let len = self.members.len();
         let first = match from {
-            ReadFrom::Any => self.next_turn() + tries,
+            ReadFrom::Any => self.turns.next(&self.members, Seat::is_gathering) + tries,
             ReadFrom::Tail => len.checked_sub(1)? + tries,
         };
         let order = |at: usize| {
@@ -79,23 +80,6 @@ impl Lane {
             .find(|seat| seat.serves(now_ms))
             .or_else(|| (0..len).find_map(order))
             .map(|seat| &seat.node)
-    }
-
-    /// Members take turns every so many reads, and rather between two frames: half a frame costs nearly as much as a whole one.
-    fn next_turn(&self) -> usize {
-        let count = self.turn.fetch_add(1, Ordering::Relaxed);
-        let turn = count / READ_STRIDE_MAX;
-        let is_gathering = || {
-            let seat = self.members.get(turn as usize % self.members.len().max(1));
-            seat.is_some_and(|seat| seat.node.pipes().any(Pipe::is_gathering))
-        };
-        if count % READ_STRIDE_MAX < READ_STRIDE || is_gathering() {
-            return turn as usize;
-        }
-        // Two threads may end one turn: it is only a matter of spreading.
-        let next = (turn + 1).wrapping_mul(READ_STRIDE_MAX);
-        self.turn.store(next + 1, Ordering::Relaxed);
-        (next / READ_STRIDE_MAX) as usize
     }
 
     /// What a read that asks for no lease has to keep to; `None` for a linearizable one.
@@ -125,6 +109,10 @@ impl Lane {
 }
 
 impl Seat {
+    fn is_gathering(&self) -> bool {
+        self.node.pipes().any(Pipe::is_gathering)
+    }
+
     fn serves(&self, now_ms: u64) -> bool {
         let until = self.avoided_until.load(Ordering::Relaxed);
         if until > 0 {
@@ -311,7 +299,7 @@ impl Map {
                 head: chain.members.first().map_or(NodeId::ZERO, |m| m.node),
                 members: chain.members.iter().filter_map(|m| seat(&m.node)).collect(),
                 sessions: held.map_or_else(Arc::default, |lane| Arc::clone(&lane.sessions)),
-                turn: AtomicU32::new(0),
+                turns: Turns::default(),
             });
             match self.lanes.get_mut(route.place) {
                 Some(place) => *place = lane,
