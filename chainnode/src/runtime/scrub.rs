@@ -35,6 +35,8 @@ const LOOK_BYTES: usize = 32 << 10;
 /// The same for one that is empty, or small and unchanged since it was last looked at: only the disk can have damaged it,
 /// and a cluster of many such shards is to be quiet.
 const LOOK_AGAIN_BYTES: usize = 128 << 10;
+/// So many such looks are paid for together: most of what one takes is waking up.
+const LOOKS_AGAIN_TOGETHER: usize = 8;
 /// A fellow that does not answer by then is asked again later.
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 /// Records that a fellow has applied come here within this, or the key is looked at later.
@@ -62,6 +64,7 @@ async fn search(shared: Arc<Shared>) {
         clients: BTreeMap::new(),
         retried: clock::now(),
         seen: BTreeMap::new(),
+        unpaid_bytes: 0,
     };
     let mut place: Option<Place> = None;
     let mut began = clock::now();
@@ -93,6 +96,8 @@ struct Scrub {
     retried: Mono,
     /// Where each shard stood when it was last looked at.
     seen: BTreeMap<ShardId, Seq>,
+    /// Of the budget, for looks that are over.
+    unpaid_bytes: usize,
 }
 
 /// What was looked at.
@@ -129,7 +134,12 @@ impl Scrub {
         } else {
             LOOK_BYTES
         };
-        self.pay(look + stretch.bytes).await;
+        self.unpaid_bytes += look + stretch.bytes;
+        let goes_on = stretch.again && self.after(Some(place.shard)).is_some();
+        if !goes_on || self.unpaid_bytes >= LOOKS_AGAIN_TOGETHER * LOOK_AGAIN_BYTES {
+            let bytes = std::mem::take(&mut self.unpaid_bytes);
+            self.pay(bytes).await;
+        }
         match stretch.next {
             Some(from) => Some(Place {
                 shard: place.shard,

@@ -115,11 +115,17 @@ impl NodeSeen {
     /// Connected, and no report for [`SILENT_AFTER`]: stopped or hung (FAULTS 15).
     #[must_use]
     pub fn is_silent(&self, now: Mono) -> bool {
+        self.silent_at().is_some_and(|at| at <= now)
+    }
+
+    /// From when on it is silent, unless it reports before; `None` if it is not connected.
+    #[must_use]
+    pub fn silent_at(&self) -> Option<Mono> {
         let Subscription::Connected { since } = self.subscription else {
-            return false;
+            return None;
         };
         let heard = self.last.as_ref().map_or(since, |seen| seen.at.max(since));
-        now.since(heard) >= SILENT_AFTER
+        Some(heard.plus(SILENT_AFTER))
     }
 
     /// Takes in what it says that it has accepted. Whoever moves forward is given time anew.

@@ -21,6 +21,7 @@
 )]
 
 mod acquaintance;
+mod appends;
 mod beginning;
 mod commands;
 mod error;

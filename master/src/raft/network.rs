@@ -24,6 +24,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Response, Status};
 
 use super::acquaintance::{AddressBook, Introduction};
+use super::appends::Appends;
 use super::timing::UNREACHABLE_PAUSE;
 use super::types::{MasterNode, MasterRaft, RAFT_MESSAGE_BYTES_MAX, SNAPSHOT_CHUNK_BYTES};
 
@@ -55,6 +56,7 @@ impl RaftNetworkFactory<MasterRaft> for Network {
             book: self.book.clone(),
             speaks: self.speaks.clone(),
             client: None,
+            appends: Appends::default(),
         }
     }
 }
@@ -69,6 +71,7 @@ pub struct Peer {
     book: AddressBook,
     speaks: Speaks,
     client: Option<RaftClient<Channel>>,
+    appends: Appends,
 }
 
 /// Why a call had no answer.
@@ -113,7 +116,11 @@ impl Peer {
         let called = async {
             match kind {
                 RPCTypes::Vote => client.vote(request).await,
-                RPCTypes::AppendEntries => client.append(request).await,
+                RPCTypes::AppendEntries => self
+                    .appends
+                    .call(&mut client, request.into_inner())
+                    .await
+                    .map(Response::new),
                 RPCTypes::InstallSnapshot => client.install_snapshot(request).await,
             }
         };

@@ -4,19 +4,22 @@
 //! master of another cluster, or a mixed-up address, changes nothing here.
 
 use std::io::Cursor;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use catena_proto::conversion::config::speaks;
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::{ClusterId, MasterId};
 use catena_proto::wire;
+use futures::StreamExt;
+use futures::stream::BoxStream;
 use openraft::error::{InstallSnapshotError, SnapshotMismatch};
 use openraft::raft::{InstallSnapshotRequest, InstallSnapshotResponse};
 use openraft::{Raft, Snapshot, SnapshotSegmentId};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::Mutex;
-use tonic::{Request, Response, Status};
+use tonic::{Request, Response, Status, Streaming};
 
 use super::acquaintance::{AddressBook, Introduction, Myself};
 use super::snapshot;
@@ -29,13 +32,14 @@ struct Receiving {
 }
 
 /// The `Raft` service of a master.
+#[derive(Clone)]
 pub struct RaftService {
     cluster: ClusterId,
     myself: Myself,
     raft: Raft<MasterRaft>,
     book: AddressBook,
     /// At most one: a leader sends one at a time, and another leader's replaces it.
-    receiving: Mutex<Option<Receiving>>,
+    receiving: Arc<Mutex<Option<Receiving>>>,
 }
 
 impl RaftService {
@@ -45,7 +49,7 @@ impl RaftService {
             raft: myself.raft.clone(),
             myself,
             book,
-            receiving: Mutex::new(None),
+            receiving: Arc::default(),
         }
     }
 
@@ -170,6 +174,26 @@ impl wire::raft_server::Raft for RaftService {
     ) -> Result<Response<wire::RaftReply>, Status> {
         let message = self.open(request)?;
         self.answer(&self.raft.append_entries(message).await.map_err(ended)?)
+    }
+
+    type AppendStreamStream = BoxStream<'static, Result<wire::RaftReply, Status>>;
+
+    async fn append_stream(
+        &self,
+        request: Request<Streaming<wire::RaftRequest>>,
+    ) -> Result<Response<Self::AppendStreamStream>, Status> {
+        // A server that stops waits for its streams.
+        let mut roles = self.raft.server_metrics();
+        let raft_ends = async move { while roles.changed().await.is_ok() {} };
+        let service = Arc::new(self.clone());
+        let replies = request
+            .into_inner()
+            .take_until(raft_ends)
+            .then(move |request| {
+                let service = Arc::clone(&service);
+                async move { Ok(service.append(Request::new(request?)).await?.into_inner()) }
+            });
+        Ok(Response::new(replies.boxed()))
     }
 
     async fn vote(

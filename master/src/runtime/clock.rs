@@ -1,7 +1,5 @@
 //! The clocks of a master: monotonic for decisions, wall for people.
 
-use std::time::Duration;
-
 use catena_proto::time::Mono;
 use rustix::time::{ClockId, clock_gettime};
 
@@ -13,12 +11,6 @@ pub(crate) fn now() -> Mono {
     let seconds = u64::try_from(time.tv_sec).unwrap_or(0);
     let nanos = u64::try_from(time.tv_nsec).unwrap_or(0);
     Mono::from_nanos(seconds.saturating_mul(1_000_000_000).saturating_add(nanos))
-}
-
-/// How long from now until [`Mono::next`].
-pub(crate) fn until_next(span: Duration) -> Duration {
-    let now = now();
-    now.next(span).since(now)
 }
 
 /// Milliseconds since 1970: for event logs and budgets, never for safety.

@@ -37,11 +37,10 @@ use crate::state::{Applied, Change, Command, Controller, MasterState};
 /// Time passes for the loop in steps of this, when nothing else happens: a tenth of the shortest time that it judges
 /// by (the silence of a link).
 const TICK: Duration = Duration::from_millis(40);
-/// The same while there is nothing to correct: the first thing that time alone brings about, a node that falls silent,
-/// is judged after four of these.
-const QUIET_TICK: Duration = Duration::from_millis(400);
-/// Nodes hear at least this often that the leader lives.
+/// Nodes hear that the leader lives in the first turn after this.
 const ALIVE_EVERY: Duration = Duration::from_secs(1);
+/// There is a turn by then, even with nothing to correct: less than half of what nodes wait for.
+const ALIVE_WITHIN: Duration = Duration::from_millis(1_400);
 /// Frames that the loop takes before it looks at the whole again.
 const HEARD_AT_ONCE: usize = 512;
 /// After a turn the loop rests for so many times as long as the turn took, so that however large the cluster is, a
@@ -141,7 +140,7 @@ impl Leader {
         });
         let mut rest_until = now;
         let mut is_due = false;
-        let mut tick = TICK;
+        let mut turn_at = now.next(TICK);
         while *leading.borrow() == term {
             tokio::select! {
                 heard = self.heard.recv() => match heard {
@@ -150,7 +149,7 @@ impl Leader {
                 },
                 _ = states.changed() => {}
                 _ = leading.changed() => continue,
-                () = tokio::time::sleep(clock::until_next(tick)) => {}
+                () = tokio::time::sleep(turn_at.since(clock::now())), if !is_due => {}
                 () = tokio::time::sleep(rest_until.since(clock::now())), if is_due => {}
             }
             for _ in 0..HEARD_AT_ONCE {
@@ -165,7 +164,7 @@ impl Leader {
                 continue;
             }
             let state = Arc::clone(&states.borrow_and_update());
-            tick = work.turn(&state, self.bootstrap.as_ref());
+            turn_at = work.turn(&state, self.bootstrap.as_ref());
             let ended = clock::now();
             work.pace.brake(&work.observed, ended.since(began), ended);
             rest_until = ended.plus(REST_MAX.min(ended.since(began) * REST_FACTOR));
@@ -263,8 +262,8 @@ impl Term {
         self.observed.on_closed(now, node);
     }
 
-    /// One turn of monitor, compare, act; how long until the next one, if nothing is heard until then.
-    fn turn(&mut self, state: &Arc<MasterState>, bootstrap: Option<&Bootstrap>) -> Duration {
+    /// One turn of monitor, compare, act; when the next one is, if nothing is heard until then.
+    fn turn(&mut self, state: &Arc<MasterState>, bootstrap: Option<&Bootstrap>) -> Mono {
         let (now, at) = (clock::now(), clock::wall());
         let found = control::compare(state, &self.observed, now);
         self.since.note(&found, now);
@@ -307,7 +306,25 @@ impl Term {
             && self.proposing.is_none()
             && self.postponed.is_empty()
             && state.rollout().is_none();
-        if is_quiet { QUIET_TICK } else { TICK }
+        if is_quiet {
+            self.quiet_until(now)
+        } else {
+            now.next(TICK)
+        }
+    }
+
+    /// With nothing to correct, reports bring the turns: time alone makes a node silent, or has it miss its leader.
+    fn quiet_until(&self, now: Mono) -> Mono {
+        let silent = self
+            .subscribers
+            .keys()
+            .filter_map(|node| self.observed.node(*node)?.silent_at());
+        let unheard = self
+            .subscribers
+            .values()
+            .map(|s| s.heard_alive.plus(ALIVE_WITHIN));
+        let moments = silent.chain(unheard).filter(|at| *at > now);
+        moments.fold(now.plus(ALIVE_WITHIN), Mono::min)
     }
 
     /// The cluster's creation, and registrations: what comes before any chain can be judged.

@@ -51,6 +51,13 @@ async fn a_foreign_a_mislead_and_a_garbled_message_change_nothing() {
         let status = call.expect_err("refused");
         assert_eq!(Refusal::from_status(&status).reason, Reason::Invalid);
     }
+    let stream = tokio_stream::once(message(ClusterId::new(1), 1, b"{"));
+    let mut replies = client.append_stream(stream).await.expect("opened");
+    let foreign = replies.get_mut().message().await.expect_err("refused");
+    assert_eq!(
+        Refusal::from_status(&foreign).reason,
+        Reason::ForeignCluster
+    );
     // The same for a folder that this master had before: it has forgotten what it voted with that.
     let mut former = message(CLUSTER, 1, vote);
     former.to_folder_id = Bytes::from_static(&[7; 16]);
