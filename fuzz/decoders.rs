@@ -14,7 +14,7 @@ use catena_proto::codec::Frame;
 use catena_proto::config::ClusterConfig;
 use catena_proto::conversion::chain::{LinkOpen, page_checksum};
 use catena_proto::conversion::config::ParsedDelta;
-use catena_proto::conversion::frames::{Answers, Calls, put_answer};
+use catena_proto::conversion::frames::{Answers, Calls, LinkFrame, put_answer};
 use catena_proto::conversion::pipe;
 use catena_proto::conversion::write::WriteOrBatch;
 use catena_proto::ids::{Epoch, Incarnation, Origin, Seq, ShardId};
@@ -88,8 +88,17 @@ fn sign(message: &mut wire::ShardMessage) {
     }
 }
 
+/// What is read in place is what the generated types make of the same bytes.
+fn read_link_frame(data: &[u8]) -> Option<LinkFrame> {
+    let read = LinkFrame::read(&Bytes::copy_from_slice(data)).ok();
+    let generated = wire::LinkFrame::decode(data).ok();
+    assert_eq!(read, generated.and_then(|frame| frame.try_into().ok()));
+    read
+}
+
 /// Between nodes.
 pub fn link_frame(data: &[u8]) {
+    read_link_frame(data);
     let Ok(frame) = wire::LinkFrame::decode(data) else {
         return;
     };
@@ -106,7 +115,11 @@ pub fn link_frame(data: &[u8]) {
                 let _ = group.decode();
             }
         }
-        comes_back::<ChainMessage, wire::ShardMessage>(message);
+        comes_back::<ChainMessage, wire::ShardMessage>(message.clone());
+        let (mut alone, mut written) = (LinkFrame::default(), Frame::default());
+        alone.messages.push(message);
+        alone.clone().put(&mut written);
+        assert_eq!(read_link_frame(&written.to_bytes()), Some(alone));
     }
 }
 

@@ -27,6 +27,9 @@ const LOOK_FOR: Duration = Duration::from_millis(200);
 /// Bytes of an answer that are looked at.
 const LOOK_AT_BYTES: usize = 64 << 10;
 
+/// How a fellow begins on plain TCP.
+const LINK_GREETING: &[u8] = b"catena.v1.Chain/Link\r\n\r\n";
+
 /// Every method that takes a message from outside.
 const METHODS: &[&str] = &[
     "/catena.v1.Kv/Get",
@@ -137,6 +140,10 @@ fn hostile_calls(rubbish: &mut Rubbish) -> Vec<Vec<u8>> {
         PREFACE.to_vec(),
         [PREFACE, &[0, 0]].concat(),
         b"GET / HTTP/1.1\r\nHost: node\r\n\r\n".to_vec(),
+        LINK_GREETING[..10].to_vec(),
+        [LINK_GREETING, &[0x7f; 99]].concat(),
+        [LINK_GREETING, &[0xff; 99]].concat(),
+        [LINK_GREETING, &[0, 0, 0, 200], &rubbish.bytes(200)].concat(),
         // A TLS hello.
         b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03".to_vec(),
         after_hello(frame_of(100, HEADERS, END_HEADERS, 1, &[0; 10])),

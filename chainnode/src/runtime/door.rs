@@ -15,7 +15,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use catena_proto::limits;
-use futures::Stream;
+use futures::{Stream, StreamExt};
 use rustix::process::{Resource, getrlimit};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
@@ -24,6 +24,7 @@ use tokio::time::Sleep;
 use tonic::transport::server::Connected;
 
 use super::limits::{HTTP_CONNECTIONS_MAX, PORCH_MAX};
+use super::link_tcp::GREETING;
 use super::shared::Shared;
 
 /// Clients get this part of the files that the process may open; log, engine and links to fellows live on the rest.
@@ -77,15 +78,30 @@ impl Door {
         }
     }
 
-    /// Every connection to the gRPC port, as there is room.
+    /// Every connection to the gRPC port, as there is room, once it has said something. Fellows' streams on plain TCP go
+    /// to `links`.
     pub(crate) fn incoming(
         self: Arc<Self>,
         listener: TcpListener,
+        links: impl Fn(Visitor),
     ) -> impl Stream<Item = io::Result<Visitor>> {
-        futures::stream::unfold((self, listener), |(door, listener)| async move {
+        let visitors = futures::stream::unfold((self, listener), |(door, listener)| async move {
             let stream = accept(&listener).await;
             let visitor = door.let_in(stream).await;
-            Some((Ok(visitor), (door, listener)))
+            Some((visitor, (door, listener)))
+        });
+        // Each of them holds a place, so that they are bounded.
+        let speaking = visitors
+            .map(Visitor::first_byte)
+            .buffer_unordered(usize::MAX);
+        speaking.filter_map(move |spoken| {
+            std::future::ready(match spoken {
+                Some((byte, visitor)) if byte == GREETING[0] => {
+                    links(visitor);
+                    None
+                }
+                spoken => spoken.map(|(_, visitor)| Ok(visitor)),
+            })
         })
     }
 
@@ -177,6 +193,22 @@ impl Visitor {
             stays,
             patience: Some(Box::pin(tokio::time::sleep(patience))),
         }
+    }
+
+    /// Waits for it, and leaves it unread; `None` if none comes in time.
+    async fn first_byte(mut self) -> Option<(u8, Self)> {
+        let mut first = [0];
+        let bytes = tokio::select! {
+            biased;
+            peeked = self.stream.peek(&mut first) => peeked.ok()?,
+            () = self.patience.as_mut()? => 0,
+        };
+        (bytes > 0).then_some((first[0], self))
+    }
+
+    /// It is a fellow's stream, which has times of its own.
+    pub(super) fn let_stay(&mut self) {
+        self.patience = None;
     }
 
     /// Whether its time is over.

@@ -5,19 +5,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use catena_proto::conversion::chain::LinkOpen;
+use catena_proto::conversion::frames::LinkFrame;
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::{DiskId, Incarnation, NodeId};
-use catena_proto::message::{Body, Message};
+use catena_proto::message::Body;
 use catena_proto::repair::{CompareCall, FetchRowCall};
 use catena_proto::wire;
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::clock;
 use super::configs::Acceptor;
 use super::copies::{self, CopyError};
+use super::door::Visitor;
 use super::link_queue::weight;
+use super::link_tcp::{self, LinkError, Receiver};
 use super::log_thread::LogWork;
 use super::shared::{Shared, Work};
 use super::strangers::{check_cluster, check_cluster_id};
@@ -66,14 +69,8 @@ impl wire::chain_server::Chain for ChainService {
         request: Request<Streaming<wire::LinkFrame>>,
     ) -> Result<Response<wire::LinkClosed>, Status> {
         let (service, mut frames) = (self.clone(), request.into_inner());
-        // A task of its own, which ends with this call: here each frame would pass every layer of the server.
-        let mut receiving = JoinSet::new();
-        receiving.spawn(async move { service.receive(&mut frames).await });
-        tokio::select! {
-            Some(ended) = receiving.join_next() => ended.map_err(|why| Status::internal(why.to_string()))?,
-            () = self.shared.closed() => Ok(()),
-            () = self.shared.disk.hangs() => Err(Refusal::new(Reason::NotReady, "the disk of this node hangs").to_status()),
-        }?;
+        self.while_serving(async move { service.receive(&mut frames).await })
+            .await?;
         Ok(Response::new(wire::LinkClosed {}))
     }
 
@@ -122,13 +119,53 @@ impl ChainService {
         }
     }
 
+    /// The same as `Chain.Link`, on a connection that does not begin as HTTP/2 does.
+    pub(super) async fn link_on_tcp(self, mut visitor: Visitor) {
+        // Also while the disk hangs, or this node would be taken for one that speaks gRPC alone.
+        let greets = tokio::select! {
+            biased;
+            greets = link_tcp::greet(&mut visitor) => greets,
+            () = self.shared.pause(OPEN_WITHIN) => false,
+        };
+        if !greets {
+            return;
+        }
+        let (service, mut frames) = (self.clone(), Receiver::new(visitor));
+        let receiving = async move {
+            if let Err(why) = service.receive(&mut frames).await {
+                frames.refuse(why.message()).await;
+            }
+            Ok(())
+        };
+        // The sender finds its connection closed.
+        let _ = self.while_serving(receiving).await;
+    }
+
+    /// Receives until the node stops or its disk hangs.
+    async fn while_serving(
+        &self,
+        receiving: impl Future<Output = Result<(), Status>> + Send + 'static,
+    ) -> Result<(), Status> {
+        // A task of its own, which ends with this call: a frame wakes nothing else.
+        let mut task = JoinSet::new();
+        let received = async {
+            task.spawn(receiving);
+            task.join_next().await
+        };
+        tokio::select! {
+            biased;
+            () = self.shared.closed() => Ok(()),
+            () = self.shared.disk.hangs() => Err(Refusal::new(Reason::NotReady, "the disk of this node hangs").to_status()),
+            Some(ended) = received => ended.map_err(|why| Status::internal(why.to_string()))?,
+        }
+    }
+
     /// Hands frames to the driver, until the stream ends or a newer one takes its place.
-    async fn receive(&self, frames: &mut Streaming<wire::LinkFrame>) -> Result<(), Status> {
-        let first = tokio::time::timeout(OPEN_WITHIN, frames.message()).await;
+    async fn receive(&self, frames: &mut impl Incoming) -> Result<(), Status> {
+        let first = tokio::time::timeout(OPEN_WITHIN, frames.frame()).await;
         let first = first.map_err(|_| invalid("no first frame came"))?;
         let first = first?.and_then(|f| f.open);
-        let open = first.ok_or_else(|| invalid("the first frame must name its sender"))?;
-        let open = LinkOpen::try_from(open).map_err(|e| invalid(&e.to_string()))?;
+        let open = *first.ok_or_else(|| invalid("the first frame must name its sender"))?;
         if let Err(refusal) = self.check(&open) {
             tracing::warn!(from = %open.node, why = refusal.message, "a stream is refused");
             return Err(refusal.to_status());
@@ -178,13 +215,18 @@ impl ChainService {
         &self,
         from: NodeId,
         stream: u64,
-        frames: &mut Streaming<wire::LinkFrame>,
+        frames: &mut impl Incoming,
     ) -> Result<(), Status> {
         let link = self.shared.fellows.link(from);
         if link.hear(clock::now()) {
             self.shared.changed.notify_one();
         }
-        while let Some(frame) = frames.message().await? {
+        let tell = |why: &Status| {
+            if why.code() == Code::InvalidArgument {
+                tracing::warn!(%from, why = why.message(), "a frame of a fellow is refused");
+            }
+        };
+        while let Some(frame) = frames.frame().await.inspect_err(tell)? {
             // What an older stream still holds must not fall between the frames of a newer one.
             if !self.is_newest(from, stream) {
                 return Err(invalid("a newer stream has taken its place"));
@@ -203,15 +245,7 @@ impl ChainService {
                 // It only says that the fellow lives.
                 continue;
             }
-            let mut messages = frame
-                .messages
-                .into_iter()
-                .map(Message::try_from)
-                .collect::<Result<Vec<_>, _>>()
-                .map_err(|e| {
-                    tracing::warn!(%from, why = %e, "a frame of a fellow is refused");
-                    invalid(&e.to_string())
-                })?;
+            let mut messages = frame.messages;
             if !self.shared.switch.is_off() {
                 // A test wants no newer config here, not even one that a fellow teaches (C3).
                 messages.retain(|m| !matches!(m.body, Body::Refuse(_)));
@@ -221,6 +255,9 @@ impl ChainService {
             while let Err(full) = self.shared.inbox.offer(work, weight) {
                 work = full.0;
                 tokio::time::sleep(BACK_PRESSURE).await;
+                if !frames.stays().await || !self.is_newest(from, stream) {
+                    return Ok(());
+                }
                 // A full inbox here says nothing about the fellow.
                 link.hear(clock::now());
             }
@@ -258,6 +295,44 @@ impl ChainService {
             }
             _ => refused(format!("node {} is not known here", open.node)),
         }
+    }
+}
+
+/// Where a fellow's frames come from.
+trait Incoming: Send {
+    /// `None` behind the last one. Not cancel-safe.
+    fn frame(&mut self) -> impl Future<Output = Result<Option<LinkFrame>, Status>> + Send;
+
+    /// Asked often while no frame is taken: whether the sender is still there.
+    fn stays(&mut self) -> impl Future<Output = bool> + Send;
+}
+
+impl Incoming for Streaming<wire::LinkFrame> {
+    async fn frame(&mut self) -> Result<Option<LinkFrame>, Status> {
+        let frame = self.message().await?.map(LinkFrame::try_from);
+        frame.transpose().map_err(|why| invalid(&why.to_string()))
+    }
+
+    /// HTTP/2 answers pings by itself, and drops the call of one that is gone.
+    async fn stays(&mut self) -> bool {
+        true
+    }
+}
+
+impl Incoming for Receiver<Visitor> {
+    async fn frame(&mut self) -> Result<Option<LinkFrame>, Status> {
+        match self.read().await {
+            Ok(frame) => {
+                self.socket().let_stay();
+                Ok(Some(frame))
+            }
+            Err(LinkError::Frame(why)) => Err(invalid(&why.to_string())),
+            Err(_) => Ok(None),
+        }
+    }
+
+    async fn stays(&mut self) -> bool {
+        self.hold().await.is_ok()
     }
 }
 

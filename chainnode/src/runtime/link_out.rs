@@ -10,11 +10,16 @@ use catena_proto::conversion::chain::LinkOpen;
 use catena_proto::ids::NodeId;
 use catena_proto::message::Message;
 use catena_proto::{limits, wire};
+use futures::StreamExt;
+use tokio::net::TcpStream;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
 use tonic::transport::{Channel, Endpoint};
 
 use super::clock;
 use super::fellows;
-use super::link_queue::LinkQueue;
+use super::link_queue::{Frames, LinkQueue};
+use super::link_tcp::{self, LinkError};
 use super::shared::{Shared, Work};
 
 /// The first pause before another try, and the longest: a fellow that comes back is met within it.
@@ -22,6 +27,10 @@ const RETRY_MIN: Duration = Duration::from_millis(20);
 const RETRY_MAX: Duration = Duration::from_millis(320);
 /// A stream that lived this long was not refused: a refusal comes with the first answer.
 const STREAM_OF_USE: Duration = Duration::from_secs(1);
+/// A node accepts a connection within this time: the kernel does, however busy the process is.
+const CONNECT_WITHIN: Duration = Duration::from_secs(1);
+/// And it greets within this one, unless it is still recovering; then it is dialled again.
+const GREETS_WITHIN: Duration = Duration::from_secs(4);
 
 /// HTTP/2 windows: a link carries frames of a mebibyte and more at once.
 pub(crate) const WINDOW_BYTES: u32 = 16 << 20;
@@ -103,7 +112,7 @@ impl Outgoing {
     async fn run(self) {
         let mut pause = RETRY_MIN;
         // Each reason is said once, and again after it was over.
-        let mut said = String::new();
+        let (mut said, mut was_grpc) = (String::new(), false);
         while !self.shared.stopping.load(Ordering::SeqCst) && !self.queue.has_ended() {
             // In a large cluster most nodes share no chain with this one, and need no connection of it.
             tokio::select! {
@@ -113,16 +122,20 @@ impl Outgoing {
             }
             let answering = async {
                 self.shared.disk.answers().await;
-                channel(&self.addr).await
+                Connection::to(&self.addr).await
             };
             let connected = tokio::select! {
                 connected = answering => connected,
                 () = self.shared.closed() => return,
             };
             let why = match connected {
-                Ok(channel) => {
+                Ok(connection) => {
+                    let is_grpc = matches!(connection, Connection::Grpc(_));
+                    if !std::mem::replace(&mut was_grpc, is_grpc) && is_grpc {
+                        tracing::info!(to = %self.to, addr = self.addr, "a fellow is reached by gRPC alone, which is slower: an older release, or a proxy");
+                    }
                     let began = clock::now();
-                    let why = self.stream(channel).await;
+                    let why = self.stream(connection).await;
                     // A fellow that connects and then refuses is no better than one that is away:
                     // only a stream that was of use starts the pauses over.
                     if clock::now().since(began) >= STREAM_OF_USE {
@@ -130,7 +143,7 @@ impl Outgoing {
                     }
                     why
                 }
-                Err(error) => error.to_string(),
+                Err(why) => why,
             };
             if said != why {
                 tracing::info!(to = %self.to, addr = self.addr, why, "no stream to a fellow; trying again");
@@ -155,7 +168,7 @@ impl Outgoing {
     }
 
     /// One stream, until it breaks; why it did.
-    async fn stream(&self, channel: Channel) -> String {
+    async fn stream(&self, connection: Connection) -> String {
         let me = self.shared.me;
         let open = LinkOpen {
             cluster: me.cluster,
@@ -172,14 +185,8 @@ impl Outgoing {
         if lost {
             self.shared.inbox.push(Work::LinkLost { to });
         }
-        let mut client = wire::chain_client::ChainClient::new(channel)
-            .max_encoding_message_size(limits::LINK_FRAME_BYTES_MAX);
-        // The answer never comes while the stream lives.
         let why = tokio::select! {
-            ended = client.link(frames) => match ended {
-                Ok(_) => "it was closed".to_owned(),
-                Err(status) => status.message().to_owned(),
-            },
+            why = connection.carry(frames) => why,
             () = self.shared.closed() => return "the node stops".to_owned(),
             () = self.shared.disk.hangs() => "the disk of this node hangs".to_owned(),
             never = self.beat() => match never {},
@@ -193,7 +200,66 @@ impl Outgoing {
     }
 }
 
-/// A connection to another node.
+/// What a stream travels on.
+enum Connection {
+    Tcp(TcpStream),
+    /// To a node of an older release, or through a proxy for gRPC.
+    Grpc(Channel),
+}
+
+impl Connection {
+    /// The cheaper one, if the other end knows it; or why there is none.
+    async fn to(addr: &str) -> Result<Self, String> {
+        let silent = |_| LinkError::Silent.to_string();
+        let socket = timeout(CONNECT_WITHIN, TcpStream::connect(addr))
+            .await
+            .map_err(silent)?;
+        let mut socket = socket.map_err(|why| why.to_string())?;
+        socket.set_nodelay(true).map_err(|why| why.to_string())?;
+        if timeout(GREETS_WITHIN, link_tcp::greet(&mut socket))
+            .await
+            .map_err(silent)?
+        {
+            return Ok(Self::Tcp(socket));
+        }
+        drop(socket);
+        channel(addr)
+            .await
+            .map(Self::Grpc)
+            .map_err(|why| why.to_string())
+    }
+
+    /// Sends frames until that is over; why it is.
+    async fn carry(self, frames: Frames) -> String {
+        match self {
+            Self::Tcp(socket) => {
+                let (receipts, socket) = socket.into_split();
+                // A task of its own, which ends with this call: a frame wakes nothing else.
+                let mut sending = JoinSet::new();
+                sending.spawn(link_tcp::send(socket, frames));
+                tokio::select! {
+                    biased;
+                    Err(why) = link_tcp::hear_receipts(receipts) => why.to_string(),
+                    Some(ended) = sending.join_next() => match ended {
+                        Ok(Err(why)) => why.to_string(),
+                        Err(why) => why.to_string(),
+                    },
+                }
+            }
+            Self::Grpc(channel) => {
+                let mut client = wire::chain_client::ChainClient::new(channel)
+                    .max_encoding_message_size(limits::LINK_FRAME_BYTES_MAX);
+                // The answer never comes while the stream lives.
+                match client.link(frames.map(wire::LinkFrame::from)).await {
+                    Ok(_) => LinkError::Closed.to_string(),
+                    Err(status) => status.message().to_owned(),
+                }
+            }
+        }
+    }
+}
+
+/// A connection for gRPC to another process.
 pub(crate) async fn channel(addr: &str) -> Result<Channel, tonic::transport::Error> {
     endpoint(addr)?.connect().await
 }
@@ -202,9 +268,26 @@ pub(crate) async fn channel(addr: &str) -> Result<Channel, tonic::transport::Err
 pub(crate) fn endpoint(addr: &str) -> Result<Endpoint, tonic::transport::Error> {
     Ok(Endpoint::from_shared(format!("http://{addr}"))?
         .tcp_nodelay(true)
-        .connect_timeout(Duration::from_secs(1))
+        .connect_timeout(CONNECT_WITHIN)
         .http2_keep_alive_interval(Duration::from_secs(2))
         .keep_alive_timeout(Duration::from_secs(2))
         .initial_stream_window_size(WINDOW_BYTES)
         .initial_connection_window_size(WINDOW_BYTES))
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn who_greets_back_is_not_spoken_to_by_grpc() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let addr = listener.local_addr().expect("an address").to_string();
+        let greets =
+            async { link_tcp::greet(&mut listener.accept().await.expect("a caller").0).await };
+        let met = tokio::join!(Connection::to(&addr), greets);
+        assert!(matches!(met, (Ok(Connection::Tcp(_)), true)));
+    }
 }

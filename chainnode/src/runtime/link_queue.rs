@@ -6,9 +6,10 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
 use catena_proto::conversion::chain::LinkOpen;
+use catena_proto::conversion::frames::LinkFrame;
+use catena_proto::limits;
 use catena_proto::message::{Body, Message};
 use catena_proto::record::Group;
-use catena_proto::{limits, wire};
 use futures::Stream;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -43,6 +44,23 @@ impl Queue {
         self.messages.clear();
         self.bytes = 0;
         self.beat = false;
+    }
+
+    /// What goes into the next frame: at least one message, if any waits.
+    fn pack(&mut self) -> Vec<Message> {
+        let (mut count, mut bytes) = (0, 0);
+        for (_, weight) in &self.messages {
+            if count > 0 && bytes + weight > limits::LINK_FRAME_BYTES_TARGET {
+                break;
+            }
+            (count, bytes) = (count + 1, bytes + weight);
+        }
+        self.bytes -= bytes;
+        self.busy |= count > 0;
+        self.messages
+            .drain(..count)
+            .map(|(message, _)| message)
+            .collect()
     }
 
     fn break_down(&mut self) -> Option<Waker> {
@@ -168,42 +186,25 @@ pub(crate) struct Frames {
 }
 
 impl Stream for Frames {
-    type Item = wire::LinkFrame;
+    type Item = LinkFrame;
 
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = self.get_mut();
-        let mut frame = wire::LinkFrame::default();
+        let mut frame = LinkFrame::default();
         if let Some(open) = this.opening.take() {
             frame.open = Some(open.into());
             return Poll::Ready(Some(frame));
         }
-        let packed = {
-            let mut queue = this.queue.0.lock();
-            if queue.stream != Some(this.stream) {
-                return Poll::Ready(None);
-            }
-            if queue.messages.is_empty() && std::mem::take(&mut queue.beat) {
-                frame.pulse = this.link.pulse.leaves(clock::now());
-                return Poll::Ready(Some(frame));
-            }
-            if queue.messages.is_empty() {
-                queue.writer = Some(context.waker().clone());
-                return Poll::Pending;
-            }
-            let mut bytes = 0;
-            let fits = queue.messages.iter().take_while(|(_, weight)| {
-                bytes += weight;
-                bytes <= limits::LINK_FRAME_BYTES_TARGET
-            });
-            // A frame takes at least one message.
-            let count = fits.count().max(1);
-            let packed: Vec<_> = queue.messages.drain(..count).collect();
-            (queue.busy, queue.beat) = (true, false);
-            queue.bytes -= packed.iter().map(|(_, weight)| weight).sum::<usize>();
-            packed
-        };
-        // Checksums are made here, without the lock.
-        frame.messages = packed.into_iter().map(|(m, _)| m.into()).collect();
+        let mut queue = this.queue.0.lock();
+        if queue.stream != Some(this.stream) {
+            return Poll::Ready(None);
+        }
+        if !std::mem::take(&mut queue.beat) && queue.messages.is_empty() {
+            queue.writer = Some(context.waker().clone());
+            return Poll::Pending;
+        }
+        frame.messages = queue.pack();
+        drop(queue);
         frame.pulse = this.link.pulse.leaves(clock::now());
         Poll::Ready(Some(frame))
     }

@@ -35,6 +35,7 @@ mod limits;
 mod link_in;
 mod link_out;
 mod link_queue;
+mod link_tcp;
 mod log_thread;
 mod masters;
 mod measure;

@@ -426,9 +426,9 @@ async fn serve(
     .max_decoding_message_size(limits::UNARY_BYTES_MAX)
     .max_encoding_message_size(limits::UNARY_BYTES_MAX);
     let pipe = PipeService(Arc::clone(&shared));
-    let chain =
-        wire::chain_server::ChainServer::new(ChainService::new(Arc::clone(&shared), acceptor))
-            .max_decoding_message_size(limits::LINK_FRAME_BYTES_MAX);
+    let links = ChainService::new(Arc::clone(&shared), acceptor);
+    let chain = wire::chain_server::ChainServer::new(links.clone())
+        .max_decoding_message_size(limits::LINK_FRAME_BYTES_MAX);
     let admin = wire::admin_server::AdminServer::new(AdminService { shared, masters });
     let mut server = tonic::transport::Server::builder()
         .initial_stream_window_size(WINDOW_BYTES)
@@ -453,8 +453,11 @@ async fn serve(
             server
         }
     };
+    let incoming = door.incoming(listener, move |visitor| {
+        tokio::spawn(links.clone().link_on_tcp(visitor));
+    });
     server
-        .serve_with_incoming_shutdown(door.incoming(listener), admin::stopped(stop))
+        .serve_with_incoming_shutdown(incoming, admin::stopped(stop))
         .await
 }
 

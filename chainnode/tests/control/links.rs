@@ -9,13 +9,30 @@ use catena_proto::report::Report;
 use catena_proto::wire;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
+use tonic::transport::server::TcpIncoming;
+use tonic::{Request, Response, Status, Streaming};
 
 use super::master::{Master, Session};
-use super::nodes::{CLUSTER, Nodes, at, delta};
+use super::nodes::{CLUSTER, Nodes, PATIENCE, at, delta};
 
 fn alive(report: &Report) -> Vec<(u64, bool)> {
     let link = |l: &catena_proto::report::LinkReport| (l.fellow.get(), l.alive);
     report.links.iter().map(link).collect()
+}
+
+/// Node 1 of a chain of two.
+async fn one_with_a_fellow_at(addr: &str, master: &mut Master) -> (Nodes, Session) {
+    let mut nodes = Nodes::new(2);
+    nodes.masters = vec![master.addr];
+    nodes.start(1).await;
+    let mut session = master.session().await;
+    let mut state = nodes.state(1, &[1, 2], 1);
+    let mut two = nodes.info(1);
+    (two.node, two.disk) = (NodeId::new(2), nodes.disk(2));
+    two.addr = addr.to_owned();
+    state.nodes.insert(two.node, two);
+    session.push(&nodes.first_delta(&state)).await;
+    (nodes, session)
 }
 
 /// Three nodes in one chain, each with a subscription.
@@ -106,16 +123,7 @@ async fn links_of_a_healthy_chain_live_also_between_members_that_have_nothing_to
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_fellow_that_falls_silent_on_an_open_stream_is_reported_within_the_limit() {
     let mut master = Master::start().await;
-    let mut nodes = Nodes::new(2);
-    nodes.masters = vec![master.addr];
-    nodes.start(1).await;
-    let mut session = master.session().await;
-    let mut state = nodes.state(1, &[1, 2], 1);
-    let mut two = nodes.info(1);
-    (two.node, two.disk) = (NodeId::new(2), nodes.disk(2));
-    two.addr = "127.0.0.1:1".to_owned();
-    state.nodes.insert(two.node, two);
-    session.push(&nodes.first_delta(&state)).await;
+    let (nodes, mut session) = one_with_a_fellow_at("127.0.0.1:1", &mut master).await;
     let report = session.effective(at(1)).await;
     assert_eq!(alive(&report), [(2, false)], "never heard");
     assert_eq!(report.links[0].silent, None);
@@ -156,4 +164,52 @@ async fn a_fellow_that_falls_silent_on_an_open_stream_is_reported_within_the_lim
     assert!(!link.is_finished(), "the stream is open");
     frames.send(wire::LinkFrame::default()).await.expect("sent");
     session.report_where(|r| alive(r) == [(2, true)]).await;
+}
+
+/// As a node of release 0.1: it passes on the frames that come by gRPC.
+struct GrpcAlone(mpsc::Sender<wire::LinkFrame>);
+
+type Answer<T> = Result<Response<T>, Status>;
+
+#[tonic::async_trait]
+impl wire::chain_server::Chain for GrpcAlone {
+    async fn link(
+        &self,
+        mut frames: Request<Streaming<wire::LinkFrame>>,
+    ) -> Answer<wire::LinkClosed> {
+        while let Some(frame) = frames.get_mut().message().await?
+            && self.0.send(frame).await.is_ok()
+        {}
+        Ok(Response::new(wire::LinkClosed {}))
+    }
+
+    async fn compare(&self, _: Request<wire::CompareRequest>) -> Answer<wire::CompareResponse> {
+        Err(Status::unimplemented(""))
+    }
+
+    async fn fetch_row(&self, _: Request<wire::FetchRowRequest>) -> Answer<wire::FetchRowResponse> {
+        Err(Status::unimplemented(""))
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_fellow_that_speaks_grpc_alone_gets_its_frames_that_way() {
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0")
+        .await
+        .expect("a port");
+    let addr = listener.local_addr().expect("an address").to_string();
+    let (came, mut frames) = mpsc::channel(1);
+    let fellow = wire::chain_server::ChainServer::new(GrpcAlone(came));
+    let server = tonic::transport::Server::builder().add_service(fellow);
+    tokio::spawn(server.serve_with_incoming(TcpIncoming::from(listener)));
+    let mut master = Master::start().await;
+    let _running = one_with_a_fellow_at(&addr, &mut master).await;
+    let heard = async {
+        let open = frames.recv().await.expect("a frame").open;
+        assert_eq!(open.map(|open| open.node_id), Some(1));
+        while frames.recv().await.expect("a frame").messages.is_empty() {}
+    };
+    tokio::time::timeout(PATIENCE, heard)
+        .await
+        .expect("in time");
 }

@@ -12,6 +12,7 @@ use catena_proto::codec::{Frame, FrameCodec, PIPE_PATH};
 use catena_proto::conversion::frames::Answers;
 use catena_proto::op::{Outcome, WriteOp};
 use catena_proto::wire;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use cluster::{Cluster, SHARD, channel, eventually, get, write};
 
@@ -335,6 +336,8 @@ async fn strangers_and_garbage_are_refused_and_serving_goes_on() {
         (open(ours, 1, 1), "disk"),
         (wire::LinkFrame::default(), "name its sender"),
     ] {
+        let said = link_on_tcp(cluster.addr(2), &first).await;
+        assert!(said.contains(part), "{said:?}");
         let refused = chain
             .link(tokio_stream::once(first))
             .await
@@ -357,9 +360,7 @@ async fn strangers_and_garbage_are_refused_and_serving_goes_on() {
         .await
         .expect("connected");
     let garbage: Vec<u8> = (0..4096_u32).map(|i| ((i * 7919) >> 3) as u8).collect();
-    tokio::io::AsyncWriteExt::write_all(&mut stream, &garbage)
-        .await
-        .expect("sent");
+    stream.write_all(&garbage).await.expect("sent");
 
     cluster.pipe(1).await.put("a", "1").await;
     assert_eq!(
@@ -416,4 +417,23 @@ async fn a_pipe_that_cannot_be_read_any_further_answers_all_that_it_has_done() {
             answered.contains(&id)
         );
     }
+}
+
+/// What a node says, behind its greeting, to a stream on plain TCP that begins so. The bytes are those of `docs/PROTOCOL.md`.
+async fn link_on_tcp(addr: std::net::SocketAddr, first: &wire::LinkFrame) -> String {
+    const GREETING: &str = "catena.v1.Chain/Link\r\n\r\n";
+    let frame = Frame::of(first).to_bytes();
+    let bytes = [
+        GREETING.as_bytes(),
+        &(frame.len() as u32).to_be_bytes(),
+        &frame,
+    ]
+    .concat();
+    let mut socket = tokio::net::TcpStream::connect(addr)
+        .await
+        .expect("connected");
+    socket.write_all(&bytes).await.expect("written");
+    let mut said = String::new();
+    socket.read_to_string(&mut said).await.expect("words");
+    said.strip_prefix(GREETING).expect("it greets").to_owned()
 }

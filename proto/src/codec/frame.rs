@@ -1,4 +1,4 @@
-//! Messages that the transport takes and gives as bytes: the pipe's, which `conversion::frames` reads and writes.
+//! Messages that the transport takes and gives as bytes: those which `conversion::frames` reads and writes.
 
 use bytes::{Buf, BufMut, Bytes};
 use tonic::Status;
@@ -45,14 +45,39 @@ impl Frame {
         bytes.into()
     }
 
-    fn write_to(&self, out: &mut impl BufMut) {
+    /// Its bytes, in order, where they lie. Some slices may be empty.
+    pub fn slices(&self) -> impl Iterator<Item = &[u8]> {
         let mut done = 0;
-        for (place, value) in &self.large {
-            out.put_slice(&self.plain[done..*place]);
-            out.put_slice(value);
-            done = *place;
-        }
-        out.put_slice(&self.plain[done..]);
+        let pairs = self.large.iter().flat_map(move |(place, value)| {
+            [
+                &self.plain[std::mem::replace(&mut done, *place)..*place],
+                value,
+            ]
+        });
+        let last = self.large.last().map_or(0, |(place, _)| *place);
+        pairs.chain([&self.plain[last..]])
+    }
+
+    /// How many bytes its receiver gets.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        self.plain.len()
+            + self
+                .large
+                .iter()
+                .map(|(_, value)| value.len())
+                .sum::<usize>()
+    }
+
+    /// Makes it empty; up to so much of its room is kept for the next message.
+    pub fn clear(&mut self, kept_bytes_max: usize) {
+        self.plain.clear();
+        self.plain.shrink_to(kept_bytes_max);
+        self.large.clear();
+    }
+
+    fn write_to(&self, out: &mut impl BufMut) {
+        self.slices().for_each(|slice| out.put_slice(slice));
     }
 
     /// Its end, to be added to.
@@ -95,8 +120,7 @@ impl Encoder for FrameCodec {
     type Error = Status;
 
     fn encode(&mut self, frame: Frame, buf: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        let large: usize = frame.large.iter().map(|(_, value)| value.len()).sum();
-        buf.reserve(frame.plain.len() + large);
+        buf.reserve(frame.bytes());
         frame.write_to(buf);
         Ok(())
     }

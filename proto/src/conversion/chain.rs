@@ -324,7 +324,7 @@ fn group_out(shard: ShardId, group: Group) -> wire::Group {
     }
 }
 
-fn group(shard: ShardId, from: wire::Group) -> Result<Group, ParseError> {
+pub(super) fn group(shard: ShardId, from: wire::Group) -> Result<Group, ParseError> {
     let group = Group {
         origin: origin(from.epoch, from.incarnation),
         first: Seq::new(from.first_seq),

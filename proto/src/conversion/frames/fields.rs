@@ -16,6 +16,11 @@ pub(super) const fn part_key(field: u8) -> u8 {
     field << 3 | 2
 }
 
+/// The key of a field below 16 that holds four bytes.
+pub(super) const fn fixed_key(field: u8) -> u8 {
+    field << 3 | 5
+}
+
 /// What [`put_number`] writes.
 #[inline]
 pub(super) const fn number_bytes(number: u64) -> usize {

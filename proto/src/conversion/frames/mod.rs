@@ -1,15 +1,18 @@
-//! The pipe's frames, from bytes to calls and answers and back, with no wire types in between.
+//! The frames of pipes and links, from bytes to our types and back, with no wire types in between.
 //!
-//! The bytes are those of `PipeRequest` and `PipeResponse` in `kv.proto`. Only the usual cases are known here:
-//! linearizable gets, puts, and their answers. All others, and all that is wrong, take the way through the generated types
-//! and [`super::pipe`], so that there is one meaning and one set of errors (`docs/decisions/045-frames-in-place.md`).
+//! The bytes are those of `PipeRequest` and `PipeResponse` in `kv.proto`, and of `LinkFrame` in `chain.proto`. Only the
+//! usual cases are known here: linearizable gets, puts, their answers, `Forward` and `Commit`. All others, and all that is
+//! wrong, take the way through the generated types, so that there is one meaning and one set of errors
+//! (`docs/decisions/045-frames-in-place.md`).
 
 mod answers;
 mod calls;
 mod fields;
+mod link;
 
 pub use self::answers::{Answers, put_answer};
 pub use self::calls::{Ask, CallQueue, Calls, Route};
+pub use self::link::LinkFrame;
 use super::ParseError;
 use crate::call::CallId;
 

@@ -1,0 +1,129 @@
+//! Frames between nodes mean the same, whether they are read and written in place or by the generated types.
+
+use bytes::Bytes;
+use catena_proto::codec::Frame;
+use catena_proto::conversion::frames::LinkFrame;
+use catena_proto::ids::*;
+use catena_proto::message::{Body, CommitUp, Forward, Message, Round};
+use catena_proto::record::Group;
+use catena_proto::wire;
+use proptest::prelude::*;
+use prost::Message as _;
+
+/// Of each length on the wire, and zeros, which may be left out.
+fn numbers<const N: usize>() -> impl Strategy<Value = [u64; N]> {
+    let number = (any::<u64>(), 0..80_u32).prop_map(|(bits, cut)| bits.unbounded_shr(cut));
+    prop::array::uniform(number)
+}
+
+fn round() -> impl Strategy<Value = Option<Round>> {
+    prop::option::of(numbers().prop_map(|[incarnation, no, lease_ms]| Round {
+        incarnation: Incarnation::new(incarnation),
+        no: RoundNo::new(no),
+        lease_ms: lease_ms as u32,
+    }))
+}
+
+fn group() -> impl Strategy<Value = Group> {
+    let bytes = prop::sample::select(vec![0, 1, 20, Frame::COPIED_BYTES_MAX + 1]);
+    (numbers(), bytes).prop_map(|([epoch, incarnation, first, last], bytes)| Group {
+        origin: Origin {
+            epoch: Epoch::new(epoch),
+            incarnation: Incarnation::new(incarnation),
+        },
+        first: Seq::new(first),
+        last: Seq::new(last),
+        records: vec![first as u8; bytes].into(),
+    })
+}
+
+fn message() -> impl Strategy<Value = Message> {
+    let groups = prop::collection::vec(group(), 0..3);
+    let parts = (0..3, numbers::<7>(), groups, round(), round());
+    parts.prop_map(|(kind, numbers, groups, round, completed)| {
+        let [shard, epoch, incarnation, no, seqs @ ..] = numbers;
+        let [commit, received, durable] = seqs.map(Seq::new);
+        let link = LinkId {
+            incarnation: Incarnation::new(incarnation),
+            no,
+        };
+        let body = match kind {
+            0 => Body::Forward(Forward {
+                link,
+                groups,
+                watermark: durable,
+                commit,
+                round,
+                completed,
+            }),
+            1 => Body::Commit(CommitUp {
+                link,
+                commit,
+                received,
+                durable,
+                round,
+            }),
+            _ => Body::Unlink { link },
+        };
+        Message {
+            shard: ShardId::new(shard),
+            epoch: Epoch::new(epoch),
+            body,
+        }
+    })
+}
+
+fn frame() -> impl Strategy<Value = LinkFrame> {
+    let messages = prop::collection::vec(message(), 0..4);
+    (messages, any::<Option<u64>>()).prop_map(|(messages, asked)| LinkFrame {
+        open: None,
+        messages,
+        pulse: asked.map(|asked| wire::Pulse {
+            asked,
+            ..Default::default()
+        }),
+    })
+}
+
+fn written(frame: LinkFrame) -> Bytes {
+    let mut out = Frame::default();
+    frame.put(&mut out);
+    assert_eq!(out.bytes(), out.to_bytes().len());
+    out.to_bytes()
+}
+
+fn read_both_ways(bytes: Bytes) -> Option<LinkFrame> {
+    let read = LinkFrame::read(&bytes).ok();
+    let generated = wire::LinkFrame::decode(bytes).ok();
+    assert_eq!(read, generated.and_then(|frame| frame.try_into().ok()));
+    read
+}
+
+proptest! {
+    #[test]
+    fn frames_travel_unchanged_whoever_writes_and_reads_them(frame in frame()) {
+        let generated = wire::LinkFrame::from(frame.clone()).encode_to_vec();
+        for bytes in [written(frame.clone()), generated.into()] {
+            prop_assert_eq!(read_both_ways(bytes), Some(frame.clone()));
+        }
+    }
+
+    #[test]
+    fn both_readers_agree_on_damaged_frames(frame in frame(), bit in 0..8_u32) {
+        let whole = written(frame);
+        for at in 0..whole.len() {
+            let mut damaged = whole.to_vec();
+            damaged[at] ^= 1 << bit;
+            read_both_ways(damaged.into());
+            read_both_ways(whole.slice(..at));
+        }
+    }
+
+    #[test]
+    fn writing_into_a_used_frame_allocates_nothing(frame in frame()) {
+        let mut out = Frame::default();
+        frame.clone().put(&mut out);
+        out.clear(usize::MAX);
+        prop_assert_eq!(allocation_counter::measure(|| frame.put(&mut out)).count_total, 0);
+    }
+}
