@@ -139,7 +139,6 @@ impl Leader {
             )))
         });
         let mut rest_until = now;
-        let mut is_due = false;
         let mut turn_at = now.next(TICK);
         while *leading.borrow() == term {
             tokio::select! {
@@ -149,8 +148,7 @@ impl Leader {
                 },
                 _ = states.changed() => {}
                 _ = leading.changed() => continue,
-                () = tokio::time::sleep(turn_at.since(clock::now())), if !is_due => {}
-                () = tokio::time::sleep(rest_until.since(clock::now())), if is_due => {}
+                () = tokio::time::sleep(turn_at.since(clock::now())) => {}
             }
             for _ in 0..HEARD_AT_ONCE {
                 let Ok(heard) = self.heard.try_recv() else {
@@ -159,8 +157,8 @@ impl Leader {
                 work.hear(heard);
             }
             let began = clock::now();
-            is_due = began < rest_until;
-            if is_due {
+            if began < rest_until {
+                turn_at = rest_until;
                 continue;
             }
             let state = Arc::clone(&states.borrow_and_update());
