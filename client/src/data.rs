@@ -44,12 +44,14 @@ impl Shared {
         let mut op = self.begin(Kind::Repeatable);
         let mut unary = false;
         loop {
+            // Who asked for a unary call has not failed.
+            let failed = op.tries().saturating_sub(usize::from(unary));
             let lane = self.topology.lane(&key);
             let now = op.now();
             let from = self.topology.ground().options.read_from;
             let node = lane
                 .as_deref()
-                .and_then(|lane| lane.reader(from, op.tries(), self.millis(now)));
+                .and_then(|lane| lane.reader(from, failed, self.millis(now)));
             let (Some(lane), Some(node)) = (&lane, node) else {
                 self.lost_route(&mut op, &key, lane.as_deref()).await?;
                 continue;
@@ -89,6 +91,12 @@ impl Shared {
                 Ok(Answer::Outcome(_)) => nonsense("a read was answered with a write's outcome"),
                 Err(trouble) => trouble,
             };
+            if let Trouble::Refused(refusal) = &trouble
+                && matches!(refusal.reason, Reason::Overloaded | Reason::WrongChain)
+            {
+                // Who refuses at once has no backlog, and would be given every turn.
+                lane.avoid(node.id(), self.millis(now));
+            }
             let step = self.again(&mut op, trouble, &key, lane, node.id()).await?;
             unary = step == Step::Unary;
         }

@@ -10,10 +10,14 @@ pub(crate) const REQUEST_OVERHEAD_BYTES_MAX: usize = 128;
 pub(crate) const PIPE_REQUEST_BYTES_MAX: usize = limits::PIPE_FRAME_BYTES_MAX / 2;
 /// Reads of one call for several keys that are under way at once: a fraction of what a connection holds.
 pub(crate) const READS_AT_ONCE: usize = 512;
-/// Requests that go to one member, or connection, before the next one's turn: as many as a full batch of a busy client.
-pub(crate) const TURN_REQUESTS: u32 = 64;
-/// The same while they go into a frame that has not left yet.
-pub(crate) const TURN_REQUESTS_MAX: u32 = 256;
+/// Requests that go to one member, or connection, before another may be chosen: shorter turns cut frames into pieces.
+pub(crate) const TURN_REQUESTS: u32 = 128;
+/// The same while they go into a frame that has not left yet: room for a full one that began late in the turn.
+pub(crate) const TURN_REQUESTS_MAX: u32 = 384;
+/// A member that keeps up is given turn after turn for this long: a frame costs it less while its processor's caches are warm.
+pub(crate) const STAY_MS: u64 = 2;
+/// Backlogs are compared in steps of so many requests: a few that are under way, such as writes at the head, mean nothing.
+pub(crate) const BACKLOG_STEP: usize = 32;
 /// A read that is not answered in this time is asked elsewhere: a node that froze may never answer.
 pub(crate) const READ_TRY: Duration = Duration::from_secs(1);
 /// A write that is not answered in this time is sent again under its session, to whoever is head then.

@@ -128,9 +128,8 @@ impl Node {
 
     /// A pipe to it, connected or about to be.
     pub(crate) fn pipe(&self, runtime: &Handle) -> &Pipe {
-        let line = &self.lines[self
-            .turns
-            .next(&self.lines, |line| line.pipe.is_gathering())];
+        let is_gathering = |line: &Line| line.pipe.is_gathering();
+        let line = &self.lines[self.turns.next(&self.lines, is_gathering, |last| last + 1)];
         if !line.pipe.is_started() {
             let mut task = line.task.lock();
             if task.is_none() {

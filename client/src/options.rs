@@ -10,8 +10,9 @@ use catena_proto::limits;
 pub enum ReadFrom {
     /// Any member: every one answers linearizably (CRAQ, DESIGN §3.3), so the load is spread.
     ///
-    /// A client turns from one member to the next only every so many reads, so
-    /// that frames stay full. A member that is not ready is left alone for a while.
+    /// A client turns from one member to another only every so many reads, so
+    /// that frames stay full. It passes over a member that lags behind with its answers,
+    /// and leaves one that is not ready alone for a while.
     #[default]
     Any,
     /// The tail: it never has to wait for a commit. Others are asked when it cannot answer.

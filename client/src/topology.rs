@@ -15,7 +15,7 @@ use crate::node::{Ground, Node};
 use crate::pipe::Pipe;
 use crate::plan::routes::{Learned, RouteTable};
 use crate::session::Sessions;
-use crate::turns::Turns;
+use crate::turns::{Stay, Turns};
 use crate::{Consistency, ReadFrom};
 
 /// A chain at one epoch, ready to be asked.
@@ -29,6 +29,7 @@ pub(crate) struct Lane {
     members: Vec<Seat>,
     pub(crate) sessions: Arc<Sessions>,
     turns: Turns,
+    stay: Stay,
 }
 
 /// A member, and whether reads leave it alone.
@@ -68,7 +69,7 @@ impl Lane {
     ) -> Option<&Arc<Node>> {
         let len = self.members.len();
         let first = match from {
-            ReadFrom::Any => self.turns.next(&self.members, Seat::is_gathering) + tries,
+            ReadFrom::Any => self.member_in_turn(now_ms) + tries,
             ReadFrom::Tail => len.checked_sub(1)? + tries,
         };
         let order = |at: usize| {
@@ -80,6 +81,13 @@ impl Lane {
             .find(|seat| seat.serves(now_ms))
             .or_else(|| (0..len).find_map(order))
             .map(|seat| &seat.node)
+    }
+
+    fn member_in_turn(&self, now_ms: u64) -> usize {
+        self.turns.next(&self.members, Seat::is_gathering, |last| {
+            self.stay
+                .after(last, &self.members, now_ms, |seat| seat.backlog(now_ms))
+        })
     }
 
     /// What a read that asks for no lease has to keep to; `None` for a linearizable one.
@@ -111,6 +119,16 @@ impl Lane {
 impl Seat {
     fn is_gathering(&self) -> bool {
         self.node.pipes().any(Pipe::is_gathering)
+    }
+
+    /// This client's requests that its node has not answered; `None` while it is not to be asked.
+    fn backlog(&self, now_ms: u64) -> Option<usize> {
+        if self.node.is_down() {
+            self.node.want();
+            return None;
+        }
+        let may_ask = self.avoided_until.load(Ordering::Relaxed) <= now_ms;
+        may_ask.then(|| self.node.pipes().map(Pipe::unanswered).sum())
     }
 
     fn serves(&self, now_ms: u64) -> bool {
@@ -300,6 +318,7 @@ impl Map {
                 members: chain.members.iter().filter_map(|m| seat(&m.node)).collect(),
                 sessions: held.map_or_else(Arc::default, |lane| Arc::clone(&lane.sessions)),
                 turns: Turns::default(),
+                stay: Stay::default(),
             });
             match self.lanes.get_mut(route.place) {
                 Some(place) => *place = lane,

@@ -8,7 +8,7 @@ use tokio::runtime::Runtime;
 use super::{Cluster, PATIENCE};
 
 /// Rounds of reads over all keys: reads go round the members, so that each has to answer for many.
-const ROUNDS: usize = 3;
+const ROUNDS: usize = 6;
 
 /// Keys and values that were acknowledged.
 #[derive(Debug)]

@@ -103,6 +103,8 @@ pub(crate) struct Flight {
     in_flight_max: usize,
     queue_bytes_max: usize,
     asked: u64,
+    /// Cells that are waiting.
+    unanswered: usize,
 }
 
 impl Flight {
@@ -118,6 +120,7 @@ impl Flight {
             in_flight_max,
             queue_bytes_max,
             asked: 0,
+            unanswered: 0,
         }
     }
 
@@ -165,6 +168,7 @@ impl Flight {
         };
         self.queue.push(ticket.id(), request.route, request.ask);
         self.asked += 1;
+        self.unanswered += 1;
         Ok(ticket)
     }
 
@@ -189,6 +193,7 @@ impl Flight {
     /// The caller went away: whatever still comes for it hits nothing.
     pub(crate) fn cancel(&mut self, ticket: Ticket) {
         if let Some(cell) = ticket.cell(&mut self.cells) {
+            self.unanswered -= usize::from(matches!(cell.state, State::Waiting { .. }));
             cell.state = State::Vacant;
             self.vacate(ticket.cell);
         }
@@ -276,7 +281,7 @@ impl Flight {
                 refusal.indefinite = true;
                 Trouble::Refused(Box::new(refusal))
             });
-            finish(cell, answer, woken);
+            finish(cell, &mut self.unanswered, answer, woken);
         }
         Ok(())
     }
@@ -293,7 +298,12 @@ impl Flight {
                 } else {
                     Trouble::NotSent
                 };
-                finish(cell, Err(trouble(Arc::clone(why))), woken);
+                finish(
+                    cell,
+                    &mut self.unanswered,
+                    Err(trouble(Arc::clone(why))),
+                    woken,
+                );
             }
         }
         woken.extend(self.writer.take());
@@ -306,7 +316,7 @@ impl Flight {
 
     /// Ends the requests whose time has passed.
     pub(crate) fn expire(&mut self, now: Instant, woken: &mut Vec<Waker>) {
-        if self.vacant.len() == self.cells.len() {
+        if self.unanswered == 0 {
             return;
         }
         for cell in &mut self.cells {
@@ -318,9 +328,14 @@ impl Flight {
                 } else {
                     Trouble::NotSent("the connection did not become free in time".into())
                 };
-                finish(cell, Err(trouble), woken);
+                finish(cell, &mut self.unanswered, Err(trouble), woken);
             }
         }
+    }
+
+    /// Requests whose answers have not come, and are still wanted.
+    pub(crate) const fn unanswered(&self) -> usize {
+        self.unanswered
     }
 
     /// Requests ever taken.
@@ -330,11 +345,17 @@ impl Flight {
 }
 
 /// The first result counts: a node that answers twice changes nothing.
-fn finish(cell: &mut Cell, result: Result<Answer, Trouble>, woken: &mut Vec<Waker>) {
+fn finish(
+    cell: &mut Cell,
+    unanswered: &mut usize,
+    result: Result<Answer, Trouble>,
+    woken: &mut Vec<Waker>,
+) {
     if !matches!(cell.state, State::Waiting { .. }) {
         return;
     }
     if let State::Waiting { waker, .. } = std::mem::replace(&mut cell.state, State::Done(result)) {
+        *unanswered -= 1;
         woken.push(waker);
     }
 }
@@ -495,6 +516,26 @@ mod tests {
         let now = bench.start + Duration::from_millis(100);
         bench.flight.expire(now, &mut Vec::new());
         assert_eq!(bench.result(good), Some(Err(Trouble::Silent)));
+    }
+
+    #[test]
+    fn however_a_request_ends_it_leaves_the_unanswered_once() {
+        let mut bench = Bench::new(8);
+        let tickets = [100, 100, 10, 100].map(|ms| bench.submit(1, ms).expect("room"));
+        let sent = bench.pack(0);
+        assert_eq!(bench.flight.unanswered(), 4);
+        bench.answer(sent[0].id, 1);
+        bench.answer(sent[0].id, 2);
+        bench.flight.cancel(tickets[0]);
+        assert_eq!(bench.flight.unanswered(), 3);
+        bench.flight.cancel(tickets[1]);
+        bench.answer(sent[1].id, 3);
+        assert_eq!(bench.flight.unanswered(), 2);
+        let now = bench.start + Duration::from_millis(10);
+        bench.flight.expire(now, &mut Vec::new());
+        assert_eq!(bench.flight.unanswered(), 1);
+        bench.flight.break_down(&"reset".into(), &mut Vec::new());
+        assert_eq!(bench.flight.unanswered(), 0);
     }
 
     #[test]

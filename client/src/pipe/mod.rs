@@ -94,6 +94,11 @@ impl Pipe {
         self.act(|flight, woken| flight.expire(now, woken));
     }
 
+    /// Requests whose answers have not come, and are still wanted.
+    pub(crate) fn unanswered(&self) -> usize {
+        self.flight.lock().unanswered()
+    }
+
     /// Requests ever sent this way.
     pub(crate) fn asked(&self) -> u64 {
         self.flight.lock().asked()

@@ -156,9 +156,13 @@ async fn a_wrong_chain_answer_teaches_the_route_and_an_old_one_is_not_believed()
 async fn reads_do_not_notice_a_dead_or_unready_member() {
     let mut cluster = Cluster::start(3, &[]);
     let client = opened(&cluster, patient()).await;
-    for _ in 0..200 {
-        client.get("warm").await.expect("get");
-    }
+    eventually("the last member has had its turn", async || {
+        let read = client.get_many(["warm"; 128], Consistency::Linearizable);
+        read.await.expect("gets");
+        cluster.world().node(3).reads > 0
+    })
+    .await;
+    cluster.world().node(2).reads = 0;
     cluster.world().node(2).habit = Some(refuse(Reason::NotReady));
     cluster.kill(3);
     let began = Instant::now();
@@ -171,7 +175,7 @@ async fn reads_do_not_notice_a_dead_or_unready_member() {
     );
     let refused = cluster.world().node(2).reads;
     assert!(
-        refused < 300,
+        refused < 128,
         "an unready member is left alone: {refused} reads"
     );
     cluster.world().node(2).habit = None;
@@ -210,6 +214,60 @@ async fn a_frozen_member_stalls_a_read_for_one_try_only() {
         client.get("warm").await.expect("get");
     }
     assert!(began.elapsed() < Duration::from_secs(10));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn reads_pass_over_a_member_for_as_long_as_it_has_a_backlog() {
+    const STUCK: usize = 64;
+    const FIRST_TURN: usize = 128;
+    let cluster = Cluster::start(2, &[]);
+    // Without a session, writes are sent once and wait.
+    let timeout = Duration::from_secs(600);
+    let client = cluster
+        .client(Options {
+            timeout,
+            ..single()
+        })
+        .await;
+    script(&cluster, vec![Fault::Ignore; STUCK]);
+    let mut stuck = tokio::task::JoinSet::new();
+    for client in vec![client.clone(); STUCK] {
+        stuck.spawn(async move { client.put("k", "v").await });
+    }
+    eventually("the head has the writes", async || {
+        cluster.world().node(1).writes == STUCK
+    })
+    .await;
+    let at_head_after_reads = async || {
+        for _ in 0..8 * FIRST_TURN {
+            client.get("k").await.expect("get");
+        }
+        cluster.world().node(1).reads
+    };
+    let before = at_head_after_reads().await;
+    assert!(before < 2 * FIRST_TURN, "the head answered {before}");
+    stuck.shutdown().await;
+    eventually("the head is read again", async || {
+        at_head_after_reads().await > before
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_that_refuses_reads_at_once_does_not_keep_its_turn() {
+    for reason in [Reason::Overloaded, Reason::WrongChain] {
+        let cluster = Cluster::start(2, &[]);
+        let client = opened(&cluster, patient()).await;
+        cluster.world().node(1).habit = Some(refuse(reason));
+        let began = Instant::now();
+        for _ in 0..30 {
+            client.get("warm").await.expect("get");
+        }
+        // It is tried every 200 ms, however slow the machine is.
+        let tries_max = 2 + began.elapsed().as_millis() as usize / 100;
+        let refused = cluster.world().node(1).reads;
+        assert!(refused <= tries_max, "{reason:?}: {refused} reads");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -183,12 +183,14 @@ async fn requests_of_many_tasks_share_frames() {
 async fn reads_are_spread_over_members_or_go_to_the_tail() {
     let cluster = Cluster::start(3, &[]);
     let any = cluster.client(Options::default()).await;
-    for _ in 0..600 {
+    // On a fast machine a member has several turns in a row.
+    for asked in 0.. {
+        let reads = [1, 2, 3].map(|node| cluster.world().node(node).reads);
+        if reads.iter().all(|reads| *reads >= 128) {
+            break;
+        }
+        assert!(asked < 50_000, "the members answered {reads:?}");
         any.get("k").await.expect("get");
-    }
-    for node in 1..=3 {
-        let reads = cluster.world().node(node).reads;
-        assert!(reads >= 128, "node {node} answered {reads}");
     }
     let before = cluster.world().node(3).reads;
     let options = Options {
@@ -204,7 +206,7 @@ async fn reads_are_spread_over_members_or_go_to_the_tail() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_is_too_big_for_the_pipe_goes_by_a_unary_call() {
-    let cluster = Cluster::start(1, &[]);
+    let cluster = Cluster::start(2, &[]);
     let client = cluster.client(Options::default()).await;
     let big = Bytes::from(vec![7; 1 << 20]);
     client.put("big", big.clone()).await.expect("put");
@@ -261,12 +263,11 @@ async fn nodes_tell_their_status_by_name_and_by_address() {
 async fn reads_that_fit_a_frame_are_not_split_among_members() {
     let cluster = Cluster::start(3, &[]);
     let client = cluster.client(Options::default()).await;
-    for expected in [[200, 0, 0], [200, 200, 0], [200, 200, 200]] {
+    for round in 1..=3 {
         let read = client.get_many(["k"; 200], catena_client::Consistency::Linearizable);
         read.await.expect("gets");
-        assert_eq!(
-            [1, 2, 3].map(|node| cluster.world().node(node).reads),
-            expected
-        );
+        let reads = [1, 2, 3].map(|node| cluster.world().node(node).reads);
+        assert_eq!(reads.iter().sum::<usize>(), round * 200);
+        assert_eq!(reads.map(|reads| reads % 200), [0; 3]);
     }
 }
