@@ -91,12 +91,6 @@ impl Shared {
                 Ok(Answer::Outcome(_)) => nonsense("a read was answered with a write's outcome"),
                 Err(trouble) => trouble,
             };
-            if let Trouble::Refused(refusal) = &trouble
-                && matches!(refusal.reason, Reason::Overloaded | Reason::WrongChain)
-            {
-                // Who refuses at once has no backlog, and would be given every turn.
-                lane.avoid(node.id(), self.millis(now));
-            }
             let step = self.again(&mut op, trouble, &key, lane, node.id()).await?;
             unary = step == Step::Unary;
         }

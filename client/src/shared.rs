@@ -190,8 +190,12 @@ impl Shared {
     fn learn(&self, trouble: &Trouble, target: Target<'_>) -> bool {
         let unwell = match trouble {
             Trouble::Silent => true,
+            // Who refuses at once has no backlog, and would be given every turn.
             Trouble::Refused(refusal) => {
-                matches!(refusal.reason, Reason::NotReady | Reason::TooStale)
+                matches!(
+                    refusal.reason,
+                    Reason::NotReady | Reason::TooStale | Reason::Overloaded | Reason::WrongChain
+                )
             }
             _ => false,
         };

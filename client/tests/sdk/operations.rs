@@ -179,18 +179,25 @@ async fn requests_of_many_tasks_share_frames() {
     assert!(node.frames * 4 < node.reads, "{} frames", node.frames);
 }
 
+/// Reads stay with a member for 2 ms. After this the next turn is another's, however fast the machine is.
+#[allow(clippy::disallowed_methods, reason = "time itself is the condition")]
+async fn outlast_a_stay() {
+    tokio::time::sleep(std::time::Duration::from_millis(3)).await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn reads_are_spread_over_members_or_go_to_the_tail() {
     let cluster = Cluster::start(3, &[]);
     let any = cluster.client(Options::default()).await;
-    // On a fast machine a member has several turns in a row.
-    for asked in 0.. {
-        let reads = [1, 2, 3].map(|node| cluster.world().node(node).reads);
-        if reads.iter().all(|reads| *reads >= 128) {
-            break;
+    for asked in 0..600 {
+        if asked % 64 == 0 {
+            outlast_a_stay().await;
         }
-        assert!(asked < 50_000, "the members answered {reads:?}");
         any.get("k").await.expect("get");
+    }
+    for node in 1..=3 {
+        let reads = cluster.world().node(node).reads;
+        assert!(reads >= 128, "node {node} answered {reads}");
     }
     let before = cluster.world().node(3).reads;
     let options = Options {
@@ -263,11 +270,13 @@ async fn nodes_tell_their_status_by_name_and_by_address() {
 async fn reads_that_fit_a_frame_are_not_split_among_members() {
     let cluster = Cluster::start(3, &[]);
     let client = cluster.client(Options::default()).await;
-    for round in 1..=3 {
+    for expected in [[200, 0, 0], [200, 200, 0], [200, 200, 200]] {
+        outlast_a_stay().await;
         let read = client.get_many(["k"; 200], catena_client::Consistency::Linearizable);
         read.await.expect("gets");
-        let reads = [1, 2, 3].map(|node| cluster.world().node(node).reads);
-        assert_eq!(reads.iter().sum::<usize>(), round * 200);
-        assert_eq!(reads.map(|reads| reads % 200), [0; 3]);
+        assert_eq!(
+            [1, 2, 3].map(|node| cluster.world().node(node).reads),
+            expected
+        );
     }
 }
