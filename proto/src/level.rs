@@ -23,11 +23,13 @@ impl Level {
     pub const RELEASE_0_1: Self = Self(1);
     /// What came with catena 0.2.
     pub const RELEASE_0_2: Self = Self(2);
+    /// The level of catena 0.3.
+    pub const RELEASE_0_3: Self = Self(3);
 
     /// The oldest one that this build can speak: the release before can always be upgraded from.
     pub const OLDEST: Self = Self::RELEASE_0_1;
     /// The newest one that this build can speak.
-    pub const NEWEST: Self = Self::RELEASE_0_2;
+    pub const NEWEST: Self = Self::RELEASE_0_3;
 
     /// Wraps a raw number; for conversion at a boundary. Zero, which nobody sends, is the first.
     #[must_use]
@@ -69,6 +71,10 @@ pub const LEVELS: &[(Level, &[&str])] = &[
             "`RaiseLevel` in the masters' log, and `level` in the cluster config",
             "what all masters have to decide alike: epochs of a restore that are moments, and members that stay because their chain's new order was taken back",
         ],
+    ),
+    (
+        Level::RELEASE_0_3,
+        &["the state directory of the default engine, which a node migrates at its first start"],
     ),
 ];
 

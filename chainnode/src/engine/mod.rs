@@ -24,6 +24,7 @@ mod table_list;
 mod tables;
 mod versions;
 
+use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -216,6 +217,26 @@ pub struct DueKeys {
     pub next: Option<LogTime>,
 }
 
+/// An engine's use of the disk.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct DiskUsage {
+    /// Size of the engine's files.
+    pub disk_bytes: u64,
+    /// Estimated size of the files after a full compaction.
+    pub live_bytes: u64,
+    /// Free space that the engine needs to flush its buffer and to compact.
+    pub headroom_bytes: u64,
+}
+
+/// Progress of [`Engine::compact`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct CompactionProgress {
+    /// Input that has been rewritten or dropped.
+    pub done_bytes: u64,
+    /// All input.
+    pub total_bytes: u64,
+}
+
 /// Why an engine could not do its work.
 #[derive(Debug, thiserror::Error)]
 pub enum EngineError {
@@ -228,6 +249,15 @@ pub enum EngineError {
         what: &'static str,
         /// Its own words.
         why: String,
+    },
+    /// The disk has no room for the operation. Nothing is lost, reads work, and the call can be
+    /// repeated.
+    #[error("the {engine} engine cannot {what}: the disk is full; free some space or delete keys")]
+    Full {
+        /// Engine name.
+        engine: &'static str,
+        /// The operation.
+        what: &'static str,
     },
     /// What is stored fails its checksum: the replica must be repaired from a fellow, which begins with [`Engine::wipe`].
     #[error(
@@ -384,8 +414,26 @@ pub trait Engine: Send + Sync {
     /// Makes everything applied before the call durable.
     ///
     /// # Errors
-    /// [`EngineError`].
+    /// [`EngineError`]. After [`EngineError::Full`] the applied batches remain readable in memory.
     fn flush(&self) -> Result<(), EngineError>;
+
+    /// Returns the engine's use of the disk, without reading from it.
+    fn disk_usage(&self) -> DiskUsage {
+        DiskUsage::default()
+    }
+
+    /// Rewrites the state without deleted and overwritten rows, while reads and writes go on.
+    ///
+    /// Calls `report` after each step and stops early if it breaks; finished steps are kept.
+    ///
+    /// # Errors
+    /// [`EngineError`].
+    fn compact(
+        &self,
+        _report: &mut dyn FnMut(CompactionProgress) -> ControlFlow<()>,
+    ) -> Result<(), EngineError> {
+        Ok(())
+    }
 }
 
 /// A shared engine.

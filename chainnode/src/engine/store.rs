@@ -8,7 +8,7 @@ use std::ops::{ControlFlow, Range};
 use bytes::{Bytes, BytesMut};
 use catena_proto::ids::Seq;
 
-use super::{EngineError, StoredRow, meta, rows};
+use super::{CompactionProgress, DiskUsage, EngineError, StoredRow, meta, rows};
 
 /// Longest key a store takes; the limit of the narrowest engine (fjall), far above any key of ours.
 const STORE_KEY_BYTES_MAX: usize = u16::MAX as usize;
@@ -114,6 +114,19 @@ pub(super) trait Store: Send + Sync {
 
     /// Makes all earlier commits durable. Nobody commits meanwhile.
     fn flush(&self) -> Result<(), EngineError>;
+
+    /// See [`super::Engine::disk_usage`].
+    fn disk_usage(&self) -> DiskUsage {
+        DiskUsage::default()
+    }
+
+    /// See [`super::Engine::compact`]. Commits and flushes may run at the same time.
+    fn compact(
+        &self,
+        _report: &mut dyn FnMut(CompactionProgress) -> ControlFlow<()>,
+    ) -> Result<(), EngineError> {
+        Ok(())
+    }
 }
 
 /// The changes of one commit, encoded into one piece of memory.

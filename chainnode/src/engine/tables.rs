@@ -17,7 +17,7 @@ use super::{
     Batch, DueKeys, Engine, EngineError, Mend, Mended, Page, PageLimit, Prints, Progress,
     RowChange, SessionRowChange,
 };
-use super::{StoredRow, StoredSession, View};
+use super::{CompactionProgress, DiskUsage, StoredRow, StoredSession, View};
 
 /// Keys that one step of a wipe removes: some 4 MiB at the longest keys, and a pause that no reader notices.
 const WIPE_STEP_KEYS: usize = 1024;
@@ -426,6 +426,19 @@ impl<S: Store> Engine for Tables<S> {
     fn flush(&self) -> Result<(), EngineError> {
         let _writer = self.writer.lock();
         self.store.flush()
+    }
+
+    fn disk_usage(&self) -> DiskUsage {
+        self.store.disk_usage()
+    }
+
+    fn compact(
+        &self,
+        report: &mut dyn FnMut(CompactionProgress) -> ControlFlow<()>,
+    ) -> Result<(), EngineError> {
+        // The rows that buffered deletes hide can be dropped only once the deletes are on disk.
+        self.flush()?;
+        self.store.compact(report)
     }
 }
 
