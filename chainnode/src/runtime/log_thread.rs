@@ -16,6 +16,7 @@ use catena_wal::{DiskError, LogError, LogOptions, ReadError, RealDisk};
 use tokio::sync::oneshot;
 
 use super::clock;
+use super::disk_space::{DiskSpace, SpaceLevel};
 use super::fellows::LinkHealth;
 use super::inbox::Inbox;
 use super::shared::{Fatal, Shared, Work};
@@ -285,6 +286,22 @@ pub(crate) fn keep_spare(shared: &Shared, folder: PathBuf, options: LogOptions) 
                 shared.die(Fatal::Disk);
                 return;
             }
+        }
+        if let Ok(disk) = rustix::fs::statvfs(&folder) {
+            let free_bytes = disk.f_bavail * disk.f_frsize;
+            let total_bytes = disk.f_blocks * disk.f_frsize;
+            let level = if full {
+                SpaceLevel::Full
+            } else if free_bytes < (total_bytes / 5).min(2 << 30) {
+                SpaceLevel::Low
+            } else {
+                SpaceLevel::Ok
+            };
+            shared.set_disk_space(DiskSpace {
+                free_bytes,
+                total_bytes,
+                level,
+            });
         }
         let is_idle = clock::now().since(ready_at.unwrap_or(shared.started)) >= IDLE_AFTER;
         std::thread::sleep(if is_idle && !full {

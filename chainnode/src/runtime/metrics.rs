@@ -46,6 +46,9 @@ pub(crate) struct Metrics {
     copies_waiting: Gauge,
     /// Bytes of the log on disk.
     pub(crate) log_bytes: Gauge,
+    disk_free_bytes: Gauge,
+    disk_total_bytes: Gauge,
+    disk_space_level: Gauge,
     connections: Gauge,
     watches: Gauge,
     config_version: Gauge,
@@ -135,6 +138,14 @@ impl Default for Metrics {
             "Shards that are followed for clients' watches",
             watches.clone(),
         );
+        let mut of_node = |name: &str, help: &str| {
+            let gauge: Gauge = Gauge::default();
+            registry.register(name, help, gauge.clone());
+            gauge
+        };
+        let disk_free_bytes = of_node("disk_free_bytes", "Free space on the node's disk");
+        let disk_total_bytes = of_node("disk_total_bytes", "Size of the node's disk");
+        let disk_space_level = of_node("disk_space_level", "0 ok, 1 low, 2 full");
         let mut by_shard = |name: &str, help: &str| {
             let family = Family::<ShardLabel, Gauge>::default();
             registry.register(name, help, family.clone());
@@ -166,6 +177,9 @@ impl Default for Metrics {
             unrepaired,
             copies_waiting,
             log_bytes,
+            disk_free_bytes,
+            disk_total_bytes,
+            disk_space_level,
             connections,
             watches,
             config_version,
@@ -244,6 +258,10 @@ pub(crate) fn render(shared: &Shared) -> String {
         .connections
         .set(gauge(shared.connection_count() as u64));
     metrics.watches.set(gauge(shared.watches.count() as u64));
+    let space = shared.disk_space();
+    metrics.disk_free_bytes.set(gauge(space.free_bytes));
+    metrics.disk_total_bytes.set(gauge(space.total_bytes));
+    metrics.disk_space_level.set(space.level as i64);
     let open = shared.repairs.open().len();
     metrics.unrepaired.set(gauge(open as u64));
     let waiting = shared.repairs.copies_waiting.load(Ordering::Relaxed);

@@ -18,6 +18,7 @@ mod company;
 mod configs;
 mod control;
 mod copies;
+mod disk_space;
 mod disk_watch;
 mod door;
 mod driver;

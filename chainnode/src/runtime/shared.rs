@@ -15,6 +15,7 @@ use futures::task::AtomicWaker;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, Semaphore, mpsc, oneshot, watch};
 
+use super::disk_space::DiskSpace;
 use super::disk_watch::DiskWatch;
 use super::fellows::Fellows;
 use super::figures::Tally;
@@ -192,6 +193,7 @@ pub(crate) struct Shared {
     pub(crate) stopping: AtomicBool,
     pub(crate) started: Mono,
     pub(crate) myself: Myself,
+    disk_space: Mutex<DiskSpace>,
     connections: RwLock<BTreeMap<u64, Arc<ReplyQueue>>>,
     connections_made: AtomicU64,
     unary: Mutex<BTreeMap<u64, Unary>>,
@@ -266,6 +268,7 @@ impl Shared {
             stopping: AtomicBool::new(false),
             started,
             myself,
+            disk_space: Mutex::default(),
             connections: RwLock::default(),
             connections_made: AtomicU64::new(UNARY),
             unary: Mutex::default(),
@@ -301,6 +304,19 @@ impl Shared {
     /// Hands a replica the outcome of something that it asked for, or that is bounded in another way.
     pub(crate) fn tell(&self, shard: ShardId, input: Input) {
         self.inbox.push(Work::Inputs(vec![(shard, input)]));
+    }
+
+    /// Returns the latest measurement of the disk, without I/O.
+    pub(crate) fn disk_space(&self) -> DiskSpace {
+        *self.disk_space.lock()
+    }
+
+    /// Publishes a measurement of the disk. A change of level is reported to the master at once.
+    pub(crate) fn set_disk_space(&self, space: DiskSpace) {
+        let before = std::mem::replace(&mut *self.disk_space.lock(), space);
+        if before.level != space.level {
+            self.changed.notify_one();
+        }
     }
 
     pub(crate) fn config(&self) -> Arc<ClusterConfig> {
