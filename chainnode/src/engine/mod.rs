@@ -11,6 +11,8 @@
 mod aside;
 mod background;
 mod fjall;
+#[allow(dead_code, reason = "the engine that migrates with it comes next")]
+mod legacy_fjall;
 mod memory;
 mod meta;
 pub mod open;
