@@ -1,0 +1,16 @@
+//! Compatibility with catena 0.2 (commit 716050a): its files open with the same contents, and
+//! programs written against its crates compile. `fixtures/README.md` describes the files.
+#![allow(
+    clippy::disallowed_methods,
+    reason = "runtime: these tests open real directories"
+)]
+
+mod api;
+mod describe;
+mod fixture;
+mod masters;
+mod nodes;
+mod sdk_program;
+
+#[path = "../harness/mod.rs"]
+mod harness;

@@ -1,0 +1,178 @@
+//! Master directories, the backup and the snapshot object of catena 0.2.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+use catena_master::backup::Backup;
+use catena_master::raft::{Entry, RaftConfig, RaftHandle};
+use catena_master::state::rollout::{RolloutStep, Share};
+use catena_master::state::{ChainStep, Change, Controller, Evidence, MasterState, NodeWish};
+use catena_proto::config::ConfigPosition;
+use catena_proto::ids::{ClusterId, DiskId, MasterId, ShardId};
+use catena_proto::level::Speaks;
+use catena_snapshots::SnapshotStore;
+use catena_wal::{Log, LogOptions, RealDisk};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+use crate::fixture;
+use crate::harness::{PATIENCE, run};
+
+const CLUSTER: ClusterId = ClusterId::new(0xca7e);
+const DIRECTORIES: [&str; 2] = ["master", "master-restored"];
+/// Variants that catena 0.2 did not have, as `Enum::Variant`. A master of 0.2 cannot read them, so
+/// each is proposed only at a later level and has a line in `catena_proto::level::LEVELS`.
+const ADDED_LATER: &[&str] = &[];
+
+/// Returns the state that catena 0.2 had when it closed the directory.
+fn recorded_state(name: &str) -> Value {
+    serde_json::from_str(&fixture::text(&format!("{name}.json"))).expect("JSON")
+}
+
+/// Asserts that `found` serializes to everything in `old`, under the same names. New fields pass.
+#[track_caller]
+fn assert_covers(found: &impl Serialize, old: &Value) {
+    fn check(found: &Value, old: &Value, path: &str) {
+        match (found, old) {
+            (Value::Object(found), Value::Object(old)) => {
+                for (name, old) in old {
+                    let found = found.get(name);
+                    let found = found.unwrap_or_else(|| panic!("{path}/{name} is missing"));
+                    check(found, old, &format!("{path}/{name}"));
+                }
+            }
+            (Value::Array(found), Value::Array(old)) if found.len() == old.len() => {
+                for (at, (found, old)) in found.iter().zip(old).enumerate() {
+                    check(found, old, &format!("{path}/{at}"));
+                }
+            }
+            _ => assert_eq!(found, old, "at {path}"),
+        }
+    }
+    check(&serde_json::to_value(found).expect("JSON"), old, "");
+}
+
+#[track_caller]
+fn assert_state(found: &MasterState, name: &str) {
+    let recorded = recorded_state(name);
+    assert_covers(found, &recorded);
+    let recorded: MasterState = serde_json::from_value(recorded).expect("a state");
+    assert_eq!(*found, recorded, "{name}");
+}
+
+#[tokio::test]
+async fn replaying_a_raft_log_gives_the_state_that_the_release_had() {
+    for name in DIRECTORIES {
+        let dir = fixture::unpack(name);
+        // The only member of its group: nothing listens on this address or connects to it.
+        let config = RaftConfig {
+            cluster: CLUSTER,
+            me: MasterId::new(1),
+            addr: "127.0.0.1:7501".to_owned(),
+            http: String::new(),
+            listed: BTreeMap::new(),
+            dir: dir.path().to_owned(),
+            beginning: None,
+            speaks: Speaks::as_program(env!("CARGO_PKG_VERSION")),
+        };
+        let raft = RaftHandle::start(config).await.expect("the master starts");
+        let mut leadership = raft.leadership();
+        let leads = tokio::time::timeout(PATIENCE, leadership.wait_for(Option::is_some));
+        assert!(leads.await.is_ok_and(|term| term.is_ok()), "{name} leads");
+        let state = raft.states().borrow().clone();
+        raft.shutdown().await;
+        assert_state(&state, name);
+    }
+}
+
+/// Returns the entries of a master directory's Raft log.
+fn raft_entries(dir: &Path) -> Vec<Value> {
+    let identity = std::fs::read(dir.join("identity.json")).expect("an identity");
+    let identity: Value = serde_json::from_slice(&identity).expect("JSON");
+    let disk: DiskId = serde_json::from_value(identity["disk_id"].clone()).expect("an id");
+    let files = RealDisk::open(&dir.join("log")).expect("a log directory");
+    let (log, recovered) = Log::open(files, LogOptions::new(disk.get())).expect("a log");
+    let raft = ShardId::new(1);
+    let groups = log.read(raft, recovered.shards[&raft].start, usize::MAX);
+    let groups = groups.expect("the entries").into_iter();
+    let entries = groups.map(|group| serde_json::from_slice(&group.records).expect("JSON"));
+    entries.collect()
+}
+
+/// Returns the variants of an enum in this build; serde lists them when it meets an unknown one.
+fn variants<T: DeserializeOwned + std::fmt::Debug>() -> BTreeSet<String> {
+    let error = serde_json::from_str::<T>("\"?\"").expect_err("no variant has this name");
+    let error = error.to_string();
+    let names = error.split('`').skip(3).step_by(2);
+    names.map(str::to_owned).collect()
+}
+
+/// Returns the values at `path` below each of `values`, looking through arrays.
+fn select<'a>(values: &[&'a Value], path: &[&str]) -> Vec<&'a Value> {
+    let elements = |value: &'a Value| match value {
+        Value::Array(elements) => elements.iter().collect(),
+        Value::Null => Vec::new(),
+        single => vec![single],
+    };
+    path.iter().fold(values.to_vec(), |values, name| {
+        let fields = values.into_iter().filter_map(|value| value.get(name));
+        fields.flat_map(elements).collect()
+    })
+}
+
+#[track_caller]
+fn assert_every_variant<T: DeserializeOwned + std::fmt::Debug>(logged: &[&Value]) {
+    let variant = |value: &&Value| match value {
+        Value::Object(fields) => fields.keys().next().cloned(),
+        name => name.as_str().map(str::to_owned),
+    };
+    let logged: BTreeSet<String> = logged.iter().filter_map(variant).collect();
+    let name = std::any::type_name::<T>().rsplit("::").next();
+    let name = name.expect("a type has a name");
+    let mut known = variants::<T>();
+    known.retain(|variant| !ADDED_LATER.contains(&format!("{name}::{variant}").as_str()));
+    assert!(!known.is_empty(), "{name} has variants");
+    assert_eq!(logged, known, "{name}: a new variant goes into ADDED_LATER");
+}
+
+#[test]
+fn the_raft_logs_hold_every_kind_of_command_and_each_is_written_as_before() {
+    let entries = DIRECTORIES.map(|name| raft_entries(fixture::unpack(name).path()));
+    let entries: Vec<&Value> = entries.iter().flatten().collect();
+    for entry in &entries {
+        let parsed: Entry = serde_json::from_value((*entry).clone()).expect("an entry");
+        assert_covers(&parsed, entry);
+    }
+    let is_batch = |entry: &&Value| entry["payload"]["Normal"].is_array();
+    assert!(entries.iter().any(is_batch), "an entry of several commands");
+
+    let commands = select(&entries, &["payload", "Normal"]);
+    let changes = select(&commands, &["change"]);
+    let steps = select(&changes, &["ReconfigureChain", "step"]);
+    assert_every_variant::<Controller>(&select(&commands, &["by"]));
+    assert_every_variant::<Change>(&changes);
+    assert_every_variant::<ChainStep>(&steps);
+    assert_every_variant::<Evidence>(&select(&steps, &["Remove", "evidence"]));
+    assert_every_variant::<NodeWish>(&select(&changes, &["WishNode", "wish"]));
+    assert_every_variant::<RolloutStep>(&select(&changes, &["Rollout"]));
+    assert_every_variant::<Share>(&select(&changes, &["Rollout", "Begin", "plan", "waves"]));
+}
+
+#[test]
+fn a_backup_holds_the_state_that_the_release_had() {
+    let path = fixture::path("master.backup");
+    let backup = Backup::read(&std::fs::read(&path).expect("the file")).expect("a backup");
+    assert_state(&backup.state, "master");
+    run(&["backup", "verify", &path.display().to_string()]).ended(0);
+}
+
+#[tokio::test]
+async fn a_snapshot_object_holds_the_config_that_the_release_had() {
+    let dir = fixture::unpack("snapshot-store");
+    let store = SnapshotStore::open(&format!("file://{}", dir.path().display()));
+    let store = store.expect("a store");
+    let config = store.newest(CLUSTER, ConfigPosition::default()).await;
+    let config = config.expect("it reads").expect("a snapshot");
+    assert_covers(&config, &recorded_state("master")["config"]);
+}

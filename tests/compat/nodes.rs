@@ -1,0 +1,175 @@
+//! Node directories and the export file of catena 0.2.
+
+use std::path::Path;
+use std::time::Duration;
+
+use catena_chainnode::engine::EngineKind;
+use catena_chainnode::runtime::{Node, NodeConfig, StartError};
+use catena_client::{Client, Options, ScanRange};
+use catena_proto::ids::NodeId;
+use catena_proto::level::Speaks;
+use serde_json::Value;
+
+use crate::harness::{Cluster, PATIENCE};
+use crate::{describe, fixture};
+
+fn lines_of<'a>(state: &'a str, kinds: &[&str]) -> Vec<&'a str> {
+    let is_wanted = |line: &&str| kinds.iter().any(|kind| line.starts_with(kind));
+    state.lines().filter(is_wanted).collect()
+}
+
+/// Opens the state twice: the first time may migrate it.
+fn assert_state(kind: EngineKind, state_dir: &Path, expected_file: &str) {
+    let expected = fixture::text(expected_file);
+    for opening in ["first", "second"] {
+        let found = describe::state(kind, state_dir);
+        let lines = |text: &str| text.lines().map(str::to_owned).collect::<Vec<_>>();
+        assert_eq!(lines(&found), lines(&expected), "{opening} opening");
+    }
+}
+
+#[test]
+fn the_engines_find_exactly_what_was_flushed() {
+    for kind in [EngineKind::Fjall, EngineKind::Sled] {
+        let dir = fixture::unpack(&format!("node-{kind}"));
+        let expected_file = format!("node-{kind}.flushed.txt");
+        assert_state(kind, &dir.path().join("state"), &expected_file);
+    }
+}
+
+#[test]
+fn a_flush_that_a_crash_interrupted_is_completed() {
+    let dir = fixture::unpack("state-interrupted-ingestion");
+    let expected_file = "state-interrupted-ingestion.txt";
+    assert_state(EngineKind::Fjall, dir.path(), expected_file);
+}
+
+#[test]
+fn a_deleted_key_that_the_old_journal_still_holds_stays_deleted() {
+    let dir = fixture::unpack("state-deleted-key");
+    assert_state(EngineKind::Fjall, dir.path(), "state-deleted-key.txt");
+}
+
+fn identity(dir: &Path) -> Value {
+    let text = std::fs::read(dir.join("identity.json")).expect("an identity");
+    serde_json::from_slice(&text).expect("JSON")
+}
+
+fn node_config(kind: EngineKind, dir: &Path) -> NodeConfig {
+    let any_port = "127.0.0.1:0".parse().expect("an address");
+    NodeConfig {
+        cluster: serde_json::from_value(identity(dir)["cluster_id"].clone()).expect("an id"),
+        node: NodeId::new(1),
+        dir: dir.to_owned(),
+        listen: any_port,
+        http: any_port,
+        advertise: None,
+        http_advertise: None,
+        zone: String::new(),
+        masters: Vec::new(),
+        snapshot_store: None,
+        engine: kind,
+        speaks: Speaks::as_program(env!("CARGO_PKG_VERSION")),
+    }
+}
+
+/// Starts a node on `dir`, and returns each row that it serves, with whether it has a TTL.
+async fn serve_and_scan(kind: EngineKind, dir: &Path) -> Vec<(String, bool)> {
+    let node = Node::start(node_config(kind, dir)).await;
+    let node = node.expect("the node starts");
+    let options = Options {
+        timeout: PATIENCE,
+        ..Options::default()
+    };
+    let client = Client::connect([node.addr.to_string()], options).await;
+    let client = client.expect("the node serves");
+    let (mut scan, mut rows) = (client.scan(ScanRange::all()), Vec::new());
+    while let Some(row) = scan.next().await.expect("a page") {
+        let line = describe::row(&row.key, &row.value, row.version.get());
+        rows.push((line, row.ttl.is_some()));
+    }
+    drop(scan);
+    client.close().await;
+    node.shutdown().await;
+    rows
+}
+
+async fn a_killed_node_recovers(kind: EngineKind) {
+    let dir = fixture::unpack(&format!("node-{kind}"));
+    let disk = identity(dir.path())["disk_id"].clone();
+    let expected = fixture::text(&format!("node-{kind}.replayed.txt"));
+    let rows = lines_of(&expected, &["row "]).into_iter().map(|line| {
+        let (row, expires) = line.rsplit_once(" expires ").expect("a row's line");
+        (row.to_owned(), expires != "None")
+    });
+    let rows: Vec<_> = rows.collect();
+    for start in ["first", "second"] {
+        let served = serve_and_scan(kind, dir.path()).await;
+        assert_eq!(served, rows, "{start} start");
+    }
+
+    // The log alone could rebuild these rows, so check that the state was not discarded.
+    let entries = std::fs::read_dir(dir.path()).expect("the directory");
+    for name in entries.map(|entry| entry.expect("an entry").file_name()) {
+        assert!(!name.to_string_lossy().contains(".lost-"), "{name:?}");
+    }
+    assert_eq!(identity(dir.path())["disk_id"], disk);
+    // Catena 0.2 accepts only format 1. It would take a migrated state for an empty one.
+    let format = if kind == EngineKind::Fjall { 2 } else { 1 };
+    assert_eq!(identity(dir.path())["format"], format);
+    // Progress is left out: a start may add records that change no row.
+    let kinds = ["row ", "session ", "slot ", "due "];
+    let found = describe::state(kind, &dir.path().join("state"));
+    assert_eq!(lines_of(&found, &kinds), lines_of(&expected, &kinds));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_killed_fjall_node_recovers_every_acknowledged_write() {
+    a_killed_node_recovers(EngineKind::Fjall).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_killed_sled_node_recovers_every_acknowledged_write() {
+    a_killed_node_recovers(EngineKind::Sled).await;
+}
+
+#[tokio::test]
+async fn a_failed_migration_leaves_a_directory_that_the_release_accepts() {
+    let dir = fixture::unpack("node-fjall");
+    let obstacle = dir.path().join("state/lsm.new");
+    std::fs::write(&obstacle, "a file in place of the new directory").expect("a file");
+    let started = Node::start(node_config(EngineKind::Fjall, dir.path())).await;
+    assert!(matches!(started, Err(StartError::Engine(_))));
+    assert_eq!(identity(dir.path())["format"], 1);
+
+    std::fs::remove_file(obstacle).expect("the file");
+    let state_dir = dir.path().join("state");
+    assert_state(EngineKind::Fjall, &state_dir, "node-fjall.flushed.txt");
+}
+
+#[test]
+fn an_export_is_imported_with_its_values_and_ttls() {
+    let cluster = Cluster::start(&["--nodes", "1"]);
+    let file = fixture::path("export.jsonl").display().to_string();
+    cluster.run(&["import", &file]).ended(0);
+
+    let text = fixture::text("export.jsonl");
+    let parse = |line| serde_json::from_str::<Value>(line).expect("JSON");
+    let exported = text.lines().map(parse);
+    let exported: Vec<_> = exported.filter(|line| !line["key"].is_null()).collect();
+    let found = cluster.run(&["scan", "--output", "json"]).ended(0).lines();
+    let replayed = fixture::text("node-fjall.replayed.txt");
+    assert_eq!(exported.len(), lines_of(&replayed, &["row \"a/"]).len());
+    assert_eq!(found.len(), exported.len());
+    for (found, exported) in found.iter().zip(&exported) {
+        let pair = |row: &Value| (row["key"].clone(), row["value"].clone());
+        assert_eq!(pair(found), pair(exported));
+        // The TTLs are whole days apart, and keep running after the import.
+        let hours = |row: &Value| {
+            let ttl = Duration::from_millis(row["ttl_ms"].as_u64()?);
+            Some((ttl.as_secs() + 1800) / 3600)
+        };
+        assert_eq!(hours(found), hours(exported), "{found}");
+    }
+    assert!(exported.iter().any(|row| row["ttl_ms"].is_u64()));
+}
