@@ -135,6 +135,11 @@ pub fn open(
     open_in(kind, &folder, options)
 }
 
+/// Returns whether the default engine's state in `dir` is still that of catena 0.2.
+pub(crate) fn needs_migration(dir: &Path) -> bool {
+    dir.join("fjall").exists() && !dir.join("lsm").exists()
+}
+
 /// Makes all that is in a folder durable, and its names.
 fn sync_all(folder: &Path) -> io::Result<()> {
     for entry in std::fs::read_dir(folder)? {

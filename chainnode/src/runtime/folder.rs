@@ -13,7 +13,10 @@ use super::clock;
 const IDENTITY: &str = "identity.json";
 /// The same once more, for when a bit of the first one flips: written before it, so that it is never the older one.
 const IDENTITY_COPY: &str = "identity.copy.json";
-const FORMAT: u32 = 1;
+/// The format of a directory that catena 0.2 can use.
+const FORMAT_0_2: u32 = 1;
+/// The format of a directory whose state catena 0.2 would overlook. That release refuses it.
+const FORMAT_0_3: u32 = 2;
 /// While this file is there, the state must not be used.
 const CONDEMNED: &str = "state.condemned";
 
@@ -35,7 +38,7 @@ struct IdentityFile {
 impl IdentityFile {
     const fn new(cluster_id: ClusterId, node_id: NodeId, disk_id: DiskId) -> Self {
         Self {
-            format: FORMAT,
+            format: FORMAT_0_2,
             cluster_id,
             node_id,
             disk_id,
@@ -113,6 +116,7 @@ pub struct Folder {
     pub fresh: bool,
     cluster: ClusterId,
     node: NodeId,
+    format: u32,
     log_used: AtomicBool,
     _lock: File,
 }
@@ -186,6 +190,7 @@ impl Folder {
             fresh,
             cluster,
             node,
+            format: identity.format,
             log_used: AtomicBool::new(identity.log_used),
             _lock: lock,
         })
@@ -207,6 +212,15 @@ impl Folder {
             self.log_used.store(true, Ordering::SeqCst);
         }
         Ok(())
+    }
+
+    /// Records durably whether catena 0.2 must refuse this directory.
+    pub(super) fn set_requires_0_3(&mut self, is_required: bool) -> Result<(), FolderError> {
+        let format = if is_required { FORMAT_0_3 } else { FORMAT_0_2 };
+        if std::mem::replace(&mut self.format, format) == format {
+            return Ok(());
+        }
+        write(&self.dir, self.identity(self.is_log_used()))
     }
 
     /// The log is lost, and what the disk promised with it: it is another disk now (rule C4).
@@ -279,6 +293,7 @@ impl Folder {
 
     fn identity(&self, log_used: bool) -> IdentityFile {
         IdentityFile {
+            format: self.format,
             incarnation: self.incarnation,
             log_used,
             ..IdentityFile::new(self.cluster, self.node, self.disk)
@@ -355,9 +370,9 @@ fn read_file(dir: &Path, name: &str) -> Result<Option<IdentityFile>, FolderError
     };
     let found: IdentityFile =
         serde_json::from_slice(&text).map_err(|e| damaged(format!("is damaged ({e})")))?;
-    if found.format != FORMAT {
+    if !(FORMAT_0_2..=FORMAT_0_3).contains(&found.format) {
         return Err(damaged(format!(
-            "has format {}, this build reads {FORMAT}",
+            "has format {}, this build reads up to {FORMAT_0_3}",
             found.format
         )));
     }

@@ -185,7 +185,7 @@ impl Node {
             incarnation: folder.incarnation,
         };
         tracing::info!(node = %me.node, disk = %me.disk, incarnation = %me.incarnation, %addr, "starting");
-        let engine = open_engine(&folder, config.engine, &found)?;
+        let engine = open_engine(&mut folder, config.engine, &found)?;
         let log_dir = folder.log_dir();
         let (alive, gone) = mpsc::channel(1);
         let shared = Arc::new(Shared::new(

@@ -105,8 +105,27 @@ pub(super) fn open_log(
     }
 }
 
-/// Opens the engine. Files that cannot be read are put aside: log and fellows rebuild the state.
+/// Opens the engine, and keeps catena 0.2 away from a state that it would take for an empty one.
 pub(super) fn open_engine(
+    folder: &mut Folder,
+    kind: EngineKind,
+    log: &Found,
+) -> Result<SharedEngine, StartError> {
+    if kind != EngineKind::Fjall {
+        return open_or_rebuild(folder, kind, log);
+    }
+    // Before the migration, so that no crash leaves a migrated state without the mark.
+    folder.set_requires_0_3(true)?;
+    let opened = open_or_rebuild(folder, kind, log);
+    // A migration that failed, for example for lack of space, leaves the way back open.
+    if opened.is_err() && engine::open::needs_migration(&folder.state_dir()) {
+        folder.set_requires_0_3(false)?;
+    }
+    opened
+}
+
+/// Opens the engine. Files that cannot be read are put aside: log and fellows rebuild the state.
+fn open_or_rebuild(
     folder: &Folder,
     kind: EngineKind,
     log: &Found,
