@@ -2,22 +2,26 @@
 
 use std::process::Command;
 
+use catena_proto::level::Level;
 use serde_json::Value;
 
+use crate::harness::contents::Contents;
 use crate::harness::load::Load;
-use crate::harness::{Cluster, catena, release_before, wait_until};
+use crate::harness::{Cluster, catena, finish, release_before, wait_until};
 
 /// Acknowledgements of every writer before and after each step.
 const SOME: u64 = 30;
 /// The variable by which a build for tests speaks like an older release.
 const LEVEL: &str = "CATENA_TESTING_LEVEL";
+/// The error of catena 0.2 on a directory whose state has been migrated.
+const FORMAT_REFUSAL: &str = "identity.json has format 2, this build reads 1";
 
-fn level(cluster: &Cluster) -> u64 {
+fn level(cluster: &Cluster) -> Level {
     let status = cluster.status().unwrap_or(Value::Null);
-    status["level"].as_u64().unwrap_or(0)
+    serde_json::from_value(status["level"].clone()).unwrap_or_default()
 }
 
-fn wait_level(cluster: &Cluster, wanted: u64) {
+fn wait_level(cluster: &Cluster, wanted: Level) {
     wait_until(&format!("the cluster is at level {wanted}"), || {
         level(cluster) == wanted
     });
@@ -38,7 +42,7 @@ fn events(cluster: &Cluster, action: &str) -> Vec<(String, String)> {
 fn a_rolling_restart_is_planned_from_end_to_end_and_every_write_is_answered() {
     let mut cluster = Cluster::start_with_masters(&["--shards", "2"]);
     cluster.wait_healthy();
-    wait_level(&cluster, 2);
+    wait_level(&cluster, Level::NEWEST);
     let load = Load::start_patient(&cluster.ready().endpoints);
     load.wait_progress(SOME);
     let nodes = cluster.node_ids();
@@ -78,10 +82,12 @@ fn without_masters_a_node_that_is_asked_to_stop_loses_nothing_either() {
     load.finish_without_unknown();
 }
 
-/// An upgrade, process by process, under load: masters first, then nodes. The level rises with the last one.
-fn upgrade(mut cluster: Cluster, older: impl Fn(&Cluster, u64) -> Command) {
+/// Upgrades a cluster at level `from` under load, process by process: masters first, then nodes.
+/// The level rises with the last one.
+fn upgrade(cluster: &mut Cluster, from: Level) {
     cluster.wait_healthy();
-    assert_eq!(level(&cluster), 1, "as the release before has it");
+    wait_level(cluster, from);
+    let contents = Contents::write(cluster, "before/", 50);
     let load = Load::start(&cluster.ready().endpoints);
     load.wait_progress(SOME);
     let masters: Vec<u64> = cluster.ready().masters.iter().map(|m| m.id).collect();
@@ -92,22 +98,26 @@ fn upgrade(mut cluster: Cluster, older: impl Fn(&Cluster, u64) -> Command) {
         load.wait_progress(SOME);
     }
     for id in cluster.node_ids() {
-        assert_eq!(level(&cluster), 1, "node {id} could not read what is newer");
+        assert_eq!(level(cluster), from, "node {id} is not upgraded yet");
         cluster.leave(id);
         cluster.upgrade(id);
         cluster.wait_healthy();
         load.wait_progress(SOME);
+        assert!(!cluster.log(id).contains("put aside"), "node {id}");
     }
-    wait_level(&cluster, 2);
+    wait_level(cluster, Level::NEWEST);
     load.wait_progress(SOME);
     assert!(load.finish() > 0);
+    contents.check(cluster);
+}
 
-    // There is no way back, and whoever tries is told: by the program itself, or by those that it wants to join.
+/// Starts an older program in place of node 3, and waits until it or its peers refuse with `words`.
+fn assert_refused(cluster: &mut Cluster, mut older: Command, words: &str) {
     cluster.leave(3);
-    let mut child = older(&cluster, 3).spawn().expect("it starts");
-    wait_until("somebody says which release is too old", || {
-        let words = cluster.evidence();
-        words.contains("speaks up to level 1") || words.contains("speaks up to 1")
+    let mut child = older.spawn().expect("it starts");
+    wait_until(&format!("a log says {words:?}"), || {
+        let evidence = cluster.evidence().replace("up to level", "up to");
+        evidence.contains(words)
     });
     child.kill().expect("it can be ended");
     child.wait().expect("it can be waited for");
@@ -115,26 +125,91 @@ fn upgrade(mut cluster: Cluster, older: impl Fn(&Cluster, u64) -> Command) {
     cluster.wait_healthy();
 }
 
-/// The same binary, speaking as the release before would: what CI has time for.
-#[test]
-fn a_cluster_is_upgraded_under_load_and_rises_when_the_last_process_is_new() {
+/// This binary, limited to an older level: CI has no time to build the release itself.
+fn upgrade_from_own_binary_at(from: Level) {
     let mut program = catena();
-    program.env(LEVEL, "1");
-    upgrade(Cluster::start_by(program, &[]), |cluster, id| {
-        let mut command = cluster.restart_command(id);
-        command.env(LEVEL, "1");
-        command
-    });
+    program.env(LEVEL, from.to_string());
+    let mut cluster = Cluster::start_by(program, &[]);
+    upgrade(&mut cluster, from);
+    let mut older = cluster.restart_command(3);
+    older.env(LEVEL, from.to_string());
+    assert_refused(&mut cluster, older, &format!("speaks up to {from}"));
 }
 
-/// `CATENA_REQUIRE=release-before cargo test --workspace --test cluster upgrades:: release_before` builds it first.
+#[test]
+fn a_cluster_is_upgraded_under_load_and_rises_when_the_last_process_is_new() {
+    upgrade_from_own_binary_at(Level::RELEASE_0_2);
+}
+
+#[test]
+fn a_cluster_at_the_oldest_level_rises_to_the_newest() {
+    upgrade_from_own_binary_at(Level::OLDEST);
+}
+
+/// `.ci/run upgrade` builds the release and runs the tests that need it.
 #[test]
 fn the_release_before_is_upgraded_to_this_one_under_load() {
     let Some(older) = release_before::binary() else {
         return;
     };
-    let cluster = Cluster::start_by(Command::new(&older), &[]);
-    upgrade(cluster, |cluster, id| cluster.command_of(&older, id));
+    for (engine, refusal) in [("fjall", FORMAT_REFUSAL), ("sled", "speaks up to 2")] {
+        let mut cluster = Cluster::start_by(Command::new(&older), &["--engine", engine]);
+        upgrade(&mut cluster, Level::RELEASE_0_2);
+        for words in [&["status"][..], &["events"], &["get", "before/000001"]] {
+            let mut old_cli = Command::new(&older);
+            old_cli
+                .args(words)
+                .args(["--endpoints", &cluster.endpoints()]);
+            finish(&mut old_cli, b"").ended(0);
+        }
+        let old_node = cluster.command_of(&older, 3);
+        assert_refused(&mut cluster, old_node, refusal);
+    }
+}
+
+/// The rollback of `docs/OPERATIONS.md`.
+#[test]
+fn the_release_before_can_return_until_the_level_rises() {
+    let Some(older) = release_before::binary() else {
+        return;
+    };
+    for engine in ["fjall", "sled"] {
+        let mut cluster = Cluster::start_by(Command::new(&older), &["--engine", engine]);
+        cluster.wait_healthy();
+        wait_level(&cluster, Level::RELEASE_0_2);
+        cluster.run(&["controller", "pause", "rollout"]).ended(0);
+        let before = Contents::write(&cluster, "before/", 50);
+        for id in 1..=3 {
+            cluster.kill_master(id);
+            cluster.upgrade_master(id);
+            cluster.wait_control_plane();
+            cluster.leave(id);
+            cluster.upgrade(id);
+            cluster.wait_healthy();
+        }
+        let during = Contents::write(&cluster, "during/", 50);
+        for id in 1..=3 {
+            cluster.leave(id);
+            cluster.restart_as(&older, id);
+            if engine == "fjall" {
+                assert_eq!(cluster.wait_ended(id), Some(3));
+                assert!(cluster.log(id).contains(FORMAT_REFUSAL));
+                let dir = &cluster.node(id).dir;
+                assert!(!dir.join("state/fjall").exists(), "an empty state was made");
+                std::fs::remove_dir_all(dir).expect("the node's directory");
+                cluster.restart(id);
+            }
+            cluster.wait_healthy();
+        }
+        for id in 1..=3 {
+            cluster.kill_master(id);
+            cluster.restart_master_as(&older, id);
+            cluster.wait_control_plane();
+        }
+        assert_eq!(level(&cluster), Level::RELEASE_0_2);
+        before.check(&cluster);
+        during.check(&cluster);
+    }
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! Masters that a test starts beside those of the ready file, or on an emptied folder.
 
+use std::path::Path;
 use std::process::Command;
 
 use serde_json::Value;
@@ -71,8 +72,14 @@ impl Cluster {
     /// Runs a killed master's command again, by the binary under test.
     #[track_caller]
     pub(crate) fn upgrade_master(&mut self, id: u64) {
+        self.restart_master_as(Path::new(env!("CARGO_BIN_EXE_catena")), id);
+    }
+
+    /// The same by another program.
+    #[track_caller]
+    pub(crate) fn restart_master_as(&mut self, program: &Path, id: u64) {
         let at = self.ready.masters.iter().position(|master| master.id == id);
-        self.ready.masters[at.expect("a master")].cmd[0] = env!("CARGO_BIN_EXE_catena").to_owned();
+        self.ready.masters[at.expect("a master")].cmd[0] = program.display().to_string();
         self.restart_master(id);
     }
 

@@ -465,8 +465,14 @@ impl Cluster {
     /// Runs the command of a node that has ended again, by the binary under test, whichever started it before.
     #[track_caller]
     pub(crate) fn upgrade(&mut self, id: u64) {
+        self.restart_as(Path::new(env!("CARGO_BIN_EXE_catena")), id);
+    }
+
+    /// The same by another program.
+    #[track_caller]
+    pub(crate) fn restart_as(&mut self, program: &Path, id: u64) {
         let at = self.ready.nodes.iter().position(|node| node.id == id);
-        self.ready.nodes[at.expect("a node")].cmd[0] = env!("CARGO_BIN_EXE_catena").to_owned();
+        self.ready.nodes[at.expect("a node")].cmd[0] = program.display().to_string();
         self.restart(id);
     }
 

@@ -2,9 +2,10 @@
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::Mutex;
 
-/// The tag that it is built from.
-const TAG: &str = "v0.1.0";
+/// The commit of catena 0.2, which it is built from.
+const COMMIT: &str = "716050a40443faaa4f176a38f0b2b21910603f66";
 /// Its binary, if there is one already.
 const VARIABLE: &str = "CATENA_RELEASE_BEFORE";
 /// The name by which `CATENA_REQUIRE` asks for it.
@@ -23,8 +24,11 @@ pub(crate) fn binary() -> Option<PathBuf> {
         );
         return Some(named);
     }
+    // Several tests ask at once, and one of them builds it.
+    static BUILDING: Mutex<()> = Mutex::new(());
+    let _building = BUILDING.lock();
     let here = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let folder = here.join("target/release-before").join(TAG);
+    let folder = here.join("target/release-before").join(COMMIT);
     let built = folder.join("target/debug/catena");
     if built.is_file() {
         return Some(built);
@@ -33,17 +37,19 @@ pub(crate) fn binary() -> Option<PathBuf> {
     let required = std::env::var("CATENA_REQUIRE").unwrap_or_default();
     if !required.split(',').any(|word| word.trim() == NAME) {
         eprintln!(
-            "skipped: {VARIABLE} names no binary of {TAG} (CATENA_REQUIRE={NAME} builds one)"
+            "skipped: {VARIABLE} names no binary of commit {COMMIT} (CATENA_REQUIRE={NAME} builds one)"
         );
         return None;
     }
     let source = folder.join("source");
-    if !source.is_dir() {
-        let clone = ["clone", "--quiet", "--depth", "1", "--branch", TAG];
-        let from = format!("file://{}", here.display());
-        must(Command::new("git").args(clone).arg(from).arg(&source));
-    }
-    // As this test's own binary is built: with the switches for tests, by whatever cargo runs this.
+    let archive = folder.join("source.tar");
+    std::fs::create_dir_all(&source).expect("a directory under target/");
+    // A shallow clone lacks the commit; `git fetch --unshallow` gets it.
+    let mut git = Command::new("git");
+    git.current_dir(here).args(["archive", COMMIT, "--output"]);
+    must(git.arg(&archive));
+    let mut tar = Command::new("tar");
+    must(tar.current_dir(&source).arg("-xf").arg(&archive));
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     must(
         Command::new(cargo)
