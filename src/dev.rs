@@ -22,7 +22,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::exit::Failure;
 use crate::output::{Output, note};
-use crate::serve::{end_with_parent, engine_parser};
+use crate::serve::{end_with_parent, engine_parser, memory_budget};
 use create::Made;
 use layout::{ClusterFile, Layout};
 use process::{Death, Event, Process};
@@ -72,6 +72,9 @@ pub(crate) struct Args {
     /// What keeps the nodes' states on disk [default: fjall]
     #[arg(long, value_parser = engine_parser(), value_name = "NAME")]
     engine: Option<EngineKind>,
+    /// Memory budget of all nodes together, such as 4GiB [default: a quarter of the machine's or the cgroup's]
+    #[arg(long, env = "CATENA_MEMORY_BUDGET", value_parser = memory_budget, value_name = "SIZE")]
+    memory_budget: Option<u64>,
     /// Write ids, addresses, pids and commands to this file once the cluster serves
     #[arg(long, value_name = "FILE")]
     ready_file: Option<PathBuf>,
@@ -108,7 +111,7 @@ async fn serve(args: Args, layout: &Layout, output: &mut Output) -> Result<(), F
             layout.dir().display()
         ));
     }
-    let mut processes = commands::processes(layout, &cluster)?;
+    let mut processes = commands::processes(layout, &cluster, args.memory_budget)?;
     let result = tokio::select! {
         result = attend(&args, layout, &mut cluster, config, &mut processes, output) => result,
         () = stop.asked() => Ok(()),
@@ -129,7 +132,7 @@ async fn attend(
     start(layout, cluster, config, processes).await?;
     if cluster.to_bootstrap.take().is_some() {
         layout.write_cluster(cluster)?;
-        commands::name_again(layout, cluster, processes)?;
+        commands::name_again(layout, cluster, args.memory_budget, processes)?;
     }
     let cluster = &*cluster;
     let announce = |processes: &[Process]| {

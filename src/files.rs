@@ -25,6 +25,27 @@ pub(crate) struct NodeFile {
     pub(crate) masters: Option<Vec<String>>,
     pub(crate) snapshot_store: Option<String>,
     pub(crate) engine: Option<String>,
+    pub(crate) memory_budget: Option<Size>,
+}
+
+/// A size in a config file.
+#[derive(Debug, Deserialize)]
+#[serde(
+    untagged,
+    expecting = "expected a size such as \"4GiB\", or a number of bytes"
+)]
+pub(crate) enum Size {
+    Bytes(u64),
+    WithUnit(String),
+}
+
+impl std::fmt::Display for Size {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Bytes(bytes) => bytes.fmt(f),
+            Self::WithUnit(text) => text.fmt(f),
+        }
+    }
 }
 
 /// The keys of `catena serve master --config`.

@@ -15,7 +15,7 @@ use rustix::process::{Resource, getrlimit, setrlimit};
 
 use crate::exit::Failure;
 
-pub(crate) use config::engine_parser;
+pub(crate) use config::{engine_parser, memory_budget};
 pub(crate) use parent::end_with as end_with_parent;
 
 /// The daemons.

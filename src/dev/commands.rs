@@ -1,5 +1,7 @@
 //! The command lines of a local cluster's daemons: the very ones that a real cluster is started with.
 
+use catena_chainnode::runtime::{MEMORY_BUDGET_BYTES_MIN, default_memory_budget};
+
 use super::layout::{ClusterFile, Layout, NodeEntry};
 use super::process::Process;
 use super::store;
@@ -7,7 +9,16 @@ use crate::exit::Failure;
 
 /// A process for each master, then for each node, not started yet. The commands name nothing inside the daemons'
 /// own folders, so that a process also starts, and says what is wrong, when its folder was emptied.
-pub(crate) fn processes(layout: &Layout, cluster: &ClusterFile) -> Result<Vec<Process>, Failure> {
+///
+/// The nodes share `memory_budget` equally, but each gets at least the minimum.
+pub(crate) fn processes(
+    layout: &Layout,
+    cluster: &ClusterFile,
+    memory_budget: Option<u64>,
+) -> Result<Vec<Process>, Failure> {
+    let all_bytes = memory_budget.unwrap_or_else(default_memory_budget);
+    let node_bytes = all_bytes / cluster.nodes.len().max(1) as u64;
+    let node_budget = format!("{}MiB", node_bytes.max(MEMORY_BUDGET_BYTES_MIN) >> 20);
     let program = program()?;
     let masters = cluster.masters.iter().map(|master| {
         let cmd = master_command(&program, layout, cluster, master);
@@ -15,7 +26,8 @@ pub(crate) fn processes(layout: &Layout, cluster: &ClusterFile) -> Result<Vec<Pr
         Process::new(name, cmd, layout.master_log(master.id))
     });
     let nodes = cluster.nodes.iter().map(|node| {
-        let cmd = node_command(&program, layout, cluster, node);
+        let mut cmd = node_command(&program, layout, cluster, node);
+        cmd.extend(["--memory-budget".to_owned(), node_budget.clone()]);
         let name = format!("node {}", node.id);
         Process::new(name, cmd, layout.node_log(node.id))
     });
@@ -26,9 +38,13 @@ pub(crate) fn processes(layout: &Layout, cluster: &ClusterFile) -> Result<Vec<Pr
 pub(crate) fn name_again(
     layout: &Layout,
     cluster: &ClusterFile,
+    memory_budget: Option<u64>,
     running: &mut [Process],
 ) -> Result<(), Failure> {
-    for (running, named) in running.iter_mut().zip(processes(layout, cluster)?) {
+    for (running, named) in running
+        .iter_mut()
+        .zip(processes(layout, cluster, memory_budget)?)
+    {
         running.cmd = named.cmd;
     }
     Ok(())
@@ -130,7 +146,7 @@ mod tests {
             cluster_id: ClusterId::new(7),
             engine: "memory".into(),
             masters: vec![entry(1, 10), entry(2, 20)],
-            nodes: vec![entry(1, 30)],
+            nodes: vec![entry(1, 30), entry(2, 40)],
             to_bootstrap: Some(BootstrapEntry {
                 replicas: 1,
                 nodes: 1,
@@ -138,18 +154,23 @@ mod tests {
                 settings: false,
             }),
         };
-        let mut all = processes(&layout, &cluster).expect("named");
+        let mut all = processes(&layout, &cluster, Some(1 << 30)).expect("named");
         let makes = |process: &Process| process.cmd.iter().any(|word| word == "--bootstrap");
         assert_eq!(
             all.iter().map(makes).collect::<Vec<_>>(),
-            [true, true, false]
+            [true, true, false, false]
+        );
+        assert!(
+            all[3]
+                .cmd
+                .ends_with(&["--memory-budget".into(), "512MiB".into()])
         );
         assert!(all[0].cmd.contains(&"b,m".to_owned()), "{:?}", all[0].cmd);
         let masters = "127.0.0.1:10,127.0.0.1:20".to_owned();
         assert!(all.iter().all(|process| process.cmd.contains(&masters)));
 
         cluster.to_bootstrap = None;
-        name_again(&layout, &cluster, &mut all).expect("named again");
+        name_again(&layout, &cluster, Some(1 << 30), &mut all).expect("named again");
         assert!(!all.iter().any(makes));
     }
 }

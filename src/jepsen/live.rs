@@ -327,7 +327,7 @@ pub(super) fn launches(
     let masters = masters.map(|master| (Member::Master(master.id), layout.master_log(master.id)));
     let nodes = cluster.nodes.iter();
     let nodes = nodes.map(|node| (Member::Node(node.id), layout.node_log(node.id)));
-    let processes = commands::processes(layout, cluster)?;
+    let processes = commands::processes(layout, cluster, None)?;
     let launches = masters
         .chain(nodes)
         .zip(processes)

@@ -7,7 +7,9 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use catena_chainnode::engine::EngineKind;
+use catena_chainnode::runtime::MEMORY_BUDGET_BYTES_MIN;
 use catena_proto::ids::{ClusterId, NodeId};
+use catena_proto::settings::Unit;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 
 use crate::exit::{DaemonExit, Failure};
@@ -17,6 +19,16 @@ use crate::files::{self, NodeFile};
 pub(crate) fn engine_parser() -> impl TypedValueParser<Value = EngineKind> {
     PossibleValuesParser::new(EngineKind::ALL.map(EngineKind::as_str))
         .try_map(|name| name.parse::<EngineKind>())
+}
+
+/// Parses a memory budget, and refuses one that no node can run in.
+pub(crate) fn memory_budget(text: &str) -> Result<u64, String> {
+    let bytes = crate::settings::parse_value(Unit::Bytes, &text.replace(' ', ""))?;
+    if bytes < MEMORY_BUDGET_BYTES_MIN {
+        let min = crate::sizes::bytes(MEMORY_BUDGET_BYTES_MIN);
+        return Err(format!("`{text}` is less than the {min} that a node needs"));
+    }
+    Ok(bytes)
 }
 
 /// Where the daemon's keys come from; each is a flag, a variable and a key of the file.
@@ -60,6 +72,9 @@ pub(crate) struct NodeFlags {
     /// What keeps the state on disk [default: fjall]
     #[arg(long, env = "CATENA_ENGINE", value_parser = engine_parser(), value_name = "NAME")]
     pub(crate) engine: Option<EngineKind>,
+    /// Memory for caches, buffers and requests, such as 4GiB [default: a quarter of the machine's or the cgroup's]
+    #[arg(long, env = "CATENA_MEMORY_BUDGET", value_parser = memory_budget, value_name = "SIZE")]
+    pub(crate) memory_budget: Option<u64>,
 }
 
 /// The keys in force.
@@ -85,6 +100,8 @@ pub(crate) struct NodeStart {
     pub(crate) snapshot_store: Option<String>,
     /// What keeps the state on disk.
     pub(crate) engine: EngineKind,
+    /// Its memory budget in bytes, unless it is the default.
+    pub(crate) memory_budget: Option<u64>,
 }
 
 /// Reads the file, if one is named, and puts flags and variables over it.
@@ -125,6 +142,16 @@ fn merge(flags: NodeFlags, file: &str) -> Result<NodeStart, Failure> {
         .transpose();
     let file_engine =
         file_engine.map_err(|why| bad("engine", why.to_string(), "mend the word in the file"))?;
+    let file_budget = file
+        .memory_budget
+        .map(|size| memory_budget(&size.to_string()));
+    let file_budget = file_budget.transpose().map_err(|why| {
+        bad(
+            "memory_budget",
+            why,
+            "write a size such as memory_budget = \"4GiB\"",
+        )
+    })?;
     let listen = flags
         .listen
         .or(file.listen)
@@ -157,6 +184,7 @@ fn merge(flags: NodeFlags, file: &str) -> Result<NodeStart, Failure> {
             .or(file.snapshot_store)
             .filter(|url| !url.is_empty()),
         engine: flags.engine.or(file_engine).unwrap_or_default(),
+        memory_budget: flags.memory_budget.or(file_budget),
     })
 }
 
@@ -242,6 +270,26 @@ mod tests {
         assert!(
             failure.help.contains("--cluster-id") && failure.help.contains("CATENA_CLUSTER_ID")
         );
+    }
+
+    #[test]
+    fn a_memory_budget_is_a_size_or_a_number_of_bytes_and_has_a_minimum() {
+        let budget = |value: &str| {
+            let start = merge(
+                NodeFlags::default(),
+                &format!("{FILE}\nmemory_budget = {value}"),
+            );
+            start
+                .map(|start| start.memory_budget)
+                .map_err(|failure| failure.why)
+        };
+        for value in ["'2GiB'", "'2048 MiB'", "2147483648"] {
+            assert_eq!(budget(value), Ok(Some(2 << 30)));
+        }
+        for (value, cause) in [("512", "less than"), ("'2GB'", "GiB"), ("1.5", "4GiB")] {
+            let why = budget(value).expect_err("refused");
+            assert!(why.contains(cause), "{why}");
+        }
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! A storage node as a process: started, watched, and ended with the status that its supervisor counts on.
 
-use catena_chainnode::runtime::{Fatal, Node, NodeConfig, StartError};
+use catena_chainnode::runtime::{Fatal, Node, NodeConfig, NodeOptions, StartError};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::config::NodeStart;
@@ -12,7 +12,9 @@ pub(crate) async fn run(start: NodeStart) -> Result<(), Failure> {
     let mut asked = Asked::listen()?;
     let what = format!("node {}", start.node);
     tracing::info!(advertise = start.advertise, zone = start.zone, dir = %start.dir.display(), "{what}");
-    let starting = Node::start(NodeConfig {
+    let mut options = NodeOptions::default();
+    options.memory_budget_bytes = start.memory_budget;
+    let config = NodeConfig {
         cluster: start.cluster,
         node: start.node,
         dir: start.dir,
@@ -25,7 +27,8 @@ pub(crate) async fn run(start: NodeStart) -> Result<(), Failure> {
         snapshot_store: start.snapshot_store,
         engine: start.engine,
         speaks: super::speaks(),
-    });
+    };
+    let starting = Node::start_with(config, options);
     let node = tokio::select! {
         started = starting => started.map_err(|why| not_started(&what, &why))?,
         () = asked.stop() => return Ok(()),

@@ -45,7 +45,7 @@ pub(crate) fn assignments(what: &str, words: &[String]) -> Result<Vec<Assignment
 }
 
 /// A whole number in the setting's own unit, or with a unit of its kind.
-fn parse(unit: Unit, text: &str) -> Result<u64, String> {
+pub(crate) fn parse(unit: Unit, text: &str) -> Result<u64, String> {
     let at = text.find(|c: char| !c.is_ascii_digit());
     let (number, suffix) = text.split_at(at.unwrap_or(text.len()));
     let factor = match (unit, suffix) {

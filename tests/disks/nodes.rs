@@ -60,13 +60,13 @@ fn a_state_whose_files_do_not_fit_together_is_put_aside_and_rebuilt_without_an_o
     cluster.wait_healthy();
     for seed in 0..3 {
         cluster.kill(1);
-        // The list of tables and the pointer to it.
-        let keyspace = dir.join("state/fjall/keyspaces/1");
-        let flipped = damage::flip_bit(&keyspace, seed).expect("flipped");
+        let manifest = dir.join("state/lsm/manifest");
+        let mut bytes = std::fs::read(&manifest).expect("a manifest");
+        bytes[seed * 5] ^= 1;
+        std::fs::write(&manifest, bytes).expect("written");
         cluster.restart(1);
         cluster.wait_healthy();
         contents.check(&cluster);
-        assert!(flipped.is_some());
     }
     let log = cluster.log(1);
     assert!(log.contains("put aside and rebuilt"), "{log}");

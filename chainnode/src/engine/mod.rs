@@ -9,10 +9,8 @@
 //! once, in `tables`, for all of them.
 
 mod aside;
-mod background;
-mod fjall;
-#[allow(dead_code, reason = "the engine that migrates with it comes next")]
 mod legacy_fjall;
+mod lsm;
 mod memory;
 mod meta;
 pub mod open;
@@ -396,8 +394,8 @@ pub trait Engine: Send + Sync {
 
     /// Removes the shard's rows in `range`, its sessions and its progress, and leaves `progress` in their place.
     ///
-    /// It goes in steps of bounded size, without reading what it removes (so that damage can be wiped): `progress`
-    /// is there from the first step on, and a wipe that a crash cut short is finished when the engine opens again.
+    /// It does not decode what it removes, so corrupt rows can be wiped. `progress` is written first, and a wipe that a
+    /// crash interrupted is finished when the engine opens again. The default engine reads none of the rows.
     ///
     /// # Errors
     /// [`EngineError`].

@@ -11,12 +11,12 @@ use std::path::Path;
 use std::str::FromStr;
 use std::sync::Arc;
 
-use super::fjall::FjallStore;
+use super::lsm::LsmStore;
 use super::memory::MemoryStore;
 use super::row_cache::RowCache;
 use super::sled::SledStore;
 use super::tables::Tables;
-use super::{EngineError, SharedEngine};
+use super::{EngineError, SharedEngine, legacy_fjall};
 
 /// Default of [`EngineOptions::cache_bytes`]: a read that finds its block here costs half of one that asks the
 /// operating system; it holds a million small rows, and grows only to what is read.
@@ -27,6 +27,9 @@ pub const ROW_CACHE_BYTES_DEFAULT: u64 = 64 << 20;
 /// Default of [`EngineOptions::write_buffer_bytes`]: the larger, the less often the same rows are merged again (see
 /// `docs/decisions/038-larger-tables.md`), and the more of a busy key's changes never reach the disk.
 pub const WRITE_BUFFER_BYTES_DEFAULT: u64 = 64 << 20;
+
+/// A migration logs its progress after this many bytes.
+const MIGRATION_REPORT_BYTES: usize = 256 << 20;
 
 /// The engines.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -58,6 +61,14 @@ impl EngineKind {
             Self::Memory => "memory",
         }
     }
+
+    /// Returns the name of the engine's directory. `fjall` is the directory of format level 2.
+    const fn dir_name(self) -> &'static str {
+        match self {
+            Self::Fjall => "lsm",
+            other => other.as_str(),
+        }
+    }
 }
 
 impl fmt::Display for EngineKind {
@@ -84,8 +95,32 @@ pub struct EngineOptions {
     pub cache_bytes: u64,
     /// Memory for single rows that were read lately, in bytes; the memory engine needs none.
     pub row_cache_bytes: u64,
-    /// Changes that gather in memory before fjall has them, in bytes. While they are written out no others are applied.
+    /// Changes that gather in memory before the default engine flushes them, in bytes. While they are written out no others are applied.
     pub write_buffer_bytes: u64,
+}
+
+impl EngineOptions {
+    /// Divides a node's memory budget, after setting aside a part for requests and replication.
+    #[must_use]
+    pub fn for_budget(budget_bytes: u64) -> Self {
+        /// The program itself, connections, and records that are not applied yet.
+        const OTHER_BYTES_MIN: u64 = 48 << 20;
+        /// The row cache's index, an eighth of it, is initialised at start.
+        const ROW_CACHE_BYTES_MAX: u64 = 1 << 30;
+        let eighth = budget_bytes / 8;
+        let write_buffer_bytes = (eighth / 2).min(WRITE_BUFFER_BYTES_DEFAULT);
+        let row_cache_bytes = (eighth / 2)
+            .max(eighth.min(ROW_CACHE_BYTES_DEFAULT))
+            .min(ROW_CACHE_BYTES_MAX);
+        // A snapshot can keep the previous write buffer alive.
+        let taken = OTHER_BYTES_MIN + eighth + row_cache_bytes + 2 * write_buffer_bytes;
+        Self {
+            // The rest covers the cache's bookkeeping and the allocator's fragmentation.
+            cache_bytes: budget_bytes.saturating_sub(taken) / 4 * 3,
+            row_cache_bytes,
+            write_buffer_bytes,
+        }
+    }
 }
 
 impl Default for EngineOptions {
@@ -98,10 +133,10 @@ impl Default for EngineOptions {
     }
 }
 
-/// Opens the engine in the folder of its own name inside `dir`, or makes it there. The memory engine leaves `dir` alone.
+/// Opens the engine in its own directory inside `dir`, or creates it there. The memory engine leaves `dir` alone.
 ///
-/// A node that changes its engine thus starts with an empty state, as with a
-/// new disk, and never reads another engine's files.
+/// A node that changes its engine thus starts with an empty state, as with a new disk, and never reads another
+/// engine's files. The default engine migrates a directory of format level 2 and then removes it.
 ///
 /// # Errors
 /// [`EngineError::Unusable`] if its files do not fit together, [`EngineError::Format`] if another build wrote them.
@@ -110,29 +145,66 @@ pub fn open(
     dir: &Path,
     options: EngineOptions,
 ) -> Result<SharedEngine, EngineError> {
-    let folder = dir.join(kind.as_str());
-    if kind != EngineKind::Memory && !folder.exists() {
-        // Made aside and put in place whole: a process that is killed meanwhile leaves nothing half made.
-        let new = dir.join(format!("{}.new", kind.as_str()));
-        let failed = |why: io::Error| EngineError::Failed {
-            engine: kind.as_str(),
-            what: "make its folder",
-            why: why.to_string(),
-        };
+    let path = dir.join(kind.dir_name());
+    let legacy = dir.join(kind.as_str());
+    let legacy = Some(legacy.as_path()).filter(|legacy| *legacy != path && legacy.exists());
+    let failed = |why: io::Error| {
+        let (engine, what) = (kind.as_str(), "create its directory");
+        match why.kind() {
+            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
+                EngineError::Full { engine, what }
+            }
+            _ => EngineError::Failed {
+                engine,
+                what,
+                why: why.to_string(),
+            },
+        }
+    };
+    if kind != EngineKind::Memory && !path.exists() {
+        // Built beside its place and then renamed, so a crash leaves either all of it or nothing.
+        let new = path.with_extension("new");
         match std::fs::remove_dir_all(&new) {
             Err(why) if why.kind() != std::io::ErrorKind::NotFound => return Err(failed(why)),
             _ => {}
         }
-        open_in(kind, &new, options)?.flush()?;
+        match legacy {
+            Some(legacy) => without_panic(kind, || migrate(legacy, &new, options))?,
+            None => open_in(kind, &new, options)?.flush()?,
+        }
         // The libraries sync their files, and not each folder that these are in: a power cut would take a state
         // that was flushed, and the log that was trimmed for it would not bring it back.
         sync_all(&new).map_err(failed)?;
-        std::fs::rename(&new, &folder).map_err(failed)?;
+        std::fs::rename(&new, &path).map_err(failed)?;
         for parent in [Some(dir), dir.parent()].into_iter().flatten() {
             sync(parent).map_err(failed)?;
         }
     }
-    open_in(kind, &folder, options)
+    let engine = open_in(kind, &path, options)?;
+    if let Some(legacy) = legacy {
+        // The sync covers a rename by an earlier process that was killed before its own sync.
+        let removed = sync(dir).and_then(|()| std::fs::remove_dir_all(legacy));
+        removed.map_err(failed)?;
+    }
+    Ok(engine)
+}
+
+/// Copies the live entries of a level 2 directory into a new store.
+fn migrate(legacy: &Path, new: &Path, options: EngineOptions) -> Result<(), EngineError> {
+    tracing::info!(dir = %legacy.display(), "migrating the state to format level 3");
+    let mut bytes = 0;
+    LsmStore::open(new, options)?.import(|add| {
+        legacy_fjall::read(legacy, &mut |space, key, value| {
+            let reports = bytes / MIGRATION_REPORT_BYTES;
+            bytes += key.len() + value.len();
+            if bytes / MIGRATION_REPORT_BYTES > reports {
+                tracing::info!(copied_mib = bytes >> 20, "migrating the state");
+            }
+            add(space, key, value)
+        })
+    })?;
+    tracing::info!(copied_mib = bytes >> 20, "the state is migrated");
+    Ok(())
 }
 
 /// Returns whether the default engine's state in `dir` is still that of catena 0.2.
@@ -189,17 +261,23 @@ fn open_in(
     dir: &Path,
     options: EngineOptions,
 ) -> Result<SharedEngine, EngineError> {
-    // The engines' libraries assert where their files surprise them. Nothing of
-    // ours is half-done then, so a panic is one more way of not opening.
-    let opened = catch_unwind(AssertUnwindSafe(|| -> Result<SharedEngine, EngineError> {
+    without_panic(kind, || -> Result<SharedEngine, EngineError> {
         let cache = || Some(RowCache::new(options.row_cache_bytes));
         Ok(match kind {
-            EngineKind::Fjall => Arc::new(Tables::open(FjallStore::open(dir, options)?, cache())?),
+            EngineKind::Fjall => Arc::new(Tables::open(LsmStore::open(dir, options)?, cache())?),
             EngineKind::Sled => Arc::new(Tables::open(SledStore::open(dir, options)?, cache())?),
             EngineKind::Memory => Arc::new(Tables::open(MemoryStore::default(), None)?),
         })
-    }));
-    opened.unwrap_or_else(|panic| {
+    })
+}
+
+/// The engines' libraries assert where their files surprise them. Nothing of ours is half-done while
+/// `open` runs, so a panic is one more way of not opening.
+fn without_panic<T>(
+    kind: EngineKind,
+    open: impl FnOnce() -> Result<T, EngineError>,
+) -> Result<T, EngineError> {
+    catch_unwind(AssertUnwindSafe(open)).unwrap_or_else(|panic| {
         let said = panic.downcast_ref::<String>().map(String::as_str);
         let said = said.or_else(|| panic.downcast_ref::<&str>().copied());
         Err(EngineError::Unusable {
@@ -212,6 +290,18 @@ fn open_in(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_caches_grow_with_the_budget_and_stay_inside_it() {
+        let mut previous = 0;
+        for budget in (27..44).map(|bits| 1_u64 << bits) {
+            let options = EngineOptions::for_budget(budget);
+            let total = options.cache_bytes + options.row_cache_bytes + options.write_buffer_bytes;
+            assert!((budget / 4..budget / 4 * 3).contains(&total), "{options:?}");
+            assert!(options.cache_bytes > previous, "{options:?}");
+            previous = options.cache_bytes;
+        }
+    }
 
     #[test]
     fn names_round_trip_and_an_unknown_one_is_told_the_choice() {

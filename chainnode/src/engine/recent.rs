@@ -9,12 +9,11 @@
 //! commit, which the processor no longer has at hand.
 
 use std::cmp::Ordering;
-use std::ops::{ControlFlow, Range};
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::EngineError;
 use super::store::{ChangeList, Extent, Space, Span};
 
 /// What a change takes beside its bytes.
@@ -282,6 +281,9 @@ pub(super) struct Recent {
     meta: Runs,
     /// Memory that the changes hold, those of the same key together, since they may share it.
     bytes: usize,
+    /// Number of changes, and the total length of their keys.
+    changes: usize,
+    key_bytes: usize,
 }
 
 impl Recent {
@@ -297,58 +299,20 @@ impl Recent {
     pub(super) fn add(&mut self, changes: ChangeList) {
         let (commit, changes) = changes.into_parts();
         self.bytes += commit.len() + CHANGE_BYTES * changes.len();
+        self.changes += changes.len();
+        self.key_bytes += changes.iter().map(|(_, at)| at.key().len()).sum::<usize>();
         self.rows.add(Run::of(&commit, &changes, Space::Rows));
         self.meta.add(Run::of(&commit, &changes, Space::Meta));
+    }
+
+    /// Returns the mean length of the keys.
+    pub(super) fn key_bytes_mean(&self) -> usize {
+        self.key_bytes / self.changes.max(1)
     }
 
     /// Memory that they hold, roughly.
     pub(super) const fn bytes(&self) -> usize {
         self.bytes
-    }
-}
-
-/// Hands the keys of a span to `visit`, until it breaks or fails: those that lie in a store, with the newer changes over
-/// them. Both come in order.
-///
-/// # Errors
-/// Those of the store, and of `visit`.
-pub(super) fn walk_both<'a>(
-    newer: Within<'a>,
-    stored: impl Iterator<Item = Result<(Bytes, Bytes), EngineError>>,
-    visit: &mut dyn FnMut(Bytes, Bytes) -> Result<ControlFlow<()>, EngineError>,
-) -> Result<(), EngineError> {
-    let reverse = newer.reverse;
-    let (mut newer, mut stored) = (newer.peekable(), stored.peekable());
-    loop {
-        let is_stored_next = match (newer.peek(), stored.peek()) {
-            (None, None) => return Ok(()),
-            (Some(_), None) => false,
-            (None, Some(_)) | (_, Some(Err(_))) => true,
-            (Some(change), Some(Ok((key, _)))) => {
-                if change.key() == &key[..] {
-                    stored.next();
-                    false
-                } else {
-                    (&key[..] < change.key()) != reverse
-                }
-            }
-        };
-        let (key, value) = if is_stored_next {
-            let Some((key, value)) = stored.next().transpose()? else {
-                return Ok(());
-            };
-            (key, Some(value))
-        } else {
-            let Some(change) = newer.next() else {
-                return Ok(());
-            };
-            change.shared()
-        };
-        if let Some(value) = value
-            && visit(key, value)?.is_break()
-        {
-            return Ok(());
-        }
     }
 }
 
@@ -447,36 +411,6 @@ mod tests {
             if reverse {
                 expected.reverse();
             }
-            prop_assert_eq!(found, expected);
-        }
-
-        #[test]
-        fn what_is_stored_shows_where_nothing_newer_lies(
-            commits in commits(),
-            stored in prop::collection::btree_map(0..20_u8, any::<u8>(), 0..20),
-            reverse: bool,
-            most in 1..30_usize,
-        ) {
-            let (runs, model) = made_of(&commits);
-            let all = Span { start: &[], end: None };
-            let below = stored.iter().map(|(key, value)| Ok((bytes(*key), bytes(*value))));
-            let mut below: Vec<_> = below.collect();
-            let mut expected: BTreeMap<u8, Option<u8>> = BTreeMap::new();
-            expected.extend(stored.iter().map(|(key, value)| (*key, Some(*value))));
-            expected.extend(model);
-            let mut expected: Vec<(u8, u8)> =
-                expected.into_iter().filter_map(|(key, value)| Some((key, value?))).collect();
-            if reverse {
-                below.reverse();
-                expected.reverse();
-            }
-            expected.truncate(most);
-            let mut found = Vec::new();
-            walk_both(runs.within(all, reverse), below.into_iter(), &mut |key, value| {
-                found.push((key[0], value[0]));
-                let is_full = found.len() == most;
-                Ok(if is_full { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
-            }).expect("nothing fails");
             prop_assert_eq!(found, expected);
         }
     }

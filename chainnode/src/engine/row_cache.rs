@@ -117,6 +117,20 @@ impl RowCache {
         ring.remove(hash);
     }
 
+    /// Forgets all rows, after a change of unknown keys.
+    pub(super) fn clear(&self) {
+        /// Readers wait for this many buckets at most: some microseconds.
+        const BUCKETS_AT_ONCE: usize = 4096;
+        let count = self.ring.read().buckets.len();
+        for first in (0..count).step_by(BUCKETS_AT_ONCE) {
+            let mut ring = self.ring.write();
+            for bucket in ring.buckets[first..].iter_mut().take(BUCKETS_AT_ONCE) {
+                bucket.slots.fill(Slot::default());
+                bucket.changes += 1;
+            }
+        }
+    }
+
     /// The hashes of some keys, whose buckets and rows are at hand then.
     fn fetch<'a>(&self, keys: impl ExactSizeIterator<Item = &'a [u8]>) -> [Hash; ROWS_AT_ONCE] {
         let (mut hashes, count) = ([Hash::default(); ROWS_AT_ONCE], keys.len());

@@ -10,8 +10,10 @@ use catena_proto::ids::Seq;
 
 use super::{CompactionProgress, DiskUsage, EngineError, StoredRow, meta, rows};
 
-/// Longest key a store takes; the limit of the narrowest engine (fjall), far above any key of ours.
-const STORE_KEY_BYTES_MAX: usize = u16::MAX as usize;
+/// Longest key a store takes; the limit of `lsm-tree` less two bytes of prefixes, far above any key of ours.
+const STORE_KEY_BYTES_MAX: usize = u16::MAX as usize - 2;
+/// Keys that one commit of a range removal deletes: at most 4 MiB, and a pause that no reader notices.
+const REMOVAL_STEP_KEYS: usize = 1024;
 
 /// One of a store's two key spaces.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,6 +44,12 @@ pub(super) struct Span<'a> {
 }
 
 impl Span<'_> {
+    /// Every key.
+    pub(super) const ALL: Self = Self {
+        start: &[],
+        end: None,
+    };
+
     /// Whether no key can lie in it. Some stores panic on bounds in the wrong order, so they are never asked.
     pub(super) fn is_empty(&self) -> bool {
         self.end.is_some_and(|end| end <= self.start)
@@ -78,6 +86,9 @@ impl Extent {
     }
 }
 
+/// Receives the keys and values of a walk, until it breaks or fails.
+pub(super) type Visit<'a> = &'a mut dyn FnMut(Bytes, Bytes) -> Result<ControlFlow<()>, EngineError>;
+
 /// What reads a store at one moment.
 pub(super) trait Reads {
     /// The bytes under `key`.
@@ -89,8 +100,21 @@ pub(super) trait Reads {
         space: Space,
         span: Span<'_>,
         reverse: bool,
-        visit: &mut dyn FnMut(Bytes, Bytes) -> Result<ControlFlow<()>, EngineError>,
+        visit: Visit<'_>,
     ) -> Result<(), EngineError>;
+
+    /// Like [`Reads::walk`], but stops at the last of `tombstones_max` tombstones and returns its
+    /// key; the next step starts after that key. The default suits a store without tombstones.
+    fn walk_step(
+        &self,
+        space: Space,
+        span: Span<'_>,
+        reverse: bool,
+        _tombstones_max: usize,
+        visit: Visit<'_>,
+    ) -> Result<Option<Bytes>, EngineError> {
+        self.walk(space, span, reverse, visit).map(|()| None)
+    }
 }
 
 /// Two ordered spaces of bytes.
@@ -111,6 +135,37 @@ pub(super) trait Store: Send + Sync {
 
     /// Writes all changes at once; also at once for a crash. Commits exclude each other: the caller sees to that.
     fn commit(&self, changes: ChangeList) -> Result<(), EngineError>;
+
+    /// Removes all keys of the ranges. A crash may keep any part of the removal, but only with
+    /// all earlier commits. No commit may run at the same time.
+    fn remove_ranges(&self, ranges: &[(Space, Span<'_>)]) -> Result<(), EngineError>
+    where
+        Self: Sized,
+    {
+        for &(space, span) in ranges {
+            let mut start = Some(Bytes::copy_from_slice(span.start));
+            while let Some(from) = start.take() {
+                let (mut changes, mut count) = (ChangeList::default(), 0);
+                let rest = Span {
+                    start: &from,
+                    ..span
+                };
+                self.snapshot().walk(space, rest, false, &mut |key, _| {
+                    if count == REMOVAL_STEP_KEYS {
+                        start = Some(key);
+                        return Ok(ControlFlow::Break(()));
+                    }
+                    changes.raw(space, &key, None);
+                    count += 1;
+                    Ok(ControlFlow::Continue(()))
+                })?;
+                if count > 0 {
+                    changes.commit_to(self)?;
+                }
+            }
+        }
+        Ok(())
+    }
 
     /// Makes all earlier commits durable. Nobody commits meanwhile.
     fn flush(&self) -> Result<(), EngineError>;

@@ -21,8 +21,6 @@ use super::{
 };
 use super::{CompactionProgress, DiskUsage, StoredRow, StoredSession, View};
 
-/// Keys that one step of a wipe removes: some 4 MiB at the longest keys, and a pause that no reader notices.
-const WIPE_STEP_KEYS: usize = 1024;
 /// Room for an entry of the second space, key included.
 const META_ENTRY_BYTES: usize = 64;
 
@@ -108,47 +106,23 @@ impl<S: Store> Tables<S> {
         Ok(found)
     }
 
-    /// Removes the shard's sessions and rows step by step, then the note that says so.
+    /// Removes the shard's sessions, expiry index and rows, then the record of the wipe.
     fn finish_wipe(&self, shard: ShardId, range: &KeyRange) -> Result<(), EngineError> {
         let sessions = prefix_range(&meta::sessions_prefix(shard));
         let due = prefix_range(&meta::due_prefix(shard));
-        for (space, range) in [
-            (Space::Meta, &sessions),
-            (Space::Meta, &due),
-            (Space::Rows, range),
-        ] {
-            while self.remove_step(space, range)? {}
+        let removed = self.store.remove_ranges(&[
+            (Space::Meta, span_of(&sessions)),
+            (Space::Meta, span_of(&due)),
+            (Space::Rows, span_of(range)),
+        ]);
+        // Also after a failure, which may have removed some rows.
+        if let Some(cache) = &self.cache {
+            cache.clear();
         }
+        removed?;
         let mut changes = ChangeList::with_capacity(1, META_ENTRY_BYTES);
         changes.meta(&MetaKey::Wipe(shard).encode(), None);
         changes.commit_to(&self.store)
-    }
-
-    /// Removes the first keys of `range`; says whether there may be more.
-    fn remove_step(&self, space: Space, range: &KeyRange) -> Result<bool, EngineError> {
-        let mut keys: Vec<Bytes> = Vec::new();
-        let snapshot = self.store.snapshot();
-        snapshot.walk(space, span_of(range), false, &mut |key, _| {
-            keys.push(key);
-            Ok(if keys.len() < WIPE_STEP_KEYS {
-                ControlFlow::Continue(())
-            } else {
-                ControlFlow::Break(())
-            })
-        })?;
-        drop(snapshot);
-        let bytes = keys.iter().map(Bytes::len).sum();
-        let mut changes = ChangeList::with_capacity(keys.len(), bytes);
-        for key in &keys {
-            changes.raw(space, key, None);
-        }
-        if !keys.is_empty() {
-            changes.commit_to(&self.store)?;
-        }
-        if space == Space::Rows {
-            self.forget(keys.iter());
-        }
-        Ok(keys.len() == WIPE_STEP_KEYS)
     }
 
     /// Rows were changed in the store: see [`RowCache`].

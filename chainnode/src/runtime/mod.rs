@@ -40,6 +40,7 @@ mod link_tcp;
 mod log_thread;
 mod masters;
 mod measure;
+mod memory;
 mod metrics;
 mod newest_rows;
 mod node;
@@ -64,6 +65,7 @@ mod watch;
 mod witness;
 
 pub use self::masters::Masters;
-pub use self::node::{Node, NodeConfig, RunningNode, StartError};
+pub use self::memory::{MEMORY_BUDGET_BYTES_MIN, default_memory_budget};
+pub use self::node::{Node, NodeConfig, NodeOptions, RunningNode, StartError};
 pub use self::shared::Fatal;
 pub use self::switch::TESTING;

@@ -82,6 +82,15 @@ pub struct NodeConfig {
     pub speaks: Speaks,
 }
 
+/// Optional limits of a node, for [`Node::start_with`].
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct NodeOptions {
+    /// Memory that the node sizes its caches and buffers for; `None` is
+    /// [`default_memory_budget`](super::default_memory_budget).
+    pub memory_budget_bytes: Option<u64>,
+}
+
 /// Why a node does not start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
@@ -163,6 +172,17 @@ impl Node {
     /// # Errors
     /// [`StartError`]; nothing was changed that a later start would miss.
     pub async fn start(config: NodeConfig) -> Result<RunningNode, StartError> {
+        Self::start_with(config, NodeOptions::default()).await
+    }
+
+    /// Like [`Node::start`], with limits other than the defaults.
+    ///
+    /// # Errors
+    /// [`StartError`].
+    pub async fn start_with(
+        config: NodeConfig,
+        limits: NodeOptions,
+    ) -> Result<RunningNode, StartError> {
         let mut folder = take_folder(&config).await?;
         // R4: the process before is gone, and its promises run out while this one reads its log.
         let started = clock::now();
@@ -185,7 +205,12 @@ impl Node {
             incarnation: folder.incarnation,
         };
         tracing::info!(node = %me.node, disk = %me.disk, incarnation = %me.incarnation, %addr, "starting");
-        let engine = open_engine(&mut folder, config.engine, &found)?;
+        let engine = open_engine(
+            &mut folder,
+            config.engine,
+            &found,
+            limits.memory_budget_bytes,
+        )?;
         let log_dir = folder.log_dir();
         let (alive, gone) = mpsc::channel(1);
         let shared = Arc::new(Shared::new(

@@ -110,13 +110,14 @@ pub(super) fn open_engine(
     folder: &mut Folder,
     kind: EngineKind,
     log: &Found,
+    memory_budget_bytes: Option<u64>,
 ) -> Result<SharedEngine, StartError> {
     if kind != EngineKind::Fjall {
-        return open_or_rebuild(folder, kind, log);
+        return open_or_rebuild(folder, kind, log, memory_budget_bytes);
     }
     // Before the migration, so that no crash leaves a migrated state without the mark.
     folder.set_requires_0_3(true)?;
-    let opened = open_or_rebuild(folder, kind, log);
+    let opened = open_or_rebuild(folder, kind, log, memory_budget_bytes);
     // A migration that failed, for example for lack of space, leaves the way back open.
     if opened.is_err() && engine::open::needs_migration(&folder.state_dir()) {
         folder.set_requires_0_3(false)?;
@@ -129,9 +130,13 @@ fn open_or_rebuild(
     folder: &Folder,
     kind: EngineKind,
     log: &Found,
+    memory_budget_bytes: Option<u64>,
 ) -> Result<SharedEngine, StartError> {
+    let budget_bytes = memory_budget_bytes.unwrap_or_else(super::default_memory_budget);
+    let options = EngineOptions::for_budget(budget_bytes);
+    tracing::info!(budget_bytes, ?options, "memory budget");
     let open = || -> Result<SharedEngine, EngineError> {
-        let engine = engine::open::open(kind, &folder.state_dir(), EngineOptions::default())?;
+        let engine = engine::open::open(kind, &folder.state_dir(), options)?;
         let view = engine.view()?;
         for shard in log.shards() {
             view.progress(shard)?;

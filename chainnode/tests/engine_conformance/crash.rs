@@ -268,51 +268,12 @@ fn spread(no: u64) -> u64 {
     (mixed ^ (mixed >> 29)).wrapping_mul(0xbf58_476d_1ce4_e5b9) >> 8
 }
 
-/// A write that was under way at a power cut: the newest file's end is missing.
-pub(crate) fn a_torn_file_keeps_a_prefix_or_does_not_open(kind: EngineKind) {
-    // sled's one file is not only appended to, so cutting it is no picture of a crash.
-    if kind != EngineKind::Fjall {
-        return;
-    }
-    let (dir, engine) = new_engine_with(kind, QUIET);
-    for seq in 1..=12 {
-        apply_up_to(&*engine, seq, seq);
-        engine.flush().expect("a flush");
-    }
-    let is_journal = |file: &PathBuf| file.extension().is_some_and(|ext| ext == "jnl");
-    let whole = copy_of(dir.path());
-    let mut prefixes = Vec::new();
-    for cut in 0..40 {
-        let copy = copy_of(whole.path());
-        let journal = files(copy.path())
-            .into_iter()
-            .find(is_journal)
-            .expect("a journal");
-        let bytes = fs::read(&journal).expect("the journal");
-        let end = bytes.iter().rposition(|b| *b != 0).map_or(0, |at| at + 1);
-        let kept = usize::try_from(spread(cut)).expect("64 bits") % end;
-        fs::write(&journal, &bytes[..kept]).expect("a cut journal");
-        if let After::Prefix(applied) = open_hurt(kind, copy.path()) {
-            prefixes.push(applied);
-        } else {
-            panic!("a journal without its end opens");
-        }
-    }
-    prefixes.sort_unstable();
-    prefixes.dedup();
-    assert!(
-        prefixes.len() > 6,
-        "the cuts fell on different batches: {prefixes:?}"
-    );
-}
-
 /// One flipped bit anywhere: a refusal, an error, or a right answer; never a wrong one.
 pub(crate) fn a_flipped_bit_is_never_read(kind: EngineKind) {
     if !has_disk(kind) {
         return;
     }
     let (dir, engine) = new_engine(kind);
-    // Some rows end up in tables, the newest only in the journal.
     apply_up_to(&*engine, 1, 120);
     engine.flush().expect("a flush");
     drop(engine);
@@ -355,60 +316,36 @@ pub(crate) fn a_flipped_bit_is_never_read(kind: EngineKind) {
 }
 
 /// Every byte that says which tables there are: without one of them all the rest is valid, and old.
-///
-/// lsm-tree 3.1 writes a checksum of it and does not look at it; random flips met that once in thirty runs.
 pub(crate) fn a_hurt_list_of_tables_is_refused(kind: EngineKind) {
     if kind != EngineKind::Fjall {
         return;
     }
-    let (dir, engine) = new_engine(kind);
+    let (dir, engine) = new_engine_with(kind, QUIET);
     apply_up_to(&*engine, 1, 120);
     engine.flush().expect("a flush");
     drop(engine);
-    let whole = copy_of(dir.path());
-    assert_eq!(
-        open_hurt(kind, copy_of(whole.path()).path()),
-        After::Prefix(120)
+    let lists = files(dir.path()).into_iter();
+    let lists: Vec<_> = lists
+        .filter(|file| !file.iter().any(|part| part == "tables"))
+        .collect();
+    assert!(
+        lists.len() >= 3,
+        "the manifest and the library's metadata: {lists:?}"
     );
-    let mut hurt = 0;
-    for keyspace in fs::read_dir(whole.path().join("fjall/keyspaces")).expect("keyspaces") {
-        let keyspace = keyspace.expect("an entry").path();
-        let current = fs::read(keyspace.join("current")).expect("which list counts");
-        let list = format!(
-            "v{}",
-            u64::from_le_bytes(current[..8].try_into().expect("8 bytes"))
-        );
-        for name in ["current", list.as_str()] {
-            let bytes = fs::read(keyspace.join(name)).expect("a file");
-            for at in 0..bytes.len() {
-                let copy = copy_of(whole.path());
-                let place = copy
-                    .path()
-                    .join(keyspace.strip_prefix(whole.path()).expect("inside"));
-                let mut bad = bytes.clone();
-                bad[at] ^= 1 << (at % 8);
-                fs::write(place.join(name), &bad).expect("a hurt file");
-                let after = catch_unwind(AssertUnwindSafe(|| open_hurt(kind, copy.path())));
-                // The byte that names the kind of checksum says nothing about tables.
-                let harmless = matches!(after, Ok(After::Prefix(120)));
-                let refused = matches!(after, Ok(After::Refused | After::Damaged));
-                assert!(
-                    refused || harmless,
-                    "byte {at} of {name} in {}",
-                    keyspace.display()
-                );
-                hurt += usize::from(refused);
-            }
+    for list in lists {
+        let intact = fs::read(&list).expect("a file");
+        for at in 0..intact.len() {
+            let mut corrupt = intact.clone();
+            corrupt[at] ^= 1 << (at % 8);
+            fs::write(&list, &corrupt).expect("a corrupt file");
+            let after = open_hurt(kind, dir.path());
+            assert_eq!(after, After::Refused, "byte {at} of {}", list.display());
         }
-        // The list is gone, and the tables are there: not a new keyspace.
-        let copy = copy_of(whole.path());
-        let place = copy
-            .path()
-            .join(keyspace.strip_prefix(whole.path()).expect("inside"));
-        fs::remove_file(place.join("current")).expect("removed");
-        assert_eq!(open_hurt(kind, copy.path()), After::Refused);
+        fs::remove_file(&list).expect("removed");
+        assert_eq!(open_hurt(kind, dir.path()), After::Refused);
+        fs::write(&list, intact).expect("restored");
     }
-    assert!(hurt > 100, "{hurt} of the flips were refused");
+    assert_eq!(open_hurt(kind, dir.path()), After::Prefix(120));
 }
 
 /// Two processes never share a folder.

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use catena_proto::ids::Seq;
 
-use super::super::fjall::FjallStore;
+use super::super::lsm::LsmStore;
 use super::super::memory::MemoryStore;
 use super::super::sled::SledStore;
 use super::super::store::Change;
@@ -36,8 +36,8 @@ fn on_each(test: impl Fn(Box<dyn AnyTables>)) {
     test(Box::new(opened(MemoryStore::default())));
 }
 
-fn fjall_at(path: &Path, options: EngineOptions) -> FjallStore {
-    FjallStore::open(path, options).expect("a store")
+fn fjall_at(path: &Path, options: EngineOptions) -> LsmStore {
+    LsmStore::open(path, options).expect("a store")
 }
 
 fn opened<S: Store>(store: S) -> Tables<S> {

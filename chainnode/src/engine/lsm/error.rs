@@ -1,0 +1,68 @@
+//! Errors of the store's files, and their meaning for the node.
+
+use std::io::{self, ErrorKind};
+
+use super::super::store::Space;
+use super::super::{EngineError, open};
+use super::NAME;
+
+/// A failure to read or write a table or the manifest.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Error {
+    /// The disk has no room.
+    #[error("the disk is full")]
+    Full,
+    /// The disk or the operating system failed.
+    #[error(transparent)]
+    Disk(io::Error),
+    /// A file does not hold what was written to it.
+    #[error("{0}")]
+    Corrupt(String),
+    /// The manifest is intact, and has this unknown format.
+    #[error("the manifest has format {0}")]
+    Format(u32),
+}
+
+impl From<io::Error> for Error {
+    fn from(error: io::Error) -> Self {
+        match error.kind() {
+            ErrorKind::StorageFull | ErrorKind::QuotaExceeded => Self::Full,
+            _ if open::is_of_the_disk(&error) => Self::Disk(error),
+            _ => Self::Corrupt(error.to_string()),
+        }
+    }
+}
+
+impl From<lsm_tree::Error> for Error {
+    fn from(error: lsm_tree::Error) -> Self {
+        match error {
+            lsm_tree::Error::Io(error) => error.into(),
+            error => Self::Corrupt(error.to_string()),
+        }
+    }
+}
+
+impl Error {
+    /// Converts the error of an operation that is not a read.
+    pub(super) fn during(self, what: &'static str) -> EngineError {
+        let (engine, why) = (NAME, self.to_string());
+        match self {
+            Self::Full => EngineError::Full { engine, what },
+            Self::Format(found) => EngineError::Format {
+                engine,
+                found,
+                known: super::manifest::FORMAT,
+            },
+            Self::Corrupt(_) if what == "open" => EngineError::Unusable { engine, why },
+            Self::Corrupt(_) | Self::Disk(_) => EngineError::Failed { engine, what, why },
+        }
+    }
+
+    /// Converts the error of a read at or after `key`. Corruption can be repaired from a peer.
+    pub(super) fn reading(self, space: Space, key: &[u8]) -> EngineError {
+        match self {
+            Self::Corrupt(_) => space.damaged(key),
+            other => other.during("read"),
+        }
+    }
+}

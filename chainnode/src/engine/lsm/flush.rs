@@ -1,0 +1,79 @@
+//! Writes sorted changes, and their changes of the byte sample, as a new run.
+
+use super::super::prefetch::prefetch;
+use super::super::store::Change;
+use super::error::Error;
+use super::keys;
+use super::sample::{SampleChanges, Sampler};
+use super::sstable::{TableDir, TableOptions};
+use super::version::SortedRun;
+
+/// Entries that are fetched from memory together: neighbours by key lie anywhere in the buffer.
+const PREFETCHED_TOGETHER: usize = 32;
+
+/// A run that is being written. Its tables are removed if it is dropped.
+pub(super) struct RunWriter<'a> {
+    dir: &'a TableDir,
+    sampler: Sampler<'a>,
+    run: SortedRun,
+}
+
+impl<'a> RunWriter<'a> {
+    pub(super) fn new(dir: &'a TableDir, sampler: Sampler<'a>) -> Self {
+        let run = SortedRun::default();
+        Self { dir, sampler, run }
+    }
+
+    /// Appends tables with `changes`, which follow all earlier changes in table key order.
+    /// `is_last` also adds the sample's entries, which sort after all others.
+    pub(super) fn write<'c>(
+        &mut self,
+        options: TableOptions,
+        changes: impl Iterator<Item = Change<'c>>,
+        is_last: bool,
+    ) -> Result<(), Error> {
+        let mut changes = prefetched(changes).peekable();
+        let (mut key, mut needs_sample) = (Vec::new(), is_last);
+        while changes.peek().is_some() || (needs_sample && !self.sampler.changes.is_empty()) {
+            let table = self.dir.write(options, |table| {
+                while let Some(change) =
+                    changes.next_if(|next| table.has_room_for(keys::prefix(next.space)))
+                {
+                    key.clear();
+                    key.push(keys::prefix(change.space));
+                    key.extend_from_slice(change.key);
+                    self.sampler.observe(&key, change.value);
+                    table.add(&key, change.value)?;
+                }
+                if needs_sample && changes.peek().is_none() && table.has_room_for(keys::SAMPLE) {
+                    needs_sample = false;
+                    for (key, weight) in self.sampler.changes.entries() {
+                        table.add(&key, weight.as_ref().map(|weight| &weight[..]))?;
+                    }
+                }
+                Ok(())
+            })?;
+            self.run.0.push(table.into());
+        }
+        Ok(())
+    }
+
+    pub(super) fn finish(self) -> (SortedRun, SampleChanges) {
+        (self.run, self.sampler.changes)
+    }
+}
+
+fn prefetched<'c>(
+    mut changes: impl Iterator<Item = Change<'c>>,
+) -> impl Iterator<Item = Change<'c>> {
+    let chunks = std::iter::from_fn(move || {
+        let mut chunk = Vec::with_capacity(PREFETCHED_TOGETHER);
+        chunk.extend(changes.by_ref().take(PREFETCHED_TOGETHER));
+        for change in &chunk {
+            prefetch(change.key);
+            prefetch(change.value.unwrap_or_default());
+        }
+        (!chunk.is_empty()).then_some(chunk)
+    });
+    chunks.flatten()
+}

@@ -1,0 +1,191 @@
+//! The default store: a log-structured merge tree without a journal (`docs/STORAGE.md`).
+//!
+//! The node's log is the only journal. There is one write path: commits gather in memory
+//! ([`super::recent`]), a flush writes them as a sorted run of tables, and a new manifest makes
+//! that run part of the state.
+
+mod compaction;
+mod error;
+mod flush;
+mod gaps;
+mod keys;
+mod manifest;
+mod policy;
+mod sample;
+mod snapshot;
+mod sstable;
+mod state;
+#[cfg(test)]
+mod tests;
+mod version;
+
+use std::ops::ControlFlow;
+use std::path::Path;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use self::compaction::CompactionThread;
+use self::error::Error;
+use self::snapshot::LsmSnapshot;
+use self::sstable::Value;
+use self::state::Storage;
+use self::version::Version;
+use super::store::{ChangeList, Reads, Space, Span, Store};
+use super::{CompactionProgress, DiskUsage, EngineError, EngineOptions};
+
+/// The engine's name in configs: its tables are those of fjall's core library, `lsm-tree`.
+const NAME: &str = "fjall";
+
+/// Receives the entries of [`LsmStore::import`].
+pub(super) type Import<'a> = dyn FnMut(Space, &[u8], &[u8]) -> Result<(), EngineError> + 'a;
+
+/// The store.
+pub(super) struct LsmStore {
+    storage: Arc<Storage>,
+    compaction: CompactionThread,
+}
+
+impl LsmStore {
+    /// Opens or creates the store in `dir`. An existing store opens on a full disk.
+    ///
+    /// # Errors
+    /// [`EngineError`].
+    pub(super) fn open(dir: &Path, options: EngineOptions) -> Result<Self, EngineError> {
+        let storage = Arc::new(Storage::open(dir, options).map_err(|why| why.during("open"))?);
+        let compaction = CompactionThread::start(Arc::clone(&storage));
+        let compaction = compaction.map_err(|why| Error::Disk(why).during("open"))?;
+        Ok(Self {
+            storage,
+            compaction,
+        })
+    }
+
+    /// Fills a new store, durably and in one pass, with the entries that `read` produces: those
+    /// of [`Space::Meta`] and then those of [`Space::Rows`], each in key order.
+    ///
+    /// # Errors
+    /// [`EngineError`], including those of `read`.
+    pub(super) fn import(
+        &self,
+        read: impl FnOnce(&mut Import<'_>) -> Result<(), EngineError>,
+    ) -> Result<(), EngineError> {
+        let failed = |why: Error| why.during("migrate the state");
+        let imported = self.storage.add_run(|run| {
+            let mut write = |chunk: ChangeList, is_last| {
+                let key_bytes: usize = chunk.iter().map(|change| change.key.len()).sum();
+                let key_bytes_mean = key_bytes / chunk.iter().count().max(1);
+                let options = self.storage.table_options(key_bytes_mean);
+                run.write(options, chunk.iter(), is_last).map_err(failed)
+            };
+            let (mut chunk, mut chunk_bytes) = (ChangeList::default(), 0);
+            read(&mut |space, key, value| {
+                let bytes = sstable::entry_bytes(key, Some(value)) + 1;
+                if chunk_bytes + bytes > self.storage.table_bytes {
+                    write(std::mem::take(&mut chunk), false)?;
+                    chunk_bytes = 0;
+                }
+                chunk.raw(space, key, Some(value));
+                chunk_bytes += bytes;
+                Ok(())
+            })?;
+            write(chunk, true)
+        });
+        imported.map_err(failed)?
+    }
+}
+
+fn read_tables(version: &Version, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+    let found = version.get(&keys::join(keys::prefix(space), key));
+    let found = found.map_err(|why| why.reading(space, key))?;
+    Ok(found.and_then(Value::into_bytes))
+}
+
+impl Store for LsmStore {
+    type Snapshot<'a> = LsmSnapshot<'a>;
+
+    fn name(&self) -> &'static str {
+        NAME
+    }
+
+    fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        let state = self.storage.state.read();
+        if let Some(newest) = state.recent.space(space).get(key) {
+            return Ok(newest.copied());
+        }
+        let version = Arc::clone(&state.version);
+        drop(state);
+        read_tables(&version, space, key)
+    }
+
+    fn snapshot(&self) -> LsmSnapshot<'_> {
+        LsmSnapshot {
+            storage: &self.storage,
+            state: self.storage.state.read().clone(),
+        }
+    }
+
+    fn commit(&self, changes: ChangeList) -> Result<(), EngineError> {
+        let is_buffer_full = self.storage.commit(changes);
+        match is_buffer_full.then(|| self.flush()) {
+            // The commit stays in memory. The caller learns of the full disk at its next flush.
+            None | Some(Err(EngineError::Full { .. })) => Ok(()),
+            Some(flushed) => flushed,
+        }
+    }
+
+    /// Flushes, so that earlier commits are durable before the removal is, and then hides the
+    /// ranges without reading them.
+    fn remove_ranges(&self, ranges: &[(Space, Span<'_>)]) -> Result<(), EngineError> {
+        let snapshot = self.snapshot();
+        let has_entries = |(space, span): &(Space, Span<'_>)| {
+            let mut is_empty = true;
+            let stopped = snapshot.walk_step(*space, *span, false, 1, &mut |_, _| {
+                is_empty = false;
+                Ok(ControlFlow::Break(()))
+            });
+            !(is_empty && matches!(stopped, Ok(None)))
+        };
+        // A new replica starts with a wipe, which should not cost a flush.
+        if !ranges.iter().any(has_entries) {
+            return Ok(());
+        }
+        let is_buffer_empty = snapshot.state.recent.bytes() == 0;
+        drop(snapshot);
+        if !is_buffer_empty {
+            self.flush()?;
+        }
+        let ranges = ranges.iter().map(|(space, span)| keys::span(*space, *span));
+        let ranges: Vec<_> = ranges.filter(|keys| !keys.is_empty()).collect();
+        self.storage.remove_ranges(&ranges);
+        self.compaction.wake();
+        Ok(())
+    }
+
+    fn flush(&self) -> Result<(), EngineError> {
+        let compactor = &self.compaction.compactor;
+        compactor.limit_runs();
+        let flushed = compactor.check().and_then(|()| self.storage.flush());
+        self.compaction.wake();
+        flushed.map_err(|why| why.during("flush"))
+    }
+
+    fn disk_usage(&self) -> DiskUsage {
+        let state = self.storage.state.read();
+        let (disk_bytes, buffered_bytes) = (state.version.bytes(), state.recent.bytes() as u64);
+        let compaction_bytes = policy::headroom_bytes(disk_bytes, self.storage.table_bytes);
+        DiskUsage {
+            disk_bytes,
+            live_bytes: state.live_bytes.min(disk_bytes),
+            headroom_bytes: compaction_bytes + buffered_bytes,
+        }
+    }
+
+    fn compact(
+        &self,
+        report: &mut dyn FnMut(CompactionProgress) -> ControlFlow<()>,
+    ) -> Result<(), EngineError> {
+        let compacted = self.compaction.compactor.compact_all(report);
+        compacted.map_err(|why| why.during("compact"))
+    }
+}

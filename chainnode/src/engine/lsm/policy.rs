@@ -1,0 +1,138 @@
+//! The choice of runs to compact, and the size of tables. Pure functions of sizes.
+
+/// Runs are merged when their total is this many times the largest. Each byte is then rewritten
+/// once for each fivefold growth of the state.
+const TIER_RATIO: u64 = 5;
+/// A get probes one filter for each run. Above this count runs are merged at any ratio.
+const RUNS_TARGET: usize = 12;
+/// At this count a flush first helps the compaction, which holds back the writer.
+pub(super) const RUNS_MAX: usize = 32;
+/// All runs are merged when they exceed this percentage of the live data. The documented bound is
+/// 200; the rest is margin for the error of the estimate.
+const SPACE_PERCENT_MAX: u64 = 160;
+/// When space is short, all runs are merged once this part of the live data has become garbage.
+const SHORT_GARBAGE_PART: u64 = 64;
+/// The library splits larger tables, and a compaction step should take about a second.
+const TABLE_BYTES_MAX: u64 = 64 << 20;
+/// A table is at most this part of its file system, so that the headroom is a small part too.
+const TABLE_DISK_PART: u64 = 128;
+/// A compaction frees an input table only after passing its last key. On average half a table of
+/// each run is stored twice, beside the output of the current step.
+const HEADROOM_TABLES: u64 = RUNS_TARGET as u64 / 2 + 2;
+/// Space is short well before the node refuses writes: below twice the headroom plus this part of
+/// the file system, at most [`SHORT_BYTES_MAX`].
+const SHORT_DISK_PART: u64 = 4;
+const SHORT_BYTES_MAX: u64 = 1 << 30;
+
+/// The size of a file system.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct DiskSize {
+    pub(super) free_bytes: u64,
+    pub(super) total_bytes: u64,
+}
+
+/// Returns the target size of a table.
+pub(super) fn table_bytes(buffer_bytes: u64, disk: DiskSize) -> u64 {
+    let of_disk = (disk.total_bytes / TABLE_DISK_PART).clamp(1 << 20, TABLE_BYTES_MAX);
+    buffer_bytes.clamp(1, of_disk)
+}
+
+/// Returns the free space that compactions of a state of `state_bytes` need.
+pub(super) fn headroom_bytes(state_bytes: u64, table_bytes: u64) -> u64 {
+    state_bytes.min(HEADROOM_TABLES * table_bytes)
+}
+
+/// Whether even a little garbage is worth a full compaction.
+pub(super) fn is_short(disk: DiskSize, headroom_bytes: u64) -> bool {
+    let margin = (disk.total_bytes / SHORT_DISK_PART).min(SHORT_BYTES_MAX);
+    disk.free_bytes < margin + 2 * headroom_bytes
+}
+
+/// Returns the position from which the runs of these sizes, oldest first, should be merged.
+pub(super) fn tier_to_merge(run_bytes: &[u64]) -> Option<usize> {
+    let (mut total, mut largest) = (0, 1);
+    let (mut tier, mut smallest) = (None, None);
+    for (position, &bytes) in run_bytes.iter().enumerate().rev() {
+        // The fewest runs, at least two, whose merge stays smaller than the run before them.
+        if position + 2 < run_bytes.len() && bytes > total {
+            smallest.get_or_insert(position + 1);
+        }
+        total += bytes;
+        largest = largest.max(bytes);
+        if total >= TIER_RATIO * largest {
+            tier = Some(position);
+        }
+    }
+    tier.or((run_bytes.len() > RUNS_TARGET).then(|| smallest.unwrap_or(0)))
+}
+
+/// The inputs of [`Garbage::needs_full_compaction`].
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Garbage {
+    /// Size of all tables.
+    pub(super) state_bytes: u64,
+    /// Estimated size of the live entries.
+    pub(super) live_bytes: u64,
+    /// Estimated garbage made since the last full compaction started; `None` if there was none.
+    pub(super) dead_bytes: Option<u64>,
+    /// Garbage that is never worth a compaction while there is room.
+    pub(super) slack_bytes: u64,
+    /// See [`is_short`].
+    pub(super) is_short: bool,
+}
+
+impl Garbage {
+    /// Whether to merge all runs. It takes new garbage to start another full compaction, so an
+    /// estimate that is too low cannot cause a loop.
+    pub(super) fn needs_full_compaction(self) -> bool {
+        let has_died = |bytes| self.dead_bytes.is_none_or(|dead| dead > bytes);
+        if self.is_short {
+            return self.state_bytes > 0 && has_died(self.live_bytes / SHORT_GARBAGE_PART);
+        }
+        self.state_bytes > self.live_bytes / 100 * SPACE_PERCENT_MAX + self.slack_bytes
+            && has_died(self.live_bytes / 4)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn runs_stay_few_and_each_byte_is_rewritten_a_few_times(
+            flushes in prop::collection::vec((0..26_u32).prop_map(|bits| 1_u64 << bits), 1..2000),
+        ) {
+            let (mut runs, mut rewritten) = (Vec::new(), 0);
+            for bytes in &flushes {
+                runs.push(*bytes);
+                while let Some(first) = tier_to_merge(&runs) {
+                    let merged: u64 = runs.drain(first..).sum();
+                    rewritten += merged;
+                    runs.push(merged);
+                }
+                prop_assert!(runs.len() <= RUNS_TARGET);
+            }
+            prop_assert!(rewritten <= 6 * flushes.iter().sum::<u64>());
+        }
+    }
+
+    #[test]
+    fn a_full_compaction_needs_new_garbage_and_less_of_it_when_space_is_short() {
+        let needs = |state_bytes, dead_bytes, is_short| {
+            let garbage = Garbage {
+                state_bytes,
+                live_bytes: 1000,
+                dead_bytes,
+                slack_bytes: 100,
+                is_short,
+            };
+            garbage.needs_full_compaction()
+        };
+        assert!(needs(2000, None, false) && needs(2000, Some(1000), false));
+        assert!(!needs(2000, Some(0), false) && !needs(2000, Some(0), true));
+        assert!(!needs(1050, Some(50), false) && needs(1050, Some(50), true));
+    }
+}

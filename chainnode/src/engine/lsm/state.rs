@@ -1,0 +1,273 @@
+//! The state that the writer, readers and compaction share, and each change to it.
+//!
+//! Lock order: `sample`, `manifest`, `state`. Only `state` is taken by readers, and it is never
+//! held during I/O.
+#![allow(
+    clippy::disallowed_methods,
+    reason = "runtime: locks the engine's directory and reads the size of its file system"
+)]
+
+use std::fs::{self, File, TryLockError};
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+
+use parking_lot::{Mutex, RwLock};
+
+use super::super::EngineOptions;
+use super::super::recent::Recent;
+use super::super::store::{Change, ChangeList, Space, Span};
+use super::error::Error;
+use super::flush::RunWriter;
+use super::gaps::Gaps;
+use super::keys::{self, KeySpan};
+use super::manifest::Manifest;
+use super::policy::{self, DiskSize};
+use super::sample::ByteSample;
+use super::sstable::{TableDir, TableOptions, entry_bytes};
+use super::version::Version;
+
+/// A flush syncs its table this often, so that a sync of the log never waits for much.
+const FLUSH_UNSYNCED_BYTES_MAX: u64 = 512 << 10;
+/// A gap is checked against the commits since its snapshot this often before it is dropped.
+const GAP_ATTEMPTS_MAX: usize = 3;
+
+/// The contents of the store between two commits. A snapshot is a clone of it.
+#[derive(Clone, Default)]
+pub(super) struct State {
+    /// Commits that are not in tables yet.
+    pub(super) recent: Recent,
+    pub(super) version: Arc<Version>,
+    pub(super) gaps: Arc<Gaps>,
+    /// Counts of commits, flushes and range removals since the store was opened.
+    commits: u64,
+    flushes: u64,
+    pub(super) removals: u64,
+    /// See [`ByteSample::live_bytes`] and [`ByteSample::dead_bytes`].
+    pub(super) live_bytes: u64,
+    pub(super) dead_bytes: u64,
+}
+
+/// An open store, without its compaction thread.
+pub(super) struct Storage {
+    pub(super) state: RwLock<State>,
+    /// Held while the version changes.
+    manifest: Mutex<Manifest>,
+    sample: Mutex<ByteSample>,
+    pub(super) dir: TableDir,
+    /// Size of the write buffer.
+    pub(super) buffer_bytes: u64,
+    /// Target size of a table.
+    pub(super) table_bytes: u64,
+    /// Entries that walks have read, tombstones included.
+    pub(super) entries_visited: AtomicU64,
+    /// Excludes other users of the directory.
+    _lock: File,
+}
+
+impl Storage {
+    pub(super) fn open(path: &Path, options: EngineOptions) -> Result<Self, Error> {
+        fs::create_dir_all(path)?;
+        let lock = File::open(path)?;
+        lock.try_lock().map_err(|why| match why {
+            TryLockError::WouldBlock => {
+                Error::Disk(io::Error::other(format!("{} is in use", path.display())))
+            }
+            TryLockError::Error(why) => Error::Disk(why),
+        })?;
+        let dir = TableDir::new(path, options.cache_bytes);
+        let manifest = Manifest::open(&dir)?;
+        let sample = ByteSample::load(manifest.version())?;
+        let state = State {
+            version: Arc::clone(manifest.version()),
+            live_bytes: sample.live_bytes(),
+            ..State::default()
+        };
+        Ok(Self {
+            state: RwLock::new(state),
+            manifest: Mutex::new(manifest),
+            sample: Mutex::new(sample),
+            dir,
+            buffer_bytes: options.write_buffer_bytes,
+            table_bytes: policy::table_bytes(options.write_buffer_bytes, disk_size(path)),
+            entries_visited: AtomicU64::new(0),
+            _lock: lock,
+        })
+    }
+
+    pub(super) fn version(&self) -> Arc<Version> {
+        Arc::clone(&self.state.read().version)
+    }
+
+    pub(super) fn disk_size(&self) -> DiskSize {
+        disk_size(self.dir.path())
+    }
+
+    /// Adds a commit to the write buffer, and returns whether the buffer is full.
+    pub(super) fn commit(&self, changes: ChangeList) -> bool {
+        let (mut recent, gaps) = {
+            let state = self.state.read();
+            (state.recent.clone(), Arc::clone(&state.gaps))
+        };
+        let gaps = gaps.after(&changes).map_or(gaps, Arc::new);
+        recent.add(changes);
+        let is_full = recent.bytes() as u64 >= self.buffer_bytes;
+        let mut state = self.state.write();
+        state.commits += 1;
+        // This drops any gap that was recorded meanwhile, and was not checked against `changes`.
+        state.gaps = gaps;
+        std::mem::swap(&mut state.recent, &mut recent);
+        drop(state);
+        is_full
+    }
+
+    /// Records a range in which `seen` has only tombstones, unless a key was put there since.
+    pub(super) fn record_gap(&self, seen: &State, space: Space, gap: KeySpan) {
+        let mut checked_commits = seen.commits;
+        for _ in 0..GAP_ATTEMPTS_MAX {
+            let mut state = self.state.write();
+            if state.commits == checked_commits {
+                return Arc::make_mut(&mut state.gaps).insert(gap);
+            }
+            if state.flushes != seen.flushes {
+                return;
+            }
+            // Without a flush, every commit since the snapshot is still in the buffer.
+            checked_commits = state.commits;
+            let recent = state.recent.clone();
+            drop(state);
+            let mut buffered = recent
+                .space(space)
+                .within(keys::in_space(space, &gap), false);
+            if buffered.any(|entry| entry.value().is_some()) {
+                return;
+            }
+        }
+    }
+
+    /// Writes the buffer as a new run, durably. No commit may run at the same time.
+    pub(super) fn flush(&self) -> Result<(), Error> {
+        let recent = self.state.read().recent.clone();
+        if recent.bytes() == 0 {
+            return self.sync_version();
+        }
+        let changes = || {
+            [Space::Meta, Space::Rows].into_iter().flat_map(|space| {
+                let entries = recent.space(space).within(Span::ALL, false);
+                entries.map(move |entry| Change {
+                    space,
+                    key: entry.key(),
+                    value: entry.value(),
+                })
+            })
+        };
+        // A flush that cannot succeed must not take the last free bytes from the log.
+        let free_bytes = self.disk_size().free_bytes;
+        let bytes = |change: Change<'_>| entry_bytes(change.key, change.value);
+        if free_bytes < recent.bytes() as u64 && free_bytes < changes().map(bytes).sum() {
+            return Err(Error::Full);
+        }
+        let options = self.table_options(recent.key_bytes_mean());
+        self.add_run(|run| run.write(options, changes(), true))?
+    }
+
+    pub(super) const fn table_options(&self, key_bytes_mean: usize) -> TableOptions {
+        TableOptions {
+            bytes_max: self.table_bytes,
+            key_bytes_mean: key_bytes_mean as u64,
+            unsynced_bytes_max: FLUSH_UNSYNCED_BYTES_MAX,
+        }
+    }
+
+    /// Replaces the write buffer with the run that `write` produces. The inner error is `write`'s.
+    pub(super) fn add_run<E>(
+        &self,
+        write: impl FnOnce(&mut RunWriter<'_>) -> Result<(), E>,
+    ) -> Result<Result<(), E>, Error> {
+        let mut sample = self.sample.lock();
+        let mut writer = RunWriter::new(&self.dir, sample.sampler());
+        if let Err(why) = write(&mut writer) {
+            return Ok(Err(why));
+        }
+        let (run, sample_changes) = writer.finish();
+        let mut manifest = self.manifest.lock();
+        let mut version = self.version();
+        Arc::make_mut(&mut version).runs.push(run);
+        manifest.write(&self.dir, &version)?;
+        sample.apply(sample_changes);
+        self.publish(version, |state| {
+            state.flushes += 1;
+            (state.live_bytes, state.dead_bytes) = (sample.live_bytes(), sample.dead_bytes());
+            std::mem::take(&mut state.recent)
+        });
+        Ok(Ok(()))
+    }
+
+    /// Hides non-empty ranges of all tables. The write buffer must be empty. This needs no disk
+    /// space: the next manifest makes it durable.
+    pub(super) fn remove_ranges(&self, ranges: &[KeySpan]) {
+        let mut sample = self.sample.lock();
+        let _manifest = self.manifest.lock();
+        let mut version = self.version();
+        for keys in ranges {
+            let sampled = sample.remove(keys);
+            for run in &mut Arc::make_mut(&mut version).runs {
+                run.replace(keys, None);
+                run.replace(&sampled, None);
+            }
+        }
+        self.publish(version, |state| {
+            state.removals += 1;
+            (state.live_bytes, state.dead_bytes) = (sample.live_bytes(), sample.dead_bytes());
+        });
+    }
+
+    /// Writes the manifest if a range removal is not durable yet, which frees its tables.
+    pub(super) fn sync_version(&self) -> Result<(), Error> {
+        let mut manifest = self.manifest.lock();
+        let version = self.version();
+        match Arc::ptr_eq(manifest.version(), &version) {
+            true => Ok(()),
+            false => manifest.write(&self.dir, &version),
+        }
+    }
+
+    /// Durably applies a compaction's `edit`. Returns false instead if a range was removed since
+    /// the compaction read its input at `removals`: its output would bring those keys back.
+    pub(super) fn edit_version(
+        &self,
+        removals: u64,
+        edit: impl FnOnce(&mut Version),
+    ) -> Result<bool, Error> {
+        let mut manifest = self.manifest.lock();
+        if self.state.read().removals != removals {
+            return Ok(false);
+        }
+        let mut version = self.version();
+        edit(Arc::make_mut(&mut version));
+        manifest.write(&self.dir, &version)?;
+        self.publish(version, |_| ());
+        Ok(true)
+    }
+
+    /// Shows readers a new version together with `update`. What that replaces is dropped after
+    /// the lock is released, because dropping a table removes files.
+    fn publish<T>(&self, mut version: Arc<Version>, update: impl FnOnce(&mut State) -> T) {
+        let mut state = self.state.write();
+        std::mem::swap(&mut state.version, &mut version);
+        let _replaced = update(&mut state);
+        drop(state);
+    }
+}
+
+/// Returns the size of the file system; one that cannot be measured counts as unlimited.
+fn disk_size(path: &Path) -> DiskSize {
+    let stats = rustix::fs::statvfs(path).ok().filter(|fs| fs.f_blocks > 0);
+    DiskSize {
+        free_bytes: stats
+            .as_ref()
+            .map_or(u64::MAX, |fs| fs.f_bavail * fs.f_frsize),
+        total_bytes: stats.map_or(u64::MAX, |fs| fs.f_blocks * fs.f_frsize),
+    }
+}

@@ -1,0 +1,177 @@
+//! The tables that make up the state at one moment, as a stack of sorted runs.
+//!
+//! A run refers to key ranges of tables rather than to whole tables. Removing a range therefore
+//! reads and writes no table, and a compaction can replace its inputs a range at a time.
+
+use std::cmp::Ordering;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use super::error::Error;
+use super::keys::KeySpan;
+use super::sstable::{Cell, Cells, SsTable, Value};
+
+/// The visible part of a table.
+#[derive(Clone)]
+pub(super) struct Fragment {
+    pub(super) table: Arc<SsTable>,
+    /// Never empty.
+    pub(super) keys: KeySpan,
+}
+
+impl From<(SsTable, KeySpan)> for Fragment {
+    fn from((table, keys): (SsTable, KeySpan)) -> Self {
+        let table = Arc::new(table);
+        Self { table, keys }
+    }
+}
+
+/// Disjoint fragments in key order.
+#[derive(Clone, Default)]
+pub(super) struct SortedRun(pub(super) Vec<Fragment>);
+
+impl SortedRun {
+    /// Returns the size of the run's tables. The fragments of one table are neighbours.
+    pub(super) fn bytes(&self) -> u64 {
+        self.bytes_within(0..self.0.len())
+    }
+
+    /// Returns the size of the tables that hold keys of `keys`.
+    pub(super) fn bytes_of(&self, keys: &KeySpan) -> u64 {
+        self.bytes_within(self.overlapping(keys))
+    }
+
+    fn bytes_within(&self, positions: std::ops::Range<usize>) -> u64 {
+        let tables = self.0[positions].chunk_by(|one, other| Arc::ptr_eq(&one.table, &other.table));
+        tables.map(|parts| parts[0].table.info.bytes).sum()
+    }
+
+    /// Returns the positions of the fragments that overlap a non-empty range.
+    fn overlapping(&self, keys: &KeySpan) -> std::ops::Range<usize> {
+        let first = self.0.partition_point(|part| part.keys.end <= keys.start);
+        first..self.0.partition_point(|part| part.keys.start < keys.end)
+    }
+
+    /// Replaces the contents of a non-empty range with `new`, which lies inside it.
+    pub(super) fn replace(&mut self, keys: &KeySpan, new: Option<Fragment>) {
+        let positions = self.overlapping(keys);
+        let old = &self.0[positions.clone()];
+        let rest = |part: &Fragment, keys: KeySpan| {
+            let table = Arc::clone(&part.table);
+            (!keys.is_empty()).then_some(Fragment { table, keys })
+        };
+        let before = old.first();
+        let before = before.and_then(|p| rest(p, p.keys.start.clone()..keys.start.clone()));
+        let after = old.last();
+        let after = after.and_then(|p| rest(p, keys.end.clone()..p.keys.end.clone()));
+        self.0
+            .splice(positions, [before, new, after].into_iter().flatten());
+    }
+
+    fn get(&self, key: &[u8]) -> Result<Option<Value>, Error> {
+        match self.0.get(self.0.partition_point(|p| p.keys.end <= key)) {
+            Some(part) if part.keys.start <= key => part.table.get(key),
+            _ => Ok(None),
+        }
+    }
+
+    /// Iterates over a non-empty range. `read` opens each table when the iteration reaches it.
+    pub(super) fn range<'a>(
+        &'a self,
+        keys: &'a KeySpan,
+        reverse: bool,
+        read: impl Fn(&SsTable, &KeySpan) -> Cells<'static> + 'a,
+    ) -> Cells<'a> {
+        let parts = self.0[self.overlapping(keys)].iter();
+        let cells = move |part: &Fragment| {
+            let start = (&part.keys.start).max(&keys.start).clone();
+            let end = (&part.keys.end).min(&keys.end).clone();
+            read(&part.table, &(start..end))
+        };
+        match reverse {
+            true => Box::new(parts.rev().flat_map(cells)),
+            false => Box::new(parts.flat_map(cells)),
+        }
+    }
+}
+
+/// Sorted runs, oldest first. A newer run's entry hides those of older runs.
+#[derive(Clone, Default)]
+pub(super) struct Version {
+    pub(super) runs: Vec<SortedRun>,
+}
+
+impl Version {
+    /// Returns the newest entry under a table key.
+    pub(super) fn get(&self, key: &[u8]) -> Result<Option<Value>, Error> {
+        let mut runs = self.runs.iter().rev();
+        runs.find_map(|run| run.get(key).transpose()).transpose()
+    }
+
+    /// Iterates over the newest entries of a non-empty range, tombstones included.
+    pub(super) fn range<'a>(&'a self, keys: &'a KeySpan, reverse: bool) -> Merge<'a> {
+        let read = move |table: &SsTable, keys: &KeySpan| table.range(keys, reverse);
+        let runs = self.runs.iter().map(|run| run.range(keys, reverse, read));
+        Merge::new(runs, reverse)
+    }
+
+    /// Returns the tables by id.
+    pub(super) fn tables(&self) -> BTreeMap<u64, &SsTable> {
+        let parts = self.runs.iter().flat_map(|run| &run.0);
+        parts.map(|p| (p.table.info.id, &*p.table)).collect()
+    }
+
+    /// Returns the size of all tables.
+    pub(super) fn bytes(&self) -> u64 {
+        self.runs.iter().map(SortedRun::bytes).sum()
+    }
+}
+
+/// The newest entry of each key of several runs.
+pub(super) struct Merge<'a> {
+    /// Oldest first, each with its next entry once that is read.
+    inputs: Vec<(Option<Cell>, std::iter::Fuse<Cells<'a>>)>,
+    reverse: bool,
+    /// Position of the input that was read last, and so of the one that an error came from.
+    pub(super) last_input: usize,
+}
+
+impl<'a> Merge<'a> {
+    /// Merges runs that are given oldest first.
+    pub(super) fn new(runs: impl Iterator<Item = Cells<'a>>, reverse: bool) -> Self {
+        Self {
+            inputs: runs.map(|run| (None, run.fuse())).collect(),
+            reverse,
+            last_input: 0,
+        }
+    }
+
+    /// Returns the next entry.
+    pub(super) fn try_next(&mut self) -> Result<Option<Cell>, Error> {
+        let mut first: Option<&mut Option<Cell>> = None;
+        for (position, (head, input)) in self.inputs.iter_mut().enumerate().rev() {
+            self.last_input = position;
+            loop {
+                if head.is_none() {
+                    *head = input.next().transpose()?;
+                }
+                let Some(cell) = head else { break };
+                let order = match &first {
+                    Some(Some(first)) if self.reverse => first.key[..].cmp(&cell.key[..]),
+                    Some(Some(first)) => cell.key[..].cmp(&first.key[..]),
+                    _ => Ordering::Less,
+                };
+                match order {
+                    // Hidden by a newer run.
+                    Ordering::Equal => *head = None,
+                    Ordering::Greater => break,
+                    Ordering::Less => {
+                        first = Some(head);
+                        break;
+                    }
+                }
+            }
+        }
+        Ok(first.and_then(Option::take))
+    }
+}
