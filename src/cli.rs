@@ -115,7 +115,7 @@ pub(crate) enum Command {
     /// Look at chains, and change them
     #[command(subcommand)]
     Chain(chain::Command),
-    /// Look at nodes, empty them, and forget those that are gone
+    /// Inspect, drain, compact and forget nodes
     #[command(subcommand)]
     Node(node::Command),
     /// Look at masters, and change them

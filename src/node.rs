@@ -1,6 +1,7 @@
-//! `catena node`: looking at nodes, and emptying them.
+//! `catena node`: inspecting, draining and compacting nodes.
 
 mod change;
+mod compact;
 mod wait;
 
 use catena_proto::wire::NodeChange;
@@ -44,6 +45,19 @@ Example:
     /// Remove the name of a node that is gone and in no chain; if it comes back, it registers anew
     #[command(after_help = "Example:\n  catena node forget 3")]
     Forget(change::Args),
+    /// Compact a node's state now, to free the space of deleted and overwritten keys
+    #[command(after_help = "\
+Nodes also compact by themselves. Reads and writes go on meanwhile, and no master is needed.
+--timeout limits only the wait for the start. Ctrl-C stops the compaction; finished steps are kept.
+
+Examples:
+  catena node compact 3
+  catena node compact 3 --output json
+  for node in 1 2 3; do catena node compact $node; done")]
+    Compact {
+        /// The node's id
+        node: u64,
+    },
 }
 
 /// Runs one command.
@@ -55,6 +69,7 @@ pub(crate) async fn run(
     let (change, args) = match command {
         Command::List => return list(global, output).await,
         Command::Show { node } => return show(node, global, output).await,
+        Command::Compact { node } => return compact::run(node, global, output).await,
         Command::Drain(args) => (NodeChange::Drain, args),
         Command::Undrain(args) => (NodeChange::Undrain, args),
         Command::Decommission(args) => (NodeChange::Decommission, args),
@@ -75,13 +90,7 @@ async fn show(node: u64, global: &Global, output: &mut Output) -> Result<(), Fai
     let seen = gather(global).await?;
     let nodes = picture(&seen).nodes;
     let Some(line) = nodes.iter().find(|n| n.id == node) else {
-        return Err(Failure::new(
-            Exit::NotFound,
-            "not_found",
-            format!("node show {node}"),
-            "no such node",
-            "`catena node list` names those there are",
-        ));
+        return Err(no_such_node(format!("node show {node}")));
     };
     if output.is_json() {
         return output.json(line);
@@ -92,6 +101,11 @@ async fn show(node: u64, global: &Global, output: &mut Output) -> Result<(), Fai
         "shard", "epoch", "role", "in sync", "last", "durable", "commit", "applied", "why",
     ];
     output.table(&heads, replica_rows(&seen, node))
+}
+
+fn no_such_node(what: String) -> Failure {
+    let help = "`catena node list` names those there are";
+    Failure::new(Exit::NotFound, "not_found", what, "no such node", help)
 }
 
 fn replica_rows(seen: &Seen, node: u64) -> Vec<Vec<String>> {

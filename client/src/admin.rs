@@ -477,13 +477,13 @@ fn admin(channel: Channel) -> AdminClient<Channel> {
 }
 
 /// What went wrong, without the layers that only say "transport error".
-fn words(status: &Status) -> String {
+pub(crate) fn words(status: &Status) -> String {
     match std::error::Error::source(status) {
         Some(source) => crate::pipe::root(source),
         None => status.message().to_owned(),
     }
 }
 
-fn unreachable_at(addr: &str, words: &str) -> Error {
+pub(crate) fn unreachable_at(addr: &str, words: &str) -> Error {
     Error::Failed(Cause::Unreachable(format!("{addr}: {words}")))
 }

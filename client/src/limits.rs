@@ -40,6 +40,9 @@ pub(crate) const CONNECT_TRY: Duration = Duration::from_secs(1);
 pub(crate) const PROBE_EVERY: Duration = Duration::from_millis(500);
 /// … and given up when a probe stays unanswered for this long: a busy machine stalls for a second now and then.
 pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_millis(1500);
+/// The probe timeout of a compaction's connection. Closing it stops the compaction, so it outlasts
+/// the stalls of a busy disk.
+pub(crate) const COMPACTION_PROBE_TIMEOUT: Duration = Duration::from_secs(30);
 /// A member that was not ready is left alone for this long; then one read tries it again.
 pub(crate) const AVOID: Duration = Duration::from_millis(200);
 /// How long a master may take to accept a connection, or to answer a question that changes nothing; then the next one is asked.

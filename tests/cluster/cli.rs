@@ -135,6 +135,7 @@ fn help_version_and_completions_need_no_cluster() {
         &["chain", "recover", "--help"],
         &["node", "list", "--help"],
         &["node", "show", "--help"],
+        &["node", "compact", "--help"],
         &["master", "list", "--help"],
         &["config", "versions", "--help"],
         &["events", "--help"],

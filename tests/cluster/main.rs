@@ -13,6 +13,7 @@ mod harness;
 
 mod catching_up;
 mod cli;
+mod compaction;
 mod costs;
 mod council;
 mod crashes;

@@ -49,6 +49,8 @@ pub(crate) struct Metrics {
     disk_free_bytes: Gauge,
     disk_total_bytes: Gauge,
     disk_space_level: Gauge,
+    state_bytes: Gauge,
+    state_live_bytes: Gauge,
     connections: Gauge,
     watches: Gauge,
     config_version: Gauge,
@@ -89,6 +91,19 @@ impl Default for Metrics {
             "Size of the log on disk",
             Unit::Bytes,
             log_bytes.clone(),
+        );
+        let (state_bytes, state_live_bytes) = (Gauge::default(), Gauge::default());
+        registry.register_with_unit(
+            "state",
+            "Size of the state on disk",
+            Unit::Bytes,
+            state_bytes.clone(),
+        );
+        registry.register_with_unit(
+            "state_live",
+            "Estimated size of the state after a full compaction",
+            Unit::Bytes,
+            state_live_bytes.clone(),
         );
         let (repaired, searched) = (Counter::default(), Counter::default());
         registry.register(
@@ -180,6 +195,8 @@ impl Default for Metrics {
             disk_free_bytes,
             disk_total_bytes,
             disk_space_level,
+            state_bytes,
+            state_live_bytes,
             connections,
             watches,
             config_version,
@@ -257,6 +274,9 @@ pub(crate) fn render(shared: &Shared) -> String {
     metrics
         .connections
         .set(gauge(shared.connection_count() as u64));
+    let usage = shared.engine.disk_usage();
+    metrics.state_bytes.set(gauge(usage.disk_bytes));
+    metrics.state_live_bytes.set(gauge(usage.live_bytes));
     metrics.watches.set(gauge(shared.watches.count() as u64));
     let space = shared.disk_space();
     metrics.disk_free_bytes.set(gauge(space.free_bytes));

@@ -14,6 +14,7 @@ mod admin;
 mod apply_thread;
 mod calls;
 mod clock;
+mod compaction;
 mod company;
 mod configs;
 mod control;

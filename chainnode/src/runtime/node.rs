@@ -20,6 +20,7 @@ use super::admin::{self, AdminService};
 use super::apply_thread::{ApplyQueue, ApplyThread, News};
 use super::calls::{Callers, Guarded};
 use super::clock;
+use super::compaction::MaintenanceService;
 use super::configs::{self, Acceptor};
 use super::control::Control;
 use super::door::{Door, PagesDoor};
@@ -454,6 +455,7 @@ async fn serve(
     let links = ChainService::new(Arc::clone(&shared), acceptor);
     let chain = wire::chain_server::ChainServer::new(links.clone())
         .max_decoding_message_size(limits::LINK_FRAME_BYTES_MAX);
+    let maintenance = MaintenanceService::new(Arc::clone(&shared));
     let admin = wire::admin_server::AdminServer::new(AdminService { shared, masters });
     let mut server = tonic::transport::Server::builder()
         .initial_stream_window_size(WINDOW_BYTES)
@@ -467,6 +469,9 @@ async fn serve(
         .add_service(Guarded::new(kv, Arc::clone(&door), Callers::Clients))
         .add_service(Guarded::new(pipe, Arc::clone(&door), Callers::Pipes))
         .add_service(Guarded::new(chain, Arc::clone(&door), Callers::Fellows))
+        .add_service(wire::maintenance_server::MaintenanceServer::new(
+            maintenance,
+        ))
         .add_service(admin);
     let server = match tonic_reflection::server::Builder::configure()
         .register_encoded_file_descriptor_set(wire::DESCRIPTORS)

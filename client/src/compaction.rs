@@ -1,0 +1,157 @@
+//! Compaction of one node's state, on an operator's request.
+
+#![allow(clippy::disallowed_methods, reason = "runtime: bounds its waits")]
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use catena_proto::errors::{Reason, Refusal};
+use catena_proto::ids::{ClusterId, NodeId};
+use catena_proto::wire;
+use catena_proto::wire::maintenance_client::MaintenanceClient;
+use tonic::{Code, Status, Streaming};
+
+use crate::admin::{unreachable_at, words};
+use crate::limits::COMPACTION_PROBE_TIMEOUT;
+use crate::node::endpoint;
+use crate::{Cause, Error};
+
+/// The progress of a [`Compaction`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct CompactionStatus {
+    /// Size of the state's files at the start.
+    pub before_bytes: u64,
+    /// Size of the state's files now.
+    pub disk_bytes: u64,
+    /// Input that has been rewritten or dropped.
+    pub done_bytes: u64,
+    /// All input; zero until it is known.
+    pub total_bytes: u64,
+}
+
+/// A running compaction. Dropping it stops the compaction; finished steps are kept.
+#[derive(Debug)]
+pub struct Compaction {
+    responses: Streaming<wire::CompactResponse>,
+    addr: String,
+    finished: bool,
+}
+
+/// Starts a compaction on `node`, which listens at `addr` (`host:port`). It needs no master.
+///
+/// `timeout` limits the wait for the start. The compaction itself has no time limit.
+///
+/// ```no_run
+/// # async fn example(client: catena_client::Client) -> Result<(), catena_client::Error> {
+/// let timeout = std::time::Duration::from_secs(5);
+/// for node in client.nodes() {
+///     let mut compaction =
+///         catena_client::compact_at(&node.addr, client.cluster(), node.node, timeout).await?;
+///     while let Some(status) = compaction.next().await? {
+///         println!("{} of {} bytes", status.done_bytes, status.total_bytes);
+///     }
+/// }
+/// # Ok(()) }
+/// ```
+///
+/// # Errors
+/// - [`Cause::Unreachable`]: nothing responds at `addr` within `timeout`.
+/// - [`Cause::NoSuch`], [`Cause::ForeignCluster`]: another node listens there.
+/// - [`Cause::Overloaded`]: another compaction is running on the node.
+/// - [`Cause::Refused`]: the process is a master, or a node of a release before 0.3.
+pub async fn compact_at(
+    addr: &str,
+    cluster: ClusterId,
+    node: NodeId,
+    timeout: Duration,
+) -> Result<Compaction, Error> {
+    let endpoint = endpoint(addr)?.keep_alive_timeout(COMPACTION_PROBE_TIMEOUT);
+    let mut maintenance = MaintenanceClient::new(endpoint.connect_lazy());
+    let started = maintenance.compact(wire::CompactRequest {
+        cluster_id: Bytes::copy_from_slice(&cluster.to_bytes()),
+        node_id: node.get(),
+    });
+    match tokio::time::timeout(timeout, started).await {
+        Ok(Ok(response)) => Ok(Compaction {
+            responses: response.into_inner(),
+            addr: addr.to_owned(),
+            finished: false,
+        }),
+        Ok(Err(status)) => Err(Error::Failed(cause_of(addr, &status, Cause::Unreachable))),
+        Err(_) => {
+            let why = format!("no response within {timeout:?}");
+            Err(unreachable_at(addr, &why))
+        }
+    }
+}
+
+impl Compaction {
+    /// Waits for the next status. Returns `None` once the compaction is complete; the status before
+    /// that has the final size.
+    ///
+    /// # Errors
+    /// - [`Cause::ReadOnly`]: the disk has no room for the next step.
+    /// - [`Cause::Interrupted`]: the node stopped, or the connection broke.
+    /// - [`Cause::Internal`]: the engine failed.
+    pub async fn next(&mut self) -> Result<Option<CompactionStatus>, Error> {
+        if self.finished {
+            return Ok(None);
+        }
+        let response = self.responses.message().await.and_then(|response| {
+            response.ok_or_else(|| Status::unavailable("the stream ended before the compaction"))
+        });
+        let response = response
+            .map_err(|status| Error::Failed(cause_of(&self.addr, &status, Cause::Interrupted)))?;
+        self.finished = response.finished;
+        Ok(Some(CompactionStatus {
+            before_bytes: response.before_bytes,
+            disk_bytes: response.disk_bytes,
+            done_bytes: response.done_bytes,
+            total_bytes: response.total_bytes,
+        }))
+    }
+}
+
+/// Maps a status to a cause; `disconnected` makes the one for a node that is not there.
+fn cause_of(addr: &str, status: &Status, disconnected: fn(String) -> Cause) -> Cause {
+    let why = format!("{addr}: {}", words(status));
+    match status.code() {
+        // Transport errors have a source, and codes that would pass for the node's own.
+        _ if std::error::Error::source(status).is_some() => disconnected(why),
+        Code::Unimplemented => Cause::Refused(format!(
+            "{addr} does not support compaction on request, which needs a node of catena 0.3 or later"
+        )),
+        Code::Aborted => Cause::Overloaded(why),
+        Code::ResourceExhausted => Cause::ReadOnly(why),
+        Code::NotFound => Cause::NoSuch(why),
+        Code::Internal => Cause::Internal(why),
+        _ if Refusal::from_status(status).reason == Reason::ForeignCluster => {
+            Cause::ForeignCluster(why)
+        }
+        _ => disconnected(why),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_status_of_the_node_has_its_own_cause() {
+        let foreign = Refusal::new(Reason::ForeignCluster, "x").to_status();
+        for (status, code) in [
+            (Status::unimplemented(""), "refused"),
+            (Status::aborted("x"), "overloaded"),
+            (Status::resource_exhausted("x"), "read_only"),
+            (Status::not_found("x"), "not_found"),
+            (Status::internal("x"), "internal"),
+            (Status::unavailable("x"), "interrupted"),
+            (foreign, "foreign_cluster"),
+        ] {
+            let cause = cause_of("a:1", &status, Cause::Interrupted);
+            assert_eq!(cause.code(), code, "{status:?}");
+            assert!(cause.to_string().contains("a:1"), "{cause}");
+        }
+    }
+}
