@@ -150,6 +150,44 @@ fn the_other_engines_keep_every_promise_through_kills_as_well() {
     }
 }
 
+/// One cycle of the run that `docs/TESTING.md` describes, on the smallest disks.
+#[test]
+fn ageing_keeps_the_contents_right_and_resources_bounded() {
+    let line = "jepsen live --workload ageing --seconds 1 --disk-size 320MiB --masters 1 \
+                --seed 1 --output json";
+    let (status, stdout, stderr) = catena(&line.split(' ').collect::<Vec<_>>());
+    assert_eq!(status, 0, "{stderr}\n{stdout}");
+    let summary: Value = serde_json::from_str(stdout.trim()).expect("one object");
+    let checkpoints = summary["checkpoints"].as_array().expect("a list");
+    let last = checkpoints.last().expect("a checkpoint");
+    assert_eq!(last["after"], "a shutdown of all nodes");
+    assert!(last["rows_compared"].as_u64() > Some(1_000), "{last}");
+    assert!(summary["peak"]["resident_bytes"].as_u64() > Some(0));
+    assert!(summary["peak"]["state_bytes"].as_u64() > Some(16 << 20));
+    if let Some(why) = stderr.lines().find(|line| line.starts_with("left out:")) {
+        return require::skip("namespaces", why);
+    }
+    assert!(summary["writes"]["refused"].as_u64() > Some(0), "{stdout}");
+    assert_eq!(summary["checks"].as_array().map(Vec::len), Some(13));
+}
+
+#[test]
+fn flags_that_do_not_fit_the_ageing_workload_are_refused_by_name() {
+    for (flags, named) in [
+        ("--workload ageing,bank", "another workload"),
+        ("--workload ageing --faults kill", "--faults"),
+        ("--workload ageing --engine memory", "--engine memory"),
+        ("--workload ageing --disk-size 1MiB", "320.0 MiB"),
+        ("--workload ageing --phases dance", "fill-delete"),
+        ("--phases queue", "--workload ageing"),
+    ] {
+        let line = format!("jepsen live {flags}");
+        let (status, _, stderr) = catena(&line.split(' ').collect::<Vec<_>>());
+        assert_eq!(status, 2, "{stderr}");
+        assert!(stderr.contains(named), "{stderr}");
+    }
+}
+
 #[test]
 fn a_workload_and_a_fault_that_do_not_exist_are_refused_by_name() {
     for (flag, name) in [("--workload", "dance"), ("--faults", "meteor")] {

@@ -80,7 +80,7 @@ async fn crowd(
     let lab = lab.map_err(|why| in_lab(&why))?;
     let cluster = cluster(args, &lab)?;
     store::make(&layout)?;
-    for (member, launch) in launches(&layout, &cluster)? {
+    for (member, launch) in launches(&layout, &cluster, None)? {
         let started = lab.start(member, launch).await;
         started.map_err(|why| in_lab(&why))?;
     }

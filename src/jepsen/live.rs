@@ -1,5 +1,7 @@
 //! `catena jepsen live`: a cluster of real processes under load and faults, then its verdict.
 
+mod ageing;
+
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -26,6 +28,8 @@ use crate::serve::engine_parser;
 const REPLICAS: u32 = 3;
 /// Two shards, so that chains share nodes: `append`, `bank` and `counter` lie in one, the rest in the other.
 const SPLIT_KEYS: [&str; 1] = ["m"];
+/// The default of `--history`.
+const HISTORY: &str = "live-history.jsonl";
 /// How long a new cluster may take until it serves.
 const BRING_UP_TIMEOUT: Duration = Duration::from_secs(90);
 
@@ -42,6 +46,8 @@ Examples:
   catena jepsen live --seconds 60 --seed 7 --dir run7       the faults of seed 7; data and logs are kept
   catena jepsen live --seconds 600 --without masters,store --faults kill,power-cut,rolling-restart
                                                             static stability: nobody may miss them
+  catena jepsen live --workload ageing --seconds 1200       deletes, expiry and full disks: right contents, and
+                                                            bounded disk use, memory and latency
   catena jepsen check --model catena h.jsonl                the verdict once more
 
 Exit status: 0 only if every history is linearizable and every promise was kept, 1 if not, 2 wrong usage,
@@ -53,24 +59,25 @@ pub(crate) struct LiveArgs {
     /// The same in hours
     #[arg(long, value_name = "H", conflicts_with = "seconds", value_parser = clap::value_parser!(u64).range(1..=720))]
     hours: Option<u64>,
-    /// Kinds of faults, separated by commas; or all, or none
-    #[arg(long, value_name = "LIST", default_value = "all", value_parser = kinds)]
-    faults: Kinds,
+    /// Kinds of faults, separated by commas; or all, or none [default: all]
+    #[arg(long, value_name = "LIST", value_parser = kinds)]
+    faults: Option<Kinds>,
     /// Parts of the control plane that are gone for the whole run: masters, store, or both
     #[arg(long, value_name = "LIST", value_delimiter = ',')]
     without: Vec<Absent>,
     /// List the faults, what each does, and whether this machine can do it
     #[arg(long)]
     list_faults: bool,
-    /// What clients do, separated by commas [default: all of register, counter, append, scan, bank, ttl, watch]
-    #[arg(long, value_name = "LIST", value_delimiter = ',')]
-    workload: Option<Vec<Workload>>,
+    /// What clients do, separated by commas; or ageing, which runs alone [default: all of register, counter, append,
+    /// scan, bank, ttl, watch]
+    #[arg(long, value_name = "LIST", value_delimiter = ',', value_parser = workload)]
+    workload: Option<Vec<WorkloadArg>>,
     /// Clients for each workload, each with one operation in flight
     #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..=200))]
     clients: u64,
-    /// Where the history goes, as JSON lines; docs/HISTORY_FORMAT.md describes it
-    #[arg(long, value_name = "FILE", default_value = "live-history.jsonl")]
-    history: PathBuf,
+    /// Where the history goes, as JSON lines; docs/HISTORY_FORMAT.md describes it [default: live-history.jsonl]
+    #[arg(long, value_name = "FILE")]
+    history: Option<PathBuf>,
     /// Draw the run as an HTML page
     #[arg(long, value_name = "FILE")]
     report: Option<PathBuf>,
@@ -89,6 +96,46 @@ pub(crate) struct LiveArgs {
     /// Keep the cluster's data and logs in this new folder [default: a temporary one, removed at exit]
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
+    #[command(flatten)]
+    ageing: ageing::AgeingArgs,
+}
+
+impl LiveArgs {
+    fn is_ageing(&self) -> bool {
+        let mut workloads = self.workload.iter().flatten();
+        workloads.any(|workload| *workload == WorkloadArg::Ageing)
+    }
+
+    /// The workloads whose history is recorded.
+    fn recorded_workloads(&self) -> Vec<Workload> {
+        let Some(chosen) = &self.workload else {
+            return Workload::ALL.to_vec();
+        };
+        let recorded = chosen.iter().filter_map(|workload| match workload {
+            WorkloadArg::Recorded(workload) => Some(*workload),
+            WorkloadArg::Ageing => None,
+        });
+        recorded.collect()
+    }
+
+    fn replicas(&self) -> usize {
+        usize::try_from(REPLICAS.min(self.nodes)).unwrap_or(1)
+    }
+}
+
+/// One name in `--workload`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum WorkloadArg {
+    Recorded(Workload),
+    Ageing,
+}
+
+fn workload(name: &str) -> Result<WorkloadArg, String> {
+    if name == "ageing" {
+        return Ok(WorkloadArg::Ageing);
+    }
+    let recorded = name.parse().map(WorkloadArg::Recorded);
+    recorded.map_err(|why| format!("{why}; or ageing"))
 }
 
 /// The faults asked for.
@@ -109,6 +156,7 @@ fn kinds(list: &str) -> Result<Kinds, String> {
 
 /// Runs it; the verdict is the exit status.
 pub(crate) fn run(args: LiveArgs, output: &mut Output) -> Result<ExitCode, Failure> {
+    ageing::check_flags(&args)?;
     // From here on this process may be the second one, inside namespaces that end with it.
     match lab::enter().map_err(|why| in_lab(&why))? {
         lab::Entered::Outside(status) => Ok(ExitCode::from(status)),
@@ -141,6 +189,9 @@ async fn live(args: LiveArgs, ground: Ground, output: &mut Output) -> Result<Exi
         // Short enough to be typed.
         None => randomness::number()? % 1_000_000,
     };
+    if args.is_ageing() {
+        return ageing::run(&args, &ground, seed, output).await;
+    }
     let layout = Layout::open(args.dir.as_deref())?;
     let members = members(&args);
     let kinds = possible(&args, &ground)?;
@@ -151,21 +202,7 @@ async fn live(args: LiveArgs, ground: Ground, output: &mut Output) -> Result<Exi
     }
     let disks = disks(&args, &kinds, &layout, seed)?;
     let cluster = cluster(&args, &lab)?;
-    store::make(&layout)?;
-    note(&format!(
-        "seed {seed}: {} nodes, {} masters\n",
-        args.nodes, args.masters
-    ));
-    tokio::select! {
-        served = bring_up(&layout, &cluster, &lab) => served?,
-        () = ground.asked_to_stop() => return Err(stopped()),
-    }
-
-    for absent in &args.without {
-        let gone = absent.take_away(&lab, &layout.store_dir()).await;
-        gone.map_err(|why| cannot_write(&layout.store_dir(), &why))?;
-        note(&format!("gone for the whole run: {absent}\n"));
-    }
+    start(&args, seed, &layout, &cluster, &lab, None).await?;
     let tools = Tools {
         lab: &lab,
         cluster: cluster.cluster_id,
@@ -180,13 +217,10 @@ async fn live(args: LiveArgs, ground: Ground, output: &mut Output) -> Result<Exi
         length: length(&args),
         seed,
         kinds,
-        workloads: args
-            .workload
-            .clone()
-            .unwrap_or_else(|| Workload::ALL.to_vec()),
+        workloads: args.recorded_workloads(),
         clients: args.clients,
-        replicas: usize::try_from(REPLICAS.min(args.nodes)).unwrap_or(1),
-        history: args.history.clone(),
+        replicas: args.replicas(),
+        history: args.history.clone().unwrap_or_else(|| HISTORY.into()),
     };
     let summary = run::run(&tools, &plan, ground.asked_to_stop(), &tell).await;
     let summary = summary.map_err(|why| {
@@ -286,9 +320,40 @@ fn cluster(args: &LiveArgs, lab: &Lab) -> Result<ClusterFile, Failure> {
     })
 }
 
+/// Starts the cluster, whose nodes share `memory_budget`, and applies `--without`.
+async fn start(
+    args: &LiveArgs,
+    seed: u64,
+    layout: &Layout,
+    cluster: &ClusterFile,
+    lab: &Lab,
+    memory_budget: Option<u64>,
+) -> Result<(), Failure> {
+    store::make(layout)?;
+    note(&format!(
+        "seed {seed}: {} nodes, {} masters\n",
+        args.nodes, args.masters
+    ));
+    tokio::select! {
+        served = bring_up(layout, cluster, lab, memory_budget) => served?,
+        () = lab.ground().asked_to_stop() => return Err(stopped()),
+    }
+    for absent in &args.without {
+        let gone = absent.take_away(lab, &layout.store_dir()).await;
+        gone.map_err(|why| cannot_write(&layout.store_dir(), &why))?;
+        note(&format!("gone for the whole run: {absent}\n"));
+    }
+    Ok(())
+}
+
 /// Starts every process, and returns when every chain serves.
-async fn bring_up(layout: &Layout, cluster: &ClusterFile, lab: &Lab) -> Result<(), Failure> {
-    for (member, launch) in launches(layout, cluster)? {
+async fn bring_up(
+    layout: &Layout,
+    cluster: &ClusterFile,
+    lab: &Lab,
+    memory_budget: Option<u64>,
+) -> Result<(), Failure> {
+    for (member, launch) in launches(layout, cluster, memory_budget)? {
         let started = lab.start(member, launch).await;
         started.map_err(|why| in_lab(&why))?;
     }
@@ -312,7 +377,7 @@ async fn bring_up(layout: &Layout, cluster: &ClusterFile, lab: &Lab) -> Result<(
         to_bootstrap: None,
         ..cluster.clone()
     };
-    for (member, launch) in launches(layout, &made)? {
+    for (member, launch) in launches(layout, &made, memory_budget)? {
         lab.name_again(member, launch);
     }
     Ok(())
@@ -322,12 +387,13 @@ async fn bring_up(layout: &Layout, cluster: &ClusterFile, lab: &Lab) -> Result<(
 pub(super) fn launches(
     layout: &Layout,
     cluster: &ClusterFile,
+    memory_budget: Option<u64>,
 ) -> Result<Vec<(Member, Launch)>, Failure> {
     let masters = cluster.masters.iter();
     let masters = masters.map(|master| (Member::Master(master.id), layout.master_log(master.id)));
     let nodes = cluster.nodes.iter();
     let nodes = nodes.map(|node| (Member::Node(node.id), layout.node_log(node.id)));
-    let processes = commands::processes(layout, cluster, None)?;
+    let processes = commands::processes(layout, cluster, memory_budget)?;
     let launches = masters
         .chain(nodes)
         .zip(processes)
@@ -342,7 +408,7 @@ pub(super) fn launches(
 fn possible(args: &LiveArgs, ground: &Ground) -> Result<Vec<Kind>, Failure> {
     let mut possible = Vec::new();
     let mut last = None;
-    for kind in &args.faults.0 {
+    for kind in args.faults.as_ref().map_or(Kind::ALL, |kinds| &kinds.0) {
         let ruled_out = args.without.iter().find_map(|it| it.rules_out(*kind));
         match ruled_out.map(String::from).or_else(|| kind.missing(ground)) {
             None => possible.push(*kind),

@@ -23,6 +23,8 @@ pub(crate) const PURE: &[&str] = &[
     "client/src/options",
     "client/src/plan",
     "jepsen/src/check",
+    "jepsen/src/live/ageing/model",
+    "jepsen/src/live/ageing/verdict",
     "jepsen/src/model",
     "jepsen/src/sim",
 ];

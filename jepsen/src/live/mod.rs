@@ -7,12 +7,14 @@
 //! | `nemesis` | which faults there are, when each comes, and how it is done |
 //! | `absent` | parts of the control plane that are gone for a whole run |
 //! | `load` | what clients do, and the history of it |
+//! | `ageing` | a run of its own kind: deletes, expiry and full disks, with bounds on resources |
 //! | `run` | one run from its first request to the last check |
 //! | `probe`, `timeline`, `latencies` | who serves when; what was answered, and how fast, in bounded memory |
 //! | `proof` | the verdict on what clients saw |
 //! | `summary`, `report` | the result as text, JSON, and a page with pictures |
 
 pub mod absent;
+pub mod ageing;
 pub mod disks;
 pub mod lab;
 pub mod latencies;

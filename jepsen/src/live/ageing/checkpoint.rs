@@ -1,0 +1,143 @@
+//! The checks of an idle cluster: disk use settles, and every replica has the right contents.
+
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use catena_proto::limits::UNARY_BYTES_MAX;
+use catena_proto::wire::{self, kv_client::KvClient};
+use tonic::Status;
+use tonic::transport::Endpoint;
+
+use super::model::{Rows, first_difference};
+use super::store::{ATTEMPT_TIMEOUT, RETRY_PAUSE, Store, retry, retry_for, row};
+use super::verdict::{Checkpoint, LOG_BYTES_MAX, SETTLE_TIME_MAX, millis, state_bytes_max};
+use super::{Abort, Cluster, usage};
+use crate::live::lab::Member;
+use crate::live::probe;
+
+/// The time that chains have to become complete. A node that was excluded repeatedly rejoins after
+/// a backoff of up to 160 s.
+const COMPLETE_WITHIN: Duration = Duration::from_secs(300);
+
+/// A key range and the nodes that serve it.
+pub(super) struct Chain {
+    pub(super) start: Bytes,
+    end: Option<Bytes>,
+    pub(super) members: Vec<Member>,
+}
+
+/// Waits until each chain has at least `replicas` members and all of them serve.
+pub(super) async fn complete_chains(
+    cluster: &Cluster<'_>,
+    replicas: usize,
+) -> Result<Vec<Chain>, Abort> {
+    let look = async || chains_now(cluster, replicas).await;
+    retry_for(COMPLETE_WITHIN, "waiting for complete chains", look).await
+}
+
+async fn chains_now(cluster: &Cluster<'_>, replicas: usize) -> Result<Vec<Chain>, String> {
+    let members = cluster.members();
+    let look = probe::look(&members).await;
+    if let Some(obstacle) = look.obstacle(&members, replicas) {
+        return Err(obstacle);
+    }
+    let configs = look.nodes.values().filter_map(|node| node.config.as_ref());
+    let newest = configs.max_by_key(|c| c.position.map(|p| (p.generation, p.version)));
+    let chain = |chain: &wire::ChainConfig| Chain {
+        start: chain.start_key.clone(),
+        end: chain.end_key.clone(),
+        members: Vec::from_iter(chain.members.iter().map(|m| Member::Node(m.node_id))),
+    };
+    let newest = newest.filter(|config| !config.chains.is_empty());
+    let newest = newest.ok_or("no node knows a chain")?;
+    Ok(newest.chains.iter().map(chain).collect())
+}
+
+/// Checks the cluster right after its last write, and records the result.
+pub(super) async fn take(
+    cluster: &Cluster<'_>,
+    store: &Store<'_>,
+    replicas: usize,
+    after: &str,
+) -> Result<Checkpoint, Abort> {
+    let idle = Instant::now();
+    let live_bytes = store.model.borrow().live_bytes();
+    let usage = loop {
+        // Read first, so that the last measurement is taken after the full time.
+        let is_late = idle.elapsed() > SETTLE_TIME_MAX;
+        let usage = usage::largest(cluster).await?;
+        let is_small = usage.state_bytes <= state_bytes_max(live_bytes);
+        if is_late || (is_small && usage.log_bytes <= LOG_BYTES_MAX) {
+            break usage;
+        }
+        tokio::time::sleep(RETRY_PAUSE).await;
+    };
+    let mut checkpoint = Checkpoint {
+        after: after.to_owned(),
+        live_bytes,
+        state_bytes: usage.state_bytes,
+        log_bytes: usage.log_bytes,
+        settled_ms: millis(idle.elapsed()),
+        ..Checkpoint::default()
+    };
+
+    complete_chains(cluster, replicas).await?;
+    // Members can change meanwhile, so each attempt looks them up again.
+    let read_all = async || {
+        let mut contents = Vec::new();
+        for chain in chains_now(cluster, replicas).await? {
+            let scans = chain
+                .members
+                .iter()
+                .map(|node| scan(cluster, *node, &chain));
+            let rows = futures::future::try_join_all(scans).await;
+            contents.push((rows.map_err(|status| status.to_string())?, chain));
+        }
+        Ok::<_, String>(contents)
+    };
+    for (replicas, chain) in retry("reading every replica", read_all).await? {
+        for (node, rows) in chain.members.iter().zip(&replicas) {
+            let place = format!("{node} after {after}");
+            store.check(&place, &chain.start, chain.end.as_deref(), rows);
+            let difference = Vec::from_iter(first_difference(rows, &replicas[0]));
+            let place = format!("{node} and the head after {after}");
+            let mut observations = store.observations.borrow_mut();
+            observations.on_mismatches(&place, &difference);
+            checkpoint.replicas_compared += 1;
+            checkpoint.rows_compared += rows.len() as u64;
+        }
+    }
+    Ok(checkpoint)
+}
+
+/// Reads one node's own replica of a chain.
+async fn scan(cluster: &Cluster<'_>, node: Member, chain: &Chain) -> Result<Rows, Status> {
+    let late = |_| Status::deadline_exceeded(format!("{node} does not respond"));
+    let url = format!("http://{}", cluster.lab.address(node).grpc);
+    let request = wire::ScanRequest {
+        // A request that has been forwarded once is not forwarded to another member.
+        header: Some(wire::RequestHeader {
+            hops: 1,
+            ..wire::RequestHeader::default()
+        }),
+        start_key: chain.start.clone(),
+        end_key: chain.end.clone(),
+        ..wire::ScanRequest::default()
+    };
+    let open = async {
+        let endpoint = Endpoint::from_shared(url).map_err(|why| Status::from_error(why.into()))?;
+        let client = KvClient::new(endpoint.connect_lazy());
+        let mut client = client.max_decoding_message_size(UNARY_BYTES_MAX);
+        client.scan(request).await
+    };
+    let opened = tokio::time::timeout(ATTEMPT_TIMEOUT, open).await;
+    let (mut pages, mut rows) = (opened.map_err(late)??.into_inner(), Rows::new());
+    loop {
+        let page = tokio::time::timeout(ATTEMPT_TIMEOUT, pages.message()).await;
+        let Some(page) = page.map_err(late)?? else {
+            return Ok(rows);
+        };
+        let page = page.rows.iter();
+        rows.extend(page.map(|r| row(&r.key, &r.value, r.ttl_ms.is_some(), r.version)));
+    }
+}

@@ -1,0 +1,154 @@
+//! The phases in which disks fill.
+//!
+//! Writers go on until they are refused, and keep trying for a while. They then delete their keys
+//! while the disk is still full, and writes must resume without an operator. Only the first shard
+//! is written, so that each of its members gets all the data.
+
+use std::cell::Cell;
+use std::fs::File;
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use futures::future::try_join_all;
+
+use super::load::{SHARDS, Writer};
+use super::model::Ttl;
+use super::store::{RETRY_PAUSE, Store, Via};
+use super::verdict::{Measurement, millis};
+use super::{Abort, Cluster, Phase, Plan, checkpoint};
+use crate::live::lab::Member;
+use crate::sim::dice::Dice;
+
+/// The name of the file that another program leaves in a data directory.
+const FOREIGN_FILE: &str = "foreign-file";
+/// Disks stay full for a sixtieth of the run, within these bounds. The upper one leaves time for
+/// several flushes and for a spare to take over.
+const HOLD_MIN: Duration = Duration::from_secs(1);
+const HOLD_MAX: Duration = Duration::from_secs(20);
+/// A disk that is not full after this long leaves the run undecided.
+const FILL_TIME_MAX: Duration = Duration::from_secs(300);
+
+/// Runs one phase for which [`Phase::fills_a_disk`] holds.
+pub(super) async fn run(
+    cluster: &Cluster<'_>,
+    store: &Store<'_>,
+    plan: &Plan,
+    dice: &mut Dice,
+    phase: Phase,
+) -> Result<Measurement, Abort> {
+    let is_foreign = matches!(phase, Phase::ForeignFillsOne | Phase::ForeignFillsAll);
+    let is_one = matches!(phase, Phase::ForeignFillsOne | Phase::DataFillsOne);
+    let victims = if is_one {
+        let chains = checkpoint::complete_chains(cluster, plan.replicas).await?;
+        let first = chains.iter().find(|chain| chain.start.is_empty());
+        Vec::from_iter(first.and_then(|chain| dice.pick(&chain.members)))
+    } else {
+        cluster.nodes()
+    };
+    resize_disks(cluster, &victims, plan.disk_bytes)?;
+
+    let mut writers = Writer::all(store, plan, dice, &SHARDS[..1], "full");
+    let mut foreign_files = Vec::new();
+    if is_foreign {
+        // Something to delete while the disk is full.
+        let bytes = plan.disk_bytes / 16 / plan.writers;
+        try_join_all(writers.iter_mut().map(|writer| writer.fill(bytes))).await?;
+        let directories = victims.iter().filter_map(|v| cluster.directories.get(v));
+        foreign_files.extend(directories.map(|directory| directory.join(FOREIGN_FILE)));
+    }
+    for_each_file(&foreign_files, take_free_space).await?;
+
+    let filling = Filling {
+        bytes_left: Cell::new(plan.disk_bytes),
+        began: Instant::now(),
+        first_refusal: Cell::new(None),
+        hold: (plan.length / 60).clamp(HOLD_MIN, HOLD_MAX),
+    };
+    try_join_all(writers.iter_mut().map(|w| filling.write(store, w))).await?;
+    // A spare may replace a single victim before any write is refused.
+    let outgrown = is_one && filling.bytes_left.get() == 0;
+    let filled = filling.first_refusal.get().is_some() || outgrown;
+
+    let deletes = writers.iter();
+    try_join_all(deletes.map(|writer| store.delete_prefix(&writer.prefix, |_| false))).await?;
+    for_each_file(&foreign_files, |path| std::fs::remove_file(path)).await?;
+
+    let freed = Instant::now();
+    for shard in SHARDS {
+        let put = store.put(format!("{shard}/resumed"), 256 << 10, Ttl::None);
+        store.write(Via::Load, &[put]).await?;
+    }
+    let resumed_ms = millis(freed.elapsed());
+    Ok(Measurement::FullDisk { filled, resumed_ms })
+}
+
+/// The progress of all writers towards a full disk.
+struct Filling {
+    /// Values that may still be written: at first, as much as a victim's disk holds.
+    bytes_left: Cell<u64>,
+    began: Instant,
+    first_refusal: Cell<Option<Instant>>,
+    /// The time for which writers keep trying after the first refusal.
+    hold: Duration,
+}
+
+impl Filling {
+    fn is_over(&self) -> bool {
+        let timed_out = match self.first_refusal.get() {
+            Some(refused) => refused.elapsed() > self.hold,
+            None => self.began.elapsed() > FILL_TIME_MAX,
+        };
+        timed_out || self.bytes_left.get() == 0
+    }
+
+    async fn write(&self, store: &Store<'_>, writer: &mut Writer<'_>) -> Result<(), Abort> {
+        while !self.is_over() {
+            let (changes, bytes) = writer.bulk();
+            if store.write_unless_full(&changes).await? {
+                self.bytes_left.update(|left| left.saturating_sub(bytes));
+            } else {
+                let first = self.first_refusal.get().unwrap_or_else(Instant::now);
+                self.first_refusal.set(Some(first));
+                tokio::time::sleep(RETRY_PAUSE).await;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Gives the victims disks of `bytes`, and the other nodes disks that the phase does not fill.
+fn resize_disks(cluster: &Cluster<'_>, victims: &[Member], bytes: u64) -> Result<(), Abort> {
+    for (node, disk) in &cluster.disks {
+        let factor = if victims.contains(node) { 1 } else { 3 };
+        let resized = disk.resize(factor * bytes);
+        resized.map_err(|why| Abort::Harness(format!("resizing the disk of {node}: {why}")))?;
+    }
+    Ok(())
+}
+
+/// Runs `action` for each path, on a blocking thread.
+async fn for_each_file(
+    paths: &[PathBuf],
+    action: fn(&Path) -> io::Result<()>,
+) -> Result<(), Abort> {
+    for path in paths {
+        let owned = path.clone();
+        let done = tokio::task::spawn_blocking(move || action(&owned)).await;
+        let done = done.map_err(io::Error::other).flatten();
+        done.map_err(|why| Abort::Harness(format!("{}: {why}", path.display())))?;
+    }
+    Ok(())
+}
+
+/// Grows a new file until its file system has no byte left.
+fn take_free_space(path: &Path) -> io::Result<()> {
+    let mut file = File::create(path)?;
+    let zeros = vec![0; 1 << 20];
+    loop {
+        match file.write_all(&zeros) {
+            Err(why) if why.kind() == io::ErrorKind::StorageFull => return Ok(()),
+            written => written?,
+        }
+    }
+}

@@ -1,0 +1,122 @@
+//! The ageing workload: a long life of writes, deletes, expiry and full disks on real processes.
+//!
+//! A run repeats its [`Phase`]s until its time is up. Each phase ends with a checkpoint: the cluster
+//! goes idle, its disk use must settle, and every replica is compared with a model. Two restarts of
+//! all nodes, each with a checkpoint, end the run.
+//!
+//! | file | job |
+//! |---|---|
+//! | `model` | the contents that replicas may have (pure) |
+//! | `verdict` | the bounds, and the checks of a run's observations against them (pure) |
+//! | `store` | a client that retries, and records each outcome in the model |
+//! | `load`, `full_disk` | the phases |
+//! | `probes` | small requests beside the load, for latency |
+//! | `usage` | disk and memory use of the nodes |
+//! | `checkpoint` | the checks of an idle cluster |
+//! | `run`, `summary` | the order of a run; its result as text and JSON |
+
+#![allow(
+    clippy::disallowed_methods,
+    reason = "runtime: drives processes, reads the clock and measures directories"
+)]
+
+mod checkpoint;
+mod full_disk;
+mod load;
+mod model;
+mod probes;
+mod run;
+mod store;
+mod summary;
+mod usage;
+mod verdict;
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::time::Duration;
+
+pub use self::run::run;
+pub use self::summary::Summary;
+pub use self::verdict::{LOG_RETAINED_BYTES, Outcome};
+use super::disks::SmallDisk;
+use super::lab::{Lab, Member};
+
+catena_proto::named! {
+    /// One kind of load.
+    pub enum Phase {
+        /// Queues that are filled at one end and drained at the other.
+        Queue = "queue",
+        /// Overwrites, deletes and TTLs on a fixed set of keys, then a burst of expiring keys.
+        Churn = "churn",
+        /// A quarter of the disk is written, and all but every 16th key is deleted.
+        FillDelete = "fill-delete",
+        /// Another program's file fills the disk of one node.
+        ForeignFillsOne = "foreign-fills-one",
+        /// The cluster's data fills every disk.
+        DataFillsAll = "data-fills-all",
+        /// Another program's file fills every disk.
+        ForeignFillsAll = "foreign-fills-all",
+        /// The cluster's data fills the disk of one node, which is smaller than the others.
+        DataFillsOne = "data-fills-one",
+    }
+}
+
+impl Phase {
+    /// Whether the phase fills a disk, and so needs [`Cluster::disks`].
+    #[must_use]
+    pub const fn fills_a_disk(self) -> bool {
+        !matches!(self, Self::Queue | Self::Churn | Self::FillDelete)
+    }
+}
+
+/// The parameters of a run.
+#[derive(Clone, Debug)]
+pub struct Plan {
+    /// No phase starts after this time, once each has run.
+    pub length: Duration,
+    /// Seed of keys, sizes and victims.
+    pub seed: u64,
+    /// The phases, in order; at least one.
+    pub phases: Vec<Phase>,
+    /// Concurrent writers, each with its own keys.
+    pub writers: u64,
+    /// Members of a complete chain.
+    pub replicas: usize,
+    /// Size of each node's disk. The amount of work in a phase is proportional to it.
+    pub disk_bytes: u64,
+    /// The memory budget that the nodes were started with.
+    pub memory_budget_bytes: u64,
+}
+
+/// A serving cluster whose shards are split between `a/` and `z/`, and whose `log_retained_bytes`
+/// is [`LOG_RETAINED_BYTES`].
+#[derive(Debug)]
+pub struct Cluster<'a> {
+    /// Its processes.
+    pub lab: &'a Lab,
+    /// The data directory of each node.
+    pub directories: BTreeMap<Member, PathBuf>,
+    /// The file system under each data directory; empty if this machine cannot mount any.
+    pub disks: BTreeMap<Member, SmallDisk>,
+}
+
+impl Cluster<'_> {
+    /// Every process with its gRPC address.
+    fn members(&self) -> Vec<(Member, String)> {
+        let addressed = |member| (member, self.lab.address(member).grpc.to_string());
+        self.lab.members().map(addressed).collect()
+    }
+
+    fn nodes(&self) -> Vec<Member> {
+        self.directories.keys().copied().collect()
+    }
+}
+
+/// Why a run cannot go on.
+#[derive(Debug)]
+enum Abort {
+    /// The cluster made no progress; the run fails.
+    Stalled(String),
+    /// The harness failed or was stopped; the run is undecided.
+    Harness(String),
+}

@@ -1,0 +1,195 @@
+//! The order of a run: phases and checkpoints in cycles, then restarts.
+
+use std::cell::{Cell, RefCell};
+use std::time::{Duration, Instant};
+
+use super::probes::{self, Histograms};
+use super::store::Store;
+use super::summary::{Summary, mib};
+use super::verdict::{Measurement, Observations, PhaseRecord, millis};
+use super::{Abort, Cluster, Phase, Plan, checkpoint, full_disk, load, usage};
+use crate::live::lab::Member;
+use crate::sim::dice::Dice;
+
+/// The interval at which disk and memory use are sampled and exits are noticed.
+const SAMPLE_EVERY: Duration = Duration::from_millis(250);
+/// The time that a node has to shut down cleanly before it is killed.
+const SHUTDOWN_TIME_MAX: Duration = Duration::from_secs(30);
+
+/// Runs the plan. `asked_to_stop` ends it early, and `progress` gets a line for each step.
+pub async fn run(
+    cluster: &Cluster<'_>,
+    plan: &Plan,
+    asked_to_stop: impl Future<Output = ()>,
+    progress: &dyn Fn(&str),
+) -> Summary {
+    let began = Instant::now();
+    let observations = RefCell::new(Observations {
+        memory_budget_bytes: plan.memory_budget_bytes,
+        ..Observations::default()
+    });
+    let work = async {
+        let store = Store::connect(cluster, &observations).await?;
+        let mut run = Run {
+            cluster,
+            plan,
+            store: &store,
+            progress,
+            began,
+            dice: Dice::new(plan.seed),
+            histograms: Histograms::default(),
+        };
+        run.cycles().await?;
+        run.restarts().await
+    };
+    let ended = tokio::select! {
+        ended = Box::pin(work) => ended,
+        ended = sample_until_exit(cluster, &observations) => ended,
+        () = asked_to_stop => Err(Abort::Harness("the run was stopped".into())),
+    };
+    let mut observations = observations.into_inner();
+    match ended {
+        Ok(()) => {}
+        Err(Abort::Stalled(why)) => observations.stall = Some(why),
+        Err(Abort::Harness(why)) => observations.interruption = Some(why),
+    }
+    for death in cluster.lab.deaths() {
+        let mut lines = death.last_words.lines();
+        let last_line = lines.rfind(|line| !line.starts_with("help:"));
+        let last_line = last_line.unwrap_or_default();
+        let exit = format!("{} ended with {}: {last_line}", death.member, death.status);
+        observations.exits.push(exit);
+    }
+    Summary::new(plan, began.elapsed(), observations)
+}
+
+/// Records peak usage, and returns when a process has ended by itself.
+async fn sample_until_exit(
+    cluster: &Cluster<'_>,
+    observations: &RefCell<Observations>,
+) -> Result<(), Abort> {
+    while cluster.lab.deaths().is_empty() {
+        let usage = usage::largest(cluster).await?;
+        let peak = observations.borrow().peak.max(usage);
+        observations.borrow_mut().peak = peak;
+        tokio::time::sleep(SAMPLE_EVERY).await;
+    }
+    Ok(())
+}
+
+struct Run<'a> {
+    cluster: &'a Cluster<'a>,
+    plan: &'a Plan,
+    store: &'a Store<'a>,
+    progress: &'a dyn Fn(&str),
+    began: Instant,
+    dice: Dice,
+    /// Of all phases so far.
+    histograms: Histograms,
+}
+
+impl Run<'_> {
+    fn report(&self, text: &str) {
+        (self.progress)(&format!("{:>5} s  {text}", self.began.elapsed().as_secs()));
+    }
+
+    async fn cycles(&mut self) -> Result<(), Abort> {
+        probes::prepare(self.store).await?;
+        let phases = &self.plan.phases;
+        let steps = (1..).flat_map(|cycle| phases.iter().map(move |phase| (cycle, *phase)));
+        for (cycle, phase) in steps {
+            if cycle > 1 && self.began.elapsed() >= self.plan.length {
+                break;
+            }
+            let name = format!("{phase} {cycle}");
+            self.report(&name);
+            let record = self.phase(phase, cycle, name.clone()).await?;
+            self.store.observations.borrow_mut().phases.push(record);
+            self.checkpoint(self.plan.replicas, &name).await?;
+        }
+        Ok(())
+    }
+
+    /// Runs one phase with probes beside it.
+    async fn phase(
+        &mut self,
+        phase: Phase,
+        cycle: u64,
+        name: String,
+    ) -> Result<PhaseRecord, Abort> {
+        let (store, plan, dice) = (self.store, self.plan, &mut self.dice);
+        let (began, done) = (Instant::now(), Cell::new(false));
+        let load = async {
+            let measurement: Result<Measurement, Abort> = match phase {
+                Phase::Queue => load::queue(store, plan, dice, cycle).await,
+                Phase::Churn => load::churn(store, plan, dice).await,
+                Phase::FillDelete => load::fill_delete(store, plan, dice).await,
+                _ => full_disk::run(self.cluster, store, plan, dice, phase).await,
+            };
+            done.set(true);
+            measurement
+        };
+        let probes = probes::run(store, !phase.fills_a_disk(), &done);
+        let (mut measurement, histograms) = tokio::try_join!(Box::pin(load), Box::pin(probes))?;
+        if phase == Phase::Queue {
+            measurement = load::measure_drained_queues(store).await?;
+        }
+        self.histograms.merge(&histograms);
+        store.observations.borrow_mut().latency = self.histograms.percentiles();
+        Ok(PhaseRecord {
+            name,
+            elapsed_ms: millis(began.elapsed()),
+            latency: histograms.percentiles(),
+            measurement,
+        })
+    }
+
+    async fn checkpoint(&self, replicas: usize, after: &str) -> Result<(), Abort> {
+        let point = checkpoint::take(self.cluster, self.store, replicas, after).await?;
+        let mut observations = self.store.observations.borrow_mut();
+        observations.checkpoints.push(point.clone());
+        let checks = observations.checks().into_iter();
+        let failed = checks.filter(|check| !check.passed);
+        let failed: String = failed.map(|c| format!("; FAILED {}", c.check)).collect();
+        self.report(&format!(
+            "  live {}, state {}, log {} after {:.1} s idle; {} rows on {} replicas{failed}",
+            mib(point.live_bytes),
+            mib(point.state_bytes),
+            mib(point.log_bytes),
+            point.settled_ms as f64 / 1e3,
+            point.rows_compared,
+            point.replicas_compared,
+        ));
+        Ok(())
+    }
+
+    /// Restarts all nodes after a kill and after a clean shutdown. The masters go first, so that no
+    /// member is replaced and each replica has only what its own disk kept.
+    async fn restarts(&self) -> Result<(), Abort> {
+        let (lab, nodes) = (self.cluster.lab, self.cluster.nodes());
+        let masters = lab.members().filter(|m| matches!(m, Member::Master(_)));
+        lab.retire(&masters.collect::<Vec<_>>()).await;
+
+        self.report("killing all nodes");
+        lab.kill_all(&nodes).await;
+        self.start_nodes("a kill of all nodes").await?;
+
+        self.report("shutting down all nodes");
+        let leaving = nodes
+            .iter()
+            .map(|n| lab.ask_to_leave(*n, SHUTDOWN_TIME_MAX));
+        futures::future::join_all(leaving).await;
+        self.start_nodes("a shutdown of all nodes").await
+    }
+
+    async fn start_nodes(&self, after: &str) -> Result<(), Abort> {
+        for node in self.cluster.nodes() {
+            let started = self.cluster.lab.start_again(node).await;
+            started.map_err(|why| Abort::Harness(why.to_string()))?;
+        }
+        // The masters may have been in the middle of a reorder, which leaves a chain one short.
+        let replicas = self.plan.replicas.saturating_sub(1);
+        checkpoint::complete_chains(self.cluster, replicas).await?;
+        self.checkpoint(replicas, after).await
+    }
+}
