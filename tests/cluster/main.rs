@@ -20,6 +20,7 @@ mod crashes;
 mod damage;
 mod data;
 mod dev;
+mod held_reads;
 mod hostile;
 mod masters;
 mod placement;

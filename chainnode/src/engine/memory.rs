@@ -48,6 +48,10 @@ impl Store for MemoryStore {
         Ok(self.state.read().space(space).newest(key).cloned())
     }
 
+    fn get_buffered(&self, space: Space, key: &[u8]) -> Option<Option<Bytes>> {
+        self.get(space, key).ok()
+    }
+
     fn snapshot(&self) -> MemorySnapshot<'_> {
         let state = self.state.read();
         let no = state.no;

@@ -9,6 +9,7 @@
 //! once, in `tables`, for all of them.
 
 mod aside;
+mod blocking;
 mod legacy_fjall;
 mod lsm;
 mod memory;
@@ -34,6 +35,8 @@ use catena_proto::message::StateRow;
 use catena_proto::op::{Outcome, Row};
 use catena_proto::repair::Print;
 
+#[cfg(feature = "testing")]
+pub use self::blocking::hold::hold_reads;
 pub use self::open::{EngineKind, EngineOptions};
 pub use self::rows::{digest, print_of};
 pub use crate::replica::PageLimit;
@@ -341,7 +344,10 @@ pub trait View: Send {
     fn sessions(&self, shard: ShardId) -> Result<Vec<StoredSession>, EngineError>;
 }
 
-/// A store of rows. All calls are synchronous and may wait for the disk. Writes exclude each other, reads go on beside them.
+/// A store of rows. Writes exclude each other, reads go on beside them.
+///
+/// Calls may wait for the disk, so async tasks must not make them. The exceptions are `name`,
+/// `get_cached`, `prefetch`, `wipes`, `is_untouched` and `disk_usage`.
 pub trait Engine: Send + Sync {
     /// The name used in settings and errors.
     fn name(&self) -> &'static str;
@@ -351,6 +357,12 @@ pub trait Engine: Send + Sync {
     /// # Errors
     /// [`EngineError`].
     fn get(&self, key: &[u8]) -> Result<Option<StoredRow>, EngineError>;
+
+    /// [`Engine::get`] from memory only, for async tasks. Returns `None` if the read needs the
+    /// disk or the row is corrupt, and `Some(None)` if the key is known to be absent.
+    fn get_cached(&self, _key: &[u8]) -> Option<Option<StoredRow>> {
+        None
+    }
 
     /// These keys are about to be read: what is in memory of them is fetched side by side. It never waits for the disk.
     fn prefetch(&self, keys: &[&[u8]]);

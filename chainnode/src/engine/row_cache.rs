@@ -21,7 +21,7 @@ use foldhash::quality::RandomState;
 use parking_lot::RwLock;
 
 use super::prefetch::prefetch;
-use super::{EngineError, RowChange, StoredRow};
+use super::{RowChange, StoredRow};
 
 /// Larger values stay with the store: for them a copy costs more than the search.
 const VALUE_BYTES_MAX: usize = 4 << 10;
@@ -67,11 +67,11 @@ impl RowCache {
     ///
     /// # Errors
     /// Those of `read`.
-    pub(super) fn get(
+    pub(super) fn get<E>(
         &self,
         key: &[u8],
-        read: impl FnOnce() -> Result<Option<StoredRow>, EngineError>,
-    ) -> Result<Option<StoredRow>, EngineError> {
+        read: impl FnOnce() -> Result<Option<StoredRow>, E>,
+    ) -> Result<Option<StoredRow>, E> {
         let hash = self.hash(key);
         let changes = {
             let ring = self.ring.read();
@@ -317,7 +317,9 @@ mod tests {
     }
 
     fn read(cache: &RowCache, stored: Option<StoredRow>) -> Option<StoredRow> {
-        cache.get(b"key", || Ok(stored)).expect("a read that works")
+        cache
+            .get(b"key", || Ok::<_, ()>(stored))
+            .expect("a read that works")
     }
 
     fn write(cache: &RowCache, key: &[u8], row: Option<StoredRow>) {
@@ -353,7 +355,7 @@ mod tests {
                     });
                     write(&cache, &[key], stored.clone());
                 } else {
-                    let found = cache.get(&[key], || Ok(stored.clone()));
+                    let found = cache.get(&[key], || Ok::<_, ()>(stored.clone()));
                     prop_assert_eq!(&found.expect("a read that works"), stored);
                 }
             }
@@ -374,7 +376,7 @@ mod tests {
     fn read_while(cache: &RowCache, key: &[u8], old: Option<StoredRow>, happens: impl FnOnce()) {
         let found = cache.get(key, || {
             happens();
-            Ok(old.clone())
+            Ok::<_, ()>(old.clone())
         });
         assert_eq!(found.expect("a read that works"), old);
     }
@@ -426,11 +428,11 @@ mod tests {
         renew(held, 2);
         renew(40_000, 2);
         assert_eq!(cache.ring.read().end, end);
-        let found = cache.get(&key(held), || Ok(row(9)));
+        let found = cache.get(&key(held), || Ok::<_, ()>(row(9)));
         assert_eq!(found.expect("a read that works"), row(2));
         // One that is just being read does not stay as it was.
         read_while(&cache, &key(40_000), row(2), || renew(40_000, 3));
-        let found = cache.get(&key(40_000), || Ok(row(3)));
+        let found = cache.get(&key(40_000), || Ok::<_, ()>(row(3)));
         assert_eq!(found.expect("a read that works"), row(3));
     }
 
@@ -446,7 +448,7 @@ mod tests {
     fn it_keeps_its_bound_and_leaves_out_large_values() {
         let cache = RowCache::new(1 << 20);
         for at in 0..40_000_u32 {
-            let found = cache.get(&at.to_le_bytes(), || Ok(row(1)));
+            let found = cache.get(&at.to_le_bytes(), || Ok::<_, ()>(row(1)));
             assert_eq!(found.expect("a read that works"), row(1));
         }
         let held = (0..40_000_u32).filter(|at| holds(&cache, &at.to_le_bytes()));

@@ -130,6 +130,12 @@ pub(super) trait Store: Send + Sync {
     /// A row's newest bytes; the fast path of point reads.
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError>;
 
+    /// [`Store::get`] if memory has the result, else `None`. It never waits for the disk, or for a
+    /// lock that is held across disk I/O.
+    fn get_buffered(&self, _space: Space, _key: &[u8]) -> Option<Option<Bytes>> {
+        None
+    }
+
     /// An atomic view; it holds every commit that has returned.
     fn snapshot(&self) -> Self::Snapshot<'_>;
 

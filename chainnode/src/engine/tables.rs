@@ -11,6 +11,7 @@ use catena_proto::config::KeyRange;
 use catena_proto::ids::{LogTime, SessionId, ShardId};
 use parking_lot::Mutex;
 
+use super::blocking::{self, WriterLock};
 use super::meta::{self, MetaKey};
 use super::row_cache::RowCache;
 use super::rows;
@@ -30,7 +31,7 @@ pub(super) struct Tables<S> {
     /// For point reads; `None` where the store is as fast.
     cache: Option<RowCache>,
     /// Held by the one who writes: a merge and a close of a session read before they write.
-    writer: Mutex<()>,
+    writer: WriterLock,
     wipes: AtomicU64,
     /// A key that is being judged, until it is written. Locked after `writer`, never before it.
     looked_at: Mutex<Option<Bytes>>,
@@ -45,7 +46,7 @@ impl<S: Store> Tables<S> {
         let tables = Self {
             store,
             cache,
-            writer: Mutex::new(()),
+            writer: WriterLock::default(),
             wipes: AtomicU64::new(0),
             looked_at: Mutex::new(None),
         };
@@ -134,6 +135,7 @@ impl<S: Store> Tables<S> {
 
     /// A row as the store has it.
     fn stored(&self, key: &[u8]) -> Result<Option<StoredRow>, EngineError> {
+        blocking::may_read_disk();
         match self.store.get(Space::Rows, key)? {
             Some(raw) => rows::read_row(key, &raw).map(Some),
             None => Ok(None),
@@ -209,6 +211,18 @@ impl<S: Store> Engine for Tables<S> {
         }
     }
 
+    fn get_cached(&self, key: &[u8]) -> Option<Option<StoredRow>> {
+        let buffered = || {
+            let raw = self.store.get_buffered(Space::Rows, key).ok_or(())?;
+            let row = raw.map(|raw| rows::read_row(key, &raw));
+            row.transpose().map_err(drop)
+        };
+        match &self.cache {
+            Some(cache) => cache.get(key, buffered).ok(),
+            None => buffered().ok(),
+        }
+    }
+
     fn prefetch(&self, keys: &[&[u8]]) {
         if let Some(cache) = &self.cache {
             cache.prefetch(keys);
@@ -216,6 +230,7 @@ impl<S: Store> Engine for Tables<S> {
     }
 
     fn view(&self) -> Result<Box<dyn View + '_>, EngineError> {
+        blocking::may_block();
         Ok(Box::new(TablesView(self.store.snapshot())))
     }
 
@@ -358,6 +373,7 @@ impl<R: Reads + Send> View for TablesView<R> {
     }
 
     fn page(&self, range: &KeyRange, limit: PageLimit, reverse: bool) -> Result<Page, EngineError> {
+        blocking::may_read_disk();
         let mut page = Page::default();
         let mut bytes_left = limit.bytes;
         self.0

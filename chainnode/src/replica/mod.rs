@@ -498,6 +498,13 @@ impl Replica {
         self.overlay.range(range, self.commit, self.clock.newest())
     }
 
+    /// Whether the overlay still has every record after `applied`, so that it completes an engine
+    /// view that was taken at that position or later.
+    #[must_use]
+    pub fn overlay_covers(&self, applied: Seq) -> bool {
+        applied >= self.overlay.floor()
+    }
+
     /// The state's applied position, as this replica knows it.
     #[must_use]
     pub const fn applied(&self) -> Seq {

@@ -12,6 +12,7 @@ use tonic::{Request, Response, Status};
 use super::clock;
 use super::door::PagesDoor;
 use super::measure;
+use super::read_pool::Lane;
 use super::shared::{Shard, Shared};
 use super::strangers::check_cluster_id;
 
@@ -68,10 +69,11 @@ impl wire::admin_server::Admin for AdminService {
         let request = request.into_inner();
         check_cluster_id(&self.shared, &request.cluster_id).map_err(|r| r.to_status())?;
         let shared = Arc::clone(&self.shared);
-        let measured = tokio::task::spawn_blocking(move || measure::replicas(&shared, &request));
+        let measure = move || measure::replicas(&shared, &request);
+        let measured = self.shared.read_pool.run_background(Lane::Admin, measure);
         let replicas = measured
             .await
-            .map_err(|why| Status::internal(why.to_string()))?
+            .map_err(|why| Status::unavailable(why.to_string()))?
             .map_err(|why| Status::unavailable(why.to_string()))?;
         Ok(Response::new(wire::MeasureReplicasResponse { replicas }))
     }
@@ -281,6 +283,16 @@ pub(crate) async fn serve_http(
             }
         }),
     );
+    #[cfg(feature = "testing")]
+    let router = router
+        .route(
+            "/debug/testing/hold-reads",
+            axum::routing::post(|| async { crate::engine::hold_reads(true) }),
+        )
+        .route(
+            "/debug/testing/release-reads",
+            axum::routing::post(|| async { crate::engine::hold_reads(false) }),
+        );
     let served = axum::serve(listener, router).with_graceful_shutdown(stopped(stop));
     if let Err(why) = served.await {
         tracing::warn!(%why, "the HTTP pages are gone; serving goes on");

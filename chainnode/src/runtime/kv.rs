@@ -103,7 +103,7 @@ impl KvService {
                     .shared
                     .explain(shard, &ReplicaRefusal::NotReady { shard, why }));
             }
-            let prior = prior(&self.shared, shard, &command, attempt > 0)?;
+            let prior = prior(&self.shared, shard, &command, attempt > 0, deadline).await?;
             let mut expected = self.shared.expect_unary();
             let request = ReplicaRequest {
                 reply_to: expected.to,

@@ -22,6 +22,7 @@ use super::door::Visitor;
 use super::link_queue::weight;
 use super::link_tcp::{self, LinkError, Receiver};
 use super::log_thread::LogWork;
+use super::read_pool::Lane;
 use super::shared::{Shared, Work};
 use super::strangers::{check_cluster, check_cluster_id};
 
@@ -82,7 +83,8 @@ impl wire::chain_server::Chain for ChainService {
         check_cluster_id(&self.shared, &request.cluster_id).map_err(|r| r.to_status())?;
         let call = CompareCall::try_from(request).map_err(|e| invalid(&e.to_string()))?;
         let shared = Arc::clone(&self.shared);
-        let (compared, bytes) = answer(move || copies::compare(&shared, &call)).await?;
+        let (compared, bytes) =
+            answer(&self.shared, move || copies::compare(&shared, &call)).await?;
         // What is read for others counts as well.
         self.shared.pay_for_search(bytes).await;
         Ok(Response::new(compared.into()))
@@ -96,17 +98,18 @@ impl wire::chain_server::Chain for ChainService {
         check_cluster_id(&self.shared, &request.cluster_id).map_err(|r| r.to_status())?;
         let call = FetchRowCall::try_from(request).map_err(|e| invalid(&e.to_string()))?;
         let shared = Arc::clone(&self.shared);
-        let fetched = answer(move || copies::fetch(&shared, &call)).await?;
+        let fetched = answer(&self.shared, move || copies::fetch(&shared, &call)).await?;
         Ok(Response::new(fetched.into()))
     }
 }
 
 /// Reads a copy on a thread that may wait for the disk.
 async fn answer<T: Send + 'static>(
+    shared: &Shared,
     read: impl FnOnce() -> Result<T, CopyError> + Send + 'static,
 ) -> Result<T, Status> {
-    let read = tokio::task::spawn_blocking(read).await;
-    let read = read.map_err(|why| Status::internal(why.to_string()))?;
+    let read = shared.read_pool.run_background(Lane::Repair, read).await;
+    let read = read.map_err(|why| Status::unavailable(why.to_string()))?;
     read.map_err(|why| why.refusal().to_status())
 }
 

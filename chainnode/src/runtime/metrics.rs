@@ -46,6 +46,7 @@ pub(crate) struct Metrics {
     copies_waiting: Gauge,
     /// Bytes of the log on disk.
     pub(crate) log_bytes: Gauge,
+    engine_reads_pending: Gauge,
     disk_free_bytes: Gauge,
     disk_total_bytes: Gauge,
     disk_space_level: Gauge,
@@ -158,6 +159,10 @@ impl Default for Metrics {
             registry.register(name, help, gauge.clone());
             gauge
         };
+        let engine_reads_pending = of_node(
+            "engine_reads_pending",
+            "Jobs queued or running in the read pool",
+        );
         let disk_free_bytes = of_node("disk_free_bytes", "Free space on the node's disk");
         let disk_total_bytes = of_node("disk_total_bytes", "Size of the node's disk");
         let disk_space_level = of_node("disk_space_level", "0 ok, 1 low, 2 full");
@@ -192,6 +197,7 @@ impl Default for Metrics {
             unrepaired,
             copies_waiting,
             log_bytes,
+            engine_reads_pending,
             disk_free_bytes,
             disk_total_bytes,
             disk_space_level,
@@ -232,6 +238,8 @@ fn gauge(value: u64) -> i64 {
 /// The node's metrics in the Prometheus text format.
 pub(crate) fn render(shared: &Shared) -> String {
     let metrics = &shared.metrics;
+    let pending = shared.read_pool.pending() as u64;
+    metrics.engine_reads_pending.set(gauge(pending));
     let shards: Vec<_> = shared.shards.read().values().cloned().collect();
     for shard in shards {
         let label = ShardLabel {

@@ -8,7 +8,8 @@
 //! ```
 //!
 //! Reads never pass the driver: a connection takes a replica's read lock, looks
-//! at the overlay, reads the engine, and checks the lease again (`reads`).
+//! at the overlay, reads the engine, and checks the lease again (`reads`). Reads that miss the
+//! engine's memory run on the threads of `read_pool`.
 
 mod admin;
 mod apply_thread;
@@ -51,6 +52,8 @@ mod pipe;
 mod prior;
 mod probe;
 mod pulse;
+mod range_reads;
+mod read_pool;
 mod reads;
 mod repairs;
 mod report;

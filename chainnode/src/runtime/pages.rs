@@ -9,6 +9,7 @@ use catena_proto::message::{SessionState, SlotState, StatePage};
 use catena_proto::record::ORIGIN_NONE;
 
 use super::measure;
+use super::read_pool::Lane;
 use super::repairs::Size;
 use super::shared::Shared;
 use crate::engine::{EngineError, PageLimit, StoredSession};
@@ -27,7 +28,7 @@ pub(crate) async fn serve(shared: Arc<Shared>, shard: ShardId, range: KeyRange, 
     shared.wait_to_copy().await;
     let (reader, asked) = (Arc::clone(&shared), read.clone());
     let page = move || read_page(&reader, shard, &range, &asked);
-    match tokio::task::spawn_blocking(page).await {
+    match shared.read_pool.run_background(Lane::Repair, page).await {
         Ok(Ok(page)) => {
             let bytes = page.rows.iter().map(|r| r.key.len() + r.value.len());
             let amount = Amount {

@@ -1,23 +1,84 @@
-//! What a write brings along for the head's decision, read on the caller's task and not on the driver's.
+//! The rows that decide a write, read before the write reaches the driver.
+
+use std::sync::Arc;
 
 use catena_proto::batch::Change;
 use catena_proto::errors::Refusal;
 use catena_proto::ids::ShardId;
 use catena_proto::op::{Command, WriteOp};
+use catena_proto::time::Mono;
 
+use super::read_pool::Lane;
+use super::reads::Source;
 use super::shared::Shared;
-use crate::replica::{KeyState, Prior, Request};
+use crate::replica::{self, KeyState, Prior, Request};
 
-/// What the engine has of the keys that decide about a command.
+/// The reason why the rows of a write were not read.
+pub(crate) enum Unread {
+    /// A row is not in memory: [`prior_from_disk`] reads it.
+    Miss,
+    Refused(Refusal),
+}
+
+impl From<replica::Refusal> for Unread {
+    fn from(refusal: replica::Refusal) -> Self {
+        Self::Refused(refusal.into())
+    }
+}
+
+/// Reads the rows that decide a command from the engine's memory.
 ///
 /// A single key in the overlay needs no row: the head looks there first. If it has
 /// left the overlay by then, the head asks again, and `surely` reads the row in any case.
-pub(crate) fn prior(
+pub(crate) fn prior_from_memory(
     shared: &Shared,
     shard: ShardId,
     command: &Command,
     surely: bool,
+) -> Result<Option<Prior>, Unread> {
+    read(shared, shard, command, surely, Source::Memory)
+}
+
+/// Reads the rows that decide a command. Blocks.
+pub(crate) fn prior_from_disk(
+    shared: &Shared,
+    shard: ShardId,
+    command: &Command,
 ) -> Result<Option<Prior>, Refusal> {
+    match read(shared, shard, command, true, Source::Disk) {
+        Ok(prior) => Ok(prior),
+        Err(Unread::Refused(refusal)) => Err(refusal),
+        // The disk has every row. Without them the head would ask for the read again.
+        Err(Unread::Miss) => Ok(None),
+    }
+}
+
+/// Reads the rows that decide a command from memory, or else in the read pool.
+pub(crate) async fn prior(
+    shared: &Arc<Shared>,
+    shard: ShardId,
+    command: &Command,
+    surely: bool,
+    deadline: Mono,
+) -> Result<Option<Prior>, Refusal> {
+    match prior_from_memory(shared, shard, command, surely) {
+        Ok(prior) => Ok(prior),
+        Err(Unread::Refused(refusal)) => Err(refusal),
+        Err(Unread::Miss) => {
+            let command = command.clone();
+            let read = move |shared: &Shared| prior_from_disk(shared, shard, &command);
+            shared.in_pool(Lane::Point, deadline, read).await
+        }
+    }
+}
+
+fn read(
+    shared: &Shared,
+    shard: ShardId,
+    command: &Command,
+    surely: bool,
+    source: Source,
+) -> Result<Option<Prior>, Unread> {
     if !command.needs_prior() {
         return Ok(None);
     }
@@ -36,11 +97,10 @@ pub(crate) fn prior(
         (replica.applied(), replica.whole_max())
     };
     Prior::read(command, as_of, whole_max, |key| {
-        let row = shared
-            .engine
-            .get(key)
-            .map_err(|e| shared.engine_failed(&e))?;
-        Ok(row.map(|row| row.with_key(key.clone())))
+        let row = shared.stored(key, source).map_err(Unread::Refused)?;
+        Ok(row
+            .ok_or(Unread::Miss)?
+            .map(|row| row.with_key(key.clone())))
     })
 }
 

@@ -1,18 +1,32 @@
-//! Linearizable and stale reads, on the caller's own task (DESIGN §3.3).
+//! Linearizable and stale reads of one key.
+//!
+//! A read is tried from memory on the caller's task. If it needs the disk it is repeated from the
+//! start in the read pool, so both lease checks enclose the engine read (rule R2).
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use catena_proto::call::{Freshness, StaleBound};
-use catena_proto::config::{KeyRange, key_after};
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::Seq;
 use catena_proto::op::Row;
 use catena_proto::time::Mono;
 
+use super::read_pool::Lane;
 use super::shared::{Shard, Shared};
 use super::{clock, harm};
-use crate::engine::EngineError;
-use crate::replica::{KeyState, PageLimit, ReadPage, ReadRefusal, ReadView, Torn, merge};
+use crate::engine::{EngineError, StoredRow};
+use crate::replica::{KeyState, Pieces, ReadRefusal, ReadView, Replica, Torn};
+
+/// The storage that a read may use.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Source {
+    /// The engine's memory only: for async tasks.
+    Memory,
+    /// The disk too: for jobs of the read pool. Such a read never misses.
+    Disk,
+}
 
 /// What a first look at a key finds.
 pub(crate) enum Look {
@@ -20,14 +34,27 @@ pub(crate) enum Look {
     Found(Option<Row>),
     /// Something newer is pending: wait until this position is committed.
     Wait(Seq),
+    /// The row is not in memory.
+    Miss,
+}
+
+/// The overlay's state of a key, for a read that may already have waited for a pending record.
+///
+/// Records that arrived after the read are not waited for, or a key that is written all the time
+/// could never be read: every write acknowledged before the read began is at or below `waited_for`.
+pub(crate) fn state_after(replica: &Replica, key: &[u8], waited_for: Option<Seq>) -> KeyState {
+    match waited_for {
+        Some(seq) if replica.commit() >= seq => replica.committed_state(key),
+        _ => replica.key_state(key),
+    }
 }
 
 impl Shared {
     /// A client's linearizable read of one key.
     pub(crate) async fn get(
-        &self,
-        shard: &Shard,
-        key: &[u8],
+        self: &Arc<Self>,
+        shard: &Arc<Shard>,
+        key: &Bytes,
         deadline: Mono,
     ) -> Result<Option<Row>, Refusal> {
         self.metrics.reads.inc();
@@ -37,9 +64,9 @@ impl Shared {
 
     /// The same for anybody, with its time or its failure counted.
     pub(crate) async fn ask(
-        &self,
-        shard: &Shard,
-        key: &[u8],
+        self: &Arc<Self>,
+        shard: &Arc<Shard>,
+        key: &Bytes,
         deadline: Mono,
     ) -> Result<Option<Row>, Refusal> {
         let began = clock::now();
@@ -52,60 +79,52 @@ impl Shared {
         read
     }
 
-    /// Waits for what is pending if need be.
+    /// Waits for a pending record and for the disk if need be.
     async fn read(
-        &self,
-        shard: &Shard,
-        key: &[u8],
+        self: &Arc<Self>,
+        shard: &Arc<Shard>,
+        key: &Bytes,
         deadline: Mono,
     ) -> Result<Option<Row>, Refusal> {
-        let (view, state) = {
-            let replica = shard.replica.read();
-            (replica.read_view(), replica.key_state(key))
-        };
-        self.admitted(shard, &view)?;
-        match self.look(key, state, &view)? {
-            Look::Found(row) => {
-                self.verified(shard, &view)?;
-                Ok(row)
-            }
-            Look::Wait(seq) => self.get_after(shard, key, view, seq, deadline).await,
+        let mut waited_for = None;
+        let mut attempt = self.try_read(shard, key, waited_for, Source::Memory)?;
+        loop {
+            attempt = match attempt {
+                (Look::Found(row), _) => return Ok(row),
+                (Look::Wait(seq), view) => {
+                    let committed = self.committed(shard, view, seq, deadline).await?;
+                    waited_for = committed.then_some(seq);
+                    self.try_read(shard, key, waited_for, Source::Memory)?
+                }
+                (Look::Miss, _) => {
+                    let (shard, key) = (Arc::clone(shard), key.clone());
+                    let read = move |shared: &Self| {
+                        shared.try_read(&shard, &key, waited_for, Source::Disk)
+                    };
+                    self.in_pool(Lane::Point, deadline, read).await?
+                }
+            };
         }
     }
 
-    /// A read that met the pending record `seq` under `view`: it is answered once that one is committed.
-    ///
-    /// What came in after the read did is not waited for, or a key that is written
-    /// all the time could never be read: whatever was acknowledged before the
-    /// read began is at or below `seq`.
-    pub(crate) async fn get_after(
+    /// One attempt at a linearizable read, with the view that admitted it.
+    fn try_read(
         &self,
         shard: &Shard,
         key: &[u8],
-        mut view: ReadView,
-        mut seq: Seq,
-        deadline: Mono,
-    ) -> Result<Option<Row>, Refusal> {
-        loop {
-            let committed = self.committed(shard, view, seq, deadline).await?;
-            let state = {
-                let replica = shard.replica.read();
-                view = replica.read_view();
-                if committed && view.commit >= seq {
-                    replica.committed_state(key)
-                } else {
-                    replica.key_state(key)
-                }
-            };
-            self.admitted(shard, &view)?;
-            match self.look(key, state, &view)? {
-                Look::Found(row) => {
-                    self.verified(shard, &view)?;
-                    return Ok(row);
-                }
-                Look::Wait(newer) => seq = newer,
-            }
+        waited_for: Option<Seq>,
+        source: Source,
+    ) -> Result<(Look, ReadView), Refusal> {
+        let (view, state) = {
+            let replica = shard.replica.read();
+            (replica.read_view(), state_after(&replica, key, waited_for))
+        };
+        self.admitted(shard, &view)?;
+        let look = self.look(key, state, &view, source)?;
+        if matches!(look, Look::Found(_)) {
+            self.verified(shard, &view)?;
         }
+        Ok((look, view))
     }
 
     /// What the overlay or the engine says.
@@ -114,41 +133,65 @@ impl Shared {
         key: &[u8],
         state: KeyState,
         view: &ReadView,
+        source: Source,
     ) -> Result<Look, Refusal> {
-        Ok(match state {
-            KeyState::WaitFor(seq) => Look::Wait(seq),
-            KeyState::Committed(row) => Look::Found(row),
-            KeyState::InEngine => Look::Found(self.stored(key, view)?),
-            KeyState::Pieces(pieces) => {
-                let row = match pieces.needs_row() {
-                    true => self.stored(key, view)?,
-                    false => None,
-                };
-                Look::Found(pieces.on(row).map_err(|why| torn(&why))?)
-            }
-        })
+        let pieces = match state {
+            KeyState::WaitFor(seq) => return Ok(Look::Wait(seq)),
+            KeyState::Committed(row) => return Ok(Look::Found(row)),
+            KeyState::InEngine => None,
+            KeyState::Pieces(pieces) => Some(pieces),
+        };
+        let mut row = None;
+        if pieces.as_ref().is_none_or(Pieces::needs_row) {
+            let Some(stored) = self.stored(key, source)? else {
+                return Ok(Look::Miss);
+            };
+            row = stored.map(|row| row.told(view.log_time));
+        }
+        if let Some(pieces) = pieces {
+            row = pieces.on(row).map_err(|why| torn(&why))?;
+        }
+        Ok(Look::Found(row))
     }
 
-    /// The engine's row.
-    fn stored(&self, key: &[u8], view: &ReadView) -> Result<Option<Row>, Refusal> {
-        let row = self.engine.get(key).map_err(|e| self.engine_failed(&e))?;
-        Ok(row.map(|row| row.told(view.log_time)))
+    /// The engine's row, or `None` if `source` does not have the result.
+    pub(crate) fn stored(
+        &self,
+        key: &[u8],
+        source: Source,
+    ) -> Result<Option<Option<StoredRow>>, Refusal> {
+        match source {
+            Source::Memory => Ok(self.engine.get_cached(key)),
+            Source::Disk => self
+                .engine
+                .get(key)
+                .map(Some)
+                .map_err(|e| self.engine_failed(&e)),
+        }
     }
 
     /// A read without a lease: the newest committed effect that this replica has, once it has come as far as the reader.
     pub(crate) async fn get_stale_after(
-        &self,
-        shard: &Shard,
-        key: &[u8],
+        self: &Arc<Self>,
+        shard: &Arc<Shard>,
+        key: &Bytes,
         bound: StaleBound,
         deadline: Mono,
     ) -> Result<(Option<Row>, Freshness), Refusal> {
         self.come_as_far(shard, bound, deadline).await?;
-        self.get_stale(shard, key, bound)
+        let mut attempt = self.get_stale(shard, key, bound, Source::Memory)?;
+        loop {
+            if let Some(found) = attempt {
+                return Ok(found);
+            }
+            let (shard, key) = (Arc::clone(shard), key.clone());
+            let read = move |shared: &Self| shared.get_stale(&shard, &key, bound, Source::Disk);
+            attempt = self.in_pool(Lane::Point, deadline, read).await?;
+        }
     }
 
     /// Waits until everything is committed here that the reader has seen (its own writes, as a rule).
-    async fn come_as_far(
+    pub(super) async fn come_as_far(
         &self,
         shard: &Shard,
         bound: StaleBound,
@@ -162,32 +205,48 @@ impl Shared {
         Ok(())
     }
 
-    /// The same without a wait.
+    /// A stale read that waits for no commit; `None` if the row is not in `source`.
     pub(crate) fn get_stale(
         &self,
         shard: &Shard,
         key: &[u8],
         bound: StaleBound,
-    ) -> Result<(Option<Row>, Freshness), Refusal> {
+        source: Source,
+    ) -> Result<Option<(Option<Row>, Freshness)>, Refusal> {
         let (view, state) = {
             let replica = shard.replica.read();
             (replica.read_view(), replica.committed_state(key))
         };
         let mut freshness = self.admitted_stale(shard, &view, bound)?;
-        let row = match self.look(key, state, &view)? {
+        let row = match self.look(key, state, &view, source)? {
             Look::Found(row) => row,
             // Pending effects were left out.
             Look::Wait(_) => None,
+            Look::Miss => return Ok(None),
         };
+        if source == Source::Disk {
+            // The state may have been wiped while the read waited for the disk.
+            self.still_whole(shard, &view)?;
+        }
         self.metrics.reads.inc();
         // The engine may have gone on since the view was taken.
         let version = row.as_ref().map_or(Seq::ZERO, |row| row.version);
         freshness.applied = freshness.applied.max(version);
-        Ok((row, freshness))
+        Ok(Some((row, freshness)))
+    }
+
+    /// Checks that the replica has had its whole state ever since `view` was taken (rule S1).
+    pub(super) fn still_whole(&self, shard: &Shard, view: &ReadView) -> Result<(), Refusal> {
+        let after = shard.replica.read().read_view();
+        let checked = match after.epoch == view.epoch {
+            true => view.admit_stale().and(after.admit_stale()),
+            false => Err(ReadRefusal::Changed),
+        };
+        checked.map_err(|why| self.unreadable(shard, why))
     }
 
     /// What a read without a lease is told of its age, if that is within its bound.
-    fn admitted_stale(
+    pub(super) fn admitted_stale(
         &self,
         shard: &Shard,
         view: &ReadView,
@@ -245,7 +304,7 @@ impl Shared {
     }
 
     /// Waits until a position is committed: true; false if the epoch changed, or the log was cut, meanwhile.
-    async fn committed(
+    pub(super) async fn committed(
         &self,
         shard: &Shard,
         view: ReadView,
@@ -273,66 +332,6 @@ impl Shared {
         }
     }
 
-    /// Waits until what is pending in a range by now is committed, and for nothing newer.
-    pub(crate) async fn pending_committed(
-        &self,
-        shard: &Shard,
-        range: &KeyRange,
-        deadline: Mono,
-    ) -> Result<(), Refusal> {
-        loop {
-            let (view, wait) = {
-                let replica = shard.replica.read();
-                (replica.read_view(), replica.range_wait(range))
-            };
-            let Some(seq) = wait else { return Ok(()) };
-            if self.committed(shard, view, seq, deadline).await? {
-                return Ok(());
-            }
-        }
-    }
-
-    /// Hands out all pages of a range as they are at one moment, until `give` has enough. It holds a view of the engine
-    /// all that time, and blocks on the disk.
-    pub(crate) fn pages_of_one_moment(
-        &self,
-        shard: &Shard,
-        range: &KeyRange,
-        limit: PageLimit,
-        mut give: impl FnMut(ReadPage) -> bool,
-    ) -> Result<(), Refusal> {
-        shard.note_read();
-        let (view, mut overlay, engine) = {
-            let replica = shard.replica.read();
-            let overlay = replica.overlay_range(range);
-            (replica.read_view(), overlay, self.engine.view())
-        };
-        let engine = engine.map_err(|e| self.engine_failed(&e))?;
-        // R2: whatever is read later is of this moment, and the lease is valid after it.
-        self.admitted(shard, &view)?;
-        let mut rest = range.clone();
-        loop {
-            let page = engine.page(&rest, limit, false);
-            let page = page.map_err(|e| self.engine_failed(&e))?;
-            let covered = page.rows.last().filter(|_| page.more).map(|(key, _)| key);
-            let laid = covered.map_or(overlay.len(), |last| {
-                overlay.partition_point(|(key, _)| key <= last)
-            });
-            let laid = overlay[..laid].to_vec();
-            let rows = page.rows.into_iter();
-            let rows = rows.map(|(key, row)| (key, row.told(view.log_time)));
-            let page = merge((rows.collect(), page.more), laid, limit, false);
-            let page = page.map_err(|why| torn(&why))?;
-            let resume = page.resume.clone();
-            if !give(page) {
-                return Ok(());
-            }
-            let Some(last) = resume else { return Ok(()) };
-            overlay.drain(..overlay.partition_point(|(key, _)| *key <= last));
-            rest.start = key_after(&last);
-        }
-    }
-
     /// An engine that cannot read is a fault of this node: another member may answer, and this one is mended.
     pub(crate) fn engine_failed(&self, why: &EngineError) -> Refusal {
         if matches!(why, EngineError::Overwritten { .. }) {
@@ -342,61 +341,6 @@ impl Shared {
         tracing::error!(%why, "the state cannot be read");
         self.repairs.suspect(why);
         Refusal::new(Reason::NotReady, format!("{why}; ask another member"))
-    }
-
-    /// A page of a scan, all of one moment: overlay over engine, in key order.
-    ///
-    /// Like a read of one key, it waits for what was pending in its range when it came, and for nothing newer;
-    /// a stale one does not wait, and is told its age.
-    pub(crate) async fn page(
-        &self,
-        shard: &Shard,
-        range: &KeyRange,
-        limit: PageLimit,
-        reverse: bool,
-        stale: Option<StaleBound>,
-        deadline: Mono,
-    ) -> Result<(ReadPage, Freshness), Refusal> {
-        self.metrics.reads.inc();
-        shard.note_read();
-        if let Some(bound) = stale {
-            self.come_as_far(shard, bound, deadline).await?;
-        }
-        let mut waited = stale.is_some();
-        loop {
-            let (view, wait, moment) = {
-                let replica = shard.replica.read();
-                let wait = replica.range_wait(range).filter(|_| !waited);
-                // Both of one moment: whatever the engine has beyond the overlay is in the overlay as well.
-                let moment = match wait {
-                    None => Some((replica.overlay_range(range), self.engine.view())),
-                    Some(_) => None,
-                };
-                (replica.read_view(), wait, moment)
-            };
-            // Not before the lock is given back: a refusal names the chain, and asks the replica for it.
-            let freshness = match stale {
-                None => self.admitted(shard, &view).map(|()| Freshness::default())?,
-                Some(bound) => self.admitted_stale(shard, &view, bound)?,
-            };
-            if let Some((overlay, engine)) = moment {
-                let engine = engine.map_err(|e| self.engine_failed(&e))?;
-                let page = engine.page(range, limit, reverse);
-                drop(engine);
-                let page = page.map_err(|e| self.engine_failed(&e))?;
-                if stale.is_none() {
-                    self.verified(shard, &view)?;
-                }
-                let rows = page.rows.into_iter();
-                let rows = rows.map(|(key, row)| (key, row.told(view.log_time)));
-                let page = (rows.collect(), page.more);
-                let page = merge(page, overlay, limit, reverse).map_err(|why| torn(&why))?;
-                return Ok((page, freshness));
-            }
-            if let Some(seq) = wait {
-                waited = self.committed(shard, view, seq, deadline).await?;
-            }
-        }
     }
 }
 

@@ -165,7 +165,11 @@ impl KvService {
             let read = self
                 .shared
                 .page(&shard, range, limit, call.reverse, call.stale, deadline);
-            let (message, more) = rest.take(call, chain, read.await?);
+            let page = tokio::select! {
+                page = read => page?,
+                () = pages.closed() => return Ok(false),
+            };
+            let (message, more) = rest.take(call, chain, page);
             if let Some(message) = message
                 && !hand_on(pages, message).await?
             {
@@ -193,7 +197,8 @@ impl KvService {
                 format!("{most} scans of one moment are under way at this node, as many as may be");
             return Err(self.full(why));
         };
-        self.shared
+        let admitted = self
+            .shared
             .pending_committed(&shard, &rest.range, deadline)
             .await?;
         let (shared, pages) = (Arc::clone(&self.shared), pages.clone());
@@ -207,7 +212,8 @@ impl KvService {
             let _place = place;
             let limit = left.limit();
             let mut sent = Ok(true);
-            let done = shared.pages_of_one_moment(&shard, &left.range.clone(), limit, |page| {
+            let range = left.range.clone();
+            let done = shared.pages_of_one_moment(&shard, &admitted, &range, limit, |page| {
                 let (message, more) = left.take(&call, &chain, (page, Freshness::default()));
                 if let Some(message) = message {
                     sent = handle.block_on(hand_on(&pages, message));

@@ -23,6 +23,7 @@ use tonic::transport::Channel;
 use super::clock;
 use super::copies::{self, CopyError};
 use super::link_out::endpoint;
+use super::read_pool::Lane;
 use super::repairs::Open;
 use super::shared::{Fatal, Shared};
 use crate::engine::{self, EngineError, Mend, Mended, Prints, StoredRow};
@@ -285,7 +286,7 @@ impl Scrub {
         let range = only(key);
         let wipes = self.shared.engine.wipes();
         let (shared, looked_at) = (Arc::clone(&self.shared), key.clone());
-        blocking(move || {
+        blocking(&self.shared, move || {
             shared.engine.look_at(&looked_at);
             Ok(())
         })
@@ -356,7 +357,7 @@ impl Scrub {
         let began = clock::now();
         loop {
             let (shared, one) = (Arc::clone(&self.shared), mend.clone());
-            match blocking(move || Ok(shared.engine.mend(shard, &one)?)).await? {
+            match blocking(&self.shared, move || Ok(shared.engine.mend(shard, &one)?)).await? {
                 Mended::Done => {
                     self.shared.metrics.repaired.inc();
                     let (shard, key) = (shard.get(), mend.key.escape_ascii());
@@ -381,7 +382,7 @@ impl Scrub {
     ) -> Result<(Seq, Prints), CopyError> {
         let (shared, range) = (Arc::clone(&self.shared), range.clone());
         let of = copy_of(chain, as_of);
-        blocking(move || copies::prints(&shared, of, &range)).await
+        blocking(&self.shared, move || copies::prints(&shared, of, &range)).await
     }
 
     /// The same, once the state has come so far; `None` if that takes too long.
@@ -506,8 +507,9 @@ fn only(key: &Bytes) -> KeyRange {
 
 /// Reads the disk on a thread that may wait for it.
 async fn blocking<T: Send + 'static>(
+    shared: &Shared,
     read: impl FnOnce() -> Result<T, CopyError> + Send + 'static,
 ) -> Result<T, CopyError> {
-    let read = tokio::task::spawn_blocking(read).await;
-    read.unwrap_or(Err(CopyError::NotNow("the node stops")))
+    let read = shared.read_pool.run_background(Lane::Repair, read).await;
+    read.unwrap_or(Err(CopyError::NotNow("the read pool is busy")))
 }

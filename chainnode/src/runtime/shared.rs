@@ -25,6 +25,7 @@ use super::leave::Writes;
 use super::limits::INBOX_BYTES_MAX;
 use super::log_thread::LogQueue;
 use super::metrics::Metrics;
+use super::read_pool::ReadPool;
 use super::repairs::Repairs;
 use super::settings::InForce;
 use super::switch::Switch;
@@ -153,6 +154,7 @@ type Unary = oneshot::Sender<Reply>;
 pub(crate) struct Shared {
     pub(crate) me: Me,
     pub(crate) engine: SharedEngine,
+    pub(crate) read_pool: ReadPool,
     pub(crate) inbox: Inbox<Work>,
     /// For the log thread.
     pub(crate) log: Arc<LogQueue>,
@@ -242,6 +244,7 @@ impl Shared {
         Self {
             me,
             engine,
+            read_pool: ReadPool::default(),
             inbox: Inbox::new(INBOX_BYTES_MAX),
             log: Arc::new(LogQueue::new()),
             watches: Watches::default(),

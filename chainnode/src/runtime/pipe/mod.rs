@@ -4,8 +4,11 @@
 //! frame: it takes the replies that are there, reads what the client sent,
 //! answers the reads with one lock a shard before and one after, hands writes to
 //! the driver as one batch, and packs whatever is ready. A client that
-//! does not read is thus not read from either.
+//! does not read is thus not read from either. The task never waits for the disk: requests that
+//! need it are set aside (`misses`, `held`).
 
+mod held;
+mod misses;
 mod reads;
 mod service;
 
@@ -21,7 +24,7 @@ use catena_proto::codec::Frame;
 use catena_proto::conversion::ParseError;
 use catena_proto::conversion::frames::{Calls, put_answer};
 use catena_proto::errors::{Reason, Refusal};
-use catena_proto::ids::ShardId;
+use catena_proto::ids::{Seq, ShardId};
 use catena_proto::limits;
 use catena_proto::op::{Command, RequestId};
 use catena_proto::time::Mono;
@@ -30,12 +33,14 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt, Stream};
 use tonic::{Status, Streaming};
 
+use self::held::HeldWrites;
+use self::misses::Misses;
 pub(crate) use self::service::PipeService;
 use super::clock;
 use super::harm::HeldUp;
 use super::inbox::Full;
 use super::limits::PIPE_UNDER_WAY_MAX;
-use super::prior::{prior, weight};
+use super::prior::{Unread, prior_from_memory, weight};
 use super::shared::{ReplyQueue, Shared, Work};
 use super::strangers::{check_cluster_id, check_speaks};
 use super::transit::Transit;
@@ -60,6 +65,39 @@ struct Get {
     key: Bytes,
     /// For a read that may be stale.
     stale: Option<StaleBound>,
+    /// The record whose commit the read has already waited for.
+    waited_for: Option<Seq>,
+    since: Mono,
+    deadline: Mono,
+}
+
+/// Responses that wait to be sent.
+#[derive(Default)]
+struct Answers {
+    queue: VecDeque<(CallId, Answer)>,
+    /// Bytes of the values among them.
+    bytes: usize,
+}
+
+impl Answers {
+    fn push(&mut self, id: CallId, answer: Answer) {
+        self.bytes += value_bytes(&answer);
+        self.queue.push_back((id, answer));
+    }
+
+    fn pop_back(&mut self) -> Option<(CallId, Answer)> {
+        let (id, answer) = self.queue.pop_back()?;
+        self.bytes -= value_bytes(&answer);
+        Some((id, answer))
+    }
+}
+
+/// A write that has arrived, or that the head has returned for another read of its rows.
+struct Write {
+    call: CallId,
+    shard: ShardId,
+    id: Option<RequestId>,
+    command: Command,
     since: Mono,
     deadline: Mono,
 }
@@ -77,11 +115,11 @@ pub(crate) struct Connection {
     /// Reads that wait until there is room for their answers; meanwhile no frame is read.
     reads: Vec<Get>,
     /// Reads that wait for a commit; they hold up nobody else.
-    late: FuturesUnordered<BoxFuture<'static, (CallId, Answer)>>,
+    late: FuturesUnordered<BoxFuture<'static, (Get, Result<(), Refusal>)>>,
+    misses: Misses,
+    held: HeldWrites,
     replies: Vec<Reply>,
-    answers: VecDeque<(CallId, Answer)>,
-    /// Bytes of the values among them.
-    answers_bytes: usize,
+    answers: Answers,
     /// Why the stream ends, once all that was taken has been answered: what has no answer then was not done.
     ended: Option<Refusal>,
     /// The first frame came: it says which cluster is meant, and what the client speaks.
@@ -105,11 +143,10 @@ impl Stream for Connection {
         this.take_replies(context);
         if this.closing {
             // What is done is told: an answer that is left behind would be an unknown write.
-            let last = (!this.answers.is_empty()).then(|| Ok(this.pack()));
+            let last = (!this.answers.queue.is_empty()).then(|| Ok(this.pack()));
             return Poll::Ready(last);
         }
         this.take_late(context);
-        let mut begun = !this.reads.is_empty();
         this.resume_reads();
         let mut frames = 0;
         while frames < FRAMES_AT_ONCE && this.has_room() {
@@ -131,18 +168,19 @@ impl Stream for Connection {
                 Poll::Ready(None) => this.inbound = None,
             }
         }
-        begun |= frames > 0;
-        if begun {
-            // Reads that have just begun to wait are polled once, so that they are woken.
-            this.take_late(context);
-        }
-        if !this.answers.is_empty() {
+        let was_full = this.misses.is_full();
+        this.poll_misses(context);
+        // Reads that have just begun to wait are polled once, so that they are woken.
+        this.take_late(context);
+        if !this.answers.queue.is_empty() {
             return Poll::Ready(Some(Ok(this.pack())));
         }
-        if this.inbound.is_none() && this.waiting.is_empty() && this.late.is_empty() {
+        let is_reading = !(this.reads.is_empty() && this.late.is_empty() && this.misses.is_empty());
+        if this.inbound.is_none() && this.waiting.is_empty() && !is_reading {
             return Poll::Ready(this.ended.take().map(|why| Err(why.to_status())));
         }
-        if frames == FRAMES_AT_ONCE {
+        let has_room_again = was_full && !this.misses.is_full();
+        if frames == FRAMES_AT_ONCE || !this.reads.is_empty() || has_room_again {
             context.waker().wake_by_ref();
         }
         Poll::Pending
@@ -164,11 +202,12 @@ impl Connection {
             held_up: HeldUp::default(),
             transit: Transit::default(),
             reads: Vec::new(),
-            answers_bytes: 0,
             waiting: WaitingList::default(),
             late: FuturesUnordered::new(),
             replies: Vec::new(),
-            answers: VecDeque::new(),
+            answers: Answers::default(),
+            misses: Misses::default(),
+            held: HeldWrites::default(),
             ended: None,
             opened: false,
             closing: false,
@@ -216,6 +255,7 @@ impl Connection {
                         call: id,
                         key,
                         stale,
+                        waited_for: None,
                         since: now,
                         deadline,
                     });
@@ -229,13 +269,22 @@ impl Connection {
                     self.refuse(id, Refusal::new(Reason::UseUnary, why));
                 }
                 CallBody::Command { request, command } => {
-                    match self.write(shard, id, request, command, (now, deadline)) {
-                        Ok(write) => {
-                            prior_bytes += write.prior.as_ref().map_or(0, Prior::bytes);
-                            writes.reserve(count - writes.len());
-                            writes.push((shard, write));
-                        }
-                        Err(refusal) => self.refuse(id, refusal),
+                    if self.waiting.len() >= PIPE_UNDER_WAY_MAX {
+                        self.refuse(id, self.overloaded("writes are under way"));
+                        continue;
+                    }
+                    let write = Write {
+                        call: id,
+                        shard,
+                        id: request,
+                        command,
+                        since: now,
+                        deadline,
+                    };
+                    if let Some(write) = self.prepare(write, false) {
+                        prior_bytes += write.prior.as_ref().map_or(0, Prior::bytes);
+                        writes.reserve(count - writes.len());
+                        writes.push((shard, write));
                     }
                     if prior_bytes > limits::BATCH_BYTES_MAX {
                         // A small frame may bring many large rows along: before there are more, these find room or do not.
@@ -251,13 +300,15 @@ impl Connection {
         read.map(|()| wrote)
     }
 
-    fn answer(&mut self, id: CallId, answer: Answer) {
-        self.answers_bytes += value_bytes(&answer);
-        self.answers.push_back((id, answer));
+    fn refuse(&mut self, id: CallId, refusal: Refusal) {
+        self.answers.push(id, Answer::Refused(refusal));
     }
 
-    fn refuse(&mut self, id: CallId, refusal: Refusal) {
-        self.answer(id, Answer::Refused(refusal));
+    /// Refuses a write that has not reached the driver.
+    fn refuse_write(&mut self, write: &Request, refusal: Refusal) {
+        if let Some(waiting) = self.waiting.remove(write.reply_to.request) {
+            self.refuse(waiting.call, refusal);
+        }
     }
 
     /// It was not looked at: whoever asked has given it up.
@@ -267,23 +318,32 @@ impl Connection {
         Refusal::new(Reason::Deadline, why)
     }
 
-    /// Whether more may be read. If not, there is something to send, and then this is asked again.
+    /// Whether another frame may be read.
     fn has_room(&self) -> bool {
-        self.reads.is_empty() && self.answers_bytes < limits::PIPE_ANSWERS_BYTES_MAX
+        self.reads.is_empty()
+            && self.answers.bytes < limits::PIPE_ANSWERS_BYTES_MAX
+            && !self.misses.is_full()
     }
 
-    fn write(
-        &mut self,
-        shard: ShardId,
-        call: CallId,
-        id: Option<RequestId>,
-        command: Command,
-        (since, deadline): (Mono, Mono),
-    ) -> Result<Request, Refusal> {
-        if self.waiting.len() >= PIPE_UNDER_WAY_MAX {
-            return Err(self.overloaded("writes are under way"));
-        }
-        let prior = prior(&self.shared, shard, &command, false)?;
+    /// Makes the driver's request for a write; `None` if the write was refused or is held.
+    /// `surely` reads its row even if the key is in the overlay.
+    fn prepare(&mut self, write: Write, surely: bool) -> Option<Request> {
+        let Write {
+            call,
+            shard,
+            id,
+            command,
+            since,
+            deadline,
+        } = write;
+        let (prior, is_miss) = match prior_from_memory(&self.shared, shard, &command, surely) {
+            Ok(prior) => (prior, false),
+            Err(Unread::Miss) => (None, true),
+            Err(Unread::Refused(refusal)) => {
+                self.refuse(call, refusal);
+                return None;
+            }
+        };
         // A write that is decided by what there is may have to be handed in again.
         let again = command
             .needs_prior()
@@ -294,13 +354,18 @@ impl Connection {
             since,
             again,
         });
-        Ok(Request {
+        let request = Request {
             reply_to: self.reply_to(request),
             id,
             command,
             prior,
             deadline,
-        })
+        };
+        if is_miss || self.held.blocks(&request.command) {
+            self.hold(shard, request, is_miss);
+            return None;
+        }
+        Some(request)
     }
 
     const fn reply_to(&self, request: u64) -> ReplyTo {
@@ -328,12 +393,8 @@ impl Connection {
             return;
         };
         for (shard, write) in writes {
-            if let Some(waiting) = self.waiting.remove(write.reply_to.request) {
-                let refusal = self
-                    .shared
-                    .explain(shard, &ReplicaRefusal::Overloaded { shard });
-                self.refuse(waiting.call, refusal);
-            }
+            let refusal = ReplicaRefusal::Overloaded { shard };
+            self.refuse_write(&write, self.shared.explain(shard, &refusal));
         }
     }
 
@@ -364,61 +425,39 @@ impl Connection {
             (Err(ReplicaRefusal::ReadAgain), Some(again)) => {
                 let (id, command, deadline) = *again;
                 let (call, shard, since) = (waiting.call, waiting.shard, waiting.since);
-                self.hand_in_again((call, shard, since), id, command, deadline);
+                let write = Write {
+                    call,
+                    shard,
+                    id,
+                    command,
+                    since,
+                    deadline,
+                };
+                // The key's row was read too early, or not at all: it is read now.
+                if let Some(request) = self.prepare(write, true) {
+                    self.submit(vec![(shard, request)]);
+                }
                 return None;
             }
             (Err(refusal), _) => Answer::Refused(self.shared.explain(waiting.shard, &refusal)),
         };
-        self.answer(waiting.call, answer);
+        self.answers.push(waiting.call, answer);
         done
-    }
-
-    /// The key's row was read too early, or not at all: it is read now.
-    fn hand_in_again(
-        &mut self,
-        (call, shard, since): (CallId, ShardId, Mono),
-        id: Option<RequestId>,
-        command: Command,
-        deadline: Mono,
-    ) {
-        let prior = match prior(&self.shared, shard, &command, true) {
-            Ok(prior) => prior,
-            Err(refusal) => return self.refuse(call, refusal),
-        };
-        let again = Some(Box::new((id, command.clone(), deadline)));
-        let request = self.waiting.add(Waiting {
-            call,
-            shard,
-            since,
-            again,
-        });
-        let request = Request {
-            reply_to: self.reply_to(request),
-            id,
-            command,
-            prior,
-            deadline,
-        };
-        self.submit(vec![(shard, request)]);
     }
 
     /// One frame of what is ready; the rest stays for the next one.
     fn pack(&mut self) -> Frame {
-        let count = self.answers.len();
-        let room = count * ANSWER_BYTES + self.answers_bytes.min(count * Frame::COPIED_BYTES_MAX);
+        let count = self.answers.queue.len();
+        let room = count * ANSWER_BYTES + self.answers.bytes.min(count * Frame::COPIED_BYTES_MAX);
         let mut frame = Frame::with_capacity(room.min(limits::PIPE_FRAME_BYTES_MAX));
         let mut bytes = 0;
-        while let Some((call, mut answer)) = self.answers.pop_front() {
-            self.answers_bytes -= value_bytes(&answer);
-            let mut weight = answer_weight(&answer);
-            if weight > limits::PIPE_FRAME_BYTES_MAX / 2 {
-                let why = "the value exceeds a frame of the pipe: ask by the unary call";
-                answer = Answer::Refused(Refusal::new(Reason::UseUnary, why));
-                weight = answer_weight(&answer);
-            }
+        while let Some((call, answer)) = self.answers.queue.pop_front() {
+            self.answers.bytes -= value_bytes(&answer);
+            let answer = refuse_oversized(answer);
+            let weight = answer_weight(&answer);
             if bytes + weight > limits::PIPE_FRAME_BYTES_MAX && bytes > 0 {
-                self.answers_bytes += value_bytes(&answer);
-                self.answers.push_front((call, answer));
+                self.answers.bytes += value_bytes(&answer);
+                self.answers.queue.push_front((call, answer));
                 break;
             }
             if let Answer::Refused(refusal) = &answer {
@@ -429,6 +468,15 @@ impl Connection {
         }
         frame
     }
+}
+
+/// Replaces a response that is too large for a frame with the refusal that says so.
+fn refuse_oversized(answer: Answer) -> Answer {
+    if answer_weight(&answer) <= limits::PIPE_FRAME_BYTES_MAX / 2 {
+        return answer;
+    }
+    let why = "the value exceeds a frame of the pipe: ask by the unary call";
+    Answer::Refused(Refusal::new(Reason::UseUnary, why))
 }
 
 /// What an answer holds of a value.

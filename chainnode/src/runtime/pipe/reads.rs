@@ -1,9 +1,11 @@
 //! The reads of a pipe's frames: one look at a replica answers all that are for its shard.
+//!
+//! A read is first tried from memory, on the connection's task. If it needs the disk, the same
+//! code repeats it from the start in the read pool (`misses`).
 
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use bytes::Bytes;
 use catena_proto::call::{Answer, Freshness, StaleBound};
 use catena_proto::errors::Refusal;
 use catena_proto::ids::Seq;
@@ -13,12 +15,34 @@ use futures::{FutureExt, StreamExt};
 
 use super::super::clock;
 use super::super::limits::PIPE_UNDER_WAY_MAX;
-use super::super::reads::Look;
+use super::super::reads::{Look, Source, state_after};
+use super::super::shared::{Shard, Shared};
 use super::super::strangers::not_here;
-use super::{Connection, Get, value_bytes};
+use super::{Answers, Connection, Get, value_bytes};
+use crate::replica::ReadView;
 
 /// Reads that share a look at their replica.
-const READS_AT_ONCE: usize = 256;
+pub(super) const READS_AT_ONCE: usize = 256;
+
+/// A read that waits until `seq` is committed.
+pub(super) struct CommitWait {
+    get: Get,
+    shard: Arc<Shard>,
+    view: ReadView,
+    seq: Seq,
+}
+
+/// One pass over a list of reads, which sorts them by outcome.
+pub(super) struct Reader<'a> {
+    pub(super) shared: &'a Shared,
+    pub(super) source: Source,
+    pub(super) answers: &'a mut Answers,
+    /// The pass ends when the values in `answers` reach this size.
+    pub(super) answers_bytes_max: usize,
+    pub(super) waits: Vec<CommitWait>,
+    /// Reads that need the disk.
+    pub(super) misses: Vec<Get>,
+}
 
 impl Connection {
     /// Goes on with reads that were postponed; whose time is over by now is not looked at.
@@ -26,49 +50,26 @@ impl Connection {
         if self.reads.is_empty() {
             return;
         }
+        let mut reads = std::mem::take(&mut self.reads);
+        self.drop_expired(&mut reads);
+        self.get_all(reads);
+    }
+
+    /// Refuses and removes the reads whose deadline has passed.
+    pub(super) fn drop_expired(&mut self, gets: &mut Vec<Get>) {
         let now = clock::now();
-        let reads = std::mem::take(&mut self.reads);
-        let (rest, gone): (Vec<Get>, Vec<Get>) =
-            reads.into_iter().partition(|get| get.deadline > now);
-        for get in gone {
+        for get in gets.extract_if(.., |get| get.deadline <= now) {
             self.refuse(get.call, self.expired(now.since(get.since)));
         }
-        self.get_all(rest);
     }
 
-    /// Answers of reads that had to wait.
+    /// Moves reads whose wait for a commit is over to the postponed ones.
     pub(super) fn take_late(&mut self, context: &mut Context<'_>) {
-        while self.answers_bytes < limits::PIPE_ANSWERS_BYTES_MAX
-            && let Poll::Ready(Some((call, answer))) = self.late.poll_next_unpin(context)
-        {
-            self.answer(call, answer);
-        }
-    }
-
-    fn stale(&mut self, get: &Get, bound: StaleBound) {
-        let (id, key) = (get.call, get.key.clone());
-        let Some(held) = self.shared.shard(get.shard) else {
-            let refusal = not_here(&self.shared, get.shard);
-            return self.refuse(id, refusal);
-        };
-        let answer = |read: Result<(Option<Row>, Freshness), Refusal>| match read {
-            Ok((Some(row), freshness)) => Answer::Row { row, freshness },
-            Ok((None, freshness)) => Answer::Absent { freshness },
-            Err(refusal) => Answer::Refused(refusal),
-        };
-        if held.replica.read().commit() >= bound.seen {
-            let read = self.shared.get_stale(&held, &key, bound);
-            self.answer(id, answer(read));
-        } else if self.late.len() >= PIPE_UNDER_WAY_MAX {
-            let refusal = self.overloaded("reads wait for a commit");
-            self.refuse(id, refusal);
-        } else {
-            let (shared, until) = (Arc::clone(&self.shared), get.deadline);
-            let read = async move {
-                let read = shared.get_stale_after(&held, &key, bound, until).await;
-                (id, answer(read))
-            };
-            self.late.push(read.boxed());
+        while let Poll::Ready(Some((get, waited))) = self.late.poll_next_unpin(context) {
+            match waited {
+                Ok(()) => self.reads.push(get),
+                Err(refusal) => self.refuse(get.call, refusal),
+            }
         }
     }
 
@@ -79,12 +80,52 @@ impl Connection {
             let keys = gets.iter().take(READS_AT_ONCE).map(|get| &get.key[..]);
             self.shared.engine.prefetch(&keys.collect::<Vec<_>>());
         }
-        let mut rest = gets.as_slice();
-        while let Some(first) = rest.first() {
-            if !self.has_room() {
-                self.reads = rest.to_vec();
-                return;
+        let mut reader = Reader {
+            shared: &self.shared,
+            source: Source::Memory,
+            answers: &mut self.answers,
+            answers_bytes_max: limits::PIPE_ANSWERS_BYTES_MAX,
+            waits: Vec::new(),
+            misses: Vec::new(),
+        };
+        let done = reader.read(&gets);
+        let Reader { waits, misses, .. } = reader;
+        self.reads.extend(gets.drain(done..));
+        self.misses.add_gets(misses);
+        self.wait_for_commits(waits);
+    }
+
+    pub(super) fn wait_for_commits(&mut self, waits: Vec<CommitWait>) {
+        for wait in waits {
+            let CommitWait {
+                mut get,
+                shard,
+                view,
+                seq,
+            } = wait;
+            if self.late.len() >= PIPE_UNDER_WAY_MAX {
+                let refusal = self.overloaded("reads wait for a commit");
+                self.refuse(get.call, refusal);
+                continue;
             }
+            let shared = Arc::clone(&self.shared);
+            let wait = async move {
+                let committed = shared.committed(&shard, view, seq, get.deadline).await;
+                // A stale read waits once: a replica that still lacks the record refuses it.
+                let is_over = matches!(committed, Ok(true)) || get.stale.is_some();
+                get.waited_for = is_over.then_some(seq);
+                (get, committed.map(drop))
+            };
+            self.late.push(wait.boxed());
+        }
+    }
+}
+
+impl Reader<'_> {
+    /// Goes through `gets` until the answers are full; returns how many were dealt with.
+    pub(super) fn read(&mut self, gets: &[Get]) -> usize {
+        let mut rest = gets;
+        while let Some(first) = rest.first().filter(|_| self.has_room()) {
             if let Some(bound) = first.stale {
                 self.stale(first, bound);
                 rest = &rest[1..];
@@ -95,6 +136,40 @@ impl Connection {
             let done = self.get_shard(&rest[..count]);
             rest = &rest[done..];
         }
+        gets.len() - rest.len()
+    }
+
+    const fn has_room(&self) -> bool {
+        self.answers.bytes < self.answers_bytes_max
+    }
+
+    fn refuse(&mut self, get: &Get, refusal: Refusal) {
+        self.answers.push(get.call, Answer::Refused(refusal));
+    }
+
+    fn wait(&mut self, get: &Get, shard: &Arc<Shard>, view: ReadView, seq: Seq) {
+        let (get, shard) = (get.clone(), Arc::clone(shard));
+        self.waits.push(CommitWait {
+            get,
+            shard,
+            view,
+            seq,
+        });
+    }
+
+    fn stale(&mut self, get: &Get, bound: StaleBound) {
+        let Some(shard) = self.shared.shard(get.shard) else {
+            return self.refuse(get, not_here(self.shared, get.shard));
+        };
+        if get.waited_for.is_none() && shard.replica.read().commit() < bound.seen {
+            let view = shard.replica.read().read_view();
+            return self.wait(get, &shard, view, bound.seen);
+        }
+        match self.shared.get_stale(&shard, &get.key, bound, self.source) {
+            Ok(Some((row, freshness))) => self.answers.push(get.call, read_answer(row, freshness)),
+            Ok(None) => self.misses.push(get.clone()),
+            Err(refusal) => self.refuse(get, refusal),
+        }
     }
 
     /// Reads of one shard; how many of them have been dealt with.
@@ -102,82 +177,72 @@ impl Connection {
         let id = batch[0].shard;
         let Some(shard) = self.shared.shard(id) else {
             for get in batch {
-                self.refuse(get.call, not_here(&self.shared, id));
+                self.refuse(get, not_here(self.shared, id));
             }
             return batch.len();
         };
         shard.note_read();
         let (view, states) = {
             let replica = shard.replica.read();
-            let here = |key: &Bytes| replica.chain().is_some_and(|c| c.range.contains(key));
+            let here = |get: &Get| replica.chain().is_some_and(|c| c.range.contains(&get.key));
             let states: Vec<_> = batch
                 .iter()
-                .map(|get| here(&get.key).then(|| replica.key_state(&get.key)))
+                .map(|get| here(get).then(|| state_after(&replica, &get.key, get.waited_for)))
                 .collect();
             (replica.read_view(), states)
         };
         if let Err(refusal) = self.shared.admitted(&shard, &view) {
             for get in batch {
-                self.refuse(get.call, refusal.clone());
+                self.refuse(get, refusal.clone());
             }
             return batch.len();
         }
-        let first = self.answers.len();
-        let (mut done, since) = (0, batch[0].since);
+        let first = self.answers.queue.len();
+        let mut done = 0;
         for (get, state) in batch.iter().zip(states) {
             if !self.has_room() {
                 break;
             }
             done += 1;
             let Some(state) = state else {
-                self.refuse(get.call, not_here(&self.shared, id));
+                self.refuse(get, not_here(self.shared, id));
                 continue;
             };
-            match self.shared.look(&get.key, state, &view) {
-                Ok(Look::Found(row)) => self.answer(get.call, read_answer(row)),
-                Ok(Look::Wait(_)) if self.late.len() >= PIPE_UNDER_WAY_MAX => {
-                    let refusal = self.overloaded("reads wait for a commit");
-                    self.refuse(get.call, refusal);
-                }
-                Ok(Look::Wait(seq)) => {
-                    let (shared, shard) = (Arc::clone(&self.shared), Arc::clone(&shard));
-                    let (call, key, deadline) = (get.call, get.key.clone(), get.deadline);
-                    let read = async move {
-                        let read = shared.get_after(&shard, &key, view, seq, deadline).await;
-                        if read.is_ok() {
-                            shared.tally.read(1, clock::now().since(since));
-                        }
-                        (call, read.map_or_else(Answer::Refused, read_answer))
-                    };
-                    self.late.push(read.boxed());
-                }
-                Err(refusal) => self.refuse(get.call, refusal),
+            match self.shared.look(&get.key, state, &view, self.source) {
+                Ok(Look::Found(row)) => self.answers.push(get.call, read_answer(row, CURRENT)),
+                Ok(Look::Wait(seq)) => self.wait(get, &shard, view, seq),
+                Ok(Look::Miss) => self.misses.push(get.clone()),
+                Err(refusal) => self.refuse(get, refusal),
             }
         }
-        self.shared.metrics.reads.inc_by(done as u64);
+        let answered = self.answers.queue.len() - first;
+        self.shared.metrics.reads.inc_by(answered as u64);
         let verified = self.shared.verified(&shard, &view);
         let mut count = 0;
-        for (_, answer) in self.answers.range_mut(first..) {
+        for (_, answer) in self.answers.queue.range_mut(first..) {
             if matches!(answer, Answer::Row { .. } | Answer::Absent { .. }) {
                 count += 1;
                 if let Err(refusal) = &verified {
-                    self.answers_bytes -= value_bytes(answer);
+                    self.answers.bytes -= value_bytes(answer);
                     *answer = Answer::Refused(refusal.clone());
                 }
             }
         }
         if verified.is_ok() && count > 0 {
-            self.shared.tally.read(count, clock::now().since(since));
+            let took = clock::now().since(batch[0].since);
+            self.shared.tally.read(count, took);
         }
         done
     }
 }
 
-fn read_answer(row: Option<Row>) -> Answer {
-    let freshness = Freshness {
-        applied: Seq::ZERO,
-        lag_ms: 0,
-    };
+/// The freshness of a linearizable read.
+const CURRENT: Freshness = Freshness {
+    applied: Seq::ZERO,
+    lag_ms: 0,
+};
+
+fn read_answer(row: Option<Row>, freshness: Freshness) -> Answer {
     match row {
         Some(row) => Answer::Row { row, freshness },
         None => Answer::Absent { freshness },

@@ -1,0 +1,106 @@
+//! A disk that does not return reads delays only the requests that need it.
+
+use std::time::Duration;
+
+use catena_client::{Client, Consistency, Options, ReadFrom, ScanRange};
+use futures::future::join_all;
+use tokio::runtime::Runtime;
+
+use crate::harness::{Cluster, post, wait_until};
+
+/// More than the threads and jobs that a node gives one connection.
+const COLD_KEYS: usize = 3000;
+
+fn gauge(cluster: &Cluster, id: u64, name: &str) -> u64 {
+    let page = cluster.page(id, "/metrics");
+    let mut lines = page.lines().filter(|line| line.starts_with(name));
+    let value = lines.find_map(|line| line.rsplit(' ').next()?.parse().ok());
+    value.unwrap_or_else(|| panic!("no {name} in {page}"))
+}
+
+fn post_to_all(cluster: &Cluster, page: &str) {
+    for id in cluster.node_ids() {
+        post(&cluster.node(id).http, page);
+    }
+}
+
+/// Waits until the keys written so far have left the overlay, which lags one batch.
+fn wait_in_engine(cluster: &Cluster, runtime: &Runtime, client: &Client) {
+    for _ in 0..2 {
+        let written = runtime.block_on(client.put("filler", "")).expect("a put");
+        wait_until("every member has applied the write", || {
+            let applied = |id| gauge(cluster, id, "catena_replica_applied_seq");
+            cluster
+                .node_ids()
+                .into_iter()
+                .all(|id| applied(id) >= written.version.get())
+        });
+    }
+}
+
+#[test]
+fn leases_writes_and_cached_reads_go_on_while_engine_reads_are_held() {
+    let cluster = Cluster::start(&["--engine", "fjall"]);
+    let (head, tail) = (cluster.with_role(1, "head"), cluster.with_role(1, "tail"));
+    let runtime = Runtime::new().expect("a runtime");
+    let options = Options {
+        timeout: Duration::from_secs(60),
+        read_from: ReadFrom::Tail,
+        ..Options::default()
+    };
+    let client = Client::connect(cluster.ready().endpoints.clone(), options);
+    let client = runtime.block_on(client).expect("a cluster");
+    runtime
+        .block_on(client.put("cached", "yes"))
+        .expect("a put");
+    wait_in_engine(&cluster, &runtime, &client);
+    let read_cached = || {
+        let row = runtime
+            .block_on(client.get("cached"))
+            .expect("a cached read");
+        assert_eq!(row.expect("the key exists").value, "yes");
+    };
+    read_cached();
+
+    post_to_all(&cluster, "/debug/testing/hold-reads");
+    let pending = |id| gauge(&cluster, id, "catena_engine_reads_pending");
+    // Keys that were never written or read are in no cache.
+    let on = client.clone();
+    let writes = runtime.spawn(async move {
+        let (counted, put) =
+            tokio::join!(biased; on.increment("counter", 1), on.put("counter", "10"));
+        (counted.expect("an increment"), put.expect("a put"))
+    });
+    wait_until("the increment waits for the disk", || pending(head) > 0);
+    let on = client.clone();
+    let gets = runtime.spawn(async move {
+        let stale = Consistency::Seen;
+        let gets = join_all((0..COLD_KEYS).map(|no| on.get(format!("cold/{no}"))));
+        tokio::join!(gets, on.get_with("cold/stale", stale))
+    });
+    let on = client.clone();
+    let scan = runtime.spawn(async move { on.scan(ScanRange::prefix("cached")).next().await });
+    wait_until("gets and the scan wait for the disk", || pending(tail) > 8);
+
+    // The same connections serve everything else. A linearizable read needs a lease, and the
+    // writes take longer than one lease lasts, because each waits for two applied batches.
+    for _ in 0..4 {
+        wait_in_engine(&cluster, &runtime, &client);
+        read_cached();
+        let swapped = client.compare_and_swap("filler", catena_client::Expect::Present, "");
+        runtime
+            .block_on(swapped)
+            .expect("a write whose row is cached");
+    }
+    assert!(!writes.is_finished() && !gets.is_finished() && !scan.is_finished());
+
+    post_to_all(&cluster, "/debug/testing/release-reads");
+    let (counted, put) = runtime.block_on(writes).expect("the task ends");
+    assert_eq!(counted.value, 1, "the later put did not overtake");
+    assert!(counted.version < put.version);
+    let (gets, stale) = runtime.block_on(gets).expect("the task ends");
+    assert!(gets.iter().all(|got| matches!(got, Ok(None))));
+    assert!(stale.expect("a stale read").is_none());
+    let row = runtime.block_on(scan).expect("the task ends");
+    assert_eq!(row.expect("a page").expect("a row").value, "yes");
+}
