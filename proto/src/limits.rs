@@ -19,7 +19,7 @@ pub const GET_MANY_KEYS_MAX: usize = 1024;
 pub const DELETE_RANGE_KEYS_MAX: u64 = 10_000;
 /// Longest time to live; a longer one is a mistake in the unit.
 pub const TTL_MAX: Duration = Duration::from_secs(100 * 365 * 86_400);
-/// Keys that a head lets expire with one record, once a lease round: 10,000 a second and shard, while others write.
+/// Keys that a head expires with one record: as many as a batch may change.
 pub const EXPIRED_AT_ONCE_MAX: usize = 1000;
 /// While keys of a shard wait for their end, its log time stands still no longer than this: the head writes an empty
 /// record. A failover then adds no more than this to a key's life, and `ttl_ms` is no older.

@@ -10,6 +10,7 @@
 
 mod aside;
 mod blocking;
+pub(crate) mod index_gc;
 mod legacy_fjall;
 mod lsm;
 mod memory;
@@ -39,7 +40,7 @@ use catena_proto::repair::Print;
 pub use self::blocking::hold::hold_reads;
 pub use self::open::{EngineKind, EngineOptions};
 pub use self::rows::{digest, print_of};
-pub use crate::replica::PageLimit;
+pub use crate::replica::{DueFound, DuePosition, DueSearch, PageLimit};
 
 /// A key's committed state.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -414,14 +415,33 @@ pub trait Engine: Send + Sync {
     fn wipe(&self, shard: ShardId, range: &KeyRange, progress: Progress)
     -> Result<(), EngineError>;
 
-    /// Finds at most `keys_max` rows of the shard that expire at `until` or earlier. They stay: only a record removes a key.
+    /// Finds live rows in a part of the shard's expiry index, with bounded work. The rows stay:
+    /// only a record removes a key.
     ///
-    /// A row that is overwritten or removed leaves its place in the index behind, so that no write has to read
-    /// first; this call clears such places away, as many as it meets.
+    /// A row that is overwritten or removed leaves a stale entry in the index, so that no write has
+    /// to read first. This call removes the stale entries that it meets.
     ///
     /// # Errors
     /// [`EngineError`].
-    fn due(&self, shard: ShardId, until: LogTime, keys_max: usize) -> Result<DueKeys, EngineError>;
+    fn search_due(&self, shard: ShardId, search: &DueSearch) -> Result<DueFound, EngineError>;
+
+    /// [`Engine::search_due`] for the oldest `keys_max` rows that expire at `until` or earlier.
+    ///
+    /// # Errors
+    /// [`EngineError`].
+    fn due(&self, shard: ShardId, until: LogTime, keys_max: usize) -> Result<DueKeys, EngineError> {
+        let search = DueSearch {
+            span: DuePosition::default()..DuePosition::first_at(until.plus_ms(1)),
+            newest_first: false,
+            keys_max,
+        };
+        let found = self.search_due(shard, &search)?;
+        Ok(DueKeys {
+            as_of: found.as_of,
+            keys: found.keys,
+            next: found.rest.map(|rest| rest.start.expires).or(found.next),
+        })
+    }
 
     /// Makes everything applied before the call durable.
     ///

@@ -17,8 +17,8 @@ use super::row_cache::RowCache;
 use super::rows;
 use super::store::{ChangeList, Reads, Space, Span, Store};
 use super::{
-    Batch, DueKeys, Engine, EngineError, Mend, Mended, Page, PageLimit, Prints, Progress,
-    RowChange, SessionRowChange,
+    Batch, DueFound, DueSearch, Engine, EngineError, Mend, Mended, Page, PageLimit, Prints,
+    Progress, RowChange, SessionRowChange,
 };
 use super::{CompactionProgress, DiskUsage, StoredRow, StoredSession, View};
 
@@ -338,8 +338,8 @@ impl<S: Store> Engine for Tables<S> {
         self.finish_wipe(shard, range)
     }
 
-    fn due(&self, shard: ShardId, until: LogTime, keys_max: usize) -> Result<DueKeys, EngineError> {
-        self.find_due(shard, until, keys_max)
+    fn search_due(&self, shard: ShardId, search: &DueSearch) -> Result<DueFound, EngineError> {
+        self.search_index(shard, search)
     }
 
     fn flush(&self) -> Result<(), EngineError> {

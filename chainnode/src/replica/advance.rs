@@ -17,6 +17,7 @@ impl Replica {
         self.flush_up(out);
         self.reply_committed(out);
         self.apply_committed(out);
+        self.continue_expiry(now, out);
         self.note_freshness(now);
         self.arm_round(now, out);
         self.arm_retry(now, out);

@@ -1,8 +1,12 @@
-//! Keys whose time is up: the head finds them by an index in the engine and lets them die by a logged record.
+//! Expiry: the head finds keys that are due in the engine's index, and removes them by a record.
 //!
-//! Until that record is committed the key is there, for everybody; so reads need
-//! no clock, and no two members ever disagree. Time is the log's: it stands still
-//! while there is no head, and no clock of any machine is looked at.
+//! Until that record is committed the key exists for every reader, so reads need no clock and
+//! members never disagree. Time is log time, which stands still while there is no head.
+
+mod schedule;
+mod search;
+
+use std::collections::VecDeque;
 
 use bytes::Bytes;
 use catena_proto::ids::{Epoch, LogTime, Seq};
@@ -11,95 +15,124 @@ use catena_proto::op::Outcome;
 use catena_proto::record::{Effect, Effects, NewValue, Record, SessionChange};
 use catena_proto::time::Mono;
 
-use super::{Due, DueRead, Mutant, Outputs, Replica};
+pub(crate) use self::schedule::Schedule;
+pub use self::search::{Due, DueFound, DuePosition, DueRead, DueSearch};
+use super::{Mutant, Outputs, Replica};
 
-/// What a head knows of the keys that will die.
+/// Weight of expiry records that may wait for their commit before the head stops working off a
+/// backlog: about three full records, so that clients' writes queue behind little.
+const UNCOMMITTED_BYTES_MAX: usize = 256 << 10;
+/// Weight of expiry records that may wait to be applied: one batch of the apply thread.
+const UNAPPLIED_BYTES_MAX: usize = 4 << 20;
+/// Weight of a key beyond its length, for its memory in the log and the overlay.
+const KEY_OVERHEAD_BYTES: usize = 64;
+/// Least weight of a record, which bounds their number.
+const RECORD_BYTES_MIN: usize = 16 << 10;
+
+/// A head's expiry state.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Expiry {
-    /// The head's epoch: a new one begins without knowing anything.
+    /// The head's epoch. A new epoch starts with a new state.
     epoch: Epoch,
-    /// A search is under way.
-    asked: bool,
-    /// The earliest time in the engine's index, as of the last search.
-    in_engine: Option<LogTime>,
-    /// What the index may not have had by then: the newest record that gave a key a time, and the earliest such time.
-    in_log: Option<(Seq, LogTime)>,
-    /// There are such keys for certain.
-    some: bool,
+    schedule: Schedule,
+    /// Expiry records that may not be applied yet, with their weights in bytes.
+    records: VecDeque<(Seq, usize)>,
+    /// A search was in vain, so the next one waits for the round timer.
+    is_paused: bool,
 }
 
 impl Expiry {
-    /// A head that begins: the index was never looked at, nor was what the log holds up to `last`.
-    fn begin(epoch: Epoch, last: Seq) -> Self {
-        Self {
-            epoch,
-            in_log: Some((last, LogTime::ZERO)),
-            ..Self::default()
-        }
+    /// Notes that record `seq`, made at `now`, writes a row with a deadline.
+    pub(super) fn note(&mut self, seq: Seq, now: LogTime, expires: LogTime) {
+        self.schedule.note(seq, now, expires);
     }
 
-    /// A record gives a key a time.
-    pub(super) fn note(&mut self, seq: Seq, expires: LogTime) {
-        let earliest = self.in_log.map_or(expires, |(_, at)| at.min(expires));
-        self.in_log = Some((seq, earliest));
-        self.some = true;
-    }
-
-    fn is_due(&self, now: LogTime) -> bool {
-        let in_log = self.in_log.map(|(_, at)| at);
-        let earliest = self.in_engine.into_iter().chain(in_log).min();
-        earliest.is_some_and(|at| at <= now)
-    }
-
-    fn found(&mut self, due: &Due) {
-        self.asked = false;
-        self.in_engine = due.next;
-        if self.in_log.is_some_and(|(newest, _)| newest <= due.as_of) {
-            self.in_log = None;
-        }
-        self.some = due.next.is_some() || self.some && self.in_log.is_some();
-    }
-
-    /// What was found could not be let go now: it is looked for again.
-    fn postpone(&mut self, due: &Due) {
-        self.in_engine = Some(LogTime::ZERO);
-        self.some |= !due.keys.is_empty();
+    fn bytes_after(&self, seq: Seq) -> usize {
+        let records = self.records.iter().rev().take_while(|(at, _)| *at > seq);
+        records.map(|(_, bytes)| bytes).sum()
     }
 }
 
 impl Replica {
-    /// Once a lease round, at the head: looks for keys whose time is up, and keeps log time moving while there are some.
+    /// Once a lease round, at the head: searches for keys that are due, whatever the
+    /// backpressure, and keeps log time moving while keys wait.
     pub(super) fn look_for_due(&mut self, now: Mono, out: &mut Outputs) {
-        if self.expiry.epoch != self.epoch() {
-            self.expiry = Expiry::begin(self.epoch(), self.log.last());
-        }
-        let log_now = self.clock.at(now);
-        if !self.expiry.asked && self.expiry.is_due(log_now) {
-            self.expiry.asked = true;
-            out.due_reads.push(DueRead {
-                until: log_now,
-                keys_max: limits::EXPIRED_AT_ONCE_MAX,
-            });
-        }
-        let rested = log_now.since(self.clock.newest()).as_millis();
-        if self.expiry.some && rested >= u128::from(limits::LOG_TIME_REST_MS) {
+        self.renew_expiry(now);
+        self.expiry.is_paused = false;
+        let has_waiting_keys = self.expiry.schedule.has_waiting_keys();
+        self.search_due(now, out);
+        let rested = self.clock.at(now).since(self.clock.newest()).as_millis();
+        if has_waiting_keys && rested >= u128::from(limits::LOG_TIME_REST_MS) {
             self.log_expirations(now, Effects::new(), out);
         }
     }
 
-    /// Some were found: those that nobody has written since die by one record.
-    pub(super) fn on_due(&mut self, now: Mono, due: Due, out: &mut Outputs) {
-        self.expiry.found(&due);
-        if self.cannot_write().is_some() || due.as_of < self.overlay.floor() {
-            return self.expiry.postpone(&due);
+    /// Starts with a new expiry state if the epoch has changed.
+    pub(super) fn renew_expiry(&mut self, now: Mono) {
+        if self.expiry.epoch != self.epoch() {
+            self.expiry = Expiry {
+                epoch: self.epoch(),
+                schedule: Schedule::new(self.log.last(), self.clock.at(now)),
+                ..Expiry::default()
+            };
         }
-        let any_version = self.planted(Mutant::ExpireIgnoresVersion);
-        let dies = |(key, version, expires): (Bytes, Seq, LogTime)| {
-            // Whatever came after the search is in the overlay; a key that was written again has another version.
+    }
+
+    /// After every step: works off a backlog as fast as the chain commits and applies.
+    pub(super) fn continue_expiry(&mut self, now: Mono, out: &mut Outputs) {
+        let expiry = &self.expiry;
+        if expiry.schedule.can_continue()
+            && !expiry.is_paused
+            && expiry.epoch == self.epoch()
+            && expiry.bytes_after(self.commit) < UNCOMMITTED_BYTES_MAX
+            && expiry.bytes_after(self.state.applied)
+                < UNAPPLIED_BYTES_MAX.min(self.room.pending / 4)
+            && self.cannot_write().is_none()
+        {
+            self.search_due(now, out);
+        }
+    }
+
+    fn search_due(&mut self, now: Mono, out: &mut Outputs) {
+        let (expiry, applied) = (&mut self.expiry, self.state.applied);
+        while expiry
+            .records
+            .pop_front_if(|(seq, _)| *seq <= applied)
+            .is_some()
+        {}
+        let until = self.clock.at(now);
+        if let Some(search) = expiry.schedule.start(until, applied) {
+            out.due_reads.push(DueRead {
+                epoch: expiry.epoch,
+                until,
+                span: search.span,
+                newest_first: search.newest_first,
+                keys_max: search.keys_max,
+            });
+        }
+    }
+
+    /// Removes the keys that a search found by one record, unless they have a new deadline.
+    pub(super) fn on_due(&mut self, now: Mono, due: Due, out: &mut Outputs) {
+        if due.epoch != self.expiry.epoch || due.epoch != self.epoch() {
+            return;
+        }
+        // The overlay must have every record that the search did not see.
+        let can_remove = self.overlay_covers(due.as_of) && self.cannot_write().is_none();
+        if due.failed || !(can_remove || due.keys.is_empty()) {
+            self.expiry.is_paused = true;
+            return self.expiry.schedule.abandon();
+        }
+        self.expiry
+            .schedule
+            .finish(due.rest.map(|rest| *rest), due.next);
+        let any_deadline = self.planted(Mutant::ExpireIgnoresVersion);
+        let dies = |(key, _, expires): (Bytes, Seq, LogTime)| {
+            // An increment or append since the search keeps the deadline, and does not save the key.
             let written = self.overlay.newest(&key);
-            let same =
-                written.is_none_or(|e| !e.value.is_gone() && (e.seq == version || any_version));
-            same.then_some(Effect {
+            let is_due = written
+                .is_none_or(|e| !e.value.is_gone() && (e.expires == Some(expires) || any_deadline));
+            is_due.then_some(Effect {
                 key,
                 value: NewValue::Gone,
                 expires: Some(expires),
@@ -107,7 +140,13 @@ impl Replica {
         };
         let effects: Effects = due.keys.into_iter().filter_map(dies).collect();
         if !effects.is_empty() {
+            let bytes: usize = effects
+                .iter()
+                .map(|e| e.key.len() + KEY_OVERHEAD_BYTES)
+                .sum();
             self.log_expirations(now, effects, out);
+            let record = (self.log.last(), bytes.max(RECORD_BYTES_MIN));
+            self.expiry.records.push_back(record);
         }
     }
 
@@ -128,5 +167,43 @@ impl Replica {
         };
         self.add(&mut batch, record);
         self.finish(batch, out);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::stage::{World, execute};
+
+    const KEYS: usize = 200;
+
+    fn play(world: &mut World, line: &str) {
+        execute(world, line).expect("a command");
+    }
+
+    /// The records that node 1 has logged, and the keys in its state.
+    fn logged_and_stored(world: &World) -> (u64, usize) {
+        let node = &world.nodes[&1];
+        let replica = node.replica.as_ref().expect("the node runs");
+        (replica.last().get(), node.disk.state.rows.len())
+    }
+
+    #[test]
+    fn a_backlog_is_worked_off_between_rounds_as_fast_as_the_chain_commits() {
+        let mut world = World::default();
+        play(&mut world, "nodes 1,2");
+        play(&mut world, "chain 1,2");
+        let puts: Vec<String> = (0..KEYS).map(|no| format!("live k{no} v 50")).collect();
+        play(&mut world, &format!("at 1 batch {}", puts.join(" + ")));
+        play(&mut world, "stabilize");
+        assert_eq!(logged_and_stored(&world), (1, KEYS));
+
+        // One round, and no commit: the head stops at its bound.
+        play(&mut world, "tick 200");
+        let bound = super::UNCOMMITTED_BYTES_MAX / super::RECORD_BYTES_MIN;
+        assert_eq!(logged_and_stored(&world), (1 + bound as u64, KEYS));
+        // No time passes, so no further round helps.
+        play(&mut world, "stabilize");
+        assert_eq!(logged_and_stored(&world).1, 0);
+        assert_eq!(world.oracle.violation(), None);
     }
 }

@@ -87,6 +87,7 @@ impl Replica {
             out.replies.extend(requests.iter().map(refused));
             return;
         }
+        self.renew_expiry(now);
         let at = self.clock.tick(now);
         let mut batch = self.batch(at);
         let bytes: usize = requests.iter().map(usual_record_bytes).sum();
@@ -367,7 +368,7 @@ impl Replica {
         self.sessions.add(seq, &record);
         for effect in record.effects {
             if let Some(expires) = effect.expires.filter(|_| !effect.value.is_gone()) {
-                self.expiry.note(seq, expires);
+                self.expiry.note(seq, record.at, expires);
             }
             self.overlay.add(seq, effect);
         }

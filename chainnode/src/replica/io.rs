@@ -21,6 +21,7 @@ use catena_proto::op::{Command, Found, Outcome, RequestId};
 use catena_proto::record::Group;
 use catena_proto::time::Mono;
 
+use super::expiry::{Due, DueRead};
 use super::meta::Meta;
 use super::prior::Prior;
 use super::refusal::Refusal;
@@ -436,26 +437,6 @@ pub struct PageRead {
     pub page_no: u64,
     /// Keys after this one; `None` asks for the first page, which brings the sessions.
     pub after: Option<Bytes>,
-}
-
-/// A search for keys whose time is up, in the engine's index.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct DueRead {
-    /// Keys that expire at this log time or earlier.
-    pub until: LogTime,
-    /// Keys, at most.
-    pub keys_max: usize,
-}
-
-/// What a [`DueRead`] found, all of one moment.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Due {
-    /// The state's applied position at that moment.
-    pub as_of: Seq,
-    /// Key, version and the time that was up, the earliest first.
-    pub keys: Vec<(Bytes, Seq, LogTime)>,
-    /// The earliest time of a key that is not among them; `None` if there is no other.
-    pub next: Option<LogTime>,
 }
 
 /// Something that an operator, a test or a controller wants to know.

@@ -75,10 +75,12 @@ use self::sessions::Sessions;
 use self::uplink::UpLink;
 
 pub use self::catch_up::{CatchingUp, Copied};
+#[cfg(test)]
+pub(crate) use self::expiry::Schedule as ExpirySchedule;
+pub use self::expiry::{Due, DueFound, DuePosition, DueRead, DueSearch};
 pub use self::io::{
-    Apply, Due, DueRead, Event, Identity, Input, LogRead, MetaNo, Outputs, PageRead, Persist,
-    Recovered, ReplicaSettings, Reply, ReplyTo, Request, Room, ScanCursor, Send, StateProgress,
-    Timer,
+    Apply, Event, Identity, Input, LogRead, MetaNo, Outputs, PageRead, Persist, Recovered,
+    ReplicaSettings, Reply, ReplyTo, Request, Room, ScanCursor, Send, StateProgress, Timer,
 };
 pub use self::meta::{Meta, MetaError};
 pub use self::mutant::{MUTANTS, Mutant};

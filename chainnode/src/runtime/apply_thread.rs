@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -18,12 +19,12 @@ use rustix::process::setpriority_process;
 use rustix::thread::gettid;
 
 use super::clock;
-use super::expiry;
 use super::inbox::Inbox;
 use super::newest_rows::NewestRows;
 use super::shared::{Fatal, Shared, Work};
 use crate::engine::{
     Batch, EngineError, Progress, RowChange, ScanProgress, SessionRowChange, SlotRow, StoredRow,
+    index_gc,
 };
 use crate::replica::{self, Apply, Input, StateProgress};
 
@@ -72,9 +73,6 @@ const FLUSH_BYTES: usize = 48 << 20;
 /// requests take a tenth less.
 const NICENESS: i32 = 4;
 
-/// The index of expiring rows is tidied this often: a search in vain costs some microseconds a shard.
-const TIDY_EVERY: Duration = Duration::from_secs(1);
-
 pub(crate) struct ApplyThread {
     pub(crate) shared: Arc<Shared>,
     pub(crate) queue: Arc<ApplyQueue>,
@@ -104,6 +102,8 @@ struct Gathered {
     slots: HashMap<(SessionId, SlotNo), SlotRow, FixedState>,
     sessions: Vec<SessionRowChange>,
     bytes: usize,
+    /// See [`index_gc::debt_of`].
+    index_debt: u64,
     merge: bool,
 }
 
@@ -130,7 +130,6 @@ impl ApplyThread {
         }
         let mut taken = Vec::new();
         let mut flushed_at = clock::now();
-        let mut tidied_at = clock::now();
         while self.queue.0.take(&mut taken, Some(FLUSH_EVERY)) {
             let mut work: Vec<ApplyWork> = taken.drain(..).flatten().collect();
             if !work.is_empty() {
@@ -141,12 +140,6 @@ impl ApplyThread {
                 if is_due || self.unflushed_bytes >= FLUSH_BYTES {
                     flushed_at = clock::now();
                     self.flush()?;
-                }
-                if clock::now().since(tidied_at) >= TIDY_EVERY {
-                    tidied_at = clock::now();
-                    for (shard, progress) in &self.progress {
-                        expiry::tidy(&self.shared, *shard, progress.log_time)?;
-                    }
                 }
                 Ok(())
             });
@@ -260,6 +253,7 @@ impl ApplyThread {
         for view in group.views() {
             let (seq, record) = (view.seq, view.header);
             for effect in view.effects() {
+                into.index_debt += index_gc::debt_of(&effect);
                 let earlier = &self.shared.watches.earlier;
                 // After a copy the engine may be past this record: what it holds is not what was replaced.
                 if !merge
@@ -402,6 +396,10 @@ impl ApplyThread {
             merge: gathered.merge,
         };
         self.shared.engine.apply(shard, batch)?;
+        if let Some(held) = self.shared.shard(shard) {
+            held.index_debt
+                .fetch_add(gathered.index_debt, Ordering::Relaxed);
+        }
         self.note(shard, applied);
         self.news.bytes += gathered.bytes;
         if self.news.bytes >= BATCH_BYTES {

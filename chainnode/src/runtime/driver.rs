@@ -343,8 +343,7 @@ impl Driver {
         }
         for read in out.due_reads.drain(..) {
             let shared = Arc::clone(&self.shared);
-            self.tokio
-                .spawn_blocking(move || expiry::serve(&shared, id, read));
+            self.tokio.spawn(expiry::serve(shared, id, read));
         }
         for (timer, at) in out.timers.drain(..) {
             if let Some(old) = self.armed.insert((id, timer), at) {

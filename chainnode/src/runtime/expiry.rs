@@ -1,52 +1,119 @@
-//! The index of expiring rows: searched for the head, and kept short on every member.
+//! The expiry index: searches for the head, and garbage collection on every member.
 
-use catena_proto::ids::{LogTime, ShardId};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
 
-use super::shared::Shared;
-use crate::engine::{DueKeys, EngineError};
-use crate::replica::{Due, DueRead, Input};
+use catena_proto::ids::{Seq, ShardId};
 
-/// Searches for the head and hands it what is found.
-pub(crate) fn serve(shared: &Shared, shard: ShardId, read: DueRead) {
-    // An engine that cannot be read finds nothing; the head asks again.
-    let found = shared.engine.due(shard, read.until, read.keys_max);
-    let found = found.unwrap_or_else(|why| {
-        tracing::error!(shard = shard.get(), %why, "keys whose time is up cannot be found");
-        DueKeys {
-            next: Some(LogTime::ZERO),
-            ..DueKeys::default()
-        }
+use super::clock;
+use super::read_pool::Lane;
+use super::shared::{Shard, Shared};
+use crate::engine::index_gc::IndexGc;
+use crate::engine::{Engine, EngineError};
+use crate::replica::{DueRead, Input};
+
+/// Interval between checks for garbage while there is none.
+const COLLECT_EVERY: Duration = Duration::from_secs(1);
+/// The collector rests this many times as long as it has worked, and so takes a quarter of one
+/// thread and of the engine's writer lock at most.
+const REST_FACTOR: u32 = 3;
+/// Shorter rests are saved up: the timer counts in milliseconds.
+const REST_MIN: Duration = Duration::from_millis(5);
+/// Removed entries that are worth a flush of their own: some 100 KiB of the index.
+const FLUSH_ENTRIES_MIN: usize = 4096;
+
+/// Runs a head's search and hands it the result.
+pub(crate) async fn serve(shared: Arc<Shared>, shard: ShardId, read: DueRead) {
+    let search = read.search();
+    let search = move |engine: &dyn Engine| engine.search_due(shard, &search);
+    let found = in_pool(&shared, search).await.inspect_err(|why| {
+        tracing::error!(
+            shard = shard.get(),
+            why,
+            "cannot search the expiry index; retrying"
+        );
     });
-    let due = Due {
-        as_of: found.as_of,
-        keys: found.keys,
-        next: found.next,
-    };
-    let input = Input::Due(due);
-    shared.tell(shard, input);
+    shared.tell(shard, Input::Due(read.response(found.ok())));
 }
 
-/// Clears away what overwritten and expired rows left in the index, up to the log time that is applied.
-///
-/// The head's searches do the same on its own disk; others have no reason to search.
-pub(crate) fn tidy(shared: &Shared, shard: ShardId, until: LogTime) -> Result<(), EngineError> {
-    /// 16 searches look at 65,536 places: twice what the fastest writer makes in the second between two calls.
-    const SEARCHES_MAX: usize = 16;
-    /// Until then the head lets them die; what is younger is left to the next call.
-    const GRACE_MS: u64 = 2000;
-    let until = LogTime::new(until.get().saturating_sub(GRACE_MS));
-    for _ in 0..SEARCHES_MAX {
-        let found = match shared.engine.due(shard, until, usize::MAX) {
-            Err(why @ EngineError::Damaged { .. }) => {
-                tracing::warn!(shard = shard.get(), %why, "keys whose time is up cannot be found");
-                break;
+async fn in_pool<T: Send + 'static>(
+    shared: &Arc<Shared>,
+    job: impl FnOnce(&dyn Engine) -> Result<T, EngineError> + Send + 'static,
+) -> Result<T, String> {
+    let owner = Arc::clone(shared);
+    let job = move || job(&*owner.engine).map_err(|why| why.to_string());
+    let done = shared.read_pool.run_background(Lane::Expiry, job).await;
+    done.map_err(|why| why.to_string())?
+}
+
+/// The collector of one shard.
+#[derive(Default)]
+struct Collector {
+    gc: IndexGc,
+    /// The applied position at which the last step left no work.
+    done_at: Option<Seq>,
+}
+
+/// Removes stale entries from the expiry indexes of all shards, until the node stops.
+pub(crate) async fn collect_garbage(shared: Arc<Shared>) {
+    let mut collectors: BTreeMap<ShardId, Collector> = BTreeMap::new();
+    let (mut unflushed, mut rest) = (0, Duration::ZERO);
+    while !shared.stopping.load(Ordering::SeqCst) {
+        let shards: Vec<Arc<Shard>> = shared.shards.read().values().cloned().collect();
+        collectors.retain(|id, _| shared.shard(*id).is_some());
+        let mut is_idle = true;
+        for shard in shards {
+            let collector = collectors.entry(shard.id).or_default();
+            let applied = shard.replica.read().applied();
+            if collector.done_at == Some(applied) || shared.stopping.load(Ordering::SeqCst) {
+                continue;
             }
-            found => found?,
-        };
-        // Rows that still live wait for the head's record, and for nothing here.
-        if found.next.is_none_or(|next| next > until) || !found.keys.is_empty() {
-            break;
+            is_idle = false;
+            let began = clock::now();
+            unflushed += collector.step(&shared, &shard, applied).await;
+            rest += clock::now().since(began) * REST_FACTOR;
+            if rest >= REST_MIN {
+                shared
+                    .pause(std::mem::take(&mut rest).min(COLLECT_EVERY))
+                    .await;
+            }
+        }
+        // Without writes the apply thread does not flush, and the removals would free no space.
+        if is_idle
+            && std::mem::take(&mut unflushed) >= FLUSH_ENTRIES_MIN
+            && let Err(why) = in_pool(&shared, |engine| engine.flush()).await
+        {
+            tracing::warn!(why, "cannot flush removed entries of the expiry index");
+        }
+        if collectors
+            .values()
+            .all(|collector| collector.done_at.is_some())
+        {
+            shared.pause(clock::until_next(COLLECT_EVERY)).await;
         }
     }
-    Ok(())
+}
+
+impl Collector {
+    /// Takes one step; returns the number of entries removed.
+    async fn step(&mut self, shared: &Arc<Shared>, shard: &Shard, applied: Seq) -> usize {
+        self.gc
+            .add_debt(shard.index_debt.swap(0, Ordering::Relaxed));
+        let (id, mut gc) = (shard.id, self.gc.clone());
+        let step = move |engine: &dyn Engine| Ok((gc.step(engine, id)?, gc));
+        self.done_at = Some(applied);
+        match in_pool(shared, step).await {
+            Ok((collected, gc)) => {
+                self.gc = gc;
+                self.done_at.take_if(|_| collected.more);
+                collected.removed
+            }
+            Err(why) => {
+                tracing::warn!(shard = id.get(), why, "cannot clean the expiry index");
+                0
+            }
+        }
+    }
 }

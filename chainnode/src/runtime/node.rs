@@ -25,6 +25,7 @@ use super::configs::{self, Acceptor};
 use super::control::Control;
 use super::door::{Door, PagesDoor};
 use super::driver::Driver;
+use super::expiry;
 use super::fellows;
 use super::folder::{Folder, FolderError};
 use super::forward::Forwarder;
@@ -248,6 +249,7 @@ impl Node {
         tokio::spawn(control.run());
         tokio::spawn(settings::watch(Arc::clone(&shared)));
         tokio::spawn(probe::run(Arc::clone(&shared)));
+        tokio::spawn(expiry::collect_garbage(Arc::clone(&shared)));
         tokio::spawn(scrub::run(Arc::clone(&shared)));
         let ticking = Arc::clone(&shared);
         tokio::spawn(async move {

@@ -70,6 +70,8 @@ pub(crate) struct Shard {
     pub(crate) replica: RwLock<Replica>,
     /// Moves when the commit point, the epoch or the lease may let a waiting read go on.
     pub(crate) moved: watch::Sender<Seq>,
+    /// Applied writes that the expiry index's garbage collector has not counted yet.
+    pub(crate) index_debt: AtomicU64,
     /// A client has read here since the last lease round.
     asked: AtomicBool,
 }
@@ -81,6 +83,7 @@ impl Shard {
             id,
             replica: RwLock::new(replica),
             moved,
+            index_debt: AtomicU64::new(0),
             asked: AtomicBool::new(false),
         }
     }

@@ -1,30 +1,55 @@
 //! Batches and keys that end by themselves: the engine's index on a stage, and what must come of both.
 
+use bytes::Bytes;
 use catena_proto::batch::{Batch, ChangeOp};
-use catena_proto::ids::Seq;
+use catena_proto::ids::{LogTime, Seq};
 use catena_proto::op::{Found, Outcome};
 use catena_proto::record::{Effect, NewValue, Record};
 
 use super::oracle::Oracle;
 use super::state::State;
-use crate::replica::{Due, DueRead};
+use crate::replica::{Due, DueFound, DuePosition, DueRead};
+
+/// Keys that a search finds at most: few, so that simulations have backlogs.
+const FOUND_KEYS_MAX: usize = 2;
 
 impl State {
     /// The keys that a search finds.
     pub(super) fn due(&self, read: &DueRead) -> Due {
-        let mut all: Vec<_> = self
-            .lives
+        let search = read.search();
+        let position = |(key, expires): (&Bytes, &LogTime)| DuePosition {
+            expires: *expires,
+            key: key.clone(),
+        };
+        let mut index: Vec<DuePosition> = self.lives.iter().map(position).collect();
+        index.sort();
+        let next = index
             .iter()
-            .filter_map(|(key, expires)| Some((key.clone(), self.rows.get(key)?.1, *expires)))
-            .collect();
-        all.sort_by_key(|(key, _, expires)| (*expires, key.clone()));
-        let due = all.partition_point(|(.., expires)| *expires <= read.until);
-        let rest = all.split_off(due.min(read.keys_max));
-        Due {
-            as_of: self.progress.applied,
-            keys: all,
-            next: rest.first().map(|(.., expires)| *expires),
+            .find(|at| **at >= search.span.end)
+            .map(|at| at.expires);
+        index.retain(|at| search.span.contains(at));
+        let mut rest = None;
+        let left = index
+            .len()
+            .saturating_sub(search.keys_max.min(FOUND_KEYS_MAX));
+        if left > 0 && search.newest_first {
+            index.drain(..left);
+            let end = index.first().unwrap_or(&search.span.end);
+            rest = Some(search.span.start.clone()..end.clone());
+        } else if left > 0 {
+            let start = index.split_off(index.len() - left).swap_remove(0);
+            rest = Some(start..search.span.end.clone());
         }
+        let row =
+            |DuePosition { expires, key }| Some((key.clone(), self.rows.get(&key)?.1, expires));
+        let found = DueFound {
+            as_of: self.progress.applied,
+            keys: index.into_iter().filter_map(row).collect(),
+            rest,
+            next,
+            removed: 0,
+        };
+        read.response(Some(found))
     }
 }
 

@@ -1,95 +1,195 @@
 //! Searches of the expiry index.
 
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, Range};
 
 use bytes::Bytes;
+use catena_proto::config::key_after;
 use catena_proto::ids::{LogTime, Seq, ShardId};
 
-use super::{Tables, TablesView, walk_prefix};
-use crate::engine::store::{ChangeList, Space, Store};
-use crate::engine::{DueKeys, EngineError, StoredRow, View, meta};
+use super::{Tables, TablesView};
+use crate::engine::store::{ChangeList, Reads, Space, Span, Store};
+use crate::engine::{DueFound, DuePosition, DueSearch, EngineError, View, meta};
 
-/// Places in the index of expiring rows that one search looks at, each with a read of its row: some 10 ms.
-const DUE_LOOKED_AT_MAX: usize = 4096;
+/// Index entries that one search visits, each with a read of its row: some 10 ms.
+const ENTRIES_MAX: usize = 4096;
+/// Bytes of values after which a search stops reading rows.
+const VALUE_BYTES_MAX: usize = 16 << 20;
+/// Index entries that are read ahead of their rows. A search wastes less than one such chunk.
+const CHUNK_ENTRIES: usize = 128;
+/// Tombstones that the read of one chunk passes, so a search passes 32 times as many at most.
+const CHUNK_TOMBSTONES_MAX: usize = 1024;
 
-/// A row's place in the index of expiring rows.
-struct DuePlace {
-    place: Bytes,
-    key: Bytes,
-    expires: LogTime,
+/// An entry of the index.
+struct Entry {
+    position: DuePosition,
+    /// The version of the row that wrote it.
     version: Seq,
 }
 
-impl<S: Store> Tables<S> {
-    /// See [`crate::engine::Engine::due`].
-    pub(super) fn find_due(
-        &self,
-        shard: ShardId,
-        until: LogTime,
-        keys_max: usize,
-    ) -> Result<DueKeys, EngineError> {
-        // Nothing is applied meanwhile: what is found fits the position, and a place that is cleared is not in use.
-        let _writer = self.writer.lock();
-        let as_of = TablesView(self.store.snapshot()).progress(shard)?.applied;
-        let (places, next) = self.due_places(shard, until)?;
-        let mut due = DueKeys {
-            as_of,
-            keys: Vec::new(),
-            next,
-        };
-        let mut left_behind = Vec::new();
-        for place in places {
-            let row = match self.stored(&place.key) {
-                // Whoever reads the row finds the damage; the others' time is up all the same.
-                Err(EngineError::Damaged { .. }) => continue,
-                found => found?,
-            };
-            let lives =
-                |row: StoredRow| row.version == place.version && row.expires == Some(place.expires);
-            if !row.is_some_and(lives) {
-                left_behind.push(place.place);
-            } else if due.keys.len() < keys_max {
-                due.keys.push((place.key, place.version, place.expires));
-            } else {
-                due.next = Some(place.expires);
-                break;
-            }
-        }
-        if !left_behind.is_empty() {
-            let bytes = left_behind.iter().map(Bytes::len).sum();
-            let mut changes = ChangeList::with_capacity(left_behind.len(), bytes);
-            for place in &left_behind {
-                changes.raw(Space::Meta, place, None);
-            }
-            changes.commit_to(&self.store)?;
-        }
-        Ok(due)
+/// Entries from one end of a span.
+struct Chunk {
+    entries: Vec<Entry>,
+    /// The last position that was read, if the span may hold more.
+    stopped_at: Option<DuePosition>,
+}
+
+/// The index of one shard in a snapshot.
+struct Index<R> {
+    reads: R,
+    shard: ShardId,
+}
+
+impl<R: Reads> Index<R> {
+    fn key(&self, position: &DuePosition) -> Vec<u8> {
+        meta::due_key(self.shard, position.expires, &position.key)
     }
 
-    /// The first places of a shard's index up to `until`, and the time of the one behind them.
-    fn due_places(
+    fn chunk(
         &self,
-        shard: ShardId,
-        until: LogTime,
-    ) -> Result<(Vec<DuePlace>, Option<LogTime>), EngineError> {
-        let (mut found, mut next) = (Vec::new(), None);
-        let snapshot = self.store.snapshot();
-        walk_prefix(&snapshot, &meta::due_prefix(shard), &mut |place, raw| {
-            let version = meta::payload(&place, &raw)?;
-            let version = <[u8; 8]>::try_from(&version[..]).map_err(|_| meta::damaged(&place))?;
-            let (expires, key) = meta::decode_due(&place).ok_or_else(|| meta::damaged(&place))?;
-            if expires > until || found.len() == DUE_LOOKED_AT_MAX {
-                next = Some(expires);
-                return Ok(ControlFlow::Break(()));
-            }
-            found.push(DuePlace {
-                place,
-                key,
-                expires,
-                version: Seq::new(u64::from_le_bytes(version)),
-            });
-            Ok(ControlFlow::Continue(()))
-        })?;
-        Ok((found, next))
+        span: &Range<DuePosition>,
+        reverse: bool,
+        entries_max: usize,
+    ) -> Result<Chunk, EngineError> {
+        let (start, end) = (self.key(&span.start), self.key(&span.end));
+        let span = Span {
+            start: &start,
+            end: Some(&end),
+        };
+        let (mut entries, mut stopped_at) = (Vec::new(), None);
+        let mut visit = |key: Bytes, raw: Bytes| {
+            let version = meta::payload(&key, &raw)?;
+            let version = <[u8; 8]>::try_from(&version[..]).map_err(|_| meta::damaged(&key))?;
+            let version = Seq::new(u64::from_le_bytes(version));
+            let position = position_of(&key)?;
+            stopped_at = (entries.len() + 1 == entries_max).then(|| position.clone());
+            entries.push(Entry { position, version });
+            Ok(match stopped_at {
+                Some(_) => ControlFlow::Break(()),
+                None => ControlFlow::Continue(()),
+            })
+        };
+        let tombstone =
+            self.reads
+                .walk_step(Space::Meta, span, reverse, CHUNK_TOMBSTONES_MAX, &mut visit)?;
+        let stopped_at = tombstone
+            .map(|key| position_of(&key))
+            .transpose()?
+            .or(stopped_at);
+        Ok(Chunk {
+            entries,
+            stopped_at,
+        })
+    }
+
+    /// A lower bound of the deadlines from `start` on.
+    fn earliest_from(&self, start: &DuePosition) -> Result<Option<LogTime>, EngineError> {
+        let span = start.clone()..DuePosition::first_at(LogTime::new(u64::MAX));
+        let chunk = self.chunk(&span, false, 1)?;
+        Ok(chunk.stopped_at.map(|position| position.expires))
     }
 }
+
+fn position_of(index_key: &Bytes) -> Result<DuePosition, EngineError> {
+    let (expires, key) = meta::decode_due(index_key).ok_or_else(|| meta::damaged(index_key))?;
+    Ok(DuePosition { expires, key })
+}
+
+/// Removes `position`, and all that a search meets before it, from `span`.
+fn advance(span: &mut Range<DuePosition>, mut position: DuePosition, reverse: bool) {
+    if reverse {
+        span.end = position;
+    } else {
+        position.key = key_after(&position.key);
+        span.start = position;
+    }
+}
+
+impl<S: Store> Tables<S> {
+    /// See [`crate::engine::Engine::search_due`].
+    pub(super) fn search_index(
+        &self,
+        shard: ShardId,
+        search: &DueSearch,
+    ) -> Result<DueFound, EngineError> {
+        // Nothing is applied meanwhile: the result fits `as_of`, and a stale entry stays stale.
+        let _writer = self.writer.lock();
+        let view = TablesView(self.store.snapshot());
+        let as_of = view.progress(shard)?.applied;
+        let index = Index {
+            reads: view.0,
+            shard,
+        };
+        let mut found = DueFound {
+            as_of,
+            next: index.earliest_from(&search.span.end)?,
+            ..DueFound::default()
+        };
+        let mut stale = ChangeList::default();
+        found.rest = self.visit_entries(&index, search, &mut found, &mut stale)?;
+        drop(index);
+        if found.removed > 0 {
+            stale.commit_to(&self.store)?;
+        }
+        if search.newest_first {
+            found.keys.reverse();
+        }
+        Ok(found)
+    }
+
+    /// Sorts entries into live and stale ones until a bound is reached; returns the rest.
+    fn visit_entries(
+        &self,
+        index: &Index<impl Reads>,
+        search: &DueSearch,
+        found: &mut DueFound,
+        stale: &mut ChangeList,
+    ) -> Result<Option<Range<DuePosition>>, EngineError> {
+        let (mut rest, reverse) = (search.span.clone(), search.newest_first);
+        let mut value_bytes = 0;
+        for _ in 0..ENTRIES_MAX / CHUNK_ENTRIES {
+            let chunk = index.chunk(&rest, reverse, CHUNK_ENTRIES)?;
+            for Entry { position, version } in chunk.entries {
+                if value_bytes >= VALUE_BYTES_MAX {
+                    return Ok(Some(rest));
+                }
+                let row = self.stored(&position.key);
+                value_bytes += row
+                    .iter()
+                    .flatten()
+                    .map(|row| row.value.len())
+                    .sum::<usize>();
+                match row {
+                    Ok(Some(row))
+                        if (row.version, row.expires) == (version, Some(position.expires)) =>
+                    {
+                        if found.keys.len() == search.keys_max {
+                            if !reverse {
+                                rest.start = position;
+                            }
+                            return Ok(Some(rest));
+                        }
+                        found
+                            .keys
+                            .push((position.key.clone(), version, position.expires));
+                    }
+                    Ok(_) => {
+                        stale.raw(Space::Meta, &index.key(&position), None);
+                        found.removed += 1;
+                    }
+                    // The entry stays for a search after the row's repair.
+                    Err(EngineError::Damaged { .. }) => {}
+                    Err(why) => return Err(why),
+                }
+                advance(&mut rest, position, reverse);
+            }
+            match chunk.stopped_at {
+                Some(position) => advance(&mut rest, position, reverse),
+                None => return Ok(None),
+            }
+        }
+        Ok(Some(rest))
+    }
+}
+
+#[cfg(test)]
+mod tests;

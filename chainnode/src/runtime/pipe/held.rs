@@ -11,7 +11,7 @@ use catena_proto::ids::ShardId;
 use catena_proto::limits;
 use catena_proto::op::Command;
 
-use super::super::prior::weight;
+use super::super::prior::{prior_from_memory, weight};
 use super::misses::Preread;
 use super::{Connection, HOLD_OFF};
 use crate::replica::{Prior, Request};
@@ -120,7 +120,13 @@ impl Connection {
 
     /// Hands the driver the held writes that wait for nothing any more.
     pub(super) fn release_writes(&mut self) {
-        let ready = self.held.take_ready();
+        let mut ready = self.held.take_ready();
+        for (shard, request) in &mut ready {
+            // The head would return rows that are too old, and later writes of the key would pass.
+            if let Ok(prior) = prior_from_memory(&self.shared, *shard, &request.command, true) {
+                request.prior = prior;
+            }
+        }
         self.submit(ready);
     }
 

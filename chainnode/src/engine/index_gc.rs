@@ -1,0 +1,115 @@
+//! Garbage collection of a shard's expiry index.
+//!
+//! A write never reads the row that it replaces, so that row's index entry stays behind, stale.
+//! Two cursors remove such entries, each with constant work per write:
+//!
+//! - One follows the head's expiry through the deadlines that have passed.
+//! - The other makes a pass over the whole index whenever there have been enough writes to leave
+//!   as much garbage as there are live entries. It finds stale entries with distant deadlines, and
+//!   those behind a backlog.
+
+use catena_proto::ids::{LogTime, ShardId};
+use catena_proto::record::Effect;
+
+use super::{DuePosition, DueSearch, Engine, EngineError};
+
+/// Debt per live entry at which a pass starts. A put adds 1, so a pass follows two overwrites
+/// per entry.
+const PASS_DEBT_PER_ENTRY: u64 = 2;
+/// Debt of a delete: a pass starts before half of the entries have lost their rows.
+const DELETE_DEBT: u64 = 2 * PASS_DEBT_PER_ENTRY;
+
+/// The debt that an applied effect adds. The first cursor collects after an expiration.
+pub(crate) fn debt_of(effect: &Effect) -> u64 {
+    match effect.value.is_gone() {
+        false => 1,
+        true if effect.is_expiration() => 0,
+        true => DELETE_DEBT,
+    }
+}
+
+/// The collector's state for one shard. It is not stored: a new one starts with a pass.
+#[derive(Clone, Debug)]
+pub(crate) struct IndexGc {
+    /// The oldest entry that was live when the first cursor last met it.
+    expired_to: DuePosition,
+    /// The position of the pass in progress.
+    pass: Option<DuePosition>,
+    /// Live entries that the last pass has met, less the entries removed by the first cursor.
+    live: u64,
+    /// Writes since the last pass began, weighted by [`debt_of`].
+    debt: u64,
+}
+
+impl Default for IndexGc {
+    fn default() -> Self {
+        Self {
+            expired_to: DuePosition::default(),
+            pass: Some(DuePosition::default()),
+            live: 0,
+            debt: 0,
+        }
+    }
+}
+
+/// The result of [`IndexGc::step`].
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Collected {
+    /// Stale entries that were removed.
+    pub(crate) removed: usize,
+    /// Whether another step has work to do even without further writes.
+    pub(crate) more: bool,
+}
+
+impl IndexGc {
+    pub(crate) const fn add_debt(&mut self, debt: u64) {
+        self.debt = self.debt.saturating_add(debt);
+    }
+
+    /// Moves each cursor by one bounded search. Blocks.
+    pub(crate) fn step(
+        &mut self,
+        engine: &dyn Engine,
+        shard: ShardId,
+    ) -> Result<Collected, EngineError> {
+        let search = |span, keys_max| {
+            let search = DueSearch {
+                span,
+                newest_first: false,
+                keys_max,
+            };
+            engine.search_due(shard, &search)
+        };
+        let now = engine.view()?.progress(shard)?.log_time;
+        let end = DuePosition::first_at(now.plus_ms(1));
+        // A wipe sets the time back.
+        let start = self.expired_to.clone().min(end.clone());
+        let expired = search(start.clone()..end.clone(), 0)?;
+        let has_moved = expired
+            .rest
+            .as_ref()
+            .is_some_and(|rest| rest.start != start);
+        self.expired_to = expired.rest.map_or(end, |rest| rest.start);
+        self.live = self.live.saturating_sub(expired.removed as u64);
+        let mut removed = expired.removed;
+
+        if self.pass.is_none() && self.needs_pass() {
+            (self.pass, self.live, self.debt) = (Some(DuePosition::default()), 0, 0);
+        }
+        if let Some(start) = self.pass.clone() {
+            let found = search(
+                start..DuePosition::first_at(LogTime::new(u64::MAX)),
+                usize::MAX,
+            )?;
+            self.pass = found.rest.map(|rest| rest.start);
+            self.live += found.keys.len() as u64;
+            removed += found.removed;
+        }
+        let more = has_moved || self.pass.is_some() || self.needs_pass();
+        Ok(Collected { removed, more })
+    }
+
+    const fn needs_pass(&self) -> bool {
+        self.debt > self.live.saturating_mul(PASS_DEBT_PER_ENTRY)
+    }
+}

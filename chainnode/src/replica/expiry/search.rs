@@ -1,0 +1,110 @@
+//! Requests to search the expiry index, and their results.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+use catena_proto::ids::{Epoch, LogTime, Seq};
+
+/// A position in a shard's expiry index, which is ordered by deadline and then by key.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct DuePosition {
+    /// The deadline.
+    pub expires: LogTime,
+    /// The row's key.
+    pub key: Bytes,
+}
+
+impl DuePosition {
+    /// The position before all keys with this deadline.
+    #[must_use]
+    pub const fn first_at(expires: LogTime) -> Self {
+        let key = Bytes::new();
+        Self { expires, key }
+    }
+}
+
+/// One bounded step through a part of the expiry index.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DueSearch {
+    /// The part to search.
+    pub span: Range<DuePosition>,
+    /// Whether to start at the span's end.
+    pub newest_first: bool,
+    /// The search stops before the live key that would exceed this number.
+    pub keys_max: usize,
+}
+
+/// The result of a [`DueSearch`], all of one moment.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct DueFound {
+    /// The state's applied position at that moment.
+    pub as_of: Seq,
+    /// Key, version and deadline of each live row, the earliest first.
+    pub keys: Vec<(Bytes, Seq, LogTime)>,
+    /// The part of the span that was not searched.
+    pub rest: Option<Range<DuePosition>>,
+    /// A lower bound of the deadlines after the span; `None` if there are none.
+    pub next: Option<LogTime>,
+    /// Stale entries that the search removed from the index.
+    pub removed: usize,
+}
+
+/// A head's request for keys that are due. A head has one in flight at most.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DueRead {
+    /// The head's epoch.
+    pub epoch: Epoch,
+    /// The head's log time. No key with a later deadline is found.
+    pub until: LogTime,
+    /// See [`DueSearch::span`].
+    pub span: Range<DuePosition>,
+    /// See [`DueSearch::newest_first`].
+    pub newest_first: bool,
+    /// See [`DueSearch::keys_max`].
+    pub keys_max: usize,
+}
+
+impl DueRead {
+    /// The engine's part of the request.
+    #[must_use]
+    pub fn search(&self) -> DueSearch {
+        let end = DuePosition::first_at(self.until.plus_ms(1));
+        DueSearch {
+            span: self.span.start.clone()..end.min(self.span.end.clone()),
+            newest_first: self.newest_first,
+            keys_max: self.keys_max,
+        }
+    }
+
+    /// The response for the engine's result, which is `None` if the engine failed.
+    #[must_use]
+    pub fn response(&self, found: Option<DueFound>) -> Due {
+        let failed = found.is_none();
+        let found = found.unwrap_or_default();
+        Due {
+            epoch: self.epoch,
+            failed,
+            as_of: found.as_of,
+            keys: found.keys,
+            rest: found.rest.map(Box::new),
+            next: found.next,
+        }
+    }
+}
+
+/// The response to a [`DueRead`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Due {
+    /// The epoch of the request.
+    pub epoch: Epoch,
+    /// The engine could not search; the fields below are empty.
+    pub failed: bool,
+    /// See [`DueFound::as_of`].
+    pub as_of: Seq,
+    /// See [`DueFound::keys`].
+    pub keys: Vec<(Bytes, Seq, LogTime)>,
+    /// See [`DueFound::rest`].
+    pub rest: Option<Box<Range<DuePosition>>>,
+    /// See [`DueFound::next`].
+    pub next: Option<LogTime>,
+}
