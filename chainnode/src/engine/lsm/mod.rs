@@ -118,6 +118,11 @@ impl Store for LsmStore {
         read_tables(&version, space, key)
     }
 
+    fn get_buffered(&self, space: Space, key: &[u8]) -> Option<Option<Bytes>> {
+        let state = self.storage.state.read();
+        Some(state.recent.space(space).get(key)?.copied())
+    }
+
     fn snapshot(&self) -> LsmSnapshot<'_> {
         LsmSnapshot {
             storage: &self.storage,
