@@ -155,6 +155,8 @@ fn the_release_before_is_upgraded_to_this_one_under_load() {
     for (engine, refusal) in [("fjall", FORMAT_REFUSAL), ("sled", "speaks up to 2")] {
         let mut cluster = Cluster::start_by(Command::new(&older), &["--engine", engine]);
         upgrade(&mut cluster, Level::RELEASE_0_2);
+        let is_migrated = |id| cluster.log(id).contains("the state is migrated");
+        assert_eq!([1, 2, 3].map(is_migrated), [engine == "fjall"; 3]);
         for words in [&["status"][..], &["events"], &["get", "before/000001"]] {
             let mut old_cli = Command::new(&older);
             old_cli

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use catena_chainnode::engine::EngineKind;
+use catena_chainnode::engine::{EngineError, EngineKind, EngineOptions, open};
 use catena_chainnode::runtime::{Node, NodeConfig, StartError};
 use catena_client::{Client, Options, ScanRange};
 use catena_proto::ids::NodeId;
@@ -48,6 +48,41 @@ fn a_flush_that_a_crash_interrupted_is_completed() {
 fn a_deleted_key_that_the_old_journal_still_holds_stays_deleted() {
     let dir = fixture::unpack("state-deleted-key");
     assert_state(EngineKind::Fjall, dir.path(), "state-deleted-key.txt");
+}
+
+#[test]
+fn a_migration_that_a_crash_interrupted_is_repeated_or_finished() {
+    let migrated = fixture::unpack("state-deleted-key");
+    assert_state(EngineKind::Fjall, migrated.path(), "state-deleted-key.txt");
+    let dir = fixture::unpack("node-fjall");
+    let state_dir = dir.path().join("state");
+    // Before the rename: the unfinished copy is not used, whatever it holds.
+    std::fs::rename(migrated.path().join("lsm"), state_dir.join("lsm.new")).expect("a rename");
+    assert_state(EngineKind::Fjall, &state_dir, "node-fjall.flushed.txt");
+    // After the rename: the rest of the old directory is removed without being read.
+    std::fs::create_dir_all(state_dir.join("fjall/keyspaces")).expect("a directory");
+    assert_state(EngineKind::Fjall, &state_dir, "node-fjall.flushed.txt");
+    assert_eq!(entries(&state_dir), ["lsm"]);
+}
+
+#[test]
+fn a_migration_that_fails_halfway_frees_the_space_of_its_copy() {
+    let dir = fixture::unpack("node-fjall");
+    let state_dir = dir.path().join("state");
+    let table = state_dir.join("fjall/keyspaces/1/tables/1");
+    let mut bytes = std::fs::read(&table).expect("the table of the rows");
+    let middle = bytes.len() / 2;
+    bytes[middle] ^= 1;
+    std::fs::write(table, bytes).expect("the table");
+    let opened = open::open(EngineKind::Fjall, &state_dir, EngineOptions::default());
+    assert!(matches!(opened, Err(EngineError::Unusable { .. })));
+    assert_eq!(entries(&state_dir), ["fjall"]);
+}
+
+fn entries(dir: &Path) -> Vec<String> {
+    let entries = std::fs::read_dir(dir).expect("a directory");
+    let names = entries.map(|entry| entry.expect("an entry").file_name());
+    names.map(|name| name.display().to_string()).collect()
 }
 
 fn identity(dir: &Path) -> Value {
@@ -109,9 +144,8 @@ async fn a_killed_node_recovers(kind: EngineKind) {
     }
 
     // The log alone could rebuild these rows, so check that the state was not discarded.
-    let entries = std::fs::read_dir(dir.path()).expect("the directory");
-    for name in entries.map(|entry| entry.expect("an entry").file_name()) {
-        assert!(!name.to_string_lossy().contains(".lost-"), "{name:?}");
+    for name in entries(dir.path()) {
+        assert!(!name.contains(".lost-"), "{name}");
     }
     assert_eq!(identity(dir.path())["disk_id"], disk);
     // Catena 0.2 accepts only format 1. It would take a migrated state for an empty one.

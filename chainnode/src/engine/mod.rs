@@ -22,7 +22,6 @@ mod row_cache;
 mod rows;
 mod sled;
 mod store;
-mod table_list;
 mod tables;
 mod versions;
 

@@ -168,10 +168,12 @@ pub fn open(
             Err(why) if why.kind() != std::io::ErrorKind::NotFound => return Err(failed(why)),
             _ => {}
         }
-        match legacy {
-            Some(legacy) => without_panic(kind, || migrate(legacy, &new, options))?,
-            None => open_in(kind, &new, options)?.flush()?,
-        }
+        let built = match legacy {
+            Some(legacy) => without_panic(kind, || migrate(legacy, &new, options)),
+            None => open_in(kind, &new, options).and_then(|engine| engine.flush()),
+        };
+        // A partial copy may have filled the disk. If it stays, the next start removes it.
+        built.inspect_err(|_| drop(std::fs::remove_dir_all(&new)))?;
         // The libraries sync their files, and not each folder that these are in: a power cut would take a state
         // that was flushed, and the log that was trimmed for it would not bring it back.
         sync_all(&new).map_err(failed)?;

@@ -40,3 +40,18 @@ fn the_level_rises_with_the_last_process_that_can_read_it() {
     let config = world.state.config().expect("created");
     assert_eq!(config.level, NEW, "it never falls");
 }
+
+#[test]
+fn a_node_of_the_release_before_holds_the_level_at_its_own() {
+    let last = NodeId::new(3);
+    let mut world = World::new(&[1, 2, 3], 3, 1);
+    world.start_speaking(last, Level::RELEASE_0_2);
+    world.run(8_000);
+    let level = world.raised(Level::NEWEST).expect("level 2 is possible");
+    assert_eq!(level, Level::RELEASE_0_2);
+    world.propose(Change::RaiseLevel { level });
+    assert_eq!(world.raised(Level::NEWEST), None);
+    world.start_speaking(last, Level::NEWEST);
+    world.run(8_000);
+    assert_eq!(world.raised(Level::NEWEST), Some(Level::NEWEST));
+}

@@ -22,6 +22,7 @@
 
 mod ingest_intent;
 mod journal;
+mod table_list;
 #[cfg(test)]
 mod tests;
 
@@ -33,7 +34,6 @@ use lsm_tree::{AbstractTree, AnyTree, Config, Guard, SeqNo, SequenceNumberCounte
 
 use self::ingest_intent::IngestIntent;
 use super::store::Space;
-use super::table_list::{self, ListError};
 use super::{EngineError, meta, open};
 
 const ENGINE: &str = "fjall";
@@ -66,7 +66,6 @@ fn recover(dir: &Path) -> Result<(Keyspace, Keyspace), ReadError> {
     if std::fs::read(dir.join("version"))? != VERSION_MARKER {
         return Err(ReadError::corrupt("the version file is not fjall 3's"));
     }
-    table_list::check(dir)?;
     let catalog = open_tree(dir, CATALOG_ID)?;
     let mut meta = Keyspace::open(dir, &catalog, "meta")?;
     let mut rows = Keyspace::open(dir, &catalog, "rows")?;
@@ -116,10 +115,7 @@ fn last_ingestion(meta: &AnyTree) -> Result<Option<SeqNo>, ReadError> {
 
 fn open_tree(dir: &Path, id: u64) -> Result<AnyTree, ReadError> {
     let path = dir.join("keyspaces").join(id.to_string());
-    // Without this file `lsm-tree` would create an empty tree.
-    if !path.join("current").try_exists()? {
-        return Err(ReadError::corrupt(format!("keyspace {id} is missing")));
-    }
+    table_list::check(&path)?;
     let counter = SequenceNumberCounter::default;
     Ok(Config::new(path, counter(), counter()).open()?)
 }
@@ -197,15 +193,6 @@ impl From<lsm_tree::Error> for ReadError {
     fn from(error: lsm_tree::Error) -> Self {
         match error {
             lsm_tree::Error::Io(error) => Self::Io(error),
-            error => Self::corrupt(error),
-        }
-    }
-}
-
-impl From<ListError> for ReadError {
-    fn from(error: ListError) -> Self {
-        match error {
-            ListError::Io(error) => Self::Io(error),
             error => Self::corrupt(error),
         }
     }
