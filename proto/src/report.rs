@@ -12,6 +12,17 @@ use crate::ids::{
 };
 use crate::level::Speaks;
 
+/// Name of the alarm of a node that refuses writes for lack of disk space.
+pub const DISK_FULL: &str = "DISK_FULL";
+/// Name of the alarm of a node whose free disk space is below the warning threshold.
+pub const DISK_LOW: &str = "DISK_LOW";
+
+/// Returns whether an alarm is about disk space. A node has at most one such alarm.
+#[must_use]
+pub fn is_disk_alarm(name: &str) -> bool {
+    name == DISK_FULL || name == DISK_LOW
+}
+
 /// Who opens a subscription, and where it stands.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeOpen {

@@ -51,6 +51,9 @@ pub(crate) struct NodeLine {
     /// Absent while a replica that the config names is not yet in its epoch.
     pub(crate) effective_version: Option<u64>,
     pub(crate) config_source: Option<String>,
+    /// `low` or `full`; absent while the node has enough disk space, or does not respond.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) disk: Option<&'static str>,
     pub(crate) why: String,
     /// By which settings it acts.
     #[serde(skip)]

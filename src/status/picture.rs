@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use catena_proto::report::{DISK_FULL, is_disk_alarm};
 use catena_proto::wire;
 
 use super::Seen;
@@ -145,6 +146,7 @@ fn by_itself(id: u64, node: &NodeSeen) -> NodeLine {
         acked_version: None,
         effective_version: None,
         config_source: None,
+        disk: None,
         why: String::new(),
         settings_version: None,
         report_age_ms: None,
@@ -166,7 +168,33 @@ fn by_itself(id: u64, node: &NodeSeen) -> NodeLine {
     line.effective_version = version.filter(|_| is_effective(status));
     line.config_source = Some(status.config_source.clone());
     line.settings_version = Some(status.settings_version);
+    if let Some(alarm) = disk_alarm(status) {
+        line.disk = Some(if alarm.name == DISK_FULL {
+            "full"
+        } else {
+            "low"
+        });
+        line.why.clone_from(&alarm.detail);
+    }
     line
+}
+
+fn disk_alarm(status: &wire::NodeStatusResponse) -> Option<&wire::Alarm> {
+    let mut alarms = status.alarms.iter();
+    alarms.find(|alarm| is_disk_alarm(&alarm.name))
+}
+
+/// Names the members whose disks are full. The nodes report this themselves: it needs no master.
+fn full_members(chain: &wire::ChainConfig, seen: &Seen) -> Option<String> {
+    let is_full = |node: &u64| {
+        let status = seen.nodes.get(node).and_then(|n| n.status.as_ref().ok());
+        let alarm = status.and_then(disk_alarm);
+        alarm.is_some_and(|alarm| alarm.name == DISK_FULL)
+    };
+    let members = chain.members.iter().map(|member| member.node_id);
+    let full = members.filter(is_full).map(|node| format!("node {node}"));
+    let full = full.collect::<Vec<_>>().join(", ");
+    (!full.is_empty()).then(|| format!("writes are refused: the disk is full on {full}"))
 }
 
 /// Whether every replica that the node's config names is in (at least) the epoch it names.
@@ -191,7 +219,11 @@ fn chain_line(chain: &wire::ChainConfig, seen: &Seen) -> ChainLine {
         views.find(|view| view.shard_id == chain.shard_id)
     });
     let learners = learners(chain, seen, view, &members);
-    let (state, why) = judge(chain, &members);
+    let (state, why) = match (judge(chain, &members), full_members(chain, seen)) {
+        (judged, None) => judged,
+        (("healthy", _), Some(full)) => ("degraded", full),
+        ((state, why), Some(full)) => (state, format!("{why}; {full}")),
+    };
     let (state, why) = match view {
         Some(view) if state == "healthy" => by_leader(view, members.len(), &learners),
         _ => (state, why),

@@ -193,3 +193,35 @@ fn a_member_that_catches_up_says_how_fast_and_for_how_long() {
         })
     );
 }
+
+fn raise(seen: &mut Seen, node: u64, name: &str) {
+    answer(seen, node).alarms.push(wire::Alarm {
+        name: name.to_owned(),
+        since_ms: 0,
+        detail: "3 of 400 MiB free".to_owned(),
+    });
+}
+
+#[test]
+fn a_chain_with_a_full_member_in_any_position_is_degraded_and_names_the_node() {
+    for node in 1..=3 {
+        let mut seen = healthy();
+        raise(&mut seen, node, DISK_FULL);
+        let why = format!("writes are refused: the disk is full on node {node}");
+        assert_eq!(state_and_why(&seen), ("degraded", why));
+        let drawn = picture(&seen);
+        let full = drawn.nodes.iter().filter(|line| line.disk == Some("full"));
+        assert_eq!(full.map(|line| line.id).collect::<Vec<_>>(), [node]);
+        assert!(drawn.alarms[0].detail.starts_with(&format!("node {node}:")));
+    }
+}
+
+#[test]
+fn low_disk_space_is_a_warning_and_the_chain_stays_healthy() {
+    let mut seen = healthy();
+    raise(&mut seen, 2, catena_proto::report::DISK_LOW);
+    assert_eq!(state_and_why(&seen), ("healthy", String::new()));
+    let drawn = picture(&seen);
+    assert_eq!(drawn.nodes[1].disk, Some("low"));
+    assert_eq!(drawn.nodes[1].why, "3 of 400 MiB free");
+}

@@ -2,6 +2,7 @@
 //!
 //! - `mounted`: the faulty disk itself, as programs see it;
 //! - `engines`: what a power cut leaves of each storage engine's files;
+//! - `full_member`: the control plane and a member whose disk fills up;
 //! - `logs`: the same for the node's log;
 //! - `nodes`: `catena serve node` on such a disk.
 //!
@@ -16,6 +17,7 @@
 mod harness;
 
 mod engines;
+mod full_member;
 mod logs;
 mod mounted;
 mod nodes;

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use catena_proto::wire;
 use tonic::{Request, Response, Status};
 
+use super::alarms;
 use super::clock;
 use super::door::PagesDoor;
 use super::measure;
@@ -38,13 +39,13 @@ impl wire::admin_server::Admin for AdminService {
             since_ms: 0,
             detail: r.why.clone(),
         });
-        let damage = shared.repairs.alarms().into_iter();
-        let damage = damage.map(|alarm| wire::Alarm {
+        let others = alarms::of_node(shared).into_iter();
+        let others = others.map(|alarm| wire::Alarm {
             name: alarm.name.to_owned(),
             since_ms: alarm.since_ms,
             detail: alarm.detail,
         });
-        let alarms = fenced.chain(damage).collect();
+        let alarms = fenced.chain(others).collect();
         let uptime = clock::now().since(shared.started);
         Ok(Response::new(wire::NodeStatusResponse {
             cluster_id: Bytes::copy_from_slice(&shared.me.cluster.to_bytes()),

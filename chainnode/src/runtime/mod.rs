@@ -12,6 +12,7 @@
 //! engine's memory run on the threads of `read_pool`.
 
 mod admin;
+mod alarms;
 mod apply_thread;
 mod calls;
 mod clock;

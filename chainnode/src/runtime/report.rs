@@ -8,9 +8,11 @@ use catena_proto::config::ConfigPosition;
 use catena_proto::figures::Figures;
 use catena_proto::ids::Seq;
 use catena_proto::limits;
-use catena_proto::report::{LinkReport, Pace, ReplicaReport, Report};
+use catena_proto::report::{LinkReport, Pace, ReplicaReport, Report, is_disk_alarm};
 use catena_proto::time::Mono;
 
+use super::alarms;
+use super::disk_space::SpaceLevel;
 use super::shared::{Shard, Shared};
 
 /// The name of the alarm of a replica that stopped (C2, L2).
@@ -82,10 +84,10 @@ impl Reporter {
             let why = cut(format!("shard {}: {}", r.shard, r.why));
             (FENCED.to_owned(), why)
         });
-        let damage = shared.repairs.alarms().into_iter();
-        let damage = damage.map(|alarm| (alarm.name.to_owned(), cut(alarm.detail)));
-        let alarms = fenced
-            .chain(damage)
+        let alarms = alarms::of_node(shared)
+            .into_iter()
+            .map(|alarm| (alarm.name.to_owned(), cut(alarm.detail)))
+            .chain(fenced)
             .take(limits::REPORT_ALARMS_MAX)
             .collect();
         Report {
@@ -95,7 +97,8 @@ impl Reporter {
             config_source: (*shared.config_source.lock()).to_owned(),
             replicas,
             links: self.links(now),
-            read_only: shared.read_only.load(Ordering::Relaxed),
+            read_only: shared.read_only.load(Ordering::Relaxed)
+                || shared.disk_space().level == SpaceLevel::Full,
             uptime: now.since(shared.started),
             alarms,
             figures: shared.tally.figures(),
@@ -111,6 +114,12 @@ fn essence(report: &Report) -> Report {
     essence.no = 0;
     essence.uptime = Duration::ZERO;
     essence.figures = Figures::default();
+    for (name, detail) in &mut essence.alarms {
+        if is_disk_alarm(name) {
+            // The number of free bytes changes with every write.
+            detail.clear();
+        }
+    }
     for link in &mut essence.links {
         link.silent = None;
         link.pace = Pace::default();

@@ -198,6 +198,8 @@ pub(crate) struct Shared {
     pub(crate) stopping: AtomicBool,
     pub(crate) started: Mono,
     pub(crate) myself: Myself,
+    /// Unix time in milliseconds at which the level of free disk space last changed.
+    pub(crate) disk_level_since_ms: AtomicU64,
     disk_space: Mutex<DiskSpace>,
     connections: RwLock<BTreeMap<u64, Arc<ReplyQueue>>>,
     connections_made: AtomicU64,
@@ -274,6 +276,7 @@ impl Shared {
             stopping: AtomicBool::new(false),
             started,
             myself,
+            disk_level_since_ms: AtomicU64::new(0),
             disk_space: Mutex::default(),
             connections: RwLock::default(),
             connections_made: AtomicU64::new(UNARY),
@@ -321,6 +324,8 @@ impl Shared {
     pub(crate) fn set_disk_space(&self, space: DiskSpace) {
         let before = std::mem::replace(&mut *self.disk_space.lock(), space);
         if before.level != space.level {
+            let now = super::clock::wall_ms();
+            self.disk_level_since_ms.store(now, Ordering::Relaxed);
             self.changed.notify_one();
         }
     }

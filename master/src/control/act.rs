@@ -1,6 +1,6 @@
 //! *Act*: discrepancies become commands, within budgets, mildest first.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use catena_proto::config::{ChainConfig, ClusterConfig};
@@ -8,14 +8,17 @@ use catena_proto::ids::{NodeId, ShardId};
 use catena_proto::time::Mono;
 
 use super::compare::behind;
-use super::discrepancy::{Discrepancy, Since};
+use super::discrepancy::Discrepancy;
 use super::history::{History, apart};
-use super::limits::{PUSH_AGAIN_AFTER, REISSUE_EVERY, STALE_EXCLUDED_AFTER, TAKEN_OVER_AT_ONCE};
+use super::limits::{
+    FULL_TIMES_MAX, PUSH_AGAIN_AFTER, REISSUE_EVERY, STALE_EXCLUDED_AFTER, TAKEN_OVER_AT_ONCE,
+};
 use super::notes::Notes;
-use super::observed::Observed;
+use super::observed::{NodeSeen, Observed};
 use super::placement::{self, PLACEMENT};
+use super::since::Since;
 use super::suspicion::in_service;
-use super::{admit, exclude, leave, slow, told};
+use super::{admit, exclude, full_disk, leave, slow, told};
 use crate::state::{
     ChainStep, Change, Command, Controller, MasterState, Mutant, ShardRecord, WallMs,
 };
@@ -53,6 +56,8 @@ pub(super) struct Turn<'a> {
     pub(super) serving: BTreeSet<NodeId>,
     /// Nodes that refuse, or are behind for longer than a push takes.
     late: BTreeSet<NodeId>,
+    /// Nodes whose disks are full, and for how long they have been.
+    pub(super) full: BTreeMap<NodeId, Duration>,
 }
 
 /// What follows from `found`. `since` has taken `found` in; `now` and `wall` are the same moment on two clocks.
@@ -84,6 +89,7 @@ pub fn act(
         exclude::run(&mut turn);
         turn.reissue();
         slow::note(&mut turn);
+        full_disk::note(&mut turn);
         admit::run(&mut turn);
         turn.write_notes();
     }
@@ -109,7 +115,12 @@ impl<'a> Turn<'a> {
             let refuses = matches!(d, Discrepancy::Refusing { .. });
             refuses || (behind(d).is_some() && since.lasting(d, now) >= PUSH_AGAIN_AFTER)
         };
+        let full = found.iter().filter_map(|d| match d {
+            Discrepancy::DiskFull { node } => Some((*node, since.lasting(d, now))),
+            _ => None,
+        });
         Some(Turn {
+            full: full.collect(),
             desired,
             config,
             serving: in_service(config),
@@ -272,6 +283,17 @@ impl Turn<'_> {
             cause,
             change,
         }));
+    }
+
+    /// Returns whether a node reports that its disk is full or almost full.
+    pub(super) fn is_short_of_space(&self, node: NodeId) -> bool {
+        let seen = self.observed.node(node);
+        seen.is_some_and(NodeSeen::is_short_of_space)
+    }
+
+    /// Returns whether a node has free space now, and its disk has not filled repeatedly.
+    pub(super) fn has_room(&self, node: NodeId) -> bool {
+        !self.is_short_of_space(node) && self.history.times_full(node, self.wall) < FULL_TIMES_MAX
     }
 
     /// Whether a node could be counted on: it reports, with the registered disk, takes writes, stays, and is not behind

@@ -8,6 +8,7 @@ use super::act::Turn;
 use super::candidates::{choose, is_free};
 use super::copies::Copies;
 use super::discrepancy::Discrepancy;
+use super::full_disk;
 use super::limits::SPARE_AFTER;
 use crate::state::{ChainStep, Change};
 
@@ -132,8 +133,10 @@ fn fill(turn: &mut Turn<'_>, need: Need, copies: &mut Copies) {
             return;
         }
         // Nobody is waited for when nobody was lost.
-        let spares_too =
-            whole || turn.lasting(discrepancy) >= SPARE_AFTER || record.in_sync().len() < 2;
+        let spares_too = whole
+            || turn.lasting(discrepancy) >= SPARE_AFTER
+            || record.in_sync().len() < 2
+            || full_disk::has_lost_full_member(turn, shard);
         let Some((node, because)) = choose(turn, chain, record, copies, spares_too) else {
             continue;
         };

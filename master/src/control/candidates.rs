@@ -24,6 +24,8 @@ pub(super) enum Unfit {
     Unwanted,
     /// It does not report, stays behind, or its disk is full.
     NotWell,
+    /// Its disk is almost full, and it would have to copy the shard.
+    LowSpace,
     /// It was excluded again and again, and waits (FAULTS 21).
     Flaps(Duration),
     /// It copies as many chains as it may, or the cluster does.
@@ -37,6 +39,7 @@ impl fmt::Display for Unfit {
             Self::ToLeave => f.write_str("is to leave itself"),
             Self::Unwanted => f.write_str("was removed from it by an operator"),
             Self::NotWell => f.write_str("does not report, is behind or has a full disk"),
+            Self::LowSpace => f.write_str("is low on disk space"),
             Self::Flaps(left) => write!(
                 f,
                 "was excluded again and again and waits {} s more",
@@ -63,11 +66,23 @@ pub(super) fn unfit(
         Some(Unfit::Unwanted)
     } else if !turn.is_well(node) {
         Some(Unfit::NotWell)
+    } else if turn.is_short_of_space(node) && !is_returning(turn, chain, record, node) {
+        Some(Unfit::LowSpace)
     } else if let Some(left) = turn.history.flap_wait(node, turn.wall) {
         Some(Unfit::Flaps(left))
     } else {
         (!copies.may_follow(node)).then_some(Unfit::Busy)
     }
+}
+
+/// Returns whether `node` left the chain for a restart, a failure or a new order, and still has its
+/// replica. It needs little more space, and without it a rolling restart of nodes that are low on
+/// space would shrink every chain.
+fn is_returning(turn: &Turn<'_>, chain: &ChainConfig, record: &ShardRecord, node: NodeId) -> bool {
+    let left = turn.history.left.contains_key(&(chain.shard, node));
+    let seen = turn.observed.node(node);
+    (left || record.order().contains(&node))
+        && seen.is_some_and(|seen| seen.replica(chain.shard).is_some())
 }
 
 /// Why nobody can join the chain, node by node.
@@ -78,8 +93,11 @@ pub(super) fn nobody(
     copies: &Copies,
 ) -> String {
     let others = turn.config.nodes.keys().filter_map(|node| {
-        let unfit = unfit(turn, chain, record, copies, *node)?;
-        (unfit != Unfit::NotFree).then(|| format!("node {node} {unfit}"))
+        match unfit(turn, chain, record, copies, *node) {
+            Some(Unfit::NotFree) => None,
+            Some(unfit) => Some(format!("node {node} {unfit}")),
+            None => (!turn.has_room(*node)).then(|| format!("node {node} ran out of disk space")),
+        }
     });
     let others: Vec<String> = others.take(NAMED_MAX).collect();
     if others.is_empty() {
@@ -115,7 +133,7 @@ impl Because {
 }
 
 /// The best node for a place in the chain: one whose log is close, else the spare in another zone than the members
-/// that stay, if there is one, with the fewest chains.
+/// that stay, if there is one, with the fewest chains. Nodes that are short of disk space come last.
 pub(super) fn choose(
     turn: &Turn<'_>,
     chain: &ChainConfig,
@@ -145,6 +163,7 @@ pub(super) fn choose(
         unfit(turn, chain, record, copies, node)
             .is_none()
             .then_some((
+                because != Because::Turns && !turn.has_room(node),
                 because,
                 Reverse(left),
                 zones.contains(info.zone.as_str()),
@@ -152,7 +171,7 @@ pub(super) fn choose(
                 node,
             ))
     });
-    let (because, .., node) = candidates.min()?;
+    let (_, because, .., node) = candidates.min()?;
     Some((node, because))
 }
 

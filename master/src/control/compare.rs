@@ -93,6 +93,9 @@ impl Compared<'_> {
             if seen.is_leaving() && seen.is_reporting(self.now) && serving.contains(&node) {
                 found.push(Discrepancy::Leaving { node });
             }
+            if seen.is_full() && seen.is_reporting(self.now) {
+                found.push(Discrepancy::DiskFull { node });
+            }
             let serves = follow.contains(&node) || serving.contains(&node);
             self.versions(node, seen, serves, found);
             if let Some(refusal) = &seen.refusal {
@@ -298,6 +301,8 @@ impl Compared<'_> {
                 Some(UselessWhy::Unwanted)
             } else if self.desired.is_to_leave(shard, node) {
                 Some(UselessWhy::Leaves)
+            } else if self.observed.node(node).is_some_and(NodeSeen::is_full) {
+                Some(UselessWhy::DiskFull)
             } else {
                 full.then_some(UselessWhy::ChainFull)
             };

@@ -1,12 +1,10 @@
-//! Differences between what is desired and what is observed, and since when.
+//! Differences between what is desired and what is observed.
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
 use catena_proto::config::ConfigPosition;
 use catena_proto::ids::{DiskId, Epoch, NodeId, ShardId};
-use catena_proto::time::Mono;
 
 use super::placement::Better;
 
@@ -150,6 +148,11 @@ pub enum Discrepancy {
         /// How long it takes with the others.
         others: Duration,
     },
+    /// A node reports that it refuses writes for lack of disk space.
+    DiskFull {
+        /// The node.
+        node: NodeId,
+    },
     /// A chain has fewer members than wanted.
     Short {
         /// The shard.
@@ -252,6 +255,8 @@ pub enum UselessWhy {
     Unwanted,
     /// It is to be in no chain, or not in this one.
     Leaves,
+    /// Its disk is full.
+    DiskFull,
 }
 
 impl UselessWhy {
@@ -264,27 +269,9 @@ impl UselessWhy {
             Self::ChainFull => "the chain has all the members that it wants",
             Self::Unwanted => "an operator removed it",
             Self::Leaves => "its node is to leave",
+            Self::DiskFull => "its disk is full",
         }
     }
-}
-
-/// What makes two discrepancies of different moments the same one. What a node *holds* is part of it: a node that
-/// moves forward, however late, is not stuck, and its time starts anew.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Key {
-    kind: &'static str,
-    shard: Option<ShardId>,
-    node: Option<NodeId>,
-    detail: Detail,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Detail {
-    None,
-    Held(ConfigPosition),
-    Epoch(Epoch),
-    Fellow(NodeId),
-    Why(UselessWhy),
 }
 
 impl Discrepancy {
@@ -302,6 +289,7 @@ impl Discrepancy {
             Self::Refusing { .. } => "refusing",
             Self::WrongDisk { .. } => "wrong-disk",
             Self::HeadUnsynced { .. } => "head-unsynced",
+            Self::DiskFull { .. } => "disk-full",
             Self::Short { .. } => "short",
             Self::Slow { .. } => "slow",
             Self::SharedZone { .. } => "shared-zone",
@@ -324,6 +312,7 @@ impl Discrepancy {
             Self::SeemsDead { .. }
             | Self::LinkBroken { .. }
             | Self::Slow { .. }
+            | Self::DiskFull { .. }
             | Self::Stale { .. }
             | Self::Uneven { .. }
             | Self::Returned { .. }
@@ -362,6 +351,7 @@ impl Discrepancy {
             | Self::SeemsDead { node, .. }
             | Self::Returned { node }
             | Self::Slow { node, .. }
+            | Self::DiskFull { node }
             | Self::Leaving { node }
             | Self::Stale { node, .. }
             | Self::ReplicaStale { node, .. }
@@ -372,25 +362,6 @@ impl Discrepancy {
             | Self::UselessLearner { node, .. }
             | Self::LastInSyncStale { node, .. }
             | Self::Untold { node, .. } => Some(*node),
-        }
-    }
-
-    fn key(&self) -> Key {
-        let detail = match self {
-            // The lesser: a node that accepts everything and puts nothing in force does not move.
-            Self::Stale {
-                acked, effective, ..
-            } => Detail::Held((*acked).min(*effective)),
-            Self::ReplicaStale { held, .. } => Detail::Epoch(*held),
-            Self::LinkBroken { high, .. } => Detail::Fellow(*high),
-            Self::UselessLearner { why, .. } => Detail::Why(*why),
-            _ => Detail::None,
-        };
-        Key {
-            kind: self.kind(),
-            shard: self.shard(),
-            node: self.node(),
-            detail,
         }
     }
 }
@@ -488,6 +459,7 @@ impl fmt::Display for Discrepancy {
                     others.as_millis()
                 )
             }
+            Self::DiskFull { node } => write!(f, "the disk of node {node} is full"),
             Self::Uneven { better, .. } => better.fmt(f),
             Self::Returned { node } => {
                 write!(f, "node {node} has its share of the chains")
@@ -518,38 +490,5 @@ impl fmt::Display for Discrepancy {
                 write!(f, "no in-sync member of shard {shard} gives a sign of life")
             }
         }
-    }
-}
-
-/// Since when each present discrepancy has been there. The caller holds it and gives it every comparison.
-#[derive(Clone, Debug, Default)]
-pub struct Since {
-    first_seen: BTreeMap<Key, Mono>,
-}
-
-impl Since {
-    /// Takes in a comparison of `now`: what is new begins, what is not among them any more is forgotten.
-    pub fn note(&mut self, found: &[Discrepancy], now: Mono) {
-        let before = std::mem::take(&mut self.first_seen);
-        self.first_seen = found
-            .iter()
-            .map(|d| {
-                let key = d.key();
-                (key, before.get(&key).copied().unwrap_or(now))
-            })
-            .collect();
-    }
-
-    /// When it was first seen without a break since; `None` if the last comparison did not have it.
-    #[must_use]
-    pub fn of(&self, discrepancy: &Discrepancy) -> Option<Mono> {
-        self.first_seen.get(&discrepancy.key()).copied()
-    }
-
-    /// How long it has been there; zero if it is new.
-    #[must_use]
-    pub fn lasting(&self, discrepancy: &Discrepancy, now: Mono) -> Duration {
-        self.of(discrepancy)
-            .map_or(Duration::ZERO, |since| now.since(since))
     }
 }

@@ -10,6 +10,7 @@ use super::act::Turn;
 use super::compare::behind;
 use super::discrepancy::{Discrepancy, SignGone};
 use super::evidence::{NoEvidence, evidence};
+use super::full_disk;
 use super::history::apart;
 use super::limits::{
     EXCLUSION_EVERY, GRACE, LINK_BROKEN_AFTER, NOTED_AFTER, STALE_EXCLUDED_AFTER, out_max,
@@ -38,6 +39,7 @@ pub(super) fn run(turn: &mut Turn<'_>) {
     suspects.extend(dead(turn));
     suspects.extend(cut_off(turn));
     suspects.extend(stale(turn));
+    suspects.extend(full(turn));
     blocked(turn);
     let mut named = BTreeSet::new();
     let mut excluded = false;
@@ -196,6 +198,20 @@ fn stale(turn: &mut Turn<'_>) -> Vec<Suspect> {
         return Vec::new();
     }
     suspects
+}
+
+/// Members with full disks, in the chains that accept writes again without them.
+fn full(turn: &Turn<'_>) -> Vec<Suspect> {
+    let suspect = |(node, shards): (NodeId, BTreeSet<ShardId>)| {
+        let full = Discrepancy::DiskFull { node };
+        Suspect {
+            node,
+            why: format!("{full}, and a node with free space can replace it"),
+            lasting: turn.lasting(&full),
+            shards: Some(shards),
+        }
+    };
+    full_disk::removals(turn).into_iter().map(suspect).collect()
 }
 
 /// It reports, so that it could answer, and what it lacks was on its way for long enough: a master that is slow to

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use catena_proto::ids::{NodeId, ShardId};
 
-use super::limits::{FLAP_WAIT_FIRST, FLAP_WAIT_MAX, FLAP_WINDOW, FLAPS_MIN};
+use super::limits::{FLAP_WAIT_FIRST, FLAP_WAIT_MAX, FLAP_WINDOW, FLAPS_MIN, FULL_WINDOW};
 use super::notes::Word;
 use crate::state::{Controller, Event, WallMs};
 
@@ -37,7 +37,12 @@ pub(super) struct History {
     pub(super) open: BTreeMap<(Word, String), WallMs>,
     /// The times at which a node went out of service, each once however many chains it was in.
     outages: BTreeMap<NodeId, Vec<WallMs>>,
+    /// The times at which an alarm about a node's full disk began.
+    filled: BTreeMap<NodeId, Vec<WallMs>>,
 }
+
+/// The subject of the alarm about a full disk, up to the node's number.
+pub(super) const DISK_OF_NODE: &str = "disk of node ";
 
 /// The time between two wall clocks, whichever is ahead.
 pub(super) fn apart(a: WallMs, b: WallMs) -> Duration {
@@ -93,6 +98,9 @@ impl History {
                     let note = (word, event.subject.clone());
                     if begins {
                         self.open.insert(note, event.at);
+                        if let Some(node) = disk_of(&event.subject) {
+                            self.filled.entry(node).or_default().push(event.at);
+                        }
                     } else {
                         self.open.remove(&note);
                     }
@@ -100,6 +108,12 @@ impl History {
             }
             _ => {}
         }
+    }
+
+    /// Counts how often the disk of `node` became full within [`FULL_WINDOW`].
+    pub(super) fn times_full(&self, node: NodeId, wall: WallMs) -> usize {
+        let times = self.filled.get(&node).into_iter().flatten();
+        times.filter(|at| apart(wall, **at) < FULL_WINDOW).count()
     }
 
     /// How long a node that flaps must still wait before it is taken in again; `None` if it need not (FAULTS 21).
@@ -132,4 +146,10 @@ fn shard_and_node(subject: &str) -> Option<(ShardId, NodeId)> {
 fn shard_of(subject: &str) -> Option<ShardId> {
     let shard = subject.strip_prefix("shard ")?.split(' ').next()?;
     Some(ShardId::new(shard.parse().ok()?))
+}
+
+/// Parses the subject of the alarm about a full disk.
+pub(super) fn disk_of(subject: &str) -> Option<NodeId> {
+    let node = subject.strip_prefix(DISK_OF_NODE)?;
+    node.parse().ok().map(NodeId::new)
 }

@@ -71,6 +71,14 @@ pub const SLOW_LINK_MIN: Duration = Duration::from_millis(20);
 pub const SLOW_NOTED_AFTER: Duration = Duration::from_secs(3);
 /// A slow head gives its place away after this long. It costs a member for the moment that it takes to come back.
 pub const SLOW_HEAD_TURNED_AFTER: Duration = Duration::from_secs(30);
+/// A member is replaced once its disk has been full for this long. Trimming the log and compaction
+/// often free enough space sooner, and members that fill up together are recognised as such.
+pub const FULL_REPLACED_AFTER: Duration = Duration::from_secs(5);
+/// The loops remember for this long that a node's disk was full.
+pub const FULL_WINDOW: Duration = Duration::from_secs(10 * 60);
+/// A node whose disk filled this often within [`FULL_WINDOW`] replaces no full member. Its space
+/// comes back whenever its replicas are deleted, so it would be tried again and again.
+pub const FULL_TIMES_MAX: usize = 2;
 /// Reports closer together than this say nothing about a rate.
 pub const RATE_SPAN_MIN: Duration = Duration::from_millis(250);
 

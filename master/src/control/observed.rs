@@ -11,7 +11,9 @@ use catena_proto::config::{ClusterConfig, ConfigPosition};
 use catena_proto::ids::{DiskId, Generation, Incarnation, NodeId, Seq, ShardId};
 use catena_proto::level::Speaks;
 use catena_proto::limits::NODES_MAX;
-use catena_proto::report::{LinkReport, NodeOpen, PushOutcome, ReplicaReport, Report};
+use catena_proto::report::{
+    LinkReport, NodeOpen, PushOutcome, ReplicaReport, Report, is_disk_alarm,
+};
 use catena_proto::time::Mono;
 
 use super::limits::{RATE_SPAN_MIN, SILENT_AFTER};
@@ -110,6 +112,19 @@ impl NodeSeen {
     #[must_use]
     pub fn is_leaving(&self) -> bool {
         self.last.as_ref().is_some_and(|seen| seen.report.leaving)
+    }
+
+    /// Returns whether the newest report says that the disk is full.
+    #[must_use]
+    pub fn is_full(&self) -> bool {
+        self.last.as_ref().is_some_and(|seen| seen.report.read_only)
+    }
+
+    /// Returns whether the newest report says that the disk is full or almost full.
+    #[must_use]
+    pub fn is_short_of_space(&self) -> bool {
+        let mut alarms = self.last.iter().flat_map(|seen| &seen.report.alarms);
+        self.is_full() || alarms.any(|(name, _)| is_disk_alarm(name))
     }
 
     /// Connected, and no report for [`SILENT_AFTER`]: stopped or hung (FAULTS 15).

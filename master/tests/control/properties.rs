@@ -12,7 +12,7 @@ use catena_proto::time::Mono;
 use proptest::prelude::*;
 
 use crate::rules::Rules;
-use crate::world::{Manners, World};
+use crate::world::{Manners, Space, World};
 
 #[derive(Clone, Debug)]
 enum Fault {
@@ -27,6 +27,7 @@ enum Fault {
     Cut(u64, u64),
     Heal(u64, u64),
     Manners(u64, Manners),
+    Space(u64, Space),
     Leader,
     Wall(i64),
     Touch,
@@ -50,6 +51,8 @@ fn fault(nodes: u64) -> impl Strategy<Value = Fault> {
         4 => n().prop_map(Fault::Kill),
         4 => (n(), prop::bool::weighted(0.2)).prop_map(|(n, new)| Fault::Start(n, new)),
         2 => n().prop_map(Fault::Leave),
+        4 => (n(), prop::sample::select(&[Space::Ok, Space::Low, Space::Full][..]))
+            .prop_map(|(n, space)| Fault::Space(n, space)),
         2 => n().prop_map(Fault::Stop),
         3 => n().prop_map(Fault::Cont),
         2 => n().prop_map(Fault::CutMaster),
@@ -84,6 +87,7 @@ fn inflict(world: &mut World, fault: &Fault) {
         Fault::Cut(a, b) => world.cut(id(a), id(b), true),
         Fault::Heal(a, b) => world.cut(id(a), id(b), false),
         Fault::Manners(n, manners) => world.manners(id(n), manners.clone()),
+        Fault::Space(n, space) => world.set_space(id(n), *space),
         Fault::Leader => world.new_leader(),
         Fault::Wall(s) => world.shift_wall(s * 1_000),
         Fault::Touch => world.touch(),
@@ -128,6 +132,7 @@ fn heal(world: &mut World) {
         world.stop(id, false);
         world.cut_master(id, false);
         world.manners(id, Manners::Good);
+        world.set_space(id, Space::Ok);
         for other in world.ids() {
             world.cut(id, other, false);
         }
@@ -145,6 +150,12 @@ fn survives(nodes: u64, replicas: usize, shards: usize, faults: &[Fault]) {
         inflict(&mut world, fault);
     }
     heal(&mut world);
+    let fills = |fault: &Fault| matches!(fault, Fault::Space(_, Space::Full));
+    if faults.iter().any(fills) {
+        // No chain moves to a node that was full recently: skip that wait.
+        world.run(2_000);
+        world.shift_wall(365 * 24 * 3_600 * 1_000);
+    }
     // Long enough for the longest wait of a flapping node, and one exclusion each 10 s.
     world.run(400_000);
     let config = world.state.config().expect("created");

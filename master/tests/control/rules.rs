@@ -51,6 +51,8 @@ impl Rules {
             }
             if let Change::AddLearner { shard, node } = &command.change {
                 copies += 1;
+                let seen = observed.node(*node);
+                assert!(seen.is_some_and(|s| !s.is_full()), "node {node} is full");
                 within_the_budget_of_copies(state, *shard, *node, copies);
             }
             let Change::ReconfigureChain {
@@ -246,8 +248,9 @@ fn witnessed(
         // S2: a head that says that it lost its data repairs from nobody.
         let is_head = chain.members.first().is_some_and(|m| m.node == node);
         let lost = is_head && seen.replica(shard).is_some_and(|r| !r.synced);
+        let replaced = seen.is_full() && can_replace(state, observed, now, chain, node);
         assert!(
-            behind || replica || cut || refuses || lost,
+            behind || replica || cut || refuses || lost || replaced,
             "node {node} is well and is excluded from shard {shard}"
         );
     } else {
@@ -280,4 +283,20 @@ fn witnessed(
         let in_sync = state.shard(shard).expect("a record").in_sync();
         assert!(in_sync.contains(survivor) && *survivor != node, "M2");
     }
+}
+
+/// A full member goes only if no other member is full, and the chain keeps or regains its length.
+fn can_replace(
+    state: &MasterState,
+    observed: &Observed,
+    now: Mono,
+    chain: &ChainConfig,
+    full: NodeId,
+) -> bool {
+    let mut others = observed.nodes().filter(|(node, _)| *node != full);
+    let others_write = others.all(|(node, seen)| chain.position(node).is_none() || !seen.is_full());
+    let has_spare = observed.nodes().any(|(node, seen)| {
+        chain.position(node).is_none() && seen.is_reporting(now) && !seen.is_short_of_space()
+    });
+    others_write && (has_spare || chain.members.len() > state.replicas_wanted())
 }

@@ -6,13 +6,13 @@
 //! `ack-only N`, `behave N`, `lag N RECORDS`, `copying N on|off`, `slow log|link N MS`, `writes PER_SECOND`, `leader` (another one), `wall SECONDS` (the clock
 //! jumps), `pause [LOOP]`, `resume [LOOP]`, `want S N`, `unwant S N`, `touch` (a change that has to reach every node),
 //! `drain N`, `decommission N`, `undrain N`, `forget N`, `move S FROM TO`, `order S N…`, `why THING`, `status`. A node of `cluster`
-//! may name its zone: `1:a`.
+//! may name its zone: `1:a`. `disk N ok|low|full` sets the free space of a node.
 
 use catena_master::control::NoThing;
 use catena_master::state::{Change, NodeWish};
 use catena_proto::ids::{NodeId, ShardId};
 
-use crate::world::{Manners, World};
+use crate::world::{Manners, Space, World};
 
 pub(crate) fn play(text: &str) -> Result<String, String> {
     let mut out = String::new();
@@ -95,6 +95,9 @@ fn perform(world: &mut World, words: &[&str]) -> Result<(), String> {
         ["start", n] => world.start(node(n)?, false),
         ["start", n, "new-disk"] => world.start(node(n)?, true),
         ["damage", n] => world.damage(node(n)?),
+        ["disk", n, "ok"] => world.set_space(node(n)?, Space::Ok),
+        ["disk", n, "low"] => world.set_space(node(n)?, Space::Low),
+        ["disk", n, "full"] => world.set_space(node(n)?, Space::Full),
         ["leave", n] => world.leave(node(n)?),
         ["stop", n] => world.stop(node(n)?, true),
         ["cont", n] => world.stop(node(n)?, false),

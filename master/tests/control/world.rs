@@ -13,7 +13,8 @@ use catena_proto::config::{ChainConfig, ChainPhase, ConfigPosition, Learner, Set
 use catena_proto::ids::{ClusterId, DiskId, Epoch, Incarnation, NodeId, Seq, ShardId};
 use catena_proto::level::{Level, Speaks};
 use catena_proto::report::{
-    ItemRefused, LinkReport, NodeOpen, Pace, PushOutcome, ReplicaReport, Report, Standing,
+    DISK_FULL, DISK_LOW, ItemRefused, LinkReport, NodeOpen, Pace, PushOutcome, ReplicaReport,
+    Report, Standing,
 };
 use catena_proto::shared_map::SharedMap;
 use catena_proto::time::Mono;
@@ -37,6 +38,14 @@ pub(crate) enum Manners {
     AcksOnly,
 }
 
+/// Free space on a node's disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Space {
+    Ok,
+    Low,
+    Full,
+}
+
 #[derive(Clone, Debug)]
 struct Node {
     id: NodeId,
@@ -51,6 +60,9 @@ struct Node {
     connected: bool,
     master_cut: bool,
     manners: Manners,
+    space: Space,
+    /// Shards of which it stores a replica, also after its removal.
+    stored: BTreeSet<ShardId>,
     /// It was asked to stop.
     leaving: bool,
     /// The newest level that its program speaks.
@@ -157,6 +169,8 @@ impl World {
             connected: false,
             master_cut: false,
             manners: Manners::Good,
+            space: Space::Ok,
+            stored: BTreeSet::new(),
             leaving: false,
             newest: Level::NEWEST,
             lag: 0,
@@ -199,6 +213,7 @@ impl World {
         if new_disk {
             node.disk = DiskId::new(node.disk.get() + 1);
             node.chains.clear();
+            node.stored.clear();
             node.learners.clear();
             node.synced.clear();
             node.stint_began.clear();
@@ -239,6 +254,10 @@ impl World {
 
     pub(crate) fn manners(&mut self, id: NodeId, manners: Manners) {
         self.node(id).manners = manners;
+    }
+
+    pub(crate) fn set_space(&mut self, id: NodeId, space: Space) {
+        self.node(id).space = space;
     }
 
     /// It says that it is about to stop; `kill` ends it.
@@ -483,6 +502,7 @@ impl World {
         }
         node.come_in_sync(now);
         let replicas = node.replicas(commit);
+        node.stored.extend(replicas.iter().map(|r| r.shard));
         let links = node.links(now, &logs, &ways);
         let mut gist: Vec<String> = replicas
             .iter()
@@ -490,8 +510,8 @@ impl World {
             .collect();
         gist.extend(links.iter().map(|l| format!("{} {}", l.fellow, l.alive)));
         gist.push(format!(
-            "{:?} {:?} {}",
-            node.acked, node.effective, node.leaving
+            "{:?} {:?} {} {:?}",
+            node.acked, node.effective, node.leaving, node.space
         ));
         let due = node
             .said
@@ -509,9 +529,13 @@ impl World {
             config_source: "push".into(),
             replicas,
             links,
-            read_only: false,
+            read_only: node.space == Space::Full,
             uptime: Duration::from_millis(now - node.started),
-            alarms: Vec::new(),
+            alarms: match node.space {
+                Space::Ok => Vec::new(),
+                Space::Low => vec![(DISK_LOW.into(), "the disk is almost full".into())],
+                Space::Full => vec![(DISK_FULL.into(), "the disk is full".into())],
+            },
             figures: Default::default(),
             settings: Default::default(),
             leaving: node.leaving,
@@ -636,6 +660,7 @@ impl Node {
             let standing = match chain.role(self.id).filter(|_| member.is_some()) {
                 Some(role) => Standing::Member(role),
                 None if self.learners.iter().any(follows) => Standing::Learner,
+                None if self.stored.contains(&chain.shard) => Standing::Outside,
                 None => return None,
             };
             let joined_epoch = member.map_or(Epoch::ZERO, |m| m.joined_epoch);

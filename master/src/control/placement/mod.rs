@@ -23,6 +23,7 @@ use places::{Places, TURNED_LEN_MIN};
 use super::act::{MEMBERSHIP, Turn};
 use super::discrepancy::Discrepancy;
 use super::evidence::evidence;
+use super::full_disk;
 use super::limits::{MOVE_GIVEN_UP_AFTER, SLOW_HEAD_TURNED_AFTER, TIDY_AFTER, moves_max};
 use super::observed::Observed;
 use super::slow::is_plain;
@@ -156,6 +157,8 @@ fn reorder(turn: &mut Turn<'_>) {
         if let Some(node) = next_to_turn(&members, &order)
             && whole
             && !follows
+            // A full node could not come back.
+            && !turn.full.contains_key(&node)
             && in_sync_but(chain, record, None)
             && turn.config.learners.len() < moves_max(turn.config.nodes.len())
         {
@@ -173,6 +176,12 @@ fn begin(turn: &mut Turn<'_>) {
     });
     let mut under_way = wishes.count();
     let mut begun = BTreeSet::new();
+    let room = moves_max(turn.config.nodes.len()).saturating_sub(under_way);
+    for (cause, better) in full_disk::moves(turn, room) {
+        begun.insert(better.shard());
+        under_way += 1;
+        turn.propose(cause, better.change());
+    }
     let slow = slow_nodes(turn);
     let mut evened = false;
     for discrepancy in turn.found {
@@ -206,6 +215,13 @@ fn begin(turn: &mut Turn<'_>) {
             }
             _ => continue,
         };
+        // A node that was full has space again because it lost its chains: it would fill again.
+        if let Better::Move { to, .. } = better
+            && !at_once
+            && turn.history.times_full(to, turn.wall) > 0
+        {
+            continue;
+        }
         let ripe = at_once || turn.lasting(discrepancy) >= TIDY_AFTER;
         let room = under_way < moves_max(turn.config.nodes.len());
         // A chain that is reconfigured in this call may be without the member that this is about.

@@ -33,6 +33,7 @@ struct Load {
 pub(super) struct Places<'a> {
     desired: &'a MasterState,
     config: &'a ClusterConfig,
+    observed: &'a Observed,
     loads: BTreeMap<NodeId, Load>,
     /// Nodes that could take another chain, those that carry least first.
     able: Vec<NodeId>,
@@ -42,11 +43,12 @@ pub(super) struct Places<'a> {
 }
 
 impl<'a> Places<'a> {
-    pub(super) fn of(desired: &'a MasterState, observed: &Observed, now: Mono) -> Option<Self> {
+    pub(super) fn of(desired: &'a MasterState, observed: &'a Observed, now: Mono) -> Option<Self> {
         let config = desired.config()?;
         let mut places = Self {
             desired,
             config,
+            observed,
             loads: BTreeMap::new(),
             able: Vec::new(),
             still: Vec::new(),
@@ -183,7 +185,10 @@ impl<'a> Places<'a> {
     fn may_join(&self, chain: &ChainConfig, node: NodeId) -> bool {
         let record = self.desired.shard(chain.shard);
         let unwanted = record.is_some_and(|r| r.unwanted().contains(&node));
-        chain.position(node).is_none() && !unwanted
+        let seen = self.observed.node(node);
+        chain.position(node).is_none()
+            && !unwanted
+            && !seen.is_some_and(NodeSeen::is_short_of_space)
     }
 
     /// Nodes that an operator wants back: the next chain for each, or that it has its share.

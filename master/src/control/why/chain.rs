@@ -3,11 +3,12 @@
 use catena_proto::config::{ChainConfig, ChainPhase};
 use catena_proto::ids::ShardId;
 
-use super::{Why, notes, switches, told};
+use super::{Why, full_disk, notes, switches, told};
 use crate::control::act::{MEMBERSHIP, Turn};
 use crate::control::candidates::{choose, nobody};
 use crate::control::copies::Copies;
 use crate::control::discrepancy::Discrepancy;
+use crate::control::full_disk::has_lost_full_member;
 use crate::control::limits::SPARE_AFTER;
 use crate::state::ShardRecord;
 
@@ -27,6 +28,7 @@ pub(super) fn why(turn: &Turn<'_>, copies: &Copies, shard: ShardId) -> Option<Wh
         let line = "it is being created: every member has to be in sync first (C4)";
         why.waits_for.push(line.to_owned());
     }
+    full_disk::chain(turn, copies, chain, record, &mut why);
     for discrepancy in turn.found.iter().filter(|d| d.shard() == Some(shard)) {
         match discrepancy {
             Discrepancy::Short { .. } => joins(turn, copies, chain, record, discrepancy, &mut why),
@@ -89,7 +91,7 @@ pub(super) fn joins(
         Why::add(&mut why.to_do, line.to_owned());
     } else if choose(turn, chain, record, copies, true).is_none() || (whole && !copies.may_move()) {
         Why::add(&mut why.budgets, copies.told());
-    } else if !whole && turn.lasting(short) < SPARE_AFTER {
+    } else if !whole && turn.lasting(short) < SPARE_AFTER && !has_lost_full_member(turn, shard) {
         why.waits_for.push(format!(
             "shard {shard}: the lost member has {} s to come back before another node copies everything",
             SPARE_AFTER.as_secs()

@@ -5,6 +5,7 @@
 //! [`Thing`] and a file here.
 
 mod chain;
+mod full_disk;
 mod node;
 
 use std::collections::BTreeSet;
@@ -16,11 +17,12 @@ use catena_proto::time::Mono;
 
 use super::act::{MEMBERSHIP, Turn};
 use super::copies::Copies;
-use super::discrepancy::{Discrepancy, Since};
+use super::discrepancy::Discrepancy;
 use super::limits::GRACE;
 use super::notes::Word;
 use super::observed::Observed;
 use super::placement::PLACEMENT;
+use super::since::Since;
 use crate::state::{MasterState, WallMs};
 
 /// What can be asked about.

@@ -3,7 +3,7 @@
 use catena_proto::ids::NodeId;
 
 use super::chain::joins;
-use super::{Why, notes, switches, told};
+use super::{Why, full_disk, notes, switches, told};
 use crate::control::act::Turn;
 use crate::control::copies::Copies;
 use crate::control::discrepancy::Discrepancy;
@@ -38,6 +38,7 @@ pub(super) fn why(turn: &Turn<'_>, node: NodeId) -> Option<Why> {
     for discrepancy in about {
         why.waits_for.push(told(turn, discrepancy));
     }
+    full_disk::node(turn, node, &mut why);
     let flap_wait = turn.history.flap_wait(node, turn.wall);
     if let Some(left) = flap_wait {
         why.budgets.push(format!(
@@ -55,6 +56,7 @@ pub(super) fn why(turn: &Turn<'_>, node: NodeId) -> Option<Why> {
             let line = "start it; if it is lost for good and in no chain: `catena node forget`";
             why.to_do.push(line.to_owned());
         }
+        None if turn.is_short_of_space(node) => {}
         None if !turn.serving.contains(&node) && follows == 0 && flap_wait.is_none() => {
             let line = "no chain lacks a member: it is spare";
             why.waits_for.push(line.to_owned());
