@@ -196,6 +196,15 @@ pub enum NodeFrame {
     Held(Box<ClusterConfig>),
 }
 
+/// Permission to delete a removed replica (rule M5). It is valid in one epoch only.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Deletion {
+    /// The shard.
+    pub shard: ShardId,
+    /// An epoch without the node that was in force and in sync on all its members.
+    pub epoch: Epoch,
+}
+
 /// What the master says on a subscription.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MasterFrame {
@@ -205,6 +214,8 @@ pub enum MasterFrame {
     ReadSnapshot(ConfigPosition),
     /// Nothing to push.
     Alive,
+    /// Nothing to push, and the node may delete these replicas. Older nodes read it as `Alive`.
+    Delete(Vec<Deletion>),
     /// The node shall say what it holds: the masters were restored from a backup, and will go on in a generation beyond
     /// this one.
     Tell(Generation),

@@ -19,6 +19,7 @@ mod council;
 mod crashes;
 mod damage;
 mod data;
+mod deletion;
 mod dev;
 mod held_reads;
 mod hostile;

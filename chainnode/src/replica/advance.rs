@@ -9,6 +9,7 @@ use super::{Apply, Event, Mutant, Outputs, Replica};
 impl Replica {
     /// Draws every conclusion that the last input allows. Idempotent.
     pub(super) fn settle(&mut self, now: Mono, out: &mut Outputs) {
+        self.settle_deletion(out);
         self.settle_debts(now, out);
         self.settle_in_sync(out);
         self.advance_commit();

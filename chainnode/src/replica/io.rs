@@ -152,6 +152,11 @@ pub enum Input {
     Config(ChainConfig),
     /// The node is (or is no longer) asked to follow this chain as a learner (rule M4).
     Learn(bool),
+    /// The master allows a removed replica to delete its log and state (rule M5).
+    Delete {
+        /// The epoch for which the rule holds; a replica in another epoch ignores the input.
+        epoch: Epoch,
+    },
     /// A fellow's message arrived.
     Message {
         /// The fellow; the runtime has checked cluster and node.
@@ -367,7 +372,7 @@ pub enum Apply {
         /// Rows may be newer than these records: compare versions up to here.
         merge_until: Seq,
     },
-    /// Forget the state: a scan begins. Its sessions come with page 0.
+    /// Drop the state: a scan begins, whose sessions come with page 0, or the replica is deleted.
     Wipe,
     /// A page of a scan; answered by [`Input::PageApplied`].
     Page {
@@ -480,6 +485,8 @@ pub enum Event {
         /// It ended.
         done: bool,
     },
+    /// The replica begins to delete its log and state (rule M5).
+    Deleting,
     /// A peer sent what makes no sense; it was refused.
     PeerRefused {
         /// The peer.

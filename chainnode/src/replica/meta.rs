@@ -20,6 +20,7 @@ pub struct Meta {
     /// The alarm that stopped it (rules C2, L2).
     pub fenced: Option<String>,
     /// The recovery that log and state descend from (rule M3): if the chain's is another one, they count for nothing.
+    /// A deletion (rule M5) sets it to an epoch that no chain has.
     pub descends: Epoch,
 }
 

@@ -18,6 +18,7 @@
 //! | `advance` | in sync, commit, apply: what follows from the rest (S2, DESIGN §3.2) |
 //! | `log`, `overlay`, `key_index`, `sessions` | the log's end, pending effects by key, results |
 //! | `recover` | a start, and cutting the log (L5) |
+//! | `deletion` | a removed replica deletes its log and state (M5) |
 //! | `read`, `page` | the read path (DESIGN §3.3) |
 //! | `pieces` | long values that the log holds in pieces (DESIGN §3.1) |
 //! | `watch` | what a watch is given, and when (DESIGN §3.6) |
@@ -29,6 +30,7 @@ mod batch;
 mod catch_up;
 mod debt;
 mod decide;
+mod deletion;
 mod downlink;
 mod epochs;
 mod expiry;
@@ -64,6 +66,7 @@ use catena_proto::time::Mono;
 
 use self::catch_up::CatchUp;
 use self::debt::{Debts, Promise};
+use self::deletion::Deletion;
 use self::downlink::DownLink;
 use self::expiry::Expiry;
 use self::head::{LogClock, Waiter};
@@ -126,6 +129,7 @@ pub struct Replica {
     state: StateProgress,
     /// The state is worthless: only a scan can replace it.
     scan_needed: bool,
+    deletion: Deletion,
     flushed: Seq,
     overlay: Overlay,
     sessions: Sessions,
@@ -174,6 +178,7 @@ impl Replica {
         match input {
             Input::Config(chain) => self.on_config(now, chain, out),
             Input::Learn(on) => self.on_learn(on),
+            Input::Delete { epoch } => self.on_delete(epoch, out),
             Input::Message { from, message } => self.on_message(now, from, message, out),
             Input::LinkLost { to } => self.on_link_lost(to),
             Input::Requests(requests) => self.on_requests(now, requests, out),
@@ -409,6 +414,10 @@ impl Replica {
         assert!(
             self.flushed <= self.state.applied,
             "flushed is a prefix of applied"
+        );
+        assert!(
+            self.deletion == Deletion::None || (self.scan_needed && !self.in_sync),
+            "M5: a deleted replica returns only by a state transfer"
         );
         if self.in_sync {
             assert!(self.debts.none(), "R3: nobody in debt is in sync");

@@ -67,5 +67,7 @@ catena_proto::named! {
         WatchShowsUncommitted = "watch-shows-uncommitted",
         /// FAULTS 12: a damaged log counts as one that ends there.
         DamageCutOff = "damage-cut-off",
+        /// M5: a permission to delete counts in later epochs too.
+        DeletionOfAnyEpoch = "deletion-of-any-epoch",
     }
 }

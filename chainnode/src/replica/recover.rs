@@ -11,6 +11,7 @@ use catena_proto::time::Mono;
 
 use super::catch_up::CatchUp;
 use super::debt::Debts;
+use super::deletion::Deletion;
 use super::expiry::Expiry;
 use super::head::LogClock;
 use super::lease::Lease;
@@ -87,6 +88,7 @@ impl Replica {
             overlay: Overlay::new(state.applied),
             sessions: Sessions::new(sessions),
             scan_needed: false,
+            deletion: Self::recovered_deletion(&recovered),
             barrier: None,
             in_sync: false,
             up: None,
@@ -115,7 +117,10 @@ impl Replica {
             mutant,
         };
         replica.seat = replica.find_seat();
-        replica.take_in_log(recovered, out);
+        // Log and state of a deletion that was interrupted need not fit each other.
+        if replica.deletion != Deletion::Recorded {
+            replica.take_in_log(recovered, out);
+        }
         if let Some(mut meta) = replica.meta.take() {
             replica.give_up_void_data(&mut meta);
             replica.meta = Some(meta.clone());

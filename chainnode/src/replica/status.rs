@@ -94,10 +94,10 @@ impl Replica {
             .filter(|_| is_copy && self.serving_phase() && !self.scan_needed)
     }
 
-    /// What a node tells the masters of this replica; one that holds no config yet says nothing.
+    /// What a node tells the masters of this replica; nothing before its first config, or once it is deleted.
     #[must_use]
     pub fn report(&self, now: Mono) -> Option<ReplicaReport> {
-        let chain = self.chain()?;
+        let chain = self.chain().filter(|_| !self.is_deleted())?;
         let status = self.status(now);
         Some(ReplicaReport {
             shard: self.id.shard,

@@ -513,6 +513,7 @@ impl Replica {
     fn begin_state(&mut self, now: Mono, page: &StatePage, out: &mut Outputs) {
         self.lose_sync(out);
         self.scan_needed = false;
+        self.deletion = super::Deletion::None;
         self.reset_log(page.applied, page.applied_origin, out);
         out.apply.push(Apply::Wipe);
         self.commit = page.applied;

@@ -184,7 +184,7 @@ impl AdminService {
 
 fn replica_status(shard: &Shard) -> Option<wire::ReplicaStatus> {
     let replica = shard.replica.read();
-    let chain = replica.chain()?;
+    let chain = replica.chain().filter(|_| !replica.is_deleted())?;
     let status = replica.status(clock::now());
     Some(wire::ReplicaStatus {
         chain: Some(chain.into()),

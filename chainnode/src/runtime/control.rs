@@ -13,7 +13,7 @@ use catena_proto::conversion::config::ParsedDelta;
 use catena_proto::conversion::control::Pushed;
 use catena_proto::errors::Refusal;
 use catena_proto::ids::Generation;
-use catena_proto::report::{ItemRefused, NodeFrame, NodeOpen, PushOutcome};
+use catena_proto::report::{Deletion, ItemRefused, NodeFrame, NodeOpen, PushOutcome};
 use catena_proto::time::Mono;
 use catena_proto::{limits, redirect, wire};
 use catena_snapshots::SnapshotStore;
@@ -31,6 +31,7 @@ use super::masters::Masters;
 use super::report::{Reporter, cut};
 use super::shared::Shared;
 use super::switch::Mode;
+use crate::replica::Input;
 
 /// A master says something each second; one that is silent for this long is left.
 const SILENCE: Duration = Duration::from_secs(3);
@@ -343,6 +344,7 @@ impl Session<'_> {
             // Its word may have run out: on a new subscription it is asked again.
             return Some(Ended::Lost("this node stood still".to_owned()));
         }
+        let stood_still = now.since(self.heard) >= SILENCE;
         self.heard = now;
         let shared = &self.control.shared;
         if self.telling.is_some() {
@@ -353,6 +355,14 @@ impl Session<'_> {
         }
         match pushed {
             Pushed::Alive => None,
+            // The frame may be old, and the members lost since. The master repeats what still holds.
+            Pushed::Delete(_) if stood_still => None,
+            Pushed::Delete(deletions) => {
+                for Deletion { shard, epoch } in deletions {
+                    shared.tell(shard, Input::Delete { epoch });
+                }
+                None
+            }
             Pushed::Tell(beyond) => {
                 self.testify(beyond);
                 None

@@ -358,6 +358,9 @@ impl Driver {
             if event == (Event::Scan { done: true }) {
                 self.turns.done(id);
             }
+            if event == Event::Deleting {
+                self.shared.repairs.forget(id);
+            }
             if let Event::EpochEntered { epoch } = event {
                 self.chains_moved = true;
                 let config = self.shared.config();
@@ -468,6 +471,7 @@ fn tell(shard: ShardId, event: &Event) {
         Event::Scan { done } => {
             tracing::info!(shard, done, "copying the state from the predecessor")
         }
+        Event::Deleting => tracing::info!(shard, "deleting the removed replica (rule M5)"),
         Event::PeerRefused { from, why } => tracing::warn!(shard, %from, why, "message refused"),
         Event::Fenced { evidence } => {
             tracing::error!(

@@ -226,6 +226,22 @@ impl Metrics {
         self.refusals.get_or_create(&ReasonLabel { reason }).inc();
     }
 
+    /// Drops every series of a deleted replica.
+    fn forget(&self, label: &ShardLabel) {
+        for family in [
+            &self.last,
+            &self.commit,
+            &self.applied,
+            &self.epoch,
+            &self.in_sync,
+            &self.pending_bytes,
+            &self.copied_log_bytes,
+            &self.copied_state_bytes,
+        ] {
+            family.remove(label);
+        }
+    }
+
     pub(crate) fn logged(&self, bytes: u64) {
         self.logged_bytes.fetch_add(bytes, Ordering::Relaxed);
     }
@@ -246,6 +262,10 @@ pub(crate) fn render(shared: &Shared) -> String {
             shard: shard.id.get(),
         };
         let replica = shard.replica.read();
+        if replica.is_deleted() {
+            metrics.forget(&label);
+            continue;
+        }
         let status = replica.status(clock::now());
         metrics
             .last

@@ -207,6 +207,12 @@ impl Repairs {
         self.sizes.lock().insert(shard, size);
     }
 
+    /// Drops the alarms and the size of a deleted replica.
+    pub(crate) fn forget(&self, shard: ShardId) {
+        self.open.lock().retain(|(other, _), _| *other != shard);
+        self.sizes.lock().remove(&shard);
+    }
+
     /// A pass has read all of a copy.
     pub(crate) fn passed(&self, shard: ShardId) {
         let mut held = self.open.lock();

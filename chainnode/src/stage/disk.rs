@@ -27,6 +27,8 @@ pub struct Disk {
     flushed: State,
     /// How much of the flushed state the replica knows of.
     told_flushed: Seq,
+    /// The state was wiped after the last flush: what a crash leaves is of no use to the replica.
+    wiped: bool,
     queue: VecDeque<Apply>,
     /// All that was applied is flushed, and the replica knows.
     rests: bool,
@@ -81,7 +83,10 @@ impl Disk {
                     }
                     applied = Some(self.state.progress.applied);
                 }
-                Apply::Wipe => self.state = State::default(),
+                Apply::Wipe => {
+                    self.state = State::default();
+                    self.wiped = true;
+                }
                 Apply::Page {
                     rows,
                     sessions,
@@ -109,9 +114,10 @@ impl Disk {
         if flush {
             self.flushed = self.state.clone();
             self.rests = true;
+            self.wiped = false;
         }
         // A copy that is not whole does not survive as anything (S2).
-        let whole = self.flushed.progress.scan.is_none();
+        let whole = self.flushed.progress.scan.is_none() && !self.wiped;
         let flushed = if whole {
             self.flushed.progress.applied
         } else {
@@ -154,6 +160,7 @@ impl Disk {
     /// The process is gone, and what the engine had not flushed with it.
     pub(super) fn crash(&mut self) {
         self.queue.clear();
+        self.wiped = false;
         self.rests = false;
         self.state = self.flushed.clone();
         self.told_flushed = self.flushed.progress.applied;

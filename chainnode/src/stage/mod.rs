@@ -7,6 +7,7 @@
 mod configs;
 mod copies;
 mod decided;
+mod deletion;
 mod disk;
 mod drive;
 mod ledger;

@@ -59,6 +59,8 @@ pub struct Oracle {
     epochs: BTreeMap<NodeId, Epoch>,
     /// When each node began to act in each epoch.
     moved: BTreeMap<NodeId, BTreeMap<Epoch, Mono>>,
+    /// Each member that was in sync in an epoch (M5).
+    pub(super) in_sync: BTreeSet<(Epoch, NodeId)>,
     violations: Vec<Violation>,
     seen: BTreeSet<&'static str>,
 }

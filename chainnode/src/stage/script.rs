@@ -8,7 +8,7 @@
 //! | `offer 2`, `again 2 EPOCH` | the newest config again; one that was made before |
 //! | `older 2 EPOCH`, `creating 2`, `conflict 2` | configs that nobody made: an older one; the first one; another one of the same epoch |
 //! | `recover 2` | an operator makes one member's data count (M3) |
-//! | `learn 3 [off]` | asks a node to follow, or no longer |
+//! | `learn 3 [off]`, `delete 3 EPOCH` | asks a node to follow, or no longer; allows it to delete its replica (M5) |
 //! | `clock 1 PPM` | how fast a clock runs, before `nodes` |
 //! | `at 1 put k v [@session/slot/no]` | a request: `put del incr append cas open` |
 //! | `at 1 batch put a v + incr n 1 + …` | several changes at once; also `if a VERSION\|absent\|present`, `live a v MS`, `ttl a MS`, `append a v`, `read a`; what follows `else` is done if a condition fails |
@@ -353,7 +353,7 @@ fn configs(world: &mut World, words: &[&str]) -> Option<()> {
         }
         ["learn", n, "off"] => world.step(number(n)?, Input::Learn(false)),
         ["learn", n] => world.step(number(n)?, Input::Learn(true)),
-        _ => return None,
+        _ => return world.play_deletion(words),
     }
     Some(())
 }

@@ -88,6 +88,7 @@ pub(super) fn event(event: &Event) -> String {
         }
         Event::Scan { done: false } => "copies the state".to_owned(),
         Event::Scan { done: true } => "has copied the state".to_owned(),
+        Event::Deleting => "deletes its replica".to_owned(),
         Event::PeerRefused { from, why } => format!("refuses {from}: {why}"),
         Event::Fenced { evidence } => format!("STOPS: {evidence}"),
         Event::Unfenced { evidence } => format!("is fenced no more: {evidence}"),

@@ -326,8 +326,13 @@ impl World {
         {
             self.oracle.on_learner(id, replica.last());
         }
+        let chain = node.replica.as_ref().and_then(Replica::chain);
         for event in &out.events {
+            if let Event::InSync { epoch, .. } = event {
+                self.oracle.in_sync.insert((*epoch, id));
+            }
             match event {
+                Event::Deleting if let Some(chain) = chain => self.oracle.on_deleting(id, chain),
                 Event::Fenced { evidence } if !self.forks_expected => {
                     self.oracle.on_false_alarm(id, evidence);
                 }

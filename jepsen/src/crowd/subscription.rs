@@ -119,7 +119,7 @@ async fn subscribe(light: &mut Light, addr: &str, shared: &Shared, began: Instan
             }
             Ok(Pushed::ReadSnapshot(_)) => return Ended::ReadSnapshot,
             // Masters that were restored are no part of this.
-            Ok(Pushed::Alive | Pushed::Tell(_)) => {}
+            Ok(Pushed::Alive | Pushed::Delete(_) | Pushed::Tell(_)) => {}
             Err(_) => return Ended::Lost,
         }
     }

@@ -29,6 +29,8 @@ pub struct Bounds {
     pub rollbacks: u8,
     /// Spares follow as learners before they are appended (L4).
     pub learners: bool,
+    /// Removed replicas delete their data (M5). Only without lost disks, which cost copies too.
+    pub deletions: bool,
 }
 
 impl Bounds {
@@ -46,6 +48,7 @@ impl Bounds {
         damages: 0,
         rollbacks: 0,
         learners: false,
+        deletions: false,
     };
 
     /// What the checks of every day search whole.
@@ -282,6 +285,17 @@ impl Scenario {
                 crashes: 1,
                 rounds: 1,
                 rollbacks: 1,
+                ..Bounds::NONE
+            },
+        },
+        Self {
+            name: "deletion",
+            bounds: Bounds {
+                members: 2,
+                epochs: 4,
+                writes: 1,
+                crashes: 1,
+                deletions: true,
                 ..Bounds::NONE
             },
         },

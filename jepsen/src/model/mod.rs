@@ -35,11 +35,12 @@
 //! - The applied position is lost at a crash, the worst case of L5. A disk that
 //!   is rolled back is modelled only in one epoch ([`Bounds::rollbacks`]): a solo member
 //!   cannot see it (DESIGN §3.5, what is left over).
-//! - The `creating` epoch (C4), deletion of data (M5), operators (M3's other half).
+//! - The `creating` epoch (C4), operators (M3's other half).
 
 mod bounds;
 mod check;
 mod data;
+mod deletion;
 mod lease;
 mod master;
 mod mutation;

@@ -96,6 +96,10 @@ mutations! {
     RemovesLastInSync = "removes-last-in-sync" in "joining";
     /// M3: an unsynced head or solo becomes in sync by itself.
     UnsyncedHeadServes = "unsynced-head-serves" in "damage";
+    /// M5: data is deleted before the new epoch is in sync on all its members.
+    DeletedBeforeInSync = "deleted-before-in-sync" in "deletion";
+    /// M5: data is deleted while the chain is short.
+    DeletedWhileShort = "deleted-while-short" in "deletion";
 }
 
 impl Mutation {

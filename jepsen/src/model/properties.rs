@@ -32,6 +32,10 @@ impl Rules {
             Property::always("M2: never the last in sync removed", |_, s: &State| {
                 s.broken != Broken::LastInSyncRemoved
             }),
+            Property::always(
+                "M5: a deletion leaves a full set of copies",
+                |_, s: &State| s.broken != Broken::NeededCopyDeleted,
+            ),
         ]
     }
 

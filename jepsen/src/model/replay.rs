@@ -102,6 +102,11 @@ impl Script {
                 self.members.push(node);
                 self.config();
             }
+            Step::AllowDeletion { .. } => {}
+            Step::Delete { node, epoch } => {
+                self.say(&format!("delete {} {}", node + 1, epoch + 1));
+                self.say(&format!("persist {}", node + 1));
+            }
             Step::Crash { node, .. } => self.say(&format!("crash {}", node + 1)),
             Step::Restart { node } => self.say(&format!("restart {}", node + 1)),
             Step::SwapDisk { node } => self.say(&format!("empty {}", node + 1)),

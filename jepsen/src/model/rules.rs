@@ -88,6 +88,7 @@ impl Rules {
             }
         }
         self.read_steps(state, id, steps);
+        self.deletion_steps(state, id, steps);
         if state.late.write != 0 && state.late.to == id && node.log.last() == state.late.position {
             steps.push(Step::LateFrame { node: id });
         }
@@ -244,6 +245,8 @@ impl Model for Rules {
             Step::Accept { node, epoch } => self.accept(state, node, epoch),
             Step::Remove { kept } => Self::remove(state, kept),
             Step::Append { node } => Self::append(state, node),
+            Step::AllowDeletion { node } => state.node_mut(node).may_delete = last.node(node).epoch,
+            Step::Delete { node, .. } => self.delete(state, node),
             Step::Crash { node, kept } => self.crash(state, node, kept),
             Step::Restart { node } => self.restart(state, node),
             Step::SwapDisk { node } => self.swap_disk(state, node),

@@ -112,6 +112,8 @@ pub(super) struct Node {
     pub(super) unsure: bool,
     /// A completion of an older generation is under way, for so many records (mutation of L3).
     pub(super) stale_sync: u8,
+    /// The epoch for which the master has allowed it to delete its data (M5); 0 is none.
+    pub(super) may_delete: u8,
 }
 
 /// A member's entry in a config (C4).
@@ -201,6 +203,7 @@ pub(super) enum Broken {
     AcknowledgedNotDurable,
     StaleRead,
     LastInSyncRemoved,
+    NeededCopyDeleted,
 }
 
 /// Everything.

@@ -14,6 +14,7 @@
 //! | `Accept` | `Input::Config`, then `Input::Persisted` of it |
 //! | `Crash`, `Restart` | the replica is dropped; `Replica::recover` on what the disk kept |
 //! | `ReadAdmit`, `ReadLook`, `ReadVerify` | `ReadView::admit`, a look at the state, `ReadView::verify` |
+//! | `AllowDeletion`, `Delete` | nothing; `Input::Delete`, then `Input::Persisted` |
 //! | `Remove`, `Append` | the scripted master makes a config; nobody has it yet |
 
 use std::fmt;
@@ -90,6 +91,18 @@ pub enum Step {
     Append {
         /// The node.
         node: u8,
+    },
+    /// The master allows a removed node to delete its data in the node's epoch (M5).
+    AllowDeletion {
+        /// The node.
+        node: u8,
+    },
+    /// The permission arrives, and the node deletes its data (M5).
+    Delete {
+        /// The node.
+        node: u8,
+        /// The epoch of the permission.
+        epoch: u8,
     },
     /// A process dies.
     Crash {
@@ -186,6 +199,10 @@ impl fmt::Display for Step {
                 )
             }
             Self::Append { node } => write!(f, "the master appends {} (M1)", n(node)),
+            Self::AllowDeletion { node } => {
+                write!(f, "the master allows {} to delete its data (M5)", n(node))
+            }
+            Self::Delete { node, .. } => write!(f, "{} deletes its data (M5)", n(node)),
             Self::Crash { node, kept } => write!(f, "{} crashes; {kept} records are left", n(node)),
             Self::Restart { node } => write!(f, "{} restarts", n(node)),
             Self::SwapDisk { node } => write!(f, "{} gets an empty disk (C4)", n(node)),

@@ -1,8 +1,8 @@
-//! A scripted source of configs that keeps to rules M1 to M4, and likes bad moments.
+//! A scripted source of configs that keeps to rules M1 to M5, and likes bad moments.
 
 use catena_chainnode::stage::World;
 use catena_proto::config::Member;
-use catena_proto::ids::NodeId;
+use catena_proto::ids::{NodeId, Seq};
 
 use super::cluster::Cluster;
 use super::dice::Dice;
@@ -131,7 +131,7 @@ impl Configs {
     }
 }
 
-/// M4: a node outside follows.
+/// M4, M5: a node outside follows, or deletes its replica.
 fn follow(world: &Cluster, dice: &mut Dice) -> Option<String> {
     let members = members(world);
     let outside: Vec<u64> = nodes(world)
@@ -141,6 +141,17 @@ fn follow(world: &Cluster, dice: &mut Dice) -> Option<String> {
     let n = dice.pick(&outside)?;
     if world.learners.contains(&(world.shard(), n)) && dice.one_in(4) {
         return Some(format!("learn {n} off"));
+    }
+    let has_data = world.nodes.get(&n)?.disk.durable() > Seq::ZERO;
+    if has_data && dice.one_in(3) {
+        // M5: mostly for the newest epoch, otherwise a permission that arrives late.
+        let newest = world.chain()?.epoch.get();
+        let late = if dice.one_in(3) {
+            dice.below(newest)
+        } else {
+            0
+        };
+        return Some(format!("delete {n} {}", newest - late));
     }
     Some(format!("learn {n}"))
 }

@@ -22,6 +22,8 @@ const IN_SYNC_WITHIN_MS: u64 = 5_000;
 /// Time that masters have to make the chain whole again: the damping of a flapping node, and copying.
 const WHOLE_WITHIN_MS: u64 = 300_000;
 const WHOLE_LOOK_MS: u64 = 1_000;
+/// Time that removed replicas have to delete their data once every chain is whole.
+const DELETED_WITHIN_MS: u64 = 10_000;
 /// The usual settings.
 const LEASE_MS: u64 = 500;
 const ROUND_MS: u64 = 100;
@@ -138,7 +140,8 @@ fn heal_by_masters(cluster: &mut Cluster) -> Held {
             play(cluster, "op rest")?;
         } else if lacks.is_none() {
             // What follows from the last change: leases, learners that go.
-            return play(cluster, &format!("run {IN_SYNC_WITHIN_MS}"));
+            play(cluster, &format!("run {IN_SYNC_WITHIN_MS}"))?;
+            return wait_for_deletions(cluster);
         }
     }
     let story = cluster.masters.as_ref().map(|m| m.story());
@@ -149,6 +152,47 @@ fn heal_by_masters(cluster: &mut Cluster) -> Held {
         all_statuses(cluster)
     );
     broken(cluster, "the masters restore the wanted length", what)
+}
+
+/// M5: once every chain is whole, the removed replicas are deleted.
+fn wait_for_deletions(cluster: &mut Cluster) -> Held {
+    let shards = shards(cluster);
+    for _ in 0..DELETED_WITHIN_MS / WHOLE_LOOK_MS {
+        if shards
+            .iter()
+            .all(|shard| cluster.at(*shard, are_deleted).is_ok())
+        {
+            return Ok(());
+        }
+        play(cluster, &format!("run {WHOLE_LOOK_MS}"))?;
+    }
+    let mut shards = shards.into_iter();
+    shards.try_for_each(|shard| look(cluster, shard, are_deleted))
+}
+
+/// No node outside the chain has rows, sessions or log records, unless the masters spare it.
+fn are_deleted(cluster: &Cluster) -> Look {
+    let commit = configs::head(cluster).and_then(|n| replica_status(cluster, n));
+    let commit = commit.map_or(Seq::ZERO, |status| status.commit);
+    for (n, node) in &cluster.nodes {
+        let Some(status) = replica_status(cluster, *n) else {
+            continue;
+        };
+        let is_spared = status.fenced.is_some()
+            || status.commit > commit
+            || cluster
+                .masters
+                .as_ref()
+                .is_some_and(|m| m.awaits(cluster.shard(), *n));
+        let state = &node.disk.state;
+        let has_data =
+            !state.rows.is_empty() || !state.sessions.is_empty() || node.disk.durable() > Seq::ZERO;
+        if status.standing == Standing::Outside && has_data && !is_spared {
+            let what = format!("node {n} keeps its data\n{}", statuses(cluster));
+            return Err(("M5: a removed replica is deleted in the end", what));
+        }
+    }
+    Ok(())
 }
 
 /// Restored masters wait for every disk that a chain names. One that was lost never tells: an operator says so, once

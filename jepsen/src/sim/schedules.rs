@@ -109,6 +109,7 @@ pub const SCHEDULES: &[Schedule] = &[
         "a watch tells"
     ),
     schedule!(DamageCutOff, "damage-cut-off", "S2"),
+    schedule!(DeletionOfAnyEpoch, "deletion-of-any-epoch", "M5"),
     schedule!(
         Master(MasterMutant::UnwitnessedExclusion),
         "unwitnessed-exclusion",
@@ -183,6 +184,11 @@ pub const SCHEDULES: &[Schedule] = &[
         Master(MasterMutant::EpochsReused),
         "epochs-reused",
         "C2: an epoch is given out once"
+    ),
+    schedule!(
+        Master(MasterMutant::DeletedBeforeInSync),
+        "deleted-before-in-sync",
+        "M5"
     ),
     schedule!(
         Control(Bug::OlderIncarnationCounts),

@@ -8,6 +8,7 @@ use catena_proto::limits::LEASE_MAX;
 use catena_proto::report::{ReplicaReport, Standing};
 use catena_proto::time::Mono;
 
+use super::deletion;
 use super::discrepancy::{Discrepancy, SignGone, UselessWhy};
 use super::limits::{LEARNER_GONE_AFTER, LEARNER_LAG_RECORDS_MAX, LEARNER_LAG_TIME_MAX};
 use super::observed::{NodeSeen, Observed, Subscription};
@@ -49,6 +50,7 @@ pub fn compare(desired: &MasterState, observed: &Observed, now: Mono) -> Vec<Dis
         compared.length(chain, record, &behind, &mut found);
         compared.learners(chain, record, &mut found);
     }
+    found.extend(deletion::compare(desired, observed, now));
     found.extend(slow::compare(observed, now));
     found.extend(placement::compare(desired, observed, now));
     found

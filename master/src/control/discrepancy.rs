@@ -221,6 +221,15 @@ pub enum Discrepancy {
         /// Why.
         why: UselessWhy,
     },
+    /// A node stores a replica that rule M5 allows it to delete.
+    RedundantReplica {
+        /// The shard.
+        shard: ShardId,
+        /// The node.
+        node: NodeId,
+        /// The epoch of the chain and of the replica.
+        epoch: Epoch,
+    },
     /// The last member in sync is stale or refuses: it is never excluded (DESIGN §4.3).
     LastInSyncStale {
         /// The shard.
@@ -299,6 +308,7 @@ impl Discrepancy {
             Self::Leaving { .. } => "leaving",
             Self::CaughtUp { .. } => "caught-up",
             Self::UselessLearner { .. } => "useless-learner",
+            Self::RedundantReplica { .. } => "redundant-replica",
             Self::LastInSyncStale { .. } => "last-in-sync-stale",
             Self::Blocked { .. } => "blocked",
             Self::Untold { .. } => "untold",
@@ -329,6 +339,7 @@ impl Discrepancy {
             | Self::MoveStuck { shard, .. }
             | Self::CaughtUp { shard, .. }
             | Self::UselessLearner { shard, .. }
+            | Self::RedundantReplica { shard, .. }
             | Self::LastInSyncStale { shard, .. }
             | Self::Untold { shard, .. }
             | Self::Blocked { shard } => Some(*shard),
@@ -360,6 +371,7 @@ impl Discrepancy {
             | Self::HeadUnsynced { node, .. }
             | Self::CaughtUp { node, .. }
             | Self::UselessLearner { node, .. }
+            | Self::RedundantReplica { node, .. }
             | Self::LastInSyncStale { node, .. }
             | Self::Untold { node, .. } => Some(*node),
         }
@@ -478,6 +490,10 @@ impl fmt::Display for Discrepancy {
             Self::UselessLearner { shard, node, why } => {
                 write!(f, "learner {node} of shard {shard}: {}", why.as_str())
             }
+            Self::RedundantReplica { shard, node, .. } => write!(
+                f,
+                "the removed replica of shard {shard} on node {node} is to be deleted (M5)"
+            ),
             Self::LastInSyncStale { shard, node } => write!(
                 f,
                 "node {node} stays behind and is the last in-sync member of shard {shard}"

@@ -79,6 +79,12 @@ pub const FULL_WINDOW: Duration = Duration::from_secs(10 * 60);
 /// A node whose disk filled this often within [`FULL_WINDOW`] replaces no full member. Its space
 /// comes back whenever its replicas are deleted, so it would be tried again and again.
 pub const FULL_TIMES_MAX: usize = 2;
+/// A removed replica is deleted once rule M5 has held for this long without a break. A report
+/// counts for [`SILENT_AFTER`], so every member has confirmed its copy several times by then.
+pub const DELETED_AFTER: Duration = Duration::from_secs(5);
+/// Replicas that a node is allowed to delete each second. Its other replicas share the thread that
+/// deletes them.
+pub const DELETIONS_PER_FRAME_MAX: usize = 16;
 /// Reports closer together than this say nothing about a rate.
 pub const RATE_SPAN_MIN: Duration = Duration::from_millis(250);
 

@@ -17,6 +17,7 @@ mod admit;
 mod candidates;
 mod compare;
 mod copies;
+mod deletion;
 mod discrepancy;
 mod evidence;
 mod exclude;
@@ -37,6 +38,7 @@ mod why;
 
 pub use act::{Action, MEMBERSHIP, act};
 pub use compare::compare;
+pub use deletion::deletions;
 pub use discrepancy::{Discrepancy, Part, SignGone, UselessWhy};
 pub use evidence::removal_evidence;
 pub use observed::{NodeSeen, Observed, Refusal, Reported, Subscription};

@@ -36,6 +36,7 @@ impl Discrepancy {
                 acked, effective, ..
             } => Detail::Held((*acked).min(*effective)),
             Self::ReplicaStale { held, .. } => Detail::Epoch(*held),
+            Self::RedundantReplica { epoch, .. } => Detail::Epoch(*epoch),
             Self::LinkBroken { high, .. } => Detail::Fellow(*high),
             Self::UselessLearner { why, .. } => Detail::Why(*why),
             _ => Detail::None,

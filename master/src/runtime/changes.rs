@@ -83,7 +83,7 @@ pub(crate) fn plan(
     let (changes, effects) = match wanted {
         Wanted::RemoveNodeId(node) => removal(state, observed, before, NodeId::new(*node), now)?,
         Wanted::AddNodeId(node) => addition(state, before, NodeId::new(*node))?,
-        Wanted::Recover(recover) => recovery(before, recover)?,
+        Wanted::Recover(recover) => recovery(observed, before, recover, now)?,
         Wanted::Move(wanted) => places::movement(state, observed, before, wanted, now)?,
         Wanted::Reorder(order) => places::ordering(before, order),
     };
@@ -191,11 +191,24 @@ fn addition(state: &MasterState, chain: &ChainConfig, node: NodeId) -> Result<Pl
     Ok((vec![(ASKED_FOR.to_owned(), change)], effects))
 }
 
-fn recovery(chain: &ChainConfig, recover: &wire::Recover) -> Result<Planned, Status> {
+fn recovery(
+    observed: &Observed,
+    chain: &ChainConfig,
+    recover: &wire::Recover,
+    now: Mono,
+) -> Result<Planned, Status> {
     let (shard, node) = (chain.shard, NodeId::new(recover.node_id));
     if !recover.accept_data_loss {
         return Err(change_refused(format!(
             "data loss: what only the other members of shard {shard} have would be gone; say that you accept it"
+        )));
+    }
+    // The recovery would void the data of every other node, and leave nothing to go on with.
+    let seen = observed.node(node).filter(|seen| seen.is_reporting(now));
+    if chain.position(node).is_none() && seen.is_some_and(|seen| seen.replica(shard).is_none()) {
+        return Err(change_refused(format!(
+            "node {node} has no replica of shard {shard} (it never had one, or deleted it after \
+             its removal): choose a node that has one"
         )));
     }
     let step = ChainStep::Recover { node };

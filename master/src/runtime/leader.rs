@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use catena_proto::config::ConfigPosition;
 use catena_proto::ids::{Generation, NodeId};
-use catena_proto::report::{MasterFrame, NodeOpen};
+use catena_proto::report::{Deletion, MasterFrame, NodeOpen};
 use catena_proto::time::Mono;
 use catena_proto::wire;
 use catena_snapshots::SnapshotStore;
@@ -288,7 +288,7 @@ impl Term {
             Some(_) => self.ask_what_they_hold(now),
             None => self.push(state, now),
         }
-        self.say_alive(now);
+        self.say_alive(control::deletions(state, &found, &self.since, now), now);
         for answer in self.viewers.drain(..) {
             let view = LeaderView::new(
                 state,
@@ -496,7 +496,8 @@ impl Term {
         }
     }
 
-    fn say_alive(&mut self, now: Mono) {
+    /// Sends heartbeats, which carry the permissions to delete replicas.
+    fn say_alive(&mut self, mut deletions: BTreeMap<NodeId, Vec<Deletion>>, now: Mono) {
         let quiet: Vec<NodeId> = self
             .subscribers
             .iter()
@@ -504,7 +505,10 @@ impl Term {
             .map(|(node, _)| *node)
             .collect();
         for node in quiet {
-            self.send(node, MasterFrame::Alive.into(), now);
+            let frame = deletions
+                .remove(&node)
+                .map_or(MasterFrame::Alive, MasterFrame::Delete);
+            self.send(node, frame.into(), now);
         }
     }
 

@@ -255,7 +255,9 @@ fn gravest(found: &[Discrepancy]) -> BTreeMap<ShardId, &Discrepancy> {
         _ => 4,
     };
     let mut gravest: BTreeMap<ShardId, &Discrepancy> = BTreeMap::new();
-    for discrepancy in found {
+    // No chain waits for the deletion of a replica outside it.
+    let is_of_chain = |d: &&Discrepancy| !matches!(d, Discrepancy::RedundantReplica { .. });
+    for discrepancy in found.iter().filter(is_of_chain) {
         let Some(shard) = discrepancy.shard() else {
             continue;
         };

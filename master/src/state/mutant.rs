@@ -36,5 +36,7 @@ catena_proto::named! {
         RestoredAtOnce = "restored-at-once",
         /// §4.1: restored masters give out epochs that an absent node may have.
         EpochsReused = "epochs-reused",
+        /// M5: a removed replica is deleted before the new epoch is in sync on all its members.
+        DeletedBeforeInSync = "deleted-before-in-sync",
     }
 }

@@ -7,6 +7,7 @@ use catena_master::control::{Action, MEMBERSHIP, Observed, PLACEMENT, limits};
 use catena_master::state::{ChainStep, Change, Controller, Evidence, MasterState, Removal, WallMs};
 use catena_proto::config::ChainConfig;
 use catena_proto::ids::{NodeId, ShardId};
+use catena_proto::report::Deletion;
 use catena_proto::time::Mono;
 
 /// What must be remembered between calls.
@@ -299,4 +300,28 @@ fn can_replace(
         chain.position(node).is_none() && seen.is_reporting(now) && !seen.is_short_of_space()
     });
     others_write && (has_spare || chain.members.len() > state.replicas_wanted())
+}
+
+/// M5: the chain has its length without the node, and every member is in sync in this very epoch.
+pub(crate) fn may_delete(
+    state: &MasterState,
+    observed: &Observed,
+    now: Mono,
+    node: NodeId,
+    Deletion { shard, epoch }: Deletion,
+) {
+    let config = state.config().expect("created");
+    let chain = &config.chains[&shard];
+    let mut learners = config.learners_of(shard).iter();
+    let is_outside = chain.position(node).is_none() && learners.all(|l| l.node != node);
+    let in_sync = chain.members.iter().filter(|member| {
+        let seen = observed.node(member.node).filter(|s| s.is_reporting(now));
+        let replica = seen.and_then(|seen| seen.replica(shard));
+        replica.is_some_and(|replica| replica.epoch == epoch && replica.in_sync)
+    });
+    let needed = chain.members.len().max(state.replicas_wanted());
+    assert!(
+        chain.epoch == epoch && is_outside && in_sync.count() >= needed,
+        "M5: node {node} may delete its replica of {chain:?}"
+    );
 }

@@ -6,20 +6,20 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use catena_master::control::{
-    Action, Discrepancy, Observed, Since, Thing, act, compare, raise_level, why,
+    Action, Discrepancy, Observed, Since, Thing, act, compare, deletions, raise_level, why,
 };
 use catena_master::state::{Applied, Change, Command, Controller, MasterState, WallMs};
 use catena_proto::config::{ChainConfig, ChainPhase, ConfigPosition, Learner, Settings};
 use catena_proto::ids::{ClusterId, DiskId, Epoch, Incarnation, NodeId, Seq, ShardId};
 use catena_proto::level::{Level, Speaks};
 use catena_proto::report::{
-    DISK_FULL, DISK_LOW, ItemRefused, LinkReport, NodeOpen, Pace, PushOutcome, ReplicaReport,
-    Report, Standing,
+    DISK_FULL, DISK_LOW, Deletion, ItemRefused, LinkReport, NodeOpen, Pace, PushOutcome,
+    ReplicaReport, Report, Standing,
 };
 use catena_proto::shared_map::SharedMap;
 use catena_proto::time::Mono;
 
-use crate::rules::Rules;
+use crate::rules::{Rules, may_delete};
 
 /// One step of time, in milliseconds.
 pub(crate) const STEP_MS: u64 = 100;
@@ -552,6 +552,9 @@ impl World {
             let actions = act(&self.state, &self.observed, &found, &self.since, mono, wall);
             self.rules
                 .check(&self.state, &self.observed, mono, wall, &actions);
+            for (node, allowed) in deletions(&self.state, &found, &self.since, mono) {
+                allowed.into_iter().for_each(|one| self.delete(node, one));
+            }
             let mut proposed = false;
             for action in actions {
                 match action {
@@ -571,6 +574,14 @@ impl World {
             }
         }
         panic!("the loop goes on proposing:\n{}", self.transcript);
+    }
+
+    fn delete(&mut self, id: NodeId, deletion: Deletion) {
+        may_delete(&self.state, &self.observed, self.mono(), id, deletion);
+        let (node, shard) = (self.node(id), deletion.shard);
+        if !node.stopped && node.stored.remove(&shard) {
+            self.say(&format!("node {id} deletes its replica of shard {shard}"));
+        }
     }
 
     fn apply(&mut self, command: &Command, found: &[Discrepancy]) {

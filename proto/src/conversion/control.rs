@@ -11,8 +11,8 @@ use crate::ids::{
 };
 use crate::level::Speaks;
 use crate::report::{
-    ItemRefused, LinkReport, MasterFrame, NodeFrame, NodeOpen, Pace, PushOutcome, ReplicaReport,
-    Report, SettingsReport, Standing,
+    Deletion, ItemRefused, LinkReport, MasterFrame, NodeFrame, NodeOpen, Pace, PushOutcome,
+    ReplicaReport, Report, SettingsReport, Standing,
 };
 use crate::{limits, wire};
 
@@ -350,6 +350,24 @@ impl TryFrom<wire::NodeFrame> for NodeFrame {
     }
 }
 
+impl From<Deletion> for wire::Deletion {
+    fn from(deletion: Deletion) -> Self {
+        Self {
+            shard_id: deletion.shard.get(),
+            epoch: deletion.epoch.get(),
+        }
+    }
+}
+
+impl From<wire::Deletion> for Deletion {
+    fn from(from: wire::Deletion) -> Self {
+        Self {
+            shard: ShardId::new(from.shard_id),
+            epoch: Epoch::new(from.epoch),
+        }
+    }
+}
+
 impl From<MasterFrame> for wire::MasterFrame {
     fn from(frame: MasterFrame) -> Self {
         use wire::master_frame::Frame;
@@ -358,7 +376,10 @@ impl From<MasterFrame> for wire::MasterFrame {
             MasterFrame::ReadSnapshot(newest) => Frame::ReadSnapshot(wire::ReadSnapshot {
                 newest: Some(newest.into()),
             }),
-            MasterFrame::Alive => Frame::Alive(wire::Alive {}),
+            MasterFrame::Alive => Frame::Alive(wire::Alive::default()),
+            MasterFrame::Delete(deletions) => Frame::Alive(wire::Alive {
+                deletions: deletions.into_iter().map(Into::into).collect(),
+            }),
             MasterFrame::Tell(beyond) => Frame::Tell(wire::Tell {
                 beyond: beyond.get(),
             }),
@@ -376,6 +397,8 @@ pub enum Pushed {
     ReadSnapshot(ConfigPosition),
     /// Nothing to push.
     Alive,
+    /// Nothing to push, and the node may delete these replicas.
+    Delete(Vec<Deletion>),
     /// Say what you hold, and take nothing older than a generation beyond this one.
     Tell(Generation),
 }
@@ -388,7 +411,11 @@ impl TryFrom<wire::MasterFrame> for Pushed {
         Ok(match from.frame.ok_or(ParseError::Missing("frame"))? {
             Frame::Push(delta) => Self::Delta(delta.try_into()?),
             Frame::ReadSnapshot(read) => Self::ReadSnapshot(position("newest", read.newest)?),
-            Frame::Alive(_) => Self::Alive,
+            Frame::Alive(alive) if alive.deletions.is_empty() => Self::Alive,
+            Frame::Alive(alive) => {
+                let deletions = counted("deletions", alive.deletions, limits::SHARDS_MAX)?;
+                Self::Delete(deletions.into_iter().map(Into::into).collect())
+            }
             Frame::Tell(tell) => Self::Tell(Generation::new(tell.beyond)),
         })
     }

@@ -8,10 +8,10 @@ use catena_chainnode::replica::Input;
 use catena_chainnode::stage::World;
 use catena_proto::config::{ChainConfig, ClusterConfig, ConfigError, ConfigPosition, Delta};
 use catena_proto::figures::Figures;
-use catena_proto::ids::{DiskId, Incarnation, NodeId, ShardId};
+use catena_proto::ids::{DiskId, Incarnation, NodeId, Seq, ShardId};
 use catena_proto::level::Speaks;
 use catena_proto::report::{
-    ItemRefused, LinkReport, NodeOpen, Pace, PushOutcome, ReplicaReport, Report,
+    Deletion, ItemRefused, LinkReport, NodeOpen, Pace, PushOutcome, ReplicaReport, Report,
 };
 use catena_proto::time::Mono;
 
@@ -148,6 +148,18 @@ impl Agent {
                 world.step(n, Input::Learn(learns));
                 world.step(n, Input::Config(chain.clone()));
             });
+        }
+    }
+
+    /// Hands the replicas their permissions to delete (M5).
+    pub(super) fn delete(n: u64, world: &mut World, deletions: &[Deletion]) {
+        for Deletion { shard, epoch } in deletions.iter().copied() {
+            // A stage gives every node a replica of every shard. A real node has none that it
+            // never used, and joins from the log where a deleted one needs a state transfer.
+            let replica = world.replicas(n).get(&shard).map(|r| r.last());
+            if replica.is_some_and(|last| last > Seq::ZERO) {
+                world.within(shard, |world| world.step(n, Input::Delete { epoch }));
+            }
         }
     }
 
@@ -400,7 +412,7 @@ fn essence(report: &Report) -> Report {
         link.silent = None;
     }
     for replica in &mut essence.replicas {
-        replica.last = catena_proto::ids::Seq::ZERO;
+        replica.last = Seq::ZERO;
         replica.durable = replica.last;
         replica.commit = replica.last;
         replica.applied = replica.last;

@@ -111,7 +111,7 @@ impl Masters {
                 }
             }
             match said {
-                Down::Alive => {}
+                Down::Alive(deletions) => Agent::delete(n, world, &deletions),
                 Down::Closed => {
                     agent.subscribed = None;
                     agent.cursor += 1;

@@ -11,7 +11,7 @@ use catena_master::state::{Change, Command, Controller, MasterState, Mutant, Wal
 use catena_proto::config::{ConfigPosition, Settings};
 use catena_proto::ids::{Generation, NodeId};
 use catena_proto::level::Level;
-use catena_proto::report::NodeOpen;
+use catena_proto::report::{Deletion, NodeOpen};
 use catena_proto::time::Mono;
 
 use super::judge::Proposed;
@@ -60,6 +60,8 @@ pub(super) struct Term {
     /// The stream of each node that subscribed, and how it opened it.
     subscribers: BTreeMap<NodeId, (u64, NodeOpen, Mono)>,
     pushes: Pushes,
+    /// The replicas that each node may delete, as of the newest turn.
+    deletions: BTreeMap<NodeId, Vec<Deletion>>,
     /// Proposed and not committed, in order.
     pub(super) proposing: VecDeque<Command>,
     proposed_at: Mono,
@@ -80,6 +82,7 @@ impl Master {
             rollout: Progress::default(),
             subscribers: BTreeMap::new(),
             pushes: Pushes::default(),
+            deletions: BTreeMap::new(),
             proposing: VecDeque::new(),
             proposed_at: now,
             committed: 0,
@@ -204,6 +207,7 @@ impl Masters {
         let state = &self.masters[m].state;
         let found = control::compare(state, &term.observed, now);
         term.since.note(&found, now);
+        term.deletions = control::deletions(state, &found, &term.since, now);
         if !term.proposing.is_empty() || self.masters[m].applied < term.committed {
             return;
         }
@@ -280,10 +284,11 @@ impl Masters {
     }
 
     fn say_alive(&mut self, term: &mut Term, now: Mono) {
-        for (stream, _, said) in term.subscribers.values_mut() {
+        for (node, (stream, _, said)) in &mut term.subscribers {
             if now.since(*said) >= ALIVE_EVERY {
                 *said = now;
-                self.links.say_down(*stream, now, Down::Alive);
+                let deletions = term.deletions.remove(node).unwrap_or_default();
+                self.links.say_down(*stream, now, Down::Alive(deletions));
             }
         }
     }

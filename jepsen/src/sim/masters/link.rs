@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use catena_proto::config::{ClusterConfig, Delta};
 use catena_proto::ids::Generation;
-use catena_proto::report::{NodeOpen, PushOutcome, Report};
+use catena_proto::report::{Deletion, NodeOpen, PushOutcome, Report};
 use catena_proto::time::Mono;
 
 /// What a node says.
@@ -25,7 +25,8 @@ pub(super) enum Down {
     ReadSnapshot,
     /// It is to say what it holds, to masters that go on beyond this generation.
     Tell(Generation),
-    Alive,
+    /// A heartbeat, with the replicas that the node may delete.
+    Alive(Vec<Deletion>),
     Closed,
 }
 

@@ -3,7 +3,7 @@
 use catena_chainnode::stage::World;
 use catena_master::control::PLACEMENT;
 use catena_proto::config::ChainConfig;
-use catena_proto::ids::NodeId;
+use catena_proto::ids::{NodeId, ShardId};
 
 use super::Masters;
 
@@ -102,6 +102,12 @@ impl Masters {
     /// Whether so many nodes can make chains of the wanted length.
     pub(in crate::sim) const fn can_do_with(&self, nodes: usize) -> bool {
         nodes >= self.replicas
+    }
+
+    /// Returns whether a move or an order is pending that the node keeps its replica for (M5).
+    pub(in crate::sim) fn awaits(&self, shard: ShardId, n: u64) -> bool {
+        let record = self.truth.shard(shard);
+        record.is_some_and(|r| !r.moves().is_empty() || r.order().contains(&NodeId::new(n)))
     }
 
     /// Whether chains are left where they are.

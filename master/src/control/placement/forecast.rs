@@ -9,8 +9,8 @@ use crate::control::act::Turn;
 use crate::control::candidates::{choose, nobody};
 use crate::control::compare::compare;
 use crate::control::copies::Copies;
-use crate::control::discrepancy::Since;
 use crate::control::observed::Observed;
+use crate::control::since::Since;
 use crate::state::{MasterState, WallMs};
 
 /// What becomes of one chain.

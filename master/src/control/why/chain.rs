@@ -38,6 +38,7 @@ pub(super) fn why(turn: &Turn<'_>, copies: &Copies, shard: ShardId) -> Option<Wh
                     "start a node that was in sync; if all of them are lost for good: `catena chain recover {shard} NODE` (data loss)"
                 ));
             }
+            Discrepancy::RedundantReplica { .. } => {}
             other => why.waits_for.push(told(turn, other)),
         }
     }

@@ -6,6 +6,7 @@ use super::chain::joins;
 use super::{Why, full_disk, notes, switches, told};
 use crate::control::act::Turn;
 use crate::control::copies::Copies;
+use crate::control::deletion;
 use crate::control::discrepancy::Discrepancy;
 use crate::control::evidence::evidence;
 use crate::state::NodeWish;
@@ -62,6 +63,14 @@ pub(super) fn why(turn: &Turn<'_>, node: NodeId) -> Option<Why> {
             why.waits_for.push(line.to_owned());
         }
         None => {}
+    }
+    for replica in deletion::removed(turn.observed, node) {
+        let checked = deletion::check(turn.desired, turn.observed, (node, replica), turn.now);
+        if let Err(kept) = checked {
+            let shard = replica.shard;
+            let line = format!("its removed replica of shard {shard} is kept (M5): {kept}");
+            why.waits_for.push(line);
+        }
     }
     let subject = format!("node {node}");
     notes(turn, &mut why, |about| {
