@@ -91,3 +91,74 @@ impl Replica {
         self.deletion == Deletion::Done && !self.learn && self.role().is_none()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use catena_proto::config::{ChainConfig, Member};
+    use catena_proto::ids::{Epoch, Seq};
+
+    use crate::replica::Replica;
+    use crate::stage::{World, execute};
+
+    /// Removes node 2 from a chain with one row and one session, and plays `lines`.
+    fn removed_then(lines: &[&str]) -> World {
+        let mut world = World::default();
+        let before = [
+            "nodes 1,2",
+            "chain 1,2",
+            "at 1 open",
+            "at 1 put k v",
+            "run 100",
+        ];
+        for line in before.iter().chain(&["config 1", "run 1000"]).chain(lines) {
+            execute(&mut world, line).expect("a command");
+        }
+        world
+    }
+
+    fn replica(world: &World) -> &Replica {
+        world.nodes[&2].replica.as_ref().expect("it runs")
+    }
+
+    #[test]
+    fn a_crash_at_any_step_of_a_deletion_leaves_nothing_after_the_next_start() {
+        let steps: [&[&str]; 4] = [&[], &["persist 2"], &["apply 2"], &["stabilize"]];
+        for step in steps {
+            let after = ["crash 2", "restart 2", "stabilize"];
+            let mut world = removed_then(&[&["delete 2 3", "persist 2"], step, &after].concat());
+            let disk = &world.nodes[&2].disk;
+            assert!(disk.state.rows.is_empty() && disk.state.sessions.is_empty());
+            assert_eq!((disk.durable(), disk.epoch()), (Seq::ZERO, Epoch::new(3)));
+            assert_eq!(replica(&world).report(world.now), None, "{step:?}");
+            assert!(!world.take_transcript().contains("damaged"), "{step:?}");
+            assert_eq!(world.oracle.violation(), None);
+        }
+    }
+
+    #[test]
+    fn a_recovery_never_makes_a_deleted_replica_count() {
+        let deleted = ["delete 2 3", "stabilize", "crash 2", "restart 2"];
+        for (lines, counts) in [
+            (&deleted[..0], true),
+            (&deleted[..2], false),
+            (&deleted, false),
+        ] {
+            let mut world = removed_then(lines);
+            let (id, epoch) = (replica(&world).id, Epoch::new(4));
+            let chosen = Member {
+                node: id.node,
+                disk: id.disk,
+                joined_epoch: epoch,
+            };
+            let chain = ChainConfig {
+                epoch,
+                recovered: epoch,
+                members: vec![chosen],
+                ..world.chain().expect("a chain").clone()
+            };
+            world.offer_config(2, chain);
+            world.run(100);
+            assert_eq!(replica(&world).is_synced(), counts, "{lines:?}");
+        }
+    }
+}
