@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 
 use catena_proto::config::{ChainConfig, ChainPhase, Member};
-use catena_proto::ids::NodeId;
+use catena_proto::ids::{NodeId, ShardId};
 use catena_proto::level::Level;
 use catena_proto::report::{Deletion, ReplicaReport, Standing, is_disk_alarm};
 use catena_proto::time::Mono;
@@ -115,6 +115,22 @@ pub(super) fn removed(observed: &Observed, node: NodeId) -> impl Iterator<Item =
     let last = observed.node(node).and_then(|seen| seen.last.as_ref());
     let replicas = last.into_iter().flat_map(|last| &last.report.replicas);
     replicas.filter(|replica| replica.standing == Standing::Outside)
+}
+
+/// Returns whether `node` reports that it has no replica of `shard`, or may be deleting it now.
+#[must_use]
+pub fn lacks_replica(
+    desired: &MasterState,
+    observed: &Observed,
+    (node, shard): (NodeId, ShardId),
+    now: Mono,
+) -> bool {
+    let seen = observed.node(node).filter(|seen| seen.is_reporting(now));
+    seen.is_some_and(|seen| {
+        seen.replica(shard).is_none_or(|replica| {
+            !desired.is_paused(MEMBERSHIP) && check(desired, observed, (node, replica), now).is_ok()
+        })
+    })
 }
 
 /// Finds the replicas that rule M5 allows to delete.

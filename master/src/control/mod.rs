@@ -38,7 +38,7 @@ mod why;
 
 pub use act::{Action, MEMBERSHIP, act};
 pub use compare::compare;
-pub use deletion::deletions;
+pub use deletion::{deletions, lacks_replica};
 pub use discrepancy::{Discrepancy, Part, SignGone, UselessWhy};
 pub use evidence::removal_evidence;
 pub use observed::{NodeSeen, Observed, Refusal, Reported, Subscription};

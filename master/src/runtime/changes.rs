@@ -83,7 +83,7 @@ pub(crate) fn plan(
     let (changes, effects) = match wanted {
         Wanted::RemoveNodeId(node) => removal(state, observed, before, NodeId::new(*node), now)?,
         Wanted::AddNodeId(node) => addition(state, before, NodeId::new(*node))?,
-        Wanted::Recover(recover) => recovery(observed, before, recover, now)?,
+        Wanted::Recover(recover) => recovery(state, observed, before, recover, now)?,
         Wanted::Move(wanted) => places::movement(state, observed, before, wanted, now)?,
         Wanted::Reorder(order) => places::ordering(before, order),
     };
@@ -192,6 +192,7 @@ fn addition(state: &MasterState, chain: &ChainConfig, node: NodeId) -> Result<Pl
 }
 
 fn recovery(
+    state: &MasterState,
     observed: &Observed,
     chain: &ChainConfig,
     recover: &wire::Recover,
@@ -204,11 +205,11 @@ fn recovery(
         )));
     }
     // The recovery would void the data of every other node, and leave nothing to go on with.
-    let seen = observed.node(node).filter(|seen| seen.is_reporting(now));
-    if chain.position(node).is_none() && seen.is_some_and(|seen| seen.replica(shard).is_none()) {
+    let lacks_replica = control::lacks_replica(state, observed, (node, shard), now);
+    if chain.position(node).is_none() && lacks_replica {
         return Err(change_refused(format!(
-            "node {node} has no replica of shard {shard} (it never had one, or deleted it after \
-             its removal): choose a node that has one"
+            "node {node} has no replica of shard {shard}, or is deleting it because the chain is \
+             healthy: choose a node that has one"
         )));
     }
     let step = ChainStep::Recover { node };
