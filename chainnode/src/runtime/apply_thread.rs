@@ -208,7 +208,8 @@ impl ApplyThread {
                         let range = range.map_or_else(KeyRange::all, |range| *range);
                         self.shared.engine.wipe(shard, &range, progress.clone())?;
                         self.progress.insert(shard, progress);
-                        self.flushed.insert(shard, Seq::ZERO);
+                        // Without an entry the next flush makes the wipe durable, even if no record follows.
+                        self.flushed.remove(&shard);
                     }
                     Apply::Page {
                         rows,
