@@ -1,9 +1,9 @@
 //! Disks that fail, for real processes and for the very code that writes to them.
 //!
 //! - `mounted`: the faulty disk itself, as programs see it;
-//! - `engines`: what a power cut leaves of each storage engine's files;
+//! - `engines`: a power cut while a storage engine creates its directory;
 //! - `full_member`: the control plane and a member whose disk fills up;
-//! - `logs`: the same for the node's log;
+//! - `logs`: what a power cut leaves of the node's log;
 //! - `nodes`: `catena serve node` on such a disk.
 //!
 //! Each test needs root and `/dev/fuse` (`CATENA_REQUIRE=fuse`). Seeds are fixed, and named in each failure.

@@ -1,7 +1,6 @@
 //! What a folder holds after a crash, and after a bit of it flipped.
 //!
-//! A crash is a process that is killed, or a copy of the folder while the engine
-//! is open: what the process had not handed to the operating system is not in it.
+//! A crash here is a real process that is killed.
 
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -100,46 +99,6 @@ fn copy_of(dir: &Path) -> TempDir {
         copied.set_len(bytes.len() as u64).expect("its length");
     }
     copy
-}
-
-/// What was flushed is there after the crash; the model test covers orderly restarts.
-pub(crate) fn a_flushed_folder_keeps_everything(kind: EngineKind) {
-    if !has_disk(kind) {
-        return;
-    }
-    let (dir, engine) = new_engine_with(kind, QUIET);
-    for to in [1, 7, 60] {
-        apply_up_to(&*engine, applied(&*engine) + 1, to);
-        engine.flush().expect("a flush");
-        let copy = copy_of(dir.path());
-        let copied = try_open(kind, copy.path()).expect("the copy opens");
-        assert_eq!(applied(&*copied), to);
-        fits(&*copied, to).expect("all rows");
-    }
-}
-
-/// Without a flush some prefix is there, whole, and no shorter than the last flush.
-pub(crate) fn a_crash_keeps_a_prefix_that_fits_its_progress(kind: EngineKind) {
-    if !has_disk(kind) {
-        return;
-    }
-    let (dir, engine) = new_engine_with(kind, QUIET);
-    apply_up_to(&*engine, 1, 20);
-    engine.flush().expect("a flush");
-    for to in [21, 23, 30, 90] {
-        apply_up_to(&*engine, applied(&*engine) + 1, to);
-        let copy = copy_of(dir.path());
-        let copied = try_open(kind, copy.path()).expect("the copy opens");
-        let found = applied(&*copied);
-        assert!(
-            (20..=to).contains(&found),
-            "{found} is not within 20..={to}"
-        );
-        fits(&*copied, found).expect("the rows fit the progress");
-        // The log is replayed onto it.
-        apply_up_to(&*copied, found + 1, to + 5);
-        fits(&*copied, to + 5).expect("all rows");
-    }
 }
 
 /// The variables that make [`write_until_killed`] write: the engine's name and its folder.

@@ -1,10 +1,11 @@
 //! One suite for every storage engine: what [`catena_chainnode::engine::Engine`] promises, each promise tried on each of them.
 //!
-//! - `model`: random batches, merges, wipes and reopenings beside plain maps;
 //! - `views`: what a reader sees while a writer writes;
 //! - `pages`: limits, directions and odd ranges;
 //! - `expiring`: rows whose time is up;
 //! - `crash`: what a folder holds after a crash, and after a bit of it flipped.
+//!
+//! Random histories, with restarts and power cuts, are in `jepsen/tests/engine_model`.
 
 #![allow(
     clippy::disallowed_methods,
@@ -18,11 +19,10 @@
 mod crash;
 mod expiring;
 mod folder;
-mod model;
 mod pages;
 mod views;
 
-/// Runs each test on each engine: `fjall::model::…`, `sled::model::…`, `memory::model::…`.
+/// Runs each test on each engine: `fjall::pages::…`, `sled::pages::…`, `memory::pages::…`.
 macro_rules! conforms {
     ($($module:ident: $($test:ident),+;)+) => {
         conforms!(@engine fjall Fjall $($module: $($test),+;)+);
@@ -42,13 +42,10 @@ macro_rules! conforms {
 }
 
 conforms! {
-    model: any_history_reads_like_the_model;
     expiring: places_left_behind_are_cleared_away_and_due_rows_stay;
     pages: limits_cut_pages_and_say_so, odd_ranges_are_empty, a_long_range_is_wiped_and_its_neighbours_stay;
     views: a_view_stays_as_it_was, rows_and_progress_are_of_one_moment;
-    crash: a_flushed_folder_keeps_everything,
-        a_crash_keeps_a_prefix_that_fits_its_progress,
-        a_killed_process_keeps_a_prefix,
+    crash: a_killed_process_keeps_a_prefix,
         a_flipped_bit_is_never_read,
         a_hurt_list_of_tables_is_refused,
         a_folder_has_one_user;

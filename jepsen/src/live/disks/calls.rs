@@ -1,6 +1,6 @@
 //! The kernel's calls (FUSE), translated for the model behind the gate.
 //!
-//! Nothing is cached by name or attribute, so that a cut shows at once; pages are,
+//! By default nothing is cached by name or attribute, so that a cut shows at once; pages are,
 //! because mapped files need them, and each opening drops them. Locks are the kernel's own.
 
 use std::ffi::OsStr;
@@ -19,8 +19,6 @@ use super::contents::{BLOCK_BYTES, Contents};
 use super::gate::{Call, Disk, DiskFault, Failed, Gate};
 use super::tree::{Ino, Kind, Node, ROOT, Refused, Tree};
 
-/// The kernel asks again each time.
-const TTL: Duration = Duration::ZERO;
 /// Blocks of a disk that has room for everything: 1 TiB.
 const BLOCKS_MANY: u64 = 1 << 28;
 /// The mode of `fallocate` that leaves the length alone; the only one but 0 that is known.
@@ -166,39 +164,41 @@ fn answer(reply: ReplyEmpty, done: Result<(), Failed>) {
     }
 }
 
-fn answer_entry(reply: ReplyEntry, done: Result<FileAttr, Failed>) {
+fn answer_entry(reply: ReplyEntry, ttl: Duration, done: Result<FileAttr, Failed>) {
     match done {
-        Ok(found) => reply.entry(&TTL, &found, Generation(0)),
+        Ok(found) => reply.entry(&ttl, &found, Generation(0)),
         Err(why) => reply.error(why.into()),
     }
 }
 
 impl Filesystem for Calls {
     fn lookup(&self, _: &Request, folder: INodeNo, name: &OsStr, reply: ReplyEntry) {
+        let ttl = self.0.cache_ttl();
         let name = name.to_owned();
         self.0.call(Call::Read, move |disk| {
             let found = disk.and_then(|disk| {
                 let ino = disk.tree.find(folder.0, &name)?;
                 attributes(&disk.tree, ino)
             });
-            answer_entry(reply, found);
+            answer_entry(reply, ttl, found);
         });
     }
 
     fn getattr(&self, _: &Request, ino: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
+        let ttl = self.0.cache_ttl();
         // The root is always there: whoever asks only whether something is mounted never waits.
         let call = if ino.0 == ROOT {
             self.0.with(|disk| attributes(&disk.tree, ROOT))
         } else {
             return self.0.call(Call::Read, move |disk| {
                 match disk.and_then(|disk| attributes(&disk.tree, ino.0)) {
-                    Ok(found) => reply.attr(&TTL, &found),
+                    Ok(found) => reply.attr(&ttl, &found),
                     Err(why) => reply.error(why.into()),
                 }
             });
         };
         match call {
-            Ok(found) => reply.attr(&TTL, &found),
+            Ok(found) => reply.attr(&ttl, &found),
             Err(why) => reply.error(why.into()),
         }
     }
@@ -222,6 +222,7 @@ impl Filesystem for Calls {
         _kill_suid_gid: bool,
         reply: ReplyAttr,
     ) {
+        let ttl = self.0.cache_ttl();
         self.0.call(Call::Write, move |disk| {
             let done = disk.and_then(|disk| {
                 writes(disk)?;
@@ -236,7 +237,7 @@ impl Filesystem for Calls {
                 attributes(&disk.tree, ino.0)
             });
             match done {
-                Ok(found) => reply.attr(&TTL, &found),
+                Ok(found) => reply.attr(&ttl, &found),
                 Err(why) => reply.error(why.into()),
             }
         });
@@ -263,10 +264,11 @@ impl Filesystem for Calls {
         _: Owner,
         reply: ReplyEntry,
     ) {
+        let ttl = self.0.cache_ttl();
         let name = name.to_owned();
         self.0.call(Call::Write, move |disk| {
             let make = |disk| make(disk, folder.0, &name, Kind::Folder, mode & !umask);
-            answer_entry(reply, disk.and_then(make));
+            answer_entry(reply, ttl, disk.and_then(make));
         });
     }
 
@@ -279,14 +281,16 @@ impl Filesystem for Calls {
         _: Owner,
         reply: ReplyEntry,
     ) {
+        let ttl = self.0.cache_ttl();
         let (name, kind) = (name.to_owned(), Kind::Link(target.to_owned()));
         self.0.call(Call::Write, move |disk| {
             let make = |disk| make(disk, folder.0, &name, kind, 0o777);
-            answer_entry(reply, disk.and_then(make));
+            answer_entry(reply, ttl, disk.and_then(make));
         });
     }
 
     fn link(&self, _: &Request, ino: INodeNo, folder: INodeNo, name: &OsStr, reply: ReplyEntry) {
+        let ttl = self.0.cache_ttl();
         let name = name.to_owned();
         self.0.call(Call::Write, move |disk| {
             let done = disk.and_then(|disk| {
@@ -294,7 +298,7 @@ impl Filesystem for Calls {
                 disk.tree.link(ino.0, folder.0, &name)?;
                 attributes(&disk.tree, ino.0)
             });
-            answer_entry(reply, done);
+            answer_entry(reply, ttl, done);
         });
     }
 
@@ -353,6 +357,7 @@ impl Filesystem for Calls {
         _: Owner,
         reply: ReplyCreate,
     ) {
+        let ttl = self.0.cache_ttl();
         let name = name.to_owned();
         self.0.call(Call::Write, move |disk| {
             let done = disk.and_then(|disk| {
@@ -363,7 +368,7 @@ impl Filesystem for Calls {
             match done {
                 Ok((made, handle)) => {
                     let handle = FileHandle(handle);
-                    reply.created(&TTL, &made, Generation(0), handle, FopenFlags::empty());
+                    reply.created(&ttl, &made, Generation(0), handle, FopenFlags::empty());
                 }
                 Err(why) => reply.error(why.into()),
             }

@@ -12,6 +12,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use super::contents::BLOCK_BYTES;
+use super::image::Sampler;
 use super::tree::{Refused, Tree};
 
 /// What is wrong with a disk.
@@ -118,11 +119,14 @@ type Job = Box<dyn FnOnce(Result<&mut Disk, Failed>) + Send>;
 pub(super) struct Disk {
     pub(super) tree: Tree,
     pub(super) fault: DiskFault,
+    pub(super) sampler: Option<Sampler>,
 }
 
 struct State {
     disk: Disk,
     has_power: bool,
+    /// Time for which the kernel may cache names and attributes.
+    cache_ttl: Duration,
     waiting: Vec<(Call, Job)>,
 }
 
@@ -141,10 +145,14 @@ impl DiskFault {
 
 impl Gate {
     pub(super) fn new(tree: Tree) -> Arc<Self> {
-        let fault = DiskFault::None;
         Arc::new(Self(Mutex::new(State {
-            disk: Disk { tree, fault },
+            disk: Disk {
+                tree,
+                fault: DiskFault::None,
+                sampler: None,
+            },
             has_power: true,
+            cache_ttl: Duration::ZERO,
             waiting: Vec::new(),
         })))
     }
@@ -160,6 +168,12 @@ impl Gate {
         job: impl FnOnce(Result<&mut Disk, Failed>) + Send + 'static,
     ) {
         let mut state = self.0.lock();
+        let Disk { tree, sampler, .. } = &mut state.disk;
+        if let Some(sampler) = sampler
+            && call != Call::Read
+        {
+            sampler.offer(tree);
+        }
         if !state.has_power {
             drop(state);
             job(Err(Failed::Io));
@@ -198,6 +212,14 @@ impl Gate {
                 job(Ok(disk));
             }
         }
+    }
+
+    pub(super) fn cache_ttl(&self) -> Duration {
+        self.0.lock().cache_ttl
+    }
+
+    pub(super) fn set_cache_ttl(&self, ttl: Duration) {
+        self.0.lock().cache_ttl = ttl;
     }
 
     /// Calls that wait.

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `contents`, `tree` | what a power cut leaves of bytes and of names |
 //! | `gate` | the faults, and which calls wait, fail or pass |
+//! | `image` | copies of a disk at one moment, also in the middle of an operation |
 //! | `calls` | the kernel's calls (FUSE) |
 //! | `sweeper` | that no mount outlives its maker |
 //! | `small` | disks that are soon full |
@@ -14,6 +15,7 @@ mod calls;
 mod contents;
 pub mod damage;
 mod gate;
+mod image;
 mod slow;
 mod small;
 mod sweeper;
@@ -23,6 +25,7 @@ use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use fuser::{BackgroundSession, Config, MountOption, Session};
 use parking_lot::Mutex;
@@ -30,6 +33,8 @@ use parking_lot::Mutex;
 use self::calls::Calls;
 use self::gate::Gate;
 pub use self::gate::{DiskFault, DiskFaultError, ROOM_LEFT_BYTES};
+pub use self::image::DiskImage;
+use self::image::Sampler;
 pub use self::slow::SlowDisk;
 pub use self::small::SmallDisk;
 use self::sweeper::Sweeper;
@@ -154,11 +159,32 @@ impl FaultyDisk {
     /// # Errors
     /// The system refuses.
     pub fn copy_after_cut(&self, folder: &Path, seed: u64) -> io::Result<Self> {
-        let mut dice = Dice::new(seed);
-        let mut tree = self.gate.with(|disk| disk.tree.clone());
-        tree.cut_power(&mut dice);
-        tree.set_capacity(None);
-        Self::mount_tree(folder, tree, dice)
+        self.image().mount_after_cut(folder, seed)
+    }
+
+    /// Lets the kernel cache names and attributes, which saves most calls. The cache would hide a
+    /// [`FaultyDisk::cut_power`] from then on: take a [`DiskImage`] instead.
+    pub fn allow_caching(&self) {
+        self.gate.set_cache_ttl(Duration::from_secs(3600));
+    }
+
+    /// Returns a copy of the disk as it is now.
+    #[must_use]
+    pub fn image(&self) -> DiskImage {
+        self.gate.with(|disk| DiskImage::of(&disk.tree))
+    }
+
+    /// Starts to sample the moments before each write and sync, for [`FaultyDisk::take_sample`].
+    pub fn start_sampling(&self, seed: u64) {
+        let sampler = Sampler::new(seed);
+        self.gate.with(|disk| disk.sampler = Some(sampler));
+    }
+
+    /// Ends the sampling and returns the disk as it was before one of the writes and syncs since
+    /// its start, each with equal probability. Returns `None` if there was none.
+    #[must_use]
+    pub fn take_sample(&self) -> Option<DiskImage> {
+        self.gate.with(|disk| disk.sampler.take())?.into_image()
     }
 }
 

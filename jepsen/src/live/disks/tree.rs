@@ -242,6 +242,12 @@ impl Tree {
         self.tidy();
     }
 
+    /// Closes every file, as the end of all processes does.
+    pub(super) fn close_all(&mut self) {
+        self.handles.clear();
+        self.tidy();
+    }
+
     /// Blocks in use, and all that there are.
     pub(super) fn usage(&self) -> (u64, Option<u64>) {
         let used = self.nodes.values().map(|node| match &node.kind {
