@@ -224,7 +224,7 @@ fn what_is_exported_comes_back_in_another_cluster_and_a_damaged_file_does_not() 
     assert!(to.run(&["scan"]).ended(0).text().is_empty());
 }
 
-/// sled has no snapshots: what a moment needs is put aside while the writer goes on.
+/// sled has no snapshots: the export reads the engine's durable store.
 #[test]
 fn an_export_from_sled_is_of_one_moment_while_writes_go_on() {
     const ROWS: usize = 16;

@@ -152,7 +152,7 @@ fn the_release_before_is_upgraded_to_this_one_under_load() {
     let Some(older) = release_before::binary() else {
         return;
     };
-    for (engine, refusal) in [("fjall", FORMAT_REFUSAL), ("sled", "speaks up to 2")] {
+    for engine in ["fjall", "sled"] {
         let mut cluster = Cluster::start_by(Command::new(&older), &["--engine", engine]);
         upgrade(&mut cluster, Level::RELEASE_0_2);
         let is_migrated = |id| cluster.log(id).contains("the state is migrated");
@@ -165,7 +165,7 @@ fn the_release_before_is_upgraded_to_this_one_under_load() {
             finish(&mut old_cli, b"").ended(0);
         }
         let old_node = cluster.command_of(&older, 3);
-        assert_refused(&mut cluster, old_node, refusal);
+        assert_refused(&mut cluster, old_node, FORMAT_REFUSAL);
     }
 }
 
@@ -193,14 +193,13 @@ fn the_release_before_can_return_until_the_level_rises() {
         for id in 1..=3 {
             cluster.leave(id);
             cluster.restart_as(&older, id);
-            if engine == "fjall" {
-                assert_eq!(cluster.wait_ended(id), Some(3));
-                assert!(cluster.log(id).contains(FORMAT_REFUSAL));
-                let dir = &cluster.node(id).dir;
-                assert!(!dir.join("state/fjall").exists(), "an empty state was made");
-                std::fs::remove_dir_all(dir).expect("the node's directory");
-                cluster.restart(id);
-            }
+            assert_eq!(cluster.wait_ended(id), Some(3));
+            assert!(cluster.log(id).contains(FORMAT_REFUSAL));
+            let dir = &cluster.node(id).dir;
+            let old_state = dir.join("state").join(engine);
+            assert!(!old_state.exists(), "an empty state was made");
+            std::fs::remove_dir_all(dir).expect("the node's directory");
+            cluster.restart(id);
             cluster.wait_healthy();
         }
         for id in 1..=3 {

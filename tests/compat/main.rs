@@ -8,6 +8,7 @@
 mod api;
 mod describe;
 mod fixture;
+mod interrupted;
 mod masters;
 mod nodes;
 mod sdk_program;

@@ -45,6 +45,15 @@ fn a_flush_that_a_crash_interrupted_is_completed() {
 }
 
 #[test]
+fn a_snapshot_that_sled_did_not_finish_is_ignored() {
+    let dir = fixture::unpack("node-sled");
+    let state_dir = dir.path().join("state");
+    let partial = state_dir.join("sled/snap.0000000000010000.generating");
+    std::fs::write(partial, "").expect("a file");
+    assert_state(EngineKind::Sled, &state_dir, "node-sled.flushed.txt");
+}
+
+#[test]
 fn a_deleted_key_that_the_old_journal_still_holds_stays_deleted() {
     let dir = fixture::unpack("state-deleted-key");
     assert_state(EngineKind::Fjall, dir.path(), "state-deleted-key.txt");
@@ -149,8 +158,7 @@ async fn a_killed_node_recovers(kind: EngineKind) {
     }
     assert_eq!(identity(dir.path())["disk_id"], disk);
     // Catena 0.2 accepts only format 1. It would take a migrated state for an empty one.
-    let format = if kind == EngineKind::Fjall { 2 } else { 1 };
-    assert_eq!(identity(dir.path())["format"], format);
+    assert_eq!(identity(dir.path())["format"], 2);
     // Progress is left out: a start may add records that change no row.
     let kinds = ["row ", "session ", "slot ", "due "];
     let found = describe::state(kind, &dir.path().join("state"));
@@ -169,16 +177,21 @@ async fn a_killed_sled_node_recovers_every_acknowledged_write() {
 
 #[tokio::test]
 async fn a_failed_migration_leaves_a_directory_that_the_release_accepts() {
-    let dir = fixture::unpack("node-fjall");
-    let obstacle = dir.path().join("state/lsm.new");
-    std::fs::write(&obstacle, "a file in place of the new directory").expect("a file");
-    let started = Node::start(node_config(EngineKind::Fjall, dir.path())).await;
-    assert!(matches!(started, Err(StartError::Engine(_))));
-    assert_eq!(identity(dir.path())["format"], 1);
+    for (kind, new_dir) in [
+        (EngineKind::Fjall, "lsm.new"),
+        (EngineKind::Sled, "sled-lsm.new"),
+    ] {
+        let dir = fixture::unpack(&format!("node-{kind}"));
+        let state_dir = dir.path().join("state");
+        let obstacle = state_dir.join(new_dir);
+        std::fs::write(&obstacle, "a file in place of the new directory").expect("a file");
+        let started = Node::start(node_config(kind, dir.path())).await;
+        assert!(matches!(started, Err(StartError::Engine(_))));
+        assert_eq!(identity(dir.path())["format"], 1);
 
-    std::fs::remove_file(obstacle).expect("the file");
-    let state_dir = dir.path().join("state");
-    assert_state(EngineKind::Fjall, &state_dir, "node-fjall.flushed.txt");
+        std::fs::remove_file(obstacle).expect("the file");
+        assert_state(kind, &state_dir, &format!("node-{kind}.flushed.txt"));
+    }
 }
 
 #[test]

@@ -8,7 +8,6 @@
 //! (`store`); what is in those bytes, and every rule of [`Engine`], is written
 //! once, in `tables`, for all of them.
 
-mod aside;
 mod blocking;
 pub(crate) mod index_gc;
 mod legacy_fjall;
@@ -283,7 +282,8 @@ pub enum EngineError {
         /// Its own words.
         why: String,
     },
-    /// A view was held while more was overwritten than its engine keeps for one.
+    /// A view was held while more was overwritten than its engine keeps for one. No engine returns
+    /// this any more; the variant is part of the released API.
     #[error(
         "more than {kept_mib} MiB were overwritten while a range was read at one moment, and the {engine} engine keeps no \
          more: read a smaller range, or when less is written"
@@ -310,8 +310,7 @@ pub enum EngineError {
 
 /// An atomic view of the whole engine at one moment; cheap to take, and nobody who writes waits for it.
 ///
-/// While a view is held, a disk engine with snapshots (fjall) cannot drop what was overwritten, and one without them
-/// (sled) keeps it in memory, up to a bound: beyond it the view ends with [`EngineError::Overwritten`].
+/// While a view is held, the engine cannot drop what was overwritten.
 pub trait View: Send {
     /// A key's row.
     ///

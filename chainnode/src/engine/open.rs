@@ -14,7 +14,7 @@ use std::sync::Arc;
 use super::lsm::LsmStore;
 use super::memory::MemoryStore;
 use super::row_cache::RowCache;
-use super::sled::SledStore;
+use super::sled::{self, SledStore};
 use super::tables::Tables;
 use super::{EngineError, SharedEngine, legacy_fjall};
 
@@ -37,7 +37,7 @@ pub enum EngineKind {
     /// A log-structured merge tree; the default.
     #[default]
     Fjall,
-    /// A lock-free tree on a log of its own.
+    /// The default engine's store, with a mirror of the small rows in sled for point reads.
     Sled,
     /// Nothing on disk.
     Memory,
@@ -62,11 +62,12 @@ impl EngineKind {
         }
     }
 
-    /// Returns the name of the engine's directory. `fjall` is the directory of format level 2.
+    /// Returns the name of the engine's directory. Up to format level 2 it had the engine's name.
     const fn dir_name(self) -> &'static str {
         match self {
             Self::Fjall => "lsm",
-            other => other.as_str(),
+            Self::Sled => "sled-lsm",
+            Self::Memory => "memory",
         }
     }
 }
@@ -136,7 +137,7 @@ impl Default for EngineOptions {
 /// Opens the engine in its own directory inside `dir`, or creates it there. The memory engine leaves `dir` alone.
 ///
 /// A node that changes its engine thus starts with an empty state, as with a new disk, and never reads another
-/// engine's files. The default engine migrates a directory of format level 2 and then removes it.
+/// engine's files. The engine's directory of format level 2 is migrated and then removed.
 ///
 /// # Errors
 /// [`EngineError::Unusable`] if its files do not fit together, [`EngineError::Format`] if another build wrote them.
@@ -169,7 +170,7 @@ pub fn open(
             _ => {}
         }
         let built = match legacy {
-            Some(legacy) => without_panic(kind, || migrate(legacy, &new, options)),
+            Some(legacy) => without_panic(kind, || migrate(kind, legacy, &new, options)),
             None => open_in(kind, &new, options).and_then(|engine| engine.flush()),
         };
         // A partial copy may have filled the disk. If it stays, the next start removes it.
@@ -192,11 +193,20 @@ pub fn open(
 }
 
 /// Copies the live entries of a level 2 directory into a new store.
-fn migrate(legacy: &Path, new: &Path, options: EngineOptions) -> Result<(), EngineError> {
+fn migrate(
+    kind: EngineKind,
+    legacy: &Path,
+    new: &Path,
+    options: EngineOptions,
+) -> Result<(), EngineError> {
     tracing::info!(dir = %legacy.display(), "migrating the state to format level 3");
+    let read = match kind {
+        EngineKind::Sled => sled::legacy::read,
+        _ => legacy_fjall::read,
+    };
     let mut bytes = 0;
     LsmStore::open(new, options)?.import(|add| {
-        legacy_fjall::read(legacy, &mut |space, key, value| {
+        read(legacy, &mut |space, key, value| {
             let reports = bytes / MIGRATION_REPORT_BYTES;
             bytes += key.len() + value.len();
             if bytes / MIGRATION_REPORT_BYTES > reports {
@@ -209,9 +219,9 @@ fn migrate(legacy: &Path, new: &Path, options: EngineOptions) -> Result<(), Engi
     Ok(())
 }
 
-/// Returns whether the default engine's state in `dir` is still that of catena 0.2.
-pub(crate) fn needs_migration(dir: &Path) -> bool {
-    dir.join("fjall").exists() && !dir.join("lsm").exists()
+/// Returns whether the engine's state in `dir` is still that of catena 0.2.
+pub(crate) fn needs_migration(kind: EngineKind, dir: &Path) -> bool {
+    dir.join(kind.as_str()).exists() && !dir.join(kind.dir_name()).exists()
 }
 
 /// Makes all that is in a folder durable, and its names.

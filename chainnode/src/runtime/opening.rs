@@ -112,14 +112,14 @@ pub(super) fn open_engine(
     log: &Found,
     memory_budget_bytes: Option<u64>,
 ) -> Result<SharedEngine, StartError> {
-    if kind != EngineKind::Fjall {
+    if kind == EngineKind::Memory {
         return open_or_rebuild(folder, kind, log, memory_budget_bytes);
     }
     // Before the migration, so that no crash leaves a migrated state without the mark.
     folder.set_requires_0_3(true)?;
     let opened = open_or_rebuild(folder, kind, log, memory_budget_bytes);
     // A migration that failed, for example for lack of space, leaves the way back open.
-    if opened.is_err() && engine::open::needs_migration(&folder.state_dir()) {
+    if opened.is_err() && engine::open::needs_migration(kind, &folder.state_dir()) {
         folder.set_requires_0_3(false)?;
     }
     opened

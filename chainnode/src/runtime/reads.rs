@@ -334,10 +334,6 @@ impl Shared {
 
     /// An engine that cannot read is a fault of this node: another member may answer, and this one is mended.
     pub(crate) fn engine_failed(&self, why: &EngineError) -> Refusal {
-        if matches!(why, EngineError::Overwritten { .. }) {
-            // It would come to the same anywhere.
-            return Refusal::new(Reason::Invalid, why.to_string());
-        }
         tracing::error!(%why, "the state cannot be read");
         self.repairs.suspect(why);
         Refusal::new(Reason::NotReady, format!("{why}; ask another member"))

@@ -206,21 +206,6 @@ fn open_hurt(kind: EngineKind, dir: &Path) -> After {
     }
 }
 
-/// sled panics on some hurt files where the others return an error; the process ends, as it would with one.
-fn open_hurt_or_panic(kind: EngineKind, dir: &Path) -> After {
-    match catch_unwind(AssertUnwindSafe(|| open_hurt(kind, dir))) {
-        Ok(after) => after,
-        Err(panic) => {
-            let said = panic.downcast_ref::<String>().cloned().unwrap_or_default();
-            assert!(
-                kind == EngineKind::Sled && !said.contains("the rows"),
-                "{kind}: {said}"
-            );
-            After::Refused
-        }
-    }
-}
-
 /// Numbers that are spread well and the same in each run.
 fn spread(no: u64) -> u64 {
     let mixed = (no + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
@@ -256,7 +241,7 @@ pub(crate) fn a_flipped_bit_is_never_read(kind: EngineKind) {
         bytes[bit / 8] ^= 1 << (bit % 8);
         fs::write(&*file, &*bytes).expect("a hurt file");
         let hurt = file.strip_prefix(copy.path()).unwrap_or(file).to_owned();
-        let after = catch_unwind(AssertUnwindSafe(|| open_hurt_or_panic(kind, copy.path())));
+        let after = catch_unwind(AssertUnwindSafe(|| open_hurt(kind, copy.path())));
         outcomes.push(after.unwrap_or_else(|_| {
             // What it said is above; this says how to look at it again.
             panic!(

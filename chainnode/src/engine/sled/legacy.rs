@@ -1,0 +1,93 @@
+//! Reads the `state/sled` directory of format level 2, for its migration.
+//!
+//! The directory is a sled database with one tree. A key's first byte is its space.
+#![allow(
+    clippy::disallowed_methods,
+    reason = "runtime: repairs the directory and waits for its lock"
+)]
+
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::path::Path;
+use std::time::Duration;
+
+use ::sled::{Config, Db, Error};
+
+use super::super::lsm::Import;
+use super::super::store::Space;
+use super::super::{EngineError, open};
+use super::NAME;
+
+/// The database is read once, in key order.
+const CACHE_BYTES: u64 = 1 << 20;
+/// After a failed migration in this process, sled's threads release the lock a moment later.
+const LOCK_RETRY_EVERY: Duration = Duration::from_millis(10);
+const LOCK_RETRIES_MAX: u32 = 100;
+
+/// Visits every entry of [`Space::Meta`] and then of [`Space::Rows`], each in key order.
+///
+/// # Errors
+/// Those of `visit`; [`EngineError::Unusable`] if a file is missing or corrupt;
+/// [`EngineError::Full`] or [`EngineError::Failed`] for an error of the disk.
+pub(in super::super) fn read(dir: &Path, visit: &mut Import<'_>) -> Result<(), EngineError> {
+    let config = Config::new()
+        .path(dir)
+        .cache_capacity(CACHE_BYTES)
+        .flush_every_ms(None);
+    remove_partial_snapshots(dir).map_err(|why| engine_error(why.into()))?;
+    let db = open_when_unlocked(&config).map_err(|why| {
+        // For a return to catena 0.2. The first error is the one to report.
+        drop(remove_partial_snapshots(dir));
+        engine_error(why)
+    })?;
+    for entry in db.iter() {
+        let (key, value) = entry.map_err(engine_error)?;
+        match key.split_first() {
+            Some((0, key)) => visit(Space::Meta, key, &value)?,
+            Some((1, key)) => visit(Space::Rows, key, &value)?,
+            _ => return Err(unusable("a key belongs to no key space".into())),
+        }
+    }
+    Ok(())
+}
+
+/// sled 0.34.7 writes a snapshot under a temporary name whenever it opens. If a crash or a full disk
+/// interrupts that, it reads the partial file the next time and reports the database as corrupt.
+fn remove_partial_snapshots(dir: &Path) -> io::Result<()> {
+    for entry in fs::read_dir(dir)? {
+        let path = entry?.path();
+        if path.extension().is_some_and(|end| end == "generating") {
+            fs::remove_file(path)?;
+        }
+    }
+    Ok(())
+}
+
+/// sled has no call that waits for its lock.
+fn open_when_unlocked(config: &Config) -> Result<Db, Error> {
+    for _ in 0..LOCK_RETRIES_MAX {
+        match config.open() {
+            // sled has no error variant for this.
+            Err(Error::Io(why)) if why.to_string().contains("could not acquire lock") => {
+                std::thread::sleep(LOCK_RETRY_EVERY);
+            }
+            opened => return opened,
+        }
+    }
+    config.open()
+}
+
+const fn unusable(why: String) -> EngineError {
+    EngineError::Unusable { engine: NAME, why }
+}
+
+fn engine_error(error: Error) -> EngineError {
+    let (engine, what, why) = (NAME, "migrate the state", error.to_string());
+    match error {
+        Error::Io(io) if matches!(io.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => {
+            EngineError::Full { engine, what }
+        }
+        Error::Io(io) if open::is_of_the_disk(&io) => EngineError::Failed { engine, what, why },
+        _ => unusable(why),
+    }
+}
