@@ -171,6 +171,22 @@ pub struct Page {
     pub more: bool,
 }
 
+/// The result of [`View::page_step`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PageStep {
+    /// Keys and rows.
+    pub rows: Vec<(Bytes, StoredRow)>,
+    /// The key after which the next step starts; `None` at the end of the range.
+    pub resume: Option<Bytes>,
+}
+
+impl From<Page> for PageStep {
+    fn from(Page { rows, more }: Page) -> Self {
+        let resume = rows.last().filter(|_| more).map(|(key, _)| key.clone());
+        Self { rows, resume }
+    }
+}
+
 /// Short forms of a range's rows, damaged ones among them, in key order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Prints {
@@ -323,6 +339,21 @@ pub trait View: Send {
     /// # Errors
     /// [`EngineError`].
     fn page(&self, range: &KeyRange, limit: PageLimit, reverse: bool) -> Result<Page, EngineError>;
+
+    /// Like [`View::page`], but also ends after `tombstones_max` deleted keys, possibly without a
+    /// row. If the range may hold more, returns the last key that the page covers.
+    ///
+    /// # Errors
+    /// [`EngineError`].
+    fn page_step(
+        &self,
+        range: &KeyRange,
+        limit: PageLimit,
+        reverse: bool,
+        _tombstones_max: usize,
+    ) -> Result<PageStep, EngineError> {
+        self.page(range, limit, reverse).map(PageStep::from)
+    }
 
     /// Short forms of the rows of `range` in key order, at most a page. A row that fails its checksum is among them.
     ///

@@ -20,7 +20,7 @@ use super::{
     Batch, DueFound, DueSearch, Engine, EngineError, Mend, Mended, Page, PageLimit, Prints,
     Progress, RowChange, SessionRowChange,
 };
-use super::{CompactionProgress, DiskUsage, StoredRow, StoredSession, View};
+use super::{CompactionProgress, DiskUsage, PageStep, StoredRow, StoredSession, View};
 
 /// Room for an entry of the second space, key included.
 const META_ENTRY_BYTES: usize = 64;
@@ -364,6 +364,37 @@ impl<S: Store> Engine for Tables<S> {
 /// A view over a store's snapshot.
 struct TablesView<R>(R);
 
+impl<R: Reads> TablesView<R> {
+    /// Returns a page, and the tombstone at which it stopped if it met `tombstones_max` of them.
+    fn read_page(
+        &self,
+        range: &KeyRange,
+        limit: PageLimit,
+        reverse: bool,
+        tombstones_max: usize,
+    ) -> Result<(Page, Option<Bytes>), EngineError> {
+        let mut page = Page::default();
+        let mut bytes_left = limit.bytes;
+        let visit = &mut |key: Bytes, raw| {
+            let row = rows::read_row(&key, &raw)?;
+            let bytes = key.len() + row.value.len();
+            let first = page.rows.is_empty();
+            if page.rows.len() >= limit.rows || (bytes > bytes_left && !first) {
+                page.more = true;
+                return Ok(ControlFlow::Break(()));
+            }
+            bytes_left = bytes_left.saturating_sub(bytes);
+            page.rows.push((key, row));
+            Ok(ControlFlow::Continue(()))
+        };
+        let span = span_of(range);
+        let stopped = self
+            .0
+            .walk_step(Space::Rows, span, reverse, tombstones_max, visit)?;
+        Ok((page, stopped))
+    }
+}
+
 impl<R: Reads + Send> View for TablesView<R> {
     fn get(&self, key: &[u8]) -> Result<Option<StoredRow>, EngineError> {
         match self.0.get(Space::Rows, key)? {
@@ -373,23 +404,20 @@ impl<R: Reads + Send> View for TablesView<R> {
     }
 
     fn page(&self, range: &KeyRange, limit: PageLimit, reverse: bool) -> Result<Page, EngineError> {
-        blocking::may_read_disk();
-        let mut page = Page::default();
-        let mut bytes_left = limit.bytes;
-        self.0
-            .walk(Space::Rows, span_of(range), reverse, &mut |key, raw| {
-                let row = rows::read_row(&key, &raw)?;
-                let bytes = key.len() + row.value.len();
-                let first = page.rows.is_empty();
-                if page.rows.len() >= limit.rows || (bytes > bytes_left && !first) {
-                    page.more = true;
-                    return Ok(ControlFlow::Break(()));
-                }
-                bytes_left = bytes_left.saturating_sub(bytes);
-                page.rows.push((key, row));
-                Ok(ControlFlow::Continue(()))
-            })?;
-        Ok(page)
+        Ok(self.read_page(range, limit, reverse, usize::MAX)?.0)
+    }
+
+    fn page_step(
+        &self,
+        range: &KeyRange,
+        limit: PageLimit,
+        reverse: bool,
+        tombstones_max: usize,
+    ) -> Result<PageStep, EngineError> {
+        let (page, stopped) = self.read_page(range, limit, reverse, tombstones_max)?;
+        let mut step = PageStep::from(page);
+        step.resume = stopped.or(step.resume);
+        Ok(step)
     }
 
     fn prints(&self, range: &KeyRange, limit: PageLimit) -> Result<Prints, EngineError> {

@@ -39,6 +39,21 @@ pub fn merge(
     reverse: bool,
 ) -> Result<ReadPage, Torn> {
     let covered = rows.last().map(|(key, _)| key.clone()).filter(|_| more);
+    merge_through(rows, covered, overlay, limit, reverse)
+}
+
+/// [`merge`] for rows that cover their range up to and including `covered`, which need not be one
+/// of them; `None` covers all of it.
+///
+/// # Errors
+/// [`Torn`].
+pub fn merge_through(
+    rows: Vec<(Bytes, Row)>,
+    covered: Option<Bytes>,
+    overlay: Vec<(Bytes, KeyState)>,
+    limit: PageLimit,
+    reverse: bool,
+) -> Result<ReadPage, Torn> {
     let mut rows: BTreeMap<Bytes, Row> = rows.into_iter().collect();
     for (key, state) in overlay {
         let beyond = covered

@@ -14,10 +14,14 @@ use super::read_pool::Lane;
 use super::reads::torn;
 use super::shared::{Shard, Shared};
 use crate::engine::View;
-use crate::replica::{KeyState, PageLimit, ReadPage, ReadView, merge};
+use crate::replica::{KeyState, PageLimit, ReadPage, ReadView, merge_through};
 
 /// Attempts at a snapshot. One fails only if two batches are applied while the view is taken.
 const SNAPSHOT_ATTEMPTS_MAX: usize = 16;
+
+/// Deleted keys after which a page ends, so that a scan frees its thread every few milliseconds
+/// and stops when its client has gone.
+const PAGE_TOMBSTONES_MAX: usize = 16 << 10;
 
 /// The committed state of a range at one moment.
 struct Snapshot<'a> {
@@ -98,16 +102,15 @@ impl Shared {
         self.verified(shard, admitted)?;
         let mut rest = range.clone();
         loop {
-            let page = engine.page(&rest, limit, false);
+            let page = engine.page_step(&rest, limit, false, PAGE_TOMBSTONES_MAX);
             let page = page.map_err(|e| self.engine_failed(&e))?;
-            let covered = page.rows.last().filter(|_| page.more).map(|(key, _)| key);
-            let laid = covered.map_or(overlay.len(), |last| {
+            let laid = page.resume.as_ref().map_or(overlay.len(), |last| {
                 overlay.partition_point(|(key, _)| key <= last)
             });
             let laid = overlay[..laid].to_vec();
             let rows = page.rows.into_iter();
             let rows = rows.map(|(key, row)| (key, row.told(view.log_time)));
-            let page = merge((rows.collect(), page.more), laid, limit, false);
+            let page = merge_through(rows.collect(), page.resume, laid, limit, false);
             let page = page.map_err(|why| torn(&why))?;
             let resume = page.resume.clone();
             if !give(page) {
@@ -150,7 +153,7 @@ impl Shared {
                 Some(bound) => shared.admitted_stale(&shard, &view, bound)?,
                 None => Freshness::default(),
             };
-            let page = engine.page(&range, limit, reverse);
+            let page = engine.page_step(&range, limit, reverse, PAGE_TOMBSTONES_MAX);
             drop(engine);
             let page = page.map_err(|e| shared.engine_failed(&e))?;
             if let Some(admitted) = admitted {
@@ -158,7 +161,7 @@ impl Shared {
             }
             let rows = page.rows.into_iter();
             let rows = rows.map(|(key, row)| (key, row.told(view.log_time)));
-            let page = merge((rows.collect(), page.more), overlay, limit, reverse);
+            let page = merge_through(rows.collect(), page.resume, overlay, limit, reverse);
             Ok((page.map_err(|why| torn(&why))?, freshness))
         };
         // A scan streams past its call's deadline for as long as its client reads.

@@ -43,7 +43,8 @@ macro_rules! conforms {
 
 conforms! {
     expiring: places_left_behind_are_cleared_away_and_due_rows_stay;
-    pages: limits_cut_pages_and_say_so, odd_ranges_are_empty, a_long_range_is_wiped_and_its_neighbours_stay;
+    pages: limits_cut_pages_and_say_so, odd_ranges_are_empty, a_long_range_is_wiped_and_its_neighbours_stay,
+        steps_over_deleted_keys_add_up_to_the_range;
     views: a_view_stays_as_it_was, rows_and_progress_are_of_one_moment;
     crash: a_killed_process_keeps_a_prefix,
         a_flipped_bit_is_never_read,

@@ -2,10 +2,13 @@
 
 use bytes::Bytes;
 use catena_chainnode::engine::{EngineKind, PageLimit, Progress};
-use catena_proto::config::KeyRange;
+use catena_proto::config::{KeyRange, key_after};
 use catena_proto::ids::ShardId;
 
-use crate::folder::{EVERYTHING, SHARD, batch, key, new_engine, page_of, put, range, row};
+use crate::folder::{
+    EVERYTHING, QUIET, SHARD, batch, delete, key, new_engine, new_engine_with, page_of, put, range,
+    row,
+};
 
 /// A page ends at its rows or its bytes, whichever comes first; one long first row still makes progress.
 pub(crate) fn limits_cut_pages_and_say_so(kind: EngineKind) {
@@ -89,4 +92,43 @@ pub(crate) fn a_long_range_is_wiped_and_its_neighbours_stay(kind: EngineKind) {
         view.progress(other).expect("progress"),
         crate::folder::progress(4)
     );
+}
+
+/// Steps that end on a deleted key skip no row and repeat none.
+pub(crate) fn steps_over_deleted_keys_add_up_to_the_range(kind: EngineKind) {
+    let (_dir, engine) = new_engine_with(kind, QUIET);
+    let lives = |no: &u64| no % 10 == 3;
+    let change = |no| {
+        if lives(&no) {
+            put(&key(no), 1)
+        } else {
+            delete(&key(no), 1)
+        }
+    };
+    let applied = engine.apply(SHARD, batch((0..100).map(change).collect(), 1));
+    applied.expect("a batch");
+    let view = engine.view().expect("a view");
+    for reverse in [false, true] {
+        let (mut rest, mut found, mut steps) = (KeyRange::all(), Vec::new(), 0);
+        loop {
+            let step = view
+                .page_step(&rest, EVERYTHING, reverse, 4)
+                .expect("a step");
+            found.extend(step.rows.into_iter().map(|(key, _)| key));
+            steps += 1;
+            match step.resume {
+                Some(last) if reverse => rest.end = Some(last),
+                Some(last) => rest.start = key_after(&last),
+                None => break,
+            }
+        }
+        if reverse {
+            found.reverse();
+        }
+        assert_eq!(found, (0..100).filter(lives).map(key).collect::<Vec<_>>());
+        assert!(
+            kind != EngineKind::Fjall || steps == 90 / 4 + 1,
+            "{steps} steps"
+        );
+    }
 }
