@@ -11,7 +11,7 @@ use catena_proto::message::{OriginSpan, SessionState};
 use catena_proto::record::Group;
 use catena_wal::{
     Disk, Entry, Log, LogError, LogOptions, ReadError, Recovered as RecoveredLog, RecoveredShard,
-    StoredGroup, Tail, Usage,
+    SpaceLimit, StoredGroup, Tail, Usage,
 };
 
 use crate::repair::Amount;
@@ -211,6 +211,34 @@ impl<D: Disk> NodeLog<D> {
         self.log.append(&batch.entries)
     }
 
+    /// Writes all of `asked`, or a prefix if the disk has no room for all; returns what it wrote.
+    ///
+    /// A backlog can be larger than the room that a full disk will ever have at once. Its prefix
+    /// can commit, be flushed and be trimmed, which makes room for the rest. A prefix ends before
+    /// a group, so a cut or reset stays with the metadata that follows it.
+    ///
+    /// # Errors
+    /// As [`Log::append`]; [`LogError::Full`] if not even the shortest prefix fits.
+    pub fn append_prefix(&mut self, asked: &[(ShardId, Persist)]) -> Result<Batch, LogError> {
+        let is_group = |at: &usize| matches!(asked[*at].1, Persist::Append(_));
+        let mut end = asked.len();
+        loop {
+            let batch = self.batch(asked[..end].iter().cloned());
+            match self.append(&batch) {
+                Err(full @ LogError::Full { .. }) => {
+                    let half = (1..=end / 2).rfind(is_group);
+                    end = half.or_else(|| (1..end).find(is_group)).ok_or(full)?;
+                }
+                done => return done.map(|()| batch),
+            }
+        }
+    }
+
+    /// Limits the log's use of the disk, as [`Log::limit_space`].
+    pub const fn limit_space(&mut self, limit: SpaceLimit) {
+        self.log.limit_space(limit);
+    }
+
     /// Makes the batch that was appended durable; what each replica is to be told.
     ///
     /// # Errors
@@ -366,6 +394,39 @@ mod tests {
     use catena_wal::SimDisk;
 
     use super::*;
+
+    #[test]
+    fn a_backlog_larger_than_a_full_disk_passes_through_it() {
+        const SEGMENT_BYTES: u32 = 8 << 10;
+        let mut disk = SimDisk::default();
+        disk.set_capacity(Some(2 * u64::from(SEGMENT_BYTES)));
+        let options = LogOptions {
+            segment_bytes: SEGMENT_BYTES,
+            ..LogOptions::new(1)
+        };
+        let (mut log, _) = NodeLog::open(disk, options).expect("an empty log");
+        let shard = ShardId::new(1);
+        let group = |seq| Group {
+            origin: catena_proto::record::ORIGIN_NONE,
+            first: Seq::new(seq),
+            last: Seq::new(seq),
+            records: vec![0; 1000].into(),
+        };
+        let mut backlog: Vec<_> = (1..=100)
+            .map(|seq| (shard, Persist::Append(group(seq))))
+            .collect();
+        while !backlog.is_empty() {
+            let batch = log.append_prefix(&backlog).expect("a prefix fits");
+            backlog.drain(..batch.len());
+            let logged = Seq::new(100 - backlog.len() as u64);
+            let told = log.sync(batch).expect("synced");
+            let [(_, Input::Persisted { durable, .. })] = told[..] else {
+                panic!("one completion is expected: {told:?}");
+            };
+            assert_eq!(durable, logged);
+            log.trim(&BTreeMap::from([(shard, logged)])).expect("trimmed");
+        }
+    }
 
     #[test]
     fn a_shard_that_the_log_forgot_keeps_its_epoch_and_is_damaged() {

@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use crate::config::ChainConfig;
 use crate::ids::{
-    DiskId, Epoch, Incarnation, LinkId, LogTime, Origin, RequestNo, RoundNo, Seq, SessionId,
+    DiskId, Epoch, Incarnation, LinkId, LogTime, NodeId, Origin, RequestNo, RoundNo, Seq, SessionId,
     ShardId, SlotNo,
 };
 use crate::op::Outcome;
@@ -175,6 +175,17 @@ pub struct CommitUp {
     pub durable: Seq,
     /// A round on its way up.
     pub round: Option<Round>,
+    /// The worst shortage of disk space from the sender to the tail.
+    pub shortage: Option<Shortage>,
+}
+
+/// A member without disk space (rule D1).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct Shortage {
+    /// The member.
+    pub node: NodeId,
+    /// Its log has no room even for deletes.
+    pub log_full: bool,
 }
 
 /// Asks for a page of state.

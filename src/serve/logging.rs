@@ -50,6 +50,8 @@ pub(crate) fn start(args: &LogArgs) -> Result<(), Failure> {
     let filter = EnvFilter::try_new(&args.log).map_err(|why| refused(&why))?;
     let lines = tracing_subscriber::fmt()
         .with_env_filter(filter)
+        // Reporting a failed write to stderr would panic when stderr is a file on a full disk.
+        .log_internal_errors(false)
         .with_writer(std::io::stderr);
     match args.log_format {
         LogFormat::Text => lines.with_ansi(false).try_init(),

@@ -138,7 +138,7 @@ impl<D: Disk> Log<D> {
         if needed == 0 {
             return Ok(());
         }
-        match spare::ensure(&mut self.disk, needed, self.options.segment_bytes) {
+        match self.ensure_spares(needed) {
             Err(DiskError::Full { .. }) => {
                 self.pressed = true;
                 Err(LogError::Full { bytes })

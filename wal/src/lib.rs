@@ -17,7 +17,8 @@
 //!   still find a reserve.
 //! - A failed write or sync breaks the log for good; nothing is tried twice
 //!   (FAULTS 11).
-//! - [`Log::trim`] frees what nobody needs, and no cold shard pins anything.
+//! - [`Log::trim`] frees what nobody needs, and no cold shard pins anything. On a
+//!   full disk it reuses the oldest segment, so two segments are enough to go on forever.
 //!
 //! # What it may not do
 //! It is plain, synchronous logic over a [`Disk`]: one thread owns it. There is
@@ -63,6 +64,6 @@ mod verdict;
 pub use self::disk::{Disk, DiskError, Fault, RealDisk, SECTOR_BYTES, SimDisk};
 pub use self::entry::{ENTRY_BYTES_MAX, Entry, StoredGroup};
 pub use self::error::{LogError, ReadError};
-pub use self::log::{Log, LogOptions, SEGMENT_BYTES_MIN, Usage};
+pub use self::log::{Log, LogOptions, SEGMENT_BYTES_MIN, SpaceLimit, Usage};
 pub use self::recover::{Recovered, RecoveredShard, Tail};
 pub use self::spare::make_spare;

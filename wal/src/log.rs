@@ -57,6 +57,23 @@ const _: () = assert!(
         >= SEGMENT_HEADER_BYTES + OVERHEAD_BYTES + ENTRY_BYTES_MAX
 );
 
+/// Limits on the log's use of a disk that is short of space.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SpaceLimit {
+    /// Replaces [`LogOptions::retained_bytes`] if it is lower.
+    pub retained_bytes: u64,
+    /// Whether the log may create files. Otherwise it reuses its segments.
+    pub may_grow: bool,
+}
+
+impl SpaceLimit {
+    /// No limit beyond the log's options.
+    pub const NONE: Self = Self {
+        retained_bytes: u64::MAX,
+        may_grow: true,
+    };
+}
+
 /// Figures for metrics and admission.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
@@ -96,6 +113,7 @@ pub struct Log<D> {
     pub(crate) broken: bool,
     /// The disk had no room for a segment: trimming goes below what is to be retained.
     pub(crate) pressed: bool,
+    pub(crate) limit: SpaceLimit,
     pub(crate) pinned_by: Option<ShardId>,
 }
 
@@ -138,6 +156,23 @@ impl<D: Disk> Log<D> {
             spare: spares > 0,
             pinned_by: self.pinned_by,
         }
+    }
+
+    /// Sets the limits for later appends and trims.
+    pub const fn limit_space(&mut self, limit: SpaceLimit) {
+        self.limit = limit;
+    }
+
+    /// Makes sure that `count` spares are ready, creating them only if the log may grow.
+    pub(crate) fn ensure_spares(&mut self, count: usize) -> Result<(), DiskError> {
+        let bytes = self.options.segment_bytes;
+        if !self.limit.may_grow && spare::ready(&self.disk, bytes)?.len() < count {
+            return Err(DiskError::Full {
+                op: "create",
+                file: "a segment".to_owned(),
+            });
+        }
+        spare::ensure(&mut self.disk, count, bytes)
     }
 
     pub(crate) fn total_bytes(&self) -> u64 {

@@ -10,7 +10,7 @@ use crate::disk::{Disk, DiskError};
 use crate::entry::Draft;
 use crate::error::LogError;
 use crate::frame::{Kind, Position};
-use crate::log::{Log, LogOptions};
+use crate::log::{Log, LogOptions, SpaceLimit};
 use crate::scan::{self, Scanned};
 use crate::segment::{self, Found, SEGMENT_HEADER_BYTES, Segment};
 use crate::spare;
@@ -105,6 +105,7 @@ impl<D: Disk> Log<D> {
             appends: 0,
             broken: false,
             pressed: false,
+            limit: SpaceLimit::NONE,
             pinned_by: None,
         };
         log.settle(&scanned, newest)?;

@@ -11,6 +11,8 @@ const SPARE: &str = "spare";
 const WORKING: &str = "spare.own";
 /// More segments than an append may ask for at once: 32 MiB each, more than replicas may have pending.
 const READY_MAX: usize = 64;
+/// Zeros written at a time into a segment that is reused.
+const ZEROS_BYTES: usize = 1 << 20;
 
 /// Prepares the file that becomes the next segment, so that no append waits for it; false if there is one. A background
 /// thread may call this with a disk of its own, and a `working_name` of its own that begins with `spare.`.
@@ -56,6 +58,30 @@ pub(crate) fn ensure(
         make(disk, WORKING, &name, segment_bytes)?;
     }
     Ok(())
+}
+
+/// Turns a trimmed segment into the spare without giving its space back to the disk.
+pub(crate) fn recycle(
+    disk: &mut impl Disk,
+    segment: &str,
+    segment_bytes: u32,
+) -> Result<(), DiskError> {
+    disk.rename(segment, WORKING)?;
+    // A crash must not leave a partly erased file under the segment's name.
+    disk.sync_folder()?;
+    let zeros = vec![0; ZEROS_BYTES.min(segment_bytes as usize)];
+    let erased = (0..segment_bytes as usize)
+        .step_by(zeros.len())
+        .try_for_each(|at| {
+            let len = zeros.len().min(segment_bytes as usize - at);
+            disk.write_at(WORKING, at as u64, &zeros[..len])
+        })
+        .and_then(|()| disk.sync(WORKING));
+    match erased {
+        // A copy-on-write file system needs free space to overwrite a file.
+        Err(DiskError::Full { .. }) => disk.remove(WORKING),
+        erased => erased.and_then(|()| disk.rename(WORKING, SPARE)),
+    }
 }
 
 /// Removes what an interrupted start or another setting left behind.

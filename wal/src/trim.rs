@@ -45,8 +45,9 @@ impl<D: Disk> Log<D> {
         self.look_for_room()?;
         self.pinned_by = None;
         let mut moved = BTreeMap::new();
+        let retained_bytes = self.options.retained_bytes.min(self.limit.retained_bytes);
         while self.segments.len() > 1
-            && (self.pressed || self.total_bytes() > self.options.retained_bytes)
+            && (self.pressed || self.total_bytes() > retained_bytes)
             && self.free_oldest(&floor, &mut moved)?
         {
             if self.pressed {
@@ -84,14 +85,14 @@ impl<D: Disk> Log<D> {
     fn look_for_room(&mut self) -> Result<(), LogError> {
         let written = self.segments.back().map_or(0, |s| s.bytes);
         let nearly_full = written.saturating_sub(self.next.offset) < 2 * reserve(written);
-        if self.pressed || nearly_full {
+        if self.pressed || nearly_full || !self.limit.may_grow {
             self.try_spare()?;
         }
         Ok(())
     }
 
     fn try_spare(&mut self) -> Result<(), LogError> {
-        match spare::ensure(&mut self.disk, 1, self.options.segment_bytes) {
+        match self.ensure_spares(1) {
             Err(DiskError::Full { .. }) => {
                 self.pressed = true;
                 Ok(())
@@ -145,7 +146,12 @@ impl<D: Disk> Log<D> {
             }
         }
         self.segments.pop_front();
-        let gone = self.disk.remove(&segment::name(oldest.number));
+        let name = segment::name(oldest.number);
+        // Another program could take the space of a removed file before the log gets it back.
+        let gone = match self.pressed && oldest.bytes == self.options.segment_bytes {
+            true => spare::recycle(&mut self.disk, &name, oldest.bytes),
+            false => self.disk.remove(&name),
+        };
         self.must(gone)?;
         let done = self.disk.sync_folder();
         self.must(done)?;

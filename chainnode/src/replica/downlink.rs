@@ -70,6 +70,13 @@ impl Replica {
         }
     }
 
+    /// Whether this member and `successor` are in sync and hold the two ends of one live link.
+    pub(crate) fn feeds(&self, successor: &Self) -> bool {
+        let down = self.down.first().filter(|d| d.live && !d.learner);
+        let ends = down.zip(successor.up.as_ref());
+        self.in_sync && successor.in_sync && ends.is_some_and(|(down, up)| down.link == up.link)
+    }
+
     fn may_hand_over(&self) -> bool {
         let unsynced = self.planted(Mutant::UnsyncedSource) && self.debts.none();
         (self.in_sync || unsynced)
@@ -264,6 +271,7 @@ impl Replica {
             }
             return;
         }
+        self.shortages.downstream = commit.shortage;
         // L5: at most our own log's end; and what is committed is durable everywhere, so here too.
         let commit_up = commit.commit.min(self.log.durable());
         self.commit = self.commit.max(commit_up);

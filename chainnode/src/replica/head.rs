@@ -120,8 +120,9 @@ impl Replica {
         if !self.is_synced() {
             return not_ready("the head is not synced");
         }
-        if self.read_only {
-            return Some(Refusal::ReadOnly);
+        if let Some(shortage) = self.shortage().filter(|s| s.log_full) {
+            let node = shortage.node;
+            return Some(Refusal::LogFull { node });
         }
         if self
             .log
@@ -166,6 +167,7 @@ impl Replica {
         {
             return Ok(None);
         }
+        self.check_space(&request.command)?;
         let seq = batch.next;
         let mut found = None;
         let record = match request.command {

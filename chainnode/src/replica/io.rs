@@ -214,8 +214,10 @@ pub enum Input {
         /// The new start.
         start: Seq,
     },
-    /// The disk has no room for more (or has again): the head refuses writes early.
+    /// Whether the disk is too full for more data. The head then accepts only deletes (D1).
     ReadOnly(bool),
+    /// Whether the log is too full for any record. The head then accepts nothing (D1).
+    LogFull(bool),
     /// Settings changed.
     Settings(ReplicaSettings),
     /// This replica's share of the node's memory.

@@ -13,6 +13,7 @@
 //! | `head`, `decide`, `batch` | requests, decisions, log time, answers (DESIGN §3.1, §3.4) |
 //! | `prior` | what requests bring along of the state |
 //! | `expiry` | keys whose time is up (DESIGN §3.4) |
+//! | `shortage` | admission of writes while a disk is full (D1) |
 //! | `uplink` | the follower's end of a link: handshake, cut, records, rounds, scan (L, M4) |
 //! | `downlink` | the predecessor's and source's end of a link (L, M4) |
 //! | `advance` | in sync, commit, apply: what follows from the rest (S2, DESIGN §3.2) |
@@ -50,6 +51,7 @@ mod read;
 mod recover;
 mod refusal;
 mod sessions;
+mod shortage;
 mod status;
 mod uplink;
 mod watch;
@@ -75,6 +77,7 @@ use self::log::LogWindow;
 use self::overlay::Overlay;
 use self::pins::Pins;
 use self::sessions::Sessions;
+use self::shortage::Shortages;
 use self::uplink::UpLink;
 
 pub use self::catch_up::{CatchingUp, Copied};
@@ -165,7 +168,7 @@ pub struct Replica {
     waiters: VecDeque<Waiter>,
     /// Bytes of the rows that they are to be told.
     found_bytes: usize,
-    read_only: bool,
+    shortages: Shortages,
     armed: [Option<Mono>; 3],
 
     #[cfg(feature = "mutants")]
@@ -195,7 +198,8 @@ impl Replica {
             Input::Due(due) => self.on_due(now, due, out),
             Input::PageRead { to, page } => self.on_page_read(now, to, page, out),
             Input::LogTrimmed { start } => self.log.trimmed(start),
-            Input::ReadOnly(read_only) => self.read_only = read_only,
+            Input::ReadOnly(full) => self.shortages.disk_full = full,
+            Input::LogFull(full) => self.shortages.log_full = full,
             Input::Settings(settings) => self.settings = settings,
             Input::Room(room) => self.room = room,
             Input::Level(level) => self.level = level,
@@ -544,7 +548,7 @@ impl Replica {
     /// can copy the state anew.
     #[must_use]
     pub fn log_floor(&self) -> Seq {
-        let pinned = self.pins.oldest().filter(|_| !self.read_only);
+        let pinned = self.pins.oldest().filter(|_| self.own_shortage().is_none());
         let floor = self.commit.min(self.flushed);
         pinned.map_or(floor, |p| floor.min(p))
     }

@@ -69,5 +69,9 @@ catena_proto::named! {
         DamageCutOff = "damage-cut-off",
         /// M5: a permission to delete counts in later epochs too.
         DeletionOfAnyEpoch = "deletion-of-any-epoch",
+        /// D1: the head refuses writes only when its own disk is full.
+        FullMemberIgnored = "full-member-ignored",
+        /// D1: a full disk refuses deletes too.
+        FullDiskRefusesDeletes = "full-disk-refuses-deletes",
     }
 }

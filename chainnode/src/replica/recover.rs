@@ -111,7 +111,7 @@ impl Replica {
             state,
             waiters: VecDeque::new(),
             found_bytes: 0,
-            read_only: false,
+            shortages: super::Shortages::default(),
             armed: [None; 3],
             #[cfg(feature = "mutants")]
             mutant,

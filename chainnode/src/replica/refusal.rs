@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use catena_proto::errors::{self, Reason};
-use catena_proto::ids::ShardId;
+use catena_proto::ids::{NodeId, ShardId};
 
 /// Who is refused for want of room comes again after this long: a few group commits later.
 const COME_AGAIN: Duration = Duration::from_millis(100);
@@ -80,9 +80,22 @@ pub enum Refusal {
     /// The deadline had passed before any work was done.
     #[error("the deadline passed before the request was looked at")]
     DeadlinePassed,
-    /// The disk is full. Nothing was done.
-    #[error("the node's disk is full: free space; reads go on")]
-    ReadOnly,
+    /// A member's disk is full, and the request would add data. Nothing was done.
+    #[error(
+        "the disk of node {node} is full: delete keys or free space on it; reads and deletes still work"
+    )]
+    ReadOnly {
+        /// The member.
+        node: NodeId,
+    },
+    /// A member cannot log any record until it has trimmed its log. Nothing was done.
+    #[error(
+        "the disk of node {node} is full and its log has no room left: retry, and free space on it if this persists"
+    )]
+    LogFull {
+        /// The member.
+        node: NodeId,
+    },
     /// The request was appended, and this node lost its part before it was committed.
     #[error("the chain changed while the write was under way: it may or may not take effect")]
     Interrupted,
@@ -104,7 +117,7 @@ impl Refusal {
         let reason = match self {
             Self::NotInCharge { .. } | Self::OutOfRange { .. } => Reason::WrongChain,
             Self::NotReady { .. } | Self::ReadAgain => Reason::NotReady,
-            Self::Overloaded { .. } => Reason::Overloaded,
+            Self::Overloaded { .. } | Self::LogFull { .. } => Reason::Overloaded,
             Self::UnknownSession => Reason::UnknownSession,
             Self::Superseded => Reason::Superseded,
             Self::SessionsExhausted { .. } | Self::SlotsExhausted { .. } => {
@@ -113,7 +126,7 @@ impl Refusal {
             Self::DeadlinePassed => Reason::Deadline,
             Self::CrossShard { .. } => Reason::CrossShard,
             Self::ReadsTooLarge => Reason::Invalid,
-            Self::ReadOnly => Reason::ReadOnly,
+            Self::ReadOnly { .. } => Reason::ReadOnly,
             Self::Interrupted => Reason::Interrupted,
         };
         let told = errors::Refusal::new(reason, self.to_string());

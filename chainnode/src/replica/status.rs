@@ -62,7 +62,7 @@ impl Replica {
             in_sync: self.in_sync || (self.is_synced() && !self.serving_phase()),
             synced: self.is_synced(),
             serving_reads: readable,
-            serving_writes: self.is_head() && self.in_sync && !self.read_only,
+            serving_writes: self.is_head() && self.in_sync && self.shortage().is_none(),
             last: self.log.last(),
             durable: self.log.durable(),
             commit: self.commit,

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use catena_proto::config::Role;
 use catena_proto::ids::{LinkId, NodeId, Seq};
 use catena_proto::limits;
-use catena_proto::message::{Body, CommitUp, Forward, Hello, PullPage, Round, StatePage, Welcome};
+use catena_proto::message::{Shortage, Body, CommitUp, Forward, Hello, PullPage, Round, StatePage, Welcome};
 use catena_proto::time::Mono;
 
 use super::log::{ForkPoint, Origins};
@@ -33,6 +33,7 @@ pub(super) struct UpLink {
     sent_commit: Seq,
     sent_received: Seq,
     sent_durable: Seq,
+    sent_shortage: Option<Shortage>,
     unsaid_bytes: usize,
     /// Something sent may be lost: say it all again.
     pub(super) dirty: bool,
@@ -265,6 +266,7 @@ impl Replica {
             sent_commit: Seq::ZERO,
             sent_received: Seq::ZERO,
             sent_durable: Seq::ZERO,
+            sent_shortage: None,
             unsaid_bytes: 0,
             dirty: true,
             scan,
@@ -371,8 +373,10 @@ impl Replica {
     pub(super) fn flush_up(&mut self, out: &mut Outputs) {
         let commit = self.commit.min(self.log.last());
         let (received, durable) = (self.log.last(), self.log.durable());
+        let shortage = self.shortage();
         let Some(up) = &mut self.up else { return };
         let has_news = up.dirty
+            || shortage != up.sent_shortage
             || up.round_up.is_some()
             || (!up.learner && commit > up.sent_commit)
             || (up.learner && durable > up.sent_durable);
@@ -390,6 +394,7 @@ impl Replica {
             return;
         }
         up.dirty = false;
+        up.sent_shortage = shortage;
         if received > up.sent_received {
             up.unsaid_bytes = 0;
         }
@@ -401,6 +406,7 @@ impl Replica {
             received,
             durable,
             round: up.round_up.take(),
+            shortage,
         };
         let peer = up.peer;
         self.send(peer, Body::Commit(body), out);

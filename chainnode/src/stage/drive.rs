@@ -119,19 +119,21 @@ impl Drive {
         if self.waiting.is_empty() {
             return Synced::Nothing;
         }
-        let batch = log.batch(self.waiting.iter().cloned());
-        let metas = batch.metas().clone();
-        let done = log.append(&batch).and_then(|()| log.sync(batch));
+        let done = log.append_prefix(&self.waiting).and_then(|batch| {
+            let (count, metas) = (batch.len(), batch.metas().clone());
+            Ok((count, metas, log.sync(batch)?))
+        });
         match done {
-            Ok(mut told) => {
-                for (shard, read) in std::mem::take(&mut self.reads) {
+            Ok((count, metas, mut told)) => {
+                let is_all = count == self.waiting.len();
+                for (shard, read) in self.reads.extract_if(.., |_| is_all) {
                     let groups = log.read(shard, read.after, read.bytes_max);
                     let groups = groups.unwrap_or_default();
                     let link = read.link;
                     told.push((shard, Input::LogRead { link, groups }));
                 }
                 let mut writes = BTreeMap::new();
-                for (shard, _) in self.waiting.drain(..) {
+                for (shard, _) in self.waiting.drain(..count) {
                     *writes.entry(shard).or_insert(0) += 1;
                 }
                 self.epochs.extend(metas);

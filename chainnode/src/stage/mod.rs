@@ -10,6 +10,7 @@ mod decided;
 mod deletion;
 mod disk;
 mod drive;
+mod full_disks;
 mod ledger;
 mod lives;
 mod moments;

@@ -184,7 +184,7 @@ impl World {
     /// What the log thread does in one round; what the replicas are to be told of it.
     fn sync(&mut self, n: u64) -> Vec<(ShardId, Input)> {
         let (now, shards) = (self.now, self.shards());
-        let everybody = |full| shards.iter().map(move |s| (*s, Input::ReadOnly(full)));
+        let everybody = |full| shards.iter().map(move |s| (*s, Input::LogFull(full)));
         let node = self.node(n);
         let synced = node.drive.sync();
         let mut told = match synced {

@@ -6,7 +6,7 @@ use catena_proto::op::{Command, RequestId};
 use catena_proto::time::Mono;
 
 use super::world::World;
-use crate::replica::{Input, Prior, Refusal, ReplyTo, Request};
+use crate::replica::{Input, Prior, Refusal, Replica, ReplyTo, Request};
 
 impl World {
     /// The number that the next request will have.
@@ -35,6 +35,11 @@ impl World {
             // Whoever brings nothing along is told to read again.
             prior.unwrap_or_default()
         });
+        let is_retry = |replica: &Replica| id.is_some_and(|id| replica.has_seen(id));
+        let head = self.nodes.get(&n).and_then(|node| node.replica.as_ref());
+        let shortages = self
+            .settled_shortages(n)
+            .filter(|_| !head.is_some_and(is_retry));
         self.requests.insert(number, command.clone());
         let reply_to = ReplyTo {
             connection: 0,
@@ -51,6 +56,9 @@ impl World {
                 deadline,
             }]),
         );
+        if let Some(shortages) = shortages {
+            self.judge_admission(number, &shortages);
+        }
         number
     }
 }

@@ -43,8 +43,11 @@ pub(super) fn message(message: &Message) -> String {
             )
         }
         Body::Commit(c) => {
+            let shortage = c.shortage.map_or(String::new(), |s| {
+                format!(" {}full={}", if s.log_full { "log-" } else { "" }, s.node)
+            });
             format!(
-                "Commit commit={} received={}{}",
+                "Commit commit={} received={}{}{shortage}",
                 c.commit,
                 c.received,
                 round(c.round)

@@ -110,6 +110,8 @@ pub const SCHEDULES: &[Schedule] = &[
     ),
     schedule!(DamageCutOff, "damage-cut-off", "S2"),
     schedule!(DeletionOfAnyEpoch, "deletion-of-any-epoch", "M5"),
+    schedule!(FullMemberIgnored, "full-member-ignored", "D1"),
+    schedule!(FullDiskRefusesDeletes, "full-disk-refuses-deletes", "D1"),
     schedule!(
         Master(MasterMutant::UnwitnessedExclusion),
         "unwitnessed-exclusion",

@@ -9,7 +9,7 @@ use crate::ids::{
     Seq, SessionId, ShardId, SlotNo,
 };
 use crate::level::Speaks;
-use crate::message::{
+use crate::message::{Shortage, 
     Body, CommitUp, Forward, Hello, Message, OriginSpan, PullPage, Round, SessionState, SlotState,
     StatePage, StateRow, Welcome,
 };
@@ -107,6 +107,10 @@ impl From<Message> for wire::ShardMessage {
                 received_seq: commit.received.get(),
                 durable_seq: commit.durable.get(),
                 round: commit.round.map(wire::Round::from),
+                shortage: commit.shortage.map(|shortage| wire::Shortage {
+                    node_id: shortage.node.get(),
+                    log_full: shortage.log_full,
+                }),
             }),
             Body::Announce { reply_wanted } => Wire::Announce(wire::Announce { reply_wanted }),
             Body::Refuse(chain) => Wire::Refuse(wire::Refuse {
@@ -173,6 +177,10 @@ impl TryFrom<wire::ShardMessage> for Message {
                 received: Seq::new(commit.received_seq),
                 durable: Seq::new(commit.durable_seq),
                 round: commit.round.map(Round::from),
+                shortage: commit.shortage.map(|shortage| Shortage {
+                    node: NodeId::new(shortage.node_id),
+                    log_full: shortage.log_full,
+                }),
             }),
             Wire::Announce(announce) => Body::Announce {
                 reply_wanted: announce.reply_wanted,

@@ -1,9 +1,9 @@
 //! A full disk: nothing is half done, reads go on, small things still fit, trimming makes room (FAULTS 14).
 
 use catena_proto::ids::Seq;
-use catena_wal::{Log, LogError, SimDisk};
+use catena_wal::{Disk, Fault, Log, LogError, SimDisk, SpaceLimit};
 
-use crate::kit::{A, B, OPTIONS, SEGMENT, cut, group, meta, open, put, read};
+use crate::kit::{A, B, Dice, OPTIONS, SEGMENT, cut, group, meta, open, put, read, segments};
 
 fn small_disk(segments: u64) -> SimDisk {
     let mut disk = SimDisk::default();
@@ -110,4 +110,62 @@ fn a_trim_that_finds_no_room_for_what_it_must_copy_claims_nothing() {
     let moved = log.trim(floor).expect("trimmed");
     assert_eq!(moved, [], "B's records stay where they are");
     assert_eq!(log.range(B), Some((Seq::ZERO, Seq::new(3))));
+}
+
+#[test]
+fn two_segments_are_enough_on_a_disk_that_grants_no_space() {
+    let (mut log, _) = open(small_disk(2));
+    let mut next = fill(&mut log);
+    // Another program takes every byte that is freed.
+    log.disk_mut().set_capacity(Some(0));
+    for _ in 0..10 {
+        log.sync().expect("synced");
+        log.trim(|_| Seq::new(next - 1)).expect("trimmed");
+        let before = std::mem::replace(&mut next, fill(&mut log));
+        assert!(next > before, "the trim made no room");
+    }
+    log.sync().expect("synced");
+    let (_, recovered) = open(log.into_disk());
+    assert_eq!(recovered.shards[&A].end, Seq::new(next - 1));
+    assert_eq!(recovered.shards[&A].damage, None);
+}
+
+#[test]
+fn a_power_cut_while_a_segment_is_reused_loses_nothing() {
+    for seed in 0..200 {
+        let (mut log, _) = open(small_disk(2));
+        let next = fill(&mut log);
+        log.sync().expect("synced");
+        let fault = [None, Some(Fault::Write), Some(Fault::Sync)][seed as usize % 3];
+        if let Some(fault) = fault {
+            log.disk_mut().inject(fault);
+        }
+        let trimmed = log.trim(|_| Seq::new(next - 1));
+        assert_eq!(trimmed.is_err(), fault.is_some(), "seed {seed}");
+        let mut dice = Dice::new(seed * 7919);
+        let mut disk = log.into_disk();
+        disk.crash(|| dice.coin());
+        let (_, recovered) = open(disk);
+        assert_eq!(recovered.shards[&A].end, Seq::new(next - 1), "seed {seed}");
+        assert_eq!(recovered.shards[&A].damage, None, "seed {seed}");
+        assert_eq!(recovered.hole, None, "seed {seed}");
+    }
+}
+
+#[test]
+fn a_space_limit_gives_up_retention_and_creates_no_file() {
+    let (mut log, _) = open(small_disk(4));
+    let next = fill(&mut log);
+    log.sync().expect("synced");
+    log.disk_mut().set_capacity(None);
+    log.trim(|_| Seq::new(next - 1)).expect("trimmed");
+    assert_eq!(segments(log.disk()).len(), 4, "all of it is retained");
+    log.limit_space(SpaceLimit {
+        retained_bytes: 0,
+        may_grow: false,
+    });
+    log.trim(|_| Seq::new(next - 1)).expect("trimmed");
+    assert_eq!(segments(log.disk()).len(), 1);
+    assert!(fill(&mut log) > next, "the spare is still used");
+    assert_eq!(log.disk().list().expect("listed").len(), 2);
 }

@@ -129,7 +129,7 @@ fn put_message(frame: &mut Frame, message: Message) {
             put_round(frame.plain(), ROUND, forward.round);
             put_round(frame.plain(), COMPLETED, forward.completed);
         }
-        Body::Commit(up) => {
+        Body::Commit(up) if up.shortage.is_none() => {
             let seqs = [up.commit, up.received, up.durable].map(Seq::get);
             open(
                 out,
@@ -249,6 +249,7 @@ fn usual_message(frame: &Bytes, mut outer: Fields<'_>) -> Option<Message> {
             received,
             durable,
             round,
+            shortage: None,
         })
     };
     fields.end().map(|()| Message { shard, epoch, body })

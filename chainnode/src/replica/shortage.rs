@@ -1,0 +1,84 @@
+//! Admission of writes while a member is short of disk space (rule D1).
+//!
+//! Each member sends its own shortage, or a worse one from further down, up the chain with every
+//! `Commit`. The head refuses what that member could not store, so the chain does not fill with
+//! records that cannot commit and that deletes would have to wait behind.
+
+use catena_proto::batch::ChangeOp;
+use catena_proto::ids::NodeId;
+use catena_proto::message::Shortage;
+use catena_proto::op::{Command, RequestId, WriteOp};
+
+use super::sessions::Seen;
+use super::{Mutant, Refusal, Replica};
+
+/// A replica's knowledge of full disks in its chain.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Shortages {
+    /// This node has no room for more data.
+    pub(super) disk_full: bool,
+    /// This node's log has no room for any record.
+    pub(super) log_full: bool,
+    /// The successor's latest report. It outlives the link, so a member that restarts on a full
+    /// disk does not return to a backlog of writes.
+    pub(super) downstream: Option<Shortage>,
+}
+
+impl Replica {
+    /// Returns this node's own shortage.
+    #[must_use]
+    pub fn own_shortage(&self) -> Option<Shortage> {
+        let Shortages {
+            disk_full,
+            log_full,
+            ..
+        } = self.shortages;
+        let node = self.id.node;
+        (disk_full || log_full).then_some(Shortage { node, log_full })
+    }
+
+    /// Returns the worst shortage from this member to the tail; the nearest one among equals.
+    pub(super) fn shortage(&self) -> Option<Shortage> {
+        let downstream = self.shortages.downstream.filter(|shortage| {
+            self.is_downstream(shortage.node) && !self.planted(Mutant::FullMemberIgnored)
+        });
+        match (self.own_shortage(), downstream) {
+            (Some(own), Some(other)) if other.log_full && !own.log_full => Some(other),
+            (own, other) => own.or(other),
+        }
+    }
+
+    /// Whether a request was executed before, so that a full disk does not refuse its retry.
+    pub(crate) fn has_seen(&self, id: RequestId) -> bool {
+        matches!(self.sessions.look_up(id), Seen::Done(_))
+    }
+
+    fn is_downstream(&self, node: NodeId) -> bool {
+        let position = |node| self.chain.as_ref()?.position(node);
+        position(self.id.node).is_some_and(|own| position(node) > Some(own))
+    }
+
+    /// Refuses a command that adds data while a member's disk is full.
+    pub(super) fn check_space(&self, command: &Command) -> Result<(), Refusal> {
+        match self.shortage() {
+            Some(Shortage { node, .. })
+                if adds_data(command) || self.planted(Mutant::FullDiskRefusesDeletes) =>
+            {
+                Err(Refusal::ReadOnly { node })
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Whether a command can write a value. A new TTL counts, because it rewrites the row.
+fn adds_data(command: &Command) -> bool {
+    match command {
+        Command::Write { op, .. } => *op != WriteOp::Delete,
+        Command::Batch(batch) => {
+            let mut changes = batch.changes.iter().chain(&batch.otherwise);
+            changes.any(|change| change.op != ChangeOp::Delete)
+        }
+        Command::OpenSession | Command::CloseSession(_) => false,
+    }
+}

@@ -1,0 +1,57 @@
+//! The oracle's check of rule D1: the head admits writes by the disks of all members.
+
+use catena_proto::batch::ChangeOp;
+use catena_proto::message::Shortage;
+use catena_proto::op::{Command, WriteOp};
+
+use super::world::World;
+use crate::replica::{Refusal, Replica};
+
+impl World {
+    /// Returns the members' shortages if node `head` must know them all: it heads a chain whose
+    /// members are running and linked, with no message in flight.
+    pub(super) fn settled_shortages(&self, head: u64) -> Option<Vec<Shortage>> {
+        let running = |n: u64| {
+            let node = self.nodes.get(&n).filter(|node| node.paused.is_none())?;
+            node.replica.as_ref()
+        };
+        let chain = running(head)?.chain()?;
+        let members = chain.members.iter().map(|m| running(m.node.get()));
+        let members: Vec<&Replica> = members.collect::<Option<_>>()?;
+        let is_settled = chain.members.first()?.node.get() == head
+            && self.cut.is_empty()
+            && self.wires.values().all(|wire| wire.is_empty())
+            && members.iter().all(|member| member.chain() == Some(chain))
+            && members.windows(2).all(|pair| pair[0].feeds(pair[1]));
+        is_settled.then(|| members.iter().filter_map(|m| m.own_shortage()).collect())
+    }
+
+    /// Checks the head's immediate response to a request that is not a retry.
+    pub(super) fn judge_admission(&mut self, request: u64, shortages: &[Shortage]) {
+        let writes_value = match self.requests.get(&request) {
+            Some(Command::Write { op, .. }) => !matches!(op, WriteOp::Delete),
+            Some(Command::Batch(batch)) => [&batch.changes, &batch.otherwise]
+                .into_iter()
+                .flatten()
+                .any(|change| !matches!(change.op, ChangeOp::Delete)),
+            _ => false,
+        };
+        let response = self.replies.iter().rev().find(|(to, _)| *to == request);
+        let refusal = response.and_then(|(_, result)| result.as_ref().err());
+        let is_right = match refusal {
+            Some(Refusal::ReadOnly { node }) => {
+                writes_value && shortages.iter().any(|s| s.node == *node)
+            }
+            Some(Refusal::LogFull { node }) => {
+                shortages.iter().any(|s| s.node == *node && s.log_full)
+            }
+            Some(_) => true,
+            None => shortages.iter().all(|s| !s.log_full && !writes_value),
+        };
+        if !is_right {
+            let what = format!("request #{request} got {refusal:?} with shortages {shortages:?}");
+            self.oracle
+                .on_rule("D1: a full disk refuses new data and nothing else", what);
+        }
+    }
+}
