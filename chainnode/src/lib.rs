@@ -14,5 +14,6 @@ pub mod replica;
     reason = "runtime: threads, tasks, files, sockets and the clock are what it is for"
 )]
 pub mod runtime;
+mod space;
 pub mod stage;
 pub mod testimony;

@@ -424,7 +424,8 @@ mod tests {
                 panic!("one completion is expected: {told:?}");
             };
             assert_eq!(durable, logged);
-            log.trim(&BTreeMap::from([(shard, logged)])).expect("trimmed");
+            log.trim(&BTreeMap::from([(shard, logged)]))
+                .expect("trimmed");
         }
     }
 

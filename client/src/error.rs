@@ -226,7 +226,9 @@ impl Cause {
                 "`catena chain list` shows where shards begin; keep what changes together in one, or write it apart"
             }
             Self::ForeignCluster(_) => "use the endpoints of one cluster only",
-            Self::ReadOnly(_) => "make room on that node's disk, or delete keys; writes then resume by themselves",
+            Self::ReadOnly(_) => {
+                "make room on that node's disk, or delete keys; writes then resume by themselves"
+            }
             Self::TooStale(_) => "allow a larger lag, or read linearizably",
             Self::Compacted { .. } => {
                 "begin a watch without a position, then read the keys: nothing is missed in between"

@@ -7,8 +7,8 @@ use bytes::Bytes;
 
 use crate::config::ChainConfig;
 use crate::ids::{
-    DiskId, Epoch, Incarnation, LinkId, LogTime, NodeId, Origin, RequestNo, RoundNo, Seq, SessionId,
-    ShardId, SlotNo,
+    DiskId, Epoch, Incarnation, LinkId, LogTime, NodeId, Origin, RequestNo, RoundNo, Seq,
+    SessionId, ShardId, SlotNo,
 };
 use crate::op::Outcome;
 use crate::record::Group;

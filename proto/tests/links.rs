@@ -4,7 +4,7 @@ use bytes::Bytes;
 use catena_proto::codec::Frame;
 use catena_proto::conversion::frames::LinkFrame;
 use catena_proto::ids::*;
-use catena_proto::message::{Shortage, Body, CommitUp, Forward, Message, Round};
+use catena_proto::message::{Body, CommitUp, Forward, Message, Round, Shortage};
 use catena_proto::record::Group;
 use catena_proto::wire;
 use proptest::prelude::*;

@@ -4,6 +4,7 @@
 //! - `engines`: a power cut while a storage engine creates its directory;
 //! - `full_member`: the control plane and a member whose disk fills up;
 //! - `logs`: what a power cut leaves of the node's log;
+//! - `full`: nodes on small file systems that fill up;
 //! - `nodes`: `catena serve node` on such a disk.
 //!
 //! Each test needs root and `/dev/fuse` (`CATENA_REQUIRE=fuse`). Seeds are fixed, and named in each failure.
@@ -17,6 +18,7 @@
 mod harness;
 
 mod engines;
+mod full;
 mod full_member;
 mod logs;
 mod mounted;

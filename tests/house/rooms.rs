@@ -10,6 +10,7 @@ pub(crate) const PURE: &[&str] = &[
     "chainnode/src/probation",
     "chainnode/src/repair",
     "chainnode/src/replica",
+    "chainnode/src/space",
     "chainnode/src/stage",
     "chainnode/src/testimony",
     "master/src/bootstrap",

@@ -4,7 +4,9 @@ use bytes::Bytes;
 use catena_proto::config::Role;
 use catena_proto::ids::{LinkId, NodeId, Seq};
 use catena_proto::limits;
-use catena_proto::message::{Shortage, Body, CommitUp, Forward, Hello, PullPage, Round, StatePage, Welcome};
+use catena_proto::message::{
+    Body, CommitUp, Forward, Hello, PullPage, Round, Shortage, StatePage, Welcome,
+};
 use catena_proto::time::Mono;
 
 use super::log::{ForkPoint, Origins};

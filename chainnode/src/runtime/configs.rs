@@ -240,7 +240,8 @@ impl Acceptor {
     /// it takes no config of the masters before. Blocks while another config is being taken.
     pub(crate) fn testify(&self, beyond: Generation) -> std::io::Result<Box<ClusterConfig>> {
         let _one_at_a_time = self.gate.lock();
-        keep_testimony(&self.folder, beyond)?;
+        let reserve = self.shared.held.folder.reserve();
+        reserve.lend_to_file(|| keep_testimony(&self.folder, beyond))?;
         // First: what a replica hears of a fellow meanwhile is told as well, or not taken.
         self.shared.testimony.lock().give(clock::now(), beyond);
         let mut config = (*self.shared.config()).clone();
@@ -301,7 +302,10 @@ impl Acceptor {
 
     /// Persists, then uses.
     fn adopt(&self, next: ClusterConfig, source: &'static str) -> Result<(), AcceptError> {
-        keep(&self.folder, &next).map_err(AcceptError::Keep)?;
+        let reserve = self.shared.held.folder.reserve();
+        reserve
+            .lend_to_file(|| keep(&self.folder, &next))
+            .map_err(AcceptError::Keep)?;
         let settings = next.settings_of(self.shared.me.node);
         self.shared
             .settings

@@ -20,6 +20,7 @@ use foldhash::fast::FixedState;
 use super::apply_thread::{ApplyQueue, ApplyWork};
 use super::clock::{self, Alarm};
 use super::company::{Company, by_shard};
+use super::disk_space::SpaceLevel;
 use super::expiry;
 use super::fellows;
 use super::leave::{self, Leaving, Writes};
@@ -132,11 +133,7 @@ impl Driver {
                     }
                     Work::LinkLost { to } => self.step_all(|| Input::LinkLost { to }),
                     Work::Config(config) => self.on_config(&config),
-                    Work::ReadOnly(read_only) => {
-                        self.shared.read_only.store(read_only, Ordering::Relaxed);
-                        self.shared.changed.notify_one();
-                        self.step_all(|| Input::ReadOnly(read_only));
-                    }
+                    Work::DiskSpace => self.on_disk_space(),
                     Work::Leave(writes, done) => self.leaving.begin(writes, done),
                     Work::Stop => stop = true,
                 }
@@ -235,7 +232,14 @@ impl Driver {
         let room = Room::of_one_among(self.shards.len());
         self.step_all(|| Input::Room(room));
         self.step_all(|| Input::Level(config.level));
+        self.on_disk_space();
         self.chains_moved = true;
+    }
+
+    fn on_disk_space(&mut self) {
+        let plan = self.shared.space.plan();
+        self.step_all(|| Input::ReadOnly(plan.level == SpaceLevel::Full));
+        self.step_all(|| Input::LogFull(plan.log_full));
     }
 
     fn step_all(&mut self, input: impl Fn() -> Input) {

@@ -2,13 +2,16 @@
 
 use std::fs::{File, TryLockError};
 use std::io::Write;
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use catena_proto::ids::{ClusterId, DiskId, Incarnation, NodeId};
 use serde::{Deserialize, Serialize};
 
 use super::clock;
+use super::reserve::{Reserve, is_full};
 
 const IDENTITY: &str = "identity.json";
 /// The same once more, for when a bit of the first one flips: written before it, so that it is never the older one.
@@ -118,6 +121,7 @@ pub struct Folder {
     node: NodeId,
     format: u32,
     log_used: AtomicBool,
+    reserve: Arc<Reserve>,
     _lock: File,
 }
 
@@ -192,8 +196,14 @@ impl Folder {
             node,
             format: identity.format,
             log_used: AtomicBool::new(identity.log_used),
+            reserve: Arc::new(Reserve::new(dir)),
             _lock: lock,
         })
+    }
+
+    /// Returns the disk space that the directory holds in reserve.
+    pub(crate) const fn reserve(&self) -> &Arc<Reserve> {
+        &self.reserve
     }
 
     /// Whether the log has ever held a replica's metadata.
@@ -242,7 +252,10 @@ impl Folder {
     /// # Errors
     /// [`FolderError::Failed`].
     pub fn condemn_state(&self) -> Result<(), FolderError> {
-        replace(&self.dir, CONDEMNED, b"").map_err(|why| self.failed(why))
+        let write = || replace(&self.dir, CONDEMNED, b"");
+        self.reserve
+            .lend_to_file(write)
+            .map_err(|why| self.failed(why))
     }
 
     /// Whether that was said, and the state is still in its place.
@@ -277,8 +290,7 @@ impl Folder {
         let older = name(&part.with_extension("lost-")).unwrap_or_default();
         for entry in std::fs::read_dir(&self.dir).map_err(|why| self.failed(why))? {
             let path = entry.map_err(|why| self.failed(why))?.path();
-            if path != aside && part.exists() && name(&path).is_some_and(|n| n.starts_with(&older))
-            {
+            if part.exists() && name(&path).is_some_and(|n| n.starts_with(&older)) {
                 std::fs::remove_dir_all(&path).map_err(|why| self.failed(why))?;
             }
         }
@@ -289,6 +301,20 @@ impl Folder {
             }),
             _ => Ok(aside),
         }
+    }
+
+    /// Deletes everything that [`Self::put_aside`] has kept; returns the deleted directories.
+    pub(crate) fn remove_put_aside(&self) -> Vec<PathBuf> {
+        let is_aside = |path: &PathBuf| {
+            let name = path.file_name().and_then(|name| name.to_str());
+            let parts = name.and_then(|name| name.split_once(".lost-"));
+            parts.is_some_and(|(part, _)| ["log", "state", "epochs"].contains(&part))
+        };
+        let entries = std::fs::read_dir(&self.dir).into_iter().flatten().flatten();
+        let aside = entries.map(|entry| entry.path()).filter(is_aside);
+        aside
+            .filter(|path| std::fs::remove_dir_all(path).is_ok())
+            .collect()
     }
 
     fn identity(&self, log_used: bool) -> IdentityFile {
@@ -402,7 +428,13 @@ fn write(dir: &Path, mut file: IdentityFile) -> Result<(), FolderError> {
     file.checksum = file.sum();
     let text = serde_json::to_vec_pretty(&file).unwrap_or_default();
     for name in [IDENTITY_COPY, IDENTITY] {
-        replace(dir, name, &text).map_err(|why| FolderError::Failed {
+        let written = match replace(dir, name, &text) {
+            Err(why) if is_full(&why) && dir.join(name).exists() => {
+                overwrite(&dir.join(name), &text)
+            }
+            written => written,
+        };
+        written.map_err(|why| FolderError::Failed {
             dir: dir.to_owned(),
             why,
         })?;
@@ -410,12 +442,25 @@ fn write(dir: &Path, mut file: IdentityFile) -> Result<(), FolderError> {
     Ok(())
 }
 
+/// Rewrites a JSON file of less than a sector within its own block, which needs no free space.
+/// If a power cut tears one identity file, the other one is intact.
+fn overwrite(path: &Path, json: &[u8]) -> std::io::Result<()> {
+    let file = File::options().write(true).open(path)?;
+    let mut padded = json.to_vec();
+    padded.resize(json.len().max(file.metadata()?.len() as usize), b' ');
+    file.write_all_at(&padded, 0)?;
+    file.sync_all()
+}
+
 /// Writes a file whole and durable, then puts it in the old one's place.
 pub(crate) fn replace(dir: &Path, name: &str, bytes: &[u8]) -> std::io::Result<()> {
     let new = dir.join(format!("{name}.new"));
     let mut file = File::create(&new)?;
-    file.write_all(bytes)?;
-    file.sync_all()?;
+    if let Err(why) = file.write_all(bytes).and_then(|()| file.sync_all()) {
+        // The partial file would keep its space forever. The first error is the one to report.
+        let _ = std::fs::remove_file(&new);
+        return Err(why);
+    }
     std::fs::rename(&new, dir.join(name))?;
     File::open(dir)?.sync_all()
 }

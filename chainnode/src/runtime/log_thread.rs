@@ -4,7 +4,7 @@
 //! so in one message a shard. While it syncs, the next batch gathers.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -12,11 +12,11 @@ use std::time::Duration;
 use catena_proto::ids::{Seq, ShardId};
 use catena_proto::record::Group;
 use catena_proto::time::Mono;
-use catena_wal::{DiskError, LogError, LogOptions, ReadError, RealDisk};
+use catena_wal::{DiskError, LogError, LogOptions, ReadError, RealDisk, SpaceLimit};
 use tokio::sync::oneshot;
 
 use super::clock;
-use super::disk_space::{DiskSpace, SpaceLevel};
+use super::disk_space::LogSpace;
 use super::fellows::LinkHealth;
 use super::inbox::Inbox;
 use super::shared::{Fatal, Shared, Work};
@@ -75,14 +75,12 @@ const ROOM_EVERY_IDLE: Duration = Duration::from_millis(500);
 const IDLE_AFTER: Duration = Duration::from_secs(10);
 /// The log is trimmed at most this often.
 const TRIM_EVERY: Duration = Duration::from_secs(1);
+/// The same while trimming is the log's only source of room.
+const TRIM_EVERY_TIGHT: Duration = Duration::from_millis(100);
 const SPARE_NAME: &str = "spare.new";
 /// Where segments last no longer than this, large groups make them, each of which hides what its sync costs; the zeros
 /// of a filled one would be a third of all that the disk has to write.
 const USED_FAST: Duration = Duration::from_secs(1);
-/// Room that writes leave free, so that what is under way still finds its way into the state, and a start its files:
-/// an engine that meets a full disk stops for good. It is this part of a disk, and never more than the second figure.
-const RESERVED_PART: u64 = 16;
-const RESERVED_BYTES_MAX: u64 = 256 << 20;
 
 pub(crate) struct LogThread {
     pub(crate) shared: Arc<Shared>,
@@ -96,19 +94,30 @@ impl LogThread {
     pub(crate) fn run(mut self) {
         let mut taken = Vec::new();
         let mut trimmed = clock::now();
-        while self.queue.0.take(&mut taken, Some(TRIM_EVERY)) {
+        let mut trim_every = TRIM_EVERY_TIGHT;
+        while self.queue.0.take(&mut taken, Some(trim_every)) {
+            trim_every = match self.shared.space.is_tight() {
+                true => TRIM_EVERY_TIGHT,
+                false => TRIM_EVERY,
+            };
+            self.limit_space();
             let done = self.work(taken.drain(..).flatten().collect());
             let done = done.and_then(|()| {
-                if clock::now().since(trimmed) >= TRIM_EVERY {
+                if clock::now().since(trimmed) >= trim_every {
                     trimmed = clock::now();
                     self.trim()?;
                 }
                 Ok(())
             });
-            if let Err(why) = done {
-                tracing::error!(%why, "the log failed; the process ends with status 4");
-                self.shared.die(Fatal::Disk);
-                return;
+            match done {
+                Ok(()) => {}
+                // The node is stopping. No record that was still waiting has been acknowledged.
+                Err(LogError::Full { .. }) if self.shared.stopping.load(Ordering::SeqCst) => return,
+                Err(why) => {
+                    tracing::error!(%why, "the log failed; the process ends with status 4");
+                    self.shared.die(Fatal::Disk);
+                    return;
+                }
             }
         }
     }
@@ -124,9 +133,13 @@ impl LogThread {
                 LogWork::Pulse(link) => asking.push(link),
             }
         }
-        let batch = self.log.batch(asked);
-        if !batch.is_empty() {
-            self.append(&batch)?;
+        let mut asked = &asked[..];
+        while !asked.is_empty() {
+            let batch = self.append(asked)?;
+            asked = &asked[batch.len()..];
+            let bytes = batch.records().map(|(_, amount)| amount.bytes);
+            self.shared.metrics.logged(bytes.sum());
+            self.shared.repairs.note_writes(&batch);
             let (groups, metas) = (batch.len(), batch.metas().clone());
             let begun = clock::now();
             let told = self.shared.disk.during(|| self.log.sync(batch))?;
@@ -166,33 +179,36 @@ impl LogThread {
         }
     }
 
-    /// A full disk loses nothing: the batch waits until there is room, and the head takes no more writes.
-    fn append(&mut self, batch: &Batch) -> Result<(), LogError> {
-        let bytes = batch.records().map(|(_, amount)| amount.bytes);
-        self.shared.metrics.logged(bytes.sum());
-        self.shared.repairs.note_writes(batch);
-        let mut told = false;
+    /// Appends as much of `asked` as fits, waiting until some of it does: a full disk loses nothing.
+    fn append(&mut self, asked: &[(ShardId, Persist)]) -> Result<Batch, LogError> {
+        let mut is_stalled = false;
         loop {
-            match self.shared.disk.during(|| self.log.append(batch)) {
-                Err(LogError::Full { bytes }) if !self.shared.stopping.load(Ordering::SeqCst) => {
-                    if !told {
-                        tracing::error!(bytes, "the disk is full: writes are refused, reads go on");
-                        self.shared.inbox.push(Work::ReadOnly(true));
-                        told = true;
+            match self.shared.disk.during(|| self.log.append_prefix(asked)) {
+                Err(LogError::Full { .. }) if !self.shared.stopping.load(Ordering::SeqCst) => {
+                    if std::mem::replace(&mut is_stalled, true) {
+                        self.shared.space.log_stalled.store(true, Ordering::Relaxed);
+                        std::thread::sleep(TRIM_EVERY_TIGHT);
                     }
-                    // What the state has flushed since may be all that stands in the way.
+                    self.limit_space();
                     self.trim()?;
-                    std::thread::sleep(ROOM_EVERY);
                 }
                 done => {
-                    if told {
-                        tracing::info!("there is room on the disk again");
-                        self.shared.inbox.push(Work::ReadOnly(false));
-                    }
+                    self.shared
+                        .space
+                        .log_stalled
+                        .store(false, Ordering::Relaxed);
                     return done;
                 }
             }
         }
+    }
+
+    fn limit_space(&mut self) {
+        let plan = self.shared.space.plan();
+        self.log.limit_space(SpaceLimit {
+            retained_bytes: plan.log_retained_bytes,
+            may_grow: plan.log_may_grow,
+        });
     }
 
     fn read(&self, shard: ShardId, read: LogRead) {
@@ -215,11 +231,6 @@ impl LogThread {
     }
 
     fn trim(&mut self) -> Result<(), LogError> {
-        let usage = self.shared.disk.during(|| self.log.usage());
-        self.shared
-            .metrics
-            .log_bytes
-            .set(i64::try_from(usage.total_bytes).unwrap_or(i64::MAX));
         let floors: BTreeMap<ShardId, Seq> = self
             .shared
             .shards
@@ -229,30 +240,26 @@ impl LogThread {
             .collect();
         let told = self.shared.disk.during(|| self.log.trim(&floors))?;
         self.tell(told);
+        publish_usage(&self.shared, &self.log);
         Ok(())
     }
 }
 
-/// Whether the disk has its reserve; once it had not, a quarter more is asked for, so that writes do not come and go.
-fn keep_reserve(folder: &Path, was_short: bool) -> Result<(), DiskError> {
-    // Who cannot tell how much there is lets the writes find out.
-    let Ok(disk) = rustix::fs::statvfs(folder) else {
-        return Ok(());
+/// Publishes the log's size to the metrics and to the disk space monitor.
+pub(crate) fn publish_usage(shared: &Shared, log: &NodeLog<RealDisk>) {
+    let usage = shared.disk.during(|| log.usage());
+    let total = i64::try_from(usage.total_bytes).unwrap_or(i64::MAX);
+    shared.metrics.log_bytes.set(total);
+    *shared.space.log.lock() = LogSpace {
+        // A spare's room is a little less than its size, which is a multiple of this.
+        bytes: (usage.total_bytes + usage.room_bytes - usage.segment_left_bytes)
+            .next_multiple_of(1 << 20),
+        room_bytes: usage.room_bytes,
     };
-    let reserve = (disk.f_blocks * disk.f_frsize / RESERVED_PART).min(RESERVED_BYTES_MAX);
-    let wanted = reserve + if was_short { reserve / 4 } else { 0 };
-    if disk.f_bavail * disk.f_frsize >= wanted {
-        return Ok(());
-    }
-    Err(DiskError::Full {
-        op: "keep the reserve of",
-        file: folder.display().to_string(),
-    })
 }
 
 /// Keeps a file ready to become the next segment, so that no append waits for one to be made.
 pub(crate) fn keep_spare(shared: &Shared, folder: PathBuf, options: LogOptions) {
-    let mut full = false;
     let (Ok(reserving), Ok(filling)) = (RealDisk::open(&folder), RealDisk::open(&folder)) else {
         return;
     };
@@ -264,44 +271,20 @@ pub(crate) fn keep_spare(shared: &Shared, folder: PathBuf, options: LogOptions) 
             Some(at) if clock::now().since(at) < USED_FAST => &mut reserving,
             _ => &mut filling,
         };
-        let made = catena_wal::make_spare(disk, SPARE_NAME, options.segment_bytes);
-        if matches!(made, Ok(true)) {
-            ready_at = Some(clock::now());
-        }
-        match made.and_then(|_| keep_reserve(&folder, full)) {
-            Ok(()) if full => {
-                full = false;
-                tracing::info!("there is room on the disk again: writes are taken");
-                shared.inbox.push(Work::ReadOnly(false));
-            }
-            Err(DiskError::Full { .. }) if !full => {
-                full = true;
-                // Early: the segment that is written now still has room for what is under way.
-                tracing::error!("the disk is all but full: writes are refused, reads go on");
-                shared.inbox.push(Work::ReadOnly(true));
-            }
-            Ok(()) | Err(DiskError::Full { .. }) => {}
+        let made = match shared.space.plan().log_may_grow {
+            true => catena_wal::make_spare(disk, SPARE_NAME, options.segment_bytes),
+            false => Ok(false),
+        };
+        let full = matches!(made, Err(DiskError::Full { .. }));
+        shared.space.spare_failed.store(full, Ordering::Relaxed);
+        match made {
+            Ok(true) => ready_at = Some(clock::now()),
+            Ok(false) | Err(DiskError::Full { .. }) => {}
             Err(why) => {
                 tracing::error!(%why, "the log's next segment cannot be made; the process ends with status 4");
                 shared.die(Fatal::Disk);
                 return;
             }
-        }
-        if let Ok(disk) = rustix::fs::statvfs(&folder) {
-            let free_bytes = disk.f_bavail * disk.f_frsize;
-            let total_bytes = disk.f_blocks * disk.f_frsize;
-            let level = if full {
-                SpaceLevel::Full
-            } else if free_bytes < (total_bytes / 5).min(2 << 30) {
-                SpaceLevel::Low
-            } else {
-                SpaceLevel::Ok
-            };
-            shared.set_disk_space(DiskSpace {
-                free_bytes,
-                total_bytes,
-                level,
-            });
         }
         let is_idle = clock::now().since(ready_at.unwrap_or(shared.started)) >= IDLE_AFTER;
         std::thread::sleep(if is_idle && !full {

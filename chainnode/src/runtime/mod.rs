@@ -58,6 +58,7 @@ mod read_pool;
 mod reads;
 mod repairs;
 mod report;
+mod reserve;
 mod scans;
 mod scrub;
 mod settings;

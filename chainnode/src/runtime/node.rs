@@ -23,6 +23,7 @@ use super::clock;
 use super::compaction::MaintenanceService;
 use super::configs::{self, Acceptor};
 use super::control::Control;
+use super::disk_space::SpaceMonitor;
 use super::door::{Door, PagesDoor};
 use super::driver::Driver;
 use super::expiry;
@@ -198,7 +199,11 @@ impl Node {
         let (addr, http) = (local(&grpc, config.listen)?, local(&pages, config.http)?);
         let first = first_config(&folder, &config, store.as_ref()).await;
         check_level(first.0.level, &config.speaks)?;
-        let settings = InForce::start(&config.dir, first.0.settings_of(config.node));
+        let settings = InForce::start(
+            &config.dir,
+            Arc::clone(folder.reserve()),
+            first.0.settings_of(config.node),
+        );
         let (log, found, options) = open_log(&mut folder, &settings.get())?;
         let me = Me {
             cluster: config.cluster,
@@ -231,7 +236,12 @@ impl Node {
         let config_dir = shared.held.folder.config_dir();
         *shared.testimony.lock() =
             configs::testimony_on_disk(&config_dir, shared.config().position);
+        log_thread::publish_usage(&shared, &log);
+        let mut monitor = SpaceMonitor::new(Arc::clone(&shared), None, options.segment_bytes);
+        // Before the first request, and before the log can take another segment.
+        monitor.step();
         let (shards, mut threads) = start_threads(&shared, &engine, log, &found)?;
+        threads.push(spawn(&shared, "catena-space", move || monitor.run())?);
         drop(engine);
         tracing::info!(shards, "recovered");
         let acceptor = Arc::new(Acceptor::new(Arc::clone(&shared), config_dir));
@@ -371,7 +381,8 @@ fn start_threads(
     found: &Found,
 ) -> Result<(usize, Vec<std::thread::JoinHandle<()>>), StartError> {
     let mut replicas = BTreeMap::new();
-    let mut witness = Witness::new(shared.held.folder.epochs_dir());
+    let folder = &shared.held.folder;
+    let mut witness = Witness::new(folder.epochs_dir(), Arc::clone(folder.reserve()));
     let (mut progress, mut flushed) = (BTreeMap::new(), BTreeMap::new());
     let mut shards: BTreeSet<ShardId> = found.shards().collect();
     shards.extend(witness::shards(&shared.held.folder.epochs_dir()));
@@ -420,6 +431,7 @@ fn start_threads(
         flushed,
         unflushed_bytes: 0,
         news: News::default(),
+        waiting: BTreeMap::new(),
     };
     let threads = vec![
         spawn(shared, "catena-log", move || log_thread.run())?,

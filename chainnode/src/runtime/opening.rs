@@ -150,6 +150,7 @@ fn open_or_rebuild(
         folder.acquit_state()?;
         tracing::error!(aside = %aside.display(), "the state was found damaged: it is put aside and rebuilt");
     }
+    let open = || folder.reserve().lend_to_engine(0, open);
     match open() {
         Err(why @ (EngineError::Unusable { .. } | EngineError::Damaged { .. })) => {
             let aside = folder.put_aside(&folder.state_dir())?;

@@ -97,8 +97,7 @@ impl Reporter {
             config_source: (*shared.config_source.lock()).to_owned(),
             replicas,
             links: self.links(now),
-            read_only: shared.read_only.load(Ordering::Relaxed)
-                || shared.disk_space().level == SpaceLevel::Full,
+            read_only: shared.disk_space().level == SpaceLevel::Full,
             uptime: now.since(shared.started),
             alarms,
             figures: shared.tally.figures(),

@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 
 use super::clock;
 use super::folder::replace;
+use super::reserve::Reserve;
 use super::shared::Shared;
 use crate::probation::Probation;
 
@@ -22,6 +23,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(200);
 #[derive(Debug)]
 pub(crate) struct InForce {
     folder: PathBuf,
+    reserve: Arc<Reserve>,
     /// One change at a time; a disk that hangs holds up no report.
     gate: Mutex<()>,
     probation: Mutex<Probation>,
@@ -30,7 +32,7 @@ pub(crate) struct InForce {
 
 impl InForce {
     /// A process starts on its folder; `told` is what its config says.
-    pub(crate) fn start(folder: &Path, told: &Settings) -> Self {
+    pub(crate) fn start(folder: &Path, reserve: Arc<Reserve>, told: &Settings) -> Self {
         let mut probation = read(folder);
         probation.start(clock::now(), &boot_id(), told);
         let report = probation.report(clock::now());
@@ -38,11 +40,12 @@ impl InForce {
             tracing::error!(%version, why, "this node does without settings that it was told to take");
         }
         // A disk without room keeps no node from starting; only a crash now would not be counted.
-        if let Err(why) = write(folder, &probation) {
+        if let Err(why) = reserve.lend_to_file(|| write(folder, &probation)) {
             tracing::warn!(%why, "{FILE} cannot be written");
         }
         Self {
             folder: folder.to_owned(),
+            reserve,
             gate: Mutex::new(()),
             present: Mutex::new(present(&probation)),
             probation: Mutex::new(probation),
@@ -87,7 +90,7 @@ impl InForce {
         let _one_at_a_time = self.gate.lock();
         let mut next = self.probation.lock().clone();
         if change(&mut next) {
-            write(&self.folder, &next)?;
+            self.reserve.lend_to_file(|| write(&self.folder, &next))?;
             *self.present.lock() = present(&next);
             *self.probation.lock() = next;
         }

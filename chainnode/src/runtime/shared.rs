@@ -15,7 +15,7 @@ use futures::task::AtomicWaker;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, Semaphore, mpsc, oneshot, watch};
 
-use super::disk_space::DiskSpace;
+use super::disk_space::{DiskSpace, SpaceState};
 use super::disk_watch::DiskWatch;
 use super::fellows::Fellows;
 use super::figures::Tally;
@@ -118,8 +118,8 @@ pub(crate) enum Work {
     LinkLost { to: NodeId },
     /// A newer cluster config was accepted by the node.
     Config(Arc<ClusterConfig>),
-    /// The disk has no room, or has again.
-    ReadOnly(bool),
+    /// The disk space plan admits other writes than before.
+    DiskSpace,
     /// The node was asked to stop: what becomes of new writes; told when those before are answered.
     Leave(Writes, oneshot::Sender<()>),
     /// End.
@@ -183,8 +183,6 @@ pub(crate) struct Shared {
     pub(crate) resubscribe: Notify,
     /// A master has said something on the present subscription.
     pub(crate) master_connected: AtomicBool,
-    /// The disk has no room.
-    pub(crate) read_only: AtomicBool,
     /// The node was asked to stop, and wants to be taken out of its chains.
     pub(crate) leaving: AtomicBool,
     /// Whether the disk answers.
@@ -200,7 +198,7 @@ pub(crate) struct Shared {
     pub(crate) myself: Myself,
     /// Unix time in milliseconds at which the level of free disk space last changed.
     pub(crate) disk_level_since_ms: AtomicU64,
-    disk_space: Mutex<DiskSpace>,
+    pub(crate) space: SpaceState,
     connections: RwLock<BTreeMap<u64, Arc<ReplyQueue>>>,
     connections_made: AtomicU64,
     unary: Mutex<BTreeMap<u64, Unary>>,
@@ -265,7 +263,6 @@ impl Shared {
             changed: Notify::new(),
             resubscribe: Notify::new(),
             master_connected: AtomicBool::new(false),
-            read_only: AtomicBool::new(false),
             leaving: AtomicBool::new(false),
             disk: DiskWatch::default(),
             repairs: Repairs::default(),
@@ -277,7 +274,7 @@ impl Shared {
             started,
             myself,
             disk_level_since_ms: AtomicU64::new(0),
-            disk_space: Mutex::default(),
+            space: SpaceState::default(),
             connections: RwLock::default(),
             connections_made: AtomicU64::new(UNARY),
             unary: Mutex::default(),
@@ -317,17 +314,7 @@ impl Shared {
 
     /// Returns the latest measurement of the disk, without I/O.
     pub(crate) fn disk_space(&self) -> DiskSpace {
-        *self.disk_space.lock()
-    }
-
-    /// Publishes a measurement of the disk. A change of level is reported to the master at once.
-    pub(crate) fn set_disk_space(&self, space: DiskSpace) {
-        let before = std::mem::replace(&mut *self.disk_space.lock(), space);
-        if before.level != space.level {
-            let now = super::clock::wall_ms();
-            self.disk_level_since_ms.store(now, Ordering::Relaxed);
-            self.changed.notify_one();
-        }
+        self.space.measured()
     }
 
     pub(crate) fn config(&self) -> Arc<ClusterConfig> {

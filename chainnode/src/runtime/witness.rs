@@ -7,11 +7,13 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use catena_proto::ids::{Epoch, ShardId};
 
 use super::folder::replace;
+use super::reserve::Reserve;
 use crate::replica::Meta;
 
 const CHECKSUM_BYTES: usize = 4;
@@ -22,13 +24,15 @@ const PREFIX: &str = "shard-";
 #[derive(Debug)]
 pub(crate) struct Witness {
     folder: PathBuf,
+    reserve: Arc<Reserve>,
     held: BTreeMap<ShardId, Epoch>,
 }
 
 impl Witness {
-    pub(crate) const fn new(folder: PathBuf) -> Self {
+    pub(crate) const fn new(folder: PathBuf, reserve: Arc<Reserve>) -> Self {
         Self {
             folder,
+            reserve,
             held: BTreeMap::new(),
         }
     }
@@ -42,8 +46,10 @@ impl Witness {
         }
         let mut bytes = meta.encode().to_vec();
         bytes.extend_from_slice(&crc32fast::hash(&bytes).to_le_bytes());
-        let written = std::fs::create_dir_all(&self.folder)
-            .and_then(|()| replace(&self.folder, &name(shard), &bytes));
+        let written = self.reserve.lend_to_file(|| {
+            std::fs::create_dir_all(&self.folder)?;
+            replace(&self.folder, &name(shard), &bytes)
+        });
         match written {
             Ok(()) => {
                 self.held.insert(shard, epoch);
@@ -110,7 +116,7 @@ mod tests {
         let folder = dir.path().join("epochs");
         let shard = ShardId::new(4);
         assert_eq!(read(&folder, shard), None);
-        let mut witness = Witness::new(folder.clone());
+        let mut witness = Witness::new(folder.clone(), Arc::new(Reserve::new(dir.path())));
         witness.keep(shard, &meta(5));
         witness.keep(shard, &meta(3));
         assert_eq!(read(&folder, shard), Some(meta(5)));

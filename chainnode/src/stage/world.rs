@@ -71,7 +71,7 @@ pub struct World {
     pub(super) mutant: Option<Mutant>,
     transcript: String,
     pub(super) wires: BTreeMap<(u64, u64), VecDeque<Message>>,
-    cut: BTreeSet<(u64, u64)>,
+    pub(super) cut: BTreeSet<(u64, u64)>,
     /// Nodes that take no newer config.
     deaf: BTreeSet<u64>,
     /// What nodes owe to restored masters.

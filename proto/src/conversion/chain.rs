@@ -9,9 +9,9 @@ use crate::ids::{
     Seq, SessionId, ShardId, SlotNo,
 };
 use crate::level::Speaks;
-use crate::message::{Shortage, 
-    Body, CommitUp, Forward, Hello, Message, OriginSpan, PullPage, Round, SessionState, SlotState,
-    StatePage, StateRow, Welcome,
+use crate::message::{
+    Body, CommitUp, Forward, Hello, Message, OriginSpan, PullPage, Round, SessionState, Shortage,
+    SlotState, StatePage, StateRow, Welcome,
 };
 use crate::record::{self, Group};
 use crate::{limits, wire};

@@ -4,7 +4,9 @@
 //! change of a batch is written, so results are persisted with the state's
 //! batches and not per request (DESIGN §3.4).
 
-use std::collections::{BTreeMap, HashMap};
+mod steps;
+
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -66,6 +68,8 @@ const GATHER_STEP: Duration = Duration::from_millis(10);
 /// The state is made durable this often while it changes, so that a restart replays little. Meanwhile an engine merges
 /// what it has in memory: the longer, the fewer of the changes of a busy key reach the disk.
 const FLUSH_EVERY: Duration = Duration::from_secs(5);
+/// The same while the log needs flushes to make room, and the interval of retries on a full disk.
+const FLUSH_EVERY_TIGHT: Duration = Duration::from_millis(300);
 /// Or after so many bytes of records, which the log keeps until then.
 const FLUSH_BYTES: usize = 48 << 20;
 
@@ -82,6 +86,8 @@ pub(crate) struct ApplyThread {
     /// Bytes of records that were written since the last flush.
     pub(crate) unflushed_bytes: usize,
     pub(crate) news: News,
+    /// Work that waits for disk space, by shard. It is bounded like the queue.
+    pub(crate) waiting: BTreeMap<ShardId, VecDeque<ApplyWork>>,
 }
 
 /// What replicas hear of the engine: many small batches wake the driver once.
@@ -108,7 +114,7 @@ struct Gathered {
 }
 
 impl Gathered {
-    fn with_room_for(work: &[ApplyWork]) -> Self {
+    fn with_room_for(work: &VecDeque<ApplyWork>) -> Self {
         /// About as many small rows fill a batch.
         const ROWS_MAX: u64 = 32 << 10;
         let records = work.iter().map(|item| match &item.apply {
@@ -130,20 +136,29 @@ impl ApplyThread {
         }
         let mut taken = Vec::new();
         let mut flushed_at = clock::now();
-        while self.queue.0.take(&mut taken, Some(FLUSH_EVERY)) {
+        while self.queue.0.take(&mut taken, Some(self.patience())) {
             let mut work: Vec<ApplyWork> = taken.drain(..).flatten().collect();
             if !work.is_empty() {
                 self.gather_more(&mut work, &mut taken);
             }
             let done = self.work(work).and_then(|()| {
-                let is_due = clock::now().since(flushed_at) >= FLUSH_EVERY;
-                if is_due || self.unflushed_bytes >= FLUSH_BYTES {
+                let space = &self.shared.space;
+                let every = match space.is_tight() {
+                    true => FLUSH_EVERY_TIGHT,
+                    false => FLUSH_EVERY,
+                };
+                let is_large = self.unflushed_bytes >= FLUSH_BYTES
+                    && !space.flush_failed.load(Ordering::Relaxed);
+                if is_large || clock::now().since(flushed_at) >= every {
                     flushed_at = clock::now();
                     self.flush()?;
                 }
                 Ok(())
             });
-            if let Err(why) = done {
+            // Nothing is lost on a full disk, and a later round tries again.
+            if let Err(why) = done
+                && !matches!(why, EngineError::Full { .. })
+            {
                 tracing::error!(%why, "the state cannot be written; the process ends with status 4");
                 if matches!(why, EngineError::Damaged { .. })
                     && let Err(why) = self.shared.held.folder.condemn_state()
@@ -183,57 +198,13 @@ impl ApplyThread {
         }
     }
 
-    fn work(&mut self, work: Vec<ApplyWork>) -> Result<(), EngineError> {
-        let mut by_shard: BTreeMap<ShardId, Vec<ApplyWork>> = BTreeMap::new();
-        for item in work {
-            by_shard.entry(item.shard).or_default().push(item);
+    /// Returns how long the thread may wait for more work.
+    fn patience(&self) -> Duration {
+        let has_failed = self.shared.space.flush_failed.load(Ordering::Relaxed);
+        match self.unflushed_bytes > 0 || has_failed || !self.waiting.is_empty() {
+            true => FLUSH_EVERY_TIGHT,
+            false => FLUSH_EVERY,
         }
-        for (shard, items) in by_shard {
-            let mut gathered = Gathered::with_room_for(&items);
-            for ApplyWork { range, apply, .. } in items {
-                match apply {
-                    Apply::Groups {
-                        groups,
-                        merge_until,
-                    } => {
-                        for group in groups {
-                            self.gather(shard, &group, merge_until, &mut gathered)?;
-                        }
-                    }
-                    Apply::Wipe => {
-                        self.write(shard, std::mem::take(&mut gathered))?;
-                        // No news waits for what may take long.
-                        self.tell();
-                        let progress = Progress::default();
-                        let range = range.map_or_else(KeyRange::all, |range| *range);
-                        self.shared.engine.wipe(shard, &range, progress.clone())?;
-                        self.progress.insert(shard, progress);
-                        // Without an entry the next flush makes the wipe durable, even if no record follows.
-                        self.flushed.remove(&shard);
-                    }
-                    Apply::Page {
-                        rows,
-                        sessions,
-                        progress,
-                        page_no,
-                    } => {
-                        self.write(shard, std::mem::take(&mut gathered))?;
-                        self.tell();
-                        self.page(shard, rows, sessions, &progress)?;
-                        if progress.scan.is_none() {
-                            // S2: a copied state counts once it has survived a flush.
-                            self.flush()?;
-                        }
-                        let input = Input::PageApplied { page_no };
-                        self.news.untold.push((shard, input));
-                        self.tell();
-                    }
-                }
-            }
-            self.write(shard, gathered)?;
-        }
-        self.tell();
-        Ok(())
     }
 
     fn gather(
@@ -494,10 +465,18 @@ impl ApplyThread {
             .collect();
         // Nobody counts on a copy that is not whole, but one that survives a power cut goes on from there.
         let is_copying = self.progress.values().any(|p| p.scan.is_some());
-        if behind.is_empty() && !is_copying {
+        let failed = &self.shared.space.flush_failed;
+        if behind.is_empty() && !is_copying && !failed.load(Ordering::Relaxed) {
             return Ok(());
         }
-        self.shared.engine.flush()?;
+        let reserve = self.shared.held.folder.reserve();
+        let flush = || self.shared.engine.flush();
+        let flushed = reserve.lend_to_engine(self.unflushed_bytes as u64, flush);
+        let is_full = matches!(flushed, Err(EngineError::Full { .. }));
+        if failed.swap(is_full, Ordering::Relaxed) != is_full && is_full {
+            tracing::warn!("no space to flush the state: it stays in memory and in the log");
+        }
+        flushed?;
         self.unflushed_bytes = 0;
         for (shard, applied) in behind {
             self.flushed.insert(shard, applied);

@@ -1,0 +1,125 @@
+//! The order of the apply thread's work. A step that finds the disk full stays first in its
+//! shard's queue and is repeated, while the other shards go on.
+
+use std::collections::VecDeque;
+
+use catena_proto::config::KeyRange;
+use catena_proto::ids::ShardId;
+
+use super::{ApplyThread, ApplyWork, Gathered};
+use crate::engine::{EngineError, Progress};
+use crate::replica::{Apply, Input};
+
+impl ApplyThread {
+    /// Does the work that was waiting for space, then `work`.
+    pub(super) fn work(&mut self, work: Vec<ApplyWork>) -> Result<(), EngineError> {
+        let mut by_shard = std::mem::take(&mut self.waiting);
+        for item in work {
+            by_shard.entry(item.shard).or_default().push_back(item);
+        }
+        for (shard, mut items) in by_shard {
+            match self.work_off(shard, &mut items) {
+                Err(EngineError::Full { .. }) => self.rewind(shard, &mut items)?,
+                done => done?,
+            }
+            if !items.is_empty() {
+                self.waiting.insert(shard, items);
+            }
+        }
+        self.tell();
+        Ok(())
+    }
+
+    /// Removes from `items` what it has completed.
+    fn work_off(
+        &mut self,
+        shard: ShardId,
+        items: &mut VecDeque<ApplyWork>,
+    ) -> Result<(), EngineError> {
+        loop {
+            self.apply_leading_groups(shard, items)?;
+            let Some(ApplyWork { range, apply, .. }) = items.front_mut() else {
+                return Ok(());
+            };
+            // No news waits for what may take long.
+            self.tell();
+            match apply {
+                Apply::Groups { .. } => continue,
+                Apply::Wipe => {
+                    let range = range.as_deref().cloned().unwrap_or_else(KeyRange::all);
+                    // Without an entry the next flush makes the wipe durable, even if no record follows.
+                    self.flushed.remove(&shard);
+                    let wipe = || self.shared.engine.wipe(shard, &range, Progress::default());
+                    self.shared.held.folder.reserve().lend_to_engine(0, wipe)?;
+                    self.progress.insert(shard, Progress::default());
+                }
+                // The replica requests no further chunk until this one is applied.
+                Apply::Page { rows, .. }
+                    if !rows.is_empty() && !self.shared.space.plan().may_transfer =>
+                {
+                    return Ok(());
+                }
+                Apply::Page {
+                    rows,
+                    sessions,
+                    progress,
+                    page_no,
+                } => {
+                    self.page(shard, rows.clone(), sessions.clone(), progress)?;
+                    // If the flush finds no space, only the flush is repeated.
+                    (*rows, *sessions) = (Vec::new(), None);
+                    if progress.scan.is_none() {
+                        // S2: a copied state counts once it has survived a flush.
+                        self.flush()?;
+                    }
+                    let page_no = *page_no;
+                    self.news
+                        .untold
+                        .push((shard, Input::PageApplied { page_no }));
+                    self.tell();
+                }
+            }
+            items.pop_front();
+        }
+    }
+
+    /// Applies the records at the front of `items`, merged into few batches.
+    fn apply_leading_groups(
+        &mut self,
+        shard: ShardId,
+        items: &mut VecDeque<ApplyWork>,
+    ) -> Result<(), EngineError> {
+        let mut gathered = Gathered::with_room_for(items);
+        let mut count = 0;
+        while let Some(Apply::Groups {
+            groups,
+            merge_until,
+        }) = items.get(count).map(|item| &item.apply)
+        {
+            for group in groups {
+                self.gather(shard, group, *merge_until, &mut gathered)?;
+            }
+            count += 1;
+        }
+        self.write(shard, gathered)?;
+        items.drain(..count);
+        Ok(())
+    }
+
+    /// Returns to the engine's position after a failed step, and drops the records it has taken.
+    fn rewind(
+        &mut self,
+        shard: ShardId,
+        items: &mut VecDeque<ApplyWork>,
+    ) -> Result<(), EngineError> {
+        let progress = self.shared.engine.view()?.progress(shard)?;
+        for item in items {
+            let Apply::Groups { groups, .. } = &mut item.apply else {
+                break;
+            };
+            groups.retain(|group| group.last > progress.applied);
+        }
+        self.progress.insert(shard, progress);
+        Ok(())
+    }
+}

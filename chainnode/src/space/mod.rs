@@ -1,0 +1,255 @@
+//! Disk space policy: when a node warns, refuses data, shrinks its log and lends its reserve.
+//!
+//! The runtime measures the disk several times a second, passes the [`Sample`] to
+//! [`SpacePolicy::step`] and carries out the [`Plan`]. As space runs out:
+//!
+//! 1. The log gives up the segments that it retains for followers and watches.
+//! 2. The level becomes `Low`, which is only a warning.
+//! 3. The log stops growing and reuses its segments.
+//! 4. The level becomes `Full`: only deletes are accepted.
+//!
+//! Deletes free space only after a flush and a compaction, which both write. The node therefore
+//! holds a reserve file of the engine's headroom. It shrinks the file only while the engine has
+//! work, because a program that fills the disk takes whatever is free.
+
+#[cfg(test)]
+mod tests;
+
+use std::time::Duration;
+
+use catena_proto::time::Mono;
+
+/// The end of the reserve that the engine never gets: it is for configs and other small files.
+pub(crate) const RESERVE_FLOOR_BYTES: u64 = 1 << 20;
+/// The reserve is a multiple of this, so that it does not change with every write.
+const RESERVE_STEP_BYTES: u64 = 4 << 20;
+/// Free space that refilling the reserve leaves to small files.
+const SLACK_BYTES: u64 = 1 << 20;
+/// An oversized reserve is kept this long: the headroom rises and falls with every flush.
+const RESERVE_SHRINKS_AFTER: Duration = Duration::from_secs(10);
+/// Writes leave a sixteenth of the disk free for those in flight, within these bounds.
+const MARGIN_BYTES_MIN: u64 = 8 << 20;
+const MARGIN_BYTES_MAX: u64 = 256 << 20;
+/// The default warning threshold is a fifth of the disk, up to this size.
+const WARN_BYTES_MAX: u64 = 2 << 30;
+/// With this much free space the reserve is only a precaution. It is then limited to one write
+/// buffer and an eighth of the state, so that it does not double a small data directory.
+const ROOMY_BYTES: u64 = 2 * WARN_BYTES_MAX;
+const WRITE_BUFFER_BYTES: u64 = 64 << 20;
+/// Less garbage than this is not worth exposing the reserve to other programs.
+const GARBAGE_BYTES_MIN: u64 = 1 << 20;
+/// The reserve is taken back from an engine whose files have not changed for this long.
+const COMPACTION_IDLE_AFTER: Duration = Duration::from_secs(10);
+/// A log that cannot grow keeps this much room for records in flight: one of the largest size.
+const LOG_ROOM_BYTES_MIN: u64 = 8 << 20;
+/// A log that is full for this long is not just waiting for the next flush.
+const LOG_STUCK_AFTER: Duration = Duration::from_secs(3);
+
+/// Severity of a shortage of disk space.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum SpaceLevel {
+    /// Free space is above the warning threshold.
+    #[default]
+    Ok,
+    /// Free space is below the warning threshold. All writes are accepted.
+    Low,
+    /// Writes that add data are refused.
+    Full,
+}
+
+/// One measurement of the disk and of the node's files.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Sample {
+    pub(crate) free_bytes: u64,
+    pub(crate) total_bytes: u64,
+    /// Space that the reserve file holds.
+    pub(crate) reserve_bytes: u64,
+    /// Size of the engine's files.
+    pub(crate) state_bytes: u64,
+    /// The part of `state_bytes` that a compaction would keep.
+    pub(crate) live_bytes: u64,
+    /// Free space that the engine needs to flush and compact.
+    pub(crate) headroom_bytes: u64,
+    /// Size of the log's segments and spares.
+    pub(crate) log_bytes: u64,
+    /// Bytes that the log can append without a new file.
+    pub(crate) log_room_bytes: u64,
+    /// An append is waiting for room.
+    pub(crate) log_stalled: bool,
+    /// The latest flush, spare or growth of the reserve found no space. Under a quota this is the
+    /// only sign: `free_bytes` stays high.
+    pub(crate) allocation_failed: bool,
+}
+
+/// The policy's decisions, valid until the next step.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Plan {
+    pub(crate) level: SpaceLevel,
+    /// Deletes must wait too.
+    pub(crate) log_full: bool,
+    /// Size that the reserve file should have now.
+    pub(crate) reserve_bytes: u64,
+    /// The engine has garbage to compact, and gets its headroom from the reserve if necessary.
+    pub(crate) is_compacting: bool,
+    /// Upper bound on the log's retention.
+    pub(crate) log_retained_bytes: u64,
+    /// The log may create another segment.
+    pub(crate) log_may_grow: bool,
+    /// A state transfer may write its next chunk. It never uses the reserve.
+    pub(crate) may_transfer: bool,
+}
+
+impl Plan {
+    /// The plan for a disk that has not been measured.
+    pub(crate) const UNLIMITED: Self = Self {
+        level: SpaceLevel::Ok,
+        log_full: false,
+        reserve_bytes: 0,
+        is_compacting: false,
+        log_retained_bytes: u64::MAX,
+        log_may_grow: true,
+        may_transfer: true,
+    };
+}
+
+/// The state of the policy.
+#[derive(Clone, Debug)]
+pub(crate) struct SpacePolicy {
+    /// The operator's warning threshold, if any.
+    warn_bytes: Option<u64>,
+    segment_bytes: u64,
+    level: SpaceLevel,
+    /// The latest time at which the reserve was not oversized.
+    reserve_needed_at: Mono,
+    /// The engine's size and live size in the previous sample.
+    sizes: (u64, u64),
+    /// The highest live size since the latest loan started.
+    live_bytes_peak: u64,
+    loan: Option<Loan>,
+    log_full_since: Option<Mono>,
+}
+
+/// A period in which compaction may use the reserve.
+#[derive(Clone, Copy, Debug)]
+struct Loan {
+    /// The part that is not lent. It remains for a later delete if another program takes the rest.
+    kept_bytes: u64,
+    /// The latest change of the engine's files.
+    active_at: Mono,
+}
+
+impl SpacePolicy {
+    pub(crate) const fn new(now: Mono, warn_bytes: Option<u64>, segment_bytes: u64) -> Self {
+        Self {
+            warn_bytes,
+            segment_bytes,
+            level: SpaceLevel::Ok,
+            reserve_needed_at: now,
+            sizes: (0, 0),
+            live_bytes_peak: 0,
+            loan: None,
+            log_full_since: None,
+        }
+    }
+
+    /// Decides on a new measurement.
+    pub(crate) fn step(&mut self, now: Mono, sample: &Sample) -> Plan {
+        let mut headroom = sample.headroom_bytes.min(sample.total_bytes / 4);
+        if sample.free_bytes >= ROOMY_BYTES {
+            headroom = headroom.min(WRITE_BUFFER_BYTES + sample.state_bytes / 8);
+        }
+        // Three quarters of the reserve can be lent.
+        let reserve = ((headroom + SLACK_BYTES) / 3 * 4).next_multiple_of(RESERVE_STEP_BYTES);
+        // Free space once the reserve is complete: lending the reserve does not change it.
+        let usable = sample
+            .free_bytes
+            .saturating_sub(reserve.saturating_sub(sample.reserve_bytes));
+        let margin = (sample.total_bytes / 16).clamp(MARGIN_BYTES_MIN, MARGIN_BYTES_MAX);
+        let resume_above = margin + margin / 4;
+        let default_warn = (sample.total_bytes / 5).clamp(2 * margin, WARN_BYTES_MAX);
+        let warn = self.warn_bytes.unwrap_or(default_warn);
+
+        // A segment is allocated at once, and must not be what makes the disk full, unless the log
+        // cannot go on without it.
+        let is_stuck = self
+            .log_full_since
+            .is_some_and(|since| now.since(since) >= LOG_STUCK_AFTER);
+        let needs_segment = is_stuck || sample.log_bytes < 2 * self.segment_bytes;
+        let log_may_grow =
+            usable >= self.segment_bytes + if needs_segment { 0 } else { resume_above };
+        let has_no_spare = !log_may_grow || sample.allocation_failed;
+        let log_full =
+            sample.log_stalled || (has_no_spare && sample.log_room_bytes < LOG_ROOM_BYTES_MIN);
+        self.log_full_since = log_full.then(|| self.log_full_since.unwrap_or(now));
+
+        let (full_below, low_below) = match self.level {
+            SpaceLevel::Ok => (margin, warn),
+            SpaceLevel::Low => (margin, warn.saturating_add(warn / 8)),
+            SpaceLevel::Full => (resume_above, warn.saturating_add(warn / 8)),
+        };
+        self.level = if usable < full_below || sample.allocation_failed || (log_full && is_stuck) {
+            SpaceLevel::Full
+        } else if usable < low_below {
+            SpaceLevel::Low
+        } else {
+            SpaceLevel::Ok
+        };
+
+        self.update_loan(now, sample);
+        // Retention alone never causes a warning, even when the log takes its next segment.
+        let wanted_free = default_warn + default_warn / 8 + 2 * self.segment_bytes;
+        Plan {
+            level: self.level,
+            log_full,
+            reserve_bytes: self.reserve_bytes(now, sample, reserve, headroom),
+            is_compacting: self.loan.is_some(),
+            log_retained_bytes: match sample.allocation_failed {
+                true => 0,
+                false => (usable.saturating_add(sample.log_bytes)).saturating_sub(wanted_free),
+            },
+            log_may_grow,
+            may_transfer: usable >= MARGIN_BYTES_MIN && !sample.allocation_failed,
+        }
+    }
+
+    /// Starts a loan when deletes or overwrites have left garbage, and ends it when the garbage is
+    /// gone or the engine makes no progress. The live size is an estimate, so a small and steady
+    /// difference from the engine's size starts nothing.
+    fn update_loan(&mut self, now: Mono, sample: &Sample) {
+        let (state, live) = (sample.state_bytes, sample.live_bytes);
+        let has_changed = std::mem::replace(&mut self.sizes, (state, live)) != (state, live);
+        self.live_bytes_peak = self.live_bytes_peak.max(live);
+        let garbage = state.saturating_sub(live);
+        let has_shrunk = live + live / 64 < self.live_bytes_peak;
+        if has_changed && (self.loan.is_some() || has_shrunk || garbage >= state / 8) {
+            let kept_bytes = (sample.reserve_bytes / 4).max(RESERVE_FLOOR_BYTES);
+            self.loan = Some(Loan {
+                kept_bytes: self.loan.map_or(kept_bytes, |loan| loan.kept_bytes),
+                active_at: now,
+            });
+            self.live_bytes_peak = live;
+        }
+        self.loan.take_if(|loan| {
+            garbage < GARBAGE_BYTES_MIN || now.since(loan.active_at) >= COMPACTION_IDLE_AFTER
+        });
+    }
+
+    /// Returns the size for the reserve file, whose complete size is `target`.
+    fn reserve_bytes(&mut self, now: Mono, sample: &Sample, target: u64, headroom: u64) -> u64 {
+        let held = sample.reserve_bytes;
+        if held <= target {
+            self.reserve_needed_at = now;
+        }
+        let limit = match now.since(self.reserve_needed_at) < RESERVE_SHRINKS_AFTER {
+            true => target.max(held),
+            false => target,
+        };
+        let available = sample.free_bytes.saturating_add(held);
+        let size = match self.loan.map(|loan| loan.kept_bytes.min(held)) {
+            Some(kept) if sample.allocation_failed => kept,
+            Some(kept) => available.saturating_sub(headroom + SLACK_BYTES).max(kept),
+            None => available.saturating_sub(SLACK_BYTES).max(held),
+        };
+        size.min(limit)
+    }
+}

@@ -1,0 +1,175 @@
+//! The policy on a model disk of 400 MiB.
+
+use proptest::prelude::*;
+
+use super::*;
+
+const MIB: u64 = 1 << 20;
+const SEGMENT: u64 = 32 * MIB;
+
+/// A disk whose reserve file follows the plans.
+struct Model {
+    policy: SpacePolicy,
+    now: Mono,
+    disk: Sample,
+}
+
+impl Model {
+    fn new(warn_bytes: Option<u64>) -> Self {
+        let disk = Sample {
+            free_bytes: 236 * MIB,
+            total_bytes: 400 * MIB,
+            state_bytes: 100 * MIB,
+            live_bytes: 100 * MIB,
+            headroom_bytes: 14 * MIB,
+            log_bytes: 2 * SEGMENT,
+            log_room_bytes: 40 * MIB,
+            ..Sample::default()
+        };
+        let now = Mono::from_millis(1);
+        let policy = SpacePolicy::new(now, warn_bytes, SEGMENT);
+        let mut model = Self { policy, now, disk };
+        model.after_seconds(0);
+        model
+    }
+
+    fn after_seconds(&mut self, seconds: u64) -> Plan {
+        self.now = self.now.plus(Duration::from_secs(seconds));
+        let plan = self.policy.step(self.now, &self.disk);
+        self.disk.free_bytes = self.disk.free_bytes + self.disk.reserve_bytes - plan.reserve_bytes;
+        self.disk.reserve_bytes = plan.reserve_bytes;
+        plan
+    }
+
+    fn with_free_mib(&mut self, free: u64) -> Plan {
+        self.disk.free_bytes = free * MIB;
+        self.after_seconds(1)
+    }
+}
+
+#[test]
+fn levels_rise_at_their_thresholds_and_fall_above_them() {
+    use SpaceLevel::{Full, Low, Ok};
+    let mut model = Model::new(None);
+    let levels = [80, 79, 25, 24, 31, 32, 89, 90].map(|free| model.with_free_mib(free).level);
+    assert_eq!(levels, [Ok, Low, Low, Full, Full, Low, Low, Ok]);
+}
+
+#[test]
+fn the_threshold_is_configurable_and_the_default_is_silent_on_a_big_disk() {
+    assert_eq!(Model::new(Some(300 * MIB)).policy.level, SpaceLevel::Low);
+    assert_eq!(Model::new(Some(0)).with_free_mib(30).level, SpaceLevel::Ok);
+    let mut model = Model::new(None);
+    model.disk.total_bytes = 4 << 40;
+    let plan = model.with_free_mib(10 << 10);
+    assert_eq!(plan.level, SpaceLevel::Ok);
+    assert!(plan.log_retained_bytes > 1 << 30 && plan.log_may_grow);
+}
+
+#[test]
+fn the_log_gives_way_before_the_warning_and_never_fills_the_disk() {
+    let mut model = Model::new(None);
+    model.disk.log_bytes = 4 * SEGMENT;
+    let plan = model.with_free_mib(120);
+    assert_eq!(plan.level, SpaceLevel::Ok);
+    assert!(plan.log_retained_bytes < 3 * SEGMENT && plan.log_may_grow);
+    let plan = model.with_free_mib(50);
+    assert_eq!((plan.level, plan.log_may_grow), (SpaceLevel::Low, false));
+}
+
+#[test]
+fn a_log_without_room_delays_deletes_and_then_takes_a_segment_from_the_margin() {
+    let mut model = Model::new(None);
+    model.disk.log_room_bytes = MIB;
+    assert!(!model.with_free_mib(200).log_full, "it can grow");
+    let plan = model.with_free_mib(50);
+    assert!(plan.log_full && !plan.log_may_grow && plan.level == SpaceLevel::Low);
+    assert!(model.after_seconds(3).log_may_grow);
+    model.with_free_mib(28);
+    let plan = model.after_seconds(3);
+    assert!(plan.log_full && !plan.log_may_grow && plan.level == SpaceLevel::Full);
+}
+
+#[test]
+fn the_reserve_is_lent_only_while_the_engine_has_garbage_to_compact() {
+    let mut model = Model::new(None);
+    assert_eq!(model.disk.reserve_bytes, 20 * MIB);
+    let plan = model.with_free_mib(0);
+    assert_eq!(
+        (plan.level, plan.reserve_bytes),
+        (SpaceLevel::Full, 20 * MIB)
+    );
+    assert!(!plan.log_full && !plan.may_transfer);
+    // New rows, and an estimate that is a little low.
+    (model.disk.state_bytes, model.disk.live_bytes) = (105 * MIB, 101 * MIB);
+    assert_eq!(model.after_seconds(1).reserve_bytes, 20 * MIB);
+    model.disk.live_bytes = 95 * MIB;
+    let plan = model.after_seconds(1);
+    assert!(model.disk.free_bytes >= model.disk.headroom_bytes);
+    assert_eq!(plan.reserve_bytes, 5 * MIB);
+    assert_eq!(model.after_seconds(1), plan, "lent space is not free space");
+    // An engine that makes no progress loses the loan.
+    assert_eq!(model.after_seconds(10).reserve_bytes, 19 * MIB);
+    model.disk.state_bytes = 95 * MIB;
+    let plan = model.with_free_mib(91);
+    assert_eq!((plan.level, plan.reserve_bytes), (SpaceLevel::Ok, 20 * MIB));
+}
+
+#[test]
+fn a_program_that_takes_a_loan_leaves_enough_for_the_next_delete() {
+    let mut model = Model::new(None);
+    model.disk.live_bytes = 50 * MIB;
+    for _ in 0..20 {
+        model.with_free_mib(0);
+    }
+    assert_eq!(model.disk.reserve_bytes, 5 * MIB);
+    model.disk.live_bytes = 0;
+    model.with_free_mib(0);
+    assert!(model.disk.free_bytes >= 3 * MIB);
+}
+
+#[test]
+fn a_quota_is_a_full_disk_whatever_the_free_space() {
+    let mut model = Model::new(None);
+    model.disk.allocation_failed = true;
+    let plan = model.after_seconds(1);
+    assert_eq!((plan.level, plan.log_retained_bytes), (SpaceLevel::Full, 0));
+    model.disk.live_bytes = 0;
+    assert_eq!(model.after_seconds(1).reserve_bytes, 5 * MIB);
+    model.disk.allocation_failed = false;
+    assert_eq!(model.after_seconds(1).level, SpaceLevel::Ok);
+}
+
+#[test]
+fn the_reserve_of_a_small_state_is_small() {
+    let mut model = Model::new(None);
+    model.disk.headroom_bytes = 0;
+    assert_eq!(model.after_seconds(1).reserve_bytes, 20 * MIB);
+    assert_eq!(model.after_seconds(10).reserve_bytes, 4 * MIB);
+    // The engine asks for as much as the whole state; a roomy disk holds back less.
+    (model.disk.state_bytes, model.disk.live_bytes) = (400 * MIB, 400 * MIB);
+    (model.disk.total_bytes, model.disk.headroom_bytes) = (100 << 30, 400 * MIB);
+    assert_eq!(model.with_free_mib(50 << 10).reserve_bytes, 156 * MIB);
+    assert_eq!(model.with_free_mib(3 << 10).reserve_bytes, 536 * MIB);
+}
+
+proptest! {
+    #[test]
+    fn no_plan_spends_the_reserve_on_the_log_or_on_new_data(
+        steps in prop::collection::vec((0..300_u64, 0..200_u64, 0..100_u64, 0..64_u64, 0..6_u64), 1..30),
+    ) {
+        let mut model = Model::new(None);
+        for (free, headroom, live, log_room, seconds) in steps {
+            model.disk.free_bytes = free * MIB;
+            model.disk.headroom_bytes = headroom * MIB;
+            model.disk.live_bytes = live * MIB;
+            model.disk.log_room_bytes = log_room * MIB;
+            let plan = model.after_seconds(seconds);
+            let available = model.disk.free_bytes + plan.reserve_bytes;
+            let needed = headroom.min(100) * MIB + RESERVE_FLOOR_BYTES;
+            prop_assert!(plan.reserve_bytes >= RESERVE_FLOOR_BYTES);
+            prop_assert!(!plan.log_may_grow || available >= needed + SEGMENT);
+            prop_assert!(plan.level == SpaceLevel::Full || available >= needed + 25 * MIB);
+        }
+    }
+}

@@ -1,0 +1,269 @@
+//! Nodes on small file systems that their own data or another program fills.
+
+use std::io::Write;
+use std::path::Path;
+
+use catena_jepsen::live::disks::{SmallDisk, damage};
+
+use crate::can_mount;
+use crate::harness::contents::Contents;
+use crate::harness::{Cluster, Finished, finish, wait_until};
+
+/// Two log segments, the margin, the reserve and some 80 MiB of data.
+const DISK_BYTES: u64 = 200 << 20;
+const VALUE_BYTES: usize = 2 << 20;
+const FOREIGN: &str = "foreign";
+
+/// Moves the data directories of these nodes to small file systems.
+fn on_small_disks(cluster: &mut Cluster, ids: &[u64]) -> Vec<SmallDisk> {
+    let move_one = |id: &u64| {
+        cluster.kill(*id);
+        let dir = cluster.node(*id).dir.clone();
+        let kept = tempfile::tempdir().expect("a temporary directory");
+        damage::copy(&dir, kept.path()).expect("copied");
+        let disk = SmallDisk::mount(&dir, DISK_BYTES).expect("mounted");
+        damage::copy(kept.path(), &dir).expect("copied back");
+        cluster.restart(*id);
+        disk
+    };
+    let disks = ids.iter().map(move_one).collect();
+    cluster.wait_healthy();
+    disks
+}
+
+fn free_bytes(dir: &Path) -> u64 {
+    let disk = rustix::fs::statvfs(dir).expect("a file system");
+    disk.f_bavail * disk.f_frsize
+}
+
+/// Appends to a foreign file until the file system has no byte left.
+fn fill_to_zero(dir: &Path) {
+    let mut options = std::fs::File::options();
+    let file = options.create(true).append(true).open(dir.join(FOREIGN));
+    let mut file = file.expect("a file");
+    while file.write_all(&vec![1; 1 << 20]).is_ok() {}
+}
+
+/// Puts a value that does not compress.
+fn put_large(cluster: &Cluster, key: &str, flags: &[&str]) -> Finished {
+    let mut state = u64::from(crc32fast::hash(key.as_bytes())) | 1;
+    let words = std::iter::repeat_with(|| {
+        state ^= state << 13;
+        state ^= state >> 7;
+        state ^= state << 17;
+        state.to_le_bytes()
+    });
+    let value: Vec<u8> = words.take(VALUE_BYTES / 8).flatten().collect();
+    let words = [&["put", key, "-"], flags].concat();
+    finish(&mut cluster.command(&words), &value)
+}
+
+/// Waits until a put is refused in the name of `node`.
+#[track_caller]
+fn wait_refused(cluster: &Cluster, node: u64) {
+    let cause = format!("the disk of node {node} is full: delete keys or free space");
+    wait_until(&format!("a put fails with {cause:?}"), || {
+        cluster.run(&["put", "x", "1"]).stderr.contains(&cause)
+    });
+}
+
+#[track_caller]
+fn wait_accepted(cluster: &Cluster) {
+    wait_until("puts are accepted", || {
+        cluster.run(&["put", "x", "2"]).status == 0
+    });
+}
+
+fn own_data_fills_every_disk(engine: &str) {
+    let mut cluster = Cluster::start(&["--engine", engine]);
+    let ids = cluster.node_ids();
+    let disks = on_small_disks(&mut cluster, &ids);
+    let contents = Contents::write(&cluster, "d/", 20);
+    let is_refused = |n: &u64| {
+        let put = put_large(&cluster, &format!("k/{n}"), &[]);
+        put.stderr.contains("is full: delete keys")
+    };
+    let count = (0..DISK_BYTES / VALUE_BYTES as u64).find(is_refused);
+    let count = count.expect("the disks fill up");
+    assert!(count >= 20, "refused after {count} values");
+    contents.check(&cluster);
+
+    cluster.kill_all();
+    for id in &ids {
+        fill_to_zero(&cluster.node(*id).dir);
+        cluster.restart(*id);
+    }
+    wait_refused(&cluster, cluster.ready().nodes[0].id);
+    wait_until("reads are served", || {
+        cluster.run(&["get", "k/0"]).status == 0
+    });
+    contents.check(&cluster);
+
+    let deleted = cluster.json(&["del", "--prefix", "k/"]);
+    assert_eq!(deleted["deleted"], count);
+    wait_accepted(&cluster);
+    for id in &ids {
+        let dir = &cluster.node(*id).dir;
+        wait_until("the space comes back", || {
+            free_bytes(dir) > count * VALUE_BYTES as u64 / 2
+        });
+    }
+    contents.check(&cluster);
+    drop(disks);
+}
+
+#[test]
+fn deletes_free_disks_that_the_data_has_filled() {
+    if can_mount() {
+        own_data_fills_every_disk("fjall");
+    }
+}
+
+#[test]
+fn deletes_free_disks_that_the_data_has_filled_with_sled() {
+    if can_mount() {
+        own_data_fills_every_disk("sled");
+    }
+}
+
+fn another_program_fills_the_tail(engine: &str) {
+    let mut cluster = Cluster::start(&["--engine", engine]);
+    let tail = cluster.with_role(1, "tail");
+    let disks = on_small_disks(&mut cluster, &[tail]);
+    let dir = cluster.node(tail).dir.clone();
+    let contents = Contents::write(&cluster, "d/", 20);
+    for key in ["single", "range/1", "range/2"] {
+        cluster.run(&["put", key, "1"]).ended(0);
+    }
+    fill_to_zero(&dir);
+    wait_refused(&cluster, tail);
+    contents.check(&cluster);
+
+    for (stop, key) in [
+        (Cluster::leave as fn(&mut _, _), "single"),
+        (Cluster::kill, "range/1"),
+    ] {
+        stop(&mut cluster, tail);
+        fill_to_zero(&dir);
+        assert_eq!(free_bytes(&dir), 0);
+        cluster.restart(tail);
+        assert_eq!(
+            cluster.json(&["del", key, "--timeout", "30s"])["deleted"],
+            true
+        );
+        wait_refused(&cluster, tail);
+        contents.check(&cluster);
+    }
+    assert_eq!(cluster.json(&["del", "--prefix", "range/"])["deleted"], 1);
+    assert!(
+        cluster
+            .page(tail, "/metrics")
+            .contains("catena_disk_space_level 2")
+    );
+
+    std::fs::remove_file(dir.join(FOREIGN)).expect("removed");
+    wait_accepted(&cluster);
+    contents.check(&cluster);
+    drop(disks);
+}
+
+#[test]
+fn a_tail_with_no_free_byte_restarts_and_is_named_in_refusals() {
+    if can_mount() {
+        another_program_fills_the_tail("fjall");
+    }
+}
+
+#[test]
+fn a_tail_with_no_free_byte_restarts_and_is_named_in_refusals_with_sled() {
+    if can_mount() {
+        another_program_fills_the_tail("sled");
+    }
+}
+
+#[test]
+fn expiry_frees_a_disk_with_no_free_byte() {
+    if !can_mount() {
+        return;
+    }
+    const VALUES: u64 = 20;
+    let mut cluster = Cluster::start(&["--nodes", "1", "--replicas", "1"]);
+    let disks = on_small_disks(&mut cluster, &[1]);
+    for n in 0..VALUES {
+        put_large(&cluster, &format!("k/{n}"), &["--ttl", "8s"]).ended(0);
+    }
+    // Log time stands still while the node is down, and the stop flushes the rows.
+    cluster.leave(1);
+    fill_to_zero(&cluster.node(1).dir);
+    cluster.restart(1);
+    cluster.wait_logged(1, "the disk is full");
+    wait_accepted(&cluster);
+    assert!(cluster.node(1).dir.join(FOREIGN).exists());
+    drop(disks);
+}
+
+#[test]
+fn a_node_without_a_reserve_starts_on_a_full_disk_that_also_holds_its_stderr() {
+    if !can_mount() {
+        return;
+    }
+    let mut cluster = Cluster::start(&["--nodes", "1", "--replicas", "1"]);
+    let disks = on_small_disks(&mut cluster, &[1]);
+    let dir = cluster.node(1).dir.clone();
+    let contents = Contents::write(&cluster, "d/", 20);
+    cluster.run(&["put", "old", "1"]).ended(0);
+    cluster.kill(1);
+    // As catena 0.2 leaves a directory.
+    std::fs::remove_file(dir.join("reserve")).expect("removed");
+    let log = dir.with_extension("log");
+    std::fs::remove_file(&log).expect("removed");
+    std::os::unix::fs::symlink(dir.join("stderr"), &log).expect("linked");
+    fill_to_zero(&dir);
+    cluster.restart(1);
+    wait_refused(&cluster, 1);
+    contents.check(&cluster);
+    assert_eq!(cluster.json(&["del", "old"])["deleted"], true);
+    assert_eq!(cluster.log(1), "", "no log line had room");
+
+    // The delete is only in the log, because no flush has room.
+    cluster.kill(1);
+    cluster.restart(1);
+    wait_refused(&cluster, 1);
+    assert_eq!(cluster.json(&["del", "old"])["deleted"], false);
+    std::fs::remove_file(dir.join(FOREIGN)).expect("removed");
+    wait_accepted(&cluster);
+    contents.check(&cluster);
+    drop(disks);
+}
+
+#[test]
+fn a_member_with_no_free_byte_follows_the_masters_and_drops_replaced_data() {
+    if !can_mount() {
+        return;
+    }
+    let mut cluster = Cluster::start(&["--masters", "1"]);
+    cluster.wait_healthy();
+    let (head, middle) = (cluster.with_role(1, "head"), cluster.with_role(1, "middle"));
+    cluster.kill_master(1);
+    let disks = on_small_disks(&mut cluster, &[middle]);
+    let dir = cluster.node(middle).dir.clone();
+    let contents = Contents::write(&cluster, "d/", 20);
+    cluster.run(&["put", "old", "1"]).ended(0);
+    let aside = dir.join("state.lost-1");
+    std::fs::create_dir(&aside).expect("created");
+    fill_to_zero(&dir);
+    wait_refused(&cluster, middle);
+    wait_until("the replaced state is deleted", || !aside.exists());
+
+    // The full node has to store a config and an epoch to become the head.
+    fill_to_zero(&dir);
+    cluster.restart_master(1);
+    cluster.kill(head);
+    wait_until("a delete commits without the old head", || {
+        cluster.run(&["del", "old", "--timeout", "1s"]).status == 0
+    });
+    let log = cluster.log(middle);
+    assert!(!log.contains("No space left"), "{log}");
+    contents.check(&cluster);
+    drop(disks);
+}
