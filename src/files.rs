@@ -26,6 +26,7 @@ pub(crate) struct NodeFile {
     pub(crate) snapshot_store: Option<String>,
     pub(crate) engine: Option<String>,
     pub(crate) memory_budget: Option<Size>,
+    pub(crate) disk_warn: Option<Size>,
 }
 
 /// A size in a config file.

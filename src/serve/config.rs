@@ -21,9 +21,14 @@ pub(crate) fn engine_parser() -> impl TypedValueParser<Value = EngineKind> {
         .try_map(|name| name.parse::<EngineKind>())
 }
 
+/// Parses a size such as `4GiB`, or a number of bytes.
+fn size(text: &str) -> Result<u64, String> {
+    crate::settings::parse_value(Unit::Bytes, &text.replace(' ', ""))
+}
+
 /// Parses a memory budget, and refuses one that no node can run in.
 pub(crate) fn memory_budget(text: &str) -> Result<u64, String> {
-    let bytes = crate::settings::parse_value(Unit::Bytes, &text.replace(' ', ""))?;
+    let bytes = size(text)?;
     if bytes < MEMORY_BUDGET_BYTES_MIN {
         let min = crate::sizes::bytes(MEMORY_BUDGET_BYTES_MIN);
         return Err(format!("`{text}` is less than the {min} that a node needs"));
@@ -75,6 +80,9 @@ pub(crate) struct NodeFlags {
     /// Memory for caches, buffers and requests, such as 4GiB [default: a quarter of the machine's or the cgroup's]
     #[arg(long, env = "CATENA_MEMORY_BUDGET", value_parser = memory_budget, value_name = "SIZE")]
     pub(crate) memory_budget: Option<u64>,
+    /// Warn when less disk space is free, such as 20GiB; 0 never warns [default: a fifth of the disk, at most 2GiB]
+    #[arg(long, env = "CATENA_DISK_WARN", value_parser = size, value_name = "SIZE")]
+    pub(crate) disk_warn: Option<u64>,
 }
 
 /// The keys in force.
@@ -102,6 +110,8 @@ pub(crate) struct NodeStart {
     pub(crate) engine: EngineKind,
     /// Its memory budget in bytes, unless it is the default.
     pub(crate) memory_budget: Option<u64>,
+    /// Its warning threshold for free disk space in bytes, unless it is the default.
+    pub(crate) disk_warn: Option<u64>,
 }
 
 /// Reads the file, if one is named, and puts flags and variables over it.
@@ -152,6 +162,14 @@ fn merge(flags: NodeFlags, file: &str) -> Result<NodeStart, Failure> {
             "write a size such as memory_budget = \"4GiB\"",
         )
     })?;
+    let file_warn = file.disk_warn.map(|warn| size(&warn.to_string()));
+    let file_warn = file_warn.transpose().map_err(|why| {
+        bad(
+            "disk_warn",
+            why,
+            "write a size such as disk_warn = \"20GiB\"",
+        )
+    })?;
     let listen = flags
         .listen
         .or(file.listen)
@@ -185,6 +203,7 @@ fn merge(flags: NodeFlags, file: &str) -> Result<NodeStart, Failure> {
             .filter(|url| !url.is_empty()),
         engine: flags.engine.or(file_engine).unwrap_or_default(),
         memory_budget: flags.memory_budget.or(file_budget),
+        disk_warn: flags.disk_warn.or(file_warn),
     })
 }
 
@@ -290,6 +309,19 @@ mod tests {
             let why = budget(value).expect_err("refused");
             assert!(why.contains(cause), "{why}");
         }
+    }
+
+    #[test]
+    fn the_disk_warning_threshold_is_a_size() {
+        let with = |value| {
+            merge(
+                NodeFlags::default(),
+                &format!("{FILE}\ndisk_warn = {value}"),
+            )
+        };
+        assert_eq!(with("'20GiB'").expect("valid").disk_warn, Some(20 << 30));
+        assert_eq!(with("0").expect("valid").disk_warn, Some(0));
+        assert_eq!(with("'10%'").expect_err("no size").status, 2);
     }
 
     #[test]

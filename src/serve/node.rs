@@ -14,6 +14,7 @@ pub(crate) async fn run(start: NodeStart) -> Result<(), Failure> {
     tracing::info!(advertise = start.advertise, zone = start.zone, dir = %start.dir.display(), "{what}");
     let mut options = NodeOptions::default();
     options.memory_budget_bytes = start.memory_budget;
+    options.disk_warn_bytes = start.disk_warn;
     let config = NodeConfig {
         cluster: start.cluster,
         node: start.node,

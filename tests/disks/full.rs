@@ -267,3 +267,15 @@ fn a_member_with_no_free_byte_follows_the_masters_and_drops_replaced_data() {
     contents.check(&cluster);
     drop(disks);
 }
+
+#[test]
+fn the_warning_threshold_is_configurable_and_refuses_nothing() {
+    let mut cluster = Cluster::start(&["--nodes", "1", "--replicas", "1"]);
+    cluster.kill(1);
+    let threshold = ("CATENA_DISK_WARN".to_owned(), (1_u64 << 60).to_string());
+    cluster.restart_among(1, &[], &[threshold]);
+    cluster.wait_logged(1, "disk space is low");
+    wait_accepted(&cluster);
+    let metrics = cluster.page(1, "/metrics");
+    assert!(metrics.contains("catena_disk_space_level 1"), "{metrics}");
+}

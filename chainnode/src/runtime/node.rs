@@ -92,6 +92,8 @@ pub struct NodeOptions {
     /// Memory that the node sizes its caches and buffers for; `None` is
     /// [`default_memory_budget`](super::default_memory_budget).
     pub memory_budget_bytes: Option<u64>,
+    /// Free disk space below which the node warns; `None` is a fifth of the disk, at most 2 GiB.
+    pub disk_warn_bytes: Option<u64>,
 }
 
 /// Why a node does not start.
@@ -237,7 +239,11 @@ impl Node {
         *shared.testimony.lock() =
             configs::testimony_on_disk(&config_dir, shared.config().position);
         log_thread::publish_usage(&shared, &log);
-        let mut monitor = SpaceMonitor::new(Arc::clone(&shared), None, options.segment_bytes);
+        let mut monitor = SpaceMonitor::new(
+            Arc::clone(&shared),
+            limits.disk_warn_bytes,
+            options.segment_bytes,
+        );
         // Before the first request, and before the log can take another segment.
         monitor.step();
         let (shards, mut threads) = start_threads(&shared, &engine, log, &found)?;
