@@ -28,6 +28,10 @@ fn on_small_disks(cluster: &mut Cluster, ids: &[u64]) -> Vec<SmallDisk> {
     };
     let disks = ids.iter().map(move_one).collect();
     cluster.wait_healthy();
+    for id in ids {
+        let spare = cluster.node(*id).dir.join("log/spare");
+        wait_until("the log has its spare segment", || spare.exists());
+    }
     disks
 }
 
@@ -215,6 +219,8 @@ fn a_node_without_a_reserve_starts_on_a_full_disk_that_also_holds_its_stderr() {
     cluster.kill(1);
     // As catena 0.2 leaves a directory.
     std::fs::remove_file(dir.join("reserve")).expect("removed");
+    // The kill came while the spare segment was being made.
+    std::fs::rename(dir.join("log/spare"), dir.join("log/spare.new")).expect("renamed");
     let log = dir.with_extension("log");
     std::fs::remove_file(&log).expect("removed");
     std::os::unix::fs::symlink(dir.join("stderr"), &log).expect("linked");

@@ -51,7 +51,9 @@ impl wire::maintenance_server::Maintenance for MaintenanceService {
         let (measured, shared) = (Arc::clone(&self.shared), Arc::clone(&self.shared));
         let disk_bytes = move || measured.engine.disk_usage().disk_bytes;
         let compact = move |report: Report<'_>| {
-            let result = shared.engine.compact(report);
+            let headroom_bytes = shared.engine.disk_usage().headroom_bytes;
+            let reserve = shared.held.folder.reserve();
+            let result = reserve.lend_to_engine(headroom_bytes, || shared.engine.compact(report));
             if let Err(why @ EngineError::Failed { .. }) = &result {
                 // A compaction begins with a flush, and a failed fsync must not be retried.
                 tracing::error!(%why, "compaction failed; the process ends with status 4");

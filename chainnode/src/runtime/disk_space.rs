@@ -160,7 +160,9 @@ fn publish(shared: &Shared, (free_bytes, total_bytes): (u64, u64), plan: Plan) {
     if before.level == level {
         return;
     }
-    shared.disk_level_since_ms.store(clock::wall_ms(), Ordering::Relaxed);
+    shared
+        .disk_level_since_ms
+        .store(clock::wall_ms(), Ordering::Relaxed);
     shared.changed.notify_one();
     match (before.level, level) {
         (_, SpaceLevel::Full) => tracing::error!(

@@ -77,7 +77,7 @@ const IDLE_AFTER: Duration = Duration::from_secs(10);
 const TRIM_EVERY: Duration = Duration::from_secs(1);
 /// The same while trimming is the log's only source of room.
 const TRIM_EVERY_TIGHT: Duration = Duration::from_millis(100);
-const SPARE_NAME: &str = "spare.new";
+pub(super) const SPARE_NAME: &str = "spare.new";
 /// Where segments last no longer than this, large groups make them, each of which hides what its sync costs; the zeros
 /// of a filled one would be a third of all that the disk has to write.
 const USED_FAST: Duration = Duration::from_secs(1);

@@ -6,11 +6,12 @@ use std::time::Duration;
 use catena_proto::config::Settings;
 use catena_proto::ids::ShardId;
 use catena_proto::level::{Level, Speaks};
-use catena_wal::{LogError, LogOptions, RealDisk, Tail};
+use catena_wal::{DiskError, LogError, LogOptions, RealDisk, Tail};
 use tokio::net::TcpListener;
 
 use super::clock;
 use super::folder::{Folder, FolderError};
+use super::log_thread::SPARE_NAME;
 use super::node::{NodeConfig, StartError};
 use super::pages::session_state;
 use crate::engine::{self, EngineError, EngineKind, EngineOptions, SharedEngine};
@@ -101,7 +102,27 @@ pub(super) fn open_log(
             );
             continue;
         }
+        restore_spare(folder, &log, &options)?;
         return Ok((log, found, options));
+    }
+}
+
+/// Gives a log of one segment its spare at once if space is short. Opening the log has removed a
+/// half-made spare, and the reserve would otherwise take a part of that space.
+fn restore_spare(
+    folder: &Folder,
+    log: &NodeLog<RealDisk>,
+    options: &LogOptions,
+) -> Result<(), StartError> {
+    let segment_bytes = u64::from(options.segment_bytes);
+    let disk = folder.reserve().file_system_bytes();
+    let is_short = disk.is_some_and(|(free, _)| free < 2 * segment_bytes);
+    if !is_short || log.usage().total_bytes > segment_bytes {
+        return Ok(());
+    }
+    match catena_wal::make_spare(&mut open_disk(folder)?, SPARE_NAME, options.segment_bytes) {
+        Ok(_) | Err(DiskError::Full { .. }) => Ok(()),
+        Err(why) => Err(StartError::Log(LogError::Broken(why))),
     }
 }
 

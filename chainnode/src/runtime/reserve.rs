@@ -79,23 +79,31 @@ impl Reserve {
         self.lend(SMALL_FILE_BYTES, 0, write, is_full)
     }
 
-    /// Runs an engine call that writes about `bytes`, with as much of the reserve as that takes.
+    /// Runs an engine call that writes about `bytes`, with as much of the reserve as that takes,
+    /// up to three quarters: another program may take the loan, and a later delete needs the rest.
     pub(crate) fn lend_to_engine<T>(
         &self,
         bytes: u64,
         mut call: impl FnMut() -> Result<T, EngineError>,
     ) -> Result<T, EngineError> {
         let bytes = bytes + ENGINE_BYTES_MIN;
+        let held = self.held_bytes();
+        let floor = (held / 4).max(RESERVE_FLOOR_BYTES);
         let prepared = || {
             // An attempt that must fail would only waste its writes.
             let free = self.file_system_bytes().map_or(bytes, |(free, _)| free);
             if free < bytes {
-                self.release(bytes - free, RESERVE_FLOOR_BYTES);
+                self.release(bytes - free, floor);
             }
             call()
         };
         let is_full = |why: &EngineError| matches!(why, EngineError::Full { .. });
-        self.lend(bytes, RESERVE_FLOOR_BYTES, prepared, is_full)
+        let result = self.lend(bytes, floor, prepared, is_full);
+        if result.is_err() && self.held_bytes() < held {
+            // The loan was of no use. If it cannot be taken back now, the monitor tries later.
+            let _ = self.resize(|_| held);
+        }
+        result
     }
 
     /// Repeats `write` while it finds the disk full, releasing more each time, down to `floor`.
@@ -174,13 +182,15 @@ mod tests {
     }
 
     #[test]
-    fn an_engine_that_never_has_enough_leaves_the_floor() {
+    fn an_engine_that_never_has_enough_leaves_a_quarter_and_returns_its_loan() {
         let (_dir, reserve) = reserve();
-        let (engine, what) = ("test", "flush");
-        let flushed =
-            reserve.lend_to_engine(0, || Err::<(), _>(EngineError::Full { engine, what }));
+        let (engine, what, mut least) = ("test", "flush", HELD_BYTES);
+        let flushed = reserve.lend_to_engine(0, || {
+            least = reserve.held_bytes();
+            Err::<(), _>(EngineError::Full { engine, what })
+        });
         assert!(matches!(flushed, Err(EngineError::Full { .. })));
-        assert_eq!(reserve.held_bytes(), RESERVE_FLOOR_BYTES);
+        assert_eq!((least, reserve.held_bytes()), (HELD_BYTES / 4, HELD_BYTES));
     }
 
     #[test]

@@ -20,7 +20,7 @@ use std::time::Duration;
 use catena_proto::time::Mono;
 
 /// The end of the reserve that the engine never gets: it is for configs and other small files.
-pub(crate) const RESERVE_FLOOR_BYTES: u64 = 1 << 20;
+pub(crate) const RESERVE_FLOOR_BYTES: u64 = 256 << 10;
 /// The reserve is a multiple of this, so that it does not change with every write.
 const RESERVE_STEP_BYTES: u64 = 4 << 20;
 /// Free space that refilling the reserve leaves to small files.
