@@ -4,13 +4,16 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use catena_proto::limits::UNARY_BYTES_MAX;
+use catena_proto::report::Standing;
 use catena_proto::wire::{self, kv_client::KvClient};
 use tonic::Status;
 use tonic::transport::Endpoint;
 
 use super::model::{Rows, first_difference};
 use super::store::{ATTEMPT_TIMEOUT, RETRY_PAUSE, Store, retry, retry_for, row};
-use super::verdict::{Checkpoint, LOG_BYTES_MAX, SETTLE_TIME_MAX, millis, state_bytes_max};
+use super::verdict::{
+    Checkpoint, LOG_BYTES_MAX, LOG_SETTLE_TIME_MAX, SETTLE_TIME_MAX, Usage, millis, state_bytes_max,
+};
 use super::{Abort, Cluster, usage};
 use crate::live::lab::Member;
 use crate::live::probe;
@@ -26,7 +29,8 @@ pub(super) struct Chain {
     pub(super) members: Vec<Member>,
 }
 
-/// Waits until each chain has at least `replicas` members and all of them serve.
+/// Waits until each chain has at least `replicas` members, all of them serve, and the masters are
+/// adding no learner.
 pub(super) async fn complete_chains(
     cluster: &Cluster<'_>,
     replicas: usize,
@@ -41,6 +45,10 @@ async fn chains_now(cluster: &Cluster<'_>, replicas: usize) -> Result<Vec<Chain>
     if let Some(obstacle) = look.obstacle(&members, replicas) {
         return Err(obstacle);
     }
+    let mut all = look.nodes.values().flat_map(|node| &node.replicas);
+    if !look.masters.is_empty() && all.any(|replica| replica.role == Standing::Learner.as_str()) {
+        return Err("a learner is catching up".into());
+    }
     let configs = look.nodes.values().filter_map(|node| node.config.as_ref());
     let newest = configs.max_by_key(|c| c.position.map(|p| (p.generation, p.version)));
     let chain = |chain: &wire::ChainConfig| Chain {
@@ -53,30 +61,26 @@ async fn chains_now(cluster: &Cluster<'_>, replicas: usize) -> Result<Vec<Chain>
     Ok(newest.chains.iter().map(chain).collect())
 }
 
-/// Checks the cluster right after its last write, and records the result.
+/// Checks the cluster right after its last write. Wrong rows go to the store's observations.
 pub(super) async fn take(
     cluster: &Cluster<'_>,
     store: &Store<'_>,
     replicas: usize,
     after: &str,
 ) -> Result<Checkpoint, Abort> {
+    // A cluster that is still moving a replica is not idle.
+    complete_chains(cluster, replicas).await?;
     let idle = Instant::now();
     let live_bytes = store.model.borrow().live_bytes();
-    let usage = loop {
-        // Read first, so that the last measurement is taken after the full time.
-        let is_late = idle.elapsed() > SETTLE_TIME_MAX;
-        let usage = usage::largest(cluster).await?;
-        let is_small = usage.state_bytes <= state_bytes_max(live_bytes);
-        if is_late || (is_small && usage.log_bytes <= LOG_BYTES_MAX) {
-            break usage;
-        }
-        tokio::time::sleep(RETRY_PAUSE).await;
-    };
+    let is_state_small = |usage: &Usage| usage.state_bytes <= state_bytes_max(live_bytes);
+    let state = settle(cluster, idle + SETTLE_TIME_MAX, is_state_small).await?;
+    let is_log_small = |usage: &Usage| usage.log_bytes <= LOG_BYTES_MAX;
+    let log = settle(cluster, idle + LOG_SETTLE_TIME_MAX, is_log_small).await?;
     let mut checkpoint = Checkpoint {
         after: after.to_owned(),
         live_bytes,
-        state_bytes: usage.state_bytes,
-        log_bytes: usage.log_bytes,
+        state_bytes: state.state_bytes,
+        log_bytes: log.log_bytes,
         settled_ms: millis(idle.elapsed()),
         ..Checkpoint::default()
     };
@@ -108,6 +112,22 @@ pub(super) async fn take(
         }
     }
     Ok(checkpoint)
+}
+
+/// Returns the first measurement that is small enough, or else one taken after `deadline`.
+async fn settle(
+    cluster: &Cluster<'_>,
+    deadline: Instant,
+    is_small: impl Fn(&Usage) -> bool,
+) -> Result<Usage, Abort> {
+    loop {
+        let is_late = Instant::now() > deadline;
+        let usage = usage::largest(cluster).await?;
+        if is_late || is_small(&usage) {
+            return Ok(usage);
+        }
+        tokio::time::sleep(RETRY_PAUSE).await;
+    }
 }
 
 /// Reads one node's own replica of a chain.

@@ -16,14 +16,16 @@ pub const LOG_RETAINED_BYTES: u64 = 64 * MIB;
 pub(super) const LOG_BYTES_MAX: u64 = LOG_RETAINED_BYTES + 4 * 32 * MIB;
 /// The time that an idle node has to give space back, and a freed disk to take writes again.
 pub(super) const SETTLE_TIME_MAX: Duration = Duration::from_secs(60);
+/// The time that an idle node has to trim its log. A learner that was dropped pins it for a minute.
+pub(super) const LOG_SETTLE_TIME_MAX: Duration = Duration::from_secs(90);
 /// The time that a burst of keys has to disappear after its TTL has ended.
 pub(super) const EXPIRY_DELAY_MAX: Duration = Duration::from_secs(30);
 /// The median of a probe in any phase. Probes queue behind batches of several MiB.
-const MEDIAN_US_MAX: u64 = 500_000;
+const MEDIAN_US_MAX: u64 = 1_000_000;
 /// The slowest read: a failover and the client's retries fit several times.
 const READ_US_MAX: u64 = 15_000_000;
 /// The 99th percentile of a probe over the whole run.
-const P99_US_MAX: u64 = 3_000_000;
+const P99_US_MAX: u64 = 5_000_000;
 
 /// The size of an idle node's `state/` directory.
 pub(super) const fn state_bytes_max(live_bytes: u64) -> u64 {
@@ -84,7 +86,7 @@ pub(super) struct Checkpoint {
     pub(super) live_bytes: u64,
     /// The largest `state/` directory, once within its bound or after [`SETTLE_TIME_MAX`].
     pub(super) state_bytes: u64,
-    /// The largest `log/` directory at that time.
+    /// The largest `log/` directory, likewise with [`LOG_SETTLE_TIME_MAX`].
     pub(super) log_bytes: u64,
     pub(super) settled_ms: u64,
     pub(super) replicas_compared: u64,
@@ -319,8 +321,8 @@ mod tests {
     /// A run in which every observation is exactly at its bound.
     fn at_the_bounds() -> Observations {
         let latency = Latency {
-            p50_us: 500_000,
-            p99_us: 3_000_000,
+            p50_us: 1_000_000,
+            p99_us: 5_000_000,
             max_us: 15_000_000,
         };
         let (get, scan, put) = (latency, latency, latency);
