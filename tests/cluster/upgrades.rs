@@ -156,7 +156,7 @@ fn the_release_before_is_upgraded_to_this_one_under_load() {
         let mut cluster = Cluster::start_by(Command::new(&older), &["--engine", engine]);
         upgrade(&mut cluster, Level::RELEASE_0_2);
         let is_migrated = |id| cluster.log(id).contains("the state is migrated");
-        assert_eq!([1, 2, 3].map(is_migrated), [engine == "fjall"; 3]);
+        assert_eq!([1, 2, 3].map(is_migrated), [true; 3], "{engine}");
         for words in [&["status"][..], &["events"], &["get", "before/000001"]] {
             let mut old_cli = Command::new(&older);
             old_cli
