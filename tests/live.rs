@@ -150,10 +150,11 @@ fn the_other_engines_keep_every_promise_through_kills_as_well() {
     }
 }
 
-/// One cycle of the run that `docs/TESTING.md` describes, on the smallest disks.
+/// Five phases of the run that `docs/TESTING.md` describes, on the smallest disks.
 #[test]
 fn ageing_keeps_the_contents_right_and_resources_bounded() {
     let line = "jepsen live --workload ageing --seconds 1 --disk-size 320MiB --masters 1 \
+                --phases queue,churn,fill-delete,foreign-fills-one,data-fills-all \
                 --seed 1 --output json";
     let (status, stdout, stderr) = catena(&line.split(' ').collect::<Vec<_>>());
     assert_eq!(status, 0, "{stderr}\n{stdout}");

@@ -50,13 +50,15 @@ async fn chains_now(cluster: &Cluster<'_>, replicas: usize) -> Result<Vec<Chain>
         return Err("a learner is catching up".into());
     }
     let configs = look.nodes.values().filter_map(|node| node.config.as_ref());
+    if configs.clone().any(|config| config.chains.is_empty()) {
+        return Err("a node has no config yet".into());
+    }
     let newest = configs.max_by_key(|c| c.position.map(|p| (p.generation, p.version)));
     let chain = |chain: &wire::ChainConfig| Chain {
         start: chain.start_key.clone(),
         end: chain.end_key.clone(),
         members: Vec::from_iter(chain.members.iter().map(|m| Member::Node(m.node_id))),
     };
-    let newest = newest.filter(|config| !config.chains.is_empty());
     let newest = newest.ok_or("no node knows a chain")?;
     Ok(newest.chains.iter().map(chain).collect())
 }

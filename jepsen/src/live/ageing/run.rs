@@ -29,6 +29,7 @@ pub async fn run(
         ..Observations::default()
     });
     let work = async {
+        apply_settings(cluster, plan).await?;
         let store = Store::connect(cluster, &observations).await?;
         let mut run = Run {
             cluster,
@@ -61,6 +62,25 @@ pub async fn run(
         observations.exits.push(exit);
     }
     Summary::new(plan, began.elapsed(), observations)
+}
+
+/// Restarts the nodes of the new cluster: a node reads `log_retained_bytes` only when it starts, and
+/// it had no settings at its first start.
+async fn apply_settings(cluster: &Cluster<'_>, plan: &Plan) -> Result<(), Abort> {
+    checkpoint::complete_chains(cluster, plan.replicas).await?;
+    cluster.lab.kill_all(&cluster.nodes()).await;
+    start_nodes(cluster, plan.replicas).await
+}
+
+/// Starts every node, and waits until chains of at least `replicas` members serve.
+async fn start_nodes(cluster: &Cluster<'_>, replicas: usize) -> Result<(), Abort> {
+    for node in cluster.nodes() {
+        let started = cluster.lab.start_again(node).await;
+        started.map_err(|why| Abort::Harness(why.to_string()))?;
+    }
+    checkpoint::complete_chains(cluster, replicas)
+        .await
+        .map(drop)
 }
 
 /// Records peak usage, and returns when a process has ended by itself.
@@ -172,24 +192,20 @@ impl Run<'_> {
 
         self.report("killing all nodes");
         lab.kill_all(&nodes).await;
-        self.start_nodes("a kill of all nodes").await?;
+        self.start_and_check("a kill of all nodes").await?;
 
         self.report("shutting down all nodes");
         let leaving = nodes
             .iter()
             .map(|n| lab.ask_to_leave(*n, SHUTDOWN_TIME_MAX));
         futures::future::join_all(leaving).await;
-        self.start_nodes("a shutdown of all nodes").await
+        self.start_and_check("a shutdown of all nodes").await
     }
 
-    async fn start_nodes(&self, after: &str) -> Result<(), Abort> {
-        for node in self.cluster.nodes() {
-            let started = self.cluster.lab.start_again(node).await;
-            started.map_err(|why| Abort::Harness(why.to_string()))?;
-        }
+    async fn start_and_check(&self, after: &str) -> Result<(), Abort> {
         // The masters may have been in the middle of a reorder, which leaves a chain one short.
         let replicas = self.plan.replicas.saturating_sub(1);
-        checkpoint::complete_chains(self.cluster, replicas).await?;
+        start_nodes(self.cluster, replicas).await?;
         self.checkpoint(replicas, after).await
     }
 }
