@@ -415,17 +415,21 @@ mod tests {
         let mut backlog: Vec<_> = (1..=100)
             .map(|seq| (shard, Persist::Append(group(seq))))
             .collect();
+        let mut logged = Seq::ZERO;
         while !backlog.is_empty() {
-            let batch = log.append_prefix(&backlog).expect("a prefix fits");
+            // Like the log thread, trim when the log is full.
+            let appended = log.append_prefix(&backlog).or_else(|_| {
+                log.trim(&BTreeMap::from([(shard, logged)]))?;
+                log.append_prefix(&backlog)
+            });
+            let batch = appended.expect("a prefix fits");
             backlog.drain(..batch.len());
-            let logged = Seq::new(100 - backlog.len() as u64);
+            logged = Seq::new(100 - backlog.len() as u64);
             let told = log.sync(batch).expect("synced");
             let [(_, Input::Persisted { durable, .. })] = told[..] else {
                 panic!("one completion is expected: {told:?}");
             };
             assert_eq!(durable, logged);
-            log.trim(&BTreeMap::from([(shard, logged)]))
-                .expect("trimmed");
         }
     }
 
