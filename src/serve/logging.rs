@@ -47,7 +47,12 @@ pub(crate) fn start(args: &LogArgs) -> Result<(), Failure> {
             "name a level (error, warn, info, debug, trace), or levels by module",
         )
     };
-    let filter = EnvFilter::try_new(&args.log).map_err(|why| refused(&why))?;
+    let mut filter = EnvFilter::try_new(&args.log).map_err(|why| refused(&why))?;
+    if !args.log.contains("lsm_tree") {
+        // The library logs several lines at the level info for every table.
+        let quiet = "lsm_tree=error".parse().map_err(|why| refused(&why))?;
+        filter = filter.add_directive(quiet);
+    }
     let lines = tracing_subscriber::fmt()
         .with_env_filter(filter)
         // Reporting a failed write to stderr would panic when stderr is a file on a full disk.
