@@ -90,7 +90,7 @@ pub use self::io::{
 };
 pub use self::meta::{Meta, MetaError};
 pub use self::mutant::{MUTANTS, Mutant};
-pub use self::page::{PageLimit, ReadPage, merge, merge_through};
+pub use self::page::{PageLimit, ReadPage, merge, merge_through, rows_to_read};
 pub use self::pieces::{Pieces, Torn, lengthen};
 pub use self::prior::Prior;
 pub use self::read::{KeyState, ReadRefusal, ReadView};

@@ -96,6 +96,18 @@ pub fn merge_through(
     })
 }
 
+/// Returns the engine rows to read for a page: one more for each key that the overlay deletes.
+/// A scan at the head of a busy queue would otherwise take one page for every deleted key.
+#[must_use]
+pub fn rows_to_read(limit: PageLimit, overlay: &[(Bytes, KeyState)]) -> PageLimit {
+    let states = overlay.iter().map(|(_, state)| state);
+    let deleted = states.filter(|state| matches!(state, KeyState::Committed(None)));
+    PageLimit {
+        rows: limit.rows.saturating_add(deleted.count()),
+        ..limit
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use catena_proto::ids::Seq;
@@ -178,5 +190,26 @@ mod tests {
             (keys(&merged), merged.resume.clone()),
             (vec![&b"a"[..], b"b"], Some("b".into()))
         );
+    }
+
+    #[test]
+    fn one_page_gets_past_all_keys_that_the_overlay_deletes() {
+        let key = |no: u32| Bytes::copy_from_slice(&no.to_be_bytes());
+        let stored = Row {
+            value: Bytes::new(),
+            version: catena_proto::ids::Seq::new(1),
+            ttl: None,
+        };
+        let overlay: Vec<_> = (0..500)
+            .map(|no| (key(no), KeyState::Committed(None)))
+            .collect();
+        let limit = PageLimit {
+            rows: 1,
+            bytes: 1 << 20,
+        };
+        let rows = (0..).take(rows_to_read(limit, &overlay).rows);
+        let rows = rows.map(|no| (key(no), stored.clone())).collect();
+        let page = merge((rows, true), overlay, limit, false).expect("no value is torn");
+        assert_eq!(page.rows, [(key(500), stored)]);
     }
 }

@@ -14,7 +14,7 @@ use super::read_pool::Lane;
 use super::reads::torn;
 use super::shared::{Shard, Shared};
 use crate::engine::View;
-use crate::replica::{KeyState, PageLimit, ReadPage, ReadView, merge_through};
+use crate::replica::{KeyState, PageLimit, ReadPage, ReadView, merge_through, rows_to_read};
 
 /// Attempts at a snapshot. One fails only if two batches are applied while the view is taken.
 const SNAPSHOT_ATTEMPTS_MAX: usize = 16;
@@ -102,7 +102,12 @@ impl Shared {
         self.verified(shard, admitted)?;
         let mut rest = range.clone();
         loop {
-            let page = engine.page_step(&rest, limit, false, PAGE_TOMBSTONES_MAX);
+            let page = engine.page_step(
+                &rest,
+                rows_to_read(limit, &overlay),
+                false,
+                PAGE_TOMBSTONES_MAX,
+            );
             let page = page.map_err(|e| self.engine_failed(&e))?;
             let laid = page.resume.as_ref().map_or(overlay.len(), |last| {
                 overlay.partition_point(|(key, _)| key <= last)
@@ -153,7 +158,8 @@ impl Shared {
                 Some(bound) => shared.admitted_stale(&shard, &view, bound)?,
                 None => Freshness::default(),
             };
-            let page = engine.page_step(&range, limit, reverse, PAGE_TOMBSTONES_MAX);
+            let to_read = rows_to_read(limit, &overlay);
+            let page = engine.page_step(&range, to_read, reverse, PAGE_TOMBSTONES_MAX);
             drop(engine);
             let page = page.map_err(|e| shared.engine_failed(&e))?;
             if let Some(admitted) = admitted {
