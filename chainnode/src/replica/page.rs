@@ -209,7 +209,7 @@ mod tests {
         };
         let rows = (0..).take(rows_to_read(limit, &overlay).rows);
         let rows = rows.map(|no| (key(no), stored.clone())).collect();
-        let page = merge((rows, true), overlay, limit, false).expect("no value is torn");
+        let page = merge((rows, true), overlay, limit, false);
         assert_eq!(page.rows, [(key(500), stored)]);
     }
 }

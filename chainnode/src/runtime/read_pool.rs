@@ -11,7 +11,8 @@ use std::time::Duration;
 
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::time::Mono;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
+use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
 use super::clock;
@@ -23,6 +24,10 @@ const QUEUED_JOBS_MAX: usize = 8192;
 const RETRY_AFTER: Duration = Duration::from_millis(50);
 /// Queueing time after which a job without a client is dropped. Its owner repeats it.
 const BACKGROUND_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// A point read that has been queued this long gets another thread. Most rows are in the page
+/// cache, and there more threads than cores only add context switches.
+const ADD_THREAD_AFTER: Duration = Duration::from_millis(4);
 
 /// A kind of work with its own queue and threads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,6 +46,17 @@ pub(crate) enum Lane {
 
 impl Lane {
     const COUNT: usize = Self::Admin as usize + 1;
+
+    /// Threads that start without waiting for [`ADD_THREAD_AFTER`].
+    fn threads_eager(self) -> usize {
+        match self {
+            Self::Point => Handle::current()
+                .metrics()
+                .num_workers()
+                .min(self.threads_max()),
+            _ => self.threads_max(),
+        }
+    }
 
     /// Threads start on demand. All lanes together stay far below tokio's limit of 512.
     const fn threads_max(self) -> usize {
@@ -114,6 +130,17 @@ impl ReadPool {
             let _ = sender.send(in_time.then(job).ok_or(PoolError::Deadline));
         };
         let ticket = self.submit(lane, Box::new(job))?;
+        while lane == Lane::Point && clock::until(deadline) > ADD_THREAD_AFTER {
+            if let Ok(result) = tokio::time::timeout(ADD_THREAD_AFTER, &mut result).await {
+                return result.unwrap_or(Err(PoolError::Aborted));
+            }
+            let shared = &self.0[lane as usize];
+            let queue = shared.lock();
+            if !queue.jobs.contains_key(&ticket.1) {
+                break;
+            }
+            add_thread(shared, queue, lane.threads_max());
+        }
         let result = match tokio::time::timeout(clock::until(deadline), &mut result).await {
             Ok(result) => result,
             Err(_) if lane == Lane::Point || ticket.cancel() => return Err(PoolError::Deadline),
@@ -147,13 +174,18 @@ impl ReadPool {
         queue.arrivals += 1;
         let number = queue.arrivals;
         queue.jobs.insert(number, job);
-        if queue.threads < lane.threads_max() {
-            queue.threads += 1;
-            drop(queue);
-            let shared = Arc::clone(shared);
-            tokio::task::spawn_blocking(move || drain(&shared));
-        }
+        add_thread(shared, queue, lane.threads_eager());
         Ok(Ticket(shared, number))
+    }
+}
+
+/// Starts a thread for a queue, unless it has `threads_max` already.
+fn add_thread(shared: &Arc<Mutex<Queue>>, mut queue: MutexGuard<'_, Queue>, threads_max: usize) {
+    if queue.threads < threads_max {
+        queue.threads += 1;
+        drop(queue);
+        let shared = Arc::clone(shared);
+        tokio::task::spawn_blocking(move || drain(&shared));
     }
 }
 
@@ -207,7 +239,7 @@ mod tests {
         clock::now().plus(Duration::from_secs(600))
     }
 
-    /// Occupies every thread of a lane until the returned senders are dropped.
+    /// Occupies the eager threads of a lane until the returned senders are dropped.
     fn occupy(pool: &ReadPool, lane: Lane) -> Vec<mpsc::Sender<()>> {
         let hold = |_| {
             let (release, released) = mpsc::channel();
@@ -220,7 +252,7 @@ mod tests {
             started.recv().expect("a thread is free");
             release
         };
-        (0..lane.threads_max()).map(hold).collect()
+        (0..lane.threads_eager()).map(hold).collect()
     }
 
     #[tokio::test]
@@ -253,6 +285,14 @@ mod tests {
         assert_eq!(pool.run(Lane::Scan, never(), job()).now_or_never(), None);
         assert_eq!(Arc::strong_count(&captured), 1);
         assert_eq!(pool.pending(), Lane::Scan.threads_max());
+    }
+
+    #[tokio::test]
+    async fn a_point_read_behind_a_slow_one_gets_a_thread_of_its_own() {
+        let pool = ReadPool::default();
+        let _held = occupy(&pool, Lane::Point);
+        let deadline = clock::now().plus(Duration::from_secs(30));
+        assert_eq!(pool.run(Lane::Point, deadline, || 1).await, Ok(1));
     }
 
     #[tokio::test]

@@ -13,7 +13,7 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bytes::Bytes;
 use catena_proto::config::key_after;
@@ -36,6 +36,9 @@ const BLOCK_BYTES_MIN: u64 = 4 << 10;
 const BLOCK_KEYS_MIN: u64 = 16;
 /// Only a table below this part of its target size also takes the entries of the sample.
 const BEFORE_SAMPLE_PART: u64 = 8;
+/// This part of the cache's memory holds whole filters and indexes. They spare a get two cache
+/// lookups for each run; further tables get partitioned ones, which live in the block cache.
+const PINNED_PART: u64 = 8;
 /// Up to this size a copy costs no more than a reference to the block.
 const COPIED_BYTES_MAX: usize = 1024;
 
@@ -69,15 +72,34 @@ pub(super) struct TableDir {
     cache: Arc<Cache>,
     /// Used by writes and compactions, which would evict the blocks of reads.
     no_cache: Arc<Cache>,
+    /// Memory of the open tables' filters and indexes outside the cache, and its limit.
+    pinned_bytes: Arc<AtomicU64>,
+    pinned_bytes_max: u64,
 }
 
 impl TableDir {
     pub(super) fn new(path: &Path, cache_bytes: u64) -> Self {
+        let pinned_bytes_max = cache_bytes / PINNED_PART;
         Self {
             path: path.to_owned(),
-            cache: Arc::new(Cache::with_capacity_bytes(cache_bytes)),
+            cache: Arc::new(Cache::with_capacity_bytes(cache_bytes - pinned_bytes_max)),
             no_cache: Arc::new(Cache::with_capacity_bytes(0)),
+            pinned_bytes: Arc::default(),
+            pinned_bytes_max,
         }
+    }
+
+    fn may_pin(&self) -> bool {
+        self.pinned_bytes.load(Ordering::Relaxed) < self.pinned_bytes_max
+    }
+
+    /// Opens a table's tree for reads, and counts what it pins.
+    fn open_tree(&self, path: &Path, pins: bool) -> Result<(AnyTree, Pinned), Error> {
+        let tree = config(path, &self.cache, pins).open()?;
+        let bytes = (tree.pinned_filter_size() + tree.pinned_block_index_size()) as u64;
+        self.pinned_bytes.fetch_add(bytes, Ordering::Relaxed);
+        let total = Arc::clone(&self.pinned_bytes);
+        Ok((tree, Pinned { bytes, total }))
     }
 
     pub(super) fn path(&self) -> &Path {
@@ -115,15 +137,21 @@ impl TableDir {
         if metadata_checksum(&path).map_err(|why| named(why.into()))? != info.metadata_checksum {
             return Err(corrupt("its metadata does not match the checksum"));
         }
-        let tree = config(&path, &self.cache).open();
-        let tree = tree.map_err(|why| named(why.into()))?;
+        // The margin covers the tables that were written just below the limit.
+        let pins = self.pinned_bytes.load(Ordering::Relaxed) < 2 * self.pinned_bytes_max;
+        let (tree, _pinned) = self.open_tree(&path, pins).map_err(named)?;
         // A foreign file's filter would hide keys without any read of a tag. An unreadable first
         // block is left to reads, which lose only that block's rows.
         if let Some(Ok(first)) = tree.first_key_value(SeqNo::MAX, None).map(Guard::value) {
             check_tag(info.id, first).map_err(named)?;
         }
         let files = TableFiles::new(path, false);
-        Ok(SsTable { info, tree, files })
+        Ok(SsTable {
+            info,
+            tree,
+            files,
+            _pinned,
+        })
     }
 
     /// Writes a durable table with the entries that `fill` adds, at least one, and returns it with
@@ -138,8 +166,14 @@ impl TableDir {
         let files = TableFiles::new(self.table_path(id), true);
         let block_bytes = (options.key_bytes_mean * BLOCK_KEYS_MIN).max(BLOCK_BYTES_MIN);
         let block_bytes = BlockSizePolicy::all(u32::try_from(block_bytes).unwrap_or(u32::MAX));
-        let empty = config(&files.path, &self.no_cache).data_block_size_policy(block_bytes);
-        let empty = empty.open()?;
+        // The cache has more and smaller shards on more CPUs, and keeps no block that exceeds a
+        // shard. So a filter or index is either pinned, or split into partitions of 4 KiB.
+        let pins = self.may_pin();
+        let empty = config(&files.path, &self.no_cache, false)
+            .data_block_size_policy(block_bytes)
+            .filter_block_partitioning_policy(PartitioningPolicy::all(!pins))
+            .index_block_partitioning_policy(PartitioningPolicy::all(!pins))
+            .open()?;
         let mut writer = TableWriter {
             ingestion: empty.ingestion()?,
             path: &files.path,
@@ -159,35 +193,47 @@ impl TableDir {
         writer.ingestion.finish()?;
         drop(empty);
         // Opening removes the library's superseded metadata, which must not return after a crash.
-        let tree = config(&files.path, &self.cache).open()?;
+        let (tree, _pinned) = self.open_tree(&files.path, pins)?;
         open::sync(&files.path)?;
-        let mut bytes = 0;
-        for_each_file(&files.path, &mut |file| {
-            bytes += file.metadata()?.len();
-            Ok(())
-        })?;
+        let bytes = files_in(&files.path)?.iter().map(|(len, _)| len).sum();
         let info = TableInfo {
             id,
             bytes,
             key_bytes_mean,
             metadata_checksum: metadata_checksum(&files.path)?,
         };
-        Ok((SsTable { info, tree, files }, keys))
+        Ok((
+            SsTable {
+                info,
+                tree,
+                files,
+                _pinned,
+            },
+            keys,
+        ))
     }
 }
 
-fn config(path: &Path, cache: &Arc<Cache>) -> Config {
+fn config(path: &Path, cache: &Arc<Cache>, pins: bool) -> Config {
     let counter = SequenceNumberCounter::default;
     Config::new(path, counter(), counter())
         .use_cache(Arc::clone(cache))
         // A shared descriptor cache would keep removed files open, and their space in use.
         .use_descriptor_table(None)
-        // The cache has more and smaller shards on more CPUs, and keeps no block that exceeds a
-        // shard. Partitions of 4 KiB always fit, and count against the cache's capacity.
-        .filter_block_partitioning_policy(PartitioningPolicy::all(true))
-        .index_block_partitioning_policy(PartitioningPolicy::all(true))
-        .filter_block_pinning_policy(PinningPolicy::disabled())
-        .index_block_pinning_policy(PinningPolicy::disabled())
+        .filter_block_pinning_policy(PinningPolicy::all(pins))
+        .index_block_pinning_policy(PinningPolicy::all(pins))
+}
+
+/// A table's share of [`TableDir::pinned_bytes`].
+struct Pinned {
+    bytes: u64,
+    total: Arc<AtomicU64>,
+}
+
+impl Drop for Pinned {
+    fn drop(&mut self) {
+        self.total.fetch_sub(self.bytes, Ordering::Relaxed);
+    }
 }
 
 /// Returns a checksum of the files at the top of a table's directory, whatever their format.
@@ -204,15 +250,17 @@ fn metadata_checksum(path: &Path) -> io::Result<u64> {
     Ok(sum)
 }
 
-fn for_each_file(dir: &Path, visit: &mut dyn FnMut(&Path) -> io::Result<()>) -> io::Result<()> {
+/// Returns the length and path of all files under `dir`.
+fn files_in(dir: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
+    let mut files = Vec::new();
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
-        match entry.file_type()?.is_dir() {
-            true => for_each_file(&entry.path(), visit)?,
-            false => visit(&entry.path())?,
+        match entry.metadata()? {
+            found if found.is_dir() => files.extend(files_in(&entry.path())?),
+            found => files.push((found.len(), entry.path())),
         }
     }
-    Ok(())
+    Ok(files)
 }
 
 /// A table that is being written.
@@ -250,7 +298,10 @@ impl TableWriter<'_> {
         self.bytes += entry_bytes(key, value);
         if self.bytes - self.synced_bytes >= self.options.unsynced_bytes_max {
             self.synced_bytes = self.bytes;
-            for_each_file(self.path, &mut |file| fs::File::open(file)?.sync_data())?;
+            // Only latency depends on this: the library syncs the table when it is complete.
+            if let Some((_, largest)) = files_in(self.path)?.into_iter().max() {
+                fs::File::open(largest)?.sync_data()?;
+            }
         }
         Ok(())
     }
@@ -302,6 +353,7 @@ pub(super) struct SsTable {
     /// Declared before `files`, so that it is closed first.
     tree: AnyTree,
     files: TableFiles,
+    _pinned: Pinned,
 }
 
 impl SsTable {
@@ -323,7 +375,7 @@ impl SsTable {
 
     /// Iterates over the entries of a non-empty range, past the block cache.
     pub(super) fn range_uncached(&self, dir: &TableDir, keys: &KeySpan) -> Cells<'static> {
-        match config(&self.files.path, &dir.no_cache).open() {
+        match config(&self.files.path, &dir.no_cache, false).open() {
             Ok(tree) => cells(&tree, self.info.id, keys, false),
             Err(why) => Box::new(std::iter::once(Err(why.into()))),
         }

@@ -264,12 +264,20 @@ fn an_uncached_get_reads_a_few_blocks_when_the_cache_is_smaller_than_a_filter() 
         cache_bytes: 32 << 10,
         ..QUIET
     };
-    let (_dir, store) = new_store(tiny_cache);
-    write(&store, 0..100_000, Some(b"v"));
-    store.flush().expect("a flush");
-    let get = |no| assert!(store.get(Space::Rows, &key(no)).expect("a read").is_some());
-    let (_, read) = cost(&store, || (0..100_000).step_by(1_000).for_each(get));
-    assert!(read / 100 <= 16 << 10, "{} bytes a get", read / 100);
+    let (dir, store) = new_store(tiny_cache);
+    // The first table's filter is pinned, which uses up the allowance; the second is partitioned.
+    for keys in [0..50_000, 50_000..100_000] {
+        write(&store, keys, Some(b"v"));
+        store.flush().expect("a flush");
+    }
+    let assert_cheap = |store: &LsmStore| {
+        let get = |no| assert!(store.get(Space::Rows, &key(no)).expect("a read").is_some());
+        let (_, read) = cost(store, || (0..100_000).step_by(1_000).for_each(get));
+        assert!(read / 100 <= 16 << 10, "{} bytes a get", read / 100);
+    };
+    assert_cheap(&store);
+    drop(store);
+    assert_cheap(&LsmStore::open(dir.path(), tiny_cache).expect("it opens"));
 }
 
 /// Writes two tables with the same keys and layout, closes the store, and returns their files.
