@@ -373,6 +373,7 @@ impl<R: Reads> TablesView<R> {
         reverse: bool,
         tombstones_max: usize,
     ) -> Result<(Page, Option<Bytes>), EngineError> {
+        blocking::may_read_disk();
         let mut page = Page::default();
         let mut bytes_left = limit.bytes;
         let visit = &mut |key: Bytes, raw| {
