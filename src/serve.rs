@@ -117,21 +117,25 @@ fn begin_with_large_pages() {
     const VARIABLE: &str = "GLIBC_TUNABLES";
     const WISH: &str = "glibc.malloc.hugetlb";
     let held = std::env::var(VARIABLE).unwrap_or_default();
-    let Ok(program) = std::env::current_exe() else {
-        return;
-    };
     if held.contains(WISH) {
         return;
     }
     let wishes = [held.as_str(), &format!("{WISH}=1")].join(":");
+    // It returns only if it could not be done: then the pages are small.
+    exec_self(&[(VARIABLE, wishes.trim_start_matches(':'))]);
+}
+
+/// Starts this program again in the same process, with the same arguments and these additional
+/// variables. Returns only on failure.
+fn exec_self(variables: &[(&str, &str)]) -> std::io::Error {
+    let program = match std::env::current_exe() {
+        Ok(program) => program,
+        Err(why) => return why,
+    };
     let mut words = std::env::args_os();
     let mut again = std::process::Command::new(program);
     again.arg0(words.next().unwrap_or_default());
-    // It returns only if it could not be done: then the pages are small.
-    let _ = again
-        .args(words)
-        .env(VARIABLE, wishes.trim_start_matches(':'))
-        .exec();
+    again.args(words).envs(variables.iter().copied()).exec()
 }
 
 /// Raises the number of files that this process may open as far as it is let: each connection is one, and the usual

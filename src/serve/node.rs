@@ -36,7 +36,13 @@ pub(crate) async fn run(start: NodeStart) -> Result<(), Failure> {
     };
     tracing::info!(addr = %node.addr, http = %node.http, "{what} listens");
     tokio::select! {
-        why = node.failed() => return Err(ended(&what, why)),
+        why = node.failed() => {
+            if node.restart_repairs() {
+                let why = super::exec_self(&[]);
+                tracing::error!(%why, "{what} cannot restart itself");
+            }
+            return Err(ended(&what, why));
+        }
         () = asked.stop() => {}
     }
     tracing::info!("{what} leaves its chains, and stops");

@@ -218,3 +218,35 @@ fn two_whole_copies_that_differ_raise_an_alarm_and_nothing_is_copied() {
         status["alarms"].as_array().is_some_and(Vec::is_empty)
     });
 }
+
+#[test]
+fn a_node_with_a_corrupt_table_rebuilds_its_state_without_a_supervisor() {
+    let mut cluster = Cluster::start_with_masters(&[]);
+    cluster.wait_healthy();
+    let contents = Contents::write(&cluster, "d/", 5 * KEYS);
+    let id = cluster.with_role(1, "tail");
+    wait_until("the tail has applied the rows", || {
+        let status = cluster.node_status(id);
+        status.is_some_and(|status| status.replicas[0].applied_seq > 5 * KEYS as u64)
+    });
+    cluster.leave(id);
+    let tables = std::fs::read_dir(cluster.node(id).dir.join("state/lsm")).expect("a state");
+    let mut corrupted = 0;
+    for table in tables {
+        let file = table.expect("an entry").path().join("tables/0");
+        let mut bytes = std::fs::read(&file).unwrap_or_default();
+        // A block among the rows, which a start does not read.
+        let value = b"d/ value 500";
+        if let Some(at) = bytes.windows(value.len()).position(|part| part == value) {
+            bytes[at] ^= 1;
+            std::fs::write(&file, bytes).expect("written");
+            corrupted += 1;
+        }
+    }
+    assert!(corrupted > 0);
+    cluster.restart(id);
+    cluster.wait_logged(id, "the node restarts and rebuilds it");
+    cluster.wait_logged(id, "put aside and rebuilt");
+    cluster.wait_healthy();
+    contents.check(&cluster);
+}

@@ -527,6 +527,12 @@ impl RunningNode {
         }
     }
 
+    /// Whether the node failed on a corrupt state that its next start rebuilds from healthy peers.
+    #[must_use]
+    pub fn restart_repairs(&self) -> bool {
+        self.shared.restart_repairs.load(Ordering::SeqCst)
+    }
+
     /// Hands over what this node does for its chains, so that nobody has to miss it; within a bound, and at once if
     /// there is nobody to take over. [`RunningNode::shutdown`] follows.
     ///

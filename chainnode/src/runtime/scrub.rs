@@ -453,9 +453,12 @@ impl Scrub {
             }
         }
         if spared && self.shared.master_connected.load(Ordering::Relaxed) {
-            tracing::error!(%why, "the state cannot be read: the process ends with status 4, and its next start makes it anew");
-            if let Err(why) = self.shared.held.folder.condemn_state() {
-                tracing::error!(%why, "the next start will not know that the state is damaged");
+            tracing::error!(%why, "the state cannot be read: the node restarts and rebuilds it");
+            match self.shared.held.folder.condemn_state() {
+                Ok(()) => self.shared.restart_repairs.store(true, Ordering::SeqCst),
+                Err(why) => {
+                    tracing::error!(%why, "the next start will not know that the state is damaged");
+                }
             }
             self.shared.die(Fatal::Disk);
             return;

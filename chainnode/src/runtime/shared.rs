@@ -183,6 +183,8 @@ pub(crate) struct Shared {
     pub(crate) resubscribe: Notify,
     /// A master has said something on the present subscription.
     pub(crate) master_connected: AtomicBool,
+    /// See [`super::RunningNode::restart_repairs`].
+    pub(crate) restart_repairs: AtomicBool,
     /// The node was asked to stop, and wants to be taken out of its chains.
     pub(crate) leaving: AtomicBool,
     /// Whether the disk answers.
@@ -263,6 +265,7 @@ impl Shared {
             changed: Notify::new(),
             resubscribe: Notify::new(),
             master_connected: AtomicBool::new(false),
+            restart_repairs: AtomicBool::new(false),
             leaving: AtomicBool::new(false),
             disk: DiskWatch::default(),
             repairs: Repairs::default(),

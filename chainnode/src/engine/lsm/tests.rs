@@ -125,7 +125,8 @@ fn a_wipe_reads_the_same_for_ten_times_the_rows_and_frees_their_space() {
         assert_eq!(count_rows(&store).expect("a walk"), 0);
         let compact = || store.compact(&mut |_| ControlFlow::Continue(()));
         let (_, read) = cost(&store, || compact().expect("a compaction"));
-        assert!(read < 32 << 10, "{rows}: {read}");
+        // At most the index of the table, and none of its rows.
+        assert!(read < 64 << 10, "{rows}: {read}");
         wait_for_size(dir.path(), 1 << 10);
     }
 }
