@@ -87,7 +87,7 @@ fn speaks() -> Speaks {
 pub(crate) fn run(command: Command) -> Result<(), Failure> {
     match command {
         Command::Node(args) => {
-            begin_with_large_pages();
+            tune_allocator();
             let NodeArgs {
                 keys,
                 log,
@@ -108,21 +108,29 @@ pub(crate) fn run(command: Command) -> Result<(), Failure> {
     }
 }
 
-/// Has memory come in large pages where the system gives them on demand: a read of a row that nobody read lately is
-/// mostly waiting for the tables that say where a page is.
-///
-/// The C library reads that wish when a program begins, and has no call for it; so the program begins anew, as the
-/// same process, before there is anything to lose. Whoever sets `glibc.malloc.hugetlb` decides otherwise.
-fn begin_with_large_pages() {
+/// Configures the C library's allocator. It reads its tunables only when a program starts, so the
+/// program starts again, as the same process. A tunable that the environment sets is kept.
+fn tune_allocator() {
     const VARIABLE: &str = "GLIBC_TUNABLES";
-    const WISH: &str = "glibc.malloc.hugetlb";
+    let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
+    let tunables = [
+        // Huge pages: an uncached read mostly waits for the page tables.
+        ("glibc.malloc.hugetlb", 1),
+        // Each arena keeps what its threads have freed. With the default of eight a core, and
+        // large buffers inside them, a node that stores large values exceeds its memory budget.
+        ("glibc.malloc.arena_max", cores.max(2)),
+        ("glibc.malloc.mmap_threshold", 512 << 10),
+        ("glibc.malloc.trim_threshold", 8 << 20),
+    ];
     let held = std::env::var(VARIABLE).unwrap_or_default();
-    if held.contains(WISH) {
-        return;
+    let missing = tunables.iter().filter(|(name, _)| !held.contains(name));
+    let added: String = missing
+        .map(|(name, value)| format!(":{name}={value}"))
+        .collect();
+    if !added.is_empty() {
+        // It returns only on failure, and then the defaults stay.
+        exec_self(&[(VARIABLE, (held + &added).trim_start_matches(':'))]);
     }
-    let wishes = [held.as_str(), &format!("{WISH}=1")].join(":");
-    // It returns only if it could not be done: then the pages are small.
-    exec_self(&[(VARIABLE, wishes.trim_start_matches(':'))]);
 }
 
 /// Starts this program again in the same process, with the same arguments and these additional
