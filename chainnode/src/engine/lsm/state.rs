@@ -63,7 +63,16 @@ pub(super) struct Storage {
     /// Entries that walks have read, tombstones included.
     pub(super) entries_visited: AtomicU64,
     /// Excludes other users of the directory.
-    _lock: File,
+    _lock: DirLock,
+}
+
+struct DirLock(File);
+
+impl Drop for DirLock {
+    /// Closing the file is not enough while a child that is being spawned has a copy of it.
+    fn drop(&mut self) {
+        drop(self.0.unlock());
+    }
 }
 
 impl Storage {
@@ -92,7 +101,7 @@ impl Storage {
             buffer_bytes: options.write_buffer_bytes,
             table_bytes: policy::table_bytes(options.write_buffer_bytes, disk_size(path)),
             entries_visited: AtomicU64::new(0),
-            _lock: lock,
+            _lock: DirLock(lock),
         })
     }
 
