@@ -18,11 +18,10 @@ use std::time::Duration;
 
 use catena_chainnode::engine::EngineKind;
 use catena_proto::config::ClusterConfig;
-use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::exit::Failure;
-use crate::output::{Output, note};
-use crate::serve::{end_with_parent, engine_parser, memory_budget};
+use crate::output::{Format, Output, note};
+use crate::serve::{StopSignals, end_with_parent, engine_parser, memory_budget, start_stderr};
 use create::Made;
 use layout::{ClusterFile, Layout};
 use process::{Death, Event, Process};
@@ -43,7 +42,7 @@ Examples:
   catena dev --nodes 6 --zones a,b,c  two nodes in each of three failure domains
   catena dev --masters 0              nodes alone: they serve, and nobody replaces one that stays away
 
-An existing --dir keeps its masters, nodes, shards and settings.")]
+An existing --dir keeps its masters, nodes, shards and settings; flags that differ are refused.")]
 pub(crate) struct Args {
     /// Storage nodes [default: 3]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=100))]
@@ -87,17 +86,18 @@ pub(crate) struct Args {
 }
 
 /// Runs a cluster until it is told to stop.
-pub(crate) fn run(args: Args, output: &mut Output) -> Result<(), Failure> {
+pub(crate) fn run(args: Args, format: Format) -> Result<(), Failure> {
+    start_stderr()?;
     if let Some(parent) = args.parent_pid {
         end_with_parent(parent)?;
     }
     let layout = Layout::open(args.dir.as_deref())?;
     // On this thread: children are tied to the thread that starts them.
-    crate::on_many_threads(serve(args, &layout, output))
+    crate::on_many_threads(serve(args, &layout, format))
 }
 
-async fn serve(args: Args, layout: &Layout, output: &mut Output) -> Result<(), Failure> {
-    let mut stop = Stop::listen()?;
+async fn serve(args: Args, layout: &Layout, format: Format) -> Result<(), Failure> {
+    let mut stop = StopSignals::of_dev()?;
     let Made {
         mut cluster,
         config,
@@ -113,10 +113,10 @@ async fn serve(args: Args, layout: &Layout, output: &mut Output) -> Result<(), F
     }
     let mut processes = commands::processes(layout, &cluster, args.memory_budget)?;
     let result = tokio::select! {
-        result = attend(&args, layout, &mut cluster, config, &mut processes, output) => result,
-        () = stop.asked() => Ok(()),
+        result = attend(&args, layout, &mut cluster, config, &mut processes, format) => result,
+        () = stop.next() => Ok(()),
     };
-    process::stop(&mut processes, stop.asked()).await;
+    process::stop(&mut processes, stop.next()).await;
     result
 }
 
@@ -127,7 +127,7 @@ async fn attend(
     cluster: &mut ClusterFile,
     config: Option<ClusterConfig>,
     processes: &mut [Process],
-    output: &mut Output,
+    format: Format,
 ) -> Result<(), Failure> {
     start(layout, cluster, config, processes).await?;
     if cluster.to_bootstrap.take().is_some() {
@@ -142,11 +142,7 @@ async fn attend(
             .map_or(Ok(()), |path| ready.write(path))
             .map(|()| ready)
     };
-    match announce(processes)?.show(layout.is_temporary(), output) {
-        // The cluster has its own users; a closed stdout is none of their business.
-        Err(failure) if failure.status != 0 => return Err(failure),
-        _ => {}
-    }
+    show(announce(processes)?, layout.is_temporary(), format);
     loop {
         match process::next_event(processes).await {
             Event::Death(death) => tell(args, processes, &death),
@@ -155,6 +151,20 @@ async fn attend(
                 announce(processes)?;
             }
         }
+    }
+}
+
+/// Prints the cluster from a thread of its own: no state of stdout may stop or stall the cluster.
+fn show(ready: Ready, is_temporary: bool, format: Format) {
+    let print = move || {
+        if let Err(failure) = ready.show(is_temporary, &mut Output::new(format)) {
+            crate::output::report(format, &failure);
+        }
+    };
+    if let Err(why) = std::thread::Builder::new().spawn(print) {
+        note(&format!(
+            "the cluster is ready, but cannot be shown: {why}\n"
+        ));
     }
 }
 
@@ -219,39 +229,4 @@ fn died_early(process: &Process, death: &Death) -> Failure {
         ),
         "mend what its last words name, and start again",
     )
-}
-
-/// The signals that ask the cluster to stop.
-#[derive(Debug)]
-struct Stop(Vec<Signal>);
-
-impl Stop {
-    fn listen() -> Result<Self, Failure> {
-        [
-            SignalKind::interrupt(),
-            SignalKind::terminate(),
-            SignalKind::hangup(),
-        ]
-        .into_iter()
-        .map(signal)
-        .collect::<std::io::Result<_>>()
-        .map(Self)
-        .map_err(|why| Failure::local("listening for signals", why, "try again"))
-    }
-
-    /// Returns at the next signal.
-    async fn asked(&mut self) {
-        std::future::poll_fn(|context| {
-            let mut any = self
-                .0
-                .iter_mut()
-                .map(|signal| signal.poll_recv(context).is_ready());
-            if any.any(|asked| asked) {
-                std::task::Poll::Ready(())
-            } else {
-                std::task::Poll::Pending
-            }
-        })
-        .await;
-    }
 }

@@ -50,6 +50,7 @@ fn main() -> ExitCode {
         Err(error) => return wrong_usage(&error),
     };
     let format = cli.global.output;
+    let _flush = FlushStderr;
     match run(cli) {
         Ok(code) => code,
         Err(failure) => {
@@ -59,11 +60,23 @@ fn main() -> ExitCode {
     }
 }
 
+/// Writes the queued log lines when `main` returns or panics.
+struct FlushStderr;
+
+impl Drop for FlushStderr {
+    fn drop(&mut self) {
+        catena_daemon::stderr::flush();
+    }
+}
+
 fn run(cli: cli::Cli) -> Result<ExitCode, Failure> {
     let global = cli.global;
     let mut output = Output::new(global.output);
     match cli.command {
-        Command::Dev(args) => dev::run(args, &mut output)?,
+        Command::Dev(args) => {
+            // No flush follows: a thread of `dev` may be blocked on stdout, and hold its lock.
+            return dev::run(args, global.output).map(|()| ExitCode::SUCCESS);
+        }
         Command::Serve(command) => serve::run(command)?,
         Command::Data(command) => on_one_thread(data::run(command, &global, &mut output))?,
         Command::Status(args) => on_one_thread(status::run(args, &global, &mut output))?,
@@ -92,11 +105,14 @@ fn run(cli: cli::Cli) -> Result<ExitCode, Failure> {
 
 /// Runs a single command: one thread is enough, and starts fastest.
 fn on_one_thread<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
-    tokio::runtime::Builder::new_current_thread()
+    let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
-        .map_err(no_runtime)?
-        .block_on(work)
+        .map_err(no_runtime)?;
+    let result = runtime.block_on(work);
+    // A name lookup that hangs must not keep the command past its timeout.
+    runtime.shutdown_timeout(LEFTOVERS_TIMEOUT);
+    result
 }
 
 /// Runs a daemon, a cluster or load on all cores but one.

@@ -212,7 +212,7 @@ pub(crate) fn report(format: Format, failure: &Failure) {
 
 /// Writes to stderr. A closed stderr leaves nobody to tell; the exit status still speaks.
 pub(crate) fn note(text: &str) {
-    let _ = io::stderr().write_all(text.as_bytes());
+    catena_daemon::stderr::write(text.as_bytes());
 }
 
 /// Says what is at stake, and lets the operator decide: only the whole word yes goes on.

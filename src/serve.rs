@@ -6,6 +6,7 @@ mod master;
 mod master_config;
 mod node;
 mod parent;
+mod signals;
 
 use std::os::unix::process::CommandExt;
 
@@ -16,7 +17,9 @@ use rustix::process::{Resource, getrlimit, setrlimit};
 use crate::exit::Failure;
 
 pub(crate) use config::{engine_parser, memory_budget};
+pub(crate) use logging::start_stderr;
 pub(crate) use parent::end_with as end_with_parent;
+pub(crate) use signals::StopSignals;
 
 /// The daemons.
 #[derive(Debug, Subcommand)]
@@ -112,6 +115,12 @@ pub(crate) fn run(command: Command) -> Result<(), Failure> {
 /// program starts again, as the same process. A tunable that the environment sets is kept.
 fn tune_allocator() {
     const VARIABLE: &str = "GLIBC_TUNABLES";
+    // The C library removes the tunables from the environment of a program that is setuid or
+    // setgid, or has capabilities. Only this marker shows that the program has started again.
+    const MARKER: &str = "_CATENA_ALLOCATOR_TUNED";
+    if std::env::var_os(MARKER).is_some() {
+        return;
+    }
     let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     let tunables = [
         // Huge pages: an uncached read mostly waits for the page tables.
@@ -129,7 +138,8 @@ fn tune_allocator() {
         .collect();
     if !added.is_empty() {
         // It returns only on failure, and then the defaults stay.
-        exec_self(&[(VARIABLE, (held + &added).trim_start_matches(':'))]);
+        let tuned = held + &added;
+        exec_self(&[(VARIABLE, tuned.trim_start_matches(':')), (MARKER, "1")]);
     }
 }
 
@@ -140,6 +150,7 @@ fn exec_self(variables: &[(&str, &str)]) -> std::io::Error {
         Ok(program) => program,
         Err(why) => return why,
     };
+    catena_daemon::stderr::flush();
     let mut words = std::env::args_os();
     let mut again = std::process::Command::new(program);
     again.arg0(words.next().unwrap_or_default());
@@ -162,6 +173,7 @@ fn prepare<T>(
     log: &logging::LogArgs,
     resolve: impl FnOnce() -> Result<T, Failure>,
 ) -> Result<T, Failure> {
+    start_stderr()?;
     if let Some(parent) = parent {
         end_with_parent(parent)?;
     }

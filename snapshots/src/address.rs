@@ -14,6 +14,7 @@ use object_store::{BackoffConfig, ObjectStore, RetryConfig};
 use url::Url;
 
 use crate::error::with_causes;
+use crate::isolation::Threads;
 
 /// Where snapshots are.
 #[derive(Clone)]
@@ -21,7 +22,7 @@ pub(crate) enum Place {
     /// A bucket. Each request finds out whether it is there.
     Bucket(Arc<dyn ObjectStore>),
     /// A folder, which is looked for each time: it may be away when a process starts, and come back.
-    Folder(Arc<std::path::Path>),
+    Folder(Arc<std::path::Path>, Threads),
 }
 
 impl Place {
@@ -34,7 +35,7 @@ impl Place {
             "file" => {
                 let path = url.to_file_path();
                 let path = path.map_err(|()| "a folder is named by an absolute path".to_owned())?;
-                return Ok(Self::Folder(path.into()));
+                return Ok(Self::Folder(path.into(), Threads::new()));
             }
             "s3" => {
                 let builder = AmazonS3Builder::new().with_url(address);
@@ -60,19 +61,36 @@ impl Place {
         bucket.map(Self::Bucket)
     }
 
-    /// The store, to be used now.
-    pub(crate) fn open(&self) -> object_store::Result<Arc<dyn ObjectStore>> {
+    /// Runs an operation on the store without blocking the caller's thread.
+    pub(crate) async fn run<T, F>(
+        &self,
+        operation: impl FnOnce(Arc<dyn ObjectStore>) -> F + Send + 'static,
+    ) -> object_store::Result<T>
+    where
+        T: Send + 'static,
+        F: Future<Output = object_store::Result<T>> + Send,
+    {
         match self {
-            Self::Bucket(store) => Ok(Arc::clone(store)),
-            Self::Folder(path) => {
-                let made = std::fs::create_dir_all(path);
-                made.map_err(|why| object_store::Error::Generic {
-                    store: "the folder",
-                    source: Box::new(why),
-                })?;
-                Ok(Arc::new(LocalFileSystem::new_with_prefix(path)?))
+            Self::Bucket(store) => operation(Arc::clone(store)).await,
+            Self::Folder(path, threads) => {
+                let path = Arc::clone(path);
+                let done = threads.run(async move { operation(open_directory(&path)?).await });
+                done.await.map_err(directory_error)?
             }
         }
+    }
+}
+
+/// Opens a directory as a store, and creates it if it is missing. Blocks.
+fn open_directory(path: &std::path::Path) -> object_store::Result<Arc<dyn ObjectStore>> {
+    std::fs::create_dir_all(path).map_err(directory_error)?;
+    Ok(Arc::new(LocalFileSystem::new_with_prefix(path)?))
+}
+
+fn directory_error(why: std::io::Error) -> object_store::Error {
+    object_store::Error::Generic {
+        store: "the folder",
+        source: Box::new(why),
     }
 }
 

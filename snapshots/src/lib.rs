@@ -17,6 +17,7 @@
 
 mod address;
 mod error;
+mod isolation;
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -45,6 +46,10 @@ const KEPT: usize = 20;
 const REMOVED_AT_ONCE: usize = 100;
 /// A bucket is paid by the request, and a fleet that waits for its first config asks all at once.
 const POLL_BUCKET_EVERY: Duration = Duration::from_secs(1);
+/// A working store responds well within these times. They are below the time after which the
+/// masters remove a node that stays behind.
+const HEAD_START_DIRECTORY: Duration = Duration::from_secs(1);
+const HEAD_START_BUCKET: Duration = Duration::from_secs(3);
 
 /// A folder or a bucket with the snapshots of one cluster. What else is in it, and below it, is left alone.
 #[derive(Clone)]
@@ -95,7 +100,16 @@ impl SnapshotStore {
     pub const fn poll_every_min(&self) -> Duration {
         match self.place {
             Place::Bucket(_) => POLL_BUCKET_EVERY,
-            Place::Folder(_) => Duration::ZERO,
+            Place::Folder(..) => Duration::ZERO,
+        }
+    }
+
+    /// Returns how long a reader that can also ask a master waits for this store first.
+    #[must_use]
+    pub const fn head_start(&self) -> Duration {
+        match self.place {
+            Place::Bucket(_) => HEAD_START_BUCKET,
+            Place::Folder(..) => HEAD_START_DIRECTORY,
         }
     }
 
@@ -108,7 +122,9 @@ impl SnapshotStore {
         cluster: ClusterId,
         known: ConfigPosition,
     ) -> Result<Option<ClusterConfig>, StoreError> {
-        match tokio::time::timeout(READ_WITHIN, self.read(cluster, known)).await {
+        let read =
+            move |store: Arc<dyn ObjectStore>| async move { read(&*store, cluster, known).await };
+        match tokio::time::timeout(READ_WITHIN, self.place.run(read)).await {
             Ok(found) => Ok(found?),
             Err(_) => Err(StoreError::Slow(READ_WITHIN)),
         }
@@ -121,38 +137,37 @@ impl SnapshotStore {
     /// [`StoreError::Unreachable`] and [`StoreError::Slow`], the latter after eight seconds. The state may have been
     /// written all the same; writing it again does no harm.
     pub async fn write(&self, config: &ClusterConfig) -> Result<(), StoreError> {
-        let written = tokio::time::timeout(WRITE_WITHIN, async {
-            let store = self.place.open()?;
-            put(&*store, config).await?;
+        let config = config.clone();
+        let written = self.place.run(move |store| async move {
+            put(&*store, &config).await?;
             thin(&*store, config.position).await
         });
-        match written.await {
+        match tokio::time::timeout(WRITE_WITHIN, written).await {
             Ok(done) => Ok(done?),
             Err(_) => Err(StoreError::Slow(WRITE_WITHIN)),
         }
     }
+}
 
-    async fn read(
-        &self,
-        cluster: ClusterId,
-        known: ConfigPosition,
-    ) -> Result<Option<ClusterConfig>, Error> {
-        let store = self.place.open()?;
-        let mut missed = None;
-        let newer = snapshots(&*store).await?.into_iter();
-        let newer = newer.take_while(|(position, _)| *position > known);
-        for (position, path) in newer.take(TRIED_MAX) {
-            match fetch(&*store, cluster, position, &path).await {
-                Ok(Ok(config)) => return Ok(Some(config)),
-                Ok(Err(why)) => {
-                    tracing::warn!(object = %path, why, "a snapshot is passed over");
-                }
-                // One that was thinned out meanwhile, or cannot be read, says nothing about the others.
-                Err(why) => missed = Some(why),
+async fn read(
+    store: &dyn ObjectStore,
+    cluster: ClusterId,
+    known: ConfigPosition,
+) -> Result<Option<ClusterConfig>, Error> {
+    let mut missed = None;
+    let newer = snapshots(store).await?.into_iter();
+    let newer = newer.take_while(|(position, _)| *position > known);
+    for (position, path) in newer.take(TRIED_MAX) {
+        match fetch(store, cluster, position, &path).await {
+            Ok(Ok(config)) => return Ok(Some(config)),
+            Ok(Err(why)) => {
+                tracing::warn!(object = %path, why, "a snapshot is passed over");
             }
+            // One that was thinned out meanwhile, or cannot be read, says nothing about the others.
+            Err(why) => missed = Some(why),
         }
-        missed.map_or(Ok(None), Err)
     }
+    missed.map_or(Ok(None), Err)
 }
 
 async fn put(store: &dyn ObjectStore, config: &ClusterConfig) -> Result<(), Error> {

@@ -10,7 +10,7 @@ use catena_proto::config::{ClusterConfig, NodeInfo, Settings};
 use catena_proto::ids::{ClusterId, DiskId, NodeId};
 use catena_proto::level::Level;
 
-use super::layout::{BootstrapEntry, ClusterFile, Layout, NodeEntry};
+use super::layout::{BootstrapEntry, ClusterFile, Layout, NodeEntry, write_whole};
 use super::{Args, ports, randomness, store};
 use crate::exit::Failure;
 use crate::settings;
@@ -66,9 +66,11 @@ pub(crate) async fn create(args: &Args, layout: &Layout) -> Result<Made, Failure
     let plan = plan(cluster_id, &cluster.nodes, &split_keys, replicas, settings);
     // Checked before anything is written.
     bootstrap::creating(plan.clone()).map_err(|why| no_plan(&why))?;
+    layout.begin_creation()?;
+    write_whole(&layout.flags_file(), &shaping_flags(args)?)?;
     if masters == 0 {
         let config = write_first_state(layout, plan).await?;
-        layout.write_cluster(&cluster)?;
+        layout.finish_creation(&cluster)?;
         return Ok(Made {
             cluster,
             config: Some(config),
@@ -91,7 +93,7 @@ pub(crate) async fn create(args: &Args, layout: &Layout) -> Result<Made, Failure
         split_keys,
         settings: args.settings.is_some(),
     });
-    layout.write_cluster(&cluster)?;
+    layout.finish_creation(&cluster)?;
     Ok(Made {
         cluster,
         config: None,
@@ -170,6 +172,18 @@ fn no_plan(why: &bootstrap::BootstrapError) -> Failure {
     )
 }
 
+/// Returns the flags that shape a cluster and that `cluster.json` does not keep; null if not given.
+fn shaping_flags(args: &Args) -> Result<serde_json::Value, Failure> {
+    let settings = args.settings.as_deref().map(|it| settings::read(Some(it)));
+    Ok(serde_json::json!({
+        "--shards": args.shards,
+        "--split-keys": args.split_keys,
+        "--replicas": args.replicas,
+        "--settings": settings.transpose()?,
+        "--zones": args.zones,
+    }))
+}
+
 /// The cluster that the folder holds, unless the flags ask for another one.
 pub(crate) async fn keep(
     args: &Args,
@@ -182,15 +196,20 @@ pub(crate) async fn keep(
     let engine_differs = args
         .engine
         .is_some_and(|engine| engine.as_str() != cluster.engine);
+    // The command that created the cluster also starts it again, so it can be repeated after a kill.
+    let given = shaping_flags(args)?;
+    let held = std::fs::read(layout.flags_file()).unwrap_or_default();
+    let held: serde_json::Value = serde_json::from_slice(&held).unwrap_or_default();
+    let changed = |flag: &'static str| (flag, !given[flag].is_null() && given[flag] != held[flag]);
     let flag = [
         ("--nodes", differs(args.nodes, cluster.nodes.len())),
         ("--masters", differs(args.masters, cluster.masters.len())),
         ("--engine", engine_differs),
-        ("--shards", args.shards.is_some()),
-        ("--split-keys", args.split_keys.is_some()),
-        ("--replicas", args.replicas.is_some()),
-        ("--settings", args.settings.is_some()),
-        ("--zones", args.zones.is_some()),
+        changed("--shards"),
+        changed("--split-keys"),
+        changed("--replicas"),
+        changed("--settings"),
+        changed("--zones"),
     ];
     if let Some((flag, _)) = flag.iter().find(|(_, given)| *given) {
         return Err(Failure::usage(

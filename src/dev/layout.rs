@@ -2,6 +2,8 @@
 //!
 //! ```text
 //! DIR/cluster.json   ids, addresses and engine; written last, so that it marks a folder that is whole
+//! DIR/cluster.json.new  the same while the cluster is created; written first, so that it marks leftovers as ours
+//! DIR/flags.json     the flags that shaped the cluster
 //! DIR/lock           held while a `catena dev` runs on the folder
 //! DIR/settings.toml  the settings that the cluster was made with, if any were named
 //! DIR/store/         the snapshot store
@@ -13,11 +15,18 @@
 use std::fs::{File, TryLockError};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use catena_proto::ids::ClusterId;
 use serde::{Deserialize, Serialize};
 
 use crate::exit::Failure;
+
+/// The name of `cluster.json` until the cluster is completely created.
+const UNFINISHED: &str = "cluster.json.new";
+/// How long a start waits for the lock. A `dev` that was just killed may still hold it.
+const LOCK_TIMEOUT: Duration = Duration::from_millis(500);
+const LOCK_RETRY: Duration = Duration::from_millis(10);
 
 /// What has to stay the same from one start of a local cluster to the next.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -98,7 +107,13 @@ impl Layout {
         // The daemons get absolute paths, so that their command lines work from anywhere.
         let dir = dir.canonicalize().map_err(|why| failed(&dir, &why))?;
         let lock = File::create(dir.join("lock")).map_err(|why| failed(&dir, &why))?;
-        match lock.try_lock() {
+        let began = Instant::now();
+        let mut locked = lock.try_lock();
+        while matches!(locked, Err(TryLockError::WouldBlock)) && began.elapsed() < LOCK_TIMEOUT {
+            std::thread::sleep(LOCK_RETRY);
+            locked = lock.try_lock();
+        }
+        match locked {
             Ok(()) => Ok(Self {
                 dir,
                 _lock: lock,
@@ -148,6 +163,11 @@ impl Layout {
         self.dir.join("settings.toml")
     }
 
+    /// The file with the flags that the cluster was created with.
+    pub(crate) fn flags_file(&self) -> PathBuf {
+        self.dir.join("flags.json")
+    }
+
     /// The snapshot store's folder.
     pub(crate) fn store_dir(&self) -> PathBuf {
         self.dir.join("store")
@@ -168,25 +188,60 @@ impl Layout {
                 .map(Some)
                 .map_err(|why| failed(&why)),
             Err(why) if why.kind() != std::io::ErrorKind::NotFound => Err(failed(&why)),
-            Err(_) if self.is_new()? => Ok(None),
-            Err(_) => Err(failed(
-                &"the folder has other things in it, or making a cluster in it was interrupted",
-            )),
+            Err(_) => match self.leftovers().map_err(|why| failed(&why))? {
+                Some(_) => Ok(None),
+                None => Err(failed(
+                    &"the directory has other things in it, and no cluster",
+                )),
+            },
         }
     }
 
-    fn is_new(&self) -> Result<bool, Failure> {
-        let entries = std::fs::read_dir(&self.dir).map_err(|why| {
-            Failure::local(
-                format!("reading {}", self.dir.display()),
-                why,
-                "check its permissions",
-            )
-        })?;
-        Ok(entries.flatten().all(|entry| entry.file_name() == "lock"))
+    /// Lists what an interrupted creation left behind. `None` if the directory holds anything else.
+    fn leftovers(&self) -> std::io::Result<Option<Vec<PathBuf>>> {
+        let was_interrupted = self.dir.join(UNFINISHED).exists();
+        let mut leftovers = Vec::new();
+        for entry in std::fs::read_dir(&self.dir)? {
+            let entry = entry?;
+            let name = entry.file_name().to_string_lossy().into_owned();
+            let is_numbered = |prefix| {
+                let rest = name.strip_prefix(prefix);
+                rest.is_some_and(|rest: &str| rest.parse::<u32>().is_ok())
+            };
+            let is_ours = ["store", "settings.toml", "flags.json"].contains(&&*name)
+                || ["node-", "flags.json."].into_iter().any(is_numbered);
+            if was_interrupted && is_ours {
+                leftovers.push(entry.path());
+            } else if name != "lock" && name != UNFINISHED {
+                return Ok(None);
+            }
+        }
+        Ok(Some(leftovers))
     }
 
-    /// Marks the folder as whole.
+    /// Marks the directory as being created, and removes what an interrupted creation left in it.
+    /// No daemon has run on those files: they start after [`Layout::finish_creation`].
+    pub(crate) fn begin_creation(&self) -> Result<(), Failure> {
+        let begin = || -> std::io::Result<()> {
+            for path in self.leftovers()?.unwrap_or_default() {
+                match path.is_dir() {
+                    true => std::fs::remove_dir_all(path)?,
+                    false => std::fs::remove_file(path)?,
+                }
+            }
+            File::create(self.dir.join(UNFINISHED))?;
+            File::open(&self.dir)?.sync_all()
+        };
+        begin().map_err(|why| not_written(&self.dir.join(UNFINISHED), &why))
+    }
+
+    /// Turns the mark of [`Layout::begin_creation`] into `cluster.json`, in one step.
+    pub(crate) fn finish_creation(&self, cluster: &ClusterFile) -> Result<(), Failure> {
+        let path = self.dir.join("cluster.json");
+        write_through(&self.dir.join(UNFINISHED), &path, cluster)
+    }
+
+    /// Replaces `cluster.json`.
     pub(crate) fn write_cluster(&self, cluster: &ClusterFile) -> Result<(), Failure> {
         write_whole(&self.dir.join("cluster.json"), cluster)
     }
@@ -194,23 +249,29 @@ impl Layout {
 
 /// Writes JSON to a file that is whole whenever it is there: written beside it, synced, then renamed.
 pub(crate) fn write_whole(path: &Path, content: &impl Serialize) -> Result<(), Failure> {
+    let mut temporary = path.as_os_str().to_owned();
+    temporary.push(format!(".{}", std::process::id()));
+    write_through(Path::new(&temporary), path, content)
+}
+
+fn write_through(temporary: &Path, path: &Path, content: &impl Serialize) -> Result<(), Failure> {
     let write = || -> std::io::Result<()> {
         let mut text = serde_json::to_vec_pretty(content)?;
         text.push(b'\n');
-        let mut beside = path.as_os_str().to_owned();
-        beside.push(format!(".{}", std::process::id()));
-        let mut file = File::create(&beside)?;
+        let mut file = File::create(temporary)?;
         std::io::Write::write_all(&mut file, &text)?;
         file.sync_all()?;
-        std::fs::rename(&beside, path)
+        std::fs::rename(temporary, path)
     };
-    write().map_err(|why| {
-        Failure::local(
-            format!("writing {}", path.display()),
-            why,
-            "check that its folder exists and can be written to",
-        )
-    })
+    write().map_err(|why| not_written(path, &why))
+}
+
+fn not_written(path: &Path, why: &std::io::Error) -> Failure {
+    Failure::local(
+        format!("writing {}", path.display()),
+        why,
+        "check that its folder exists and can be written to",
+    )
 }
 
 #[cfg(test)]
@@ -248,6 +309,24 @@ mod tests {
         let layout = Layout::open(Some(dir.path())).expect("opened");
         let failure = layout.cluster().expect_err("refused");
         assert!(failure.why.contains("other things"), "{}", failure.why);
+    }
+
+    #[test]
+    fn only_the_leftovers_of_an_interrupted_creation_are_removed() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let layout = Layout::open(Some(dir.path())).expect("opened");
+        let make_node = || std::fs::create_dir(layout.node_dir(1)).expect("created");
+        layout.begin_creation().expect("begun");
+        make_node();
+        assert_eq!(layout.cluster().expect("accepted"), None);
+        layout.begin_creation().expect("begun again");
+        assert!(!layout.node_dir(1).exists());
+
+        make_node();
+        layout.finish_creation(&file()).expect("finished");
+        assert_eq!(layout.cluster().expect("readable"), Some(file()));
+        std::fs::remove_file(dir.path().join("cluster.json")).expect("removed");
+        assert!(layout.cluster().is_err(), "the node may hold data");
     }
 
     #[test]

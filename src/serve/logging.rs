@@ -1,5 +1,9 @@
 //! What a daemon says while it runs: to stderr, for people or for programs.
 
+use std::backtrace::{Backtrace, BacktraceStatus};
+use std::panic::PanicHookInfo;
+
+use catena_daemon::stderr;
 use tracing_subscriber::EnvFilter;
 
 use crate::exit::{DaemonExit, Failure};
@@ -36,6 +40,33 @@ pub(crate) struct LogArgs {
     log: String,
 }
 
+/// From now on, no message blocks or fails on stderr, including that of a panic.
+pub(crate) fn start_stderr() -> Result<(), Failure> {
+    stderr::start().map_err(|why| {
+        Failure::local(
+            "starting the log thread",
+            why,
+            "allow this process more threads",
+        )
+    })?;
+    std::panic::set_hook(Box::new(log_panic));
+    Ok(())
+}
+
+fn log_panic(panic: &PanicHookInfo<'_>) {
+    let thread = std::thread::current();
+    let mut text = format!("thread '{}' {panic}", thread.name().unwrap_or("unnamed"));
+    let backtrace = Backtrace::capture();
+    if backtrace.status() == BacktraceStatus::Captured {
+        text = format!("{text}\n{backtrace}");
+    }
+    if tracing::enabled!(tracing::Level::ERROR) {
+        tracing::error!("{text}");
+    } else {
+        stderr::write(format!("{text}\n").as_bytes());
+    }
+}
+
 /// From now on, events go to stderr.
 pub(crate) fn start(args: &LogArgs) -> Result<(), Failure> {
     let refused = |why: &dyn std::fmt::Display| {
@@ -55,9 +86,9 @@ pub(crate) fn start(args: &LogArgs) -> Result<(), Failure> {
     }
     let lines = tracing_subscriber::fmt()
         .with_env_filter(filter)
-        // Reporting a failed write to stderr would panic when stderr is a file on a full disk.
+        // It would report a failure with `eprintln!`, which can block or panic.
         .log_internal_errors(false)
-        .with_writer(std::io::stderr);
+        .with_writer(|| stderr::Writer);
     match args.log_format {
         LogFormat::Text => lines.with_ansi(false).try_init(),
         LogFormat::Json => lines.json().try_init(),

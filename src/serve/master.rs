@@ -4,13 +4,14 @@ use catena_master::raft::Fatal;
 use catena_master::runtime::{Master, MasterConfig, StartError};
 
 use super::master_config::MasterStart;
-use super::node::{Asked, refused};
+use super::node::refused;
+use super::signals::StopSignals;
 use crate::exit::{DaemonExit, Failure};
 
 /// Runs the master until it is asked to stop, or cannot go on.
 pub(crate) async fn run(start: MasterStart) -> Result<(), Failure> {
     // Before the master starts, so that it can be stopped at any time.
-    let mut asked = Asked::listen()?;
+    let mut stop = StopSignals::of_daemon()?;
     let what = format!("master {}", start.master);
     tracing::info!(advertise = start.advertise, dir = %start.dir.display(), "{what}");
     let starting = Master::start(MasterConfig {
@@ -27,12 +28,14 @@ pub(crate) async fn run(start: MasterStart) -> Result<(), Failure> {
     });
     let master = tokio::select! {
         started = starting => started.map_err(|why| not_started(&what, &why))?,
-        () = asked.stop() => return Ok(()),
+        () = stop.next() => return Ok(()),
     };
     tracing::info!(addr = %master.addr, http = %master.http, "{what} listens");
     tokio::select! {
+        biased;
+        task = catena_daemon::essential::panicked() => return Err(panicked(&what, task)),
         why = master.failed() => return Err(ended(&what, why)),
-        () = asked.stop() => {}
+        () = stop.next() => {}
     }
     tracing::info!("{what} stops");
     master.shutdown().await;
@@ -41,6 +44,16 @@ pub(crate) async fn run(start: MasterStart) -> Result<(), Failure> {
 
 fn not_started(what: &str, why: &StartError) -> Failure {
     refused(what, why.exit_status(), why)
+}
+
+fn panicked(what: &str, task: &str) -> Failure {
+    Failure::daemon(
+        DaemonExit::Failed,
+        "bug",
+        what,
+        format!("the essential task `{task}` panicked"),
+        "keep the master's log and its data directory, report both, and start it again",
+    )
 }
 
 fn ended(what: &str, why: Fatal) -> Failure {

@@ -1,15 +1,15 @@
 //! A storage node as a process: started, watched, and ended with the status that its supervisor counts on.
 
 use catena_chainnode::runtime::{Fatal, Node, NodeConfig, NodeOptions, StartError};
-use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::config::NodeStart;
+use super::signals::StopSignals;
 use crate::exit::{DaemonExit, Failure};
 
 /// Runs the node until it is asked to stop, or cannot go on.
 pub(crate) async fn run(start: NodeStart) -> Result<(), Failure> {
     // Before the node starts, so that it can be stopped at any time.
-    let mut asked = Asked::listen()?;
+    let mut stop = StopSignals::of_daemon()?;
     let what = format!("node {}", start.node);
     tracing::info!(advertise = start.advertise, zone = start.zone, dir = %start.dir.display(), "{what}");
     let mut options = NodeOptions::default();
@@ -32,7 +32,7 @@ pub(crate) async fn run(start: NodeStart) -> Result<(), Failure> {
     let starting = Node::start_with(config, options);
     let node = tokio::select! {
         started = starting => started.map_err(|why| not_started(&what, &why))?,
-        () = asked.stop() => return Ok(()),
+        () = stop.next() => return Ok(()),
     };
     tracing::info!(addr = %node.addr, http = %node.http, "{what} listens");
     tokio::select! {
@@ -43,45 +43,17 @@ pub(crate) async fn run(start: NodeStart) -> Result<(), Failure> {
             }
             return Err(ended(&what, why));
         }
-        () = asked.stop() => {}
+        () = stop.next() => {}
     }
     tracing::info!("{what} leaves its chains, and stops");
     tokio::select! {
         () = node.leave() => {}
         why = node.failed() => return Err(ended(&what, why)),
         // Whoever asks twice is in a hurry.
-        () = asked.stop() => {}
+        () = stop.next() => {}
     }
     node.shutdown().await;
     Ok(())
-}
-
-/// The signals that ask a daemon to stop.
-#[derive(Debug)]
-pub(crate) struct Asked {
-    terminate: Signal,
-    interrupt: Signal,
-}
-
-impl Asked {
-    /// From now on, they are not deadly.
-    pub(crate) fn listen() -> Result<Self, Failure> {
-        let listen = |kind| {
-            signal(kind).map_err(|why| Failure::local("listening for signals", why, "try again"))
-        };
-        Ok(Self {
-            terminate: listen(SignalKind::terminate())?,
-            interrupt: listen(SignalKind::interrupt())?,
-        })
-    }
-
-    /// Returns at the next one.
-    pub(crate) async fn stop(&mut self) {
-        tokio::select! {
-            _ = self.terminate.recv() => {}
-            _ = self.interrupt.recv() => {}
-        }
-    }
 }
 
 fn not_started(what: &str, why: &StartError) -> Failure {
@@ -135,7 +107,7 @@ fn ended(what: &str, why: Fatal) -> Failure {
             DaemonExit::Failed,
             "bug",
             what,
-            "an invariant did not hold, and a thread panicked",
+            "an invariant did not hold, and an essential task or thread panicked",
             "keep the node's log and its folder, report both, and start it again",
         ),
     }

@@ -3,6 +3,7 @@
 //! - `mounted`: the faulty disk itself, as programs see it;
 //! - `engines`: a power cut while a storage engine creates its directory;
 //! - `full_member`: the control plane and a member whose disk fills up;
+//! - `hung_store`: a snapshot store on a mount that hangs;
 //! - `logs`: what a power cut leaves of the node's log;
 //! - `full`: nodes on small file systems that fill up;
 //! - `nodes`: `catena serve node` on such a disk.
@@ -20,6 +21,7 @@ mod harness;
 mod engines;
 mod full;
 mod full_member;
+mod hung_store;
 mod logs;
 mod mounted;
 mod nodes;

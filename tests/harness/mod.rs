@@ -206,7 +206,8 @@ impl Cluster {
         let mut ended = None;
         let ready = holds_in_time(|| {
             ended = dev.try_wait().expect("it can be waited for");
-            ended.is_some() || ready_file.exists()
+            let shown = std::fs::metadata(scratch.path().join("dev.out"));
+            ended.is_some() || (ready_file.exists() && shown.is_ok_and(|out| out.len() > 0))
         });
         let said = |name| std::fs::read_to_string(scratch.path().join(name)).unwrap_or_default();
         if !ready || ended.is_some() {

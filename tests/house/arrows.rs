@@ -11,16 +11,27 @@ use crate::{assert_none, repository};
 const ARROWS: &[(&str, &str, &[&str])] = &[
     ("catena-proto", "proto", &[]),
     ("catena-wal", "wal", &["catena-proto"]),
+    ("catena-daemon", "daemon", &[]),
     ("catena-snapshots", "snapshots", &["catena-proto"]),
     (
         "catena-master",
         "master",
-        &["catena-proto", "catena-wal", "catena-snapshots"],
+        &[
+            "catena-proto",
+            "catena-wal",
+            "catena-snapshots",
+            "catena-daemon",
+        ],
     ),
     (
         "catena-chainnode",
         "chainnode",
-        &["catena-proto", "catena-wal", "catena-snapshots"],
+        &[
+            "catena-proto",
+            "catena-wal",
+            "catena-snapshots",
+            "catena-daemon",
+        ],
     ),
     ("catena-client", "client", &["catena-proto", "catena-wal"]),
     (
@@ -46,6 +57,7 @@ const ARROWS: &[(&str, &str, &[&str])] = &[
             "catena-chainnode",
             "catena-client",
             "catena-jepsen",
+            "catena-daemon",
         ],
     ),
 ];

@@ -14,6 +14,7 @@ pub(super) fn may_block() {
     if cfg!(debug_assertions) && is_async_task() {
         let backtrace = std::backtrace::Backtrace::force_capture();
         tracing::error!(%backtrace, "an async task made an engine call that may block");
+        catena_daemon::stderr::flush();
         std::process::abort();
     }
 }

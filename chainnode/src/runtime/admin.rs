@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use axum::Router;
+#[cfg(feature = "testing")]
 use axum::http::StatusCode;
 use axum::routing::get;
 use bytes::Bytes;
@@ -11,7 +12,6 @@ use tonic::{Request, Response, Status};
 
 use super::alarms;
 use super::clock;
-use super::door::PagesDoor;
 use super::measure;
 use super::read_pool::Lane;
 use super::shared::{Shard, Shared};
@@ -212,49 +212,18 @@ fn replica_status(shard: &Shard) -> Option<wire::ReplicaStatus> {
     })
 }
 
-/// Whether some replica of this node would serve, or why none would.
-fn readiness(shared: &Shared) -> Result<(), String> {
-    let shards: Vec<_> = shared.shards.read().values().cloned().collect();
-    let mut why = "the node holds no replica".to_owned();
-    for shard in shards {
-        let status = shard.replica.read().status(clock::now());
-        if status.serving_reads {
-            return Ok(());
-        }
-        why = format!("shard {}: {}", shard.id, status.why);
-    }
-    Err(why)
-}
-
-/// `/livez`, `/readyz` and `/metrics`, until the node stops.
-pub(crate) async fn serve_http(
-    shared: Arc<Shared>,
-    listener: PagesDoor,
-    stop: tokio::sync::watch::Receiver<bool>,
-) {
+/// Returns the node's own HTTP routes: `/metrics`, and the fault switches of a testing build.
+pub(crate) fn routes(shared: Arc<Shared>) -> Router {
     #[cfg(feature = "testing")]
     let (switched, harmed) = (Arc::clone(&shared), Arc::clone(&shared));
-    let (ready, metrics) = (Arc::clone(&shared), shared);
-    let router = Router::new()
-        .route("/livez", get(|| async { "ok\n" }))
-        .route(
-            "/readyz",
-            get(move || {
-                let answer = match readiness(&ready) {
-                    Ok(()) => (StatusCode::OK, "ok\n".to_owned()),
-                    Err(why) => (StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n")),
-                };
-                async move { answer }
-            }),
-        )
-        .route(
-            "/metrics",
-            get(move || {
-                let text = super::metrics::render(&metrics);
-                let kind = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-                async move { ([(axum::http::header::CONTENT_TYPE, kind)], text) }
-            }),
-        );
+    let router = Router::new().route(
+        "/metrics",
+        get(move || {
+            let text = super::metrics::render(&shared);
+            let kind = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+            async move { ([(axum::http::header::CONTENT_TYPE, kind)], text) }
+        }),
+    );
     #[cfg(feature = "testing")]
     let router = router.route(
         "/debug/testing/refuse-configs",
@@ -294,10 +263,9 @@ pub(crate) async fn serve_http(
             "/debug/testing/release-reads",
             axum::routing::post(|| async { crate::engine::hold_reads(false) }),
         );
-    let served = axum::serve(listener, router).with_graceful_shutdown(stopped(stop));
-    if let Err(why) = served.await {
-        tracing::warn!(%why, "the HTTP pages are gone; serving goes on");
-    }
+    #[cfg(feature = "testing")]
+    let router = router.merge(catena_daemon::failpoints::routes());
+    router
 }
 
 /// Resolves when the node is asked to stop.

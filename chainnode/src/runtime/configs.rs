@@ -375,6 +375,13 @@ impl Acceptor {
         }
     }
 
+    /// Like [`Acceptor::read_store`], for a caller that asks a master next: it gives up early.
+    pub(crate) async fn try_store(self: &Arc<Self>, store: &SnapshotStore) -> Result<bool, String> {
+        let read = tokio::time::timeout(store.head_start(), self.read_store(store));
+        let slow = |_| catena_snapshots::StoreError::Slow(store.head_start()).to_string();
+        read.await.map_err(slow)?
+    }
+
     /// [`Acceptor::accept`], on a thread that may wait for the disk. True if it was taken.
     ///
     /// # Errors

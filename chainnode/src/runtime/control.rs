@@ -136,7 +136,7 @@ impl Control {
         let Some(store) = self.store.as_ref().filter(|_| new) else {
             return;
         };
-        let reading = self.acceptor.read_store(store);
+        let reading = self.acceptor.try_store(store);
         tokio::select! {
             read = reading => if let Err(why) = read {
                 tracing::warn!(why, "the first config has to come from a master");
@@ -212,7 +212,7 @@ impl Control {
     /// The history does not reach back to us: the store first, which costs the master nothing, then the master.
     async fn catch_up(&self, client: &mut Client) -> Ended {
         if let Some(store) = &self.store {
-            match self.acceptor.read_store(store).await {
+            match self.acceptor.try_store(store).await {
                 Ok(true) => return Ended::CaughtUp,
                 Ok(false) => {
                     tracing::info!("the snapshot store holds nothing newer: asking the master");

@@ -51,6 +51,11 @@ impl DiskWatch {
         }
     }
 
+    /// Returns whether a call to the disk hangs now.
+    pub(crate) fn is_hung(&self) -> bool {
+        *self.hangs.borrow()
+    }
+
     /// Resolves when the disk hangs, or at once if it does.
     pub(crate) fn hangs(&self) -> impl Future<Output = ()> + Send + use<> {
         self.becomes(true)

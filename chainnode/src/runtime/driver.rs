@@ -11,6 +11,7 @@ use std::sync::atomic::Ordering;
 use std::task::Poll;
 use std::time::Duration;
 
+use catena_daemon::essential;
 use catena_proto::config::{ChainConfig, ClusterConfig};
 use catena_proto::ids::{NodeId, ShardId};
 use catena_proto::message::{Body, Message};
@@ -37,7 +38,6 @@ pub(crate) struct Driver {
     links: Links,
     log: Arc<LogQueue>,
     apply: Arc<ApplyQueue>,
-    tokio: tokio::runtime::Handle,
     timers: BTreeSet<(Mono, ShardId, Timer)>,
     armed: BTreeMap<(ShardId, Timer), Mono>,
     shards: HashMap<ShardId, Arc<Shard>, FixedState>,
@@ -76,14 +76,12 @@ impl Driver {
         links: Links,
         log: Arc<LogQueue>,
         apply: Arc<ApplyQueue>,
-        tokio: tokio::runtime::Handle,
     ) -> Self {
         Self {
             shared,
             links,
             log,
             apply,
-            tokio,
             timers: BTreeSet::new(),
             armed: BTreeMap::new(),
             shards: HashMap::default(),
@@ -304,7 +302,7 @@ impl Driver {
                 continue;
             }
             let (shared, log) = (Arc::clone(&self.shared), Arc::clone(&self.log));
-            self.tokio.spawn(async move {
+            essential::spawn("log read", async move {
                 shared.wait_to_copy().await;
                 log.push(vec![LogWork::Read(id, read)]);
             });
@@ -342,12 +340,12 @@ impl Driver {
                 .and_then(|s| s.replica.read().chain().cloned());
             if let Some(ChainConfig { range, .. }) = chain {
                 let shared = Arc::clone(&self.shared);
-                self.tokio.spawn(pages::serve(shared, id, range, read));
+                essential::spawn("state transfer", pages::serve(shared, id, range, read));
             }
         }
         for read in out.due_reads.drain(..) {
             let shared = Arc::clone(&self.shared);
-            self.tokio.spawn(expiry::serve(shared, id, read));
+            essential::spawn("expiry search", expiry::serve(shared, id, read));
         }
         for (timer, at) in out.timers.drain(..) {
             if let Some(old) = self.armed.insert((id, timer), at) {

@@ -40,6 +40,7 @@ pub(crate) fn crash_if_due(shared: &Shared) {
     let crash_ms = shared.settings.get().harm.crash_ms;
     if crash_ms > 0 && shared.settings.age(clock::now()) >= Duration::from_millis(crash_ms) {
         tracing::error!("TESTING: this node crashes because a setting says so");
+        catena_daemon::stderr::flush();
         // The system ends this process; there is nothing to do about it if it does not.
         let _ =
             rustix::process::kill_process(rustix::process::getpid(), rustix::process::Signal::KILL);

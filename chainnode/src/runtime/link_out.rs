@@ -49,15 +49,13 @@ impl Drop for Peer {
 /// The streams to all fellows; owned by the driver.
 pub(crate) struct Links {
     shared: Arc<Shared>,
-    tokio: tokio::runtime::Handle,
     peers: BTreeMap<NodeId, Peer>,
 }
 
 impl Links {
-    pub(crate) const fn new(shared: Arc<Shared>, tokio: tokio::runtime::Handle) -> Self {
+    pub(crate) const fn new(shared: Arc<Shared>) -> Self {
         Self {
             shared,
-            tokio,
             peers: BTreeMap::new(),
         }
     }
@@ -83,7 +81,7 @@ impl Links {
                 addr: info.addr.clone(),
                 queue,
             };
-            self.tokio.spawn(outgoing.run());
+            catena_daemon::essential::spawn("peer link", outgoing.run());
         }
     }
 

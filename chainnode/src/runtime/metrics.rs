@@ -72,6 +72,7 @@ pub(crate) struct Metrics {
 impl Default for Metrics {
     fn default() -> Self {
         let mut registry = Registry::with_prefix("catena");
+        catena_daemon::stderr::register_metrics(&mut registry);
         let sync_seconds = Histogram::new(exponential_buckets(50e-6, 2.0, 16));
         let sync_groups = Histogram::new(exponential_buckets(1.0, 2.0, 12));
         let (reads, writes) = (Counter::default(), Counter::default());

@@ -55,6 +55,7 @@ mod probe;
 mod pulse;
 mod range_reads;
 mod read_pool;
+mod readiness;
 mod reads;
 mod repairs;
 mod report;

@@ -7,6 +7,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use catena_daemon::essential;
+use catena_daemon::health::Health;
 use catena_proto::config::ClusterConfig;
 use catena_proto::ids::{ClusterId, NodeId, Seq, ShardId};
 use catena_proto::level::{Level, Speaks};
@@ -42,6 +44,7 @@ use super::opening::{
 };
 use super::pipe::PipeService;
 use super::probe;
+use super::readiness;
 use super::report::Reporter;
 use super::scrub;
 use super::settings::{self, InForce};
@@ -247,13 +250,13 @@ impl Node {
         // Before the first request, and before the log can take another segment.
         monitor.step();
         let (shards, mut threads) = start_threads(&shared, &engine, log, &found)?;
-        threads.push(spawn(&shared, "catena-space", move || monitor.run())?);
+        threads.push(spawn("catena-space", move || monitor.run())?);
         drop(engine);
         tracing::info!(shards, "recovered");
         let acceptor = Arc::new(Acceptor::new(Arc::clone(&shared), config_dir));
         find_myself(&shared, &acceptor);
         if let Some(store) = store.clone() {
-            tokio::spawn(Arc::clone(&acceptor).follow_store(store));
+            essential::spawn("snapshot store", Arc::clone(&acceptor).follow_store(store));
         }
         let control = Control {
             shared: Arc::clone(&shared),
@@ -262,13 +265,13 @@ impl Node {
             masters: Masters::new(config.masters.clone()),
             reporter: Reporter::new(Arc::clone(&shared)),
         };
-        tokio::spawn(control.run());
-        tokio::spawn(settings::watch(Arc::clone(&shared)));
-        tokio::spawn(probe::run(Arc::clone(&shared)));
-        tokio::spawn(expiry::collect_garbage(Arc::clone(&shared)));
-        tokio::spawn(scrub::run(Arc::clone(&shared)));
+        essential::spawn("control", control.run());
+        essential::spawn("settings", settings::watch(Arc::clone(&shared)));
+        essential::spawn("probe", probe::run(Arc::clone(&shared)));
+        essential::spawn("expiry index", expiry::collect_garbage(Arc::clone(&shared)));
+        essential::spawn("scrub", scrub::run(Arc::clone(&shared)));
         let ticking = Arc::clone(&shared);
-        tokio::spawn(async move {
+        essential::spawn("peer liveness", async move {
             while !ticking.stopping.load(Ordering::SeqCst) {
                 let now = clock::now();
                 ticking.fellows.tick(now);
@@ -277,20 +280,22 @@ impl Node {
             }
         });
         let (stop, stopping) = watch::channel(false);
-        tokio::spawn(admin::serve_http(
-            Arc::clone(&shared),
-            PagesDoor::new(pages),
-            stopping.clone(),
-        ));
+        let probed = Arc::clone(&shared);
+        let health = Health::new(move || readiness::check(&probed), stopping.clone());
+        let routes = admin::routes(Arc::clone(&shared));
+        catena_daemon::http::start(pages, PagesDoor::new, routes, health.clone())
+            .await
+            .map_err(StartError::Thread)?;
         let server = serve(
             Arc::clone(&shared),
             acceptor,
             config.masters,
             grpc,
+            health,
             stopping,
         );
-        let server = tokio::spawn(server);
-        threads.push(spawn(&shared, "catena-spare", {
+        let server = essential::spawn("grpc server", server);
+        threads.push(spawn("catena-spare", {
             let shared = Arc::clone(&shared);
             move || log_thread::keep_spare(&shared, log_dir, options)
         })?);
@@ -334,33 +339,12 @@ fn find_myself(shared: &Shared, acceptor: &Acceptor) {
     }
 }
 
-/// Ends the node if what it is given to panics: an invariant does not hold.
-struct Watch(Arc<Shared>, &'static str);
-
-impl Drop for Watch {
-    fn drop(&mut self) {
-        if std::thread::panicking() {
-            tracing::error!(part = self.1, "a part of the node panicked: the node stops");
-            self.0.die(Fatal::Bug);
-        }
-    }
-}
-
 /// Starts a thread that the node cannot be without.
 fn spawn(
-    shared: &Arc<Shared>,
     name: &'static str,
     work: impl FnOnce() + std::marker::Send + 'static,
 ) -> Result<std::thread::JoinHandle<()>, StartError> {
-    let watch = Watch(Arc::clone(shared), name);
-    std::thread::Builder::new()
-        .name(name.into())
-        .spawn(move || {
-            let watch = watch;
-            work();
-            drop(watch);
-        })
-        .map_err(StartError::Thread)
+    essential::spawn_thread(name, work).map_err(StartError::Thread)
 }
 
 /// Disk, then store; a node that finds neither waits for one with an empty config.
@@ -415,14 +399,12 @@ fn start_threads(
     let count = replicas.len();
     let log_queue = Arc::clone(&shared.log);
     let apply_queue = Arc::new(ApplyQueue::new());
-    let tokio = tokio::runtime::Handle::current();
-    let links = Links::new(Arc::clone(shared), tokio.clone());
+    let links = Links::new(Arc::clone(shared));
     let driver = Driver::new(
         Arc::clone(shared),
         links,
         Arc::clone(&log_queue),
         Arc::clone(&apply_queue),
-        tokio.clone(),
     );
     let log_thread = LogThread {
         shared: Arc::clone(shared),
@@ -440,15 +422,10 @@ fn start_threads(
         waiting: BTreeMap::new(),
     };
     let threads = vec![
-        spawn(shared, "catena-log", move || log_thread.run())?,
-        spawn(shared, "catena-apply", move || apply_thread.run())?,
+        spawn("catena-log", move || log_thread.run())?,
+        spawn("catena-apply", move || apply_thread.run())?,
     ];
-    let watch = Watch(Arc::clone(shared), "driver");
-    tokio.spawn(async move {
-        // Dropped before the watch, if it panics.
-        driver.run(replicas).await;
-        drop(watch);
-    });
+    essential::spawn("driver", driver.run(replicas));
     Ok((count, threads))
 }
 
@@ -457,12 +434,9 @@ async fn serve(
     acceptor: Arc<Acceptor>,
     masters: Vec<String>,
     listener: TcpListener,
+    health: Health,
     stop: watch::Receiver<bool>,
 ) -> Result<(), tonic::transport::Error> {
-    let (health, health_service) = tonic_health::server::health_reporter();
-    health
-        .set_service_status("", tonic_health::ServingStatus::Serving)
-        .await;
     let door = Arc::new(Door::new(Arc::clone(&shared)));
     let forwarder = Forwarder::new(Arc::clone(&shared));
     let kv = wire::kv_server::KvServer::new(KvService {
@@ -485,7 +459,7 @@ async fn serve(
         .http2_keepalive_interval(Some(Duration::from_secs(10)))
         .http2_keepalive_timeout(Some(Duration::from_secs(10)));
     let server = server
-        .add_service(health_service)
+        .add_service(health.grpc_service())
         .add_service(Guarded::new(kv, Arc::clone(&door), Callers::Clients))
         .add_service(Guarded::new(pipe, Arc::clone(&door), Callers::Pipes))
         .add_service(Guarded::new(chain, Arc::clone(&door), Callers::Fellows))
@@ -521,8 +495,10 @@ impl RunningNode {
             if let Some(why) = *fatal.borrow_and_update() {
                 return why;
             }
-            if fatal.changed().await.is_err() {
-                std::future::pending::<()>().await;
+            tokio::select! {
+                // The sender is in `self.shared`.
+                _ = fatal.changed() => {}
+                _ = essential::panicked() => self.shared.die(Fatal::Bug),
             }
         }
     }

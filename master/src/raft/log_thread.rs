@@ -63,9 +63,7 @@ pub(super) fn spawn<D: Disk + Send + 'static>(
     alarm: Alarm,
 ) -> std::io::Result<mpsc::Sender<Job>> {
     let (jobs, inbox) = mpsc::channel(JOBS_MAX);
-    std::thread::Builder::new()
-        .name("raft-log".to_owned())
-        .spawn(move || run(log, inbox, &alarm))?;
+    catena_daemon::essential::spawn_thread("raft-log", move || run(log, inbox, &alarm))?;
     Ok(jobs)
 }
 

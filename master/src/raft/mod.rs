@@ -36,6 +36,7 @@ mod operator;
 mod service;
 mod snapshot;
 mod state_machine;
+mod tasks;
 mod timing;
 mod types;
 
@@ -65,6 +66,7 @@ pub use self::operator::MembersError;
 pub use self::service::RaftService;
 pub use self::snapshot::SnapshotError;
 pub use self::state_machine::{SnapshotBuilder, SnapshotStop, StateMachine};
+pub use self::tasks::SupervisedTokio;
 pub use self::types::{
     COMMAND_BYTES_MAX, Entry, LogId, MasterNode, MasterRaft, Membership, RAFT_MESSAGE_BYTES_MAX,
     SNAPSHOT_BYTES_MAX, SnapshotMeta, StorageError, Term, Vote,

@@ -85,6 +85,7 @@ openraft::declare_raft_types!(
         NodeId = MasterId,
         Node = MasterNode,
         SnapshotData = Cursor<Vec<u8>>,
+        AsyncRuntime = super::SupervisedTokio,
 );
 
 /// An entry of the Raft log.

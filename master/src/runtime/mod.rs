@@ -32,6 +32,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use catena_daemon::essential;
+use catena_daemon::health::Health;
 use catena_proto::config::Settings;
 use catena_proto::ids::{ClusterId, MasterId};
 use catena_proto::level::Speaks;
@@ -251,9 +253,15 @@ impl Master {
         });
         let (heard, hearing) = mpsc::channel(HEARD_MAX);
         let leader = Leader::new(Arc::clone(&inner), hearing, bootstrap, store);
-        let leader = tokio::spawn(leader.run());
-        tokio::spawn(pages::serve(Arc::clone(&inner), heard.clone(), pages));
-        let server = tokio::spawn(serve(Arc::clone(&inner), grpc, heard));
+        let leader = essential::spawn("leader", leader.run());
+        let probed = Arc::clone(&inner);
+        let health = Health::new(move || pages::readiness(&probed), inner.stop.subscribe());
+        let routes = pages::routes(&inner, heard.clone());
+        catena_daemon::http::start(pages, |socket| socket, routes, health.clone())
+            .await
+            .map_err(|why| StartError::Listen { addr: http, why })?;
+        let server = serve(Arc::clone(&inner), grpc, health, heard);
+        let server = essential::spawn("grpc server", server);
         Ok(RunningMaster {
             inner,
             addr,
@@ -324,12 +332,9 @@ fn local(listener: &TcpListener, addr: SocketAddr) -> Result<SocketAddr, StartEr
 async fn serve(
     inner: Arc<Inner>,
     listener: TcpListener,
+    health: Health,
     heard: mpsc::Sender<subscriptions::Heard>,
 ) -> Result<(), tonic::transport::Error> {
-    let (health, health_service) = tonic_health::server::health_reporter();
-    health
-        .set_service_status("", tonic_health::ServingStatus::Serving)
-        .await;
     let control = ControlService::new(Arc::clone(&inner), heard.clone());
     let control = wire::control_server::ControlServer::new(control)
         .max_encoding_message_size(catena_proto::limits::CONFIG_BYTES_MAX)
@@ -344,7 +349,7 @@ async fn serve(
         .http2_keepalive_interval(Some(Duration::from_secs(10)))
         .http2_keepalive_timeout(Some(Duration::from_secs(10)));
     let server = server
-        .add_service(health_service)
+        .add_service(health.grpc_service())
         .add_service(control)
         .add_service(admin)
         .add_service(raft);

@@ -1,9 +1,8 @@
-//! `/livez`, `/readyz` and `/metrics` of a master.
+//! Readiness and metrics of a master.
 
 use std::sync::Arc;
 
 use axum::Router;
-use axum::http::StatusCode;
 use axum::routing::get;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::encoding::text::encode;
@@ -16,53 +15,45 @@ use super::Inner;
 use super::subscriptions::Heard;
 use super::views::LeaderView;
 
-/// Serves the pages until the master stops.
-pub(crate) async fn serve(
-    inner: Arc<Inner>,
-    heard: mpsc::Sender<Heard>,
-    listener: tokio::net::TcpListener,
-) {
-    let (ready, counted) = (Arc::clone(&inner), Arc::clone(&inner));
-    let router = Router::new()
-        .route("/livez", get(|| async { "ok\n" }))
-        .route(
-            "/readyz",
-            get(move || {
-                let answer = match ready.raft.metrics().leader {
-                    Some(_) => (StatusCode::OK, "ok\n"),
-                    None => (
-                        StatusCode::SERVICE_UNAVAILABLE,
-                        "the masters have no leader\n",
-                    ),
-                };
-                async move { answer }
-            }),
-        )
-        .route(
-            "/metrics",
-            get(move || {
-                let (inner, heard) = (Arc::clone(&counted), heard.clone());
-                async move {
-                    let view = LeaderView::ask(&inner, &heard).await;
-                    let kind = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-                    let text = metrics(&inner, &view);
-                    ([(axum::http::header::CONTENT_TYPE, kind)], text)
-                }
-            }),
-        );
+/// Checks whether this master is ready: it leads with a quorum, or follows a leader.
+pub(crate) fn readiness(inner: &Inner) -> Result<(), String> {
+    match inner.raft.metrics().leader {
+        None => Err("the masters have no leader".to_owned()),
+        // Raft lets a leader keep its title when it loses the others.
+        Some((leader, _)) if leader == inner.me && !inner.is_leading() => {
+            Err("this master is the last known leader, but has no quorum".to_owned())
+        }
+        Some(_) => Ok(()),
+    }
+}
+
+/// Returns the master's own HTTP routes: `/metrics`, and the fault switches of a testing build.
+pub(crate) fn routes(inner: &Arc<Inner>, heard: mpsc::Sender<Heard>) -> Router {
+    let counted = Arc::clone(inner);
+    let router = Router::new().route(
+        "/metrics",
+        get(move || {
+            let (inner, heard) = (Arc::clone(&counted), heard.clone());
+            async move {
+                let view = LeaderView::ask(&inner, &heard).await;
+                let kind = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+                let text = metrics(&inner, &view);
+                ([(axum::http::header::CONTENT_TYPE, kind)], text)
+            }
+        }),
+    );
     #[cfg(feature = "testing")]
     let router = router.route("/debug/testing/cut-nodes", {
-        let inner = Arc::clone(&inner);
+        let inner = Arc::clone(inner);
         axum::routing::post(move |query: axum::extract::RawQuery| {
             let cut = query.0.as_deref() == Some("on=true");
             inner.cut_nodes.send_replace(cut);
             async move { format!("nodes are cut off: {cut}\n") }
         })
     });
-    let served = axum::serve(listener, router).with_graceful_shutdown(inner.stopped());
-    if let Err(why) = served.await {
-        tracing::warn!(%why, "the HTTP pages are gone; serving goes on");
-    }
+    #[cfg(feature = "testing")]
+    let router = router.merge(catena_daemon::failpoints::routes());
+    router
 }
 
 /// One of the three versions of a node.
@@ -105,6 +96,7 @@ fn register_nodes(view: &LeaderView, registry: &mut Registry) {
 
 fn metrics(inner: &Inner, view: &LeaderView) -> String {
     let mut registry = Registry::with_prefix("catena_master");
+    catena_daemon::stderr::register_metrics(&mut registry);
     let mut gauge = |name: &str, help: &str, value: u64| {
         let gauge: Gauge = Gauge::default();
         gauge.set(i64::try_from(value).unwrap_or(i64::MAX));

@@ -16,6 +16,7 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use catena_daemon::essential::spawn_thread;
 use parking_lot::{FairMutex, Mutex};
 use rustix::process::setpriority_process;
 use rustix::thread::gettid;
@@ -362,8 +363,7 @@ impl CompactionThread {
             failure: Mutex::new(None),
         });
         let own = Arc::clone(&compactor);
-        let thread = thread::Builder::new().name("catena-compact".into());
-        let thread = Some(thread.spawn(move || run(&own))?);
+        let thread = Some(spawn_thread("catena-compact", move || run(&own))?);
         Ok(Self { compactor, thread })
     }
 

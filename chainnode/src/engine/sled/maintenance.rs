@@ -8,7 +8,7 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, SyncSender};
-use std::thread::{self, JoinHandle};
+use std::thread::JoinHandle;
 use std::time::Duration;
 use std::{fs, io};
 
@@ -138,8 +138,11 @@ pub(super) struct MaintenanceThread {
 impl MaintenanceThread {
     pub(super) fn start(stores: Arc<Mirrored>) -> io::Result<Self> {
         let (stop, stopped) = mpsc::sync_channel(1);
-        let builder = thread::Builder::new().name("catena-mirror".into());
-        let thread = Some(builder.spawn(move || stores.maintain(&stopped))?);
+        let maintain = move || stores.maintain(&stopped);
+        let thread = Some(catena_daemon::essential::spawn_thread(
+            "catena-mirror",
+            maintain,
+        )?);
         Ok(Self { stop, thread })
     }
 }

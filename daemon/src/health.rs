@@ -1,0 +1,179 @@
+//! Liveness and readiness of a daemon, and the standard gRPC health service for both.
+//!
+//! Each probe is evaluated when it is requested, so no cached result can outlive a stall.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::StreamExt;
+use futures::stream::BoxStream;
+use tokio::runtime::Handle;
+use tokio::sync::{Semaphore, watch};
+use tokio::time::Instant;
+use tonic::{Request, Response, Status};
+use tonic_health::pb::health_check_response::ServingStatus;
+use tonic_health::pb::health_server::{self, HealthServer};
+use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
+
+use crate::essential;
+
+/// A runtime that takes longer to run a task, or a task that takes longer to yield, is stuck. Peers
+/// give up on a silent process after about as long.
+const STALL_TIMEOUT: Duration = Duration::from_secs(2);
+/// Probes and HTTP requests on the runtime at once. It bounds what piles up on a stuck one.
+const PENDING_MAX: usize = 1024;
+/// Pause between two evaluations for a `Watch` stream.
+const WATCH_EVERY: Duration = Duration::from_millis(200);
+/// Open `Watch` streams. Each evaluates a probe five times a second.
+const WATCHES_MAX: usize = 1024;
+/// The gRPC service name for liveness. The empty name stands for readiness.
+const LIVENESS_SERVICE: &str = "liveness";
+
+/// The probes of one daemon. An `Err` says why a probe fails.
+#[derive(Clone)]
+pub struct Health(Arc<Probes>);
+
+struct Probes {
+    runtime: Handle,
+    readiness: Box<dyn Fn() -> Result<(), String> + Send + Sync>,
+    stopping: watch::Receiver<bool>,
+    pending: Arc<Semaphore>,
+    watches: Arc<Semaphore>,
+}
+
+impl Health {
+    /// Probes the current runtime. `readiness` must not block; `stopping` turns true at shutdown.
+    pub fn new(
+        readiness: impl Fn() -> Result<(), String> + Send + Sync + 'static,
+        stopping: watch::Receiver<bool>,
+    ) -> Self {
+        Self(Arc::new(Probes {
+            runtime: Handle::current(),
+            readiness: Box::new(readiness),
+            stopping,
+            pending: Arc::new(Semaphore::new(PENDING_MAX)),
+            watches: Arc::new(Semaphore::new(WATCHES_MAX)),
+        }))
+    }
+
+    /// Returns the service `grpc.health.v1.Health`.
+    #[must_use]
+    pub fn grpc_service(&self) -> HealthServer<Self> {
+        HealthServer::new(self.clone())
+    }
+
+    /// Checks that the runtime runs tasks and timers, and that no essential task blocks it.
+    pub(crate) async fn liveness(&self) -> Result<(), String> {
+        let yielded = essential::all_yield(Instant::now() + STALL_TIMEOUT);
+        let timer = async { tokio::time::sleep(Duration::from_millis(1)).await };
+        let (yielded, ran) = tokio::join!(yielded, self.on_runtime(STALL_TIMEOUT, timer));
+        yielded.map_err(|task| format!("the task `{task}` is stuck"))?;
+        ran
+    }
+
+    /// Checks that the daemon is live and can do its work.
+    pub(crate) async fn readiness(&self) -> Result<(), String> {
+        self.liveness().await?;
+        if *self.0.stopping.borrow() {
+            return Err("the process is stopping".to_owned());
+        }
+        let probes = Arc::clone(&self.0);
+        let ready = async move { (probes.readiness)() };
+        self.on_runtime(STALL_TIMEOUT, ready).await?
+    }
+
+    /// Runs `work` on the daemon's runtime, from any runtime.
+    pub(crate) async fn on_runtime<T: Send + 'static>(
+        &self,
+        timeout: Duration,
+        work: impl Future<Output = T> + Send + 'static,
+    ) -> Result<T, String> {
+        let done = tokio::time::timeout(timeout, async {
+            let permit = Arc::clone(&self.0.pending).acquire_owned().await;
+            let task = self.0.runtime.spawn(async move {
+                let _permit = permit;
+                work.await
+            });
+            task.await.map_err(|why| why.to_string())
+        });
+        let stuck = |_| format!("the runtime is stuck: no response within {timeout:?}");
+        done.await.map_err(stuck)?
+    }
+
+    /// Resolves at shutdown.
+    pub(crate) async fn stopped(&self) {
+        // A sender that is gone means the same.
+        let _ = self.0.stopping.clone().wait_for(|stop| *stop).await;
+    }
+
+    async fn status(&self, service: &str) -> Result<HealthCheckResponse, Status> {
+        let probe = match service {
+            "" => self.readiness().await,
+            LIVENESS_SERVICE => self.liveness().await,
+            _ => {
+                return Err(Status::not_found(format!(
+                    "unknown service: use \"\" for readiness, or \"{LIVENESS_SERVICE}\""
+                )));
+            }
+        };
+        let status = match probe {
+            Ok(()) => ServingStatus::Serving,
+            Err(_) => ServingStatus::NotServing,
+        };
+        Ok(HealthCheckResponse {
+            status: status.into(),
+        })
+    }
+
+    /// Waits for a status other than `sent`. Returns `None` at shutdown, once the last is sent.
+    async fn next_status(
+        &self,
+        service: &str,
+        sent: HealthCheckResponse,
+    ) -> Option<HealthCheckResponse> {
+        loop {
+            let stopped = tokio::time::timeout(WATCH_EVERY, self.stopped()).await;
+            let status = self.status(service).await.ok()?;
+            if status != sent {
+                return Some(status);
+            }
+            if stopped.is_ok() {
+                return None;
+            }
+        }
+    }
+}
+
+#[tonic::async_trait]
+impl health_server::Health for Health {
+    async fn check(
+        &self,
+        request: Request<HealthCheckRequest>,
+    ) -> Result<Response<HealthCheckResponse>, Status> {
+        let service = request.into_inner().service;
+        self.status(&service).await.map(Response::new)
+    }
+
+    type WatchStream = BoxStream<'static, Result<HealthCheckResponse, Status>>;
+
+    async fn watch(
+        &self,
+        request: Request<HealthCheckRequest>,
+    ) -> Result<Response<Self::WatchStream>, Status> {
+        let service = request.into_inner().service;
+        let Ok(permit) = Arc::clone(&self.0.watches).try_acquire_owned() else {
+            return Err(Status::resource_exhausted(format!(
+                "{WATCHES_MAX} health watches are open: use Check"
+            )));
+        };
+        let first = self.status(&service).await?;
+        let start = (self.clone(), service, first, permit);
+        let changes =
+            futures::stream::unfold(start, |(health, service, sent, permit)| async move {
+                let next = health.next_status(&service, sent).await?;
+                Some((next, (health, service, next, permit)))
+            });
+        let statuses = futures::stream::iter([first]).chain(changes);
+        Ok(Response::new(statuses.map(Ok).boxed()))
+    }
+}

@@ -1,0 +1,66 @@
+//! Signals of the daemons and of `catena dev`.
+
+use std::task::Poll;
+
+use rustix::process::Signal as Number;
+use tokio::signal::unix::{Signal, SignalKind, signal};
+
+use crate::exit::Failure;
+
+/// The signals that ask this process to stop.
+#[derive(Debug)]
+pub(crate) struct StopSignals(Vec<Signal>);
+
+impl StopSignals {
+    /// Handles a daemon's signals: SIGTERM and SIGINT stop it, SIGHUP is logged.
+    pub(crate) fn of_daemon() -> Result<Self, Failure> {
+        let mut hangup = listen(Number::HUP)?;
+        catena_daemon::essential::spawn("signals", async move {
+            while hangup.recv().await.is_some() {
+                tracing::info!("SIGHUP is ignored: restart the process to apply a changed config");
+            }
+        });
+        Self::new(&[Number::TERM, Number::INT])
+    }
+
+    /// Handles the signals of `catena dev`. It also stops with its terminal, except under `nohup`.
+    pub(crate) fn of_dev() -> Result<Self, Failure> {
+        if is_ignored(Number::HUP) {
+            return Self::new(&[Number::TERM, Number::INT]);
+        }
+        Self::new(&[Number::TERM, Number::INT, Number::HUP])
+    }
+
+    fn new(stopping: &[Number]) -> Result<Self, Failure> {
+        // A log file at the file size limit must fail the write, not end the process. tokio keeps
+        // its handler installed after the stream is dropped.
+        drop(listen(Number::XFSZ)?);
+        let signals = stopping.iter().copied().map(listen);
+        signals.collect::<Result<_, _>>().map(Self)
+    }
+
+    /// Returns at the next signal.
+    pub(crate) async fn next(&mut self) {
+        std::future::poll_fn(|context| {
+            let mut signals = self.0.iter_mut();
+            match signals.any(|signal| signal.poll_recv(context).is_ready()) {
+                true => Poll::Ready(()),
+                false => Poll::Pending,
+            }
+        })
+        .await;
+    }
+}
+
+fn listen(number: Number) -> Result<Signal, Failure> {
+    signal(SignalKind::from_raw(number.as_raw()))
+        .map_err(|why| Failure::local("listening for signals", why, "try again"))
+}
+
+/// Returns whether this process inherited the disposition "ignore" for a signal.
+fn is_ignored(number: Number) -> bool {
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
+    let mask = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
+    mask.is_some_and(|mask| mask & (1 << (number.as_raw() - 1)) != 0)
+}

@@ -1,0 +1,113 @@
+//! `/livez`, `/readyz` and gRPC health follow the state of nodes and masters.
+
+use rustix::process::Signal;
+use tokio::runtime::Runtime;
+use tonic::Streaming;
+use tonic::transport::Channel;
+use tonic_health::pb::health_check_response::ServingStatus::{self, NotServing, Serving};
+use tonic_health::pb::health_client::HealthClient;
+use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
+
+use crate::harness::nodes::page_at;
+use crate::harness::{Cluster, PATIENCE, Process, post, signal, wait_until};
+
+#[track_caller]
+fn wait_page(process: &Process, path: &str, status: u16) {
+    wait_until(&format!("{path} of {process:?} is {status}"), || {
+        page_at(&process.http, path).starts_with(&format!("HTTP/1.1 {status}"))
+    });
+}
+
+/// A health client of one daemon, with an open `Watch` of its readiness.
+struct Prober {
+    client: HealthClient<Channel>,
+    statuses: Streaming<HealthCheckResponse>,
+    runtime: Runtime,
+}
+
+impl Prober {
+    fn new(process: &Process) -> Self {
+        let runtime = Runtime::new().expect("a runtime");
+        let endpoint = Channel::from_shared(format!("http://{}", process.addr));
+        let channel = runtime.block_on(endpoint.expect("an address").connect());
+        let mut client = HealthClient::new(channel.expect("a connection"));
+        let watch = runtime.block_on(client.watch(HealthCheckRequest::default()));
+        Self {
+            client,
+            statuses: watch.expect("a stream").into_inner(),
+            runtime,
+        }
+    }
+
+    fn check(&mut self, service: &str) -> ServingStatus {
+        let service = service.to_owned();
+        let checked = self.client.check(HealthCheckRequest { service });
+        let checked = self.runtime.block_on(checked).expect("a response");
+        checked.into_inner().status()
+    }
+
+    /// Reads the stream until it reports `wanted`.
+    #[track_caller]
+    fn watch_until(&mut self, wanted: ServingStatus) {
+        let seen = async {
+            let statuses = &mut self.statuses;
+            while statuses.message().await.ok()??.status() != wanted {}
+            Some(())
+        };
+        let seen = async { tokio::time::timeout(PATIENCE, seen).await };
+        assert_eq!(self.runtime.block_on(seen), Ok(Some(())), "{wanted:?}");
+    }
+}
+
+#[test]
+fn a_spare_is_ready_with_and_without_masters_until_it_stops() {
+    let mut cluster = Cluster::start(&["--masters", "1", "--nodes", "2", "--replicas", "1"]);
+    let spare = 3 - cluster.with_role(1, "solo");
+    wait_page(cluster.node(spare), "/readyz", 200);
+    cluster.kill_master(1);
+    cluster.kill(spare);
+    cluster.restart(spare);
+    wait_page(cluster.node(spare), "/readyz", 200);
+
+    let mut prober = Prober::new(cluster.node(spare));
+    prober.watch_until(Serving);
+    signal(cluster.pid(spare), Signal::TERM);
+    prober.watch_until(NotServing);
+}
+
+#[test]
+fn a_member_without_its_chain_and_a_leader_without_a_quorum_are_live_but_not_ready() {
+    let mut cluster = Cluster::start(&["--masters", "2", "--nodes", "2"]);
+    let leader = cluster.leader();
+    let tail = cluster.with_role(1, "tail");
+    let left = [cluster.master(leader).clone(), cluster.node(tail).clone()];
+    let mut probers = [Prober::new(&left[0]), Prober::new(&left[1])];
+    probers.iter_mut().for_each(|it| it.watch_until(Serving));
+
+    cluster.kill_master(3 - leader);
+    cluster.kill(3 - tail);
+    for (prober, process) in probers.iter_mut().zip(&left) {
+        prober.watch_until(NotServing);
+        assert_eq!(prober.check(""), NotServing);
+        assert_eq!(prober.check("liveness"), Serving);
+        wait_page(process, "/readyz", 503);
+        wait_page(process, "/livez", 200);
+    }
+
+    cluster.restart(3 - tail);
+    cluster.restart_master(3 - leader);
+    probers.iter_mut().for_each(|it| it.watch_until(Serving));
+}
+
+#[test]
+fn a_stuck_task_fails_both_probes() {
+    let cluster = Cluster::start(&["--masters", "1", "--nodes", "1"]);
+    for process in [cluster.node(1), cluster.master(1)] {
+        wait_page(process, "/readyz", 200);
+        post(&process.http, "/debug/testing/stall");
+        wait_page(process, "/livez", 503);
+        let page = page_at(&process.http, "/readyz");
+        assert!(page.contains("`failpoint` is stuck"), "{page}");
+        signal(process.pid, Signal::KILL);
+    }
+}
