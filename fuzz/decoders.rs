@@ -354,9 +354,10 @@ pub fn metadata(data: &[u8]) {
 
 /// What people write: start-up configs, and settings, of which none gets lost on the way.
 pub fn files(data: &[u8]) {
-    let Ok(text) = std::str::from_utf8(data) else {
+    let Ok(text) = catena_input::text::read(data, catena_input::limits::CONFIG) else {
         return;
     };
+    let text = text.as_str();
     let _ = files::start_config::<files::NodeFile>(text);
     let _ = files::start_config::<files::MasterFile>(text);
     if let Ok(settings) = files::settings(text) {

@@ -5,30 +5,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use catena_client::{Consistency, Seq};
-
-/// Parses `500ms`, `5s`, `2m`, `1h`, `7d`; a bare number is refused, since nobody can tell its unit.
-pub(crate) fn duration(text: &str) -> Result<Duration, String> {
-    let unit_at = text
-        .find(|c: char| !c.is_ascii_digit())
-        .unwrap_or(text.len());
-    let (number, unit) = text.split_at(unit_at);
-    let number: u64 = number
-        .parse()
-        .map_err(|_| "a duration is a whole number and a unit, such as 500ms or 5s".to_owned())?;
-    let ms = match unit {
-        "ms" => 1,
-        "s" => 1_000,
-        "m" => 60_000,
-        "h" => 3_600_000,
-        "d" => 86_400_000,
-        _ => return Err("the unit is one of ms, s, m, h, d, as in 500ms or 5s".into()),
-    };
-    match number.checked_mul(ms) {
-        Some(0) => Err("it must be longer than nothing".into()),
-        Some(ms) => Ok(Duration::from_millis(ms)),
-        None => Err("that is longer than time".into()),
-    }
-}
+pub(crate) use catena_input::address::parse as address;
+pub(crate) use catena_input::quantity::duration;
+use clap::builder::{PathBufValueParser, TypedValueParser};
 
 /// How long a key lives from now on; `None` is for ever.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,10 +15,10 @@ pub(crate) struct Life(pub(crate) Option<Duration>);
 
 /// Parses a duration or `never`.
 pub(crate) fn life(text: &str) -> Result<Life, String> {
-    match text {
-        "never" => Ok(Life(None)),
-        _ => duration(text).map(|ttl| Life(Some(ttl))),
+    if text.trim().eq_ignore_ascii_case("never") {
+        return Ok(Life(None));
     }
+    duration(text).map(|ttl| Life(Some(ttl)))
 }
 
 /// The name of a file that is read twice, or replaced when it is whole: no pipe will do.
@@ -50,18 +29,15 @@ pub(crate) fn file(text: &str) -> Result<PathBuf, String> {
     }
 }
 
-/// Parses one `host:port`.
-pub(crate) fn address(text: &str) -> Result<String, String> {
-    let bad = || Err("an address is HOST:PORT, such as 127.0.0.1:7401 or [::1]:7401".to_owned());
-    let Some((host, port)) = text.rsplit_once(':') else {
-        return bad();
-    };
-    let bracketed = host.starts_with('[') && host.ends_with(']');
-    let plain = !host.is_empty() && !host.contains([':', '/', '[', ']']);
-    if !(bracketed || plain) || port.parse::<u16>().is_err() {
-        return bad();
-    }
-    Ok(text.to_owned())
+/// Parses a path, and expands `~` and variables in it.
+pub(crate) fn path() -> impl TypedValueParser<Value = PathBuf> {
+    PathBufValueParser::new().try_map(|path| {
+        let resolved = catena_input::path::resolve(&path)?;
+        if let Some(warning) = resolved.warning {
+            crate::output::note(&format!("warning: {warning}\n"));
+        }
+        Ok::<_, String>(resolved.path)
+    })
 }
 
 /// Parses `linearizable`, `stale[=MAX_LAG_MS]` or `seen=VERSION`.
@@ -69,12 +45,11 @@ pub(crate) fn consistency(text: &str) -> Result<Consistency, String> {
     match text.split_once('=') {
         None if text == "linearizable" => Ok(Consistency::Linearizable),
         None if text == "stale" => Ok(Consistency::Stale { lag_ms_max: None }),
-        Some(("stale", lag)) => lag
-            .parse()
-            .map(|ms| Consistency::Stale {
+        Some(("stale", lag)) => {
+            catena_input::quantity::milliseconds(lag).map(|ms| Consistency::Stale {
                 lag_ms_max: Some(ms),
             })
-            .map_err(|_| "the lag is a whole number of milliseconds, as in stale=500".into()),
+        }
         Some(("seen", version)) => version
             .parse()
             .map(|version| Consistency::AtLeast(Seq::new(version)))
@@ -107,25 +82,6 @@ pub(crate) fn to_hex(bytes: &[u8]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn durations_need_a_unit_and_a_length() {
-        assert_eq!(duration("500ms"), Ok(Duration::from_millis(500)));
-        assert_eq!(duration("2m"), Ok(Duration::from_secs(120)));
-        for bad in ["5", "", "s", "-1s", "0s", "5 s", "99999999999999999999h"] {
-            assert!(duration(bad).is_err(), "{bad}");
-        }
-    }
-
-    #[test]
-    fn addresses_have_a_host_and_a_port() {
-        for good in ["127.0.0.1:1", "node-1.example:65535", "[::1]:80"] {
-            assert!(address(good).is_ok(), "{good}");
-        }
-        for bad in ["", "host", ":1", "host:", "host:65536", "http://h:1", "::1"] {
-            assert!(address(bad).is_err(), "{bad}");
-        }
-    }
 
     #[test]
     fn hex_round_trips_and_refuses_the_rest() {

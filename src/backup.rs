@@ -25,11 +25,13 @@ Examples:
   catena serve master --config /etc/catena/master.toml --restore /srv/backup/catena.json")]
     Create {
         /// The file
+        #[arg(value_parser = crate::arguments::path())]
         file: PathBuf,
     },
     /// Check that a backup is whole, and say what is in it; no cluster is asked
     Verify {
         /// The file, or an object of the snapshot store
+        #[arg(value_parser = crate::arguments::path())]
         file: PathBuf,
     },
 }
@@ -69,8 +71,14 @@ pub(crate) async fn run(
         }
         Command::Verify { file } => {
             let what = format!("backup verify {}", file.display());
-            let bytes = std::fs::read(&file)
-                .map_err(|why| Failure::local(what.clone(), why, "name a file that is there"))?;
+            let bytes = catena_input::text::read_bytes(&file, catena_input::limits::BACKUP)
+                .map_err(|why| {
+                    Failure::local(
+                        what.clone(),
+                        why,
+                        "name a file that `catena backup create` wrote",
+                    )
+                })?;
             let line = judge(&what, &file, &bytes)?;
             (file, line)
         }

@@ -111,7 +111,7 @@ pub(crate) struct Args {
     )]
     server_pids: Option<Vec<u32>>,
     /// Take these pids from the ready file of `catena dev`
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", value_parser = crate::arguments::path())]
     ready_file: Option<PathBuf>,
 }
 

@@ -79,10 +79,7 @@ impl Global {
         const HELP: &str = "pass --endpoints HOST:PORT,… or set CATENA_ENDPOINTS; \
                             `catena dev` prints the line";
         let list = self.endpoints.as_deref().unwrap_or_default();
-        let words = list
-            .split(',')
-            .map(str::trim)
-            .filter(|word| !word.is_empty());
+        let words = catena_input::address::split_list(list);
         let endpoints = words
             .map(|word| {
                 arguments::address(word)

@@ -63,10 +63,10 @@ pub(crate) struct Args {
     #[arg(long, value_name = "A,B,C", value_delimiter = ',')]
     zones: Option<Vec<String>>,
     /// The cluster's folder; made when it is not there [default: a temporary one, removed at exit]
-    #[arg(long, value_name = "DIR")]
+    #[arg(long, value_name = "DIR", value_parser = crate::arguments::path())]
     dir: Option<PathBuf>,
     /// Cluster settings, a TOML file
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", value_parser = crate::arguments::path())]
     settings: Option<PathBuf>,
     /// What keeps the nodes' states on disk [default: fjall]
     #[arg(long, value_parser = engine_parser(), value_name = "NAME")]
@@ -75,7 +75,7 @@ pub(crate) struct Args {
     #[arg(long, env = "CATENA_MEMORY_BUDGET", value_parser = memory_budget, value_name = "SIZE")]
     memory_budget: Option<u64>,
     /// Write ids, addresses, pids and commands to this file once the cluster serves
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", value_parser = crate::arguments::path())]
     ready_file: Option<PathBuf>,
     /// Start children again that die
     #[arg(long)]

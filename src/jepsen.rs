@@ -39,6 +39,7 @@ Exit status: 0 linearizable, 1 not linearizable, 2 no history or wrong usage, 6 
         #[arg(long, value_name = "N")]
         steps_max: Option<u64>,
         /// The history; `-` is stdin
+        #[arg(value_parser = crate::arguments::path())]
         file: PathBuf,
     },
     /// Run the simulation: production replicas under faults, every choice drawn from a seed

@@ -1,6 +1,7 @@
 //! `catena serve`: the daemons.
 
 mod config;
+mod keys;
 mod logging;
 mod master;
 mod master_config;
@@ -96,7 +97,12 @@ pub(crate) fn run(command: Command) -> Result<(), Failure> {
                 log,
                 parent_pid,
             } = *args;
-            let start = prepare(parent_pid, &log, || config::resolve(keys))?;
+            let start = prepare(
+                parent_pid,
+                log,
+                || config::resolve(keys),
+                |start| &start.startup,
+            )?;
             crate::on_many_threads(node::run(start))
         }
         Command::Master(args) => {
@@ -105,7 +111,12 @@ pub(crate) fn run(command: Command) -> Result<(), Failure> {
                 log,
                 parent_pid,
             } = *args;
-            let start = prepare(parent_pid, &log, || master_config::resolve(keys))?;
+            let start = prepare(
+                parent_pid,
+                log,
+                || master_config::resolve(keys),
+                |start| &start.startup,
+            )?;
             crate::on_many_threads(master::run(start))
         }
     }
@@ -170,15 +181,17 @@ pub(crate) fn open_many_files() {
 /// What comes before a daemon's start: nothing of it touches a folder.
 fn prepare<T>(
     parent: Option<u32>,
-    log: &logging::LogArgs,
+    log: logging::LogArgs,
     resolve: impl FnOnce() -> Result<T, Failure>,
+    startup: fn(&T) -> &keys::Startup,
 ) -> Result<T, Failure> {
     start_stderr()?;
     if let Some(parent) = parent {
         end_with_parent(parent)?;
     }
     let start = resolve()?;
-    logging::start(log)?;
+    logging::start(&log.or_file(startup(&start)))?;
+    startup(&start).log_warnings();
     open_many_files();
     Ok(start)
 }

@@ -3,8 +3,6 @@
 mod file;
 mod value;
 
-pub(crate) use self::value::parse as parse_value;
-
 use catena_client::{Cause, Error};
 use catena_proto::settings::{SETTINGS, Setting, Settings};
 use catena_proto::wire;

@@ -1,5 +1,6 @@
 //! Backups of the masters' whole state: one file, written by `catena backup create`, restored by a new set of masters.
 
+use catena_input::{limits, text};
 use catena_proto::ids::ClusterId;
 use catena_proto::snapshot;
 use serde::{Deserialize, Serialize};
@@ -53,7 +54,12 @@ impl Backup {
                 });
             }
         }
-        let (cluster, body) = envelope::open(bytes).map_err(damaged)?;
+        // An editor or a transfer may have changed the encoding and the line ends.
+        let text = text::read(bytes, limits::BACKUP).map_err(|why| damaged(why.to_string()))?;
+        let (header, body) = text.trim().split_once('\n').unwrap_or((&text, ""));
+        let sealed = format!("{header}\n{}", body.trim());
+        drop(text);
+        let (cluster, body) = envelope::open(sealed.as_bytes()).map_err(damaged)?;
         let backup: Self = serde_json::from_slice(body).map_err(|why| damaged(why.to_string()))?;
         let config = backup.state.config().ok_or(BackupError::Empty)?;
         config.check().map_err(|why| damaged(why.to_string()))?;
@@ -125,6 +131,20 @@ mod tests {
             state: MasterState::new(),
         };
         assert_eq!(empty.to_bytes(), Err(BackupError::Empty));
+    }
+
+    #[test]
+    fn a_backup_survives_other_encodings_and_line_ends() {
+        let backup = Backup {
+            taken_at: WallMs(9),
+            state: state(),
+        };
+        let clean = String::from_utf8(backup.to_bytes().expect("a cluster")).expect("JSON");
+        let saved = format!("\u{feff}{}\r\n\r\n", clean.replace('\n', "\r\n"));
+        let utf16: Vec<u8> = saved.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        for bytes in [saved.as_bytes(), &utf16] {
+            assert_eq!(Backup::read(bytes).as_ref(), Ok(&backup));
+        }
     }
 
     #[test]

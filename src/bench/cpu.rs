@@ -40,9 +40,10 @@ pub(crate) fn pids(
             "name the file that `catena dev --ready-file` wrote",
         )
     };
-    let text = std::fs::read(path).map_err(|why| unreadable(why.to_string()))?;
+    let text = catena_input::text::read_file(path, catena_input::limits::CONFIG);
+    let text = text.map_err(|why| unreadable(why.to_string()))?;
     let ready: ReadyFile =
-        serde_json::from_slice(&text).map_err(|why| unreadable(why.to_string()))?;
+        serde_json::from_str(&text).map_err(|why| unreadable(why.to_string()))?;
     Ok(ready
         .masters
         .into_iter()

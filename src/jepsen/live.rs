@@ -76,10 +76,10 @@ pub(crate) struct LiveArgs {
     #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..=200))]
     clients: u64,
     /// Where the history goes, as JSON lines; docs/HISTORY_FORMAT.md describes it [default: live-history.jsonl]
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", value_parser = crate::arguments::path())]
     history: Option<PathBuf>,
     /// Draw the run as an HTML page
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", value_parser = crate::arguments::path())]
     report: Option<PathBuf>,
     /// The same seed chooses the same faults [default: drawn, and told]
     #[arg(long, value_name = "SEED")]
@@ -94,7 +94,7 @@ pub(crate) struct LiveArgs {
     #[arg(long, value_parser = engine_parser(), value_name = "NAME", default_value_t)]
     engine: EngineKind,
     /// Keep the cluster's data and logs in this new folder [default: a temporary one, removed at exit]
-    #[arg(long, value_name = "DIR")]
+    #[arg(long, value_name = "DIR", value_parser = crate::arguments::path())]
     dir: Option<PathBuf>,
     #[command(flatten)]
     ageing: ageing::AgeingArgs,

@@ -64,7 +64,7 @@ pub(crate) struct SimArgs {
     #[arg(long, value_name = "SEED")]
     trace: Option<u64>,
     /// Play a script, as a failure prints it: lines that begin with `> `
-    #[arg(long, value_name = "FILE", conflicts_with = "trace")]
+    #[arg(long, value_name = "FILE", conflicts_with = "trace", value_parser = crate::arguments::path())]
     script: Option<std::path::PathBuf>,
 }
 
@@ -121,7 +121,8 @@ pub(crate) fn run(args: SimArgs, output: &mut Output) -> Result<ExitCode, Failur
     // A replica's failed assertion is a finding, and told as one.
     std::panic::set_hook(Box::new(|_| {}));
     if let Some(file) = &args.script {
-        let text = std::fs::read_to_string(file).map_err(|why| {
+        let text = catena_input::text::read_file(file, catena_input::limits::SCRIPT);
+        let text = text.map_err(|why| {
             let what = format!("jepsen sim --script {}", file.display());
             Failure::usage(what, why.to_string(), "name a readable script")
         })?;

@@ -4,26 +4,24 @@
 //! is versioned, and needs no restart.
 
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use catena_chainnode::engine::EngineKind;
 use catena_chainnode::runtime::MEMORY_BUDGET_BYTES_MIN;
+use catena_input::address;
+use catena_input::quantity::size;
 use catena_proto::ids::{ClusterId, NodeId};
-use catena_proto::settings::Unit;
+use catena_proto::limits::ZONE_BYTES_MAX;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 
+use super::keys::{self, Startup, key, read};
 use crate::exit::{DaemonExit, Failure};
-use crate::files::{self, NodeFile};
+use crate::files::{self, List, NodeFile};
 
 /// Parses an engine's name, and lists the names in help and completions.
 pub(crate) fn engine_parser() -> impl TypedValueParser<Value = EngineKind> {
     PossibleValuesParser::new(EngineKind::ALL.map(EngineKind::as_str))
         .try_map(|name| name.parse::<EngineKind>())
-}
-
-/// Parses a size such as `4GiB`, or a number of bytes.
-fn size(text: &str) -> Result<u64, String> {
-    crate::settings::parse_value(Unit::Bytes, &text.replace(' ', ""))
 }
 
 /// Parses a memory budget, and refuses one that no node can run in.
@@ -40,10 +38,10 @@ pub(crate) fn memory_budget(text: &str) -> Result<u64, String> {
 #[derive(Clone, Debug, Default, clap::Args)]
 pub(crate) struct NodeFlags {
     /// Read keys from this TOML file; flags and variables win over it
-    #[arg(long, env = "CATENA_CONFIG", value_name = "FILE")]
+    #[arg(long, env = "CATENA_CONFIG", value_name = "FILE", value_parser = crate::arguments::path())]
     pub(crate) config: Option<PathBuf>,
-    /// The cluster that the node belongs to (32 hex digits)
-    #[arg(long, env = "CATENA_CLUSTER_ID", value_name = "ID")]
+    /// The cluster that the node belongs to (32 hex digits or a UUID; `uuidgen` makes one for a new cluster)
+    #[arg(long, env = "CATENA_CLUSTER_ID", value_name = "ID", value_parser = files::cluster_id)]
     pub(crate) cluster_id: Option<ClusterId>,
     /// The node's number, stable over restarts
     #[arg(long, env = "CATENA_NODE_ID", value_name = "N")]
@@ -52,13 +50,13 @@ pub(crate) struct NodeFlags {
     #[arg(long, env = "CATENA_DIR", value_name = "DIR")]
     pub(crate) dir: Option<PathBuf>,
     /// The gRPC address to listen on [default: 127.0.0.1:7401]
-    #[arg(long, env = "CATENA_LISTEN", value_name = "ADDR")]
+    #[arg(long, env = "CATENA_LISTEN", value_name = "ADDR", value_parser = address::listen)]
     pub(crate) listen: Option<SocketAddr>,
-    /// The gRPC address that others reach the node at, HOST:PORT [default: the listen address]
-    #[arg(long, env = "CATENA_ADVERTISE", value_name = "ADDR", value_parser = crate::arguments::address)]
+    /// The gRPC address that others reach the node at, HOST:PORT [default: the listen address; for 0.0.0.0, the one on the route to the masters]
+    #[arg(long, env = "CATENA_ADVERTISE", value_name = "ADDR", value_parser = address::parse)]
     pub(crate) advertise: Option<String>,
     /// The HTTP address for /livez, /readyz and /metrics [default: 127.0.0.1:7402]
-    #[arg(long, env = "CATENA_HTTP", value_name = "ADDR")]
+    #[arg(long, env = "CATENA_HTTP", value_name = "ADDR", value_parser = address::listen)]
     pub(crate) http: Option<SocketAddr>,
     /// The failure domain that the node is in
     #[arg(long, env = "CATENA_ZONE", value_name = "NAME")]
@@ -112,26 +110,14 @@ pub(crate) struct NodeStart {
     pub(crate) memory_budget: Option<u64>,
     /// Its warning threshold for free disk space in bytes, unless it is the default.
     pub(crate) disk_warn: Option<u64>,
+    /// The logging keys, and warnings about the other keys.
+    pub(crate) startup: Startup,
 }
 
 /// Reads the file, if one is named, and puts flags and variables over it.
 pub(crate) fn resolve(flags: NodeFlags) -> Result<NodeStart, Failure> {
     let text = read(flags.config.as_deref())?;
     merge(flags, &text)
-}
-
-/// The text of the file that `--config` names; none is an empty one.
-pub(crate) fn read(path: Option<&Path>) -> Result<String, Failure> {
-    let Some(path) = path else {
-        return Ok(String::new());
-    };
-    std::fs::read_to_string(path).map_err(|why| {
-        bad(
-            format!("reading {}", path.display()),
-            why.to_string(),
-            "check the path that --config names",
-        )
-    })
 }
 
 fn merge(flags: NodeFlags, file: &str) -> Result<NodeStart, Failure> {
@@ -146,76 +132,57 @@ fn merge(flags: NodeFlags, file: &str) -> Result<NodeStart, Failure> {
             "`catena serve node --help` lists the keys; everything else is a cluster setting",
         )
     })?;
-    let file_engine = file
-        .engine
-        .map(|name| name.parse::<EngineKind>())
-        .transpose();
-    let file_engine =
-        file_engine.map_err(|why| bad("engine", why.to_string(), "mend the word in the file"))?;
-    let file_budget = file
-        .memory_budget
-        .map(|size| memory_budget(&size.to_string()));
-    let file_budget = file_budget.transpose().map_err(|why| {
-        bad(
-            "memory_budget",
-            why,
-            "write a size such as memory_budget = \"4GiB\"",
-        )
+    let mut startup = Startup::new(file.log, file.log_format)?;
+    let cluster = key(
+        "cluster_id",
+        flags.cluster_id,
+        file.cluster_id,
+        files::cluster_id,
+    )?;
+    let engine = key("engine", flags.engine, file.engine, |name| {
+        name.to_lowercase()
+            .parse::<EngineKind>()
+            .map_err(|why| why.to_string())
     })?;
-    let file_warn = file.disk_warn.map(|warn| size(&warn.to_string()));
-    let file_warn = file_warn.transpose().map_err(|why| {
-        bad(
-            "disk_warn",
-            why,
-            "write a size such as disk_warn = \"20GiB\"",
-        )
-    })?;
-    let listen = flags
-        .listen
-        .or(file.listen)
-        .unwrap_or_else(|| SocketAddr::from(([127, 0, 0, 1], 7401)));
-    let advertise = flags
-        .advertise
-        .or(file.advertise)
-        .unwrap_or_else(|| listen.to_string());
-    crate::arguments::address(&advertise).map_err(|why| {
-        bad(
-            "advertise",
-            why,
-            "name the address that other processes reach this node at",
-        )
-    })?;
+    let listen = keys::listen("listen", flags.listen, file.listen, 7401)?;
+    let masters = masters(flags.masters.or(file.masters.map(List::into_items)))?;
+    let file_advertise = file.advertise.filter(|_| flags.advertise.is_none());
+    let advertise = key("advertise", flags.advertise, file_advertise, address::parse)?;
+    let zone = flags.zone.or(file.zone.map(|zone| zone.to_string()));
+    let zone = zone.unwrap_or_default();
+    if zone.len() > ZONE_BYTES_MAX {
+        let why = format!("the name is longer than {ZONE_BYTES_MAX} bytes");
+        return Err(bad("zone", why, "choose a shorter name"));
+    }
     Ok(NodeStart {
-        cluster: needed(flags.cluster_id.or(file.cluster_id), "cluster_id")?,
-        node: NodeId::new(needed(flags.node_id.or(file.node_id), "node_id")?),
-        dir: needed(flags.dir.or(file.dir), "dir")?,
+        cluster: needed(cluster, "cluster_id")?,
+        node: NodeId::new(keys::id("node_id", flags.node_id, file.node_id)?),
+        dir: startup.dir(flags.dir.or(file.dir))?,
         listen,
-        advertise,
-        http: flags
-            .http
-            .or(file.http)
-            .unwrap_or_else(|| SocketAddr::from(([127, 0, 0, 1], 7402))),
-        zone: flags.zone.or(file.zone).unwrap_or_default(),
-        masters: masters(flags.masters.or(file.masters))?,
-        snapshot_store: flags
-            .snapshot_store
-            .or(file.snapshot_store)
-            .filter(|url| !url.is_empty()),
-        engine: flags.engine.or(file_engine).unwrap_or_default(),
-        memory_budget: flags.memory_budget.or(file_budget),
-        disk_warn: flags.disk_warn.or(file_warn),
+        advertise: startup.advertise(advertise, listen, &masters)?,
+        http: keys::listen("http", flags.http, file.http, 7402)?,
+        zone,
+        masters,
+        snapshot_store: keys::snapshot_store(flags.snapshot_store.or(file.snapshot_store))?,
+        engine: engine.unwrap_or_default(),
+        memory_budget: key(
+            "memory_budget",
+            flags.memory_budget,
+            file.memory_budget,
+            memory_budget,
+        )?,
+        disk_warn: key("disk_warn", flags.disk_warn, file.disk_warn, size)?,
+        startup,
     })
 }
 
 /// Checks the masters' addresses one by one.
 pub(crate) fn masters(list: Option<Vec<String>>) -> Result<Vec<String>, Failure> {
-    let words = list
-        .unwrap_or_default()
-        .into_iter()
-        .filter(|word| !word.is_empty());
+    let list = list.unwrap_or_default();
+    let words = list.iter().flat_map(|item| address::split_list(item));
     words
         .map(|word| {
-            crate::arguments::address(&word).map_err(|why| {
+            address::parse(word).map_err(|why| {
                 bad(
                     format!("master {word:?}"),
                     why,
@@ -275,6 +242,63 @@ mod tests {
         assert_eq!(start.http.port(), 7402);
     }
 
+    fn with(line: &str) -> Result<NodeStart, Failure> {
+        let name = line.split(' ').next().expect("a key");
+        let others = FILE.lines().filter(|l| !l.trim().starts_with(name));
+        let file: Vec<&str> = others.chain([line]).collect();
+        merge(NodeFlags::default(), &file.join("\n"))
+    }
+
+    #[test]
+    fn ordinary_forms_give_the_same_config() {
+        let clean = merge(NodeFlags::default(), FILE).expect("complete");
+        for line in [
+            "cluster_id = '00000000-0000-0000-0000-00000000002A'",
+            "node_id = '3'",
+            "masters = 'm1:1, m2:2'",
+            "masters = ['http://m1:1', 'm2:2']",
+            "http = 'localhost:7402'",
+            "engine = 'Memory'",
+            "snapshot_store = ''",
+        ] {
+            assert_eq!(with(line).expect(line), clean, "{line}");
+        }
+        let store = with("snapshot_store = '/srv/s'").expect("a directory");
+        assert_eq!(store.snapshot_store.as_deref(), Some("file:///srv/s"));
+    }
+
+    #[test]
+    fn a_value_that_cannot_work_is_refused_by_name() {
+        let zone = format!("zone = '{}'", "z".repeat(ZONE_BYTES_MAX + 1));
+        for line in [
+            "node_id = 0",
+            "dir = ''",
+            "listen = 7000",
+            "log_format = 'xml'",
+            &zone,
+        ] {
+            let failure = with(line).expect_err(line);
+            assert_eq!(failure.status, 2);
+            assert!(line.starts_with(&failure.what), "{failure:?}");
+        }
+    }
+
+    #[test]
+    fn a_wildcard_is_never_advertised() {
+        let file = FILE.replace("advertise", "# advertise");
+        let with_masters = |masters: &[&str]| {
+            let flags = NodeFlags {
+                masters: Some(masters.iter().map(ToString::to_string).collect()),
+                ..NodeFlags::default()
+            };
+            merge(flags, &file)
+                .map(|start| start.advertise)
+                .map_err(|failure| failure.what)
+        };
+        assert_eq!(with_masters(&["127.0.0.1:1"]), Ok("127.0.0.1:7000".into()));
+        assert_eq!(with_masters(&[]), Err("advertise".into()));
+    }
+
     #[test]
     fn an_unknown_key_is_named_and_has_status_2() {
         let failure = merge(NodeFlags::default(), "lease_ms = 5").expect_err("unknown key");
@@ -305,7 +329,7 @@ mod tests {
         for value in ["'2GiB'", "'2048 MiB'", "2147483648"] {
             assert_eq!(budget(value), Ok(Some(2 << 30)));
         }
-        for (value, cause) in [("512", "less than"), ("'2GB'", "GiB"), ("1.5", "4GiB")] {
+        for (value, cause) in [("512", "less than"), ("'2G'", "GiB"), ("1.5", "1.5GiB")] {
             let why = budget(value).expect_err("refused");
             assert!(why.contains(cause), "{why}");
         }

@@ -21,23 +21,28 @@ pub(crate) enum LogFormat {
 /// Which lines are written, and how.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct LogArgs {
-    /// How log lines on stderr are written
+    /// How log lines on stderr are written [default: text]
     #[arg(
         long,
         env = "CATENA_LOG_FORMAT",
         value_enum,
-        default_value_t,
+        ignore_case = true,
         value_name = "FORMAT"
     )]
-    log_format: LogFormat,
-    /// Which lines are written: a level, or levels by module, such as info,catena_chainnode=debug
-    #[arg(
-        long,
-        env = "CATENA_LOG",
-        default_value = "info",
-        value_name = "FILTER"
-    )]
-    log: String,
+    log_format: Option<LogFormat>,
+    /// Which lines are written: a level, or levels by module, such as info,catena_chainnode=debug [default: info]
+    #[arg(long, env = "CATENA_LOG", value_name = "FILTER")]
+    log: Option<String>,
+}
+
+impl LogArgs {
+    /// Takes from the config file what no flag or variable sets.
+    pub(crate) fn or_file(self, file: &super::keys::Startup) -> Self {
+        Self {
+            log_format: self.log_format.or(file.log_format),
+            log: self.log.or_else(|| file.log.clone()),
+        }
+    }
 }
 
 /// From now on, no message blocks or fails on stderr, including that of a panic.
@@ -69,17 +74,18 @@ fn log_panic(panic: &PanicHookInfo<'_>) {
 
 /// From now on, events go to stderr.
 pub(crate) fn start(args: &LogArgs) -> Result<(), Failure> {
+    let log = args.log.as_deref().unwrap_or("info");
     let refused = |why: &dyn std::fmt::Display| {
         Failure::daemon(
             DaemonExit::BadConfig,
             "bad_config",
-            format!("--log {}", args.log),
+            format!("--log {log}"),
             why.to_string(),
             "name a level (error, warn, info, debug, trace), or levels by module",
         )
     };
-    let mut filter = EnvFilter::try_new(&args.log).map_err(|why| refused(&why))?;
-    if !args.log.contains("lsm_tree") {
+    let mut filter = EnvFilter::try_new(log).map_err(|why| refused(&why))?;
+    if !log.contains("lsm_tree") {
         // The library logs several lines at the level info for every table.
         let quiet = "lsm_tree=error".parse().map_err(|why| refused(&why))?;
         filter = filter.add_directive(quiet);
@@ -89,7 +95,7 @@ pub(crate) fn start(args: &LogArgs) -> Result<(), Failure> {
         // It would report a failure with `eprintln!`, which can block or panic.
         .log_internal_errors(false)
         .with_writer(|| stderr::Writer);
-    match args.log_format {
+    match args.log_format.unwrap_or_default() {
         LogFormat::Text => lines.with_ansi(false).try_init(),
         LogFormat::Json => lines.json().try_init(),
     }

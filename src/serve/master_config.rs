@@ -7,14 +7,16 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use bytes::Bytes;
+use catena_input::{address, quantity};
 use catena_master::bootstrap::even_split_keys;
 use catena_master::runtime::{Beginning, Bootstrap};
 use catena_proto::ids::{ClusterId, MasterId};
 use catena_proto::limits::MASTERS_MAX;
 
-use super::config::{bad, masters, needed, read};
+use super::config::{bad, masters, needed};
+use super::keys::{self, Startup, key, read};
 use crate::exit::Failure;
-use crate::files::{self, MasterFile};
+use crate::files::{self, List, MasterFile};
 use crate::settings;
 
 /// Copies of each shard of a new cluster, unless told otherwise.
@@ -24,10 +26,10 @@ const REPLICAS_DEFAULT: u32 = 3;
 #[derive(Clone, Debug, Default, clap::Args)]
 pub(crate) struct MasterFlags {
     /// Read keys from this TOML file; flags and variables win over it
-    #[arg(long, env = "CATENA_CONFIG", value_name = "FILE")]
+    #[arg(long, env = "CATENA_CONFIG", value_name = "FILE", value_parser = crate::arguments::path())]
     pub(crate) config: Option<PathBuf>,
-    /// The cluster that the master belongs to (32 hex digits)
-    #[arg(long, env = "CATENA_CLUSTER_ID", value_name = "ID")]
+    /// The cluster that the master belongs to (32 hex digits or a UUID; `uuidgen` makes one for a new cluster)
+    #[arg(long, env = "CATENA_CLUSTER_ID", value_name = "ID", value_parser = files::cluster_id)]
     pub(crate) cluster_id: Option<ClusterId>,
     /// The master's number; in a new cluster its place in --masters, from 1
     #[arg(long, env = "CATENA_MASTER_ID", value_name = "N")]
@@ -36,13 +38,13 @@ pub(crate) struct MasterFlags {
     #[arg(long, env = "CATENA_DIR", value_name = "DIR")]
     pub(crate) dir: Option<PathBuf>,
     /// The gRPC address to listen on [default: 127.0.0.1:7501]
-    #[arg(long, env = "CATENA_LISTEN", value_name = "ADDR")]
+    #[arg(long, env = "CATENA_LISTEN", value_name = "ADDR", value_parser = address::listen)]
     pub(crate) listen: Option<SocketAddr>,
     /// The gRPC address that others reach the master at, HOST:PORT [default: its place in --masters, or --listen]
-    #[arg(long, env = "CATENA_ADVERTISE", value_name = "ADDR", value_parser = crate::arguments::address)]
+    #[arg(long, env = "CATENA_ADVERTISE", value_name = "ADDR", value_parser = address::parse)]
     pub(crate) advertise: Option<String>,
     /// The HTTP address for /livez, /readyz and /metrics [default: 127.0.0.1:7502]
-    #[arg(long, env = "CATENA_HTTP", value_name = "ADDR")]
+    #[arg(long, env = "CATENA_HTTP", value_name = "ADDR", value_parser = address::listen)]
     pub(crate) http: Option<SocketAddr>,
     /// Every master of a new cluster, HOST:PORT,HOST:PORT, in the order of their ids; later only places to look at
     #[arg(
@@ -65,24 +67,19 @@ pub(crate) struct MasterFlags {
     #[arg(long, value_name = "FILE")]
     pub(crate) restore: Option<PathBuf>,
     /// Members of each chain of the new cluster [default: 3]
-    #[arg(long, value_name = "N", requires = "bootstrap", value_parser = clap::value_parser!(u32).range(1..=7))]
+    #[arg(long, value_name = "N", value_parser = count::<7>)]
     pub(crate) replicas: Option<u32>,
     /// Wait for so many nodes before the new cluster's chains are made, and spread them over all [default: as many as a chain has members]
-    #[arg(long, value_name = "N", requires = "bootstrap", value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    #[arg(long, value_name = "N", value_parser = count::<10_000>)]
     pub(crate) nodes: Option<u32>,
     /// Shards of the new cluster, cut at evenly spaced hex prefixes [default: 1]
-    #[arg(long, value_name = "N", requires = "bootstrap", conflicts_with = "split_keys", value_parser = clap::value_parser!(u32).range(1..=4096))]
+    #[arg(long, value_name = "N", conflicts_with = "split_keys", value_parser = count::<4096>)]
     pub(crate) shards: Option<u32>,
     /// Where one shard of the new cluster ends and the next begins
-    #[arg(
-        long,
-        value_name = "A,B,C",
-        requires = "bootstrap",
-        value_delimiter = ','
-    )]
+    #[arg(long, value_name = "A,B,C", value_delimiter = ',')]
     pub(crate) split_keys: Option<Vec<String>>,
     /// The new cluster's settings, a TOML file
-    #[arg(long, value_name = "FILE", requires = "bootstrap")]
+    #[arg(long, value_name = "FILE")]
     pub(crate) settings: Option<PathBuf>,
 }
 
@@ -107,6 +104,8 @@ pub(crate) struct MasterStart {
     pub(crate) snapshot_store: Option<String>,
     /// What an empty folder is for.
     pub(crate) beginning: Option<Beginning>,
+    /// The logging keys, and warnings about the other keys.
+    pub(crate) startup: Startup,
 }
 
 /// Reads the file, if one is named, and puts flags and variables over it.
@@ -120,28 +119,31 @@ fn merge(flags: MasterFlags, file: &str) -> Result<MasterStart, Failure> {
         .config
         .as_ref()
         .map_or_else(|| "the config".into(), |p| p.display().to_string());
-    let file: MasterFile = files::start_config(file).map_err(|why| {
+    let mut file: MasterFile = files::start_config(file).map_err(|why| {
         bad(
             name,
             why,
             "`catena serve master --help` lists the keys; everything else is a cluster setting",
         )
     })?;
-    let beginning = match (flags.bootstrap, flags.join, &flags.restore) {
-        (true, ..) => Some(Beginning::New(new_cluster(&flags)?)),
-        (_, true, _) => Some(Beginning::Join),
-        (.., Some(file)) => Some(Beginning::Restore(file.clone())),
-        _ => None,
-    };
-    let id = needed(flags.master_id.or(file.master_id), "master_id")?;
-    let masters = list(masters(flags.masters.or(file.masters))?)?;
-    let listen = flags
-        .listen
-        .or(file.listen)
-        .unwrap_or_else(|| SocketAddr::from(([127, 0, 0, 1], 7501)));
+    let mut startup = Startup::new(file.log.take(), file.log_format.take())?;
+    let beginning = beginning(flags.clone(), &mut file, &mut startup)?;
+    let id = keys::id("master_id", flags.master_id, file.master_id)?;
+    let masters = list(masters(
+        flags.masters.or(file.masters.map(List::into_items)),
+    )?)?;
+    let listen = keys::listen("listen", flags.listen, file.listen, 7501)?;
+    let file_advertise = file.advertise.filter(|_| flags.advertise.is_none());
+    let advertise = key("advertise", flags.advertise, file_advertise, address::parse)?;
+    let cluster = key(
+        "cluster_id",
+        flags.cluster_id,
+        file.cluster_id,
+        files::cluster_id,
+    )?;
     let begins = matches!(beginning, Some(Beginning::New(_) | Beginning::Restore(_)));
     let place = place(id, &masters, begins)?;
-    let advertise = match (flags.advertise.or(file.advertise), place) {
+    let advertise = match (advertise, place) {
         (Some(advertise), Some(place)) if begins && advertise != place => {
             return Err(bad(
                 "advertise",
@@ -149,27 +151,81 @@ fn merge(flags: MasterFlags, file: &str) -> Result<MasterStart, Failure> {
                 "make both say the same, or leave advertise away",
             ));
         }
-        (Some(advertise), _) => advertise,
+        // The masters of a new cluster know each other by the list as it is written.
+        (_, Some(place)) if begins => place,
         (None, Some(place)) => place,
-        (None, None) => listen.to_string(),
+        (advertise, _) => startup.advertise(advertise, listen, &masters)?,
     };
     Ok(MasterStart {
-        cluster: needed(flags.cluster_id.or(file.cluster_id), "cluster_id")?,
+        cluster: needed(cluster, "cluster_id")?,
         master: MasterId::new(id),
-        dir: needed(flags.dir.or(file.dir), "dir")?,
+        dir: startup.dir(flags.dir.or(file.dir))?,
         listen,
         advertise,
-        http: flags
-            .http
-            .or(file.http)
-            .unwrap_or_else(|| SocketAddr::from(([127, 0, 0, 1], 7502))),
+        http: keys::listen("http", flags.http, file.http, 7502)?,
         masters,
-        snapshot_store: flags
-            .snapshot_store
-            .or(file.snapshot_store)
-            .filter(|url| !url.is_empty()),
+        snapshot_store: keys::snapshot_store(flags.snapshot_store.or(file.snapshot_store))?,
         beginning,
+        startup,
     })
+}
+
+/// Parses a number from 1 to `MAX`.
+fn count<const MAX: u32>(text: &str) -> Result<u32, String> {
+    let count = u32::try_from(quantity::number(text)?).ok();
+    count
+        .filter(|count| (1..=MAX).contains(count))
+        .ok_or_else(|| format!("{text} is not in 1..={MAX}"))
+}
+
+/// Returns what to do with an empty data directory. One of `--bootstrap`, `--join` and `--restore`
+/// overrides all three keys, so a master can join with the file that created the cluster.
+fn beginning(
+    mut flags: MasterFlags,
+    file: &mut MasterFile,
+    startup: &mut Startup,
+) -> Result<Option<Beginning>, Failure> {
+    if !flags.bootstrap && !flags.join && flags.restore.is_none() {
+        let switch = |text: &str| {
+            text.to_lowercase()
+                .parse()
+                .map_err(|_| format!("`{text}` is not true or false"))
+        };
+        flags.bootstrap = key("bootstrap", None, file.bootstrap.take(), switch)? == Some(true);
+        flags.join = key("join", None, file.join.take(), switch)? == Some(true);
+        flags.restore = file.restore.take();
+    }
+    let has_layout_flag = flags.replicas.or(flags.nodes).or(flags.shards).is_some()
+        || flags.split_keys.is_some()
+        || flags.settings.is_some();
+    if has_layout_flag && !flags.bootstrap {
+        let why =
+            "--replicas, --nodes, --shards, --split-keys and --settings describe a new cluster";
+        return Err(bad("bootstrap", why, "add --bootstrap, or remove them"));
+    }
+    flags.replicas = key("replicas", flags.replicas, file.replicas.take(), count::<7>)?;
+    flags.nodes = key("nodes", flags.nodes, file.nodes.take(), count::<10_000>)?;
+    if flags.shards.is_none() && flags.split_keys.is_none() {
+        flags.shards = key("shards", None, file.shards.take(), count::<4096>)?;
+        flags.split_keys = file.split_keys.take().map(List::into_items);
+        if flags.shards.is_some() && flags.split_keys.is_some() {
+            return Err(bad("shards", "`split_keys` is set too", "keep one of them"));
+        }
+    }
+    match (flags.bootstrap, flags.join, flags.restore.take()) {
+        (false, false, None) => Ok(None),
+        (true, false, None) => {
+            flags.settings = startup.path("settings", flags.settings.or(file.settings.take()))?;
+            Ok(Some(Beginning::New(new_cluster(&flags)?)))
+        }
+        (false, true, None) => Ok(Some(Beginning::Join)),
+        (false, false, backup) => Ok(startup.path("restore", backup)?.map(Beginning::Restore)),
+        _ => Err(bad(
+            "bootstrap",
+            "`bootstrap`, `join` and `restore` exclude each other",
+            "keep one of them",
+        )),
+    }
 }
 
 const LIST_HELP: &str =
@@ -309,8 +365,32 @@ mod tests {
         let start = merge(flags(Some("m4:4")), FILE).expect("complete");
         assert_eq!(start.advertise, "m4:4");
         assert!(matches!(start.beginning, Some(Beginning::Join)));
-        let start = merge(flags(None), FILE).expect("complete");
-        assert_eq!(start.advertise, "0.0.0.0:7000");
+        let mut local = flags(None);
+        local.masters = Some(vec!["127.0.0.1:1".into()]);
+        let start = merge(local, FILE).expect("complete");
+        assert_eq!(start.advertise, "127.0.0.1:7000");
+    }
+
+    #[test]
+    fn the_file_may_describe_the_new_cluster_and_flags_override_it() {
+        let file = format!("{FILE}\nbootstrap = true\nshards = 4\nreplicas = '2'");
+        let begin = |change: fn(&mut MasterFlags), file: &str| {
+            let mut flags = MasterFlags::default();
+            change(&mut flags);
+            merge(flags, file).map(|start| start.beginning)
+        };
+        let layout = |change| match begin(change, &file) {
+            Ok(Some(Beginning::New(new))) => (new.split_keys.len() + 1, new.replicas),
+            other => panic!("{other:?}"),
+        };
+        assert_eq!(layout(|_| ()), (4, 2));
+        assert_eq!(layout(|f| f.split_keys = Some(vec!["m".into()])), (2, 2));
+        assert!(matches!(
+            begin(|f| f.join = true, &file),
+            Ok(Some(Beginning::Join))
+        ));
+        assert!(begin(|_| (), &format!("{file}\njoin = true")).is_err());
+        assert!(begin(|f| f.shards = Some(2), FILE).is_err());
     }
 
     #[test]

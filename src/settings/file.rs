@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use catena_input::{limits, text};
 use catena_proto::settings::{Settings, names};
 
 use crate::exit::Failure;
@@ -16,6 +17,13 @@ pub(crate) fn read(path: Option<&Path>) -> Result<Settings, Failure> {
         let help = format!("the settings are {}", names());
         Failure::usage(format!("--settings {}", path.display()), why, help)
     };
-    let text = std::fs::read_to_string(path).map_err(|why| wrong(why.to_string()))?;
+    let text = text::read_file(path, limits::CONFIG).map_err(|why| {
+        let what = format!("--settings {}", path.display());
+        Failure::usage(
+            what,
+            why.to_string(),
+            "name a TOML file that is saved as UTF-8",
+        )
+    })?;
     files::settings(&text).map_err(wrong)
 }

@@ -1,6 +1,6 @@
 //! How words of the command line become values of settings.
 
-use catena_proto::settings::{SETTINGS, Setting, Unit, names};
+use catena_proto::settings::{SETTINGS, Setting, names};
 
 use crate::exit::{Exit, Failure};
 
@@ -38,33 +38,11 @@ pub(crate) fn assignments(what: &str, words: &[String]) -> Result<Vec<Assignment
         if found.iter().any(|(other, _)| other.name == name) {
             return Err(wrong(format!("{name} is given two values")));
         }
-        let value = parse(setting.unit, text).map_err(|why| wrong(format!("{name}: {why}")))?;
+        let value = crate::files::setting_value(setting.unit, text)
+            .map_err(|why| wrong(format!("{name}: {why}")))?;
         found.push((setting, value));
     }
     Ok(found)
-}
-
-/// A whole number in the setting's own unit, or with a unit of its kind.
-pub(crate) fn parse(unit: Unit, text: &str) -> Result<u64, String> {
-    let at = text.find(|c: char| !c.is_ascii_digit());
-    let (number, suffix) = text.split_at(at.unwrap_or(text.len()));
-    let factor = match (unit, suffix) {
-        (_, "") | (Unit::Milliseconds, "ms") | (Unit::Bytes, "B") => 1,
-        (Unit::Milliseconds, "s") => 1_000,
-        (Unit::Milliseconds, "m") => 60_000,
-        (Unit::Bytes, "KiB") => 1 << 10,
-        (Unit::Bytes, "MiB") => 1 << 20,
-        (Unit::Bytes, "GiB") => 1 << 30,
-        (Unit::Bytes, "TiB") => 1 << 40,
-        (Unit::Milliseconds, _) => return Err(format!("`{text}`: the unit is ms, s or m")),
-        (Unit::Bytes, _) => return Err(format!("`{text}`: the unit is B, KiB, MiB, GiB or TiB")),
-    };
-    let number: u64 = number
-        .parse()
-        .map_err(|_| format!("`{text}` is no whole number"))?;
-    number
-        .checked_mul(factor)
-        .ok_or_else(|| format!("`{text}` is too large"))
 }
 
 #[cfg(test)]

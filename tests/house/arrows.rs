@@ -9,6 +9,7 @@ use crate::{assert_none, repository};
 
 /// Each package's folder and the packages it may depend on.
 const ARROWS: &[(&str, &str, &[&str])] = &[
+    ("catena-input", "input", &[]),
     ("catena-proto", "proto", &[]),
     ("catena-wal", "wal", &["catena-proto"]),
     ("catena-daemon", "daemon", &[]),
@@ -17,6 +18,7 @@ const ARROWS: &[(&str, &str, &[&str])] = &[
         "catena-master",
         "master",
         &[
+            "catena-input",
             "catena-proto",
             "catena-wal",
             "catena-snapshots",
@@ -50,6 +52,7 @@ const ARROWS: &[(&str, &str, &[&str])] = &[
         "catena",
         ".",
         &[
+            "catena-input",
             "catena-proto",
             "catena-wal",
             "catena-snapshots",

@@ -294,7 +294,8 @@ fn beginning(
 }
 
 fn read_backup(file: &Path, cluster: ClusterId) -> Result<MasterState, String> {
-    let bytes = std::fs::read(file).map_err(|why| why.to_string())?;
+    let bytes = catena_input::text::read_bytes(file, catena_input::limits::BACKUP);
+    let bytes = bytes.map_err(|why| why.to_string())?;
     let backup = Backup::read(&bytes).map_err(|why| why.to_string())?;
     match backup.cluster() {
         Some(theirs) if theirs != cluster => Err(format!(

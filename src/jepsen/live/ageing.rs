@@ -7,7 +7,6 @@ use catena_chainnode::engine::EngineKind;
 use catena_jepsen::live::ageing::{self, Cluster, LOG_RETAINED_BYTES, Outcome, Phase, Plan};
 use catena_jepsen::live::disks::SmallDisk;
 use catena_jepsen::live::lab::{Ground, Lab, Member};
-use catena_proto::settings::Unit;
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 
 use super::LiveArgs;
@@ -15,7 +14,6 @@ use crate::dev::layout::Layout;
 use crate::exit::Failure;
 use crate::output::{Output, note};
 use crate::serve::memory_budget;
-use crate::settings::parse_value;
 use crate::sizes::bytes;
 
 /// The default size of each node's disk: twice the default memory budget.
@@ -51,7 +49,7 @@ fn phase_parser() -> impl TypedValueParser<Value = Phase> {
 }
 
 fn disk_size(text: &str) -> Result<u64, String> {
-    let size = parse_value(Unit::Bytes, text)?;
+    let size = catena_input::quantity::size(text)?;
     if (DISK_BYTES_MIN..=DISK_BYTES_MAX).contains(&size) {
         return Ok(size);
     }
