@@ -43,6 +43,8 @@ pub(crate) struct MasterFile {
     pub(crate) http: Option<Scalar>,
     pub(crate) masters: Option<List>,
     pub(crate) snapshot_store: Option<String>,
+    pub(crate) election_timeout: Option<Scalar>,
+    pub(crate) heartbeat_interval: Option<Scalar>,
     pub(crate) log: Option<String>,
     pub(crate) log_format: Option<Scalar>,
     pub(crate) bootstrap: Option<Scalar>,

@@ -38,18 +38,20 @@ pub enum Told {
 /// # Errors
 /// [`Cause::Unreachable`] when nothing of ours answers there within `timeout`.
 pub async fn status_at(addr: &str, timeout: Duration) -> Result<Told, Error> {
-    let mut admin = admin(endpoint(addr)?.connect_lazy());
+    let mut node = admin(endpoint(addr)?.connect_lazy());
+    let mut master = node.clone();
     let asked = async {
-        match admin.node_status(wire::NodeStatusRequest::default()).await {
-            Ok(answer) => Ok(Told::Node(Box::new(answer.into_inner()))),
-            // A master says so; whatever else does not know the question will not know the next one either.
-            Err(status) if status.code() == Code::Unimplemented => {
-                let answer = admin
-                    .master_status(wire::MasterStatusRequest::default())
-                    .await;
-                answer.map(|answer| Told::Master(Box::new(answer.into_inner())))
+        // Both requests at once, which saves a round trip. One of them is unimplemented.
+        let responses = tokio::join!(
+            node.node_status(wire::NodeStatusRequest::default()),
+            master.master_status(wire::MasterStatusRequest::default()),
+        );
+        match responses {
+            (Ok(node), _) => Ok(Told::Node(Box::new(node.into_inner()))),
+            (Err(status), master) if status.code() == Code::Unimplemented => {
+                master.map(|master| Told::Master(Box::new(master.into_inner())))
             }
-            Err(status) => Err(status),
+            (Err(status), _) => Err(status),
         }
     };
     match tokio::time::timeout(timeout, asked).await {

@@ -45,8 +45,9 @@ pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_millis(1500);
 pub(crate) const COMPACTION_PROBE_TIMEOUT: Duration = Duration::from_secs(30);
 /// A member that was not ready is left alone for this long; then one read tries it again.
 pub(crate) const AVOID: Duration = Duration::from_millis(200);
-/// How long a master may take to accept a connection, or to answer a question that changes nothing; then the next one is asked.
-pub(crate) const MASTER_TRY: Duration = Duration::from_secs(1);
+/// Time limit for connecting to a master, and for a request that changes nothing; then the next
+/// master is tried. A dry run of `master add` takes four round trips.
+pub(crate) const MASTER_TRY: Duration = Duration::from_secs(2);
 /// Routes are asked for at most this often: a burst of failures is one question.
 pub(crate) const REFRESH_EVERY: Duration = Duration::from_millis(50);
 /// How long a node may take to answer for its routes; then the next one is asked.

@@ -14,7 +14,7 @@ pub(crate) async fn run(start: MasterStart) -> Result<(), Failure> {
     let mut stop = StopSignals::of_daemon()?;
     let what = format!("master {}", start.master);
     tracing::info!(advertise = start.advertise, dir = %start.dir.display(), "{what}");
-    let starting = Master::start(MasterConfig {
+    let config = MasterConfig {
         cluster: start.cluster,
         master: start.master,
         dir: start.dir,
@@ -25,7 +25,8 @@ pub(crate) async fn run(start: MasterStart) -> Result<(), Failure> {
         snapshot_store: start.snapshot_store,
         beginning: start.beginning,
         speaks: super::speaks(),
-    });
+    };
+    let starting = Master::start_with_timing(config, start.timing);
     let master = tokio::select! {
         started = starting => started.map_err(|why| not_started(&what, &why))?,
         () = stop.next() => return Ok(()),

@@ -5,10 +5,12 @@
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use bytes::Bytes;
 use catena_input::{address, quantity};
 use catena_master::bootstrap::even_split_keys;
+use catena_master::raft::Timing;
 use catena_master::runtime::{Beginning, Bootstrap};
 use catena_proto::ids::{ClusterId, MasterId};
 use catena_proto::limits::MASTERS_MAX;
@@ -57,6 +59,12 @@ pub(crate) struct MasterFlags {
     /// Where the snapshots of the cluster's state go, such as file:///srv/catena
     #[arg(long, env = "CATENA_SNAPSHOT_STORE", value_name = "URL")]
     pub(crate) snapshot_store: Option<String>,
+    /// Raft's election timeout, at least 2.5 round trips between masters; replacing a lost leader takes about 1.5 times as long [default: 500ms]
+    #[arg(long, env = "CATENA_ELECTION_TIMEOUT", value_name = "DURATION", value_parser = quantity::duration)]
+    pub(crate) election_timeout: Option<Duration>,
+    /// Time between the leader's heartbeats, at most a third of the election timeout [default: 30 % of it]
+    #[arg(long, env = "CATENA_HEARTBEAT_INTERVAL", value_name = "DURATION", value_parser = quantity::duration)]
+    pub(crate) heartbeat_interval: Option<Duration>,
     /// Make a new cluster when the folder is empty; ignored when it is not
     #[arg(long, conflicts_with_all = ["join", "restore"])]
     pub(crate) bootstrap: bool,
@@ -106,6 +114,8 @@ pub(crate) struct MasterStart {
     pub(crate) beginning: Option<Beginning>,
     /// The logging keys, and warnings about the other keys.
     pub(crate) startup: Startup,
+    /// Raft's heartbeat interval and election timeout.
+    pub(crate) timing: Timing,
 }
 
 /// Reads the file, if one is named, and puts flags and variables over it.
@@ -126,6 +136,7 @@ fn merge(flags: MasterFlags, file: &str) -> Result<MasterStart, Failure> {
             "`catena serve master --help` lists the keys; everything else is a cluster setting",
         )
     })?;
+    let timing = timing(&flags, &mut file)?;
     let mut startup = Startup::new(file.log.take(), file.log_format.take())?;
     let beginning = beginning(flags.clone(), &mut file, &mut startup)?;
     let id = keys::id("master_id", flags.master_id, file.master_id)?;
@@ -166,6 +177,7 @@ fn merge(flags: MasterFlags, file: &str) -> Result<MasterStart, Failure> {
         masters,
         snapshot_store: keys::snapshot_store(flags.snapshot_store.or(file.snapshot_store))?,
         beginning,
+        timing,
         startup,
     })
 }
@@ -226,6 +238,17 @@ fn beginning(
             "keep one of them",
         )),
     }
+}
+
+fn timing(flags: &MasterFlags, file: &mut MasterFile) -> Result<Timing, Failure> {
+    const HELP: &str = "set election_timeout to at least 2.5 round trips between the masters, such as \"1s\", and heartbeat_interval to at most a third of it";
+    let (timeout, interval) = (file.election_timeout.take(), file.heartbeat_interval.take());
+    let duration = |name, flag, file| key(name, flag, file, quantity::duration);
+    Timing::new(
+        duration("election_timeout", flags.election_timeout, timeout)?,
+        duration("heartbeat_interval", flags.heartbeat_interval, interval)?,
+    )
+    .map_err(|why| bad(why.key, why.to_string(), HELP))
 }
 
 const LIST_HELP: &str =
@@ -391,6 +414,30 @@ mod tests {
         ));
         assert!(begin(|_| (), &format!("{file}\njoin = true")).is_err());
         assert!(begin(|f| f.shards = Some(2), FILE).is_err());
+    }
+
+    #[test]
+    fn raft_timing_comes_from_flag_or_file_and_is_validated() {
+        let timing = |flag_ms: Option<u64>, keys: &str| {
+            let flags = MasterFlags {
+                election_timeout: flag_ms.map(Duration::from_millis),
+                ..MasterFlags::default()
+            };
+            let timing = merge(flags, &format!("{FILE}{keys}"))
+                .map_err(|why| why.what)?
+                .timing;
+            let (timeout, interval) = (timing.election_timeout(), timing.heartbeat_interval());
+            Ok::<_, String>((timeout.as_millis(), interval.as_millis()))
+        };
+        assert_eq!(timing(None, ""), Ok((500, 150)));
+        assert_eq!(timing(None, "election_timeout = '2s'"), Ok((2000, 600)));
+        let both = "election_timeout = '2s'\nheartbeat_interval = '100ms'";
+        assert_eq!(timing(Some(300), both), Ok((300, 100)));
+        assert_eq!(timing(Some(299), both), Err("heartbeat_interval".into()));
+        for bad in ["99ms", "2m", "soon", "500"] {
+            let keys = format!("election_timeout = '{bad}'");
+            assert_eq!(timing(None, &keys), Err("election_timeout".into()), "{bad}");
+        }
     }
 
     #[test]

@@ -136,8 +136,19 @@ impl StatusLine {
         let up = self.nodes.iter().filter(|n| n.state == "up").count();
         let healthy = self.chains.iter().filter(|c| c.state == "healthy").count();
         let away = self.masters.iter().filter(|m| m.role == "down").count();
+        let cut_off = self
+            .masters
+            .iter()
+            .filter(|m| m.role != "down" && !m.why.is_empty());
+        let cut_off = cut_off.count();
         let masters = match (self.masters.len(), away) {
             (0, _) => "no masters".into(),
+            (all, away) if cut_off > 0 => {
+                format!(
+                    "the leader reaches {} of {all} masters",
+                    all - away - cut_off
+                )
+            }
             (all, away) => format!("{} of {all} masters answer", all - away),
         };
         format!(

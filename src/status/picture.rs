@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use catena_master::raft::{UNREACHABLE_ALARM, unreachable_detail};
+use catena_proto::ids::MasterId;
 use catena_proto::report::{DISK_FULL, is_disk_alarm};
 use catena_proto::wire;
 
@@ -24,7 +26,7 @@ pub(crate) fn picture(seen: &Seen) -> StatusLine {
         masters: seen
             .masters
             .iter()
-            .map(|(id, master)| master_line(*id, master))
+            .map(|(id, master)| master_line(seen, *id, master))
             .collect(),
         nodes: seen
             .nodes
@@ -42,10 +44,11 @@ pub(crate) fn picture(seen: &Seen) -> StatusLine {
 
 /// Whether the masters can change anything, and whether they could still after one more is lost.
 fn control_plane(seen: &Seen) -> &'static str {
-    let all_answer = seen.masters.values().all(|master| master.status.is_ok());
+    let all_healthy =
+        (seen.masters.iter()).all(|(id, master)| master_fault(seen, *id, master).is_none());
     match seen.leader() {
         None => "unreachable",
-        Some(_) if all_answer => "healthy",
+        Some(_) if all_healthy => "healthy",
         Some(_) => "degraded",
     }
 }
@@ -58,6 +61,8 @@ fn alarms(seen: &Seen) -> Vec<AlarmLine> {
     };
     let of_leader = seen.leader().into_iter().flat_map(|leader| &leader.alarms);
     let mut alarms: Vec<AlarmLine> = of_leader
+        // The master's own line shows this.
+        .filter(|alarm| alarm.name != UNREACHABLE_ALARM)
         .map(|alarm| line(alarm, alarm.detail.clone()))
         .collect();
     for (id, node) in &seen.nodes {
@@ -68,11 +73,22 @@ fn alarms(seen: &Seen) -> Vec<AlarmLine> {
     alarms
 }
 
-fn master_line(id: u64, master: &MasterSeen) -> MasterLine {
-    let (status, why) = match &master.status {
-        Ok(status) => (Some(status), String::new()),
-        Err(why) => (None, why.clone()),
+/// Returns the reason why a master takes no part in the leader's decisions, if there is one.
+fn master_fault(seen: &Seen, id: u64, master: &MasterSeen) -> Option<String> {
+    let status = match &master.status {
+        Ok(status) => status,
+        Err(why) => return Some(why.clone()),
     };
+    let leader = seen.leader().filter(|leader| leader.master_id != id)?;
+    let detail = unreachable_detail(MasterId::new(id));
+    let reported = leader.alarms.iter().any(|alarm| alarm.detail == detail);
+    // A leader of release 0.2 reports nothing, but a master that it misses starts elections.
+    (reported || status.role == "candidate").then_some(detail)
+}
+
+fn master_line(seen: &Seen, id: u64, master: &MasterSeen) -> MasterLine {
+    let status = master.status.as_ref().ok();
+    let why = master_fault(seen, id, master).unwrap_or_default();
     MasterLine {
         id,
         addr: master.addr.clone(),

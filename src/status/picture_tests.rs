@@ -225,3 +225,40 @@ fn low_disk_space_is_a_warning_and_the_chain_stays_healthy() {
     assert_eq!(drawn.nodes[1].disk, Some("low"));
     assert_eq!(drawn.nodes[1].why, "3 of 400 MiB free");
 }
+
+#[test]
+fn a_master_that_the_leader_does_not_reach_is_not_healthy() {
+    let master = |id: u64, role: &str, alarms: Vec<wire::Alarm>| {
+        let status = Ok(wire::MasterStatusResponse {
+            master_id: id,
+            role: role.to_owned(),
+            alarms,
+            ..Default::default()
+        });
+        let addr = format!("m:{id}");
+        (id, MasterSeen { addr, status })
+    };
+    let drawn = |alarms, role| {
+        let mut seen = healthy();
+        seen.masters = BTreeMap::from([
+            master(1, "leader", alarms),
+            master(2, "follower", Vec::new()),
+            master(3, role, Vec::new()),
+        ]);
+        picture(&seen)
+    };
+    assert_eq!(drawn(Vec::new(), "follower").control_plane, "healthy");
+    let alarm = wire::Alarm {
+        name: UNREACHABLE_ALARM.to_owned(),
+        since_ms: 1,
+        detail: unreachable_detail(MasterId::new(3)),
+    };
+    for drawn in [
+        drawn(vec![alarm], "follower"),
+        drawn(Vec::new(), "candidate"),
+    ] {
+        assert_eq!(drawn.control_plane, "degraded");
+        let whys: Vec<&str> = drawn.masters.iter().map(|m| m.why.as_str()).collect();
+        assert_eq!(whys, ["", "", "the leader does not reach master 3"]);
+    }
+}

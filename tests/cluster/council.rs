@@ -87,7 +87,8 @@ fn a_master_with_an_emptied_folder_never_votes_again_until_it_is_added_anew() {
     cluster.restart_master(2);
     harness::wait_until("a majority is back, and lets the lost one go", || {
         let removed = cluster.run(&["master", "remove", "1", "--yes"]);
-        removed.status == 0
+        // An earlier attempt may have timed out and been committed all the same.
+        removed.status == 0 || cluster.master_ids() == [2, 3]
     });
     cluster.restart_master_with(1, &["--join"]);
     let addr = cluster.master(1).addr.clone();

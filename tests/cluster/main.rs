@@ -23,6 +23,7 @@ mod deletion;
 mod dev;
 mod held_reads;
 mod hostile;
+mod idle_clients;
 mod logging;
 mod masters;
 mod placement;

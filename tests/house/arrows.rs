@@ -1,6 +1,6 @@
 //! Arrows between crates point one way (DESIGN, "Rooms"):
-//! `catena → jepsen → {master, chainnode, client} → {wal, snapshots, proto}`. The two planes
-//! never import each other, also not in their tests: the bytes between them are all
+//! `catena → jepsen → {master, chainnode, client} → {wal, snapshots, transport, proto}`. The two
+//! planes never import each other, also not in their tests: the bytes between them are all
 //! that one may know of the other.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,6 +14,7 @@ const ARROWS: &[(&str, &str, &[&str])] = &[
     ("catena-wal", "wal", &["catena-proto"]),
     ("catena-daemon", "daemon", &[]),
     ("catena-snapshots", "snapshots", &["catena-proto"]),
+    ("catena-transport", "transport", &["catena-proto"]),
     (
         "catena-master",
         "master",
@@ -23,6 +24,7 @@ const ARROWS: &[(&str, &str, &[&str])] = &[
             "catena-wal",
             "catena-snapshots",
             "catena-daemon",
+            "catena-transport",
         ],
     ),
     (
@@ -33,6 +35,7 @@ const ARROWS: &[(&str, &str, &[&str])] = &[
             "catena-wal",
             "catena-snapshots",
             "catena-daemon",
+            "catena-transport",
         ],
     ),
     ("catena-client", "client", &["catena-proto", "catena-wal"]),

@@ -11,8 +11,8 @@ pub(super) const INBOX_BYTES_MAX: usize = 2 * limits::PENDING_BYTES_MAX;
 /// Streams that a connection may open: more than calls may be under way, so that one too many hears when to come again
 /// and does not wait in silence.
 pub(super) const STREAMS_MAX: u32 = 2 * limits::CALLS_PER_CONNECTION_MAX as u32;
-/// Connections without a client's place: a node has some dozens of fellows, and who is refused does not stay.
-pub(super) const PORCH_MAX: usize = 512;
+/// Connections in the overflow pool: a node has some dozens of peers, and refused clients leave.
+pub(super) const OVERFLOW_CONNECTIONS_MAX: usize = 512;
 /// Connections to the HTTP pages: there are a few probes and scrapers, and each is done in milliseconds.
 pub(super) const HTTP_CONNECTIONS_MAX: usize = 256;
 /// Bytes that wait for the stream to a fellow; more means that it does not keep up, and its links begin anew. A window's

@@ -11,6 +11,7 @@ use catena_proto::ids::{DiskId, Incarnation, NodeId};
 use catena_proto::message::Body;
 use catena_proto::repair::{CompareCall, FetchRowCall};
 use catena_proto::wire;
+use catena_transport::Connection;
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tonic::{Code, Request, Response, Status, Streaming};
@@ -18,7 +19,6 @@ use tonic::{Code, Request, Response, Status, Streaming};
 use super::clock;
 use super::configs::Acceptor;
 use super::copies::{self, CopyError};
-use super::door::Visitor;
 use super::link_queue::weight;
 use super::link_tcp::{self, LinkError, Receiver};
 use super::log_thread::LogWork;
@@ -123,17 +123,17 @@ impl ChainService {
     }
 
     /// The same as `Chain.Link`, on a connection that does not begin as HTTP/2 does.
-    pub(super) async fn link_on_tcp(self, mut visitor: Visitor) {
+    pub(super) async fn link_on_tcp(self, mut connection: Connection) {
         // Also while the disk hangs, or this node would be taken for one that speaks gRPC alone.
         let greets = tokio::select! {
             biased;
-            greets = link_tcp::greet(&mut visitor) => greets,
+            greets = link_tcp::greet(&mut connection) => greets,
             () = self.shared.pause(OPEN_WITHIN) => false,
         };
         if !greets {
             return;
         }
-        let (service, mut frames) = (self.clone(), Receiver::new(visitor));
+        let (service, mut frames) = (self.clone(), Receiver::new(connection));
         let receiving = async move {
             if let Err(why) = service.receive(&mut frames).await {
                 frames.refuse(why.message()).await;
@@ -322,11 +322,11 @@ impl Incoming for Streaming<wire::LinkFrame> {
     }
 }
 
-impl Incoming for Receiver<Visitor> {
+impl Incoming for Receiver<Connection> {
     async fn frame(&mut self) -> Result<Option<LinkFrame>, Status> {
         match self.read().await {
             Ok(frame) => {
-                self.socket().let_stay();
+                self.socket().mark_as_peer();
                 Ok(Some(frame))
             }
             Err(LinkError::Frame(why)) => Err(invalid(&why.to_string())),

@@ -29,6 +29,13 @@ const RETRY_MAX: Duration = Duration::from_millis(320);
 const STREAM_OF_USE: Duration = Duration::from_secs(1);
 /// A node accepts a connection within this time: the kernel does, however busy the process is.
 const CONNECT_WITHIN: Duration = Duration::from_secs(1);
+/// Timeouts of gRPC connections to peers and masters. The leader sends a heartbeat every second, so
+/// a healthy subscription carries no pings.
+const KEEPALIVE: catena_transport::Keepalive = catena_transport::Keepalive {
+    connect_timeout: CONNECT_WITHIN,
+    interval: Duration::from_secs(2),
+    timeout: Duration::from_secs(2),
+};
 /// And it greets within this one, unless it is still recovering; then it is dialled again.
 const GREETS_WITHIN: Duration = Duration::from_secs(4);
 
@@ -264,11 +271,7 @@ pub(crate) async fn channel(addr: &str) -> Result<Channel, tonic::transport::Err
 
 /// How nodes reach each other.
 pub(crate) fn endpoint(addr: &str) -> Result<Endpoint, tonic::transport::Error> {
-    Ok(Endpoint::from_shared(format!("http://{addr}"))?
-        .tcp_nodelay(true)
-        .connect_timeout(CONNECT_WITHIN)
-        .http2_keep_alive_interval(Duration::from_secs(2))
-        .keep_alive_timeout(Duration::from_secs(2))
+    Ok(catena_transport::endpoint(addr, KEEPALIVE)?
         .initial_stream_window_size(WINDOW_BYTES)
         .initial_connection_window_size(WINDOW_BYTES))
 }

@@ -10,23 +10,23 @@ use std::time::Duration;
 use catena_daemon::essential;
 use catena_daemon::health::Health;
 use catena_proto::config::ClusterConfig;
+use catena_proto::errors::Reason;
 use catena_proto::ids::{ClusterId, NodeId, Seq, ShardId};
 use catena_proto::level::{Level, Speaks};
 use catena_proto::{limits, wire};
 use catena_snapshots::{SnapshotStore, StoreError};
+use catena_transport::{Admission, Callers};
 use catena_wal::{LogError, RealDisk};
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
 
 use super::admin::{self, AdminService};
 use super::apply_thread::{ApplyQueue, ApplyThread, News};
-use super::calls::{Callers, Guarded};
 use super::clock;
 use super::compaction::MaintenanceService;
 use super::configs::{self, Acceptor};
 use super::control::Control;
 use super::disk_space::SpaceMonitor;
-use super::door::{Door, PagesDoor};
 use super::driver::Driver;
 use super::expiry;
 use super::fellows;
@@ -283,7 +283,7 @@ impl Node {
         let probed = Arc::clone(&shared);
         let health = Health::new(move || readiness::check(&probed), stopping.clone());
         let routes = admin::routes(Arc::clone(&shared));
-        catena_daemon::http::start(pages, PagesDoor::new, routes, health.clone())
+        catena_daemon::http::start(pages, super::listener::http, routes, health.clone())
             .await
             .map_err(StartError::Thread)?;
         let server = serve(
@@ -437,7 +437,10 @@ async fn serve(
     health: Health,
     stop: watch::Receiver<bool>,
 ) -> Result<(), tonic::transport::Error> {
-    let door = Arc::new(Door::new(Arc::clone(&shared)));
+    let admission = Admission::new(format!("node {}", shared.me.node), {
+        let shared = Arc::clone(&shared);
+        move || shared.metrics.refused(Reason::Overloaded.as_str())
+    });
     let forwarder = Forwarder::new(Arc::clone(&shared));
     let kv = wire::kv_server::KvServer::new(KvService {
         shared: Arc::clone(&shared),
@@ -450,23 +453,20 @@ async fn serve(
     let chain = wire::chain_server::ChainServer::new(links.clone())
         .max_decoding_message_size(limits::LINK_FRAME_BYTES_MAX);
     let maintenance = MaintenanceService::new(Arc::clone(&shared));
+    let maintenance = wire::maintenance_server::MaintenanceServer::new(maintenance);
     let admin = wire::admin_server::AdminServer::new(AdminService { shared, masters });
-    let mut server = tonic::transport::Server::builder()
+    let mut server = catena_transport::server()
         .initial_stream_window_size(WINDOW_BYTES)
         .initial_connection_window_size(WINDOW_BYTES)
         .max_frame_size(HTTP2_FRAME_BYTES)
-        .max_concurrent_streams(STREAMS_MAX)
-        .http2_keepalive_interval(Some(Duration::from_secs(10)))
-        .http2_keepalive_timeout(Some(Duration::from_secs(10)));
+        .max_concurrent_streams(STREAMS_MAX);
     let server = server
         .add_service(health.grpc_service())
-        .add_service(Guarded::new(kv, Arc::clone(&door), Callers::Clients))
-        .add_service(Guarded::new(pipe, Arc::clone(&door), Callers::Pipes))
-        .add_service(Guarded::new(chain, Arc::clone(&door), Callers::Fellows))
-        .add_service(wire::maintenance_server::MaintenanceServer::new(
-            maintenance,
-        ))
-        .add_service(admin);
+        .add_service(admission.guard(kv, Callers::Clients))
+        .add_service(admission.guard(pipe, Callers::Pipes))
+        .add_service(admission.guard(chain, Callers::Peers))
+        .add_service(admission.guard(maintenance, Callers::Operators))
+        .add_service(admission.guard(admin, Callers::Operators));
     let server = match tonic_reflection::server::Builder::configure()
         .register_encoded_file_descriptor_set(wire::DESCRIPTORS)
         .build_v1()
@@ -477,8 +477,8 @@ async fn serve(
             server
         }
     };
-    let incoming = door.incoming(listener, move |visitor| {
-        tokio::spawn(links.clone().link_on_tcp(visitor));
+    let incoming = super::listener::grpc(listener, move |connection| {
+        tokio::spawn(links.clone().link_on_tcp(connection));
     });
     server
         .serve_with_incoming_shutdown(incoming, admin::stopped(stop))

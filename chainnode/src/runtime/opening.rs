@@ -41,7 +41,7 @@ pub(super) async fn take_folder(config: &NodeConfig) -> Result<Folder, FolderErr
 pub(super) async fn listen(addr: SocketAddr) -> Result<TcpListener, StartError> {
     let began = clock::now();
     loop {
-        match TcpListener::bind(addr).await {
+        match catena_transport::bind(addr) {
             Err(why)
                 if why.kind() == std::io::ErrorKind::AddrInUse
                     && clock::now().since(began) < COPY_ENDS_WITHIN =>

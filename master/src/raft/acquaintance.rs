@@ -16,6 +16,8 @@ use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
+use super::peers::Peers;
+use super::timing::Timing;
 use super::types::{LogId, MasterNode, MasterRaft, Membership};
 use crate::state::MasterState;
 
@@ -101,15 +103,18 @@ impl Myself {
 pub struct AddressBook {
     places: Arc<RwLock<BTreeMap<MasterId, MasterNode>>>,
     levels: Arc<RwLock<BTreeMap<MasterId, Level>>>,
+    /// The connections to those addresses.
+    pub(super) peers: Peers,
 }
 
 impl AddressBook {
     /// A book that knows its owner.
-    pub(super) fn of(master: MasterId, node: &MasterNode) -> Self {
+    pub(super) fn of(master: MasterId, node: &MasterNode, timing: Timing) -> Self {
         let places = BTreeMap::from([(master, node.clone())]);
         Self {
             places: Arc::new(RwLock::new(places)),
             levels: Arc::default(),
+            peers: Peers::new(timing),
         }
     }
 

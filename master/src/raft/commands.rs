@@ -14,7 +14,7 @@ use serde::de::{MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use tokio::sync::{mpsc, oneshot};
 
-use super::timing::{COMMANDS_TOGETHER_MAX, PROPOSE_WITHIN};
+use super::timing::{COMMANDS_TOGETHER_MAX, Timing};
 use super::types::{COMMAND_BYTES_MAX, MasterRaft};
 use crate::state::{Applied, Command};
 
@@ -79,7 +79,11 @@ pub(super) struct Waiting {
 }
 
 /// Writes what comes in, in order, until nobody can send anything any more.
-pub(super) async fn write(raft: Raft<MasterRaft>, mut inbox: mpsc::Receiver<Waiting>) {
+pub(super) async fn write(
+    raft: Raft<MasterRaft>,
+    mut inbox: mpsc::Receiver<Waiting>,
+    timing: Timing,
+) {
     let mut left_over = None;
     loop {
         let first = match left_over.take() {
@@ -96,7 +100,7 @@ pub(super) async fn write(raft: Raft<MasterRaft>, mut inbox: mpsc::Receiver<Wait
         if commands.is_empty() {
             continue;
         }
-        match taken(&raft, Commands(commands)).await {
+        match taken(&raft, timing, Commands(commands)).await {
             Ok(applied) => {
                 for (done, applied) in waiting.into_iter().zip(applied) {
                     let _ = done.send(Ok(applied));
@@ -133,15 +137,20 @@ fn gather(
     (group, None)
 }
 
-async fn taken(raft: &Raft<MasterRaft>, commands: Commands) -> Result<Vec<Applied>, NotTaken> {
-    match tokio::time::timeout(PROPOSE_WITHIN, raft.client_write(commands)).await {
+async fn taken(
+    raft: &Raft<MasterRaft>,
+    timing: Timing,
+    commands: Commands,
+) -> Result<Vec<Applied>, NotTaken> {
+    let timeout = timing.propose_timeout();
+    match tokio::time::timeout(timeout, raft.client_write(commands)).await {
         Ok(Ok(done)) => Ok(done.data),
         Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_)))) => {
             Err(NotTaken::NotLeader)
         }
         Ok(Err(why)) => Err(NotTaken::Unavailable(why.to_string())),
         Err(_) => {
-            let why = format!("waited for {PROPOSE_WITHIN:?}");
+            let why = format!("waited for {timeout:?}");
             Err(NotTaken::Unavailable(why))
         }
     }

@@ -37,7 +37,7 @@ pub enum StartError {
     },
     /// Something that this master promised or agreed to is lost. It is never taken for an empty folder.
     #[error(
-        "{what} is damaged: {why}; restore this master's folder, or leave it stopped while a majority of the others runs"
+        "{what} is damaged: {why}; replace this master: `catena master remove ID`, empty its directory, start it with --join, then `catena master add ID HOST:PORT`; if no majority of the masters is left, start them from a backup with --restore"
     )]
     Damaged {
         /// The file or folder.

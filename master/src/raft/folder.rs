@@ -173,9 +173,14 @@ fn write(dir: &Path, file: &mut IdentityFile) -> io::Result<()> {
     replace(dir, IDENTITY, &serde_json::to_vec_pretty(file)?)
 }
 
+/// Returns the path at which [`replace`] writes a file before it renames it.
+pub(super) fn temporary(dir: &Path, name: &str) -> PathBuf {
+    dir.join(format!("{name}.new"))
+}
+
 /// Writes a file whole and durable, then puts it in the old one's place.
 pub(super) fn replace(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
-    let new = dir.join(format!("{name}.new"));
+    let new = temporary(dir, name);
     let mut file = File::create(&new)?;
     file.write_all(bytes)?;
     file.sync_all()?;

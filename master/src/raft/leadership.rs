@@ -11,16 +11,16 @@ use openraft::{Raft, ServerState};
 use tokio::sync::watch;
 
 use super::fatal::{Alarm, Fatal};
-use super::timing::{BARRIER_RETRY, QUORUM_SILENCE_MAX};
+use super::timing::{BARRIER_RETRY, Timing};
 use super::types::{MasterNode, MasterRaft, Term};
 use catena_proto::ids::MasterId;
 
 type Metrics = RaftMetrics<MasterId, MasterNode>;
 
 /// The term in which this master leads by Raft's word, answered by a majority.
-fn leads(metrics: &Metrics) -> Option<Term> {
+fn leads(metrics: &Metrics, timing: Timing) -> Option<Term> {
     let silence = metrics.millis_since_quorum_ack?;
-    let answered = u128::from(silence) <= QUORUM_SILENCE_MAX.as_millis();
+    let answered = u128::from(silence) <= timing.silence_max().as_millis();
     let leads = metrics.state == ServerState::Leader && metrics.running_state.is_ok();
     (answered && leads).then(|| Term::new(metrics.current_term))
 }
@@ -30,12 +30,13 @@ pub(super) async fn watch(
     raft: Raft<MasterRaft>,
     leadership: watch::Sender<Option<Term>>,
     alarm: Alarm,
+    timing: Timing,
 ) {
     let mut metrics = raft.metrics();
     loop {
         let (term, ended) = {
             let metrics = metrics.borrow_and_update();
-            (leads(&metrics), metrics.running_state.clone().err())
+            (leads(&metrics, timing), metrics.running_state.clone().err())
         };
         if let Some(why) = ended {
             leadership.send_replace(None);
@@ -60,7 +61,7 @@ pub(super) async fn watch(
         };
         match raft.ensure_linearizable().await {
             // Whether it still leads in that term is seen in the next turn.
-            Ok(_) if leads(&metrics.borrow()) == Some(term) => {
+            Ok(_) if leads(&metrics.borrow(), timing) == Some(term) => {
                 leadership.send_replace(Some(term));
             }
             Ok(_) => {}

@@ -31,11 +31,13 @@ use openraft::storage::{LogFlushed, RaftLogStorage};
 use openraft::{AnyError, LogState, OptionalSend, RaftLogId, RaftLogReader};
 use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 
 use super::StartError;
 use super::fatal::Alarm;
 use super::log_thread::{self, Done, Job, RAFT};
+use super::snapshot::Durable;
+use super::state_machine::StateMachine;
 use super::types::{Entry, LogId, MasterRaft, StorageError, StorageIoError, Vote};
 
 /// Length of a segment: twice the largest entry fits. It is filled with zeros when it is made.
@@ -79,6 +81,8 @@ impl View {
 pub struct LogStore {
     view: Arc<RwLock<View>>,
     jobs: mpsc::Sender<Job>,
+    /// The snapshots that a purge waits for; `None` for a log that is used by itself.
+    snapshots: Option<watch::Receiver<Durable>>,
 }
 
 /// Reads entries for replication.
@@ -138,7 +142,14 @@ impl LogStore {
         Ok(Self {
             view: Arc::new(RwLock::new(view)),
             jobs,
+            snapshots: None,
         })
+    }
+
+    /// Makes every purge wait until `machine` has a durable snapshot of the purged entries. openraft
+    /// requests the purge as soon as it has queued a received snapshot for installation.
+    pub(super) fn purge_only_behind(&mut self, machine: &StateMachine) {
+        self.snapshots = Some(machine.durable());
     }
 
     /// Whether the log has held anything at all.
@@ -427,6 +438,14 @@ impl RaftLogStorage<MasterRaft> for LogStore {
     }
 
     async fn purge(&mut self, log_id: LogId) -> Result<(), StorageError> {
+        if let Some(snapshots) = &mut self.snapshots {
+            let covered = |durable: &Durable| durable.covers >= Some(log_id);
+            let settled = snapshots.wait_for(|durable| durable.failed || covered(durable));
+            if !settled.await.is_ok_and(|durable| covered(&durable)) {
+                let why = format!("no snapshot was stored for the entries up to {log_id}");
+                return Err(StorageIoError::write_logs(AnyError::error(why)).into());
+            }
+        }
         let meta = {
             let mut view = self.view.write();
             view.marks.format = FORMAT;

@@ -8,6 +8,7 @@
 //!        state_machine ─▶ snapshot      ─▶ states(), leadership()
 //!
 //! beginning, acquaintance               who has a part, and with which folder
+//! timers, timing, peers                 heartbeats, elections, connections
 //! members, operator                     who votes, changed while the cluster runs
 //! ```
 //!
@@ -33,17 +34,23 @@ mod log_thread;
 mod members;
 mod network;
 mod operator;
+mod peers;
 mod service;
 mod snapshot;
 mod state_machine;
+mod storage;
 mod tasks;
+mod timers;
 mod timing;
 mod types;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::time::Duration;
 
+use catena_daemon::essential;
 use catena_proto::config::MasterInfo;
 use catena_proto::ids::{ClusterId, DiskId, MasterId};
 use catena_proto::level::{Level, Speaks};
@@ -63,10 +70,12 @@ pub use self::log_store::{LogReader, LogStop, LogStore};
 pub use self::members::{MembersChange, Outlook};
 pub use self::network::{Network, Peer};
 pub use self::operator::MembersError;
+pub use self::peers::{UNREACHABLE_ALARM, unreachable_detail};
 pub use self::service::RaftService;
 pub use self::snapshot::SnapshotError;
 pub use self::state_machine::{SnapshotBuilder, SnapshotStop, StateMachine};
 pub use self::tasks::SupervisedTokio;
+pub use self::timing::{Timing, TimingError};
 pub use self::types::{
     COMMAND_BYTES_MAX, Entry, LogId, MasterNode, MasterRaft, Membership, RAFT_MESSAGE_BYTES_MAX,
     SNAPSHOT_BYTES_MAX, SnapshotMeta, StorageError, Term, Vote,
@@ -121,6 +130,8 @@ pub struct RaftHandle {
     me: MasterId,
     listed: BTreeMap<MasterId, String>,
     book: AddressBook,
+    timing: Timing,
+    heartbeats_paused: Arc<AtomicBool>,
     myself: Myself,
     raft: Raft<MasterRaft>,
     states: watch::Receiver<Arc<MasterState>>,
@@ -141,6 +152,14 @@ impl RaftHandle {
     /// # Errors
     /// [`StartError`]; nothing was changed that a later start would miss.
     pub async fn start(config: RaftConfig) -> Result<Self, StartError> {
+        Self::start_with_timing(config, Timing::default()).await
+    }
+
+    /// Like [`RaftHandle::start`], with another heartbeat interval and election timeout.
+    ///
+    /// # Errors
+    /// As [`RaftHandle::start`].
+    pub async fn start_with_timing(config: RaftConfig, timing: Timing) -> Result<Self, StartError> {
         let RaftConfig {
             cluster,
             me,
@@ -158,23 +177,13 @@ impl RaftHandle {
             return Err(StartError::NotListed { me });
         }
         let alarm = Alarm::default();
-        let opening = alarm.clone();
-        let opened = tokio::task::spawn_blocking(move || open(&dir, cluster, me, begins, &opening));
-        let (mut folder, log, machine) = opened
-            .await
-            .map_err(|why| StartError::Raft(why.to_string()))??;
-        if !log.is_used() {
-            log.note_used()
-                .await
-                .map_err(|why| StartError::disk(&folder.log_dir(), &why))?;
-            folder.note_log_used()?;
-        }
+        let (folder, log, machine) = storage::open(dir, cluster, me, begins, alarm.clone()).await?;
         let node = MasterNode {
             addr,
             http,
             folder: folder.disk(),
         };
-        let book = AddressBook::of(me, &node);
+        let book = AddressBook::of(me, &node, timing);
         let network = Network {
             cluster,
             me,
@@ -183,10 +192,11 @@ impl RaftHandle {
         };
         let (states, log_stop) = (machine.states(), log.stopper());
         let snapshots = Arc::new(machine.stopper());
-        let timing = timing::config(cluster.to_string())
+        let settings = timing
+            .config(cluster.to_string())
             .validate()
             .map_err(|why| StartError::Raft(why.to_string()))?;
-        let raft = Raft::new(me, Arc::new(timing), network, log, machine)
+        let raft = Raft::new(me, Arc::new(settings), network, log, machine)
             .await
             .map_err(|why| StartError::Raft(why.to_string()))?;
         let myself = Myself {
@@ -207,23 +217,44 @@ impl RaftHandle {
             caller: Caller {
                 cluster,
                 me,
-                within: timing::ANSWER_WITHIN,
+                within: timing.silence_max(),
+                peers: book.peers.clone(),
                 speaks,
             },
             alarm: alarm.clone(),
         };
         let (commands, waiting) = mpsc::channel(timing::PROPOSALS_MAX);
+        let heartbeats_paused = Arc::<AtomicBool>::default();
         let watching = vec![
-            tokio::spawn(commands::write(raft.clone(), waiting)),
-            tokio::spawn(leadership::watch(raft.clone(), leadership, alarm.clone())),
-            tokio::spawn(members::look_after(raft.clone(), book.clone(), led.clone())),
-            tokio::spawn(part.look_after()),
+            essential::spawn(
+                "raft heartbeats",
+                timers::heartbeats(raft.clone(), timing, Arc::clone(&heartbeats_paused)),
+            ),
+            essential::spawn(
+                "raft elections",
+                timers::elections(raft.clone(), timing, book.peers.clone()),
+            ),
+            essential::spawn(
+                "raft commands",
+                commands::write(raft.clone(), waiting, timing),
+            ),
+            essential::spawn(
+                "raft leadership",
+                leadership::watch(raft.clone(), leadership, alarm.clone(), timing),
+            ),
+            essential::spawn(
+                "raft membership",
+                members::look_after(raft.clone(), book.clone(), led.clone()),
+            ),
+            essential::spawn("raft bootstrap", part.look_after()),
         ];
         Ok(Self {
             cluster,
             me,
             listed,
             book,
+            timing,
+            heartbeats_paused,
             myself,
             raft,
             states,
@@ -248,7 +279,7 @@ impl RaftHandle {
         if bytes > COMMAND_BYTES_MAX {
             return Err(ProposeError::TooLarge { bytes });
         }
-        let within = timing::PROPOSE_WITHIN;
+        let within = self.timing.propose_timeout();
         let permit = tokio::time::timeout(within, self.proposals.acquire()).await;
         let Ok(Ok(_permit)) = permit else {
             return Err(ProposeError::Busy);
@@ -316,6 +347,21 @@ impl RaftHandle {
             applied: metrics.last_applied.map_or(0, |id| id.index),
             leader,
         }
+    }
+
+    /// Returns the masters that do not respond to this leader, each with the length of its silence.
+    /// The list is empty on other masters.
+    #[must_use]
+    pub fn unreachable(&self) -> Vec<(MasterId, Duration)> {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow();
+        if metrics.state != ServerState::Leader {
+            return Vec::new();
+        }
+        let members = metrics.membership_config.nodes();
+        members
+            .filter_map(|(id, _)| Some((*id, self.book.peers.unreachable_for(*id)?)))
+            .collect()
     }
 
     /// The masters that vote, for nodes and clients.
@@ -411,26 +457,4 @@ impl RaftHandle {
             drop(folder);
         }
     }
-}
-
-/// Opens what a master keeps on disk, and holds its parts against each other. It blocks.
-fn open(
-    dir: &std::path::Path,
-    cluster: ClusterId,
-    me: MasterId,
-    begins: bool,
-    alarm: &Alarm,
-) -> Result<(Folder, LogStore, StateMachine), StartError> {
-    let folder = Folder::open(dir, cluster, me, begins)?;
-    let log = LogStore::open(&folder.log_dir(), folder.disk(), alarm)?;
-    if folder.is_log_used() && !log.is_used() {
-        let why = "it is empty, and held votes before";
-        return Err(StartError::damaged(&folder.log_dir(), &why));
-    }
-    let machine = StateMachine::open(&folder.snapshot_dir(), cluster, me, alarm.clone())?;
-    if log.purged() > machine.applied() {
-        let why = "the snapshot that replaced the log's beginning is gone";
-        return Err(StartError::damaged(&folder.snapshot_dir(), &why));
-    }
-    Ok((folder, log, machine))
 }

@@ -20,16 +20,18 @@ use openraft::raft::{
 use openraft::{AnyError, RPCTypes};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
 use super::acquaintance::{AddressBook, Introduction};
 use super::appends::Appends;
-use super::timing::UNREACHABLE_PAUSE;
+use super::peers::Peers;
+use super::timing::{ENTRIES_BYTES_TARGET, UNREACHABLE_PAUSE};
 use super::types::{MasterNode, MasterRaft, RAFT_MESSAGE_BYTES_MAX, SNAPSHOT_CHUNK_BYTES};
 
 /// Room that the envelope of a message needs beside its payload.
 const ENVELOPE_BYTES: usize = 64 << 10;
+const PAYLOAD_BYTES_MAX: usize = RAFT_MESSAGE_BYTES_MAX - ENVELOPE_BYTES;
 
 /// Makes the connections to other masters.
 #[derive(Clone, Debug)]
@@ -88,7 +90,8 @@ impl Peer {
         if let Some(client) = &self.client {
             return Ok(client.clone());
         }
-        let client = client_of(&self.node.addr).map_err(Failure::Address)?;
+        let client = self.book.peers.client(&self.node.addr);
+        let client = client.map_err(Failure::Address)?;
         Ok(self.client.insert(client).clone())
     }
 
@@ -96,11 +99,12 @@ impl Peer {
         &mut self,
         kind: RPCTypes,
         message: &Q,
+        bytes_max: usize,
         option: &RPCOption,
     ) -> Result<A, Failure> {
         let payload =
             serde_json::to_vec(message).map_err(|why| Failure::Garbled(why.to_string()))?;
-        if payload.len() > RAFT_MESSAGE_BYTES_MAX - ENVELOPE_BYTES {
+        if payload.len() > bytes_max {
             return Err(Failure::TooLarge(payload.len()));
         }
         let request = Request::new(wire::RaftRequest {
@@ -111,6 +115,7 @@ impl Peer {
             to_folder_id: Bytes::copy_from_slice(&self.node.folder.to_bytes()),
             speaks: Some((&self.speaks).into()),
         });
+        self.book.peers.note_request(self.target);
         let mut client = self.client()?;
         let within = option.hard_ttl();
         let called = async {
@@ -130,6 +135,7 @@ impl Peer {
         };
         // Whoever is away may come back with another release.
         let answer = answer.inspect_err(|_| self.book.forget_level(self.target))?;
+        self.book.peers.note_response(self.target);
         let theirs = speaks(answer.speaks).map_err(|why| Failure::Garbled(why.to_string()))?;
         self.book.note_level(self.target, theirs.newest);
         serde_json::from_slice(&answer.payload).map_err(|why| Failure::Garbled(why.to_string()))
@@ -165,21 +171,13 @@ impl Peer {
     }
 }
 
-fn client_of(addr: &str) -> Result<RaftClient<Channel>, String> {
-    let endpoint = Endpoint::from_shared(format!("http://{addr}"))
-        .map_err(|why| format!("{addr}: {why}"))?
-        .tcp_nodelay(true);
-    Ok(RaftClient::new(endpoint.connect_lazy())
-        .max_decoding_message_size(RAFT_MESSAGE_BYTES_MAX)
-        .max_encoding_message_size(RAFT_MESSAGE_BYTES_MAX))
-}
-
 /// Calls outside of Raft: to whoever listens at an address, or to a certain master.
 pub(super) struct Caller {
     pub(super) cluster: ClusterId,
     pub(super) me: MasterId,
     pub(super) within: Duration,
     pub(super) speaks: Speaks,
+    pub(super) peers: Peers,
 }
 
 impl Caller {
@@ -194,7 +192,7 @@ impl Caller {
     ) -> Result<Introduction, String> {
         let payload = serde_json::to_vec(myself).map_err(|why| why.to_string())?;
         let request = self.request(MasterId::ZERO, Bytes::new(), payload.into());
-        let mut client = client_of(addr)?;
+        let mut client = self.peers.client(addr)?;
         let answer = self.wait(client.introduce(request)).await?;
         serde_json::from_slice(&answer.payload).map_err(|why| why.to_string())
     }
@@ -206,7 +204,7 @@ impl Caller {
     pub(super) async fn take_over(&self, to: MasterId, node: &MasterNode) -> Result<(), String> {
         let folder = Bytes::copy_from_slice(&node.folder.to_bytes());
         let request = self.request(to, folder, Bytes::new());
-        let mut client = client_of(&node.addr)?;
+        let mut client = self.peers.client(&node.addr)?;
         self.wait(client.take_over(request)).await.map(drop)
     }
 
@@ -244,7 +242,13 @@ impl RaftNetwork<MasterRaft> for Peer {
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<MasterId>, RPCError<MasterId, MasterNode, RaftError<MasterId>>>
     {
-        let called = self.call(RPCTypes::AppendEntries, &rpc, &option).await;
+        let bytes_max = match rpc.entries.len() {
+            0 | 1 => PAYLOAD_BYTES_MAX,
+            _ => ENTRIES_BYTES_TARGET,
+        };
+        let called = self
+            .call(RPCTypes::AppendEntries, &rpc, bytes_max, &option)
+            .await;
         called.map_err(|failure| self.failed(failure, rpc.entries.len()))
     }
 
@@ -260,7 +264,9 @@ impl RaftNetwork<MasterRaft> for Peer {
             rpc.data.len() <= SNAPSHOT_CHUNK_BYTES,
             "pieces have the size that openraft was configured with"
         );
-        let called = self.call(RPCTypes::InstallSnapshot, &rpc, &option).await;
+        let called = self
+            .call(RPCTypes::InstallSnapshot, &rpc, PAYLOAD_BYTES_MAX, &option)
+            .await;
         let answer: Result<_, InstallSnapshotError> =
             called.map_err(|failure| self.failed(failure, 0))?;
         answer.map_err(|why| RemoteError::new(self.target, RaftError::APIError(why)).into())
@@ -271,8 +277,21 @@ impl RaftNetwork<MasterRaft> for Peer {
         rpc: VoteRequest<MasterId>,
         option: RPCOption,
     ) -> Result<VoteResponse<MasterId>, RPCError<MasterId, MasterNode, RaftError<MasterId>>> {
-        let called = self.call(RPCTypes::Vote, &rpc, &option).await;
-        called.map_err(|failure| self.failed(failure, 0))
+        let mut called = self
+            .call(RPCTypes::Vote, &rpc, PAYLOAD_BYTES_MAX, &option)
+            .await;
+        if matches!(called, Err(Failure::Refused(_))) {
+            // The connection was idle since the last election and may have just been closed. A
+            // second request opens a new one, which is faster than a second election.
+            called = self
+                .call(RPCTypes::Vote, &rpc, PAYLOAD_BYTES_MAX, &option)
+                .await;
+        }
+        let response: VoteResponse<MasterId> = called.map_err(|failure| self.failed(failure, 0))?;
+        if response.last_log_id > rpc.last_log_id {
+            self.book.peers.set_longer_log(true);
+        }
+        Ok(response)
     }
 
     fn backoff(&self) -> Backoff {

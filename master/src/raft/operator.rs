@@ -1,6 +1,7 @@
 //! What operators ask of the masters themselves: planned, then done, by the leader.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use catena_proto::ids::MasterId;
 use futures::future::join_all;
@@ -10,10 +11,8 @@ use openraft::error::{ClientWriteError, RaftError};
 use super::acquaintance::Introduction;
 use super::members::{Council, MembersChange, Outlook, removal, was_refused};
 use super::network::Caller;
-use super::timing::{
-    ANSWER_WITHIN, HAND_OVER_WITHIN, PROPOSALS_MAX, PROPOSE_WITHIN, SILENCE_BEFORE_HANDING_OVER,
-};
-use super::types::{MasterNode, MasterRaft};
+use super::timing::PROPOSALS_MAX;
+use super::types::MasterNode;
 use super::{ProposeError, RaftHandle};
 
 /// Why the masters were not changed.
@@ -49,7 +48,7 @@ impl RaftHandle {
     ) -> Result<Outlook, MembersError> {
         self.check_leading()?;
         // The two halves of a change that is being finished are a moment apart, and so are what counts and what is agreed on.
-        let whole = self.raft.wait(Some(PROPOSE_WITHIN));
+        let whole = self.raft.wait(Some(self.timing.propose_timeout()));
         let is_whole = |m: &RaftMetrics<MasterId, MasterNode>| {
             let agreed = m.last_applied >= *m.membership_config.log_id();
             agreed && !is_joint(m.membership_config.membership())
@@ -137,7 +136,12 @@ impl RaftHandle {
         let Some(me) = self.myself.introduction().await else {
             return Err(self.not_leading().into());
         };
-        let there = match self.caller().introduce(addr, &me).await {
+        let caller = Caller {
+            // There is no connection to it yet.
+            within: self.timing.silence_max(),
+            ..self.caller()
+        };
+        let there = match caller.introduce(addr, &me).await {
             Ok(there) => there,
             Err(why) => {
                 return refused(format!(
@@ -169,7 +173,7 @@ impl RaftHandle {
         Ok(there)
     }
 
-    /// Lets another master lead: falls silent, so that the others may vote, and asks it to stand for election.
+    /// Lets another master lead: waits until a majority may vote, and asks it to start an election.
     async fn hand_over(
         &self,
         council: &Council,
@@ -186,15 +190,24 @@ impl RaftHandle {
         let unavailable = |why: String| ProposeError::Unavailable { why };
         // Whoever is to win must lack nothing: nobody proposes until it is over.
         let all = u32::try_from(PROPOSALS_MAX).unwrap_or(u32::MAX);
-        let quiet = tokio::time::timeout(PROPOSE_WITHIN, self.proposals.acquire_many(all)).await;
+        let quiet = tokio::time::timeout(
+            self.timing.propose_timeout(),
+            self.proposals.acquire_many(all),
+        )
+        .await;
         let Ok(Ok(_quiet)) = quiet else {
             return Err(ProposeError::Busy.into());
         };
-        let _silence = Silence::of(&self.raft);
-        tokio::time::sleep(SILENCE_BEFORE_HANDING_OVER).await;
+        // Of up to three voters, the successor and this master are a majority. With more, the
+        // followers' leases have to expire. They all start with one last heartbeat.
+        let _pause =
+            (council.voters.len() > 3).then(|| HeartbeatPause::new(&self.heartbeats_paused));
+        let sent = self.raft.trigger().heartbeat().await;
+        sent.map_err(|why| unavailable(why.to_string()))?;
+        tokio::time::sleep(self.timing.hand_over_delay()).await;
         let asked = self.caller().take_over(to, node).await;
         asked.map_err(|why| unavailable(format!("master {to} does not take over: {why}")))?;
-        let leads = self.raft.wait(Some(HAND_OVER_WITHIN));
+        let leads = self.raft.wait(Some(self.timing.hand_over_timeout()));
         let leads = leads.metrics(|m| m.current_leader.is_some_and(|id| id != self.me), "");
         let metrics = leads
             .await
@@ -210,7 +223,7 @@ impl RaftHandle {
             Output = Result<T, RaftError<MasterId, ClientWriteError<MasterId, MasterNode>>>,
         >,
     ) -> Result<(), MembersError> {
-        match tokio::time::timeout(PROPOSE_WITHIN, change).await {
+        match tokio::time::timeout(self.timing.propose_timeout(), change).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_)))) => {
                 Err(self.not_leading().into())
@@ -223,7 +236,7 @@ impl RaftHandle {
             }
             .into()),
             Err(_) => Err(ProposeError::Unavailable {
-                why: format!("waited for {PROPOSE_WITHIN:?}"),
+                why: format!("waited for {:?}", self.timing.propose_timeout()),
             }
             .into()),
         }
@@ -233,7 +246,8 @@ impl RaftHandle {
         Caller {
             cluster: self.cluster,
             me: self.me,
-            within: ANSWER_WITHIN,
+            within: self.timing.election_timeout(),
+            peers: self.book.peers.clone(),
             speaks: self.myself.speaks.clone(),
         }
     }
@@ -274,18 +288,18 @@ fn successor(
     }
 }
 
-/// No heartbeat leaves while this lives.
-struct Silence<'a>(&'a openraft::Raft<MasterRaft>);
+/// Pauses the heartbeats until it is dropped.
+struct HeartbeatPause<'a>(&'a AtomicBool);
 
-impl<'a> Silence<'a> {
-    fn of(raft: &'a openraft::Raft<MasterRaft>) -> Self {
-        raft.runtime_config().heartbeat(false);
-        Self(raft)
+impl<'a> HeartbeatPause<'a> {
+    fn new(paused: &'a AtomicBool) -> Self {
+        paused.store(true, Ordering::Relaxed);
+        Self(paused)
     }
 }
 
-impl Drop for Silence<'_> {
+impl Drop for HeartbeatPause<'_> {
     fn drop(&mut self) {
-        self.0.runtime_config().heartbeat(true);
+        self.0.store(false, Ordering::Relaxed);
     }
 }

@@ -173,7 +173,12 @@ impl wire::raft_server::Raft for RaftService {
         request: Request<wire::RaftRequest>,
     ) -> Result<Response<wire::RaftReply>, Status> {
         let message = self.open(request)?;
-        self.answer(&self.raft.append_entries(message).await.map_err(ended)?)
+        let response = self.raft.append_entries(message).await.map_err(ended)?;
+        if response.is_success() {
+            // This master follows a leader, and gets the entries that it lacked.
+            self.book.peers.set_longer_log(false);
+        }
+        self.answer(&response)
     }
 
     type AppendStreamStream = BoxStream<'static, Result<wire::RaftReply, Status>>;
@@ -220,6 +225,7 @@ impl wire::raft_server::Raft for RaftService {
             // A leader that was replaced: it learns so from the vote.
             return self.answer(&Answer::Ok(InstallSnapshotResponse { vote: mine }));
         }
+        self.book.peers.note_snapshot_chunk();
         let whole = match self.receive(piece).await? {
             Err(mismatch) => return self.answer(&Answer::Err(mismatch)),
             Ok(None) => return self.answer(&Answer::Ok(InstallSnapshotResponse { vote: mine })),
@@ -251,6 +257,7 @@ impl wire::raft_server::Raft for RaftService {
             .install_full_snapshot(vote, snapshot)
             .await
             .map_err(ended)?;
+        self.book.peers.note_snapshot_chunk();
         self.answer(&Answer::Ok(installed.into()))
     }
     async fn introduce(

@@ -12,10 +12,11 @@ use catena_proto::ids::{ClusterId, MasterId};
 use openraft::Snapshot;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
 
 use super::StartError;
 use super::fatal::Alarm;
-use super::folder::replace;
+use super::folder::{replace, temporary};
 use super::types::{LogId, MasterRaft, Membership, SNAPSHOT_BYTES_MAX, SnapshotMeta};
 use crate::envelope;
 use crate::state::MasterState;
@@ -98,6 +99,36 @@ pub(super) fn encode(
     Ok(bytes)
 }
 
+/// Puts in place a snapshot that was written but not renamed, if it is intact and covers the log up
+/// to `purged`. Returns whether there was one. It blocks.
+pub(super) fn adopt_unrenamed(
+    dir: &Path,
+    cluster: ClusterId,
+    purged: Option<LogId>,
+) -> std::io::Result<bool> {
+    let path = temporary(dir, FILE);
+    let bytes = match std::fs::read(&path) {
+        Err(why) if why.kind() == std::io::ErrorKind::NotFound => return Ok(false),
+        read => read?,
+    };
+    if !judge(cluster, &bytes).is_ok_and(|found| found.meta.last_log_id >= purged) {
+        return Ok(false);
+    }
+    std::fs::File::open(&path)?.sync_all()?;
+    std::fs::rename(&path, dir.join(FILE))?;
+    std::fs::File::open(dir)?.sync_all()?;
+    Ok(true)
+}
+
+/// The progress of snapshots that a purge of the log waits for.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Durable {
+    /// The last entry that the snapshot on disk covers.
+    pub(super) covers: Option<LogId>,
+    /// An installation failed, so `covers` will not advance.
+    pub(super) failed: bool,
+}
+
 #[derive(Debug)]
 struct Current {
     meta: Option<SnapshotMeta>,
@@ -112,6 +143,7 @@ pub(super) struct Snapshots {
     me: MasterId,
     alarm: Alarm,
     current: Mutex<Current>,
+    pub(super) durable: watch::Sender<Durable>,
 }
 
 impl Snapshots {
@@ -123,6 +155,9 @@ impl Snapshots {
         alarm: Alarm,
     ) -> Result<(Self, Option<Judged>), StartError> {
         std::fs::create_dir_all(dir).map_err(|why| StartError::disk(dir, &why))?;
+        // The previous process may have been killed between a rename and its fsync.
+        let synced = std::fs::File::open(dir).and_then(|dir| dir.sync_all());
+        synced.map_err(|why| StartError::disk(dir, &why))?;
         let found = match std::fs::read(dir.join(FILE)) {
             Ok(bytes) => Some(
                 judge(cluster, &bytes).map_err(|why| StartError::damaged(&dir.join(FILE), &why))?,
@@ -135,6 +170,10 @@ impl Snapshots {
             cluster,
             me,
             alarm,
+            durable: watch::Sender::new(Durable {
+                covers: found.as_ref().and_then(|judged| judged.meta.last_log_id),
+                failed: false,
+            }),
             current: Mutex::new(Current {
                 meta: found.as_ref().map(|judged| judged.meta.clone()),
                 closed: false,
@@ -192,6 +231,8 @@ impl Snapshots {
         if newer {
             replace(&self.dir, FILE, &bytes).inspect_err(|why| self.alarm.disk(why))?;
             current.meta = Some(meta.clone());
+            self.durable
+                .send_modify(|durable| durable.covers = meta.last_log_id);
             return Ok(Snapshot {
                 meta,
                 snapshot: Box::new(Cursor::new(bytes)),

@@ -17,7 +17,7 @@ use tokio::sync::watch;
 use super::StartError;
 use super::commands::Commands;
 use super::fatal::Alarm;
-use super::snapshot::{SnapshotError, Snapshots, Taken};
+use super::snapshot::{Durable, SnapshotError, Snapshots, Taken};
 use super::types::{
     Entry, LogId, MasterRaft, Membership, SnapshotMeta, StorageError, StorageIoError,
 };
@@ -98,6 +98,10 @@ impl StateMachine {
         SnapshotStop(Arc::clone(&self.snapshots))
     }
 
+    pub(super) fn durable(&self) -> watch::Receiver<Durable> {
+        self.snapshots.durable.subscribe()
+    }
+
     fn publish(&self) {
         self.published.send_replace(Arc::clone(&self.now.state));
     }
@@ -172,7 +176,9 @@ impl RaftStateMachine<MasterRaft> for StateMachine {
         snapshot: Box<Cursor<Vec<u8>>>,
     ) -> Result<(), StorageError> {
         let (wanted, snapshots) = (meta.clone(), Arc::clone(&self.snapshots));
-        let state = blocking(move || snapshots.install(&wanted, snapshot.into_inner())).await?;
+        let installed = blocking(move || snapshots.install(&wanted, snapshot.into_inner())).await;
+        let durable = &self.snapshots.durable;
+        let state = installed.inspect_err(|_| durable.send_modify(|it| it.failed = true))?;
         self.now = Taken {
             applied: meta.last_log_id,
             membership: meta.last_membership.clone(),

@@ -1,30 +1,31 @@
-//! How fast Raft is, and how much log it keeps: each figure with its reason.
+//! Raft's timeouts and log retention, each with its reason.
+//!
+//! Every timeout that depends on the network derives from [`Timing`].
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
+use catena_transport::Keepalive;
 use openraft::{Config, SnapshotPolicy};
 
 use super::types::SNAPSHOT_CHUNK_BYTES;
 
-/// The leader is heard this often; also how long it waits for one answer.
-const HEARTBEAT: Duration = Duration::from_millis(100);
-/// openraft waits for a leader's lease, which is `ELECTION_MAX`, and then for a time between the two, drawn once by
-/// each master: a lost leader is missed after 560 to 680 ms, and replaced within a second.
-const ELECTION_MIN: Duration = Duration::from_millis(220);
-const ELECTION_MAX: Duration = Duration::from_millis(340);
-/// A leader that no majority answered for this long leads nobody any more: another one may.
-pub(super) const QUORUM_SILENCE_MAX: Duration = Duration::from_millis(1_000);
+/// Covers two round trips of 200 ms (a TCP handshake and a request) and an fsync.
+const ELECTION_TIMEOUT_DEFAULT: Duration = Duration::from_millis(500);
+/// Below this range an ordinary fsync causes elections; above it the unit is probably wrong.
+const ELECTION_TIMEOUT_RANGE: RangeInclusive<Duration> =
+    Duration::from_millis(100)..=Duration::from_secs(60);
+/// Shorter intervals only keep idle masters busy.
+const HEARTBEAT_INTERVAL_MIN: Duration = Duration::from_millis(10);
+/// Heartbeats that must fit into the election timeout, so that a late one causes no election.
+const HEARTBEATS_MIN: u32 = 3;
 /// A barrier that failed is tried again after this.
 pub(super) const BARRIER_RETRY: Duration = Duration::from_millis(50);
-/// A command that no majority took for this long has an unknown fate.
-pub(super) const PROPOSE_WITHIN: Duration = Duration::from_secs(3);
 /// Commands that are proposed at once; more of them wait. Those that wait are written together (see `commands`).
 pub(super) const PROPOSALS_MAX: usize = 256;
 /// Commands in one entry: enough that the disk's syncs hold up nobody, and few enough that the entries which are kept
 /// in memory, and replayed by a start, stay below a hundred thousand commands.
 pub(super) const COMMANDS_TOGETHER_MAX: usize = 32;
-/// How long one piece of a snapshot may take; the last one is stored, with a sync.
-const SNAPSHOT_WITHIN: Duration = Duration::from_secs(5);
 /// A master that could not be reached is tried again after this: sooner than an election.
 pub(super) const UNREACHABLE_PAUSE: Duration = Duration::from_millis(100);
 /// Entries after which the state is stored, and entries that are kept for masters that are a little behind: a start
@@ -33,50 +34,163 @@ const SNAPSHOT_EVERY: u64 = 2_000;
 const ENTRIES_KEPT: u64 = 500;
 /// Entries in one message; they are small (see `COMMAND_BYTES_MAX`), and one that gets too large is halved.
 const ENTRIES_PER_MESSAGE: u64 = 64;
-
-const _: () = assert!(HEARTBEAT.as_millis() * 2 < ELECTION_MIN.as_millis());
-const _: () = assert!(2 * ELECTION_MAX.as_millis() < QUORUM_SILENCE_MAX.as_millis());
-
-fn ms(span: Duration) -> u64 {
-    u64::try_from(span.as_millis()).unwrap_or(u64::MAX)
-}
-
+/// Bytes above which a message of several entries is halved: it has to cross a slow link within one
+/// election timeout, and no heartbeat overtakes it.
+pub(super) const ENTRIES_BYTES_TARGET: usize = 256 << 10;
 /// A master without a leader asks the others again after this: it waits for a person, or for an election.
 pub(super) const ASK_AGAIN: Duration = Duration::from_secs(1);
 /// The same while there is no cluster yet: its processes come up together, and everybody waits for the last.
 pub(super) const ASK_AGAIN_NEW: Duration = Duration::from_millis(50);
-/// How long one master is waited for, outside of Raft.
-pub(super) const ANSWER_WITHIN: Duration = Duration::from_millis(500);
-/// While a leader hands over it is silent for this long, so that the others may vote for its successor: openraft
-/// keeps their votes from anybody else for `ELECTION_MAX` after they heard it last.
-pub(super) const SILENCE_BEFORE_HANDING_OVER: Duration = Duration::from_millis(450);
-/// How long a successor has to win; after it the leader goes on.
-pub(super) const HAND_OVER_WITHIN: Duration = Duration::from_secs(2);
 /// A master that is being added votes once it lacks no more entries than this: a moment's.
 pub(super) const LEARNER_LAG_MAX: u64 = 64;
 /// A change of the members that failed is tried again after this.
 pub(super) const CHANGE_AGAIN: Duration = Duration::from_millis(200);
 
-const _: () = assert!(
-    SILENCE_BEFORE_HANDING_OVER.as_millis() >= ELECTION_MAX.as_millis() + HEARTBEAT.as_millis()
-);
-const _: () = assert!(
-    SILENCE_BEFORE_HANDING_OVER.as_millis() < ELECTION_MAX.as_millis() + ELECTION_MIN.as_millis()
-);
+/// The heartbeat interval and election timeout of a master. All masters should use the same.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Timing {
+    heartbeat_interval: Duration,
+    election_timeout: Duration,
+}
 
-/// openraft's settings.
-pub(super) fn config(cluster_name: String) -> Config {
-    Config {
-        cluster_name,
-        heartbeat_interval: ms(HEARTBEAT),
-        election_timeout_min: ms(ELECTION_MIN),
-        election_timeout_max: ms(ELECTION_MAX),
-        install_snapshot_timeout: ms(SNAPSHOT_WITHIN),
-        snapshot_max_chunk_size: SNAPSHOT_CHUNK_BYTES as u64,
-        snapshot_policy: SnapshotPolicy::LogsSinceLast(SNAPSHOT_EVERY),
-        max_in_snapshot_log_to_keep: ENTRIES_KEPT,
-        replication_lag_threshold: SNAPSHOT_EVERY,
-        max_payload_entries: ENTRIES_PER_MESSAGE,
-        ..Config::default()
+/// A value that [`Timing::new`] refuses.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{value:?} is not between {min:?} and {max:?}")]
+#[non_exhaustive]
+pub struct TimingError {
+    /// The config key: `election_timeout` or `heartbeat_interval`.
+    pub key: &'static str,
+    value: Duration,
+    min: Duration,
+    max: Duration,
+}
+
+impl Default for Timing {
+    fn default() -> Self {
+        Self::derived(ELECTION_TIMEOUT_DEFAULT)
     }
+}
+
+impl Timing {
+    /// Validates the two values. The defaults are 500 ms, and 30 % of the election timeout.
+    ///
+    /// # Errors
+    /// A value is out of range, or fewer than three heartbeats fit into the election timeout.
+    pub fn new(
+        election_timeout: Option<Duration>,
+        heartbeat_interval: Option<Duration>,
+    ) -> Result<Self, TimingError> {
+        let check = |key, value, range: RangeInclusive<Duration>| {
+            let (min, max) = (*range.start(), *range.end());
+            let error = TimingError {
+                key,
+                value,
+                min,
+                max,
+            };
+            range.contains(&value).then_some(value).ok_or(error)
+        };
+        let timeout = election_timeout.unwrap_or(ELECTION_TIMEOUT_DEFAULT);
+        let mut timing = Self::derived(check("election_timeout", timeout, ELECTION_TIMEOUT_RANGE)?);
+        if let Some(interval) = heartbeat_interval {
+            let max = Duration::from_millis(ms(timeout / HEARTBEATS_MIN));
+            let range = HEARTBEAT_INTERVAL_MIN..=max;
+            timing.heartbeat_interval = check("heartbeat_interval", interval, range)?;
+        }
+        Ok(timing)
+    }
+
+    fn derived(election_timeout: Duration) -> Self {
+        Self {
+            heartbeat_interval: election_timeout * 3 / 10,
+            election_timeout,
+        }
+    }
+
+    /// Returns the time between two heartbeats of the leader.
+    #[must_use]
+    pub const fn heartbeat_interval(self) -> Duration {
+        self.heartbeat_interval
+    }
+
+    /// Returns the time limit of a request to another master. It is also the leader's lease: for
+    /// this long after the leader's last message, a follower votes for no other master.
+    #[must_use]
+    pub const fn election_timeout(self) -> Duration {
+        self.election_timeout
+    }
+
+    /// Silence after which a master starts an election: 1.3 to 1.7 election timeouts, chosen by
+    /// `random`. The margin above the lease lets the successor of a handover go first.
+    pub(super) fn election_delay(self, random: u32) -> Duration {
+        self.election_timeout * (1300 + random % 400) / 1000
+    }
+
+    /// Extra delay of a master that has just started, or whose log is behind another's: enough for
+    /// the leader to reconnect, or for the other master to win.
+    pub(super) fn election_yield(self) -> Duration {
+        self.election_timeout * 2
+    }
+
+    /// Time without a response after which a peer is unreachable. A leader that reaches no majority
+    /// stops acting as one.
+    pub(super) fn silence_max(self) -> Duration {
+        self.election_timeout * 2
+    }
+
+    /// Time after which the outcome of an uncommitted command is reported as unknown.
+    pub(super) fn propose_timeout(self) -> Duration {
+        self.scaled(6)
+    }
+
+    /// Wait before a handover, until the leases have expired.
+    pub(super) fn hand_over_delay(self) -> Duration {
+        self.election_timeout * 11 / 10
+    }
+
+    /// Time that a successor has to win its election.
+    pub(super) fn hand_over_timeout(self) -> Duration {
+        self.scaled(4)
+    }
+
+    /// Timeouts of the connections to other masters.
+    pub(super) fn keepalive(self) -> Keepalive {
+        Keepalive {
+            connect_timeout: self.scaled(2),
+            interval: self.scaled(2),
+            timeout: self.scaled(4),
+        }
+    }
+
+    /// A multiple of the election timeout that a short one does not shorten: it covers stalls too.
+    fn scaled(self, factor: u32) -> Duration {
+        self.election_timeout.max(ELECTION_TIMEOUT_DEFAULT) * factor
+    }
+
+    /// Returns openraft's settings. Its timers are off: `timers` explains why.
+    pub(super) fn config(self, cluster_name: String) -> Config {
+        let timeout_ms = ms(self.election_timeout);
+        Config {
+            cluster_name,
+            enable_heartbeat: false,
+            enable_elect: false,
+            // With the timers off, these are the timeouts of appends and of votes, and the lease.
+            // openraft requires them to ascend.
+            heartbeat_interval: timeout_ms - 2,
+            election_timeout_min: timeout_ms - 1,
+            election_timeout_max: timeout_ms,
+            // For one chunk; the last one includes storing the snapshot.
+            install_snapshot_timeout: ms(self.scaled(10)),
+            snapshot_max_chunk_size: SNAPSHOT_CHUNK_BYTES as u64,
+            snapshot_policy: SnapshotPolicy::LogsSinceLast(SNAPSHOT_EVERY),
+            max_in_snapshot_log_to_keep: ENTRIES_KEPT,
+            replication_lag_threshold: SNAPSHOT_EVERY,
+            max_payload_entries: ENTRIES_PER_MESSAGE,
+            ..Config::default()
+        }
+    }
+}
+
+fn ms(span: Duration) -> u64 {
+    u64::try_from(span.as_millis()).unwrap_or(u64::MAX)
 }

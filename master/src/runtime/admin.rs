@@ -65,6 +65,7 @@ impl wire::admin_server::Admin for AdminService {
             alarms: views::alarms(&state)
                 .into_iter()
                 .chain(view.rollout_hold)
+                .chain(super::masters::unreachable_alarms(inner))
                 .collect(),
             paused_controllers: CONTROLLERS
                 .iter()

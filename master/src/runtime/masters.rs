@@ -8,11 +8,24 @@ use tonic::Status;
 
 use super::{Inner, clock};
 use crate::backup::Backup;
-use crate::raft::{MembersChange, MembersError};
+use crate::raft::{MembersChange, MembersError, UNREACHABLE_ALARM, unreachable_detail};
 use crate::state::{Applied, Change, Command, Controller};
 
 /// Bytes of a backup that one message carries.
 const PIECE_BYTES: usize = 1 << 20;
+
+/// Returns an alarm for each master that does not respond to this leader.
+pub(crate) fn unreachable_alarms(inner: &Inner) -> Vec<wire::Alarm> {
+    let alarm = |(master, silence): (MasterId, std::time::Duration)| {
+        let silence_ms = u64::try_from(silence.as_millis()).unwrap_or(u64::MAX);
+        wire::Alarm {
+            name: UNREACHABLE_ALARM.to_owned(),
+            since_ms: clock::wall().0.saturating_sub(silence_ms),
+            detail: unreachable_detail(master),
+        }
+    };
+    inner.raft.unreachable().into_iter().map(alarm).collect()
+}
 
 /// Changes the masters, or only says what would change.
 pub(crate) async fn change(

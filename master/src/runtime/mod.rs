@@ -15,6 +15,7 @@ mod admin;
 mod changes;
 mod clock;
 mod leader;
+mod limits;
 mod masters;
 mod nodes;
 mod pace;
@@ -41,17 +42,18 @@ use catena_proto::redirect;
 use catena_proto::time::Mono;
 use catena_proto::wire;
 use catena_snapshots::{SnapshotStore, StoreError};
+use catena_transport::{Admission, Callers, GrpcListener, HttpListener, Pool};
 use futures::StreamExt;
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
 use tonic::Status;
-use tonic::transport::server::TcpIncoming;
 
 use self::admin::AdminService;
 use self::leader::Leader;
+use self::limits::ConnectionLimits;
 use self::subscriptions::ControlService;
 use crate::backup::Backup;
-use crate::raft::{self, Fatal, RaftConfig, RaftHandle};
+use crate::raft::{self, Fatal, RaftConfig, RaftHandle, Timing};
 use crate::state::MasterState;
 
 /// Frames of all nodes that wait for the leader's loop; beyond it their streams wait.
@@ -61,8 +63,6 @@ const STOP_WITHIN: Duration = Duration::from_secs(3);
 /// How long a start waits for another process that holds its addresses and is ending.
 const COPY_ENDS_WITHIN: Duration = Duration::from_secs(3);
 const COPY_LOOK_EVERY: Duration = Duration::from_millis(20);
-/// Pause after a connection that could not be accepted: for want of files, as a rule, and those take a moment to come back.
-const ACCEPT_AGAIN: Duration = Duration::from_millis(50);
 
 /// What a master is started with; everything else is a setting of the cluster.
 #[derive(Clone, Debug)]
@@ -221,6 +221,17 @@ impl Master {
     /// # Errors
     /// [`StartError`]; nothing was changed that a later start would miss.
     pub async fn start(config: MasterConfig) -> Result<RunningMaster, StartError> {
+        Self::start_with_timing(config, Timing::default()).await
+    }
+
+    /// Like [`Master::start`], with another heartbeat interval and election timeout.
+    ///
+    /// # Errors
+    /// As [`Master::start`].
+    pub async fn start_with_timing(
+        config: MasterConfig,
+        timing: Timing,
+    ) -> Result<RunningMaster, StartError> {
         let (beginning, bootstrap) = beginning(&config)?;
         let store = config
             .snapshot_store
@@ -230,7 +241,7 @@ impl Master {
         let grpc = listen(config.listen).await?;
         let pages = listen(config.http).await?;
         let (addr, http) = (local(&grpc, config.listen)?, local(&pages, config.http)?);
-        let raft = RaftHandle::start(RaftConfig {
+        let raft = RaftConfig {
             cluster: config.cluster,
             me: config.master,
             addr: config.advertise.clone(),
@@ -239,8 +250,8 @@ impl Master {
             dir: config.dir,
             beginning,
             speaks: config.speaks.clone(),
-        })
-        .await?;
+        };
+        let raft = RaftHandle::start_with_timing(raft, timing).await?;
         tracing::info!(master = %config.master, %addr, %http, "starting");
         let inner = Arc::new(Inner {
             cluster: config.cluster,
@@ -253,14 +264,21 @@ impl Master {
         });
         let (heard, hearing) = mpsc::channel(HEARD_MAX);
         let leader = Leader::new(Arc::clone(&inner), hearing, bootstrap, store);
+        let files = catena_transport::open_files_max();
+        let limits = ConnectionLimits::for_files(files);
+        tracing::info!(files, limits.connections, limits.nodes, "connection limits");
+        let pool = Pool::new(limits.connections);
+        let http_pool = pool.clone();
+        let limit = |socket| HttpListener::new(socket, http_pool);
+        let grpc = GrpcListener::new(grpc, pool);
         let leader = essential::spawn("leader", leader.run());
         let probed = Arc::clone(&inner);
         let health = Health::new(move || pages::readiness(&probed), inner.stop.subscribe());
         let routes = pages::routes(&inner, heard.clone());
-        catena_daemon::http::start(pages, |socket| socket, routes, health.clone())
+        catena_daemon::http::start(pages, limit, routes, health.clone())
             .await
             .map_err(|why| StartError::Listen { addr: http, why })?;
-        let server = serve(Arc::clone(&inner), grpc, health, heard);
+        let server = serve(Arc::clone(&inner), grpc, limits, health, heard);
         let server = essential::spawn("grpc server", server);
         Ok(RunningMaster {
             inner,
@@ -312,7 +330,7 @@ fn read_backup(file: &Path, cluster: ClusterId) -> Result<MasterState, String> {
 async fn listen(addr: SocketAddr) -> Result<TcpListener, StartError> {
     let began = clock::now();
     loop {
-        match TcpListener::bind(addr).await {
+        match catena_transport::bind(addr) {
             Err(why)
                 if why.kind() == std::io::ErrorKind::AddrInUse
                     && clock::now().since(began) < COPY_ENDS_WITHIN =>
@@ -332,7 +350,8 @@ fn local(listener: &TcpListener, addr: SocketAddr) -> Result<SocketAddr, StartEr
 
 async fn serve(
     inner: Arc<Inner>,
-    listener: TcpListener,
+    listener: GrpcListener,
+    limits: ConnectionLimits,
     health: Health,
     heard: mpsc::Sender<subscriptions::Heard>,
 ) -> Result<(), tonic::transport::Error> {
@@ -346,14 +365,15 @@ async fn serve(
         heard,
     });
     let raft = inner.raft.service();
-    let mut server = tonic::transport::Server::builder()
-        .http2_keepalive_interval(Some(Duration::from_secs(10)))
-        .http2_keepalive_timeout(Some(Duration::from_secs(10)));
-    let server = server
+    let admission = Admission::new(format!("master {}", inner.me), || {});
+    let nodes = Callers::Subscribers {
+        calls_max: limits.nodes,
+    };
+    let server = catena_transport::server()
         .add_service(health.grpc_service())
-        .add_service(control)
-        .add_service(admin)
-        .add_service(raft);
+        .add_service(admission.guard(control, nodes))
+        .add_service(admission.guard(admin, Callers::Clients))
+        .add_service(admission.guard(raft, Callers::Peers));
     let server = match tonic_reflection::server::Builder::configure()
         .register_encoded_file_descriptor_set(wire::DESCRIPTORS)
         .build_v1()
@@ -364,14 +384,7 @@ async fn serve(
             server
         }
     };
-    let incoming = TcpIncoming::from(listener)
-        .with_nodelay(Some(true))
-        .then(|accepted| async {
-            if accepted.is_err() {
-                tokio::time::sleep(ACCEPT_AGAIN).await;
-            }
-            accepted
-        });
+    let incoming = listener.incoming().map(Ok::<_, std::io::Error>);
     server
         .serve_with_incoming_shutdown(incoming, inner.stopped())
         .await

@@ -119,6 +119,11 @@ fn metrics(inner: &Inner, view: &LeaderView) -> String {
         "Version of the cluster state",
         state.position().version.get(),
     );
+    gauge(
+        "peers_unreachable",
+        "Masters that do not respond to this one; only on the leader",
+        inner.raft.unreachable().len() as u64,
+    );
     let nodes = state.config().map_or(0, |c| c.nodes.len());
     let chains = state.config().map_or(0, |c| c.chains.len());
     gauge("nodes", "Registered nodes", nodes as u64);

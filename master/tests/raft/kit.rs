@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use catena_master::raft::{Beginning, RaftConfig, RaftHandle, StartError};
+use catena_master::raft::{Beginning, RaftConfig, RaftHandle, StartError, Timing};
 use catena_master::state::{Applied, Change, Command, Controller, MasterState, WallMs};
 use catena_proto::config::Settings;
 use catena_proto::ids::{ClusterId, MasterId};
@@ -16,6 +16,8 @@ use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tonic::transport::server::TcpIncoming;
+
+use crate::relay::Relay;
 
 pub(crate) const CLUSTER: ClusterId = ClusterId::new(0xca7e);
 /// For what takes a second at most; the machine may be busy.
@@ -80,7 +82,11 @@ pub(crate) struct Running {
 }
 
 /// Some masters and their folders.
+#[derive(Default)]
 pub(crate) struct Masters {
+    timing: Timing,
+    /// The relays through which the others reach each master, if there are any.
+    pub(crate) relays: BTreeMap<MasterId, Relay>,
     folders: BTreeMap<MasterId, TempDir>,
     addresses: BTreeMap<MasterId, SocketAddr>,
     pub(crate) running: BTreeMap<MasterId, Running>,
@@ -94,26 +100,48 @@ impl Masters {
 
     /// The same from another beginning.
     pub(crate) async fn start_from(count: u64, beginning: &Beginning) -> Self {
+        let mut masters = Self::default();
+        let listeners = masters.prepare_all(count).await;
+        masters.run_all(listeners, beginning).await;
+        masters
+    }
+
+    /// A new cluster whose masters reach each other through relays with this round-trip time.
+    pub(crate) async fn start_behind_relays(count: u64, rtt: Duration, timing: Timing) -> Self {
         let mut masters = Self {
-            folders: BTreeMap::new(),
-            addresses: BTreeMap::new(),
-            running: BTreeMap::new(),
+            timing,
+            ..Self::default()
         };
+        let listeners = masters.prepare_all(count).await;
+        for (id, address) in &masters.addresses {
+            masters
+                .relays
+                .insert(*id, Relay::start(*address, rtt).await);
+        }
+        masters.run_all(listeners, &Beginning::New).await;
+        masters
+    }
+
+    async fn prepare_all(&mut self, count: u64) -> Vec<(MasterId, TcpListener)> {
         let mut listeners = Vec::new();
         for id in (1..=count).map(master) {
-            let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-            let address = listener.local_addr().expect("an address");
-            masters.addresses.insert(id, address);
-            masters
-                .folders
-                .insert(id, tempfile::tempdir().expect("a folder"));
-            listeners.push((id, listener));
+            listeners.push((id, self.prepare(id).await));
         }
+        listeners
+    }
+
+    async fn run_all(&mut self, listeners: Vec<(MasterId, TcpListener)>, beginning: &Beginning) {
         for (id, listener) in listeners {
-            let config = masters.config(id, Some(beginning.clone()));
-            masters.run(config, listener).await.expect("it starts");
+            let config = self.config(id, Some(beginning.clone()));
+            self.run(config, listener).await.expect("it starts");
         }
-        masters
+    }
+
+    fn advertised(&self, id: MasterId) -> String {
+        let relay = self.relays.get(&id);
+        relay
+            .map_or(self.addresses[&id], |relay| relay.addr)
+            .to_string()
     }
 
     pub(crate) fn folder(&self, id: MasterId) -> &Path {
@@ -121,15 +149,13 @@ impl Masters {
     }
 
     pub(crate) fn config(&self, id: MasterId, beginning: Option<Beginning>) -> RaftConfig {
-        let listed = self.addresses.iter();
+        let listed = self.addresses.keys();
         RaftConfig {
             cluster: CLUSTER,
             me: id,
-            addr: self.addresses[&id].to_string(),
+            addr: self.advertised(id),
             http: String::new(),
-            listed: listed
-                .map(|(id, address)| (*id, address.to_string()))
-                .collect(),
+            listed: listed.map(|id| (*id, self.advertised(*id))).collect(),
             dir: self.folder(id).to_owned(),
             beginning,
             speaks: catena_proto::level::Speaks::as_program("test"),
@@ -166,7 +192,7 @@ impl Masters {
         listener: TcpListener,
     ) -> Result<(), StartError> {
         let id = config.me;
-        let raft = RaftHandle::start(config).await?;
+        let raft = RaftHandle::start_with_timing(config, self.timing).await?;
         let (stop, stopped) = oneshot::channel::<()>();
         let server = tonic::transport::Server::builder()
             .add_service(raft.service())

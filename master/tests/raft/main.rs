@@ -6,8 +6,11 @@
 #![allow(clippy::expect_used, reason = "a test that cannot go on says why")]
 
 mod cluster;
+mod crashes;
 mod folder;
 mod kit;
 mod members;
+mod network;
+mod relay;
 mod service;
 mod store;

@@ -1,0 +1,46 @@
+//! gRPC clients and servers that notice a dead connection. Daemons build theirs only here.
+//!
+//! A connection whose other end lost power, or whose route drops packets, neither delivers nor
+//! closes. HTTP/2 pings detect that end to end, also through a proxy. A ping is sent only after
+//! `interval` without a received message, so a connection that is in use carries none.
+
+use std::time::Duration;
+
+use tonic::transport::{Endpoint, Error, Server};
+
+/// Silence after which a server pings a client, and the time that the client has to respond. Nodes
+/// report every second, so a master pings no node that is alive.
+const SERVER_PING: Duration = Duration::from_secs(10);
+
+/// Timeouts of an outgoing connection.
+#[derive(Clone, Copy, Debug)]
+pub struct Keepalive {
+    /// Time limit of the TCP handshake.
+    pub connect_timeout: Duration,
+    /// Silence after which a ping is sent, whether or not a call is in flight.
+    pub interval: Duration,
+    /// Time without a response to the ping after which the connection is closed. The next call
+    /// opens a new one.
+    pub timeout: Duration,
+}
+
+/// Describes a connection to `addr` (`host:port`).
+///
+/// # Errors
+/// `addr` is not a valid address.
+pub fn endpoint(addr: &str, keepalive: Keepalive) -> Result<Endpoint, Error> {
+    Ok(Endpoint::from_shared(format!("http://{addr}"))?
+        .tcp_nodelay(true)
+        .connect_timeout(keepalive.connect_timeout)
+        .http2_keep_alive_interval(keepalive.interval)
+        .keep_alive_timeout(keepalive.timeout)
+        .keep_alive_while_idle(true))
+}
+
+/// Returns a server builder that closes the connections of dead clients.
+#[must_use]
+pub fn server() -> Server {
+    Server::builder()
+        .http2_keepalive_interval(Some(SERVER_PING))
+        .http2_keepalive_timeout(Some(SERVER_PING))
+}

@@ -1,0 +1,24 @@
+//! Connection handling that nodes and masters share: limits, admission control and keepalive.
+//!
+//! ```text
+//! listener ─▶ pool (a permit per socket) ─▶ connection ─▶ admission (per call) ─▶ service
+//! ```
+//!
+//! This crate knows nothing about what the services do.
+
+#![allow(
+    clippy::disallowed_methods,
+    reason = "runtime: sockets and their timers are here"
+)]
+
+mod admission;
+mod connection;
+mod keepalive;
+mod listener;
+mod pool;
+
+pub use self::admission::{Admission, Callers, Guarded};
+pub use self::connection::Connection;
+pub use self::keepalive::{Keepalive, endpoint, server};
+pub use self::listener::{GrpcListener, HttpListener, bind};
+pub use self::pool::{Pool, open_files_max};

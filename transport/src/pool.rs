@@ -1,0 +1,154 @@
+//! A bounded set of connections. A full pool makes room by closing its least useful connection.
+//!
+//! A new connection has not said yet whether it is a peer, a node or an operator, so it cannot be
+//! refused, and waiting for a free permit would let idle clients lock everybody out.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use rustix::process::{Resource, getrlimit};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use crate::connection::Activity;
+
+/// A connection is not evicted before it has been idle for this long. Its first request follows
+/// the handshake at once, and its next one a round trip after the response.
+const IDLE_MIN: Duration = Duration::from_millis(250);
+/// A connection with a call in flight is not evicted before this age: most calls end sooner.
+const BUSY_MIN: Duration = Duration::from_secs(1);
+/// Pause before a full pool looks for a connection to evict again.
+const EVICT_RETRY: Duration = Duration::from_millis(10);
+
+/// Returns the number of files that this process may have open.
+#[must_use]
+pub fn open_files_max() -> usize {
+    let soft = getrlimit(Resource::Nofile).current;
+    soft.map_or(usize::MAX, |soft| {
+        usize::try_from(soft).unwrap_or(usize::MAX)
+    })
+}
+
+/// Permits for connections. Clones share them.
+#[derive(Clone, Debug)]
+pub struct Pool {
+    permits: Arc<Semaphore>,
+    members: Arc<Mutex<Members>>,
+}
+
+#[derive(Debug, Default)]
+struct Members {
+    /// Keyed by admission order: oldest first.
+    by_age: BTreeMap<u64, Arc<Activity>>,
+    admitted: u64,
+}
+
+/// One connection's permit, returned on drop.
+#[derive(Debug)]
+pub(crate) struct Slot {
+    pub(crate) activity: Arc<Activity>,
+    members: Arc<Mutex<Members>>,
+    key: u64,
+    _permit: OwnedSemaphorePermit,
+}
+
+impl Pool {
+    /// Creates a pool for `connections_max` connections, and at least one.
+    #[must_use]
+    pub fn new(connections_max: usize) -> Self {
+        Self {
+            permits: Arc::new(Semaphore::new(connections_max.max(1))),
+            members: Arc::default(),
+        }
+    }
+
+    /// Takes a free permit, if there is one.
+    pub(crate) fn try_admit(&self) -> Option<Slot> {
+        let permit = Arc::clone(&self.permits).try_acquire_owned().ok()?;
+        Some(self.slot(permit))
+    }
+
+    /// Takes a permit, and evicts a connection if none is free.
+    pub(crate) async fn admit(&self) -> Slot {
+        if let Some(slot) = self.try_admit() {
+            return slot;
+        }
+        loop {
+            self.evict();
+            let freed = Arc::clone(&self.permits).acquire_owned();
+            // The semaphore is never closed.
+            if let Ok(Ok(permit)) = tokio::time::timeout(EVICT_RETRY, freed).await {
+                return self.slot(permit);
+            }
+        }
+    }
+
+    fn slot(&self, permit: OwnedSemaphorePermit) -> Slot {
+        let activity = Arc::new(Activity::new());
+        let mut members = self.members.lock();
+        members.admitted += 1;
+        let key = members.admitted;
+        members.by_age.insert(key, Arc::clone(&activity));
+        Slot {
+            activity,
+            members: Arc::clone(&self.members),
+            key,
+            _permit: permit,
+        }
+    }
+
+    /// Closes the oldest idle connection, or else the oldest busy one. Never closes a peer's.
+    fn evict(&self) {
+        let members = self.members.lock();
+        let candidates = || {
+            let all = members.by_age.values();
+            all.filter(|one| !one.has_peer() && !one.is_evicted())
+        };
+        let victim = candidates()
+            .find(|one| one.idle_for() >= IDLE_MIN)
+            .or_else(|| candidates().find(|one| one.age() >= BUSY_MIN));
+        if let Some(victim) = victim {
+            victim.evict();
+        }
+    }
+}
+
+impl Drop for Slot {
+    fn drop(&mut self) {
+        self.members.lock().by_age.remove(&self.key);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+
+    use super::*;
+
+    /// Polls `admit` until it has evicted `expected`, checks that it spared `others`, and admits.
+    async fn replace(pool: &Pool, expected: Slot, others: &[&Slot]) -> Slot {
+        let mut admitting = Box::pin(pool.admit());
+        while !expected.activity.is_evicted() {
+            assert!((&mut admitting).now_or_never().is_none(), "over capacity");
+            assert!(others.iter().all(|slot| !slot.activity.is_evicted()));
+            tokio::time::sleep(EVICT_RETRY).await;
+        }
+        drop(expected);
+        admitting.await
+    }
+
+    #[tokio::test]
+    async fn a_full_pool_evicts_idle_connections_then_busy_ones_and_never_peers() {
+        let pool = Pool::new(3);
+        let [peer, busy, idle] = [(); 3].map(|()| pool.try_admit().expect("a permit"));
+        assert!(pool.try_admit().is_none());
+        peer.activity.begin_call(true);
+        busy.activity.begin_call(false);
+
+        let newer = replace(&pool, idle, &[&peer, &busy]).await;
+        newer.activity.begin_call(false);
+        let _newest = replace(&pool, busy, &[&peer, &newer]).await;
+        assert_eq!(pool.members.lock().by_age.len(), 3);
+    }
+}
