@@ -21,14 +21,6 @@ pub(crate) fn life(text: &str) -> Result<Life, String> {
     duration(text).map(|ttl| Life(Some(ttl)))
 }
 
-/// The name of a file that is read twice, or replaced when it is whole: no pipe will do.
-pub(crate) fn file(text: &str) -> Result<PathBuf, String> {
-    match text {
-        "-" => Err("it has to be a file, not stdin or stdout; `./-` is one of that name".into()),
-        _ => Ok(PathBuf::from(text)),
-    }
-}
-
 /// Parses a path, and expands `~` and variables in it.
 pub(crate) fn path() -> impl TypedValueParser<Value = PathBuf> {
     PathBufValueParser::new().try_map(|path| {

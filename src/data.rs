@@ -9,6 +9,7 @@ mod dump;
 mod export;
 mod get;
 mod import;
+mod object;
 mod range;
 mod rows;
 mod watch;
@@ -111,9 +112,9 @@ pub(crate) enum Command {
     Scan(rows::Args),
     /// Tell what becomes of a key, or of all keys with a prefix, as it happens
     Watch(watch::Args),
-    /// Write user data to a file, each shard as it is at one moment
+    /// Write user data to a file or stdout, each shard as it is at one moment
     Export(export::Args),
-    /// Bring the keys of an exported file into the cluster
+    /// Load keys from an export, JSON lines or CSV
     Import(import::Args),
 }
 

@@ -145,6 +145,24 @@ impl Failure {
         }
     }
 
+    /// Corrects the failure of an idempotent command that had changed `count` keys by then. Every
+    /// status but 6 promises that nothing was changed.
+    pub(crate) fn after_changes(self, count: u64, verb: &str) -> Self {
+        let done = match count {
+            0 if self.status != Exit::Unknown as u8 => return self,
+            0 => format!("a part may have been {verb}"),
+            _ => format!("only a part was done: at least {count} keys were {verb}"),
+        };
+        Self {
+            status: Exit::Unknown as u8,
+            why: format!("{done}; {}", self.why),
+            help: "fix the cause (see `catena status`), then run the command again: that is safe"
+                .into(),
+            retryable: false,
+            ..self
+        }
+    }
+
     /// The status as the process returns it.
     pub(crate) fn exit_code(&self) -> ExitCode {
         ExitCode::from(self.status)

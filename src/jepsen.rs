@@ -5,20 +5,17 @@ mod live;
 mod model;
 mod sim;
 
-use std::io::Read;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
+use catena_input::{limits, text};
 use catena_jepsen::check::report::Verdict;
-use catena_jepsen::check::specification::Specification;
+use catena_jepsen::check::specification::{Judgement, Specification};
 use catena_jepsen::check::{self, Options};
 use clap::Subcommand;
 
 use crate::exit::Failure;
 use crate::output::Output;
-
-/// Largest history that is read at all, in bytes: the checker keeps it in memory.
-const HISTORY_BYTES_MAX: u64 = 2 << 30;
 
 /// What can be proved.
 #[derive(Debug, Subcommand)]
@@ -30,7 +27,7 @@ Reads our own format (JSON lines), EDN maps, and the log lines that Jepsen print
 Example:
   catena jepsen check --model catena history.jsonl
 
-Exit status: 0 linearizable, 1 not linearizable, 2 no history or wrong usage, 6 undecided, which is no pass.")]
+Exit status: 0 linearizable, 1 not linearizable, 2 an empty or malformed history or wrong usage, 6 undecided, which is no pass.")]
     Check {
         /// What the history is held to: register, kv-append, counter, catena, scan or bank
         #[arg(long, value_name = "MODEL")]
@@ -99,6 +96,13 @@ pub(crate) fn run(command: Command, output: &mut Output) -> Result<ExitCode, Fai
             "`catena jepsen check --help` names the formats and models",
         )
     })?;
+    if matches!(&report, Judgement::Keys(report) if report.keys == 0 && report.steps == 0) {
+        return Err(Failure::usage(
+            what,
+            "the history has no operation that this model checks, so there is nothing to check",
+            "check that the run recorded its events, and that --model fits them",
+        ));
+    }
     if output.is_json() {
         output.json(&report.to_json())?;
     } else {
@@ -112,22 +116,9 @@ pub(crate) fn run(command: Command, output: &mut Output) -> Result<ExitCode, Fai
     }))
 }
 
-fn read(file: &PathBuf) -> std::io::Result<String> {
-    let mut text = String::new();
-    let read = if file.as_os_str() == "-" {
-        std::io::stdin()
-            .lock()
-            .take(HISTORY_BYTES_MAX + 1)
-            .read_to_string(&mut text)?
-    } else {
-        std::fs::File::open(file)?
-            .take(HISTORY_BYTES_MAX + 1)
-            .read_to_string(&mut text)?
-    };
-    if u64::try_from(read).is_ok_and(|read| read > HISTORY_BYTES_MAX) {
-        return Err(std::io::Error::other(format!(
-            "it is longer than {HISTORY_BYTES_MAX} bytes"
-        )));
+fn read(file: &Path) -> std::io::Result<String> {
+    match file.as_os_str() == "-" {
+        true => text::read(std::io::stdin().lock(), limits::HISTORY),
+        false => text::read_file(file, limits::HISTORY),
     }
-    Ok(text)
 }

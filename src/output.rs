@@ -150,12 +150,12 @@ impl JsonBytes {
     }
 }
 
-/// A key or a bound of a range for a table or a message: UTF-8 as it is, other bytes and control characters escaped.
+/// A key or a bound of a range for a table or a message: UTF-8 as it is, other bytes, control characters and backslashes escaped.
 pub(crate) fn printable(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
         for c in chunk.valid().chars() {
-            if c.is_control() {
+            if c.is_control() || c == '\\' {
                 text.extend(c.escape_default());
             } else {
                 text.push(c);
@@ -259,6 +259,7 @@ mod tests {
     #[test]
     fn tables_and_messages_never_carry_control_characters() {
         assert_eq!(printable(b"a\n\x1b\xffb"), "a\\n\\u{1b}\\xffb");
+        assert_eq!(printable(br"a\nb"), r"a\\nb");
     }
 
     #[test]

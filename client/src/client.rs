@@ -210,8 +210,26 @@ impl Client {
     /// written meanwhile may go or stay.
     ///
     /// # Errors
-    /// See [`Error`]. What was removed by then is gone; it can be called again.
+    /// See [`Error`]. Once a key has been removed, every error is [`Error::Unknown`], because
+    /// [`Error::Failed`] promises that nothing was done. It is safe to call this again.
     pub async fn delete_range(&self, range: ScanRange) -> Result<u64, Error> {
+        let mut deleted = 0;
+        let result = self.delete_range_with_progress(range, |count| deleted = count);
+        result.await.map_err(|error| match error {
+            Error::Failed(cause) if deleted > 0 => Error::Unknown(cause),
+            error => error,
+        })
+    }
+
+    /// Like [`Client::delete_range`], and calls `progress` with the number of keys removed so far.
+    ///
+    /// # Errors
+    /// The error of the request that failed. The keys reported to `progress` stay removed.
+    pub async fn delete_range_with_progress(
+        &self,
+        range: ScanRange,
+        mut progress: impl FnMut(u64),
+    ) -> Result<u64, Error> {
         let mut deleted = 0;
         let mut scan = self.scan(range.keys_only());
         while let Some(rows) = scan.next_page().await? {
@@ -220,6 +238,7 @@ impl Client {
                 let keys = rows.iter().map(|row| row.key.clone());
                 self.batch(keys.fold(Batch::new(), Batch::delete)).await?;
                 deleted += rows.len() as u64;
+                progress(deleted);
             }
         }
         Ok(deleted)

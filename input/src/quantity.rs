@@ -8,15 +8,22 @@ const DURATION_FORM: &str =
     "write a number and a unit (ms, s, m, h, d), as in 500ms, 1.5s or 1h30m";
 const SIZE_FORM: &str = "write bytes, or a number and a unit (KiB, MiB, GiB, TiB), as in 1.5GiB";
 
-/// Parses a whole number; `_` may separate digits.
+/// Floats up to this value represent whole numbers exactly.
+const EXACT_FLOAT_MAX: f64 = (1u64 << 53) as f64;
+
+/// Parses a whole number such as `3000`, `3_000`, or a spreadsheet's `3000.0` and `3E+03`. `3.000`
+/// is refused, because the point may separate thousands.
 ///
 /// # Errors
 /// The text is not a whole number from 0 that fits into 64 bits.
 pub fn number(text: &str) -> Result<u64, String> {
     let digits = text.trim().replace('_', "");
-    digits
-        .parse()
-        .map_err(|_| format!("`{text}` is not a whole number from 0 to {}", u64::MAX))
+    let is_float = digits.ends_with(".0") || digits.contains(['e', 'E']);
+    let float = digits.parse::<f64>().ok().filter(|float| {
+        is_float && float.fract() == 0.0 && (0.0..=EXACT_FLOAT_MAX).contains(float)
+    });
+    let number = digits.parse().ok().or(float.map(|float| float as u64));
+    number.ok_or_else(|| format!("`{text}` is not a whole number from 0 to {}", u64::MAX))
 }
 
 /// Parses a positive duration such as `500ms`, `1.5s`, `30 s` or `1h30m`.
@@ -36,7 +43,10 @@ pub fn duration(text: &str) -> Result<Duration, String> {
 /// # Errors
 /// The text is neither a number nor a duration.
 pub fn milliseconds(text: &str) -> Result<u64, String> {
-    number(text).or_else(|_| sum_of_terms(text))
+    match number(text) {
+        Err(_) if text.contains(char::is_alphabetic) => sum_of_terms(text),
+        number => number,
+    }
 }
 
 /// Returns the milliseconds of terms such as `1h` and `30m`. Each is parsed alone, because
@@ -134,7 +144,12 @@ mod tests {
             assert_eq!(duration(text), Ok(Duration::from_millis(ms)), "{text}");
             assert_eq!(milliseconds(text), Ok(ms), "{text}");
         }
-        assert_eq!(milliseconds("800"), Ok(800));
+        for text in ["800", "800.0", "8.0E+02"] {
+            assert_eq!(milliseconds(text), Ok(800));
+        }
+        for text in ["8.000", "8,000", "8e-1", "1e30"] {
+            assert!(milliseconds(text).is_err(), "{text}");
+        }
         assert_eq!(milliseconds("0s"), Ok(0));
     }
 

@@ -1,23 +1,25 @@
 //! `catena batch`: conditions and changes as JSON lines on stdin, done together or not at all.
 
-use std::io::BufRead;
+use std::io::Read;
+use std::time::Duration;
 
-use bytes::Bytes;
 use catena_client::{Batch, BatchDone, Cause, Expect, Previous, Seq};
-use catena_proto::limits;
-use serde::{Deserialize, Serialize};
+use catena_input::{limits, text};
+use catena_proto::limits::BATCH_OPS_MAX;
+use serde::Serialize;
 
+use super::object::{Object, describe};
 use super::{Binary, PreviousLine, condition_failed, connect, wanted};
-use crate::arguments;
+use crate::arguments::Life;
 use crate::cli::Global;
-use crate::exit::Failure;
-use crate::output::{JsonBytes, Output, printable};
+use crate::exit::{Exit, Failure};
+use crate::output::{Output, printable};
 
 /// Arguments of `catena batch`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Each line of stdin is one condition or change:
   {\"op\":\"expect\",\"key\":\"a\",\"version\":7}     or \"value\":\"x\", \"absent\":true, \"present\":true
-  {\"op\":\"put\",\"key\":\"a\",\"value\":\"1\"}        and, if it is not to stay, \"ttl\":\"30s\"
+  {\"op\":\"put\",\"key\":\"a\",\"value\":\"1\"}        and, if it is not to stay, \"ttl\":\"30s\" or \"ttl_ms\":30000
   {\"op\":\"del\",\"key\":\"b\"}
   {\"op\":\"incr\",\"key\":\"n\",\"by\":-5}
   {\"op\":\"append\",\"key\":\"log\",\"value\":\"x\"}
@@ -26,54 +28,11 @@ use crate::output::{JsonBytes, Output, printable};
   {\"op\":\"else\"}                               the changes after it are made if a condition does not hold
 A key or value that is no text is {\"base64\":\"…\"}. All keys lie in one shard; each is changed once at most.
 `ttl` passes over a key that does not exist: expect it to be present if that matters.
+The input may have 48 MiB, and 1024 conditions, changes and reads.
 
 Example:
   printf '%s\\n' '{\"op\":\"expect\",\"key\":\"a\",\"present\":true}' '{\"op\":\"incr\",\"key\":\"b\"}' | catena batch")]
 pub(crate) struct Args {}
-
-/// One line.
-#[derive(Debug, Deserialize)]
-#[serde(tag = "op", rename_all = "lowercase", deny_unknown_fields)]
-enum Line {
-    Expect {
-        key: JsonBytes,
-        version: Option<u64>,
-        value: Option<JsonBytes>,
-        #[serde(default)]
-        absent: bool,
-        #[serde(default)]
-        present: bool,
-    },
-    Put {
-        key: JsonBytes,
-        value: JsonBytes,
-        ttl: Option<String>,
-    },
-    Del {
-        key: JsonBytes,
-    },
-    Incr {
-        key: JsonBytes,
-        #[serde(default = "one")]
-        by: i64,
-    },
-    Append {
-        key: JsonBytes,
-        value: JsonBytes,
-    },
-    Ttl {
-        key: JsonBytes,
-        ttl: String,
-    },
-    Get {
-        key: JsonBytes,
-    },
-    Else {},
-}
-
-const fn one() -> i64 {
-    1
-}
 
 #[derive(Serialize)]
 struct DoneLine {
@@ -89,70 +48,111 @@ struct DoneLine {
     rows: Option<Vec<PreviousLine>>,
 }
 
-/// Adds what a line says to the batch; `is_else`: an `else` came before.
-fn add(batch: Batch, line: &str, is_else: &mut bool) -> Result<Batch, String> {
-    let bytes = |json: JsonBytes| json.bytes().map(Bytes::from).map_err(|e| e.to_string());
-    Ok(
-        match serde_json::from_str(line).map_err(|e| e.to_string())? {
-            Line::Expect { .. } if *is_else => {
-                return Err("conditions come before `else`: there is one choice in a batch".into());
+/// Adds one object to the batch; `is_else`: an `else` came before.
+fn add(batch: Batch, mut line: Object, is_else: &mut bool) -> Result<Batch, String> {
+    if let Some(name) = line.unknown() {
+        return Err(format!("unknown field `{name}`"));
+    }
+    let op = line.text("op")?.ok_or("`op` is missing")?;
+    let op = op.trim().to_lowercase();
+    let batch = match op.as_str() {
+        "expect" if *is_else => {
+            return Err("conditions come before `else`: there is one choice in a batch".into());
+        }
+        "else" if *is_else => return Err("there was an `else` before".into()),
+        "else" => {
+            *is_else = true;
+            batch.otherwise()
+        }
+        "expect" => batch.expect(line.required_bytes("key")?, condition(&mut line)?),
+        "put" => {
+            let (key, value) = (line.required_bytes("key")?, line.required_bytes("value")?);
+            match ttl(&mut line)? {
+                Some(Life(Some(ttl))) => batch.put_for(key, value, ttl),
+                _ => batch.put(key, value),
             }
-            Line::Else {} if *is_else => return Err("there was an `else` before".into()),
-            Line::Expect {
-                key,
-                version,
-                value,
-                absent,
-                present,
-            } => {
-                let expect = match (version, value, absent, present) {
-                    (Some(version), None, false, false) => Expect::Version(Seq::new(version)),
-                    (None, Some(value), false, false) => Expect::Value(bytes(value)?),
-                    (None, None, true, false) => Expect::Absent,
-                    (None, None, false, true) => Expect::Present,
-                    _ => {
-                        return Err(
-                            "one of `version`, `value`, `absent` and `present` is expected".into(),
-                        );
-                    }
-                };
-                batch.expect(bytes(key)?, expect)
-            }
-            Line::Put { key, value, ttl } => {
-                let (key, value) = (bytes(key)?, bytes(value)?);
-                match ttl {
-                    Some(ttl) => batch.put_for(key, value, arguments::duration(&ttl)?),
-                    None => batch.put(key, value),
-                }
-            }
-            Line::Del { key } => batch.delete(bytes(key)?),
-            Line::Incr { key, by } => batch.increment(bytes(key)?, by),
-            Line::Append { key, value } => batch.append(bytes(key)?, bytes(value)?),
-            Line::Ttl { key, ttl } => batch.set_ttl(bytes(key)?, arguments::life(&ttl)?.0),
-            Line::Get { key } => batch.read(bytes(key)?),
-            Line::Else {} => {
-                *is_else = true;
-                batch.otherwise()
-            }
-        },
-    )
+        }
+        "del" | "delete" => batch.delete(line.required_bytes("key")?),
+        "incr" => {
+            // A null may be a number that a script failed to compute.
+            let by = match line.is_null("by") {
+                true => return Err("`by` is null".into()),
+                false => line.integer("by")?.unwrap_or(1),
+            };
+            batch.increment(line.required_bytes("key")?, by)
+        }
+        "append" => batch.append(line.required_bytes("key")?, line.required_bytes("value")?),
+        "ttl" => {
+            let life = ttl(&mut line)?.ok_or("`ttl` is missing")?;
+            batch.set_ttl(line.required_bytes("key")?, life.0)
+        }
+        "get" => batch.read(line.required_bytes("key")?),
+        _ => {
+            return Err(format!(
+                "`op` is `{op:.64}`; it must be expect, put, del, incr, append, ttl, get or else"
+            ));
+        }
+    };
+    match line.unused() {
+        Some(name) => Err(format!("`{op}` has no field `{name}`")),
+        None => Ok(batch),
+    }
 }
 
-/// The batch, and its conditions in words.
-fn read(input: impl BufRead) -> Result<(Batch, Vec<String>), Failure> {
-    const HELP: &str = "`catena batch --help` shows what a line may be";
+fn ttl(line: &mut Object) -> Result<Option<Life>, String> {
+    match line.ttl()? {
+        Some(Life(Some(Duration::ZERO))) => Err("`ttl_ms` must be positive".into()),
+        life => Ok(life),
+    }
+}
+
+fn condition(line: &mut Object) -> Result<Expect, String> {
+    let (absent, present) = (line.flag("absent")?, line.flag("present")?);
+    let given = [
+        line.integer("version")?.map(Seq::new).map(Expect::Version),
+        line.bytes("value")?.map(Expect::Value),
+        (absent == Some(true)).then_some(Expect::Absent),
+        (present == Some(true)).then_some(Expect::Present),
+    ];
+    let mut given = given.into_iter().flatten();
+    match (given.next(), given.next(), absent, present) {
+        (Some(expect), None, ..) => Ok(expect),
+        (None, _, Some(false), None) => Err(r#"for "absent":false, write "present":true"#.into()),
+        (None, _, None, Some(false)) => Err(r#"for "present":false, write "absent":true"#.into()),
+        _ => Err("`expect` needs exactly one of `version`, `value`, `absent` and `present`".into()),
+    }
+}
+
+/// Returns the batch, and its conditions in words. An object may span lines.
+fn read(input: impl Read) -> Result<(Batch, Vec<String>), Failure> {
+    const HELP: &str = "nothing was written; `catena batch --help` shows the format and the limits";
+    let text = text::read(input, limits::BATCH);
+    let text = text.map_err(|why| Failure::usage("reading the batch", why.to_string(), HELP))?;
     let mut batch = Batch::new();
     let mut conditions = Vec::new();
     let mut is_else = false;
-    // JSON and base64 make a batch longer, escapes six times as long; what is beyond that is too large in any case.
-    let bound = u64::try_from(6 * limits::BATCH_BYTES_MAX).unwrap_or(u64::MAX);
-    for (number, line) in input.take(bound).lines().enumerate() {
-        let what = format!("line {} of the batch", number + 1);
-        let line = line.map_err(|why| Failure::usage(what.as_str(), why.to_string(), HELP))?;
-        if line.trim().is_empty() {
-            continue;
+    let mut objects = serde_json::Deserializer::from_str(&text).into_iter::<Object>();
+    for count in 0.. {
+        let end_of_previous = objects.byte_offset();
+        let Some(object) = objects.next() else { break };
+        let refuse = |why: String| {
+            let start = text.len() - text[end_of_previous..].trim_start().len();
+            let line = text[..start].matches('\n').count() + 1;
+            Failure::usage(format!("line {line} of the batch"), why, HELP)
+        };
+        if count - usize::from(is_else) > BATCH_OPS_MAX {
+            let why = format!("it has more than {BATCH_OPS_MAX} conditions, changes and reads");
+            let code = catena_client::Error::Failed(Cause::Invalid(String::new())).code();
+            return Err(Failure::new(
+                Exit::Failed,
+                code,
+                "batch",
+                why,
+                "split it into several batches",
+            ));
         }
-        batch = add(batch, &line, &mut is_else).map_err(|why| Failure::usage(what, why, HELP))?;
+        let object = object.map_err(|why| refuse(describe(&why)))?;
+        batch = add(batch, object, &mut is_else).map_err(refuse)?;
         if let Some((key, expect)) = batch.conditions().nth(conditions.len()) {
             let wanted = wanted(expect, Binary { hex: false });
             conditions.push(format!("{wanted} for {}", printable(key)));
@@ -242,8 +242,6 @@ fn tell(line: &DoneLine, done: &str, output: &mut Output) -> Result<(), Failure>
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
     fn parsed(text: &str) -> Result<Batch, Failure> {
@@ -279,6 +277,57 @@ mod tests {
     }
 
     #[test]
+    fn ordinary_forms_give_the_same_batch() {
+        let put = Batch::new().put_for("a", "100", Duration::from_secs(5400));
+        let clean = put.delete("b").increment("n", 5);
+        for first in [
+            r#"{"op":"PUT","key":"a","value":100,"ttl":"1h30m"}"#,
+            r#"{"op":"put","key":{"base64":"YQ"},"value":"100","ttl_ms":5400000}"#,
+            "\u{feff}{\r\n \"op\": \"put\", \"key\": \"a\",\r\n \"value\": \"100\", \"ttl\": \"1.5h\"\r\n}",
+        ] {
+            let rest = [
+                r#"{"op":"delete","key":"b"}"#,
+                r#"{"op":"incr","key":"n","by":"5"}"#,
+            ];
+            let text = format!("{first}\r{}", rest.join("\r\n"));
+            assert_eq!(parsed(&text).expect(first), clean);
+        }
+    }
+
+    #[test]
+    fn a_refusal_says_what_to_write() {
+        for (bad, advice) in [
+            (
+                r#"[{"op":"get","key":"a"}]"#,
+                "one object a line, not an array",
+            ),
+            (
+                r#"{"op":"put","key":"a","value":[0,"#,
+                "`value` to be a string",
+            ),
+            (
+                r#"{"op":"expect","key":"a","absent":false}"#,
+                r#""present":true"#,
+            ),
+            (
+                r#"{"op":"get","key":{"base64":"!"}}"#,
+                "`key` is not valid base64",
+            ),
+            (&r#"{"op":"get","key":"a"}"#.repeat(2000), "more than 1024"),
+        ] {
+            let why = parsed(bad).expect_err(advice).why;
+            assert!(why.contains(advice), "{why}");
+        }
+    }
+
+    #[test]
+    fn input_over_the_limit_is_refused_as_a_whole() {
+        let first = &br#"{"op":"del","key":"a"}"#[..];
+        let failure = read(first.chain(std::io::repeat(b' '))).expect_err("endless");
+        assert!(failure.why.contains("48 MiB"), "{failure:?}");
+    }
+
+    #[test]
     fn nothing_is_chosen_behind_an_else() {
         for bad in [
             r#"{"op":"else"}"#,
@@ -298,7 +347,11 @@ mod tests {
             r#"{"op":"expect","key":"a"}"#,
             r#"{"op":"expect","key":"a","absent":true,"present":true}"#,
             r#"{"op":"ttl","key":"a","ttl":"30"}"#,
-            r#"{"op":"put","key":"a","value":1}"#,
+            r#"{"op":"put","key":"a","value":1.5}"#,
+            r#"{"op":"put","key":"a","value":"1","ttl_ms":0}"#,
+            r#"{"op":"del","key":"a","value":"1"}"#,
+            r#"{"op":"del","key":"a","key":"b"}"#,
+            r#"{"op":"incr","key":"a","by":null}"#,
         ] {
             let failure = parsed(&format!("\n{bad}")).expect_err(bad);
             assert_eq!(

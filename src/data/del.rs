@@ -1,5 +1,6 @@
 //! `catena del`: one key, or all keys of a range.
 
+use indicatif::ProgressBar;
 use serde::Serialize;
 
 use super::range::KeyRangeArgs;
@@ -48,8 +49,15 @@ pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Res
             ));
         }
         let client = connect(global).await?;
-        let deleted = client.delete_range(range).await;
-        let deleted = deleted.map_err(|error| Failure::write("del", &error))?;
+        let (spinner, mut count) = (ProgressBar::new_spinner(), 0);
+        let deleting = client.delete_range_with_progress(range, |deleted| {
+            count = deleted;
+            spinner.set_message(format!("{deleted} keys deleted"));
+        });
+        let deleted = deleting.await;
+        spinner.finish_and_clear();
+        let deleted = deleted
+            .map_err(|error| Failure::write("del", &error).after_changes(count, "deleted"))?;
         if output.is_json() {
             return output.json(&RangeLine { deleted });
         }

@@ -1,7 +1,7 @@
 //! `catena export`: user data as a file, each shard as it was at one moment.
 
 use std::fs::File;
-use std::io::{BufWriter, Seek, SeekFrom, Write};
+use std::io::{BufWriter, Read, Seek, SeekFrom, Write};
 use std::path::PathBuf;
 
 use catena_client::{Cause, ScanRow, ShardId};
@@ -14,7 +14,7 @@ use super::{Binary, connect, millis};
 use crate::arguments;
 use crate::cli::Global;
 use crate::exit::Failure;
-use crate::output::{JsonBytes, Output};
+use crate::output::{JsonBytes, Output, note};
 use crate::replace::Replacement;
 
 /// Arguments of `catena export`.
@@ -22,13 +22,15 @@ use crate::replace::Replacement;
 #[command(after_help = "\
 Each shard's keys are as they were at one moment; writes go on meanwhile. An older file is replaced once the new one is whole.
 The file has JSON lines, as `catena scan --output json` has them. `catena import` brings it into any cluster.
+On its way to stdout, each shard is kept in $TMPDIR until it is complete.
 
 Examples:
   catena export /srv/backup/users.jsonl --prefix user/
-  catena export /srv/backup/all.jsonl")]
+  catena export /srv/backup/all.jsonl
+  catena export - | gzip > all.jsonl.gz")]
 pub(crate) struct Args {
-    /// The file
-    #[arg(value_parser = arguments::file)]
+    /// The file; `-` is stdout
+    #[arg(value_parser = arguments::path())]
     file: PathBuf,
     #[command(flatten)]
     range: KeyRangeArgs,
@@ -60,11 +62,7 @@ impl Dump {
     }
 
     fn row(&mut self, row: &ScanRow) -> std::io::Result<()> {
-        if self
-            .shard
-            .as_ref()
-            .is_none_or(|(shard, ..)| *shard != row.shard)
-        {
+        if self.starts_shard(row) {
             self.shard = Some((row.shard, self.bytes, self.tally.clone()));
         }
         let line = serde_json::to_vec(&RowLine {
@@ -75,6 +73,32 @@ impl Dump {
         })?;
         self.tally.add(&line);
         self.line(&line)
+    }
+
+    /// Returns true if `row` is the first of another shard, so all earlier rows are final.
+    fn starts_shard(&self, row: &ScanRow) -> bool {
+        self.shard
+            .as_ref()
+            .is_none_or(|(shard, ..)| *shard != row.shard)
+    }
+
+    /// Moves the content of the temporary file to stdout.
+    fn drain(
+        &mut self,
+        output: &mut Output,
+        local: impl Fn(std::io::Error) -> Failure,
+    ) -> Result<(), Failure> {
+        self.file.rewind().map_err(&local)?;
+        let file = self.file.get_mut();
+        let mut chunk = vec![0; 64 << 10];
+        while let count @ 1.. = file.read(&mut chunk).map_err(&local)? {
+            output.bytes(&chunk[..count])?;
+        }
+        file.set_len(0)
+            .and_then(|()| file.rewind())
+            .map_err(&local)?;
+        self.bytes = 0;
+        output.flush()
     }
 
     /// The present shard's rows come anew.
@@ -94,14 +118,21 @@ impl Dump {
 pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Result<(), Failure> {
     let range = args.range.range(args.binary)?.one_moment();
     let what = format!("export {}", args.file.display());
+    let to_stdout = args.file.as_os_str() == "-";
     let local = |why: std::io::Error| {
-        Failure::local(
-            what.as_str(),
-            why,
-            "check that the folder exists and has room",
-        )
+        let help = match to_stdout {
+            true => "check that $TMPDIR exists and has room for one shard",
+            false => "check that the directory exists and has room",
+        };
+        Failure::local(what.as_str(), why, help)
     };
-    let (new, file) = Replacement::begin(&args.file).map_err(local)?;
+    // An interrupted shard is read again, and stdout cannot take its rows back.
+    let (new, file) = if to_stdout {
+        (None, tempfile::tempfile().map_err(local)?)
+    } else {
+        let (new, file) = Replacement::begin(&args.file).map_err(local)?;
+        (Some(new), file)
+    };
     let client = connect(global).await?;
     let mut dump = Dump {
         file: BufWriter::new(file),
@@ -121,6 +152,10 @@ pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Res
         match scan.next_page().await {
             Ok(None) => break,
             Ok(Some(rows)) => {
+                // A page is of one shard.
+                if to_stdout && rows.first().is_some_and(|row| dump.starts_shard(row)) {
+                    dump.drain(output, local)?;
+                }
                 let written: std::io::Result<()> = rows.iter().try_for_each(|row| dump.row(row));
                 written.map_err(local)?;
                 bar.set_message(format!("{} keys", dump.tally.rows()));
@@ -136,6 +171,13 @@ pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Res
     let last = serde_json::to_vec(&dump.tally.last_line()).map_err(|why| local(why.into()))?;
     dump.line(&last).map_err(local)?;
     let (rows, bytes) = (dump.tally.rows(), dump.bytes);
+    let Some(new) = new else {
+        dump.drain(output, local)?;
+        if !output.is_json() {
+            note(&format!("exported {rows} keys\n"));
+        }
+        return Ok(());
+    };
     let file = dump
         .file
         .into_inner()

@@ -1,42 +1,59 @@
-//! `catena import`: brings the keys of a `catena export` into a cluster.
+//! `catena import`: writes the rows of an export, of JSON lines or of CSV into a cluster.
+//!
+//! The input is read twice: first it is checked as a whole, then it is written.
 
+mod csv_rows;
+mod json_rows;
+mod rows;
+
+use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{BufRead, BufReader, Seek};
-use std::path::PathBuf;
-use std::time::Duration;
+use std::io::{self, Read, Seek, Write};
+use std::os::fd::AsFd;
+use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use catena_client::{Client, Error, Options};
-use futures::future::try_join_all;
+use catena_input::{limits, text};
+use futures::future::join_all;
 use indicatif::ProgressBar;
 use serde::Serialize;
 
-use super::dump::{FORMAT, FirstLine, LastLine, RowLine, Tally};
+use self::rows::{Row, Rows, Summary};
 use crate::arguments;
 use crate::cli::Global;
 use crate::exit::{Exit, Failure};
-use crate::output::Output;
+use crate::output::{Output, note};
 
-/// Keys that are written at once …
-const ROWS_AT_ONCE: usize = 512;
-/// … but no more bytes than these, except for one key: nothing else bounds what they hold in memory.
-const BYTES_AT_ONCE: usize = 8 << 20;
-const HELP: &str = "use a file that `catena export` has finished";
+/// Rows that are written concurrently.
+const CHUNK_ROWS_MAX: usize = 512;
+/// Bytes that are written concurrently, not counting the last row of a chunk.
+const CHUNK_BYTES_MAX: usize = 8 << 20;
+const FORMATS_HELP: &str = "nothing was written; use a complete `catena export`, JSON lines with \
+                            `key` and `value`, or CSV with `key` and `value` columns";
 
 /// Arguments of `catena import`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-The whole file is checked before anything is written. Keys that are there already get the file's value; others stay.
-A time to live goes on with what was left of it. An import that was interrupted can simply be run again.
+The format is detected from the content:
+  a file of `catena export`   its checksum is verified
+  JSON lines                  {\"key\":\"a\",\"value\":\"1\"}, as `catena scan --output json` prints them
+  CSV                         a header with `key` and `value`, separated by commas, semicolons or tabs
+A row may have `ttl` (30s) or `ttl_ms`, which counts from the import. The last row of a key wins.
+
+The whole input is checked before anything is written; input from a pipe is kept in $TMPDIR for that.
+Existing keys are overwritten and other keys stay. Exit status 6 means that a part may have been
+written: run the import again.
 
 Examples:
   catena import /srv/backup/users.jsonl --dry-run
-  catena import /srv/backup/users.jsonl")]
+  catena import users.csv
+  catena export - --endpoints old:7401 | catena import - --endpoints new:7401")]
 pub(crate) struct Args {
-    /// The file
-    #[arg(value_parser = arguments::file)]
+    /// The file; `-` is stdin
+    #[arg(value_parser = arguments::path(), default_value = "-")]
     file: PathBuf,
-    /// Only check the file and say what is in it
+    /// Only check the input and count its rows
     #[arg(long)]
     dry_run: bool,
 }
@@ -44,85 +61,86 @@ pub(crate) struct Args {
 #[derive(Serialize)]
 struct DoneLine {
     rows: u64,
-    from_cluster_id: String,
+    /// Only an export has one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    from_cluster_id: Option<String>,
     dry_run: bool,
 }
 
-/// A row ready to be written.
-struct Row {
-    key: Bytes,
-    value: Bytes,
-    ttl: Option<Duration>,
+/// Copies what is read to a temporary file.
+struct Tee<'a> {
+    input: &'a File,
+    copy: &'a File,
 }
 
-impl Row {
-    fn parse(line: &[u8]) -> Result<Self, String> {
-        let line: RowLine = serde_json::from_slice(line).map_err(|why| why.to_string())?;
-        let bytes = |json: crate::output::JsonBytes| json.bytes().map_err(|why| why.to_string());
-        Ok(Self {
-            key: bytes(line.key)?.into(),
-            value: bytes(line.value)?.into(),
-            // What is about to end is not to live for ever.
-            ttl: line.ttl_ms.map(|ms| Duration::from_millis(ms.max(1))),
-        })
+impl Read for Tee<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let count = self.input.read(buffer)?;
+        self.copy
+            .write_all(&buffer[..count])
+            .map_err(temporary_file_failed)?;
+        Ok(count)
     }
+}
 
-    async fn write(self, client: &Client) -> Result<(), Error> {
-        match self.ttl {
-            Some(ttl) => client.put_for(self.key, self.value, ttl).await,
-            None => client.put(self.key, self.value).await,
+fn temporary_file_failed(why: io::Error) -> io::Error {
+    io::Error::other(format!("cannot copy the input to a file in $TMPDIR: {why}"))
+}
+
+/// Checks the whole input, and returns a file that is positioned at the start of the same content.
+fn check(path: &Path, is_dry_run: bool) -> io::Result<(File, Summary)> {
+    let mut file = match path.as_os_str() == "-" {
+        true => File::from(io::stdin().as_fd().try_clone_to_owned()?),
+        false => text::open(path, limits::IMPORT)?,
+    };
+    if file.metadata()?.is_file() {
+        let start = file.stream_position()?;
+        let summary = Rows::new(&file, limits::IMPORT)?.check()?;
+        file.seek(io::SeekFrom::Start(start))?;
+        return Ok((file, summary));
+    }
+    if is_dry_run {
+        let summary = Rows::new(&file, limits::IMPORT_PIPE)?.check()?;
+        return Ok((file, summary));
+    }
+    let mut copy = tempfile::tempfile().map_err(temporary_file_failed)?;
+    let tee = Tee {
+        input: &file,
+        copy: &copy,
+    };
+    let summary = Rows::new(tee, limits::IMPORT_PIPE)?.check()?;
+    copy.rewind()?;
+    Ok((copy, summary))
+}
+
+fn unreadable(what: &str, why: &io::Error) -> Failure {
+    match why.kind() {
+        io::ErrorKind::InvalidData => {
+            Failure::new(Exit::Failed, "damaged", what, why.to_string(), FORMATS_HELP)
         }
-        .map(drop)
+        _ => Failure::local(what, why, "name a readable file, or - for stdin"),
     }
-}
-
-/// Hands out every row of a file, and checks that it is whole; what the first line says is the answer.
-fn read(
-    input: impl BufRead,
-    mut row: impl FnMut(&[u8]) -> Result<(), String>,
-) -> Result<(FirstLine, u64), String> {
-    let mut lines = input.split(b'\n');
-    let mut next = || lines.next().transpose().map_err(|why| why.to_string());
-    let first = next()?.unwrap_or_default();
-    let first: FirstLine = serde_json::from_slice(&first)
-        .map_err(|_| "it does not begin like a `catena export`".to_owned())?;
-    if first.catena_export != FORMAT {
-        let found = first.catena_export;
-        return Err(format!("it has format {found}, this build reads {FORMAT}"));
-    }
-    let mut tally = Tally::default();
-    let mut held = next()?.ok_or("it ends early")?;
-    // Only the line behind it says whether one is the last.
-    while let Some(line) = next()? {
-        let number = tally.rows() + 2;
-        row(&held).map_err(|why| format!("line {number}: {why}"))?;
-        tally.add(&held);
-        held = line;
-    }
-    let last: LastLine = serde_json::from_slice(&held).map_err(|_| "it ends early".to_owned())?;
-    if last != tally.last_line() {
-        return Err("its checksum does not fit: it was changed or damaged".into());
-    }
-    Ok((first, tally.rows()))
 }
 
 /// Runs the command.
 pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Result<(), Failure> {
     let what = format!("import {}", args.file.display());
-    let damaged = |why: String| Failure::new(Exit::Failed, "damaged", what.as_str(), why, HELP);
-    let local = |why| Failure::local(what.as_str(), why, "name a file that is there");
-    let mut file = File::open(&args.file).map_err(local)?;
-    let (first, rows) =
-        read(BufReader::new(&file), |line| Row::parse(line).map(drop)).map_err(damaged)?;
+    let spinner = ProgressBar::new_spinner().with_message("checking the input");
+    spinner.enable_steady_tick(std::time::Duration::from_millis(200));
+    let checked = check(&args.file, args.dry_run);
+    spinner.finish_and_clear();
+    let (file, summary) = checked.map_err(|why| unreadable(&what, &why))?;
+    for warning in &summary.warnings {
+        note(&format!("warning: {what}: {warning}\n"));
+    }
+    let rows = summary.rows;
     if !args.dry_run {
-        file.rewind().map_err(local)?;
         write_all(file, rows, &what, global).await?;
     }
-    let from_cluster_id = first.cluster_id;
     if output.is_json() {
         return output.json(&DoneLine {
             rows,
-            from_cluster_id,
+            from_cluster_id: summary.cluster_id,
             dry_run: args.dry_run,
         });
     }
@@ -130,12 +148,13 @@ pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Res
         true => "whole; it would bring",
         false => "brought",
     };
-    output.line(format!("{said} {rows} keys of cluster {from_cluster_id}").as_bytes())
+    let origin = summary.cluster_id.map(|id| format!(" of cluster {id}"));
+    output.line(format!("{said} {rows} keys{}", origin.unwrap_or_default()).as_bytes())
 }
 
-/// Writes what was found whole a moment ago.
+/// Writes input that has been checked.
 async fn write_all(file: File, rows: u64, what: &str, global: &Global) -> Result<(), Failure> {
-    // Under a session: a lost answer is asked for again.
+    // With a session, a write whose response is lost is retried.
     let options = Options {
         timeout: global.timeout,
         connect_timeout: global.timeout,
@@ -143,78 +162,55 @@ async fn write_all(file: File, rows: u64, what: &str, global: &Global) -> Result
     };
     let client = Client::connect(global.endpoints()?, options).await;
     let client = client.map_err(|error| Failure::read("finding the cluster", &error))?;
-    let bar = ProgressBar::new(rows);
-    let lines = BufReader::new(file).split(b'\n').skip(1);
-    let (mut held, mut bytes) = (Vec::new(), 0);
-    for line in lines.take(usize::try_from(rows).unwrap_or(usize::MAX)) {
-        let line = line.map_err(|why| Failure::local(what, why, HELP))?;
-        let row = Row::parse(&line).map_err(|why| Failure::local(what, why, HELP))?;
-        if held.len() == ROWS_AT_ONCE || (bytes + row.value.len() > BYTES_AT_ONCE && bytes > 0) {
-            write(&client, &mut held, what, &bar).await?;
-            bytes = 0;
-        }
-        bytes += row.key.len() + row.value.len();
-        held.push(row);
-    }
-    write(&client, &mut held, what, &bar).await?;
-    bar.finish_and_clear();
+    let written = ProgressBar::new(rows);
+    let result = write_chunks(&client, file, what, &written).await;
+    let count = written.position();
+    written.finish_and_clear();
     client.close().await;
-    Ok(())
+    result.map_err(|failure| failure.after_changes(count, "written"))
 }
 
-async fn write(
+/// Writes chunk after chunk, and counts each acknowledged write in `written`.
+async fn write_chunks(
     client: &Client,
-    rows: &mut Vec<Row>,
+    file: File,
     what: &str,
-    bar: &ProgressBar,
+    written: &ProgressBar,
 ) -> Result<(), Failure> {
-    let count = rows.len() as u64;
-    let written = try_join_all(rows.drain(..).map(|row| row.write(client))).await;
-    written.map_err(|error| Failure::write(what, &error))?;
-    bar.inc(count);
-    Ok(())
+    let unreadable = |why| unreadable(what, &why);
+    let mut rows = Rows::new(file, limits::IMPORT).map_err(unreadable)?;
+    loop {
+        let chunk = next_chunk(&mut rows).map_err(unreadable)?;
+        if chunk.is_empty() {
+            return Ok(());
+        }
+        // Every write is awaited: one that was dropped in flight would have an unknown outcome.
+        let results = join_all(chunk.into_values().map(|row| write(client, row))).await;
+        written.inc(results.iter().flatten().count() as u64);
+        let errors = results.into_iter().filter_map(Result::err);
+        if let Some(error) = errors.max_by_key(Error::is_unknown) {
+            return Err(Failure::write(what, &error));
+        }
+    }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn file(rows: &[&str]) -> Vec<u8> {
-        let mut tally = Tally::default();
-        let mut text = format!(r#"{{"catena_export":{FORMAT},"cluster_id":"c"}}"#) + "\n";
-        for row in rows {
-            tally.add(row.as_bytes());
-            text += &format!("{row}\n");
-        }
-        text += &serde_json::to_string(&tally.last_line()).expect("json");
-        (text + "\n").into_bytes()
+/// Returns the next rows by key. Concurrent writes have no order, so only a key's last row is kept.
+fn next_chunk(rows: &mut Rows<impl Read>) -> io::Result<BTreeMap<Bytes, Row>> {
+    let (mut chunk, mut bytes) = (BTreeMap::new(), 0);
+    while chunk.len() < CHUNK_ROWS_MAX
+        && bytes < CHUNK_BYTES_MAX
+        && let Some(row) = rows.next_row()?
+    {
+        bytes += row.key.len() + row.value.len();
+        chunk.insert(row.key.clone(), row);
     }
+    Ok(chunk)
+}
 
-    fn count(bytes: &[u8]) -> Result<u64, String> {
-        read(bytes, |line| Row::parse(line).map(drop)).map(|(_, rows)| rows)
+async fn write(client: &Client, row: Row) -> Result<(), Error> {
+    match row.ttl {
+        Some(ttl) => client.put_for(row.key, row.value, ttl).await,
+        None => client.put(row.key, row.value).await,
     }
-
-    const ROWS: [&str; 2] = [
-        r#"{"key":"a","value":"1","version":3}"#,
-        r#"{"key":{"base64":"/wA="},"value":"2","version":4,"ttl_ms":50}"#,
-    ];
-
-    #[test]
-    fn a_whole_file_is_read_and_an_empty_one_is_whole() {
-        assert_eq!(count(&file(&ROWS)), Ok(2));
-        assert_eq!(count(&file(&[])), Ok(0));
-    }
-
-    #[test]
-    fn a_file_that_was_cut_or_changed_is_refused() {
-        let whole = file(&ROWS);
-        for cut in 0..whole.len() - 1 {
-            assert!(count(&whole[..cut]).is_err(), "cut at {cut}");
-        }
-        let mut changed = whole.clone();
-        let at = whole.len() / 2;
-        changed[at] ^= 1;
-        assert!(count(&changed).is_err());
-        assert!(count(&file(&[r#"{"key":"a"}"#])).is_err());
-    }
+    .map(drop)
 }

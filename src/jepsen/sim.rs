@@ -122,6 +122,10 @@ pub(crate) fn run(args: SimArgs, output: &mut Output) -> Result<ExitCode, Failur
     std::panic::set_hook(Box::new(|_| {}));
     if let Some(file) = &args.script {
         let text = catena_input::text::read_file(file, catena_input::limits::SCRIPT);
+        let text = text.and_then(|text| match text.trim() {
+            "" => Err(catena_input::text::invalid("the script is empty")),
+            _ => Ok(text),
+        });
         let text = text.map_err(|why| {
             let what = format!("jepsen sim --script {}", file.display());
             Failure::usage(what, why.to_string(), "name a readable script")

@@ -154,6 +154,11 @@ fn merge(flags: NodeFlags, file: &str) -> Result<NodeStart, Failure> {
         let why = format!("the name is longer than {ZONE_BYTES_MAX} bytes");
         return Err(bad("zone", why, "choose a shorter name"));
     }
+    if !zone.is_ascii() || zone.trim() != zone {
+        startup.warn(format!(
+            "zone {zone:?} has non-ASCII characters or outer spaces; zones are compared byte for byte"
+        ));
+    }
     Ok(NodeStart {
         cluster: needed(cluster, "cluster_id")?,
         node: NodeId::new(keys::id("node_id", flags.node_id, file.node_id)?),

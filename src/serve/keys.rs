@@ -32,6 +32,11 @@ impl Startup {
         })
     }
 
+    /// Adds a message.
+    pub(crate) fn warn(&mut self, warning: String) {
+        self.warnings.push(warning);
+    }
+
     /// Logs the waiting messages.
     pub(crate) fn log_warnings(&self) {
         for warning in &self.warnings {

@@ -152,7 +152,10 @@ fn merge(flags: MasterFlags, file: &str) -> Result<MasterStart, Failure> {
         file.cluster_id,
         files::cluster_id,
     )?;
-    let begins = matches!(beginning, Some(Beginning::New(_) | Beginning::Restore(_)));
+    let dir = startup.dir(flags.dir.or(file.dir))?;
+    // A shared file keeps `bootstrap`, also for a master that has joined or moved since.
+    let begins = matches!(beginning, Some(Beginning::New(_) | Beginning::Restore(_)))
+        && !catena_master::raft::is_used(&dir);
     let place = place(id, &masters, begins)?;
     let advertise = match (advertise, place) {
         (Some(advertise), Some(place)) if begins && advertise != place => {
@@ -170,7 +173,7 @@ fn merge(flags: MasterFlags, file: &str) -> Result<MasterStart, Failure> {
     Ok(MasterStart {
         cluster: needed(cluster, "cluster_id")?,
         master: MasterId::new(id),
-        dir: startup.dir(flags.dir.or(file.dir))?,
+        dir,
         listen,
         advertise,
         http: keys::listen("http", flags.http, file.http, 7502)?,
@@ -392,6 +395,23 @@ mod tests {
         local.masters = Some(vec!["127.0.0.1:1".into()]);
         let start = merge(local, FILE).expect("complete");
         assert_eq!(start.advertise, "127.0.0.1:7000");
+    }
+
+    #[test]
+    fn a_master_that_has_joined_restarts_with_the_file_that_created_the_cluster() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let start = || {
+            let flags = MasterFlags {
+                master_id: Some(4),
+                dir: Some(dir.path().to_owned()),
+                advertise: Some("m4:4".into()),
+                ..MasterFlags::default()
+            };
+            merge(flags, &format!("{FILE}\nbootstrap = true"))
+        };
+        assert_eq!(start().expect_err("no place").what, "master_id");
+        std::fs::write(dir.path().join("identity.json"), "").expect("written");
+        assert_eq!(start().expect("a used directory").advertise, "m4:4");
     }
 
     #[test]

@@ -24,6 +24,7 @@ mod dev;
 mod held_reads;
 mod hostile;
 mod idle_clients;
+mod inputs;
 mod logging;
 mod masters;
 mod placement;

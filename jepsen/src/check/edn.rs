@@ -4,6 +4,8 @@
 //! text; tags are dropped and their value is kept; a set reads as a vector.
 //! Nesting is bounded, so that hostile input cannot exhaust the stack.
 
+use super::parse::EVENT_VALUES_MAX;
+
 /// Deepest nesting that is read; histories need four.
 const DEPTH_MAX: u32 = 32;
 
@@ -57,19 +59,33 @@ pub(super) struct EdnError {
 pub(super) struct Reader<'a> {
     text: &'a str,
     at: usize,
+    /// Values read since the current outermost value began.
+    values: usize,
 }
 
 impl<'a> Reader<'a> {
     /// A reader at the start of `text`.
     #[must_use]
     pub(super) const fn new(text: &'a str) -> Self {
-        Self { text, at: 0 }
+        Self {
+            text,
+            at: 0,
+            values: 0,
+        }
     }
 
     /// The offset of the next value, past blanks and comments.
     pub(super) fn position(&mut self) -> usize {
         self.skip_blanks();
         self.at
+    }
+
+    /// Skips `byte` if it comes next, and returns true if it did.
+    pub(super) fn skip(&mut self, byte: u8) -> bool {
+        self.skip_blanks();
+        let is_next = self.peek() == Some(byte);
+        self.at += usize::from(is_next);
+        is_next
     }
 
     /// The next value, or `None` at the end of the text.
@@ -81,6 +97,7 @@ impl<'a> Reader<'a> {
         if self.at == self.text.len() {
             Ok(None)
         } else {
+            self.values = 0;
             self.value(0).map(Some)
         }
     }
@@ -109,6 +126,10 @@ impl<'a> Reader<'a> {
     fn value(&mut self, depth: u32) -> Result<Edn, EdnError> {
         if depth == DEPTH_MAX {
             return self.error("nesting deeper than 32");
+        }
+        self.values += 1;
+        if self.values > EVENT_VALUES_MAX {
+            return self.error("too many values in one event (the limit is 2,000,000)");
         }
         self.skip_blanks();
         match self.peek() {

@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::edn::{Edn, Reader};
 use super::history::History;
-use super::jepsen_event::{JepsenEvent, scalar};
+use super::jepsen_event::{FUNCTIONS, JepsenEvent, scalar};
 use super::operation::Process;
 use super::parse::{LineProblem, ParseError};
 
@@ -20,14 +20,23 @@ pub fn parse(text: &str) -> Result<History, ParseError> {
     let mut reader = Reader::new(text);
     // Line numbers are counted forwards with the reader, so a long text is walked once.
     let (mut line, mut counted) = (0, 0);
+    // A vector of events is read one event at a time, which bounds the memory of its syntax tree.
+    let mut is_in_vector = false;
     loop {
         let at = reader.position();
         line += text[counted..at].matches('\n').count();
         counted = at;
+        if reader.skip(if is_in_vector { b']' } else { b'[' }) {
+            is_in_vector = !is_in_vector;
+            continue;
+        }
         let value = reader
             .next_value()
             .map_err(|error| ParseError::line(line, LineProblem::Syntax(error.to_string())))?;
         let result = match value {
+            None if is_in_vector => Err(LineProblem::Syntax(
+                "the vector of events is not closed".to_owned(),
+            )),
             None => return Ok(history),
             Some(Edn::Vector(events)) => {
                 events.iter().try_for_each(|event| add(&mut history, event))
@@ -42,12 +51,15 @@ fn add(history: &mut History, event: &Edn) -> Result<(), LineProblem> {
     if !matches!(event, Edn::Map(_)) {
         return Err(LineProblem::Syntax("an event is a map".to_owned()));
     }
+    let is_client_function =
+        matches!(event.get("f"), Some(Edn::Keyword(f)) if FUNCTIONS.contains(&f.as_str()));
     let process = match event.get("process") {
         Some(Edn::Int(number)) => u64::try_from(*number).map_err(|_| LineProblem::Field {
             name: ":process",
             wanted: "a number from 0",
         })?,
-        Some(Edn::Keyword(_)) => return Ok(()),
+        // Only the nemesis and its like may be skipped, never a client.
+        Some(Edn::Keyword(name)) if name == "nemesis" || !is_client_function => return Ok(()),
         Some(_) => {
             return Err(LineProblem::Field {
                 name: ":process",
@@ -94,6 +106,29 @@ fn keyword<'a>(event: &'a Edn, name: &str, shown: &'static str) -> Result<&'a st
 mod tests {
     use super::*;
     use crate::check::operation::{Answer, Op, Outcome};
+
+    #[test]
+    fn nothing_is_skipped_or_unbounded() {
+        let event = "{:process 0, :type :invoke, :f :read}";
+        assert_eq!(
+            parse(&format!("[{event}]"))
+                .expect("valid")
+                .operations()
+                .len(),
+            1
+        );
+        for (text, cause) in [
+            (format!("[{event}"), "not closed"),
+            (event.replace('0', ":p0"), ":process"),
+            (
+                format!("{{:value [{}", "0 ".repeat(3 << 20)),
+                "too many values",
+            ),
+        ] {
+            let why = parse(&text).expect_err(cause).to_string();
+            assert!(why.contains(cause), "{why}");
+        }
+    }
 
     #[test]
     fn appends_and_gets_keep_their_keys_and_answers() {

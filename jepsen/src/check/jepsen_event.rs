@@ -14,6 +14,11 @@ use super::history::{History, HistoryError};
 use super::operation::{Answer, Expect, Op, Outcome, Process};
 use super::parse::LineProblem;
 
+/// The functions that clients call, as opposed to the nemesis.
+pub(super) const FUNCTIONS: [&str; 10] = [
+    "read", "get", "write", "put", "append", "delete", "add", "incr", "inc", "cas",
+];
+
 /// One event, in Jepsen's words.
 #[derive(Debug)]
 pub(super) struct JepsenEvent<'a> {

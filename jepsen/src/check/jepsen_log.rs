@@ -3,14 +3,13 @@
 //! What stands before the process is the logger's and varies with its
 //! settings, so an event is found by its shape: a process, one of
 //! `:invoke :ok :fail :info`, a function, a value. Other lines of a log are
-//! skipped, unless they have such a type and still are no event: that would
-//! be a damaged event, and it must not vanish.
+//! skipped, unless they resemble an event: a skipped event could hide a violation.
 
 use bytes::Bytes;
 
 use super::edn::{Edn, Reader};
 use super::history::History;
-use super::jepsen_event::JepsenEvent;
+use super::jepsen_event::{FUNCTIONS, JepsenEvent};
 use super::operation::Process;
 use super::parse::{LineProblem, ParseError};
 
@@ -33,13 +32,49 @@ pub(super) fn looks_like_it(line: &str) -> bool {
     line.contains("jepsen") || line.split_whitespace().any(|word| TYPES.contains(&word))
 }
 
+fn is_function(word: &str) -> bool {
+    let name = word.strip_prefix(':').unwrap_or_default();
+    FUNCTIONS
+        .iter()
+        .any(|known| known.eq_ignore_ascii_case(name))
+}
+
+/// Refuses text that is not read as an event but has the shape of one: a process number followed by
+/// a keyword, or a type followed by a client's function.
+fn refuse_event_in(text: &str) -> Result<(), LineProblem> {
+    let is_type = |word: &str| {
+        let name = word.trim_start_matches(|c: char| c.is_ascii_digit() || c == ':');
+        TYPES
+            .iter()
+            .any(|known| known[1..].eq_ignore_ascii_case(name))
+    };
+    let mut window = ["-"; 3];
+    for word in text.split_whitespace() {
+        window = [window[1], window[2], word];
+        let [before, first, second] = window;
+        // Maps that a log prints have numbers after keywords.
+        let is_in_map = before.trim_start_matches(['{', '[', '(']).starts_with(':');
+        let is_number = |word: &str| word.parse::<u64>().is_ok();
+        let is_event = is_number(first) && second.starts_with(':') && !is_in_map
+            || is_function(second) && before != ":nemesis" && is_type(first)
+            || is_function(second) && is_number(before) && !first.starts_with(':');
+        if is_event {
+            return Err(LineProblem::Syntax(format!(
+                "`{first} {second}` is part of a malformed event; write one event a line, as in `0 :ok :read 2`, \
+                 with a process number and :invoke, :ok, :fail or :info"
+            )));
+        }
+    }
+    Ok(())
+}
+
 fn parse_line(history: &mut History, line: &str) -> Result<(), LineProblem> {
     let mut rest = line;
     let mut before = "";
     let kind = loop {
         let trimmed = rest.trim_start();
         if trimmed.is_empty() {
-            return Ok(());
+            return refuse_event_in(line);
         }
         let end = trimmed.find(char::is_whitespace).unwrap_or(trimmed.len());
         let (word, after) = trimmed.split_at(end);
@@ -50,7 +85,7 @@ fn parse_line(history: &mut History, line: &str) -> Result<(), LineProblem> {
         before = word;
     };
     if before.starts_with(':') {
-        return Ok(());
+        return refuse_event_in(line);
     }
     let process = before.parse().map_err(|_| LineProblem::Field {
         name: "process",
@@ -69,6 +104,7 @@ fn parse_line(history: &mut History, line: &str) -> Result<(), LineProblem> {
         });
     };
     let value = next("value")?;
+    refuse_event_in(&rest[reader.position()..])?;
     JepsenEvent {
         process: Process::new(process),
         kind: kind.trim_start_matches(':'),
@@ -90,6 +126,7 @@ mod tests {
     fn outcomes_are_told_apart() {
         let history = parse(
             "INFO  jepsen.core - Run starts\n\
+             INFO  jepsen.core - {:count 3 :op {:process 0, :type :ok, :f :read, :value 2}}\n\
              INFO  jepsen.util - 0\t:invoke\t:cas\t[3 0]\n\
              INFO  jepsen.util - :nemesis\t:info\t:start\tnil\n\
              INFO  jepsen.util - 0\t:fail\t:cas\t[3 0]\n\
@@ -129,6 +166,14 @@ mod tests {
             "INFO  jepsen.util - 0\t:invoke\t:cas\t[1",
             "INFO  jepsen.util - 0\t:invoke\t:cas\t7",
             "INFO  jepsen.util - 0\t:ok\t:read\t7",
+            "INFO  jepsen.util - 0 :OK :read 2",
+            "INFO  jepsen.util - 0 :okay :read 2",
+            "INFO  jepsen.util - 0 ok :read 2",
+            "INFO  jepsen.util - 0 done :read 2",
+            "INFO  jepsen.util - 0:ok :read 2",
+            "INFO  jepsen.util - 0 :inv",
+            "INFO  jepsen.util - :p0 :invoke :read nil",
+            "INFO  jepsen.util - 0 :invoke :read nil\rINFO  jepsen.util - 0 :ok :read 2",
         ] {
             assert!(parse(line).is_err(), "{line}");
         }

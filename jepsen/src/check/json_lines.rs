@@ -24,7 +24,7 @@ use serde_json::{Map, Value, json};
 use super::history::History;
 use super::json_bytes::{from_json, to_json};
 use super::operation::{Answer, Expect, Op, Outcome, Process};
-use super::parse::{LineProblem, ParseError};
+use super::parse::{EVENT_VALUES_MAX, LineProblem, ParseError};
 use super::{json_batch, json_scan, json_watch};
 
 /// Reads a history in our own format.
@@ -161,9 +161,29 @@ pub(super) fn finish(mut event: Value, time_ns: Option<u64>) -> String {
     event.to_string()
 }
 
+/// Counts the values in a JSON text without parsing it. An object counts as four, for its memory.
+fn count_values(line: &str) -> usize {
+    let (mut count, mut is_in_string) = (0, false);
+    let mut bytes = line.bytes();
+    while let Some(byte) = bytes.next() {
+        match (is_in_string, byte) {
+            (true, b'\\') => _ = bytes.next(),
+            (_, b'"') => is_in_string = !is_in_string,
+            (false, b',' | b'[') => count += 1,
+            (false, b'{') => count += 4,
+            _ => {}
+        }
+    }
+    count
+}
+
 fn parse_line(history: &mut History, line: &str) -> Result<(), LineProblem> {
-    let event: Map<String, Value> =
-        serde_json::from_str(line).map_err(|error| LineProblem::Syntax(error.to_string()))?;
+    if line.len() > EVENT_VALUES_MAX / 4 && count_values(line) > EVENT_VALUES_MAX {
+        let why = format!("too many values in one event (the limit is {EVENT_VALUES_MAX})");
+        return Err(LineProblem::Syntax(why));
+    }
+    let event: Map<String, Value> = serde_json::from_str(line)
+        .map_err(|error| LineProblem::Syntax(format!("{error}; write one JSON object a line")))?;
     let fields = Fields(&event);
     let kind = fields.text("type")?;
     if kind == "note" {
@@ -418,6 +438,10 @@ mod tests {
         let open = r#"{"type":"invoke","process":0,"op":"get","key":"a"}"#;
         for (line, part) in [
             ("nonsense", "expected"),
+            (
+                &*format!("{{\"value\":[{}", "0,".repeat(3 << 20)),
+                "too many values",
+            ),
             (r#"{"process":0}"#, "`type`"),
             (
                 r#"{"type":"invoke","process":-1,"op":"get","key":"a"}"#,

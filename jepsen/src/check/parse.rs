@@ -5,6 +5,9 @@ use super::history::{History, HistoryError};
 use super::jepsen_log;
 use super::json_lines;
 
+/// Values in one event. A parsed value takes at least 32 bytes, however short its text is.
+pub(super) const EVENT_VALUES_MAX: usize = 2_000_000;
+
 /// A format of recorded histories.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Format {
@@ -85,9 +88,16 @@ pub fn detect(text: &str) -> Result<Format, ParseError> {
     else {
         return Ok(Format::JsonLines);
     };
-    if let Some(inside) = line.strip_prefix('{') {
+    if let Some(inside) = text.trim_start().strip_prefix('{') {
+        // An object may be spread over lines, which the JSON reader refuses with advice.
         let json = inside.trim_start().starts_with(['"', '}']);
         return Ok(if json { Format::JsonLines } else { Format::Edn });
+    }
+    let first_item = text.trim_start().strip_prefix('[').map(str::trim_start);
+    let first_field = first_item.and_then(|item| item.strip_prefix('{'));
+    if first_field.is_some_and(|field| field.trim_start().starts_with('"')) {
+        let advice = "write one JSON object a line, not an array".to_owned();
+        return Err(ParseError::line(0, LineProblem::Syntax(advice)));
     }
     if line.starts_with(['#', '[', ';']) {
         return Ok(Format::Edn);
