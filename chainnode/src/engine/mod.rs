@@ -255,6 +255,20 @@ pub struct CompactionProgress {
     pub total_bytes: u64,
 }
 
+/// The operation in errors of a migration from format level 2.
+const MIGRATION: &str = "migrate the state";
+
+/// Returns the fix for a full disk. Keys cannot be deleted before the engine is open.
+fn remedy_for_full(what: &str) -> &'static str {
+    match what {
+        MIGRATION => {
+            "free space for a second copy of the live data and start the node again; the old state is intact"
+        }
+        "open" => "free some space and start the node again",
+        _ => "free some space or delete keys",
+    }
+}
+
 /// Why an engine could not do its work.
 #[derive(Debug, thiserror::Error)]
 pub enum EngineError {
@@ -270,7 +284,10 @@ pub enum EngineError {
     },
     /// The disk has no room for the operation. Nothing is lost, reads work, and the call can be
     /// repeated.
-    #[error("the {engine} engine cannot {what}: the disk is full; free some space or delete keys")]
+    #[error(
+        "the {engine} engine cannot {what}: the disk is full; {}",
+        remedy_for_full(what)
+    )]
     Full {
         /// Engine name.
         engine: &'static str,

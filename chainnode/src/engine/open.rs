@@ -170,7 +170,8 @@ pub fn open(
             _ => {}
         }
         let built = match legacy {
-            Some(legacy) => without_panic(kind, || migrate(kind, legacy, &new, options)),
+            Some(legacy) => without_panic(kind, || migrate(kind, legacy, &new, options))
+                .map_err(|error| migration_error(kind, error)),
             None => open_in(kind, &new, options).and_then(|engine| engine.flush()),
         };
         // A partial copy may have filled the disk. If it stays, the next start removes it.
@@ -217,6 +218,18 @@ fn migrate(
     })?;
     tracing::info!(copied_mib = bytes >> 20, "the state is migrated");
     Ok(())
+}
+
+/// Attributes an error of the new store or of the old directory to the migration of `kind`.
+fn migration_error(kind: EngineKind, error: EngineError) -> EngineError {
+    match error {
+        EngineError::Full { .. } => EngineError::Full {
+            engine: kind.as_str(),
+            what: super::MIGRATION,
+        },
+        other if kind == EngineKind::Sled => sled::named(other),
+        other => other,
+    }
 }
 
 /// Returns whether the engine's state in `dir` is still that of catena 0.2.
@@ -302,6 +315,16 @@ fn without_panic<T>(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_full_disk_during_a_migration_does_not_suggest_deleting_keys() {
+        let (engine, what) = ("fjall", "flush");
+        let full = EngineError::Full { engine, what };
+        assert!(full.to_string().contains("delete keys"));
+        let text = migration_error(EngineKind::Sled, full).to_string();
+        assert!(text.starts_with("the sled engine cannot migrate"), "{text}");
+        assert!(!text.contains("delete keys"), "{text}");
+    }
 
     #[test]
     fn the_caches_grow_with_the_budget_and_stay_inside_it() {

@@ -9,8 +9,8 @@ use catena_proto::time::Mono;
 
 use super::discrepancy::{Discrepancy, UselessWhy};
 
-/// What makes two discrepancies of different moments the same one. What a node *holds* is part of it: a node that
-/// moves forward, however late, is not stuck, and its time starts anew.
+/// The identity of a discrepancy across comparisons. It includes the position that a node holds,
+/// so the age restarts when a lagging node makes progress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Key {
     kind: &'static str,
@@ -50,14 +50,14 @@ impl Discrepancy {
     }
 }
 
-/// Since when each present discrepancy has been there. The caller holds it and gives it every comparison.
+/// The start time of each current discrepancy. The caller passes every comparison to `note`.
 #[derive(Clone, Debug, Default)]
 pub struct Since {
     first_seen: BTreeMap<Key, Mono>,
 }
 
 impl Since {
-    /// Takes in a comparison of `now`: what is new begins, what is not among them any more is forgotten.
+    /// Records the comparison made at `now`: new discrepancies start now, absent ones are dropped.
     pub fn note(&mut self, found: &[Discrepancy], now: Mono) {
         let before = std::mem::take(&mut self.first_seen);
         self.first_seen = found
@@ -69,13 +69,13 @@ impl Since {
             .collect();
     }
 
-    /// When it was first seen without a break since; `None` if the last comparison did not have it.
+    /// Returns the start time of a discrepancy; `None` if the last comparison did not find it.
     #[must_use]
     pub fn of(&self, discrepancy: &Discrepancy) -> Option<Mono> {
         self.first_seen.get(&discrepancy.key()).copied()
     }
 
-    /// How long it has been there; zero if it is new.
+    /// Returns the age of a discrepancy; zero if it is new.
     #[must_use]
     pub fn lasting(&self, discrepancy: &Discrepancy, now: Mono) -> Duration {
         self.of(discrepancy)

@@ -70,7 +70,7 @@ impl LsmStore {
         &self,
         read: impl FnOnce(&mut Import<'_>) -> Result<(), EngineError>,
     ) -> Result<(), EngineError> {
-        let failed = |why: Error| why.during("migrate the state");
+        let failed = |why: Error| why.during(super::MIGRATION);
         let imported = self.storage.add_run(|run| {
             let mut write = |chunk: ChangeList, is_last| {
                 let key_bytes: usize = chunk.iter().map(|change| change.key.len()).sum();

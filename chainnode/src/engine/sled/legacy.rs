@@ -82,7 +82,7 @@ const fn unusable(why: String) -> EngineError {
 }
 
 fn engine_error(error: Error) -> EngineError {
-    let (engine, what, why) = (NAME, "migrate the state", error.to_string());
+    let (engine, what, why) = (NAME, crate::engine::MIGRATION, error.to_string());
     match error {
         Error::Io(io) if matches!(io.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => {
             EngineError::Full { engine, what }

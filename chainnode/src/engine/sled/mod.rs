@@ -18,7 +18,7 @@ use bytes::Bytes;
 
 use self::maintenance::{MaintenanceThread, Mirrored};
 use super::lsm::LsmStore;
-use super::store::{ChangeList, Space, Span, Store};
+use super::store::{ChangeList, Reads, Space, Span, Store, Visit};
 use super::{CompactionProgress, DiskUsage, EngineError, EngineOptions};
 
 const NAME: &str = "sled";
@@ -69,7 +69,7 @@ impl SledStore {
 }
 
 /// Puts this engine's name into an error of the default store.
-fn named(mut error: EngineError) -> EngineError {
+pub(super) fn named(mut error: EngineError) -> EngineError {
     if let EngineError::Failed { engine, .. }
     | EngineError::Full { engine, .. }
     | EngineError::Unusable { engine, .. }
@@ -80,8 +80,41 @@ fn named(mut error: EngineError) -> EngineError {
     error
 }
 
+/// A snapshot of the default store whose errors name this engine.
+pub(super) struct SledSnapshot<S>(S);
+
+impl<S: Reads> Reads for SledSnapshot<S> {
+    fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        self.0.get(space, key).map_err(named)
+    }
+
+    fn walk(
+        &self,
+        space: Space,
+        span: Span<'_>,
+        reverse: bool,
+        visit: Visit<'_>,
+    ) -> Result<(), EngineError> {
+        self.0.walk(space, span, reverse, visit).map_err(named)
+    }
+
+    fn walk_step(
+        &self,
+        space: Space,
+        span: Span<'_>,
+        reverse: bool,
+        tombstones_max: usize,
+        visit: Visit<'_>,
+    ) -> Result<Option<Bytes>, EngineError> {
+        let stopped = self
+            .0
+            .walk_step(space, span, reverse, tombstones_max, visit);
+        stopped.map_err(named)
+    }
+}
+
 impl Store for SledStore {
-    type Snapshot<'a> = <LsmStore as Store>::Snapshot<'a>;
+    type Snapshot<'a> = SledSnapshot<<LsmStore as Store>::Snapshot<'a>>;
 
     fn name(&self) -> &'static str {
         NAME
@@ -103,7 +136,7 @@ impl Store for SledStore {
     }
 
     fn snapshot(&self) -> Self::Snapshot<'_> {
-        self.stores.durable.snapshot()
+        SledSnapshot(self.stores.durable.snapshot())
     }
 
     fn commit(&self, changes: ChangeList) -> Result<(), EngineError> {

@@ -62,7 +62,7 @@ catena_proto::named! {
 }
 
 impl Phase {
-    /// Whether the phase fills a disk, and so needs [`Cluster::disks`].
+    /// Returns true if the phase fills a disk, and so needs [`Cluster::disks`].
     #[must_use]
     pub const fn fills_a_disk(self) -> bool {
         !matches!(self, Self::Queue | Self::Churn | Self::FillDelete)
@@ -72,7 +72,7 @@ impl Phase {
 /// The parameters of a run.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// No phase starts after this time, once each has run.
+    /// The time limit for starting phases. Each phase runs at least once regardless.
     pub length: Duration,
     /// Seed of keys, sizes and victims.
     pub seed: u64,
@@ -92,7 +92,7 @@ pub struct Plan {
 /// is [`LOG_RETAINED_BYTES`].
 #[derive(Debug)]
 pub struct Cluster<'a> {
-    /// Its processes.
+    /// The cluster's processes.
     pub lab: &'a Lab,
     /// The data directory of each node.
     pub directories: BTreeMap<Member, PathBuf>,
@@ -112,7 +112,7 @@ impl Cluster<'_> {
     }
 }
 
-/// Why a run cannot go on.
+/// The reason for ending a run early.
 #[derive(Debug)]
 enum Abort {
     /// The cluster made no progress; the run fails.

@@ -12,7 +12,7 @@ const MIB: u64 = 1 << 20;
 
 /// The `log_retained_bytes` of the cluster: the least allowed, so that trimming starts early.
 pub const LOG_RETAINED_BYTES: u64 = 64 * MIB;
-/// An idle node's log: what is retained, and four segments (the active one and spares).
+/// Bound on an idle node's log: the retention plus four segments (the active one and spares).
 pub(super) const LOG_BYTES_MAX: u64 = LOG_RETAINED_BYTES + 4 * 32 * MIB;
 /// The time that an idle node has to give space back, and a freed disk to take writes again.
 pub(super) const SETTLE_TIME_MAX: Duration = Duration::from_secs(60);
@@ -32,7 +32,7 @@ pub(super) const fn state_bytes_max(live_bytes: u64) -> u64 {
     2 * live_bytes + 16 * MIB
 }
 
-/// The median of a one-row scan over a drained queue, given that over keys without tombstones.
+/// Bound on the median one-row scan of a drained queue, from the median without tombstones.
 pub(super) const fn drained_scan_us_max(control_us: u64) -> u64 {
     5 * control_us + 1_000
 }
@@ -109,7 +109,7 @@ pub(super) struct Writes {
     pub(super) unknown: u64,
     /// Failed because a disk was full.
     pub(super) refused: u64,
-    /// Refused although they had only deletes.
+    /// Requests that were refused although they contained only deletes.
     pub(super) deletes_refused: u64,
     pub(super) keys_put: u64,
     pub(super) keys_deleted: u64,
@@ -132,7 +132,7 @@ pub(super) struct Observations {
     pub(super) exits: Vec<String>,
     /// The operation that made no progress and ended the run.
     pub(super) stall: Option<String>,
-    /// Why the run ended early, if the cluster is not to blame.
+    /// The harness failure or stop request that ended the run early.
     pub(super) interruption: Option<String>,
 }
 
@@ -214,7 +214,7 @@ impl Observations {
         }
     }
 
-    /// Returns why passed checks would not make the run a good one.
+    /// Returns the reason why the run is undecided even if every check passes.
     pub(super) fn undecided_because(&self) -> Option<String> {
         let unfilled = self.phases.iter().find(|phase| {
             matches!(
