@@ -257,13 +257,7 @@ fn a_state_is_copied_beside_clients_that_never_pause_and_costs_them_little() {
         "log_retained_bytes = 67108864\n",
     );
     let nodes = (3 + moves).to_string();
-    let mut cluster = Cluster::start_with_masters(&["--nodes", &nodes, "--settings", &settings]);
-    // How much log is kept counts from a node's next start on.
-    for id in cluster.node_ids() {
-        cluster.kill(id);
-        cluster.restart(id);
-        cluster.wait_healthy();
-    }
+    let cluster = Cluster::start_with_masters(&["--nodes", &nodes, "--settings", &settings]);
     let fill = format!("bench --workload get --seconds 1 --keys {rows} --value-size {value}");
     let fill: Vec<&str> = fill.split(' ').collect();
     cluster.json(&fill);

@@ -161,7 +161,7 @@ pub const SETTINGS: &[Setting] = &[
         name: "log_retained_bytes",
         unit: Unit::Bytes,
         since: Level::RELEASE_0_1,
-        about: "log that a node keeps for members that were away; who was away for longer copies the whole state. Taken up at the node's next start",
+        about: "log that a node keeps for members that were away; who was away for longer copies the whole state",
         bounded_by: "less would make a copy of each short absence",
         slot: |settings| &mut settings.log_retained_bytes,
         value: |settings| settings.log_retained_bytes,

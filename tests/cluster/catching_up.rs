@@ -69,13 +69,6 @@ fn a_copy_of_a_state_is_paced_and_goes_on_after_a_crash_of_either_side() {
     let settings = "log_retained_bytes = 67108864\nrepair_bytes_per_s = 16777216\n";
     let settings = harness::write(scratch.path(), "settings.toml", settings);
     let mut cluster = Cluster::start_with_masters(&["--settings", &settings]);
-    // How much log is kept counts from a node's next start on.
-    for id in cluster.node_ids() {
-        cluster.kill(id);
-        cluster.restart(id);
-        wait_until("it is a member again", || members(&cluster) == 3);
-        cluster.wait_healthy();
-    }
     let away = cluster.with_role(1, "tail");
     cluster.kill(away);
     wait_until("it is taken out", || members(&cluster) == 2);

@@ -222,10 +222,7 @@ fn everything_acknowledged_is_told_once_and_in_order_through_kills_and_a_move() 
 
 #[test]
 fn positions_that_nobody_can_serve_are_named_and_a_stalled_reader_is_told_where_to_go_on() {
-    let scratch = tempfile::tempdir().expect("a folder");
-    let retained = "log_retained_bytes = 67108864\n";
-    let settings = harness::write(scratch.path(), "settings.toml", retained);
-    let mut cluster = Cluster::start(&["--nodes", "1", "--replicas", "1", "--settings", &settings]);
+    let cluster = Cluster::start(&["--masters", "1", "--nodes", "1", "--replicas", "1"]);
     let first = cluster.json(&["put", "k", "1"])["version"].to_string();
     let later = cluster.json(&["put", "k", "2"])["version"].clone();
     let lines = watch(&cluster, &first).ended(0).lines();
@@ -244,9 +241,9 @@ fn positions_that_nobody_can_serve_are_named_and_a_stalled_reader_is_told_where_
     let runtime = Runtime::new().expect("a runtime");
     let (written, seen) = runtime.block_on(stall(&cluster));
     assert_eq!(seen, written);
-    // By now the log is longer than it is to be kept; a node goes by that setting from its next start on.
-    cluster.kill(1);
-    cluster.restart(1);
+    // By now the log is longer than this.
+    let set = ["settings", "set", "log_retained_bytes=64MiB", "--at-once"];
+    cluster.run(&set).ended(0);
     wait_until("the first changes are gone", || {
         let ended = watch(&cluster, &first);
         ended.status == 1 && ended.error()["code"] == "compacted"

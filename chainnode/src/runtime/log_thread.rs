@@ -203,10 +203,12 @@ impl LogThread {
         }
     }
 
+    /// Limits the log to the setting in force, or to less while the disk is short of space.
     fn limit_space(&mut self) {
         let plan = self.shared.space.plan();
+        let setting = self.shared.settings.get().log_retained_bytes;
         self.log.limit_space(SpaceLimit {
-            retained_bytes: plan.log_retained_bytes,
+            retained_bytes: plan.log_retained_bytes.min(setting),
             may_grow: plan.log_may_grow,
         });
     }

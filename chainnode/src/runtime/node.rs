@@ -209,7 +209,7 @@ impl Node {
             Arc::clone(folder.reserve()),
             first.0.settings_of(config.node),
         );
-        let (log, found, options) = open_log(&mut folder, &settings.get())?;
+        let (log, found, options) = open_log(&mut folder)?;
         let me = Me {
             cluster: config.cluster,
             node: config.node,

@@ -3,7 +3,6 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use catena_proto::config::Settings;
 use catena_proto::ids::ShardId;
 use catena_proto::level::{Level, Speaks};
 use catena_wal::{DiskError, LogError, LogOptions, RealDisk, Tail};
@@ -78,11 +77,11 @@ pub(super) fn check_level(level: Level, speaks: &Speaks) -> Result<(), StartErro
 /// Opens the log. One that is lost makes the folder another disk, before anything is promised in its name (C4).
 pub(super) fn open_log(
     folder: &mut Folder,
-    settings: &Settings,
 ) -> Result<(NodeLog<RealDisk>, Found, LogOptions), StartError> {
     loop {
         let mut options = LogOptions::new(folder.disk.get());
-        options.retained_bytes = settings.log_retained_bytes;
+        // The log thread applies the setting `log_retained_bytes`, which can change at any time.
+        options.retained_bytes = u64::MAX;
         let (log, found) = NodeLog::open(open_disk(folder)?, options)?;
         if let Tail::Torn { segment, offset } = found.tail {
             tracing::warn!(

@@ -29,7 +29,7 @@ pub async fn run(
         ..Observations::default()
     });
     let work = async {
-        apply_settings(cluster, plan).await?;
+        checkpoint::complete_chains(cluster, plan.replicas).await?;
         let store = Store::connect(cluster, &observations).await?;
         let mut run = Run {
             cluster,
@@ -62,14 +62,6 @@ pub async fn run(
         observations.exits.push(exit);
     }
     Summary::new(plan, began.elapsed(), observations)
-}
-
-/// Restarts the nodes of the new cluster: a node reads `log_retained_bytes` only when it starts, and
-/// it had no settings at its first start.
-async fn apply_settings(cluster: &Cluster<'_>, plan: &Plan) -> Result<(), Abort> {
-    checkpoint::complete_chains(cluster, plan.replicas).await?;
-    cluster.lab.kill_all(&cluster.nodes()).await;
-    start_nodes(cluster, plan.replicas).await
 }
 
 /// Starts every node, and waits until chains of at least `replicas` members serve.
