@@ -56,8 +56,9 @@ Example:
     /// Give up what only the other members had: the chain becomes this node alone (data loss)
     #[command(after_help = "\
 The way out when every member that was in sync is gone for good, or when a replica is fenced. The
-chain goes on with what this node has; writes that only the others had are lost. Asks first; a script
-has to pass --yes.
+chain goes on with what this node has; writes that only the others had are lost. If no running node has
+any data of the shard, it starts empty on this node. `catena why chain/SHARD` names the best node.
+Asks first; a script has to pass --yes.
 
 Examples:
   catena chain recover 1 2 --dry-run

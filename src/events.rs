@@ -36,7 +36,7 @@ pub(crate) struct Args {
 #[derive(Debug, Serialize)]
 struct EventLine {
     no: u64,
-    at: String,
+    at: Option<String>,
     controller: String,
     cause: String,
     action: String,
@@ -59,9 +59,13 @@ impl EventLine {
 
     const HEADS: [&'static str; 6] = ["at", "version", "controller", "action", "subject", "cause"];
 
+    fn at(&self) -> &str {
+        self.at.as_deref().unwrap_or("-")
+    }
+
     fn row(&self) -> Vec<String> {
         vec![
-            self.at.clone(),
+            self.at().to_owned(),
             self.config_version.to_string(),
             self.controller.clone(),
             self.action.clone(),
@@ -74,7 +78,12 @@ impl EventLine {
     fn line(&self) -> String {
         format!(
             "{}  {:>6}  {:<10}  {:<14}  {:<16}  {}",
-            self.at, self.config_version, self.controller, self.action, self.subject, self.cause
+            self.at(),
+            self.config_version,
+            self.controller,
+            self.action,
+            self.subject,
+            self.cause
         )
     }
 }

@@ -18,7 +18,7 @@ pub(crate) struct How {
     #[arg(long, value_name = "TIME", value_parser = crate::arguments::duration)]
     wait_timeout: Option<Duration>,
     /// Do not ask, even where data could be lost
-    #[arg(long)]
+    #[arg(long, overrides_with = "yes")]
     yes: bool,
 }
 

@@ -23,6 +23,8 @@ mod jepsen;
 mod master;
 mod node;
 mod output;
+#[cfg(test)]
+mod remedy_tests;
 mod replace;
 mod rollout;
 mod serve;

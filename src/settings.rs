@@ -154,7 +154,7 @@ struct SetLine {
 #[derive(Debug, Serialize)]
 struct VersionLine {
     version: u64,
-    at: String,
+    at: Option<String>,
     by: String,
     changes: Vec<ChangedLine>,
     cause: String,
@@ -258,7 +258,7 @@ async fn set(args: Set, global: &Global, output: &mut Output) -> Result<(), Fail
     let last = match (line.dry_run, line.at_once) {
         (true, _) => "nothing was changed".to_owned(),
         (false, true) => format!(
-            "settings {} are with every node; `catena settings get` says which of them wait for its next start",
+            "settings {} are sent to every node, and apply on arrival",
             line.version
         ),
         (false, false) => format!(
@@ -296,7 +296,8 @@ async fn history(global: &Global, output: &mut Output) -> Result<(), Failure> {
     let rows = lines.into_iter().map(|line| {
         let changes: Vec<String> = line.changes.iter().map(ChangedLine::text).collect();
         let version = line.version.to_string();
-        vec![version, line.at, line.by, changes.join(", "), line.cause]
+        let at = line.at.unwrap_or_else(|| "-".to_owned());
+        vec![version, at, line.by, changes.join(", "), line.cause]
     });
     let heads = ["version", "at", "by", "changes", "cause"];
     output.table(&heads, rows.collect())

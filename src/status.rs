@@ -52,10 +52,9 @@ pub(crate) async fn run(_args: Args, global: &Global, output: &mut Output) -> Re
     let rows = status.chains.iter().map(ChainLine::row);
     output.table(&ChainLine::HEADS, rows.collect())?;
     for alarm in &status.alarms {
-        let line = format!(
-            "\nalarm {} since {}: {}",
-            alarm.name, alarm.since, alarm.detail
-        );
+        let since = alarm.since.as_ref().map(|at| format!(" since {at}"));
+        let since = since.unwrap_or_default();
+        let line = format!("\nalarm {}{since}: {}", alarm.name, alarm.detail);
         output.line(line.as_bytes())?;
     }
     Ok(())

@@ -1,5 +1,6 @@
 //! The session of one shard, shared by the writes under way; and how far its client has seen the shard.
 
+use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -24,9 +25,15 @@ pub(crate) struct Sessions {
 }
 
 impl Default for Sessions {
+    #[allow(
+        clippy::disallowed_methods,
+        reason = "runtime: the pure plan gets its randomness here"
+    )]
     fn default() -> Self {
         Self {
-            plan: Mutex::default(),
+            plan: Mutex::new(SessionPlan::with_random_base(
+                RandomState::new().hash_one(0),
+            )),
             seen: AtomicU64::default(),
             slots: Semaphore::new(SESSION_SLOTS_MAX.into()),
             opening: tokio::sync::Mutex::default(),

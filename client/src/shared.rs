@@ -175,7 +175,7 @@ impl Shared {
                 Step::Again
             }
         };
-        if trouble.was_sent() {
+        if next.takes_token(&trouble) {
             while let Err(wait) = self.take_token() {
                 if Instant::now() + wait >= op.deadline() {
                     return give_up(op);

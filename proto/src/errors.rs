@@ -78,7 +78,8 @@ reasons! {
     NotReady, "NOT_READY", Unavailable;
     /// Refused early. Retry after the hint.
     Overloaded, "OVERLOADED", ResourceExhausted;
-    /// Never executed under this session. Open a new one.
+    /// The session is closed, and this attempt was not executed. Open a new one. If an earlier
+    /// attempt got no response, the outcome of the write is unknown.
     UnknownSession, "UNKNOWN_SESSION", FailedPrecondition;
     /// The slot has seen a later request.
     Superseded, "SUPERSEDED", Aborted;

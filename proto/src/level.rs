@@ -74,7 +74,10 @@ pub const LEVELS: &[(Level, &[&str])] = &[
     ),
     (
         Level::RELEASE_0_3,
-        &["the state directory of the default engine, which a node migrates at its first start"],
+        &[
+            "the state directory of the default engine, which a node migrates at its first start",
+            "a recovery on a node that its chain lists with a former disk",
+        ],
     ),
 ];
 

@@ -16,6 +16,9 @@ use crate::level::Speaks;
 pub const DISK_FULL: &str = "DISK_FULL";
 /// Name of the alarm of a node whose free disk space is below the warning threshold.
 pub const DISK_LOW: &str = "DISK_LOW";
+/// [`ReplicaReport::why`] of a replica whose positions describe no usable data: its state transfer
+/// or its deletion is unfinished. A recovery that chooses it starts the shard empty (M3).
+pub const STATE_INCOMPLETE: &str = "its copy of the state is incomplete";
 
 /// Returns whether an alarm is about disk space. A node has at most one such alarm.
 #[must_use]

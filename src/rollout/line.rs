@@ -37,7 +37,6 @@ impl RolloutLine {
     pub(crate) fn of(what: &str, rollout: wire::Rollout) -> Result<Self, Failure> {
         let before = parsed(what, rollout.before)?;
         let after = parsed(what, rollout.after)?;
-        let at = |ms: u64| (ms > 0).then(|| rfc3339(ms));
         Ok(Self {
             state: rollout.state,
             version: rollout.version,
@@ -49,8 +48,8 @@ impl RolloutLine {
             soak_ms: rollout.soak_ms,
             why: rollout.why,
             cause: rollout.cause,
-            began_at: at(rollout.began_at_ms),
-            ended_at: at(rollout.ended_at_ms),
+            began_at: rfc3339(rollout.began_at_ms),
+            ended_at: rfc3339(rollout.ended_at_ms),
             dry_run: false,
         })
     }

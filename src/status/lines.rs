@@ -121,7 +121,8 @@ pub(crate) struct CatchingUpLine {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub(crate) struct AlarmLine {
     pub(crate) name: String,
-    pub(crate) since: String,
+    /// `None` if the process that raised the alarm does not report a time.
+    pub(crate) since: Option<String>,
     pub(crate) detail: String,
 }
 

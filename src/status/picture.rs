@@ -410,6 +410,12 @@ fn judge(chain: &wire::ChainConfig, members: &[MemberLine]) -> (&'static str, St
             );
         }
     }
+    let is_synced = |m: &MemberLine| m.details.as_ref().is_some_and(|r| r.synced || r.in_sync);
+    if chain.phase() == wire::ChainPhase::Serving && !members.iter().any(is_synced) {
+        let shard = chain.shard_id;
+        let why = format!("no member has the shard's data: see `catena why chain/{shard}`");
+        note(0, "blocked", why);
+    }
     if chain.phase() == wire::ChainPhase::Creating {
         note(
             1,

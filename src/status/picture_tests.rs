@@ -262,3 +262,22 @@ fn a_master_that_the_leader_does_not_reach_is_not_healthy() {
         assert_eq!(whys, ["", "", "the leader does not reach master 3"]);
     }
 }
+
+#[test]
+fn a_chain_whose_members_all_lost_their_data_is_blocked() {
+    let mut seen = healthy();
+    for node in seen.nodes.values_mut() {
+        let status = node.status.as_mut().expect("it responds");
+        (status.replicas[0].in_sync, status.replicas[0].synced) = (false, false);
+    }
+    assert_eq!(picture(&seen).chains[0].state, "blocked");
+}
+
+#[test]
+fn an_alarm_without_a_time_has_no_date() {
+    let mut seen = healthy();
+    let node = seen.nodes.get_mut(&1).expect("a node");
+    let status = node.status.as_mut().expect("it responds");
+    status.alarms.push(wire::Alarm::default());
+    assert_eq!(picture(&seen).alarms[0].since, None);
+}

@@ -1,15 +1,20 @@
 //! A moment of the wall clock as text (RFC 3339, UTC), for people and scripts; nothing decides by it.
 
 /// Writes milliseconds since 1970 as `2026-01-31T12:00:00.000Z`.
-pub(crate) fn rfc3339(unix_ms: u64) -> String {
+///
+/// Returns `None` for zero, which on the wire means that the time is not set.
+pub(crate) fn rfc3339(unix_ms: u64) -> Option<String> {
+    if unix_ms == 0 {
+        return None;
+    }
     let (seconds, ms) = (unix_ms / 1_000, unix_ms % 1_000);
     let (days, second) = (seconds / 86_400, seconds % 86_400);
     let (year, month, day) = civil(days);
     let (hour, minute) = (second / 3_600, second / 60 % 60);
-    format!(
+    Some(format!(
         "{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{:02}.{ms:03}Z",
         second % 60
-    )
+    ))
 }
 
 /// The date that is `days` after 1 January 1970, in the Gregorian calendar.
@@ -40,9 +45,18 @@ mod tests {
 
     #[test]
     fn known_moments() {
-        assert_eq!(rfc3339(0), "1970-01-01T00:00:00.000Z");
-        assert_eq!(rfc3339(951_782_400_000), "2000-02-29T00:00:00.000Z");
-        assert_eq!(rfc3339(1_735_689_599_999), "2024-12-31T23:59:59.999Z");
-        assert_eq!(rfc3339(4_107_542_400_000), "2100-03-01T00:00:00.000Z");
+        assert_eq!(rfc3339(0), None);
+        assert_eq!(
+            rfc3339(951_782_400_000).as_deref(),
+            Some("2000-02-29T00:00:00.000Z")
+        );
+        assert_eq!(
+            rfc3339(1_735_689_599_999).as_deref(),
+            Some("2024-12-31T23:59:59.999Z")
+        );
+        assert_eq!(
+            rfc3339(4_107_542_400_000).as_deref(),
+            Some("2100-03-01T00:00:00.000Z")
+        );
     }
 }

@@ -3,6 +3,9 @@
 //! The deletion is recorded in the metadata first, and log and state go once that is durable. A
 //! start that finds the record finishes the deletion. The rest of the metadata stays: the replica
 //! keeps taking configs, so its epoch never goes back (C1) and restored masters still learn it.
+//!
+//! A replica that a recovery chooses although it has no complete state (M3) deletes its remains in
+//! the same way, waits for the engine to flush, and then continues the shard empty.
 
 use catena_proto::ids::{Epoch, Seq};
 use catena_proto::record::ORIGIN_NONE;
@@ -14,9 +17,12 @@ use super::{Apply, Event, Mutant, Outputs, Recovered, Replica, StateProgress};
 /// The value of `Meta::descends` from a deletion until the next complete state transfer.
 ///
 /// No chain was recovered in this epoch, so rule M3 treats log and state as void: the replica
-/// joins again by a state transfer, and `chain recover` cannot make its empty state count. Earlier
+/// joins again by a state transfer, or starts empty if a recovery chooses it. Earlier
 /// releases read the record in the same way.
 const DELETED: Epoch = Epoch::new(u64::MAX);
+
+/// The number of the empty page that makes the engine flush a wipe. No state transfer reaches it.
+pub(super) const FLUSH_PAGE_NO: u64 = u64::MAX;
 
 /// Progress of a deletion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,6 +33,8 @@ pub(super) enum Deletion {
     Recorded,
     /// Log and engine were told to drop everything.
     Done,
+    /// A recovery chose the replica, which waits for the wipe to become durable.
+    Flushing,
 }
 
 impl Replica {
@@ -41,6 +49,11 @@ impl Replica {
         if !is_current || !is_outside || self.is_fenced() || self.deletion != Deletion::None {
             return;
         }
+        self.record_deletion(out);
+        out.events.push(Event::Deleting);
+    }
+
+    fn record_deletion(&mut self, out: &mut Outputs) {
         self.up = None;
         self.scan_needed = true;
         self.deletion = Deletion::Recorded;
@@ -48,14 +61,56 @@ impl Replica {
             meta.synced_for = None;
             meta.descends = DELETED;
         });
-        out.events.push(Event::Deleting);
     }
 
-    /// Drops log and state once the deletion is durable.
+    /// Takes the next step of a deletion, once the metadata is durable.
     pub(super) fn settle_deletion(&mut self, out: &mut Outputs) {
-        if self.deletion != Deletion::Recorded || !self.meta_in_flight.is_empty() {
+        if !self.meta_in_flight.is_empty() {
             return;
         }
+        if self.deletion == Deletion::Recorded {
+            self.drop_data(out);
+        }
+        match self.deletion {
+            Deletion::None if self.must_start_empty() => self.record_deletion(out),
+            Deletion::Done if self.must_start_empty() => {
+                self.deletion = Deletion::Flushing;
+                out.apply.push(Apply::Page {
+                    rows: Vec::new(),
+                    sessions: None,
+                    progress: Box::default(),
+                    page_no: FLUSH_PAGE_NO,
+                });
+            }
+            _ => {}
+        }
+    }
+
+    /// Returns whether a recovery chose this replica, and its state was too incomplete to count.
+    fn must_start_empty(&self) -> bool {
+        self.meta.as_ref().is_some_and(|meta| {
+            meta.descends != meta.chain.recovered
+                && meta.chain.epoch == self.epoch()
+                && self.chosen_in(&meta.chain).is_some()
+                && !self.has_complete_state()
+        })
+    }
+
+    /// M3: no crash can bring the wiped state back any more, so the empty one counts from now on.
+    pub(super) fn on_wipe_flushed(&mut self, out: &mut Outputs) {
+        if self.deletion != Deletion::Flushing {
+            return;
+        }
+        self.deletion = Deletion::Done;
+        if let Some(mut meta) = self.meta.clone().filter(|_| self.must_start_empty()) {
+            self.deletion = Deletion::None;
+            self.barrier = Some(Seq::ZERO);
+            self.obey_decree(&mut meta, out);
+            self.persist_meta(meta, out);
+        }
+    }
+
+    fn drop_data(&mut self, out: &mut Outputs) {
         self.deletion = Deletion::Done;
         self.reset_log(Seq::ZERO, ORIGIN_NONE, out);
         out.apply.push(Apply::Wipe);
@@ -135,30 +190,79 @@ mod tests {
         }
     }
 
+    /// Offers node `n` a recovery that chooses it.
+    fn recover(world: &mut World, n: u64) {
+        let id = world.nodes[&n].replica.as_ref().expect("it runs").id;
+        let held = world.chain().expect("a chain").clone();
+        let epoch = held.epoch.next();
+        let chosen = Member {
+            node: id.node,
+            disk: id.disk,
+            joined_epoch: epoch,
+        };
+        let chain = ChainConfig {
+            epoch,
+            recovered: epoch,
+            members: vec![chosen],
+            ..held
+        };
+        world.decide(chain.clone(), &Default::default());
+        world.offer_config(n, chain);
+    }
+
+    /// Writes `new` at node `n`, restarts the node, and returns the keys that it holds.
+    fn keys_after_a_write(world: &mut World, n: u64) -> Vec<String> {
+        let (put, crash) = (format!("at {n} put new v"), format!("crash {n}"));
+        let restart = format!("restart {n}");
+        for line in ["run 2500", &put, "run 100", &crash, &restart, "run 2500"] {
+            execute(world, line).expect("a command");
+        }
+        let node = &world.nodes[&n];
+        assert!(node.replica.as_ref().is_some_and(Replica::is_synced));
+        let keys = node.disk.state.rows.keys();
+        keys.map(|key| key.escape_ascii().to_string()).collect()
+    }
+
     #[test]
-    fn a_recovery_never_makes_a_deleted_replica_count() {
-        let deleted = ["delete 2 3", "stabilize", "crash 2", "restart 2"];
-        for (lines, counts) in [
-            (&deleted[..0], true),
-            (&deleted[..2], false),
-            (&deleted, false),
-        ] {
-            let mut world = removed_then(lines);
-            let (id, epoch) = (replica(&world).id, Epoch::new(4));
-            let chosen = Member {
-                node: id.node,
-                disk: id.disk,
-                joined_epoch: epoch,
-            };
-            let chain = ChainConfig {
-                epoch,
-                recovered: epoch,
-                members: vec![chosen],
-                ..world.chain().expect("a chain").clone()
-            };
-            world.offer_config(2, chain);
-            world.run(100);
-            assert_eq!(replica(&world).is_synced(), counts, "{lines:?}");
+    fn a_recovery_keeps_the_data_of_a_removed_replica() {
+        let mut world = removed_then(&["crash 1"]);
+        recover(&mut world, 2);
+        assert_eq!(keys_after_a_write(&mut world, 2), ["k", "new"]);
+    }
+
+    #[test]
+    fn a_second_recovery_keeps_the_data_that_the_first_one_passed_over() {
+        let mut world = removed_then(&["recover 1", "run 1000", "crash 1"]);
+        recover(&mut world, 2);
+        assert_eq!(keys_after_a_write(&mut world, 2), ["k", "new"]);
+    }
+
+    #[test]
+    fn a_recovery_starts_empty_on_a_node_that_never_had_the_shard() {
+        let mut world = removed_then(&["crash 1", "crash 2", "nodes 3"]);
+        recover(&mut world, 3);
+        assert_eq!(keys_after_a_write(&mut world, 3), ["new"]);
+    }
+
+    #[test]
+    fn a_recovery_starts_empty_on_a_deleted_replica_whenever_it_crashes() {
+        let steps = [
+            "persist 2",
+            "persist 2",
+            "apply 2",
+            "persist 2",
+            "stabilize",
+        ];
+        for deleted in [&["delete 2 3"][..], &["delete 2 3", "stabilize"]] {
+            for done in 1..=steps.len() {
+                let mut world = removed_then(&[deleted, &["crash 1"]].concat());
+                recover(&mut world, 2);
+                for line in steps[..done].iter().chain(&["crash 2", "restart 2"]) {
+                    execute(&mut world, line).expect("a command");
+                }
+                let keys = keys_after_a_write(&mut world, 2);
+                assert_eq!(keys, ["new"], "{deleted:?}, {done} steps");
+            }
         }
     }
 }

@@ -1,12 +1,15 @@
 //! Configs: acceptance, entering an epoch, announcements, refusals, fencing (rules C, R3, R4).
 
-use catena_proto::config::{Acceptance, ChainConfig, ChainPhase, ConfigError, accept_chain};
+use catena_proto::config::{
+    Acceptance, ChainConfig, ChainPhase, ConfigError, Member, accept_chain,
+};
 use catena_proto::ids::{Epoch, NodeId, Seq};
 use catena_proto::limits;
 use catena_proto::message::{Body, Round};
 use catena_proto::time::Mono;
 
 use super::debt::Promise;
+use super::deletion::Deletion;
 use super::lease::{self, Lease};
 use super::{Event, Meta, MetaNo, Mutant, Outputs, Persist, Replica};
 
@@ -37,11 +40,7 @@ impl Replica {
             Ok(Acceptance::Same) => {}
             Ok(Acceptance::Newer) => {
                 let mut meta = match self.meta.take() {
-                    Some(meta) => {
-                        let mut meta = Meta { chain, ..meta };
-                        self.obey_decree(&mut meta, out);
-                        meta
-                    }
+                    Some(meta) => Meta { chain, ..meta },
                     None => Meta {
                         // An empty replica descends from whatever there was.
                         descends: chain.recovered,
@@ -51,7 +50,7 @@ impl Replica {
                         fenced: None,
                     },
                 };
-                // A replica that never was has nothing to be chosen for (M3).
+                self.obey_decree(&mut meta, out);
                 self.give_up_void_data(&mut meta);
                 self.persist_meta(meta, out);
                 if self.planted(Mutant::ConfigBeforePersist) {
@@ -70,22 +69,35 @@ impl Replica {
     /// M3: an operator chose whose data counts. The chosen member is in sync by decree, once, with what it has; it is
     /// persisted with the very config, so no later start can take a loss of its own for one that was accepted.
     /// Whoever missed it, or was not chosen, has data of a history that is over: it is copied anew.
-    fn obey_decree(&mut self, meta: &mut Meta, out: &mut Outputs) {
-        let chosen = meta
-            .chain
-            .decreed()
-            .filter(|m| m.node == self.id.node && m.disk == self.id.disk);
-        // A copy is whole once the log has brought it to where its newest row is: what came next would hide behind that.
-        let whole = !self.scan_needed
-            && self.state.scan.is_none()
-            && self.state.merge_until <= self.log.last();
-        if let Some(member) = chosen.filter(|_| whole) {
+    /// A chosen member without a complete state starts empty instead: see `settle_deletion`.
+    pub(super) fn obey_decree(&mut self, meta: &mut Meta, out: &mut Outputs) {
+        if let Some(member) = self.chosen_in(&meta.chain)
+            && self.has_complete_state()
+        {
+            self.scan_needed = false;
             meta.synced_for = Some((member.disk, member.joined_epoch));
             meta.descends = meta.chain.recovered;
             if let Some(evidence) = meta.fenced.take() {
                 out.events.push(Event::Unfenced { evidence });
             }
         }
+    }
+
+    /// Returns this replica's entry if `chain` is a recovery that chooses it (M3).
+    pub(super) fn chosen_in(&self, chain: &ChainConfig) -> Option<Member> {
+        let is_own = |m: &Member| m.node == self.id.node && m.disk == self.id.disk;
+        chain.decreed().copied().filter(is_own)
+    }
+
+    /// Returns whether log and state are a consistent copy of some history, however old or short.
+    pub(super) fn has_complete_state(&self) -> bool {
+        let state = &self.state;
+        let lacks_origin = state.applied > Seq::ZERO && state.applied_origin.is_none();
+        // A transferred state is complete once the log has reached its newest row.
+        self.deletion == Deletion::None
+            && state.scan.is_none()
+            && state.merge_until <= self.log.last()
+            && !(self.scan_needed && lacks_origin)
     }
 
     /// M3: a copy is whole: from here on log and state descend from the recovery of the epoch in force.

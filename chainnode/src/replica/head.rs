@@ -19,8 +19,6 @@ use super::{Mutant, Outputs, Persist, Prior, Refusal, Replica, Reply, ReplyTo, R
 
 /// A chain is idle when nobody has used it for this long.
 const IDLE_AFTER: Duration = Duration::from_secs(5);
-/// Idle sessions closed in one go; the rest follow at the next round.
-const SESSIONS_CLOSED_AT_ONCE: usize = 64;
 
 /// A client that waits for its record to be committed.
 #[derive(Clone, Debug)]
@@ -168,6 +166,12 @@ impl Replica {
             return Ok(None);
         }
         self.check_space(&request.command)?;
+        if let Some(id) = request.id {
+            self.make_room_for_result(batch, id)?;
+        }
+        if matches!(request.command, Command::OpenSession) {
+            self.make_room_for_session(batch)?;
+        }
         let seq = batch.next;
         let mut found = None;
         let record = match request.command {
@@ -217,12 +221,6 @@ impl Replica {
                 }
             }
             Command::OpenSession => {
-                if self.sessions.len() >= limits::SESSIONS_PER_SHARD_MAX {
-                    return Err(Refusal::SessionsExhausted {
-                        shard: self.id.shard,
-                        max: limits::SESSIONS_PER_SHARD_MAX,
-                    });
-                }
                 let session = catena_proto::ids::SessionId::new(seq.get());
                 let outcome = Outcome::SessionOpened { session };
                 session_record(batch.at, outcome, SessionChange::Open)
@@ -251,19 +249,10 @@ impl Replica {
         out: &mut Outputs,
     ) -> Result<bool, Refusal> {
         match self.sessions.look_up(id) {
-            Seen::New
-                if self
-                    .sessions
-                    .lacks_room_for(id, limits::SLOTS_PER_SHARD_MAX) =>
-            {
-                Err(Refusal::SlotsExhausted {
-                    shard: self.id.shard,
-                    max: limits::SLOTS_PER_SHARD_MAX,
-                })
-            }
             Seen::New => Ok(false),
             Seen::Done(_) if self.planted(Mutant::RetryWithoutDedupe) => Ok(false),
             Seen::Superseded => Err(Refusal::Superseded),
+            Seen::UnknownSession if self.planted(Mutant::EvictedSessionWrites) => Ok(false),
             Seen::UnknownSession => Err(Refusal::UnknownSession),
             Seen::Done(done) if self.may_answer(done.seq) => {
                 out.replies.push(Reply::done(to, done.outcome, None));
@@ -445,28 +434,6 @@ impl Replica {
         }
     }
 
-    fn close_idle_sessions(&mut self, now: Mono, out: &mut Outputs) {
-        if self.sessions.len() == 0 {
-            return;
-        }
-        let idle = self
-            .sessions
-            .idle(self.clock.at(now), SESSIONS_CLOSED_AT_ONCE);
-        if idle.is_empty() {
-            return;
-        }
-        let at = self.clock.tick(now);
-        let mut batch = self.batch(at);
-        for session in idle {
-            let change = SessionChange::Close(session);
-            self.add(
-                &mut batch,
-                session_record(at, Outcome::SessionClosed, change),
-            );
-        }
-        self.finish(batch, out);
-    }
-
     /// Rounds of all shards fall on the same moments, so that a link's frames carry them together (R1).
     pub(super) fn arm_round(&mut self, now: Mono, out: &mut Outputs) {
         if self.makes_rounds() && self.armed[Timer::Round as usize].is_none() {
@@ -530,7 +497,11 @@ fn found_bytes(found: &Found) -> usize {
     rows.map(|row| row.value.len()).sum()
 }
 
-const fn session_record(at: LogTime, outcome: Outcome, session: SessionChange) -> Record {
+pub(super) const fn session_record(
+    at: LogTime,
+    outcome: Outcome,
+    session: SessionChange,
+) -> Record {
     Record {
         at,
         request: None,

@@ -18,6 +18,7 @@
 //! | `downlink` | the predecessor's and source's end of a link (L, M4) |
 //! | `advance` | in sync, commit, apply: what follows from the rest (S2, DESIGN §3.2) |
 //! | `log`, `overlay`, `key_index`, `sessions` | the log's end, pending effects by key, results |
+//! | `eviction` | the head closes sessions that are idle, or whose room is needed (E1) |
 //! | `recover` | a start, and cutting the log (L5) |
 //! | `deletion` | a removed replica deletes its log and state (M5) |
 //! | `read`, `page` | the read path (DESIGN §3.3) |
@@ -34,6 +35,7 @@ mod decide;
 mod deletion;
 mod downlink;
 mod epochs;
+mod eviction;
 mod expiry;
 mod head;
 mod io;
@@ -70,6 +72,7 @@ use self::catch_up::CatchUp;
 use self::debt::{Debts, Promise};
 use self::deletion::Deletion;
 use self::downlink::DownLink;
+pub(crate) use self::eviction::SessionLimits;
 use self::expiry::Expiry;
 use self::head::{LogClock, Waiter};
 use self::lease::Lease;
@@ -136,6 +139,7 @@ pub struct Replica {
     flushed: Seq,
     overlay: Overlay,
     sessions: Sessions,
+    session_limits: SessionLimits,
 
     /// The barrier of this epoch and start (S2).
     barrier: Option<Seq>,
@@ -193,6 +197,9 @@ impl Replica {
                 self.on_persisted(now, generation, durable, meta, out);
             }
             Input::Applied { applied, flushed } => self.on_applied(applied, flushed),
+            Input::PageApplied {
+                page_no: deletion::FLUSH_PAGE_NO,
+            } => self.on_wipe_flushed(out),
             Input::PageApplied { page_no } => self.on_page_applied(now, page_no, out),
             Input::LogRead { link, groups } => self.on_log_read(link, groups, out),
             Input::Due(due) => self.on_due(now, due, out),
@@ -421,7 +428,7 @@ impl Replica {
         );
         assert!(
             self.deletion == Deletion::None || (self.scan_needed && !self.in_sync),
-            "M5: a deleted replica returns only by a state transfer"
+            "M5: a deleted replica returns only by a state transfer or a recovery"
         );
         if self.in_sync {
             assert!(self.debts.none(), "R3: nobody in debt is in sync");

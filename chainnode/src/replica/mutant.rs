@@ -73,5 +73,7 @@ catena_proto::named! {
         FullMemberIgnored = "full-member-ignored",
         /// D1: a full disk refuses deletes too.
         FullDiskRefusesDeletes = "full-disk-refuses-deletes",
+        /// E1: a request of an evicted session is executed as a new one.
+        EvictedSessionWrites = "evicted-session-writes",
     }
 }

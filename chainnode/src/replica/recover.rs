@@ -87,6 +87,7 @@ impl Replica {
             },
             overlay: Overlay::new(state.applied),
             sessions: Sessions::new(sessions),
+            session_limits: super::SessionLimits::default(),
             scan_needed: false,
             deletion: Self::recovered_deletion(&recovered),
             barrier: None,

@@ -52,14 +52,16 @@ pub enum Refusal {
         shard: ShardId,
     },
     /// The session does not exist. Nothing was done under this session by this try.
-    #[error("session unknown: it expired, was closed, or never existed")]
+    #[error(
+        "session unknown: it expired, was evicted or closed, or never existed; this attempt was not executed, an earlier one may have been"
+    )]
     UnknownSession,
     /// The slot has seen a later request.
     #[error("the session's slot has seen a later request")]
     Superseded,
     /// The shard holds as many sessions as it may. Nothing was done.
     #[error(
-        "shard {shard} holds {max} sessions, as many as it may: close some, or wait for idle ones to expire"
+        "shard {shard} holds {max} sessions, as many as it may, and none can be evicted yet: retry"
     )]
     SessionsExhausted {
         /// The shard.
@@ -69,7 +71,7 @@ pub enum Refusal {
     },
     /// The shard's sessions use as many slots as they may. Nothing was done.
     #[error(
-        "the sessions of shard {shard} use {max} slots, as many as they may: use fewer at once, or wait for idle sessions to expire"
+        "the sessions of shard {shard} use {max} slots, as many as they may, and none can be evicted yet: retry"
     )]
     SlotsExhausted {
         /// The shard.

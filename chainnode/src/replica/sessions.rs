@@ -81,6 +81,16 @@ pub(super) enum Seen {
     UnknownSession,
 }
 
+/// A session, as the choice of an eviction sees it.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Candidate {
+    pub(super) id: SessionId,
+    /// Log time of its newest record.
+    pub(super) used: LogTime,
+    /// Whether it holds the result of a write.
+    pub(super) has_slots: bool,
+}
+
 /// The sessions of a shard.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Sessions {
@@ -226,6 +236,25 @@ impl Sessions {
         while self.undo.front().is_some_and(|(seq, _)| *seq <= commit) {
             self.undo.pop_front();
         }
+    }
+
+    /// Returns the eligible session that was used least recently; the oldest one among equals.
+    pub(super) fn longest_idle(
+        &self,
+        is_eligible: impl Fn(&Candidate) -> bool,
+    ) -> Option<Candidate> {
+        let candidates = self.open.iter().map(|(id, session)| Candidate {
+            id: *id,
+            used: session.used,
+            has_slots: session.slots.len() > 0,
+        });
+        candidates.filter(is_eligible).min_by_key(|s| s.used)
+    }
+
+    /// Returns the position of a session's newest write; zero if it has none.
+    pub(super) fn last_write(&self, session: SessionId) -> Seq {
+        let slots = self.open.get(&session).into_iter().flat_map(|s| &s.slots.0);
+        slots.map(|slot| slot.seq).max().unwrap_or(Seq::ZERO)
     }
 
     /// Sessions that nobody used for [`limits::SESSION_IDLE_LOG_MS`], at most `max` of them.

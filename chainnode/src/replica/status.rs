@@ -1,8 +1,8 @@
-//! What an operator sees of a replica.
+//! The status of a replica, for operators and for reports to the masters.
 
 use catena_proto::config::{ChainConfig, Role};
 use catena_proto::ids::{Epoch, NodeId, Seq};
-use catena_proto::report::{ReplicaReport, Standing};
+use catena_proto::report::{ReplicaReport, STATE_INCOMPLETE, Standing};
 use catena_proto::time::Mono;
 
 use super::{CatchingUp, Copied, Replica};
@@ -10,7 +10,7 @@ use super::{CatchingUp, Copied, Replica};
 /// A replica at one moment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Status {
-    /// What it is to its chain.
+    /// Its role in the chain.
     pub standing: Standing,
     /// Has passed rule S2 in this epoch.
     pub in_sync: bool,
@@ -30,7 +30,7 @@ pub struct Status {
     pub applied: Seq,
     /// The alarm that stopped it.
     pub fenced: Option<String>,
-    /// What it waits for; empty when nothing.
+    /// The reason why it does not serve; empty if there is none.
     pub why: String,
     /// Bytes of records that are not yet applied.
     pub pending_bytes: usize,
@@ -38,11 +38,11 @@ pub struct Status {
     pub overlay_len: usize,
     /// Open sessions.
     pub sessions: usize,
-    /// How it gets on if it was away or is new.
+    /// Progress of catching up, after an absence or as a new replica.
     pub catching_up: Option<CatchingUp>,
-    /// What that has cost since the start.
+    /// Bytes copied for catching up since the process started.
     pub copied: Copied,
-    /// Learners that it feeds: how far each one's log is durable.
+    /// Learners that it feeds, each with the durable position of its log.
     pub learners: Vec<(NodeId, Seq)>,
 }
 
@@ -86,7 +86,8 @@ impl Replica {
         }
     }
 
-    /// The chain in force, if this member's state is a whole copy of it: only such are compared, and mend each other (S1).
+    /// Returns the chain in force if this member is synced and has a complete state (S1). Only such
+    /// members take part in anti-entropy and row repair.
     #[must_use]
     pub fn whole_copy(&self) -> Option<&ChainConfig> {
         let is_copy = self.role().is_some() && self.is_synced() && !self.is_fenced();
@@ -94,7 +95,7 @@ impl Replica {
             .filter(|_| is_copy && self.serving_phase() && !self.scan_needed)
     }
 
-    /// What a node tells the masters of this replica; nothing before its first config, or once it is deleted.
+    /// Returns the report for the masters; `None` before the first config and after a deletion.
     #[must_use]
     pub fn report(&self, now: Mono) -> Option<ReplicaReport> {
         let chain = self.chain().filter(|_| !self.is_deleted())?;
@@ -115,11 +116,14 @@ impl Replica {
             fenced: status.fenced.is_some(),
             serving_reads: status.serving_reads,
             copying: self.up.is_none() || status.catching_up.is_some(),
-            why: status.why,
+            why: match self.has_complete_state() {
+                true => status.why,
+                false => STATE_INCOMPLETE.to_owned(),
+            },
         })
     }
 
-    /// The first thing that stands in the way of serving, in words.
+    /// Returns the first reason why the replica does not serve; empty if there is none.
     fn why(&self, now: Mono) -> String {
         let Some(chain) = &self.chain else {
             return "it has no config of this shard yet".into();
@@ -155,10 +159,10 @@ impl Replica {
         }
         if !self.in_sync {
             return match role {
-                Role::Solo if !self.is_synced() => {
-                    "its log was damaged and nobody else has it (rule M3): `catena chain recover` goes on with what is left"
-                        .into()
-                }
+                Role::Solo if !self.is_synced() => format!(
+                    "its log was damaged and nobody else has it (rule M3): `catena chain recover {} {}` goes on with what is left",
+                    chain.shard, self.id.node
+                ),
                 Role::Head if !self.is_synced() => {
                     "it is not synced and has no predecessor to repair from (rule M3): remove it from the chain"
                         .into()

@@ -34,10 +34,15 @@ impl wire::admin_server::Admin for AdminService {
         check_cluster_id(shared, &request.into_inner().cluster_id).map_err(|r| r.to_status())?;
         let shards: Vec<_> = shared.shards.read().values().cloned().collect();
         let replicas: Vec<_> = shards.iter().filter_map(|s| replica_status(s)).collect();
-        let fenced = replicas.iter().filter(|r| r.fenced).map(|r| wire::Alarm {
-            name: "REPLICA_FENCED".into(),
-            since_ms: 0,
-            detail: r.why.clone(),
+        let fenced = shards.iter().filter_map(|shard| {
+            let evidence = shard.replica.read().status(clock::now()).fenced?;
+            Some(wire::Alarm {
+                name: "REPLICA_FENCED".into(),
+                since_ms: shard
+                    .fenced_since_ms
+                    .load(std::sync::atomic::Ordering::Relaxed),
+                detail: format!("fenced: {evidence}"),
+            })
         });
         let others = alarms::of_node(shared).into_iter();
         let others = others.map(|alarm| wire::Alarm {

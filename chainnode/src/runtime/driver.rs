@@ -360,6 +360,10 @@ impl Driver {
             if event == (Event::Scan { done: true }) {
                 self.turns.done(id);
             }
+            if let (Event::Fenced { .. }, Some(shard)) = (&event, self.shards.get(&id)) {
+                let since = &shard.fenced_since_ms;
+                since.store(clock::wall_ms(), std::sync::atomic::Ordering::Relaxed);
+            }
             if event == Event::Deleting {
                 self.shared.repairs.forget(id);
             }

@@ -72,6 +72,8 @@ pub(crate) struct Shard {
     pub(crate) moved: watch::Sender<Seq>,
     /// Applied writes that the expiry index's garbage collector has not counted yet.
     pub(crate) index_debt: AtomicU64,
+    /// Unix time in milliseconds since which this process has known a fenced replica to be so.
+    pub(crate) fenced_since_ms: AtomicU64,
     /// A client has read here since the last lease round.
     asked: AtomicBool,
 }
@@ -84,6 +86,7 @@ impl Shard {
             replica: RwLock::new(replica),
             moved,
             index_debt: AtomicU64::new(0),
+            fenced_since_ms: AtomicU64::new(super::clock::wall_ms()),
             asked: AtomicBool::new(false),
         }
     }

@@ -51,7 +51,8 @@ impl World {
                 .on_rule("L5: a start finds what was synced", what);
         }
         let mut out = Outputs::default();
-        let replica = Replica::recover_planted(id, SETTINGS, recovered, mutant, now, &mut out);
+        let mut replica = Replica::recover_planted(id, SETTINGS, recovered, mutant, now, &mut out);
+        replica.limit_sessions(self.session_limits);
         self.node(n).replica = Some(replica);
         self.carry_out(n, out);
     }

@@ -6,9 +6,26 @@ use catena_proto::op::{Command, RequestId};
 use catena_proto::time::Mono;
 
 use super::world::World;
-use crate::replica::{Input, Prior, Refusal, Replica, ReplyTo, Request};
+use crate::replica::{Input, Prior, Refusal, Replica, ReplyTo, Request, SessionLimits};
 
 impl World {
+    /// Plays `sessions SESSIONS SLOTS`: sets the capacity of every session table, on every node.
+    pub(super) fn play_session_limits(&mut self, words: &[&str]) -> Option<()> {
+        let ["sessions", sessions, slots] = words else {
+            return None;
+        };
+        let limits = SessionLimits {
+            sessions_max: sessions.parse().ok()?,
+            slots_max: slots.parse().ok()?,
+        };
+        self.session_limits = limits;
+        self.each(|world| {
+            let replicas = world.nodes.values_mut().filter_map(|n| n.replica.as_mut());
+            replicas.for_each(|replica| replica.limit_sessions(limits));
+        });
+        Some(())
+    }
+
     /// The number that the next request will have.
     #[must_use]
     pub const fn next_request(&self) -> u64 {

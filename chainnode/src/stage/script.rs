@@ -9,7 +9,7 @@
 //! | `older 2 EPOCH`, `creating 2`, `conflict 2` | configs that nobody made: an older one; the first one; another one of the same epoch |
 //! | `recover 2` | an operator makes one member's data count (M3) |
 //! | `learn 3 [off]`, `delete 3 EPOCH` | asks a node to follow, or no longer; allows it to delete its replica (M5) |
-//! | `clock 1 PPM` | how fast a clock runs, before `nodes` |
+//! | `clock 1 PPM`, `sessions 2 4` | how fast a clock runs, before `nodes`; the sessions and slots that a shard may hold |
 //! | `at 1 put k v [@session/slot/no]` | a request: `put del incr append cas open` |
 //! | `at 1 batch put a v + incr n 1 + …` | several changes at once; also `if a VERSION\|absent\|present`, `live a v MS`, `ttl a MS`, `append a v`, `read a`; what follows `else` is done if a condition fails |
 //! | `deliver 1->2 [N\|all]`, `break 1->2` | messages arrive; a stream breaks and loses them |
@@ -124,6 +124,7 @@ pub fn execute(world: &mut World, command: &str) -> Result<(), ScriptError> {
                 .or_else(|| disks(world, &words))
                 .or_else(|| configs(world, &words))
                 .or_else(|| clients(world, &words))
+                .or_else(|| world.play_session_limits(&words))
         })
     });
     world.gather();

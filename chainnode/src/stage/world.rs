@@ -17,7 +17,7 @@ use super::reads::{Admitted, Answer};
 use super::shards::Away;
 use super::{show, state};
 use crate::replica::{
-    Apply, Event, Input, Mutant, Outputs, Refusal, Replica, ReplicaSettings, Timer,
+    Apply, Event, Input, Mutant, Outputs, Refusal, Replica, ReplicaSettings, SessionLimits, Timer,
 };
 use crate::testimony::Testimony;
 
@@ -69,6 +69,8 @@ pub struct World {
     /// Forks are played on purpose: a stop is no false alarm.
     pub forks_expected: bool,
     pub(super) mutant: Option<Mutant>,
+    /// The capacity of every replica's session table.
+    pub(super) session_limits: SessionLimits,
     transcript: String,
     pub(super) wires: BTreeMap<(u64, u64), VecDeque<Message>>,
     pub(super) cut: BTreeSet<(u64, u64)>,

@@ -75,6 +75,17 @@ pub enum Next {
     GiveUp(Verdict),
 }
 
+impl Next {
+    /// Returns whether this step is charged to the retry budget.
+    ///
+    /// A move to a new session is free. An eviction refuses all writes of a client at once, and
+    /// they already wait for one commit together: that of the new session.
+    #[must_use]
+    pub const fn takes_token(self, trouble: &Trouble) -> bool {
+        trouble.was_sent() && !matches!(self, Self::NewSession)
+    }
+}
+
 /// The outcome of an operation that gives up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
@@ -215,6 +226,10 @@ impl Tries {
                 if (before == Verdict::Failed && !refusal.indefinite)
                     || self.planted(Mutant::SessionReplacedAfterTry) =>
             {
+                Next::NewSession
+            }
+            // Another client got the same session id after a recovery, and has used this slot.
+            Reason::Superseded if before == Verdict::Failed && !refusal.indefinite => {
                 Next::NewSession
             }
             Reason::UseUnary => Next::Unary,

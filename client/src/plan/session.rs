@@ -27,9 +27,27 @@ pub struct SessionPlan {
     free: Vec<SlotNo>,
     /// Slots from here on were never used under this session.
     fresh: u16,
+    /// The numbers of every slot start above this one.
+    base: RequestNo,
 }
 
+/// Bound on the random base of request numbers; they then take four bytes in a record.
+const BASE_MAX: u64 = 1 << 27;
+
 impl SessionPlan {
+    /// Returns a plan whose request numbers start at a point chosen by `random`.
+    ///
+    /// A session's id is a log position, and `chain recover` can take the log back, so two clients
+    /// may hold the same id. Their numbers then differ, and neither gets the other's result: the
+    /// one with the lower numbers is superseded, and opens another session.
+    #[must_use]
+    pub fn with_random_base(random: u64) -> Self {
+        Self {
+            base: RequestNo::new(random % BASE_MAX),
+            ..Self::default()
+        }
+    }
+
     /// The open session.
     pub const fn session(&self) -> Option<SessionId> {
         self.session
@@ -49,7 +67,7 @@ impl SessionPlan {
         };
         let at = usize::from(slot.get());
         if self.last_no.len() <= at {
-            self.last_no.resize(at + 1, RequestNo::ZERO);
+            self.last_no.resize(at + 1, self.base);
         }
         let no = self.last_no[at].next();
         self.last_no[at] = no;

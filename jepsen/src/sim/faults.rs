@@ -30,6 +30,7 @@ const AT_ANY_MOMENT: &[Fault] = &[
     Fault::BitRot,
     Fault::HangUp,
     Fault::ClosedSession,
+    Fault::SessionLimit,
 ];
 
 /// How often each kind of thing happens, as weights.
@@ -206,6 +207,10 @@ pub(super) fn inject(
             let open = world.nodes.get(&head)?.disk.state.sessions.keys();
             let open: Vec<u64> = open.map(|session| session.get()).collect();
             vec![world.here(&format!("at {head} close {}", dice.pick(&open)?))]
+        }
+        Fault::SessionLimit => {
+            let (sessions, slots) = (2 + dice.below(3), 2 + dice.below(6));
+            vec![format!("sessions {sessions} {slots}")]
         }
         Fault::TornWrite
         | Fault::Kill

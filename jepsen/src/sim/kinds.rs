@@ -91,6 +91,8 @@ catena_proto::named! {
         Restore = "restore",
         /// Nobody asks a node anything, so that it says nothing of new settings.
         IdleNode = "idle-node",
+        /// A shard has room for only a few sessions and results, so clients evict each other.
+        SessionLimit = "session-limit",
     }
 }
 

@@ -113,6 +113,11 @@ pub const SCHEDULES: &[Schedule] = &[
     schedule!(FullMemberIgnored, "full-member-ignored", "D1"),
     schedule!(FullDiskRefusesDeletes, "full-disk-refuses-deletes", "D1"),
     schedule!(
+        EvictedSessionWrites,
+        "evicted-session-writes",
+        "exactly once"
+    ),
+    schedule!(
         Master(MasterMutant::UnwitnessedExclusion),
         "unwitnessed-exclusion",
         "a death needs a witness"

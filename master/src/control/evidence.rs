@@ -20,7 +20,7 @@ pub(super) enum NoEvidence {
     )]
     LastInSync { shard: ShardId, node: NodeId },
     #[error(
-        "M3 forbids it: no member of shard {shard} is in sync; it waits for one, or for `catena chain recover`"
+        "M3 forbids it: no member of shard {shard} is in sync; it waits for one; see `catena why chain/{shard}`"
     )]
     NobodyInSync { shard: ShardId },
     #[error(

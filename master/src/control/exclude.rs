@@ -20,7 +20,7 @@ use crate::state::{ChainStep, Evidence, Mutant, Removal};
 
 /// The words under which operators find a hold, and the way past it.
 const HOLD: &str = "SUSPICION_HOLD";
-const OVERRIDE: &str = "`catena chain remove-member` overrides this";
+pub(super) const OVERRIDE: &str = "`catena chain remove-member SHARD NODE` overrides this";
 
 /// A node that should go.
 struct Suspect {
@@ -244,11 +244,11 @@ fn blocked(turn: &mut Turn<'_>) {
         let in_sync = in_sync.unwrap_or_default();
         let cause = if in_sync.is_empty() {
             format!(
-                "no member of shard {shard} is in sync (M3): it waits; `catena chain recover` is the way out that loses data"
+                "no member of shard {shard} is in sync (M3): it waits; `catena why chain/{shard}` shows the way out that loses data"
             )
         } else {
             format!(
-                "{discrepancy} (nodes {}): bring one of them back (M3); `catena chain recover` is the way out that loses data",
+                "{discrepancy} (nodes {}): bring one of them back (M3); `catena why chain/{shard}` shows the way out that loses data",
                 listed(in_sync.into_iter())
             )
         };

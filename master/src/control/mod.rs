@@ -28,6 +28,7 @@ pub mod limits;
 mod notes;
 mod observed;
 mod placement;
+pub(crate) mod recovery;
 mod register;
 mod since;
 mod slow;

@@ -12,6 +12,7 @@ use tokio::sync::oneshot;
 use tonic::Status;
 
 use super::places;
+use crate::control::recovery::{Recovery, Remains};
 use crate::control::{self, Observed};
 use crate::state::{Applied, ChainStep, Change, Command, Controller, MasterState, Removal, WallMs};
 
@@ -204,14 +205,14 @@ fn recovery(
             "data loss: what only the other members of shard {shard} have would be gone; say that you accept it"
         )));
     }
-    // The recovery would void the data of every other node, and leave nothing to go on with.
-    let lacks_replica = control::lacks_replica(state, observed, (node, shard), now);
-    if chain.position(node).is_none() && lacks_replica {
-        return Err(change_refused(format!(
-            "node {node} has no replica of shard {shard}, or is deleting it because the chain is \
-             healthy: choose a node that has one"
-        )));
-    }
+    let recovery = Recovery {
+        desired: state,
+        observed,
+        chain,
+        now,
+    };
+    let remains = recovery.check(node);
+    let remains = remains.map_err(|unfit| change_refused(unfit.to_string()))?;
     let step = ChainStep::Recover { node };
     let change = Change::ReconfigureChain {
         shard,
@@ -224,13 +225,20 @@ fn recovery(
         true => "writes that only others have are gone",
         false => "what was damaged there is gone, and what came after it",
     };
-    let mut effects = vec![format!(
-        "DATA LOSS: shard {shard} goes on with what node {node} has; {lost}"
-    )];
-    if chain.position(node).is_none() {
-        effects.push(format!(
-            "node {node} is no member now: what it has is as old as its removal; if it never was one, the chain waits"
-        ));
+    let mut effects = vec![match remains {
+        Remains::Empty => format!(
+            "DATA LOSS: shard {shard} starts EMPTY on node {node}: no running node has any of its data, and nodes that return later discard theirs"
+        ),
+        _ => format!("DATA LOSS: shard {shard} goes on with what node {node} has; {lost}"),
+    }];
+    match remains {
+        Remains::Data(_) if chain.position(node).is_none() => effects.push(format!(
+            "node {node} is no member now: what it has is as old as its removal"
+        )),
+        Remains::Unknown => effects.push(format!(
+            "node {node} does not report: the chain waits until it is started"
+        )),
+        _ => {}
     }
     Ok((vec![(cause, change)], effects))
 }

@@ -15,7 +15,7 @@ use crate::rollout::{Progress, ROLLOUT};
 use crate::state::rollout::{Rollout, RolloutPlan, RolloutStep, Share};
 use crate::state::{Change, MasterState};
 
-const NONE: &str = "no settings are being rolled out: `catena settings set` begins it";
+const NONE: &str = "no settings are being rolled out: `catena settings set NAME VALUE` begins it";
 
 /// The plan that is asked for; as usual where nothing is.
 pub(crate) fn plan(asked: Option<&wire::RolloutPlan>) -> RolloutPlan {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use catena_proto::config::{ChainConfig, DeltaItem, Learner, NodeInfo};
 use catena_proto::ids::{DiskId, Epoch, NodeId, ShardId};
+use catena_proto::level::Level;
 
 use super::command::{Applied, ChainStep, Command, Controller, Evidence, Refused, Removal};
 use super::shape::{self, Facts};
@@ -106,7 +107,16 @@ impl MasterState {
             nodes: &config.nodes,
             learners: config.learners_of(shard),
         };
-        let next = shape::next_shape(chain, step, &facts)?;
+        let next = match step {
+            // From level 3 on, an entry with the node's former disk is no obstacle: the shard then
+            // starts empty. Below it, masters of 0.2 refuse that, and all must decide alike.
+            ChainStep::Recover { node } if config.level >= Level::RELEASE_0_3 => {
+                let mut unlisted = chain.clone();
+                unlisted.members.retain(|member| member.node != *node);
+                shape::next_shape(&unlisted, step, &facts)?
+            }
+            _ => shape::next_shape(chain, step, &facts)?,
+        };
         let learners = match step {
             ChainStep::Append { node, .. } | ChainStep::Recover { node } => {
                 Some(self.learners_without(shard, *node))
@@ -237,7 +247,7 @@ impl MasterState {
     ) -> Result<(), Refused> {
         if command.by != Controller::Operator && self.record(shard)?.unwanted.contains(&node) {
             return Err(Refused::Invalid(format!(
-                "an operator removed node {node} from shard {shard}: `catena chain add-member` takes that back"
+                "an operator removed node {node} from shard {shard}: `catena chain add-member {shard} {node}` takes that back"
             )));
         }
         Ok(())

@@ -123,9 +123,11 @@ fn remove(
     if facts.in_sync.is_empty() {
         return Err(rule(
             "M3",
-            "no member is in sync: the chain waits for one of them to come back; see `catena chain recover` for the \
-             way out that loses data"
-                .into(),
+            format!(
+                "no member is in sync: the chain waits for one of them to come back; `catena why chain/{}` shows \
+                 the way out that loses data",
+                chain.shard
+            ),
         ));
     }
     if !stay.iter().any(|m| facts.in_sync.contains(&m.node)) {

@@ -258,7 +258,8 @@ impl Clients {
             learned,
         };
         attempt.pauses += 1;
-        let due = match attempt.tries.decide(trouble, &moment) {
+        let next = attempt.tries.decide(trouble, &moment);
+        let due = match next {
             Next::GiveUp(verdict) => return self.finish(w, seen(verdict)),
             Next::NewSession => {
                 if let Some(name) = doing.name.take() {
@@ -274,7 +275,7 @@ impl Clients {
         };
         let verdict = attempt.tries.verdict();
         let end = doing.began.plus(self.patience.of_operation);
-        let due = match trouble.was_sent() {
+        let due = match next.takes_token(trouble) {
             true => sdk.allowed(due, end),
             false => Some(due),
         };

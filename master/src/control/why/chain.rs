@@ -3,13 +3,14 @@
 use catena_proto::config::{ChainConfig, ChainPhase};
 use catena_proto::ids::ShardId;
 
-use super::{Why, full_disk, notes, switches, told};
+use super::{Why, drop_overrides, full_disk, notes, switches, told};
 use crate::control::act::{MEMBERSHIP, Turn};
 use crate::control::candidates::{choose, nobody};
 use crate::control::copies::Copies;
 use crate::control::discrepancy::Discrepancy;
 use crate::control::full_disk::has_lost_full_member;
 use crate::control::limits::SPARE_AFTER;
+use crate::control::recovery::{Recovery, Remains};
 use crate::state::ShardRecord;
 
 pub(super) fn why(turn: &Turn<'_>, copies: &Copies, shard: ShardId) -> Option<Why> {
@@ -29,17 +30,25 @@ pub(super) fn why(turn: &Turn<'_>, copies: &Copies, shard: ShardId) -> Option<Wh
         why.waits_for.push(line.to_owned());
     }
     full_disk::chain(turn, copies, chain, record, &mut why);
+    let is_blocked = turn.found.contains(&Discrepancy::Blocked { shard });
     for discrepancy in turn.found.iter().filter(|d| d.shard() == Some(shard)) {
         match discrepancy {
+            // No node can join a chain that has no source.
+            Discrepancy::Short { .. } if is_blocked => {}
             Discrepancy::Short { .. } => joins(turn, copies, chain, record, discrepancy, &mut why),
             Discrepancy::Blocked { .. } => {
                 why.blocked_by.push(told(turn, discrepancy));
-                why.to_do.push(format!(
-                    "start a node that was in sync; if all of them are lost for good: `catena chain recover {shard} NODE` (data loss)"
-                ));
+                recovery(turn, chain, record, &mut why);
             }
             Discrepancy::RedundantReplica { .. } => {}
             other => why.waits_for.push(told(turn, other)),
+        }
+    }
+    for discrepancy in turn.found {
+        if let Discrepancy::SeemsDead { node, .. } = discrepancy
+            && chain.position(*node).is_some()
+        {
+            why.waits_for.push(told(turn, discrepancy));
         }
     }
     for (from, to) in record.moves() {
@@ -58,7 +67,37 @@ pub(super) fn why(turn: &Turn<'_>, copies: &Copies, shard: ShardId) -> Option<Wh
     notes(turn, &mut why, |about| {
         about == subject || about.starts_with(&format!("{subject} "))
     });
+    if is_blocked {
+        drop_overrides(&mut why);
+    }
     Some(why)
+}
+
+/// Adds the ways out for a chain without a running member that is in sync.
+fn recovery(turn: &Turn<'_>, chain: &ChainConfig, record: &ShardRecord, why: &mut Why) {
+    for node in record.in_sync() {
+        let line = format!("start node {node}, which was in sync: no data is lost then");
+        why.to_do.push(line);
+    }
+    let recovery = Recovery {
+        desired: turn.desired,
+        observed: turn.observed,
+        chain,
+        now: turn.now,
+    };
+    let Some((node, remains)) = recovery.best() else {
+        let line =
+            "if the data is lost permanently: start an empty node under a new id, and ask again";
+        return why.to_do.push(line.to_owned());
+    };
+    let loss = match remains {
+        Remains::Data(last) => format!("the shard keeps what node {node} has, up to seq {last}"),
+        Remains::Empty | Remains::Unknown => "the shard starts empty".to_owned(),
+    };
+    why.to_do.push(format!(
+        "if no disk that was in sync can be brought back: `catena chain recover {} {node} --yes` (data loss: {loss})",
+        chain.shard
+    ));
 }
 
 /// What a chain that lacks a member, or is to lose one, waits for until another one is in.

@@ -18,6 +18,7 @@ use catena_proto::time::Mono;
 use super::act::{MEMBERSHIP, Turn};
 use super::copies::Copies;
 use super::discrepancy::Discrepancy;
+use super::exclude::OVERRIDE;
 use super::limits::GRACE;
 use super::notes::Word;
 use super::observed::Observed;
@@ -150,6 +151,11 @@ fn notes(turn: &Turn<'_>, why: &mut Why, is_about: impl Fn(&str) -> bool) {
             Why::add(&mut why.blocked_by, event.cause.clone());
         }
     }
+}
+
+/// Drops holds whose override removes a member, which a chain without one in sync refuses (M3).
+fn drop_overrides(why: &mut Why) {
+    why.blocked_by.retain(|line| !line.ends_with(OVERRIDE));
 }
 
 /// Loops that are switched off and would be needed.

@@ -1,9 +1,9 @@
 //! Why a node is as it is, and what its emptying waits for.
 
-use catena_proto::ids::NodeId;
+use catena_proto::ids::{NodeId, ShardId};
 
 use super::chain::joins;
-use super::{Why, full_disk, notes, switches, told};
+use super::{Why, drop_overrides, full_disk, notes, switches, told};
 use crate::control::act::Turn;
 use crate::control::copies::Copies;
 use crate::control::deletion;
@@ -47,16 +47,20 @@ pub(super) fn why(turn: &Turn<'_>, node: NodeId) -> Option<Why> {
             left.as_secs() + 1
         ));
     }
+    let blocked = blocked_shard_of(turn, node);
     match turn.desired.wish(node) {
+        _ if blocked.is_some() => {}
         Some(NodeWish::Return) => {
             let line = "it gets its share of the chains, as soon as all of them are whole";
             why.waits_for.push(line.to_owned());
         }
         Some(_) => why.to_do.push(format!("`catena why drain/{node}`")),
-        None if !lives => {
-            let line = "start it; if it is lost for good and in no chain: `catena node forget`";
-            why.to_do.push(line.to_owned());
-        }
+        None if !lives && member == 0 => why.to_do.push(format!(
+            "start it; if it is lost permanently: `catena node forget {node}`"
+        )),
+        None if !lives => why.to_do.push(format!(
+            "start it; if it is lost permanently: `catena node decommission {node}`"
+        )),
         None if turn.is_short_of_space(node) => {}
         None if !turn.serving.contains(&node) && follows == 0 && flap_wait.is_none() => {
             let line = "no chain lacks a member: it is spare";
@@ -76,7 +80,24 @@ pub(super) fn why(turn: &Turn<'_>, node: NodeId) -> Option<Why> {
     notes(turn, &mut why, |about| {
         about == subject || about.ends_with(&format!(" {subject}"))
     });
+    if let Some(shard) = blocked {
+        drop_overrides(&mut why);
+        why.to_do.push(format!(
+            "shard {shard} has no running member that is in sync: see `catena why chain/{shard}`"
+        ));
+    }
     Some(why)
+}
+
+/// Returns a shard that lists `node` and has no running member in sync. No member can leave it.
+fn blocked_shard_of(turn: &Turn<'_>, node: NodeId) -> Option<ShardId> {
+    turn.found.iter().find_map(|discrepancy| match discrepancy {
+        Discrepancy::Blocked { shard } => {
+            let chain = turn.config.chains.get(shard)?;
+            chain.position(node).map(|_| *shard)
+        }
+        _ => None,
+    })
 }
 
 /// The chains that a node is still in, each with what it waits for.

@@ -1,0 +1,48 @@
+//! Rule E1, checked exhaustively at small bounds on the production replica and the SDK's plan.
+//!
+//! The abstract model has no sessions. This search plays every short sequence of steps on a shard
+//! whose clients compete for one slot, and checks each history for linearizability.
+#![allow(missing_docs, reason = "a test")]
+
+use catena_jepsen::sim::{Planted, Trace};
+
+const SETUP: &str = "> nodes 1,2\n> chain 1,2\n> sessions 2 1\n> clients 2 2 100 5000\n\
+                     > client 2 append l a,\n> run 100\n> client 1 append l b,\n> run 100\n";
+/// The steps. `#` stands for the step's position, which makes every appended value unique.
+const STEPS: [&str; 6] = [
+    "> client 1 append l x#,\n",
+    "> client 2 append l y#,\n",
+    "> hangup 1\n",
+    "> stabilize\n",
+    "> persist 1\n> deliver 1->2 all\n> persist 2\n",
+    "> crash 1\n> config 2\n",
+];
+const LENGTH: u32 = 5;
+
+fn scripts() -> impl Iterator<Item = String> {
+    (0..STEPS.len().pow(LENGTH)).map(|number| {
+        let steps = (0..LENGTH).map(|at| {
+            let step = STEPS[number / STEPS.len().pow(at) % STEPS.len()];
+            step.replace('#', &at.to_string())
+        });
+        let steps: String = steps.collect();
+        format!("{SETUP}{steps}> run 1500\n> read 2 l\n")
+    })
+}
+
+#[test]
+fn no_order_of_evictions_lost_responses_and_failover_breaks_exactly_once() {
+    for script in scripts() {
+        let broken = Trace::from_script(&script).first_broken(None);
+        assert_eq!(broken, None, "{script}");
+    }
+}
+
+#[test]
+fn the_search_finds_a_bug_on_either_side() {
+    for name in ["evicted-session-writes", "session-replaced-after-try"] {
+        let mutant: Planted = name.parse().expect("a mutant");
+        let mut broken = scripts().map(|s| Trace::from_script(&s).first_broken(Some(mutant)));
+        assert!(broken.any(|rule| rule.is_some()), "{name}");
+    }
+}
