@@ -21,6 +21,8 @@ const MASTERS_DEFAULT: u32 = 3;
 const NODES_DEFAULT: u32 = 3;
 /// Copies of each shard, unless told otherwise or there are fewer nodes.
 const REPLICAS_DEFAULT: u32 = 3;
+/// How long the start of an existing cluster waits for its snapshot store.
+const STORE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(3);
 
 /// A cluster whose processes can be started.
 #[derive(Debug)]
@@ -219,7 +221,13 @@ pub(crate) async fn keep(
         ));
     }
     let config = if cluster.masters.is_empty() {
-        Some(store::newest(layout, cluster.cluster_id).await?)
+        // The state is needed only to finish creating chains; nodes start from their own disks.
+        let newest = tokio::time::timeout(STORE_TIMEOUT, store::newest(layout, cluster.cluster_id));
+        let newest = newest.await.ok().transpose()?;
+        if newest.is_none() {
+            crate::output::note("the snapshot store does not respond: starting without it\n");
+        }
+        newest
     } else {
         // Nodes start from their own disks; nothing here may depend on the store.
         store::make(layout)?;

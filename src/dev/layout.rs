@@ -199,8 +199,7 @@ impl Layout {
 
     /// Lists what an interrupted creation left behind. `None` if the directory holds anything else.
     fn leftovers(&self) -> std::io::Result<Option<Vec<PathBuf>>> {
-        let was_interrupted = self.dir.join(UNFINISHED).exists();
-        let mut leftovers = Vec::new();
+        let (mut leftovers, mut is_marked) = (Vec::new(), false);
         for entry in std::fs::read_dir(&self.dir)? {
             let entry = entry?;
             let name = entry.file_name().to_string_lossy().into_owned();
@@ -208,28 +207,33 @@ impl Layout {
                 let rest = name.strip_prefix(prefix);
                 rest.is_some_and(|rest: &str| rest.parse::<u32>().is_ok())
             };
+            // Release 0.2 left `cluster.json.PID`.
+            is_marked |= name == UNFINISHED || is_numbered("cluster.json.");
             let is_ours = ["store", "settings.toml", "flags.json"].contains(&&*name)
-                || ["node-", "flags.json."].into_iter().any(is_numbered);
-            if was_interrupted && is_ours {
+                || ["node-", "flags.json.", "cluster.json."]
+                    .into_iter()
+                    .any(is_numbered);
+            if is_ours {
                 leftovers.push(entry.path());
             } else if name != "lock" && name != UNFINISHED {
                 return Ok(None);
             }
         }
-        Ok(Some(leftovers))
+        Ok((is_marked || leftovers.is_empty()).then_some(leftovers))
     }
 
     /// Marks the directory as being created, and removes what an interrupted creation left in it.
     /// No daemon has run on those files: they start after [`Layout::finish_creation`].
     pub(crate) fn begin_creation(&self) -> Result<(), Failure> {
         let begin = || -> std::io::Result<()> {
-            for path in self.leftovers()?.unwrap_or_default() {
+            let leftovers = self.leftovers()?.unwrap_or_default();
+            File::create(self.dir.join(UNFINISHED))?;
+            for path in leftovers {
                 match path.is_dir() {
                     true => std::fs::remove_dir_all(path)?,
                     false => std::fs::remove_file(path)?,
                 }
             }
-            File::create(self.dir.join(UNFINISHED))?;
             File::open(&self.dir)?.sync_all()
         };
         begin().map_err(|why| not_written(&self.dir.join(UNFINISHED), &why))
@@ -316,6 +320,8 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         let layout = Layout::open(Some(dir.path())).expect("opened");
         let make_node = || std::fs::create_dir(layout.node_dir(1)).expect("created");
+        std::fs::write(dir.path().join("cluster.json.4711"), "{").expect("as 0.2 left it");
+        assert_eq!(layout.cluster().expect("accepted"), None);
         layout.begin_creation().expect("begun");
         make_node();
         assert_eq!(layout.cluster().expect("accepted"), None);

@@ -11,6 +11,8 @@
 )]
 
 mod arrows;
+mod blocking;
+mod call_graph;
 mod pages;
 mod purity;
 mod repository;

@@ -233,7 +233,7 @@ fn resolve(path: Module, module: &Module) -> Module {
     full
 }
 
-fn is_punct(token: Option<&TokenTree>, char: char) -> bool {
+pub(crate) fn is_punct(token: Option<&TokenTree>, char: char) -> bool {
     matches!(token, Some(TokenTree::Punct(punct)) if punct.as_char() == char)
 }
 
@@ -242,7 +242,7 @@ fn is_path_separator(tokens: &[TokenTree], at: usize) -> bool {
 }
 
 /// `[cfg(test)]` or `[cfg(all(test, …))]`. `any(test, …)` is code that also runs elsewhere.
-fn is_cfg_test(token: Option<&TokenTree>) -> bool {
+pub(crate) fn is_cfg_test(token: Option<&TokenTree>) -> bool {
     let Some(TokenTree::Group(group)) = token else {
         return false;
     };

@@ -454,7 +454,16 @@ impl Scrub {
         }
         if spared && self.shared.master_connected.load(Ordering::Relaxed) {
             tracing::error!(%why, "the state cannot be read: the node restarts and rebuilds it");
-            match self.shared.held.folder.condemn_state() {
+            let shared = Arc::clone(&self.shared);
+            let condemn = move || {
+                shared
+                    .held
+                    .folder
+                    .condemn_state()
+                    .map_err(|why| why.to_string())
+            };
+            let condemned = tokio::task::spawn_blocking(condemn).await;
+            match condemned.unwrap_or_else(|why| Err(why.to_string())) {
                 Ok(()) => self.shared.restart_repairs.store(true, Ordering::SeqCst),
                 Err(why) => {
                     tracing::error!(%why, "the next start will not know that the state is damaged");

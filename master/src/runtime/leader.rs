@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use catena_daemon::essential;
 use catena_proto::config::ConfigPosition;
 use catena_proto::ids::{Generation, NodeId};
 use catena_proto::report::{Deletion, MasterFrame, NodeOpen};
@@ -133,10 +134,10 @@ impl Leader {
         let mut work = Term::new(Arc::clone(&self.inner), now);
         let mut states = self.inner.raft.states();
         let snapshots = self.store.clone().map(|store| {
-            AbortOnDrop(tokio::spawn(snapshots::write(
-                Arc::clone(&self.inner),
-                store,
-            )))
+            AbortOnDrop(essential::spawn(
+                "snapshot store",
+                snapshots::write(Arc::clone(&self.inner), store),
+            ))
         });
         let mut rest_until = now;
         let mut turn_at = now.next(TICK);
@@ -375,7 +376,7 @@ impl Term {
             return None;
         }
         let inner = Arc::clone(&self.inner);
-        Some(tokio::spawn(async move {
+        Some(essential::spawn("proposals", async move {
             let proposals = commands.into_iter().map(|command| propose(&inner, command));
             let mut proposals = futures::stream::iter(proposals).buffered(PROPOSED_AT_ONCE);
             while proposals.next().await == Some(true) {}
@@ -413,7 +414,7 @@ impl Term {
             Err(_) if clock::now().since(self.began) < EVIDENCE_COMES_WITHIN => return Some(asked),
             Ok(plan) if !dry_run => {
                 let inner = Arc::clone(&self.inner);
-                tokio::spawn(async move {
+                essential::spawn("operator change", async move {
                     let _ = asked.answer.send(carry_out(&inner, plan).await);
                 });
                 return None;

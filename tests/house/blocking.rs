@@ -1,0 +1,251 @@
+//! Nothing outside the data path may stall a daemon: async code does not block, nothing writes to
+//! stdout or stderr directly, and long-lived tasks are supervised.
+//!
+//! clippy's `disallowed-methods` cannot tell async code from a thread, so this check follows calls
+//! by name, within each crate.
+
+use crate::call_graph::{Call, Function, functions};
+use crate::source::Source;
+use crate::{assert_none, repository};
+
+/// The code that runs in a daemon or in a user's runtime, by crate. The engine has its own check.
+const CHECKED: &[&str] = &[
+    "chainnode/src/runtime",
+    "client/src",
+    "daemon/src",
+    "master/src",
+    "snapshots/src",
+    "transport/src",
+];
+
+/// Beginnings of paths that block.
+const BLOCKING_PATHS: &[&str] = &[
+    "std::fs::",
+    "rustix::fs::",
+    "std::thread::sleep",
+    "std::thread::park",
+    "std::net::TcpStream::connect",
+    "std::net::ToSocketAddrs::",
+    "std::process::Command::",
+    "std::io::stdin",
+    "object_store::local::",
+    "catena_wal::RealDisk::",
+    "catena_daemon::stderr::flush",
+];
+/// Methods that block, whatever their receiver.
+const BLOCKING_METHODS: &str = "block_on blocking_lock blocking_recv blocking_send canonicalize \
+    exists is_dir is_file read_dir recv_timeout sync_all sync_data to_socket_addrs \
+    try_exists wait_while";
+/// Methods of the standard library and of locks. A function of ours with such a name is followed
+/// only when it is called on `self`.
+const COMMON_METHODS: &str = "close flush get insert push read remove take write";
+
+/// Async functions that may block, each with its reason.
+const MAY_BLOCK: &[(&str, &str)] = &[
+    // A start runs on the main thread, before anything is served.
+    ("chainnode/src/runtime/node.rs", "start_with"),
+    ("chainnode/src/runtime/node.rs", "first_config"),
+    ("chainnode/src/runtime/opening.rs", "take_folder"),
+    ("master/src/runtime/mod.rs", "start_with_timing"),
+    // This block runs on a thread of `isolation`.
+    ("snapshots/src/address.rs", "run"),
+    // Faults on purpose, in testing builds.
+    ("chainnode/src/runtime/settings.rs", "watch"),
+    ("daemon/src/failpoints.rs", "routes"),
+];
+
+/// Files, or functions of files, whose tasks serve one request or connection.
+const MAY_SPAWN: &[&str] = &[
+    "chainnode/src/runtime/node.rs:serve",
+    "chainnode/src/runtime/scans.rs",
+    "chainnode/src/runtime/watch.rs",
+    "daemon/src/essential.rs",
+    "master/src/runtime/admin.rs",
+    "master/src/runtime/subscriptions.rs",
+];
+
+/// A function with the file that it is in. Paths of calls have their imports resolved.
+struct Located {
+    file: String,
+    function: Function,
+}
+
+fn locate(file: &str, text: &str) -> Vec<Located> {
+    let aliases = Source::read(text, &[]).expect("the text is Rust").aliases;
+    let resolve = |mut function: Function| {
+        for call in function.calls.iter_mut().filter(|it| it.receiver.is_none()) {
+            if let Some(full) = aliases.get(&call.path[0]) {
+                call.path.splice(0..1, full.iter().cloned());
+            }
+        }
+        let file = file.to_owned();
+        Located { file, function }
+    };
+    functions(text).into_iter().map(resolve).collect()
+}
+
+fn read_crate(directory: &str) -> Vec<Located> {
+    let files = repository::files(directory, "rs").into_iter();
+    let files = files.filter(|file| !file.ends_with("tests.rs"));
+    let read = |file: String| locate(&file, &repository::text(&file).unwrap_or_default());
+    files.flat_map(read).collect()
+}
+
+fn has(words: &str, word: &str) -> bool {
+    words.split_whitespace().any(|it| it == word)
+}
+
+fn blocks_itself(call: &Call) -> bool {
+    let path = call.path.join("::");
+    match call.receiver {
+        None => BLOCKING_PATHS.iter().any(|start| path.starts_with(start)),
+        Some(_) => has(BLOCKING_METHODS, &path) || (path == "join" && !call.has_arguments),
+    }
+}
+
+/// Returns whether `call`, made in `from`, may lead to `to`.
+fn may_reach(from: &Located, call: &Call, to: &Located) -> bool {
+    let (target, path) = (&to.function, &call.path);
+    if path.last() != Some(&target.name) {
+        return false;
+    }
+    let is_own_type = target.owner == from.function.owner;
+    match (call.receiver.as_deref(), path.iter().rev().nth(1)) {
+        (Some("self"), _) => target.has_self && is_own_type,
+        (Some(_), _) => target.has_self && !has(COMMON_METHODS, &target.name),
+        (None, None) => target.owner.is_none() && to.file == from.file,
+        (None, Some(parent)) if parent == "Self" => is_own_type,
+        (None, Some(parent)) => match &target.owner {
+            Some(owner) => owner == parent,
+            None => [".rs", "/mod.rs"]
+                .iter()
+                .any(|end| to.file.ends_with(&format!("/{parent}{end}"))),
+        },
+    }
+}
+
+/// Returns the chain of calls by which `call` blocks. `known` has the chain of each function that
+/// is known to block. A name that several functions share counts only if all of them block.
+fn chain(all: &[Located], known: &[Option<String>], from: &Located, call: &Call) -> Option<String> {
+    let path = call.path.join("::");
+    if call.is_awaited {
+        return None;
+    }
+    if blocks_itself(call) {
+        return Some(path);
+    }
+    let targets = all.iter().zip(known);
+    let targets = targets.filter(|(to, _)| may_reach(from, call, to));
+    let chains: Option<Vec<_>> = targets.map(|(_, chain)| chain.as_ref()).collect();
+    Some(format!("{path} -> {}", chains?.first()?))
+}
+
+/// Returns each async function that blocks, with a description of the call.
+fn blocking_calls(all: &[Located]) -> Vec<(&Located, String)> {
+    let mut known = vec![None; all.len()];
+    let mut has_grown = true;
+    while std::mem::take(&mut has_grown) {
+        for (at, from) in all.iter().enumerate() {
+            if known[at].is_none() && !from.function.is_async {
+                let mut calls = from.function.calls.iter();
+                known[at] = calls.find_map(|call| chain(all, &known, from, call));
+                has_grown |= known[at].is_some();
+            }
+        }
+    }
+    let mut found = Vec::new();
+    for from in all.iter().filter(|it| it.function.is_async) {
+        for call in &from.function.calls {
+            if let Some(chain) = chain(all, &known, from, call) {
+                let (file, name) = (&from.file, &from.function.name);
+                found.push((from, format!("{file}:{}: {name}: {chain}", call.line)));
+            }
+        }
+    }
+    found
+}
+
+/// Lists the calls of any of `paths`, outside of the files and functions `allowed`.
+fn calls_of(all: &[Located], paths: &[&str], allowed: &[&str]) -> Vec<String> {
+    let mut found = Vec::new();
+    for from in all {
+        let place = format!("{}:{}", from.file, from.function.name);
+        if allowed.contains(&&*from.file) || allowed.contains(&&*place) {
+            continue;
+        }
+        for call in &from.function.calls {
+            let path = call.path.join("::");
+            if paths.contains(&&*path) {
+                found.push(format!("{}:{}: {path}", from.file, call.line));
+            }
+        }
+    }
+    found
+}
+
+#[test]
+fn async_code_does_not_block() {
+    let mut breaches = Vec::new();
+    for directory in CHECKED {
+        let all = read_crate(directory);
+        assert!(!all.is_empty(), "{directory} has no code");
+        for (from, breach) in blocking_calls(&all) {
+            if !MAY_BLOCK.contains(&(&from.file, &from.function.name)) {
+                breaches.push(breach);
+            }
+        }
+    }
+    assert_none("Async code blocks; use `spawn_blocking`:", &breaches);
+}
+
+#[test]
+fn daemons_do_not_print() {
+    let printing = ["print!", "println!", "eprint!", "eprintln!", "dbg!"];
+    let printing = [&printing[..], &["std::io::stdout", "std::io::stderr"]].concat();
+    let directories = CHECKED
+        .iter()
+        .chain(&["chainnode/src/engine", "wal/src", "src/serve"]);
+    let all: Vec<_> = directories.flat_map(|it| read_crate(it)).collect();
+    let breaches = calls_of(&all, &printing, &["daemon/src/stderr.rs"]);
+    assert_none("This can block or panic; use `tracing`:", &breaches);
+}
+
+#[test]
+fn long_lived_tasks_are_supervised() {
+    let all: Vec<_> = CHECKED.iter().flat_map(|it| read_crate(it)).collect();
+    let breaches = calls_of(&all, &["tokio::spawn", "tokio::task::spawn"], MAY_SPAWN);
+    assert_none(
+        "A panic here goes unnoticed; use `essential::spawn`:",
+        &breaches,
+    );
+}
+
+#[test]
+fn each_way_to_block_is_found() {
+    for text in [
+        "async fn f() { std::fs::read(p); }",
+        "use std::fs::File; async fn f() { File::open(p); }",
+        "async fn f() { tokio::select! { _ = x => path.exists() } }",
+        "fn f() { spawn(async move { thread.join() }); }",
+        "async fn f() { g() } fn g() { h() } fn h() { std::thread::sleep(D) }",
+        "impl P { fn open(&self) { std::fs::read(p); } } async fn f() { self.place.open(); }",
+        "impl<T> F for P<T> { fn poll(self, c: &mut Context<'_>) { a.to_socket_addrs(); } }",
+    ] {
+        assert_eq!(blocking_calls(&locate("a.rs", text)).len(), 1, "{text}");
+    }
+    let text = "use std::io; fn f() { eprintln!(\"x\"); io::stderr(); }";
+    let paths = ["eprintln!", "std::io::stderr"];
+    assert_eq!(calls_of(&locate("a.rs", text), &paths, &[]).len(), 2);
+}
+
+#[test]
+fn blocking_on_another_thread_is_left_alone() {
+    for text in [
+        "fn f() { std::fs::read(p); }",
+        "async fn f() { spawn_blocking(move || std::fs::read(p)).await; }",
+        "async fn f() { let g = move || { std::fs::read(p) }; words.join(\" \"); }",
+        "#[cfg(test)] mod tests { async fn f() { std::fs::read(p); } }",
+    ] {
+        assert!(blocking_calls(&locate("a.rs", text)).is_empty(), "{text}");
+    }
+}
