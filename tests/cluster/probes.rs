@@ -97,6 +97,11 @@ fn a_member_without_its_chain_and_a_leader_without_a_quorum_are_live_but_not_rea
     cluster.restart(3 - tail);
     cluster.restart_master(3 - leader);
     probers.iter_mut().for_each(|it| it.watch_until(Serving));
+
+    let follower = 3 - cluster.leader();
+    wait_page(cluster.master(follower), "/readyz", 200);
+    cluster.kill_master(3 - follower);
+    wait_page(cluster.master(follower), "/readyz", 503);
 }
 
 #[test]

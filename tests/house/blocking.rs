@@ -221,6 +221,20 @@ fn long_lived_tasks_are_supervised() {
 }
 
 #[test]
+fn daemons_resolve_names_outside_the_blocking_pool() {
+    let all = ["chainnode/src", "master/src"]
+        .into_iter()
+        .flat_map(read_crate);
+    let paths = [
+        "connect_lazy",
+        "tokio::net::TcpStream::connect",
+        "tokio::net::lookup_host",
+    ];
+    let breaches = calls_of(&all.collect::<Vec<_>>(), &paths, &[]);
+    assert_none("Connect through `catena_transport`:", &breaches);
+}
+
+#[test]
 fn each_way_to_block_is_found() {
     for text in [
         "async fn f() { std::fs::read(p); }",

@@ -13,12 +13,14 @@
 
 mod admission;
 mod connection;
+mod dns;
 mod keepalive;
 mod listener;
 mod pool;
 
 pub use self::admission::{Admission, Callers, Guarded};
 pub use self::connection::Connection;
+pub use self::dns::{connect, connect_tcp, lazy_channel};
 pub use self::keepalive::{Keepalive, endpoint, server};
 pub use self::listener::{GrpcListener, HttpListener, bind};
 pub use self::pool::{Pool, open_files_max};

@@ -79,13 +79,13 @@ impl Forwarder {
             None => {
                 let endpoint = endpoint(&key.1)
                     .map_err(|e| Refusal::new(Reason::NotReady, e.to_string()).to_status())?;
-                let lazy = match what_for {
+                let endpoint = match what_for {
                     Use::Calls => endpoint,
                     Use::Watches => endpoint
                         .initial_stream_window_size(limits::WATCH_WINDOW_BYTES)
                         .initial_connection_window_size(limits::WATCH_CONNECTION_WINDOW_BYTES),
-                }
-                .connect_lazy();
+                };
+                let lazy = catena_transport::lazy_channel(&endpoint);
                 channels.insert(key, lazy.clone());
                 lazy
             }

@@ -216,7 +216,7 @@ impl Connection {
     /// The cheaper one, if the other end knows it; or why there is none.
     async fn to(addr: &str) -> Result<Self, String> {
         let silent = |_| LinkError::Silent.to_string();
-        let socket = timeout(CONNECT_WITHIN, TcpStream::connect(addr))
+        let socket = timeout(CONNECT_WITHIN, catena_transport::connect_tcp(addr))
             .await
             .map_err(silent)?;
         let mut socket = socket.map_err(|why| why.to_string())?;
@@ -266,7 +266,7 @@ impl Connection {
 
 /// A connection for gRPC to another process.
 pub(crate) async fn channel(addr: &str) -> Result<Channel, tonic::transport::Error> {
-    endpoint(addr)?.connect().await
+    catena_transport::connect(&endpoint(addr)?).await
 }
 
 /// How nodes reach each other.

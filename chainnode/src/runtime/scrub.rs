@@ -422,7 +422,7 @@ impl Scrub {
         match self.clients.get(&node) {
             Some((known, client)) if *known == addr => Some(client.clone()),
             _ => {
-                let channel = endpoint(&addr).ok()?.connect_lazy();
+                let channel = catena_transport::lazy_channel(&endpoint(&addr).ok()?);
                 let client =
                     Client::new(channel).max_decoding_message_size(limits::LINK_FRAME_BYTES_MAX);
                 self.clients.insert(node, (addr, client.clone()));

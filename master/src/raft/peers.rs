@@ -66,7 +66,7 @@ impl Peers {
                     // Some are of former masters. Clients keep the ones that they use.
                     channels.clear();
                 }
-                let channel = endpoint.connect_lazy();
+                let channel = catena_transport::lazy_channel(&endpoint);
                 channels.insert(addr.to_owned(), channel.clone());
                 channel
             }
