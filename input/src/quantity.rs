@@ -82,10 +82,11 @@ fn sum_of_terms(text: &str) -> Result<u64, String> {
             break;
         }
     }
+    let ms = u64::try_from(total.as_millis()).map_err(|_| refuse("is too long"))?;
     if !total.subsec_nanos().is_multiple_of(1_000_000) {
         return Err(refuse("is not a whole number of milliseconds"));
     }
-    u64::try_from(total.as_millis()).map_err(|_| refuse("is too long"))
+    Ok(ms)
 }
 
 /// Parses a size such as `4096`, `64MiB`, `1.5 GiB` or `2GB`. `GiB` is 2³⁰ bytes and `GB` is 10⁹.
