@@ -10,6 +10,7 @@ use catena_proto::message::{Body, CommitUp, Forward, Hello, PullPage, Round, Sta
 use catena_proto::record::Group;
 use catena_proto::time::Mono;
 
+use super::io::Activity;
 use super::{Event, LogRead, Mutant, Outputs, PageRead, Replica, Timer, log};
 
 /// Learners that one replica feeds at a time; more wait for their turn.
@@ -216,7 +217,10 @@ impl Replica {
         if self.role() != Some(Role::Head) || !live {
             return;
         }
-        let lease_ms = self.settings.lease_ms(self.activity(now));
+        let configured_ms = self.settings.lease_ms(self.activity(now));
+        // The longest pause between two rounds of a chain in use, and half as much for jitter.
+        let renewal = self.settings.round_every(Activity::Quiet) * 3 / 2;
+        let lease_ms = self.lease.length_ms(configured_ms, renewal);
         let round = self.lease.start(now, self.id.incarnation, lease_ms);
         self.promise(now, round);
         if self.planted(Mutant::LeaseBeforeCompletion) {
@@ -287,7 +291,7 @@ impl Replica {
         self.promise(now, round);
         match self.lease.on_up(round) {
             // It was ours: every member has seen it.
-            Some(None) => self.lease.complete(round),
+            Some(None) => self.lease.on_return(now, round),
             Some(Some(_)) => self.return_round(round),
             None => {}
         }

@@ -10,6 +10,10 @@ use catena_proto::time::Mono;
 
 /// Rounds remembered: as many as can be under way within the longest lease at the shortest pace that is sensible.
 const SEEN_MAX: usize = 64;
+/// Consecutive rounds that must be slow before the lease grows: a single stall does not count.
+const ROUND_TIME_SAMPLES: usize = 3;
+/// Rounds that return faster than this never lengthen the lease, however short its setting is.
+const SLOW_ROUND_MIN: Duration = Duration::from_millis(100);
 
 #[derive(Clone, Debug)]
 struct SeenRound {
@@ -27,6 +31,8 @@ pub(super) struct Lease {
     until: Mono,
     completed: Option<Round>,
     last_no: RoundNo,
+    /// At the head: the time that each of the last rounds took to return, newest last.
+    round_times: [Duration; ROUND_TIME_SAMPLES],
 }
 
 impl Lease {
@@ -91,6 +97,28 @@ impl Lease {
         }
     }
 
+    /// Records at the head that `round` has returned, and completes it.
+    pub(super) fn on_return(&mut self, now: Mono, round: Round) {
+        if let Some(started) = self.find(round).map(|seen| seen.at) {
+            self.round_times.rotate_left(1);
+            self.round_times[ROUND_TIME_SAMPLES - 1] = now.since(started);
+        }
+        self.complete(round);
+    }
+
+    /// Returns L for the next round, in milliseconds: `configured_ms`, or more on a slow network.
+    ///
+    /// A lease counts from the start of its round, so it lapses unless it outlasts the round's
+    /// time plus `renewal`. Any L up to `L_max` is safe, because the round carries it (R1).
+    pub(super) fn length_ms(&self, configured_ms: u32, renewal: Duration) -> u32 {
+        let round_time = self.round_times.into_iter().min().unwrap_or_default();
+        if round_time < SLOW_ROUND_MIN {
+            return configured_ms;
+        }
+        let needed = (round_time + renewal).min(limits::LEASE_MAX);
+        configured_ms.max(u32::try_from(needed.as_millis()).unwrap_or(0))
+    }
+
     fn find(&self, round: Round) -> Option<&SeenRound> {
         self.seen.iter().rev().find(|seen| seen.round == round)
     }
@@ -122,6 +150,19 @@ mod tests {
         incarnation: HEAD,
         no: 1,
     };
+
+    #[test]
+    fn the_lease_grows_only_while_rounds_are_consistently_slow_and_never_past_the_maximum() {
+        let mut lease = Lease::default();
+        let mut now = Mono::ZERO;
+        let lengths = [1, 900, 1, 400, 400, 400, 5000, 5000, 5000, 1].map(|round_ms| {
+            let round = lease.start(now, HEAD, 500);
+            now = now.plus(Duration::from_millis(round_ms));
+            lease.on_return(now, round);
+            lease.length_ms(500, Duration::from_millis(300))
+        });
+        assert_eq!(lengths, [500, 500, 500, 500, 500, 700, 700, 700, 2000, 500]);
+    }
 
     #[test]
     fn a_lease_counts_from_its_own_rounds_sighting_and_only_once_complete() {
