@@ -1,6 +1,6 @@
 //! Catena's control plane: it decides which nodes form which chain, in which order, at which epoch.
 //!
-//! [`state`], [`control`], [`rollout`] and [`push`] are pure: values in, values out. [`bootstrap`] makes the
+//! [`state`], [`leader`], [`control`], [`rollout`] and [`push`] are pure: values in, values out. [`bootstrap`] makes the
 //! very first cluster state; every later one is a change of the one before. [`backup`] is a
 //! file with all of it, [`weight`] says how large that is. [`raft`] keeps the masters' states the same;
 //! [`runtime`] is the process around them.
@@ -9,6 +9,7 @@ pub mod backup;
 pub mod bootstrap;
 pub mod control;
 mod envelope;
+pub mod leader;
 pub mod push;
 pub mod raft;
 pub mod rollout;

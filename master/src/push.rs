@@ -23,6 +23,10 @@ struct Debtor {
     under_way: Option<ConfigPosition>,
     /// Everything is to be sent once more, whatever it says it has.
     anew: bool,
+    /// The newest push that it refused, in whole or in part. Only [`Pushes::again`] repeats it.
+    refused: Option<ConfigPosition>,
+    /// A refusal does not say whether the node moved, so the next push waits for a report.
+    awaits_report: bool,
 }
 
 /// All subscriptions of this leader.
@@ -60,10 +64,12 @@ impl Pushes {
     pub fn due(&self, newest: ConfigPosition) -> Vec<(NodeId, Due)> {
         self.nodes
             .iter()
-            .filter(|(_, d)| d.under_way.is_none())
+            .filter(|(_, d)| d.under_way.is_none() && !d.awaits_report)
             .filter_map(|(node, d)| match d.anew {
                 true => Some((*node, Due::Anew(d.acked))),
-                false if d.acked < newest => Some((*node, Due::Since(d.acked))),
+                false if d.acked < newest && d.refused < Some(newest) => {
+                    Some((*node, Due::Since(d.acked)))
+                }
                 false => None,
             })
             .collect()
@@ -86,11 +92,31 @@ impl Pushes {
         }
     }
 
+    /// The node refused some or all of a push. That is no acknowledgement.
+    pub fn refused(&mut self, node: NodeId, to: ConfigPosition) {
+        let debtor = self.nodes.get_mut(&node);
+        if let Some(debtor) = debtor.filter(|d| d.under_way == Some(to)) {
+            debtor.under_way = None;
+            debtor.refused = Some(to);
+            debtor.awaits_report = true;
+        }
+    }
+
+    /// The node reported the position that it has persisted.
+    pub fn reported(&mut self, node: NodeId, acked: ConfigPosition) {
+        if let Some(debtor) = self.nodes.get_mut(&node) {
+            debtor.acked = debtor.acked.max(acked);
+            debtor.awaits_report = false;
+        }
+    }
+
     /// Whether the node has answered the push of this state: what it lacks then, no ordinary push brings.
     #[must_use]
     pub fn has(&self, node: NodeId, newest: ConfigPosition) -> bool {
         let debtor = self.nodes.get(&node);
-        debtor.is_some_and(|d| d.under_way.is_none() && d.acked >= newest)
+        debtor.is_some_and(|d| {
+            d.under_way.is_none() && (d.acked >= newest || d.refused >= Some(newest))
+        })
     }
 
     /// The loop wants everything sent to this node once more, also if a push to it is still without an answer.
@@ -181,6 +207,20 @@ mod tests {
         pushes.answered(NODE, at(2));
         assert_eq!(pushes.due(at(5)), vec![(NODE, Due::Since(at(2)))]);
         assert!(pushes.has(NODE, at(2)) && !pushes.has(NODE, at(5)));
+    }
+
+    #[test]
+    fn a_push_after_a_refusal_starts_at_the_reported_position() {
+        for held in [at(1), at(2)] {
+            let mut pushes = Pushes::default();
+            pushes.opened(NODE, at(1));
+            pushes.sent(NODE, at(2));
+            pushes.refused(NODE, at(2));
+            assert_eq!(pushes.due(at(3)), vec![], "the base is unknown");
+            pushes.reported(NODE, held);
+            assert_eq!(pushes.due(at(2)), vec![], "a refused push is not repeated");
+            assert_eq!(pushes.due(at(3)), vec![(NODE, Due::Since(held))]);
+        }
     }
 
     #[test]

@@ -14,6 +14,7 @@ mod harness;
 mod catching_up;
 mod cli;
 mod compaction;
+mod control_loop;
 mod costs;
 mod council;
 mod crashes;

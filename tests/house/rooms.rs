@@ -6,6 +6,7 @@
 pub(crate) const PURE: &[&str] = &[
     "proto/src/",
     "wal/src/",
+    "chainnode/src/acceptor",
     "chainnode/src/node_log",
     "chainnode/src/probation",
     "chainnode/src/repair",
@@ -16,6 +17,7 @@ pub(crate) const PURE: &[&str] = &[
     "master/src/bootstrap",
     "master/src/state",
     "master/src/control",
+    "master/src/leader",
     "master/src/push",
     "master/src/rollout",
     "client/src/answer",

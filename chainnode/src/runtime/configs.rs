@@ -8,9 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use catena_proto::config::{
-    Acceptance, ChainPhase, ClusterConfig, ConfigError, ConfigPosition, Delta, DeltaItem, NodeInfo,
-};
+use catena_proto::config::{ChainPhase, ClusterConfig, ConfigPosition, NodeInfo};
 use catena_proto::conversion::config::ParsedDelta;
 use catena_proto::ids::{ClusterId, Generation, NodeId};
 use catena_proto::report::ItemRefused;
@@ -20,9 +18,9 @@ use parking_lot::Mutex;
 
 use super::clock;
 use super::folder::replace;
-use super::report::cut;
 use super::shared::{Shared, Work};
 use super::switch::Mode;
+use crate::acceptor::{self, AcceptError, Decision};
 use crate::replica::Input;
 use crate::testimony::Testimony;
 
@@ -31,8 +29,6 @@ const POLL_EVERY: Duration = Duration::from_secs(1);
 const POLL_CREATING_EVERY: Duration = Duration::from_millis(100);
 /// Beside the configs, while the node waits for restored masters: the generation that they go on beyond.
 const TESTIMONY_FILE: &str = "testimony";
-/// A delta that makes the state inconsistent is taken apart to find the item; a larger one is refused as a whole.
-const TAKEN_APART_ITEMS_MAX: usize = 1_000;
 
 /// The newest config on the node's own disk that is whole; damaged ones are passed over, and said.
 pub(crate) fn newest_on_disk(folder: &Path, cluster: ClusterId) -> Option<ClusterConfig> {
@@ -100,31 +96,6 @@ fn keep(folder: &Path, config: &ClusterConfig) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Why an offered config or delta was not taken; nothing has changed.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum AcceptError {
-    /// It is no newer than what is held (C1: nothing goes back).
-    #[error("generation {} version {} is older than generation {} version {}, which is held", offered.generation, offered.version, held.generation, held.version)]
-    Older {
-        /// What was offered.
-        offered: ConfigPosition,
-        /// What is held.
-        held: ConfigPosition,
-    },
-    /// It makes no sense here: another cluster's, another base, or contradictory as a whole.
-    #[error(transparent)]
-    Config(#[from] ConfigError),
-    /// It cannot be persisted, so it may not be used.
-    #[error("the config cannot be kept on disk, so it is not used: {0}")]
-    Keep(std::io::Error),
-    /// This node has told restored masters what it holds, and waits for what they make of it.
-    #[error("generation {} is of the masters before a restore; this node waits for the restored ones", .0.generation)]
-    Outdated(ConfigPosition),
-    /// A test wants it refused.
-    #[error("testing switch")]
-    Switch,
-}
-
 /// Where configs are accepted: one place, whatever their source.
 pub(crate) struct Acceptor {
     shared: Arc<Shared>,
@@ -156,28 +127,8 @@ impl Acceptor {
             return Err(AcceptError::Switch);
         }
         let held = self.shared.config();
-        held.check_cluster(offered.cluster)?;
-        if offered.position <= held.position {
-            return Err(AcceptError::Older {
-                offered: offered.position,
-                held: held.position,
-            });
-        }
-        self.check_testimony(offered.position)?;
-        let delta = held.delta_to(offered);
-        let (next, verdicts) = judge(&held, &delta)?;
-        for (item, verdict) in delta.items.iter().zip(verdicts) {
-            match verdict {
-                Ok(_) => {}
-                // The replica decides about its own epoch; an older one here is no alarm.
-                Err(ConfigError::StaleEpoch { .. }) => {}
-                Err(why) => {
-                    tracing::warn!(%why, source, "an item of a config is refused");
-                    self.raise(item, &why);
-                }
-            }
-        }
-        self.adopt(next, source)
+        let decision = self.rules(&held).full(offered)?;
+        self.carry_out(decision, source).map(drop)
     }
 
     /// Takes a delta that a master pushed: each item by itself, persisted before it is used. Blocks on the disk.
@@ -189,51 +140,48 @@ impl Acceptor {
         &self,
         pushed: &ParsedDelta,
     ) -> Result<Vec<ItemRefused>, AcceptError> {
-        let delta = &pushed.delta;
         let _one_at_a_time = self.gate.lock();
-        let held = self.shared.config();
-        held.check_cluster(delta.cluster)?;
-        let refused = |(index, why): &(usize, _)| ItemRefused {
-            index: *index,
-            reason: cut(format!("{why}")),
-        };
-        let mut outcome: Vec<ItemRefused> = pushed.refused.iter().map(refused).collect();
         if self.shared.switch.mode() == Mode::Nack {
             return Err(AcceptError::Switch);
         }
-        if delta.to < held.position {
-            return Err(AcceptError::Older {
-                offered: delta.to,
-                held: held.position,
-            });
+        let held = self.shared.config();
+        let unreadable = pushed.refused.iter();
+        let unreadable = unreadable.map(|(index, why)| acceptor::refusal(*index, why));
+        let decision = self
+            .rules(&held)
+            .push(&pushed.delta, unreadable.collect())?;
+        if decision.next.is_none() && self.shared.switch.is_off() {
+            // A replica that does not follow the config gets it again.
+            self.shared.inbox.push(Work::Config(held));
         }
-        // One that begins where it ends says everything once more: what was refused before is judged anew.
-        if delta.to == held.position && delta.base != held.position {
-            return Ok(outcome);
+        self.carry_out(decision, "push")
+    }
+
+    fn rules<'a>(&self, held: &'a ClusterConfig) -> acceptor::Acceptor<'a> {
+        acceptor::Acceptor {
+            held,
+            testimony: *self.shared.testimony.lock(),
+            now: clock::now(),
+            mutant: None,
         }
-        self.check_testimony(delta.to)?;
-        let (next, verdicts) = judge(&held, delta)?;
-        for ((index, item), verdict) in places(pushed).zip(&delta.items).zip(verdicts) {
-            if let Err(why) = verdict {
-                self.raise(item, &why);
-                let reason = cut(why.to_string());
-                outcome.push(ItemRefused { index, reason });
-            }
+    }
+
+    /// Carries out a decision; returns its refused items.
+    fn carry_out(
+        &self,
+        decision: Decision,
+        source: &'static str,
+    ) -> Result<Vec<ItemRefused>, AcceptError> {
+        for chain in decision.conflicts {
+            self.shared.tell(chain.shard, Input::Config(chain));
         }
-        outcome.sort_by_key(|refused| refused.index);
-        for refused in &outcome {
-            let ItemRefused { index, reason } = refused;
-            tracing::warn!(index, reason, "an item of a push is refused");
+        for ItemRefused { index, reason } in &decision.refused {
+            tracing::warn!(index, reason, source, "an item of a config is refused");
         }
-        if next == *held {
-            // Nothing new; but a replica that does not follow the config is asked once more.
-            if self.shared.switch.is_off() {
-                self.shared.inbox.push(Work::Config(held));
-            }
-            return Ok(outcome);
+        if let Some(next) = decision.next {
+            self.adopt(next, source)?;
         }
-        self.adopt(next, "push")?;
-        Ok(outcome)
+        Ok(decision.refused)
     }
 
     /// Tells restored masters what this node holds, with the chains that a replica or a fellow knows better. From then on
@@ -245,30 +193,12 @@ impl Acceptor {
         // First: what a replica hears of a fellow meanwhile is told as well, or not taken.
         self.shared.testimony.lock().give(clock::now(), beyond);
         let mut config = (*self.shared.config()).clone();
-        for (shard, replica) in self.shared.shards.read().iter() {
-            let replica = replica.replica.read();
-            if let (Some(told), Some(newest)) =
-                (config.chains.get_mut(shard), replica.newest_config())
-                && newest.epoch > told.epoch
-            {
-                newest.clone_into(told);
+        for shard in self.shared.shards.read().values() {
+            if let Some(newest) = shard.replica.read().newest_config() {
+                acceptor::take_newer_chain(&mut config, newest);
             }
         }
         Ok(Box::new(config))
-    }
-
-    fn check_testimony(&self, offered: ConfigPosition) -> Result<(), AcceptError> {
-        match self.shared.testimony.lock().admits(clock::now(), offered) {
-            true => Ok(()),
-            false => Err(AcceptError::Outdated(offered)),
-        }
-    }
-
-    /// C2: whoever offers it, the replica has to see a conflict, and stops.
-    fn raise(&self, item: &DeltaItem, why: &ConfigError) {
-        if let (DeltaItem::Chain(chain), ConfigError::Conflict { shard, .. }) = (item, why) {
-            self.shared.tell(*shard, Input::Config(chain.clone()));
-        }
     }
 
     /// A node says itself where it is reached. The masters tell it too, if there are any; until then its fellows would look
@@ -276,7 +206,7 @@ impl Acceptor {
     /// the disk: a restart remembers it.
     ///
     /// # Errors
-    /// [`AcceptError::Keep`]; what is held stays.
+    /// [`AcceptError::Persist`]; what is held stays.
     pub(crate) fn readdress(
         &self,
         node: NodeId,
@@ -302,15 +232,13 @@ impl Acceptor {
 
     /// Persists, then uses.
     fn adopt(&self, next: ClusterConfig, source: &'static str) -> Result<(), AcceptError> {
+        let not_persisted = |why: std::io::Error| AcceptError::Persist(why.to_string());
         let reserve = self.shared.held.folder.reserve();
         reserve
             .lend_to_file(|| keep(&self.folder, &next))
-            .map_err(AcceptError::Keep)?;
+            .map_err(not_persisted)?;
         let settings = next.settings_of(self.shared.me.node);
-        self.shared
-            .settings
-            .take(settings)
-            .map_err(AcceptError::Keep)?;
+        self.shared.settings.take(settings).map_err(not_persisted)?;
         tracing::info!(version = %next.position.version, source, "config accepted");
         *self.shared.config_source.lock() = source;
         if self
@@ -400,38 +328,6 @@ impl Acceptor {
             Err(panicked) => Err(panicked.to_string()),
         }
     }
-}
-
-/// The places that the readable items of a push had among all its items.
-fn places(pushed: &ParsedDelta) -> impl Iterator<Item = usize> + '_ {
-    let unreadable = |place: &usize| pushed.refused.iter().any(|(refused, _)| refused == place);
-    (0..).filter(move |place| !unreadable(place))
-}
-
-/// The state that a delta leads to, with a verdict an item. Each item is judged by itself, and what would make the
-/// state contradictory is refused too: such a state could be kept, but never read again.
-fn judge(
-    held: &ClusterConfig,
-    delta: &Delta,
-) -> Result<(ClusterConfig, Vec<Result<Acceptance, ConfigError>>), ConfigError> {
-    let mut next = held.clone();
-    let verdicts = next.apply(delta)?;
-    match next.check() {
-        Ok(()) => return Ok((next, verdicts)),
-        Err(why) if delta.items.len() > TAKEN_APART_ITEMS_MAX => return Err(why),
-        Err(_) => {}
-    }
-    let mut next = held.clone();
-    let one_by_one = delta.items.iter().map(|item| {
-        let mut tried = next.clone();
-        let accepted = tried.apply_item(item)?;
-        tried.check()?;
-        next = tried;
-        Ok(accepted)
-    });
-    let verdicts = one_by_one.collect();
-    next.position = delta.to;
-    Ok((next, verdicts))
 }
 
 #[cfg(test)]

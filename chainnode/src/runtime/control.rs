@@ -8,12 +8,12 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use catena_proto::config::{ConfigError, ConfigPosition};
+use catena_proto::config::ConfigPosition;
 use catena_proto::conversion::config::ParsedDelta;
 use catena_proto::conversion::control::Pushed;
 use catena_proto::errors::Refusal;
 use catena_proto::ids::Generation;
-use catena_proto::report::{Deletion, ItemRefused, NodeFrame, NodeOpen, PushOutcome};
+use catena_proto::report::{Deletion, ItemRefused, NodeFrame, NodeOpen};
 use catena_proto::time::Mono;
 use catena_proto::{limits, redirect, wire};
 use catena_snapshots::SnapshotStore;
@@ -24,13 +24,14 @@ use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
 use super::clock;
-use super::configs::{AcceptError, Acceptor};
+use super::configs::Acceptor;
 use super::limits::MASTER_FRAMES_MAX;
 use super::link_out::channel;
 use super::masters::Masters;
-use super::report::{Reporter, cut};
+use super::report::Reporter;
 use super::shared::Shared;
 use super::switch::Mode;
+use crate::acceptor::{AcceptError, Response, respond};
 use crate::replica::Input;
 
 /// A master says something each second; one that is silent for this long is left.
@@ -413,32 +414,15 @@ impl Session<'_> {
         pushed: &ParsedDelta,
         verdict: Result<Vec<ItemRefused>, AcceptError>,
     ) -> Option<Ended> {
-        let refused = match verdict {
-            Ok(refused) => refused,
-            Err(AcceptError::Config(ConfigError::WrongBase { base, ours })) => {
-                return Some(Ended::Missed(format!(
-                    "a push starts at version {base}, this node is at {ours}: something was missed"
-                )));
-            }
-            Err(why @ AcceptError::Config(ConfigError::ForeignCluster { .. })) => {
-                return Some(Ended::Senseless(why.to_string()));
-            }
-            // Nothing of it was taken: each item is refused, with the same reason.
-            Err(why) => {
-                tracing::warn!(%why, "a push is refused");
-                let items = pushed.delta.items.len() + pushed.refused.len();
-                let reason = cut(why.to_string());
-                let of = |index| ItemRefused {
-                    index,
-                    reason: reason.clone(),
-                };
-                (0..items).map(of).collect()
-            }
+        if let Err(why) = &verdict {
+            tracing::warn!(%why, "a push is refused");
+        }
+        let items = pushed.delta.items.len() + pushed.refused.len();
+        let outcome = match respond(pushed.delta.to, items, verdict) {
+            Response::Outcome(outcome) => NodeFrame::Outcome(outcome),
+            Response::Resubscribe(why) => return Some(Ended::Missed(why)),
+            Response::Leave(why) => return Some(Ended::Senseless(why)),
         };
-        let outcome = NodeFrame::Outcome(PushOutcome {
-            to: pushed.delta.to,
-            refused,
-        });
         let sending = self.frames.send(outcome.into());
         match tokio::time::timeout(SILENCE, sending).await {
             Ok(Ok(())) => None,

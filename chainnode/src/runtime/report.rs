@@ -14,6 +14,7 @@ use catena_proto::time::Mono;
 use super::alarms;
 use super::disk_space::SpaceLevel;
 use super::shared::{Shard, Shared};
+use crate::acceptor::truncate;
 
 /// The name of the alarm of a replica that stopped (C2, L2).
 const FENCED: &str = "REPLICA_FENCED";
@@ -81,12 +82,12 @@ impl Reporter {
         let replicas: Vec<_> = shards.iter().filter_map(|s| replica(s, now)).collect();
         let fenced = replicas.iter().filter(|r| r.fenced);
         let fenced = fenced.map(|r| {
-            let why = cut(format!("shard {}: {}", r.shard, r.why));
+            let why = truncate(format!("shard {}: {}", r.shard, r.why));
             (FENCED.to_owned(), why)
         });
         let alarms = alarms::of_node(shared)
             .into_iter()
-            .map(|alarm| (alarm.name.to_owned(), cut(alarm.detail)))
+            .map(|alarm| (alarm.name.to_owned(), truncate(alarm.detail)))
             .chain(fenced)
             .take(limits::REPORT_ALARMS_MAX)
             .collect();
@@ -140,7 +141,7 @@ fn essence(report: &Report) -> Report {
 
 fn replica(shard: &Shard, now: Mono) -> Option<ReplicaReport> {
     let mut report = shard.replica.read().report(now)?;
-    report.why = cut(report.why);
+    report.why = truncate(report.why);
     Some(report)
 }
 
@@ -165,16 +166,4 @@ pub(crate) fn effective(shared: &Shared) -> ConfigPosition {
         *effective = config.position;
     }
     *effective
-}
-
-/// Cuts a text for people at the limit that the wire has for it, between two characters.
-pub(crate) fn cut(mut text: String) -> String {
-    if text.len() > limits::REFUSAL_MESSAGE_BYTES_MAX {
-        let mut end = limits::REFUSAL_MESSAGE_BYTES_MAX;
-        while !text.is_char_boundary(end) {
-            end -= 1;
-        }
-        text.truncate(end);
-    }
-    text
 }

@@ -47,9 +47,12 @@ pub(super) fn act(
             let leader = masters.leader().unwrap_or(m);
             (Fault::IsolatedMaster, format!("alone {leader}"))
         }
-        9 => match dice.one_in(2) {
-            true => (Fault::DeafNode, format!("mode {n} deaf")),
-            false => (Fault::RefusingNode, format!("mode {n} nack")),
+        9 => match dice.below(7) {
+            0..=2 => (Fault::DeafNode, format!("mode {n} deaf")),
+            3 => (Fault::RefusingNode, format!("mode {n} nack")),
+            4 => (Fault::RefusingNode, format!("mode {n} unwritable")),
+            5 => (Fault::RefusingNode, format!("mode {n} flapping")),
+            _ => (Fault::CopiedDirectory, format!("copy {n}")),
         },
         10 => {
             let how = ["down", "empty", "garbage", "back"][dice.index(4)];

@@ -83,6 +83,8 @@ catena_proto::named! {
         DeafNode = "deaf-node",
         /// A node refuses every config.
         RefusingNode = "refusing-node",
+        /// A second process subscribes from a copy of a running node's directory.
+        CopiedDirectory = "copied-directory",
         /// The snapshot store is down, emptied, put back to an older copy, or full of garbage and another cluster's objects.
         Store = "store",
         /// An operator adds, removes, moves and turns members, and changes settings, while the loop has something under way.

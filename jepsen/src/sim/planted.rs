@@ -3,13 +3,15 @@
 use std::fmt;
 use std::str::FromStr;
 
+use catena_chainnode::acceptor;
 use catena_chainnode::replica::Mutant;
 use catena_client::plan::Mutant as ClientMutant;
+use catena_master::leader;
 use catena_master::state::Mutant as MasterMutant;
 use catena_proto::named::UnknownName;
 
 catena_proto::named! {
-    /// A bug in what lies around the masters' pure cores: one rule left out or weakened.
+    /// A bug in the leader or in a node's config acceptor: one rule left out or weakened.
     pub enum Bug {
         /// §4.3: what an older start of a node has reported counts for the newer one.
         OlderIncarnationCounts = "older-incarnation-counts",
@@ -21,6 +23,33 @@ catena_proto::named! {
         UnappliedPushed = "unapplied-pushed",
         /// M1, S1: the next one is appended while another joins, and the joiner hands over before it is in sync (either alone suffices).
         AppendWhileJoining = "append-while-joining",
+        /// A new subscription restarts the deadline of a stale node.
+        StaleDeadlineReset = "stale-deadline-reset",
+        /// C6: a second process takes over the subscription of a running node.
+        CopyAdmitted = "copy-admitted",
+        /// Nodes that are ahead of the masters go unnoticed.
+        RollbackIgnored = "rollback-ignored",
+    }
+}
+
+impl Bug {
+    pub(super) const fn leader(self) -> Option<leader::Mutant> {
+        match self {
+            Self::OlderIncarnationCounts => Some(leader::Mutant::OlderIncarnationCounts),
+            Self::UnappliedPushed => Some(leader::Mutant::UnappliedPushed),
+            Self::StaleDeadlineReset => Some(leader::Mutant::StaleDeadlineReset),
+            Self::CopyAdmitted => Some(leader::Mutant::CopyAdmitted),
+            Self::RollbackIgnored => Some(leader::Mutant::RollbackIgnored),
+            Self::StoreRolledBack | Self::ForeignSnapshot | Self::AppendWhileJoining => None,
+        }
+    }
+
+    pub(super) const fn acceptor(self) -> Option<acceptor::Mutant> {
+        match self {
+            Self::StoreRolledBack => Some(acceptor::Mutant::OlderAccepted),
+            Self::ForeignSnapshot => Some(acceptor::Mutant::ForeignAccepted),
+            _ => None,
+        }
     }
 }
 

@@ -211,12 +211,23 @@ pub const SCHEDULES: &[Schedule] = &[
     schedule!(
         Control(Bug::UnappliedPushed),
         "unapplied-pushed",
-        "L2: no false alarm"
+        "only rolled-back masters"
     ),
     schedule!(
         Control(Bug::AppendWhileJoining),
         "append-while-joining",
         "S2"
+    ),
+    schedule!(
+        Control(Bug::StaleDeadlineReset),
+        "stale-deadline-reset",
+        "a stale member is removed"
+    ),
+    schedule!(Control(Bug::CopyAdmitted), "copy-admitted", "C6"),
+    schedule!(
+        Control(Bug::RollbackIgnored),
+        "rollback-ignored",
+        "the masters converge"
     ),
     schedule!(
         Client(ClientMutant::UnknownToldAsFailed),

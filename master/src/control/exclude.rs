@@ -222,7 +222,7 @@ fn had_its_pushes(turn: &Turn<'_>, node: NodeId) -> bool {
         let unanswered = seen.unanswered_since;
         let long = unanswered.is_some_and(|at| turn.now.since(at) >= STALE_EXCLUDED_AFTER);
         let refuses = seen.refusal.is_some();
-        seen.is_reporting(turn.now) && (has_it || long || refuses)
+        seen.is_reporting(turn.now) && !seen.is_catching_up(turn.now) && (has_it || long || refuses)
     })
 }
 

@@ -16,7 +16,7 @@ use catena_proto::report::{
 };
 use catena_proto::time::Mono;
 
-use super::limits::{RATE_SPAN_MIN, SILENT_AFTER};
+use super::limits::{PUSH_AGAIN_AFTER, RATE_SPAN_MIN, SILENT_AFTER};
 use super::told::Told;
 
 /// Everything that this leader has seen of the nodes; bounded by [`NODES_MAX`].
@@ -63,6 +63,14 @@ pub struct Refusal {
     pub reason: String,
 }
 
+impl Refusal {
+    /// Returns whether a node that held `before`, and subscribes with `held`, has since accepted
+    /// the refused config from another source.
+    fn is_overcome(&self, before: ConfigPosition, held: ConfigPosition) -> bool {
+        held > before && held >= self.to
+    }
+}
+
 /// What was seen of one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeSeen {
@@ -84,6 +92,11 @@ pub struct NodeSeen {
     pub sent_at: Option<Mono>,
     /// Since when something that was pushed to it is not accepted; `None` when it has accepted all of it.
     pub unanswered_since: Option<Mono>,
+    /// The position that it must accept to end `unanswered_since`.
+    unanswered: ConfigPosition,
+    /// Its first resubscription with a push unanswered. The node may have been down when the push
+    /// left, so it gets time to answer, but only this once.
+    resubscribed: Option<Mono>,
     /// The newest state that it accepted and persisted.
     pub acked: ConfigPosition,
     /// The newest state in force on every replica that it names.
@@ -143,10 +156,17 @@ impl NodeSeen {
         Some(heard.plus(SILENT_AFTER))
     }
 
-    /// Takes in what it says that it has accepted. Whoever moves forward is given time anew.
+    /// Returns whether it has just come back, and has had no time to answer the push that it missed.
+    pub(super) fn is_catching_up(&self, now: Mono) -> bool {
+        self.resubscribed
+            .is_some_and(|at| now.since(at) < PUSH_AGAIN_AFTER)
+    }
+
+    /// Records the accepted position. The deadline moves only when the oldest unanswered push is in.
     fn accepted(&mut self, now: Mono, acked: ConfigPosition) {
-        if acked > self.acked {
+        if self.unanswered_since.is_some() && acked >= self.unanswered {
             self.unanswered_since = (acked < self.sent).then_some(now);
+            self.unanswered = self.sent;
         }
         self.acked = acked;
     }
@@ -232,37 +252,51 @@ impl Observed {
             .map_or(self.leader_since, |seen| seen.last_sign)
     }
 
-    /// A node subscribed. A new start of it makes earlier reports void.
+    /// A node subscribed. A restart makes its earlier reports void; its unanswered pushes and its
+    /// refusal stay for as long as it has the same disk.
     pub fn on_open(&mut self, now: Mono, open: &NodeOpen) {
         if self.nodes.len() >= NODES_MAX && !self.nodes.contains_key(&open.node) {
             // More nodes cannot be registered either (limits), so nothing is lost by not seeing it.
             return;
         }
         self.told.forget(open.node);
-        let same_start =
-            |seen: &NodeSeen| seen.incarnation == open.incarnation && seen.disk == open.disk;
-        let before = self.nodes.remove(&open.node).filter(same_start);
-        let (last, commits_before, effective) = before
-            .map(|seen| (seen.last, seen.commits_before, seen.effective))
-            .unwrap_or_default();
-        self.nodes.insert(
-            open.node,
-            NodeSeen {
-                subscription: Subscription::Connected { since: now },
-                disk: open.disk,
-                incarnation: open.incarnation,
-                speaks: open.speaks.clone(),
-                last,
-                commits_before,
-                sent: open.position,
-                sent_at: None,
-                unanswered_since: None,
-                acked: open.position,
-                effective,
-                refusal: None,
-                last_sign: now,
-            },
-        );
+        let before = self.nodes.remove(&open.node);
+        let before = before.filter(|seen| seen.disk == open.disk);
+        let mut seen = NodeSeen {
+            subscription: Subscription::Connected { since: now },
+            disk: open.disk,
+            incarnation: open.incarnation,
+            speaks: open.speaks.clone(),
+            last: None,
+            commits_before: None,
+            sent: open.position,
+            sent_at: None,
+            unanswered_since: None,
+            unanswered: open.position,
+            resubscribed: None,
+            acked: open.position,
+            effective: ConfigPosition::default(),
+            refusal: None,
+            last_sign: now,
+        };
+        if let Some(before) = before {
+            seen.sent = seen.sent.max(before.sent);
+            // The ordinary push of the new subscription goes before any repetition.
+            seen.sent_at = before.sent_at.map(|_| now);
+            (seen.unanswered_since, seen.unanswered) = (before.unanswered_since, before.unanswered);
+            seen.accepted(now, open.position);
+            seen.resubscribed = before
+                .unanswered_since
+                .and(before.resubscribed.or(Some(now)));
+            seen.refusal = before
+                .refusal
+                .filter(|r| !r.is_overcome(before.acked, open.position));
+            if before.incarnation == open.incarnation {
+                (seen.last, seen.commits_before) = (before.last, before.commits_before);
+                seen.effective = before.effective;
+            }
+        }
+        self.nodes.insert(open.node, seen);
     }
 
     /// A node reported. A report that is older than the one held counts as a sign of life only.
@@ -323,6 +357,11 @@ impl Observed {
         &self.told
     }
 
+    /// Discards the collected configs, so that a later freeze asks every node again.
+    pub(crate) fn forget_told(&mut self) {
+        self.told = Told::default();
+    }
+
     /// A node is asked for its config; returns the generation that it is told these masters go on beyond. That is the first
     /// one offered here: a later one could be newer than that of a thaw which is under way.
     pub fn on_asked(&mut self, now: Mono, node: NodeId, beyond: Generation) -> Generation {
@@ -351,6 +390,9 @@ impl Observed {
             seen.sent_at = Some(now);
             if seen.sent > seen.acked && seen.unanswered_since.is_none() {
                 seen.unanswered_since = Some(now);
+                seen.unanswered = seen.sent;
+                seen.resubscribed
+                    .take_if(|at| now.since(*at) >= PUSH_AGAIN_AFTER);
             }
         }
     }

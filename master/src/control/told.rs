@@ -70,6 +70,11 @@ impl Told {
         self.settings = self.settings.max(newest);
     }
 
+    /// Returns the generation that the nodes were promised these masters would exceed.
+    pub(crate) const fn beyond(&self) -> Option<Generation> {
+        self.beyond
+    }
+
     pub(super) fn asked(&mut self, now: Mono, node: NodeId, beyond: Generation) -> Generation {
         self.asked.insert(node, now);
         *self.beyond.get_or_insert(beyond)
@@ -152,7 +157,7 @@ pub(super) fn act(turn: &mut Turn<'_>, frozen: Frozen) {
     let is_young = turn.now.since(turn.observed.leader_since()) < GRACE;
     let mut known = turn.config.nodes.keys();
     let others_may_tell = is_young && known.any(|node| !told.by.contains_key(node));
-    let all_have_told = missing.is_empty() && !others_may_tell;
+    let all_have_told = missing.is_empty() && !others_may_tell && !turn.config.chains.is_empty();
     if all_have_told || frozen == Frozen::UntilNow || hasty {
         let cause = match missing.is_empty() {
             true => "every member of every chain has told what it holds".to_owned(),

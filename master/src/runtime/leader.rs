@@ -1,47 +1,30 @@
-//! The leader's loop: hears nodes, keeps what it observed, compares, acts, pushes.
-//!
-//! It runs on every master and does nothing until its master leads. All that it
-//! decides is decided by pure code: `control` (what to do), `push` (who is
-//! owed what), `changes` (what an operator's request means). What it observed
-//! begins anew with each term: a new leader takes nobody's word for it.
+//! The task that drives the pure leader (`crate::leader`): timers, Raft proposals, and operators'
+//! requests. It runs on every master and is idle until that master leads.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use catena_daemon::essential;
-use catena_proto::config::ConfigPosition;
-use catena_proto::ids::{Generation, NodeId};
-use catena_proto::report::{Deletion, MasterFrame, NodeOpen};
+use catena_proto::report::NodeFrame;
 use catena_proto::time::Mono;
-use catena_proto::wire;
 use catena_snapshots::SnapshotStore;
 use futures::StreamExt;
-use prost::Message;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 use tonic::Status;
 
 use super::changes::{self, Asked, Placed, Plan, Question};
 use super::nodes;
-use super::pace::Pace;
 use super::rollouts;
 use super::snapshots;
-use super::subscriptions::{Heard, Outgoing, SubscriptionId};
+use super::streams::{self, Streams};
+use super::subscriptions::Heard;
 use super::views::LeaderView;
 use super::{Bootstrap, Inner, clock};
-use crate::control::{self, Action, Observed, Since, Thing, Why};
-use crate::push::{Due, Pushes, everything, is_bulk, way};
-use crate::rollout::Progress;
-use crate::state::{Applied, Change, Command, Controller, MasterState};
+use crate::control::{self, Thing, Why};
+use crate::leader::{self, TICK, TurnInput};
+use crate::state::{Applied, Change, Command, MasterState};
 
-/// Time passes for the loop in steps of this, when nothing else happens: a tenth of the shortest time that it judges
-/// by (the silence of a link).
-const TICK: Duration = Duration::from_millis(40);
-/// Nodes hear that the leader lives in the first turn after this.
-const ALIVE_EVERY: Duration = Duration::from_secs(1);
-/// There is a turn by then, even with nothing to correct: less than half of what nodes wait for.
-const ALIVE_WITHIN: Duration = Duration::from_millis(1_400);
 /// Frames that the loop takes before it looks at the whole again.
 const HEARD_AT_ONCE: usize = 512;
 /// After a turn the loop rests for so many times as long as the turn took, so that however large the cluster is, a
@@ -52,14 +35,6 @@ const REST_MAX: Duration = Duration::from_millis(250);
 const PROPOSED_AT_ONCE: usize = 64;
 /// Nodes find a new leader within this time; until then a change is not refused for want of evidence.
 const EVIDENCE_COMES_WITHIN: Duration = control::limits::GRACE;
-
-/// A node that is subscribed to this leader.
-struct Subscriber {
-    id: SubscriptionId,
-    open: NodeOpen,
-    out: Outgoing,
-    heard_alive: Mono,
-}
 
 /// The loop's own things, for all terms.
 pub(crate) struct Leader {
@@ -73,14 +48,8 @@ pub(crate) struct Leader {
 struct Term {
     inner: Arc<Inner>,
     began: Mono,
-    observed: Observed,
-    since: Since,
-    subscribers: BTreeMap<NodeId, Subscriber>,
-    pushes: Pushes,
-    /// Who got the last push: when the pace allows no more, the next turn goes on behind it.
-    pushed_last: NodeId,
-    rollout: Progress,
-    pace: Pace,
+    leader: leader::Leader,
+    streams: Streams,
     /// What operators asked before this leader had heard from the nodes.
     postponed: Vec<Asked>,
     /// Who wants to see what the leader sees, at the end of the turn.
@@ -165,7 +134,9 @@ impl Leader {
             let state = Arc::clone(&states.borrow_and_update());
             turn_at = work.turn(&state, self.bootstrap.as_ref());
             let ended = clock::now();
-            work.pace.brake(&work.observed, ended.since(began), ended);
+            work.streams
+                .pace
+                .brake(work.leader.observed(), ended.since(began), ended);
             rest_until = ended.plus(REST_MAX.min(ended.since(began) * REST_FACTOR));
         }
         drop(snapshots);
@@ -178,13 +149,8 @@ impl Term {
         Self {
             inner,
             began: now,
-            observed: Observed::new(now),
-            since: Since::default(),
-            subscribers: BTreeMap::new(),
-            pushes: Pushes::default(),
-            pushed_last: NodeId::ZERO,
-            rollout: Progress::default(),
-            pace: Pace::new(now),
+            leader: leader::Leader::new(now, None),
+            streams: Streams::new(now),
             postponed: Vec::new(),
             viewers: Vec::new(),
             proposing: None,
@@ -194,181 +160,81 @@ impl Term {
     fn hear(&mut self, heard: Heard) {
         let now = clock::now();
         match heard {
-            Heard::Opened(_, open, out) if self.is_impostor(&open, now) => {
-                tracing::warn!(node = %open.node, disk = %open.disk, "a second process with this node's id is turned away");
-                let why = format!(
-                    "node {} is here already, with another disk: give this process a node id of its own, or stop the other one",
-                    open.node
-                );
-                let _ = out.try_send(Err(catena_proto::redirect::change_refused(why)));
-            }
             Heard::Opened(id, open, out) => {
-                let node = open.node;
-                tracing::info!(%node, incarnation = %open.incarnation, version = %open.position.version, "a node subscribed");
-                self.observed.on_open(now, &open);
-                self.pushes.opened(node, open.position);
-                let subscriber = Subscriber {
-                    id,
-                    open,
-                    out,
-                    heard_alive: now,
-                };
-                // The one before it, if any, ends with its queue.
-                self.subscribers.insert(node, subscriber);
-            }
-            Heard::Report(id, node, report) if self.is_present(id, node) => {
-                self.observed.on_report(now, node, *report);
-            }
-            Heard::Outcome(id, node, outcome) if self.is_present(id, node) => {
-                for refused in &outcome.refused {
-                    tracing::warn!(%node, item = refused.index, why = refused.reason, "a node refused an item of a push");
-                }
-                self.pushes.answered(node, outcome.to);
-                self.observed.on_outcome(now, node, outcome);
-            }
-            Heard::Held(id, node, config) if self.is_present(id, node) => {
-                if config.cluster == self.inner.cluster {
-                    self.observed.on_told(now, node, *config);
+                let (node, incarnation, version) =
+                    (open.node, open.incarnation, open.position.version);
+                match self.leader.on_open(now, id, open, &mut self.streams) {
+                    Ok(()) => {
+                        tracing::info!(%node, %incarnation, %version, "a node subscribed");
+                        self.streams.insert(id, out);
+                    }
+                    Err(why) => {
+                        tracing::warn!(%node, %incarnation, %why, "a second process with this node's id is turned away");
+                        let _ = out.try_send(Err(streams::status_of(&why)));
+                    }
                 }
             }
-            Heard::Closed(id, node) if self.is_present(id, node) => {
-                tracing::info!(%node, "a node's subscription is over");
-                self.forget(now, node);
+            Heard::Frame(id, node, frame) => {
+                if let NodeFrame::Outcome(outcome) = &frame
+                    && let Some(first) = outcome.refused.first()
+                {
+                    let items = outcome.refused.len();
+                    tracing::warn!(%node, items, item = first.index, why = first.reason, "a node refused an item of a push");
+                }
+                self.leader.on_frame(now, id, node, frame);
+            }
+            Heard::Closed(id, node) => {
+                if self.leader.is_current(node, id) {
+                    tracing::info!(%node, "a node's subscription is over");
+                }
+                self.leader.on_closed(now, id, node, &mut self.streams);
             }
             Heard::Asked(asked) => self.ask(asked),
             Heard::Viewed(answer) => self.viewers.push(answer),
             Heard::Wondered(thing, answer) => {
                 let _ = answer.send(self.why(thing));
             }
-            // Of a subscription that another one has replaced.
-            Heard::Report(..) | Heard::Outcome(..) | Heard::Held(..) | Heard::Closed(..) => {}
         }
     }
 
-    /// C4: another disk under the id of a node that is there and reports is another process, not a replaced disk.
-    fn is_impostor(&self, open: &NodeOpen, now: Mono) -> bool {
-        let held = self.subscribers.get(&open.node);
-        held.is_some_and(|s| s.open.disk != open.disk) && self.observed.is_reporting(open.node, now)
-    }
-
-    fn is_present(&self, id: SubscriptionId, node: NodeId) -> bool {
-        self.subscribers.get(&node).is_some_and(|s| s.id == id)
-    }
-
-    fn forget(&mut self, now: Mono, node: NodeId) {
-        self.subscribers.remove(&node);
-        self.pushes.closed(node);
-        self.observed.on_closed(now, node);
-    }
-
-    /// One turn of monitor, compare, act; when the next one is, if nothing is heard until then.
+    /// Runs one turn of the leader; returns the time of the next one.
     fn turn(&mut self, state: &Arc<MasterState>, bootstrap: Option<&Bootstrap>) -> Mono {
-        let (now, at) = (clock::now(), clock::wall());
-        let found = control::compare(state, &self.observed, now);
-        self.since.note(&found, now);
-        if self.proposing.as_ref().is_none_or(JoinHandle::is_finished) {
-            let mut commands = self.beginnings(state, bootstrap, at);
-            let newest = state.position();
-            let is_bulk = state.config().is_some_and(|config| is_bulk(config));
-            for action in control::act(state, &self.observed, &found, &self.since, now, at) {
-                match action {
-                    Action::Propose(command) => commands.push(command),
-                    // When everybody is late, it is this master that is slow: each node gets what it lacks in its turn,
-                    // and a whole large state for each would make it slower still (FAULTS 26).
-                    Action::PushAgain(node) if is_bulk && !self.pushes.has(node, newest) => {}
-                    Action::PushAgain(node) => self.pushes.again(node),
-                }
-            }
-            commands.extend(self.rollout.turn(state, &self.observed, now, at));
-            self.proposing = self.propose(commands);
+        let now = clock::now();
+        let bootstrap = bootstrap.filter(|_| state.config().is_none());
+        let create = bootstrap.map(|plan| Change::CreateCluster {
+            cluster: self.inner.cluster,
+            split_keys: plan.split_keys.clone(),
+            replicas: plan.replicas,
+            nodes: plan.nodes,
+            settings: plan.settings.clone(),
+        });
+        self.proposing.take_if(|proposing| proposing.is_finished());
+        let input = TurnInput {
+            state,
+            now,
+            wall: clock::wall(),
+            create: create.as_ref(),
+            voters: &self.inner.raft.voters(),
+            masters_level: self.inner.raft.level(),
+            is_proposing: self.proposing.is_some(),
+        };
+        let turn = self.leader.turn(input, &mut self.streams);
+        if self.proposing.is_none() {
+            self.proposing = self.propose(turn.commands);
         }
         for asked in std::mem::take(&mut self.postponed) {
             self.ask(asked);
         }
-        match state.frozen() {
-            Some(_) => self.ask_what_they_hold(now),
-            None => self.push(state, now),
-        }
-        self.say_alive(control::deletions(state, &found, &self.since, now), now);
+        let leader = &self.leader;
         for answer in self.viewers.drain(..) {
-            let view = LeaderView::new(
-                state,
-                &self.observed,
-                &found,
-                &self.since,
-                &self.rollout,
-                now,
-            );
+            let (observed, since) = (leader.observed(), leader.since());
+            let view = LeaderView::new(state, observed, &turn.found, since, leader.rollout(), now);
             let _ = answer.send(view);
         }
-        let is_quiet = found.is_empty()
-            && self.proposing.is_none()
-            && self.postponed.is_empty()
-            && state.rollout().is_none();
-        if is_quiet {
-            self.quiet_until(now)
-        } else {
-            now.next(TICK)
+        match self.postponed.is_empty() {
+            true => turn.next_at,
+            false => now.next(TICK),
         }
-    }
-
-    /// With nothing to correct, reports bring the turns: time alone makes a node silent, or has it miss its leader.
-    fn quiet_until(&self, now: Mono) -> Mono {
-        let silent = self
-            .subscribers
-            .keys()
-            .filter_map(|node| self.observed.node(*node)?.silent_at());
-        let unheard = self
-            .subscribers
-            .values()
-            .map(|s| s.heard_alive.plus(ALIVE_WITHIN));
-        let moments = silent.chain(unheard).filter(|at| *at > now);
-        moments.fold(now.plus(ALIVE_WITHIN), Mono::min)
-    }
-
-    /// The cluster's creation, and registrations: what comes before any chain can be judged.
-    fn beginnings(
-        &self,
-        state: &MasterState,
-        bootstrap: Option<&Bootstrap>,
-        at: crate::state::WallMs,
-    ) -> Vec<Command> {
-        let by_system = |cause: &str, change: Change| Command {
-            at,
-            by: Controller::System,
-            cause: cause.to_owned(),
-            change,
-        };
-        let Some(config) = state.config() else {
-            let create = bootstrap.map(|plan| Change::CreateCluster {
-                cluster: self.inner.cluster,
-                split_keys: plan.split_keys.clone(),
-                replicas: plan.replicas,
-                nodes: plan.nodes,
-                settings: plan.settings.clone(),
-            });
-            return create
-                .map(|change| by_system("the masters were started with --bootstrap", change))
-                .into_iter()
-                .collect();
-        };
-        let opens = self.subscribers.values().map(|s| &s.open);
-        let mut commands = control::registrations(config, opens, at);
-        let masters = self.inner.raft.voters();
-        if config.masters != masters {
-            let ids: Vec<String> = masters.iter().map(|m| m.master.to_string()).collect();
-            let cause = format!("the masters that vote are {}", ids.join(", "));
-            commands.push(by_system(&cause, Change::SetMasters { masters }));
-        }
-        let masters = self.inner.raft.level();
-        commands.extend(control::raise_level(
-            state,
-            &self.observed,
-            masters,
-            clock::now(),
-            at,
-        ));
-        commands
     }
 
     fn propose(&self, commands: Vec<Command>) -> Option<JoinHandle<()>> {
@@ -388,13 +254,13 @@ impl Term {
         let later = match asked {
             Asked::Chain(asked) => {
                 let request = &asked.request;
-                let plan = changes::plan(&state, &self.observed, request, now, at);
+                let plan = changes::plan(&state, self.leader.observed(), request, now, at);
                 let dry_run = request.dry_run;
                 self.answer(asked, plan, dry_run).map(Asked::Chain)
             }
             Asked::Node(asked) => {
                 let request = &asked.request;
-                let plan = nodes::plan(&state, &self.observed, request, now, at);
+                let plan = nodes::plan(&state, self.leader.observed(), request, now, at);
                 let dry_run = request.dry_run;
                 self.answer(asked, plan, dry_run).map(Asked::Node)
             }
@@ -429,106 +295,26 @@ impl Term {
     fn why(&self, thing: Thing) -> Option<Why> {
         let (state, now) = (self.inner.state(), clock::now());
         if thing == Thing::Rollout {
-            return rollouts::why(&state, &self.rollout);
+            return rollouts::why(&state, self.leader.rollout());
         }
-        let found = control::compare(&state, &self.observed, now);
+        let found = control::compare(&state, self.leader.observed(), now);
         let wall = clock::wall();
         control::why(
             thing,
             &state,
-            &self.observed,
+            self.leader.observed(),
             &found,
-            &self.since,
+            self.leader.since(),
             now,
             wall,
         )
-    }
-
-    /// Sends what is due, as far as the pace allows; what is left is due again in the next turn.
-    fn push(&mut self, state: &MasterState, now: Mono) {
-        let Some(config) = state.config() else {
-            return;
-        };
-        let newest = state.position();
-        // Many nodes hold the same state, and get the same frame.
-        let mut frames: BTreeMap<ConfigPosition, wire::MasterFrame> = BTreeMap::new();
-        let mut all = self.pushes.due(newest);
-        let served = all.partition_point(|(node, _)| *node <= self.pushed_last);
-        all.rotate_left(served);
-        for (node, due) in all {
-            let frame = match due {
-                Due::Since(held) => frames
-                    .entry(held)
-                    .or_insert_with(|| match way(state, held) {
-                        Some(delta) => MasterFrame::Push(delta).into(),
-                        None => MasterFrame::ReadSnapshot(newest).into(),
-                    }),
-                Due::Anew(held) => &mut MasterFrame::Push(everything(config, held)).into(),
-            };
-            if !self.pace.allows(frame.encoded_len()) {
-                break;
-            }
-            let ends = matches!(
-                frame.frame,
-                Some(wire::master_frame::Frame::ReadSnapshot(_))
-            );
-            self.pushed_last = node;
-            self.send(node, frame.clone(), now);
-            if ends {
-                // It comes back with what it has read.
-                self.forget(now, node);
-                continue;
-            }
-            self.pushes.sent(node, newest);
-            self.observed.on_pushed(now, node, newest);
-        }
-    }
-
-    /// A restored state is pushed to nobody: nodes know more than it does.
-    fn ask_what_they_hold(&mut self, now: Mono) {
-        // Also the generation of an earlier restore of the same backup was the moment at which it began.
-        let beyond = Generation::new(clock::wall().0);
-        for node in control::to_ask(&self.observed, now) {
-            if !self.pace.allows(0) {
-                return;
-            }
-            let beyond = self.observed.on_asked(now, node, beyond);
-            self.send(node, MasterFrame::Tell(beyond).into(), now);
-        }
-    }
-
-    /// Sends heartbeats, which carry the permissions to delete replicas.
-    fn say_alive(&mut self, mut deletions: BTreeMap<NodeId, Vec<Deletion>>, now: Mono) {
-        let quiet: Vec<NodeId> = self
-            .subscribers
-            .iter()
-            .filter(|(_, s)| now.since(s.heard_alive) >= ALIVE_EVERY)
-            .map(|(node, _)| *node)
-            .collect();
-        for node in quiet {
-            let frame = deletions
-                .remove(&node)
-                .map_or(MasterFrame::Alive, MasterFrame::Delete);
-            self.send(node, frame.into(), now);
-        }
-    }
-
-    /// A node whose queue is full does not read: its subscription is over.
-    fn send(&mut self, node: NodeId, frame: wire::MasterFrame, now: Mono) {
-        let Some(subscriber) = self.subscribers.get_mut(&node) else {
-            return;
-        };
-        subscriber.heard_alive = now;
-        if subscriber.out.try_send(Ok(frame)).is_err() {
-            self.forget(now, node);
-        }
     }
 }
 
 impl Drop for Term {
     fn drop(&mut self) {
         let led = clock::now().since(self.began);
-        tracing::debug!(?led, nodes = self.subscribers.len(), "a term ends");
+        tracing::debug!(?led, "a term ends");
     }
 }
 

@@ -24,6 +24,7 @@ mod places;
 mod rollouts;
 mod settings;
 mod snapshots;
+mod streams;
 mod subscriptions;
 mod views;
 

@@ -9,11 +9,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use catena_proto::config::ClusterConfig;
 use catena_proto::conversion::ParseError;
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::{ClusterId, NodeId};
-use catena_proto::report::{NodeFrame, NodeOpen, PushOutcome, Report};
+use catena_proto::report::{NodeFrame, NodeOpen};
 use catena_proto::{limits, wire};
 use futures::Stream;
 use prost::Message;
@@ -24,6 +23,7 @@ use tonic::{Request, Response, Status, Streaming};
 use super::Inner;
 use super::pace::ByteBudget;
 use crate::control::{Thing, Why};
+use crate::leader::SubscriptionId;
 
 /// Frames that wait for one node: a push, and a sign of life behind it.
 const FRAMES_MAX: usize = 4;
@@ -34,10 +34,6 @@ const SUBSCRIPTIONS_MAX: usize = 2 * limits::NODES_MAX;
 /// Who comes too much comes again after this long.
 const FETCH_AGAIN: Duration = Duration::from_secs(1);
 
-/// One subscription; a node that subscribes again has another one.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct SubscriptionId(u64);
-
 /// Where a subscription's frames go.
 pub(crate) type Outgoing = mpsc::Sender<Result<wire::MasterFrame, Status>>;
 
@@ -46,12 +42,8 @@ pub(crate) type Outgoing = mpsc::Sender<Result<wire::MasterFrame, Status>>;
 pub(crate) enum Heard {
     /// A node subscribed.
     Opened(SubscriptionId, NodeOpen, Outgoing),
-    /// It reported.
-    Report(SubscriptionId, NodeId, Box<Report>),
-    /// It answered a push.
-    Outcome(SubscriptionId, NodeId, PushOutcome),
-    /// It told what it holds.
-    Held(SubscriptionId, NodeId, Box<ClusterConfig>),
+    /// A frame followed on its stream.
+    Frame(SubscriptionId, NodeId, NodeFrame),
     /// The stream is over.
     Closed(SubscriptionId, NodeId),
     /// An operator wants something.
@@ -195,12 +187,10 @@ async fn listen(
             Err(why) => return why,
         };
         let heard_now = match parse(frame) {
-            Ok(NodeFrame::Report(report)) => Heard::Report(id, node, report),
-            Ok(NodeFrame::Outcome(outcome)) => Heard::Outcome(id, node, outcome),
-            Ok(NodeFrame::Held(config)) => Heard::Held(id, node, config),
             Ok(NodeFrame::Open(_)) => {
                 return Status::invalid_argument("`open` comes once, as the first frame");
             }
+            Ok(frame) => Heard::Frame(id, node, frame),
             Err(why) => {
                 tracing::warn!(%node, %why, "a frame of a node makes no sense");
                 return why;

@@ -164,7 +164,7 @@ impl MasterState {
     /// C4: with this node there are as many as were waited for: all chains, creating in epoch 1.
     fn first_chains(&self, last: &NodeInfo) -> Result<Vec<ChainConfig>, Refused> {
         let config = self.seen();
-        if !config.chains.is_empty() {
+        if !config.chains.is_empty() || self.frozen.is_some() {
             return Ok(Vec::new());
         }
         let mut nodes = config.nodes.clone();

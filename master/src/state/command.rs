@@ -255,6 +255,12 @@ pub enum Change {
         /// The newest settings that any node holds.
         settings_seen: SettingsVersion,
     },
+    /// A node is ahead of this state, so the masters were rolled back: the state freezes like a
+    /// restored one. It is proposed only when every master supports level 3.
+    Freeze {
+        /// The position that the node was ahead of; at any other one the command does nothing.
+        expected: ConfigPosition,
+    },
 }
 
 /// How a chain changes (M1).

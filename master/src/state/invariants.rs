@@ -165,6 +165,7 @@ const fn touched(change: &Change) -> Touched<'_> {
         | Change::WishNode { .. }
         | Change::ForgetNode { .. }
         | Change::Adopt { .. }
+        | Change::Freeze { .. }
         | Change::Thaw { .. } => Touched::All,
     }
 }

@@ -233,6 +233,7 @@ impl MasterState {
             Change::Note { subject, what } => Ok(self.note(command, subject, what)),
             Change::SnapshotStored(position) => self.snapshot_stored(*position),
             Change::Adopt { chains, nodes } => self.adopt(command, chains, nodes),
+            Change::Freeze { expected } => Ok(self.freeze(command, *expected)),
             Change::StopWaiting => Ok(self.stop_waiting(command)),
             Change::Thaw {
                 seen,

@@ -46,38 +46,57 @@ impl MasterState {
     /// # Errors
     /// [`NothingToRestore`].
     pub fn restored(&self, at: WallMs) -> Result<Self, NothingToRestore> {
-        let mut state = self.clone();
-        let config = state.config.as_mut().filter(|c| !c.chains.is_empty());
-        let config = Arc::make_mut(config.ok_or(NothingToRestore)?);
-        config.position = ConfigPosition {
-            generation: config.position.generation.next(),
-            version: config.position.version.next(),
-        };
-        // Whoever followed a chain then may be a member now, or gone: the loop looks anew.
-        config.learners.clear();
-        let afresh = |record: &ShardRecord| ShardRecord {
-            unwanted: record.unwanted.clone(),
-            wanted: record.wanted.clone(),
-            // Moves and orders are about members that may be others by now.
-            ..ShardRecord::default()
-        };
-        let records = self.shards.iter();
-        state.shards = records.map(|(s, record)| (*s, afresh(record))).collect();
-        state.history = History::default();
-        state.frozen = Some(Frozen::UntilAllHaveTold);
+        if self.config.as_ref().is_none_or(|c| c.chains.is_empty()) {
+            return Err(NothingToRestore);
+        }
         let command = Command {
             at,
             by: Controller::Operator,
             cause: "the masters were restored from a backup".to_owned(),
             change: Change::StopWaiting,
         };
-        // Settings that were on their way have not proved themselves.
-        if config.candidate.take().is_some() {
-            state.rollouts.present = None;
-            config.settings = state.settings.write(&command, &config.settings);
-        }
-        state.log(&command, "restore", "cluster");
+        let mut state = self.clone();
+        state.begin_restore(&command);
         Ok(state)
+    }
+
+    /// Freezes a state that nodes are ahead of.
+    pub(super) fn freeze(&mut self, command: &Command, expected: ConfigPosition) -> Applied {
+        if self.position() != expected {
+            return Applied::Kept;
+        }
+        let before = Arc::clone(self.seen());
+        self.begin_restore(command);
+        Applied::Changed(before.delta_to(self.seen()))
+    }
+
+    /// Moves to a position that no node holds, and drops what may be outdated.
+    fn begin_restore(&mut self, command: &Command) {
+        let Some(config) = self.config.as_mut().map(Arc::make_mut) else {
+            return;
+        };
+        config.position = ConfigPosition {
+            generation: config.position.generation.next(),
+            version: config.position.version.next(),
+        };
+        // A learner may be a member by now, or gone.
+        config.learners.clear();
+        let afresh = |record: &ShardRecord| ShardRecord {
+            unwanted: record.unwanted.clone(),
+            wanted: record.wanted.clone(),
+            // Moves and orders name members that may have changed.
+            ..ShardRecord::default()
+        };
+        let records = self.shards.iter();
+        self.shards = records.map(|(s, record)| (*s, afresh(record))).collect();
+        self.history = History::default();
+        self.frozen = Some(Frozen::UntilAllHaveTold);
+        // Settings that were being rolled out are unproven.
+        if config.candidate.take().is_some() {
+            self.rollouts.present = None;
+            config.settings = self.settings.write(command, &config.settings);
+        }
+        self.log(command, "restore", "cluster");
     }
 
     /// A state made of what nodes see: of a snapshot object, where no backup is left.

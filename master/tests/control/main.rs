@@ -8,6 +8,8 @@
     reason = "a test reads its files"
 )]
 
+mod node;
+mod outbox;
 mod properties;
 mod restore;
 mod rules;

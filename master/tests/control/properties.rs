@@ -363,15 +363,17 @@ proptest! {
                     continue;
                 }
                 let actions = act(&world.state, &observed, &found, &since, at, wall);
-                rules.check(&world.state, &observed, at, wall, &actions);
-                for action in actions {
-                    if let catena_master::control::Action::Propose(command) = action {
-                        let applied = world.state.apply(&command);
-                        prop_assert!(
-                            !matches!(applied, Applied::Refused(_)),
-                            "{:?} for {:?}", applied, command
-                        );
-                    }
+                let commands: Vec<_> = actions.into_iter().filter_map(|action| match action {
+                    catena_master::control::Action::Propose(command) => Some(command),
+                    catena_master::control::Action::PushAgain(_) => None,
+                }).collect();
+                rules.check(&world.state, &observed, at, wall, &commands);
+                for command in commands {
+                    let applied = world.state.apply(&command);
+                    prop_assert!(
+                        !matches!(applied, Applied::Refused(_)),
+                        "{:?} for {:?}", applied, command
+                    );
                 }
             }
         }

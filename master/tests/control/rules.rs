@@ -3,8 +3,10 @@
 
 use std::collections::BTreeSet;
 
-use catena_master::control::{Action, MEMBERSHIP, Observed, PLACEMENT, limits};
-use catena_master::state::{ChainStep, Change, Controller, Evidence, MasterState, Removal, WallMs};
+use catena_master::control::{MEMBERSHIP, Observed, PLACEMENT, limits};
+use catena_master::state::{
+    ChainStep, Change, Command, Controller, Evidence, MasterState, Removal, WallMs,
+};
 use catena_proto::config::ChainConfig;
 use catena_proto::ids::{NodeId, ShardId};
 use catena_proto::report::Deletion;
@@ -23,16 +25,12 @@ impl Rules {
         observed: &Observed,
         now: Mono,
         wall: WallMs,
-        actions: &[Action],
+        commands: &[Command],
     ) {
-        let commands = actions.iter().filter_map(|action| match action {
-            Action::Propose(command) => Some(command),
-            Action::PushAgain(_) => None,
-        });
         let mut copies = state.config().map_or(0, |c| c.learners.len());
         let mut reconfigured = BTreeSet::new();
         let mut gone: BTreeSet<NodeId> = BTreeSet::new();
-        for command in commands {
+        for command in commands.iter().filter(|it| it.by != Controller::System) {
             let takes_over = matches!(
                 command.change,
                 Change::ConfirmInSync { .. }

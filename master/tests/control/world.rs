@@ -5,25 +5,25 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use catena_master::control::{
-    Action, Discrepancy, Observed, Since, Thing, act, compare, deletions, raise_level, why,
-};
+use catena_master::control::{Discrepancy, Thing, compare, raise_level, why};
+use catena_master::leader::{Leader, SubscriptionId, TurnInput};
 use catena_master::state::{Applied, Change, Command, Controller, MasterState, WallMs};
-use catena_proto::config::{ChainConfig, ChainPhase, ConfigPosition, Learner, Settings};
-use catena_proto::ids::{ClusterId, DiskId, Epoch, Incarnation, NodeId, Seq, ShardId};
+use catena_proto::config::{ChainPhase, ConfigPosition, Settings};
+use catena_proto::ids::{ClusterId, DiskId, Incarnation, NodeId, Seq};
 use catena_proto::level::{Level, Speaks};
 use catena_proto::report::{
-    DISK_FULL, DISK_LOW, Deletion, ItemRefused, LinkReport, NodeOpen, Pace, PushOutcome,
-    ReplicaReport, Report, Standing,
+    DISK_FULL, DISK_LOW, Deletion, ItemRefused, MasterFrame, NodeFrame, NodeOpen, PushOutcome,
+    Report,
 };
 use catena_proto::shared_map::SharedMap;
 use catena_proto::time::Mono;
 
+use crate::node::Node;
+use crate::outbox::Outbox;
 use crate::rules::{Rules, may_delete};
 
 /// One step of time, in milliseconds.
 pub(crate) const STEP_MS: u64 = 100;
-const LINK_SILENCE_MS: u64 = 400;
 /// The wall clock at the world's beginning.
 const WALL_START_MS: u64 = 1_000_000_000;
 
@@ -46,48 +46,11 @@ pub(crate) enum Space {
     Full,
 }
 
-#[derive(Clone, Debug)]
-struct Node {
-    id: NodeId,
-    zone: String,
-    disk: DiskId,
-    incarnation: u64,
-    up: bool,
-    stopped: bool,
-    started: u64,
-    /// When it subscribes; `None` while it is subscribed or cannot be.
-    opens_at: Option<u64>,
-    connected: bool,
-    master_cut: bool,
-    manners: Manners,
-    space: Space,
-    /// Shards of which it stores a replica, also after its removal.
-    stored: BTreeSet<ShardId>,
-    /// It was asked to stop.
-    leaving: bool,
-    /// The newest level that its program speaks.
-    newest: Level,
-    lag: u64,
-    /// What its source had when they met is still on its way.
-    copying: bool,
-    acked: ConfigPosition,
-    effective: ConfigPosition,
-    chains: SharedMap<ShardId, ChainConfig>,
-    learners: Vec<Learner>,
-    /// Stints that it is synced for, and since when it would be.
-    synced: BTreeSet<(ShardId, Epoch)>,
-    stint_began: BTreeMap<(ShardId, Epoch), u64>,
-    heard: BTreeMap<NodeId, u64>,
-    reports: u64,
-    said: Option<(u64, Vec<String>)>,
-}
-
 pub(crate) struct World {
     pub(crate) state: MasterState,
     pub(crate) now: u64,
     wall_shift: i64,
-    observed: Observed,
-    since: Since,
+    leader: Leader,
     nodes: BTreeMap<NodeId, Node>,
     cuts: BTreeSet<(NodeId, NodeId)>,
     /// How long a record waits for a node's log, in milliseconds, where it is more than one.
@@ -97,7 +60,9 @@ pub(crate) struct World {
     rules: Rules,
     rate: u64,
     printed: u64,
-    push_again: BTreeSet<NodeId>,
+    /// Pushes that the nodes have not handled yet.
+    pushed: BTreeMap<NodeId, ConfigPosition>,
+    /// The last push on each subscription.
     sent: BTreeMap<NodeId, ConfigPosition>,
     pub(crate) transcript: String,
 }
@@ -128,8 +93,7 @@ impl World {
             state,
             now: 0,
             wall_shift: 0,
-            observed: Observed::new(Mono::from_millis(0)),
-            since: Since::default(),
+            leader: Leader::new(Mono::ZERO, None),
             nodes: BTreeMap::new(),
             cuts: BTreeSet::new(),
             slow_logs: BTreeMap::new(),
@@ -137,7 +101,7 @@ impl World {
             rules: Rules::default(),
             rate: 0,
             printed: 0,
-            push_again: BTreeSet::new(),
+            pushed: BTreeMap::new(),
             sent: BTreeMap::new(),
             transcript: String::new(),
         };
@@ -275,7 +239,13 @@ impl World {
     /// The level that the leader would raise the cluster to, if all masters speak `masters`.
     pub(crate) fn raised(&self, masters: Level) -> Option<Level> {
         let now = self.mono();
-        let command = raise_level(&self.state, &self.observed, masters, now, self.wall())?;
+        let command = raise_level(
+            &self.state,
+            self.leader.observed(),
+            masters,
+            now,
+            self.wall(),
+        )?;
         match command.change {
             Change::RaiseLevel { level } => Some(level),
             other => panic!("no level: {other:?}"),
@@ -312,9 +282,8 @@ impl World {
 
     /// Another master leads: it has seen nothing, and nodes find it after 200 ms.
     pub(crate) fn new_leader(&mut self) {
-        self.observed = Observed::new(self.mono());
-        self.since = Since::default();
-        self.sent.clear();
+        self.leader = Leader::new(self.mono(), None);
+        self.pushed.clear();
         let now = self.now;
         for node in self.nodes.values_mut() {
             node.connected = false;
@@ -364,7 +333,9 @@ impl World {
         node.opens_at = None;
         if node.connected {
             node.connected = false;
-            self.observed.on_closed(now, id);
+            self.pushed.remove(&id);
+            self.leader
+                .on_closed(now, SubscriptionId(id.get()), id, &mut Outbox::default());
         }
     }
 
@@ -412,7 +383,7 @@ impl World {
     }
 
     fn open(&mut self, id: NodeId) {
-        let (mono, now, at) = (self.mono(), self.now, self.wall());
+        let (mono, now) = (self.mono(), self.now);
         let node = self.node(id);
         let due = node.opens_at.is_some_and(|at| at <= now);
         if !due || !node.up || node.stopped || node.master_cut {
@@ -433,40 +404,27 @@ impl World {
                 ..Speaks::as_program("test")
             },
         };
-        self.observed.on_open(mono, &open);
         self.sent.insert(id, open.position);
-        let held = self.state.config().and_then(|c| c.nodes.get(&id).cloned());
-        if held.is_none_or(|held| held.disk != open.disk) {
-            let register = Command {
-                at,
-                by: Controller::System,
-                cause: "it subscribed".into(),
-                change: Change::RegisterNode {
-                    node: id,
-                    disk: open.disk,
-                    addr: open.addr,
-                    http: open.http,
-                    zone: open.zone,
-                },
-            };
-            let applied = self.state.apply(&register);
-            assert!(!matches!(applied, Applied::Refused(_)), "{applied:?}");
-        }
+        let admitted =
+            self.leader
+                .on_open(mono, SubscriptionId(id.get()), open, &mut Outbox::default());
+        admitted.expect("a node runs once");
+    }
+
+    fn send(&mut self, id: NodeId, frame: NodeFrame) {
+        self.leader
+            .on_frame(self.mono(), SubscriptionId(id.get()), id, frame);
     }
 
     fn push(&mut self, id: NodeId) {
-        let (mono, now, to) = (self.mono(), self.now, self.state.position());
-        let again = self.push_again.remove(&id);
+        let now = self.now;
         let node = self.nodes.get_mut(&id).expect("a node");
-        let sent = self.sent.entry(id).or_default();
-        if !node.connected || (*sent >= to && !again) {
-            return;
-        }
-        *sent = to;
-        self.observed.on_pushed(mono, id, to);
         if node.stopped {
             return;
         }
+        let Some(to) = self.pushed.remove(&id) else {
+            return;
+        };
         let mut refused = Vec::new();
         let config = self.state.config().expect("created");
         match &node.manners {
@@ -489,11 +447,11 @@ impl World {
             }
         }
         let outcome = PushOutcome { to, refused };
-        self.observed.on_outcome(mono, id, outcome);
+        self.send(id, NodeFrame::Outcome(outcome));
     }
 
     fn report(&mut self, id: NodeId) {
-        let (mono, now) = (self.mono(), self.now);
+        let now = self.now;
         let commit = Seq::new(self.rate * now / 1_000);
         let (logs, ways) = (self.slow_logs.clone(), self.slow_links.clone());
         let node = self.node(id);
@@ -540,44 +498,67 @@ impl World {
             settings: Default::default(),
             leaving: node.leaving,
         };
-        self.observed.on_report(mono, id, report);
+        self.send(id, NodeFrame::Report(Box::new(report)));
     }
 
-    /// The loop, until it has nothing to propose; what it proposes is applied at once.
+    /// Runs the leader until it proposes nothing; its commands are applied at once.
     fn control(&mut self) {
         for _ in 0..20 {
-            let (mono, wall) = (self.mono(), self.wall());
-            let found = compare(&self.state, &self.observed, mono);
-            self.since.note(&found, mono);
-            let actions = act(&self.state, &self.observed, &found, &self.since, mono, wall);
-            self.rules
-                .check(&self.state, &self.observed, mono, wall, &actions);
-            for (node, allowed) in deletions(&self.state, &found, &self.since, mono) {
-                allowed.into_iter().for_each(|one| self.delete(node, one));
+            let (now, wall, mut outbox) = (self.mono(), self.wall(), Outbox::default());
+            let input = TurnInput {
+                state: &self.state,
+                now,
+                wall,
+                create: None,
+                voters: &[],
+                masters_level: Level::OLDEST,
+                is_proposing: false,
+            };
+            let turn = self.leader.turn(input, &mut outbox);
+            assert!(outbox.closed.is_empty(), "the history reaches every node");
+            self.rules.check(
+                &self.state,
+                self.leader.observed(),
+                now,
+                wall,
+                &turn.commands,
+            );
+            for (node, frame) in outbox.frames {
+                self.deliver(node, frame);
             }
-            let mut proposed = false;
-            for action in actions {
-                match action {
-                    Action::PushAgain(node) => {
-                        if self.push_again.insert(node) {
-                            self.say(&format!("push again to node {node}"));
-                        }
-                    }
-                    Action::Propose(command) => {
-                        proposed = true;
-                        self.apply(&command, &found);
-                    }
-                }
-            }
-            if !proposed {
+            if turn.commands.is_empty() {
                 return;
+            }
+            for command in &turn.commands {
+                self.apply(command, &turn.found);
             }
         }
         panic!("the loop goes on proposing:\n{}", self.transcript);
     }
 
+    fn deliver(&mut self, node: NodeId, frame: MasterFrame) {
+        match frame {
+            MasterFrame::Push(delta) => {
+                self.pushed.insert(node, delta.to);
+                if self.sent.insert(node, delta.to) == Some(delta.to) {
+                    self.say(&format!("push again to node {node}"));
+                }
+            }
+            MasterFrame::Delete(allowed) => {
+                allowed.into_iter().for_each(|one| self.delete(node, one))
+            }
+            _ => {}
+        }
+    }
+
     fn delete(&mut self, id: NodeId, deletion: Deletion) {
-        may_delete(&self.state, &self.observed, self.mono(), id, deletion);
+        may_delete(
+            &self.state,
+            self.leader.observed(),
+            self.mono(),
+            id,
+            deletion,
+        );
         let (node, shard) = (self.node(id), deletion.shard);
         if !node.stopped && node.stored.remove(&shard) {
             self.say(&format!("node {id} deletes its replica of shard {shard}"));
@@ -616,9 +597,17 @@ impl World {
     /// What an operator is told.
     pub(crate) fn why(&mut self, thing: Thing) {
         let (now, wall) = (self.mono(), self.wall());
-        let (state, observed) = (&self.state, &self.observed);
+        let (state, observed) = (&self.state, self.leader.observed());
         let found = compare(state, observed, now);
-        let Some(why) = why(thing, state, observed, &found, &self.since, now, wall) else {
+        let Some(why) = why(
+            thing,
+            state,
+            observed,
+            &found,
+            self.leader.since(),
+            now,
+            wall,
+        ) else {
             let _ = writeln!(self.transcript, "  there is no {thing}");
             return;
         };
@@ -660,97 +649,5 @@ impl World {
             );
         }
         out
-    }
-}
-
-impl Node {
-    fn replicas(&self, commit: Seq) -> Vec<ReplicaReport> {
-        let mine = self.chains.values().filter_map(|chain| {
-            let member = chain.member(self.id, self.disk);
-            let follows = |l: &Learner| l.shard == chain.shard && l.node == self.id;
-            let standing = match chain.role(self.id).filter(|_| member.is_some()) {
-                Some(role) => Standing::Member(role),
-                None if self.learners.iter().any(follows) => Standing::Learner,
-                None if self.stored.contains(&chain.shard) => Standing::Outside,
-                None => return None,
-            };
-            let joined_epoch = member.map_or(Epoch::ZERO, |m| m.joined_epoch);
-            let synced = self.synced.contains(&(chain.shard, joined_epoch));
-            let end = Seq::new(commit.get().saturating_sub(self.lag));
-            Some(ReplicaReport {
-                shard: chain.shard,
-                epoch: chain.epoch,
-                joined_epoch,
-                standing,
-                synced,
-                in_sync: synced,
-                last: end,
-                durable: end,
-                commit: end,
-                applied: end,
-                fenced: false,
-                serving_reads: synced,
-                copying: self.copying,
-                why: String::new(),
-            })
-        });
-        mine.collect()
-    }
-
-    /// S2, roughly: 0.3 s after a stint began, if the predecessor talks.
-    fn come_in_sync(&mut self, now: u64) {
-        for chain in self.chains.values() {
-            let Some(member) = chain.member(self.id, self.disk) else {
-                continue;
-            };
-            let stint = (chain.shard, member.joined_epoch);
-            let ripe = self
-                .stint_began
-                .get(&stint)
-                .is_some_and(|at| now >= at + 300);
-            let before = chain.predecessor(self.id).map(|m| m.node);
-            if ripe && before.is_none_or(|n| self.heard.get(&n) == Some(&now)) {
-                self.synced.insert(stint);
-            }
-        }
-    }
-
-    fn links(
-        &self,
-        now: u64,
-        logs: &BTreeMap<NodeId, u64>,
-        ways: &BTreeMap<NodeId, u64>,
-    ) -> Vec<LinkReport> {
-        let mut fellows = BTreeSet::new();
-        for chain in self.chains.values() {
-            let learners = self.learners.iter().filter(|l| l.shard == chain.shard);
-            let all: BTreeSet<NodeId> = chain
-                .members
-                .iter()
-                .map(|m| m.node)
-                .chain(learners.map(|l| l.node))
-                .collect();
-            if all.contains(&self.id) {
-                fellows.extend(all);
-            }
-        }
-        fellows.remove(&self.id);
-        // A slow link is as slow from either end.
-        let way = |node: NodeId| Duration::from_millis(ways.get(&node).copied().unwrap_or(1));
-        let link = |fellow: NodeId| {
-            let silent = self.heard.get(&fellow).map(|at| now - at);
-            LinkReport {
-                fellow,
-                alive: silent.is_some_and(|ms| ms <= LINK_SILENCE_MS),
-                silent: silent.map(Duration::from_millis),
-                pace: Pace {
-                    link: Some(way(self.id).max(way(fellow))),
-                    log: Some(Duration::from_millis(
-                        logs.get(&fellow).copied().unwrap_or(1),
-                    )),
-                },
-            }
-        };
-        fellows.into_iter().map(link).collect()
     }
 }

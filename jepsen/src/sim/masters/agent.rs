@@ -1,17 +1,19 @@
-//! The node's end of the control plane: what it holds, what it accepts, what it reports (DESIGN §4.2).
+//! A simulated node's side of the control plane: its disk, links and reports, around the production
+//! config acceptor.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use catena_chainnode::acceptor::{self, AcceptError, Acceptor, Decision, Response};
 use catena_chainnode::probation::Probation;
 use catena_chainnode::replica::Input;
 use catena_chainnode::stage::World;
-use catena_proto::config::{ChainConfig, ClusterConfig, ConfigError, ConfigPosition, Delta};
+use catena_proto::config::{ClusterConfig, ConfigPosition, Delta};
 use catena_proto::figures::Figures;
 use catena_proto::ids::{DiskId, Incarnation, NodeId, Seq, ShardId};
 use catena_proto::level::Speaks;
 use catena_proto::report::{
-    Deletion, ItemRefused, LinkReport, NodeOpen, Pace, PushOutcome, ReplicaReport, Report,
+    Deletion, ItemRefused, LinkReport, NodeOpen, Pace, ReplicaReport, Report,
 };
 use catena_proto::time::Mono;
 
@@ -27,6 +29,10 @@ pub(super) enum Mode {
     Deaf,
     /// Refuses every push.
     Nack,
+    /// Cannot persist a config.
+    Unwritable,
+    /// Cannot persist a config, and subscribes again after each push.
+    Flapping,
 }
 
 /// A stream that stands, seen from the node.
@@ -37,14 +43,6 @@ pub(super) struct Subscribed {
     pub(super) heard: Mono,
     /// Its master was restored, and has asked what the node holds.
     pub(super) asked: bool,
-}
-
-/// What became of a push, seen from the node.
-#[derive(Debug)]
-pub(super) enum Pushed {
-    Outcome(PushOutcome),
-    /// The base is another one: the stream is opened anew.
-    Missed,
 }
 
 /// The node's side of the control plane.
@@ -61,6 +59,7 @@ pub(super) struct Agent {
     pub(super) load: Load,
     source: &'static str,
     pub(super) mode: Mode,
+    mutant: Option<acceptor::Mutant>,
     pub(super) subscribed: Option<Subscribed>,
     pub(super) cursor: usize,
     pub(super) retry_at: Mono,
@@ -81,7 +80,7 @@ pub(super) struct Agent {
 }
 
 impl Agent {
-    pub(super) fn new(disk: DiskId) -> Self {
+    pub(super) fn new(disk: DiskId, mutant: Option<acceptor::Mutant>) -> Self {
         Self {
             disk,
             incarnation: Incarnation::new(0),
@@ -92,6 +91,7 @@ impl Agent {
             load: Load::default(),
             source: "disk",
             mode: Mode::Normal,
+            mutant,
             subscribed: None,
             cursor: 0,
             retry_at: Mono::ZERO,
@@ -116,7 +116,7 @@ impl Agent {
         // Not the process's: it is what really was, also before this start.
         let found_broken = std::mem::take(&mut self.found_broken);
         let same = self.disk == disk;
-        *self = Self::new(disk);
+        *self = Self::new(disk, self.mutant);
         (self.mode, self.found_broken) = (mode, found_broken);
         self.load.idle = idle;
         if same {
@@ -172,92 +172,59 @@ impl Agent {
     /// What it holds, with the chains that a replica knows better.
     pub(super) fn tell(&self, n: u64, world: &World) -> ClusterConfig {
         let mut config = self.config.clone();
-        for (shard, replica) in world.replicas(n) {
-            let newer = |chain: &&ChainConfig| {
-                let held = config.chains.get(&shard);
-                held.is_none_or(|held| held.epoch < chain.epoch)
-            };
-            if let Some(chain) = replica.newest_config().filter(newer).cloned() {
-                config.chains.insert(shard, chain);
-            }
+        let replicas = world.replicas(n).into_values();
+        for chain in replicas.filter_map(|replica| replica.newest_config()) {
+            acceptor::take_newer_chain(&mut config, chain);
         }
         config
     }
 
-    /// What it told restored masters may bind it (DESIGN §4.1).
-    fn admits(n: u64, world: &World, offered: ConfigPosition) -> bool {
-        let testimony = world.testimonies.get(&n);
-        testimony.is_none_or(|it| it.admits(world.clock(n), offered))
+    fn acceptor(&self, n: u64, world: &World) -> Acceptor<'_> {
+        Acceptor {
+            held: &self.config,
+            testimony: world.testimonies.get(&n).copied().unwrap_or_default(),
+            now: world.clock(n),
+            mutant: self.mutant,
+        }
     }
 
-    /// A whole config from the store: newer ones only (C1).
+    /// Offers a full config; returns whether it was accepted.
     pub(super) fn accept(&mut self, n: u64, world: &mut World, offered: &ClusterConfig) -> bool {
-        let older =
-            offered.position <= self.config.position || !Self::admits(n, world, offered.position);
-        if self.mode != Mode::Normal || older || offered.cluster != CLUSTER {
+        if matches!(self.mode, Mode::Deaf | Mode::Nack) {
             return false;
         }
-        let delta = self.config.delta_to(offered);
-        let mut next = self.config.clone();
-        if next.apply(&delta).is_err() || next.check().is_err() {
-            return false;
-        }
-        self.adopt(n, world, next, "snapshot");
-        true
+        let decision = self.acceptor(n, world).full(offered);
+        let accepted = decision.and_then(|it| self.carry_out(n, world, it, "snapshot"));
+        accepted.is_ok()
     }
 
-    /// As an agent that forgot C1 would: whatever the store holds.
-    pub(super) fn accept_anything(&mut self, n: u64, world: &mut World, offered: &ClusterConfig) {
-        self.adopt(n, world, offered.clone(), "snapshot");
+    pub(super) fn accept_delta(&mut self, n: u64, world: &mut World, delta: &Delta) -> Response {
+        let decision = match self.mode {
+            Mode::Nack => Err(AcceptError::Switch),
+            _ => self.acceptor(n, world).push(delta, Vec::new()),
+        };
+        let result = decision.and_then(|it| self.carry_out(n, world, it, "push"));
+        acceptor::respond(delta.to, delta.items.len(), result)
     }
 
-    pub(super) fn accept_delta(&mut self, n: u64, world: &mut World, delta: &Delta) -> Pushed {
-        let refused = |why: &str| {
-            let of = |index| ItemRefused {
-                index,
-                reason: why.to_owned(),
-            };
-            Pushed::Outcome(PushOutcome {
-                to: delta.to,
-                refused: (0..delta.items.len()).map(of).collect(),
-            })
-        };
-        let taken = |refused| {
-            Pushed::Outcome(PushOutcome {
-                to: delta.to,
-                refused,
-            })
-        };
-        if self.mode == Mode::Nack {
-            return refused("it wants no config");
+    fn carry_out(
+        &mut self,
+        n: u64,
+        world: &mut World,
+        decision: Decision,
+        source: &'static str,
+    ) -> Result<Vec<ItemRefused>, AcceptError> {
+        for chain in decision.conflicts {
+            world.within(chain.shard, |world| world.step(n, Input::Config(chain)));
         }
-        let held = self.config.position;
-        if delta.to < held {
-            return refused("it is older than what is held");
+        match decision.next {
+            Some(_) if matches!(self.mode, Mode::Unwritable | Mode::Flapping) => {
+                return Err(AcceptError::Persist("a simulated fault".to_owned()));
+            }
+            Some(next) => self.adopt(n, world, next, source),
+            None => self.put_in_force(n, world),
         }
-        if delta.to == held && delta.base != held {
-            return taken(Vec::new());
-        }
-        if !Self::admits(n, world, delta.to) {
-            return refused("it is of the masters before a restore");
-        }
-        let mut next = self.config.clone();
-        let verdicts = match next.apply(delta) {
-            Err(ConfigError::WrongBase { .. }) => return Pushed::Missed,
-            Err(why) => return refused(&why.to_string()),
-            Ok(verdicts) => verdicts,
-        };
-        let bad = verdicts.into_iter().enumerate().filter_map(|(index, v)| {
-            let reason = v.err()?.to_string();
-            Some(ItemRefused { index, reason })
-        });
-        let bad: Vec<ItemRefused> = bad.collect();
-        if next == self.config {
-            self.put_in_force(n, world);
-        } else {
-            self.adopt(n, world, next, "push");
-        }
-        taken(bad)
+        Ok(decision.refused)
     }
 
     fn adopt(&mut self, n: u64, world: &mut World, next: ClusterConfig, source: &'static str) {

@@ -2,11 +2,13 @@
 
 use std::time::Duration;
 
+use catena_chainnode::acceptor::Response;
 use catena_chainnode::stage::World;
 use catena_proto::config::ConfigPosition;
+use catena_proto::report::{MasterFrame, NodeFrame};
 use catena_proto::time::Mono;
 
-use super::agent::{Agent, Pushed, Subscribed};
+use super::agent::{Agent, Mode, Subscribed};
 use super::link::{Down, Up};
 use super::{CLUSTER, Masters};
 use crate::sim::planted::Bug;
@@ -26,7 +28,11 @@ impl Masters {
             let (Some(disk), Some(inc)) = (world.disk_of(n), world.incarnation_of(n)) else {
                 continue;
             };
-            let agent = self.agents.entry(n).or_insert_with(|| Agent::new(disk));
+            let mutant = self.bug.and_then(Bug::acceptor);
+            let agent = self
+                .agents
+                .entry(n)
+                .or_insert_with(|| Agent::new(disk, mutant));
             let up = world.is_up(n);
             if agent.running && (!up || agent.incarnation != inc) {
                 agent.running = false;
@@ -102,8 +108,8 @@ impl Masters {
             };
             if let Some(subscribed) = &mut agent.subscribed {
                 subscribed.heard = now;
-                subscribed.asked |= matches!(said, Down::Tell(_));
-                subscribed.asked &= !matches!(said, Down::Push(_));
+                subscribed.asked |= matches!(said, Down::Frame(MasterFrame::Tell(_)));
+                subscribed.asked &= !matches!(said, Down::Frame(MasterFrame::Push(_)));
                 let clock = world.clock(n);
                 if let Some(testimony) = world.testimonies.get_mut(&n).filter(|_| subscribed.asked)
                 {
@@ -111,31 +117,37 @@ impl Masters {
                 }
             }
             match said {
-                Down::Alive(deletions) => Agent::delete(n, world, &deletions),
+                Down::Frame(MasterFrame::Alive) => {}
+                Down::Frame(MasterFrame::Delete(deletions)) => Agent::delete(n, world, &deletions),
                 Down::Closed => {
                     agent.subscribed = None;
                     agent.cursor += 1;
                     agent.retry_at = now.plus(RETRY);
                     self.links.drop_stream(subscribed.stream);
                 }
-                Down::Tell(beyond) => {
+                Down::Frame(MasterFrame::Tell(beyond)) => {
                     let clock = world.clock(n);
                     let testimony = world.testimonies.entry(n).or_default();
                     testimony.give(clock, beyond);
-                    let told = Up::Told(Box::new(agent.tell(n, world)));
+                    let told = Up::Frame(NodeFrame::Held(Box::new(agent.tell(n, world))));
                     self.links.say_up(subscribed.stream, now, told);
                 }
-                Down::ReadSnapshot => {
+                Down::Frame(MasterFrame::ReadSnapshot(_)) => {
                     self.leave(n, now);
                     self.catch_up(n, subscribed.master, world);
                 }
-                Down::Push(delta) => match agent.accept_delta(n, world, &delta) {
-                    Pushed::Missed => self.leave(n, now),
-                    Pushed::Outcome(outcome) => {
-                        self.links
-                            .say_up(subscribed.stream, now, Up::Outcome(outcome));
+                Down::Frame(MasterFrame::Push(delta)) => {
+                    match agent.accept_delta(n, world, &delta) {
+                        Response::Outcome(outcome) => {
+                            let outcome = Up::Frame(NodeFrame::Outcome(outcome));
+                            self.links.say_up(subscribed.stream, now, outcome);
+                            if agent.mode == Mode::Flapping {
+                                self.leave(n, now);
+                            }
+                        }
+                        Response::Resubscribe(_) | Response::Leave(_) => self.leave(n, now),
                     }
-                },
+                }
             }
         }
     }
@@ -150,8 +162,13 @@ impl Masters {
             .filter(|m| m.state.frozen().is_none())
             .and_then(|m| m.state.config())
             .map(|c| (**c).clone());
-        if let (Some(agent), Some(found)) = (self.agents.get_mut(&n), stored.or(fetched)) {
-            agent.accept(n, world, &found);
+        let Some(agent) = self.agents.get_mut(&n) else {
+            return;
+        };
+        for found in stored.into_iter().chain(fetched) {
+            if agent.accept(n, world, &found) {
+                return;
+            }
         }
     }
 
@@ -191,7 +208,8 @@ impl Masters {
             asked: false,
         });
         agent.forget_said();
-        self.links.say_up(stream, now, Up::Open(agent.open(n)));
+        self.links
+            .say_up(stream, now, Up::Frame(NodeFrame::Open(agent.open(n))));
     }
 
     fn report(&mut self, n: u64, world: &World) {
@@ -201,8 +219,11 @@ impl Masters {
         // Looked at also when nobody listens: the links' state is what witnesses are judged by.
         let report = agent.report(n, world);
         if let (Some(report), Some(subscribed)) = (report, agent.subscribed) {
-            self.links
-                .say_up(subscribed.stream, world.now, Up::Report(Box::new(report)));
+            self.links.say_up(
+                subscribed.stream,
+                world.now,
+                Up::Frame(NodeFrame::Report(Box::new(report))),
+            );
         }
     }
 
@@ -215,14 +236,9 @@ impl Masters {
             return;
         }
         agent.store_at = world.now.plus(STORE_EVERY);
-        let forgets = match self.bug {
-            Some(Bug::StoreRolledBack) => self.store.any(Some(CLUSTER)),
-            Some(Bug::ForeignSnapshot) => self.store.any(None),
-            _ => None,
-        };
-        if let Some(found) = forgets {
-            agent.accept_anything(n, world, &found);
-        } else if let Some(found) = self.store.newest(CLUSTER, agent.config.position) {
+        // Unfiltered, so that the acceptor's own checks are tested.
+        let (newest, held) = (self.store.any(None), agent.config.position);
+        for found in newest.into_iter().chain(self.store.newest(CLUSTER, held)) {
             agent.accept(n, world, &found);
         }
     }

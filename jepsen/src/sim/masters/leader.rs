@@ -1,26 +1,22 @@
-//! One master: its state, and, while it leads or thinks so, a term of the production loop.
+//! One simulated master: its replicated state, and the Raft and network around the production leader.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use catena_chainnode::stage::World;
-use catena_master::control::{self, Action, Observed, Since};
-use catena_master::push::{Due, Pushes, everything};
-use catena_master::rollout::Progress;
-use catena_master::state::{Change, Command, Controller, MasterState, Mutant, WallMs};
+use catena_master::leader::{Leader, Rejection, SubscriptionId, TurnInput};
+use catena_master::state::{Change, Command, Controller, MasterState, Mutant};
 use catena_proto::config::{ConfigPosition, Settings};
-use catena_proto::ids::{Generation, NodeId};
+use catena_proto::ids::NodeId;
 use catena_proto::level::Level;
-use catena_proto::report::{Deletion, NodeOpen};
+use catena_proto::report::NodeFrame;
 use catena_proto::time::Mono;
 
 use super::judge::Proposed;
-use super::link::{Down, Up};
-use super::{CLUSTER, Masters, rollouts};
+use super::link::{Down, Sender, Up};
+use super::{CLUSTER, Masters, copies, rollouts};
 use crate::sim::planted::Bug;
 
-/// A quiet subscription hears something this often.
-const ALIVE_EVERY: Duration = Duration::from_secs(1);
 /// The whole state goes to the store at least this often.
 const STORE_EVERY: Duration = Duration::from_secs(10);
 /// A master that no majority answers stops to count itself as a leader after this.
@@ -54,14 +50,7 @@ impl Master {
 /// What one term of leadership has.
 #[derive(Debug)]
 pub(super) struct Term {
-    pub(super) observed: Observed,
-    since: Since,
-    rollout: Progress,
-    /// The stream of each node that subscribed, and how it opened it.
-    subscribers: BTreeMap<NodeId, (u64, NodeOpen, Mono)>,
-    pushes: Pushes,
-    /// The replicas that each node may delete, as of the newest turn.
-    deletions: BTreeMap<NodeId, Vec<Deletion>>,
+    pub(super) leader: Leader,
     /// Proposed and not committed, in order.
     pub(super) proposing: VecDeque<Command>,
     proposed_at: Mono,
@@ -75,14 +64,9 @@ pub(super) struct Term {
 
 impl Master {
     /// It leads from now on, with nothing seen yet.
-    pub(super) fn begin(&mut self, now: Mono) {
+    pub(super) fn begin(&mut self, now: Mono, bug: Option<Bug>) {
         self.term = Some(Term {
-            observed: Observed::new(now),
-            since: Since::default(),
-            rollout: Progress::default(),
-            subscribers: BTreeMap::new(),
-            pushes: Pushes::default(),
-            deletions: BTreeMap::new(),
+            leader: Leader::new(now, bug.and_then(Bug::leader)),
             proposing: VecDeque::new(),
             proposed_at: now,
             committed: 0,
@@ -113,12 +97,8 @@ impl Masters {
             };
             self.hear_nodes(m, &mut term, world);
             self.commit_proposals(m, &mut term, world);
-            self.act(m, &mut term, world);
-            match self.masters[m].state.frozen() {
-                Some(_) => self.ask_what_they_hold(&mut term, world.now),
-                None => self.push(m, &mut term, world),
-            }
-            self.say_alive(&mut term, world.now);
+            self.subscribe_copies(&mut term.leader, world);
+            self.lead(m, &mut term, world);
             self.write_snapshot(m, &mut term, world);
             self.masters[m].term = Some(term);
         }
@@ -145,7 +125,7 @@ impl Masters {
         }
     }
 
-    fn hear_nodes(&mut self, m: usize, term: &mut Term, world: &World) {
+    fn hear_nodes(&mut self, m: usize, term: &mut Term, world: &mut World) {
         let now = world.now;
         for id in self.links.of_master(m) {
             let Some(node) = self.links.get(id).map(|s| s.node) else {
@@ -156,34 +136,30 @@ impl Masters {
             }
             let name = NodeId::new(node);
             while let Some((at, said)) = self.links.hear_up(id, now) {
-                let present = term.subscribers.get(&name).is_some_and(|s| s.0 == id);
-                if present || matches!(said, Up::Open(_)) {
+                let subscription = SubscriptionId(id);
+                let is_current = term.leader.is_current(name, subscription);
+                if is_current || matches!(said, Up::Frame(NodeFrame::Open(_))) {
                     let lives = !matches!(said, Up::Closed);
                     self.judge.heard(now, (node, m), lives.then_some(at));
                 }
+                let links = &mut self.links;
+                let sender = &mut Sender { links, now };
                 match said {
-                    Up::Open(mut open) => {
-                        let before = term.observed.node(name).map(|seen| seen.incarnation);
-                        if self.bug == Some(Bug::OlderIncarnationCounts) {
-                            open.incarnation = before.unwrap_or(open.incarnation);
+                    Up::Frame(NodeFrame::Open(open)) => {
+                        let Err(why) = term.leader.on_open(now, subscription, open, sender) else {
+                            continue;
+                        };
+                        if matches!(why, Rejection::Duplicate { .. }) {
+                            let what = format!("the only process of node {node} must exit: {why}");
+                            world.oracle.on_rule(copies::RULE, what);
                         }
-                        term.observed.on_open(now, &open);
-                        term.pushes.opened(name, open.position);
-                        term.subscribers.insert(name, (id, open, now));
+                        self.links.say_down(id, now, Down::Closed);
                     }
-                    Up::Report(report) if present => term.observed.on_report(now, name, *report),
-                    Up::Outcome(outcome) if present => {
-                        term.pushes.answered(name, outcome.to);
-                        term.observed.on_outcome(now, name, outcome);
-                    }
-                    Up::Told(config) if present => term.observed.on_told(now, name, *config),
+                    Up::Frame(frame) => term.leader.on_frame(now, subscription, name, frame),
                     Up::Closed => {
+                        term.leader.on_closed(now, subscription, name, sender);
                         self.links.drop_stream(id);
-                        if present {
-                            forget(term, name, now);
-                        }
                     }
-                    Up::Report(_) | Up::Outcome(_) | Up::Told(_) => {}
                 }
             }
         }
@@ -201,25 +177,32 @@ impl Masters {
         }
     }
 
-    fn act(&mut self, m: usize, term: &mut Term, world: &mut World) {
+    /// Runs one turn of the leader, and judges what it proposes.
+    fn lead(&mut self, m: usize, term: &mut Term, world: &mut World) {
         self.judge.reached(world, m, &self.agents, &self.cut);
         let now = world.now;
         let state = &self.masters[m].state;
-        let found = control::compare(state, &term.observed, now);
-        term.since.note(&found, now);
-        term.deletions = control::deletions(state, &found, &term.since, now);
-        if !term.proposing.is_empty() || self.masters[m].applied < term.committed {
-            return;
+        let create = state.config().is_none().then(|| Change::CreateCluster {
+            cluster: CLUSTER,
+            split_keys: self.split_keys.clone(),
+            replicas: self.replicas,
+            nodes: 0,
+            settings: Settings::default(),
+        });
+        let input = TurnInput {
+            state,
+            now,
+            wall: Self::wall(now),
+            create: create.as_ref(),
+            voters: &[],
+            masters_level: Level::NEWEST,
+            is_proposing: !term.proposing.is_empty() || self.masters[m].applied < term.committed,
+        };
+        let links = &mut self.links;
+        let commands = term.leader.turn(input, &mut Sender { links, now }).commands;
+        for (_, seen) in term.leader.observed().nodes() {
+            judge_history(world, state, seen.acked);
         }
-        let wall = Self::wall(now);
-        let mut commands = self.beginnings(state, term, now, wall);
-        for action in control::act(state, &term.observed, &found, &term.since, now, wall) {
-            match action {
-                Action::Propose(command) => commands.push(command),
-                Action::PushAgain(node) => term.pushes.again(node),
-            }
-        }
-        commands.extend(term.rollout.turn(state, &term.observed, now, wall));
         for command in &commands {
             rollouts::judge(world, state, command, &self.agents);
             let proposed = Proposed {
@@ -227,7 +210,7 @@ impl Masters {
                 state,
                 command,
                 agents: &self.agents,
-                observed: &term.observed,
+                observed: term.leader.observed(),
             };
             self.judge.proposed(world, &proposed);
         }
@@ -235,62 +218,6 @@ impl Masters {
             term.proposed_at = now;
         }
         term.proposing.extend(commands);
-    }
-
-    /// A restored state is pushed to nobody: nodes know more than it does.
-    fn ask_what_they_hold(&mut self, term: &mut Term, now: Mono) {
-        let beyond = Generation::new(Self::wall(now).0);
-        for node in control::to_ask(&term.observed, now) {
-            let beyond = term.observed.on_asked(now, node, beyond);
-            if let Some((stream, ..)) = term.subscribers.get(&node) {
-                self.links.say_down(*stream, now, Down::Tell(beyond));
-            }
-        }
-    }
-
-    fn push(&mut self, m: usize, term: &mut Term, world: &mut World) {
-        let now = world.now;
-        let hasty = self.bug == Some(Bug::UnappliedPushed) && !term.proposing.is_empty();
-        let ahead = hasty.then(|| {
-            let mut state = self.masters[m].state.clone();
-            for command in &term.proposing {
-                state.apply(command);
-            }
-            state
-        });
-        let state = ahead.as_ref().unwrap_or(&self.masters[m].state);
-        let Some(config) = state.config() else {
-            return;
-        };
-        let newest = state.position();
-        for (node, due) in term.pushes.due(newest) {
-            let Some((stream, ..)) = term.subscribers.get(&node) else {
-                continue;
-            };
-            let (held, delta) = match due {
-                Due::Anew(held) => (held, Some(everything(config, held))),
-                Due::Since(held) => (held, state.delta_since(held)),
-            };
-            let Some(delta) = delta else {
-                judge_history(world, state, held);
-                self.links.say_down(*stream, now, Down::ReadSnapshot);
-                forget(term, node, now);
-                continue;
-            };
-            self.links.say_down(*stream, now, Down::Push(delta));
-            term.pushes.sent(node, newest);
-            term.observed.on_pushed(now, node, newest);
-        }
-    }
-
-    fn say_alive(&mut self, term: &mut Term, now: Mono) {
-        for (node, (stream, _, said)) in &mut term.subscribers {
-            if now.since(*said) >= ALIVE_EVERY {
-                *said = now;
-                let deletions = term.deletions.remove(node).unwrap_or_default();
-                self.links.say_down(*stream, now, Down::Alive(deletions));
-            }
-        }
     }
 
     /// At a fixed pace, and sooner when something is new.
@@ -317,43 +244,15 @@ impl Masters {
             term.proposing.push_back(command);
         }
     }
-
-    /// The cluster's creation, registrations, and the level that all can speak.
-    fn beginnings(&self, state: &MasterState, term: &Term, now: Mono, at: WallMs) -> Vec<Command> {
-        let Some(config) = state.config() else {
-            return vec![Command {
-                at,
-                by: Controller::System,
-                cause: "it begins".to_owned(),
-                change: Change::CreateCluster {
-                    cluster: CLUSTER,
-                    split_keys: self.split_keys.clone(),
-                    replicas: self.replicas,
-                    nodes: 0,
-                    settings: Settings::default(),
-                },
-            }];
-        };
-        let opens = term.subscribers.values().map(|(_, open, _)| open);
-        let mut commands = control::registrations(config, opens, at);
-        let rise = control::raise_level(state, &term.observed, Level::NEWEST, now, at);
-        commands.extend(rise);
-        commands
-    }
 }
 
 /// §4.1: whoever holds what the newest snapshot has, or more, is brought along with a delta.
 fn judge_history(world: &mut World, state: &MasterState, held: ConfigPosition) {
     let (stored, newest) = (state.snapshot_position(), state.position());
-    if held.generation == newest.generation && held >= stored && held <= newest {
+    let is_covered = held.generation == newest.generation && held >= stored && held < newest;
+    if is_covered && state.frozen().is_none() && state.items_since(held).is_none() {
         let what = format!("no way leads from {held:?} to {newest:?}, stored is {stored:?}");
         let rule = "the history reaches back to the newest snapshot (DESIGN §4.1)";
         world.oracle.on_rule(rule, what);
     }
-}
-
-fn forget(term: &mut Term, node: NodeId, now: Mono) {
-    term.subscribers.remove(&node);
-    term.pushes.closed(node);
-    term.observed.on_closed(now, node);
 }

@@ -3,30 +3,21 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use catena_proto::config::{ClusterConfig, Delta};
-use catena_proto::ids::Generation;
-use catena_proto::report::{Deletion, NodeOpen, PushOutcome, Report};
+use catena_master::leader::{Sent, SubscriptionId, Transport};
+use catena_proto::report::{MasterFrame, NodeFrame};
 use catena_proto::time::Mono;
 
 /// What a node says.
 #[derive(Clone, Debug)]
 pub(super) enum Up {
-    Open(NodeOpen),
-    Report(Box<Report>),
-    Outcome(PushOutcome),
-    Told(Box<ClusterConfig>),
+    Frame(NodeFrame),
     Closed,
 }
 
 /// What a master says.
 #[derive(Clone, Debug)]
 pub(super) enum Down {
-    Push(Delta),
-    ReadSnapshot,
-    /// It is to say what it holds, to masters that go on beyond this generation.
-    Tell(Generation),
-    /// A heartbeat, with the replicas that the node may delete.
-    Alive(Vec<Deletion>),
+    Frame(MasterFrame),
     Closed,
 }
 
@@ -106,5 +97,23 @@ impl Links {
     /// Both ends are gone: what is under way is lost.
     pub(super) fn drop_stream(&mut self, id: u64) {
         self.streams.remove(&id);
+    }
+}
+
+/// The links at one moment, as a leader's transport. It has no rate limit.
+pub(super) struct Sender<'a> {
+    pub(super) links: &'a mut Links,
+    pub(super) now: Mono,
+}
+
+impl Transport for Sender<'_> {
+    fn send(&mut self, to: SubscriptionId, frame: &MasterFrame) -> Sent {
+        self.links
+            .say_down(to.0, self.now, Down::Frame(frame.clone()));
+        Sent::Queued
+    }
+
+    fn close(&mut self, subscription: SubscriptionId) {
+        self.links.say_down(subscription.0, self.now, Down::Closed);
     }
 }

@@ -3,13 +3,14 @@
 //! Raft itself is not played. What it promises is: one order of commands, at
 //! most one leader a term, whose commands are committed or lost when it falls,
 //! and deposed leaders that do not know it yet. Everything that decides is the
-//! production code: `MasterState`, `compare`, `act`, `Delta`, snapshot objects.
+//! production code: `MasterState`, `Leader`, the nodes' `Acceptor`, snapshot objects.
 //!
 //! | file | knows |
 //! |---|---|
 //! | `agent` | the node's end: config, reports, subscription |
 //! | `link` | what travels between a node and a master |
 //! | `leader` | one master: its state, its term |
+//! | `copies` | second processes with the identity of a running node |
 //! | `store` | the snapshot store |
 //! | `judge` | what the masters must never do |
 //! | `rollouts` | settings on their way, and what must never become of them |
@@ -18,6 +19,7 @@
 
 mod agent;
 mod agents;
+mod copies;
 mod judge;
 mod leader;
 mod link;
@@ -77,6 +79,10 @@ pub(in crate::sim) struct Masters {
     asked: VecDeque<(Mono, Command)>,
     /// The last backup.
     backup: Option<MasterState>,
+    /// The masters run on old directories and have not noticed.
+    is_rolled_back: bool,
+    /// Nodes of which a copy is running.
+    copies: BTreeSet<u64>,
 }
 
 impl Masters {
@@ -91,7 +97,7 @@ impl Masters {
         let mutant = planted.and_then(Planted::master);
         let mut masters: Vec<Master> = (0..count).map(|_| Master::new(mutant)).collect();
         if let Some(first) = masters.first_mut() {
-            first.begin(now);
+            first.begin(now, planted.and_then(Planted::control));
         }
         Self {
             log: Vec::new(),
@@ -110,6 +116,8 @@ impl Masters {
             commit_takes: Duration::ZERO,
             asked: VecDeque::new(),
             backup: None,
+            is_rolled_back: false,
+            copies: BTreeSet::new(),
         }
     }
 
@@ -144,6 +152,10 @@ impl Masters {
         let before = self.truth.config().cloned();
         let was_frozen = self.is_frozen();
         let applied = self.truth.apply(&command);
+        if self.is_frozen() && !was_frozen && !std::mem::take(&mut self.is_rolled_back) {
+            let rule = "only rolled-back masters are behind a node";
+            world.oracle.on_rule(rule, command.cause.clone());
+        }
         self.judge.committed(
             world,
             &self.agents,

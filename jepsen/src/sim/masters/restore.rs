@@ -1,6 +1,7 @@
 //! All masters are lost with their folders, and new ones begin with a backup (DESIGN §4.1).
 
 use catena_chainnode::stage::World;
+use catena_master::state::MasterState;
 use catena_proto::config::ClusterConfig;
 
 use super::Masters;
@@ -16,9 +17,20 @@ impl Masters {
     pub(super) fn restore(&mut self, world: &World) {
         let backup = self.backup.as_ref();
         let restored = backup.and_then(|backup| backup.restored(Self::wall(world.now)).ok());
-        let Some(restored) = restored else {
-            return;
-        };
+        if let Some(restored) = restored {
+            self.restart_from(restored, world);
+        }
+    }
+
+    /// Restarts the masters from copies of their directories that are as old as the backup.
+    pub(super) fn roll_back(&mut self, world: &World) {
+        if let Some(old) = self.backup.clone() {
+            self.is_rolled_back = old.position() < self.truth.position();
+            self.restart_from(old, world);
+        }
+    }
+
+    fn restart_from(&mut self, restored: MasterState, world: &World) {
         for m in 0..self.masters.len() {
             self.end_term(m, world.now);
             let master = &mut self.masters[m];
@@ -32,7 +44,7 @@ impl Masters {
         self.judge = Judge::after_restore(std::mem::take(&mut self.judge));
         self.leader = Some(0);
         if let Some(first) = self.masters.first_mut() {
-            first.begin(world.now);
+            first.begin(world.now, self.bug);
         }
     }
 
@@ -43,7 +55,11 @@ impl Masters {
 
     /// A command was committed: what holds of chains from now on. `thawed` is what restored masters go on from.
     pub(super) fn decide(&self, world: &mut World, thawed: Option<&ClusterConfig>) {
-        let Some(config) = self.truth.config().filter(|_| !self.is_frozen()) else {
+        let Some(config) = self
+            .truth
+            .config()
+            .filter(|_| !self.is_frozen() && !self.is_rolled_back)
+        else {
             return;
         };
         for (shard, chain) in thawed.into_iter().flat_map(|config| &config.chains) {

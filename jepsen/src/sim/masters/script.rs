@@ -9,7 +9,10 @@
 //! | `mcrash M`, `mstart M` | a master's process |
 //! | `mcut N M`, `mheal N M`, `alone M`, `mheal` | who reaches whom; nobody reaches M; everybody reaches everybody |
 //! | `mlag M`, `mgo M` | a master applies nothing; it goes on |
-//! | `mode N normal\|deaf\|nack` | how a node treats configs |
+//! | `mode N normal\|deaf\|nack\|unwritable\|flapping` | how a node treats configs |
+//! | `copy N` | a second process subscribes from a copy of the node's directory |
+//! | `rollback masters` | the masters restart from directories as old as the last backup |
+//! | `expect outside N`, `expect converged`, `expect no-copies` | no chain has N; the cluster is as desired; every copy has exited |
 //! | `delay N MS`, `commits MS` | how long a message, or a commit, takes |
 //! | `op add N`, `op remove N`, `op recover N` | what an operator asks for; the last one accepts the loss of what only others have |
 //! | `op drain N`, `op undrain N`, `op rest` | no chain is to have N, or it may have its share again; places stay as they are |
@@ -28,7 +31,7 @@ use catena_master::state::{ChainStep, Change, Command, Controller, NodeWish, Rem
 use catena_proto::ids::{NodeId, ShardId};
 
 use super::agent::Mode;
-use super::{Masters, rollouts};
+use super::{Masters, copies, rollouts};
 
 impl Masters {
     /// Plays a command of the masters; `None` if it is none.
@@ -81,6 +84,8 @@ impl Masters {
                     "normal" => Mode::Normal,
                     "deaf" => Mode::Deaf,
                     "nack" => Mode::Nack,
+                    "unwritable" => Mode::Unwritable,
+                    "flapping" => Mode::Flapping,
                     _ => return None,
                 };
                 let agent = self.agents.get_mut(&n)?;
@@ -137,12 +142,43 @@ impl Masters {
             }
             ["backup", "masters"] => self.back_up(),
             ["restore", "masters"] => self.restore(world),
+            ["rollback", "masters"] => self.roll_back(world),
+            ["copy", n] => {
+                self.copies.insert(n.parse().ok()?);
+            }
+            ["expect", what @ ..] => self.expect(world, what)?,
             ["store", "down"] => self.store.down = true,
             ["store", "up"] => self.store.down = false,
             ["store", "empty"] => self.store.empty(),
             ["store", "garbage"] => self.store.fill_with_garbage(),
             ["store", "back"] => self.store.roll_back(),
             _ => return None,
+        }
+        Some(())
+    }
+
+    /// Checks a liveness condition that a directed schedule has waited for.
+    fn expect(&self, world: &mut World, what: &[&str]) -> Option<()> {
+        let (rule, violation) = match what {
+            ["outside", n] => {
+                let node = NodeId::new(n.parse().ok()?);
+                let mut chains = self.truth.config()?.chains.values();
+                let chain = chains.find(|chain| chain.position(node).is_some());
+                let violation = chain.map(|c| format!("node {node} is in shard {}", c.shard));
+                ("a stale member is removed, like a dead one", violation)
+            }
+            ["converged"] => ("the masters converge", self.lacks(world)),
+            ["no-copies"] => {
+                let running = self.copies.first();
+                (
+                    copies::RULE,
+                    running.map(|n| format!("a copy of node {n} runs")),
+                )
+            }
+            _ => return None,
+        };
+        if let Some(violation) = violation {
+            world.oracle.on_rule(rule, violation);
         }
         Some(())
     }
@@ -185,7 +221,7 @@ impl Masters {
         ) else {
             return;
         };
-        let seen = &term.observed;
+        let seen = term.leader.observed();
         let Ok(evidence) = removal_evidence(&master.state, seen, shard, node, world.now) else {
             return;
         };
@@ -236,7 +272,7 @@ impl Masters {
             master.state.apply(command);
         }
         master.applied = self.log.len();
-        master.begin(world.now);
+        master.begin(world.now, self.bug);
         self.leader = Some(m);
         Some(())
     }

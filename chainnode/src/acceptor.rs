@@ -1,0 +1,252 @@
+//! The rules by which a node accepts cluster configs, as pure functions (rule C1).
+//!
+//! A config is accepted only if it is newer than the held one, and item by item, so that one bad
+//! item holds back nothing else. The caller persists [`Decision::next`] before it uses it, and
+//! passes the result to [`respond`]. The runtime and the simulation both call this code.
+
+use catena_proto::config::{
+    Acceptance, ChainConfig, ClusterConfig, ConfigError, ConfigPosition, Delta, DeltaItem,
+};
+use catena_proto::limits;
+use catena_proto::report::{ItemRefused, PushOutcome};
+use catena_proto::time::Mono;
+
+use crate::testimony::Testimony;
+
+/// A delta that makes the config inconsistent is applied item by item to find the bad one. A delta
+/// with more items than this is refused as a whole.
+const SEARCHED_ITEMS_MAX: usize = 1_000;
+
+/// A bug that the simulation plants. It has an effect only in builds with the `mutants` feature.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Mutant {
+    /// A full config replaces the held one even if it is older.
+    OlderAccepted,
+    /// A full config of another cluster replaces the held one.
+    ForeignAccepted,
+}
+
+/// The reason why a config or delta is refused as a whole; the held config stays.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum AcceptError {
+    /// It is not newer than the held config.
+    #[error("generation {} version {} is older than generation {} version {}, which is held", offered.generation, offered.version, held.generation, held.version)]
+    Older {
+        /// The offered position.
+        offered: ConfigPosition,
+        /// The held position.
+        held: ConfigPosition,
+    },
+    /// It belongs to another cluster, has another base, or is inconsistent.
+    #[error(transparent)]
+    Config(#[from] ConfigError),
+    /// It cannot be persisted, so it must not be used.
+    #[error("the config cannot be kept on disk, so it is not used: {0}")]
+    Persist(String),
+    /// The node has promised restored masters to take no config from before the restore.
+    #[error("generation {} is of the masters before a restore; this node waits for the restored ones", .0.generation)]
+    Outdated(ConfigPosition),
+    /// A fault switch refuses it.
+    #[error("testing switch")]
+    Switch,
+}
+
+/// The effects of an accepted config or delta.
+#[derive(Debug, Default)]
+pub struct Decision {
+    /// The config to persist and then use; `None` if the held one stays.
+    pub next: Option<ClusterConfig>,
+    /// The refused items, by their index in the delta as it was sent.
+    pub refused: Vec<ItemRefused>,
+    /// Chains with a held epoch and other content. Their replicas must see them, and stop (C2).
+    pub conflicts: Vec<ChainConfig>,
+}
+
+/// The node's reaction to a push.
+#[derive(Debug)]
+pub enum Response {
+    /// Send this to the master.
+    Outcome(PushOutcome),
+    /// The delta does not start at the held position: subscribe again.
+    Resubscribe(String),
+    /// The master belongs to another cluster: leave it.
+    Leave(String),
+}
+
+/// The state against which a config is judged.
+#[derive(Clone, Copy, Debug)]
+pub struct Acceptor<'a> {
+    /// The node's current config.
+    pub held: &'a ClusterConfig,
+    /// Its promise to restored masters.
+    pub testimony: Testimony,
+    /// Its clock.
+    pub now: Mono,
+    /// A planted bug; `None` outside the simulation.
+    pub mutant: Option<Mutant>,
+}
+
+impl Acceptor<'_> {
+    /// Judges a full config, from the snapshot store or fetched from a master.
+    ///
+    /// # Errors
+    /// [`AcceptError`].
+    pub fn full(&self, offered: &ClusterConfig) -> Result<Decision, AcceptError> {
+        let held = self.held;
+        let is_unchecked = match self.mutant.filter(|_| cfg!(feature = "mutants")) {
+            Some(Mutant::OlderAccepted) => offered.cluster == held.cluster,
+            Some(Mutant::ForeignAccepted) => offered.cluster != held.cluster,
+            None => false,
+        };
+        if is_unchecked {
+            let next = Some(offered.clone());
+            return Ok(Decision {
+                next,
+                ..Decision::default()
+            });
+        }
+        held.check_cluster(offered.cluster)?;
+        if offered.position <= held.position {
+            return Err(self.older(offered.position));
+        }
+        // A replica judges its own epoch, so an older one in a full config is no fault.
+        let is_fault = |why: &ConfigError| !matches!(why, ConfigError::StaleEpoch { .. });
+        self.decide(&held.delta_to(offered), 0.., is_fault)
+    }
+
+    /// Judges a pushed delta; `unreadable` are the items that were sent and could not be parsed.
+    /// A delta that was accepted before is acknowledged again.
+    ///
+    /// # Errors
+    /// [`AcceptError`].
+    pub fn push(
+        &self,
+        delta: &Delta,
+        unreadable: Vec<ItemRefused>,
+    ) -> Result<Decision, AcceptError> {
+        let held = self.held;
+        held.check_cluster(delta.cluster)?;
+        if delta.to < held.position {
+            return Err(self.older(delta.to));
+        }
+        let is_readable = |index: &usize| unreadable.iter().all(|bad| bad.index != *index);
+        // A delta from the held position to itself repeats everything, and is judged again.
+        let mut decision = match delta.to == held.position && delta.base != held.position {
+            true => Decision::default(),
+            false => self.decide(delta, (0..).filter(is_readable), |_| true)?,
+        };
+        decision.refused.extend(unreadable);
+        decision.refused.sort_by_key(|refused| refused.index);
+        Ok(decision)
+    }
+
+    const fn older(&self, offered: ConfigPosition) -> AcceptError {
+        let held = self.held.position;
+        AcceptError::Older { offered, held }
+    }
+
+    fn decide(
+        &self,
+        delta: &Delta,
+        indexes: impl Iterator<Item = usize>,
+        is_fault: impl Fn(&ConfigError) -> bool,
+    ) -> Result<Decision, AcceptError> {
+        if !self.testimony.admits(self.now, delta.to) {
+            return Err(AcceptError::Outdated(delta.to));
+        }
+        let (next, verdicts) = apply(self.held, delta)?;
+        let mut decision = Decision {
+            next: (next != *self.held).then_some(next),
+            ..Decision::default()
+        };
+        for ((index, item), verdict) in indexes.zip(&delta.items).zip(verdicts) {
+            let Some(why) = verdict.err().filter(&is_fault) else {
+                continue;
+            };
+            if let (DeltaItem::Chain(chain), ConfigError::Conflict { .. }) = (item, &why) {
+                decision.conflicts.push(chain.clone());
+            }
+            decision.refused.push(refusal(index, &why));
+        }
+        Ok(decision)
+    }
+}
+
+/// Returns the reaction to a push of `items` items that leads to `to`, given its refused items or
+/// the error that refused all of it.
+#[must_use]
+pub fn respond(
+    to: ConfigPosition,
+    items: usize,
+    result: Result<Vec<ItemRefused>, AcceptError>,
+) -> Response {
+    let refused = match result {
+        Ok(refused) => refused,
+        Err(AcceptError::Config(ConfigError::WrongBase { base, ours })) => {
+            return Response::Resubscribe(format!(
+                "a push starts at version {base}, this node is at {ours}: something was missed"
+            ));
+        }
+        Err(why @ AcceptError::Config(ConfigError::ForeignCluster { .. })) => {
+            return Response::Leave(why.to_string());
+        }
+        Err(why) => {
+            // An outcome without a refused item is an acknowledgement.
+            (0..items.max(1))
+                .map(|index| refusal(index, &why))
+                .collect()
+        }
+    };
+    Response::Outcome(PushOutcome { to, refused })
+}
+
+/// Replaces a chain of `config` with a replica's own config, if that is newer.
+pub fn take_newer_chain(config: &mut ClusterConfig, chain: &ChainConfig) {
+    let held = config.chains.get(&chain.shard);
+    if held.is_some_and(|held| held.epoch < chain.epoch) {
+        config.chains.insert(chain.shard, chain.clone());
+    }
+}
+
+pub(crate) fn refusal(index: usize, why: &impl std::fmt::Display) -> ItemRefused {
+    let reason = truncate(why.to_string());
+    ItemRefused { index, reason }
+}
+
+/// Truncates a message to the limit of the wire format, at a character boundary.
+pub(crate) fn truncate(mut text: String) -> String {
+    let mut end = text.len().min(limits::REFUSAL_MESSAGE_BYTES_MAX);
+    while !text.is_char_boundary(end) {
+        end -= 1;
+    }
+    text.truncate(end);
+    text
+}
+
+/// Returns the config that a delta leads to, and a verdict for each item. An item that would make
+/// the config inconsistent is refused: such a config could be stored, but never read again.
+fn apply(
+    held: &ClusterConfig,
+    delta: &Delta,
+) -> Result<(ClusterConfig, Vec<Result<Acceptance, ConfigError>>), ConfigError> {
+    let mut next = held.clone();
+    let verdicts = next.apply(delta)?;
+    match next.check() {
+        Ok(()) => return Ok((next, verdicts)),
+        Err(why) if delta.items.len() > SEARCHED_ITEMS_MAX => return Err(why),
+        Err(_) => {}
+    }
+    let mut next = held.clone();
+    let one_by_one = delta.items.iter().map(|item| {
+        let mut tried = next.clone();
+        let accepted = tried.apply_item(item)?;
+        tried.check()?;
+        next = tried;
+        Ok(accepted)
+    });
+    let verdicts = one_by_one.collect();
+    next.position = delta.to;
+    Ok((next, verdicts))
+}

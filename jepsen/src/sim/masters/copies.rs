@@ -1,0 +1,40 @@
+//! Processes that subscribe from a copy of a running node's directory.
+//!
+//! A copy has no replicas here. It tries only while the leader hears the original, since it is a
+//! legitimate successor otherwise.
+
+use catena_chainnode::stage::World;
+use catena_master::leader::{Leader, Rejection, SubscriptionId};
+use catena_proto::ids::{Incarnation, NodeId};
+use catena_proto::report::NodeOpen;
+
+use super::Masters;
+use super::link::Sender;
+
+pub(super) const RULE: &str = "C6: one process holds an identity";
+
+impl Masters {
+    /// Lets each copy subscribe once; one that is declared a duplicate exits.
+    pub(super) fn subscribe_copies(&mut self, leader: &mut Leader, world: &mut World) {
+        let now = world.now;
+        self.copies.retain(|n| {
+            let is_heard = leader.observed().is_reporting(NodeId::new(*n), now);
+            let Some(original) = self.agents.get(n).filter(|_| is_heard) else {
+                return true;
+            };
+            let open = NodeOpen {
+                incarnation: Incarnation::new(u64::MAX),
+                addr: format!("copy-{n}:1"),
+                ..original.open(*n)
+            };
+            let links = &mut self.links;
+            let id = SubscriptionId(u64::MAX);
+            let admitted = leader.on_open(now, id, open, &mut Sender { links, now });
+            if admitted.is_ok() {
+                let what = format!("a copy of node {n} is admitted while the original reports");
+                world.oracle.on_rule(RULE, what);
+            }
+            !matches!(admitted, Err(Rejection::Duplicate { .. }))
+        });
+    }
+}

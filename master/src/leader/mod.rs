@@ -1,0 +1,333 @@
+//! The leader of the masters, as a pure state machine: one value for each term.
+//!
+//! It admits subscriptions, records what nodes report, decides which commands to propose, and
+//! pushes configs. The runtime and the simulation supply time, the replicated state and a
+//! [`Transport`]. A new leader starts with no observations and trusts none of its predecessor's.
+
+mod mutant;
+mod push;
+mod rollback;
+mod subscribers;
+
+use std::time::Duration;
+
+use catena_proto::config::MasterInfo;
+use catena_proto::ids::NodeId;
+use catena_proto::level::Level;
+use catena_proto::report::{MasterFrame, NodeFrame, NodeOpen};
+use catena_proto::time::Mono;
+
+pub use self::mutant::Mutant;
+use self::rollback::{Rollback, Verdict};
+use self::subscribers::Subscribers;
+pub use self::subscribers::{Rejection, SubscriptionId};
+use crate::control::{self, Action, Discrepancy, Observed, Since};
+use crate::push::{Pushes, is_bulk};
+use crate::rollout::Progress;
+use crate::state::{Change, Command, Controller, MasterState, WallMs};
+
+/// The interval between turns while there is work: a tenth of the shortest timeout that the leader
+/// judges by, the silence of a link.
+pub const TICK: Duration = Duration::from_millis(40);
+/// The longest interval between turns: less than half of the silence after which nodes leave.
+const HEARTBEAT_WITHIN: Duration = Duration::from_millis(1_400);
+
+/// The leader's connections to the nodes.
+pub trait Transport {
+    /// Queues a frame on a subscription.
+    fn send(&mut self, to: SubscriptionId, frame: &MasterFrame) -> Sent;
+    /// Ends a subscription after its queued frames.
+    fn close(&mut self, subscription: SubscriptionId);
+}
+
+/// The result of [`Transport::send`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Sent {
+    /// The frame is queued.
+    Queued,
+    /// The rate limit is reached; the frame is due again in the next turn. Never for heartbeats.
+    Throttled,
+    /// The node does not read its stream.
+    Failed,
+}
+
+/// The inputs of one turn.
+#[derive(Clone, Copy, Debug)]
+pub struct TurnInput<'a> {
+    /// The applied state.
+    pub state: &'a MasterState,
+    /// The monotonic time.
+    pub now: Mono,
+    /// The same moment on the wall clock.
+    pub wall: WallMs,
+    /// The command that creates the cluster, if this master may propose it.
+    pub create: Option<&'a Change>,
+    /// The voting masters.
+    pub voters: &'a [MasterInfo],
+    /// The newest level that every master supports.
+    pub masters_level: Level,
+    /// Commands of an earlier turn are not applied yet, so this turn proposes none.
+    pub is_proposing: bool,
+}
+
+/// The result of one turn.
+#[derive(Debug)]
+pub struct TurnOutput {
+    /// Commands to propose, in order.
+    pub commands: Vec<Command>,
+    /// The differences between the desired and the observed state.
+    pub found: Vec<Discrepancy>,
+    /// The time of the next turn, unless a frame arrives or the state changes first.
+    pub next_at: Mono,
+}
+
+/// The state of one term of leadership.
+#[derive(Debug)]
+pub struct Leader {
+    observed: Observed,
+    since: Since,
+    subscribers: Subscribers,
+    pushes: Pushes,
+    /// The node that got the last push. A throttled turn is continued after it.
+    pushed_last: NodeId,
+    rollout: Progress,
+    rollback: Rollback,
+    mutant: Option<Mutant>,
+    /// The commands in flight; kept only for [`Mutant::UnappliedPushed`].
+    unapplied: Vec<Command>,
+}
+
+impl Leader {
+    /// Starts a term. A mutant has an effect only in builds with the `mutants` feature.
+    #[must_use]
+    pub fn new(now: Mono, mutant: Option<Mutant>) -> Self {
+        Self {
+            observed: Observed::new(now),
+            since: Since::default(),
+            subscribers: Subscribers::default(),
+            pushes: Pushes::default(),
+            pushed_last: NodeId::ZERO,
+            rollout: Progress::default(),
+            rollback: Rollback::default(),
+            mutant,
+            unapplied: Vec::new(),
+        }
+    }
+
+    /// Returns what the nodes have reported in this term.
+    #[must_use]
+    pub const fn observed(&self) -> &Observed {
+        &self.observed
+    }
+
+    /// Returns the age of each discrepancy, as of the last turn.
+    #[must_use]
+    pub const fn since(&self) -> &Since {
+        &self.since
+    }
+
+    /// Returns the progress of the current rollout.
+    #[must_use]
+    pub const fn rollout(&self) -> &Progress {
+        &self.rollout
+    }
+
+    /// Returns whether this is the node's current subscription.
+    #[must_use]
+    pub fn is_current(&self, node: NodeId, id: SubscriptionId) -> bool {
+        self.subscribers.id_of(node) == Some(id)
+    }
+
+    fn planted(&self, mutant: Mutant) -> bool {
+        cfg!(feature = "mutants") && self.mutant == Some(mutant)
+    }
+
+    /// Admits a subscription, and closes the node's previous one.
+    ///
+    /// # Errors
+    /// Another process holds the node's id.
+    pub fn on_open(
+        &mut self,
+        now: Mono,
+        id: SubscriptionId,
+        mut open: NodeOpen,
+        transport: &mut impl Transport,
+    ) -> Result<(), Rejection> {
+        let before = self.observed.node(open.node);
+        if !self.planted(Mutant::CopyAdmitted) {
+            self.subscribers.check(now, &open, before)?;
+        }
+        if self.planted(Mutant::OlderIncarnationCounts) {
+            open.incarnation = before.map_or(open.incarnation, |seen| seen.incarnation);
+        }
+        if self.planted(Mutant::StaleDeadlineReset) {
+            self.since = Since::default();
+        }
+        self.observed.on_open(now, &open);
+        self.pushes.opened(open.node, open.position);
+        if let Some(previous) = self.subscribers.insert(now, id, open) {
+            transport.close(previous);
+        }
+        Ok(())
+    }
+
+    /// Takes a frame that follows `Open`. Frames of a replaced subscription are ignored.
+    pub fn on_frame(&mut self, now: Mono, id: SubscriptionId, node: NodeId, frame: NodeFrame) {
+        let Some(subscriber) = self.subscribers.get_mut(node).filter(|s| s.id == id) else {
+            return;
+        };
+        match frame {
+            NodeFrame::Report(report) => {
+                subscriber.has_reported = true;
+                self.pushes.reported(node, report.acked);
+                self.observed.on_report(now, node, *report);
+            }
+            NodeFrame::Outcome(outcome) => {
+                match outcome.refused.is_empty() {
+                    true => self.pushes.answered(node, outcome.to),
+                    false => self.pushes.refused(node, outcome.to),
+                }
+                self.observed.on_outcome(now, node, outcome);
+            }
+            NodeFrame::Held(config) if config.cluster == subscriber.open.cluster => {
+                self.observed.on_told(now, node, *config);
+            }
+            NodeFrame::Held(_) | NodeFrame::Open(_) => {}
+        }
+    }
+
+    /// Takes the end of a subscription's stream.
+    pub fn on_closed(
+        &mut self,
+        now: Mono,
+        id: SubscriptionId,
+        node: NodeId,
+        transport: &mut impl Transport,
+    ) {
+        if self.is_current(node, id) {
+            self.close(now, node, transport);
+        }
+    }
+
+    fn close(&mut self, now: Mono, node: NodeId, transport: &mut impl Transport) {
+        if let Some(id) = self.subscribers.remove(node) {
+            transport.close(id);
+        }
+        self.pushes.closed(node);
+        self.observed.on_closed(now, node);
+    }
+
+    /// Compares the desired state with the observed one, decides on commands, and sends the
+    /// frames that are due.
+    pub fn turn(&mut self, input: TurnInput<'_>, transport: &mut impl Transport) -> TurnOutput {
+        let TurnInput { state, now, .. } = input;
+        let rollback = match self.planted(Mutant::RollbackIgnored) {
+            true => Verdict::Current,
+            false => self.rollback.check(&input, &self.observed),
+        };
+        if state.frozen().is_none() {
+            self.observed.forget_told();
+        }
+        let found = control::compare(state, &self.observed, now);
+        self.since.note_observed(&found, &self.observed, now);
+        // An outdated state decides nothing, is pushed to nobody, and allows no deletion.
+        let is_current = matches!(rollback, Verdict::Current);
+        let commands = match rollback {
+            _ if input.is_proposing => Vec::new(),
+            Verdict::Current => self.commands(&input, &found),
+            Verdict::Undecided => Vec::new(),
+            Verdict::Outdated(freeze) => vec![*freeze],
+        };
+        if self.planted(Mutant::UnappliedPushed) && !input.is_proposing {
+            self.unapplied.clone_from(&commands);
+        }
+        match state.frozen() {
+            Some(_) => self.ask_for_configs(now, input.wall, transport),
+            None if is_current => self.push(state, now, transport),
+            None => {}
+        }
+        let allowed = if is_current { &found[..] } else { &[] };
+        let deletions = control::deletions(state, allowed, &self.since, now);
+        self.send_heartbeats(deletions, now, transport);
+        let is_idle = is_current
+            && found.is_empty()
+            && commands.is_empty()
+            && !input.is_proposing
+            && state.rollout().is_none();
+        let next_at = match is_idle {
+            true => self.idle_until(now),
+            false => now.next(TICK),
+        };
+        TurnOutput {
+            commands,
+            found,
+            next_at,
+        }
+    }
+
+    /// Returns the next moment at which a node becomes silent or needs a heartbeat.
+    fn idle_until(&self, now: Mono) -> Mono {
+        let moments = self.subscribers.iter().flat_map(|subscriber| {
+            let seen = self.observed.node(subscriber.open.node);
+            let silent = seen.and_then(control::NodeSeen::silent_at);
+            [silent, Some(subscriber.sent_at.plus(HEARTBEAT_WITHIN))]
+        });
+        let moments = moments.flatten().filter(|at| *at > now);
+        moments.fold(now.plus(HEARTBEAT_WITHIN), Mono::min)
+    }
+
+    fn commands(&mut self, input: &TurnInput<'_>, found: &[Discrepancy]) -> Vec<Command> {
+        let TurnInput {
+            state, now, wall, ..
+        } = *input;
+        let mut commands = self.system_commands(input);
+        let newest = state.position();
+        let is_bulk = state.config().is_some_and(|config| is_bulk(config));
+        for action in control::act(state, &self.observed, found, &self.since, now, wall) {
+            match action {
+                Action::Propose(command) => commands.push(command),
+                // If many nodes are late, this master is slow. Each gets its delta in turn; a
+                // large full config for each would slow the master further.
+                Action::PushAgain(node) if is_bulk && !self.pushes.has(node, newest) => {}
+                Action::PushAgain(node) => self.pushes.again(node),
+            }
+        }
+        commands.extend(self.rollout.turn(state, &self.observed, now, wall));
+        commands
+    }
+
+    /// Returns the commands that create the cluster, register nodes and masters, and raise the level.
+    fn system_commands(&self, input: &TurnInput<'_>) -> Vec<Command> {
+        let TurnInput {
+            state, now, wall, ..
+        } = *input;
+        let by_system = |cause: String, change: Change| Command {
+            at: wall,
+            by: Controller::System,
+            cause,
+            change,
+        };
+        let Some(config) = state.config() else {
+            let cause = "the masters were started with --bootstrap";
+            let create = input.create.cloned().into_iter();
+            return create.map(|it| by_system(cause.to_owned(), it)).collect();
+        };
+        let opens = self.subscribers.iter().map(|subscriber| &subscriber.open);
+        let mut commands = control::registrations(config, opens, wall);
+        if config.masters != input.voters {
+            let masters = input.voters.to_vec();
+            let ids: Vec<String> = masters.iter().map(|m| m.master.to_string()).collect();
+            let cause = format!("the masters that vote are {}", ids.join(", "));
+            commands.push(by_system(cause, Change::SetMasters { masters }));
+        }
+        let level = input.masters_level;
+        commands.extend(control::raise_level(
+            state,
+            &self.observed,
+            level,
+            now,
+            wall,
+        ));
+        commands
+    }
+}

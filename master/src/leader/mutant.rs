@@ -1,0 +1,17 @@
+//! Bugs that the simulation plants in the leader, to show that it would find them.
+
+/// A planted bug. It has an effect only in builds with the `mutants` feature.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Mutant {
+    /// Reports of a node's previous incarnation count for the new one.
+    OlderIncarnationCounts,
+    /// Commands are pushed before they are committed.
+    UnappliedPushed,
+    /// A new subscription restarts the deadline of a stale node.
+    StaleDeadlineReset,
+    /// A second process takes over the subscription of a running node.
+    CopyAdmitted,
+    /// Nodes that are ahead of the masters go unnoticed.
+    RollbackIgnored,
+}

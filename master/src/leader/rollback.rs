@@ -1,0 +1,101 @@
+//! Detection of masters that were restarted from old copies of their directories.
+//!
+//! Nodes learn only configs that the masters have committed. A node with a later position or epoch
+//! than the leader's state therefore proves that this state has been rolled back. The leader then
+//! freezes it, and it is reconciled with the nodes as after a restore.
+
+use std::time::Duration;
+
+use catena_proto::config::ClusterConfig;
+use catena_proto::ids::NodeId;
+use catena_proto::level::Level;
+use catena_proto::time::Mono;
+
+use super::TurnInput;
+use crate::control::{NodeSeen, Observed};
+use crate::state::{Change, Command, Controller};
+
+/// The pause between two freezes by one leader, so that a node with false reports cannot keep the
+/// masters frozen.
+const FREEZE_EVERY: Duration = Duration::from_secs(60);
+
+/// The result of comparing the state with what nodes hold.
+#[derive(Debug)]
+pub(super) enum Verdict {
+    /// No node is ahead, or the state is frozen already.
+    Current,
+    /// A node is ahead of a state without chains, and has not reported its replicas yet.
+    Undecided,
+    /// A node is ahead; this command freezes the state.
+    Outdated(Box<Command>),
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Rollback {
+    /// A freeze was requested and has not been seen to take effect.
+    is_freezing: bool,
+    frozen_at: Option<Mono>,
+}
+
+impl Rollback {
+    pub(super) fn check(&mut self, input: &TurnInput<'_>, observed: &Observed) -> Verdict {
+        let Some(config) = input.state.config() else {
+            return Verdict::Current;
+        };
+        if input.state.frozen().is_some() {
+            if std::mem::take(&mut self.is_freezing) {
+                self.frozen_at = Some(input.now);
+            }
+            return Verdict::Current;
+        }
+        let is_paused = self.frozen_at.map(|at| input.now.since(at) < FREEZE_EVERY);
+        // Older masters cannot read the command.
+        if is_paused == Some(true) || input.masters_level < Level::RELEASE_0_3 {
+            return Verdict::Current;
+        }
+        let mut verdict = Verdict::Current;
+        for (node, seen) in observed.nodes().filter(|(_, seen)| seen.is_connected()) {
+            let Some(evidence) = evidence(config, node, seen) else {
+                continue;
+            };
+            // Without a chain on either side there is nothing to reconcile.
+            match &seen.last {
+                None if config.chains.is_empty() => verdict = Verdict::Undecided,
+                Some(last) if config.chains.is_empty() && last.report.replicas.is_empty() => {}
+                _ => {
+                    self.is_freezing = true;
+                    return Verdict::Outdated(Box::new(Command {
+                        at: input.wall,
+                        by: Controller::System,
+                        cause: format!(
+                            "{evidence}: the masters were started from old copies of their directories"
+                        ),
+                        change: Change::Freeze {
+                            expected: config.position,
+                        },
+                    }));
+                }
+            }
+        }
+        verdict
+    }
+}
+
+/// Describes in what way a node is ahead of `config`, if it is.
+fn evidence(config: &ClusterConfig, node: NodeId, seen: &NodeSeen) -> Option<String> {
+    if seen.acked > config.position {
+        let (theirs, ours) = (seen.acked, config.position);
+        return Some(format!(
+            "node {node} holds config {}.{}, the masters {}.{}",
+            theirs.generation, theirs.version, ours.generation, ours.version
+        ));
+    }
+    let mut replicas = seen.last.iter().flat_map(|last| &last.report.replicas);
+    replicas.find_map(|replica| {
+        let ours = config.chains.get(&replica.shard)?.epoch;
+        let (shard, theirs) = (replica.shard, replica.epoch);
+        (theirs > ours).then(|| {
+            format!("node {node} has shard {shard} at epoch {theirs}, the masters at {ours}")
+        })
+    })
+}

@@ -1,0 +1,152 @@
+//! The leader's subscriptions: one process for each node id.
+//!
+//! The process that is subscribed and reporting keeps the id. Another one is told to retry, since
+//! it may be a restart whose predecessor's stream has not closed yet. It is declared a duplicate
+//! only after the holder has kept reporting through several of its attempts.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use catena_proto::ids::{Incarnation, NodeId};
+use catena_proto::report::NodeOpen;
+use catena_proto::time::Mono;
+
+use crate::control::NodeSeen;
+
+/// A duplicate is declared no sooner than this after its first attempt.
+const DUPLICATE_AFTER: Duration = Duration::from_secs(2);
+/// Attempts before each of which the holder has sent a new frame. Frames that a dead process left
+/// in a buffer arrive together, and so count once.
+const DUPLICATE_ATTEMPTS: u32 = 3;
+/// Rejected processes that are remembered for one node id.
+const CHALLENGERS_MAX: usize = 8;
+
+/// Identifies one subscription; a node that subscribes again gets a new one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct SubscriptionId(pub u64);
+
+/// The reason why a subscription is not admitted.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum Rejection {
+    /// A process with another disk reports under this node id.
+    #[error(
+        "node {0} is here already, with another disk: give this process a node id of its own, or stop the other one"
+    )]
+    OtherDisk(NodeId),
+    /// Another incarnation is still subscribed; the caller should retry.
+    #[error("another process is still subscribed as node {node}, from {addr}: trying again")]
+    Contested {
+        /// The node id.
+        node: NodeId,
+        /// The address of the holder.
+        addr: String,
+    },
+    /// Another process runs on a copy of the same data directory; the caller must exit.
+    #[error("node {node} is already running at {addr}, on a copy of this data directory")]
+    Duplicate {
+        /// The node id.
+        node: NodeId,
+        /// The address of the holder.
+        addr: String,
+    },
+}
+
+/// A subscribed node.
+#[derive(Debug)]
+pub(super) struct Subscriber {
+    pub(super) id: SubscriptionId,
+    pub(super) open: NodeOpen,
+    /// The time of the last frame to the node.
+    pub(super) sent_at: Mono,
+    pub(super) has_reported: bool,
+    challengers: BTreeMap<Incarnation, Challenger>,
+}
+
+/// A rejected process with the holder's node id and disk id.
+#[derive(Debug)]
+struct Challenger {
+    first_attempt: Mono,
+    /// The time of the holder's last frame, as of the latest attempt.
+    holder_heard: Mono,
+    attempts: u32,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Subscribers(BTreeMap<NodeId, Subscriber>);
+
+impl Subscribers {
+    /// Checks that no other live process holds the id. `seen` is the observation of that id.
+    pub(super) fn check(
+        &mut self,
+        now: Mono,
+        open: &NodeOpen,
+        seen: Option<&NodeSeen>,
+    ) -> Result<(), Rejection> {
+        let node = open.node;
+        let seen = seen.filter(|seen| !seen.is_silent(now));
+        let Some((holder, seen)) = self.0.get_mut(&node).zip(seen) else {
+            return Ok(());
+        };
+        if holder.open.disk != open.disk {
+            return Err(Rejection::OtherDisk(node));
+        }
+        if holder.open.incarnation == open.incarnation {
+            return Ok(());
+        }
+        let challengers = &mut holder.challengers;
+        if challengers.len() >= CHALLENGERS_MAX && !challengers.contains_key(&open.incarnation) {
+            challengers.pop_first();
+        }
+        let challenger = challengers.entry(open.incarnation).or_insert(Challenger {
+            first_attempt: now,
+            holder_heard: seen.last_sign,
+            attempts: 1,
+        });
+        if seen.last_sign > challenger.holder_heard {
+            challenger.holder_heard = seen.last_sign;
+            challenger.attempts = challenger.attempts.saturating_add(1);
+        }
+        let is_certain = challenger.attempts >= DUPLICATE_ATTEMPTS
+            && seen.last_sign.since(challenger.first_attempt) >= DUPLICATE_AFTER;
+        let addr = holder.open.addr.clone();
+        Err(match is_certain {
+            true => Rejection::Duplicate { node, addr },
+            false => Rejection::Contested { node, addr },
+        })
+    }
+
+    /// Adds a subscriber; returns the subscription that it replaces.
+    pub(super) fn insert(
+        &mut self,
+        now: Mono,
+        id: SubscriptionId,
+        open: NodeOpen,
+    ) -> Option<SubscriptionId> {
+        let subscriber = Subscriber {
+            id,
+            open,
+            sent_at: now,
+            has_reported: false,
+            challengers: BTreeMap::new(),
+        };
+        let previous = self.0.insert(subscriber.open.node, subscriber);
+        previous.map(|previous| previous.id)
+    }
+
+    pub(super) fn remove(&mut self, node: NodeId) -> Option<SubscriptionId> {
+        self.0.remove(&node).map(|subscriber| subscriber.id)
+    }
+
+    pub(super) fn id_of(&self, node: NodeId) -> Option<SubscriptionId> {
+        self.0.get(&node).map(|subscriber| subscriber.id)
+    }
+
+    pub(super) fn get_mut(&mut self, node: NodeId) -> Option<&mut Subscriber> {
+        self.0.get_mut(&node)
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = &Subscriber> {
+        self.0.values()
+    }
+}
