@@ -6,6 +6,7 @@
 
 pub mod acceptor;
 pub mod engine;
+mod holder;
 pub mod node_log;
 pub mod probation;
 pub mod repair;

@@ -1,10 +1,12 @@
 //! A storage node as a process: started, watched, and ended with the status that its supervisor counts on.
 
-use catena_chainnode::runtime::{Fatal, Node, NodeConfig, NodeOptions, StartError};
+use catena_chainnode::runtime::{Fatal, Node, NodeConfig, NodeOptions, RunningNode, StartError};
 
 use super::config::NodeStart;
 use super::signals::StopSignals;
 use crate::exit::{DaemonExit, Failure};
+
+const DUPLICATE_HELP: &str = "keep the other process; to add a member, give this one a new id and an empty directory; to move one, stop it before you copy its directory";
 
 /// Runs the node until it is asked to stop, or cannot go on.
 pub(crate) async fn run(start: NodeStart) -> Result<(), Failure> {
@@ -41,14 +43,14 @@ pub(crate) async fn run(start: NodeStart) -> Result<(), Failure> {
                 let why = super::exec_self(&[]);
                 tracing::error!(%why, "{what} cannot restart itself");
             }
-            return Err(ended(&what, why));
+            return Err(ended(&what, &node, why));
         }
         () = stop.next() => {}
     }
     tracing::info!("{what} leaves its chains, and stops");
     tokio::select! {
         () = node.leave() => {}
-        why = node.failed() => return Err(ended(&what, why)),
+        why = node.failed() => return Err(ended(&what, &node, why)),
         // Whoever asks twice is in a hurry.
         () = stop.next() => {}
     }
@@ -81,7 +83,7 @@ pub(crate) fn refused(what: &str, status: u8, why: &dyn std::fmt::Display) -> Fa
         5 => (
             DaemonExit::AlreadyRunning,
             "already_running",
-            "stop the other process first",
+            DUPLICATE_HELP,
         ),
         _ => (DaemonExit::Failed, "failed", "see its log"),
     };
@@ -94,7 +96,16 @@ pub(crate) fn refused(what: &str, status: u8, why: &dyn std::fmt::Display) -> Fa
     )
 }
 
-fn ended(what: &str, why: Fatal) -> Failure {
+fn ended(what: &str, node: &RunningNode, why: Fatal) -> Failure {
+    if let Some(evidence) = node.duplicate() {
+        return Failure::daemon(
+            DaemonExit::AlreadyRunning,
+            "already_running",
+            what,
+            format!("a copy of this node is running: {evidence}"),
+            DUPLICATE_HELP,
+        );
+    }
     match why {
         Fatal::Disk => Failure::daemon(
             DaemonExit::DiskFailed,

@@ -22,6 +22,7 @@ mod damage;
 mod data;
 mod deletion;
 mod dev;
+mod duplicates;
 mod held_reads;
 mod hostile;
 mod idle_clients;

@@ -10,8 +10,8 @@ const PROTOCOL: &str = "docs/PROTOCOL.md";
 /// The rules that the chain's safety rests on. Their numbers are in the code, in the
 /// checkers and in the alarms, so the table has to know them all.
 const RULES: &[&str] = &[
-    "C1", "C2", "C3", "C4", "C5", "L1", "L2", "L3", "L4", "L5", "S1", "S2", "R1", "R2", "R3", "R4",
-    "M1", "M2", "M3", "M4", "M5",
+    "C1", "C2", "C3", "C4", "C5", "C6", "L1", "L2", "L3", "L4", "L5", "S1", "S2", "R1", "R2", "R3",
+    "R4", "M1", "M2", "M3", "M4", "M5",
 ];
 
 #[test]

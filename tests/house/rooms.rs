@@ -7,6 +7,7 @@ pub(crate) const PURE: &[&str] = &[
     "proto/src/",
     "wal/src/",
     "chainnode/src/acceptor",
+    "chainnode/src/holder",
     "chainnode/src/node_log",
     "chainnode/src/probation",
     "chainnode/src/repair",

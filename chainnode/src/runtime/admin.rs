@@ -12,6 +12,7 @@ use tonic::{Request, Response, Status};
 
 use super::alarms;
 use super::clock;
+use super::duplicates;
 use super::measure;
 use super::read_pool::Lane;
 use super::shared::{Shard, Shared};
@@ -31,7 +32,7 @@ impl wire::admin_server::Admin for AdminService {
         request: Request<wire::NodeStatusRequest>,
     ) -> Result<Response<wire::NodeStatusResponse>, Status> {
         let shared = &self.shared;
-        check_cluster_id(shared, &request.into_inner().cluster_id).map_err(|r| r.to_status())?;
+        check_cluster_id(shared, &request.get_ref().cluster_id).map_err(|r| r.to_status())?;
         let shards: Vec<_> = shared.shards.read().values().cloned().collect();
         let replicas: Vec<_> = shards.iter().filter_map(|s| replica_status(s)).collect();
         let fenced = shards.iter().filter_map(|shard| {
@@ -52,7 +53,7 @@ impl wire::admin_server::Admin for AdminService {
         });
         let alarms = fenced.chain(others).collect();
         let uptime = clock::now().since(shared.started);
-        Ok(Response::new(wire::NodeStatusResponse {
+        let mut response = Response::new(wire::NodeStatusResponse {
             cluster_id: Bytes::copy_from_slice(&shared.me.cluster.to_bytes()),
             node_id: shared.me.node.get(),
             disk_id: Bytes::copy_from_slice(&shared.me.disk.to_bytes()),
@@ -65,7 +66,9 @@ impl wire::admin_server::Admin for AdminService {
             uptime_ms: u64::try_from(uptime.as_millis()).unwrap_or(u64::MAX),
             masters: self.masters.clone(),
             settings_version: shared.settings.get().version.get(),
-        }))
+        });
+        *response.metadata_mut() = duplicates::on_status(shared, request.metadata());
+        Ok(response)
     }
 
     async fn measure_replicas(

@@ -74,6 +74,8 @@ enum Ended {
     Later(Duration, String),
     /// It said what makes no sense here: again, but slowly.
     Senseless(String),
+    /// Another process holds this node's identity (C6).
+    Duplicate(String),
 }
 
 type Client = wire::control_client::ControlClient<Channel>;
@@ -114,6 +116,7 @@ impl Control {
                 Ended::Lost(why) => (self.masters.pause(), why),
                 Ended::Later(span, why) => (self.masters.later(span), why),
                 Ended::Senseless(why) => (self.masters.slowly(), why),
+                Ended::Duplicate(why) => return super::duplicates::give_up(&shared, why),
             };
             if !why.is_empty() && said != why {
                 tracing::warn!(
@@ -450,6 +453,7 @@ fn ended_by(status: &Status) -> Ended {
     let refusal = Refusal::from_status(status);
     let why = status.message().to_owned();
     match (refusal.retry_after, status.code()) {
+        (_, tonic::Code::AlreadyExists) => Ended::Duplicate(why),
         (Some(span), _) => Ended::Later(span, why),
         (
             None,

@@ -103,6 +103,11 @@ impl Fellows {
         self.present.borrow().contains(&node)
     }
 
+    /// Returns true if this node shares no chain with another one.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.present.borrow().is_empty()
+    }
+
     /// Resolves when this node is a fellow, or at once if it is.
     pub(crate) fn joins(&self, node: NodeId) -> impl Future<Output = ()> + Send + use<> {
         let mut present = self.present.subscribe();

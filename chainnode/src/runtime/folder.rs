@@ -68,8 +68,8 @@ impl IdentityFile {
 /// Why a folder cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum FolderError {
-    /// Another process uses it.
-    #[error("{dir} is in use by another process: a copy of this node is running")]
+    /// Another process uses it, or a copy of it.
+    #[error("{dir}, or a copy of it, is in use by another process: a copy of this node is running")]
     InUse {
         /// The folder.
         dir: PathBuf,

@@ -7,9 +7,10 @@ use std::time::Duration;
 use catena_proto::conversion::chain::LinkOpen;
 use catena_proto::conversion::frames::LinkFrame;
 use catena_proto::errors::{Reason, Refusal};
-use catena_proto::ids::{DiskId, Incarnation, NodeId};
+use catena_proto::ids::NodeId;
 use catena_proto::message::Body;
 use catena_proto::repair::{CompareCall, FetchRowCall};
+use catena_proto::time::Mono;
 use catena_proto::wire;
 use catena_transport::Connection;
 use parking_lot::Mutex;
@@ -19,12 +20,14 @@ use tonic::{Code, Request, Response, Status, Streaming};
 use super::clock;
 use super::configs::Acceptor;
 use super::copies::{self, CopyError};
+use super::duplicates;
 use super::link_queue::weight;
 use super::link_tcp::{self, LinkError, Receiver};
 use super::log_thread::LogWork;
 use super::read_pool::Lane;
 use super::shared::{Shared, Work};
 use super::strangers::{check_cluster, check_cluster_id};
+use crate::holder::{HeldBy, Holder, Process};
 
 /// The first frame comes with the stream; who does not say who it is holds no place.
 const OPEN_WITHIN: Duration = Duration::from_secs(2);
@@ -36,31 +39,8 @@ const BACK_PRESSURE: Duration = Duration::from_millis(1);
 pub(crate) struct ChainService {
     shared: Arc<Shared>,
     acceptor: Arc<Acceptor>,
-    /// Of each fellow: only the newest one counts.
-    streams: Arc<Mutex<BTreeMap<NodeId, Streams>>>,
-}
-
-/// The streams that one fellow has opened.
-#[derive(Clone, Copy, Debug, Default)]
-struct Streams {
-    count: u64,
-    /// Its newest start that opened one, and that start's disk.
-    newest: Option<(DiskId, Incarnation)>,
-}
-
-impl Streams {
-    /// Another stream is opened: its number, or `None` if a newer start on the same disk is known.
-    ///
-    /// Starts are numbered by the clock and by what the folder remembers, so those of another disk say nothing.
-    fn open(&mut self, disk: DiskId, incarnation: Incarnation) -> Option<u64> {
-        let is_older = |(held, newest)| held == disk && incarnation < newest;
-        if self.newest.is_some_and(is_older) {
-            return None;
-        }
-        self.newest = Some((disk, incarnation));
-        self.count += 1;
-        Some(self.count)
-    }
+    /// The process that is listened to for each peer (C6).
+    holders: Arc<Mutex<BTreeMap<NodeId, Holder>>>,
 }
 
 #[tonic::async_trait]
@@ -118,7 +98,7 @@ impl ChainService {
         Self {
             shared,
             acceptor,
-            streams: Arc::default(),
+            holders: Arc::default(),
         }
     }
 
@@ -174,15 +154,10 @@ impl ChainService {
             return Err(refusal.to_status());
         }
         let from = open.node;
-        let stream = {
-            let mut streams = self.streams.lock();
-            let held = streams.entry(from).or_default();
-            held.open(open.disk, open.incarnation)
-        };
-        let Some(stream) = stream else {
-            // Else two processes on copies of one disk would push each other out for ever.
-            return Err(invalid("a newer start of this node is known here"));
-        };
+        let stream = self.admit(&open).map_err(|held| {
+            tracing::debug!(%from, holder = held.addr, "a stream of another process is refused");
+            invalid(&duplicates::refusal(&held.addr))
+        })?;
         // However the stream ends, even if this call is dropped, the link is broken from then on.
         let _open = Open {
             service: self,
@@ -193,13 +168,37 @@ impl ChainService {
         self.hand_over(from, stream, frames).await
     }
 
-    /// No newer stream of this fellow is there.
-    fn is_newest(&self, from: NodeId, stream: u64) -> bool {
-        let streams = self.streams.lock();
-        streams.get(&from).is_some_and(|held| held.count == stream)
+    /// Returns the number of the new stream, unless another process holds the sender's identity.
+    fn admit(&self, open: &LinkOpen) -> Result<u64, HeldBy> {
+        let config = self.shared.config();
+        let configured = config.nodes.get(&open.node).map(|info| info.addr.clone());
+        let configured = configured.unwrap_or_default();
+        // Release 0.1 sends no address.
+        let addr = if open.addr.is_empty() {
+            &configured
+        } else {
+            &open.addr
+        };
+        let process = Process {
+            disk: open.disk,
+            incarnation: open.incarnation,
+            addr: addr.clone(),
+        };
+        let assumed = || Holder::assumed(open.disk, configured, self.shared.started);
+        let mut holders = self.holders.lock();
+        let holder = holders.entry(open.node).or_insert_with(assumed);
+        holder.open(clock::now(), process)
     }
 
-    /// A fellow that has moved is found where it says that it is: its disk was checked, and an older start does not count.
+    /// Records that the sender of `stream` is alive. Returns false if a newer stream has replaced it.
+    fn hear(&self, now: Mono, from: NodeId, stream: u64) -> bool {
+        let mut holders = self.holders.lock();
+        holders
+            .get_mut(&from)
+            .is_some_and(|holder| holder.hear(now, stream))
+    }
+
+    /// A fellow that has moved is found where it says that it is: its disk was checked, and it holds the identity.
     async fn find_again(&self, open: LinkOpen) {
         let known = self.shared.config().nodes.get(&open.node).cloned();
         if open.addr.is_empty() || known.is_none_or(|info| info.addr == open.addr) {
@@ -231,10 +230,11 @@ impl ChainService {
         };
         while let Some(frame) = frames.frame().await.inspect_err(tell)? {
             // What an older stream still holds must not fall between the frames of a newer one.
-            if !self.is_newest(from, stream) {
+            let now = clock::now();
+            if !self.hear(now, from, stream) {
                 return Err(invalid("a newer stream has taken its place"));
             }
-            if link.hear(clock::now()) {
+            if link.hear(now) {
                 self.shared.changed.notify_one();
             }
             if let Some(pulse) = &frame.pulse
@@ -258,7 +258,7 @@ impl ChainService {
             while let Err(full) = self.shared.inbox.offer(work, weight) {
                 work = full.0;
                 tokio::time::sleep(BACK_PRESSURE).await;
-                if !frames.stays().await || !self.is_newest(from, stream) {
+                if !frames.stays().await || !self.hear(clock::now(), from, stream) {
                     return Ok(());
                 }
                 // A full inbox here says nothing about the fellow.
@@ -349,7 +349,12 @@ struct Open<'a> {
 impl Drop for Open<'_> {
     fn drop(&mut self) {
         let shared = &self.service.shared;
-        if self.service.is_newest(self.from, self.stream) && shared.fellows.lose(self.from) {
+        let mut holders = self.service.holders.lock();
+        let was_newest = holders
+            .get_mut(&self.from)
+            .is_some_and(|holder| holder.close(self.stream));
+        drop(holders);
+        if was_newest && shared.fellows.lose(self.from) {
             shared.changed.notify_one();
         }
     }
@@ -357,21 +362,4 @@ impl Drop for Open<'_> {
 
 fn invalid(why: &str) -> Status {
     Refusal::new(Reason::Invalid, why).to_status()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_older_start_is_refused_on_the_same_disk_only() {
-        let mut streams = Streams::default();
-        let mut open = |disk, start| streams.open(DiskId::new(disk), Incarnation::new(start));
-        assert_eq!(open(1, 50), Some(1));
-        assert_eq!(open(1, 50), Some(2));
-        assert_eq!(open(1, 49), None);
-        // The disk was replaced, and the clock is behind.
-        assert_eq!(open(2, 7), Some(3));
-        assert_eq!(open(2, 6), None);
-    }
 }

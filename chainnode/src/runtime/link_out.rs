@@ -141,6 +141,10 @@ impl Outgoing {
                     }
                     let began = clock::now();
                     let why = self.stream(connection).await;
+                    // Other nodes hear too little of this one to know which process is live.
+                    if self.shared.fellows.contains(self.to) {
+                        self.shared.duplicates.on_stream_ended(&why);
+                    }
                     // A fellow that connects and then refuses is no better than one that is away:
                     // only a stream that was of use starts the pauses over.
                     if clock::now().since(began) >= STREAM_OF_USE {

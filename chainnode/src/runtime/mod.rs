@@ -23,6 +23,7 @@ mod copies;
 mod disk_space;
 mod disk_watch;
 mod driver;
+mod duplicates;
 mod earlier;
 mod expiry;
 mod fellows;

@@ -28,6 +28,7 @@ use super::configs::{self, Acceptor};
 use super::control::Control;
 use super::disk_space::SpaceMonitor;
 use super::driver::Driver;
+use super::duplicates;
 use super::expiry;
 use super::fellows;
 use super::folder::{Folder, FolderError};
@@ -40,7 +41,8 @@ use super::link_out::{Links, WINDOW_BYTES};
 use super::log_thread::{self, LogThread};
 use super::masters::Masters;
 use super::opening::{
-    check_level, listen, local, open_engine, open_log, recover_shard, take_folder,
+    check_level, identity, listen, local, open_engine, open_log, recover_shard, refuse_duplicate,
+    take_folder,
 };
 use super::pipe::PipeService;
 use super::probe;
@@ -48,7 +50,7 @@ use super::readiness;
 use super::report::Reporter;
 use super::scrub;
 use super::settings::{self, InForce};
-use super::shared::{Fatal, Held, Me, Myself, Shared, Work};
+use super::shared::{Fatal, Held, Myself, Shared, Work};
 use super::witness::{self, Witness};
 use crate::engine::{EngineError, EngineKind, SharedEngine};
 use crate::node_log::{Found, NodeLog};
@@ -199,10 +201,11 @@ impl Node {
             .as_deref()
             .map(SnapshotStore::open)
             .transpose()?;
+        let first = first_config(&folder, &config, store.as_ref()).await;
+        refuse_duplicate(&folder, &config, &first.0).await?;
         let grpc = listen(config.listen).await?;
         let pages = listen(config.http).await?;
         let (addr, http) = (local(&grpc, config.listen)?, local(&pages, config.http)?);
-        let first = first_config(&folder, &config, store.as_ref()).await;
         check_level(first.0.level, &config.speaks)?;
         let settings = InForce::start(
             &config.dir,
@@ -210,12 +213,7 @@ impl Node {
             first.0.settings_of(config.node),
         );
         let (log, found, options) = open_log(&mut folder)?;
-        let me = Me {
-            cluster: config.cluster,
-            node: config.node,
-            disk: folder.disk,
-            incarnation: folder.incarnation,
-        };
+        let me = identity(&folder, &config);
         tracing::info!(node = %me.node, disk = %me.disk, incarnation = %me.incarnation, %addr, "starting");
         let engine = open_engine(
             &mut folder,
@@ -254,6 +252,7 @@ impl Node {
         drop(engine);
         tracing::info!(shards, "recovered");
         let acceptor = Arc::new(Acceptor::new(Arc::clone(&shared), config_dir));
+        duplicates::spawn(&shared);
         find_myself(&shared, &acceptor);
         if let Some(store) = store.clone() {
             essential::spawn("snapshot store", Arc::clone(&acceptor).follow_store(store));
@@ -507,6 +506,12 @@ impl RunningNode {
     #[must_use]
     pub fn restart_repairs(&self) -> bool {
         self.shared.restart_repairs.load(Ordering::SeqCst)
+    }
+
+    /// Returns the evidence if the node failed because another process has its identity (status 5).
+    #[must_use]
+    pub fn duplicate(&self) -> Option<String> {
+        self.shared.duplicates.verdict.lock().clone()
     }
 
     /// Hands over what this node does for its chains, so that nobody has to miss it; within a bound, and at once if

@@ -3,16 +3,19 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use catena_proto::config::ClusterConfig;
 use catena_proto::ids::ShardId;
 use catena_proto::level::{Level, Speaks};
 use catena_wal::{DiskError, LogError, LogOptions, RealDisk, Tail};
 use tokio::net::TcpListener;
 
 use super::clock;
+use super::duplicates;
 use super::folder::{Folder, FolderError};
 use super::log_thread::SPARE_NAME;
 use super::node::{NodeConfig, StartError};
 use super::pages::session_state;
+use super::shared::Me;
 use crate::engine::{self, EngineError, EngineKind, EngineOptions, SharedEngine};
 use crate::node_log::{Found, NodeLog};
 use crate::replica::{Meta, Recovered, ScanCursor, StateProgress};
@@ -34,6 +37,38 @@ pub(super) async fn take_folder(config: &NodeConfig) -> Result<Folder, FolderErr
             taken => return taken,
         }
     }
+}
+
+/// Returns the identity of the process that has taken `folder`.
+pub(super) const fn identity(folder: &Folder, config: &NodeConfig) -> Me {
+    Me {
+        cluster: config.cluster,
+        node: config.node,
+        disk: folder.disk,
+        incarnation: folder.incarnation,
+    }
+}
+
+/// Fails if another process runs on a copy of this directory (C6).
+pub(super) async fn refuse_duplicate(
+    folder: &Folder,
+    config: &NodeConfig,
+    stored: &ClusterConfig,
+) -> Result<(), FolderError> {
+    let me = identity(folder, config);
+    let advertised = config.advertise.clone();
+    let advertised = advertised.unwrap_or_else(|| config.listen.to_string());
+    let Some(addr) = duplicates::find_at_start(me, &advertised, stored, &config.masters).await
+    else {
+        return Ok(());
+    };
+    tracing::error!(
+        "node {} is already running at {addr}, with the same disk id",
+        me.node
+    );
+    Err(FolderError::InUse {
+        dir: config.dir.clone(),
+    })
 }
 
 /// Listens; the sockets of a process that is ending are still taken for a moment.

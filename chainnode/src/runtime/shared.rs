@@ -17,6 +17,7 @@ use tokio::sync::{Notify, Semaphore, mpsc, oneshot, watch};
 
 use super::disk_space::{DiskSpace, SpaceState};
 use super::disk_watch::DiskWatch;
+use super::duplicates::Duplicates;
 use super::fellows::Fellows;
 use super::figures::Tally;
 use super::folder::Folder;
@@ -135,6 +136,7 @@ pub enum Fatal {
     /// The disk failed (status 4).
     Disk,
     /// A thread of the node panicked: an invariant does not hold, and going on could do harm.
+    /// Also the end of a duplicate: see [`super::RunningNode::duplicate`].
     Bug,
 }
 
@@ -188,6 +190,7 @@ pub(crate) struct Shared {
     pub(crate) master_connected: AtomicBool,
     /// See [`super::RunningNode::restart_repairs`].
     pub(crate) restart_repairs: AtomicBool,
+    pub(crate) duplicates: Duplicates,
     /// The node was asked to stop, and wants to be taken out of its chains.
     pub(crate) leaving: AtomicBool,
     /// Whether the disk answers.
@@ -269,6 +272,7 @@ impl Shared {
             resubscribe: Notify::new(),
             master_connected: AtomicBool::new(false),
             restart_repairs: AtomicBool::new(false),
+            duplicates: Duplicates::default(),
             leaving: AtomicBool::new(false),
             disk: DiskWatch::default(),
             repairs: Repairs::default(),

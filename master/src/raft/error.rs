@@ -29,8 +29,10 @@ pub enum StartError {
         /// Of which cluster.
         cluster: ClusterId,
     },
-    /// Another process uses it.
-    #[error("{dir} is in use by another process: a copy of this master is running")]
+    /// Another process uses it, or a copy of it.
+    #[error(
+        "{dir}, or a copy of it, is in use by another process: a copy of this master is running"
+    )]
     InUse {
         /// The folder.
         dir: PathBuf,

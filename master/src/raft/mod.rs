@@ -25,6 +25,7 @@ mod acquaintance;
 mod appends;
 mod beginning;
 mod commands;
+mod duplicates;
 mod error;
 mod fatal;
 mod folder;
@@ -177,7 +178,17 @@ impl RaftHandle {
             return Err(StartError::NotListed { me });
         }
         let alarm = Alarm::default();
-        let (folder, log, machine) = storage::open(dir, cluster, me, begins, alarm.clone()).await?;
+        let (folder, mut log, mut machine) =
+            storage::open(dir.clone(), cluster, me, begins, alarm.clone()).await?;
+        let stored = openraft::StorageHelper::new(&mut log, &mut machine)
+            .get_membership()
+            .await;
+        let stored = stored.map_err(|why| StartError::Raft(why.to_string()))?;
+        let members = stored.effective().membership();
+        if let Some(other) = duplicates::find(cluster, me, &addr, members).await {
+            tracing::error!("master {me} is already running at {other}");
+            return Err(StartError::InUse { dir });
+        }
         let node = MasterNode {
             addr,
             http,
