@@ -124,7 +124,10 @@ struct Duplicate {
 async fn connect(addr: &str) -> Option<wire::admin_client::AdminClient<Channel>> {
     // Without keepalive, which would cut the wait for a paused process short.
     let endpoint = Endpoint::from_shared(format!("http://{addr}")).ok()?;
-    let channel = timeout(ASK_WITHIN, endpoint.connect()).await.ok()?.ok()?;
+    let channel = timeout(ASK_WITHIN, catena_transport::connect(&endpoint))
+        .await
+        .ok()?
+        .ok()?;
     let client = wire::admin_client::AdminClient::new(channel);
     Some(client.max_decoding_message_size(2 * limits::CONFIG_BYTES_MAX))
 }

@@ -62,8 +62,9 @@ async fn status(
     within: Duration,
 ) -> Option<wire::MasterStatusResponse> {
     let endpoint = Endpoint::from_shared(format!("http://{addr}")).ok()?;
-    let mut client = wire::admin_client::AdminClient::new(endpoint.connect_lazy())
-        .max_decoding_message_size(2 * limits::CONFIG_BYTES_MAX);
+    let mut client =
+        wire::admin_client::AdminClient::new(catena_transport::lazy_channel(&endpoint))
+            .max_decoding_message_size(2 * limits::CONFIG_BYTES_MAX);
     let asking = client.master_status(wire::MasterStatusRequest::default());
     let status = timeout(within, asking).await.ok()?.ok()?.into_inner();
     (status.cluster_id[..] == cluster.to_bytes()).then_some(status)
