@@ -159,12 +159,26 @@ fn merge(flags: NodeFlags, file: &str) -> Result<NodeStart, Failure> {
             "zone {zone:?} has non-ASCII characters or outer spaces; zones are compared byte for byte"
         ));
     }
+    let cluster = needed(cluster, "cluster_id")?;
+    let node = NodeId::new(keys::id("node_id", flags.node_id, file.node_id)?);
+    let dir = startup.dir(flags.dir.or(file.dir))?;
+    // The masters' names may not resolve while they are down, and a restart must work then.
+    let advertise = startup
+        .advertise(advertise, listen, &masters)
+        .or_else(|no_route| {
+            let stored = catena_chainnode::runtime::stored_address(&dir, cluster, node);
+            let stored = stored.ok_or(no_route)?;
+            startup.warn(format!(
+                "no route to a master: advertising {stored}, as at the last start"
+            ));
+            Ok::<_, Failure>(stored)
+        })?;
     Ok(NodeStart {
-        cluster: needed(cluster, "cluster_id")?,
-        node: NodeId::new(keys::id("node_id", flags.node_id, file.node_id)?),
-        dir: startup.dir(flags.dir.or(file.dir))?,
+        cluster,
+        node,
+        dir,
         listen,
-        advertise: startup.advertise(advertise, listen, &masters)?,
+        advertise,
         http: keys::listen("http", flags.http, file.http, 7402)?,
         zone,
         masters,

@@ -1,4 +1,4 @@
-//! The control loop with a node that cannot persist configs, and with masters that were rolled back.
+//! Nodes that cannot persist configs or find the masters, and masters that were rolled back.
 
 use std::path::Path;
 use std::process::Command;
@@ -86,5 +86,16 @@ fn masters_on_old_directories_catch_up_with_the_nodes_and_fail_over() {
     wait_until("a dead member is removed", || {
         is_member(&cluster, tail) == Some(false)
     });
+    assert_eq!(cluster.run(&["get", "k"]).ended(0).text().trim(), "v");
+}
+
+#[test]
+fn a_node_on_a_wildcard_address_restarts_without_a_route_to_a_master() {
+    let mut cluster = Cluster::start(&["--masters", "0", "--nodes", "1", "--replicas", "1"]);
+    cluster.run(&["put", "k", "v"]).ended(0);
+    let wildcard = cluster.node(1).addr.replace("127.0.0.1", "0.0.0.0");
+    cluster.kill(1);
+    cluster.restart_changed(1, &[("--advertise", &wildcard)]);
+    cluster.wait_healthy();
     assert_eq!(cluster.run(&["get", "k"]).ended(0).text().trim(), "v");
 }

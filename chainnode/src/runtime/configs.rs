@@ -44,6 +44,13 @@ pub(crate) fn newest_on_disk(folder: &Path, cluster: ClusterId) -> Option<Cluste
     None
 }
 
+/// Returns the address that the newest config in a data directory records for its node.
+#[must_use]
+pub fn stored_address(dir: &Path, cluster: ClusterId, node: NodeId) -> Option<String> {
+    let config = newest_on_disk(&dir.join("config"), cluster)?;
+    config.nodes.get(&node).map(|info| info.addr.clone())
+}
+
 /// What the process before had promised to restored masters, unless the config that is `held` is theirs.
 pub(crate) fn testimony_on_disk(folder: &Path, held: ConfigPosition) -> Testimony {
     let (now, mut testimony) = (clock::now(), Testimony::default());

@@ -71,6 +71,7 @@ mod waiting;
 mod watch;
 mod witness;
 
+pub use self::configs::stored_address;
 pub use self::masters::Masters;
 pub use self::memory::{MEMORY_BUDGET_BYTES_MIN, default_memory_budget};
 pub use self::node::{Node, NodeConfig, NodeOptions, RunningNode, StartError};
