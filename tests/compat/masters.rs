@@ -23,7 +23,7 @@ const CLUSTER: ClusterId = ClusterId::new(0xca7e);
 const DIRECTORIES: [&str; 2] = ["master", "master-restored"];
 /// Variants that catena 0.2 did not have, as `Enum::Variant`. A master of 0.2 cannot read them, so
 /// each is proposed only at a later level and has a line in `catena_proto::level::LEVELS`.
-const ADDED_LATER: &[&str] = &[];
+const ADDED_LATER: &[&str] = &["Change::Freeze"];
 
 /// Returns the state that catena 0.2 had when it closed the directory.
 fn recorded_state(name: &str) -> Value {
