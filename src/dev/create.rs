@@ -21,7 +21,7 @@ const MASTERS_DEFAULT: u32 = 3;
 const NODES_DEFAULT: u32 = 3;
 /// Copies of each shard, unless told otherwise or there are fewer nodes.
 const REPLICAS_DEFAULT: u32 = 3;
-/// How long the start of an existing cluster waits for its snapshot store.
+/// Time that the start of an existing cluster waits for its snapshot store.
 const STORE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(3);
 
 /// A cluster whose processes can be started.

@@ -24,7 +24,7 @@ use crate::exit::Failure;
 
 /// The name of `cluster.json` until the cluster is completely created.
 const UNFINISHED: &str = "cluster.json.new";
-/// How long a start waits for the lock. A `dev` that was just killed may still hold it.
+/// Time that a start waits for the lock. A `dev` that was just killed may still hold it.
 const LOCK_TIMEOUT: Duration = Duration::from_millis(500);
 const LOCK_RETRY: Duration = Duration::from_millis(10);
 

@@ -18,10 +18,10 @@ pub(crate) enum LogFormat {
     Json,
 }
 
-/// Which lines are written, and how.
+/// The log filter and format.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct LogArgs {
-    /// How log lines on stderr are written [default: text]
+    /// Format of the log on stderr [default: text]
     #[arg(
         long,
         env = "CATENA_LOG_FORMAT",
@@ -30,7 +30,7 @@ pub(crate) struct LogArgs {
         value_name = "FORMAT"
     )]
     log_format: Option<LogFormat>,
-    /// Which lines are written: a level, or levels by module, such as info,catena_chainnode=debug [default: info]
+    /// Log filter: a level, or levels by module, such as info,catena_chainnode=debug [default: info]
     #[arg(long, env = "CATENA_LOG", value_name = "FILTER")]
     log: Option<String>,
 }

@@ -35,7 +35,7 @@ pub(super) struct Node {
     /// The newest level that its program speaks.
     pub(super) newest: Level,
     pub(super) lag: u64,
-    /// What its source had when they met is still on its way.
+    /// Its initial copy from the source is still in progress.
     pub(super) copying: bool,
     pub(super) acked: ConfigPosition,
     pub(super) effective: ConfigPosition,

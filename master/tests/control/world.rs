@@ -1,11 +1,13 @@
 //! A small world for the loop: nodes that report and take configs, links that break, a leader that changes.
 //! Steps of 100 ms; no randomness of its own.
 
+mod describe;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use catena_master::control::{Discrepancy, Thing, compare, raise_level, why};
+use catena_master::control::{Discrepancy, raise_level};
 use catena_master::leader::{Leader, SubscriptionId, TurnInput};
 use catena_master::state::{Applied, Change, Command, Controller, MasterState, WallMs};
 use catena_proto::config::{ChainPhase, ConfigPosition, Settings};
@@ -592,62 +594,5 @@ impl World {
     fn say(&mut self, what: &str) {
         let (s, ms) = (self.now / 1_000, self.now % 1_000 / 100);
         let _ = writeln!(self.transcript, "  {s:>3}.{ms}s {what}");
-    }
-
-    /// What an operator is told.
-    pub(crate) fn why(&mut self, thing: Thing) {
-        let (now, wall) = (self.mono(), self.wall());
-        let (state, observed) = (&self.state, self.leader.observed());
-        let found = compare(state, observed, now);
-        let Some(why) = why(
-            thing,
-            state,
-            observed,
-            &found,
-            self.leader.since(),
-            now,
-            wall,
-        ) else {
-            let _ = writeln!(self.transcript, "  there is no {thing}");
-            return;
-        };
-        let _ = writeln!(self.transcript, "  {}", why.state);
-        for (head, lines) in [
-            ("waits for", why.waits_for),
-            ("blocked by", why.blocked_by),
-            ("budget spent", why.budgets),
-            ("to do", why.to_do),
-        ] {
-            for line in lines {
-                let _ = writeln!(self.transcript, "    {head}: {line}");
-            }
-        }
-    }
-
-    pub(crate) fn status(&self) -> String {
-        let mut out = String::new();
-        let config = self.state.config().expect("created");
-        for chain in config.chains.values() {
-            let record = self.state.shard(chain.shard).expect("a record");
-            let list = |nodes: Vec<NodeId>| {
-                let nodes: Vec<String> = nodes.iter().map(ToString::to_string).collect();
-                if nodes.is_empty() {
-                    "-".to_owned()
-                } else {
-                    nodes.join(",")
-                }
-            };
-            let learners = config.learners.iter().filter(|l| l.shard == chain.shard);
-            let _ = writeln!(
-                out,
-                "  shard {} epoch {}: members {}, in sync {}, learners {}",
-                chain.shard,
-                chain.epoch,
-                list(chain.members.iter().map(|m| m.node).collect()),
-                list(record.in_sync().iter().copied().collect()),
-                list(learners.map(|l| l.node).collect()),
-            );
-        }
-        out
     }
 }

@@ -1,0 +1,67 @@
+//! The output of a scenario's `why` and `status` commands.
+
+use std::fmt::Write as _;
+
+use catena_master::control::{Thing, compare, why};
+use catena_proto::ids::NodeId;
+
+use super::World;
+
+impl World {
+    /// Appends the answer of `catena why` to the transcript.
+    pub(crate) fn why(&mut self, thing: Thing) {
+        let (now, wall) = (self.mono(), self.wall());
+        let (state, observed) = (&self.state, self.leader.observed());
+        let found = compare(state, observed, now);
+        let Some(why) = why(
+            thing,
+            state,
+            observed,
+            &found,
+            self.leader.since(),
+            now,
+            wall,
+        ) else {
+            let _ = writeln!(self.transcript, "  there is no {thing}");
+            return;
+        };
+        let _ = writeln!(self.transcript, "  {}", why.state);
+        for (head, lines) in [
+            ("waits for", why.waits_for),
+            ("blocked by", why.blocked_by),
+            ("budget spent", why.budgets),
+            ("to do", why.to_do),
+        ] {
+            for line in lines {
+                let _ = writeln!(self.transcript, "    {head}: {line}");
+            }
+        }
+    }
+
+    pub(crate) fn status(&self) -> String {
+        let mut out = String::new();
+        let config = self.state.config().expect("created");
+        for chain in config.chains.values() {
+            let record = self.state.shard(chain.shard).expect("a record");
+            let list = |nodes: Vec<NodeId>| {
+                let nodes: Vec<String> = nodes.iter().map(ToString::to_string).collect();
+                if nodes.is_empty() {
+                    "-".to_owned()
+                } else {
+                    nodes.join(",")
+                }
+            };
+            let learners = config.learners.iter().filter(|l| l.shard == chain.shard);
+            let _ = writeln!(
+                out,
+                "  shard {} epoch {}: members {}, in sync {}, learners {}",
+                chain.shard,
+                chain.epoch,
+                list(chain.members.iter().map(|m| m.node).collect()),
+                list(record.in_sync().iter().copied().collect()),
+                list(learners.map(|l| l.node).collect()),
+            );
+        }
+        out
+    }
+}
