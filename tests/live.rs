@@ -150,7 +150,7 @@ fn the_other_engines_keep_every_promise_through_kills_as_well() {
     }
 }
 
-/// Five phases of the run that `docs/TESTING.md` describes, on the smallest disks.
+/// Five phases of the run that `docs/internals/testing.md` describes, on the smallest disks.
 #[test]
 fn ageing_keeps_the_contents_right_and_resources_bounded() {
     let line = "jepsen live --workload ageing --seconds 1 --disk-size 320MiB --masters 1 \

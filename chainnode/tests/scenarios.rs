@@ -1,4 +1,4 @@
-//! Golden transcripts: each file in `scenarios/` is a scenario of `docs/PROTOCOL.md` with its complete output.
+//! Golden transcripts: each file in `scenarios/` is a scenario of `docs/internals/protocol.md` with its complete output.
 //!
 //! `UPDATE=1 cargo test -p catena-chainnode --test scenarios` rewrites them;
 //! whoever does so can explain the difference.

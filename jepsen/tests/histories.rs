@@ -122,7 +122,7 @@ fn a_model_that_lacks_an_operation_says_so() {
 
 /// The first block of the page that is fenced as `kind` and begins with `start`.
 fn documented(kind: &str, start: &str) -> String {
-    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/HISTORY_FORMAT.md");
+    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/history-format.md");
     let page = std::fs::read_to_string(page).expect("the page is in the repository");
     let from = format!("```{kind}\n{start}");
     let (_, block) = page.split_once(&from).expect("the page has the block");

@@ -21,7 +21,7 @@ fn the_rules_hold_in_every_scenario() {
     for scenario in Scenario::ALL {
         let report = check(scenario.bounds, None, LIMITS);
         assert!(report.broken.is_none(), "{}: {report}", scenario.name);
-        // `three`, `spare` and `deletion` are long: `docs/MODEL.md` has the figures of the whole searches.
+        // `three`, `spare` and `deletion` are long: `docs/internals/model-checking.md` has the figures of the whole searches.
         let long = ["three", "spare", "deletion"].contains(&scenario.name);
         assert!(
             report.complete || long,

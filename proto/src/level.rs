@@ -7,7 +7,7 @@
 //! release before cannot read asks for its level first.
 //!
 //! A release has one level at most. What is new in it, and who may use it when:
-//! see [`LEVELS`], and "Upgrades" in `docs/ARCHITECTURE.md` for how to add to it.
+//! see [`LEVELS`], and "Upgrades" in `docs/internals/architecture.md` for how to add to it.
 
 use std::fmt;
 

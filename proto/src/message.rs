@@ -1,4 +1,4 @@
-//! What nodes say to each other about a shard: the messages of `docs/PROTOCOL.md`, as domain types.
+//! What nodes say to each other about a shard: the messages of `docs/internals/protocol.md`, as domain types.
 //!
 //! Each carries the epoch of its sender; one of another epoch is refused
 //! (rule C3). Handlers in `chainnode::replica` mirror these names.

@@ -75,7 +75,7 @@ pub(crate) struct LiveArgs {
     /// Clients for each workload, each with one operation in flight
     #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..=200))]
     clients: u64,
-    /// Where the history goes, as JSON lines; docs/HISTORY_FORMAT.md describes it [default: live-history.jsonl]
+    /// Where the history goes, as JSON lines; docs/reference/history-format.md describes it [default: live-history.jsonl]
     #[arg(long, value_name = "FILE", value_parser = crate::arguments::path())]
     history: Option<PathBuf>,
     /// Draw the run as an HTML page

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use crate::{assert_none, repository};
 
-const PROTOCOL: &str = "docs/PROTOCOL.md";
+const PROTOCOL: &str = "docs/internals/protocol.md";
 
 /// The rules that the chain's safety rests on. Their numbers are in the code, in the
 /// checkers and in the alarms, so the table has to know them all.

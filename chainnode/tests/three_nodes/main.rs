@@ -419,7 +419,7 @@ async fn a_pipe_that_cannot_be_read_any_further_answers_all_that_it_has_done() {
     }
 }
 
-/// What a node says, behind its greeting, to a stream on plain TCP that begins so. The bytes are those of `docs/PROTOCOL.md`.
+/// What a node says, behind its greeting, to a stream on plain TCP that begins so. The bytes are those of `docs/internals/protocol.md`.
 async fn link_on_tcp(addr: std::net::SocketAddr, first: &wire::LinkFrame) -> String {
     const GREETING: &str = "catena.v1.Chain/Link\r\n\r\n";
     let frame = Frame::of(first).to_bytes();

@@ -1,6 +1,6 @@
 //! Our own history format: JSON lines, one event a line, in the order of events.
 //!
-//! `docs/HISTORY_FORMAT.md` is its public description; the reader and the
+//! `docs/reference/history-format.md` is its public description; the reader and the
 //! writer here are held to it by tests. In short:
 //!
 //! ```text

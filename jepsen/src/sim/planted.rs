@@ -67,7 +67,7 @@ pub enum Planted {
 }
 
 impl Planted {
-    /// All of them, in the order of the tables in `docs/TESTING.md`.
+    /// All of them, in the order of the tables in `docs/internals/testing.md`.
     #[must_use]
     pub fn all() -> Vec<Self> {
         let replica = Mutant::ALL.iter().copied().map(Self::Replica);

@@ -12,7 +12,7 @@
 //! - [`rollout`]: how they reach the nodes;
 //! - `chains`: what happens to one shard;
 //! - [`placement`]: where members are to be, and which nodes are to be emptied;
-//! - [`shape`]: the next shape of a chain, the table in `docs/PROTOCOL.md`;
+//! - [`shape`]: the next shape of a chain, the table in `docs/internals/protocol.md`;
 //! - [`shard`], [`history`], [`event`]: what is remembered;
 //! - `invariants`: what holds after each command.
 

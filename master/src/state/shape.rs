@@ -1,6 +1,6 @@
 //! A chain's next shape: a pure function of the chain, the facts and the step.
 //!
-//! This is the table in `docs/PROTOCOL.md`, "The next shape of a chain": a test
+//! This is the table in `docs/internals/protocol.md`, "The next shape of a chain": a test
 //! evaluates every cell of it (`master/tests/state_table.rs`), and fails when
 //! page and code part. Whether the step was made for the present epoch, and
 //! whether an operator wants the node at all, is looked at before

@@ -1,4 +1,4 @@
-//! The table in `docs/PROTOCOL.md`, "The next shape of a chain": every cell of it is what the state machine does.
+//! The table in `docs/internals/protocol.md`, "The next shape of a chain": every cell of it is what the state machine does.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -211,7 +211,7 @@ fn row(label: &str, cells: impl Iterator<Item = String>) -> String {
 }
 
 fn page() -> String {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/PROTOCOL.md");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/internals/protocol.md");
     std::fs::read_to_string(path).expect("the page")
 }
 
@@ -244,5 +244,5 @@ fn compare<'a>(head: &str, expected: impl Iterator<Item = &'a str>) {
             wrong.push(format!("a row too much: {line}"));
         }
     }
-    assert!(wrong.is_empty(), "docs/PROTOCOL.md:\n{}", wrong.join("\n"));
+    assert!(wrong.is_empty(), "docs/internals/protocol.md:\n{}", wrong.join("\n"));
 }

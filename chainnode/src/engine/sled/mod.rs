@@ -2,7 +2,7 @@
 //!
 //! sled 0.34 cannot be made safe against a power cut from outside: its own threads reuse segments
 //! and remove files before their replacements are synced. Its files are therefore never the only
-//! place of a row, and never outlive the process (`docs/STORAGE.md`, "The sled engine").
+//! place of a row, and never outlive the process (`docs/internals/storage.md`, "The sled engine").
 
 pub(super) mod legacy;
 mod maintenance;
