@@ -37,7 +37,9 @@ pub enum LineProblem {
         wanted: &'static str,
     },
     /// A word that no checker knows; skipping it could hide a write.
-    #[error("{what} `{found}` is not one that the checkers know (see docs/reference/history-format.md)")]
+    #[error(
+        "{what} `{found}` is not one that the checkers know (see docs/reference/history-format.md)"
+    )]
     Unsupported {
         /// Which field.
         what: &'static str,

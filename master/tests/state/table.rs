@@ -244,5 +244,9 @@ fn compare<'a>(head: &str, expected: impl Iterator<Item = &'a str>) {
             wrong.push(format!("a row too much: {line}"));
         }
     }
-    assert!(wrong.is_empty(), "docs/internals/protocol.md:\n{}", wrong.join("\n"));
+    assert!(
+        wrong.is_empty(),
+        "docs/internals/protocol.md:\n{}",
+        wrong.join("\n")
+    );
 }

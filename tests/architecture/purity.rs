@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::rooms::{
+use crate::pure_modules::{
     BANNED, BANNED_IDENTS, BANNED_IN_PROTO, BOUNDARIES, PLANNED, PURE, PURE_CRATES,
 };
 use crate::source::Source;
@@ -69,7 +69,10 @@ fn every_room_and_boundary_that_is_watched_exists() {
             ));
         }
     }
-    assert_none("The lists in tests/house/rooms.rs are out of date:", &wrong);
+    assert_none(
+        "The lists in tests/architecture/pure_modules.rs are out of date:",
+        &wrong,
+    );
 }
 
 fn files_of_the_pure_crates() -> Vec<String> {
@@ -200,7 +203,7 @@ fn reasons_against(
         );
     }
     if impure_crates.contains(&named[0]) {
-        reasons.push("no crate that tests/house/rooms.rs lists as pure: leave it to the runtime");
+        reasons.push("no crate that tests/architecture/pure_modules.rs lists as pure: leave it to the runtime");
     }
     if named[0] == "crate" && !is_pure_inside(krate, &named[1..], exports) {
         reasons.push("a pure room imports pure rooms only");

@@ -10,13 +10,13 @@
     reason = "these tests read the repository's own files"
 )]
 
-mod arrows;
 mod blocking;
 mod call_graph;
-mod pages;
+mod dependencies;
+mod documents;
+mod pure_modules;
 mod purity;
 mod repository;
-mod rooms;
 mod source;
 
 /// Fails with every breach at once, since they are mended one by one.

@@ -102,7 +102,7 @@ fn every_member_of_the_workspace_has_its_arrows() {
         .collect();
     assert_eq!(
         members, known,
-        "a new crate needs its row in tests/house/arrows.rs"
+        "a new crate needs its row in tests/architecture/dependencies.rs"
     );
 }
 
