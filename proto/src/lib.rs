@@ -23,6 +23,7 @@ pub mod record;
 pub mod redirect;
 pub mod repair;
 pub mod report;
+pub mod rng;
 pub mod settings;
 pub mod shared_map;
 pub mod snapshot;
