@@ -4,11 +4,10 @@
 //! its state; `acceptor` decides which configs it takes; `probation` which settings it acts by; `testimony` what it owes to restored masters; `repair` what
 //! becomes of damaged rows; `runtime` is the thin rest; `stage` plays replicas by hand for tests and proofs.
 
-pub mod acceptor;
+mod compat;
+pub mod control;
 pub mod engine;
-mod holder;
 pub mod node_log;
-pub mod probation;
 pub mod repair;
 pub mod replica;
 #[allow(
@@ -16,6 +15,9 @@ pub mod replica;
     reason = "runtime: threads, tasks, files, sockets and the clock are what it is for"
 )]
 pub mod runtime;
+#[cfg(any(test, feature = "sim"))]
+pub mod sim;
 mod space;
-pub mod stage;
-pub mod testimony;
+
+#[doc(hidden)]
+pub use crate::compat::root::*;

@@ -12,7 +12,7 @@ use catena_chainnode::engine::{
 };
 use catena_chainnode::node_log::NodeLog;
 use catena_chainnode::replica::{Apply, Input, Outputs, Replica, ReplyTo, Request};
-use catena_chainnode::stage::{World, execute};
+use catena_chainnode::sim::{World, execute};
 use catena_proto::ids::{NodeId, Seq, ShardId};
 use catena_proto::message::Message;
 use catena_proto::op::{Command, WriteOp};

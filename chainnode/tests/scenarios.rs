@@ -10,7 +10,7 @@
 
 use std::path::Path;
 
-use catena_chainnode::stage;
+use catena_chainnode::sim;
 
 #[path = "../../tests/harness/transcripts.rs"]
 mod transcripts;
@@ -19,7 +19,7 @@ mod transcripts;
 fn every_scenario_gives_its_transcript() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/scenarios");
     transcripts::check(&folder, |text| {
-        let played = stage::play(text, None).map_err(|e| e.to_string())?;
+        let played = sim::play(text, None).map_err(|e| e.to_string())?;
         match played.violation {
             Some(violation) => Err(format!("{violation:?}")),
             None => Ok(played.transcript),

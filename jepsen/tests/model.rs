@@ -1,7 +1,7 @@
 //! The model of the rules: they hold in every scenario, each weakened one is caught, and production replicas play its traces.
 #![allow(missing_docs, reason = "a test")]
 
-use catena_chainnode::stage;
+use catena_chainnode::sim;
 use catena_jepsen::model::{
     Bounds, Limits, Mutation, Rules, Scenario, check, numbered, scenario, script,
 };
@@ -112,7 +112,7 @@ fn traces_of_the_model_are_clean_on_the_production_replica() {
             steps.push(step);
         }
         let text = script(scenario.bounds, &steps);
-        let played = stage::play(&text, None).expect("a script");
+        let played = sim::play(&text, None).expect("a script");
         assert_eq!(
             played.violation, None,
             "{}, seed {seed}\n{}",

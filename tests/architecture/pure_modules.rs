@@ -6,15 +6,12 @@
 pub(crate) const PURE: &[&str] = &[
     "proto/src/",
     "wal/src/",
-    "chainnode/src/acceptor",
-    "chainnode/src/holder",
+    "chainnode/src/control",
     "chainnode/src/node_log",
-    "chainnode/src/probation",
     "chainnode/src/repair",
     "chainnode/src/replica",
     "chainnode/src/space",
-    "chainnode/src/stage",
-    "chainnode/src/testimony",
+    "chainnode/src/sim",
     "master/src/bootstrap",
     "master/src/state",
     "master/src/control",
@@ -48,6 +45,11 @@ pub(crate) struct Boundary {
 
 /// Every right that a pure room has beyond the rule.
 pub(crate) const BOUNDARIES: &[Boundary] = &[
+    Boundary {
+        prefix: "chainnode/src/",
+        may_use: &["crate::compat"],
+        because: "modules re-export the released names of their own items",
+    },
     Boundary {
         prefix: "proto/src/lib.rs",
         may_use: &["tonic::include_proto"],

@@ -13,15 +13,15 @@ pub(crate) mod index_gc;
 mod legacy_fjall;
 mod lsm;
 mod memory;
+mod memtable;
 mod meta;
 pub mod open;
 mod prefetch;
-mod recent;
 mod row_cache;
 mod rows;
 mod sled;
 mod store;
-mod tables;
+mod store_engine;
 mod versions;
 
 use std::ops::ControlFlow;

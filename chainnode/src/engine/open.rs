@@ -15,7 +15,7 @@ use super::lsm::LsmStore;
 use super::memory::MemoryStore;
 use super::row_cache::RowCache;
 use super::sled::{self, SledStore};
-use super::tables::Tables;
+use super::store_engine::Tables;
 use super::{EngineError, SharedEngine, legacy_fjall};
 
 /// Default of [`EngineOptions::cache_bytes`]: a read that finds its block here costs half of one that asks the

@@ -1,6 +1,6 @@
 //! What an engine must give: two ordered spaces of bytes, changed by atomic commits and read through views.
 //!
-//! A store knows nothing of rows, sessions or shards; [`super::tables`] does.
+//! A store knows nothing of rows, sessions or shards; [`super::store_engine`] does.
 
 use std::num::NonZeroU32;
 use std::ops::{ControlFlow, Range};

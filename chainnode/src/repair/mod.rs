@@ -5,9 +5,9 @@
 //! others': then all of them speak of the same moment. Each copy mends itself and
 //! no other.
 
-mod beside;
-mod pace;
-mod turns;
+mod rate_limit;
+mod slots;
+mod throttle;
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -15,9 +15,9 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use catena_proto::repair::Print;
 
-pub use self::beside::{Amount, Beside};
-pub use self::pace::Pace;
-pub use self::turns::Turns;
+pub use self::rate_limit::Pace;
+pub use self::slots::Turns;
+pub use self::throttle::{Amount, Beside};
 
 /// What a copy has under a key; `None` is no row.
 pub type Held = Option<Print>;

@@ -10,7 +10,7 @@ use catena_proto::record::{Longer, NewValue};
 
 use super::Refusal;
 use super::overlay::Overlay;
-use super::prior::PriorRow;
+use super::preread::PriorRow;
 use super::read::KeyState;
 
 /// A key as the next record finds it.

@@ -153,7 +153,7 @@ mod tests {
     use catena_proto::ids::{Epoch, Seq};
 
     use crate::replica::Replica;
-    use crate::stage::{World, execute};
+    use crate::sim::{World, execute};
 
     /// Removes node 2 from a chain with one row and one session, and plays `lines`.
     fn removed_then(lines: &[&str]) -> World {

@@ -72,6 +72,7 @@ impl Replica {
     }
 
     /// Whether this member and `successor` are in sync and hold the two ends of one live link.
+    #[cfg(any(test, feature = "sim"))]
     pub(crate) fn feeds(&self, successor: &Self) -> bool {
         let down = self.down.first().filter(|d| d.live && !d.learner);
         let ends = down.zip(successor.up.as_ref());

@@ -8,9 +8,9 @@ use catena_proto::limits;
 use catena_proto::message::{Body, Round};
 use catena_proto::time::Mono;
 
-use super::debt::Promise;
 use super::deletion::Deletion;
 use super::lease::{self, Lease};
+use super::lease_wait::Promise;
 use super::{Event, Meta, MetaNo, Mutant, Outputs, Persist, Replica};
 
 /// A fellow is told our config at most this often for the same epoch.

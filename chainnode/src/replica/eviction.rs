@@ -44,6 +44,7 @@ impl Default for SessionLimits {
 
 impl Replica {
     /// Sets the capacity that this replica enforces while it is the head.
+    #[cfg(any(test, feature = "sim"))]
     pub(crate) const fn limit_sessions(&mut self, limits: SessionLimits) {
         self.session_limits = limits;
     }

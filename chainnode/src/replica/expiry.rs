@@ -172,7 +172,7 @@ impl Replica {
 
 #[cfg(test)]
 mod tests {
-    use crate::stage::{World, execute};
+    use crate::sim::{World, execute};
 
     const KEYS: usize = 200;
 

@@ -517,7 +517,7 @@ mod tests {
     use catena_proto::op::{Command, Outcome, WriteOp};
 
     use crate::replica::{Input, Refusal, Room};
-    use crate::stage::{World, execute};
+    use crate::sim::{World, execute};
 
     #[test]
     fn rows_that_wait_for_their_commit_take_room() {

@@ -23,7 +23,7 @@ use catena_proto::time::Mono;
 
 use super::expiry::{Due, DueRead};
 use super::meta::Meta;
-use super::prior::Prior;
+use super::preread::Prior;
 use super::refusal::Refusal;
 
 /// Who a replica is: constant while its process lives.

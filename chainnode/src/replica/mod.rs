@@ -28,9 +28,9 @@
 //! | `catch_up` | how far a replica has come that was away, for people |
 
 mod advance;
+mod append_delta;
 mod batch;
 mod catch_up;
-mod debt;
 mod decide;
 mod deletion;
 mod downlink;
@@ -41,17 +41,17 @@ mod head;
 mod io;
 mod key_index;
 mod lease;
+mod lease_wait;
 mod log;
+mod log_pins;
 mod meta;
 mod mutant;
 mod overlay;
-mod page;
-mod pieces;
-mod pins;
-mod prior;
+mod preread;
 mod read;
 mod recover;
 mod refusal;
+mod scan_page;
 mod sessions;
 mod shortage;
 mod status;
@@ -69,20 +69,21 @@ use catena_proto::message::{Body, Message};
 use catena_proto::time::Mono;
 
 use self::catch_up::CatchUp;
-use self::debt::{Debts, Promise};
 use self::deletion::Deletion;
 use self::downlink::DownLink;
 pub(crate) use self::eviction::SessionLimits;
 use self::expiry::Expiry;
 use self::head::{LogClock, Waiter};
 use self::lease::Lease;
+use self::lease_wait::{Debts, Promise};
 use self::log::LogWindow;
+use self::log_pins::Pins;
 use self::overlay::Overlay;
-use self::pins::Pins;
 use self::sessions::Sessions;
 use self::shortage::Shortages;
 use self::uplink::UpLink;
 
+pub use self::append_delta::{Pieces, Torn, lengthen};
 pub use self::catch_up::{CatchingUp, Copied};
 #[cfg(test)]
 pub(crate) use self::expiry::Schedule as ExpirySchedule;
@@ -93,11 +94,10 @@ pub use self::io::{
 };
 pub use self::meta::{Meta, MetaError};
 pub use self::mutant::{MUTANTS, Mutant};
-pub use self::page::{PageLimit, ReadPage, merge, merge_through, rows_to_read};
-pub use self::pieces::{Pieces, Torn, lengthen};
-pub use self::prior::Prior;
+pub use self::preread::Prior;
 pub use self::read::{KeyState, ReadRefusal, ReadView};
 pub use self::refusal::Refusal;
+pub use self::scan_page::{PageLimit, ReadPage, merge, merge_through, rows_to_read};
 pub use self::status::Status;
 pub use self::watch::{Look, WATCH_READ_BYTES, Watch, WatchEnd};
 

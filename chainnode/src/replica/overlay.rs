@@ -17,8 +17,8 @@ use catena_proto::op::Row;
 use catena_proto::record::{Effect, EffectAt, Group, NewValue, RecordView};
 use foldhash::fast::FixedState;
 
+use super::append_delta::Pieces;
 use super::key_index::KeyIndex;
-use super::pieces::Pieces;
 use super::read::KeyState;
 
 const CHECKED: &str = "groups are checked before they enter the log";

@@ -11,7 +11,7 @@ use catena_proto::ids::{Epoch, Incarnation, LogTime, Seq};
 use catena_proto::op::Row;
 use catena_proto::time::Mono;
 
-use super::pieces::Pieces;
+use super::append_delta::Pieces;
 
 /// What a reader must know of a replica, taken at one moment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

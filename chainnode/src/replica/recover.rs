@@ -10,14 +10,14 @@ use catena_proto::record::{Group, ORIGIN_NONE};
 use catena_proto::time::Mono;
 
 use super::catch_up::CatchUp;
-use super::debt::Debts;
 use super::deletion::Deletion;
 use super::expiry::Expiry;
 use super::head::LogClock;
 use super::lease::Lease;
+use super::lease_wait::Debts;
 use super::log::{self, LogWindow, Origins};
+use super::log_pins::Pins;
 use super::overlay::Overlay;
-use super::pins::Pins;
 use super::sessions::Sessions;
 use super::{
     Event, Identity, MetaNo, Mutant, Outputs, Persist, Recovered, Replica, ReplicaSettings, Room,
@@ -244,7 +244,7 @@ mod tests {
     use catena_proto::limits::LEASE_MAX;
 
     use super::*;
-    use crate::stage::{World, execute};
+    use crate::sim::{World, execute};
 
     #[test]
     fn who_is_not_sure_is_in_debt_from_the_moment_it_holds_its_folder() {

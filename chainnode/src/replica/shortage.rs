@@ -7,9 +7,8 @@
 use catena_proto::batch::ChangeOp;
 use catena_proto::ids::NodeId;
 use catena_proto::message::Shortage;
-use catena_proto::op::{Command, RequestId, WriteOp};
+use catena_proto::op::{Command, WriteOp};
 
-use super::sessions::Seen;
 use super::{Mutant, Refusal, Replica};
 
 /// A replica's knowledge of full disks in its chain.
@@ -49,8 +48,9 @@ impl Replica {
     }
 
     /// Whether a request was executed before, so that a full disk does not refuse its retry.
-    pub(crate) fn has_seen(&self, id: RequestId) -> bool {
-        matches!(self.sessions.look_up(id), Seen::Done(_))
+    #[cfg(any(test, feature = "sim"))]
+    pub(crate) fn has_seen(&self, id: catena_proto::op::RequestId) -> bool {
+        matches!(self.sessions.look_up(id), super::sessions::Seen::Done(_))
     }
 
     fn is_downstream(&self, node: NodeId) -> bool {

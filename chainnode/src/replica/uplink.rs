@@ -564,7 +564,7 @@ mod tests {
     use catena_proto::op::{Command, WriteOp};
 
     use crate::replica::{Input, Room};
-    use crate::stage::{World, execute};
+    use crate::sim::{World, execute};
 
     #[test]
     fn what_is_not_committed_never_shuts_the_window() {

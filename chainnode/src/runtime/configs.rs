@@ -20,9 +20,9 @@ use super::clock;
 use super::folder::replace;
 use super::shared::{Shared, Work};
 use super::switch::Mode;
-use crate::acceptor::{self, AcceptError, Decision};
+use crate::control::acceptor::{self, AcceptError, Decision};
+use crate::control::restore_fence::Testimony;
 use crate::replica::Input;
-use crate::testimony::Testimony;
 
 /// How often the store is looked at while no master is connected, and while a shard is being created.
 const POLL_EVERY: Duration = Duration::from_secs(1);

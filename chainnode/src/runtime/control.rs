@@ -31,7 +31,7 @@ use super::masters::Masters;
 use super::report::Reporter;
 use super::shared::Shared;
 use super::switch::Mode;
-use crate::acceptor::{AcceptError, Response, respond};
+use crate::control::acceptor::{AcceptError, Response, respond};
 use crate::replica::Input;
 
 /// A master says something each second; one that is silent for this long is left.

@@ -27,7 +27,7 @@ use super::log_thread::LogWork;
 use super::read_pool::Lane;
 use super::shared::{Shared, Work};
 use super::strangers::{check_cluster, check_cluster_id};
-use crate::holder::{HeldBy, Holder, Process};
+use crate::control::peer_identity::{HeldBy, Holder, Process};
 
 /// The first frame comes with the stream; who does not say who it is holds no place.
 const OPEN_WITHIN: Duration = Duration::from_secs(2);

@@ -14,7 +14,7 @@ use catena_proto::time::Mono;
 use super::alarms;
 use super::disk_space::SpaceLevel;
 use super::shared::{Shard, Shared};
-use crate::acceptor::truncate;
+use crate::control::acceptor::truncate;
 
 /// The name of the alarm of a replica that stopped (C2, L2).
 const FENCED: &str = "REPLICA_FENCED";

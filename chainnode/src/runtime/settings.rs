@@ -1,4 +1,4 @@
-//! The settings that this node acts by, and what its folder remembers of them (`crate::probation`).
+//! The settings that this node acts by, and what its folder remembers of them (`crate::control::crash_loop`).
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use super::clock;
 use super::folder::replace;
 use super::reserve::Reserve;
 use super::shared::Shared;
-use crate::probation::Probation;
+use crate::control::crash_loop::Probation;
 
 const FILE: &str = "settings.json";
 /// How often it is looked whether a probation is over.

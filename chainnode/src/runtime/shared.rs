@@ -31,9 +31,9 @@ use super::repairs::Repairs;
 use super::settings::InForce;
 use super::switch::Switch;
 use super::watch::Watches;
+use crate::control::restore_fence::Testimony;
 use crate::engine::SharedEngine;
 use crate::replica::{Identity, Input, Refusal, Replica, ReplicaSettings, Reply, ReplyTo, Request};
-use crate::testimony::Testimony;
 
 /// Who this process is.
 #[derive(Clone, Copy, Debug)]

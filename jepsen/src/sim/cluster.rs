@@ -5,7 +5,7 @@ use std::ops::{Deref, DerefMut};
 use std::time::Duration;
 
 use catena_chainnode::replica::Input;
-use catena_chainnode::stage::{ScriptError, World, address, execute};
+use catena_chainnode::sim::{ScriptError, World, address, execute};
 use catena_proto::ids::ShardId;
 
 use super::clients::Clients;

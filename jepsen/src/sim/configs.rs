@@ -1,6 +1,6 @@
 //! A scripted source of configs that keeps to rules M1 to M5, and likes bad moments.
 
-use catena_chainnode::stage::World;
+use catena_chainnode::sim::World;
 use catena_proto::config::Member;
 use catena_proto::ids::{NodeId, Seq};
 

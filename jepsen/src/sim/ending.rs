@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use catena_chainnode::stage::Node;
+use catena_chainnode::sim::Node;
 use catena_proto::config::{ChainPhase, Member};
 use catena_proto::ids::{NodeId, Seq, ShardId};
 use catena_proto::report::Standing;

@@ -1,6 +1,6 @@
 //! What goes wrong, and what goes on: one command at a time, with rates drawn from the seed.
 
-use catena_chainnode::stage::World;
+use catena_chainnode::sim::World;
 
 use super::cluster::Cluster;
 use super::configs::{self, list};

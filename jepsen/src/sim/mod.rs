@@ -1,6 +1,6 @@
 //! The simulation: production replicas under faults, every choice drawn from one seed.
 //!
-//! It plays on `catena_chainnode::stage`: replicas, model disks, wires, clocks.
+//! It plays on `catena_chainnode::sim`: replicas, model disks, wires, clocks.
 //! A run is a script of the stage's language, one command a step, so what it
 //! did can be read, replayed, shrunk and kept as a golden scenario. The oracle
 //! watches each step for broken rules; at the end everything is healed, the

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use catena_chainnode::acceptor;
+use catena_chainnode::control::acceptor;
 use catena_chainnode::replica::Mutant;
 use catena_client::plan::Mutant as ClientMutant;
 use catena_master::leader;

@@ -1,7 +1,7 @@
 //! The default store: a log-structured merge tree without a journal (`docs/internals/storage.md`).
 //!
 //! The node's log is the only journal. There is one write path: commits gather in memory
-//! ([`super::recent`]), a flush writes them as a sorted run of tables, and a new manifest makes
+//! ([`super::memtable`]), a flush writes them as a sorted run of tables, and a new manifest makes
 //! that run part of the state.
 
 mod compaction;

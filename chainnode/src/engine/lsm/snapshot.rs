@@ -8,7 +8,6 @@ use bytes::Bytes;
 use catena_proto::config::key_after;
 
 use super::super::EngineError;
-use super::super::recent::{Entry, Within};
 use super::super::store::{Reads, Space, Span, Visit};
 use super::error::Error;
 use super::gaps::GAP_TOMBSTONES_MIN;
@@ -16,6 +15,7 @@ use super::keys::{self, KeySpan};
 use super::sstable::Cell;
 use super::state::{State, Storage};
 use super::version::Merge;
+use crate::engine::memtable::{Entry, Within};
 
 /// A snapshot. It keeps the tables of its moment on disk until it is dropped.
 pub(in super::super) struct LsmSnapshot<'a> {

@@ -16,7 +16,6 @@ use std::sync::atomic::AtomicU64;
 use parking_lot::{Mutex, RwLock};
 
 use super::super::EngineOptions;
-use super::super::recent::Recent;
 use super::super::store::{Change, ChangeList, Space, Span};
 use super::error::Error;
 use super::flush::RunWriter;
@@ -27,6 +26,7 @@ use super::policy::{self, DiskSize};
 use super::sample::ByteSample;
 use super::sstable::{TableDir, TableOptions, entry_bytes};
 use super::version::Version;
+use crate::engine::memtable::Recent;
 
 /// A flush syncs its table this often, so that a sync of the log never waits for much.
 const FLUSH_UNSYNCED_BYTES_MAX: u64 = 512 << 10;

@@ -22,7 +22,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use catena_chainnode::stage::{Answer, World, parse_request};
+use catena_chainnode::sim::{Answer, World, parse_request};
 use catena_client::plan::Mutant;
 use catena_client::plan::retry::Kind;
 use catena_proto::ids::Seq;

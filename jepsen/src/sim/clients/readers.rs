@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use catena_chainnode::stage::{Answer, World};
+use catena_chainnode::sim::{Answer, World};
 use catena_proto::ids::{Seq, ShardId};
 
 use crate::check::history::History;

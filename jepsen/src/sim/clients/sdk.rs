@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use catena_chainnode::stage::World;
+use catena_chainnode::sim::World;
 use catena_client::plan::budget::Budget;
 use catena_client::plan::routes::{Learned, RouteTable};
 use catena_client::plan::session::SessionPlan;

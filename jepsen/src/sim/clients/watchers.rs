@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use catena_chainnode::replica::{Watch, WatchEnd};
-use catena_chainnode::stage::World;
+use catena_chainnode::sim::World;
 use catena_client::plan::Mutant;
 use catena_client::plan::watch::Cursor;
 use catena_proto::ids::{Incarnation, NodeId, Seq, ShardId};

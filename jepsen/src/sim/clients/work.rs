@@ -4,7 +4,7 @@
 //! place of tasks and connections; every decision is `plan`'s.
 
 use catena_chainnode::replica::Refusal;
-use catena_chainnode::stage::World;
+use catena_chainnode::sim::World;
 use catena_client::plan::Mutant;
 use catena_client::plan::retry::{Kind, Moment, Next, Tries, Trouble, Verdict};
 use catena_client::plan::session::NoName;

@@ -4,10 +4,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use catena_chainnode::acceptor::{self, AcceptError, Acceptor, Decision, Response};
-use catena_chainnode::probation::Probation;
+use catena_chainnode::control::acceptor::{self, AcceptError, Acceptor, Decision, Response};
+use catena_chainnode::control::crash_loop::Probation;
 use catena_chainnode::replica::Input;
-use catena_chainnode::stage::World;
+use catena_chainnode::sim::World;
 use catena_proto::config::{ClusterConfig, ConfigPosition, Delta};
 use catena_proto::figures::Figures;
 use catena_proto::ids::{DiskId, Incarnation, NodeId, Seq, ShardId};

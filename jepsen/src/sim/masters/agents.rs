@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use catena_chainnode::acceptor::Response;
-use catena_chainnode::stage::World;
+use catena_chainnode::control::acceptor::Response;
+use catena_chainnode::sim::World;
 use catena_proto::config::ConfigPosition;
 use catena_proto::report::{MasterFrame, NodeFrame};
 use catena_proto::time::Mono;

@@ -3,7 +3,7 @@
 //! A copy has no replicas here. It tries only while the leader hears the original, since it is a
 //! legitimate successor otherwise.
 
-use catena_chainnode::stage::World;
+use catena_chainnode::sim::World;
 use catena_master::leader::{Leader, Rejection, SubscriptionId};
 use catena_proto::ids::{Incarnation, NodeId};
 use catena_proto::report::NodeOpen;

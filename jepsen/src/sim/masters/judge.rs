@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use catena_chainnode::stage::World;
+use catena_chainnode::sim::World;
 use catena_master::control::limits::{EXCLUSION_EVERY, LEARNER_LAG_RECORDS_MAX, out_max};
 use catena_master::control::{Observed, SignGone};
 use catena_master::state::{

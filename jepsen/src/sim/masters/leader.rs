@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use catena_chainnode::stage::World;
+use catena_chainnode::sim::World;
 use catena_master::leader::{Leader, Rejection, SubscriptionId, TurnInput};
 use catena_master::state::{Change, Command, Controller, MasterState, Mutant};
 use catena_proto::config::{ConfigPosition, Settings};

@@ -33,7 +33,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
-use catena_chainnode::stage::World;
+use catena_chainnode::sim::World;
 use catena_master::state::{Applied, Command, MasterState, WallMs};
 use catena_proto::ids::ClusterId;
 use catena_proto::time::Mono;

@@ -1,6 +1,6 @@
 //! All masters are lost with their folders, and new ones begin with a backup (DESIGN §4.1).
 
-use catena_chainnode::stage::World;
+use catena_chainnode::sim::World;
 use catena_master::state::MasterState;
 use catena_proto::config::ClusterConfig;
 

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use catena_chainnode::stage::World;
+use catena_chainnode::sim::World;
 use catena_master::state::rollout::{RolloutPlan, RolloutStep, Share};
 use catena_master::state::{Change, Command, MasterState};
 use catena_proto::config::Settings;

@@ -1,4 +1,4 @@
-//! The masters' part of the script language (the stage's own is in `chainnode/src/stage/script.rs`).
+//! The masters' part of the script language (the stage's own is in `chainnode/src/sim/script.rs`).
 //!
 //! | command | what it does |
 //! |---|---|
@@ -24,7 +24,7 @@
 
 use std::time::Duration;
 
-use catena_chainnode::stage::World;
+use catena_chainnode::sim::World;
 use catena_master::control::{PLACEMENT, removal_evidence};
 use catena_master::state::rollout::RolloutStep;
 use catena_master::state::{ChainStep, Change, Command, Controller, NodeWish, Removal};

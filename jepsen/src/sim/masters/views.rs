@@ -1,6 +1,6 @@
 //! What random runs and their endings want to know of the masters.
 
-use catena_chainnode::stage::World;
+use catena_chainnode::sim::World;
 use catena_master::control::PLACEMENT;
 use catena_proto::config::ChainConfig;
 use catena_proto::ids::{NodeId, ShardId};

@@ -11,7 +11,7 @@ use catena_proto::limits;
 use catena_proto::report::{ItemRefused, PushOutcome};
 use catena_proto::time::Mono;
 
-use crate::testimony::Testimony;
+use crate::control::restore_fence::Testimony;
 
 /// A delta that makes the config inconsistent is applied item by item to find the bad one. A delta
 /// with more items than this is refused as a whole.

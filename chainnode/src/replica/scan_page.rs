@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use catena_proto::op::Row;
 
-use super::pieces::Torn;
+use super::append_delta::Torn;
 use super::read::KeyState;
 
 /// What a page may hold.

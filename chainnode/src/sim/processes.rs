@@ -6,7 +6,7 @@ use catena_proto::ids::{DiskId, Incarnation, NodeId, Seq, ShardId};
 use catena_wal::Fault;
 
 use super::disk::Disk;
-use super::drive::{Drive, Harm, Synced};
+use super::log_device::{Drive, Harm, Synced};
 use super::world::{SETTINGS, World};
 use crate::node_log::Found;
 use crate::replica::{Identity, Input, Outputs, Replica, StateProgress};
@@ -302,8 +302,8 @@ impl World {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::stage::execute;
-    use crate::stage::shards::FIRST;
+    use crate::sim::execute;
+    use crate::sim::shards::FIRST;
 
     /// A node whose log was synced, and is then changed without a word to the judge.
     fn changed(change: impl FnOnce(&mut World)) -> Option<&'static str> {

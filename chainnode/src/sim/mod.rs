@@ -4,24 +4,24 @@
 //! replay all play on it. It is pure: one script gives one transcript, and an
 //! [`Oracle`] watches every step for what must never happen.
 
+mod batch_ttl_checks;
 mod configs;
-mod copies;
-mod decided;
 mod deletion;
 mod disk;
-mod drive;
+mod disk_restore;
+mod expected_log;
 mod full_disks;
-mod ledger;
-mod lives;
-mod moments;
+mod log_device;
+mod master_decisions;
 mod oracle;
 mod processes;
+mod read_checks;
 mod reads;
 mod requests;
 mod script;
 mod shards;
-mod show;
 mod state;
+mod transcript;
 mod watches;
 mod world;
 

@@ -1,6 +1,6 @@
 //! The rules of [`Engine`], written once over any [`Store`].
 
-mod due;
+mod expiry_index;
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;

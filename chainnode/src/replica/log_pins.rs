@@ -59,7 +59,7 @@ impl Pins {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::stage::{World, execute};
+    use crate::sim::{World, execute};
 
     fn play(world: &mut World, lines: &[&str]) {
         for line in lines {

@@ -9,17 +9,17 @@ use catena_proto::message::{Body, Message};
 use catena_proto::op::{Command, Outcome};
 use catena_proto::time::Mono;
 
-use super::copies::Backup;
 use super::disk::Disk;
-use super::drive::Drive;
+use super::disk_restore::Backup;
+use super::log_device::Drive;
 use super::oracle::Oracle;
 use super::reads::{Admitted, Answer};
 use super::shards::Away;
-use super::{show, state};
+use super::{state, transcript};
+use crate::control::restore_fence::Testimony;
 use crate::replica::{
     Apply, Event, Input, Mutant, Outputs, Refusal, Replica, ReplicaSettings, SessionLimits, Timer,
 };
-use crate::testimony::Testimony;
 
 pub(super) const SETTINGS: ReplicaSettings = ReplicaSettings {
     lease_ms: 500,
@@ -195,7 +195,10 @@ impl World {
         for send in out.send {
             let to = send.to.get();
             if !self.quiet {
-                self.say(&format!("  {n}->{to} {}", show::message(&send.message)));
+                self.say(&format!(
+                    "  {n}->{to} {}",
+                    transcript::message(&send.message)
+                ));
             }
             let up = self
                 .nodes
@@ -217,7 +220,7 @@ impl World {
                 Event::PeerRefused { .. } | Event::LinkUp { .. } | Event::ConfigRefused(_)
             );
             if !(minor && self.quiet) {
-                self.say(&format!("  {n} {}", show::event(&event)));
+                self.say(&format!("  {n} {}", transcript::event(&event)));
             }
         }
         for reply in out.replies {

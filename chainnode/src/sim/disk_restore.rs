@@ -10,7 +10,7 @@ use catena_proto::config::Member;
 use catena_proto::ids::{DiskId, NodeId, Seq, ShardId};
 
 use super::disk::Disk;
-use super::drive::Drive;
+use super::log_device::Drive;
 use super::world::World;
 
 /// A node's whole disk as it was at one moment.

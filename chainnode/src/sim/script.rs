@@ -42,7 +42,7 @@ use catena_proto::ids::{Epoch, RequestNo, Seq, SessionId, ShardId, SlotNo};
 use catena_proto::op::{Command, Expect, RequestId, WriteOp};
 use catena_wal::Fault;
 
-use super::drive::Harm;
+use super::log_device::Harm;
 use super::oracle::Violation;
 use super::reads::{Answer, StaleAnswer};
 use super::shards::FIRST;

@@ -1,6 +1,6 @@
 //! What a node's disk holds of one replica on a stage: its part of the log, and its state.
 //!
-//! The log itself is the production one ([`super::drive`]); here is what it has
+//! The log itself is the production one ([`super::log_device`]); here is what it has
 //! to hold, so that every start is checked against it. The state is a model.
 
 use std::collections::VecDeque;
@@ -9,7 +9,7 @@ use catena_proto::ids::{DiskId, Epoch, Seq};
 use catena_proto::message::StateRow;
 use catena_proto::record::Record;
 
-use super::ledger::Ledger;
+use super::expected_log::Ledger;
 use super::oracle::Durable;
 use super::state::State;
 use crate::replica::{Apply, Input, Persist, Recovered};
