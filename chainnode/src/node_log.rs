@@ -14,7 +14,9 @@ use catena_wal::{
     SpaceLimit, StoredGroup, Tail, Usage,
 };
 
-use crate::repair::Amount;
+#[doc(hidden)]
+pub use crate::compat::node_log::*;
+use crate::repair::Volume;
 use crate::replica::{Input, Meta, MetaNo, Persist, Recovered, StateProgress, WatchEnd};
 
 /// How far a shard's log is durable, in the words of [`Input::Persisted`].
@@ -62,7 +64,7 @@ impl Batch {
     }
 
     /// The records in it, group by group.
-    pub fn records(&self) -> impl Iterator<Item = (ShardId, Amount)> {
+    pub fn records(&self) -> impl Iterator<Item = (ShardId, Volume)> {
         self.entries.iter().filter_map(|entry| match entry {
             Entry::Group {
                 shard,
@@ -70,7 +72,7 @@ impl Batch {
                 last,
                 records,
                 ..
-            } => Some((*shard, Amount::of_records(*first, *last, records.len()))),
+            } => Some((*shard, Volume::of_records(*first, *last, records.len()))),
             _ => None,
         })
     }
@@ -85,13 +87,13 @@ impl Batch {
 
 /// What a start finds in the log.
 #[derive(Clone, Debug, Default)]
-pub struct Found {
+pub struct LogContents {
     shards: BTreeMap<ShardId, RecoveredShard>,
     /// How the log ended.
     pub tail: Tail,
 }
 
-impl Found {
+impl LogContents {
     /// The shards of which the log knows anything.
     pub fn shards(&self) -> impl Iterator<Item = ShardId> {
         self.shards.keys().copied()
@@ -99,7 +101,7 @@ impl Found {
 
     /// What the log found damaged of a shard.
     #[must_use]
-    pub fn damage(&self, shard: ShardId) -> Option<&str> {
+    pub fn corruption(&self, shard: ShardId) -> Option<&str> {
         self.shards.get(&shard)?.damage.as_deref()
     }
 
@@ -122,7 +124,7 @@ impl<D: Disk> NodeLog<D> {
     ///
     /// # Errors
     /// As [`Log::open`].
-    pub fn open(disk: D, options: LogOptions) -> Result<(Self, Found), LogError> {
+    pub fn open(disk: D, options: LogOptions) -> Result<(Self, LogContents), LogError> {
         let (log, RecoveredLog { shards, tail, .. }) = Log::open(disk, options)?;
         let held = |(shard, found): (&ShardId, &RecoveredShard)| {
             let durable = Durable {
@@ -134,7 +136,7 @@ impl<D: Disk> NodeLog<D> {
             (*shard, durable)
         };
         let durable = shards.iter().map(held).collect();
-        Ok((Self { log, durable }, Found { shards, tail }))
+        Ok((Self { log, durable }, LogContents { shards, tail }))
     }
 
     /// What a replica starts with, from what the log and the engine hold of it. Of a shard that the log does not know
@@ -142,7 +144,7 @@ impl<D: Disk> NodeLog<D> {
     /// lost with its newest metadata is never taken back (C1).
     pub fn recovered(
         &self,
-        found: &Found,
+        found: &LogContents,
         shard: ShardId,
         kept: Option<Meta>,
         state: StateProgress,

@@ -11,7 +11,7 @@ use catena_proto::limits;
 use catena_proto::report::{ItemRefused, PushOutcome};
 use catena_proto::time::Mono;
 
-use crate::control::restore_fence::Testimony;
+use crate::control::restore_fence::RestoreFence;
 
 /// A delta that makes the config inconsistent is applied item by item to find the bad one. A delta
 /// with more items than this is refused as a whole.
@@ -81,7 +81,7 @@ pub struct Acceptor<'a> {
     /// The node's current config.
     pub held: &'a ClusterConfig,
     /// Its promise to restored masters.
-    pub testimony: Testimony,
+    pub restore_fence: RestoreFence,
     /// Its clock.
     pub now: Mono,
     /// A planted bug; `None` outside the simulation.
@@ -153,7 +153,7 @@ impl Acceptor<'_> {
         indexes: impl Iterator<Item = usize>,
         is_fault: impl Fn(&ConfigError) -> bool,
     ) -> Result<Decision, AcceptError> {
-        if !self.testimony.admits(self.now, delta.to) {
+        if !self.restore_fence.admits(self.now, delta.to) {
             return Err(AcceptError::Outdated(delta.to));
         }
         let (next, verdicts) = apply(self.held, delta)?;

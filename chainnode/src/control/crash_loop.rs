@@ -29,7 +29,7 @@ struct Refused {
 
 /// What a node remembers of its settings, over its starts. Times are of the machine's clock since it was switched on.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Probation {
+pub struct CrashLoopGuard {
     /// The newest settings that are good for this node; `None` before it had any.
     good: Option<Settings>,
     /// Newer ones, which it acts by and which have to prove themselves.
@@ -45,7 +45,7 @@ pub struct Probation {
     boot: String,
 }
 
-impl Probation {
+impl CrashLoopGuard {
     /// A process starts; `told` is what its config says.
     pub fn start(&mut self, now: Mono, boot: &str, told: &Settings) {
         // The machine went down, and the process with it: that is nobody's crash.
@@ -70,11 +70,11 @@ impl Probation {
             self.refused = Some(Refused { version, why });
             self.crashes_ms.clear();
         }
-        self.take(now, told);
+        self.adopt(now, told);
     }
 
     /// The node is told to act by these settings. True if it did not do so before, and does now.
-    pub fn take(&mut self, now: Mono, told: &Settings) -> bool {
+    pub fn adopt(&mut self, now: Mono, told: &Settings) -> bool {
         let refused = self.refused.as_ref().map(|refused| refused.version);
         if refused == Some(told.version) || self.in_force() == Some(told) {
             return false;
@@ -93,14 +93,14 @@ impl Probation {
         true
     }
 
-    /// Whether the settings on probation have proved themselves; then [`Probation::acquit`] is due.
+    /// Whether the settings on probation have proved themselves; then [`CrashLoopGuard::mark_good`] is due.
     #[must_use]
-    pub fn is_over(&self, now: Mono) -> bool {
+    pub fn is_soaked(&self, now: Mono) -> bool {
         self.trial.is_some() && self.age(now) >= SOAK
     }
 
     /// They are good from now on.
-    pub fn acquit(&mut self) {
+    pub fn mark_good(&mut self) {
         if let Some(trial) = self.trial.take() {
             self.good = Some(trial);
         }
@@ -161,15 +161,15 @@ mod tests {
         Mono::from_millis(seconds * 1_000)
     }
 
-    fn version(probation: &Probation) -> u64 {
+    fn version(probation: &CrashLoopGuard) -> u64 {
         probation.in_force().map_or(0, |s| s.version.get())
     }
 
     /// A node with settings 1, which are good, that has just taken settings 2.
-    fn on_probation() -> Probation {
-        let mut probation = Probation::default();
+    fn on_probation() -> CrashLoopGuard {
+        let mut probation = CrashLoopGuard::default();
         probation.start(at(0), "a", &settings(1, 500));
-        assert!(probation.take(at(10), &settings(2, 600)));
+        assert!(probation.adopt(at(10), &settings(2, 600)));
         assert_eq!(version(&probation), 2);
         probation
     }
@@ -192,13 +192,13 @@ mod tests {
             (version(&probation), probation.report(at(300)).crashes),
             (1, 0)
         );
-        assert!(probation.take(at(310), &settings(3, 500)));
+        assert!(probation.adopt(at(310), &settings(3, 500)));
         assert_eq!(
             (version(&probation), probation.report(at(310)).refused),
             (3, None)
         );
         assert!(
-            !probation.is_over(at(10_000)),
+            !probation.is_soaked(at(10_000)),
             "the old values need no probation"
         );
     }
@@ -227,15 +227,15 @@ mod tests {
     #[test]
     fn settings_are_good_after_a_soak_and_then_no_crash_takes_them_back() {
         let mut probation = on_probation();
-        assert!(!probation.is_over(at(10 + 599)));
-        assert!(probation.is_over(at(10 + 600)));
-        probation.acquit();
+        assert!(!probation.is_soaked(at(10 + 599)));
+        assert!(probation.is_soaked(at(10 + 600)));
+        probation.mark_good();
         for second in [700, 701, 702, 703] {
             probation.start(at(second), "a", &settings(2, 600));
         }
         assert_eq!(version(&probation), 2);
         // The next ones fall back to these.
-        probation.take(at(800), &settings(3, 700));
+        probation.adopt(at(800), &settings(3, 700));
         for second in [801, 802, 803] {
             probation.start(at(second), "a", &settings(3, 700));
         }
@@ -244,9 +244,9 @@ mod tests {
 
     #[test]
     fn the_first_settings_have_nothing_before_them() {
-        let mut probation = Probation::default();
+        let mut probation = CrashLoopGuard::default();
         probation.start(at(0), "a", &settings(0, 500));
-        probation.take(at(1), &settings(1, 800));
+        probation.adopt(at(1), &settings(1, 800));
         for second in [2, 3, 4, 5] {
             probation.start(at(second), "a", &settings(1, 800));
         }

@@ -26,13 +26,13 @@ pub(crate) struct Process {
 
 /// The refusal of a stream: another process holds the identity, or may still hold its lease.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct HeldBy {
+pub(crate) struct IdentityInUse {
     pub(crate) addr: String,
 }
 
 /// The process that holds one peer's identity, and its stream.
 #[derive(Clone, Debug)]
-pub(crate) struct Holder {
+pub(crate) struct IdentityHolder {
     process: Process,
     /// The time of the holder's last accepted frame.
     heard: Mono,
@@ -43,7 +43,7 @@ pub(crate) struct Holder {
     challenged: Option<Mono>,
 }
 
-impl Holder {
+impl IdentityHolder {
     /// Assumes that a process at the configured address was heard until this node `started`.
     pub(crate) const fn assumed(disk: DiskId, addr: String, started: Mono) -> Self {
         Self {
@@ -60,10 +60,10 @@ impl Holder {
     }
 
     /// Admits a stream of `process`, whose disk is the registered one, and returns its number.
-    pub(crate) fn open(&mut self, now: Mono, process: Process) -> Result<u64, HeldBy> {
+    pub(crate) fn open(&mut self, now: Mono, process: Process) -> Result<u64, IdentityInUse> {
         if !self.admits(now, &process) {
             self.challenged.get_or_insert(now);
-            return Err(HeldBy {
+            return Err(IdentityInUse {
                 addr: self.process.addr.clone(),
             });
         }
@@ -93,7 +93,7 @@ impl Holder {
     }
 
     /// Records a frame on `stream`. Returns false if the frame must be dropped.
-    pub(crate) fn hear(&mut self, now: Mono, stream: u64) -> bool {
+    pub(crate) fn on_frame(&mut self, now: Mono, stream: u64) -> bool {
         if stream == self.stream {
             (self.heard, self.challenged) = (self.heard.max(now), None);
         }
@@ -125,8 +125,8 @@ mod tests {
         Mono::from_millis(millis)
     }
 
-    fn holder() -> Holder {
-        Holder::assumed(DISK, "a".to_owned(), at(0))
+    fn holder() -> IdentityHolder {
+        IdentityHolder::assumed(DISK, "a".to_owned(), at(0))
     }
 
     #[test]
@@ -152,14 +152,14 @@ mod tests {
         let stream = holder.open(at(0), process(1, "a")).expect("admitted");
         let refused = holder.open(at(9_000), process(2, "b"));
         assert_eq!(refused.expect_err("refused").addr, "a");
-        assert!(holder.hear(at(9_001), stream));
+        assert!(holder.on_frame(at(9_001), stream));
         assert!(holder.open(at(9_600), process(2, "b")).is_err());
     }
 
     /// A holder, and what each of three processes at different addresses has got from it.
     #[derive(Clone)]
     struct World {
-        holder: Holder,
+        holder: IdentityHolder,
         now: Mono,
         streams: [Option<u64>; 3],
         heard: [Option<Mono>; 3],
@@ -211,7 +211,7 @@ mod tests {
                     continue;
                 };
                 then(&|world| {
-                    if world.holder.hear(world.now, stream) {
+                    if world.holder.on_frame(world.now, stream) {
                         world.accept(who);
                     }
                 });

@@ -14,11 +14,11 @@ use catena_proto::ids::{Generation, NodeId};
 use catena_proto::time::Mono;
 
 /// It binds for so long after the last word of the masters that asked. They count on half of it.
-pub const BINDS: Duration = catena_proto::limits::TESTIMONY;
+pub const FENCE_DURATION: Duration = catena_proto::limits::TESTIMONY;
 
 /// Whether a node has told restored masters what it holds, and waits for what they make of it. It outlives a restart.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Testimony {
+pub struct RestoreFence {
     given: Option<Given>,
 }
 
@@ -29,10 +29,10 @@ struct Given {
     until: Mono,
 }
 
-impl Testimony {
+impl RestoreFence {
     /// It tells what it holds. Whoever asked last is the one that counts; masters of the first release ask for no promise.
-    pub fn give(&mut self, now: Mono, beyond: Generation) {
-        let until = now.plus(BINDS);
+    pub fn engage(&mut self, now: Mono, beyond: Generation) {
+        let until = now.plus(FENCE_DURATION);
         self.given = (beyond > Generation::new(0)).then_some(Given { beyond, until });
     }
 
@@ -40,7 +40,7 @@ impl Testimony {
     pub fn renew(&mut self, now: Mono) {
         if let Some(given) = self.binding(now) {
             self.given = Some(Given {
-                until: now.plus(BINDS),
+                until: now.plus(FENCE_DURATION),
                 ..given
             });
         }
@@ -49,12 +49,12 @@ impl Testimony {
     /// After a start, with what was kept on disk: nobody knows how long ago the masters were heard.
     pub fn resume(&mut self, now: Mono) {
         if let Some(given) = self.given {
-            self.give(now, given.beyond);
+            self.engage(now, given.beyond);
         }
     }
 
     /// A config was taken; true if that ends it: it is one of theirs, or they are silent.
-    pub fn took(&mut self, now: Mono, position: ConfigPosition) -> bool {
+    pub fn on_config_accepted(&mut self, now: Mono, position: ConfigPosition) -> bool {
         self.admits(now, position) && self.given.take().is_some()
     }
 
@@ -68,7 +68,7 @@ impl Testimony {
     /// Whether a fellow's word on a chain's config counts (C3); else it is as good as lost. Members of the config that
     /// is `held` always teach each other: the masters wait for what each of them tells.
     #[must_use]
-    pub fn hears(&self, now: Mono, from: NodeId, held: Option<&ChainConfig>) -> bool {
+    pub fn admits_peer_config(&self, now: Mono, from: NodeId, held: Option<&ChainConfig>) -> bool {
         let is_member = |chain: &ChainConfig| chain.position(from).is_some();
         self.binding(now).is_none() || held.is_some_and(is_member)
     }
@@ -109,33 +109,33 @@ mod tests {
 
     #[test]
     fn whoever_told_takes_nothing_of_the_masters_before() {
-        let (now, mut testimony) = (Mono::from_millis(1), Testimony::default());
+        let (now, mut testimony) = (Mono::from_millis(1), RestoreFence::default());
         assert!(testimony.admits(now, position(1)));
-        testimony.give(now, Generation::new(50));
+        testimony.engage(now, Generation::new(50));
         assert!(
             !testimony.admits(now, position(50)),
             "of an earlier restore"
         );
         assert!(testimony.admits(now, position(51)));
         let (one, two) = (NodeId::new(1), NodeId::new(2));
-        assert!(testimony.hears(now, one, Some(&chain_of(1))));
-        assert!(!testimony.hears(now, two, Some(&chain_of(1))));
-        assert!(!testimony.hears(now, two, None));
-        testimony.took(now, position(50));
-        assert!(!testimony.hears(now, two, None));
-        testimony.took(now, position(51));
-        assert!(testimony.hears(now, two, None));
+        assert!(testimony.admits_peer_config(now, one, Some(&chain_of(1))));
+        assert!(!testimony.admits_peer_config(now, two, Some(&chain_of(1))));
+        assert!(!testimony.admits_peer_config(now, two, None));
+        testimony.on_config_accepted(now, position(50));
+        assert!(!testimony.admits_peer_config(now, two, None));
+        testimony.on_config_accepted(now, position(51));
+        assert!(testimony.admits_peer_config(now, two, None));
     }
 
     #[test]
     fn it_ends_when_those_who_asked_are_silent() {
-        let mut testimony = Testimony::default();
+        let mut testimony = RestoreFence::default();
         let begin = Mono::from_millis(1);
-        testimony.give(begin, Generation::new(50));
-        let later = begin.plus(BINDS / 2);
+        testimony.engage(begin, Generation::new(50));
+        let later = begin.plus(FENCE_DURATION / 2);
         testimony.renew(later);
-        assert!(!testimony.admits(begin.plus(BINDS), position(2)));
-        let end = later.plus(BINDS);
+        assert!(!testimony.admits(begin.plus(FENCE_DURATION), position(2)));
+        let end = later.plus(FENCE_DURATION);
         assert!(testimony.admits(end, position(2)));
         testimony.renew(end);
         assert!(
@@ -146,8 +146,8 @@ mod tests {
 
     #[test]
     fn masters_of_the_first_release_ask_for_no_promise() {
-        let mut testimony = Testimony::default();
-        testimony.give(Mono::ZERO, Generation::new(0));
+        let mut testimony = RestoreFence::default();
+        testimony.engage(Mono::ZERO, Generation::new(0));
         assert!(testimony.admits(Mono::ZERO, position(0)));
     }
 }

@@ -11,7 +11,7 @@
 use catena_proto::ids::{LogTime, ShardId};
 use catena_proto::record::Effect;
 
-use super::{DuePosition, DueSearch, Engine, EngineError};
+use super::{Engine, EngineError, ExpiryPosition, ExpirySearch};
 
 /// Debt per live entry at which a pass starts. A put adds 1, so a pass follows two overwrites
 /// per entry.
@@ -20,7 +20,7 @@ const PASS_DEBT_PER_ENTRY: u64 = 2;
 const DELETE_DEBT: u64 = 2 * PASS_DEBT_PER_ENTRY;
 
 /// The debt that an applied effect adds. The first cursor collects after an expiration.
-pub(crate) fn debt_of(effect: &Effect) -> u64 {
+pub(crate) fn garbage_weight(effect: &Effect) -> u64 {
     match effect.value.is_gone() {
         false => 1,
         true if effect.is_expiration() => 0,
@@ -32,20 +32,20 @@ pub(crate) fn debt_of(effect: &Effect) -> u64 {
 #[derive(Clone, Debug)]
 pub(crate) struct IndexGc {
     /// The oldest entry that was live when the first cursor last met it.
-    expired_to: DuePosition,
+    expired_to: ExpiryPosition,
     /// The position of the pass in progress.
-    pass: Option<DuePosition>,
+    pass: Option<ExpiryPosition>,
     /// Live entries that the last pass has met, less the entries removed by the first cursor.
     live: u64,
-    /// Writes since the last pass began, weighted by [`debt_of`].
+    /// Writes since the last pass began, weighted by [`garbage_weight`].
     debt: u64,
 }
 
 impl Default for IndexGc {
     fn default() -> Self {
         Self {
-            expired_to: DuePosition::default(),
-            pass: Some(DuePosition::default()),
+            expired_to: ExpiryPosition::default(),
+            pass: Some(ExpiryPosition::default()),
             live: 0,
             debt: 0,
         }
@@ -62,7 +62,7 @@ pub(crate) struct Collected {
 }
 
 impl IndexGc {
-    pub(crate) const fn add_debt(&mut self, debt: u64) {
+    pub(crate) const fn add_garbage(&mut self, debt: u64) {
         self.debt = self.debt.saturating_add(debt);
     }
 
@@ -73,15 +73,15 @@ impl IndexGc {
         shard: ShardId,
     ) -> Result<Collected, EngineError> {
         let search = |span, keys_max| {
-            let search = DueSearch {
+            let search = ExpirySearch {
                 span,
                 newest_first: false,
                 keys_max,
             };
-            engine.search_due(shard, &search)
+            engine.search_expiry_index(shard, &search)
         };
         let now = engine.view()?.progress(shard)?.log_time;
-        let end = DuePosition::first_at(now.plus_ms(1));
+        let end = ExpiryPosition::first_at(now.plus_ms(1));
         // A wipe sets the time back.
         let start = self.expired_to.clone().min(end.clone());
         let expired = search(start.clone()..end.clone(), 0)?;
@@ -94,11 +94,11 @@ impl IndexGc {
         let mut removed = expired.removed;
 
         if self.pass.is_none() && self.needs_pass() {
-            (self.pass, self.live, self.debt) = (Some(DuePosition::default()), 0, 0);
+            (self.pass, self.live, self.debt) = (Some(ExpiryPosition::default()), 0, 0);
         }
         if let Some(start) = self.pass.clone() {
             let found = search(
-                start..DuePosition::first_at(LogTime::new(u64::MAX)),
+                start..ExpiryPosition::first_at(LogTime::new(u64::MAX)),
                 usize::MAX,
             )?;
             self.pass = found.rest.map(|rest| rest.start);

@@ -14,7 +14,7 @@ use catena_proto::op::Outcome;
 use catena_proto::record::{decode_outcome, encode_outcome};
 
 use super::rows::checksum;
-use super::{EngineError, Progress, ScanProgress, SlotRow};
+use super::{EngineError, Progress, SlotRow, TransferProgress};
 
 /// The format that this build writes: of keys, entries and rows together.
 pub(super) const FORMAT: u32 = 1;
@@ -225,7 +225,7 @@ pub(super) fn decode_progress(mut from: Bytes) -> Option<Progress> {
     if flags & HAS_SCAN != 0 {
         let page_no = from.try_get_u64_le().ok()?;
         let cursor = (flags & HAS_CURSOR != 0).then(|| std::mem::take(&mut from));
-        progress.scan = Some(ScanProgress { cursor, page_no });
+        progress.scan = Some(TransferProgress { cursor, page_no });
     }
     (from.is_empty() && flags & !(HAS_ORIGIN | HAS_SCAN | HAS_CURSOR) == 0).then_some(progress)
 }
@@ -494,7 +494,7 @@ mod tests {
                 }),
                 log_time: LogTime::new(log_time),
                 merge_until: Seq::new(merge_until),
-                scan: scan.map(|(cursor, page_no)| ScanProgress {
+                scan: scan.map(|(cursor, page_no)| TransferProgress {
                     cursor: cursor.map(Bytes::from),
                     page_no,
                 }),

@@ -37,8 +37,10 @@ use catena_proto::repair::Print;
 #[cfg(feature = "testing")]
 pub use self::blocking::hold::hold_reads;
 pub use self::open::{EngineKind, EngineOptions};
-pub use self::rows::{digest, print_of};
-pub use crate::replica::{DueFound, DuePosition, DueSearch, PageLimit};
+pub use self::rows::{digest, row_digest};
+#[doc(hidden)]
+pub use crate::compat::engine::*;
+pub use crate::replica::{ExpiryPosition, ExpirySearch, ExpirySearchResult, PageLimit};
 
 /// A key's committed state.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -65,7 +67,7 @@ impl StoredRow {
 
     /// As clients are told at this log time.
     #[must_use]
-    pub fn told(self, now: LogTime) -> Row {
+    pub fn into_row(self, now: LogTime) -> Row {
         Row {
             value: self.value,
             version: self.version,
@@ -101,12 +103,12 @@ pub struct Progress {
     /// Rows copied by a scan may be newer than `applied`: up to here, applying compares versions.
     pub merge_until: Seq,
     /// A scan that is under way; the state is not whole until it ends.
-    pub scan: Option<ScanProgress>,
+    pub scan: Option<TransferProgress>,
 }
 
 /// How far a scan of a source's state has come (rule M4).
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ScanProgress {
+pub struct TransferProgress {
     /// Last key copied; `None` before the first page.
     pub cursor: Option<Bytes>,
     /// Number of the next page.
@@ -189,7 +191,7 @@ impl From<Page> for PageStep {
 
 /// Short forms of a range's rows, damaged ones among them, in key order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Prints {
+pub struct RowDigests {
     /// Keys and prints.
     pub rows: Vec<(Bytes, Print)>,
     /// Whether the range holds more beyond them.
@@ -200,7 +202,7 @@ pub struct Prints {
 
 /// A row that takes the place of one that is damaged or wrong.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Mend {
+pub struct RowRepair {
     /// The key.
     pub key: Bytes,
     /// What was found there: if anything else is there by now, it stays.
@@ -213,9 +215,9 @@ pub struct Mend {
     pub wipes: u64,
 }
 
-/// What became of a [`Mend`].
+/// What became of a [`RowRepair`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Mended {
+pub enum RepairOutcome {
     /// The row is in.
     Done,
     /// The key was written meanwhile: the damage is gone.
@@ -226,7 +228,7 @@ pub enum Mended {
 
 /// Keys of a shard whose time is up, all of one moment.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct DueKeys {
+pub struct ExpiredKeys {
     /// The shard's applied position at that moment.
     pub as_of: Seq,
     /// Key, version and time, the earliest first.
@@ -376,7 +378,7 @@ pub trait View: Send {
     ///
     /// # Errors
     /// [`EngineError::Damaged`] if the engine's own files cannot be read there, so that nobody knows which rows they held.
-    fn prints(&self, range: &KeyRange, limit: PageLimit) -> Result<Prints, EngineError>;
+    fn prints(&self, range: &KeyRange, limit: PageLimit) -> Result<RowDigests, EngineError>;
 
     /// How far the shard's state had come in this view; the default for a shard that was never written.
     ///
@@ -442,7 +444,7 @@ pub trait Engine: Send + Sync {
     ///
     /// # Errors
     /// [`EngineError`].
-    fn mend(&self, shard: ShardId, mend: &Mend) -> Result<Mended, EngineError>;
+    fn mend(&self, shard: ShardId, mend: &RowRepair) -> Result<RepairOutcome, EngineError>;
 
     /// Flips a bit of what is stored under a key, for tests; false if there is nothing.
     ///
@@ -469,20 +471,29 @@ pub trait Engine: Send + Sync {
     ///
     /// # Errors
     /// [`EngineError`].
-    fn search_due(&self, shard: ShardId, search: &DueSearch) -> Result<DueFound, EngineError>;
+    fn search_expiry_index(
+        &self,
+        shard: ShardId,
+        search: &ExpirySearch,
+    ) -> Result<ExpirySearchResult, EngineError>;
 
-    /// [`Engine::search_due`] for the oldest `keys_max` rows that expire at `until` or earlier.
+    /// [`Engine::search_expiry_index`] for the oldest `keys_max` rows that expire at `until` or earlier.
     ///
     /// # Errors
     /// [`EngineError`].
-    fn due(&self, shard: ShardId, until: LogTime, keys_max: usize) -> Result<DueKeys, EngineError> {
-        let search = DueSearch {
-            span: DuePosition::default()..DuePosition::first_at(until.plus_ms(1)),
+    fn due(
+        &self,
+        shard: ShardId,
+        until: LogTime,
+        keys_max: usize,
+    ) -> Result<ExpiredKeys, EngineError> {
+        let search = ExpirySearch {
+            span: ExpiryPosition::default()..ExpiryPosition::first_at(until.plus_ms(1)),
             newest_first: false,
             keys_max,
         };
-        let found = self.search_due(shard, &search)?;
-        Ok(DueKeys {
+        let found = self.search_expiry_index(shard, &search)?;
+        Ok(ExpiredKeys {
             as_of: found.as_of,
             keys: found.keys,
             next: found.rest.map(|rest| rest.start.expires).or(found.next),

@@ -58,7 +58,7 @@ pub(super) fn put_row(buf: &mut BytesMut, key: &[u8], row: &StoredRow) {
 /// The short form of what is stored under `key`. That of a whole row is the same whatever engine and format keep it.
 pub(super) fn print(key: &[u8], raw: &Bytes) -> Print {
     match parse(key, raw) {
-        Some(row) => print_of(&row),
+        Some(row) => row_digest(&row),
         None => Print {
             version: Seq::ZERO,
             sum: xxh3_64(raw),
@@ -68,7 +68,7 @@ pub(super) fn print(key: &[u8], raw: &Bytes) -> Print {
 }
 
 /// The short form of a row.
-pub fn print_of(row: &StoredRow) -> Print {
+pub fn row_digest(row: &StoredRow) -> Print {
     let mut sum = Xxh3::new();
     sum.update(&row.version.get().to_le_bytes());
     // A key never expires at the beginning of log time.

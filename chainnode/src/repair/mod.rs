@@ -15,12 +15,14 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use catena_proto::repair::Print;
 
-pub use self::rate_limit::Pace;
-pub use self::slots::Turns;
-pub use self::throttle::{Amount, Beside};
+pub use self::rate_limit::RateLimiter;
+pub use self::slots::TransferSlots;
+pub use self::throttle::{TransferThrottle, Volume};
+#[doc(hidden)]
+pub use crate::compat::repair::*;
 
 /// What a copy has under a key; `None` is no row.
-pub type Held = Option<Print>;
+pub type KeyDigest = Option<Print>;
 
 /// What this copy does about a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,7 +30,7 @@ pub enum Verdict {
     /// This copy is right.
     Keep,
     /// The others are right: what they have replaces what is here.
-    Take(Held),
+    Take(KeyDigest),
     /// Too few have answered.
     Wait,
     /// Nothing says who is right: nothing is copied, a person has to look.
@@ -39,10 +41,10 @@ pub enum Verdict {
 ///
 /// The checksum decides; if it cannot, the majority of the members whose copy is whole.
 #[must_use]
-pub fn judge(mine: Held, others: &[Held], members: usize) -> Verdict {
-    let is_damaged = |held: &Held| held.is_some_and(|print| print.damaged);
+pub fn resolve(mine: KeyDigest, others: &[KeyDigest], members: usize) -> Verdict {
+    let is_damaged = |held: &KeyDigest| held.is_some_and(|print| print.damaged);
     let all = std::iter::once(&mine).chain(others);
-    let mut votes: BTreeMap<Held, usize> = BTreeMap::new();
+    let mut votes: BTreeMap<KeyDigest, usize> = BTreeMap::new();
     let mut damaged = 0;
     for held in all {
         if is_damaged(held) {
@@ -51,7 +53,7 @@ pub fn judge(mine: Held, others: &[Held], members: usize) -> Verdict {
             *votes.entry(*held).or_default() += 1;
         }
     }
-    let taken = |held: Held| {
+    let taken = |held: KeyDigest| {
         if held == mine {
             Verdict::Keep
         } else {
@@ -71,7 +73,10 @@ pub fn judge(mine: Held, others: &[Held], members: usize) -> Verdict {
 
 /// The keys on which two copies of a range differ, with what each has. Both lists are in key order.
 #[must_use]
-pub fn differences(mine: &[(Bytes, Print)], theirs: &[(Bytes, Print)]) -> Vec<(Bytes, Held, Held)> {
+pub fn differences(
+    mine: &[(Bytes, Print)],
+    theirs: &[(Bytes, Print)],
+) -> Vec<(Bytes, KeyDigest, KeyDigest)> {
     let (mut mine, mut theirs) = (mine.iter().peekable(), theirs.iter().peekable());
     let mut found = Vec::new();
     loop {
@@ -98,7 +103,7 @@ mod tests {
     use catena_proto::ids::Seq;
     use proptest::prelude::*;
 
-    const fn row(sum: u64) -> Held {
+    const fn row(sum: u64) -> KeyDigest {
         Some(Print {
             version: Seq::new(1),
             sum,
@@ -106,7 +111,7 @@ mod tests {
         })
     }
 
-    const fn bad(sum: u64) -> Held {
+    const fn bad(sum: u64) -> KeyDigest {
         Some(Print {
             version: Seq::ZERO,
             sum,
@@ -141,7 +146,7 @@ mod tests {
             (a, vec![b, b, a], 4, Verdict::Tie),
         ] {
             assert_eq!(
-                judge(mine, &others, members),
+                resolve(mine, &others, members),
                 verdict,
                 "{mine:?} {others:?}"
             );
@@ -155,12 +160,12 @@ mod tests {
             copies in proptest::collection::vec(0..4_u64, 2..6)
         ) {
             let held = |n: &u64| match n { 0 => None, 3 => bad(3), n => row(*n) };
-            let copies: Vec<Held> = copies.iter().map(held).collect();
+            let copies: Vec<KeyDigest> = copies.iter().map(held).collect();
             let mut taken = Vec::new();
             for at in 0..copies.len() {
                 let mut others = copies.clone();
                 let mine = others.remove(at);
-                match judge(mine, &others, copies.len()) {
+                match resolve(mine, &others, copies.len()) {
                     Verdict::Take(other) => {
                         prop_assert!(others.contains(&other) && !other.is_some_and(|p| p.damaged));
                         taken.push(other);

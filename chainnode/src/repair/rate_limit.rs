@@ -6,11 +6,11 @@ use catena_proto::time::Mono;
 
 /// Who takes from it waits until what was taken before is paid. The rate may be another one each time: it is a setting.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Pace {
+pub struct RateLimiter {
     paid_at: Mono,
 }
 
-impl Pace {
+impl RateLimiter {
     /// How long it takes until everything is paid.
     #[must_use]
     pub fn wait(&self, now: Mono) -> Duration {
@@ -33,7 +33,7 @@ mod tests {
 
     #[test]
     fn many_that_take_at_once_go_one_after_the_other_at_the_rate() {
-        let mut pace = Pace::default();
+        let mut pace = RateLimiter::default();
         let now = Mono::from_nanos(5_000_000_000);
         let waits: Vec<u128> = (0..4)
             .map(|_| pace.take(now, 500, 1000).as_millis())

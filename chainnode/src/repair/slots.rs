@@ -17,16 +17,16 @@ const GONE_AFTER: Duration = Duration::from_secs(5);
 
 /// The copies of one node.
 #[derive(Clone, Debug, Default)]
-pub struct Turns {
+pub struct TransferSlots {
     /// Under way, each with its latest request.
     active: BTreeMap<ShardId, Mono>,
     /// Waiting, each with its latest request.
     waiting: BTreeMap<ShardId, Mono>,
 }
 
-impl Turns {
+impl TransferSlots {
     /// A replica wants a page: whether it is its turn.
-    pub fn ask(&mut self, shard: ShardId, now: Mono) -> bool {
+    pub fn try_acquire(&mut self, shard: ShardId, now: Mono) -> bool {
         self.active
             .retain(|_, asked| now.since(*asked) < GONE_AFTER);
         self.waiting
@@ -41,7 +41,7 @@ impl Turns {
     }
 
     /// A copy is whole.
-    pub fn done(&mut self, shard: ShardId) {
+    pub fn release(&mut self, shard: ShardId) {
         self.active.remove(&shard);
     }
 
@@ -58,16 +58,21 @@ mod tests {
 
     #[test]
     fn some_copy_and_the_others_wait_until_one_is_done_or_gone() {
-        let mut turns = Turns::default();
+        let mut turns = TransferSlots::default();
         let at = |s: u64| Mono::from_nanos(s * 1_000_000_000);
-        let asked: Vec<bool> = (0..10).map(|n| turns.ask(ShardId::new(n), at(1))).collect();
+        let asked: Vec<bool> = (0..10)
+            .map(|n| turns.try_acquire(ShardId::new(n), at(1)))
+            .collect();
         assert_eq!(asked.iter().filter(|turn| **turn).count(), AT_ONCE);
         assert_eq!(turns.waiting(), 10 - AT_ONCE);
-        assert!(turns.ask(ShardId::new(0), at(2)), "it goes on");
-        assert!(!turns.ask(ShardId::new(9), at(2)));
-        turns.done(ShardId::new(0));
-        assert!(turns.ask(ShardId::new(9), at(2)));
-        assert!(!turns.ask(ShardId::new(8), at(3)));
-        assert!(turns.ask(ShardId::new(8), at(7)), "1, 2 and 3 have stopped");
+        assert!(turns.try_acquire(ShardId::new(0), at(2)), "it goes on");
+        assert!(!turns.try_acquire(ShardId::new(9), at(2)));
+        turns.release(ShardId::new(0));
+        assert!(turns.try_acquire(ShardId::new(9), at(2)));
+        assert!(!turns.try_acquire(ShardId::new(8), at(3)));
+        assert!(
+            turns.try_acquire(ShardId::new(8), at(7)),
+            "1, 2 and 3 have stopped"
+        );
     }
 }

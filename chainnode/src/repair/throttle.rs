@@ -16,7 +16,7 @@ use std::time::Duration;
 use catena_proto::ids::{Seq, ShardId};
 use catena_proto::time::Mono;
 
-use super::Pace;
+use super::RateLimiter;
 
 /// A row, or a record, costs as much as so many bytes.
 const ROW_COSTS: u64 = 512;
@@ -37,14 +37,14 @@ const COPIED_WITHIN: Duration = Duration::from_secs(5);
 
 /// Rows, or records, and their bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Amount {
+pub struct Volume {
     /// How many.
     pub rows: u64,
     /// Of keys and values.
     pub bytes: u64,
 }
 
-impl Amount {
+impl Volume {
     /// Records from one position up to another.
     #[must_use]
     pub const fn of_records(first: Seq, last: Seq, bytes: usize) -> Self {
@@ -72,31 +72,31 @@ impl Amount {
 #[derive(Clone, Copy, Debug, Default)]
 struct Rate {
     since: Mono,
-    counted: Amount,
-    per_second: Amount,
+    counted: Volume,
+    per_second: Volume,
 }
 
 impl Rate {
-    fn add(&mut self, now: Mono, amount: Amount) {
+    fn add(&mut self, now: Mono, amount: Volume) {
         self.counted = self.counted.and(amount);
         let span = now.since(self.since);
         if span >= COUNTED_FOR {
             let ms = u64::try_from(span.as_millis()).unwrap_or(u64::MAX);
             let per_second = |count: u64| count.saturating_mul(1000) / ms;
-            self.per_second = Amount {
+            self.per_second = Volume {
                 rows: per_second(self.counted.rows),
                 bytes: per_second(self.counted.bytes),
             };
-            (self.since, self.counted) = (now, Amount::default());
+            (self.since, self.counted) = (now, Volume::default());
         }
     }
 
     /// The latest count, unless it is long ago.
-    fn per_second(&self, now: Mono) -> Amount {
+    fn per_second(&self, now: Mono) -> Volume {
         if now.since(self.since) < 2 * COUNTED_FOR {
             self.per_second
         } else {
-            Amount::default()
+            Volume::default()
         }
     }
 }
@@ -110,25 +110,25 @@ struct Copied {
 
 /// What is written on a node, and what copies it makes beside that.
 #[derive(Clone, Debug, Default)]
-pub struct Beside {
+pub struct TransferThrottle {
     last: Mono,
     busy_until: Mono,
     written: Rate,
     copied: BTreeMap<ShardId, Copied>,
-    pace: Pace,
+    pace: RateLimiter,
 }
 
-impl Beside {
+impl TransferThrottle {
     /// Records were logged.
-    pub fn wrote(&mut self, now: Mono, groups: impl Iterator<Item = (ShardId, Amount)>) {
-        let mut all = Amount::default();
+    pub fn record_writes(&mut self, now: Mono, groups: impl Iterator<Item = (ShardId, Volume)>) {
+        let mut all = Volume::default();
         for (shard, amount) in groups {
             all = all.and(amount);
             if let Some(copied) = self.copied.get_mut(&shard) {
                 copied.written.add(now, amount);
             }
         }
-        if all == Amount::default() {
+        if all == Volume::default() {
             return;
         }
         if now.since(self.last) <= BUSY_GAP {
@@ -139,7 +139,7 @@ impl Beside {
     }
 
     /// So much of a shard was read for a copy: whoever comes next waits for it.
-    pub fn copied(&mut self, now: Mono, shard: ShardId, amount: Amount) {
+    pub fn record_transfer(&mut self, now: Mono, shard: ShardId, amount: Volume) {
         self.copied
             .retain(|_, copied| now.since(copied.last) < COPIED_WITHIN);
         let copied = self.copied.entry(shard).or_insert(Copied {
@@ -163,16 +163,16 @@ impl Beside {
 
     /// Bytes a second that copies need at least, or they would never be whole.
     #[must_use]
-    pub fn needed(&self, now: Mono) -> u64 {
+    pub fn min_bytes_per_s(&self, now: Mono) -> u64 {
         self.written_to_copied(now)
             .bytes
             .saturating_mul(TIMES_WRITTEN)
     }
 
-    fn written_to_copied(&self, now: Mono) -> Amount {
+    fn written_to_copied(&self, now: Mono) -> Volume {
         let copied = self.copied.values();
         let written = copied.map(|copied| copied.written.per_second(now));
-        written.fold(Amount::default(), Amount::and)
+        written.fold(Volume::default(), Volume::and)
     }
 
     /// What copies may cost a second while clients write.
@@ -194,20 +194,21 @@ mod tests {
     const TWO: ShardId = ShardId::new(2);
     const TICK: Duration = Duration::from_millis(5);
 
-    const fn rows(rows: u64) -> Amount {
-        Amount { rows, bytes: 0 }
+    const fn rows(rows: u64) -> Volume {
+        Volume { rows, bytes: 0 }
     }
 
     /// Rows that are copied a second of a shard, in pages of so many, while so many a second are written to each.
     fn copied(page: u64, written: &[(ShardId, u64)]) -> u64 {
         const SECONDS: u64 = 20;
-        let (mut beside, mut now, mut copied) = (Beside::default(), Mono::from_millis(1), 0);
+        let (mut beside, mut now, mut copied) =
+            (TransferThrottle::default(), Mono::from_millis(1), 0);
         for _ in 0..SECONDS * 200 {
             now = now.plus(TICK);
             let groups = written.iter().filter(|(_, rate)| *rate > 0);
-            beside.wrote(now, groups.map(|(shard, rate)| (*shard, rows(rate / 200))));
+            beside.record_writes(now, groups.map(|(shard, rate)| (*shard, rows(rate / 200))));
             if beside.wait(now).is_zero() {
-                beside.copied(now, ONE, rows(page));
+                beside.record_transfer(now, ONE, rows(page));
                 copied += page;
             }
         }
@@ -241,28 +242,28 @@ mod tests {
 
     #[test]
     fn what_is_needed_counts_bytes_and_ends_with_the_writes() {
-        let (mut beside, mut now) = (Beside::default(), Mono::from_millis(1));
-        beside.copied(now, ONE, Amount::default());
-        let written = Amount {
+        let (mut beside, mut now) = (TransferThrottle::default(), Mono::from_millis(1));
+        beside.record_transfer(now, ONE, Volume::default());
+        let written = Volume {
             rows: 1,
             bytes: 1000,
         };
         for _ in 0..500 {
             now = now.plus(TICK);
-            beside.wrote(now, [(ONE, written)].into_iter());
+            beside.record_writes(now, [(ONE, written)].into_iter());
         }
-        assert_eq!(beside.needed(now), 2 * 200 * 1000);
-        assert_eq!(beside.needed(now.plus(2 * COUNTED_FOR)), 0);
+        assert_eq!(beside.min_bytes_per_s(now), 2 * 200 * 1000);
+        assert_eq!(beside.min_bytes_per_s(now.plus(2 * COUNTED_FOR)), 0);
     }
 
     #[test]
     fn large_rows_cost_their_bytes_and_small_ones_more_than_that() {
-        let large = Amount {
+        let large = Volume {
             rows: 1,
             bytes: 1 << 20,
         };
         assert_eq!(large.cost() / (1 << 20), 1);
-        let small = Amount {
+        let small = Volume {
             rows: 1000,
             bytes: 100,
         };

@@ -12,7 +12,7 @@ use catena_proto::record::Longer;
 
 /// The pieces of a value that the engine may not have yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Pieces {
+pub struct AppendDeltas {
     /// What they begin with; `None`: the engine has it.
     start: Option<(Seq, Bytes)>,
     /// Each with its record's `seq`, the oldest first; never empty.
@@ -26,12 +26,12 @@ pub struct Pieces {
 /// A piece does not follow what is there: a record is missing, or the state is damaged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the value was made longer by seq {seq}, and what it was made of is not there")]
-pub struct Torn {
+pub struct MissingBase {
     /// The piece's record.
     pub seq: Seq,
 }
 
-impl Pieces {
+impl AppendDeltas {
     /// The newest piece of a key that expires at `expires`.
     pub(super) fn new(seq: Seq, end: Longer, expires: Option<LogTime>, now: LogTime) -> Self {
         Self {
@@ -62,8 +62,8 @@ impl Pieces {
     /// unless it is needed.
     ///
     /// # Errors
-    /// [`Torn`]: nobody may be told what is there.
-    pub fn on(self, row: Option<Row>) -> Result<Option<Row>, Torn> {
+    /// [`MissingBase`]: nobody may be told what is there.
+    pub fn resolve(self, row: Option<Row>) -> Result<Option<Row>, MissingBase> {
         let newest = self.ends.back().map_or(Seq::ZERO, |(seq, _)| *seq);
         let (mut version, mut value) = match (self.start, row) {
             (Some(start), _) => start,
@@ -74,7 +74,7 @@ impl Pieces {
         };
         for (seq, end) in self.ends {
             if seq > version {
-                value = end.after(value, version).ok_or(Torn { seq })?;
+                value = end.after(value, version).ok_or(MissingBase { seq })?;
                 version = seq;
             }
         }
@@ -92,21 +92,22 @@ impl Pieces {
 /// `merging` says that rows may be newer than the record, as after a copy (M4).
 ///
 /// # Errors
-/// [`Torn`].
-pub fn lengthen(
+/// [`MissingBase`].
+pub fn apply_delta(
     seq: Seq,
     end: &Longer,
     row: Option<(Bytes, Seq)>,
     merging: bool,
-) -> Result<Option<Bytes>, Torn> {
+) -> Result<Option<Bytes>, MissingBase> {
     match row {
         Some((_, version)) if merging && version >= seq => Ok(None),
-        Some((value, version)) if version == end.base => {
-            end.after(value, version).map(Some).ok_or(Torn { seq })
-        }
+        Some((value, version)) if version == end.base => end
+            .after(value, version)
+            .map(Some)
+            .ok_or(MissingBase { seq }),
         // The copy was made when the key was gone, or written anew: the records up to that moment follow.
         _ if merging => Ok(None),
-        _ => Err(Torn { seq }),
+        _ => Err(MissingBase { seq }),
     }
 }
 
@@ -137,8 +138,8 @@ mod tests {
     }
 
     /// `ab` at 3 became `abc` at 5 and `abcd` at 6.
-    fn pieces() -> Pieces {
-        let mut pieces = Pieces::new(seq(6), longer(5, 3, "d"), None, NOW);
+    fn pieces() -> AppendDeltas {
+        let mut pieces = AppendDeltas::new(seq(6), longer(5, 3, "d"), None, NOW);
         pieces.follows(seq(5), longer(3, 2, "c"));
         pieces
     }
@@ -146,12 +147,15 @@ mod tests {
     #[test]
     fn a_value_is_put_together_from_wherever_the_engine_is() {
         for (there, version) in [("ab", 3), ("abc", 5), ("abcd", 6)] {
-            let read = pieces().on(Some(row(there, version)));
+            let read = pieces().resolve(Some(row(there, version)));
             assert_eq!(read, Ok(Some(row("abcd", 6))), "{there}");
         }
         // The engine has gone on.
-        assert_eq!(pieces().on(Some(row("new", 7))), Ok(Some(row("new", 7))));
-        assert_eq!(pieces().on(None), Ok(None));
+        assert_eq!(
+            pieces().resolve(Some(row("new", 7))),
+            Ok(Some(row("new", 7)))
+        );
+        assert_eq!(pieces().resolve(None), Ok(None));
     }
 
     #[test]
@@ -160,13 +164,19 @@ mod tests {
         assert!(pieces.needs_row());
         pieces.begins(seq(3), "ab".into());
         assert!(!pieces.needs_row());
-        assert_eq!(pieces.on(None), Ok(Some(row("abcd", 6))));
+        assert_eq!(pieces.resolve(None), Ok(Some(row("abcd", 6))));
     }
 
     #[test]
     fn a_wrong_beginning_is_never_told() {
-        assert_eq!(pieces().on(Some(row("ab", 4))), Err(Torn { seq: seq(5) }));
-        assert_eq!(pieces().on(Some(row("a", 3))), Err(Torn { seq: seq(5) }));
+        assert_eq!(
+            pieces().resolve(Some(row("ab", 4))),
+            Err(MissingBase { seq: seq(5) })
+        );
+        assert_eq!(
+            pieces().resolve(Some(row("a", 3))),
+            Err(MissingBase { seq: seq(5) })
+        );
     }
 
     #[test]
@@ -174,13 +184,16 @@ mod tests {
         let end = longer(3, 2, "c");
         let apply = |there: Option<(&'static str, u64)>, merging| {
             let there = there.map(|(value, version)| (Bytes::from(value), seq(version)));
-            lengthen(seq(5), &end, there, merging).map(|value| value.map(|v| v.len()))
+            apply_delta(seq(5), &end, there, merging).map(|value| value.map(|v| v.len()))
         };
         assert_eq!(apply(Some(("ab", 3)), false), Ok(Some(3)));
         assert_eq!(apply(Some(("ab", 3)), true), Ok(Some(3)));
         assert_eq!(apply(Some(("new", 8)), true), Ok(None));
         assert_eq!(apply(None, true), Ok(None));
-        assert_eq!(apply(None, false), Err(Torn { seq: seq(5) }));
-        assert_eq!(apply(Some(("ab", 4)), false), Err(Torn { seq: seq(5) }));
+        assert_eq!(apply(None, false), Err(MissingBase { seq: seq(5) }));
+        assert_eq!(
+            apply(Some(("ab", 4)), false),
+            Err(MissingBase { seq: seq(5) })
+        );
     }
 }

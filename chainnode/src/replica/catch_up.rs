@@ -13,12 +13,12 @@ const TOLD_AFTER: Duration = Duration::from_secs(1);
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct CatchUp {
     run: Option<Run>,
-    copied: Copied,
+    copied: CatchUpBytes,
 }
 
 /// What catching up has cost since the process started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Copied {
+pub struct CatchUpBytes {
     /// Records that were missed.
     pub log_bytes: u64,
     /// State that was copied because the log did not reach back.
@@ -49,7 +49,7 @@ enum Part {
 
 /// How a replica that catches up gets on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct CatchingUp {
+pub struct CatchUpProgress {
     /// Copied so far.
     pub bytes: u64,
     /// Of so many; `None` while it is not known.
@@ -103,12 +103,12 @@ impl CatchUp {
         }
     }
 
-    pub(super) const fn copied(&self) -> Copied {
+    pub(super) const fn copied(&self) -> CatchUpBytes {
         self.copied
     }
 
     /// How it gets on, with the log ending at `last`.
-    pub(super) fn progress(&self, now: Mono, last: Seq) -> Option<CatchingUp> {
+    pub(super) fn progress(&self, now: Mono, last: Seq) -> Option<CatchUpProgress> {
         let run = self.run?;
         let spent = |since: Mono| now.since(since).max(Duration::from_millis(1)).as_millis();
         let per_s = u128::from(run.bytes) * 1000 / spent(run.began);
@@ -139,7 +139,7 @@ impl CatchUp {
         // A first moment says nothing about the rest.
         let left_ms = left_ms.filter(|_| now.since(run.began) >= TOLD_AFTER);
         let whole = |n: u128| u64::try_from(n).unwrap_or(u64::MAX);
-        Some(CatchingUp {
+        Some(CatchUpProgress {
             bytes: run.bytes,
             bytes_all: all,
             bytes_per_s: whole(per_s),
@@ -179,7 +179,7 @@ mod tests {
         assert_eq!(run.progress(at(12), Seq::new(200)), None);
         // What comes from then on was not missed.
         run.records(500, Seq::new(201));
-        let copied = Copied {
+        let copied = CatchUpBytes {
             log_bytes: 1000,
             state_bytes: 2000,
         };

@@ -10,7 +10,7 @@ use catena_proto::record::{Longer, NewValue};
 
 use super::Refusal;
 use super::overlay::Overlay;
-use super::preread::PriorRow;
+use super::preread::PrereadRow;
 use super::read::KeyState;
 
 /// A key as the next record finds it.
@@ -29,7 +29,7 @@ pub(super) enum Held<'a> {
     /// So long that nothing is asked of it but its length.
     Long(usize),
     /// In pieces, which are put together only for those who need all of it.
-    Pieces {
+    Deltas {
         /// Its length.
         bytes: usize,
         /// Where the pieces are …
@@ -37,7 +37,7 @@ pub(super) enum Held<'a> {
         /// … under this key.
         key: Bytes,
         /// The row that the request brought along.
-        row: Option<&'a PriorRow>,
+        row: Option<&'a PrereadRow>,
     },
 }
 
@@ -46,7 +46,7 @@ impl Present<'_> {
     pub(super) fn bytes(&self) -> usize {
         match &self.value {
             Held::Whole(value) => value.len(),
-            Held::Long(bytes) | Held::Pieces { bytes, .. } => *bytes,
+            Held::Long(bytes) | Held::Deltas { bytes, .. } => *bytes,
         }
     }
 
@@ -59,7 +59,7 @@ impl Present<'_> {
             Held::Whole(value) => Ok(Cow::Borrowed(value)),
             // The setting has changed since the row was read.
             Held::Long(_) => Err(Refusal::ReadAgain),
-            Held::Pieces {
+            Held::Deltas {
                 overlay, key, row, ..
             } => {
                 let KeyState::Pieces(pieces) = overlay.committed(key, self.version, LogTime::ZERO)
@@ -73,7 +73,7 @@ impl Present<'_> {
                         ttl: None,
                     })
                 });
-                let whole = pieces.on(row).ok().flatten();
+                let whole = pieces.resolve(row).ok().flatten();
                 // The engine's row may be from before a piece was applied, or after a later record: neither will do.
                 let whole = whole.filter(|row| row.version == self.version);
                 whole
@@ -352,10 +352,10 @@ mod tests {
                     version: Seq::new(version),
                     expires: None,
                 };
-                PriorRow::new(row, usize::MAX)
+                PrereadRow::new(row, usize::MAX)
             });
             let present = Present {
-                value: Held::Pieces {
+                value: Held::Deltas {
                     bytes: 2,
                     overlay: &overlay,
                     key: "k".into(),

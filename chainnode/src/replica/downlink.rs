@@ -11,7 +11,7 @@ use catena_proto::record::Group;
 use catena_proto::time::Mono;
 
 use super::io::Activity;
-use super::{Event, LogRead, Mutant, Outputs, PageRead, Replica, Timer, log};
+use super::{ChunkRead, Event, LogRead, Mutant, Outputs, Replica, Timer, log};
 
 /// Learners that one replica feeds at a time; more wait for their turn.
 const LEARNERS_MAX: usize = 4;
@@ -342,7 +342,7 @@ impl Replica {
             page_no,
             after,
         } = pull;
-        out.page_reads.push(PageRead {
+        out.page_reads.push(ChunkRead {
             to: from,
             link,
             page_no,

@@ -16,7 +16,9 @@ use catena_proto::record::{Effect, Effects, NewValue, Record, SessionChange};
 use catena_proto::time::Mono;
 
 pub(crate) use self::schedule::Schedule;
-pub use self::search::{Due, DueFound, DuePosition, DueRead, DueSearch};
+pub use self::search::{
+    ExpiryPosition, ExpiryRequest, ExpiryResponse, ExpirySearch, ExpirySearchResult,
+};
 use super::{Mutant, Outputs, Replica};
 
 /// Weight of expiry records that may wait for their commit before the head stops working off a
@@ -60,7 +62,7 @@ impl Replica {
         self.renew_expiry(now);
         self.expiry.is_paused = false;
         let has_waiting_keys = self.expiry.schedule.has_waiting_keys();
-        self.search_due(now, out);
+        self.search_expiry_index(now, out);
         let rested = self.clock.at(now).since(self.clock.newest()).as_millis();
         if has_waiting_keys && rested >= u128::from(limits::LOG_TIME_REST_MS) {
             self.log_expirations(now, Effects::new(), out);
@@ -89,11 +91,11 @@ impl Replica {
                 < UNAPPLIED_BYTES_MAX.min(self.room.pending / 4)
             && self.cannot_write().is_none()
         {
-            self.search_due(now, out);
+            self.search_expiry_index(now, out);
         }
     }
 
-    fn search_due(&mut self, now: Mono, out: &mut Outputs) {
+    fn search_expiry_index(&mut self, now: Mono, out: &mut Outputs) {
         let (expiry, applied) = (&mut self.expiry, self.state.applied);
         while expiry
             .records
@@ -102,7 +104,7 @@ impl Replica {
         {}
         let until = self.clock.at(now);
         if let Some(search) = expiry.schedule.start(until, applied) {
-            out.due_reads.push(DueRead {
+            out.due_reads.push(ExpiryRequest {
                 epoch: expiry.epoch,
                 until,
                 span: search.span,
@@ -113,7 +115,7 @@ impl Replica {
     }
 
     /// Removes the keys that a search found by one record, unless they have a new deadline.
-    pub(super) fn on_due(&mut self, now: Mono, due: Due, out: &mut Outputs) {
+    pub(super) fn on_due(&mut self, now: Mono, due: ExpiryResponse, out: &mut Outputs) {
         if due.epoch != self.expiry.epoch || due.epoch != self.epoch() {
             return;
         }

@@ -15,7 +15,9 @@ use super::batch::{Place, decide_batch};
 use super::decide::{Held, Present, decide, expires_after};
 use super::io::Activity;
 use super::sessions::Seen;
-use super::{Mutant, Outputs, Persist, Prior, Refusal, Replica, Reply, ReplyTo, Request, Timer};
+use super::{
+    Mutant, Outputs, Persist, PrereadRows, Refusal, Replica, Reply, ReplyTo, Request, Timer,
+};
 
 /// A chain is idle when nobody has used it for this long.
 const IDLE_AFTER: Duration = Duration::from_secs(5);
@@ -279,7 +281,7 @@ impl Replica {
         request: Option<RequestId>,
         key: Bytes,
         op: &WriteOp,
-        prior: Option<&Prior>,
+        prior: Option<&PrereadRows>,
         seq: Seq,
     ) -> Result<Record, Refusal> {
         let present = match op.needs_prior() {
@@ -309,7 +311,7 @@ impl Replica {
     fn present<'a>(
         &'a self,
         key: &Bytes,
-        prior: Option<&'a Prior>,
+        prior: Option<&'a PrereadRows>,
     ) -> Result<Option<Present<'a>>, Refusal> {
         // The engine's row counts only if it is at least as new as what the overlay forgot.
         let prior = prior.filter(|p| p.as_of >= self.overlay.floor());
@@ -317,7 +319,7 @@ impl Replica {
             let value = match entry.value {
                 NewValue::Gone => return Ok(None),
                 NewValue::Whole(value) => Held::Whole(Cow::Owned(value)),
-                NewValue::Longer(end) => Held::Pieces {
+                NewValue::Longer(end) => Held::Deltas {
                     bytes: end.bytes(),
                     overlay: &self.overlay,
                     key: key.clone(),
@@ -516,7 +518,7 @@ mod tests {
     use bytes::Bytes;
     use catena_proto::op::{Command, Outcome, WriteOp};
 
-    use crate::replica::{Input, Refusal, Room};
+    use crate::replica::{Input, MemoryBudget, Refusal};
     use crate::sim::{World, execute};
 
     #[test]
@@ -534,7 +536,7 @@ mod tests {
         play(&mut world, "crash 2");
         world.step(
             1,
-            Input::Room(Room {
+            Input::Room(MemoryBudget {
                 pending: 1000,
                 kept: 0,
             }),

@@ -21,9 +21,9 @@ use catena_proto::op::{Command, Found, Outcome, RequestId};
 use catena_proto::record::Group;
 use catena_proto::time::Mono;
 
-use super::expiry::{Due, DueRead};
+use super::expiry::{ExpiryRequest, ExpiryResponse};
 use super::meta::Meta;
-use super::preread::Prior;
+use super::preread::PrereadRows;
 use super::refusal::Refusal;
 
 /// Who a replica is: constant while its process lives.
@@ -133,12 +133,12 @@ pub struct StateProgress {
     /// Rows may be newer than `applied`, up to here.
     pub merge_until: Seq,
     /// A scan is under way.
-    pub scan: Option<ScanCursor>,
+    pub scan: Option<TransferCursor>,
 }
 
 /// Where a scan goes on.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ScanCursor {
+pub struct TransferCursor {
     /// The last key copied; `None` before the first.
     pub after: Option<Bytes>,
     /// The next page's number.
@@ -200,15 +200,15 @@ pub enum Input {
         /// Contiguous groups, starting with the one after the position asked for; empty if the log no longer has it.
         groups: Vec<Group>,
     },
-    /// The answer to a [`PageRead`].
+    /// The answer to a [`ChunkRead`].
     PageRead {
         /// The follower.
         to: NodeId,
         /// The page.
         page: Box<StatePage>,
     },
-    /// The answer to a [`DueRead`].
-    Due(Due),
+    /// The answer to a [`ExpiryRequest`].
+    Due(ExpiryResponse),
     /// The runtime trimmed the log: it holds records after this position only.
     LogTrimmed {
         /// The new start.
@@ -221,7 +221,7 @@ pub enum Input {
     /// Settings changed.
     Settings(ReplicaSettings),
     /// This replica's share of the node's memory.
-    Room(Room),
+    Room(MemoryBudget),
     /// The cluster has risen to this level: everybody reads what came with it ([`Replica::level`](super::Replica::level)).
     Level(Level),
     /// Clients have read at this replica since the last time.
@@ -232,17 +232,17 @@ pub enum Input {
 
 /// How much of a node's memory a replica may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Room {
+pub struct MemoryBudget {
     /// Bytes of records that may wait for their commit; [`limits::PENDING_BYTES_MAX`] at most.
     pub pending: usize,
     /// Bytes of applied groups that stay in memory for followers and watches that are a little behind.
     pub kept: usize,
 }
 
-impl Room {
+impl MemoryBudget {
     /// The share of one replica among `replicas` of a node.
     #[must_use]
-    pub fn of_one_among(replicas: usize) -> Self {
+    pub fn per_replica(replicas: usize) -> Self {
         let share = |bytes| bytes / replicas.max(1);
         let pending = share(limits::PENDING_BYTES_PER_NODE_MAX).max(limits::GROUP_BYTES_MAX);
         Self {
@@ -282,7 +282,7 @@ pub struct Request {
     /// What to do.
     pub command: Command,
     /// What the engine has of the keys that decide about it ([`Command::needs_prior`]).
-    pub prior: Option<Prior>,
+    pub prior: Option<PrereadRows>,
     /// When it is worth nothing any more: it is refused before any work.
     pub deadline: Mono,
 }
@@ -303,9 +303,9 @@ pub struct Outputs {
     /// Parts of the log to read for a follower that is far behind.
     pub log_reads: Vec<LogRead>,
     /// Pages of state to read for a follower that scans.
-    pub page_reads: Vec<PageRead>,
+    pub page_reads: Vec<ChunkRead>,
     /// Keys to look for whose time is up.
-    pub due_reads: Vec<DueRead>,
+    pub due_reads: Vec<ExpiryRequest>,
     /// What an operator would want in the log; alarms among them.
     pub events: Vec<Event>,
 }
@@ -435,7 +435,7 @@ pub struct LogRead {
 
 /// A page of state to read for a follower.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PageRead {
+pub struct ChunkRead {
     /// The follower; echoed in [`Input::PageRead`].
     pub to: NodeId,
     /// The link.

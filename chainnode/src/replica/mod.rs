@@ -83,23 +83,28 @@ use self::sessions::Sessions;
 use self::shortage::Shortages;
 use self::uplink::UpLink;
 
-pub use self::append_delta::{Pieces, Torn, lengthen};
-pub use self::catch_up::{CatchingUp, Copied};
+pub use self::append_delta::{AppendDeltas, MissingBase, apply_delta};
+pub use self::catch_up::{CatchUpBytes, CatchUpProgress};
 #[cfg(test)]
 pub(crate) use self::expiry::Schedule as ExpirySchedule;
-pub use self::expiry::{Due, DueFound, DuePosition, DueRead, DueSearch};
+pub use self::expiry::{
+    ExpiryPosition, ExpiryRequest, ExpiryResponse, ExpirySearch, ExpirySearchResult,
+};
 pub use self::io::{
-    Apply, Event, Identity, Input, LogRead, MetaNo, Outputs, PageRead, Persist, Recovered,
-    ReplicaSettings, Reply, ReplyTo, Request, Room, ScanCursor, Send, StateProgress, Timer,
+    Apply, ChunkRead, Event, Identity, Input, LogRead, MemoryBudget, MetaNo, Outputs, Persist,
+    Recovered, ReplicaSettings, Reply, ReplyTo, Request, Send, StateProgress, Timer,
+    TransferCursor,
 };
 pub use self::meta::{Meta, MetaError};
 pub use self::mutant::{MUTANTS, Mutant};
-pub use self::preread::Prior;
+pub use self::preread::PrereadRows;
 pub use self::read::{KeyState, ReadRefusal, ReadView};
 pub use self::refusal::Refusal;
 pub use self::scan_page::{PageLimit, ReadPage, merge, merge_through, rows_to_read};
 pub use self::status::Status;
-pub use self::watch::{Look, WATCH_READ_BYTES, Watch, WatchEnd};
+pub use self::watch::{WATCH_READ_BYTES, Watch, WatchEnd, WatchStep};
+#[doc(hidden)]
+pub use crate::compat::replica::*;
 
 /// One node's replica of one shard.
 #[derive(Clone, Debug)]
@@ -107,7 +112,7 @@ pub struct Replica {
     id: Identity,
     settings: ReplicaSettings,
     /// Bytes of records that may wait for their commit.
-    room: Room,
+    room: MemoryBudget,
     level: Level,
     started: Mono,
 
@@ -387,7 +392,7 @@ impl Replica {
 
     /// Whether a client waits for a write that is not committed yet.
     #[must_use]
-    pub fn owes_answers(&self) -> bool {
+    pub fn has_pending_writes(&self) -> bool {
         !self.waiters.is_empty()
     }
 

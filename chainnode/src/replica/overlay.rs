@@ -17,7 +17,7 @@ use catena_proto::op::Row;
 use catena_proto::record::{Effect, EffectAt, Group, NewValue, RecordView};
 use foldhash::fast::FixedState;
 
-use super::append_delta::Pieces;
+use super::append_delta::AppendDeltas;
 use super::key_index::KeyIndex;
 use super::read::KeyState;
 
@@ -160,7 +160,7 @@ impl Overlay {
                     ttl: newest.expires.map(|at| at.since(now)),
                 }));
             }
-            NewValue::Longer(end) => Pieces::new(newest.seq, end, newest.expires, now),
+            NewValue::Longer(end) => AppendDeltas::new(newest.seq, end, newest.expires, now),
         };
         for entry in entries {
             match entry.value {
@@ -394,7 +394,7 @@ mod tests {
                 version: Seq::new(2),
                 ttl: None,
             });
-            pieces.on(row).expect("they fit").map(|row| row.value)
+            pieces.resolve(row).expect("they fit").map(|row| row.value)
         };
         assert_eq!(value(&overlay, 3, None), Some("xy".into()));
         assert_eq!(value(&overlay, 4, None), Some("xyz".into()));

@@ -22,15 +22,15 @@ const VALUES_BYTES_MAX: usize = 3 * limits::BATCH_BYTES_MAX;
 
 /// Rows as read from the engine before a request was handed in.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Prior {
+pub struct PrereadRows {
     pub(super) as_of: Seq,
     /// In key order; a key that was read and is not here is absent.
-    rows: Vec<PriorRow>,
+    rows: Vec<PrereadRow>,
 }
 
 /// A row, as far as a decision looks at it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct PriorRow {
+pub(super) struct PrereadRow {
     key: Bytes,
     /// `None` if it is too long to be looked at.
     pub(super) value: Option<Bytes>,
@@ -40,7 +40,7 @@ pub(super) struct PriorRow {
     pub(super) expires: Option<LogTime>,
 }
 
-impl Prior {
+impl PrereadRows {
     /// Reads what `command` is decided by, each key once; `None` if nothing is.
     ///
     /// `as_of` is the replica's applied position from *before* the first read: the rows are at least this new.
@@ -64,7 +64,7 @@ impl Prior {
         let mut bytes = 0;
         for (key, looked_at) in looked_at(command, whole_max) {
             let Some(row) = read(key)? else { continue };
-            let row = PriorRow::new(row, looked_at);
+            let row = PrereadRow::new(row, looked_at);
             bytes += row.value.as_ref().map_or(0, Bytes::len);
             if bytes > VALUES_BYTES_MAX {
                 return Err(Refusal::ReadsTooLarge.into());
@@ -75,7 +75,7 @@ impl Prior {
     }
 
     /// What was read of a key.
-    pub(super) fn row(&self, key: &[u8]) -> Option<&PriorRow> {
+    pub(super) fn row(&self, key: &[u8]) -> Option<&PrereadRow> {
         let at = self.rows.binary_search_by(|row| row.key[..].cmp(key));
         self.rows.get(at.ok()?)
     }
@@ -88,7 +88,7 @@ impl Prior {
     }
 }
 
-impl PriorRow {
+impl PrereadRow {
     /// A row of which values up to `looked_at` bytes are looked at.
     pub(super) fn new(row: StateRow, looked_at: usize) -> Self {
         Self {
@@ -161,8 +161,8 @@ mod tests {
     use super::*;
 
     /// What comes along with `command` if every key has this value.
-    fn prior(command: &Command, value: &Bytes) -> Result<Prior, Refusal> {
-        let read = Prior::read(command, Seq::new(9), 100, |key| {
+    fn prior(command: &Command, value: &Bytes) -> Result<PrereadRows, Refusal> {
+        let read = PrereadRows::read(command, Seq::new(9), 100, |key| {
             Ok::<_, Refusal>(Some(StateRow {
                 key: key.clone(),
                 value: value.clone(),

@@ -11,7 +11,7 @@ use catena_proto::ids::{Epoch, Incarnation, LogTime, Seq};
 use catena_proto::op::Row;
 use catena_proto::time::Mono;
 
-use super::append_delta::Pieces;
+use super::append_delta::AppendDeltas;
 
 /// What a reader must know of a replica, taken at one moment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -113,7 +113,7 @@ pub enum KeyState {
     /// The newest committed effect is here, and nothing newer is pending; `None` if the key is gone.
     Committed(Option<Row>),
     /// The same of a long value; its beginning may be in the engine.
-    Pieces(Pieces),
+    Pieces(AppendDeltas),
     /// A newer effect than the commit point is pending: wait until this position is committed, then look again.
     /// (What was not acknowledged may be cut; then the view's epoch or the overlay will say so.)
     WaitFor(Seq),

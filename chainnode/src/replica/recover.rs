@@ -20,7 +20,8 @@ use super::log_pins::Pins;
 use super::overlay::Overlay;
 use super::sessions::Sessions;
 use super::{
-    Event, Identity, MetaNo, Mutant, Outputs, Persist, Recovered, Replica, ReplicaSettings, Room,
+    Event, Identity, MemoryBudget, MetaNo, Mutant, Outputs, Persist, Recovered, Replica,
+    ReplicaSettings,
 };
 
 impl Replica {
@@ -34,11 +35,11 @@ impl Replica {
         now: Mono,
         out: &mut Outputs,
     ) -> Self {
-        Self::recover_planted(id, settings, recovered, None, now, out)
+        Self::recover_with_mutant(id, settings, recovered, None, now, out)
     }
 
     /// As [`Replica::recover`], with a bug planted on purpose in builds with the `mutants` feature; others ignore it.
-    pub fn recover_planted(
+    pub fn recover_with_mutant(
         id: Identity,
         settings: ReplicaSettings,
         recovered: Recovered,
@@ -64,7 +65,7 @@ impl Replica {
         let mut replica = Self {
             id,
             settings,
-            room: Room::of_one_among(1),
+            room: MemoryBudget::per_replica(1),
             level: Level::NEWEST,
             started: recovered.held_since.unwrap_or(now),
             chain: meta.as_ref().map(|m| m.chain.clone()),

@@ -108,14 +108,14 @@ pub enum Refusal {
 
 impl From<Refusal> for errors::Refusal {
     fn from(why: Refusal) -> Self {
-        why.told()
+        why.to_client_error()
     }
 }
 
 impl Refusal {
     /// As clients are told; who holds the key is for the caller to add.
     #[must_use]
-    pub fn told(&self) -> errors::Refusal {
+    pub fn to_client_error(&self) -> errors::Refusal {
         let reason = match self {
             Self::NotInCharge { .. } | Self::OutOfRange { .. } => Reason::WrongChain,
             Self::NotReady { .. } | Self::ReadAgain => Reason::NotReady,

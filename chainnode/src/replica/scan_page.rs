@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use catena_proto::op::Row;
 
-use super::append_delta::Torn;
+use super::append_delta::MissingBase;
 use super::read::KeyState;
 
 /// What a page may hold.
@@ -31,13 +31,13 @@ pub struct ReadPage {
 /// The overlay wins for its keys; of the rest of the range only what the engine's page covers is known.
 ///
 /// # Errors
-/// [`Torn`]: a value in pieces lacks its beginning.
+/// [`MissingBase`]: a value in pieces lacks its beginning.
 pub fn merge(
     (rows, more): (Vec<(Bytes, Row)>, bool),
     overlay: Vec<(Bytes, KeyState)>,
     limit: PageLimit,
     reverse: bool,
-) -> Result<ReadPage, Torn> {
+) -> Result<ReadPage, MissingBase> {
     let covered = rows.last().map(|(key, _)| key.clone()).filter(|_| more);
     merge_through(rows, covered, overlay, limit, reverse)
 }
@@ -46,14 +46,14 @@ pub fn merge(
 /// of them; `None` covers all of it.
 ///
 /// # Errors
-/// [`Torn`].
+/// [`MissingBase`].
 pub fn merge_through(
     rows: Vec<(Bytes, Row)>,
     covered: Option<Bytes>,
     overlay: Vec<(Bytes, KeyState)>,
     limit: PageLimit,
     reverse: bool,
-) -> Result<ReadPage, Torn> {
+) -> Result<ReadPage, MissingBase> {
     let mut rows: BTreeMap<Bytes, Row> = rows.into_iter().collect();
     for (key, state) in overlay {
         let beyond = covered
@@ -64,7 +64,7 @@ pub fn merge_through(
         }
         let row = match state {
             KeyState::Committed(row) => row,
-            KeyState::Pieces(pieces) => pieces.on(rows.remove(&key))?,
+            KeyState::Pieces(pieces) => pieces.resolve(rows.remove(&key))?,
             KeyState::InEngine | KeyState::WaitFor(_) => continue,
         };
         match row {

@@ -5,7 +5,7 @@ use catena_proto::ids::{Epoch, NodeId, Seq};
 use catena_proto::report::{ReplicaReport, STATE_INCOMPLETE, Standing};
 use catena_proto::time::Mono;
 
-use super::{CatchingUp, Copied, Replica};
+use super::{CatchUpBytes, CatchUpProgress, Replica};
 
 /// A replica at one moment.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -39,9 +39,9 @@ pub struct Status {
     /// Open sessions.
     pub sessions: usize,
     /// Progress of catching up, after an absence or as a new replica.
-    pub catching_up: Option<CatchingUp>,
+    pub catching_up: Option<CatchUpProgress>,
     /// Bytes copied for catching up since the process started.
-    pub copied: Copied,
+    pub copied: CatchUpBytes,
     /// Learners that it feeds, each with the durable position of its log.
     pub learners: Vec<(NodeId, Seq)>,
 }
@@ -89,7 +89,7 @@ impl Replica {
     /// Returns the chain in force if this member is synced and has a complete state (S1). Only such
     /// members take part in anti-entropy and row repair.
     #[must_use]
-    pub fn whole_copy(&self) -> Option<&ChainConfig> {
+    pub fn synced_chain(&self) -> Option<&ChainConfig> {
         let is_copy = self.role().is_some() && self.is_synced() && !self.is_fenced();
         self.chain()
             .filter(|_| is_copy && self.serving_phase() && !self.scan_needed)

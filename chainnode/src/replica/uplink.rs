@@ -11,7 +11,7 @@ use catena_proto::time::Mono;
 
 use super::log::{ForkPoint, Origins};
 use super::sessions::Sessions;
-use super::{Apply, Event, Mutant, Outputs, Persist, Replica, ScanCursor, StateProgress};
+use super::{Apply, Event, Mutant, Outputs, Persist, Replica, StateProgress, TransferCursor};
 
 /// A follower says what it received after this many bytes, so that the sender's window opens in time.
 const RECEIVED_EVERY_BYTES: usize = limits::FORWARD_WINDOW_BYTES_MAX / 8;
@@ -233,7 +233,7 @@ impl Replica {
     fn scan_run(&self, now: Mono, hello: &Hello) -> ScanRun {
         let resumable = !self.scan_needed && hello.retained_after <= self.state.applied;
         match self.state.scan.clone().filter(|_| resumable) {
-            Some(ScanCursor { after, page_no }) => ScanRun {
+            Some(TransferCursor { after, page_no }) => ScanRun {
                 page_no,
                 after,
                 fresh: false,
@@ -495,7 +495,7 @@ impl Replica {
             .or(scan.after.take());
         scan.page_no += 1;
         scan.writing = Some(page.last);
-        let cursor = ScanCursor {
+        let cursor = TransferCursor {
             after: scan.after.clone(),
             page_no: scan.page_no,
         };
@@ -563,7 +563,7 @@ impl Replica {
 mod tests {
     use catena_proto::op::{Command, WriteOp};
 
-    use crate::replica::{Input, Room};
+    use crate::replica::{Input, MemoryBudget};
     use crate::sim::{World, execute};
 
     #[test]
@@ -581,7 +581,7 @@ mod tests {
         play(&mut world, &["run 100", "restart 2"]);
         world.step(
             2,
-            Input::Room(Room {
+            Input::Room(MemoryBudget {
                 pending: 0,
                 kept: 0,
             }),

@@ -1,8 +1,8 @@
 //! What a watch is given at one replica: committed records after its position, and marks that say how far it is.
 //!
 //! Nothing that could still be cut is shown, so what was shown is the same at every member (L1, L2), and a watch that
-//! ends here goes on elsewhere, strictly after its position. Like a read it is taken in steps: [`Watch::look`] under
-//! the replica's lock, and short; [`Watch::take`] outside.
+//! ends here goes on elsewhere, strictly after its position. Like a read it is taken in steps: [`Watch::poll`] under
+//! the replica's lock, and short; [`Watch::consume`] outside.
 
 use std::time::Duration;
 
@@ -43,10 +43,10 @@ pub struct Watch {
 
 /// What a look at the replica finds.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Look {
-    /// Committed records: hand them to [`Watch::take`].
+pub enum WatchStep {
+    /// Committed records: hand them to [`Watch::consume`].
     Records(Vec<Group>),
-    /// They are on disk only: read [`WATCH_READ_BYTES`] after `after`, and hand them to [`Watch::take_stored`].
+    /// They are on disk only: read [`WATCH_READ_BYTES`] after `after`, and hand them to [`Watch::consume_stored`].
     Stored {
         /// The position after which to read.
         after: Seq,
@@ -123,16 +123,16 @@ impl Watch {
     }
 
     /// What comes next, as far as this replica knows.
-    pub fn look(&mut self, replica: &Replica, now: Mono) -> Look {
+    pub fn poll(&mut self, replica: &Replica, now: Mono) -> WatchStep {
         let view = replica.read_view();
         if !view.whole {
-            return Look::End(WatchEnd::NotWhole);
+            return WatchStep::End(WatchEnd::NotWhole);
         }
         let fresh = view.admit(now).is_ok();
         if fresh {
             self.fresh_at = Some(now);
         } else if self.is_blind(now) {
-            return Look::End(WatchEnd::Behind);
+            return WatchStep::End(WatchEnd::Behind);
         }
         let recovered = replica.chain().map_or(Epoch::ZERO, |c| c.recovered);
         let at = self.at.get_or_insert(WatchPosition {
@@ -143,7 +143,7 @@ impl Watch {
         let theirs = *at.recovered.get_or_insert(recovered);
         if theirs != recovered {
             // Whoever gave the position out may know of a recovery that this replica has not heard of yet.
-            return Look::End(match theirs < recovered {
+            return WatchStep::End(match theirs < recovered {
                 true => WatchEnd::TakenBack { recovered },
                 false => WatchEnd::Behind,
             });
@@ -158,39 +158,39 @@ impl Watch {
         if at.seq > commit {
             // Another member knew more. Under a lease the record is here and about to be committed, or there is none.
             return match fresh && at.seq > last {
-                true => Look::End(WatchEnd::Beyond {
+                true => WatchStep::End(WatchEnd::Beyond {
                     asked: at.seq,
                     last,
                 }),
-                false => Look::Wait(now.plus(LOOK_AGAIN)),
+                false => WatchStep::Wait(now.plus(LOOK_AGAIN)),
             };
         }
         if at.seq < oldest {
-            return Look::End(WatchEnd::Compacted { oldest });
+            return WatchStep::End(WatchEnd::Compacted { oldest });
         }
         let mark_at = self
             .told_at
             .map_or(now, |t| t.plus(limits::WATCH_MARK_EVERY));
         if fresh && now >= mark_at {
             self.told_at = Some(now);
-            return Look::Mark(WatchBatch {
+            return WatchStep::Mark(WatchBatch {
                 position: at,
                 changes: Vec::new(),
             });
         }
         if now < self.rest_until {
-            return Look::Rest(self.rest_until);
+            return WatchStep::Rest(self.rest_until);
         }
         if at.seq < commit {
             return match replica.log.read(at.seq, commit, WATCH_READ_BYTES) {
-                Some(groups) => Look::Records(groups),
-                None => Look::Stored {
+                Some(groups) => WatchStep::Records(groups),
+                None => WatchStep::Stored {
                     after: at.seq,
                     commit,
                 },
             };
         }
-        Look::Wait(if fresh { mark_at } else { now.plus(LOOK_AGAIN) })
+        WatchStep::Wait(if fresh { mark_at } else { now.plus(LOOK_AGAIN) })
     }
 
     /// Not up to date for too long, or not at the beginning: then another member is the better choice at once.
@@ -203,7 +203,7 @@ impl Watch {
     ///
     /// # Errors
     /// [`WatchEnd::Unreadable`] if they are no records, or not the next ones.
-    pub fn take(&mut self, groups: &[Group], now: Mono) -> Result<Vec<WatchBatch>, WatchEnd> {
+    pub fn consume(&mut self, groups: &[Group], now: Mono) -> Result<Vec<WatchBatch>, WatchEnd> {
         let unreadable = |why: String| WatchEnd::Unreadable(why);
         let Some(mut at) = self.at else {
             return Err(unreadable("it has not begun".into()));
@@ -246,11 +246,11 @@ impl Watch {
         Ok(made)
     }
 
-    /// The same for what was read back from disk for [`Look::Stored`].
+    /// The same for what was read back from disk for [`WatchStep::Stored`].
     ///
     /// # Errors
-    /// As [`Watch::take`]; nothing at all is an error too.
-    pub fn take_stored(
+    /// As [`Watch::consume`]; nothing at all is an error too.
+    pub fn consume_stored(
         &mut self,
         groups: &[Group],
         commit: Seq,
@@ -263,7 +263,7 @@ impl Watch {
             let why = format!("nothing is stored after {after}");
             return Err(WatchEnd::Unreadable(why));
         }
-        self.take(&committed, now)
+        self.consume(&committed, now)
     }
 
     /// What a record did to the watched keys, and the bytes that it takes to say so.
@@ -296,7 +296,7 @@ impl Watch {
 impl WatchEnd {
     /// As clients are told by a replica that has committed up to `commit`; who else could go on is for the caller to add.
     #[must_use]
-    pub fn told(&self, shard: ShardId, commit: Seq) -> Refusal {
+    pub fn to_client_error(&self, shard: ShardId, commit: Seq) -> Refusal {
         let reason = match self {
             Self::NotWhole | Self::Behind | Self::Unreadable(_) => Reason::NotReady,
             Self::Compacted { .. } | Self::Damaged { .. } => Reason::Compacted,
@@ -379,7 +379,7 @@ mod tests {
             (&["c"], 1),
         ];
         let made = watch
-            .take(&[group(5, &records)], NOW)
+            .consume(&[group(5, &records)], NOW)
             .expect("the next ones");
         let [batch] = &made[..] else {
             panic!("one message is enough: {made:?}");
@@ -410,7 +410,7 @@ mod tests {
             (&["b2"], 1),
         ];
         let made = watch
-            .take(&[group(1, &records)], NOW)
+            .consume(&[group(1, &records)], NOW)
             .expect("the next ones");
         let told: Vec<_> = made
             .iter()
@@ -422,9 +422,9 @@ mod tests {
     #[test]
     fn a_gap_ends_the_watch_and_is_never_shown() {
         let later = group(6, &[(&["b"], 1)]);
-        let gap = watch(4).take(std::slice::from_ref(&later), NOW);
+        let gap = watch(4).consume(std::slice::from_ref(&later), NOW);
         assert!(matches!(gap, Err(WatchEnd::Unreadable(_))), "{gap:?}");
-        let nothing = watch(4).take_stored(&[later], Seq::new(5), NOW);
+        let nothing = watch(4).consume_stored(&[later], Seq::new(5), NOW);
         assert!(
             matches!(nothing, Err(WatchEnd::Unreadable(_))),
             "{nothing:?}"

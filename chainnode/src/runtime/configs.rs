@@ -21,7 +21,7 @@ use super::folder::replace;
 use super::shared::{Shared, Work};
 use super::switch::Mode;
 use crate::control::acceptor::{self, AcceptError, Decision};
-use crate::control::restore_fence::Testimony;
+use crate::control::restore_fence::RestoreFence;
 use crate::replica::Input;
 
 /// How often the store is looked at while no master is connected, and while a shard is being created.
@@ -52,12 +52,12 @@ pub fn stored_address(dir: &Path, cluster: ClusterId, node: NodeId) -> Option<St
 }
 
 /// What the process before had promised to restored masters, unless the config that is `held` is theirs.
-pub(crate) fn testimony_on_disk(folder: &Path, held: ConfigPosition) -> Testimony {
-    let (now, mut testimony) = (clock::now(), Testimony::default());
+pub(crate) fn testimony_on_disk(folder: &Path, held: ConfigPosition) -> RestoreFence {
+    let (now, mut testimony) = (clock::now(), RestoreFence::default());
     if let Ok(text) = std::fs::read_to_string(folder.join(TESTIMONY_FILE)) {
         // A damaged one admits nothing, until masters ask anew or its time is over.
-        testimony.give(now, Generation::new(text.parse().unwrap_or(u64::MAX)));
-        testimony.took(now, held);
+        testimony.engage(now, Generation::new(text.parse().unwrap_or(u64::MAX)));
+        testimony.on_config_accepted(now, held);
     }
     testimony
 }
@@ -167,7 +167,7 @@ impl Acceptor {
     fn rules<'a>(&self, held: &'a ClusterConfig) -> acceptor::Acceptor<'a> {
         acceptor::Acceptor {
             held,
-            testimony: *self.shared.testimony.lock(),
+            restore_fence: *self.shared.testimony.lock(),
             now: clock::now(),
             mutant: None,
         }
@@ -198,7 +198,7 @@ impl Acceptor {
         let reserve = self.shared.held.folder.reserve();
         reserve.lend_to_file(|| keep_testimony(&self.folder, beyond))?;
         // First: what a replica hears of a fellow meanwhile is told as well, or not taken.
-        self.shared.testimony.lock().give(clock::now(), beyond);
+        self.shared.testimony.lock().engage(clock::now(), beyond);
         let mut config = (*self.shared.config()).clone();
         for shard in self.shared.shards.read().values() {
             if let Some(newest) = shard.replica.read().newest_config() {
@@ -252,7 +252,7 @@ impl Acceptor {
             .shared
             .testimony
             .lock()
-            .took(clock::now(), next.position)
+            .on_config_accepted(clock::now(), next.position)
         {
             // One that stays means nothing beside a newer config.
             let _ = std::fs::remove_file(self.folder.join(TESTIMONY_FILE));
@@ -354,7 +354,7 @@ mod tests {
         assert!(!testimony_on_disk(folder.path(), of(1)).admits(now, of(2)));
         assert_eq!(
             testimony_on_disk(folder.path(), of(51)),
-            Testimony::default()
+            RestoreFence::default()
         );
     }
 }

@@ -7,7 +7,7 @@ use catena_proto::limits;
 use catena_proto::repair::{CompareCall, Compared, CopyOf, FetchRowCall, FetchedRow};
 
 use super::shared::Shared;
-use crate::engine::{self, EngineError, PageLimit, Prints, View};
+use crate::engine::{self, EngineError, PageLimit, RowDigests, View};
 
 /// What the search looks at at once.
 pub(crate) const STRETCH: PageLimit = PageLimit {
@@ -41,7 +41,7 @@ impl CopyError {
 pub(crate) fn chain_of(shared: &Shared, shard: ShardId) -> Option<ChainConfig> {
     let held = shared.shard(shard)?;
     let replica = held.replica.read();
-    replica.whole_copy().cloned()
+    replica.synced_chain().cloned()
 }
 
 /// Looks at a copy at one moment; says at which position. Blocks on the disk.
@@ -73,7 +73,7 @@ pub(crate) fn prints(
     shared: &Shared,
     of: CopyOf,
     range: &KeyRange,
-) -> Result<(Seq, Prints), CopyError> {
+) -> Result<(Seq, RowDigests), CopyError> {
     look(shared, of, |view| view.prints(range, STRETCH))
 }
 

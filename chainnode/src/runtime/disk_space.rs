@@ -184,7 +184,7 @@ fn remove_replaced_data(shared: &Shared) {
     let mut expected = config.chains.values().filter(|c| c.position(me).is_some());
     let is_rebuilt = expected.all(|chain| {
         let shard = shared.shard(chain.shard);
-        shard.is_some_and(|shard| shard.replica.read().whole_copy().is_some())
+        shard.is_some_and(|shard| shard.replica.read().synced_chain().is_some())
     });
     if is_rebuilt && !config.chains.is_empty() {
         for path in shared.held.folder.remove_put_aside() {

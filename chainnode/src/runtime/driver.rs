@@ -29,8 +29,10 @@ use super::link_out::Links;
 use super::log_thread::{LogQueue, LogWork};
 use super::pages;
 use super::shared::{Shard, Shared, Work};
-use crate::repair::Turns;
-use crate::replica::{Apply, Event, Input, Outputs, Recovered, Replica, Reply, Room, Timer};
+use crate::repair::TransferSlots;
+use crate::replica::{
+    Apply, Event, Input, MemoryBudget, Outputs, Recovered, Replica, Reply, Timer,
+};
 
 /// Everything that the driver owns.
 pub(crate) struct Driver {
@@ -44,7 +46,7 @@ pub(crate) struct Driver {
     /// Requests that wait to share a group.
     company: Company,
     /// Which replicas copy a state now.
-    turns: Turns,
+    turns: TransferSlots,
     /// Requests that wait for another head.
     leaving: Leaving,
     round: Round,
@@ -86,7 +88,7 @@ impl Driver {
             armed: BTreeMap::new(),
             shards: HashMap::default(),
             company: Company::default(),
-            turns: Turns::default(),
+            turns: TransferSlots::default(),
             leaving: Leaving::default(),
             round: Round::default(),
             chains_moved: false,
@@ -145,7 +147,7 @@ impl Driver {
             self.hand_out();
             self.leaving.settle(|| {
                 let mut shards = self.shards.values();
-                !self.company.is_empty() || shards.any(|s| s.replica.read().owes_answers())
+                !self.company.is_empty() || shards.any(|s| s.replica.read().has_pending_writes())
             });
             if stop {
                 break;
@@ -227,7 +229,7 @@ impl Driver {
         }
         let settings = self.shared.replica_settings();
         self.step_all(|| Input::Settings(settings));
-        let room = Room::of_one_among(self.shards.len());
+        let room = MemoryBudget::per_replica(self.shards.len());
         self.step_all(|| Input::Room(room));
         self.step_all(|| Input::Level(config.level));
         self.on_disk_space();
@@ -285,7 +287,7 @@ impl Driver {
         };
         matches!(message.body, Body::Refuse(_)) && {
             let testimony = *self.shared.testimony.lock();
-            !testimony.hears(clock::now(), *from, replica.newest_config())
+            !testimony.admits_peer_config(clock::now(), *from, replica.newest_config())
         }
     }
 
@@ -322,7 +324,9 @@ impl Driver {
             });
         }
         for send in out.send.drain(..) {
-            if matches!(send.message.body, Body::PullPage(_)) && !self.turns.ask(id, clock::now()) {
+            if matches!(send.message.body, Body::PullPage(_))
+                && !self.turns.try_acquire(id, clock::now())
+            {
                 // It asks again.
                 continue;
             }
@@ -358,7 +362,7 @@ impl Driver {
         }
         for event in out.events.drain(..) {
             if event == (Event::Scan { done: true }) {
-                self.turns.done(id);
+                self.turns.release(id);
             }
             if let (Event::Fenced { .. }, Some(shard)) = (&event, self.shards.get(&id)) {
                 let since = &shard.fenced_since_ms;

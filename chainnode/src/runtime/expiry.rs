@@ -12,7 +12,7 @@ use super::read_pool::Lane;
 use super::shared::{Shard, Shared};
 use crate::engine::index_gc::IndexGc;
 use crate::engine::{Engine, EngineError};
-use crate::replica::{DueRead, Input};
+use crate::replica::{ExpiryRequest, Input};
 
 /// Interval between checks for garbage while there is none.
 const COLLECT_EVERY: Duration = Duration::from_secs(1);
@@ -25,9 +25,9 @@ const REST_MIN: Duration = Duration::from_millis(5);
 const FLUSH_ENTRIES_MIN: usize = 4096;
 
 /// Runs a head's search and hands it the result.
-pub(crate) async fn serve(shared: Arc<Shared>, shard: ShardId, read: DueRead) {
+pub(crate) async fn serve(shared: Arc<Shared>, shard: ShardId, read: ExpiryRequest) {
     let search = read.search();
-    let search = move |engine: &dyn Engine| engine.search_due(shard, &search);
+    let search = move |engine: &dyn Engine| engine.search_expiry_index(shard, &search);
     let found = in_pool(&shared, search).await.inspect_err(|why| {
         tracing::error!(
             shard = shard.get(),
@@ -100,7 +100,7 @@ impl Collector {
     /// Takes one step; returns the number of entries removed.
     async fn step(&mut self, shared: &Arc<Shared>, shard: &Shard, applied: Seq) -> usize {
         self.gc
-            .add_debt(shard.index_debt.swap(0, Ordering::Relaxed));
+            .add_garbage(shard.index_debt.swap(0, Ordering::Relaxed));
         let (id, mut gc) = (shard.id, self.gc.clone());
         let step = move |engine: &dyn Engine| Ok((gc.step(engine, id)?, gc));
         self.done_at = Some(applied);

@@ -79,7 +79,7 @@ impl HeldUp {
 /// `POST /debug/testing/harm-row?key=K` flips a bit of a row, and with `&value=V` it is whole and another one.
 #[cfg(feature = "testing")]
 pub(crate) fn row_by_query(shared: &Shared, query: &str) -> Result<(), String> {
-    use crate::engine::{Mend, Mended, StoredRow, print_of};
+    use crate::engine::{RepairOutcome, RowRepair, StoredRow, row_digest};
 
     const TRIES: usize = 100;
 
@@ -102,9 +102,9 @@ pub(crate) fn row_by_query(shared: &Shared, query: &str) -> Result<(), String> {
         let held = shared.engine.get(&row).map_err(why)?;
         let held = held.ok_or_else(absent)?;
         let chain = shared.chain_of(&row).ok_or_else(absent)?;
-        let mend = Mend {
+        let mend = RowRepair {
             key: row.clone(),
-            found: Some(print_of(&held)),
+            found: Some(row_digest(&held)),
             row: Some(StoredRow {
                 value: other.clone().into(),
                 ..held
@@ -112,7 +112,7 @@ pub(crate) fn row_by_query(shared: &Shared, query: &str) -> Result<(), String> {
             as_of: catena_proto::ids::Seq::ZERO,
             wipes: shared.engine.wipes(),
         };
-        if shared.engine.mend(chain.shard, &mend).map_err(why)? == Mended::Done {
+        if shared.engine.mend(chain.shard, &mend).map_err(why)? == RepairOutcome::Done {
             return Ok(());
         }
     }

@@ -99,8 +99,8 @@ impl Leaving {
     }
 
     /// Tells whoever waits, once all answers have been handed out.
-    pub(crate) fn settle(&mut self, owes_answers: impl FnOnce() -> bool) {
-        if !self.waiting.is_empty() && !owes_answers() {
+    pub(crate) fn settle(&mut self, has_pending_writes: impl FnOnce() -> bool) {
+        if !self.waiting.is_empty() && !has_pending_writes() {
             for done in self.waiting.drain(..) {
                 // Whoever gave up waiting needs no word.
                 let _ = done.send(());

@@ -27,7 +27,7 @@ use super::log_thread::LogWork;
 use super::read_pool::Lane;
 use super::shared::{Shared, Work};
 use super::strangers::{check_cluster, check_cluster_id};
-use crate::control::peer_identity::{HeldBy, Holder, Process};
+use crate::control::peer_identity::{IdentityHolder, IdentityInUse, Process};
 
 /// The first frame comes with the stream; who does not say who it is holds no place.
 const OPEN_WITHIN: Duration = Duration::from_secs(2);
@@ -40,7 +40,7 @@ pub(crate) struct ChainService {
     shared: Arc<Shared>,
     acceptor: Arc<Acceptor>,
     /// The process that is listened to for each peer (C6).
-    holders: Arc<Mutex<BTreeMap<NodeId, Holder>>>,
+    holders: Arc<Mutex<BTreeMap<NodeId, IdentityHolder>>>,
 }
 
 #[tonic::async_trait]
@@ -169,7 +169,7 @@ impl ChainService {
     }
 
     /// Returns the number of the new stream, unless another process holds the sender's identity.
-    fn admit(&self, open: &LinkOpen) -> Result<u64, HeldBy> {
+    fn admit(&self, open: &LinkOpen) -> Result<u64, IdentityInUse> {
         let config = self.shared.config();
         let configured = config.nodes.get(&open.node).map(|info| info.addr.clone());
         let configured = configured.unwrap_or_default();
@@ -184,7 +184,7 @@ impl ChainService {
             incarnation: open.incarnation,
             addr: addr.clone(),
         };
-        let assumed = || Holder::assumed(open.disk, configured, self.shared.started);
+        let assumed = || IdentityHolder::assumed(open.disk, configured, self.shared.started);
         let mut holders = self.holders.lock();
         let holder = holders.entry(open.node).or_insert_with(assumed);
         holder.open(clock::now(), process)
@@ -195,7 +195,7 @@ impl ChainService {
         let mut holders = self.holders.lock();
         holders
             .get_mut(&from)
-            .is_some_and(|holder| holder.hear(now, stream))
+            .is_some_and(|holder| holder.on_frame(now, stream))
     }
 
     /// A fellow that has moved is found where it says that it is: its disk was checked, and it holds the identity.

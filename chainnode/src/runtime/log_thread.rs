@@ -22,7 +22,7 @@ use super::inbox::Inbox;
 use super::shared::{Fatal, Shared, Work};
 use super::witness::Witness;
 use crate::node_log::{Batch, NodeLog};
-use crate::repair::Amount;
+use crate::repair::Volume;
 use crate::replica::{Input, LogRead, Persist};
 
 /// What the log thread is asked to do.
@@ -221,7 +221,7 @@ impl LogThread {
         });
         if read.learner {
             for group in &groups {
-                let amount = Amount::of_records(group.first, group.last, group.records.len());
+                let amount = Volume::of_records(group.first, group.last, group.records.len());
                 self.shared.copied(shard, amount);
             }
         }

@@ -53,7 +53,7 @@ use super::settings::{self, InForce};
 use super::shared::{Fatal, Held, Myself, Shared, Work};
 use super::witness::{self, Witness};
 use crate::engine::{EngineError, EngineKind, SharedEngine};
-use crate::node_log::{Found, NodeLog};
+use crate::node_log::{LogContents, NodeLog};
 
 /// How long a stopping node waits for its threads and connections.
 const STOP_WITHIN: Duration = Duration::from_secs(5);
@@ -367,7 +367,7 @@ fn start_threads(
     shared: &Arc<Shared>,
     engine: &SharedEngine,
     log: NodeLog<RealDisk>,
-    found: &Found,
+    found: &LogContents,
 ) -> Result<(usize, Vec<std::thread::JoinHandle<()>>), StartError> {
     let mut replicas = BTreeMap::new();
     let folder = &shared.held.folder;
@@ -376,7 +376,7 @@ fn start_threads(
     let mut shards: BTreeSet<ShardId> = found.shards().collect();
     shards.extend(witness::shards(&shared.held.folder.epochs_dir()));
     for shard in shards {
-        if let Some(damage) = found.damage(shard) {
+        if let Some(damage) = found.corruption(shard) {
             tracing::error!(shard = shard.get(), damage, "the log is damaged");
         }
         let kept = witness::read(&shared.held.folder.epochs_dir(), shard);

@@ -17,8 +17,8 @@ use super::node::{NodeConfig, StartError};
 use super::pages::session_state;
 use super::shared::Me;
 use crate::engine::{self, EngineError, EngineKind, EngineOptions, SharedEngine};
-use crate::node_log::{Found, NodeLog};
-use crate::replica::{Meta, Recovered, ScanCursor, StateProgress};
+use crate::node_log::{LogContents, NodeLog};
+use crate::replica::{Meta, Recovered, StateProgress, TransferCursor};
 
 /// How long a start waits for another process that holds its folder or addresses: one that was
 /// killed keeps them until its last write to the disk returns, and whoever killed it cannot tell.
@@ -112,7 +112,7 @@ pub(super) fn check_level(level: Level, speaks: &Speaks) -> Result<(), StartErro
 /// Opens the log. One that is lost makes the folder another disk, before anything is promised in its name (C4).
 pub(super) fn open_log(
     folder: &mut Folder,
-) -> Result<(NodeLog<RealDisk>, Found, LogOptions), StartError> {
+) -> Result<(NodeLog<RealDisk>, LogContents, LogOptions), StartError> {
     loop {
         let mut options = LogOptions::new(folder.disk.get());
         // The log thread applies the setting `log_retained_bytes`, which can change at any time.
@@ -164,7 +164,7 @@ fn restore_spare(
 pub(super) fn open_engine(
     folder: &mut Folder,
     kind: EngineKind,
-    log: &Found,
+    log: &LogContents,
     memory_budget_bytes: Option<u64>,
 ) -> Result<SharedEngine, StartError> {
     if kind == EngineKind::Memory {
@@ -184,7 +184,7 @@ pub(super) fn open_engine(
 fn open_or_rebuild(
     folder: &Folder,
     kind: EngineKind,
-    log: &Found,
+    log: &LogContents,
     memory_budget_bytes: Option<u64>,
 ) -> Result<SharedEngine, StartError> {
     let budget_bytes = memory_budget_bytes.unwrap_or_else(super::default_memory_budget);
@@ -220,7 +220,7 @@ fn open_or_rebuild(
 pub(super) fn recover_shard(
     engine: &SharedEngine,
     log: &NodeLog<RealDisk>,
-    found: &Found,
+    found: &LogContents,
     shard: ShardId,
     kept: Option<Meta>,
 ) -> Result<Recovered, StartError> {
@@ -232,7 +232,7 @@ pub(super) fn recover_shard(
         applied_origin: progress.applied_origin,
         log_time: progress.log_time,
         merge_until: progress.merge_until,
-        scan: progress.scan.map(|scan| ScanCursor {
+        scan: progress.scan.map(|scan| TransferCursor {
             after: scan.cursor,
             page_no: scan.page_no,
         }),

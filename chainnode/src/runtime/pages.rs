@@ -13,14 +13,14 @@ use super::read_pool::Lane;
 use super::repairs::Size;
 use super::shared::Shared;
 use crate::engine::{EngineError, PageLimit, StoredSession};
-use crate::repair::Amount;
-use crate::replica::{Input, PageRead};
+use crate::repair::Volume;
+use crate::replica::{ChunkRead, Input};
 
 /// Pages that are counted for each one that is sent, until it is known what the copy will be.
 const COUNTED_PAGES: usize = 8;
 
 /// Reads a page from one view of the engine and hands it to the replica as soon as the budget allows.
-pub(crate) async fn serve(shared: Arc<Shared>, shard: ShardId, range: KeyRange, read: PageRead) {
+pub(crate) async fn serve(shared: Arc<Shared>, shard: ShardId, range: KeyRange, read: ChunkRead) {
     // A follower that waits asks again: the page that is on its way is the answer to that too.
     let Some(_under_way) = shared.repairs.begin_page(shard, &read) else {
         return;
@@ -31,7 +31,7 @@ pub(crate) async fn serve(shared: Arc<Shared>, shard: ShardId, range: KeyRange, 
     match shared.read_pool.run_background(Lane::Repair, page).await {
         Ok(Ok(page)) => {
             let bytes = page.rows.iter().map(|r| r.key.len() + r.value.len());
-            let amount = Amount {
+            let amount = Volume {
                 rows: page.rows.len() as u64,
                 bytes: bytes.sum::<usize>() as u64,
             };
@@ -76,7 +76,7 @@ fn read_page(
     shared: &Shared,
     shard: ShardId,
     range: &KeyRange,
-    read: &PageRead,
+    read: &ChunkRead,
 ) -> Result<StatePage, EngineError> {
     let state_bytes = size(shared, shard, range, read.page_no == 0);
     let view = shared.engine.view()?;

@@ -11,7 +11,7 @@ use catena_proto::time::Mono;
 use super::read_pool::Lane;
 use super::reads::Source;
 use super::shared::Shared;
-use crate::replica::{self, KeyState, Prior, Request};
+use crate::replica::{self, KeyState, PrereadRows, Request};
 
 /// The reason why the rows of a write were not read.
 pub(crate) enum Unread {
@@ -35,7 +35,7 @@ pub(crate) fn prior_from_memory(
     shard: ShardId,
     command: &Command,
     surely: bool,
-) -> Result<Option<Prior>, Unread> {
+) -> Result<Option<PrereadRows>, Unread> {
     read(shared, shard, command, surely, Source::Memory)
 }
 
@@ -44,7 +44,7 @@ pub(crate) fn prior_from_disk(
     shared: &Shared,
     shard: ShardId,
     command: &Command,
-) -> Result<Option<Prior>, Refusal> {
+) -> Result<Option<PrereadRows>, Refusal> {
     match read(shared, shard, command, true, Source::Disk) {
         Ok(prior) => Ok(prior),
         Err(Unread::Refused(refusal)) => Err(refusal),
@@ -60,7 +60,7 @@ pub(crate) async fn prior(
     command: &Command,
     surely: bool,
     deadline: Mono,
-) -> Result<Option<Prior>, Refusal> {
+) -> Result<Option<PrereadRows>, Refusal> {
     match prior_from_memory(shared, shard, command, surely) {
         Ok(prior) => Ok(prior),
         Err(Unread::Refused(refusal)) => Err(refusal),
@@ -78,7 +78,7 @@ fn read(
     command: &Command,
     surely: bool,
     source: Source,
-) -> Result<Option<Prior>, Unread> {
+) -> Result<Option<PrereadRows>, Unread> {
     if !command.needs_prior() {
         return Ok(None);
     }
@@ -96,7 +96,7 @@ fn read(
         }
         (replica.applied(), replica.whole_max())
     };
-    Prior::read(command, as_of, whole_max, |key| {
+    PrereadRows::read(command, as_of, whole_max, |key| {
         let row = shared.stored(key, source).map_err(Unread::Refused)?;
         Ok(row
             .ok_or(Unread::Miss)?
@@ -106,7 +106,7 @@ fn read(
 
 /// Bytes that a request takes in queues.
 pub(crate) fn weight(request: &Request) -> usize {
-    let prior = request.prior.as_ref().map_or(0, Prior::bytes);
+    let prior = request.prior.as_ref().map_or(0, PrereadRows::bytes);
     let fixed = size_of::<Request>() + prior;
     match &request.command {
         Command::Write { key, op } => {

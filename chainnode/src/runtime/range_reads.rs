@@ -114,7 +114,7 @@ impl Shared {
             });
             let laid = overlay[..laid].to_vec();
             let rows = page.rows.into_iter();
-            let rows = rows.map(|(key, row)| (key, row.told(view.log_time)));
+            let rows = rows.map(|(key, row)| (key, row.into_row(view.log_time)));
             let page = merge_through(rows.collect(), page.resume, laid, limit, false);
             let page = page.map_err(|why| torn(&why))?;
             let resume = page.resume.clone();
@@ -166,7 +166,7 @@ impl Shared {
                 shared.verified(&shard, &admitted)?;
             }
             let rows = page.rows.into_iter();
-            let rows = rows.map(|(key, row)| (key, row.told(view.log_time)));
+            let rows = rows.map(|(key, row)| (key, row.into_row(view.log_time)));
             let page = merge_through(rows.collect(), page.resume, overlay, limit, reverse);
             Ok((page.map_err(|why| torn(&why))?, freshness))
         };

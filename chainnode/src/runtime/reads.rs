@@ -17,7 +17,7 @@ use super::read_pool::Lane;
 use super::shared::{Shard, Shared};
 use super::{clock, harm};
 use crate::engine::{EngineError, StoredRow};
-use crate::replica::{KeyState, Pieces, ReadRefusal, ReadView, Replica, Torn};
+use crate::replica::{AppendDeltas, KeyState, MissingBase, ReadRefusal, ReadView, Replica};
 
 /// The storage that a read may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -142,14 +142,14 @@ impl Shared {
             KeyState::Pieces(pieces) => Some(pieces),
         };
         let mut row = None;
-        if pieces.as_ref().is_none_or(Pieces::needs_row) {
+        if pieces.as_ref().is_none_or(AppendDeltas::needs_row) {
             let Some(stored) = self.stored(key, source)? else {
                 return Ok(Look::Miss);
             };
-            row = stored.map(|row| row.told(view.log_time));
+            row = stored.map(|row| row.into_row(view.log_time));
         }
         if let Some(pieces) = pieces {
-            row = pieces.on(row).map_err(|why| torn(&why))?;
+            row = pieces.resolve(row).map_err(|why| torn(&why))?;
         }
         Ok(Look::Found(row))
     }
@@ -341,7 +341,7 @@ impl Shared {
 }
 
 /// A value of which a part is missing is a fault of this node: another member may answer.
-pub(crate) fn torn(why: &Torn) -> Refusal {
+pub(crate) fn torn(why: &MissingBase) -> Refusal {
     tracing::error!(%why, "the state does not fit the log");
     Refusal::new(Reason::NotReady, format!("{why}; ask another member"))
 }

@@ -15,8 +15,8 @@ use super::limits::DAMAGED_KEYS_MAX;
 use super::shared::Shared;
 use crate::engine::EngineError;
 use crate::node_log::Batch;
-use crate::repair::{Amount, Beside, Pace};
-use crate::replica::PageRead;
+use crate::repair::{RateLimiter, TransferThrottle, Volume};
+use crate::replica::ChunkRead;
 
 /// The search for damage takes this part of the budget: it never ends. At the default of 128 KiB a second it costs some
 /// thousandths of a core here and at a fellow (with 2 MiB a second it was a twelfth of what puts take), and goes through
@@ -98,9 +98,9 @@ impl Size {
 /// The node's repairs.
 #[derive(Debug, Default)]
 pub(crate) struct Repairs {
-    beside: Mutex<Beside>,
-    all: Mutex<Pace>,
-    search: Mutex<Pace>,
+    beside: Mutex<TransferThrottle>,
+    all: Mutex<RateLimiter>,
+    search: Mutex<RateLimiter>,
     /// Keys that a read found damaged.
     suspects: Mutex<BTreeSet<Bytes>>,
     suspected: Notify,
@@ -116,7 +116,9 @@ pub(crate) struct Repairs {
 impl Repairs {
     /// These were logged just now.
     pub(crate) fn note_writes(&self, batch: &Batch) {
-        self.beside.lock().wrote(clock::now(), batch.records());
+        self.beside
+            .lock()
+            .record_writes(clock::now(), batch.records());
     }
 
     /// A read met damage: it is looked at now, and not when the search comes by.
@@ -193,7 +195,7 @@ impl Repairs {
     }
 
     /// A page of a copy is being read for a follower; `None` if that very page is already.
-    pub(crate) fn begin_page(&self, shard: ShardId, read: &PageRead) -> Option<UnderWay<'_>> {
+    pub(crate) fn begin_page(&self, shard: ShardId, read: &ChunkRead) -> Option<UnderWay<'_>> {
         let page = (shard, read.to, read.link.no, read.page_no);
         let is_new = self.pages.lock().insert(page);
         is_new.then_some(UnderWay { held: self, page })
@@ -235,12 +237,12 @@ impl Shared {
     }
 
     /// So much of a shard's state or old log was read for a copy: whoever comes next waits for it.
-    pub(crate) fn copied(&self, shard: ShardId, amount: Amount) {
+    pub(crate) fn copied(&self, shard: ShardId, amount: Volume) {
         let now = clock::now();
         let needed = {
             let mut beside = self.repairs.beside.lock();
-            beside.copied(now, shard, amount);
-            beside.needed(now)
+            beside.record_transfer(now, shard, amount);
+            beside.min_bytes_per_s(now)
         };
         // A copy that is slower than what is written would never be whole.
         let budget = self.settings.get().repair_bytes_per_s.max(needed);

@@ -26,8 +26,8 @@ use super::link_out::endpoint;
 use super::read_pool::Lane;
 use super::repairs::Open;
 use super::shared::{Fatal, Shared};
-use crate::engine::{self, EngineError, Mend, Mended, Prints, StoredRow};
-use crate::repair::{Held, Verdict, differences, judge};
+use crate::engine::{self, EngineError, RepairOutcome, RowDigests, RowRepair, StoredRow};
+use crate::repair::{KeyDigest, Verdict, differences, resolve};
 
 /// A small state is gone through this often, and not more.
 const PASS_EVERY: Duration = Duration::from_secs(5);
@@ -191,7 +191,7 @@ impl Scrub {
         chain: &ChainConfig,
         range: &KeyRange,
         applied: Seq,
-        mine: &Prints,
+        mine: &RowDigests,
     ) -> Vec<Bytes> {
         let me = self.shared.me.node;
         let at = chain.position(me).unwrap_or(0);
@@ -216,11 +216,11 @@ impl Scrub {
         let Some((_, again)) = self.mine_at(chain, there, range).await else {
             return Vec::new();
         };
-        let stayed = |key: &Bytes, held: Held| {
+        let stayed = |key: &Bytes, held: KeyDigest| {
             let before = mine.rows.binary_search_by(|(other, _)| other.cmp(key));
             before.ok().map(|at| mine.rows[at].1) == held
         };
-        let is_damaged = |held: Held| held.is_some_and(|print| print.damaged);
+        let is_damaged = |held: KeyDigest| held.is_some_and(|print| print.damaged);
         differences(&again.rows, &theirs)
             .into_iter()
             .filter(|(key, held, other)| {
@@ -292,7 +292,7 @@ impl Scrub {
         })
         .await?;
         let (applied, mine) = self.mine(chain, Seq::ZERO, &range).await?;
-        let held: Held = mine.rows.first().map(|(_, print)| *print);
+        let held: KeyDigest = mine.rows.first().map(|(_, print)| *print);
         let (mut newest, mut others) = (applied, Vec::new());
         let me = self.shared.me.node;
         for member in chain.members.iter().filter(|m| m.node != me) {
@@ -319,8 +319,8 @@ impl Scrub {
             Some(false) => return Ok(None),
             None => return Ok(is_damaged.then_some(Open::Damaged)),
         }
-        let said: Vec<Held> = others.iter().map(|(_, held)| *held).collect();
-        Ok(match judge(held, &said, chain.members.len()) {
+        let said: Vec<KeyDigest> = others.iter().map(|(_, held)| *held).collect();
+        Ok(match resolve(held, &said, chain.members.len()) {
             Verdict::Keep => None,
             Verdict::Wait => is_damaged.then_some(Open::Damaged),
             Verdict::Tie => Some(Open::Differs),
@@ -335,14 +335,14 @@ impl Scrub {
                     else {
                         continue;
                     };
-                    let mend = Mend {
+                    let mend = RowRepair {
                         key: key.clone(),
                         found: held,
                         row: row.map(stored),
                         as_of: applied,
                         wipes,
                     };
-                    let is_right = mend.row.as_ref().map(engine::print_of) == right;
+                    let is_right = mend.row.as_ref().map(engine::row_digest) == right;
                     if is_right && self.mend(chain.shard, mend, member.node).await? {
                         return Ok(None);
                     }
@@ -353,22 +353,22 @@ impl Scrub {
     }
 
     /// Puts a fellow's row in the place of this copy's; true if nothing is wrong with the key any more.
-    async fn mend(&self, shard: ShardId, mend: Mend, from: NodeId) -> Result<bool, CopyError> {
+    async fn mend(&self, shard: ShardId, mend: RowRepair, from: NodeId) -> Result<bool, CopyError> {
         let began = clock::now();
         loop {
             let (shared, one) = (Arc::clone(&self.shared), mend.clone());
             match blocking(&self.shared, move || Ok(shared.engine.mend(shard, &one)?)).await? {
-                Mended::Done => {
+                RepairOutcome::Done => {
                     self.shared.metrics.repaired.inc();
                     let (shard, key) = (shard.get(), mend.key.escape_ascii());
                     tracing::warn!(shard, %key, %from, "a row was damaged or wrong: it is repaired from a fellow");
                     return Ok(true);
                 }
-                Mended::Overtaken => return Ok(true),
-                Mended::TooEarly if clock::now().since(began) >= CATCH_UP_WITHIN => {
+                RepairOutcome::Overtaken => return Ok(true),
+                RepairOutcome::TooEarly if clock::now().since(began) >= CATCH_UP_WITHIN => {
                     return Ok(false);
                 }
-                Mended::TooEarly => self.shared.pause(CATCH_UP_LOOK).await,
+                RepairOutcome::TooEarly => self.shared.pause(CATCH_UP_LOOK).await,
             }
         }
     }
@@ -379,7 +379,7 @@ impl Scrub {
         chain: &ChainConfig,
         as_of: Seq,
         range: &KeyRange,
-    ) -> Result<(Seq, Prints), CopyError> {
+    ) -> Result<(Seq, RowDigests), CopyError> {
         let (shared, range) = (Arc::clone(&self.shared), range.clone());
         let of = copy_of(chain, as_of);
         blocking(&self.shared, move || copies::prints(&shared, of, &range)).await
@@ -391,7 +391,7 @@ impl Scrub {
         chain: &ChainConfig,
         as_of: Seq,
         range: &KeyRange,
-    ) -> Option<(Seq, Prints)> {
+    ) -> Option<(Seq, RowDigests)> {
         let began = clock::now();
         loop {
             match self.mine(chain, as_of, range).await {

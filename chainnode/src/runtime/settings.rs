@@ -13,7 +13,7 @@ use super::clock;
 use super::folder::replace;
 use super::reserve::Reserve;
 use super::shared::Shared;
-use crate::control::crash_loop::Probation;
+use crate::control::crash_loop::CrashLoopGuard;
 
 const FILE: &str = "settings.json";
 /// How often it is looked whether a probation is over.
@@ -26,7 +26,7 @@ pub(crate) struct InForce {
     reserve: Arc<Reserve>,
     /// One change at a time; a disk that hangs holds up no report.
     gate: Mutex<()>,
-    probation: Mutex<Probation>,
+    probation: Mutex<CrashLoopGuard>,
     present: Mutex<Arc<Settings>>,
 }
 
@@ -62,7 +62,7 @@ impl InForce {
     /// # Errors
     /// It cannot be kept on disk: the node acts as before.
     pub(crate) fn take(&self, told: &Settings) -> std::io::Result<()> {
-        self.change(|probation| probation.take(clock::now(), told))
+        self.change(|probation| probation.adopt(clock::now(), told))
     }
 
     /// The process was asked to stop: this is no crash. Blocks on the disk.
@@ -86,7 +86,7 @@ impl InForce {
         self.probation.lock().report(now)
     }
 
-    fn change(&self, change: impl FnOnce(&mut Probation) -> bool) -> std::io::Result<()> {
+    fn change(&self, change: impl FnOnce(&mut CrashLoopGuard) -> bool) -> std::io::Result<()> {
         let _one_at_a_time = self.gate.lock();
         let mut next = self.probation.lock().clone();
         if change(&mut next) {
@@ -103,16 +103,16 @@ pub(crate) async fn watch(shared: Arc<Shared>) {
     while !shared.stopping.load(std::sync::atomic::Ordering::SeqCst) {
         #[cfg(feature = "testing")]
         super::harm::crash_if_due(&shared);
-        if shared.settings.probation.lock().is_over(clock::now()) {
+        if shared.settings.probation.lock().is_soaked(clock::now()) {
             let shared = Arc::clone(&shared);
-            let acquit = move || {
+            let mark_good = move || {
                 shared.settings.change(|probation| {
-                    probation.acquit();
+                    probation.mark_good();
                     true
                 })
             };
             // One that fails is tried again: until then the settings stay on probation.
-            if let Ok(Err(why)) = tokio::task::spawn_blocking(acquit).await {
+            if let Ok(Err(why)) = tokio::task::spawn_blocking(mark_good).await {
                 tracing::warn!(%why, "{FILE} cannot be written");
             }
         }
@@ -120,22 +120,22 @@ pub(crate) async fn watch(shared: Arc<Shared>) {
     }
 }
 
-fn present(probation: &Probation) -> Arc<Settings> {
+fn present(probation: &CrashLoopGuard) -> Arc<Settings> {
     Arc::new(probation.in_force().cloned().unwrap_or_default())
 }
 
 /// What the folder remembers; nothing if it is new or damaged: then the settings that the node is told are good.
-fn read(folder: &Path) -> Probation {
+fn read(folder: &Path) -> CrashLoopGuard {
     let Ok(text) = std::fs::read(folder.join(FILE)) else {
-        return Probation::default();
+        return CrashLoopGuard::default();
     };
     serde_json::from_slice(&text).unwrap_or_else(|why| {
         tracing::warn!(%why, "{FILE} is damaged: the node begins anew with the settings that it is told");
-        Probation::default()
+        CrashLoopGuard::default()
     })
 }
 
-fn write(folder: &Path, probation: &Probation) -> std::io::Result<()> {
+fn write(folder: &Path, probation: &CrashLoopGuard) -> std::io::Result<()> {
     let text = serde_json::to_vec_pretty(probation).map_err(std::io::Error::other)?;
     replace(folder, FILE, &text)
 }

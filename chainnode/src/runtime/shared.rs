@@ -31,7 +31,7 @@ use super::repairs::Repairs;
 use super::settings::InForce;
 use super::switch::Switch;
 use super::watch::Watches;
-use crate::control::restore_fence::Testimony;
+use crate::control::restore_fence::RestoreFence;
 use crate::engine::SharedEngine;
 use crate::replica::{Identity, Input, Refusal, Replica, ReplicaSettings, Reply, ReplyTo, Request};
 
@@ -176,7 +176,7 @@ pub(crate) struct Shared {
     pub(crate) config: RwLock<Arc<ClusterConfig>>,
     pub(crate) config_source: Mutex<&'static str>,
     /// What it owes to restored masters.
-    pub(crate) testimony: Mutex<Testimony>,
+    pub(crate) testimony: Mutex<RestoreFence>,
     pub(crate) settings: InForce,
     /// The newest state that was seen to be in force on every replica that it names.
     pub(crate) effective: Mutex<ConfigPosition>,
@@ -450,7 +450,7 @@ impl Shared {
 
     /// A replica's refusal as clients see it, with the route that they lack.
     pub(crate) fn explain(&self, shard: ShardId, refusal: &Refusal) -> WireRefusal {
-        let said = refusal.told();
+        let said = refusal.to_client_error();
         self.metrics.refused(said.reason.as_str());
         match said.reason {
             Reason::WrongChain | Reason::NotReady => self.routed(shard, said),

@@ -30,7 +30,7 @@ use super::limits::WATCH_MESSAGES_MAX;
 use super::log_thread::{LogWork, ReadBack};
 use super::shared::Shard;
 use super::strangers::not_here;
-use crate::replica::{Look, WATCH_READ_BYTES, Watch, WatchEnd};
+use crate::replica::{WATCH_READ_BYTES, Watch, WatchEnd, WatchStep};
 
 /// Whoever waits for the state to come as far as the log looks again after this long.
 const APPLIED_SOON: Duration = Duration::from_millis(5);
@@ -240,24 +240,26 @@ impl KvService {
         loop {
             // First this, then the look: what moves in between is not missed.
             moved.mark_unchanged();
-            let look = watch.look(&shard.replica.read(), clock::now());
+            let look = watch.poll(&shard.replica.read(), clock::now());
             let made = match look {
-                Look::Records(groups) => watch.take(&groups, clock::now()),
-                Look::Stored { after, commit } => match self.read_back(shard.id, after).await {
-                    Ok(groups) => watch.take_stored(&groups, commit, clock::now()),
-                    Err(end) => Err(end),
-                },
-                Look::Mark(mark) => Ok(vec![mark]),
-                Look::Wait(until) => {
+                WatchStep::Records(groups) => watch.consume(&groups, clock::now()),
+                WatchStep::Stored { after, commit } => {
+                    match self.read_back(shard.id, after).await {
+                        Ok(groups) => watch.consume_stored(&groups, commit, clock::now()),
+                        Err(end) => Err(end),
+                    }
+                }
+                WatchStep::Mark(mark) => Ok(vec![mark]),
+                WatchStep::Wait(until) => {
                     // Either way the replica is looked at again.
                     drop(tokio::time::timeout(clock::until(until), moved.changed()).await);
                     continue;
                 }
-                Look::Rest(until) => {
+                WatchStep::Rest(until) => {
                     tokio::time::sleep(clock::until(until)).await;
                     continue;
                 }
-                Look::End(end) => Err(end),
+                WatchStep::End(end) => Err(end),
             };
             match made {
                 Ok(batches) => {
@@ -282,7 +284,7 @@ impl KvService {
                     if matches!(end, WatchEnd::Damaged { .. }) {
                         tracing::error!(shard = shard.id.get(), why = %end, "a watch cannot go on here: another member may have the record whole");
                     }
-                    let told = end.told(shard.id, shard.replica.read().commit());
+                    let told = end.to_client_error(shard.id, shard.replica.read().commit());
                     return match told.reason {
                         Reason::NotReady => self.shared.routed(shard.id, told),
                         _ => told,
@@ -308,7 +310,7 @@ impl KvService {
         let earlier = &self.shared.watches.earlier;
         add_previous(batch, |change| {
             let row = earlier.row(shard.id, change.seq, &change.key);
-            row.map(|row| row.map(|row| row.told(log_time)))
+            row.map(|row| row.map(|row| row.into_row(log_time)))
         })
     }
 
@@ -533,7 +535,7 @@ mod tests {
     fn changes_are_gone_only_if_every_member_says_so_and_then_the_oldest_position_is_told() {
         let gone = |oldest| {
             let oldest = Seq::new(oldest);
-            WatchEnd::Compacted { oldest }.told(ShardId::new(1), oldest)
+            WatchEnd::Compacted { oldest }.to_client_error(ShardId::new(1), oldest)
         };
         let all = [(1, gone(30)), (2, gone(20))].map(|(n, r)| (NodeId::new(n), r));
         let mut refused = BTreeMap::from(all);
@@ -541,7 +543,7 @@ mod tests {
         assert_eq!(told.map(|at| at.seq), Some(Seq::new(20)));
         refused.insert(
             NodeId::new(3),
-            WatchEnd::Behind.told(ShardId::new(1), Seq::ZERO),
+            WatchEnd::Behind.to_client_error(ShardId::new(1), Seq::ZERO),
         );
         let told = last_word(refused).map(|r| r.reason);
         assert_eq!(told, Some(Reason::NotReady));

@@ -8,20 +8,20 @@ use catena_proto::record::{Effect, NewValue, Record};
 
 use super::oracle::Oracle;
 use super::state::State;
-use crate::replica::{Due, DueFound, DuePosition, DueRead};
+use crate::replica::{ExpiryPosition, ExpiryRequest, ExpiryResponse, ExpirySearchResult};
 
 /// Keys that a search finds at most: few, so that simulations have backlogs.
 const FOUND_KEYS_MAX: usize = 2;
 
 impl State {
     /// The keys that a search finds.
-    pub(super) fn due(&self, read: &DueRead) -> Due {
+    pub(super) fn due(&self, read: &ExpiryRequest) -> ExpiryResponse {
         let search = read.search();
-        let position = |(key, expires): (&Bytes, &LogTime)| DuePosition {
+        let position = |(key, expires): (&Bytes, &LogTime)| ExpiryPosition {
             expires: *expires,
             key: key.clone(),
         };
-        let mut index: Vec<DuePosition> = self.lives.iter().map(position).collect();
+        let mut index: Vec<ExpiryPosition> = self.lives.iter().map(position).collect();
         index.sort();
         let next = index
             .iter()
@@ -41,8 +41,8 @@ impl State {
             rest = Some(start..search.span.end.clone());
         }
         let row =
-            |DuePosition { expires, key }| Some((key.clone(), self.rows.get(&key)?.1, expires));
-        let found = DueFound {
+            |ExpiryPosition { expires, key }| Some((key.clone(), self.rows.get(&key)?.1, expires));
+        let found = ExpirySearchResult {
             as_of: self.progress.applied,
             keys: index.into_iter().filter_map(row).collect(),
             rest,
@@ -70,7 +70,7 @@ impl Oracle {
             let was = self.value(key, version.prev());
             if told != was {
                 let what = format!("at seq {version} {key:?} was {was:?}, told was {told:?}");
-                self.on_rule("a batch reads what was there before it (DESIGN §3.6)", what);
+                self.report_violation("a batch reads what was there before it (DESIGN §3.6)", what);
             }
         }
         for change in changes {
@@ -88,7 +88,7 @@ impl Oracle {
             };
             if !done {
                 let what = format!("{change:?} was acknowledged, seq {version} has {effect:?}");
-                self.on_rule("a batch is done whole (DESIGN §3.6)", what);
+                self.report_violation("a batch is done whole (DESIGN §3.6)", what);
             }
             if let (Some(ttl), Some(effect)) = (change.op.ttl(), effect)
                 && effect.expires.map(|at| at.since(record.at)) != Some(ttl)
@@ -97,7 +97,7 @@ impl Oracle {
                     "{effect:?}, made at {:?}, is to live for {ttl:?}",
                     record.at
                 );
-                self.on_rule(TIME, what);
+                self.report_violation(TIME, what);
             }
             if effect.is_some() {
                 let newest = self.acknowledged.entry(change.key.clone());
@@ -121,7 +121,7 @@ impl Oracle {
                     "seq {seq}, made at {:?}, ends {ended:?} by {effect:?}",
                     record.at
                 );
-                self.on_rule(TIME, what);
+                self.report_violation(TIME, what);
             }
         }
     }

@@ -74,7 +74,7 @@ impl World {
 
     /// Rules M1 and M2, as a master would keep them.
     fn judge(&mut self, old: &ChainConfig, members: &[Member]) {
-        let synced = |m: &Member| self.holds_all(m);
+        let synced = |m: &Member| self.has_all_committed(m);
         let kept = members.iter().filter(|m| old.members.contains(m)).count();
         let in_order = old
             .members
@@ -86,7 +86,7 @@ impl World {
             Some("M1: a change removes members, or appends one tail")
         } else if removes && !members.iter().any(synced) {
             Some("M2: a removal leaves a member that is in sync")
-        } else if self.begins_behind(members) {
+        } else if self.starts_with_restored_disk(members) {
             Some("L2: a disk that went back stays below one that is whole")
         } else if members.len() > kept && !old.members.iter().all(synced) {
             Some("M1: nobody is appended until the previous joiner is in sync")
@@ -98,7 +98,7 @@ impl World {
 
     /// Whether the member's disk holds all that is committed: synced for the stint that its entry names (S1).
     #[must_use]
-    pub fn holds_all(&self, member: &Member) -> bool {
+    pub fn has_all_committed(&self, member: &Member) -> bool {
         self.nodes.get(&member.node.get()).is_some_and(|node| {
             let synced = node.disk.synced_for();
             // A process that found damage knows it before its disk does.
@@ -128,7 +128,7 @@ impl World {
         let chain = self.chain.as_ref();
         let others = chain.map_or(0, |c| {
             let others = c.members.iter().filter(|m| m.node.get() != n);
-            others.filter(|m| self.holds_all(m)).count()
+            others.filter(|m| self.has_all_committed(m)).count()
         });
         let member = chain.is_some_and(|c| c.position(NodeId::new(n)).is_some());
         if member && others == 0 {
@@ -146,13 +146,13 @@ impl World {
 
     /// What was done against rules M, if anything: a rule that breaks afterwards proves nothing.
     #[must_use]
-    pub const fn foul(&self) -> Option<&'static str> {
+    pub const fn invalid_step(&self) -> Option<&'static str> {
         self.foul
     }
 
     /// The config of an epoch, if one was made.
     #[must_use]
-    pub fn made(&self, epoch: Epoch) -> Option<&ChainConfig> {
+    pub fn config_at(&self, epoch: Epoch) -> Option<&ChainConfig> {
         self.made.iter().find(|c| c.epoch == epoch)
     }
 

@@ -24,7 +24,7 @@ impl Oracle {
     /// Checks a deletion that `node` begins in the epoch of `chain`.
     pub(super) fn on_deleting(&mut self, node: NodeId, chain: &ChainConfig) {
         if let Some(why) = self.forbids_deletion(node, chain) {
-            self.on_rule(RULE, format!("node {node} deletes its replica, but {why}"));
+            self.report_violation(RULE, format!("node {node} deletes its replica, but {why}"));
         }
     }
 }
@@ -36,12 +36,12 @@ impl World {
             return None;
         };
         let (n, epoch) = (n.parse().ok()?, Epoch::new(epoch.parse().ok()?));
-        let forbidden = match self.made(epoch) {
+        let forbidden = match self.config_at(epoch) {
             Some(chain) => self.oracle.forbids_deletion(NodeId::new(n), chain),
             None => Some(format!("there is no epoch {epoch}")),
         };
         match forbidden {
-            Some(why) => self.say(&format!("  M5 forbids it: {why}")),
+            Some(why) => self.log(&format!("  M5 forbids it: {why}")),
             None => self.step(n, Input::Delete { epoch }),
         }
         Some(())

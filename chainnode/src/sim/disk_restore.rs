@@ -68,7 +68,7 @@ impl World {
 
     /// Whether the chain would make good what the node's last copy lacks.
     #[must_use]
-    pub fn may_go_back(&self, n: u64) -> bool {
+    pub fn may_restore_disk(&self, n: u64) -> bool {
         let backup = self.backups.get(&n);
         backup.is_some_and(|backup| self.can_go_back(n, backup))
     }
@@ -89,7 +89,7 @@ impl World {
         };
         let has_it = |m: &Member| {
             let start = self.nodes.get(&m.node.get()).map(|o| o.disk.start());
-            self.holds_all(m)
+            self.has_all_committed(m)
                 && start.is_some_and(|start| start <= copy.durable() && leads_to(start))
         };
         let above = match chain.position(NodeId::new(n)) {
@@ -109,8 +109,8 @@ impl World {
 
     /// Whether a chain of these members would begin with a disk that went back, before anybody who is whole.
     #[must_use]
-    pub fn begins_behind(&self, members: &[Member]) -> bool {
-        let first = members.iter().take_while(|m| !self.holds_all(m));
+    pub fn starts_with_restored_disk(&self, members: &[Member]) -> bool {
+        let first = members.iter().take_while(|m| !self.has_all_committed(m));
         let mut first = first.filter_map(|m| self.nodes.get(&m.node.get()));
         first.any(|node| node.disk.went_back)
     }
@@ -150,7 +150,8 @@ impl World {
         let at_home = |n: u64| self.disk_of(n).is_some_and(|disk| home(disk) == n);
         at_home(a)
             && at_home(b)
-            && (!members().any(is_one) || members().any(|m| !is_one(m) && self.holds_all(m)))
+            && (!members().any(is_one)
+                || members().any(|m| !is_one(m) && self.has_all_committed(m)))
     }
 }
 

@@ -51,7 +51,7 @@ impl World {
         if !is_right {
             let what = format!("request #{request} got {refusal:?} with shortages {shortages:?}");
             self.oracle
-                .on_rule("D1: a full disk refuses new data and nothing else", what);
+                .report_violation("D1: a full disk refuses new data and nothing else", what);
         }
     }
 }

@@ -10,7 +10,7 @@ use catena_proto::record::Group;
 use catena_proto::time::Mono;
 use catena_wal::{Disk as _, Fault, LogError, LogOptions, SECTOR_BYTES, SimDisk};
 
-use crate::node_log::{Found, NodeLog};
+use crate::node_log::{LogContents, NodeLog};
 use crate::replica::{Input, LogRead, Meta, Persist, WATCH_READ_BYTES, WatchEnd};
 
 /// Small, so that a run of some thousand steps fills several, and trims them.
@@ -62,7 +62,7 @@ impl Drive {
     ///
     /// # Errors
     /// Why it does not start.
-    pub(super) fn open(&mut self, disk: DiskId) -> Result<Found, LogError> {
+    pub(super) fn open(&mut self, disk: DiskId) -> Result<LogContents, LogError> {
         let mut options = LogOptions::new(disk.get());
         options.segment_bytes = SEGMENT_BYTES;
         options.retained_bytes = RETAINED_BYTES;

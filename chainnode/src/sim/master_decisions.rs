@@ -18,10 +18,10 @@ impl World {
         if let Some(old) = self.chain.take() {
             self.judge_decision(&old, &chain, known);
         }
-        if let Some(made) = self.made(chain.epoch).filter(|made| **made != chain) {
+        if let Some(made) = self.config_at(chain.epoch).filter(|made| **made != chain) {
             let what = format!("{:?} and {:?}", made.members, chain.members);
             let rule = "C2: an epoch is given out once";
-            self.oracle.on_rule(rule, what);
+            self.oracle.report_violation(rule, what);
         }
         self.made.push(chain.clone());
         self.chain = Some(chain);
@@ -30,10 +30,10 @@ impl World {
     /// Masters that were restored from a backup go on from this config, as if nothing had been decided since. It must be
     /// the newest that any of its members acts on (DESIGN §4.1), or name the same members: that one came from an earlier
     /// restore, and just now from a fellow.
-    pub fn go_on_from(&mut self, chain: &ChainConfig) {
+    pub fn resume_from(&mut self, chain: &ChainConfig) {
         let beyond = |m: &&Member| {
             let epoch = self.oracle.acts_in(m.node);
-            let made = self.made(epoch);
+            let made = self.config_at(epoch);
             let is_other = made.is_none_or(|made| made.members != chain.members);
             self.is_disk_of(m) && epoch > chain.epoch && is_other
         };
@@ -45,7 +45,7 @@ impl World {
                 chain.epoch
             );
             let rule = "restored masters go on from what nodes hold (DESIGN §4.1)";
-            self.oracle.on_rule(rule, what);
+            self.oracle.report_violation(rule, what);
         }
         self.chain = Some(chain.clone());
     }
@@ -53,7 +53,8 @@ impl World {
     fn judge_decision(&mut self, old: &ChainConfig, new: &ChainConfig, known: &BTreeSet<NodeId>) {
         if new.epoch <= old.epoch {
             let what = format!("epoch {} was decided after {}", new.epoch, old.epoch);
-            self.oracle.on_rule("C1: epochs never go back", what);
+            self.oracle
+                .report_violation("C1: epochs never go back", what);
         }
         if new.recovered == new.epoch {
             // M3: an operator chose what to lose; what is left counts as in sync from now on.
@@ -76,12 +77,13 @@ impl World {
         if !in_order || joins > 1 || (removes && joins > 0) {
             let what = format!("{before:?} became {after:?}");
             let rule = "M1: a change removes members, or appends one tail";
-            self.oracle.on_rule(rule, what);
+            self.oracle.report_violation(rule, what);
         }
-        let whole = |m: &Member| self.holds_all(m) || known.contains(&m.node);
+        let whole = |m: &Member| self.has_all_committed(m) || known.contains(&m.node);
         if removes && !stay.iter().any(whole) {
             let what = format!("{before:?} became {after:?}: no disk that stays holds everything");
-            self.oracle.on_rule("M2: never the last in sync", what);
+            self.oracle
+                .report_violation("M2: never the last in sync", what);
         }
         let waits = old.members.iter().find(|m| !self.was_in_sync(m));
         if let Some(waits) = waits.filter(|_| joins > 0) {
@@ -90,15 +92,16 @@ impl World {
                 waits.node
             );
             let rule = "M1: nobody is appended until the previous joiner is in sync";
-            self.oracle.on_rule(rule, what);
+            self.oracle.report_violation(rule, what);
         }
     }
 
     /// Whether the member held everything at a moment that is not long ago.
     #[must_use]
-    pub fn held_all_at(&self, member: &Member, at: Mono) -> bool {
+    pub fn had_all_committed_at(&self, member: &Member, at: Mono) -> bool {
         let lost = self.lost.get(&member.node.get());
-        self.holds_all(member) || (self.was_in_sync(member) && lost.is_some_and(|lost| *lost > at))
+        self.has_all_committed(member)
+            || (self.was_in_sync(member) && lost.is_some_and(|lost| *lost > at))
     }
 
     fn was_in_sync(&self, member: &Member) -> bool {
@@ -129,7 +132,7 @@ impl World {
             return;
         }
         let others = chain.members.iter().filter(|m| m.node.get() != n);
-        let moved = others.filter_map(|m| self.oracle.moved_beyond(m.node, chain.epoch));
+        let moved = others.filter_map(|m| self.oracle.left_epoch_at(m.node, chain.epoch));
         // ρ at both clocks.
         let lease = LEASE_MAX + LEASE_MAX / 500;
         if let Some(at) = moved.min().filter(|at| self.now.since(*at) > lease) {
@@ -139,7 +142,7 @@ impl World {
                 self.now.since(at)
             );
             let rule = "R2: no read by a removed node after its lease";
-            self.oracle.on_rule(rule, what);
+            self.oracle.report_violation(rule, what);
         }
     }
 

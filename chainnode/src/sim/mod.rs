@@ -27,7 +27,7 @@ mod world;
 
 pub use self::disk::Disk;
 pub use self::oracle::{Durable, Oracle, Violation};
-pub use self::reads::{Answer, StaleAnswer};
-pub use self::script::{Played, ScriptError, address, execute, parse_request, play};
+pub use self::reads::{ReadResponse, StaleReadResponse};
+pub use self::script::{ScriptError, ScriptResult, address, execute, parse_request, play};
 pub use self::state::State;
 pub use self::world::{Node, World};

@@ -73,12 +73,12 @@ impl Oracle {
     }
 
     /// A rule was found broken by whoever sees more than one step.
-    pub fn on_rule(&mut self, rule: &'static str, what: String) {
+    pub fn report_violation(&mut self, rule: &'static str, what: String) {
         self.broken(rule, what);
     }
 
     /// A node acts in this epoch, at this moment.
-    pub fn on_moved(&mut self, node: NodeId, epoch: Epoch, now: Mono) {
+    pub fn on_epoch_active(&mut self, node: NodeId, epoch: Epoch, now: Mono) {
         self.now = now;
         self.moved
             .entry(node)
@@ -89,7 +89,7 @@ impl Oracle {
 
     /// When a node first acted beyond `epoch`; `None` if it never did.
     #[must_use]
-    pub fn moved_beyond(&self, node: NodeId, epoch: Epoch) -> Option<Mono> {
+    pub fn left_epoch_at(&self, node: NodeId, epoch: Epoch) -> Option<Mono> {
         let moved = self.moved.get(&node)?.range(epoch.next()..);
         moved.map(|(_, at)| *at).min()
     }
@@ -206,7 +206,7 @@ impl Oracle {
 
     /// What a read that begins now must at least see.
     #[must_use]
-    pub fn least_version(&self, key: &Bytes) -> Seq {
+    pub fn min_version(&self, key: &Bytes) -> Seq {
         self.acknowledged.get(key).copied().unwrap_or(Seq::ZERO)
     }
 

@@ -8,7 +8,7 @@ use catena_wal::Fault;
 use super::disk::Disk;
 use super::log_device::{Drive, Harm, Synced};
 use super::world::{SETTINGS, World};
-use crate::node_log::Found;
+use crate::node_log::LogContents;
 use crate::replica::{Identity, Input, Outputs, Replica, StateProgress};
 
 impl World {
@@ -23,7 +23,7 @@ impl World {
         }
     }
 
-    fn start_replica(&mut self, n: u64, found: &Found, damage: Option<String>) {
+    fn start_replica(&mut self, n: u64, found: &LogContents, damage: Option<String>) {
         let (mutant, now, shard) = (self.mutant, self.clock(n), self.shard());
         let node = self.node(n);
         let id = Identity {
@@ -48,17 +48,18 @@ impl World {
         if let Err(what) = checked {
             let what = format!("node {n}: {what}");
             self.oracle
-                .on_rule("L5: a start finds what was synced", what);
+                .report_violation("L5: a start finds what was synced", what);
         }
         let mut out = Outputs::default();
-        let mut replica = Replica::recover_planted(id, SETTINGS, recovered, mutant, now, &mut out);
+        let mut replica =
+            Replica::recover_with_mutant(id, SETTINGS, recovered, mutant, now, &mut out);
         replica.limit_sessions(self.session_limits);
         self.node(n).replica = Some(replica);
         self.carry_out(n, out);
     }
 
     /// Opens the log. One that is lost makes the folder another disk (C4).
-    fn open_log(&mut self, n: u64) -> Option<Found> {
+    fn open_log(&mut self, n: u64) -> Option<LogContents> {
         loop {
             let node = self.node(n);
             match node.drive.open(node.disk_id) {
@@ -66,11 +67,11 @@ impl World {
                     return Some(found);
                 }
                 Ok(_) => {
-                    self.say(&format!("  {n} has lost its log: its folder is a new disk"));
+                    self.log(&format!("  {n} has lost its log: its folder is a new disk"));
                     self.empty_disk(n);
                 }
                 Err(why) => {
-                    self.say(&format!("  {n} does not start: {why}"));
+                    self.log(&format!("  {n} does not start: {why}"));
                     return None;
                 }
             }
@@ -102,7 +103,7 @@ impl World {
     }
 
     /// Power is lost while all that was not synced is on its way to the disk: `number` decides which sectors made it.
-    pub fn tear(&mut self, n: u64, number: u64) {
+    pub fn crash_torn(&mut self, n: u64, number: u64) {
         self.node(n).drive.tear(number);
         self.end_process(n);
     }
@@ -196,7 +197,7 @@ impl World {
                 return everybody(true).collect();
             }
             Synced::Failed(why) => {
-                self.say(&format!("  {n} ends: {why}"));
+                self.log(&format!("  {n} ends: {why}"));
                 self.end_process(n);
                 return Vec::new();
             }
@@ -230,7 +231,7 @@ impl World {
                 told
             }
             Err(why) => {
-                self.say(&format!("  {n} ends: {why}"));
+                self.log(&format!("  {n} ends: {why}"));
                 self.end_process(n);
                 Vec::new()
             }

@@ -8,12 +8,12 @@ use catena_proto::ids::{NodeId, Seq};
 use catena_proto::op::Row;
 
 use super::oracle::Oracle;
-use super::reads::StaleAnswer;
+use super::reads::StaleReadResponse;
 
 impl Oracle {
     /// What a scan that begins now must at least see.
     #[must_use]
-    pub fn least_version_in(&self, range: &KeyRange) -> Seq {
+    pub fn min_version_in(&self, range: &KeyRange) -> Seq {
         let told = self.acknowledged.iter();
         let inside = told.filter(|(key, _)| range.contains(key));
         inside
@@ -53,7 +53,7 @@ impl Oracle {
             let what = format!(
                 "node {node} answered a scan with {wanted:?}; no position from {least} on explains it"
             );
-            return self.on_rule("a scan is of one moment (DESIGN §3.3)", what);
+            return self.report_violation("a scan is of one moment (DESIGN §3.3)", what);
         }
         // Whoever reads later sees no less.
         for (key, version) in newest {
@@ -63,12 +63,12 @@ impl Oracle {
     }
 
     /// A stale read was answered: the key was like that at `seq`, and nothing is missing that is older than it says.
-    pub fn on_stale(&mut self, node: NodeId, key: &Bytes, answer: &StaleAnswer) {
-        let StaleAnswer { row, seq, lag } = answer;
+    pub fn on_stale(&mut self, node: NodeId, key: &Bytes, answer: &StaleReadResponse) {
+        let StaleReadResponse { row, seq, lag } = answer;
         let was = self.value(key, *seq);
         if was != *row {
             let what = format!("node {node} says {key:?} was {row:?} at seq {seq}, it was {was:?}");
-            self.on_rule("a stale read is true at its seq (DESIGN §3.3)", what);
+            self.report_violation("a stale read is true at its seq (DESIGN §3.3)", what);
         }
         let Some(lag) = lag else { return };
         // ρ, at both clocks.
@@ -80,7 +80,7 @@ impl Oracle {
                 "node {node} says seq {seq} is at most {lag:?} old; seq {missing} was acknowledged {:?} ago",
                 self.now.since(*at)
             );
-            self.on_rule("a stale read is no older than it says (DESIGN §3.3)", what);
+            self.report_violation("a stale read is no older than it says (DESIGN §3.3)", what);
         }
     }
 }

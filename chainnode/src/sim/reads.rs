@@ -15,14 +15,14 @@ use crate::replica::{KeyState, PageLimit, ReadPage, ReadView, Replica, merge};
 #[derive(Clone, Debug)]
 pub(super) struct Admitted {
     view: ReadView,
-    answer: Answer,
+    answer: ReadResponse,
     /// What was acknowledged before it began.
     least: Seq,
 }
 
 /// A read's answer that left.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Answer {
+pub enum ReadResponse {
     /// Of one key.
     Row {
         /// The key.
@@ -41,7 +41,7 @@ pub enum Answer {
 
 /// What a read without a lease was told.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct StaleAnswer {
+pub struct StaleReadResponse {
     /// Value and version, or `None` if it is absent.
     pub row: Option<(Bytes, Seq)>,
     /// The position that it was read at.
@@ -72,8 +72,8 @@ impl World {
             KeyState::WaitFor(seq) => return Err(format!("waits until {seq} is committed")),
             state => self.row(n, &key, state)?,
         };
-        let least = self.oracle.least_version(&key);
-        let answer = Answer::Row { key, row };
+        let least = self.oracle.min_version(&key);
+        let answer = ReadResponse::Row { key, row };
         self.node(n).admitted = Some(Admitted {
             view,
             answer,
@@ -93,7 +93,7 @@ impl World {
         };
         let row = match state {
             KeyState::Committed(row) => row,
-            KeyState::Pieces(pieces) => pieces.on(stored()).map_err(|why| why.to_string())?,
+            KeyState::Pieces(pieces) => pieces.resolve(stored()).map_err(|why| why.to_string())?,
             KeyState::InEngine | KeyState::WaitFor(_) => stored(),
         };
         Ok(row.map(|row| (row.value, row.version)))
@@ -131,9 +131,9 @@ impl World {
         );
         let page = page.map_err(|why| why.to_string())?;
         let range = covered(range, &page, reverse);
-        let least = self.oracle.least_version_in(&range);
+        let least = self.oracle.min_version_in(&range);
         let rows = page.rows;
-        let answer = Answer::Page { range, rows };
+        let answer = ReadResponse::Page { range, rows };
         self.node(n).admitted = Some(Admitted {
             view,
             answer,
@@ -177,7 +177,7 @@ impl World {
     ///
     /// # Errors
     /// Why it is thrown away; also if there was none.
-    pub fn answer(&mut self, n: u64) -> Result<Answer, String> {
+    pub fn finish_read(&mut self, n: u64) -> Result<ReadResponse, String> {
         let now = self.clock(n);
         let node = self.node(n);
         if node.paused.is_some() {
@@ -195,11 +195,11 @@ impl World {
         self.judge_lease(n);
         let id = NodeId::new(n);
         match &read.answer {
-            Answer::Row { key, row } => {
+            ReadResponse::Row { key, row } => {
                 let version = row.as_ref().map_or(Seq::ZERO, |(_, version)| *version);
                 self.oracle.on_read(id, key, version, read.least);
             }
-            Answer::Page { range, rows } => self.oracle.on_page(id, range, rows, read.least),
+            ReadResponse::Page { range, rows } => self.oracle.on_page(id, range, rows, read.least),
         }
         self.answers.push(read.answer.clone());
         Ok(read.answer)
@@ -209,7 +209,7 @@ impl World {
     ///
     /// # Errors
     /// Why it is refused.
-    pub fn read_stale(&mut self, n: u64, key: &[u8]) -> Result<StaleAnswer, String> {
+    pub fn read_stale(&mut self, n: u64, key: &[u8]) -> Result<StaleReadResponse, String> {
         let (replica, now) = self.reader(n)?;
         let view = replica.read_view();
         view.admit_stale()
@@ -218,7 +218,7 @@ impl World {
         let state = replica.committed_state(&key);
         let (seq, lag) = (view.commit, view.lag(now));
         let row = self.row(n, &key, state)?;
-        let answer = StaleAnswer { row, seq, lag };
+        let answer = StaleReadResponse { row, seq, lag };
         self.oracle.on_stale(NodeId::new(n), &key, &answer);
         Ok(answer)
     }

@@ -6,7 +6,7 @@ use catena_proto::op::{Command, RequestId};
 use catena_proto::time::Mono;
 
 use super::world::World;
-use crate::replica::{Input, Prior, Refusal, Replica, ReplyTo, Request, SessionLimits};
+use crate::replica::{Input, PrereadRows, Refusal, Replica, ReplyTo, Request, SessionLimits};
 
 impl World {
     /// Plays `sessions SESSIONS SLOTS`: sets the capacity of every session table, on every node.
@@ -48,7 +48,7 @@ impl World {
                     expires: state.lives.get(key).copied(),
                 }))
             };
-            let prior = Prior::read(&command, replica.applied(), replica.whole_max(), read);
+            let prior = PrereadRows::read(&command, replica.applied(), replica.whole_max(), read);
             // Whoever brings nothing along is told to read again.
             prior.unwrap_or_default()
         });

@@ -44,7 +44,7 @@ use catena_wal::Fault;
 
 use super::log_device::Harm;
 use super::oracle::Violation;
-use super::reads::{Answer, StaleAnswer};
+use super::reads::{ReadResponse, StaleReadResponse};
 use super::shards::FIRST;
 use super::world::{SETTINGS, World};
 use crate::replica::{Input, Mutant, ReplicaSettings};
@@ -54,7 +54,7 @@ const MISPLACED_BY: i64 = 1024;
 
 /// A scenario after it was played.
 #[derive(Clone, Debug)]
-pub struct Played {
+pub struct ScriptResult {
     /// Prose, commands and outputs.
     pub transcript: String,
     /// The first broken rule.
@@ -73,7 +73,7 @@ pub struct ScriptError {
 ///
 /// # Errors
 /// A line that is no command.
-pub fn play(text: &str, mutant: Option<Mutant>) -> Result<Played, ScriptError> {
+pub fn play(text: &str, mutant: Option<Mutant>) -> Result<ScriptResult, ScriptError> {
     let mut world = World::with_mutant(mutant);
     let mut transcript = String::new();
     for (at, line) in text.lines().enumerate() {
@@ -93,7 +93,7 @@ pub fn play(text: &str, mutant: Option<Mutant>) -> Result<Played, ScriptError> {
         })?;
         transcript.push_str(&world.take_transcript());
     }
-    Ok(Played {
+    Ok(ScriptResult {
         transcript,
         violation: world.oracle.violation().cloned(),
     })
@@ -127,7 +127,7 @@ pub fn execute(world: &mut World, command: &str) -> Result<(), ScriptError> {
                 .or_else(|| world.play_session_limits(&words))
         })
     });
-    world.gather();
+    world.collect_violations();
     played.ok_or_else(|| ScriptError {
         line: 1,
         text: command.to_owned(),
@@ -152,7 +152,7 @@ pub fn address<'a>(world: &World, command: &'a str) -> Option<(ShardId, Vec<&'a 
         | ["at", _, "batch", _, key, ..]
         | ["admit" | "read" | "stale", _, key, ..] => world.shard_of(key.as_bytes()),
         ["answer", n] => {
-            let reading = world.reading(number(n).unwrap_or(0));
+            let reading = world.shards_with_pending_read(number(n).unwrap_or(0));
             reading.first().copied().unwrap_or(FIRST)
         }
         _ => FIRST,
@@ -178,7 +178,7 @@ fn network(world: &mut World, words: &[&str]) -> Option<()> {
         }
         ["break", wire] => {
             let (from, to) = pair(wire)?;
-            world.break_wire(from, to);
+            world.break_link(from, to);
         }
         ["partition", wire] => {
             let (a, b) = pair(wire)?;
@@ -196,7 +196,7 @@ fn network(world: &mut World, words: &[&str]) -> Option<()> {
         ["run", ms] => world.run(number(ms)?),
         ["stabilize"] => {
             if !world.stabilize() {
-                world.say("  does not come to rest");
+                world.log("  does not come to rest");
             }
         }
         _ => return None,
@@ -226,7 +226,7 @@ fn processes(world: &mut World, words: &[&str]) -> Option<()> {
                 .into_iter()
                 .for_each(|n| world.crash(n, usize::MAX));
         }
-        ["crash", n, "torn", by] => world.tear(number(n)?, number(by)?),
+        ["crash", n, "torn", by] => world.crash_torn(number(n)?, number(by)?),
         ["crash", n, "keep", writes] => world.crash(number(n)?, writes.parse().ok()?),
         ["shards", keys] => world.split(&keys.split(',').collect::<Vec<_>>()),
         ["clock", n, ppm] => world.set_clock(number(n)?, ppm.parse().ok()?),
@@ -349,7 +349,7 @@ fn configs(world: &mut World, words: &[&str]) -> Option<()> {
             world.offer_config(number(n)?, chain);
         }
         ["again", n, epoch] => {
-            let made = world.made(Epoch::new(number(epoch)?))?.clone();
+            let made = world.config_at(Epoch::new(number(epoch)?))?.clone();
             world.offer_config(number(n)?, made);
         }
         ["learn", n, "off"] => world.step(number(n)?, Input::Learn(false)),
@@ -364,12 +364,12 @@ fn clients(world: &mut World, words: &[&str]) -> Option<()> {
         ["at", n, request @ ..] => {
             let (id, command) = parse_request(request)?;
             // The number is said before what it leads to.
-            world.say(&format!("  #{}", world.next_request()));
+            world.log(&format!("  #{}", world.next_request()));
             world.submit(number(n)?, id, command);
         }
         ["admit", n, what @ ..] => {
             if let Err(why) = admit(world, number(n)?, what)? {
-                world.say(&format!("  {why}"));
+                world.log(&format!("  {why}"));
             }
         }
         ["answer", n] => answer(world, number(n)?),
@@ -377,12 +377,12 @@ fn clients(world: &mut World, words: &[&str]) -> Option<()> {
             let n = number(n)?;
             match admit(world, n, what)? {
                 Ok(()) => answer(world, n),
-                Err(why) => world.say(&format!("  {why}")),
+                Err(why) => world.log(&format!("  {why}")),
             }
         }
         ["stale", n, key] => {
             let line = match world.read_stale(number(n)?, key.as_bytes()) {
-                Ok(StaleAnswer { row, seq, lag }) => {
+                Ok(StaleReadResponse { row, seq, lag }) => {
                     let age = lag.map_or("of unknown age".to_owned(), |lag| {
                         format!("at most {} ms old", lag.as_millis())
                     });
@@ -390,7 +390,7 @@ fn clients(world: &mut World, words: &[&str]) -> Option<()> {
                 }
                 Err(why) => why,
             };
-            world.say(&format!("  {line}"));
+            world.log(&format!("  {line}"));
         }
         ["watch", n, after] => world.show_watch(number(n)?, Seq::new(number(after)?)),
         ["status"] => status(world),
@@ -428,10 +428,10 @@ fn shown(row: Option<&(Bytes, Seq)>) -> String {
 }
 
 fn answer(world: &mut World, n: u64) {
-    let line = match world.answer(n) {
-        Ok(Answer::Row { row, .. }) => shown(row.as_ref()),
-        Ok(Answer::Page { rows, .. }) if rows.is_empty() => "no rows".to_owned(),
-        Ok(Answer::Page { rows, .. }) => {
+    let line = match world.finish_read(n) {
+        Ok(ReadResponse::Row { row, .. }) => shown(row.as_ref()),
+        Ok(ReadResponse::Page { rows, .. }) if rows.is_empty() => "no rows".to_owned(),
+        Ok(ReadResponse::Page { rows, .. }) => {
             let rows = rows.into_iter().map(|(key, row)| {
                 let row = shown(Some(&(row.value, row.version)));
                 format!("{}: {row}", String::from_utf8_lossy(&key))
@@ -440,7 +440,7 @@ fn answer(world: &mut World, n: u64) {
         }
         Err(why) => why,
     };
-    world.say(&format!("  {line}"));
+    world.log(&format!("  {line}"));
 }
 
 /// A request as scripts write it: `put k v`, `cas k absent v @session/slot/no`, `open`.
@@ -595,5 +595,5 @@ fn status(world: &mut World) {
             yes(s.serving_reads),
         ));
     }
-    lines.iter().for_each(|line| world.say(line));
+    lines.iter().for_each(|line| world.log(line));
 }

@@ -147,14 +147,14 @@ impl World {
 
     /// How many configs were made, of all chains.
     #[must_use]
-    pub fn configs_made(&self) -> u64 {
+    pub fn config_count(&self) -> u64 {
         let away = self.away.values().map(|away| away.made.len());
         (self.made.len() + away.sum::<usize>()) as u64
     }
 
     /// The shards of which a node has a read between its halves.
     #[must_use]
-    pub fn reading(&self, n: u64) -> Vec<ShardId> {
+    pub fn shards_with_pending_read(&self, n: u64) -> Vec<ShardId> {
         let here = self.nodes.get(&n).is_some_and(|n| n.admitted.is_some());
         let away = self.away.iter().filter(|(_, away)| {
             let seat = away.seats.get(&n);
@@ -180,9 +180,9 @@ impl World {
 
     /// Does something while the stage looks at a shard.
     pub fn within<T>(&mut self, shard: ShardId, act: impl FnOnce(&mut Self) -> T) -> T {
-        let before = self.look_at(shard);
+        let before = self.select_shard(shard);
         let done = act(self);
-        self.look_at(before);
+        self.select_shard(before);
         done
     }
 
@@ -202,7 +202,7 @@ impl World {
     }
 
     /// Looks at another shard from now on; the one that it looked at before.
-    pub fn look_at(&mut self, shard: ShardId) -> ShardId {
+    pub fn select_shard(&mut self, shard: ShardId) -> ShardId {
         let before = self.shard();
         if shard != before {
             let mut away = self.away.remove(&shard).unwrap_or_default();
@@ -214,7 +214,7 @@ impl World {
     }
 
     /// Who looks at the first shard hears of a rule that is broken in any.
-    pub fn gather(&mut self) {
+    pub fn collect_violations(&mut self) {
         let told: Vec<_> = self
             .away
             .iter()
@@ -222,7 +222,7 @@ impl World {
             .collect();
         for (shard, violation) in told {
             let what = format!("shard {shard}: {}", violation.what);
-            self.oracle.on_rule(violation.rule, what);
+            self.oracle.report_violation(violation.rule, what);
         }
         let fouls = self.away.values().find_map(|away| away.foul);
         self.foul = self.foul.or(fouls);

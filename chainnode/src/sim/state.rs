@@ -7,7 +7,7 @@ use catena_proto::ids::{LogTime, Seq, SessionId};
 use catena_proto::message::{SessionState, SlotState, StatePage, StateRow};
 use catena_proto::record::{Effect, NewValue, ORIGIN_NONE, Record, SessionChange};
 
-use crate::replica::{PageRead, StateProgress, lengthen};
+use crate::replica::{ChunkRead, StateProgress, apply_delta};
 
 /// Rows, sessions and progress of the engine.
 #[derive(Clone, Debug, Default)]
@@ -38,7 +38,7 @@ impl State {
             let value = match value {
                 NewValue::Gone => None,
                 NewValue::Whole(value) => Some(value),
-                NewValue::Longer(end) => match lengthen(seq, &end, there.cloned(), merging) {
+                NewValue::Longer(end) => match apply_delta(seq, &end, there.cloned(), merging) {
                     Ok(None) => continue,
                     Ok(value) => value,
                     Err(why) => panic!("the engine would stop the node: {why}"),
@@ -97,7 +97,7 @@ impl State {
 }
 
 /// A page of at most two rows: small, so that scans take several.
-pub(super) fn page(state: &State, read: &PageRead) -> StatePage {
+pub(super) fn page(state: &State, read: &ChunkRead) -> StatePage {
     let after = read.after.clone();
     let mut rows: Vec<StateRow> = state
         .rows

@@ -4,14 +4,14 @@ use catena_proto::ids::Seq;
 use catena_proto::watch::{KeyNow, WatchBatch, WatchChange, WatchPosition};
 
 use super::world::World;
-use crate::replica::{Look, Watch, WatchEnd};
+use crate::replica::{Watch, WatchEnd, WatchStep};
 
 impl World {
     /// What a watch is told at a node, in order, until it has to wait.
     ///
     /// # Errors
     /// Why it cannot go on there. What it was told before that is lost, as with a connection that breaks.
-    pub fn tell(&mut self, n: u64, watch: &mut Watch) -> Result<Vec<WatchBatch>, WatchEnd> {
+    pub fn poll_watch(&mut self, n: u64, watch: &mut Watch) -> Result<Vec<WatchBatch>, WatchEnd> {
         let (now, shard) = (self.clock(n), self.shard());
         let node = self.node(n);
         let mut told = Vec::new();
@@ -19,15 +19,15 @@ impl World {
             let Some(replica) = node.replica.as_ref().filter(|_| node.paused.is_none()) else {
                 return Err(WatchEnd::Behind);
             };
-            match watch.look(replica, now) {
-                Look::Records(groups) => told.extend(watch.take(&groups, now)?),
-                Look::Stored { after, commit } => {
+            match watch.poll(replica, now) {
+                WatchStep::Records(groups) => told.extend(watch.consume(&groups, now)?),
+                WatchStep::Stored { after, commit } => {
                     let groups = node.drive.read_back(shard, after)?;
-                    told.extend(watch.take_stored(&groups, commit, now)?);
+                    told.extend(watch.consume_stored(&groups, commit, now)?);
                 }
-                Look::Mark(mark) => told.push(mark),
-                Look::Wait(_) | Look::Rest(_) => return Ok(told),
-                Look::End(end) => return Err(end),
+                WatchStep::Mark(mark) => told.push(mark),
+                WatchStep::Wait(_) | WatchStep::Rest(_) => return Ok(told),
+                WatchStep::End(end) => return Err(end),
             }
         }
     }
@@ -40,15 +40,15 @@ impl World {
             recovered: None,
         };
         let mut watch = Watch::new(self.shard(), self.range(), Some(at));
-        match self.tell(n, &mut watch) {
+        match self.poll_watch(n, &mut watch) {
             Ok(batches) => {
                 let end = batches.last().map_or(after, |batch| batch.position.seq);
                 let changes = batches.iter().flat_map(|batch| &batch.changes);
                 let lines: Vec<String> = changes.map(shown).collect();
-                lines.iter().for_each(|line| self.say(line));
-                self.say(&format!("  nothing else up to {end}"));
+                lines.iter().for_each(|line| self.log(line));
+                self.log(&format!("  nothing else up to {end}"));
             }
-            Err(end) => self.say(&format!("  refused: {end}")),
+            Err(end) => self.log(&format!("  refused: {end}")),
         }
     }
 }

@@ -13,10 +13,10 @@ use super::disk::Disk;
 use super::disk_restore::Backup;
 use super::log_device::Drive;
 use super::oracle::Oracle;
-use super::reads::{Admitted, Answer};
+use super::reads::{Admitted, ReadResponse};
 use super::shards::Away;
 use super::{state, transcript};
-use crate::control::restore_fence::Testimony;
+use crate::control::restore_fence::RestoreFence;
 use crate::replica::{
     Apply, Event, Input, Mutant, Outputs, Refusal, Replica, ReplicaSettings, SessionLimits, Timer,
 };
@@ -63,7 +63,7 @@ pub struct World {
     /// Answers to requests, by the number that [`World::submit`] gave.
     pub replies: Vec<(u64, Result<Outcome, Refusal>)>,
     /// Answers of reads that left, in order.
-    pub answers: Vec<Answer>,
+    pub answers: Vec<ReadResponse>,
     /// Messages are left out of the transcript.
     pub quiet: bool,
     /// Forks are played on purpose: a stop is no false alarm.
@@ -77,7 +77,7 @@ pub struct World {
     /// Nodes that take no newer config.
     deaf: BTreeSet<u64>,
     /// What nodes owe to restored masters.
-    pub testimonies: BTreeMap<u64, Testimony>,
+    pub testimonies: BTreeMap<u64, RestoreFence>,
     pub(super) chain: Option<ChainConfig>,
     /// Every config that was made, by epoch.
     pub(super) made: Vec<ChainConfig>,
@@ -110,7 +110,7 @@ impl World {
     }
 
     /// Adds a line to the transcript.
-    pub fn say(&mut self, line: &str) {
+    pub fn log(&mut self, line: &str) {
         let _ = writeln!(self.transcript, "{line}");
     }
 
@@ -148,7 +148,7 @@ impl World {
     }
 
     /// The node takes no newer config from now on, from whatever source; or it does again.
-    pub fn set_deaf(&mut self, n: u64, deaf: bool) {
+    pub fn set_ignores_configs(&mut self, n: u64, deaf: bool) {
         match deaf {
             true => self.deaf.insert(n),
             false => self.deaf.remove(&n),
@@ -163,7 +163,9 @@ impl World {
                 let replica = self.nodes.get(&n).and_then(|node| node.replica.as_ref());
                 let held = replica.and_then(|replica| replica.newest_config());
                 let testimony = self.testimonies.get(&n);
-                is_deaf || testimony.is_some_and(|it| !it.hears(self.clock(n), *from, held))
+                is_deaf
+                    || testimony
+                        .is_some_and(|it| !it.admits_peer_config(self.clock(n), *from, held))
             }
             _ => false,
         }
@@ -195,7 +197,7 @@ impl World {
         for send in out.send {
             let to = send.to.get();
             if !self.quiet {
-                self.say(&format!(
+                self.log(&format!(
                     "  {n}->{to} {}",
                     transcript::message(&send.message)
                 ));
@@ -220,7 +222,7 @@ impl World {
                 Event::PeerRefused { .. } | Event::LinkUp { .. } | Event::ConfigRefused(_)
             );
             if !(minor && self.quiet) {
-                self.say(&format!("  {n} {}", transcript::event(&event)));
+                self.log(&format!("  {n} {}", transcript::event(&event)));
             }
         }
         for reply in out.replies {
@@ -228,7 +230,7 @@ impl World {
                 Ok(outcome) => format!("{outcome:?}"),
                 Err(refusal) => format!("refused: {refusal}"),
             };
-            self.say(&format!("  reply to #{}: {result}", reply.to.request));
+            self.log(&format!("  reply to #{}: {result}", reply.to.request));
             self.replies.push((reply.to.request, reply.result));
         }
         let shard = self.shard();
@@ -287,7 +289,7 @@ impl World {
             .kept(self.shard())
             .map_or(Epoch::ZERO, |m| m.chain.epoch);
         self.oracle.on_epoch(id, epoch, node.disk.epoch().max(kept));
-        self.oracle.on_moved(id, epoch, self.now);
+        self.oracle.on_epoch_active(id, epoch, self.now);
         for apply in &out.apply {
             if let Apply::Groups { groups, .. } = apply {
                 self.oracle.on_apply(id, epoch, groups);
@@ -310,7 +312,7 @@ impl World {
                     .and_then(|r| r.chain())
                     .map(|c| {
                         // A disk that was damaged since held it once: that is all that was promised of it.
-                        let same = |m: &&Member| self.holds_all(m);
+                        let same = |m: &&Member| self.has_all_committed(m);
                         c.members.iter().filter(same).map(|m| m.node).collect()
                     })
                     .unwrap_or_default();
@@ -411,7 +413,7 @@ impl World {
     }
 
     /// The stream of a wire breaks: what is on it is lost, and its sender learns of that.
-    pub fn break_wire(&mut self, from: u64, to: u64) {
+    pub fn break_link(&mut self, from: u64, to: u64) {
         self.wires.remove(&(from, to));
         let to = NodeId::new(to);
         self.each(|world| world.step(from, Input::LinkLost { to }));
@@ -419,7 +421,7 @@ impl World {
 
     /// Wires that carry something.
     #[must_use]
-    pub fn busy_wires(&self) -> Vec<(u64, u64)> {
+    pub fn busy_links(&self) -> Vec<(u64, u64)> {
         self.wires
             .iter()
             .filter(|(_, w)| !w.is_empty())
@@ -442,13 +444,13 @@ impl World {
             }
         }
         for (from, to) in pairs {
-            self.break_wire(from, to);
+            self.break_link(from, to);
         }
     }
 
     /// Whether messages from `a` to `b` are cut off.
     #[must_use]
-    pub fn is_cut(&self, a: u64, b: u64) -> bool {
+    pub fn is_partitioned(&self, a: u64, b: u64) -> bool {
         self.cut.contains(&(a, b))
     }
 
@@ -459,7 +461,7 @@ impl World {
         for _ in 0..ROUNDS_TO_REST_MAX {
             let nodes: Vec<u64> = self.nodes.keys().copied().collect();
             let mut any = false;
-            for (from, to) in self.busy_wires() {
+            for (from, to) in self.busy_links() {
                 any |= self.deliver(from, to);
             }
             for n in nodes {
@@ -490,7 +492,7 @@ impl World {
             });
         }
         self.now = end;
-        self.gather();
+        self.collect_violations();
     }
 
     /// Time passes in small steps, and everything is delivered in between.

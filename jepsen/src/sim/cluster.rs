@@ -106,7 +106,9 @@ impl Cluster {
         let answer = std::mem::take(&mut self.world.answers).pop();
         let readers = &mut self.clients.readers;
         match (words, node) {
-            (["admit", _, what, ..], Some(n)) if self.world.reading(n).contains(&shard) => {
+            (["admit", _, what, ..], Some(n))
+                if self.world.shards_with_pending_read(n).contains(&shard) =>
+            {
                 readers.begin((shard, n), what, &mut self.clients.history);
             }
             (["read", _, what, ..], Some(n)) if answer.is_some() => {
@@ -161,14 +163,14 @@ impl Cluster {
             masters.settle(&mut self.world);
         }
         self.clients.settle(&mut self.world);
-        self.world.gather();
+        self.world.collect_violations();
     }
 
     /// Asks something while the stage looks at a shard.
     pub(super) fn at<T>(&mut self, shard: ShardId, ask: impl FnOnce(&Self) -> T) -> T {
-        let before = self.world.look_at(shard);
+        let before = self.world.select_shard(shard);
         let answer = ask(self);
-        self.world.look_at(before);
+        self.world.select_shard(before);
         answer
     }
 
@@ -193,7 +195,9 @@ impl Cluster {
             Ok(report) => report.to_text(),
             Err(error) => error.to_string(),
         };
-        self.world.oracle.on_rule("linearizability per key", broken);
+        self.world
+            .oracle
+            .report_violation("linearizability per key", broken);
     }
 
     /// M1 is left out on purpose, with what would make up for it.
@@ -204,7 +208,7 @@ impl Cluster {
     /// What the script did against rules M, if anything that was not meant: then a broken rule proves nothing.
     pub(super) fn foul(&self) -> Option<&'static str> {
         let meant = |foul: &&str| self.joins_at_once() && foul.starts_with("M1: nobody");
-        self.world.foul().filter(|foul| !meant(foul))
+        self.world.invalid_step().filter(|foul| !meant(foul))
     }
 }
 

@@ -32,7 +32,7 @@ pub(super) fn head(world: &World) -> Option<u64> {
 
 /// Members whose disks hold all that is committed.
 pub(super) fn whole(world: &World) -> Vec<u64> {
-    let of = |m: &&Member| world.holds_all(m);
+    let of = |m: &&Member| world.has_all_committed(m);
     world
         .chain()
         .map(|c| c.members.iter().filter(of).map(|m| m.node.get()).collect())
@@ -96,8 +96,11 @@ impl Configs {
         let members = members(world);
         let one = dice.pick(&members);
         let way = dice.below(4);
-        let hears =
-            |n: u64| one.is_some_and(|m| n == m || !(world.is_cut(n, m) || world.is_cut(m, n)));
+        let hears = |n: u64| {
+            one.is_some_and(|m| {
+                n == m || !(world.is_partitioned(n, m) || world.is_partitioned(m, n))
+            })
+        };
         let goes = |n: &u64, dice: &mut Dice| match way {
             0 | 1 => Some(*n) == one,
             // As a master on one side of a cut does: whoever it does not hear goes.
@@ -109,7 +112,7 @@ impl Configs {
         let safe = whole.iter().any(|n| stay.contains(n));
         let chain = world.chain().into_iter().flat_map(|c| &c.members);
         let left = chain.filter(|m| stay.contains(&m.node.get())).copied();
-        let safe = safe && !world.begins_behind(&left.collect::<Vec<Member>>());
+        let safe = safe && !world.starts_with_restored_disk(&left.collect::<Vec<Member>>());
         (safe && stay.len() < members.len()).then(|| make(world, late, dice, &stay))
     }
 
@@ -179,7 +182,10 @@ pub(super) fn heal(world: &Cluster) -> Vec<String> {
     let Some(chain) = world.chain() else {
         return commands;
     };
-    let first = chain.members.iter().position(|m| world.holds_all(m));
+    let first = chain
+        .members
+        .iter()
+        .position(|m| world.has_all_committed(m));
     let stays = |m: &&Member| world.is_disk_of(m);
     let above = chain.members.iter().skip(first.unwrap_or(0));
     let stay: Vec<u64> = above.filter(stays).map(|m| m.node.get()).collect();

@@ -40,7 +40,9 @@ impl Chances {
                 // What one lacks that went back is with those above it: they keep it.
                 let calm = !world.is_catching_up();
                 chances.lose.retain(|n| calm && can_lose(world, *n));
-                chances.go_back.retain(|n| calm && world.may_go_back(*n));
+                chances
+                    .go_back
+                    .retain(|n| calm && world.may_restore_disk(*n));
                 let may_swap = |(a, b): &(u64, u64)| calm && world.may_swap(*a, *b);
                 chances.swap.retain(may_swap);
             });

@@ -49,7 +49,7 @@ type Look = Result<(), (&'static str, String)>;
 pub(super) fn end(cluster: &mut Cluster) {
     let begun = match &cluster.masters {
         Some(masters) => masters.can_do_with(cluster.nodes.len()),
-        None => cluster.configs_made() > 0 && !cluster.nodes.is_empty(),
+        None => cluster.config_count() > 0 && !cluster.nodes.is_empty(),
     };
     if begun {
         // What is broken has been told to the oracle.
@@ -78,7 +78,7 @@ fn still_holds(cluster: &Cluster) -> Held {
 }
 
 fn broken(cluster: &mut Cluster, rule: &'static str, what: String) -> Held {
-    cluster.oracle.on_rule(rule, what);
+    cluster.oracle.report_violation(rule, what);
     Err(Broken)
 }
 
@@ -213,7 +213,9 @@ fn thaw(cluster: &mut Cluster) -> Held {
 /// know, while this one was being removed. M3 makes the chain wait; an operator looks for such a disk.
 fn recovery(cluster: &Cluster) -> Option<String> {
     let chain = cluster.chain()?;
-    if chain.phase == ChainPhase::Creating || chain.members.iter().any(|m| cluster.holds_all(m)) {
+    if chain.phase == ChainPhase::Creating
+        || chain.members.iter().any(|m| cluster.has_all_committed(m))
+    {
         return None;
     }
     let committed = cluster.oracle.committed().last().map(|(seq, _)| *seq);
@@ -223,7 +225,7 @@ fn recovery(cluster: &Cluster) -> Option<String> {
             disk,
             joined_epoch,
         });
-        let synced = stint.is_some_and(|member| cluster.holds_all(&member));
+        let synced = stint.is_some_and(|member| cluster.has_all_committed(&member));
         synced && committed.is_none_or(|seq| seq <= node.disk.durable())
     });
     whole.map(|(n, _)| cluster.here(&format!("op recover {n}")))

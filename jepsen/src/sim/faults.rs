@@ -256,7 +256,7 @@ pub(super) fn cuts(world: &World) -> Vec<(u64, u64)> {
         .iter()
         .flat_map(|a| nodes.iter().map(move |b| (*a, *b)));
     pairs
-        .filter(|(a, b)| a < b && (world.is_cut(*a, *b) || world.is_cut(*b, *a)))
+        .filter(|(a, b)| a < b && (world.is_partitioned(*a, *b) || world.is_partitioned(*b, *a)))
         .collect()
 }
 
@@ -314,7 +314,7 @@ fn bounce(world: &World, dice: &mut Dice, nodes: &[u64]) -> Vec<String> {
 }
 
 fn break_stream(world: &World, dice: &mut Dice) -> Vec<String> {
-    let busy = world.busy_wires();
+    let busy = world.busy_links();
     let broken = dice.pick(&busy).map(|(a, b)| format!("break {a}->{b}"));
     broken.into_iter().collect()
 }

@@ -246,7 +246,7 @@ impl Sim {
                 what: what.to_owned(),
             })
         };
-        if let Some(foul) = self.world.foul() {
+        if let Some(foul) = self.world.invalid_step() {
             return broken("the simulation itself", foul);
         }
         match self.world.oracle.violation() {
@@ -264,7 +264,7 @@ impl Sim {
     fn step(&mut self) -> Result<(), Broken> {
         self.hurry = self.hurry.saturating_sub(1);
         if self.company == Company::Masters {
-            let epochs = self.world.configs_made();
+            let epochs = self.world.config_count();
             if std::mem::replace(&mut self.epochs, epochs) != epochs {
                 self.hurry = 1 + self.dice.below(HURRY_STEPS);
             }
@@ -323,7 +323,7 @@ impl Sim {
     fn deliver(&mut self) -> Result<(), Broken> {
         let now = self.world.now;
         self.slow.retain(|_, until| *until > now);
-        let mut wires = self.world.busy_wires();
+        let mut wires = self.world.busy_links();
         wires.retain(|wire| !self.slow.contains_key(wire));
         let Some((from, to)) = self.dice.pick(&wires) else {
             return Ok(());
@@ -359,7 +359,7 @@ impl Sim {
                 None => Ok(()),
             };
         }
-        let before = self.world.configs_made();
+        let before = self.world.config_count();
         for _ in 0..=self.dice.below(3) {
             let (configs, faults, dice) = (&self.configs, &self.faults, &mut self.dice);
             let change = |world: &Cluster| configs.act(world, faults, dice);
@@ -368,7 +368,7 @@ impl Sim {
                 self.hurt(kind, vec![command])?;
             }
         }
-        if self.world.configs_made() != before {
+        if self.world.config_count() != before {
             self.hurry = 1 + self.dice.below(HURRY_STEPS);
         }
         Ok(())
@@ -377,7 +377,7 @@ impl Sim {
     fn fault(&mut self, shard: ShardId) -> Result<(), Broken> {
         if self.dice.one_in(12)
             && self.faults.has(Fault::Delay)
-            && let Some(wire) = self.dice.pick(&self.world.busy_wires())
+            && let Some(wire) = self.dice.pick(&self.world.busy_links())
         {
             let delay = Duration::from_millis(self.dice.below(DELAY_MS_MAX));
             self.slow.insert(wire, self.world.now.plus(delay));
@@ -432,7 +432,7 @@ impl Sim {
             shards: shards.len() as u64,
             committed,
             operations: self.world.clients.history.operations().len() as u64,
-            epochs: self.world.configs_made(),
+            epochs: self.world.config_count(),
             faults: self.injected,
             digest: digest.finalize(),
             trace: self.trace,

@@ -149,7 +149,7 @@ fn replay(world: &mut Cluster, lines: &[String], rules: Rules) -> Option<&'stati
             continue;
         }
         world.take_transcript();
-        if rules == Rules::Kept && world.foul().is_some() {
+        if rules == Rules::Kept && world.invalid_step().is_some() {
             return None;
         }
         if let Some(violation) = world.oracle.violation() {

@@ -48,7 +48,7 @@ impl Goal {
             cluster.pass(LOOK_MS, true);
         }
         if let Some(lacks) = self.lacks(cluster) {
-            cluster.oracle.on_rule(self.rule(), lacks);
+            cluster.oracle.report_violation(self.rule(), lacks);
         }
     }
 }

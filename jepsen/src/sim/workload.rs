@@ -82,7 +82,7 @@ impl Workload {
             // A stopped process keeps what it has in hand (FAULTS 1).
             return Vec::new();
         }
-        if !world.reading(n).is_empty() {
+        if !world.shards_with_pending_read(n).is_empty() {
             return vec![format!("answer {n}")];
         }
         let key = self.some_key(dice);

@@ -3,7 +3,7 @@
 use std::fmt::Debug;
 
 use bytes::Bytes;
-use catena_chainnode::engine::{DueKeys, Engine, EngineError, PageLimit, StoredRow, View};
+use catena_chainnode::engine::{Engine, EngineError, ExpiredKeys, PageLimit, StoredRow, View};
 use catena_proto::config::KeyRange;
 use catena_proto::ids::LogTime;
 
@@ -100,7 +100,7 @@ pub(crate) fn whole_view(view: &dyn View, state: &State) -> Checked {
 /// Checks a search for expired rows. An engine bounds its work per call, so it may return fewer
 /// keys than are due; then `next` must tell the caller to search again.
 pub(crate) fn due(
-    found: &DueKeys,
+    found: &ExpiredKeys,
     state: &State,
     shard: Shard,
     until: LogTime,

@@ -8,7 +8,8 @@ use std::sync::LazyLock;
 
 use bytes::Bytes;
 use catena_chainnode::engine::{
-    Batch, EngineOptions, Progress, RowChange, ScanProgress, SessionRowChange, SlotRow, StoredRow,
+    Batch, EngineOptions, Progress, RowChange, SessionRowChange, SlotRow, StoredRow,
+    TransferProgress,
 };
 use catena_proto::config::KeyRange;
 use catena_proto::ids::{LogTime, RequestNo, Seq, SessionId, SlotNo};
@@ -400,7 +401,7 @@ pub(crate) fn progress(seq: u64) -> Progress {
     Progress {
         applied: Seq::new(seq),
         log_time: LogTime::new(seq * TIME_PER_SEQ),
-        scan: seq.is_multiple_of(3).then(|| ScanProgress {
+        scan: seq.is_multiple_of(3).then(|| TransferProgress {
             cursor: seq.is_multiple_of(2).then(|| seq.to_string().into()),
             page_no: seq,
         }),

@@ -17,8 +17,8 @@ use super::row_cache::RowCache;
 use super::rows;
 use super::store::{ChangeList, Reads, Space, Span, Store};
 use super::{
-    Batch, DueFound, DueSearch, Engine, EngineError, Mend, Mended, Page, PageLimit, Prints,
-    Progress, RowChange, SessionRowChange,
+    Batch, Engine, EngineError, ExpirySearch, ExpirySearchResult, Page, PageLimit, Progress,
+    RepairOutcome, RowChange, RowDigests, RowRepair, SessionRowChange,
 };
 use super::{CompactionProgress, DiskUsage, PageStep, StoredRow, StoredSession, View};
 
@@ -282,25 +282,25 @@ impl<S: Store> Engine for Tables<S> {
         self.looked_at.lock().as_ref() == Some(key)
     }
 
-    fn mend(&self, shard: ShardId, mend: &Mend) -> Result<Mended, EngineError> {
+    fn mend(&self, shard: ShardId, mend: &RowRepair) -> Result<RepairOutcome, EngineError> {
         // Nothing is applied meanwhile.
         let _writer = self.writer.lock();
         if self.wipes() != mend.wipes || !self.is_untouched(&mend.key) {
-            return Ok(Mended::Overtaken);
+            return Ok(RepairOutcome::Overtaken);
         }
         if TablesView(self.store.snapshot()).progress(shard)?.applied < mend.as_of {
-            return Ok(Mended::TooEarly);
+            return Ok(RepairOutcome::TooEarly);
         }
         let raw = self.store.get(Space::Rows, &mend.key)?;
         if raw.map(|raw| rows::print(&mend.key, &raw)) != mend.found {
-            return Ok(Mended::Overtaken);
+            return Ok(RepairOutcome::Overtaken);
         }
         let bytes = mend.key.len() + mend.row.as_ref().map_or(0, rows::row_len);
         let mut changes = ChangeList::with_capacity(2, bytes + META_ENTRY_BYTES);
         put_row(&mut changes, shard, &mend.key, mend.row.as_ref());
         changes.commit_to(&self.store)?;
         self.forget(std::iter::once(&mend.key));
-        Ok(Mended::Done)
+        Ok(RepairOutcome::Done)
     }
 
     #[cfg(feature = "testing")]
@@ -338,7 +338,11 @@ impl<S: Store> Engine for Tables<S> {
         self.finish_wipe(shard, range)
     }
 
-    fn search_due(&self, shard: ShardId, search: &DueSearch) -> Result<DueFound, EngineError> {
+    fn search_expiry_index(
+        &self,
+        shard: ShardId,
+        search: &ExpirySearch,
+    ) -> Result<ExpirySearchResult, EngineError> {
         self.search_index(shard, search)
     }
 
@@ -421,8 +425,8 @@ impl<R: Reads + Send> View for TablesView<R> {
         Ok(step)
     }
 
-    fn prints(&self, range: &KeyRange, limit: PageLimit) -> Result<Prints, EngineError> {
-        let mut found = Prints::default();
+    fn prints(&self, range: &KeyRange, limit: PageLimit) -> Result<RowDigests, EngineError> {
+        let mut found = RowDigests::default();
         self.0
             .walk(Space::Rows, span_of(range), false, &mut |key, raw| {
                 let bytes = key.len() + raw.len();

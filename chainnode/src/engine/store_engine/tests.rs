@@ -179,7 +179,7 @@ fn a_damaged_row_is_among_the_prints_and_is_mended_unless_it_was_written_meanwhi
 
         let key = Bytes::from_static(b"b");
         engine.look_at(&key);
-        let mend = |found, as_of| Mend {
+        let mend = |found, as_of| RowRepair {
             key: key.clone(),
             found,
             row: put("b", 1).row,
@@ -190,17 +190,17 @@ fn a_damaged_row_is_among_the_prints_and_is_mended_unless_it_was_written_meanwhi
             Some(hurt[1].1),
             engine.mend(SHARD, &mend(Some(hurt[1].1), 2)),
         );
-        assert_eq!(early.expect("mended"), Mended::TooEarly);
+        assert_eq!(early.expect("mended"), RepairOutcome::TooEarly);
         assert_eq!(prints(), hurt);
         let done = engine.mend(SHARD, &mend(found, 1)).expect("mended");
-        assert_eq!((done, prints()), (Mended::Done, whole));
+        assert_eq!((done, prints()), (RepairOutcome::Done, whole));
 
         engine
             .apply(SHARD, batch(vec![put("b", 2)], 2))
             .expect("a batch");
         let newer = prints();
         let late = engine.mend(SHARD, &mend(found, 1)).expect("mended");
-        assert_eq!((late, prints()), (Mended::Overtaken, newer));
+        assert_eq!((late, prints()), (RepairOutcome::Overtaken, newer));
 
         // It was absent before and is absent now: it came and went in between.
         let gone = || RowChange {
@@ -218,12 +218,12 @@ fn a_damaged_row_is_among_the_prints_and_is_mended_unless_it_was_written_meanwhi
         }
         let without = prints();
         let late = engine.mend(SHARD, &mend(None, 1)).expect("mended");
-        assert_eq!((late, prints()), (Mended::Overtaken, without));
+        assert_eq!((late, prints()), (RepairOutcome::Overtaken, without));
 
         // A copy that was made anew has nothing to do with what was found in the one before.
         engine.wipe(SHARD, &all, progress(9)).expect("wiped");
         let late = engine.mend(SHARD, &mend(None, 1)).expect("mended");
-        assert_eq!((late, prints()), (Mended::Overtaken, Vec::new()));
+        assert_eq!((late, prints()), (RepairOutcome::Overtaken, Vec::new()));
     });
 }
 

@@ -17,7 +17,7 @@ use bytes::Bytes;
 use catena_proto::ids::{LogTime, Seq};
 use catena_proto::limits;
 
-use super::search::{DuePosition, DueSearch};
+use super::search::{ExpiryPosition, ExpirySearch};
 
 /// Deadlines of TTLs up to this length are kept in memory, one entry per millisecond.
 const SHORT_TTL_MS_MAX: u64 = 10_000;
@@ -58,7 +58,7 @@ struct ShortDeadline {
 pub(crate) struct Schedule {
     /// Every earlier deadline has been searched or is in `backlog`.
     frontier: LogTime,
-    backlog: Option<Range<DuePosition>>,
+    backlog: Option<Range<ExpiryPosition>>,
     short: BTreeMap<LogTime, ShortDeadline>,
     /// Records that the index may lack, each with the earliest deadline that it or a later record
     /// sets. `frontier` never passes these, so no entry is added behind it.
@@ -71,7 +71,7 @@ pub(crate) struct Schedule {
     knows_earliest: bool,
     swept_at: LogTime,
     turn: Kind,
-    in_flight: Option<(Kind, Range<DuePosition>)>,
+    in_flight: Option<(Kind, Range<ExpiryPosition>)>,
 }
 
 impl Schedule {
@@ -122,7 +122,7 @@ impl Schedule {
     }
 
     /// Starts the next search, if one is needed and none is in flight.
-    pub(crate) fn start(&mut self, now: LogTime, applied: Seq) -> Option<DueSearch> {
+    pub(crate) fn start(&mut self, now: LogTime, applied: Seq) -> Option<ExpirySearch> {
         while self
             .unapplied
             .pop_front_if(|(seq, _)| *seq <= applied)
@@ -135,7 +135,7 @@ impl Schedule {
             self.swept_at = now;
         } else if now >= self.swept_at.plus_ms(SWEEP_EVERY_MS) {
             (self.swept_at, self.knows_earliest) = (now, false);
-            self.add_backlog(DuePosition::default()..DuePosition::first_at(self.frontier));
+            self.add_backlog(ExpiryPosition::default()..ExpiryPosition::first_at(self.frontier));
         }
         let turns = [self.turn, self.turn.next(), self.turn.next().next()];
         let (kind, span) = turns.into_iter().find_map(|kind| {
@@ -148,7 +148,7 @@ impl Schedule {
         })?;
         self.turn = kind.next();
         self.in_flight = Some((kind, span.clone()));
-        Some(DueSearch {
+        Some(ExpirySearch {
             span,
             newest_first: kind == Kind::Newest,
             keys_max: limits::EXPIRED_AT_ONCE_MAX,
@@ -156,7 +156,7 @@ impl Schedule {
     }
 
     /// Moves the frontier over the deadlines that have passed, if a key may have one of them.
-    fn take_newest(&mut self, now: LogTime) -> Option<Range<DuePosition>> {
+    fn take_newest(&mut self, now: LogTime) -> Option<Range<ExpiryPosition>> {
         let unapplied = self.unapplied.front().map(|(_, at)| *at);
         let end = unapplied.into_iter().fold(now.plus_ms(1), LogTime::min);
         let is_due = self
@@ -169,21 +169,21 @@ impl Schedule {
         }
         self.in_log = unapplied;
         let start = std::mem::replace(&mut self.frontier, end);
-        Some(DuePosition::first_at(start)..DuePosition::first_at(end))
+        Some(ExpiryPosition::first_at(start)..ExpiryPosition::first_at(end))
     }
 
-    fn shortest(&self) -> Option<Range<DuePosition>> {
+    fn shortest(&self) -> Option<Range<ExpiryPosition>> {
         // The oldest-first search is at the backlog's first deadline already.
         let first = self.backlog.as_ref()?.start.expires.plus_ms(1);
         let overdue = self.short.range(first.min(self.frontier)..self.frontier);
         let (&expires, short) = overdue.min_by_key(|(at, short)| (short.ttl_ms, Reverse(**at)))?;
         let key = short.from.clone();
-        Some(DuePosition { expires, key }..DuePosition::first_at(expires.plus_ms(1)))
+        Some(ExpiryPosition { expires, key }..ExpiryPosition::first_at(expires.plus_ms(1)))
     }
 
     /// Ends the search in flight; all keys that it found have been dealt with. `rest` and `next`
     /// are those of its result.
-    pub(crate) fn finish(&mut self, rest: Option<Range<DuePosition>>, next: Option<LogTime>) {
+    pub(crate) fn finish(&mut self, rest: Option<Range<ExpiryPosition>>, next: Option<LogTime>) {
         let Some((kind, span)) = self.in_flight.take() else {
             return;
         };
@@ -222,7 +222,7 @@ impl Schedule {
 
     /// Extends the backlog. A searched gap in between is searched once more, which keeps the
     /// backlog one range.
-    fn add_backlog(&mut self, span: Range<DuePosition>) {
+    fn add_backlog(&mut self, span: Range<ExpiryPosition>) {
         self.backlog = match self.backlog.take() {
             Some(old) => Some(old.start.min(span.start)..old.end.max(span.end)),
             None => Some(span).filter(|span| !span.is_empty()),

@@ -7,14 +7,14 @@ use catena_proto::ids::{Epoch, LogTime, Seq};
 
 /// A position in a shard's expiry index, which is ordered by deadline and then by key.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct DuePosition {
+pub struct ExpiryPosition {
     /// The deadline.
     pub expires: LogTime,
     /// The row's key.
     pub key: Bytes,
 }
 
-impl DuePosition {
+impl ExpiryPosition {
     /// The position before all keys with this deadline.
     #[must_use]
     pub const fn first_at(expires: LogTime) -> Self {
@@ -25,24 +25,24 @@ impl DuePosition {
 
 /// One bounded step through a part of the expiry index.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct DueSearch {
+pub struct ExpirySearch {
     /// The part to search.
-    pub span: Range<DuePosition>,
+    pub span: Range<ExpiryPosition>,
     /// Whether to start at the span's end.
     pub newest_first: bool,
     /// The search stops before the live key that would exceed this number.
     pub keys_max: usize,
 }
 
-/// The result of a [`DueSearch`], all of one moment.
+/// The result of a [`ExpirySearch`], all of one moment.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct DueFound {
+pub struct ExpirySearchResult {
     /// The state's applied position at that moment.
     pub as_of: Seq,
     /// Key, version and deadline of each live row, the earliest first.
     pub keys: Vec<(Bytes, Seq, LogTime)>,
     /// The part of the span that was not searched.
-    pub rest: Option<Range<DuePosition>>,
+    pub rest: Option<Range<ExpiryPosition>>,
     /// A lower bound of the deadlines after the span; `None` if there are none.
     pub next: Option<LogTime>,
     /// Stale entries that the search removed from the index.
@@ -51,25 +51,25 @@ pub struct DueFound {
 
 /// A head's request for keys that are due. A head has one in flight at most.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct DueRead {
+pub struct ExpiryRequest {
     /// The head's epoch.
     pub epoch: Epoch,
     /// The head's log time. No key with a later deadline is found.
     pub until: LogTime,
-    /// See [`DueSearch::span`].
-    pub span: Range<DuePosition>,
-    /// See [`DueSearch::newest_first`].
+    /// See [`ExpirySearch::span`].
+    pub span: Range<ExpiryPosition>,
+    /// See [`ExpirySearch::newest_first`].
     pub newest_first: bool,
-    /// See [`DueSearch::keys_max`].
+    /// See [`ExpirySearch::keys_max`].
     pub keys_max: usize,
 }
 
-impl DueRead {
+impl ExpiryRequest {
     /// The engine's part of the request.
     #[must_use]
-    pub fn search(&self) -> DueSearch {
-        let end = DuePosition::first_at(self.until.plus_ms(1));
-        DueSearch {
+    pub fn search(&self) -> ExpirySearch {
+        let end = ExpiryPosition::first_at(self.until.plus_ms(1));
+        ExpirySearch {
             span: self.span.start.clone()..end.min(self.span.end.clone()),
             newest_first: self.newest_first,
             keys_max: self.keys_max,
@@ -78,10 +78,10 @@ impl DueRead {
 
     /// The response for the engine's result, which is `None` if the engine failed.
     #[must_use]
-    pub fn response(&self, found: Option<DueFound>) -> Due {
+    pub fn response(&self, found: Option<ExpirySearchResult>) -> ExpiryResponse {
         let failed = found.is_none();
         let found = found.unwrap_or_default();
-        Due {
+        ExpiryResponse {
             epoch: self.epoch,
             failed,
             as_of: found.as_of,
@@ -92,19 +92,19 @@ impl DueRead {
     }
 }
 
-/// The response to a [`DueRead`].
+/// The response to a [`ExpiryRequest`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Due {
+pub struct ExpiryResponse {
     /// The epoch of the request.
     pub epoch: Epoch,
     /// The engine could not search; the fields below are empty.
     pub failed: bool,
-    /// See [`DueFound::as_of`].
+    /// See [`ExpirySearchResult::as_of`].
     pub as_of: Seq,
-    /// See [`DueFound::keys`].
+    /// See [`ExpirySearchResult::keys`].
     pub keys: Vec<(Bytes, Seq, LogTime)>,
-    /// See [`DueFound::rest`].
-    pub rest: Option<Box<Range<DuePosition>>>,
-    /// See [`DueFound::next`].
+    /// See [`ExpirySearchResult::rest`].
+    pub rest: Option<Box<Range<ExpiryPosition>>>,
+    /// See [`ExpirySearchResult::next`].
     pub next: Option<LogTime>,
 }

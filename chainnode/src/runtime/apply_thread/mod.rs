@@ -25,8 +25,8 @@ use super::inbox::Inbox;
 use super::newest_rows::NewestRows;
 use super::shared::{Fatal, Shared, Work};
 use crate::engine::{
-    Batch, EngineError, Progress, RowChange, ScanProgress, SessionRowChange, SlotRow, StoredRow,
-    index_gc,
+    Batch, EngineError, Progress, RowChange, SessionRowChange, SlotRow, StoredRow,
+    TransferProgress, index_gc,
 };
 use crate::replica::{self, Apply, Input, StateProgress};
 
@@ -108,7 +108,7 @@ struct Gathered {
     slots: HashMap<(SessionId, SlotNo), SlotRow, FixedState>,
     sessions: Vec<SessionRowChange>,
     bytes: usize,
-    /// See [`index_gc::debt_of`].
+    /// See [`index_gc::garbage_weight`].
     index_debt: u64,
     merge: bool,
 }
@@ -225,7 +225,7 @@ impl ApplyThread {
         for view in group.views() {
             let (seq, record) = (view.seq, view.header);
             for effect in view.effects() {
-                into.index_debt += index_gc::debt_of(&effect);
+                into.index_debt += index_gc::garbage_weight(&effect);
                 let earlier = &self.shared.watches.earlier;
                 // After a copy the engine may be past this record: what it holds is not what was replaced.
                 if !merge
@@ -244,10 +244,12 @@ impl ApplyThread {
                 let value = match effect.value {
                     NewValue::Gone => None,
                     NewValue::Whole(value) => Some(value),
-                    NewValue::Longer(end) => match self.lengthen(&effect.key, seq, &end, into)? {
-                        Some(value) => Some(value),
-                        None => continue,
-                    },
+                    NewValue::Longer(end) => {
+                        match self.apply_delta(&effect.key, seq, &end, into)? {
+                            Some(value) => Some(value),
+                            None => continue,
+                        }
+                    }
                 };
                 let row = value.map(|value| StoredRow {
                     value,
@@ -292,7 +294,7 @@ impl ApplyThread {
 
     /// The value that a piece makes of what is there. `None`: a later record has the last word on the key, or what is
     /// there is damaged, and the row has to be mended from a fellow.
-    fn lengthen(
+    fn apply_delta(
         &self,
         key: &Bytes,
         seq: Seq,
@@ -322,7 +324,7 @@ impl ApplyThread {
                 Err(why) => return Err(why),
             },
         };
-        match replica::lengthen(seq, end, row, into.merge) {
+        match replica::apply_delta(seq, end, row, into.merge) {
             Ok(value) => Ok(value),
             Err(torn) => {
                 let why = EngineError::Damaged {
@@ -420,7 +422,7 @@ impl ApplyThread {
             applied_origin: progress.applied_origin,
             log_time: progress.log_time,
             merge_until: progress.merge_until,
-            scan: progress.scan.as_ref().map(|scan| ScanProgress {
+            scan: progress.scan.as_ref().map(|scan| TransferProgress {
                 cursor: scan.after.clone(),
                 page_no: scan.page_no,
             }),

@@ -14,7 +14,7 @@ use catena_proto::op::Command;
 use super::super::prior::{prior_from_memory, weight};
 use super::misses::Preread;
 use super::{Connection, HOLD_OFF};
-use crate::replica::{Prior, Request};
+use crate::replica::{PrereadRows, Request};
 
 /// Memory of one connection's held writes, with the rows that were read for them.
 const HELD_BYTES_MAX: usize = 2 * limits::BATCH_BYTES_MAX;
@@ -101,11 +101,15 @@ impl Connection {
     }
 
     /// Takes the result of a held write's read. [`Self::release_writes`] must follow.
-    pub(super) fn on_preread(&mut self, number: u64, prior: Result<Option<Prior>, Refusal>) {
+    pub(super) fn on_preread(&mut self, number: u64, prior: Result<Option<PrereadRows>, Refusal>) {
         let Some(mut held) = self.held.writes.remove(&number) else {
             return;
         };
-        let bytes = prior.iter().flatten().map(Prior::bytes).sum::<usize>();
+        let bytes = prior
+            .iter()
+            .flatten()
+            .map(PrereadRows::bytes)
+            .sum::<usize>();
         let fits = bytes == 0 || self.held.bytes < HELD_BYTES_MAX;
         match prior {
             Ok(prior) if fits => {

@@ -22,7 +22,7 @@ use super::super::reads::Source;
 use super::super::shared::Shared;
 use super::reads::{CommitWait, READS_AT_ONCE, Reader};
 use super::{Answers, Connection, Get, refuse_oversized};
-use crate::replica::Prior;
+use crate::replica::PrereadRows;
 
 /// Jobs of one connection in the pool: a quarter of the threads for point reads.
 const JOBS_MAX: usize = 8;
@@ -41,7 +41,7 @@ pub(super) struct Preread {
     pub(super) deadline: Mono,
 }
 
-type PriorResult = Result<Option<Prior>, Refusal>;
+type PriorResult = Result<Option<PrereadRows>, Refusal>;
 
 /// A batch, and the results for a prefix of it or the reason why there are none.
 enum Finished {
@@ -206,7 +206,11 @@ async fn preread_job(shared: Arc<Shared>, reads: Arc<[Preread]>) -> Finished {
                 let why = "the deadline passed while the write waited for this node's disk";
                 Err(Refusal::new(Reason::Deadline, why))
             };
-            bytes += prior.iter().flatten().map(Prior::bytes).sum::<usize>();
+            bytes += prior
+                .iter()
+                .flatten()
+                .map(PrereadRows::bytes)
+                .sum::<usize>();
             priors.push(prior);
             if bytes >= JOB_BYTES_MAX {
                 break;

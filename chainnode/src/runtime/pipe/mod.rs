@@ -45,7 +45,7 @@ use super::shared::{ReplyQueue, Shared, Work};
 use super::strangers::{check_cluster_id, check_speaks};
 use super::transit::Transit;
 use super::waiting::{Waiting, WaitingList};
-use crate::replica::{Prior, Refusal as ReplicaRefusal, Reply, ReplyTo, Request};
+use crate::replica::{PrereadRows, Refusal as ReplicaRefusal, Reply, ReplyTo, Request};
 
 /// Frames that are read before what is ready is sent.
 const FRAMES_AT_ONCE: usize = 4;
@@ -282,7 +282,7 @@ impl Connection {
                         deadline,
                     };
                     if let Some(write) = self.prepare(write, false) {
-                        prior_bytes += write.prior.as_ref().map_or(0, Prior::bytes);
+                        prior_bytes += write.prior.as_ref().map_or(0, PrereadRows::bytes);
                         writes.reserve(count - writes.len());
                         writes.push((shard, write));
                     }

@@ -22,7 +22,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use catena_chainnode::sim::{Answer, World, parse_request};
+use catena_chainnode::sim::{ReadResponse, World, parse_request};
 use catena_client::plan::Mutant;
 use catena_client::plan::retry::Kind;
 use catena_proto::ids::Seq;
@@ -186,13 +186,13 @@ impl Clients {
     }
 
     /// What a reader saw is what the next `cas` may ask for.
-    pub(super) fn note_versions(&mut self, answer: Option<&Answer>) {
+    pub(super) fn note_versions(&mut self, answer: Option<&ReadResponse>) {
         match answer {
-            Some(Answer::Row {
+            Some(ReadResponse::Row {
                 key,
                 row: Some((_, version)),
             }) => drop(self.versions.insert(key.clone(), *version)),
-            Some(Answer::Page { rows, .. }) => {
+            Some(ReadResponse::Page { rows, .. }) => {
                 let rows = rows.iter().map(|(key, row)| (key.clone(), row.version));
                 self.versions.extend(rows);
             }

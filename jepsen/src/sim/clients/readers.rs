@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use catena_chainnode::sim::{Answer, World};
+use catena_chainnode::sim::{ReadResponse, World};
 use catena_proto::ids::{Seq, ShardId};
 
 use crate::check::history::History;
@@ -57,14 +57,14 @@ impl Readers {
     pub(in crate::sim) fn end(
         &mut self,
         at: Place,
-        answer: Option<&Answer>,
+        answer: Option<&ReadResponse>,
         history: &mut History,
     ) {
         self.answered += u64::from(answer.is_some());
         for (key, reader) in self.open.remove(&at).unwrap_or_default() {
             let found = match answer {
-                Some(Answer::Row { row, .. }) => Some(row.clone()),
-                Some(Answer::Page { range, rows }) if range.contains(&key) => {
+                Some(ReadResponse::Row { row, .. }) => Some(row.clone()),
+                Some(ReadResponse::Page { range, rows }) if range.contains(&key) => {
                     let row = rows.iter().find(|(k, _)| *k == key);
                     Some(row.map(|(_, row)| (row.value.clone(), row.version)))
                 }
@@ -80,7 +80,7 @@ impl Readers {
     pub(in crate::sim) fn settle(&mut self, world: &World, history: &mut History) {
         let open: Vec<Place> = self.open.keys().copied().collect();
         for (shard, n) in open {
-            if !world.reading(n).contains(&shard) {
+            if !world.shards_with_pending_read(n).contains(&shard) {
                 self.end((shard, n), None, history);
             }
         }

@@ -110,7 +110,7 @@ impl Watcher {
             self.at = Some((n, start, watch));
             return;
         }
-        match world.tell(n, &mut watch) {
+        match world.poll_watch(n, &mut watch) {
             Ok(batches) => {
                 for batch in batches {
                     self.take(world, n, batch);
@@ -130,7 +130,7 @@ impl Watcher {
                 @ (WatchEnd::Beyond { .. } | WatchEnd::Unreadable(_) | WatchEnd::Damaged { .. }),
             ) => {
                 let what = format!("node {n} refuses what another member gave out: {why}");
-                world.oracle.on_rule(TELLS, what);
+                world.oracle.report_violation(TELLS, what);
             }
             Err(WatchEnd::NotWhole | WatchEnd::Behind) => {}
         }
@@ -140,12 +140,16 @@ impl Watcher {
         let to = batch.position.seq;
         let told = match self.cursor.take(batch) {
             Ok(told) => told,
-            Err(why) => return world.oracle.on_rule(TELLS, format!("node {n}: {why}")),
+            Err(why) => {
+                return world
+                    .oracle
+                    .report_violation(TELLS, format!("node {n}: {why}"));
+            }
         };
         let newest = world.oracle.committed_after(Seq::ZERO).next_back();
         if newest.map_or(Seq::ZERO, |(seq, _)| *seq) < to {
             let what = format!("node {n} told everything up to seq {to}, which is not committed");
-            return world.oracle.on_rule(TELLS, what);
+            return world.oracle.report_violation(TELLS, what);
         }
         let Some(before) = self.told.replace(self.told.map_or(to, |told| told.max(to))) else {
             return;
@@ -156,7 +160,9 @@ impl Watcher {
             .flat_map(|(seq, record)| changes(*seq, record))
             .collect();
         if let Err(flaw) = watch::check(before, &told, &committed, |_| false) {
-            world.oracle.on_rule(TELLS, format!("node {n}: {flaw}"));
+            world
+                .oracle
+                .report_violation(TELLS, format!("node {n}: {flaw}"));
         }
     }
 }

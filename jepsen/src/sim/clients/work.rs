@@ -142,7 +142,7 @@ impl Clients {
             }
             Ok(outcome) => self.finish(w, answer(outcome)),
             Err(refusal) => {
-                let mut told = refusal.told();
+                let mut told = refusal.to_client_error();
                 let held = world.replicas(node).remove(&doing.shard);
                 let routed = matches!(told.reason, Reason::WrongChain | Reason::NotReady);
                 if let Some(chain) = held.and_then(|r| r.chain()).filter(|_| routed) {
@@ -233,7 +233,7 @@ impl Clients {
         };
         self.by_request.insert(number, w);
         if !world.quiet {
-            world.say(&format!("  client {} asks {head}: {command:?}", w + 1));
+            world.log(&format!("  client {} asks {head}: {command:?}", w + 1));
         }
         world.within(doing.shard, |world| world.submit(head, id, command));
     }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use catena_chainnode::control::acceptor::{self, AcceptError, Acceptor, Decision, Response};
-use catena_chainnode::control::crash_loop::Probation;
+use catena_chainnode::control::crash_loop::CrashLoopGuard;
 use catena_chainnode::replica::Input;
 use catena_chainnode::sim::World;
 use catena_proto::config::{ClusterConfig, ConfigPosition, Delta};
@@ -55,7 +55,7 @@ pub(super) struct Agent {
     /// Persisted with the disk.
     pub(super) config: ClusterConfig,
     /// The same: the settings that it acts by.
-    probation: Probation,
+    probation: CrashLoopGuard,
     pub(super) load: Load,
     source: &'static str,
     pub(super) mode: Mode,
@@ -87,7 +87,7 @@ impl Agent {
             running: false,
             started: Mono::ZERO,
             config: ClusterConfig::empty(CLUSTER),
-            probation: Probation::default(),
+            probation: CrashLoopGuard::default(),
             load: Load::default(),
             source: "disk",
             mode: Mode::Normal,
@@ -141,7 +141,7 @@ impl Agent {
             return;
         }
         let told = self.config.settings_of(NodeId::new(n));
-        self.probation.take(world.now, told);
+        self.probation.adopt(world.now, told);
         for (shard, chain) in &self.config.chains {
             let learns = self.follows(n, *shard);
             world.within(*shard, |world| {
@@ -182,7 +182,7 @@ impl Agent {
     fn acceptor(&self, n: u64, world: &World) -> Acceptor<'_> {
         Acceptor {
             held: &self.config,
-            testimony: world.testimonies.get(&n).copied().unwrap_or_default(),
+            restore_fence: world.testimonies.get(&n).copied().unwrap_or_default(),
             now: world.clock(n),
             mutant: self.mutant,
         }
@@ -232,7 +232,7 @@ impl Agent {
         self.source = source;
         let clock = world.clock(n);
         if let Some(testimony) = world.testimonies.get_mut(&n) {
-            testimony.took(clock, self.config.position);
+            testimony.on_config_accepted(clock, self.config.position);
         }
         self.put_in_force(n, world);
     }

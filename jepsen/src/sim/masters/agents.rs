@@ -41,7 +41,7 @@ impl Masters {
                 }
                 for (other, agent) in &mut self.agents {
                     // A host that lives says at once that the process is gone.
-                    if !world.is_cut(n, *other) {
+                    if !world.is_partitioned(n, *other) {
                         agent.lose(n);
                     }
                 }
@@ -74,7 +74,7 @@ impl Masters {
             .filter(|n| world.is_running(*n))
             .collect();
         for n in &running {
-            let reach = |o: &&u64| **o != *n && !world.is_cut(**o, *n);
+            let reach = |o: &&u64| **o != *n && !world.is_partitioned(**o, *n);
             let heard: Vec<u64> = running.iter().filter(reach).copied().collect();
             if let Some(agent) = self.agents.get_mut(n) {
                 agent.beat(world.now, &heard);
@@ -128,7 +128,7 @@ impl Masters {
                 Down::Frame(MasterFrame::Tell(beyond)) => {
                     let clock = world.clock(n);
                     let testimony = world.testimonies.entry(n).or_default();
-                    testimony.give(clock, beyond);
+                    testimony.engage(clock, beyond);
                     let told = Up::Frame(NodeFrame::Held(Box::new(agent.tell(n, world))));
                     self.links.say_up(subscribed.stream, now, told);
                 }

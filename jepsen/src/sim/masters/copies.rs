@@ -32,7 +32,7 @@ impl Masters {
             let admitted = leader.on_open(now, id, open, &mut Sender { links, now });
             if admitted.is_ok() {
                 let what = format!("a copy of node {n} is admitted while the original reports");
-                world.oracle.on_rule(RULE, what);
+                world.oracle.report_violation(RULE, what);
             }
             !matches!(admitted, Err(Rejection::Duplicate { .. }))
         });

@@ -94,7 +94,7 @@ fn judge_append(world: &mut World, proposed: &Proposed<'_>) {
     if up + TOLERANCE < LEASE_MAX {
         let what = format!("node {n} is appended {up:?} after its start");
         let rule = "M4, R4: a joiner is up for longer than L_max";
-        world.oracle.on_rule(rule, what);
+        world.oracle.report_violation(rule, what);
     }
     let lag = world.within(*shard, |world| {
         let durable = world.nodes.get(&n).map_or(Seq::ZERO, |o| o.disk.durable());
@@ -104,7 +104,7 @@ fn judge_append(world: &mut World, proposed: &Proposed<'_>) {
     // Twice what the loop allows: reports are a second old, and a run commits slowly.
     if lag > 2 * LEARNER_LAG_RECORDS_MAX {
         let what = format!("node {n} is appended {lag} records behind");
-        world.oracle.on_rule("M4: a joiner is close", what);
+        world.oracle.report_violation("M4: a joiner is close", what);
     }
 }
 
@@ -121,7 +121,7 @@ fn judge_places(world: &mut World, after: &MasterState, command: &Command) {
     if let Some(node) = joins.filter(|node| after.is_emptied(*node)) {
         let what = format!("node {node} joins: {}", command.cause);
         let rule = "places: a drained node joins nothing (DESIGN §4.4)";
-        world.oracle.on_rule(rule, what);
+        world.oracle.report_violation(rule, what);
     }
     let Change::ReconfigureChain {
         shard,
@@ -138,7 +138,7 @@ fn judge_places(world: &mut World, after: &MasterState, command: &Command) {
     if command.by == Controller::Placement && !turns && left < after.replicas_wanted() {
         let what = format!("shard {shard} has {left} members: {}", command.cause);
         let rule = "places: who is to leave stays until another one is there (DESIGN §4.4)";
-        world.oracle.on_rule(rule, what);
+        world.oracle.report_violation(rule, what);
     }
 }
 
@@ -201,7 +201,7 @@ impl Judge {
                 let heard = self.heard.get(&(member.node.get(), master)).copied();
                 let recent = |said: &Mono| world.now.since(*said) <= HEARD_WITHIN;
                 let heard = heard.flatten().filter(recent);
-                heard.is_some_and(|said| world.held_all_at(member, said))
+                heard.is_some_and(|said| world.had_all_committed_at(member, said))
             });
             whole.map(|member| member.node).collect()
         });
@@ -250,7 +250,7 @@ impl Judge {
                     proposed.master
                 );
                 let rule = "SUSPICION_HOLD: a leader that is cut off excludes nobody";
-                world.oracle.on_rule(rule, what);
+                world.oracle.report_violation(rule, what);
             }
             // A death by the loop's own word, or of somebody that it cannot have heard for long.
             let signs = [SignGone::NeverCame, SignGone::Broken, SignGone::Silent];
@@ -268,7 +268,7 @@ impl Judge {
                     format!("node {n} is excluded, and no fellow's link to it was broken: {why}");
                 world
                     .oracle
-                    .on_rule("a death needs a witness (DESIGN §4.3)", what);
+                    .report_violation("a death needs a witness (DESIGN §4.3)", what);
             }
         }
     }
@@ -286,7 +286,9 @@ impl Judge {
         let position = after.position();
         if position < self.position {
             let what = format!("{:?} came after {:?}", position, self.position);
-            world.oracle.on_rule("C1: positions never go back", what);
+            world
+                .oracle
+                .report_violation("C1: positions never go back", what);
         }
         self.position = position;
         if !matches!(applied, Applied::Changed(_)) {
@@ -334,7 +336,7 @@ impl Judge {
             );
             world
                 .oracle
-                .on_rule("budget: one exclusion each 10 s", what);
+                .report_violation("budget: one exclusion each 10 s", what);
         }
         self.unhealed.push((command.at, node, shard));
         self.out.insert(node);
@@ -350,7 +352,7 @@ impl Judge {
             );
             world
                 .oracle
-                .on_rule("budget: never past half of the nodes", what);
+                .report_violation("budget: never past half of the nodes", what);
         }
     }
 
@@ -377,7 +379,7 @@ impl Judge {
             if agent.config.cluster != CLUSTER {
                 let what = format!("node {n} holds a config of {}", agent.config.cluster);
                 let rule = "FAULTS 25: no config of another cluster";
-                world.oracle.on_rule(rule, what);
+                world.oracle.report_violation(rule, what);
             }
             let now = (agent.config.position, epochs);
             let key = (*n, agent.disk);
@@ -388,7 +390,7 @@ impl Judge {
                 let what = format!("node {n} went from {held:?} back to {now:?}");
                 world
                     .oracle
-                    .on_rule("C1: a node's config never goes back", what);
+                    .report_violation("C1: a node's config never goes back", what);
             }
             *held = now;
         }

@@ -151,7 +151,7 @@ impl Masters {
                         };
                         if matches!(why, Rejection::Duplicate { .. }) {
                             let what = format!("the only process of node {node} must exit: {why}");
-                            world.oracle.on_rule(copies::RULE, what);
+                            world.oracle.report_violation(copies::RULE, what);
                         }
                         self.links.say_down(id, now, Down::Closed);
                     }
@@ -253,6 +253,6 @@ fn judge_history(world: &mut World, state: &MasterState, held: ConfigPosition) {
     if is_covered && state.frozen().is_none() && state.items_since(held).is_none() {
         let what = format!("no way leads from {held:?} to {newest:?}, stored is {stored:?}");
         let rule = "the history reaches back to the newest snapshot (DESIGN §4.1)";
-        world.oracle.on_rule(rule, what);
+        world.oracle.report_violation(rule, what);
     }
 }

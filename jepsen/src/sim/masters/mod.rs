@@ -154,7 +154,7 @@ impl Masters {
         let applied = self.truth.apply(&command);
         if self.is_frozen() && !was_frozen && !std::mem::take(&mut self.is_rolled_back) {
             let rule = "only rolled-back masters are behind a node";
-            world.oracle.on_rule(rule, command.cause.clone());
+            world.oracle.report_violation(rule, command.cause.clone());
         }
         self.judge.committed(
             world,
@@ -169,7 +169,7 @@ impl Masters {
             Applied::Kept => "kept".to_owned(),
             Applied::Refused(why) => format!("refused: {why}"),
         };
-        world.say(&format!(
+        world.log(&format!(
             "  masters: {:?} ({}): {done}",
             command.change, command.cause
         ));

@@ -63,7 +63,7 @@ impl Masters {
             return;
         };
         for (shard, chain) in thawed.into_iter().flat_map(|config| &config.chains) {
-            world.within(*shard, |world| world.go_on_from(chain));
+            world.within(*shard, |world| world.resume_from(chain));
         }
         for (shard, chain) in &config.chains {
             let ended = world.chain_of(*shard).map(|c| c.epoch).unwrap_or_default();

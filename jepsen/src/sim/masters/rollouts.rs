@@ -104,11 +104,11 @@ pub(super) fn judge(
             candidate.nodes, command.cause
         );
         let rule = "roll-outs: no data is not health (FAULTS 30)";
-        world.oracle.on_rule(rule, what);
+        world.oracle.report_violation(rule, what);
     }
     if finishes && does_harm(&candidate.settings) {
         let rule = "roll-outs: harm is not called good (DESIGN §4.4)";
-        world.oracle.on_rule(rule, command.cause.clone());
+        world.oracle.report_violation(rule, command.cause.clone());
     }
 }
 

@@ -90,7 +90,7 @@ impl Masters {
                 };
                 let agent = self.agents.get_mut(&n)?;
                 agent.mode = mode;
-                world.set_deaf(n, mode == Mode::Deaf);
+                world.set_ignores_configs(n, mode == Mode::Deaf);
                 if world.is_up(n) {
                     agent.put_in_force(n, world);
                 }
@@ -178,7 +178,7 @@ impl Masters {
             _ => return None,
         };
         if let Some(violation) = violation {
-            world.oracle.on_rule(rule, violation);
+            world.oracle.report_violation(rule, violation);
         }
         Some(())
     }

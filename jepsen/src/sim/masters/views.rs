@@ -66,7 +66,7 @@ impl Masters {
         }
         // The masters' record is of the past: a disk that was lost since counts there until its node has reported.
         let mut members = chain.members.iter();
-        let lost = members.find(|m| !world.holds_all(m))?;
+        let lost = members.find(|m| !world.has_all_committed(m))?;
         Some(format!("node {} does not hold everything", lost.node))
     }
 

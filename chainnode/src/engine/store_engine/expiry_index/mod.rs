@@ -8,7 +8,7 @@ use catena_proto::ids::{LogTime, Seq, ShardId};
 
 use super::{Tables, TablesView};
 use crate::engine::store::{ChangeList, Reads, Space, Span, Store};
-use crate::engine::{DueFound, DuePosition, DueSearch, EngineError, View, meta};
+use crate::engine::{EngineError, ExpiryPosition, ExpirySearch, ExpirySearchResult, View, meta};
 
 /// Index entries that one search visits, each with a read of its row: some 10 ms.
 const ENTRIES_MAX: usize = 4096;
@@ -21,7 +21,7 @@ const CHUNK_TOMBSTONES_MAX: usize = 1024;
 
 /// An entry of the index.
 struct Entry {
-    position: DuePosition,
+    position: ExpiryPosition,
     /// The version of the row that wrote it.
     version: Seq,
 }
@@ -30,7 +30,7 @@ struct Entry {
 struct Chunk {
     entries: Vec<Entry>,
     /// The last position that was read, if the span may hold more.
-    stopped_at: Option<DuePosition>,
+    stopped_at: Option<ExpiryPosition>,
 }
 
 /// The index of one shard in a snapshot.
@@ -40,13 +40,13 @@ struct Index<R> {
 }
 
 impl<R: Reads> Index<R> {
-    fn key(&self, position: &DuePosition) -> Vec<u8> {
+    fn key(&self, position: &ExpiryPosition) -> Vec<u8> {
         meta::due_key(self.shard, position.expires, &position.key)
     }
 
     fn chunk(
         &self,
-        span: &Range<DuePosition>,
+        span: &Range<ExpiryPosition>,
         reverse: bool,
         entries_max: usize,
     ) -> Result<Chunk, EngineError> {
@@ -82,20 +82,20 @@ impl<R: Reads> Index<R> {
     }
 
     /// A lower bound of the deadlines from `start` on.
-    fn earliest_from(&self, start: &DuePosition) -> Result<Option<LogTime>, EngineError> {
-        let span = start.clone()..DuePosition::first_at(LogTime::new(u64::MAX));
+    fn earliest_from(&self, start: &ExpiryPosition) -> Result<Option<LogTime>, EngineError> {
+        let span = start.clone()..ExpiryPosition::first_at(LogTime::new(u64::MAX));
         let chunk = self.chunk(&span, false, 1)?;
         Ok(chunk.stopped_at.map(|position| position.expires))
     }
 }
 
-fn position_of(index_key: &Bytes) -> Result<DuePosition, EngineError> {
+fn position_of(index_key: &Bytes) -> Result<ExpiryPosition, EngineError> {
     let (expires, key) = meta::decode_due(index_key).ok_or_else(|| meta::damaged(index_key))?;
-    Ok(DuePosition { expires, key })
+    Ok(ExpiryPosition { expires, key })
 }
 
 /// Removes `position`, and all that a search meets before it, from `span`.
-fn advance(span: &mut Range<DuePosition>, mut position: DuePosition, reverse: bool) {
+fn advance(span: &mut Range<ExpiryPosition>, mut position: ExpiryPosition, reverse: bool) {
     if reverse {
         span.end = position;
     } else {
@@ -105,12 +105,12 @@ fn advance(span: &mut Range<DuePosition>, mut position: DuePosition, reverse: bo
 }
 
 impl<S: Store> Tables<S> {
-    /// See [`crate::engine::Engine::search_due`].
+    /// See [`crate::engine::Engine::search_expiry_index`].
     pub(super) fn search_index(
         &self,
         shard: ShardId,
-        search: &DueSearch,
-    ) -> Result<DueFound, EngineError> {
+        search: &ExpirySearch,
+    ) -> Result<ExpirySearchResult, EngineError> {
         // Nothing is applied meanwhile: the result fits `as_of`, and a stale entry stays stale.
         let _writer = self.writer.lock();
         let view = TablesView(self.store.snapshot());
@@ -119,10 +119,10 @@ impl<S: Store> Tables<S> {
             reads: view.0,
             shard,
         };
-        let mut found = DueFound {
+        let mut found = ExpirySearchResult {
             as_of,
             next: index.earliest_from(&search.span.end)?,
-            ..DueFound::default()
+            ..ExpirySearchResult::default()
         };
         let mut stale = ChangeList::default();
         found.rest = self.visit_entries(&index, search, &mut found, &mut stale)?;
@@ -140,10 +140,10 @@ impl<S: Store> Tables<S> {
     fn visit_entries(
         &self,
         index: &Index<impl Reads>,
-        search: &DueSearch,
-        found: &mut DueFound,
+        search: &ExpirySearch,
+        found: &mut ExpirySearchResult,
         stale: &mut ChangeList,
-    ) -> Result<Option<Range<DuePosition>>, EngineError> {
+    ) -> Result<Option<Range<ExpiryPosition>>, EngineError> {
         let (mut rest, reverse) = (search.span.clone(), search.newest_first);
         let mut value_bytes = 0;
         for _ in 0..ENTRIES_MAX / CHUNK_ENTRIES {

@@ -8,7 +8,7 @@ use catena_proto::limits::EXPIRED_AT_ONCE_MAX;
 use catena_proto::record::{Effect, NewValue};
 
 use super::*;
-use crate::engine::index_gc::{IndexGc, debt_of};
+use crate::engine::index_gc::{IndexGc, garbage_weight};
 use crate::engine::memory::MemoryStore;
 use crate::engine::{Batch, Engine, Progress, RowChange, StoredRow};
 use crate::replica::ExpirySchedule;
@@ -106,7 +106,7 @@ impl Head {
         self.last = self.last.next();
         let mut rows = Vec::new();
         for effect in effects {
-            self.gc.add_debt(debt_of(&effect));
+            self.gc.add_garbage(garbage_weight(&effect));
             let (key, seq, expires) = (effect.key, self.last, effect.expires);
             let row = StoredRow {
                 value: Bytes::new(),
@@ -163,7 +163,10 @@ impl Head {
         let Some(search) = self.schedule.start(self.now, self.applied) else {
             return false;
         };
-        let found = self.engine.search_due(SHARD, &search).expect("a search");
+        let found = self
+            .engine
+            .search_expiry_index(SHARD, &search)
+            .expect("a search");
         self.schedule.finish(found.rest, found.next);
         let mut effects = Vec::new();
         for (key, _, expires) in found.keys {
@@ -200,7 +203,7 @@ impl Head {
             reads: snapshot,
             shard: SHARD,
         };
-        let all = DuePosition::default()..DuePosition::first_at(LogTime::new(u64::MAX));
+        let all = ExpiryPosition::default()..ExpiryPosition::first_at(LogTime::new(u64::MAX));
         index
             .chunk(&all, false, usize::MAX)
             .expect("a walk")
