@@ -9,6 +9,7 @@ mod properties;
 mod replays;
 mod scenarios;
 mod script;
+mod stored_format;
 mod table;
 #[path = "../../../tests/harness/transcripts.rs"]
 mod transcripts;
