@@ -22,7 +22,7 @@ use self::rollback::{Rollback, Verdict};
 use self::subscribers::Subscribers;
 pub use self::subscribers::{Rejection, SubscriptionId};
 use crate::control::{self, Action, Discrepancy, Observed, Since};
-use crate::push::{Pushes, is_bulk};
+use crate::leader::push_tracker::{Pushes, is_bulk};
 use crate::rollout::Progress;
 use crate::state::{Change, Command, Controller, MasterState, WallMs};
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use catena_proto::ids::MasterId;
 use tokio::sync::watch;
 
-use super::acquaintance::Standing;
+use super::transport::handshake::Standing;
 
 /// A master cannot go on: its process ends, and what it holds is recovered at the next start.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

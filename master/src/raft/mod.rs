@@ -62,19 +62,19 @@ use parking_lot::Mutex;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 
-pub use self::acquaintance::AddressBook;
-pub use self::beginning::Beginning;
-pub use self::commands::Commands;
+pub use self::transport::handshake::AddressBook;
+pub use self::membership::bootstrap::Beginning;
+pub use self::proposals::Commands;
 pub use self::error::{ProposeError, StartError};
 pub use self::fatal::{Alarm, Fatal};
-pub use self::log_store::{LogReader, LogStop, LogStore};
-pub use self::members::{MembersChange, Outlook};
-pub use self::network::{Network, Peer};
-pub use self::operator::MembersError;
-pub use self::peers::{UNREACHABLE_ALARM, unreachable_detail};
-pub use self::service::RaftService;
-pub use self::snapshot::SnapshotError;
-pub use self::state_machine::{SnapshotBuilder, SnapshotStop, StateMachine};
+pub use self::storage::log_store::{LogReader, LogStop, LogStore};
+pub use self::membership::changes::{MembersChange, Outlook};
+pub use self::transport::network::{Network, Peer};
+pub use self::membership::operator::MembersError;
+pub use self::transport::peers::{UNREACHABLE_ALARM, unreachable_detail};
+pub use self::transport::service::RaftService;
+pub use self::storage::snapshot::SnapshotError;
+pub use self::storage::state_machine::{SnapshotBuilder, SnapshotStop, StateMachine};
 pub use self::tasks::SupervisedTokio;
 pub use self::timing::{Timing, TimingError};
 pub use self::types::{
@@ -82,12 +82,12 @@ pub use self::types::{
     SNAPSHOT_BYTES_MAX, SnapshotMeta, StorageError, Term, Vote,
 };
 
-use self::acquaintance::Myself;
-use self::beginning::Part;
-use self::commands::{NotTaken, Waiting};
-use self::folder::Folder;
-pub use self::folder::is_used;
-use self::network::Caller;
+use self::transport::handshake::Myself;
+use self::membership::bootstrap::Part;
+use self::proposals::{NotTaken, Waiting};
+use self::storage::data_dir::Folder;
+pub use self::storage::data_dir::is_used;
+use self::transport::network::Caller;
 use crate::state::{Applied, Command, MasterState};
 
 /// What a master's Raft is started with.
@@ -247,7 +247,7 @@ impl RaftHandle {
             ),
             essential::spawn(
                 "raft commands",
-                commands::write(raft.clone(), waiting, timing),
+                proposals::write(raft.clone(), waiting, timing),
             ),
             essential::spawn(
                 "raft leadership",

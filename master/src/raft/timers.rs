@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use openraft::{Raft, ServerState};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::peers::Peers;
+use super::transport::peers::Peers;
 use super::timing::Timing;
 use super::types::MasterRaft;
 

@@ -6,7 +6,7 @@ use std::io::Cursor;
 use catena_proto::ids::{DiskId, MasterId};
 use serde::{Deserialize, Serialize};
 
-use super::commands::Commands;
+use super::proposals::Commands;
 use crate::state::Applied;
 
 /// Largest command, and most of several in one entry, in bytes of their JSON. The largest is the cluster's creation, whose split keys take four bytes

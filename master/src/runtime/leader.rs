@@ -13,13 +13,13 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 use tonic::Status;
 
-use super::changes::{self, Asked, Placed, Plan, Question};
-use super::nodes;
-use super::rollouts;
+use super::plan::chains::{self, Asked, Placed, Plan, Question};
+use super::plan::nodes;
+use super::admin::rollouts;
 use super::snapshots;
-use super::streams::{self, Streams};
+use super::subscriptions::streams::{self, Streams};
 use super::subscriptions::Heard;
-use super::views::LeaderView;
+use super::view::LeaderView;
 use super::{Bootstrap, Inner, clock};
 use crate::control::{self, Thing, Why};
 use crate::leader::{self, TICK, TurnInput};
@@ -254,7 +254,7 @@ impl Term {
         let later = match asked {
             Asked::Chain(asked) => {
                 let request = &asked.request;
-                let plan = changes::plan(&state, self.leader.observed(), request, now, at);
+                let plan = chains::plan(&state, self.leader.observed(), request, now, at);
                 let dry_run = request.dry_run;
                 self.answer(asked, plan, dry_run).map(Asked::Chain)
             }

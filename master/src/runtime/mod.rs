@@ -274,8 +274,8 @@ impl Master {
         let grpc = GrpcListener::new(grpc, pool);
         let leader = essential::spawn("leader", leader.run());
         let probed = Arc::clone(&inner);
-        let health = Health::new(move || pages::readiness(&probed), inner.stop.subscribe());
-        let routes = pages::routes(&inner, heard.clone());
+        let health = Health::new(move || http::readiness(&probed), inner.stop.subscribe());
+        let routes = http::routes(&inner, heard.clone());
         catena_daemon::http::start(pages, limit, routes, health.clone())
             .await
             .map_err(|why| StartError::Listen { addr: http, why })?;

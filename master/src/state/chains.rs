@@ -8,7 +8,7 @@ use catena_proto::ids::{DiskId, Epoch, NodeId, ShardId};
 use catena_proto::level::Level;
 
 use super::command::{Applied, ChainStep, Command, Controller, Evidence, Refused, Removal};
-use super::shape::{self, Facts};
+use super::reconfigure::{self, Facts};
 use super::{MasterState, Mutant, ShardRecord};
 
 /// Learners of one shard, an operator's included: a source serves no more than that (`chainnode/src/replica/downlink.rs`).
@@ -24,7 +24,7 @@ impl MasterState {
         expected: Epoch,
     ) -> Result<Applied, Refused> {
         let chain = self.chain_at(shard, expected)?;
-        let next = shape::begin_serving(chain, self.record(shard)?.in_sync())?;
+        let next = reconfigure::begin_serving(chain, self.record(shard)?.in_sync())?;
         let delta = self.replace_chain(next, None)?;
         self.log(command, "serve", &format!("shard {shard}"));
         Ok(delta)
@@ -45,7 +45,7 @@ impl MasterState {
         };
         let disk = self.seen().nodes.get(&node).map(|info| info.disk);
         if !chain.members.iter().any(is_stint) || disk != Some(stint.0) {
-            return Err(shape::rule(
+            return Err(reconfigure::rule(
                 "M2",
                 format!(
                     "node {node} with disk {} and a stint from epoch {} is no member of shard {shard} now: it reports \
@@ -113,9 +113,9 @@ impl MasterState {
             ChainStep::Recover { node } if config.level >= Level::RELEASE_0_3 => {
                 let mut unlisted = chain.clone();
                 unlisted.members.retain(|member| member.node != *node);
-                shape::next_shape(&unlisted, step, &facts)?
+                reconfigure::next_shape(&unlisted, step, &facts)?
             }
-            _ => shape::next_shape(chain, step, &facts)?,
+            _ => reconfigure::next_shape(chain, step, &facts)?,
         };
         let learners = match step {
             ChainStep::Append { node, .. } | ChainStep::Recover { node } => {
@@ -158,10 +158,10 @@ impl MasterState {
         let chain = self.chain(shard)?;
         let info = self.registered(node)?;
         if chain.position(node).is_some() {
-            return Err(shape::entry_exists(chain, info));
+            return Err(reconfigure::entry_exists(chain, info));
         }
         if chain.members.len() >= catena_proto::limits::CHAIN_MEMBERS_MAX {
-            return Err(shape::full(chain));
+            return Err(reconfigure::full(chain));
         }
         self.check_unwanted(command, shard, node)?;
         self.check_not_emptied(node)?;

@@ -12,7 +12,7 @@ use catena_proto::limits;
 
 use super::command::{Applied, Command, Refused};
 use super::{CONTROLLERS, MasterState, Plan, ShardRecord};
-use crate::bootstrap;
+use crate::state::bootstrap;
 
 impl MasterState {
     pub(super) fn create_cluster(

@@ -46,9 +46,9 @@ pub use command::{
 pub use event::Event;
 pub use mutant::Mutant;
 pub use placement::{NodeWish, next_to_turn};
-pub use restored::{Frozen, NothingToRestore};
+pub use restore::{Frozen, NothingToRestore};
 pub use settings::{SETTINGS_VERSIONS_MAX, SettingsEntry};
-pub use shape::{Facts, next_shape};
+pub use reconfigure::{Facts, next_shape};
 pub use shard::ShardRecord;
 
 /// Controllers that can be switched off, by name.

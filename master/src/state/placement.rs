@@ -12,7 +12,7 @@ use catena_proto::level::Level;
 use serde::{Deserialize, Serialize};
 
 use super::command::{Applied, Command, Controller, Refused};
-use super::shape;
+use super::reconfigure;
 use super::{MasterState, Mutant, ShardRecord};
 
 /// What is wanted of a node's place.
@@ -190,13 +190,13 @@ impl MasterState {
         check_serves(&chain)?;
         let info = self.registered(to)?;
         if chain.position(to).is_some() {
-            return Err(shape::entry_exists(&chain, info));
+            return Err(reconfigure::entry_exists(&chain, info));
         }
         if chain.position(from).is_none() {
-            return Err(shape::no_member(&chain, from));
+            return Err(reconfigure::no_member(&chain, from));
         }
         if chain.members.len() >= catena_proto::limits::CHAIN_MEMBERS_MAX {
-            return Err(shape::full(&chain));
+            return Err(reconfigure::full(&chain));
         }
         self.check_unwanted(command, shard, to)?;
         self.check_not_emptied(to)?;
@@ -318,7 +318,7 @@ impl MasterState {
 fn check_serves(chain: &ChainConfig) -> Result<(), Refused> {
     if chain.phase == ChainPhase::Creating {
         let why = "the chain is being created: wait until it serves";
-        return Err(shape::rule("C4", why.into()));
+        return Err(reconfigure::rule("C4", why.into()));
     }
     Ok(())
 }

@@ -16,17 +16,17 @@ use catena_proto::config::{ChainConfig, ChainPhase};
 use catena_proto::ids::{Epoch, NodeId, ShardId};
 use catena_proto::time::Mono;
 
-pub use better::Better;
-pub use forecast::{Forecast, forecast};
-use places::{Places, TURNED_LEN_MIN};
+pub use super::discrepancy::rebalance::Better;
+pub use super::forecast::{Forecast, forecast};
+use load::{Places, TURNED_LEN_MIN};
 
-use super::act::{MEMBERSHIP, Turn};
+use super::round::{MEMBERSHIP, Turn};
 use super::discrepancy::Discrepancy;
-use super::evidence::evidence;
-use super::full_disk;
+use super::membership::evidence::evidence;
+use super::membership::full_disk;
 use super::limits::{MOVE_GIVEN_UP_AFTER, SLOW_HEAD_TURNED_AFTER, TIDY_AFTER, moves_max};
-use super::observed::Observed;
-use super::slow::is_plain;
+use super::observe::observed::Observed;
+use super::observe::slow::is_plain;
 use crate::state::{
     ChainStep, Change, MasterState, Mutant, NodeWish, Removal, ShardRecord, next_to_turn,
 };

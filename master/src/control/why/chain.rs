@@ -4,13 +4,13 @@ use catena_proto::config::{ChainConfig, ChainPhase};
 use catena_proto::ids::ShardId;
 
 use super::{Why, drop_overrides, full_disk, notes, switches, told};
-use crate::control::act::{MEMBERSHIP, Turn};
-use crate::control::candidates::{choose, nobody};
-use crate::control::copies::Copies;
+use crate::control::round::{MEMBERSHIP, Turn};
+use crate::control::membership::candidates::{choose, nobody};
+use crate::control::membership::budget::Copies;
 use crate::control::discrepancy::Discrepancy;
-use crate::control::full_disk::has_lost_full_member;
+use crate::control::membership::full_disk::has_lost_full_member;
 use crate::control::limits::SPARE_AFTER;
-use crate::control::recovery::{Recovery, Remains};
+use crate::control::membership::recovery::{Recovery, Remains};
 use crate::state::ShardRecord;
 
 pub(super) fn why(turn: &Turn<'_>, copies: &Copies, shard: ShardId) -> Option<Why> {

@@ -5,10 +5,10 @@ use catena_proto::ids::NodeId;
 use catena_proto::report::DISK_LOW;
 
 use super::Why;
-use crate::control::act::Turn;
-use crate::control::candidates::nobody;
-use crate::control::copies::Copies;
-use crate::control::full_disk::{Remedy, Spares};
+use crate::control::round::Turn;
+use crate::control::membership::candidates::nobody;
+use crate::control::membership::budget::Copies;
+use crate::control::membership::full_disk::{Remedy, Spares};
 use crate::control::limits::{FULL_REPLACED_AFTER, FULL_TIMES_MAX, FULL_WINDOW};
 use crate::state::ShardRecord;
 

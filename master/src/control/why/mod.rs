@@ -15,15 +15,15 @@ use std::str::FromStr;
 use catena_proto::ids::{NodeId, ShardId};
 use catena_proto::time::Mono;
 
-use super::act::{MEMBERSHIP, Turn};
-use super::copies::Copies;
+use super::round::{MEMBERSHIP, Turn};
+use super::membership::budget::Copies;
 use super::discrepancy::Discrepancy;
-use super::exclude::OVERRIDE;
+use super::membership::exclude::OVERRIDE;
 use super::limits::GRACE;
-use super::notes::Word;
-use super::observed::Observed;
+use super::alarms::Word;
+use super::observe::observed::Observed;
 use super::placement::PLACEMENT;
-use super::since::Since;
+use super::observe::ages::Since;
 use crate::state::{MasterState, WallMs};
 
 /// What can be asked about.

@@ -4,11 +4,11 @@ use catena_proto::ids::{NodeId, ShardId};
 
 use super::chain::joins;
 use super::{Why, drop_overrides, full_disk, notes, switches, told};
-use crate::control::act::Turn;
-use crate::control::copies::Copies;
-use crate::control::deletion;
+use crate::control::round::Turn;
+use crate::control::membership::budget::Copies;
+use crate::control::membership::deletion;
 use crate::control::discrepancy::Discrepancy;
-use crate::control::evidence::evidence;
+use crate::control::membership::evidence::evidence;
 use crate::state::NodeWish;
 
 pub(super) fn why(turn: &Turn<'_>, node: NodeId) -> Option<Why> {

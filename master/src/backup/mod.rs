@@ -1,0 +1,162 @@
+//! Backups of the masters' whole state: one file, written by `catena backup create`, restored by a new set of masters.
+
+use catena_input::{limits, text};
+use catena_proto::ids::ClusterId;
+use catena_proto::snapshot;
+use serde::{Deserialize, Serialize};
+
+use crate::backup::envelope;
+use crate::state::{MasterState, WallMs};
+
+/// The state at one moment.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Backup {
+    /// When it was taken, by the leader's wall clock.
+    pub taken_at: WallMs,
+    /// Everything that the masters had agreed on.
+    pub state: MasterState,
+}
+
+/// Why bytes are no backup.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum BackupError {
+    /// Cut short, flipped, or something else altogether.
+    #[error("it is no whole backup: {0}")]
+    Damaged(String),
+    /// The masters had no cluster yet.
+    #[error("it holds no cluster")]
+    Empty,
+}
+
+impl Backup {
+    /// The bytes of the file.
+    ///
+    /// # Errors
+    /// [`BackupError::Empty`] before there is a cluster.
+    pub fn to_bytes(&self) -> Result<Vec<u8>, BackupError> {
+        let cluster = self.state.cluster().ok_or(BackupError::Empty)?;
+        envelope::seal(cluster, self).map_err(|why| BackupError::Damaged(why.to_string()))
+    }
+
+    /// Reads a backup, or an object of the snapshot store: that has what nodes see, and no history.
+    ///
+    /// # Errors
+    /// [`BackupError`]; nothing may be done with such bytes.
+    pub fn read(bytes: &[u8]) -> Result<Self, BackupError> {
+        let damaged = |why: String| BackupError::Damaged(why);
+        match snapshot::decode(&bytes::Bytes::copy_from_slice(bytes), None) {
+            Err(snapshot::SnapshotError::Foreign) => {}
+            Err(why) => return Err(damaged(why.to_string())),
+            Ok(config) => {
+                return Ok(Self {
+                    taken_at: WallMs::default(),
+                    state: MasterState::of_config(config),
+                });
+            }
+        }
+        // An editor or a transfer may have changed the encoding and the line ends.
+        let text = text::read(bytes, limits::BACKUP).map_err(|why| damaged(why.to_string()))?;
+        let (header, body) = text.trim().split_once('\n').unwrap_or((&text, ""));
+        let sealed = format!("{header}\n{}", body.trim());
+        drop(text);
+        let (cluster, body) = envelope::open(sealed.as_bytes()).map_err(damaged)?;
+        let backup: Self = serde_json::from_slice(body).map_err(|why| damaged(why.to_string()))?;
+        let config = backup.state.config().ok_or(BackupError::Empty)?;
+        config.check().map_err(|why| damaged(why.to_string()))?;
+        if config.cluster != cluster {
+            return Err(damaged(format!(
+                "it names clusters {cluster} and {}",
+                config.cluster
+            )));
+        }
+        Ok(backup)
+    }
+
+    /// Whose it is.
+    #[must_use]
+    pub fn cluster(&self) -> Option<ClusterId> {
+        self.state.cluster()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use catena_proto::config::Settings;
+
+    use super::*;
+    use crate::state::{Change, Command, Controller};
+
+    fn state() -> MasterState {
+        let mut state = MasterState::new();
+        let change = Change::CreateCluster {
+            cluster: ClusterId::new(7),
+            split_keys: vec![bytes::Bytes::from_static(b"m")],
+            replicas: 1,
+            nodes: 0,
+            settings: Settings::default(),
+        };
+        let command = |change| Command {
+            at: WallMs(5),
+            by: Controller::System,
+            cause: "a test".to_owned(),
+            change,
+        };
+        state.apply(&command(change));
+        state.apply(&command(Change::RegisterNode {
+            node: catena_proto::ids::NodeId::new(1),
+            disk: catena_proto::ids::DiskId::new(100),
+            addr: "n:1".to_owned(),
+            http: String::new(),
+            zone: String::new(),
+        }));
+        state
+    }
+
+    #[test]
+    fn a_backup_round_trips_and_every_flipped_byte_is_refused() {
+        let backup = Backup {
+            taken_at: WallMs(9),
+            state: state(),
+        };
+        let bytes = backup.to_bytes().expect("a cluster");
+        assert_eq!(Backup::read(&bytes), Ok(backup));
+        for at in 0..bytes.len() {
+            let mut bad = bytes.clone();
+            bad[at] ^= 0x10;
+            assert!(Backup::read(&bad).is_err(), "byte {at}");
+        }
+        assert!(Backup::read(&bytes[..bytes.len() - 1]).is_err());
+        let empty = Backup {
+            taken_at: WallMs(9),
+            state: MasterState::new(),
+        };
+        assert_eq!(empty.to_bytes(), Err(BackupError::Empty));
+    }
+
+    #[test]
+    fn a_backup_survives_other_encodings_and_line_ends() {
+        let backup = Backup {
+            taken_at: WallMs(9),
+            state: state(),
+        };
+        let clean = String::from_utf8(backup.to_bytes().expect("a cluster")).expect("JSON");
+        let saved = format!("\u{feff}{}\r\n\r\n", clean.replace('\n', "\r\n"));
+        let utf16: Vec<u8> = saved.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        for bytes in [saved.as_bytes(), &utf16] {
+            assert_eq!(Backup::read(bytes).as_ref(), Ok(&backup));
+        }
+    }
+
+    #[test]
+    fn a_snapshot_of_the_store_is_a_backup_of_what_nodes_see() {
+        let config = state().config().expect("created").clone();
+        let read = Backup::read(&snapshot::encode(&config)).expect("whole");
+        let found = read.state.config().expect("a config");
+        assert_eq!(
+            (&found.chains, &found.nodes),
+            (&config.chains, &config.nodes)
+        );
+        read.state.check_invariants();
+        assert!(read.state.restored(WallMs(9)).is_ok());
+    }
+}

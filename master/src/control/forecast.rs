@@ -1,0 +1,74 @@
+//! What emptying a node would lead to, chain by chain: what a dry run tells.
+
+use std::collections::BTreeSet;
+
+use catena_proto::ids::{NodeId, ShardId};
+use catena_proto::time::Mono;
+
+use crate::control::round::Turn;
+use crate::control::membership::candidates::{choose, nobody};
+use crate::control::membership::compare::compare;
+use crate::control::membership::budget::Copies;
+use crate::control::observe::observed::Observed;
+use crate::control::observe::ages::Since;
+use crate::state::{MasterState, WallMs};
+
+/// What becomes of one chain.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Forecast {
+    /// The shard.
+    pub shard: ShardId,
+    /// The members now, head first.
+    pub before: Vec<NodeId>,
+    /// The members then.
+    pub after: Vec<NodeId>,
+    /// Why nobody can take the node's place as things are.
+    pub blocked: Option<String>,
+}
+
+/// What becomes of the chains of `node`, which `desired` wants to be empty. Budgets only say when, so they are left aside.
+#[must_use]
+pub fn forecast(
+    desired: &MasterState,
+    observed: &Observed,
+    node: NodeId,
+    now: Mono,
+    wall: WallMs,
+) -> Vec<Forecast> {
+    let (found, since) = (compare(desired, observed, now), Since::default());
+    let Some(turn) = Turn::new(desired, observed, &found, &since, now, wall) else {
+        return Vec::new();
+    };
+    let mut copies = Copies::of(&turn, BTreeSet::new()).without_budget();
+    let chains = turn.config.chains.values();
+    let mut all = Vec::new();
+    for chain in chains.filter(|chain| chain.position(node).is_some()) {
+        let Some(record) = desired.shard(chain.shard) else {
+            continue;
+        };
+        let before: Vec<NodeId> = chain.members.iter().map(|m| m.node).collect();
+        let mut after = before.clone();
+        let mut blocked = None;
+        let follows = turn.config.learners_of(chain.shard).first();
+        let joins = match follows {
+            Some(learner) => Some(learner.node),
+            None => choose(&turn, chain, record, &copies, true).map(|(node, _)| node),
+        };
+        if before.len() > desired.replicas_wanted() {
+            after.retain(|member| *member != node);
+        } else if let Some(joins) = joins {
+            copies.add(chain.shard, joins);
+            after.retain(|member| *member != node);
+            after.push(joins);
+        } else {
+            blocked = Some(nobody(&turn, chain, record, &copies));
+        }
+        all.push(Forecast {
+            shard: chain.shard,
+            before,
+            after,
+            blocked,
+        });
+    }
+    all
+}

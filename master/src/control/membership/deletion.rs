@@ -1,0 +1,180 @@
+//! Rule M5, the master's part: when a node may delete a replica that is in no chain.
+//!
+//! The rule states a fact about one epoch, which stays true afterwards. A permission therefore
+//! needs no entry in the Raft log, and a late one is harmless: the replica obeys it only in that
+//! epoch. The leader repeats it for as long as the node reports the replica, which covers lost
+//! frames, crashes, and nodes that were down when they were removed.
+
+use std::collections::BTreeMap;
+
+use catena_proto::config::{ChainConfig, ChainPhase, Member};
+use catena_proto::ids::{NodeId, ShardId};
+use catena_proto::level::Level;
+use catena_proto::report::{Deletion, ReplicaReport, Standing, is_disk_alarm};
+use catena_proto::time::Mono;
+
+use crate::control::round::MEMBERSHIP;
+use crate::control::discrepancy::Discrepancy;
+use crate::control::limits::{DELETED_AFTER, DELETIONS_PER_FRAME_MAX};
+use crate::control::observe::observed::Observed;
+use crate::control::observe::ages::Since;
+use crate::state::{MasterState, Mutant};
+
+/// The reason why a removed replica keeps its data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum Kept {
+    #[error("the node is joining the chain")]
+    Joining,
+    #[error("the replica is not in the newest epoch yet")]
+    Behind,
+    #[error("the replica is fenced, and its data is evidence")]
+    Fenced,
+    #[error("the chain has fewer members than wanted")]
+    Short,
+    #[error("node {0} is not in sync in the newest epoch")]
+    NotInSync(NodeId),
+    #[error("node {0} reports corrupt data")]
+    Corrupt(NodeId),
+    #[error("it has committed more than node {0}")]
+    Ahead(NodeId),
+}
+
+/// Checks whether `node` may delete the replica that it reports as outside its chain.
+pub(crate) fn check(
+    desired: &MasterState,
+    observed: &Observed,
+    (node, replica): (NodeId, &ReplicaReport),
+    now: Mono,
+) -> Result<(), Kept> {
+    let shard = replica.shard;
+    let (config, record) = desired
+        .config()
+        .zip(desired.shard(shard))
+        .ok_or(Kept::Behind)?;
+    let chain = config
+        .chains
+        .get(&shard)
+        .filter(|c| c.epoch == replica.epoch);
+    let chain = chain.ok_or(Kept::Behind)?;
+    let is_joining = chain.position(node).is_some()
+        || config.learners_of(shard).iter().any(|l| l.node == node)
+        || record.wanted().contains(&node)
+        || record.order().contains(&node)
+        || record.moves().values().any(|to| *to == node);
+    if is_joining {
+        return Err(Kept::Joining);
+    }
+    if replica.fenced {
+        return Err(Kept::Fenced);
+    }
+    if desired.planted(Mutant::DeletedBeforeInSync) {
+        return Ok(());
+    }
+    // A short chain takes a former member back, which then catches up from its own log.
+    if chain.phase != ChainPhase::Serving
+        || desired.counted(chain, record) < desired.replicas_wanted()
+    {
+        return Err(Kept::Short);
+    }
+    chain.members.iter().try_for_each(|member| {
+        if !record.in_sync().contains(&member.node) {
+            return Err(Kept::NotInSync(member.node));
+        }
+        check_member(observed, chain, member, replica, now)
+    })
+}
+
+/// Checks that a member reports, right now, a copy that makes `removed` redundant.
+fn check_member(
+    observed: &Observed,
+    chain: &ChainConfig,
+    member: &Member,
+    removed: &ReplicaReport,
+    now: Mono,
+) -> Result<(), Kept> {
+    let node = member.node;
+    let seen = observed.node(node);
+    let seen = seen.filter(|seen| seen.is_reporting(now) && seen.disk == member.disk);
+    let seen = seen.ok_or(Kept::NotInSync(node))?;
+    let replica = seen.replica(chain.shard);
+    let replica = replica.filter(|replica| replica.epoch == chain.epoch && replica.in_sync);
+    let replica = replica.ok_or(Kept::NotInSync(node))?;
+    let mut alarms = seen.last.iter().flat_map(|last| &last.report.alarms);
+    if alarms.any(|(name, _)| !is_disk_alarm(name)) {
+        return Err(Kept::Corrupt(node));
+    }
+    // After `chain recover` or a forced thaw, the chain may lack writes that only this replica has.
+    if removed.commit > replica.commit {
+        return Err(Kept::Ahead(node));
+    }
+    Ok(())
+}
+
+/// Returns the replicas that `node` reports as outside their chains.
+pub(crate) fn removed(observed: &Observed, node: NodeId) -> impl Iterator<Item = &ReplicaReport> {
+    let last = observed.node(node).and_then(|seen| seen.last.as_ref());
+    let replicas = last.into_iter().flat_map(|last| &last.report.replicas);
+    replicas.filter(|replica| replica.standing == Standing::Outside)
+}
+
+/// Returns whether `node` reports that it has no replica of `shard`, or may be deleting it now.
+#[must_use]
+pub fn lacks_replica(
+    desired: &MasterState,
+    observed: &Observed,
+    (node, shard): (NodeId, ShardId),
+    now: Mono,
+) -> bool {
+    let seen = observed.node(node).filter(|seen| seen.is_reporting(now));
+    seen.is_some_and(|seen| {
+        seen.replica(shard).is_none_or(|replica| {
+            !desired.is_paused(MEMBERSHIP) && check(desired, observed, (node, replica), now).is_ok()
+        })
+    })
+}
+
+/// Finds the replicas that rule M5 allows to delete.
+pub(crate) fn compare(desired: &MasterState, observed: &Observed, now: Mono) -> Vec<Discrepancy> {
+    let mut found = Vec::new();
+    for (node, seen) in observed.nodes() {
+        if !seen.is_reporting(now) || seen.speaks.newest < Level::RELEASE_0_3 {
+            continue;
+        }
+        let redundant = removed(observed, node)
+            .filter(|replica| check(desired, observed, (node, replica), now).is_ok());
+        found.extend(redundant.map(|replica| Discrepancy::RedundantReplica {
+            shard: replica.shard,
+            node,
+            epoch: replica.epoch,
+        }));
+    }
+    found
+}
+
+/// Returns the permissions to send to each node. `since` has taken `found` in.
+///
+/// There are none while the controller [`MEMBERSHIP`] is paused.
+#[must_use]
+pub fn deletions(
+    desired: &MasterState,
+    found: &[Discrepancy],
+    since: &Since,
+    now: Mono,
+) -> BTreeMap<NodeId, Vec<Deletion>> {
+    let mut deletions: BTreeMap<NodeId, Vec<Deletion>> = BTreeMap::new();
+    if desired.is_paused(MEMBERSHIP) {
+        return deletions;
+    }
+    let is_hasty = desired.planted(Mutant::DeletedBeforeInSync);
+    for discrepancy in found {
+        if let Discrepancy::RedundantReplica { shard, node, epoch } = *discrepancy
+            && (since.lasting(discrepancy, now) >= DELETED_AFTER || is_hasty)
+        {
+            let of_node = deletions.entry(node).or_default();
+            if of_node.len() < DELETIONS_PER_FRAME_MAX {
+                of_node.push(Deletion { shard, epoch });
+            }
+        }
+    }
+    deletions
+}

@@ -1,0 +1,68 @@
+//! Nodes that were asked to stop: they leave their chains first, so that nobody has to miss them.
+//!
+//! Such a removal is planned, and no exclusion: the node lives and says so itself,
+//! the evidence is that of a live member (M2), and it costs no budget. It counts as
+//! having left lately, so that it follows again as soon as it is back.
+
+use std::collections::BTreeSet;
+
+use catena_proto::ids::{NodeId, ShardId};
+
+use crate::control::round::Turn;
+use crate::control::discrepancy::Discrepancy;
+use super::evidence::evidence;
+use crate::state::{ChainStep, Controller, Evidence, Removal};
+
+/// Takes every node that leaves out of every chain that two in sync stay in, or one if the chain has its wanted length.
+/// The others keep it: whoever stops one node after the other does not shrink a chain to one disk, and each comes back
+/// to what it was.
+pub(crate) fn run(turn: &mut Turn<'_>) {
+    let leaving: BTreeSet<NodeId> = turn.found.iter().filter_map(leaves).collect();
+    if leaving.is_empty() {
+        return;
+    }
+    let by = std::mem::replace(&mut turn.by, Controller::System);
+    for node in &leaving {
+        let chains = turn.config.chains.values();
+        let removals: Vec<(ShardId, Evidence)> = chains
+            .filter(|chain| chain.position(*node).is_some() && !turn.is_changed(chain.shard))
+            .filter(|chain| {
+                let record = turn.desired.shard(chain.shard);
+                let stay = record.map_or(0, |r| {
+                    let in_sync = r.in_sync().iter();
+                    in_sync.filter(|n| stays(turn, **n)).count()
+                });
+                let whole = chain.members.len() >= turn.desired.replicas_wanted();
+                stay >= 2 || (stay == 1 && whole)
+            })
+            .filter_map(|chain| {
+                // What is missing comes with a fellow's next report, or the node stops without it.
+                let found = evidence(turn.desired, turn.observed, chain.shard, *node, turn.now);
+                Some((chain.shard, found.ok()?))
+            })
+            .collect();
+        for (shard, evidence) in removals {
+            let removal = Removal {
+                node: *node,
+                evidence,
+            };
+            let cause = Discrepancy::Leaving { node: *node }.to_string();
+            turn.reconfigure(shard, cause, ChainStep::Remove(vec![removal]));
+        }
+    }
+    turn.by = by;
+}
+
+/// Whoever was asked to stop and is silent by now has stopped, and one that says nothing may have.
+fn stays(turn: &Turn<'_>, node: NodeId) -> bool {
+    let seen = turn.observed.node(node);
+    let last = seen.and_then(|seen| seen.last.as_ref());
+    turn.observed.is_reporting(node, turn.now) && last.is_some_and(|said| !said.report.leaving)
+}
+
+const fn leaves(discrepancy: &Discrepancy) -> Option<NodeId> {
+    match discrepancy {
+        Discrepancy::Leaving { node } => Some(*node),
+        _ => None,
+    }
+}

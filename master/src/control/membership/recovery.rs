@@ -1,0 +1,142 @@
+//! Rule M3: the nodes on which a chain can be recovered, and the data that each would keep.
+//!
+//! `why` and the plan of `chain recover` both ask here, so the command that `why` prints is one
+//! that the plan accepts.
+
+use std::cmp::Reverse;
+
+use catena_proto::config::ChainConfig;
+use catena_proto::ids::{NodeId, Seq, ShardId};
+use catena_proto::level::Level;
+use catena_proto::report::STATE_INCOMPLETE;
+use catena_proto::time::Mono;
+
+use super::deletion::lacks_replica;
+use crate::control::observe::observed::{NodeSeen, Observed};
+use crate::state::MasterState;
+
+/// The data with which a recovered shard continues.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Remains {
+    /// The node's replica, whose log ends at this position.
+    Data(Seq),
+    /// No data: the shard starts empty.
+    Empty,
+    /// The replica of a member that does not report.
+    Unknown,
+}
+
+/// The reason why a chain is not recovered on a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum Unfit {
+    #[error("node {0} does not report, so its data is unknown: start it, or choose another node")]
+    Silent(NodeId),
+    #[error(
+        "node {node} has no replica of shard {shard} with data, and node {better} has one: \
+         use `catena chain recover {shard} {better}`"
+    )]
+    Passes {
+        shard: ShardId,
+        node: NodeId,
+        better: NodeId,
+    },
+    #[error("node {0} has no replica, and needs catena 0.3 to start a shard empty: upgrade it")]
+    TooOld(NodeId),
+    #[error(
+        "node {0} is listed with its former disk, and recovering on it needs catena 0.3 on every \
+         process: start an empty node under a new id, and choose that one"
+    )]
+    Listed(NodeId),
+}
+
+/// The leader's knowledge about one chain.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Recovery<'a> {
+    pub(crate) desired: &'a MasterState,
+    pub(crate) observed: &'a Observed,
+    pub(crate) chain: &'a ChainConfig,
+    pub(crate) now: Mono,
+}
+
+impl Recovery<'_> {
+    /// Returns the data that a recovery on `node` would keep.
+    pub(crate) fn check(&self, node: NodeId) -> Result<Remains, Unfit> {
+        let shard = self.chain.shard;
+        if let Some(last) = self.data(node) {
+            return Ok(Remains::Data(last));
+        }
+        let Some(seen) = self.reporting(node) else {
+            return match self.is_member(node) {
+                true => Ok(Remains::Unknown),
+                false => Err(Unfit::Silent(node)),
+            };
+        };
+        // The recovery would void that node's data.
+        if let Some((better, _)) = self.best_data() {
+            return Err(Unfit::Passes {
+                shard,
+                node,
+                better,
+            });
+        }
+        self.check_empty(node, seen).map(|()| Remains::Empty)
+    }
+
+    /// Returns the node that loses the least data. If none has any, it is a node with free space
+    /// that is not drained.
+    pub(crate) fn best(&self) -> Option<(NodeId, Remains)> {
+        if let Some((node, last)) = self.best_data() {
+            return Some((node, Remains::Data(last)));
+        }
+        let fit = self.observed.nodes().filter(|(node, seen)| {
+            self.reporting(*node).is_some() && self.check_empty(*node, seen).is_ok()
+        });
+        let best = fit.min_by_key(|(node, seen)| {
+            let is_leaving = seen.is_leaving() || self.desired.is_emptied(*node);
+            (seen.is_full(), is_leaving, *node)
+        });
+        best.map(|(node, _)| (node, Remains::Empty))
+    }
+
+    fn check_empty(&self, node: NodeId, seen: &NodeSeen) -> Result<(), Unfit> {
+        let is_listed = self.chain.position(node).is_some() && !self.is_member(node);
+        let level = self.desired.config().map(|config| config.level);
+        if is_listed && level < Some(Level::RELEASE_0_3) {
+            return Err(Unfit::Listed(node));
+        }
+        if seen.replica(self.chain.shard).is_none() && seen.speaks.newest < Level::RELEASE_0_3 {
+            return Err(Unfit::TooOld(node));
+        }
+        Ok(())
+    }
+
+    /// Members come first: a longer log elsewhere may be from before an earlier recovery.
+    fn best_data(&self) -> Option<(NodeId, Seq)> {
+        let nodes = self.observed.nodes();
+        let holders = nodes.filter_map(|(node, _)| Some((node, self.data(node)?)));
+        holders.max_by_key(|(node, last)| (self.is_member(*node), *last, Reverse(*node)))
+    }
+
+    /// Returns the end of a node's log if it reports a complete replica that is not empty.
+    fn data(&self, node: NodeId) -> Option<Seq> {
+        let shard = self.chain.shard;
+        let replica = self.reporting(node)?.replica(shard)?;
+        let is_usable = replica.last > Seq::ZERO
+            && replica.why != STATE_INCOMPLETE
+            && !lacks_replica(self.desired, self.observed, (node, shard), self.now);
+        is_usable.then_some(replica.last)
+    }
+
+    /// Returns a node that reports with its registered disk.
+    fn reporting(&self, node: NodeId) -> Option<&NodeSeen> {
+        let registered = self.desired.config()?.nodes.get(&node)?;
+        let seen = self.observed.node(node)?;
+        (seen.is_reporting(self.now) && seen.disk == registered.disk).then_some(seen)
+    }
+
+    /// Returns whether the chain lists a node with its registered disk.
+    fn is_member(&self, node: NodeId) -> bool {
+        let registered = self.desired.config().and_then(|c| c.nodes.get(&node));
+        registered.is_some_and(|info| self.chain.member(node, info.disk).is_some())
+    }
+}

@@ -1,0 +1,119 @@
+//! Members that are slower than their fellows (FAULTS 16).
+//!
+//! A chain writes as fast as its slowest member, and that one does not know it:
+//! its neighbours measure it and report. It counts as slow only if *every* fellow
+//! that reports says so, or a slow link would put the blame on both its ends; and
+//! only beside the others, since in a busy cluster everybody is slower.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use catena_proto::ids::NodeId;
+use catena_proto::report::Pace;
+use catena_proto::time::Mono;
+
+use crate::control::round::Turn;
+use crate::control::discrepancy::{Discrepancy, Part};
+use crate::control::limits::{SLOW_FACTOR, SLOW_LINK_MIN, SLOW_LOG_MIN, SLOW_NOTED_AFTER};
+use crate::control::alarms::Word;
+use super::observed::Observed;
+
+/// A node is slow no more once it is below half of what made it so: who stands at the border does not come and go.
+const LATER_PART: u32 = 2;
+
+impl Part {
+    const ALL: [Self; 2] = [Self::Log, Self::Link];
+
+    const fn of(self, pace: &Pace) -> Option<Duration> {
+        match self {
+            Self::Log => pace.log,
+            Self::Link => pace.link,
+        }
+    }
+
+    const fn floor(self) -> Duration {
+        match self {
+            Self::Log => SLOW_LOG_MIN,
+            Self::Link => SLOW_LINK_MIN,
+        }
+    }
+}
+
+/// What fellows say of each node: the least of it, and who said something.
+type Said = BTreeMap<NodeId, (Duration, Vec<NodeId>)>;
+
+/// Nodes that are slower than their fellows, each once, for the worse reason first.
+pub(crate) fn compare(observed: &Observed, now: Mono) -> Vec<Discrepancy> {
+    let mut found: BTreeMap<NodeId, Discrepancy> = BTreeMap::new();
+    for part in Part::ALL {
+        // As a rule nobody is: then no node is compared with any other.
+        let links = || {
+            let reporting = observed.nodes().filter(|(_, seen)| seen.is_reporting(now));
+            reporting.flat_map(|(by, seen)| {
+                let links = seen.last.iter().flat_map(|last| &last.report.links);
+                let alive = links.filter(|link| link.alive);
+                alive.filter_map(move |link| Some((by, link.fellow, part.of(&link.pace)?)))
+            })
+        };
+        let least = part.floor() / LATER_PART;
+        if !links().any(|(_, _, took)| took >= least) {
+            continue;
+        }
+        let mut said = Said::new();
+        for (by, of, took) in links() {
+            let (least, witnesses) = said.entry(of).or_insert((took, Vec::new()));
+            *least = took.min(*least);
+            witnesses.push(by);
+        }
+        for (node, (took, witnesses)) in &said {
+            let mut others: Vec<Duration> = witnesses
+                .iter()
+                .filter_map(|fellow| Some(said.get(fellow)?.0))
+                .collect();
+            others.sort_unstable();
+            let Some(others) = others.get(others.len() / 2).copied() else {
+                continue;
+            };
+            if *took >= least && *took >= others * SLOW_FACTOR / LATER_PART {
+                found.entry(*node).or_insert(Discrepancy::Slow {
+                    node: *node,
+                    part,
+                    took: *took,
+                    others,
+                });
+            }
+        }
+    }
+    found.into_values().collect()
+}
+
+/// Says which node is slow, once it has been so for a while.
+pub(crate) fn note(turn: &mut Turn<'_>) {
+    for discrepancy in turn.found {
+        let Discrepancy::Slow { node, .. } = discrepancy else {
+            continue;
+        };
+        let subject = format!("node {node}");
+        let is_told = turn
+            .history
+            .open
+            .contains_key(&(Word::Alarm, subject.clone()));
+        let long = turn.lasting(discrepancy) >= SLOW_NOTED_AFTER;
+        if is_told || (long && is_plain(discrepancy)) {
+            let cause = format!(
+                "{discrepancy}: writes of its chains wait for it; look at its disk, its processor and its network, or take it out (`catena node drain {node}`)"
+            );
+            turn.notes.alarm(subject, cause);
+        }
+    }
+}
+
+/// Whether it is slow enough to be told or acted on, and not only to stay so.
+pub(crate) fn is_plain(discrepancy: &Discrepancy) -> bool {
+    match discrepancy {
+        Discrepancy::Slow {
+            part, took, others, ..
+        } => *took >= part.floor() && *took >= *others * SLOW_FACTOR,
+        _ => false,
+    }
+}

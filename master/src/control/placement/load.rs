@@ -1,0 +1,319 @@
+//! Who stands where, as it will be once what is wanted is done, and what would be better.
+//!
+//! Every change that is found here lowers a number that cannot fall for ever:
+//! first the zones that chains share, then the squares of the chains that nodes
+//! carry, then the squares of their heads and tails. So the loop comes to rest.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use catena_proto::config::{ChainConfig, ChainPhase, ClusterConfig};
+use catena_proto::ids::NodeId;
+use catena_proto::time::Mono;
+
+use super::{Better, in_sync_but, returns};
+use crate::control::discrepancy::Discrepancy;
+use crate::control::observe::observed::{NodeSeen, Observed};
+use crate::state::{MasterState, ShardRecord};
+
+/// Nodes that carry least are looked at as new members, this many: beyond them little is gained, and a large cluster
+/// must not cost more a turn.
+const TARGETS_MAX: usize = 8;
+/// A chain this long keeps two members while one changes its place.
+pub(super) const TURNED_LEN_MIN: usize = 3;
+
+/// What a node carries.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Load {
+    chains: i64,
+    heads: i64,
+    tails: i64,
+}
+
+/// All chains and nodes at one moment.
+pub(super) struct Places<'a> {
+    desired: &'a MasterState,
+    config: &'a ClusterConfig,
+    observed: &'a Observed,
+    loads: BTreeMap<NodeId, Load>,
+    /// Nodes that could take another chain, those that carry least first.
+    able: Vec<NodeId>,
+    /// Chains that are whole, in sync, and of which nothing else is wanted.
+    still: Vec<&'a ChainConfig>,
+    at_rest: bool,
+}
+
+impl<'a> Places<'a> {
+    pub(super) fn of(desired: &'a MasterState, observed: &'a Observed, now: Mono) -> Option<Self> {
+        let config = desired.config()?;
+        let mut places = Self {
+            desired,
+            config,
+            observed,
+            loads: BTreeMap::new(),
+            able: Vec::new(),
+            still: Vec::new(),
+            at_rest: true,
+        };
+        let followed: BTreeSet<_> = config.learners.iter().map(|l| l.shard).collect();
+        for (shard, record) in desired.shards() {
+            let Some(chain) = config.chains.get(shard) else {
+                continue;
+            };
+            places.count(chain, record);
+            let wanted = !record.moves().is_empty()
+                || !record.order().is_empty()
+                || chain.members.iter().any(|m| desired.is_emptied(m.node));
+            let whole = chain.phase == ChainPhase::Serving
+                && chain.members.len() >= desired.replicas_wanted()
+                && in_sync_but(chain, record, None)
+                && !followed.contains(shard);
+            match (wanted, whole) {
+                (false, true) => places.still.push(chain),
+                (false, false) => places.at_rest = false,
+                (true, _) => {}
+            }
+        }
+        let able = config.nodes.values().filter(|info| {
+            let seen = observed.node(info.node);
+            let reports = |seen: &NodeSeen| {
+                let full = seen.last.as_ref().is_none_or(|r| r.report.read_only);
+                seen.is_reporting(now) && seen.disk == info.disk && !full
+            };
+            seen.is_some_and(reports) && !desired.is_emptied(info.node)
+        });
+        places.able = able.map(|info| info.node).collect();
+        let loads = &places.loads;
+        let carried = |node: &NodeId| loads.get(node).map_or(0, |load| load.chains);
+        places.able.sort_by_key(|node| (carried(node), *node));
+        Some(places)
+    }
+
+    /// Adds a chain as it will be.
+    fn count(&mut self, chain: &ChainConfig, record: &ShardRecord) {
+        let mut members: Vec<NodeId> = chain.members.iter().map(|m| m.node).collect();
+        if !record.order().is_empty() {
+            members = record.order().to_vec();
+        }
+        let joined = record.moves().values().copied();
+        members.extend(joined.filter(|to| chain.position(*to).is_none()));
+        members
+            .retain(|node| !record.moves().contains_key(node) && !self.desired.is_emptied(*node));
+        for node in &members {
+            self.load_mut(*node).chains += 1;
+        }
+        if let (Some(head), Some(tail)) = (members.first(), members.last()) {
+            self.load_mut(*head).heads += 1;
+            self.load_mut(*tail).tails += 1;
+        }
+    }
+
+    fn load_mut(&mut self, node: NodeId) -> &mut Load {
+        self.loads.entry(node).or_default()
+    }
+
+    fn load(&self, node: NodeId) -> Load {
+        self.loads.get(&node).copied().unwrap_or_default()
+    }
+
+    /// The node's zone; `None` for one that names none: it shares it with nobody.
+    fn zone(&self, node: NodeId) -> Option<&'a str> {
+        let zone = self.config.nodes.get(&node)?.zone.as_str();
+        (!zone.is_empty()).then_some(zone)
+    }
+
+    /// Whether no chain lacks anything; what is only being moved does not count.
+    pub(super) const fn is_at_rest(&self) -> bool {
+        self.at_rest
+    }
+
+    /// Moves whose new member cannot come, or is not needed any more; or that has come in a lost one's place, and
+    /// nobody else can.
+    pub(super) fn stuck(&self) -> Vec<Discrepancy> {
+        let mut found = Vec::new();
+        for (shard, record) in self.desired.shards() {
+            let Some(chain) = self.config.chains.get(shard) else {
+                continue;
+            };
+            for (from, to) in record.moves() {
+                let is_in = |node: &NodeId| chain.position(*node).is_some();
+                let longer = chain.members.len() > self.desired.replicas_wanted();
+                let stuck = match is_in(to) {
+                    false => !self.able.contains(to) || self.desired.is_moot(chain, record, *from),
+                    true => !longer && self.able.iter().all(is_in),
+                };
+                if stuck {
+                    found.push(Discrepancy::MoveStuck {
+                        shard: *shard,
+                        from: *from,
+                        to: *to,
+                    });
+                }
+            }
+        }
+        found
+    }
+
+    /// Members that share a zone, where a node of a zone that the chain has not could take the later one's place.
+    pub(super) fn shared_zones(&self) -> Vec<Discrepancy> {
+        let still = self.still.iter();
+        still.filter_map(|chain| self.shared_zone(chain)).collect()
+    }
+
+    fn shared_zone(&self, chain: &ChainConfig) -> Option<Discrepancy> {
+        let mut zones: BTreeSet<&str> = BTreeSet::new();
+        let mut second = None;
+        for member in &chain.members {
+            if let Some(zone) = self.zone(member.node)
+                && !zones.insert(zone)
+            {
+                second = Some((member.node, zone));
+            }
+        }
+        let (from, zone) = second?;
+        let to = self.able.iter().copied().find(|node| {
+            let other = self.zone(*node).is_some_and(|zone| !zones.contains(zone));
+            other && self.may_join(chain, *node)
+        })?;
+        Some(Discrepancy::SharedZone {
+            shard: chain.shard,
+            from,
+            to,
+            zone: zone.to_owned(),
+        })
+    }
+
+    fn may_join(&self, chain: &ChainConfig, node: NodeId) -> bool {
+        let record = self.desired.shard(chain.shard);
+        let unwanted = record.is_some_and(|r| r.unwanted().contains(&node));
+        let seen = self.observed.node(node);
+        chain.position(node).is_none()
+            && !unwanted
+            && !seen.is_some_and(NodeSeen::is_short_of_space)
+    }
+
+    /// Nodes that an operator wants back: the next chain for each, or that it has its share.
+    pub(super) fn returning(&self) -> Vec<Discrepancy> {
+        let nodes = returns(self.desired).filter(|node| self.able.contains(node));
+        let next = nodes.filter_map(|node| match self.more_even(&[node]) {
+            Some(better) => Some(Discrepancy::Uneven {
+                better,
+                at_once: true,
+            }),
+            None if self.is_coming(node) || self.is_one_too_many(node) => None,
+            None => Some(Discrepancy::Returned { node }),
+        });
+        next.collect()
+    }
+
+    fn is_coming(&self, node: NodeId) -> bool {
+        let mut records = self.desired.shards();
+        records.any(|(_, record)| record.moves().values().any(|to| *to == node))
+    }
+
+    /// Whether it is still to leave a chain in which another node took its place.
+    fn is_one_too_many(&self, node: NodeId) -> bool {
+        let wanted = self.desired.replicas_wanted();
+        let mut chains = self.config.chains.values();
+        chains.any(|c| c.members.len() > wanted && c.position(node).is_some())
+    }
+
+    /// The next change that makes the load more even; `None` if there is none.
+    pub(super) fn better(&self) -> Option<Better> {
+        let least = self.able.len().min(TARGETS_MAX);
+        self.more_even(&self.able[..least])
+            .or_else(|| self.turned())
+    }
+
+    /// A chain for one of `targets`, from whoever carries most of those that carry two more than it.
+    fn more_even(&self, targets: &[NodeId]) -> Option<Better> {
+        let most = self.loads.values().map(|load| load.chains).max()?;
+        targets.iter().copied().find_map(|to| {
+            let carried = self.load(to).chains;
+            if most < carried + 2 || !self.able.contains(&to) {
+                return None;
+            }
+            let chains = self.still.iter().filter(|c| self.may_join(c, to));
+            let from = chains.flat_map(|chain| {
+                let members = chain.members.iter().map(|m| m.node);
+                let enough = members.filter(|from| self.load(*from).chains >= carried + 2);
+                let apart = enough.filter(|from| self.keeps_zones(chain, *from, to));
+                apart.map(|from| (self.load(from).chains, chain.shard, from))
+            });
+            let (_, shard, from) =
+                from.max_by_key(|(load, shard, from)| (*load, std::cmp::Reverse((*shard, *from))))?;
+            Some(Better::Move { shard, from, to })
+        })
+    }
+
+    /// Whether `to` in the place of `from` shares no zone that was not shared before.
+    fn keeps_zones(&self, chain: &ChainConfig, from: NodeId, to: NodeId) -> bool {
+        let Some(zone) = self.zone(to) else {
+            return true;
+        };
+        let mut others = chain.members.iter().filter(|m| m.node != from);
+        self.zone(from) == Some(zone) || others.all(|m| self.zone(m.node) != Some(zone))
+    }
+
+    /// The order of a chain that makes heads most even, and then tails.
+    fn turned(&self) -> Option<Better> {
+        let spread = |of: fn(&Load) -> i64| {
+            let of_able = || self.able.iter().map(|node| of(&self.load(*node)));
+            of_able().max().unwrap_or(0) - of_able().min().unwrap_or(0)
+        };
+        if spread(|load| load.heads) < 2 && spread(|load| load.tails) < 2 {
+            return None;
+        }
+        let long = |chain: &&&ChainConfig| chain.members.len() >= TURNED_LEN_MIN;
+        let turns = self.still.iter().filter(long).flat_map(|chain| {
+            let all = Turned::all(chain.members.len()).into_iter();
+            all.map(|turned| (self.gain(chain, turned), chain.shard, turned, *chain))
+        });
+        let (gain, shard, turned, chain) =
+            turns.min_by_key(|(gain, shard, turned, _)| (*gain, *turned, *shard))?;
+        let members: Vec<NodeId> = chain.members.iter().map(|m| m.node).collect();
+        let order = turned.order(&members);
+        (gain < (0, 0)).then_some(Better::Order { shard, order })
+    }
+
+    /// By how much the squares of heads, and those of tails, grow.
+    fn gain(&self, chain: &ChainConfig, turned: Turned) -> (i64, i64) {
+        let last = chain.members.len() - 1;
+        let load = |at: usize| self.load(chain.members[at].node);
+        // (a + 1)² − a² + (b − 1)² − b² for whoever wins one and whoever loses one.
+        let passes = |wins: i64, loses: i64| 2 * (wins - loses + 1);
+        let (head, tail) = match turned {
+            Turned::Round(by) => (by, by - 1),
+            Turned::Last(at) => (0, at),
+        };
+        let heads = match head {
+            0 => 0,
+            _ => passes(load(head).heads, load(0).heads),
+        };
+        (heads, passes(load(tail).tails, load(last).tails))
+    }
+}
+
+/// Another order of a chain; those that take fewer turns come first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Turned {
+    /// The member at this place goes to the end; the head stays.
+    Last(usize),
+    /// So many members go from the beginning to the end, in their order.
+    Round(usize),
+}
+
+impl Turned {
+    fn all(members: usize) -> Vec<Self> {
+        let last = (1..members - 1).map(Self::Last);
+        last.chain((1..members).map(Self::Round)).collect()
+    }
+
+    fn order(self, members: &[NodeId]) -> Vec<NodeId> {
+        let mut order = members.to_vec();
+        match self {
+            Self::Round(by) => order.rotate_left(by),
+            Self::Last(at) => order[at..].rotate_left(1),
+        }
+        order
+    }
+}

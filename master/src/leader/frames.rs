@@ -1,0 +1,119 @@
+//! The frames that the leader sends: config pushes, requests for configs, and heartbeats.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use catena_proto::config::ConfigPosition;
+use catena_proto::ids::{Generation, NodeId};
+use catena_proto::report::{Deletion, MasterFrame};
+use catena_proto::time::Mono;
+
+use super::{Leader, Sent, Transport};
+use crate::control;
+use crate::leader::push_tracker::{Due, everything, way};
+use crate::state::{MasterState, WallMs};
+
+/// A subscription without other frames gets a heartbeat in the first turn after this.
+const HEARTBEAT_EVERY: Duration = Duration::from_secs(1);
+
+impl Leader {
+    /// Sends the pushes that are due, until the transport throttles them.
+    pub(super) fn push(&mut self, state: &MasterState, now: Mono, transport: &mut impl Transport) {
+        let unapplied = (!self.unapplied.is_empty()).then(|| {
+            let mut state = state.clone();
+            for command in &self.unapplied {
+                state.apply(command);
+            }
+            state
+        });
+        let state = unapplied.as_ref().unwrap_or(state);
+        let Some(config) = state.config() else {
+            return;
+        };
+        let newest = state.position();
+        // Nodes at the same position get the same frame.
+        let mut frames: BTreeMap<ConfigPosition, MasterFrame> = BTreeMap::new();
+        let mut due = self.pushes.due(newest);
+        let served = due.partition_point(|(node, _)| *node <= self.pushed_last);
+        due.rotate_left(served);
+        for (node, due) in due {
+            let frame = match due {
+                Due::Since(held) => &*frames.entry(held).or_insert_with(|| {
+                    way(state, held).map_or(MasterFrame::ReadSnapshot(newest), MasterFrame::Push)
+                }),
+                Due::Anew(held) => &MasterFrame::Push(everything(config, held)),
+            };
+            // `ReadSnapshot` ends the subscription. It waits for the first report, or a node that
+            // never catches up would never be seen to be stale.
+            let ends = matches!(frame, MasterFrame::ReadSnapshot(_));
+            let subscriber = self.subscribers.get_mut(node);
+            if ends && subscriber.is_some_and(|subscriber| !subscriber.has_reported) {
+                continue;
+            }
+            if self.send(node, frame, now, transport) == Sent::Throttled {
+                return;
+            }
+            self.pushed_last = node;
+            self.pushes.sent(node, newest);
+            self.observed.on_pushed(now, node, newest);
+            if ends {
+                self.close(now, node, transport);
+            }
+        }
+    }
+
+    /// Asks nodes for their configs. A frozen state is not pushed, since nodes hold newer ones.
+    pub(super) fn ask_for_configs(
+        &mut self,
+        now: Mono,
+        wall: WallMs,
+        transport: &mut impl Transport,
+    ) {
+        // The generation of any earlier restore is the wall time at which it began.
+        let beyond = Generation::new(wall.0);
+        for node in control::to_ask(&self.observed, now) {
+            let promised = self.observed.told().beyond().unwrap_or(beyond);
+            if self.send(node, &MasterFrame::Tell(promised), now, transport) == Sent::Throttled {
+                return;
+            }
+            self.observed.on_asked(now, node, promised);
+        }
+    }
+
+    /// Sends heartbeats, which carry the permissions to delete replicas.
+    pub(super) fn send_heartbeats(
+        &mut self,
+        mut deletions: BTreeMap<NodeId, Vec<Deletion>>,
+        now: Mono,
+        transport: &mut impl Transport,
+    ) {
+        let due = self.subscribers.iter();
+        let due = due.filter(|subscriber| now.since(subscriber.sent_at) >= HEARTBEAT_EVERY);
+        let due: Vec<NodeId> = due.map(|subscriber| subscriber.open.node).collect();
+        for node in due {
+            let deletions = deletions.remove(&node);
+            let frame = deletions.map_or(MasterFrame::Alive, MasterFrame::Delete);
+            self.send(node, &frame, now, transport);
+        }
+    }
+
+    /// Sends a frame, and closes the subscription of a node that does not read.
+    fn send(
+        &mut self,
+        node: NodeId,
+        frame: &MasterFrame,
+        now: Mono,
+        transport: &mut impl Transport,
+    ) -> Sent {
+        let Some(subscriber) = self.subscribers.get_mut(node) else {
+            return Sent::Failed;
+        };
+        let sent = transport.send(subscriber.id, frame);
+        match sent {
+            Sent::Queued => subscriber.sent_at = now,
+            Sent::Throttled => {}
+            Sent::Failed => self.close(now, node, transport),
+        }
+        sent
+    }
+}

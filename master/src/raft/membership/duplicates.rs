@@ -1,0 +1,71 @@
+//! Finds another process that runs as this master, before Raft starts.
+//!
+//! Two processes on copies of one directory would cast two votes under one id.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use catena_proto::ids::{ClusterId, MasterId};
+use catena_proto::{limits, wire};
+use futures::future::join_all;
+use tokio::time::timeout;
+use tonic::transport::Endpoint;
+
+use crate::raft::types::MasterNode;
+
+/// Bound of a question in a start at the usual address, which a dead host must hardly delay.
+const RESTART_ASK_WITHIN: Duration = Duration::from_millis(150);
+/// Bound of a question that concerns another address of this master.
+const MOVE_ASK_WITHIN: Duration = Duration::from_secs(3);
+
+/// Returns the address of a running duplicate: the one in the stored `members`, or one that another
+/// member has for this master.
+pub(crate) async fn find(
+    cluster: ClusterId,
+    me: MasterId,
+    advertised: &str,
+    members: &openraft::Membership<MasterId, MasterNode>,
+) -> Option<String> {
+    let stored = &members.get_node(&me)?.addr;
+    let within = if stored == advertised {
+        RESTART_ASK_WITHIN
+    } else {
+        MOVE_ASK_WITHIN
+    };
+    let mut asked = Vec::new();
+    for (_, other) in members.nodes().filter(|(id, _)| **id != me) {
+        if other.addr != advertised {
+            asked.push(status(cluster, &other.addr, within));
+        }
+    }
+    let statuses = join_all(asked).await.into_iter().flatten();
+    let mut addrs: BTreeSet<String> = statuses
+        .flat_map(|status| status.masters)
+        .filter(|master| master.master_id == me.get())
+        .map(|master| master.addr)
+        .collect();
+    addrs.insert(stored.clone());
+    addrs.remove(advertised);
+    for addr in addrs {
+        let status = status(cluster, &addr, MOVE_ASK_WITHIN).await;
+        if status.is_some_and(|status| status.master_id == me.get()) {
+            return Some(addr);
+        }
+    }
+    None
+}
+
+/// Returns the status of the master of `cluster` at `addr`, if one responds in time.
+async fn status(
+    cluster: ClusterId,
+    addr: &str,
+    within: Duration,
+) -> Option<wire::MasterStatusResponse> {
+    let endpoint = Endpoint::from_shared(format!("http://{addr}")).ok()?;
+    let mut client =
+        wire::admin_client::AdminClient::new(catena_transport::lazy_channel(&endpoint))
+            .max_decoding_message_size(2 * limits::CONFIG_BYTES_MAX);
+    let asking = client.master_status(wire::MasterStatusRequest::default());
+    let status = timeout(within, asking).await.ok()?.ok()?.into_inner();
+    (status.cluster_id[..] == cluster.to_bytes()).then_some(status)
+}

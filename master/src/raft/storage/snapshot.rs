@@ -1,0 +1,265 @@
+//! Snapshots of the masters' state: one file, replaced as a whole, never half believed.
+//!
+//! In the envelope (`envelope`) are the place in the log that it stands for, and the state.
+//! The same bytes travel to a master that is too far behind; it checks them as if
+//! they had come from its own disk.
+
+use std::io::Cursor;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use catena_proto::ids::{ClusterId, MasterId};
+use openraft::Snapshot;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+
+use crate::raft::StartError;
+use crate::raft::fatal::Alarm;
+use super::data_dir::{replace, temporary};
+use crate::raft::types::{LogId, MasterRaft, Membership, SNAPSHOT_BYTES_MAX, SnapshotMeta};
+use crate::backup::envelope;
+use crate::state::MasterState;
+
+const FILE: &str = "snapshot.json";
+
+/// Why a snapshot is not used.
+#[derive(Debug, thiserror::Error)]
+pub enum SnapshotError {
+    /// It is not whole, or not one.
+    #[error("the snapshot is damaged: {0}")]
+    Damaged(String),
+    /// It is another cluster's.
+    #[error("the snapshot belongs to cluster {0}")]
+    Foreign(ClusterId),
+    /// It is larger than any may be.
+    #[error("the snapshot has {0} bytes, at most {SNAPSHOT_BYTES_MAX} are allowed")]
+    TooLarge(usize),
+    /// The system refused.
+    #[error("the snapshot cannot be stored or read: {0}")]
+    Io(#[from] std::io::Error),
+    /// The master stops.
+    #[error("this master stops: nothing is stored any more")]
+    Closed,
+}
+
+#[derive(Serialize)]
+struct BodyRef<'a> {
+    meta: &'a SnapshotMeta,
+    state: &'a MasterState,
+}
+
+#[derive(Deserialize)]
+struct Body {
+    meta: SnapshotMeta,
+    state: MasterState,
+}
+
+/// A state with the place in the log that it stands for.
+#[derive(Clone, Debug)]
+pub(crate) struct Taken {
+    pub(crate) applied: Option<LogId>,
+    pub(crate) membership: Membership,
+    pub(crate) state: Arc<MasterState>,
+}
+
+/// A snapshot's bytes, judged.
+pub(crate) struct Judged {
+    pub(crate) meta: SnapshotMeta,
+    pub(crate) state: MasterState,
+}
+
+/// Reads a snapshot, whoever sent it.
+pub(crate) fn judge(cluster: ClusterId, bytes: &[u8]) -> Result<Judged, SnapshotError> {
+    let damaged = |why: &dyn ToString| SnapshotError::Damaged(why.to_string());
+    if bytes.len() > SNAPSHOT_BYTES_MAX {
+        return Err(SnapshotError::TooLarge(bytes.len()));
+    }
+    let (owner, body) = envelope::open(bytes).map_err(|why| damaged(&why))?;
+    if owner != cluster {
+        return Err(SnapshotError::Foreign(owner));
+    }
+    let body: Body = serde_json::from_slice(body).map_err(|why| damaged(&why))?;
+    Ok(Judged {
+        meta: body.meta,
+        state: body.state,
+    })
+}
+
+pub(crate) fn encode(
+    cluster: ClusterId,
+    meta: &SnapshotMeta,
+    state: &MasterState,
+) -> Result<Vec<u8>, SnapshotError> {
+    let sealed = envelope::seal(cluster, &BodyRef { meta, state });
+    let bytes = sealed.map_err(|why| SnapshotError::Io(why.into()))?;
+    if bytes.len() > SNAPSHOT_BYTES_MAX {
+        return Err(SnapshotError::TooLarge(bytes.len()));
+    }
+    Ok(bytes)
+}
+
+/// Puts in place a snapshot that was written but not renamed, if it is intact and covers the log up
+/// to `purged`. Returns whether there was one. It blocks.
+pub(crate) fn adopt_unrenamed(
+    dir: &Path,
+    cluster: ClusterId,
+    purged: Option<LogId>,
+) -> std::io::Result<bool> {
+    let path = temporary(dir, FILE);
+    let bytes = match std::fs::read(&path) {
+        Err(why) if why.kind() == std::io::ErrorKind::NotFound => return Ok(false),
+        read => read?,
+    };
+    if !judge(cluster, &bytes).is_ok_and(|found| found.meta.last_log_id >= purged) {
+        return Ok(false);
+    }
+    std::fs::File::open(&path)?.sync_all()?;
+    std::fs::rename(&path, dir.join(FILE))?;
+    std::fs::File::open(dir)?.sync_all()?;
+    Ok(true)
+}
+
+/// The progress of snapshots that a purge of the log waits for.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Durable {
+    /// The last entry that the snapshot on disk covers.
+    pub(crate) covers: Option<LogId>,
+    /// An installation failed, so `covers` will not advance.
+    pub(crate) failed: bool,
+}
+
+#[derive(Debug)]
+struct Current {
+    meta: Option<SnapshotMeta>,
+    closed: bool,
+}
+
+/// The one snapshot of a master. Its methods block.
+#[derive(Debug)]
+pub(crate) struct Snapshots {
+    dir: PathBuf,
+    cluster: ClusterId,
+    me: MasterId,
+    alarm: Alarm,
+    current: Mutex<Current>,
+    pub(crate) durable: watch::Sender<Durable>,
+}
+
+impl Snapshots {
+    /// Opens the folder, and reads the snapshot if there is one.
+    pub(crate) fn open(
+        dir: &Path,
+        cluster: ClusterId,
+        me: MasterId,
+        alarm: Alarm,
+    ) -> Result<(Self, Option<Judged>), StartError> {
+        std::fs::create_dir_all(dir).map_err(|why| StartError::disk(dir, &why))?;
+        // The previous process may have been killed between a rename and its fsync.
+        let synced = std::fs::File::open(dir).and_then(|dir| dir.sync_all());
+        synced.map_err(|why| StartError::disk(dir, &why))?;
+        let found = match std::fs::read(dir.join(FILE)) {
+            Ok(bytes) => Some(
+                judge(cluster, &bytes).map_err(|why| StartError::damaged(&dir.join(FILE), &why))?,
+            ),
+            Err(why) if why.kind() == std::io::ErrorKind::NotFound => None,
+            Err(why) => return Err(StartError::disk(dir, &why)),
+        };
+        let snapshots = Self {
+            dir: dir.to_owned(),
+            cluster,
+            me,
+            alarm,
+            durable: watch::Sender::new(Durable {
+                covers: found.as_ref().and_then(|judged| judged.meta.last_log_id),
+                failed: false,
+            }),
+            current: Mutex::new(Current {
+                meta: found.as_ref().map(|judged| judged.meta.clone()),
+                closed: false,
+            }),
+        };
+        Ok((snapshots, found))
+    }
+
+    /// Stores a state, unless a newer one is stored already; what is stored then.
+    pub(crate) fn build(&self, taken: &Taken) -> Result<Snapshot<MasterRaft>, SnapshotError> {
+        let at = taken.applied.map_or_else(
+            || "0-0".to_owned(),
+            |id| format!("{}-{}", id.leader_id.term, id.index),
+        );
+        let meta = SnapshotMeta {
+            last_log_id: taken.applied,
+            last_membership: taken.membership.clone(),
+            // Two masters' snapshots of one place are never mixed in a transfer.
+            snapshot_id: format!("{at}-by-{}", self.me),
+        };
+        let bytes = encode(self.cluster, &meta, &taken.state)?;
+        self.store(meta, bytes)
+    }
+
+    /// Stores a snapshot that a leader sent; its state.
+    pub(crate) fn install(
+        &self,
+        meta: &SnapshotMeta,
+        bytes: Vec<u8>,
+    ) -> Result<MasterState, SnapshotError> {
+        let judged = judge(self.cluster, &bytes)?;
+        if judged.meta != *meta {
+            let why = format!("it stands for {}, not for {meta}", judged.meta);
+            return Err(SnapshotError::Damaged(why));
+        }
+        self.store(judged.meta, bytes)?;
+        Ok(judged.state)
+    }
+
+    fn store(
+        &self,
+        meta: SnapshotMeta,
+        bytes: Vec<u8>,
+    ) -> Result<Snapshot<MasterRaft>, SnapshotError> {
+        let mut current = self.current.lock();
+        if current.closed {
+            // The folder may be another process's by now.
+            return Err(SnapshotError::Closed);
+        }
+        // One that is being built while a newer one is installed must not replace it: the log behind it is gone.
+        let newer = current
+            .meta
+            .as_ref()
+            .is_none_or(|held| held.last_log_id < meta.last_log_id);
+        if newer {
+            replace(&self.dir, FILE, &bytes).inspect_err(|why| self.alarm.disk(why))?;
+            current.meta = Some(meta.clone());
+            self.durable
+                .send_modify(|durable| durable.covers = meta.last_log_id);
+            return Ok(Snapshot {
+                meta,
+                snapshot: Box::new(Cursor::new(bytes)),
+            });
+        }
+        self.read(&current)?
+            .ok_or_else(|| SnapshotError::Damaged("it is gone".to_owned()))
+    }
+
+    /// The snapshot that is stored.
+    pub(crate) fn current(&self) -> Result<Option<Snapshot<MasterRaft>>, SnapshotError> {
+        self.read(&self.current.lock())
+    }
+
+    fn read(&self, current: &Current) -> Result<Option<Snapshot<MasterRaft>>, SnapshotError> {
+        let Some(meta) = current.meta.clone() else {
+            return Ok(None);
+        };
+        let bytes = std::fs::read(self.dir.join(FILE))?;
+        Ok(Some(Snapshot {
+            meta,
+            snapshot: Box::new(Cursor::new(bytes)),
+        }))
+    }
+
+    /// Nothing is stored from here on.
+    pub(crate) fn close(&self) {
+        self.current.lock().closed = true;
+    }
+}

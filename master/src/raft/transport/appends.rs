@@ -1,0 +1,161 @@
+//! Entries and heartbeats for one master, on a stream that stays open: a call for each keeps idle masters busy.
+
+use catena_proto::wire::raft_client::RaftClient;
+use catena_proto::wire::{RaftReply, RaftRequest};
+use futures::StreamExt;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::transport::Channel;
+use tonic::{Code, Status, Streaming};
+
+/// How the next message goes.
+#[derive(Debug, Default)]
+pub(crate) enum Appends {
+    /// It opens a stream.
+    #[default]
+    Closed,
+    /// Everything that was sent on this one is answered.
+    Open(mpsc::Sender<RaftRequest>, Box<Streaming<RaftReply>>),
+    /// The other master's release knows no such stream.
+    Calls,
+}
+
+impl Appends {
+    /// Sends one message and waits for its answer.
+    ///
+    /// Cancel-safe: the stream goes with a call that fails or is given up, so a late answer is never taken for the next one's.
+    pub(crate) async fn call(
+        &mut self,
+        client: &mut RaftClient<Channel>,
+        request: RaftRequest,
+    ) -> Result<RaftReply, Status> {
+        let ended = || Status::unavailable("it ended the stream");
+        let (requests, mut replies) = match std::mem::take(self) {
+            Self::Calls => return self.call_alone(client, request).await,
+            Self::Open(requests, replies) => {
+                requests.send(request).await.map_err(|_| ended())?;
+                (requests, replies)
+            }
+            Self::Closed => {
+                let (requests, later) = mpsc::channel(1);
+                let all = tokio_stream::once(request.clone()).chain(ReceiverStream::new(later));
+                match client.append_stream(all).await {
+                    Err(status) if status.code() == Code::Unimplemented => {
+                        return self.call_alone(client, request).await;
+                    }
+                    opened => (requests, Box::new(opened?.into_inner())),
+                }
+            }
+        };
+        let reply = replies.message().await?.ok_or_else(ended)?;
+        *self = Self::Open(requests, replies);
+        Ok(reply)
+    }
+
+    async fn call_alone(
+        &mut self,
+        client: &mut RaftClient<Channel>,
+        request: RaftRequest,
+    ) -> Result<RaftReply, Status> {
+        let reply = client.append(request).await?;
+        *self = Self::Calls;
+        Ok(reply.into_inner())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use catena_proto::wire::raft_server::{Raft, RaftServer};
+    use futures::stream::BoxStream;
+    use futures::{FutureExt, TryStreamExt};
+    use tonic::transport::server::TcpIncoming;
+    use tonic::transport::{Endpoint, Server};
+    use tonic::{Request, Response};
+
+    use super::*;
+
+    /// Answers each message with its payload.
+    struct Echo {
+        has_streams: bool,
+        streams_asked: AtomicUsize,
+    }
+
+    type Answer<T = RaftReply> = Result<Response<T>, Status>;
+
+    fn echo(request: RaftRequest) -> RaftReply {
+        RaftReply {
+            payload: request.payload,
+            speaks: None,
+        }
+    }
+
+    fn unknown<T>() -> Answer<T> {
+        Err(Status::unimplemented(""))
+    }
+
+    #[tonic::async_trait]
+    impl Raft for Echo {
+        type AppendStreamStream = BoxStream<'static, Result<RaftReply, Status>>;
+
+        async fn append_stream(
+            &self,
+            all: Request<Streaming<RaftRequest>>,
+        ) -> Answer<Self::AppendStreamStream> {
+            self.streams_asked.fetch_add(1, Ordering::Relaxed);
+            match self.has_streams {
+                true => Ok(Response::new(all.into_inner().map_ok(echo).boxed())),
+                false => unknown(),
+            }
+        }
+        async fn append(&self, request: Request<RaftRequest>) -> Answer {
+            Ok(Response::new(echo(request.into_inner())))
+        }
+        async fn vote(&self, _: Request<RaftRequest>) -> Answer {
+            unknown()
+        }
+        async fn install_snapshot(&self, _: Request<RaftRequest>) -> Answer {
+            unknown()
+        }
+        async fn introduce(&self, _: Request<RaftRequest>) -> Answer {
+            unknown()
+        }
+        async fn take_over(&self, _: Request<RaftRequest>) -> Answer {
+            unknown()
+        }
+    }
+
+    #[tokio::test]
+    async fn each_message_gets_its_own_answer_from_either_release_after_one_was_given_up() {
+        for has_streams in [true, false] {
+            let incoming = TcpIncoming::bind(([127, 0, 0, 1], 0).into()).expect("a port");
+            let addr = format!("http://{}", incoming.local_addr().expect("an address"));
+            let other = Arc::new(Echo {
+                has_streams,
+                streams_asked: 0.into(),
+            });
+            let server = Server::builder().add_service(RaftServer::from_arc(Arc::clone(&other)));
+            tokio::spawn(server.serve_with_incoming(incoming));
+            let mut client = RaftClient::new(
+                Endpoint::from_shared(addr)
+                    .expect("an address")
+                    .connect_lazy(),
+            );
+            let mut appends = Appends::default();
+            for no in 0..7 {
+                let request = RaftRequest {
+                    payload: vec![no].into(),
+                    ..RaftRequest::default()
+                };
+                let call = appends.call(&mut client, request);
+                match no {
+                    3 => assert!(call.now_or_never().is_none()),
+                    _ => assert_eq!(call.await.expect("an answer").payload, vec![no]),
+                }
+            }
+            assert_eq!(other.streams_asked.load(Ordering::Relaxed), 2);
+        }
+    }
+}

@@ -1,0 +1,300 @@
+//! One master calls another: openraft's messages as JSON over gRPC.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use catena_proto::conversion::config::speaks;
+use catena_proto::ids::{ClusterId, MasterId};
+use catena_proto::level::Speaks;
+use catena_proto::wire;
+use catena_proto::wire::raft_client::RaftClient;
+use openraft::error::{
+    InstallSnapshotError, NetworkError, PayloadTooLarge, RPCError, RaftError, RemoteError, Timeout,
+    Unreachable,
+};
+use openraft::network::{Backoff, RPCOption, RaftNetwork, RaftNetworkFactory};
+use openraft::raft::{
+    AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest, InstallSnapshotResponse,
+    VoteRequest, VoteResponse,
+};
+use openraft::{AnyError, RPCTypes};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tonic::transport::Channel;
+use tonic::{Request, Response, Status};
+
+use super::handshake::{AddressBook, Introduction};
+use super::appends::Appends;
+use super::peers::Peers;
+use crate::raft::timing::{ENTRIES_BYTES_TARGET, UNREACHABLE_PAUSE};
+use crate::raft::types::{MasterNode, MasterRaft, RAFT_MESSAGE_BYTES_MAX, SNAPSHOT_CHUNK_BYTES};
+
+/// Room that the envelope of a message needs beside its payload.
+const ENVELOPE_BYTES: usize = 64 << 10;
+const PAYLOAD_BYTES_MAX: usize = RAFT_MESSAGE_BYTES_MAX - ENVELOPE_BYTES;
+
+/// Makes the connections to other masters.
+#[derive(Clone, Debug)]
+pub struct Network {
+    /// The cluster.
+    pub cluster: ClusterId,
+    /// Who calls.
+    pub me: MasterId,
+    /// Where the masters are now, and what they speak.
+    pub book: AddressBook,
+    /// What this one speaks.
+    pub speaks: Speaks,
+}
+
+impl RaftNetworkFactory<MasterRaft> for Network {
+    type Network = Peer;
+
+    async fn new_client(&mut self, target: MasterId, node: &MasterNode) -> Peer {
+        Peer {
+            cluster: self.cluster,
+            me: self.me,
+            target,
+            node: self.book.present(target, node),
+            book: self.book.clone(),
+            speaks: self.speaks.clone(),
+            client: None,
+            appends: Appends::default(),
+        }
+    }
+}
+
+/// The connection to one master: made when it is first needed.
+#[derive(Debug)]
+pub struct Peer {
+    cluster: ClusterId,
+    me: MasterId,
+    target: MasterId,
+    node: MasterNode,
+    book: AddressBook,
+    speaks: Speaks,
+    client: Option<RaftClient<Channel>>,
+    appends: Appends,
+}
+
+/// Why a call had no answer.
+enum Failure {
+    Late(RPCTypes, std::time::Duration),
+    TooLarge(usize),
+    Refused(Status),
+    Garbled(String),
+    Address(String),
+}
+
+impl Peer {
+    fn client(&mut self) -> Result<RaftClient<Channel>, Failure> {
+        if let Some(client) = &self.client {
+            return Ok(client.clone());
+        }
+        let client = self.book.peers.client(&self.node.addr);
+        let client = client.map_err(Failure::Address)?;
+        Ok(self.client.insert(client).clone())
+    }
+
+    async fn call<Q: Serialize, A: DeserializeOwned>(
+        &mut self,
+        kind: RPCTypes,
+        message: &Q,
+        bytes_max: usize,
+        option: &RPCOption,
+    ) -> Result<A, Failure> {
+        let payload =
+            serde_json::to_vec(message).map_err(|why| Failure::Garbled(why.to_string()))?;
+        if payload.len() > bytes_max {
+            return Err(Failure::TooLarge(payload.len()));
+        }
+        let request = Request::new(wire::RaftRequest {
+            cluster_id: Bytes::copy_from_slice(&self.cluster.to_bytes()),
+            from_master_id: self.me.get(),
+            to_master_id: self.target.get(),
+            payload: payload.into(),
+            to_folder_id: Bytes::copy_from_slice(&self.node.folder.to_bytes()),
+            speaks: Some((&self.speaks).into()),
+        });
+        self.book.peers.note_request(self.target);
+        let mut client = self.client()?;
+        let within = option.hard_ttl();
+        let called = async {
+            match kind {
+                RPCTypes::Vote => client.vote(request).await,
+                RPCTypes::AppendEntries => self
+                    .appends
+                    .call(&mut client, request.into_inner())
+                    .await
+                    .map(Response::new),
+                RPCTypes::InstallSnapshot => client.install_snapshot(request).await,
+            }
+        };
+        let answer = match tokio::time::timeout(within, called).await {
+            Err(_) => Err(Failure::Late(kind, within)),
+            Ok(answer) => answer.map(Response::into_inner).map_err(Failure::Refused),
+        };
+        // Whoever is away may come back with another release.
+        let answer = answer.inspect_err(|_| self.book.forget_level(self.target))?;
+        self.book.peers.note_response(self.target);
+        let theirs = speaks(answer.speaks).map_err(|why| Failure::Garbled(why.to_string()))?;
+        self.book.note_level(self.target, theirs.newest);
+        serde_json::from_slice(&answer.payload).map_err(|why| Failure::Garbled(why.to_string()))
+    }
+
+    fn failed<E: std::error::Error>(
+        &self,
+        failure: Failure,
+        entries: usize,
+    ) -> RPCError<MasterId, MasterNode, RaftError<MasterId, E>> {
+        match failure {
+            Failure::Late(action, timeout) => Timeout {
+                action,
+                id: self.me,
+                target: self.target,
+                timeout,
+            }
+            .into(),
+            Failure::TooLarge(_) if entries > 1 => {
+                PayloadTooLarge::new_entries_hint(entries as u64 / 2).into()
+            }
+            Failure::TooLarge(bytes) => {
+                let why = format!("a message of {bytes} bytes to master {}", self.target);
+                unreachable_because(why).into()
+            }
+            Failure::Refused(status) => {
+                let why = format!("master {} at {}: {status}", self.target, self.node.addr);
+                unreachable_because(why).into()
+            }
+            Failure::Address(why) => unreachable_because(why).into(),
+            Failure::Garbled(why) => NetworkError::from(AnyError::error(why)).into(),
+        }
+    }
+}
+
+/// Calls outside of Raft: to whoever listens at an address, or to a certain master.
+pub(crate) struct Caller {
+    pub(crate) cluster: ClusterId,
+    pub(crate) me: MasterId,
+    pub(crate) within: Duration,
+    pub(crate) speaks: Speaks,
+    pub(crate) peers: Peers,
+}
+
+impl Caller {
+    /// Tells whoever listens at `addr` who we are, and hears who it is.
+    ///
+    /// # Errors
+    /// In words: why there is no answer.
+    pub(crate) async fn introduce(
+        &self,
+        addr: &str,
+        myself: &Introduction,
+    ) -> Result<Introduction, String> {
+        let payload = serde_json::to_vec(myself).map_err(|why| why.to_string())?;
+        let request = self.request(MasterId::ZERO, Bytes::new(), payload.into());
+        let mut client = self.peers.client(addr)?;
+        let answer = self.wait(client.introduce(request)).await?;
+        serde_json::from_slice(&answer.payload).map_err(|why| why.to_string())
+    }
+
+    /// Asks a master to stand for election at once.
+    ///
+    /// # Errors
+    /// In words: why there is no answer.
+    pub(crate) async fn take_over(&self, to: MasterId, node: &MasterNode) -> Result<(), String> {
+        let folder = Bytes::copy_from_slice(&node.folder.to_bytes());
+        let request = self.request(to, folder, Bytes::new());
+        let mut client = self.peers.client(&node.addr)?;
+        self.wait(client.take_over(request)).await.map(drop)
+    }
+
+    fn request(&self, to: MasterId, folder: Bytes, payload: Bytes) -> Request<wire::RaftRequest> {
+        Request::new(wire::RaftRequest {
+            cluster_id: Bytes::copy_from_slice(&self.cluster.to_bytes()),
+            from_master_id: self.me.get(),
+            to_master_id: to.get(),
+            payload,
+            to_folder_id: folder,
+            speaks: Some((&self.speaks).into()),
+        })
+    }
+
+    async fn wait(
+        &self,
+        call: impl Future<Output = Result<Response<wire::RaftReply>, Status>>,
+    ) -> Result<wire::RaftReply, String> {
+        match tokio::time::timeout(self.within, call).await {
+            Err(_) => Err(format!("no answer within {:?}", self.within)),
+            Ok(Err(status)) => Err(status.message().to_owned()),
+            Ok(Ok(answer)) => Ok(answer.into_inner()),
+        }
+    }
+}
+
+fn unreachable_because(why: String) -> Unreachable {
+    Unreachable::from(AnyError::error(why))
+}
+
+impl RaftNetwork<MasterRaft> for Peer {
+    async fn append_entries(
+        &mut self,
+        rpc: AppendEntriesRequest<MasterRaft>,
+        option: RPCOption,
+    ) -> Result<AppendEntriesResponse<MasterId>, RPCError<MasterId, MasterNode, RaftError<MasterId>>>
+    {
+        let bytes_max = match rpc.entries.len() {
+            0 | 1 => PAYLOAD_BYTES_MAX,
+            _ => ENTRIES_BYTES_TARGET,
+        };
+        let called = self
+            .call(RPCTypes::AppendEntries, &rpc, bytes_max, &option)
+            .await;
+        called.map_err(|failure| self.failed(failure, rpc.entries.len()))
+    }
+
+    async fn install_snapshot(
+        &mut self,
+        rpc: InstallSnapshotRequest<MasterRaft>,
+        option: RPCOption,
+    ) -> Result<
+        InstallSnapshotResponse<MasterId>,
+        RPCError<MasterId, MasterNode, RaftError<MasterId, InstallSnapshotError>>,
+    > {
+        debug_assert!(
+            rpc.data.len() <= SNAPSHOT_CHUNK_BYTES,
+            "pieces have the size that openraft was configured with"
+        );
+        let called = self
+            .call(RPCTypes::InstallSnapshot, &rpc, PAYLOAD_BYTES_MAX, &option)
+            .await;
+        let answer: Result<_, InstallSnapshotError> =
+            called.map_err(|failure| self.failed(failure, 0))?;
+        answer.map_err(|why| RemoteError::new(self.target, RaftError::APIError(why)).into())
+    }
+
+    async fn vote(
+        &mut self,
+        rpc: VoteRequest<MasterId>,
+        option: RPCOption,
+    ) -> Result<VoteResponse<MasterId>, RPCError<MasterId, MasterNode, RaftError<MasterId>>> {
+        let mut called = self
+            .call(RPCTypes::Vote, &rpc, PAYLOAD_BYTES_MAX, &option)
+            .await;
+        if matches!(called, Err(Failure::Refused(_))) {
+            // The connection was idle since the last election and may have just been closed. A
+            // second request opens a new one, which is faster than a second election.
+            called = self
+                .call(RPCTypes::Vote, &rpc, PAYLOAD_BYTES_MAX, &option)
+                .await;
+        }
+        let response: VoteResponse<MasterId> = called.map_err(|failure| self.failed(failure, 0))?;
+        if response.last_log_id > rpc.last_log_id {
+            self.book.peers.set_longer_log(true);
+        }
+        Ok(response)
+    }
+
+    fn backoff(&self) -> Backoff {
+        Backoff::new(std::iter::repeat(UNREACHABLE_PAUSE))
+    }
+}

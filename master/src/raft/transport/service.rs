@@ -1,0 +1,286 @@
+//! What one master asks of another, answered.
+//!
+//! Whom a message is meant for is checked before its payload is looked at: a
+//! master of another cluster, or a mixed-up address, changes nothing here.
+
+use std::io::Cursor;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use catena_proto::conversion::config::speaks;
+use catena_proto::errors::{Reason, Refusal};
+use catena_proto::ids::{ClusterId, MasterId};
+use catena_proto::wire;
+use futures::StreamExt;
+use futures::stream::BoxStream;
+use openraft::error::{InstallSnapshotError, SnapshotMismatch};
+use openraft::raft::{InstallSnapshotRequest, InstallSnapshotResponse};
+use openraft::{Raft, Snapshot, SnapshotSegmentId};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tokio::sync::Mutex;
+use tonic::{Request, Response, Status, Streaming};
+
+use super::handshake::{AddressBook, Introduction, Myself};
+use crate::raft::storage::snapshot;
+use crate::raft::types::{MasterRaft, SNAPSHOT_BYTES_MAX, SnapshotMeta};
+
+/// A snapshot of which pieces have come.
+struct Receiving {
+    meta: SnapshotMeta,
+    bytes: Vec<u8>,
+}
+
+/// The `Raft` service of a master.
+#[derive(Clone)]
+pub struct RaftService {
+    cluster: ClusterId,
+    myself: Myself,
+    raft: Raft<MasterRaft>,
+    book: AddressBook,
+    /// At most one: a leader sends one at a time, and another leader's replaces it.
+    receiving: Arc<Mutex<Option<Receiving>>>,
+}
+
+impl RaftService {
+    pub(crate) fn new(cluster: ClusterId, myself: Myself, book: AddressBook) -> Self {
+        Self {
+            cluster,
+            raft: myself.raft.clone(),
+            myself,
+            book,
+            receiving: Arc::default(),
+        }
+    }
+
+    /// The message, if it is meant for this master, with this folder.
+    fn open<Q: DeserializeOwned>(&self, request: Request<wire::RaftRequest>) -> Result<Q, Status> {
+        let request = request.into_inner();
+        self.check_cluster(&request)?;
+        self.check_me(&request)?;
+        self.check_level(&request)?;
+        read(&request)
+    }
+
+    fn check_cluster(&self, request: &wire::RaftRequest) -> Result<(), Status> {
+        if ClusterId::from_slice(&request.cluster_id).ok() == Some(self.cluster) {
+            return Ok(());
+        }
+        let why = format!(
+            "this is master {} of cluster {}: check `masters` of master {}",
+            self.myself.master, self.cluster, request.from_master_id
+        );
+        Err(Refusal::new(Reason::ForeignCluster, why).to_status())
+    }
+
+    /// Whoever counts this master's answer counts it for a number and a folder. With another folder it has forgotten
+    /// what it answered before.
+    fn check_me(&self, request: &wire::RaftRequest) -> Result<(), Status> {
+        let me = self.myself.master;
+        if request.to_master_id != me.get() {
+            return Err(invalid(format!(
+                "this is master {me}, not {}: check the addresses of both",
+                request.to_master_id
+            )));
+        }
+        if request.to_folder_id != self.myself.node.folder.to_bytes()[..] {
+            return Err(invalid(format!(
+                "this master {me} has another folder than the one that votes: `catena master remove {me}`, then add it anew"
+            )));
+        }
+        Ok(())
+    }
+
+    /// A master that cannot read what the cluster writes by now takes no part: it would neither apply nor pass it on.
+    fn check_level(&self, request: &wire::RaftRequest) -> Result<(), Status> {
+        let theirs = speaks(request.speaks.clone()).map_err(|why| invalid(why.to_string()))?;
+        let level = self.myself.states.borrow().config().map(|c| c.level);
+        let who = format!("master {}", request.from_master_id);
+        let here = &self.myself.speaks;
+        here.check(level.unwrap_or_default(), who, &theirs)
+            .map_err(|why| invalid(why.to_string()))
+    }
+
+    fn answer<A: Serialize>(&self, answer: &A) -> Result<Response<wire::RaftReply>, Status> {
+        let payload = serde_json::to_vec(answer)
+            .map_err(|why| Status::internal(format!("the answer cannot be written: {why}")))?;
+        Ok(Response::new(wire::RaftReply {
+            payload: Bytes::from(payload),
+            speaks: Some((&self.myself.speaks).into()),
+        }))
+    }
+
+    /// Takes in one piece; the whole after the last one.
+    async fn receive(
+        &self,
+        piece: InstallSnapshotRequest<MasterRaft>,
+    ) -> Result<Result<Option<Receiving>, InstallSnapshotError>, Status> {
+        let mut receiving = self.receiving.lock().await;
+        if piece.offset == 0 {
+            *receiving = Some(Receiving {
+                meta: piece.meta.clone(),
+                bytes: Vec::new(),
+            });
+        }
+        let expected = receiving
+            .as_ref()
+            .filter(|held| held.meta == piece.meta)
+            .map(|held| held.bytes.len() as u64);
+        let Some(held) = receiving
+            .as_mut()
+            .filter(|_| expected == Some(piece.offset))
+        else {
+            // Its sender begins anew.
+            let segment = |offset| SnapshotSegmentId {
+                id: piece.meta.snapshot_id.clone(),
+                offset,
+            };
+            let mismatch = SnapshotMismatch {
+                expect: segment(expected.unwrap_or(0)),
+                got: segment(piece.offset),
+            };
+            return Ok(Err(mismatch.into()));
+        };
+        if held.bytes.len() + piece.data.len() > SNAPSHOT_BYTES_MAX {
+            *receiving = None;
+            return Err(invalid(format!(
+                "the snapshot exceeds {SNAPSHOT_BYTES_MAX} bytes"
+            )));
+        }
+        held.bytes.extend_from_slice(&piece.data);
+        Ok(Ok(if piece.done { receiving.take() } else { None }))
+    }
+}
+
+fn read<Q: DeserializeOwned>(request: &wire::RaftRequest) -> Result<Q, Status> {
+    serde_json::from_slice(&request.payload)
+        .map_err(|why| invalid(format!("the message cannot be read: {why}")))
+}
+
+fn invalid(why: String) -> Status {
+    Refusal::new(Reason::Invalid, why).to_status()
+}
+
+/// Raft ended: whoever asked comes again, to the process that follows.
+fn ended(why: impl std::fmt::Display) -> Status {
+    Status::unavailable(format!("this master stops: {why}"))
+}
+
+#[tonic::async_trait]
+impl wire::raft_server::Raft for RaftService {
+    async fn append(
+        &self,
+        request: Request<wire::RaftRequest>,
+    ) -> Result<Response<wire::RaftReply>, Status> {
+        let message = self.open(request)?;
+        let response = self.raft.append_entries(message).await.map_err(ended)?;
+        if response.is_success() {
+            // This master follows a leader, and gets the entries that it lacked.
+            self.book.peers.set_longer_log(false);
+        }
+        self.answer(&response)
+    }
+
+    type AppendStreamStream = BoxStream<'static, Result<wire::RaftReply, Status>>;
+
+    async fn append_stream(
+        &self,
+        request: Request<Streaming<wire::RaftRequest>>,
+    ) -> Result<Response<Self::AppendStreamStream>, Status> {
+        // A server that stops waits for its streams.
+        let mut roles = self.raft.server_metrics();
+        let raft_ends = async move { while roles.changed().await.is_ok() {} };
+        let service = Arc::new(self.clone());
+        let replies = request
+            .into_inner()
+            .take_until(raft_ends)
+            .then(move |request| {
+                let service = Arc::clone(&service);
+                async move { Ok(service.append(Request::new(request?)).await?.into_inner()) }
+            });
+        Ok(Response::new(replies.boxed()))
+    }
+
+    async fn vote(
+        &self,
+        request: Request<wire::RaftRequest>,
+    ) -> Result<Response<wire::RaftReply>, Status> {
+        let message = self.open(request)?;
+        self.answer(&self.raft.vote(message).await.map_err(ended)?)
+    }
+
+    async fn install_snapshot(
+        &self,
+        request: Request<wire::RaftRequest>,
+    ) -> Result<Response<wire::RaftReply>, Status> {
+        type Answer = Result<InstallSnapshotResponse<MasterId>, InstallSnapshotError>;
+        let piece: InstallSnapshotRequest<MasterRaft> = self.open(request)?;
+        let vote = piece.vote;
+        let mine = self
+            .raft
+            .with_raft_state(|state| *state.vote_ref())
+            .await
+            .map_err(ended)?;
+        if vote < mine {
+            // A leader that was replaced: it learns so from the vote.
+            return self.answer(&Answer::Ok(InstallSnapshotResponse { vote: mine }));
+        }
+        self.book.peers.note_snapshot_chunk();
+        let whole = match self.receive(piece).await? {
+            Err(mismatch) => return self.answer(&Answer::Err(mismatch)),
+            Ok(None) => return self.answer(&Answer::Ok(InstallSnapshotResponse { vote: mine })),
+            Ok(Some(whole)) => whole,
+        };
+        // Raft ends on a snapshot that it cannot store, so that it never sees one that is not whole.
+        let (cluster, bytes) = (self.cluster, whole.bytes);
+        let judged = tokio::task::spawn_blocking(move || {
+            snapshot::judge(cluster, &bytes).map(|judged| (judged.meta, bytes))
+        })
+        .await
+        .map_err(ended)?;
+        let bytes = match judged {
+            Ok((meta, bytes)) if meta == whole.meta => bytes,
+            Ok((meta, _)) => {
+                return Err(invalid(format!(
+                    "the snapshot stands for {meta}, not for {}",
+                    whole.meta
+                )));
+            }
+            Err(why) => return Err(invalid(why.to_string())),
+        };
+        let snapshot = Snapshot {
+            meta: whole.meta,
+            snapshot: Box::new(Cursor::new(bytes)),
+        };
+        let installed = self
+            .raft
+            .install_full_snapshot(vote, snapshot)
+            .await
+            .map_err(ended)?;
+        self.book.peers.note_snapshot_chunk();
+        self.answer(&Answer::Ok(installed.into()))
+    }
+    async fn introduce(
+        &self,
+        request: Request<wire::RaftRequest>,
+    ) -> Result<Response<wire::RaftReply>, Status> {
+        let request = request.into_inner();
+        self.check_cluster(&request)?;
+        self.check_level(&request)?;
+        let theirs: Introduction = read(&request)?;
+        self.book.note(&theirs);
+        let mine = self.myself.introduction().await;
+        self.answer(&mine.ok_or_else(|| ended("Raft has ended"))?)
+    }
+
+    async fn take_over(
+        &self,
+        request: Request<wire::RaftRequest>,
+    ) -> Result<Response<wire::RaftReply>, Status> {
+        let request = request.into_inner();
+        self.check_cluster(&request)?;
+        self.check_me(&request)?;
+        self.raft.trigger().elect().await.map_err(ended)?;
+        self.answer(&())
+    }
+}

@@ -1,0 +1,144 @@
+//! Readiness and metrics of a master.
+
+use std::sync::Arc;
+
+use axum::Router;
+use axum::routing::get;
+use prometheus_client::encoding::EncodeLabelSet;
+use prometheus_client::encoding::text::encode;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::registry::Registry;
+use tokio::sync::mpsc;
+
+use super::Inner;
+use super::subscriptions::Heard;
+use super::view::LeaderView;
+
+/// Checks whether this master is ready: it leads with a quorum, or follows a leader.
+pub(crate) fn readiness(inner: &Inner) -> Result<(), String> {
+    match inner.raft.metrics().leader {
+        None => Err("the masters have no leader".to_owned()),
+        // Raft lets a leader keep its title when it loses the others.
+        Some((leader, _)) if leader == inner.me && !inner.is_leading() => {
+            Err("this master is the last known leader, but has no quorum".to_owned())
+        }
+        Some(_) => Ok(()),
+    }
+}
+
+/// Returns the master's own HTTP routes: `/metrics`, and the fault switches of a testing build.
+pub(crate) fn routes(inner: &Arc<Inner>, heard: mpsc::Sender<Heard>) -> Router {
+    let counted = Arc::clone(inner);
+    let router = Router::new().route(
+        "/metrics",
+        get(move || {
+            let (inner, heard) = (Arc::clone(&counted), heard.clone());
+            async move {
+                let view = LeaderView::ask(&inner, &heard).await;
+                let kind = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+                let text = metrics(&inner, &view);
+                ([(axum::http::header::CONTENT_TYPE, kind)], text)
+            }
+        }),
+    );
+    #[cfg(feature = "testing")]
+    let router = router.route("/debug/testing/cut-nodes", {
+        let inner = Arc::clone(inner);
+        axum::routing::post(move |query: axum::extract::RawQuery| {
+            let cut = query.0.as_deref() == Some("on=true");
+            inner.cut_nodes.send_replace(cut);
+            async move { format!("nodes are cut off: {cut}\n") }
+        })
+    });
+    #[cfg(feature = "testing")]
+    let router = router.merge(catena_daemon::failpoints::routes());
+    router
+}
+
+/// One of the three versions of a node.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct VersionLabel {
+    node: u64,
+    kind: &'static str,
+}
+
+/// Per node the version sent, acked and effective, and whether it refuses something.
+fn register_nodes(view: &LeaderView, registry: &mut Registry) {
+    let versions = Family::<VersionLabel, Gauge>::default();
+    let refusing = view.nodes.iter().filter(|node| !node.refusal.is_empty());
+    let refusals: Gauge = Gauge::default();
+    refusals.set(i64::try_from(refusing.count()).unwrap_or(i64::MAX));
+    for node in &view.nodes {
+        let kinds = [
+            ("sent", &node.sent),
+            ("acked", &node.acked),
+            ("effective", &node.effective),
+        ];
+        for (kind, position) in kinds {
+            let node = node.node_id;
+            let version = position.as_ref().map_or(0, |position| position.version);
+            let gauge = versions.get_or_create(&VersionLabel { node, kind });
+            gauge.set(i64::try_from(version).unwrap_or(i64::MAX));
+        }
+    }
+    registry.register(
+        "node_config_version",
+        "Version of the cluster state that each node was sent, has acked, and has in force; only on the leader",
+        versions,
+    );
+    registry.register(
+        "nodes_refusing",
+        "Nodes that refuse an item of their config; only on the leader",
+        refusals,
+    );
+}
+
+fn metrics(inner: &Inner, view: &LeaderView) -> String {
+    let mut registry = Registry::with_prefix("catena_master");
+    catena_daemon::stderr::register_metrics(&mut registry);
+    let mut gauge = |name: &str, help: &str, value: u64| {
+        let gauge: Gauge = Gauge::default();
+        gauge.set(i64::try_from(value).unwrap_or(i64::MAX));
+        registry.register(name, help, gauge);
+    };
+    let (raft, state) = (inner.raft.metrics(), inner.state());
+    gauge(
+        "is_leader",
+        "1 if this master leads",
+        u64::from(inner.is_leading()),
+    );
+    gauge("raft_term", "Raft term", raft.term);
+    gauge(
+        "raft_applied",
+        "Raft index that the state has reached",
+        raft.applied,
+    );
+    gauge(
+        "config_version",
+        "Version of the cluster state",
+        state.position().version.get(),
+    );
+    gauge(
+        "peers_unreachable",
+        "Masters that do not respond to this one; only on the leader",
+        inner.raft.unreachable().len() as u64,
+    );
+    let nodes = state.config().map_or(0, |c| c.nodes.len());
+    let chains = state.config().map_or(0, |c| c.chains.len());
+    gauge("nodes", "Registered nodes", nodes as u64);
+    gauge("chains", "Chains", chains as u64);
+    let alarms = super::view::alarms(&state).len();
+    gauge(
+        "alarms",
+        "Alarms and holds that are raised now",
+        alarms as u64,
+    );
+    if inner.is_leading() {
+        register_nodes(view, &mut registry);
+    }
+    let mut text = String::new();
+    // Writing into a string does not fail.
+    let _ = encode(&mut text, &registry);
+    text
+}

@@ -1,0 +1,115 @@
+//! What an operator asks of the places in a chain: one member for another, and their order.
+
+use catena_proto::config::ChainConfig;
+use catena_proto::ids::{Epoch, NodeId};
+use catena_proto::redirect::{change_refused, no_such};
+use catena_proto::time::Mono;
+use catena_proto::wire;
+use tonic::Status;
+
+use super::chains::{ASKED_FOR, Planned};
+use crate::control::Observed;
+use crate::state::{Change, MasterState, next_to_turn};
+
+/// A member gives its place to a node that joins first.
+pub(crate) fn movement(
+    state: &MasterState,
+    observed: &Observed,
+    chain: &ChainConfig,
+    wanted: &wire::MemberMove,
+    now: Mono,
+) -> Result<Planned, Status> {
+    let shard = chain.shard;
+    let (from, to) = (
+        NodeId::new(wanted.from_node_id),
+        NodeId::new(wanted.to_node_id),
+    );
+    if chain.position(from).is_none() {
+        return Err(no_such(format!(
+            "node {from} is no member of shard {shard}: see `catena chain show {shard}`"
+        )));
+    }
+    let nodes = state.config().map(|c| &c.nodes);
+    let zone = |node: NodeId| nodes.and_then(|n| n.get(&node)).map(|info| &*info.zone);
+    let Some(its_zone) = zone(to) else {
+        return Err(no_such(format!(
+            "node {to} is not registered: start it with this cluster's masters"
+        )));
+    };
+    if !observed.is_reporting(to, now) {
+        return Err(change_refused(format!(
+            "node {to} does not report: start it, or look at `catena why node/{to}`"
+        )));
+    }
+    let mut effects = vec![
+        format!("node {to} follows shard {shard}, copies what it lacks, and becomes the tail"),
+        format!(
+            "node {from} leaves after that: there are {} members in sync at any time",
+            chain.members.len()
+        ),
+    ];
+    let mut others = chain.members.iter().map(|m| m.node).filter(|n| *n != from);
+    let shares = others.find(|other| !its_zone.is_empty() && zone(*other) == Some(its_zone));
+    if let Some(other) = shares {
+        effects.push(format!(
+            "nodes {to} and {other} share zone {its_zone}: the placement loop parts them again when it can"
+        ));
+    }
+    let to = Some(to);
+    let change = Change::MoveMember { shard, from, to };
+    Ok((vec![(ASKED_FOR.to_owned(), change)], effects))
+}
+
+/// The members stand in another order.
+pub(crate) fn ordering(chain: &ChainConfig, wanted: &wire::MemberOrder) -> Planned {
+    let shard = chain.shard;
+    let order = ids(wanted);
+    let steps = turns(chain, &order);
+    let effects = vec![match steps {
+        0 => format!("shard {shard} has this order already"),
+        _ => format!(
+            "{steps} times a member of shard {shard} leaves and comes back as tail, from its own log (M1); {} members stay meanwhile",
+            chain.members.len() - 1
+        ),
+    }];
+    let change = Change::OrderChain { shard, order };
+    (vec![(ASKED_FOR.to_owned(), change)], effects)
+}
+
+fn ids(order: &wire::MemberOrder) -> Vec<NodeId> {
+    order.node_ids.iter().copied().map(NodeId::new).collect()
+}
+
+/// How many members change their place on the way to an order.
+fn turns(chain: &ChainConfig, order: &[NodeId]) -> usize {
+    let mut members: Vec<NodeId> = chain.members.iter().map(|m| m.node).collect();
+    let mut turns = 0;
+    while let Some(node) = next_to_turn(&members, order).filter(|_| turns < order.len()) {
+        members.retain(|member| *member != node);
+        members.push(node);
+        turns += 1;
+    }
+    turns
+}
+
+/// What could be lost on the way from one order to the other.
+pub(crate) fn risks(before: &ChainConfig, after: &ChainConfig) -> Vec<String> {
+    let alone = before.members.len() == 2 && before.members != after.members;
+    let line = "while a member changes its place, only one node has what is written: if its disk is lost then, so is that";
+    alone.then(|| line.to_owned()).into_iter().collect()
+}
+
+/// The chain without a member that has left, one epoch on.
+pub(crate) fn taken_out(chain: &mut ChainConfig, node: NodeId) {
+    chain.members.retain(|member| member.node != node);
+    chain.epoch = chain.epoch.next();
+}
+
+/// The chain in its new order: two epochs on with each member that leaves and comes back.
+pub(crate) fn ordered(chain: &mut ChainConfig, order: &wire::MemberOrder) {
+    let order = ids(order);
+    let turns = u64::try_from(turns(chain, &order)).unwrap_or(u64::MAX);
+    let place = |node: NodeId| order.iter().position(|other| *other == node);
+    chain.members.sort_by_key(|member| place(member.node));
+    chain.epoch = Epoch::new(chain.epoch.get().saturating_add(2 * turns));
+}

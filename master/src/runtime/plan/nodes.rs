@@ -1,0 +1,154 @@
+//! What an operator asks of a node's place: planned on a copy of the state, then proposed.
+
+use catena_proto::config::ConfigPosition;
+use catena_proto::ids::NodeId;
+use catena_proto::redirect::{change_refused, no_such};
+use catena_proto::time::Mono;
+use catena_proto::wire::{self, NodeChange};
+use tonic::Status;
+
+use super::chains::{ASKED_FOR, Placed, Plan};
+use crate::control::{self, Forecast, Observed};
+use crate::state::{Applied, Change, Command, Controller, MasterState, NodeWish, WallMs};
+
+impl Placed for wire::ChangeNodeResponse {
+    fn place(&mut self, position: ConfigPosition) {
+        self.position = Some(position.into());
+    }
+}
+
+/// Plans a request on the state and on what the leader sees; or says why it cannot be.
+pub(crate) fn plan(
+    state: &MasterState,
+    observed: &Observed,
+    request: &wire::ChangeNodeRequest,
+    now: Mono,
+    at: WallMs,
+) -> Result<Plan<wire::ChangeNodeResponse>, Status> {
+    let node = NodeId::new(request.node_id);
+    let known = state.config().is_some_and(|c| c.nodes.contains_key(&node));
+    if !known {
+        return Err(no_such(format!(
+            "node {node} is not registered: see `catena node list`"
+        )));
+    }
+    let wish = |wish| Change::WishNode {
+        node,
+        wish: Some(wish),
+    };
+    let change = match request.change() {
+        NodeChange::Drain => wish(NodeWish::Drain),
+        NodeChange::Decommission => wish(NodeWish::Decommission),
+        NodeChange::Undrain => wish(NodeWish::Return),
+        NodeChange::Forget => {
+            check_gone(observed, node)?;
+            Change::ForgetNode { node }
+        }
+        NodeChange::Unspecified => return Err(Status::invalid_argument("`change` is missing")),
+    };
+    let command = Command {
+        at,
+        by: Controller::Operator,
+        cause: ASKED_FOR.to_owned(),
+        change,
+    };
+    let mut trial = state.clone();
+    if let Applied::Refused(why) = trial.apply(&command) {
+        return Err(change_refused(why.to_string()));
+    }
+    let forecasts = match trial.is_emptied(node) {
+        true => control::forecast(&trial, observed, node, now, at),
+        false => Vec::new(),
+    };
+    let blockers: Vec<String> = forecasts.iter().filter_map(blocker).collect();
+    if !blockers.is_empty() && now.since(observed.leader_since()) < control::limits::GRACE {
+        // It may have heard of nobody yet; the question is looked at again.
+        return Err(change_refused(blockers.join("; ")));
+    }
+    Ok(Plan {
+        commands: vec![command],
+        response: wire::ChangeNodeResponse {
+            effects: effects(
+                &trial,
+                observed,
+                request.change(),
+                node,
+                forecasts.len(),
+                now,
+            ),
+            chains: forecasts.into_iter().map(forecast).collect(),
+            blockers,
+            position: Some(trial.position().into()),
+        },
+    })
+}
+
+fn check_gone(observed: &Observed, node: NodeId) -> Result<(), Status> {
+    let connected = observed.node(node).is_some_and(|seen| seen.is_connected());
+    if connected {
+        return Err(change_refused(format!(
+            "node {node} runs, and would register anew at once: stop its process first"
+        )));
+    }
+    Ok(())
+}
+
+fn blocker(forecast: &Forecast) -> Option<String> {
+    let why = forecast.blocked.as_ref()?;
+    Some(format!("shard {}: {why}", forecast.shard))
+}
+
+fn forecast(forecast: Forecast) -> wire::ChainForecast {
+    let ids = |nodes: Vec<NodeId>| nodes.into_iter().map(NodeId::get).collect();
+    wire::ChainForecast {
+        shard_id: forecast.shard.get(),
+        before_node_ids: ids(forecast.before),
+        after_node_ids: ids(forecast.after),
+    }
+}
+
+/// What happens, and what could still fail then.
+fn effects(
+    trial: &MasterState,
+    observed: &Observed,
+    change: NodeChange,
+    node: NodeId,
+    chains: usize,
+    now: Mono,
+) -> Vec<String> {
+    match change {
+        NodeChange::Undrain => vec![format!(
+            "node {node} may be in chains again, and gets its share of them once all are whole"
+        )],
+        NodeChange::Forget => vec![format!(
+            "node {node} is known no more; if its process comes back, it registers anew"
+        )],
+        _ => {
+            let mut effects = vec![match chains {
+                0 => format!("node {node} is in no chain, and joins none"),
+                _ => format!(
+                    "node {node} leaves {chains} chains, each after another node has joined it: none is shorter meanwhile"
+                ),
+            }];
+            effects.push(left_after(trial, observed, now));
+            effects
+        }
+    }
+}
+
+/// How many nodes could still be lost for good and be made up for.
+fn left_after(trial: &MasterState, observed: &Observed, now: Mono) -> String {
+    let wanted = trial.replicas_wanted();
+    let nodes = trial.config().into_iter().flat_map(|c| c.nodes.keys());
+    let able = nodes.filter(|n| !trial.is_emptied(**n) && observed.is_reporting(**n, now));
+    let able = able.count();
+    match able.checked_sub(wanted) {
+        None => format!("{able} nodes are left for chains of {wanted} members"),
+        Some(0) => format!(
+            "{able} nodes are left for chains of {wanted} members: one that dies then is not replaced until it is back"
+        ),
+        Some(spare) => format!(
+            "{able} nodes are left for chains of {wanted} members: {spare} could be lost for good and be replaced"
+        ),
+    }
+}

@@ -1,0 +1,67 @@
+//! The leader's transport: the outgoing gRPC stream of each subscription, behind the rate limit.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use catena_proto::errors::{Reason, Refusal};
+use catena_proto::report::MasterFrame;
+use catena_proto::time::Mono;
+use catena_proto::{redirect, wire};
+use prost::Message;
+use tonic::Status;
+
+use super::push_limiter::Pace;
+use super::Outgoing;
+use crate::leader::{Rejection, Sent, SubscriptionId, Transport};
+
+/// A restarted node whose previous stream has not closed yet retries after this.
+const CONTESTED_RETRY: Duration = Duration::from_millis(100);
+
+/// The streams of one term. Dropping a sender ends its stream.
+pub(crate) struct Streams {
+    senders: BTreeMap<SubscriptionId, Outgoing>,
+    pub(crate) pace: Pace,
+}
+
+impl Streams {
+    pub(crate) fn new(now: Mono) -> Self {
+        Self {
+            senders: BTreeMap::new(),
+            pace: Pace::new(now),
+        }
+    }
+
+    pub(crate) fn insert(&mut self, id: SubscriptionId, sender: Outgoing) {
+        self.senders.insert(id, sender);
+    }
+}
+
+impl Transport for Streams {
+    fn send(&mut self, to: SubscriptionId, frame: &MasterFrame) -> Sent {
+        let is_heartbeat = matches!(frame, MasterFrame::Alive | MasterFrame::Delete(_));
+        let frame = wire::MasterFrame::from(frame.clone());
+        if !is_heartbeat && !self.pace.allows(frame.encoded_len()) {
+            return Sent::Throttled;
+        }
+        match self.senders.get(&to).map(|out| out.try_send(Ok(frame))) {
+            Some(Ok(())) => Sent::Queued,
+            _ => Sent::Failed,
+        }
+    }
+
+    fn close(&mut self, subscription: SubscriptionId) {
+        self.senders.remove(&subscription);
+    }
+}
+
+/// Returns the status that ends a rejected subscription.
+pub(crate) fn status_of(rejection: &Rejection) -> Status {
+    let why = rejection.to_string();
+    match rejection {
+        Rejection::OtherDisk(_) => redirect::change_refused(why),
+        Rejection::Contested { .. } => Refusal::new(Reason::NotReady, why)
+            .retry_after(CONTESTED_RETRY)
+            .to_status(),
+        Rejection::Duplicate { .. } => Status::already_exists(why),
+    }
+}
