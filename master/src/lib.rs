@@ -6,13 +6,14 @@
 //! [`runtime`] is the process around them.
 
 pub mod backup;
-pub mod bootstrap;
+mod compat;
 pub mod control;
-mod envelope;
 pub mod leader;
-pub mod push;
 pub mod raft;
 pub mod rollout;
 pub mod runtime;
+pub mod size;
 pub mod state;
-pub mod weight;
+
+#[doc(hidden)]
+pub use crate::compat::{bootstrap, push, weight};

@@ -12,7 +12,7 @@ use crate::state::{Applied, ChainStep, Change, Command, Controller, MasterState,
 
 /// What a state weighs. Bytes of the masters are those of their snapshots, as JSON; in memory it is about as much.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-pub struct Weight {
+pub struct StateSize {
     /// Registered nodes.
     pub nodes: usize,
     /// Chains.
@@ -35,7 +35,7 @@ pub struct Weight {
 
 /// Weighs a state; `None` before it has a chain.
 #[must_use]
-pub fn weigh(state: &MasterState) -> Option<Weight> {
+pub fn measure(state: &MasterState) -> Option<StateSize> {
     let config = state.config()?;
     let chain = config.chains.values().nth(config.chains.len() / 2)?;
     let chains = config.chains.iter();
@@ -55,7 +55,7 @@ pub fn weigh(state: &MasterState) -> Option<Weight> {
     let Applied::Changed(delta) = changed.apply(&command) else {
         return None;
     };
-    Some(Weight {
+    Some(StateSize {
         nodes: config.nodes.len(),
         chains: config.chains.len(),
         state_bytes: json(state),

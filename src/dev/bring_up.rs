@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use catena_client::Told;
-use catena_master::bootstrap;
+use catena_master::state::bootstrap;
 use catena_proto::config::{ChainConfig, ChainPhase, ClusterConfig};
 use catena_proto::wire;
 
@@ -35,7 +35,7 @@ pub(crate) async fn until_serving(layout: &Layout, config: ClusterConfig) -> Res
         .any(|chain| chain.phase == ChainPhase::Creating)
     {
         until(&config, unsynced).await;
-        if let Some(next) = bootstrap::serving(&config) {
+        if let Some(next) = bootstrap::serving_config(&config) {
             store::write(layout, &next).await?;
             config = next;
         }
@@ -214,7 +214,7 @@ mod tests {
             http: String::new(),
             zone: String::new(),
         };
-        bootstrap::creating(bootstrap::Plan {
+        bootstrap::initial_config(bootstrap::Plan {
             cluster: ClusterId::new(1),
             nodes: vec![node(1), node(2)],
             split_keys: vec![Bytes::from("m")],

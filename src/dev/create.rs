@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use catena_chainnode::runtime::folder;
-use catena_master::bootstrap;
+use catena_master::state::bootstrap;
 use catena_proto::config::{ClusterConfig, NodeInfo, Settings};
 use catena_proto::ids::{ClusterId, DiskId, NodeId};
 use catena_proto::level::Level;
@@ -67,7 +67,7 @@ pub(crate) async fn create(args: &Args, layout: &Layout) -> Result<Made, Failure
     }
     let plan = plan(cluster_id, &cluster.nodes, &split_keys, replicas, settings);
     // Checked before anything is written.
-    bootstrap::creating(plan.clone()).map_err(|why| no_plan(&why))?;
+    bootstrap::initial_config(plan.clone()).map_err(|why| no_plan(&why))?;
     layout.begin_creation()?;
     write_whole(&layout.flags_file(), &shaping_flags(args)?)?;
     if masters == 0 {
@@ -137,7 +137,7 @@ async fn write_first_state(
             )
         })?;
     }
-    let mut config = bootstrap::creating(plan).map_err(|why| no_plan(&why))?;
+    let mut config = bootstrap::initial_config(plan).map_err(|why| no_plan(&why))?;
     // Every process is of this build, and no master will ever say so.
     config.level = Level::NEWEST;
     store::write(layout, &config).await?;

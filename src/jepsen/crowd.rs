@@ -9,8 +9,8 @@ use catena_client::{Error, Masters, Told, status_at};
 use catena_jepsen::crowd::Crowd;
 use catena_jepsen::live::lab::{self, Ground, Lab, Member};
 use catena_master::backup::Backup;
-use catena_master::bootstrap::even_split_keys;
-use catena_master::weight::{Weight, weigh};
+use catena_master::size::{StateSize, measure};
+use catena_master::state::bootstrap::even_split_keys;
 use catena_proto::wire;
 use futures::StreamExt;
 
@@ -139,7 +139,10 @@ struct Run<'a> {
 }
 
 impl Run<'_> {
-    async fn parts(&self, start: impl FnOnce() -> Crowd) -> Result<(Vec<Part>, Weight), Failure> {
+    async fn parts(
+        &self,
+        start: impl FnOnce() -> Crowd,
+    ) -> Result<(Vec<Part>, StateSize), Failure> {
         self.leader().await?;
         let mut parts = Vec::new();
         note(&format!("{} nodes start at once\n", self.args.nodes));
@@ -174,11 +177,11 @@ impl Run<'_> {
     }
 
     /// What the masters' state weighs in the end.
-    async fn weight(&self) -> Result<Weight, Failure> {
+    async fn weight(&self) -> Result<StateSize, Failure> {
         let bytes = self.masters.backup(PART_WITHIN).await;
         let bytes = bytes.map_err(|why| failed(&why.to_string()))?;
         let backup = Backup::read(&bytes).map_err(|why| failed(&why.to_string()))?;
-        weigh(&backup.state).ok_or_else(|| failed("the masters' state has no chains"))
+        measure(&backup.state).ok_or_else(|| failed("the masters' state has no chains"))
     }
 
     /// Takes the tail out of every chain.

@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use catena_input::{address, quantity};
-use catena_master::bootstrap::even_split_keys;
 use catena_master::raft::Timing;
-use catena_master::runtime::{Beginning, Bootstrap};
+use catena_master::runtime::{Bootstrap, StartMode};
+use catena_master::state::bootstrap::even_split_keys;
 use catena_proto::ids::{ClusterId, MasterId};
 use catena_proto::limits::MASTERS_MAX;
 
@@ -111,7 +111,7 @@ pub(crate) struct MasterStart {
     /// Where snapshots go, if anywhere.
     pub(crate) snapshot_store: Option<String>,
     /// What an empty folder is for.
-    pub(crate) beginning: Option<Beginning>,
+    pub(crate) beginning: Option<StartMode>,
     /// The logging keys, and warnings about the other keys.
     pub(crate) startup: Startup,
     /// Raft's heartbeat interval and election timeout.
@@ -154,7 +154,7 @@ fn merge(flags: MasterFlags, file: &str) -> Result<MasterStart, Failure> {
     )?;
     let dir = startup.dir(flags.dir.or(file.dir))?;
     // A shared file keeps `bootstrap`, also for a master that has joined or moved since.
-    let begins = matches!(beginning, Some(Beginning::New(_) | Beginning::Restore(_)))
+    let begins = matches!(beginning, Some(StartMode::New(_) | StartMode::Restore(_)))
         && !catena_master::raft::is_used(&dir);
     let place = place(id, &masters, begins)?;
     let advertise = match (advertise, place) {
@@ -199,7 +199,7 @@ fn beginning(
     mut flags: MasterFlags,
     file: &mut MasterFile,
     startup: &mut Startup,
-) -> Result<Option<Beginning>, Failure> {
+) -> Result<Option<StartMode>, Failure> {
     if !flags.bootstrap && !flags.join && flags.restore.is_none() {
         let switch = |text: &str| {
             text.to_lowercase()
@@ -231,10 +231,10 @@ fn beginning(
         (false, false, None) => Ok(None),
         (true, false, None) => {
             flags.settings = startup.path("settings", flags.settings.or(file.settings.take()))?;
-            Ok(Some(Beginning::New(new_cluster(&flags)?)))
+            Ok(Some(StartMode::New(new_cluster(&flags)?)))
         }
-        (false, true, None) => Ok(Some(Beginning::Join)),
-        (false, false, backup) => Ok(startup.path("restore", backup)?.map(Beginning::Restore)),
+        (false, true, None) => Ok(Some(StartMode::Join)),
+        (false, false, backup) => Ok(startup.path("restore", backup)?.map(StartMode::Restore)),
         _ => Err(bad(
             "bootstrap",
             "`bootstrap`, `join` and `restore` exclude each other",
@@ -370,7 +370,7 @@ mod tests {
             ..MasterFlags::default()
         };
         let start = merge(flags(&["b", "m"]), FILE).expect("complete");
-        let Some(Beginning::New(new)) = start.beginning else {
+        let Some(StartMode::New(new)) = start.beginning else {
             panic!("no new cluster");
         };
         assert_eq!((new.split_keys.len(), new.replicas), (2, 3));
@@ -390,7 +390,7 @@ mod tests {
         };
         let start = merge(flags(Some("m4:4")), FILE).expect("complete");
         assert_eq!(start.advertise, "m4:4");
-        assert!(matches!(start.beginning, Some(Beginning::Join)));
+        assert!(matches!(start.beginning, Some(StartMode::Join)));
         let mut local = flags(None);
         local.masters = Some(vec!["127.0.0.1:1".into()]);
         let start = merge(local, FILE).expect("complete");
@@ -423,14 +423,14 @@ mod tests {
             merge(flags, file).map(|start| start.beginning)
         };
         let layout = |change| match begin(change, &file) {
-            Ok(Some(Beginning::New(new))) => (new.split_keys.len() + 1, new.replicas),
+            Ok(Some(StartMode::New(new))) => (new.split_keys.len() + 1, new.replicas),
             other => panic!("{other:?}"),
         };
         assert_eq!(layout(|_| ()), (4, 2));
         assert_eq!(layout(|f| f.split_keys = Some(vec!["m".into()])), (2, 2));
         assert!(matches!(
             begin(|f| f.join = true, &file),
-            Ok(Some(Beginning::Join))
+            Ok(Some(StartMode::Join))
         ));
         assert!(begin(|_| (), &format!("{file}\njoin = true")).is_err());
         assert!(begin(|f| f.shards = Some(2), FILE).is_err());

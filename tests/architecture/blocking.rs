@@ -60,8 +60,8 @@ const MAY_SPAWN: &[&str] = &[
     "chainnode/src/runtime/scans.rs",
     "chainnode/src/runtime/watch.rs",
     "daemon/src/essential.rs",
-    "master/src/runtime/admin.rs",
-    "master/src/runtime/subscriptions.rs",
+    "master/src/runtime/admin/mod.rs",
+    "master/src/runtime/subscriptions/mod.rs",
 ];
 
 /// A function with the file that it is in. Paths of calls have their imports resolved.

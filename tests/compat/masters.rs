@@ -5,8 +5,10 @@ use std::path::Path;
 
 use catena_master::backup::Backup;
 use catena_master::raft::{Entry, RaftConfig, RaftHandle};
-use catena_master::state::rollout::{RolloutStep, Share};
-use catena_master::state::{ChainStep, Change, Controller, Evidence, MasterState, NodeWish};
+use catena_master::state::rollout::{RolloutStep, WaveSize};
+use catena_master::state::{
+    ChainStep, Change, Controller, DesiredNodeState, Evidence, MasterState,
+};
 use catena_proto::config::ConfigPosition;
 use catena_proto::ids::{ClusterId, DiskId, MasterId, ShardId};
 use catena_proto::level::Speaks;
@@ -154,9 +156,9 @@ fn the_raft_logs_hold_every_kind_of_command_and_each_is_written_as_before() {
     assert_every_variant::<Change>(&changes);
     assert_every_variant::<ChainStep>(&steps);
     assert_every_variant::<Evidence>(&select(&steps, &["Remove", "evidence"]));
-    assert_every_variant::<NodeWish>(&select(&changes, &["WishNode", "wish"]));
+    assert_every_variant::<DesiredNodeState>(&select(&changes, &["WishNode", "wish"]));
     assert_every_variant::<RolloutStep>(&select(&changes, &["Rollout"]));
-    assert_every_variant::<Share>(&select(&changes, &["Rollout", "Begin", "plan", "waves"]));
+    assert_every_variant::<WaveSize>(&select(&changes, &["Rollout", "Begin", "plan", "waves"]));
 }
 
 #[test]

@@ -50,7 +50,7 @@ pub(crate) fn open(bytes: &[u8]) -> Result<(ClusterId, &[u8]), String> {
         .position(|b| *b == b'\n')
         .ok_or("it has no first line")?;
     let (header, body) = (&bytes[..line], &bytes[line + 1..]);
-    let header: Header = serde_json::from_slice(header).map_err(|why| why.to_string())?;
+    let header: Header = serde_json::from_slice(header).map_err(|error| error.to_string())?;
     if header.format != FORMAT {
         return Err(format!(
             "it has format {}, this build reads {FORMAT}",

@@ -1,11 +1,12 @@
 //! Backups of the masters' whole state: one file, written by `catena backup create`, restored by a new set of masters.
 
+pub(crate) mod envelope;
+
 use catena_input::{limits, text};
 use catena_proto::ids::ClusterId;
 use catena_proto::snapshot;
 use serde::{Deserialize, Serialize};
 
-use crate::backup::envelope;
 use crate::state::{MasterState, WallMs};
 
 /// The state at one moment.
@@ -35,7 +36,7 @@ impl Backup {
     /// [`BackupError::Empty`] before there is a cluster.
     pub fn to_bytes(&self) -> Result<Vec<u8>, BackupError> {
         let cluster = self.state.cluster().ok_or(BackupError::Empty)?;
-        envelope::seal(cluster, self).map_err(|why| BackupError::Damaged(why.to_string()))
+        envelope::seal(cluster, self).map_err(|error| BackupError::Damaged(error.to_string()))
     }
 
     /// Reads a backup, or an object of the snapshot store: that has what nodes see, and no history.
@@ -43,28 +44,29 @@ impl Backup {
     /// # Errors
     /// [`BackupError`]; nothing may be done with such bytes.
     pub fn read(bytes: &[u8]) -> Result<Self, BackupError> {
-        let damaged = |why: String| BackupError::Damaged(why);
+        let corrupt = |error: String| BackupError::Damaged(error);
         match snapshot::decode(&bytes::Bytes::copy_from_slice(bytes), None) {
             Err(snapshot::SnapshotError::Foreign) => {}
-            Err(why) => return Err(damaged(why.to_string())),
+            Err(error) => return Err(corrupt(error.to_string())),
             Ok(config) => {
                 return Ok(Self {
                     taken_at: WallMs::default(),
-                    state: MasterState::of_config(config),
+                    state: MasterState::from_config(config),
                 });
             }
         }
         // An editor or a transfer may have changed the encoding and the line ends.
-        let text = text::read(bytes, limits::BACKUP).map_err(|why| damaged(why.to_string()))?;
+        let text = text::read(bytes, limits::BACKUP).map_err(|error| corrupt(error.to_string()))?;
         let (header, body) = text.trim().split_once('\n').unwrap_or((&text, ""));
         let sealed = format!("{header}\n{}", body.trim());
         drop(text);
-        let (cluster, body) = envelope::open(sealed.as_bytes()).map_err(damaged)?;
-        let backup: Self = serde_json::from_slice(body).map_err(|why| damaged(why.to_string()))?;
+        let (cluster, body) = envelope::open(sealed.as_bytes()).map_err(corrupt)?;
+        let backup: Self =
+            serde_json::from_slice(body).map_err(|error| corrupt(error.to_string()))?;
         let config = backup.state.config().ok_or(BackupError::Empty)?;
-        config.check().map_err(|why| damaged(why.to_string()))?;
+        config.check().map_err(|error| corrupt(error.to_string()))?;
         if config.cluster != cluster {
-            return Err(damaged(format!(
+            return Err(corrupt(format!(
                 "it names clusters {cluster} and {}",
                 config.cluster
             )));

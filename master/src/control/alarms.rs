@@ -2,82 +2,55 @@
 
 use std::collections::BTreeMap;
 
-use super::observe::history::{History, apart};
-use super::limits::NOTE_STANDS;
+use super::limits::ALARM_DURATION_MIN;
+use super::observe::history::{AlarmKind, History, wall_distance};
 use crate::state::{Change, WallMs};
-
-/// What kind of note.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Word {
-    /// The loop would act, and must not (`SUSPICION_HOLD`).
-    Hold,
-    /// Somebody should look.
-    Alarm,
-}
-
-impl Word {
-    const fn begins(self) -> &'static str {
-        match self {
-            Self::Hold => "hold",
-            Self::Alarm => "alarm",
-        }
-    }
-
-    const fn over(self) -> &'static str {
-        match self {
-            Self::Hold => "hold-over",
-            Self::Alarm => "alarm-over",
-        }
-    }
-
-    /// The word of an event's action, and whether it begins there or is over.
-    pub(super) fn parse(action: &str) -> Option<(Self, bool)> {
-        [Self::Hold, Self::Alarm].into_iter().find_map(|word| {
-            let begins = action == word.begins();
-            (begins || action == word.over()).then_some((word, begins))
-        })
-    }
-}
 
 /// The notes that this turn finds true, each with its cause. One a subject and word: what changes while it lasts is
 /// in the discrepancies, not in the log.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Notes {
-    wanted: BTreeMap<(Word, String), String>,
+pub(super) struct Alarms {
+    wanted: BTreeMap<(AlarmKind, String), String>,
 }
 
-impl Notes {
+impl Alarms {
     pub(super) fn hold(&mut self, subject: String, cause: String) {
-        self.wanted.entry((Word::Hold, subject)).or_insert(cause);
+        self.wanted
+            .entry((AlarmKind::Hold, subject))
+            .or_insert(cause);
     }
 
     pub(super) fn alarm(&mut self, subject: String, cause: String) {
-        self.wanted.entry((Word::Alarm, subject)).or_insert(cause);
+        self.wanted
+            .entry((AlarmKind::Alarm, subject))
+            .or_insert(cause);
     }
 
     /// What is to be written at `wall`: what began, then what is over. Each with its cause.
     pub(super) fn settle(self, history: &History, wall: WallMs) -> Vec<(String, Change)> {
-        let over: Vec<(Word, String)> = history
+        let ended: Vec<(AlarmKind, String)> = history
             .open
             .iter()
-            .filter(|(note, begun)| {
-                !self.wanted.contains_key(*note) && apart(wall, **begun) >= NOTE_STANDS
+            .filter(|(alarm, begun)| {
+                !self.wanted.contains_key(*alarm)
+                    && wall_distance(wall, **begun) >= ALARM_DURATION_MIN
             })
-            .map(|(note, _)| note.clone())
+            .map(|(alarm, _)| alarm.clone())
             .collect();
         let begun = self
             .wanted
             .into_iter()
-            .filter(|(note, _)| !history.open.contains_key(note));
-        let note = |subject: String, what: &str| Change::Note {
+            .filter(|(alarm, _)| !history.open.contains_key(alarm));
+        let alarm = |subject: String, what: &str| Change::Note {
             subject,
             what: what.to_owned(),
         };
-        let begun = begun.map(|((word, subject), cause)| (cause, note(subject, word.begins())));
-        let over = over.into_iter().map(|(word, subject)| {
+        let begun =
+            begun.map(|((kind, subject), cause)| (cause, alarm(subject, kind.begin_action())));
+        let ended = ended.into_iter().map(|(kind, subject)| {
             let cause = "what it was about is not so any more".to_owned();
-            (cause, note(subject, word.over()))
+            (cause, alarm(subject, kind.end_action()))
         });
-        begun.chain(over).collect()
+        begun.chain(ended).collect()
     }
 }

@@ -5,12 +5,11 @@ use std::collections::BTreeSet;
 use catena_proto::ids::{NodeId, ShardId};
 use catena_proto::time::Mono;
 
-use crate::control::round::Turn;
-use crate::control::membership::candidates::{choose, nobody};
-use crate::control::membership::compare::compare;
-use crate::control::membership::budget::Copies;
-use crate::control::observe::observed::Observed;
-use crate::control::observe::ages::Since;
+use super::membership::budget::TransferBudget;
+use super::membership::candidates::{choose, describe_no_candidate};
+use super::observe::{DiscrepancyAges, Observed};
+use super::reconcile::compare;
+use super::round::Round;
 use crate::state::{MasterState, WallMs};
 
 /// What becomes of one chain.
@@ -35,12 +34,12 @@ pub fn forecast(
     now: Mono,
     wall: WallMs,
 ) -> Vec<Forecast> {
-    let (found, since) = (compare(desired, observed, now), Since::default());
-    let Some(turn) = Turn::new(desired, observed, &found, &since, now, wall) else {
+    let (found, ages) = (compare(desired, observed, now), DiscrepancyAges::default());
+    let Some(round) = Round::new(desired, observed, &found, &ages, now, wall) else {
         return Vec::new();
     };
-    let mut copies = Copies::of(&turn, BTreeSet::new()).without_budget();
-    let chains = turn.config.chains.values();
+    let mut budget = TransferBudget::of(&round, BTreeSet::new()).without_budget();
+    let chains = round.config.chains.values();
     let mut all = Vec::new();
     for chain in chains.filter(|chain| chain.position(node).is_some()) {
         let Some(record) = desired.shard(chain.shard) else {
@@ -49,19 +48,19 @@ pub fn forecast(
         let before: Vec<NodeId> = chain.members.iter().map(|m| m.node).collect();
         let mut after = before.clone();
         let mut blocked = None;
-        let follows = turn.config.learners_of(chain.shard).first();
+        let follows = round.config.learners_of(chain.shard).first();
         let joins = match follows {
             Some(learner) => Some(learner.node),
-            None => choose(&turn, chain, record, &copies, true).map(|(node, _)| node),
+            None => choose(&round, chain, record, &budget, true).map(|(node, _)| node),
         };
         if before.len() > desired.replicas_wanted() {
             after.retain(|member| *member != node);
         } else if let Some(joins) = joins {
-            copies.add(chain.shard, joins);
+            budget.add(chain.shard, joins);
             after.retain(|member| *member != node);
             after.push(joins);
         } else {
-            blocked = Some(nobody(&turn, chain, record, &copies));
+            blocked = Some(describe_no_candidate(&round, chain, record, &budget));
         }
         all.push(Forecast {
             shard: chain.shard,

@@ -12,41 +12,35 @@
 //! Two controllers act, each with a switch of its own: *membership* keeps every
 //! chain whole, `placement` sees to it that the right nodes are in it.
 
-mod act;
-mod admit;
-mod candidates;
-mod compare;
-mod copies;
-mod deletion;
+mod alarms;
 mod discrepancy;
-mod evidence;
-mod exclude;
-mod full_disk;
-mod history;
-mod leave;
+mod forecast;
 pub mod limits;
-mod notes;
-mod observed;
+mod membership;
+mod observe;
 mod placement;
-pub(crate) mod recovery;
-mod register;
-mod since;
-mod slow;
-mod suspicion;
-mod told;
+mod reconcile;
+mod restore;
+mod round;
 mod upgrade;
 mod why;
 
-pub use round::{Action, MEMBERSHIP, act};
-pub use membership::compare::compare;
-pub use membership::deletion::{deletions, lacks_replica};
-pub use discrepancy::{Discrepancy, Part, SignGone, UselessWhy};
-pub use membership::evidence::removal_evidence;
-pub use observe::observed::{NodeSeen, Observed, Refusal, Reported, Subscription};
-pub use placement::{Better, Forecast, PLACEMENT};
-pub use forecast;
-pub use membership::register::registrations;
-pub use observe::ages::Since;
-pub use restore::{Told, to_ask};
-pub use upgrade::raise_level;
-pub use why::{NoThing, Thing, Why, why};
+pub use self::discrepancy::{AbsenceReason, Discrepancy, DropReason, RebalanceStep, SlowComponent};
+pub use self::forecast::{Forecast, forecast};
+pub use self::membership::MEMBERSHIP;
+pub use self::membership::deletion::{deletions, lacks_replica};
+pub use self::membership::evidence::removal_evidence;
+pub(crate) use self::membership::recovery;
+pub use self::membership::register::registrations;
+pub use self::observe::{
+    DiscrepancyAges, HeldConfigs, Observed, ObservedNode, PushRefusal, ReceivedReport, Subscription,
+};
+pub use self::placement::PLACEMENT;
+pub use self::reconcile::{act, compare};
+pub use self::restore::nodes_to_query;
+pub use self::round::Action;
+pub use self::upgrade::raise_level;
+pub use self::why::{Explanation, ParseTargetError, Target, explain};
+
+#[doc(hidden)]
+pub use crate::compat::control::*;

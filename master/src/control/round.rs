@@ -7,26 +7,15 @@ use catena_proto::config::{ChainConfig, ClusterConfig};
 use catena_proto::ids::{NodeId, ShardId};
 use catena_proto::time::Mono;
 
-use super::membership::compare::behind;
+use super::alarms::Alarms;
 use super::discrepancy::Discrepancy;
-use super::observe::history::{History, apart};
-use super::limits::{
-    FULL_TIMES_MAX, PUSH_AGAIN_AFTER, REISSUE_EVERY, STALE_EXCLUDED_AFTER, TAKEN_OVER_AT_ONCE,
-};
-use super::alarms::Notes;
-use super::observe::observed::{NodeSeen, Observed};
-use super::placement::{self, PLACEMENT};
-use super::observe::ages::Since;
+use super::limits::{FULL_TIMES_MAX, PUSH_RETRY_AFTER};
 use super::observe::failure_detector::in_service;
-use super::membership::{admit, exclude, full_disk, leave};
-use super::observe::slow;
-use super::restore;
+use super::observe::history::{History, wall_distance};
+use super::observe::{DiscrepancyAges, Observed, ObservedNode};
 use crate::state::{
     ChainStep, Change, Command, Controller, MasterState, Mutant, ShardRecord, WallMs,
 };
-
-/// The name by which the membership loop is switched off.
-pub const MEMBERSHIP: &str = "membership";
 
 /// What the leader is to do.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -38,12 +27,12 @@ pub enum Action {
 }
 
 /// One call's view of everything.
-pub(super) struct Turn<'a> {
+pub(super) struct Round<'a> {
     pub(super) desired: &'a MasterState,
     pub(super) config: &'a ClusterConfig,
     pub(super) observed: &'a Observed,
     pub(super) found: &'a [Discrepancy],
-    since: &'a Since,
+    ages: &'a DiscrepancyAges,
     pub(super) history: History,
     pub(super) now: Mono,
     pub(super) wall: WallMs,
@@ -51,7 +40,7 @@ pub(super) struct Turn<'a> {
     actions: Vec<Action>,
     /// Shards that are reconfigured in this call: one change a shard.
     changed: BTreeSet<ShardId>,
-    pub(super) notes: Notes,
+    pub(super) alarms: Alarms,
     /// Who acts.
     pub(super) by: Controller,
     /// Nodes that are a member of any chain.
@@ -62,83 +51,47 @@ pub(super) struct Turn<'a> {
     pub(super) full: BTreeMap<NodeId, Duration>,
 }
 
-/// What follows from `found`. `since` has taken `found` in; `now` and `wall` are the same moment on two clocks.
-///
-/// The same arguments give the same actions, and a state in which they were applied gives none of them again. At most
-/// one node is excluded and each shard is reconfigured at most once a call. While the controller [`MEMBERSHIP`] is
-/// paused only what nodes report about themselves is taken over, and what [`PLACEMENT`] wants is not brought in.
-#[must_use]
-pub fn act(
-    desired: &MasterState,
-    observed: &Observed,
-    found: &[Discrepancy],
-    since: &Since,
-    now: Mono,
-    wall: WallMs,
-) -> Vec<Action> {
-    let Some(mut turn) = Turn::new(desired, observed, found, since, now, wall) else {
-        return Vec::new();
-    };
-    if let Some(frozen) = desired.frozen() {
-        restore::act(&mut turn, frozen);
-        turn.write_notes();
-        return turn.actions;
-    }
-    turn.take_over();
-    if !desired.is_paused(MEMBERSHIP) {
-        turn.push_again();
-        leave::run(&mut turn);
-        exclude::run(&mut turn);
-        turn.reissue();
-        slow::note(&mut turn);
-        full_disk::note(&mut turn);
-        admit::run(&mut turn);
-        turn.write_notes();
-    }
-    if !desired.is_paused(PLACEMENT) {
-        turn.by = Controller::Placement;
-        placement::run(&mut turn);
-    }
-    turn.actions
-}
-
-impl<'a> Turn<'a> {
+impl<'a> Round<'a> {
     /// The view of one call; `None` before there is a cluster.
     pub(super) fn new(
         desired: &'a MasterState,
         observed: &'a Observed,
         found: &'a [Discrepancy],
-        since: &'a Since,
+        ages: &'a DiscrepancyAges,
         now: Mono,
         wall: WallMs,
     ) -> Option<Self> {
         let config = desired.config()?;
         let is_late = |d: &&Discrepancy| {
             let refuses = matches!(d, Discrepancy::Refusing { .. });
-            refuses || (behind(d).is_some() && since.lasting(d, now) >= PUSH_AGAIN_AFTER)
+            refuses || (d.lagging_node().is_some() && ages.age(d, now) >= PUSH_RETRY_AFTER)
         };
         let full = found.iter().filter_map(|d| match d {
-            Discrepancy::DiskFull { node } => Some((*node, since.lasting(d, now))),
+            Discrepancy::DiskFull { node } => Some((*node, ages.age(d, now))),
             _ => None,
         });
-        Some(Turn {
+        Some(Round {
             full: full.collect(),
             desired,
             config,
             serving: in_service(config),
-            late: found.iter().filter(is_late).filter_map(behind).collect(),
+            late: found
+                .iter()
+                .filter(is_late)
+                .filter_map(Discrepancy::lagging_node)
+                .collect(),
             observed,
             found,
-            since,
+            ages,
             history: History::read(desired.events().filter(|event| {
                 let own = now.since(observed.leader_since());
-                !desired.planted(Mutant::BudgetForgotten) || apart(event.at, wall) < own
+                !desired.has_mutant(Mutant::BudgetForgotten) || wall_distance(event.at, wall) < own
             })),
             now,
             wall,
             actions: Vec::new(),
             changed: BTreeSet::new(),
-            notes: Notes::default(),
+            alarms: Alarms::default(),
             by: Controller::Membership,
         })
     }
@@ -148,115 +101,35 @@ impl<'a> Turn<'a> {
         let chain = self.config.chains.get(&shard);
         chain.zip(self.desired.shard(shard))
     }
-}
 
-impl Turn<'_> {
-    /// What members say of themselves becomes what the masters know; a chain that is whole begins to serve.
-    fn take_over(&mut self) {
-        for discrepancy in self.found {
-            if self.actions.len() >= TAKEN_OVER_AT_ONCE {
-                return;
-            }
-            let change = match discrepancy {
-                Discrepancy::InSyncUnconfirmed {
-                    shard,
-                    node,
-                    epoch,
-                    joined_epoch,
-                    disk,
-                } => Change::ConfirmInSync {
-                    shard: *shard,
-                    node: *node,
-                    epoch: *epoch,
-                    joined_epoch: *joined_epoch,
-                    disk: *disk,
-                },
-                Discrepancy::SyncLost {
-                    shard,
-                    node,
-                    joined_epoch,
-                    disk,
-                } => Change::LoseSync {
-                    shard: *shard,
-                    node: *node,
-                    joined_epoch: *joined_epoch,
-                    disk: *disk,
-                },
-                Discrepancy::Created { shard, epoch } => Change::BeginServing {
-                    shard: *shard,
-                    expected_epoch: *epoch,
-                },
-                _ => continue,
-            };
-            if let Discrepancy::Created { shard, .. } = discrepancy {
-                self.changed.insert(*shard);
-            }
-            self.propose(discrepancy.to_string(), change);
-        }
+    /// Returns the actions decided in this round, in order.
+    pub(super) fn into_actions(self) -> Vec<Action> {
+        self.actions
     }
 
-    /// The mildest thing to do about a node that is behind.
-    fn push_again(&mut self) {
-        let late: BTreeSet<NodeId> = self
-            .found
-            .iter()
-            .filter(|d| self.lasting(d) >= PUSH_AGAIN_AFTER)
-            .filter_map(behind)
-            .collect();
-        for node in late {
-            let sent_at = self.observed.node(node).and_then(|seen| seen.sent_at);
-            if sent_at.is_none_or(|at| self.now.since(at) >= PUSH_AGAIN_AFTER) {
-                self.actions.push(Action::PushAgain(node));
-            }
-        }
+    pub(super) const fn action_count(&self) -> usize {
+        self.actions.len()
     }
 
-    /// A stale member that is the last in sync stays, gets the same chain as a newer epoch, and people are told.
-    fn reissue(&mut self) {
-        for discrepancy in self.found {
-            let Discrepancy::LastInSyncStale { shard, node } = discrepancy else {
-                continue;
-            };
-            if self.lasting(discrepancy) < STALE_EXCLUDED_AFTER {
-                continue;
-            }
-            let why = self.why_behind(*node);
-            self.notes.alarm(
-                format!("shard {shard} node {node}"),
-                format!(
-                    "{why}; it is the last in-sync member of shard {shard} and is not excluded: mend or restart it"
-                ),
-            );
-            let lately = self.history.reissued.get(shard);
-            if lately.is_some_and(|at| apart(self.wall, *at) < REISSUE_EVERY) {
-                continue;
-            }
-            let cause = format!("{why}; shard {shard} is reissued for its last in-sync member");
-            self.reconfigure(*shard, cause, ChainStep::Reissue);
-        }
+    pub(super) fn push_again(&mut self, node: NodeId) {
+        self.actions.push(Action::PushAgain(node));
     }
 
-    /// In what way a node is behind, for a cause: a replica's epoch says more than a version.
-    pub(super) fn why_behind(&self, node: NodeId) -> String {
-        let rank = |d: &Discrepancy| match d {
-            Discrepancy::Refusing { .. } => 0,
-            Discrepancy::ReplicaStale { .. } => 1,
-            _ => 2,
-        };
-        let all = self.found.iter().filter(|d| behind(d) == Some(node));
-        all.min_by_key(|d| rank(d))
-            .map_or_else(|| format!("node {node} stays behind"), ToString::to_string)
+    /// Prevents any further reconfiguration of `shard` in this round.
+    pub(super) fn mark_changed(&mut self, shard: ShardId) {
+        self.changed.insert(shard);
     }
 
-    fn write_notes(&mut self) {
-        let notes = std::mem::take(&mut self.notes);
-        for (cause, change) in notes.settle(&self.history, self.wall) {
+    /// Proposes events for the holds and alarms that began or ended in this round.
+    pub(super) fn propose_alarms(&mut self) {
+        let alarms = std::mem::take(&mut self.alarms);
+        for (cause, change) in alarms.settle(&self.history, self.wall) {
             self.propose(cause, change);
         }
     }
 
-    pub(super) fn lasting(&self, discrepancy: &Discrepancy) -> Duration {
-        self.since.lasting(discrepancy, self.now)
+    pub(super) fn age(&self, discrepancy: &Discrepancy) -> Duration {
+        self.ages.age(discrepancy, self.now)
     }
 
     pub(super) fn is_changed(&self, shard: ShardId) -> bool {
@@ -290,17 +163,17 @@ impl Turn<'_> {
     /// Returns whether a node reports that its disk is full or almost full.
     pub(super) fn is_short_of_space(&self, node: NodeId) -> bool {
         let seen = self.observed.node(node);
-        seen.is_some_and(NodeSeen::is_short_of_space)
+        seen.is_some_and(ObservedNode::is_short_of_space)
     }
 
     /// Returns whether a node has free space now, and its disk has not filled repeatedly.
-    pub(super) fn has_room(&self, node: NodeId) -> bool {
+    pub(super) fn has_capacity(&self, node: NodeId) -> bool {
         !self.is_short_of_space(node) && self.history.times_full(node, self.wall) < FULL_TIMES_MAX
     }
 
     /// Whether a node could be counted on: it reports, with the registered disk, takes writes, stays, and is not behind
     /// for longer than a push takes.
-    pub(super) fn is_well(&self, node: NodeId) -> bool {
+    pub(super) fn is_healthy(&self, node: NodeId) -> bool {
         let Some(seen) = self.observed.node(node) else {
             return false;
         };

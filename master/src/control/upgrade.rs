@@ -4,7 +4,7 @@ use catena_proto::config::ClusterConfig;
 use catena_proto::level::Level;
 use catena_proto::time::Mono;
 
-use super::observe::observed::Observed;
+use super::observe::Observed;
 use crate::state::{Change, Command, Controller, MasterState, WallMs};
 
 /// Who holds the level back when it is switched off: new records are rolled out like new settings.

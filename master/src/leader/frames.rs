@@ -10,11 +10,11 @@ use catena_proto::time::Mono;
 
 use super::{Leader, Sent, Transport};
 use crate::control;
-use crate::leader::push_tracker::{Due, everything, way};
+use crate::leader::push_tracker::{DuePush, catch_up_delta, full_delta};
 use crate::state::{MasterState, WallMs};
 
 /// A subscription without other frames gets a heartbeat in the first turn after this.
-const HEARTBEAT_EVERY: Duration = Duration::from_secs(1);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Leader {
     /// Sends the pushes that are due, until the transport throttles them.
@@ -38,10 +38,11 @@ impl Leader {
         due.rotate_left(served);
         for (node, due) in due {
             let frame = match due {
-                Due::Since(held) => &*frames.entry(held).or_insert_with(|| {
-                    way(state, held).map_or(MasterFrame::ReadSnapshot(newest), MasterFrame::Push)
+                DuePush::Since(held) => &*frames.entry(held).or_insert_with(|| {
+                    catch_up_delta(state, held)
+                        .map_or(MasterFrame::ReadSnapshot(newest), MasterFrame::Push)
                 }),
-                Due::Anew(held) => &MasterFrame::Push(everything(config, held)),
+                DuePush::Anew(held) => &MasterFrame::Push(full_delta(config, held)),
             };
             // `ReadSnapshot` ends the subscription. It waits for the first report, or a node that
             // never catches up would never be seen to be stale.
@@ -54,7 +55,7 @@ impl Leader {
                 return;
             }
             self.pushed_last = node;
-            self.pushes.sent(node, newest);
+            self.pushes.on_sent(node, newest);
             self.observed.on_pushed(now, node, newest);
             if ends {
                 self.close(now, node, transport);
@@ -63,7 +64,7 @@ impl Leader {
     }
 
     /// Asks nodes for their configs. A frozen state is not pushed, since nodes hold newer ones.
-    pub(super) fn ask_for_configs(
+    pub(super) fn request_configs(
         &mut self,
         now: Mono,
         wall: WallMs,
@@ -71,12 +72,12 @@ impl Leader {
     ) {
         // The generation of any earlier restore is the wall time at which it began.
         let beyond = Generation::new(wall.0);
-        for node in control::to_ask(&self.observed, now) {
-            let promised = self.observed.told().beyond().unwrap_or(beyond);
+        for node in control::nodes_to_query(&self.observed, now) {
+            let promised = self.observed.held_configs().beyond().unwrap_or(beyond);
             if self.send(node, &MasterFrame::Tell(promised), now, transport) == Sent::Throttled {
                 return;
             }
-            self.observed.on_asked(now, node, promised);
+            self.observed.on_config_requested(now, node, promised);
         }
     }
 
@@ -88,7 +89,7 @@ impl Leader {
         transport: &mut impl Transport,
     ) {
         let due = self.subscribers.iter();
-        let due = due.filter(|subscriber| now.since(subscriber.sent_at) >= HEARTBEAT_EVERY);
+        let due = due.filter(|subscriber| now.since(subscriber.sent_at) >= HEARTBEAT_INTERVAL);
         let due: Vec<NodeId> = due.map(|subscriber| subscriber.open.node).collect();
         for node in due {
             let deletions = deletions.remove(&node);

@@ -4,8 +4,9 @@
 //! pushes configs. The runtime and the simulation supply time, the replicated state and a
 //! [`Transport`]. A new leader starts with no observations and trusts none of its predecessor's.
 
+mod frames;
 mod mutant;
-mod push;
+pub mod push_tracker;
 mod rollback;
 mod subscribers;
 
@@ -18,12 +19,12 @@ use catena_proto::report::{MasterFrame, NodeFrame, NodeOpen};
 use catena_proto::time::Mono;
 
 pub use self::mutant::Mutant;
+use self::push_tracker::{PushTracker, is_large_config};
 use self::rollback::{Rollback, Verdict};
 use self::subscribers::Subscribers;
 pub use self::subscribers::{Rejection, SubscriptionId};
-use crate::control::{self, Action, Discrepancy, Observed, Since};
-use crate::leader::push_tracker::{Pushes, is_bulk};
-use crate::rollout::Progress;
+use crate::control::{self, Action, Discrepancy, DiscrepancyAges, Observed};
+use crate::rollout::RolloutController;
 use crate::state::{Change, Command, Controller, MasterState, WallMs};
 
 /// The interval between turns while there is work: a tenth of the shortest timeout that the leader
@@ -53,7 +54,7 @@ pub enum Sent {
 
 /// The inputs of one turn.
 #[derive(Clone, Copy, Debug)]
-pub struct TurnInput<'a> {
+pub struct StepInput<'a> {
     /// The applied state.
     pub state: &'a MasterState,
     /// The monotonic time.
@@ -72,7 +73,7 @@ pub struct TurnInput<'a> {
 
 /// The result of one turn.
 #[derive(Debug)]
-pub struct TurnOutput {
+pub struct StepOutput {
     /// Commands to propose, in order.
     pub commands: Vec<Command>,
     /// The differences between the desired and the observed state.
@@ -85,12 +86,12 @@ pub struct TurnOutput {
 #[derive(Debug)]
 pub struct Leader {
     observed: Observed,
-    since: Since,
+    ages: DiscrepancyAges,
     subscribers: Subscribers,
-    pushes: Pushes,
+    pushes: PushTracker,
     /// The node that got the last push. A throttled turn is continued after it.
     pushed_last: NodeId,
-    rollout: Progress,
+    rollout: RolloutController,
     rollback: Rollback,
     mutant: Option<Mutant>,
     /// The commands in flight; kept only for [`Mutant::UnappliedPushed`].
@@ -103,11 +104,11 @@ impl Leader {
     pub fn new(now: Mono, mutant: Option<Mutant>) -> Self {
         Self {
             observed: Observed::new(now),
-            since: Since::default(),
+            ages: DiscrepancyAges::default(),
             subscribers: Subscribers::default(),
-            pushes: Pushes::default(),
+            pushes: PushTracker::default(),
             pushed_last: NodeId::ZERO,
-            rollout: Progress::default(),
+            rollout: RolloutController::default(),
             rollback: Rollback::default(),
             mutant,
             unapplied: Vec::new(),
@@ -122,13 +123,13 @@ impl Leader {
 
     /// Returns the age of each discrepancy, as of the last turn.
     #[must_use]
-    pub const fn since(&self) -> &Since {
-        &self.since
+    pub const fn ages(&self) -> &DiscrepancyAges {
+        &self.ages
     }
 
     /// Returns the progress of the current rollout.
     #[must_use]
-    pub const fn rollout(&self) -> &Progress {
+    pub const fn rollout(&self) -> &RolloutController {
         &self.rollout
     }
 
@@ -138,7 +139,7 @@ impl Leader {
         self.subscribers.id_of(node) == Some(id)
     }
 
-    fn planted(&self, mutant: Mutant) -> bool {
+    fn has_mutant(&self, mutant: Mutant) -> bool {
         cfg!(feature = "mutants") && self.mutant == Some(mutant)
     }
 
@@ -154,17 +155,17 @@ impl Leader {
         transport: &mut impl Transport,
     ) -> Result<(), Rejection> {
         let before = self.observed.node(open.node);
-        if !self.planted(Mutant::CopyAdmitted) {
+        if !self.has_mutant(Mutant::CopyAdmitted) {
             self.subscribers.check(now, &open, before)?;
         }
-        if self.planted(Mutant::OlderIncarnationCounts) {
+        if self.has_mutant(Mutant::OlderIncarnationCounts) {
             open.incarnation = before.map_or(open.incarnation, |seen| seen.incarnation);
         }
-        if self.planted(Mutant::StaleDeadlineReset) {
-            self.since = Since::default();
+        if self.has_mutant(Mutant::StaleDeadlineReset) {
+            self.ages = DiscrepancyAges::default();
         }
         self.observed.on_open(now, &open);
-        self.pushes.opened(open.node, open.position);
+        self.pushes.on_open(open.node, open.position);
         if let Some(previous) = self.subscribers.insert(now, id, open) {
             transport.close(previous);
         }
@@ -179,18 +180,18 @@ impl Leader {
         match frame {
             NodeFrame::Report(report) => {
                 subscriber.has_reported = true;
-                self.pushes.reported(node, report.acked);
+                self.pushes.on_report(node, report.acked);
                 self.observed.on_report(now, node, *report);
             }
             NodeFrame::Outcome(outcome) => {
                 match outcome.refused.is_empty() {
-                    true => self.pushes.answered(node, outcome.to),
-                    false => self.pushes.refused(node, outcome.to),
+                    true => self.pushes.on_ack(node, outcome.to),
+                    false => self.pushes.on_refusal(node, outcome.to),
                 }
                 self.observed.on_outcome(now, node, outcome);
             }
             NodeFrame::Held(config) if config.cluster == subscriber.open.cluster => {
-                self.observed.on_told(now, node, *config);
+                self.observed.on_config_received(now, node, *config);
             }
             NodeFrame::Held(_) | NodeFrame::Open(_) => {}
         }
@@ -213,23 +214,23 @@ impl Leader {
         if let Some(id) = self.subscribers.remove(node) {
             transport.close(id);
         }
-        self.pushes.closed(node);
+        self.pushes.on_close(node);
         self.observed.on_closed(now, node);
     }
 
     /// Compares the desired state with the observed one, decides on commands, and sends the
     /// frames that are due.
-    pub fn turn(&mut self, input: TurnInput<'_>, transport: &mut impl Transport) -> TurnOutput {
-        let TurnInput { state, now, .. } = input;
-        let rollback = match self.planted(Mutant::RollbackIgnored) {
+    pub fn step(&mut self, input: StepInput<'_>, transport: &mut impl Transport) -> StepOutput {
+        let StepInput { state, now, .. } = input;
+        let rollback = match self.has_mutant(Mutant::RollbackIgnored) {
             true => Verdict::Current,
             false => self.rollback.check(&input, &self.observed),
         };
         if state.frozen().is_none() {
-            self.observed.forget_told();
+            self.observed.clear_held_configs();
         }
         let found = control::compare(state, &self.observed, now);
-        self.since.note_observed(&found, &self.observed, now);
+        self.ages.record_observed(&found, &self.observed, now);
         // An outdated state decides nothing, is pushed to nobody, and allows no deletion.
         let is_current = matches!(rollback, Verdict::Current);
         let commands = match rollback {
@@ -238,16 +239,16 @@ impl Leader {
             Verdict::Undecided => Vec::new(),
             Verdict::Outdated(freeze) => vec![*freeze],
         };
-        if self.planted(Mutant::UnappliedPushed) && !input.is_proposing {
+        if self.has_mutant(Mutant::UnappliedPushed) && !input.is_proposing {
             self.unapplied.clone_from(&commands);
         }
         match state.frozen() {
-            Some(_) => self.ask_for_configs(now, input.wall, transport),
+            Some(_) => self.request_configs(now, input.wall, transport),
             None if is_current => self.push(state, now, transport),
             None => {}
         }
         let allowed = if is_current { &found[..] } else { &[] };
-        let deletions = control::deletions(state, allowed, &self.since, now);
+        let deletions = control::deletions(state, allowed, &self.ages, now);
         self.send_heartbeats(deletions, now, transport);
         let is_idle = is_current
             && found.is_empty()
@@ -258,7 +259,7 @@ impl Leader {
             true => self.idle_until(now),
             false => now.next(TICK),
         };
-        TurnOutput {
+        StepOutput {
             commands,
             found,
             next_at,
@@ -269,36 +270,37 @@ impl Leader {
     fn idle_until(&self, now: Mono) -> Mono {
         let moments = self.subscribers.iter().flat_map(|subscriber| {
             let seen = self.observed.node(subscriber.open.node);
-            let silent = seen.and_then(control::NodeSeen::silent_at);
+            let silent = seen.and_then(control::ObservedNode::silent_at);
             [silent, Some(subscriber.sent_at.plus(HEARTBEAT_WITHIN))]
         });
         let moments = moments.flatten().filter(|at| *at > now);
         moments.fold(now.plus(HEARTBEAT_WITHIN), Mono::min)
     }
 
-    fn commands(&mut self, input: &TurnInput<'_>, found: &[Discrepancy]) -> Vec<Command> {
-        let TurnInput {
+    fn commands(&mut self, input: &StepInput<'_>, found: &[Discrepancy]) -> Vec<Command> {
+        let StepInput {
             state, now, wall, ..
         } = *input;
         let mut commands = self.system_commands(input);
         let newest = state.position();
-        let is_bulk = state.config().is_some_and(|config| is_bulk(config));
-        for action in control::act(state, &self.observed, found, &self.since, now, wall) {
+        let is_large_config = state.config().is_some_and(|config| is_large_config(config));
+        for action in control::act(state, &self.observed, found, &self.ages, now, wall) {
             match action {
                 Action::Propose(command) => commands.push(command),
                 // If many nodes are late, this master is slow. Each gets its delta in turn; a
                 // large full config for each would slow the master further.
-                Action::PushAgain(node) if is_bulk && !self.pushes.has(node, newest) => {}
-                Action::PushAgain(node) => self.pushes.again(node),
+                Action::PushAgain(node)
+                    if is_large_config && !self.pushes.has_responded(node, newest) => {}
+                Action::PushAgain(node) => self.pushes.resend(node),
             }
         }
-        commands.extend(self.rollout.turn(state, &self.observed, now, wall));
+        commands.extend(self.rollout.step(state, &self.observed, now, wall));
         commands
     }
 
     /// Returns the commands that create the cluster, register nodes and masters, and raise the level.
-    fn system_commands(&self, input: &TurnInput<'_>) -> Vec<Command> {
-        let TurnInput {
+    fn system_commands(&self, input: &StepInput<'_>) -> Vec<Command> {
+        let StepInput {
             state, now, wall, ..
         } = *input;
         let by_system = |cause: String, change: Change| Command {

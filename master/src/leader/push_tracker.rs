@@ -16,14 +16,14 @@ const ITEMS_MAX: usize = 500;
 
 /// One node's subscription.
 #[derive(Clone, Debug, Default)]
-struct Debtor {
+struct PushState {
     /// What it has accepted and persisted.
     acked: ConfigPosition,
     /// The push that is not acknowledged yet.
-    under_way: Option<ConfigPosition>,
+    in_flight: Option<ConfigPosition>,
     /// Everything is to be sent once more, whatever it says it has.
-    anew: bool,
-    /// The newest push that it refused, in whole or in part. Only [`Pushes::again`] repeats it.
+    resend_all: bool,
+    /// The newest push that it refused, in whole or in part. Only [`PushTracker::again`] repeats it.
     refused: Option<ConfigPosition>,
     /// A refusal does not say whether the node moved, so the next push waits for a report.
     awaits_report: bool,
@@ -31,44 +31,44 @@ struct Debtor {
 
 /// All subscriptions of this leader.
 #[derive(Clone, Debug, Default)]
-pub struct Pushes {
-    nodes: BTreeMap<NodeId, Debtor>,
+pub struct PushTracker {
+    nodes: BTreeMap<NodeId, PushState>,
 }
 
 /// What a node gets next.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Due {
+pub enum DuePush {
     /// What changed since the state that it holds.
     Since(ConfigPosition),
     /// Every chain and the settings, on top of what it holds: it refused something, or does not act on it.
     Anew(ConfigPosition),
 }
 
-impl Pushes {
+impl PushTracker {
     /// A node subscribed, and holds this.
-    pub fn opened(&mut self, node: NodeId, held: ConfigPosition) {
-        let debtor = Debtor {
+    pub fn on_open(&mut self, node: NodeId, held: ConfigPosition) {
+        let state = PushState {
             acked: held,
-            ..Debtor::default()
+            ..PushState::default()
         };
-        self.nodes.insert(node, debtor);
+        self.nodes.insert(node, state);
     }
 
     /// Its subscription is over.
-    pub fn closed(&mut self, node: NodeId) {
+    pub fn on_close(&mut self, node: NodeId) {
         self.nodes.remove(&node);
     }
 
     /// What is due to each node with nothing under way, members of the state's newest changes or not: in order of ids.
     #[must_use]
-    pub fn due(&self, newest: ConfigPosition) -> Vec<(NodeId, Due)> {
+    pub fn due(&self, newest: ConfigPosition) -> Vec<(NodeId, DuePush)> {
         self.nodes
             .iter()
-            .filter(|(_, d)| d.under_way.is_none() && !d.awaits_report)
-            .filter_map(|(node, d)| match d.anew {
-                true => Some((*node, Due::Anew(d.acked))),
+            .filter(|(_, d)| d.in_flight.is_none() && !d.awaits_report)
+            .filter_map(|(node, d)| match d.resend_all {
+                true => Some((*node, DuePush::Anew(d.acked))),
                 false if d.acked < newest && d.refused < Some(newest) => {
-                    Some((*node, Due::Since(d.acked)))
+                    Some((*node, DuePush::Since(d.acked)))
                 }
                 false => None,
             })
@@ -76,54 +76,54 @@ impl Pushes {
     }
 
     /// A push left.
-    pub fn sent(&mut self, node: NodeId, to: ConfigPosition) {
-        if let Some(debtor) = self.nodes.get_mut(&node) {
-            debtor.under_way = Some(to);
-            debtor.anew = false;
+    pub fn on_sent(&mut self, node: NodeId, to: ConfigPosition) {
+        if let Some(state) = self.nodes.get_mut(&node) {
+            state.in_flight = Some(to);
+            state.resend_all = false;
         }
     }
 
     /// The node answered a push; an answer to none that is under way says nothing.
-    pub fn answered(&mut self, node: NodeId, to: ConfigPosition) {
-        let debtor = self.nodes.get_mut(&node);
-        if let Some(debtor) = debtor.filter(|d| d.under_way == Some(to)) {
-            debtor.under_way = None;
-            debtor.acked = debtor.acked.max(to);
+    pub fn on_ack(&mut self, node: NodeId, to: ConfigPosition) {
+        let state = self.nodes.get_mut(&node);
+        if let Some(state) = state.filter(|d| d.in_flight == Some(to)) {
+            state.in_flight = None;
+            state.acked = state.acked.max(to);
         }
     }
 
     /// The node refused some or all of a push. That is no acknowledgement.
-    pub fn refused(&mut self, node: NodeId, to: ConfigPosition) {
-        let debtor = self.nodes.get_mut(&node);
-        if let Some(debtor) = debtor.filter(|d| d.under_way == Some(to)) {
-            debtor.under_way = None;
-            debtor.refused = Some(to);
-            debtor.awaits_report = true;
+    pub fn on_refusal(&mut self, node: NodeId, to: ConfigPosition) {
+        let state = self.nodes.get_mut(&node);
+        if let Some(state) = state.filter(|d| d.in_flight == Some(to)) {
+            state.in_flight = None;
+            state.refused = Some(to);
+            state.awaits_report = true;
         }
     }
 
     /// The node reported the position that it has persisted.
-    pub fn reported(&mut self, node: NodeId, acked: ConfigPosition) {
-        if let Some(debtor) = self.nodes.get_mut(&node) {
-            debtor.acked = debtor.acked.max(acked);
-            debtor.awaits_report = false;
+    pub fn on_report(&mut self, node: NodeId, acked: ConfigPosition) {
+        if let Some(state) = self.nodes.get_mut(&node) {
+            state.acked = state.acked.max(acked);
+            state.awaits_report = false;
         }
     }
 
     /// Whether the node has answered the push of this state: what it lacks then, no ordinary push brings.
     #[must_use]
-    pub fn has(&self, node: NodeId, newest: ConfigPosition) -> bool {
-        let debtor = self.nodes.get(&node);
-        debtor.is_some_and(|d| {
-            d.under_way.is_none() && (d.acked >= newest || d.refused >= Some(newest))
+    pub fn has_responded(&self, node: NodeId, newest: ConfigPosition) -> bool {
+        let state = self.nodes.get(&node);
+        state.is_some_and(|d| {
+            d.in_flight.is_none() && (d.acked >= newest || d.refused >= Some(newest))
         })
     }
 
     /// The loop wants everything sent to this node once more, also if a push to it is still without an answer.
-    pub fn again(&mut self, node: NodeId) {
-        if let Some(debtor) = self.nodes.get_mut(&node) {
-            debtor.under_way = None;
-            debtor.anew = true;
+    pub fn resend(&mut self, node: NodeId) {
+        if let Some(state) = self.nodes.get_mut(&node) {
+            state.in_flight = None;
+            state.resend_all = true;
         }
     }
 }
@@ -131,7 +131,7 @@ impl Pushes {
 /// The delta that leads from `held` to the newest state. `None` if there is none, or if the snapshot store has most of a
 /// long one: the node reads it there, and comes back for the rest.
 #[must_use]
-pub fn way(state: &MasterState, held: ConfigPosition) -> Option<Delta> {
+pub fn catch_up_delta(state: &MasterState, held: ConfigPosition) -> Option<Delta> {
     let items = state.items_since(held)?;
     let stored = state.snapshot_position();
     if items > ITEMS_MAX && stored > held && 2 * state.items_since(stored)? <= items {
@@ -142,14 +142,14 @@ pub fn way(state: &MasterState, held: ConfigPosition) -> Option<Delta> {
 
 /// Whether saying everything once more is bulk: too much for a node that is only waiting for its turn.
 #[must_use]
-pub fn is_bulk(config: &ClusterConfig) -> bool {
+pub fn is_large_config(config: &ClusterConfig) -> bool {
     config.chains.len() > ITEMS_MAX
 }
 
 /// The delta that says everything once more: each item is accepted or refused by itself, and what the node has
 /// already is "the same" to it (C1).
 #[must_use]
-pub fn everything(config: &ClusterConfig, base: ConfigPosition) -> Delta {
+pub fn full_delta(config: &ClusterConfig, base: ConfigPosition) -> Delta {
     let chains = config.chains.values().cloned().map(DeltaItem::Chain);
     let nodes = config.nodes.values().cloned().map(DeltaItem::Node);
     let rest = [
@@ -192,48 +192,48 @@ mod tests {
 
     #[test]
     fn one_push_at_a_time_and_newer_ones_coalesce() {
-        let mut pushes = Pushes::default();
-        pushes.opened(NODE, at(1));
+        let mut pushes = PushTracker::default();
+        pushes.on_open(NODE, at(1));
         assert_eq!(pushes.due(at(1)), vec![]);
-        assert_eq!(pushes.due(at(2)), vec![(NODE, Due::Since(at(1)))]);
-        pushes.sent(NODE, at(2));
+        assert_eq!(pushes.due(at(2)), vec![(NODE, DuePush::Since(at(1)))]);
+        pushes.on_sent(NODE, at(2));
         assert_eq!(pushes.due(at(5)), vec![], "one is under way");
-        pushes.answered(NODE, at(4));
+        pushes.on_ack(NODE, at(4));
         assert_eq!(pushes.due(at(5)), vec![], "that was no answer to it");
         assert!(
-            !pushes.has(NODE, at(2)),
+            !pushes.has_responded(NODE, at(2)),
             "it may have it, and has not said so"
         );
-        pushes.answered(NODE, at(2));
-        assert_eq!(pushes.due(at(5)), vec![(NODE, Due::Since(at(2)))]);
-        assert!(pushes.has(NODE, at(2)) && !pushes.has(NODE, at(5)));
+        pushes.on_ack(NODE, at(2));
+        assert_eq!(pushes.due(at(5)), vec![(NODE, DuePush::Since(at(2)))]);
+        assert!(pushes.has_responded(NODE, at(2)) && !pushes.has_responded(NODE, at(5)));
     }
 
     #[test]
     fn a_push_after_a_refusal_starts_at_the_reported_position() {
         for held in [at(1), at(2)] {
-            let mut pushes = Pushes::default();
-            pushes.opened(NODE, at(1));
-            pushes.sent(NODE, at(2));
-            pushes.refused(NODE, at(2));
+            let mut pushes = PushTracker::default();
+            pushes.on_open(NODE, at(1));
+            pushes.on_sent(NODE, at(2));
+            pushes.on_refusal(NODE, at(2));
             assert_eq!(pushes.due(at(3)), vec![], "the base is unknown");
-            pushes.reported(NODE, held);
+            pushes.on_report(NODE, held);
             assert_eq!(pushes.due(at(2)), vec![], "a refused push is not repeated");
-            assert_eq!(pushes.due(at(3)), vec![(NODE, Due::Since(held))]);
+            assert_eq!(pushes.due(at(3)), vec![(NODE, DuePush::Since(held))]);
         }
     }
 
     #[test]
     fn again_sends_everything_though_the_node_says_that_it_has_it() {
-        let mut pushes = Pushes::default();
-        pushes.opened(NODE, at(3));
-        pushes.again(NODE);
-        assert_eq!(pushes.due(at(3)), vec![(NODE, Due::Anew(at(3)))]);
-        pushes.sent(NODE, at(3));
-        pushes.answered(NODE, at(3));
+        let mut pushes = PushTracker::default();
+        pushes.on_open(NODE, at(3));
+        pushes.resend(NODE);
+        assert_eq!(pushes.due(at(3)), vec![(NODE, DuePush::Anew(at(3)))]);
+        pushes.on_sent(NODE, at(3));
+        pushes.on_ack(NODE, at(3));
         assert_eq!(pushes.due(at(3)), vec![]);
-        pushes.again(NODE);
-        pushes.closed(NODE);
+        pushes.resend(NODE);
+        pushes.on_close(NODE);
         assert_eq!(pushes.due(at(9)), vec![], "nobody is there");
     }
 }

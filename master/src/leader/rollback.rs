@@ -11,13 +11,13 @@ use catena_proto::ids::NodeId;
 use catena_proto::level::Level;
 use catena_proto::time::Mono;
 
-use super::TurnInput;
-use crate::control::{NodeSeen, Observed};
+use super::StepInput;
+use crate::control::{Observed, ObservedNode};
 use crate::state::{Change, Command, Controller};
 
 /// The pause between two freezes by one leader, so that a node with false reports cannot keep the
 /// masters frozen.
-const FREEZE_EVERY: Duration = Duration::from_secs(60);
+const FREEZE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The result of comparing the state with what nodes hold.
 #[derive(Debug)]
@@ -38,7 +38,7 @@ pub(super) struct Rollback {
 }
 
 impl Rollback {
-    pub(super) fn check(&mut self, input: &TurnInput<'_>, observed: &Observed) -> Verdict {
+    pub(super) fn check(&mut self, input: &StepInput<'_>, observed: &Observed) -> Verdict {
         let Some(config) = input.state.config() else {
             return Verdict::Current;
         };
@@ -48,7 +48,9 @@ impl Rollback {
             }
             return Verdict::Current;
         }
-        let is_paused = self.frozen_at.map(|at| input.now.since(at) < FREEZE_EVERY);
+        let is_paused = self
+            .frozen_at
+            .map(|at| input.now.since(at) < FREEZE_INTERVAL);
         // Older masters cannot read the command.
         if is_paused == Some(true) || input.masters_level < Level::RELEASE_0_3 {
             return Verdict::Current;
@@ -82,7 +84,7 @@ impl Rollback {
 }
 
 /// Describes in what way a node is ahead of `config`, if it is.
-fn evidence(config: &ClusterConfig, node: NodeId, seen: &NodeSeen) -> Option<String> {
+fn evidence(config: &ClusterConfig, node: NodeId, seen: &ObservedNode) -> Option<String> {
     if seen.acked > config.position {
         let (theirs, ours) = (seen.acked, config.position);
         return Some(format!(

@@ -11,7 +11,7 @@ use catena_proto::ids::{Incarnation, NodeId};
 use catena_proto::report::NodeOpen;
 use catena_proto::time::Mono;
 
-use crate::control::NodeSeen;
+use crate::control::ObservedNode;
 
 /// A duplicate is declared no sooner than this after its first attempt.
 const DUPLICATE_AFTER: Duration = Duration::from_secs(2);
@@ -68,7 +68,7 @@ pub(super) struct Subscriber {
 struct Challenger {
     first_attempt: Mono,
     /// The time of the holder's last frame, as of the latest attempt.
-    holder_heard: Mono,
+    holder_last_seen: Mono,
     attempts: u32,
 }
 
@@ -81,7 +81,7 @@ impl Subscribers {
         &mut self,
         now: Mono,
         open: &NodeOpen,
-        seen: Option<&NodeSeen>,
+        seen: Option<&ObservedNode>,
     ) -> Result<(), Rejection> {
         let node = open.node;
         let seen = seen.filter(|seen| !seen.is_silent(now));
@@ -100,11 +100,11 @@ impl Subscribers {
         }
         let challenger = challengers.entry(open.incarnation).or_insert(Challenger {
             first_attempt: now,
-            holder_heard: seen.last_sign,
+            holder_last_seen: seen.last_sign,
             attempts: 1,
         });
-        if seen.last_sign > challenger.holder_heard {
-            challenger.holder_heard = seen.last_sign;
+        if seen.last_sign > challenger.holder_last_seen {
+            challenger.holder_last_seen = seen.last_sign;
             challenger.attempts = challenger.attempts.saturating_add(1);
         }
         let is_certain = challenger.attempts >= DUPLICATE_ATTEMPTS

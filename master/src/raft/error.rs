@@ -81,7 +81,7 @@ impl StartError {
         }
     }
 
-    pub(super) fn damaged(what: &Path, why: &dyn ToString) -> Self {
+    pub(super) fn corrupt(what: &Path, why: &dyn ToString) -> Self {
         Self::Damaged {
             what: what.to_owned(),
             why: why.to_string(),

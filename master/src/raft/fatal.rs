@@ -2,10 +2,7 @@
 
 use std::sync::Arc;
 
-use catena_proto::ids::MasterId;
 use tokio::sync::watch;
-
-use super::transport::handshake::Standing;
 
 /// A master cannot go on: its process ends, and what it holds is recovered at the next start.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -40,31 +37,19 @@ impl Fatal {
             Self::Outside(_) => 3,
         }
     }
-
-    /// What a master hears that has no part in the cluster (any more).
-    pub(super) fn outside(me: MasterId, standing: Standing) -> Self {
-        Self::Outside(match standing {
-            Standing::Forgot => format!(
-                "master {me} votes with another folder, and this one does not remember its votes: put that folder back; if it is lost, `catena master remove {me}`, then start this master with --join and add it anew"
-            ),
-            _ => format!(
-                "master {me} was removed from the cluster: delete its folder; to bring it back, start it with --join on an empty one and add it"
-            ),
-        })
-    }
 }
 
 /// Where a failure is reported; the first one counts.
 #[derive(Clone, Debug)]
-pub struct Alarm(Arc<watch::Sender<Option<Fatal>>>);
+pub struct FatalSignal(Arc<watch::Sender<Option<Fatal>>>);
 
-impl Default for Alarm {
+impl Default for FatalSignal {
     fn default() -> Self {
         Self(Arc::new(watch::Sender::new(None)))
     }
 }
 
-impl Alarm {
+impl FatalSignal {
     /// Reports a failure of the disk.
     pub(super) fn disk(&self, why: impl ToString) {
         self.raise(Fatal::Disk {

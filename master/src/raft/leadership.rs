@@ -10,7 +10,7 @@ use openraft::metrics::RaftMetrics;
 use openraft::{Raft, ServerState};
 use tokio::sync::watch;
 
-use super::fatal::{Alarm, Fatal};
+use super::fatal::{Fatal, FatalSignal};
 use super::timing::{BARRIER_RETRY, Timing};
 use super::types::{MasterNode, MasterRaft, Term};
 use catena_proto::ids::MasterId;
@@ -20,16 +20,16 @@ type Metrics = RaftMetrics<MasterId, MasterNode>;
 /// The term in which this master leads by Raft's word, answered by a majority.
 fn leads(metrics: &Metrics, timing: Timing) -> Option<Term> {
     let silence = metrics.millis_since_quorum_ack?;
-    let answered = u128::from(silence) <= timing.silence_max().as_millis();
+    let responded = u128::from(silence) <= timing.silence_max().as_millis();
     let leads = metrics.state == ServerState::Leader && metrics.running_state.is_ok();
-    (answered && leads).then(|| Term::new(metrics.current_term))
+    (responded && leads).then(|| Term::new(metrics.current_term))
 }
 
 /// Keeps the signal true until Raft ends.
 pub(super) async fn watch(
     raft: Raft<MasterRaft>,
     leadership: watch::Sender<Option<Term>>,
-    alarm: Alarm,
+    fatal_signal: FatalSignal,
     timing: Timing,
 ) {
     let mut metrics = raft.metrics();
@@ -42,17 +42,17 @@ pub(super) async fn watch(
             leadership.send_replace(None);
             if !matches!(why, openraft::error::Fatal::Stopped) {
                 // If storage was the reason, it was reported before, and that counts.
-                alarm.raise(Fatal::Raft {
+                fatal_signal.raise(Fatal::Raft {
                     why: why.to_string(),
                 });
             }
             return;
         }
-        let said = *leadership.borrow();
-        if term.is_none() || term != said {
-            leadership.send_if_modified(|said| said.take().is_some());
+        let published = *leadership.borrow();
+        if term.is_none() || term != published {
+            leadership.send_if_modified(|published| published.take().is_some());
         }
-        let Some(term) = term.filter(|_| term != said) else {
+        let Some(term) = term.filter(|_| term != published) else {
             if metrics.changed().await.is_err() {
                 leadership.send_replace(None);
                 return;

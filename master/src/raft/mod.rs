@@ -21,28 +21,17 @@
     reason = "runtime: Raft's clocks, tasks, files and sockets are here"
 )]
 
-mod acquaintance;
-mod appends;
-mod beginning;
-mod commands;
-mod duplicates;
+mod command_batch;
 mod error;
 mod fatal;
-mod folder;
 mod leadership;
-mod log_store;
-mod log_thread;
-mod members;
-mod network;
-mod operator;
-mod peers;
-mod service;
-mod snapshot;
-mod state_machine;
+mod membership;
+mod proposals;
 mod storage;
 mod tasks;
 mod timers;
 mod timing;
+mod transport;
 mod types;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -62,33 +51,36 @@ use parking_lot::Mutex;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 
-pub use self::transport::handshake::AddressBook;
-pub use self::membership::bootstrap::Beginning;
-pub use self::proposals::Commands;
+pub use self::command_batch::CommandBatch;
 pub use self::error::{ProposeError, StartError};
-pub use self::fatal::{Alarm, Fatal};
-pub use self::storage::log_store::{LogReader, LogStop, LogStore};
-pub use self::membership::changes::{MembersChange, Outlook};
-pub use self::transport::network::{Network, Peer};
-pub use self::membership::operator::MembersError;
-pub use self::transport::peers::{UNREACHABLE_ALARM, unreachable_detail};
-pub use self::transport::service::RaftService;
+pub use self::fatal::{Fatal, FatalSignal};
+pub use self::membership::bootstrap::InitMode;
+pub use self::membership::changes::{ChangePreview, MembershipChange};
+pub use self::membership::operator::MembershipError;
+pub use self::storage::log_store::{LogReader, LogStopper, LogStore};
 pub use self::storage::snapshot::SnapshotError;
-pub use self::storage::state_machine::{SnapshotBuilder, SnapshotStop, StateMachine};
+pub use self::storage::state_machine::{SnapshotBuilder, SnapshotStopper, StateMachine};
 pub use self::tasks::SupervisedTokio;
 pub use self::timing::{Timing, TimingError};
+pub use self::transport::address_book::AddressBook;
+pub use self::transport::network::{Network, Peer};
+pub use self::transport::peers::{UNREACHABLE_ALARM, unreachable_detail};
+pub use self::transport::service::RaftService;
 pub use self::types::{
     COMMAND_BYTES_MAX, Entry, LogId, MasterNode, MasterRaft, Membership, RAFT_MESSAGE_BYTES_MAX,
     SNAPSHOT_BYTES_MAX, SnapshotMeta, StorageError, Term, Vote,
 };
 
-use self::transport::handshake::Myself;
-use self::membership::bootstrap::Part;
-use self::proposals::{NotTaken, Waiting};
-use self::storage::data_dir::Folder;
+use self::membership::bootstrap::BootstrapTask;
+use self::proposals::{Proposal, ProposalFailure};
+use self::storage::data_dir::DataDir;
 pub use self::storage::data_dir::is_used;
-use self::transport::network::Caller;
+use self::transport::handshake::LocalMaster;
+use self::transport::network::PeerClient;
 use crate::state::{Applied, Command, MasterState};
+
+#[doc(hidden)]
+pub use crate::compat::raft::*;
 
 /// What a master's Raft is started with.
 #[derive(Clone, Debug)]
@@ -107,14 +99,14 @@ pub struct RaftConfig {
     /// This master's folder.
     pub dir: PathBuf,
     /// What an empty folder is for; without it, an empty one is refused. A used one ignores it.
-    pub beginning: Option<Beginning>,
+    pub beginning: Option<InitMode>,
     /// What this master can speak.
     pub speaks: Speaks,
 }
 
 /// What is known of Raft here and now: for status and metrics, never for decisions.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RaftView {
+pub struct RaftStatus {
     /// `leader`, `follower`, `candidate`, `learner` or `stopped`.
     pub role: &'static str,
     /// The newest term that this master knows.
@@ -133,17 +125,17 @@ pub struct RaftHandle {
     book: AddressBook,
     timing: Timing,
     heartbeats_paused: Arc<AtomicBool>,
-    myself: Myself,
+    local: LocalMaster,
     raft: Raft<MasterRaft>,
     states: watch::Receiver<Arc<MasterState>>,
     leadership: watch::Receiver<Option<Term>>,
-    alarm: Alarm,
+    fatal_signal: FatalSignal,
     proposals: Semaphore,
-    commands: mpsc::Sender<Waiting>,
-    log: LogStop,
-    snapshots: Arc<SnapshotStop>,
+    commands: mpsc::Sender<Proposal>,
+    log: LogStopper,
+    snapshots: Arc<SnapshotStopper>,
     /// Until it has stopped: the folder, and the tasks around Raft.
-    running: Mutex<Option<(Folder, Vec<JoinHandle<()>>)>>,
+    running: Mutex<Option<(DataDir, Vec<JoinHandle<()>>)>>,
 }
 
 impl RaftHandle {
@@ -171,28 +163,34 @@ impl RaftHandle {
             beginning,
             speaks,
         } = config;
-        let begins = beginning.is_some();
-        if matches!(beginning, Some(Beginning::New | Beginning::Restored(_)))
+        let may_initialize = beginning.is_some();
+        if matches!(beginning, Some(InitMode::New | InitMode::Restored(_)))
             && !listed.contains_key(&me)
         {
             return Err(StartError::NotListed { me });
         }
-        let alarm = Alarm::default();
-        let (folder, mut log, mut machine) =
-            storage::open(dir.clone(), cluster, me, begins, alarm.clone()).await?;
+        let fatal_signal = FatalSignal::default();
+        let (data_dir, mut log, mut machine) = storage::open(
+            dir.clone(),
+            cluster,
+            me,
+            may_initialize,
+            fatal_signal.clone(),
+        )
+        .await?;
         let stored = openraft::StorageHelper::new(&mut log, &mut machine)
             .get_membership()
             .await;
-        let stored = stored.map_err(|why| StartError::Raft(why.to_string()))?;
+        let stored = stored.map_err(|error| StartError::Raft(error.to_string()))?;
         let members = stored.effective().membership();
-        if let Some(other) = duplicates::find(cluster, me, &addr, members).await {
+        if let Some(other) = membership::duplicates::find(cluster, me, &addr, members).await {
             tracing::error!("master {me} is already running at {other}");
             return Err(StartError::InUse { dir });
         }
         let node = MasterNode {
             addr,
             http,
-            folder: folder.disk(),
+            folder: data_dir.disk(),
         };
         let book = AddressBook::of(me, &node, timing);
         let network = Network {
@@ -206,11 +204,11 @@ impl RaftHandle {
         let settings = timing
             .config(cluster.to_string())
             .validate()
-            .map_err(|why| StartError::Raft(why.to_string()))?;
+            .map_err(|error| StartError::Raft(error.to_string()))?;
         let raft = Raft::new(me, Arc::new(settings), network, log, machine)
             .await
-            .map_err(|why| StartError::Raft(why.to_string()))?;
-        let myself = Myself {
+            .map_err(|error| StartError::Raft(error.to_string()))?;
+        let local = LocalMaster {
             master: me,
             node,
             raft: raft.clone(),
@@ -219,24 +217,24 @@ impl RaftHandle {
         };
         let leadership = watch::Sender::new(None);
         let led = leadership.subscribe();
-        let part = Part {
+        let bootstrap = BootstrapTask {
             cluster,
-            myself: myself.clone(),
+            local: local.clone(),
             book: book.clone(),
             listed: listed.clone(),
             beginning,
-            caller: Caller {
+            caller: PeerClient {
                 cluster,
                 me,
-                within: timing.silence_max(),
+                timeout: timing.silence_max(),
                 peers: book.peers.clone(),
                 speaks,
             },
-            alarm: alarm.clone(),
+            fatal_signal: fatal_signal.clone(),
         };
         let (commands, waiting) = mpsc::channel(timing::PROPOSALS_MAX);
         let heartbeats_paused = Arc::<AtomicBool>::default();
-        let watching = vec![
+        let tasks = vec![
             essential::spawn(
                 "raft heartbeats",
                 timers::heartbeats(raft.clone(), timing, Arc::clone(&heartbeats_paused)),
@@ -251,13 +249,13 @@ impl RaftHandle {
             ),
             essential::spawn(
                 "raft leadership",
-                leadership::watch(raft.clone(), leadership, alarm.clone(), timing),
+                leadership::watch(raft.clone(), leadership, fatal_signal.clone(), timing),
             ),
             essential::spawn(
                 "raft membership",
-                members::look_after(raft.clone(), book.clone(), led.clone()),
+                membership::changes::run(raft.clone(), book.clone(), led.clone()),
             ),
-            essential::spawn("raft bootstrap", part.look_after()),
+            essential::spawn("raft bootstrap", bootstrap.run()),
         ];
         Ok(Self {
             cluster,
@@ -266,16 +264,16 @@ impl RaftHandle {
             book,
             timing,
             heartbeats_paused,
-            myself,
+            local,
             raft,
             states,
             leadership: led,
-            alarm,
+            fatal_signal,
             proposals: Semaphore::new(timing::PROPOSALS_MAX),
             commands,
             log: log_stop,
             snapshots,
-            running: Mutex::new(Some((folder, watching))),
+            running: Mutex::new(Some((data_dir, tasks))),
         })
     }
 
@@ -290,13 +288,13 @@ impl RaftHandle {
         if bytes > COMMAND_BYTES_MAX {
             return Err(ProposeError::TooLarge { bytes });
         }
-        let within = self.timing.propose_timeout();
-        let permit = tokio::time::timeout(within, self.proposals.acquire()).await;
+        let timeout = self.timing.propose_timeout();
+        let permit = tokio::time::timeout(timeout, self.proposals.acquire()).await;
         let Ok(Ok(_permit)) = permit else {
             return Err(ProposeError::Busy);
         };
-        let (done, answer) = oneshot::channel();
-        let waiting = Waiting {
+        let (done, response) = oneshot::channel();
+        let waiting = Proposal {
             command,
             bytes,
             done,
@@ -306,12 +304,12 @@ impl RaftHandle {
             return Err(ProposeError::Busy);
         }
         let unavailable = |why: String| ProposeError::Unavailable { why };
-        match tokio::time::timeout(within, answer).await {
+        match tokio::time::timeout(timeout, response).await {
             Ok(Ok(Ok(applied))) => Ok(applied),
-            Ok(Ok(Err(NotTaken::NotLeader))) => Err(self.not_leading()),
-            Ok(Ok(Err(NotTaken::Unavailable(why)))) => Err(unavailable(why)),
+            Ok(Ok(Err(ProposalFailure::NotLeader))) => Err(self.not_leading()),
+            Ok(Ok(Err(ProposalFailure::Unavailable(why)))) => Err(unavailable(why)),
             Ok(Err(_)) => Err(unavailable("this master stops".to_owned())),
-            Err(_) => Err(unavailable(format!("waited for {within:?}"))),
+            Err(_) => Err(unavailable(format!("waited for {timeout:?}"))),
         }
     }
 
@@ -335,7 +333,7 @@ impl RaftHandle {
 
     /// What is known of Raft here and now.
     #[must_use]
-    pub fn metrics(&self) -> RaftView {
+    pub fn metrics(&self) -> RaftStatus {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow();
         let role = match metrics.state {
@@ -349,10 +347,10 @@ impl RaftHandle {
         let members = metrics.membership_config.membership();
         let leader = metrics.current_leader.map(|id| {
             let node = members.get_node(&id);
-            let present = node.map(|node| self.book.present(id, node));
+            let present = node.map(|node| self.book.resolve(id, node));
             (id, present.map_or_else(String::new, |node| node.addr))
         });
-        RaftView {
+        RaftStatus {
             role,
             term: metrics.current_term,
             applied: metrics.last_applied.map_or(0, |id| id.index),
@@ -400,7 +398,7 @@ impl RaftHandle {
         let metrics = metrics.borrow();
         let all = metrics.membership_config.nodes().map(|(id, _)| *id);
         let levels = all.map(|id| match id == self.me {
-            true => self.myself.speaks.newest,
+            true => self.local.speaks.newest,
             false => self.book.level(id),
         });
         levels.min().unwrap_or_default()
@@ -433,7 +431,7 @@ impl RaftHandle {
     /// The service that other masters call; its messages are bounded.
     #[must_use]
     pub fn service(&self) -> RaftServer<RaftService> {
-        let service = RaftService::new(self.cluster, self.myself.clone(), self.book.clone());
+        let service = RaftService::new(self.cluster, self.local.clone(), self.book.clone());
         RaftServer::new(service)
             .max_decoding_message_size(RAFT_MESSAGE_BYTES_MAX)
             .max_encoding_message_size(RAFT_MESSAGE_BYTES_MAX)
@@ -441,31 +439,31 @@ impl RaftHandle {
 
     /// The random name of this master's folder.
     #[must_use]
-    pub const fn folder(&self) -> DiskId {
-        self.myself.node.folder
+    pub const fn disk_id(&self) -> DiskId {
+        self.local.node.folder
     }
 
     /// Resolves when this master cannot go on: its process must end, with the status that it names. Cancel-safe.
     pub async fn failed(&self) -> Fatal {
-        self.alarm.wait().await
+        self.fatal_signal.wait().await
     }
 
     /// Stops taking part. When it returns, the files are closed and the folder may be opened again.
     pub async fn shutdown(&self) {
-        if let Err(why) = self.raft.shutdown().await {
-            tracing::warn!(%why, "Raft did not end in order");
+        if let Err(error) = self.raft.shutdown().await {
+            tracing::warn!(%error, "Raft did not end in order");
         }
         self.log.stop().await;
         let snapshots = Arc::clone(&self.snapshots);
         // It waits for a snapshot that is being written.
         let _ = tokio::task::spawn_blocking(move || snapshots.stop()).await;
         let running = self.running.lock().take();
-        if let Some((folder, watching)) = running {
-            for task in watching {
+        if let Some((data_dir, tasks)) = running {
+            for task in tasks {
                 task.abort();
                 let _ = task.await;
             }
-            drop(folder);
+            drop(data_dir);
         }
     }
 }

@@ -10,8 +10,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use openraft::{Raft, ServerState};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::transport::peers::Peers;
 use super::timing::Timing;
+use super::transport::peers::Peers;
 use super::types::MasterRaft;
 
 /// Sends heartbeats while this master leads and `paused` is not set. Returns when Raft stops.
@@ -44,8 +44,10 @@ pub(super) async fn elections(raft: Raft<MasterRaft>, timing: Timing, peers: Pee
         let Ok((role, voters, vote_refreshed)) = seen.await else {
             return;
         };
-        let heard = vote_refreshed.max(peers.snapshot_received_at());
-        let mut due = heard.map_or(now, |heard| heard + delay).max(not_before);
+        let last_contact = vote_refreshed.max(peers.snapshot_received_at());
+        let mut due = last_contact
+            .map_or(now, |last_contact| last_contact + delay)
+            .max(not_before);
         if peers.has_longer_log() {
             due += timing.election_yield();
         }

@@ -25,12 +25,12 @@ pub(super) const BARRIER_RETRY: Duration = Duration::from_millis(50);
 pub(super) const PROPOSALS_MAX: usize = 256;
 /// Commands in one entry: enough that the disk's syncs hold up nobody, and few enough that the entries which are kept
 /// in memory, and replayed by a start, stay below a hundred thousand commands.
-pub(super) const COMMANDS_TOGETHER_MAX: usize = 32;
+pub(super) const COMMANDS_PER_ENTRY_MAX: usize = 32;
 /// A master that could not be reached is tried again after this: sooner than an election.
-pub(super) const UNREACHABLE_PAUSE: Duration = Duration::from_millis(100);
+pub(super) const UNREACHABLE_BACKOFF: Duration = Duration::from_millis(100);
 /// Entries after which the state is stored, and entries that are kept for masters that are a little behind: a start
 /// replays at most their sum, and memory holds no more (see `log_store`).
-const SNAPSHOT_EVERY: u64 = 2_000;
+const SNAPSHOT_INTERVAL_ENTRIES: u64 = 2_000;
 const ENTRIES_KEPT: u64 = 500;
 /// Entries in one message; they are small (see `COMMAND_BYTES_MAX`), and one that gets too large is halved.
 const ENTRIES_PER_MESSAGE: u64 = 64;
@@ -38,13 +38,13 @@ const ENTRIES_PER_MESSAGE: u64 = 64;
 /// election timeout, and no heartbeat overtakes it.
 pub(super) const ENTRIES_BYTES_TARGET: usize = 256 << 10;
 /// A master without a leader asks the others again after this: it waits for a person, or for an election.
-pub(super) const ASK_AGAIN: Duration = Duration::from_secs(1);
+pub(super) const HANDSHAKE_INTERVAL: Duration = Duration::from_secs(1);
 /// The same while there is no cluster yet: its processes come up together, and everybody waits for the last.
-pub(super) const ASK_AGAIN_NEW: Duration = Duration::from_millis(50);
+pub(super) const BOOTSTRAP_HANDSHAKE_INTERVAL: Duration = Duration::from_millis(50);
 /// A master that is being added votes once it lacks no more entries than this: a moment's.
 pub(super) const LEARNER_LAG_MAX: u64 = 64;
 /// A change of the members that failed is tried again after this.
-pub(super) const CHANGE_AGAIN: Duration = Duration::from_millis(200);
+pub(super) const MEMBERSHIP_CHANGE_RETRY: Duration = Duration::from_millis(200);
 
 /// The heartbeat interval and election timeout of a master. All masters should use the same.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -144,12 +144,12 @@ impl Timing {
     }
 
     /// Wait before a handover, until the leases have expired.
-    pub(super) fn hand_over_delay(self) -> Duration {
+    pub(super) fn transfer_delay(self) -> Duration {
         self.election_timeout * 11 / 10
     }
 
     /// Time that a successor has to win its election.
-    pub(super) fn hand_over_timeout(self) -> Duration {
+    pub(super) fn transfer_timeout(self) -> Duration {
         self.scaled(4)
     }
 
@@ -182,9 +182,9 @@ impl Timing {
             // For one chunk; the last one includes storing the snapshot.
             install_snapshot_timeout: ms(self.scaled(10)),
             snapshot_max_chunk_size: SNAPSHOT_CHUNK_BYTES as u64,
-            snapshot_policy: SnapshotPolicy::LogsSinceLast(SNAPSHOT_EVERY),
+            snapshot_policy: SnapshotPolicy::LogsSinceLast(SNAPSHOT_INTERVAL_ENTRIES),
             max_in_snapshot_log_to_keep: ENTRIES_KEPT,
-            replication_lag_threshold: SNAPSHOT_EVERY,
+            replication_lag_threshold: SNAPSHOT_INTERVAL_ENTRIES,
             max_payload_entries: ENTRIES_PER_MESSAGE,
             ..Config::default()
         }

@@ -6,7 +6,7 @@ use std::io::Cursor;
 use catena_proto::ids::{DiskId, MasterId};
 use serde::{Deserialize, Serialize};
 
-use super::proposals::Commands;
+use super::command_batch::CommandBatch;
 use crate::state::Applied;
 
 /// Largest command, and most of several in one entry, in bytes of their JSON. The largest is the cluster's creation, whose split keys take four bytes
@@ -80,7 +80,7 @@ impl fmt::Debug for Term {
 openraft::declare_raft_types!(
     /// What openraft replicates for us.
     pub MasterRaft:
-        D = Commands,
+        D = CommandBatch,
         R = Vec<Applied>,
         NodeId = MasterId,
         Node = MasterNode,

@@ -6,12 +6,12 @@ use catena_proto::config::{Candidate, ClusterConfig};
 use catena_proto::ids::NodeId;
 use catena_proto::time::Mono;
 
-use super::limits::{CRASHES_MIN, LOST_AFTER, ONE_OF};
-use crate::control::{NodeSeen, Observed};
+use super::limits::{AFFECTED_ONE_IN, CRASHES_MIN, LOST_AFTER};
+use crate::control::{Observed, ObservedNode};
 use crate::state::rollout::Rollout;
 
 /// Why the settings have to go, if something says so.
-pub(super) fn against(
+pub(super) fn failure(
     config: &ClusterConfig,
     rollout: &Rollout,
     candidate: &Candidate,
@@ -28,7 +28,7 @@ pub(super) fn against(
         let last = observed.node(*node).and_then(|seen| seen.last.as_ref());
         last.map_or(0, |last| last.report.settings.crashes)
     };
-    let crashed = more_than_usual(config, candidate, |node| crashes(node) >= CRASHES_MIN);
+    let crashed = anomalous_node(config, candidate, |node| crashes(node) >= CRASHES_MIN);
     if let Some(node) = crashed {
         let times = crashes(&node);
         return Some(format!(
@@ -43,7 +43,7 @@ pub(super) fn against(
     if lost * 2 > config.nodes.len() {
         return None;
     }
-    more_than_usual(config, candidate, is_lost)
+    anomalous_node(config, candidate, is_lost)
         .map(|node| format!("node {node} has them, and is gone for {LOST_AFTER:?}"))
 }
 
@@ -52,7 +52,7 @@ fn refusal(
     rollout: &Rollout,
     candidate: &Candidate,
     node: NodeId,
-    seen: &NodeSeen,
+    seen: &ObservedNode,
 ) -> Option<String> {
     let version = candidate.settings.version;
     if let Some(refusal) = seen.refusal.as_ref().filter(|r| r.to >= rollout.told) {
@@ -64,7 +64,7 @@ fn refusal(
 
 /// A node of those that have the settings to which this happened, if it happened to enough of them, and to a larger
 /// part than of the others.
-fn more_than_usual(
+fn anomalous_node(
     config: &ClusterConfig,
     candidate: &Candidate,
     happened: impl Fn(&NodeId) -> bool,
@@ -75,7 +75,7 @@ fn more_than_usual(
         .partition(|node| candidate.nodes.contains(node));
     let hit: Vec<&NodeId> = having.iter().filter(|node| happened(node)).collect();
     let others = rest.iter().filter(|node| happened(node)).count();
-    let is_enough = hit.len() * ONE_OF >= having.len();
+    let is_enough = hit.len() * AFFECTED_ONE_IN >= having.len();
     let is_more = rest.is_empty() || hit.len() * rest.len() > others * having.len();
     hit.first()
         .filter(|_| is_enough && is_more)

@@ -4,7 +4,13 @@ use std::time::Duration;
 
 use catena_proto::figures::{Figures, Latencies};
 
-use super::limits::{BESIDE, FAILED_MIN, REQUESTS_MIN, SINCE, SLOW_MIN, WINDOW, Worse};
+use super::limits::{
+    FAILED_MIN, REQUESTS_MIN, RegressionThreshold, SLOW_MIN, VERSUS_BASELINE, VERSUS_CONTROL,
+    WINDOW,
+};
+
+#[doc(hidden)]
+pub use crate::compat::rollout_gate::*;
 
 /// What one window says.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -19,7 +25,7 @@ pub enum Verdict {
 
 /// What is compared.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Compared {
+pub struct Comparison {
     /// The nodes that have the settings.
     pub having: Figures,
     /// Those and whoever shares a chain with them: a slow member is felt by its whole chain.
@@ -32,38 +38,40 @@ pub struct Compared {
 
 /// Judges one window.
 #[must_use]
-pub fn judge(compared: &Compared) -> Verdict {
-    let Compared {
+pub fn evaluate(comparison: &Comparison) -> Verdict {
+    let Comparison {
         having,
         near,
         rest,
         before,
-    } = compared;
+    } = comparison;
     let all = [
         ("that have them", Some(having)),
         ("that have not got them", rest.as_ref()),
     ];
     for (who, figures) in all {
-        let asked = figures.map(Figures::requests);
-        if let Some(asked) = asked.filter(|asked| *asked < REQUESTS_MIN) {
+        let requests = figures.map(Figures::requests);
+        if let Some(requests) = requests.filter(|requests| *requests < REQUESTS_MIN) {
             return Verdict::Unknown(format!(
-                "the nodes {who} were asked {asked} times within {WINDOW:?}: that says nothing"
+                "the nodes {who} were asked {requests} times within {WINDOW:?}: that says nothing"
             ));
         }
     }
-    let beside = rest
+    let versus_control = rest
         .as_ref()
-        .and_then(|rest| worse(having, rest, &BESIDE))
+        .and_then(|rest| worse(having, rest, &VERSUS_CONTROL))
         .map(|how| format!("the nodes that have them {how} of the others at the same time"));
     let since = || {
-        worse(near, before, &SINCE)
+        worse(near, before, &VERSUS_BASELINE)
             .map(|how| format!("the nodes that have them, and their chains, {how} before"))
     };
-    beside.or_else(since).map_or(Verdict::Good, Verdict::Bad)
+    versus_control
+        .or_else(since)
+        .map_or(Verdict::Good, Verdict::Bad)
 }
 
 /// In what way `these` are worse than `those`; the words end before whose the last figure is.
-fn worse(these: &Figures, those: &Figures, by: &Worse) -> Option<String> {
+fn worse(these: &Figures, those: &Figures, by: &RegressionThreshold) -> Option<String> {
     if those.requests() < REQUESTS_MIN {
         return None;
     }
@@ -83,7 +91,7 @@ fn worse(these: &Figures, those: &Figures, by: &Worse) -> Option<String> {
     })
 }
 
-fn fails_more(these: &Figures, those: &Figures, by: &Worse) -> Option<String> {
+fn fails_more(these: &Figures, those: &Figures, by: &RegressionThreshold) -> Option<String> {
     let share = |figures: &Figures| {
         let all = u128::from(figures.requests().max(1));
         u128::from(figures.failed) * 10_000 / all
@@ -101,7 +109,11 @@ fn fails_more(these: &Figures, those: &Figures, by: &Worse) -> Option<String> {
 }
 
 /// Both times, if the first is so much longer.
-fn slower(these: &Latencies, those: &Latencies, by: &Worse) -> Option<(Duration, Duration)> {
+fn slower(
+    these: &Latencies,
+    those: &Latencies,
+    by: &RegressionThreshold,
+) -> Option<(Duration, Duration)> {
     if these.total().min(those.total()) < REQUESTS_MIN {
         return None;
     }
@@ -129,8 +141,8 @@ mod tests {
         }
     }
 
-    fn beside(having: Figures, rest: Figures) -> Verdict {
-        judge(&Compared {
+    fn versus_control(having: Figures, rest: Figures) -> Verdict {
+        evaluate(&Comparison {
             having,
             near: having.plus(&rest),
             rest: Some(rest),
@@ -142,14 +154,14 @@ mod tests {
     fn slow_is_what_is_slower_in_times_and_beyond_a_floor() {
         let usual = figures(60, 1, 0);
         assert!(matches!(
-            beside(figures(60, 100, 0), usual),
+            versus_control(figures(60, 100, 0), usual),
             Verdict::Bad(_)
         ));
         // Sixteen times as slow, and nobody would notice.
-        assert_eq!(beside(figures(60, 16, 0), usual), Verdict::Good);
+        assert_eq!(versus_control(figures(60, 16, 0), usual), Verdict::Good);
         // Slow among the slow: the machine is crowded.
         assert_eq!(
-            beside(figures(60, 400, 0), figures(60, 200, 0)),
+            versus_control(figures(60, 400, 0), figures(60, 200, 0)),
             Verdict::Good
         );
     }
@@ -157,49 +169,56 @@ mod tests {
     #[test]
     fn failures_count_in_number_and_in_share() {
         let usual = figures(60, 1, 0);
-        assert!(matches!(beside(figures(50, 1, 10), usual), Verdict::Bad(_)));
+        assert!(matches!(
+            versus_control(figures(50, 1, 10), usual),
+            Verdict::Bad(_)
+        ));
         assert_eq!(
-            beside(figures(60, 1, 4), usual),
+            versus_control(figures(60, 1, 4), usual),
             Verdict::Good,
             "four are few"
         );
-        assert_eq!(beside(figures(1_000, 1, 20), usual), Verdict::Good, "2 %");
+        assert_eq!(
+            versus_control(figures(1_000, 1, 20), usual),
+            Verdict::Good,
+            "2 %"
+        );
         // Everybody fails: that is not theirs.
         let down = figures(60, 1, 30);
-        assert_eq!(beside(figures(50, 1, 30), down), Verdict::Good);
+        assert_eq!(versus_control(figures(50, 1, 30), down), Verdict::Good);
     }
 
     #[test]
     fn no_data_is_not_health_and_no_harm_either() {
         let (few, enough) = (figures(19, 1, 0), figures(60, 500, 0));
-        assert!(matches!(beside(few, enough), Verdict::Unknown(_)));
-        assert!(matches!(beside(enough, few), Verdict::Unknown(_)));
+        assert!(matches!(versus_control(few, enough), Verdict::Unknown(_)));
+        assert!(matches!(versus_control(enough, few), Verdict::Unknown(_)));
         // Nobody is left to compare with, and before it was no better.
-        let alone = Compared {
+        let alone = Comparison {
             having: enough,
             near: enough,
             rest: None,
             before: enough,
         };
-        assert_eq!(judge(&alone), Verdict::Good);
+        assert_eq!(evaluate(&alone), Verdict::Good);
     }
 
     #[test]
     fn what_harms_whole_chains_is_seen_against_the_time_before() {
-        let compared = Compared {
+        let comparison = Comparison {
             having: figures(60, 1, 30),
             near: figures(120, 1, 60),
             rest: Some(figures(60, 1, 30)),
             before: figures(180, 1, 0),
         };
-        assert!(matches!(judge(&compared), Verdict::Bad(_)));
+        assert!(matches!(evaluate(&comparison), Verdict::Bad(_)));
         // A crowded machine is three times as slow as before, and nobody is blamed.
-        let compared = Compared {
+        let comparison = Comparison {
             having: figures(60, 300, 1),
             near: figures(120, 300, 3),
             rest: Some(figures(60, 300, 2)),
             before: figures(180, 100, 0),
         };
-        assert_eq!(judge(&compared), Verdict::Good);
+        assert_eq!(evaluate(&comparison), Verdict::Good);
     }
 }

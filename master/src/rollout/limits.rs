@@ -2,6 +2,9 @@
 
 use std::time::Duration;
 
+#[doc(hidden)]
+pub use crate::compat::rollout_limits::*;
+
 /// Figures are compared over so long. Reports come each second, so that their edges blur a third of it at most.
 pub const WINDOW: Duration = Duration::from_secs(3);
 /// So many windows in a row have to look harmful: a compiler, a backup or a neighbour's load spoils one or two.
@@ -20,14 +23,14 @@ pub const CRASHES_MIN: u32 = 2;
 pub const LOST_AFTER: Duration = Duration::from_secs(60);
 /// Crashed or lost nodes count when they are one of so many that have the settings: among a thousand, some machine
 /// always breaks.
-pub const ONE_OF: usize = 10;
+pub const AFFECTED_ONE_IN: usize = 10;
 /// What a roll-out waits for is written down once it has waited so long.
-pub const NOTED_AFTER: Duration = Duration::from_secs(10);
+pub const HOLD_AFTER: Duration = Duration::from_secs(10);
 
 /// How much worse figures have to be, in times *and* beyond a floor: times alone condemn 200 µs beside 50, a floor
 /// alone condemns whoever was slow before.
 #[derive(Clone, Copy, Debug)]
-pub struct Worse {
+pub struct RegressionThreshold {
     /// So many times the share of failures, or the time.
     pub times: u32,
     /// The time that one of so many requests takes: 100 for the p99.
@@ -39,7 +42,7 @@ pub struct Worse {
 }
 
 /// Against the nodes that have not got the settings, at the same time: load and noise meet both.
-pub const BESIDE: Worse = Worse {
+pub const VERSUS_CONTROL: RegressionThreshold = RegressionThreshold {
     times: 4,
     one_of: 100,
     failed_percent: 5,
@@ -47,7 +50,7 @@ pub const BESIDE: Worse = Worse {
 };
 /// Against the time before the roll-out. Much may have changed since, so that only what nobody would call noise counts;
 /// it finds what harms whole chains, others' members too, and what is left to compare with when all have the settings.
-pub const SINCE: Worse = Worse {
+pub const VERSUS_BASELINE: RegressionThreshold = RegressionThreshold {
     times: 8,
     one_of: 4,
     failed_percent: 25,

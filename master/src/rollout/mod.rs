@@ -1,7 +1,7 @@
 //! Rolls settings out: one node, then waves, each after the one before has done well for a while (DESIGN §4.4).
 //!
 //! Pure, like the membership loop, and a controller of its own beside it:
-//! [`Progress::turn`] is given the desired state, what the leader has observed,
+//! [`RolloutController::context`] is given the desired state, what the leader has observed,
 //! and the time, and gives out commands. Its rules:
 //!
 //! - Every node gets to know the settings before anybody acts by them: one that refuses them stops it all.
@@ -23,13 +23,16 @@ use catena_proto::config::{Candidate, ClusterConfig};
 use catena_proto::ids::{Incarnation, NodeId, SettingsVersion};
 use catena_proto::time::Mono;
 
-use self::gate::{Compared, Verdict, judge};
-use self::limits::{BAD_WINDOWS, NOTED_AFTER, REQUESTS_MIN, WINDOW};
+use self::gate::{Comparison, Verdict, evaluate};
+use self::limits::{BAD_WINDOWS, HOLD_AFTER, REQUESTS_MIN, WINDOW};
 use self::waves::Wave;
-use self::window::{Seen, Window};
+use self::window::{Window, WindowStats};
 use crate::control::Observed;
 use crate::state::rollout::{Rollout, RolloutStep};
 use crate::state::{Change, Command, Controller, MasterState, Mutant, WallMs};
+
+#[doc(hidden)]
+pub use crate::compat::rollout::*;
 
 /// The name by which the loop is switched off: then no wave begins, and the gates go on.
 pub const ROLLOUT: &str = "rollout";
@@ -38,7 +41,7 @@ pub const HOLD: &str = "rollout-hold";
 
 /// What this leader has seen of the roll-out that is under way; nothing, at first.
 #[derive(Clone, Debug, Default)]
-pub struct Progress {
+pub struct RolloutController {
     /// What the rest is about: settings, and the wave.
     about: Option<(SettingsVersion, usize)>,
     window: Option<Window>,
@@ -46,22 +49,22 @@ pub struct Progress {
     soaked: Duration,
     /// And how long it has to.
     soak: Duration,
-    starts: BTreeMap<NodeId, Incarnation>,
+    incarnations: BTreeMap<NodeId, Incarnation>,
     /// Windows in a row that looked harmful.
     bad: u32,
-    waits: Option<Waits>,
+    waits: Option<Wait>,
 }
 
 /// What a roll-out waits for.
 #[derive(Clone, Debug)]
-struct Waits {
+struct Wait {
     since: Mono,
     why: String,
-    is_noted: bool,
+    is_logged: bool,
 }
 
 /// One call's view of everything.
-struct Turn<'a> {
+struct RolloutContext<'a> {
     desired: &'a MasterState,
     config: &'a ClusterConfig,
     rollout: &'a Rollout,
@@ -70,17 +73,17 @@ struct Turn<'a> {
     now: Mono,
 }
 
-impl Progress {
+impl RolloutController {
     /// What is to be done now; nothing while nothing is rolled out. `now` and `wall` are the same moment on two clocks.
-    pub fn turn(
+    pub fn step(
         &mut self,
         desired: &MasterState,
         observed: &Observed,
         now: Mono,
         wall: WallMs,
     ) -> Option<Command> {
-        let under_way = desired.rollout().zip(desired.config());
-        let Some(((rollout, candidate), config)) = under_way else {
+        let active = desired.rollout().zip(desired.config());
+        let Some(((rollout, candidate), config)) = active else {
             *self = Self::default();
             return None;
         };
@@ -91,7 +94,7 @@ impl Progress {
                 ..Self::default()
             };
         }
-        let turn = Turn {
+        let context = RolloutContext {
             desired,
             config,
             rollout,
@@ -99,7 +102,7 @@ impl Progress {
             observed,
             now,
         };
-        let (cause, change) = self.decide(&turn)?;
+        let (cause, change) = self.decide(&context)?;
         Some(Command {
             at: wall,
             by: Controller::Rollout,
@@ -130,34 +133,34 @@ impl Progress {
     #[must_use]
     pub fn holds_since(&self, now: Mono) -> Option<Mono> {
         let waits = self.waits.as_ref()?;
-        (now.since(waits.since) >= NOTED_AFTER).then_some(waits.since)
+        (now.since(waits.since) >= HOLD_AFTER).then_some(waits.since)
     }
 
-    fn decide(&mut self, turn: &Turn<'_>) -> Option<(String, Change)> {
-        if turn.rollout.paused && turn.desired.planted(Mutant::GatesPaused) {
+    fn decide(&mut self, context: &RolloutContext<'_>) -> Option<(String, Change)> {
+        if context.rollout.paused && context.desired.has_mutant(Mutant::GatesPaused) {
             return None;
         }
-        let version = turn.candidate.settings.version;
-        let back = |why| Some((why, Change::Rollout(RolloutStep::Back { version })));
-        if let Some(why) = turn.evidence() {
-            return back(why);
+        let version = context.candidate.settings.version;
+        let back = |error| Some((error, Change::Rollout(RolloutStep::Back { version })));
+        if let Some(error) = context.evidence() {
+            return back(error);
         }
-        let now = turn.now;
+        let now = context.now;
         let Some(window) = self.window.as_ref().filter(|w| w.is_over(now)) else {
             self.window
-                .get_or_insert_with(|| Window::open(turn.observed, now));
-            return self.note(turn);
+                .get_or_insert_with(|| Window::open(context.observed, now));
+            return self.note(context);
         };
-        let seen = window.close(turn.observed, now);
-        self.window = Some(Window::open(turn.observed, now));
-        self.look_at_starts(turn);
-        let next = turn.next();
+        let seen = window.close(context.observed, now);
+        self.window = Some(Window::open(context.observed, now));
+        self.reset_soak_on_restart(context);
+        let next = context.next();
         self.soak = match next {
-            None => turn.rollout.plan.last_soak,
-            Some(_) => turn.rollout.plan.soak,
+            None => context.rollout.plan.last_soak,
+            Some(_) => context.rollout.plan.soak,
         };
-        let verdict = match turn.verdict(&seen) {
-            Verdict::Unknown(_) if turn.desired.planted(Mutant::RolloutWithoutData) => {
+        let verdict = match context.verdict(&seen) {
+            Verdict::Unknown(_) if context.desired.has_mutant(Mutant::RolloutWithoutData) => {
                 Verdict::Good
             }
             verdict => verdict,
@@ -166,31 +169,31 @@ impl Progress {
             Verdict::Good => {
                 (self.bad, self.waits) = (0, None);
                 self.soaked += WINDOW;
-                let is_ripe = turn.rollout.wave == 0 || self.soaked >= self.soak;
-                is_ripe.then(|| turn.go_on(next, self.soaked, &seen))?
+                let is_soaked = context.rollout.wave == 0 || self.soaked >= self.soak;
+                is_soaked.then(|| context.advance(next, self.soaked, &seen))?
             }
-            Verdict::Bad(why) => {
+            Verdict::Bad(error) => {
                 (self.bad, self.soaked) = (self.bad + 1, Duration::ZERO);
                 if self.bad >= BAD_WINDOWS {
-                    return back(why);
+                    return back(error);
                 }
-                self.wait(now, why);
+                self.wait(now, error);
                 None
             }
-            Verdict::Unknown(why) => {
-                self.wait(now, why);
+            Verdict::Unknown(error) => {
+                self.wait(now, error);
                 None
             }
         }
     }
 
     /// Whoever started anew has not done well for long.
-    fn look_at_starts(&mut self, turn: &Turn<'_>) {
-        for node in &turn.candidate.nodes {
-            let Some(seen) = turn.observed.node(*node) else {
+    fn reset_soak_on_restart(&mut self, context: &RolloutContext<'_>) {
+        for node in &context.candidate.nodes {
+            let Some(seen) = context.observed.node(*node) else {
                 continue;
             };
-            let before = self.starts.insert(*node, seen.incarnation);
+            let before = self.incarnations.insert(*node, seen.incarnation);
             if before.is_some_and(|before| before != seen.incarnation) {
                 self.soaked = Duration::ZERO;
             }
@@ -199,35 +202,35 @@ impl Progress {
 
     fn wait(&mut self, now: Mono, why: String) {
         let waits = self.waits.take();
-        self.waits = Some(Waits {
+        self.waits = Some(Wait {
             since: waits.as_ref().map_or(now, |waits| waits.since),
-            is_noted: waits.is_some_and(|waits| waits.is_noted),
+            is_logged: waits.is_some_and(|waits| waits.is_logged),
             why,
         });
     }
 
     /// Writes down what it waits for, once, when it has waited for long.
-    fn note(&mut self, turn: &Turn<'_>) -> Option<(String, Change)> {
+    fn note(&mut self, context: &RolloutContext<'_>) -> Option<(String, Change)> {
         let waits = self.waits.as_mut()?;
-        if waits.is_noted || turn.now.since(waits.since) < NOTED_AFTER {
+        if waits.is_logged || context.now.since(waits.since) < HOLD_AFTER {
             return None;
         }
-        waits.is_noted = true;
+        waits.is_logged = true;
         let change = Change::Note {
-            subject: format!("settings {}", turn.candidate.settings.version),
+            subject: format!("settings {}", context.candidate.settings.version),
             what: HOLD.to_owned(),
         };
         Some((waits.why.clone(), change))
     }
 }
 
-impl Turn<'_> {
+impl RolloutContext<'_> {
     fn evidence(&self) -> Option<String> {
         let (rollout, candidate) = (self.rollout, self.candidate);
-        evidence::against(self.config, rollout, candidate, self.observed, self.now)
+        evidence::failure(self.config, rollout, candidate, self.observed, self.now)
     }
 
-    fn verdict(&self, seen: &Seen) -> Verdict {
+    fn verdict(&self, seen: &WindowStats) -> Verdict {
         let having = &self.candidate.nodes;
         let Some(before) = &self.rollout.before else {
             // Before the first wave there is nothing to judge, but something to remember.
@@ -238,7 +241,10 @@ impl Turn<'_> {
                 )),
             };
         };
-        if let Some(node) = having.iter().find(|node| !self.acts_by_them(**node, seen)) {
+        if let Some(node) = having
+            .iter()
+            .find(|node| !self.applies_candidate(**node, seen))
+        {
             return Verdict::Unknown(format!(
                 "node {node} is to act by them, and did not report that it does for the last {WINDOW:?}"
             ));
@@ -246,7 +252,7 @@ impl Turn<'_> {
         let rest: BTreeSet<NodeId> = self.config.nodes.keys().copied().collect();
         let rest: BTreeSet<NodeId> = rest.difference(having).copied().collect();
         let is_compared = waves::members(self.config).any(|node| rest.contains(&node));
-        judge(&Compared {
+        evaluate(&Comparison {
             having: seen.of(having),
             near: seen.of(&self.near()),
             rest: is_compared.then(|| seen.of(&rest)),
@@ -255,7 +261,7 @@ impl Turn<'_> {
     }
 
     /// Whether a node acted by the settings all through the window; one that is gone among many others does not count.
-    fn acts_by_them(&self, node: NodeId, seen: &Seen) -> bool {
+    fn applies_candidate(&self, node: NodeId, seen: &WindowStats) -> bool {
         let report = self.observed.node(node).and_then(|seen| seen.last.as_ref());
         let version = report.map(|last| last.report.settings.version);
         let acts = version == Some(self.candidate.settings.version);
@@ -270,8 +276,8 @@ impl Turn<'_> {
             let mut members = chain.members.iter();
             members.any(|member| having.contains(&member.node))
         });
-        let fellows = chains.flat_map(|chain| chain.members.iter().map(|m| m.node));
-        fellows.chain(having.iter().copied()).collect()
+        let peers = chains.flat_map(|chain| chain.members.iter().map(|m| m.node));
+        peers.chain(having.iter().copied()).collect()
     }
 
     fn next(&self) -> Option<Wave> {
@@ -280,7 +286,12 @@ impl Turn<'_> {
     }
 
     /// The next wave, or the end, unless somebody paused it.
-    fn go_on(&self, next: Option<Wave>, soaked: Duration, seen: &Seen) -> Option<(String, Change)> {
+    fn advance(
+        &self,
+        next: Option<Wave>,
+        soaked: Duration,
+        seen: &WindowStats,
+    ) -> Option<(String, Change)> {
         if self.rollout.paused || self.desired.is_paused(ROLLOUT) {
             return None;
         }
@@ -288,9 +299,10 @@ impl Turn<'_> {
         let version = candidate.settings.version;
         let Some(Wave { nodes, is_last }) = next else {
             let count = candidate.nodes.len();
-            let why = format!("{count} nodes did well with them for {soaked:?}");
+            let reason = format!("{count} nodes did well with them for {soaked:?}");
             // Nobody reports: there was no first wave yet, and there is none now.
-            return (count > 0).then_some((why, Change::Rollout(RolloutStep::Finish { version })));
+            return (count > 0)
+                .then_some((reason, Change::Rollout(RolloutStep::Finish { version })));
         };
         let names: Vec<String> = nodes.iter().map(ToString::to_string).collect();
         let before = rollout.before.is_none().then(|| Box::new(seen.all()));
@@ -300,7 +312,7 @@ impl Turn<'_> {
             before,
             is_last,
         };
-        let why = format!("wave {}: nodes {}", rollout.wave + 1, names.join(", "));
-        Some((why, Change::Rollout(step)))
+        let reason = format!("wave {}: nodes {}", rollout.wave + 1, names.join(", "));
+        Some((reason, Change::Rollout(step)))
     }
 }

@@ -7,7 +7,7 @@ use catena_proto::ids::NodeId;
 use catena_proto::time::Mono;
 
 use crate::control::Observed;
-use crate::state::rollout::{Rollout, Share};
+use crate::state::rollout::{Rollout, WaveSize};
 
 /// Who comes in together.
 pub(super) struct Wave {
@@ -36,8 +36,8 @@ pub(super) fn next(
     let had = candidate.nodes.len();
     let all = had + left.len();
     let wanted = match rollout.plan.waves.get(rollout.wave) {
-        Some(Share::Nodes(count)) => usize::try_from(*count).unwrap_or(usize::MAX),
-        Some(Share::Percent(part)) => all * usize::try_from(*part).unwrap_or(100) / 100,
+        Some(WaveSize::Nodes(count)) => usize::try_from(*count).unwrap_or(usize::MAX),
+        Some(WaveSize::Percent(part)) => all * usize::try_from(*part).unwrap_or(100) / 100,
         None => all,
     };
     let serving: BTreeSet<NodeId> = members(config).collect();

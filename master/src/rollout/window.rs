@@ -13,12 +13,12 @@ use crate::control::Observed;
 #[derive(Clone, Debug)]
 pub(super) struct Window {
     began: Mono,
-    marks: BTreeMap<NodeId, Mark>,
+    samples: BTreeMap<NodeId, Sample>,
 }
 
 /// What a node said at one moment, and as whom.
 #[derive(Clone, Copy, Debug)]
-struct Mark {
+struct Sample {
     incarnation: Incarnation,
     settings: SettingsVersion,
     figures: Figures,
@@ -26,13 +26,13 @@ struct Mark {
 
 /// What a window has seen: of nodes that reported at both ends, in one incarnation and with the same settings.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Seen(BTreeMap<NodeId, Figures>);
+pub(super) struct WindowStats(BTreeMap<NodeId, Figures>);
 
 impl Window {
     pub(super) fn open(observed: &Observed, now: Mono) -> Self {
         Self {
             began: now,
-            marks: marks(observed, now).collect(),
+            samples: samples(observed, now).collect(),
         }
     }
 
@@ -40,32 +40,32 @@ impl Window {
         now.since(self.began) >= WINDOW
     }
 
-    pub(super) fn close(&self, observed: &Observed, now: Mono) -> Seen {
-        let seen = marks(observed, now).filter_map(|(node, last)| {
-            let first = self.marks.get(&node)?;
+    pub(super) fn close(&self, observed: &Observed, now: Mono) -> WindowStats {
+        let seen = samples(observed, now).filter_map(|(node, last)| {
+            let first = self.samples.get(&node)?;
             let same = (first.incarnation, first.settings) == (last.incarnation, last.settings);
             same.then(|| (node, last.figures.since(&first.figures)))
         });
-        Seen(seen.collect())
+        WindowStats(seen.collect())
     }
 }
 
-fn marks(observed: &Observed, now: Mono) -> impl Iterator<Item = (NodeId, Mark)> {
+fn samples(observed: &Observed, now: Mono) -> impl Iterator<Item = (NodeId, Sample)> {
     let reporting = observed
         .nodes()
         .filter(move |(_, seen)| seen.is_reporting(now));
     reporting.filter_map(|(node, seen)| {
         let report = &seen.last.as_ref()?.report;
-        let mark = Mark {
+        let sample = Sample {
             incarnation: seen.incarnation,
             settings: report.settings.version,
             figures: report.figures,
         };
-        Some((node, mark))
+        Some((node, sample))
     })
 }
 
-impl Seen {
+impl WindowStats {
     pub(super) fn has(&self, node: NodeId) -> bool {
         self.0.contains_key(&node)
     }

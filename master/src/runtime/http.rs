@@ -11,16 +11,16 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use tokio::sync::mpsc;
 
-use super::Inner;
-use super::subscriptions::Heard;
+use super::context::MasterContext;
+use super::inbox::{LeaderEvent, request_view};
 use super::view::LeaderView;
 
 /// Checks whether this master is ready: it leads with a quorum, or follows a leader.
-pub(crate) fn readiness(inner: &Inner) -> Result<(), String> {
-    match inner.raft.metrics().leader {
+pub(crate) fn readiness(context: &MasterContext) -> Result<(), String> {
+    match context.raft.metrics().leader {
         None => Err("the masters have no leader".to_owned()),
         // Raft lets a leader keep its title when it loses the others.
-        Some((leader, _)) if leader == inner.me && !inner.is_leading() => {
+        Some((leader, _)) if leader == context.me && !context.is_leading() => {
             Err("this master is the last known leader, but has no quorum".to_owned())
         }
         Some(_) => Ok(()),
@@ -28,26 +28,26 @@ pub(crate) fn readiness(inner: &Inner) -> Result<(), String> {
 }
 
 /// Returns the master's own HTTP routes: `/metrics`, and the fault switches of a testing build.
-pub(crate) fn routes(inner: &Arc<Inner>, heard: mpsc::Sender<Heard>) -> Router {
-    let counted = Arc::clone(inner);
+pub(crate) fn routes(context: &Arc<MasterContext>, inbox: mpsc::Sender<LeaderEvent>) -> Router {
+    let counted = Arc::clone(context);
     let router = Router::new().route(
         "/metrics",
         get(move || {
-            let (inner, heard) = (Arc::clone(&counted), heard.clone());
+            let (context, inbox) = (Arc::clone(&counted), inbox.clone());
             async move {
-                let view = LeaderView::ask(&inner, &heard).await;
+                let view = request_view(&context, &inbox).await;
                 let kind = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-                let text = metrics(&inner, &view);
+                let text = metrics(&context, &view);
                 ([(axum::http::header::CONTENT_TYPE, kind)], text)
             }
         }),
     );
     #[cfg(feature = "testing")]
     let router = router.route("/debug/testing/cut-nodes", {
-        let inner = Arc::clone(inner);
+        let context = Arc::clone(context);
         axum::routing::post(move |query: axum::extract::RawQuery| {
             let cut = query.0.as_deref() == Some("on=true");
-            inner.cut_nodes.send_replace(cut);
+            context.cut_nodes.send_replace(cut);
             async move { format!("nodes are cut off: {cut}\n") }
         })
     });
@@ -94,7 +94,7 @@ fn register_nodes(view: &LeaderView, registry: &mut Registry) {
     );
 }
 
-fn metrics(inner: &Inner, view: &LeaderView) -> String {
+fn metrics(context: &MasterContext, view: &LeaderView) -> String {
     let mut registry = Registry::with_prefix("catena_master");
     catena_daemon::stderr::register_metrics(&mut registry);
     let mut gauge = |name: &str, help: &str, value: u64| {
@@ -102,11 +102,11 @@ fn metrics(inner: &Inner, view: &LeaderView) -> String {
         gauge.set(i64::try_from(value).unwrap_or(i64::MAX));
         registry.register(name, help, gauge);
     };
-    let (raft, state) = (inner.raft.metrics(), inner.state());
+    let (raft, state) = (context.raft.metrics(), context.state());
     gauge(
         "is_leader",
         "1 if this master leads",
-        u64::from(inner.is_leading()),
+        u64::from(context.is_leading()),
     );
     gauge("raft_term", "Raft term", raft.term);
     gauge(
@@ -122,7 +122,7 @@ fn metrics(inner: &Inner, view: &LeaderView) -> String {
     gauge(
         "peers_unreachable",
         "Masters that do not respond to this one; only on the leader",
-        inner.raft.unreachable().len() as u64,
+        context.raft.unreachable().len() as u64,
     );
     let nodes = state.config().map_or(0, |c| c.nodes.len());
     let chains = state.config().map_or(0, |c| c.chains.len());
@@ -134,7 +134,7 @@ fn metrics(inner: &Inner, view: &LeaderView) -> String {
         "Alarms and holds that are raised now",
         alarms as u64,
     );
-    if inner.is_leading() {
+    if context.is_leading() {
         register_nodes(view, &mut registry);
     }
     let mut text = String::new();

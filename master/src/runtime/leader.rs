@@ -13,61 +13,59 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 use tonic::Status;
 
-use super::plan::chains::{self, Asked, Placed, Plan, Question};
-use super::plan::nodes;
-use super::admin::rollouts;
-use super::snapshots;
+use super::context::MasterContext;
+use super::inbox::LeaderEvent;
+use super::plan::{ChangeRequest, HasPosition, PendingRequest, Plan, chains, nodes};
 use super::subscriptions::streams::{self, Streams};
-use super::subscriptions::Heard;
-use super::view::LeaderView;
-use super::{Bootstrap, Inner, clock};
-use crate::control::{self, Thing, Why};
-use crate::leader::{self, TICK, TurnInput};
+use super::view::{self, LeaderView};
+use super::{Bootstrap, clock, snapshots};
+use crate::control::{self, Explanation, Target};
+use crate::leader::{self, StepInput, TICK};
 use crate::state::{Applied, Change, Command, MasterState};
 
 /// Frames that the loop takes before it looks at the whole again.
-const HEARD_AT_ONCE: usize = 512;
+const EVENTS_PER_STEP_MAX: usize = 512;
 /// After a turn the loop rests for so many times as long as the turn took, so that however large the cluster is, a
 /// master has most of a core for Raft and its connections; but for no longer than `REST_MAX`.
 const REST_FACTOR: u32 = 3;
 const REST_MAX: Duration = Duration::from_millis(250);
 /// Commands of one turn that are proposed together: Raft takes them in order and syncs them in batches.
-const PROPOSED_AT_ONCE: usize = 64;
+const PROPOSALS_IN_FLIGHT_MAX: usize = 64;
 /// Nodes find a new leader within this time; until then a change is not refused for want of evidence.
-const EVIDENCE_COMES_WITHIN: Duration = control::limits::GRACE;
+const EVIDENCE_WAIT: Duration = control::limits::NEW_LEADER_GRACE;
 
 /// The loop's own things, for all terms.
-pub(crate) struct Leader {
-    inner: Arc<Inner>,
-    heard: mpsc::Receiver<Heard>,
+pub(crate) struct LeaderTask {
+    context: Arc<MasterContext>,
+    inbox: mpsc::Receiver<LeaderEvent>,
     bootstrap: Option<Bootstrap>,
     store: Option<SnapshotStore>,
 }
 
 /// What one term of leadership has.
-struct Term {
-    inner: Arc<Inner>,
+struct TermState {
+    context: Arc<MasterContext>,
     began: Mono,
     leader: leader::Leader,
     streams: Streams,
     /// What operators asked before this leader had heard from the nodes.
-    postponed: Vec<Asked>,
+    postponed: Vec<ChangeRequest>,
     /// Who wants to see what the leader sees, at the end of the turn.
     viewers: Vec<oneshot::Sender<LeaderView>>,
     /// Commands that are being proposed; the loop acts again when they are applied.
     proposing: Option<JoinHandle<()>>,
 }
 
-impl Leader {
+impl LeaderTask {
     pub(crate) const fn new(
-        inner: Arc<Inner>,
-        heard: mpsc::Receiver<Heard>,
+        context: Arc<MasterContext>,
+        inbox: mpsc::Receiver<LeaderEvent>,
         bootstrap: Option<Bootstrap>,
         store: Option<SnapshotStore>,
     ) -> Self {
         Self {
-            inner,
-            heard,
+            context,
+            inbox,
             bootstrap,
             store,
         }
@@ -75,10 +73,10 @@ impl Leader {
 
     /// Leads whenever this master is the leader, until it stops.
     pub(crate) async fn run(mut self) {
-        let inner = Arc::clone(&self.inner);
-        let stopped = inner.stopped();
+        let context = Arc::clone(&self.context);
+        let stopped = context.stopped();
         tokio::pin!(stopped);
-        let mut leading = inner.raft.leadership();
+        let mut leading = context.raft.leadership();
         loop {
             if leading.borrow_and_update().is_some() {
                 tokio::select! {
@@ -90,7 +88,7 @@ impl Leader {
             tokio::select! {
                 changed = leading.changed() => if changed.is_err() { return },
                 // Whoever reaches a master that does not lead is sent away: dropping ends the stream.
-                heard = self.heard.recv() => if heard.is_none() { return },
+                event = self.inbox.recv() => if event.is_none() { return },
                 () = &mut stopped => return,
             }
         }
@@ -100,43 +98,44 @@ impl Leader {
         let term = *leading.borrow();
         tracing::info!(?term, "this master leads");
         let now = clock::now();
-        let mut work = Term::new(Arc::clone(&self.inner), now);
-        let mut states = self.inner.raft.states();
+        let mut active = TermState::new(Arc::clone(&self.context), now);
+        let mut states = self.context.raft.states();
         let snapshots = self.store.clone().map(|store| {
             AbortOnDrop(essential::spawn(
                 "snapshot store",
-                snapshots::write(Arc::clone(&self.inner), store),
+                snapshots::write(Arc::clone(&self.context), store),
             ))
         });
         let mut rest_until = now;
-        let mut turn_at = now.next(TICK);
+        let mut step_at = now.next(TICK);
         while *leading.borrow() == term {
             tokio::select! {
-                heard = self.heard.recv() => match heard {
-                    Some(heard) => work.hear(heard),
+                event = self.inbox.recv() => match event {
+                    Some(event) => active.handle(event),
                     None => break,
                 },
                 _ = states.changed() => {}
                 _ = leading.changed() => continue,
-                () = tokio::time::sleep(turn_at.since(clock::now())) => {}
+                () = tokio::time::sleep(step_at.since(clock::now())) => {}
             }
-            for _ in 0..HEARD_AT_ONCE {
-                let Ok(heard) = self.heard.try_recv() else {
+            for _ in 0..EVENTS_PER_STEP_MAX {
+                let Ok(event) = self.inbox.try_recv() else {
                     break;
                 };
-                work.hear(heard);
+                active.handle(event);
             }
             let began = clock::now();
             if began < rest_until {
-                turn_at = rest_until;
+                step_at = rest_until;
                 continue;
             }
             let state = Arc::clone(&states.borrow_and_update());
-            turn_at = work.turn(&state, self.bootstrap.as_ref());
+            step_at = active.step(&state, self.bootstrap.as_ref());
             let ended = clock::now();
-            work.streams
-                .pace
-                .brake(work.leader.observed(), ended.since(began), ended);
+            active
+                .streams
+                .limiter
+                .adjust(active.leader.observed(), ended.since(began), ended);
             rest_until = ended.plus(REST_MAX.min(ended.since(began) * REST_FACTOR));
         }
         drop(snapshots);
@@ -144,10 +143,10 @@ impl Leader {
     }
 }
 
-impl Term {
-    fn new(inner: Arc<Inner>, now: Mono) -> Self {
+impl TermState {
+    fn new(context: Arc<MasterContext>, now: Mono) -> Self {
         Self {
-            inner,
+            context,
             began: now,
             leader: leader::Leader::new(now, None),
             streams: Streams::new(now),
@@ -157,10 +156,10 @@ impl Term {
         }
     }
 
-    fn hear(&mut self, heard: Heard) {
+    fn handle(&mut self, event: LeaderEvent) {
         let now = clock::now();
-        match heard {
-            Heard::Opened(id, open, out) => {
+        match event {
+            LeaderEvent::Opened(id, open, out) => {
                 let (node, incarnation, version) =
                     (open.node, open.incarnation, open.position.version);
                 match self.leader.on_open(now, id, open, &mut self.streams) {
@@ -174,7 +173,7 @@ impl Term {
                     }
                 }
             }
-            Heard::Frame(id, node, frame) => {
+            LeaderEvent::Frame(id, node, frame) => {
                 if let NodeFrame::Outcome(outcome) = &frame
                     && let Some(first) = outcome.refused.first()
                 {
@@ -183,56 +182,56 @@ impl Term {
                 }
                 self.leader.on_frame(now, id, node, frame);
             }
-            Heard::Closed(id, node) => {
+            LeaderEvent::Closed(id, node) => {
                 if self.leader.is_current(node, id) {
                     tracing::info!(%node, "a node's subscription is over");
                 }
                 self.leader.on_closed(now, id, node, &mut self.streams);
             }
-            Heard::Asked(asked) => self.ask(asked),
-            Heard::Viewed(answer) => self.viewers.push(answer),
-            Heard::Wondered(thing, answer) => {
-                let _ = answer.send(self.why(thing));
+            LeaderEvent::ChangeRequest(request) => self.plan_request(request),
+            LeaderEvent::View(reply) => self.viewers.push(reply),
+            LeaderEvent::Explain(target, reply) => {
+                let _ = reply.send(self.explain(target));
             }
         }
     }
 
     /// Runs one turn of the leader; returns the time of the next one.
-    fn turn(&mut self, state: &Arc<MasterState>, bootstrap: Option<&Bootstrap>) -> Mono {
+    fn step(&mut self, state: &Arc<MasterState>, bootstrap: Option<&Bootstrap>) -> Mono {
         let now = clock::now();
         let bootstrap = bootstrap.filter(|_| state.config().is_none());
         let create = bootstrap.map(|plan| Change::CreateCluster {
-            cluster: self.inner.cluster,
+            cluster: self.context.cluster,
             split_keys: plan.split_keys.clone(),
             replicas: plan.replicas,
             nodes: plan.nodes,
             settings: plan.settings.clone(),
         });
         self.proposing.take_if(|proposing| proposing.is_finished());
-        let input = TurnInput {
+        let input = StepInput {
             state,
             now,
             wall: clock::wall(),
             create: create.as_ref(),
-            voters: &self.inner.raft.voters(),
-            masters_level: self.inner.raft.level(),
+            voters: &self.context.raft.voters(),
+            masters_level: self.context.raft.level(),
             is_proposing: self.proposing.is_some(),
         };
-        let turn = self.leader.turn(input, &mut self.streams);
+        let output = self.leader.step(input, &mut self.streams);
         if self.proposing.is_none() {
-            self.proposing = self.propose(turn.commands);
+            self.proposing = self.propose(output.commands);
         }
-        for asked in std::mem::take(&mut self.postponed) {
-            self.ask(asked);
+        for request in std::mem::take(&mut self.postponed) {
+            self.plan_request(request);
         }
         let leader = &self.leader;
-        for answer in self.viewers.drain(..) {
-            let (observed, since) = (leader.observed(), leader.since());
-            let view = LeaderView::new(state, observed, &turn.found, since, leader.rollout(), now);
-            let _ = answer.send(view);
+        for reply in self.viewers.drain(..) {
+            let (observed, ages) = (leader.observed(), leader.ages());
+            let view = LeaderView::new(state, observed, &output.found, ages, leader.rollout(), now);
+            let _ = reply.send(view);
         }
         match self.postponed.is_empty() {
-            true => turn.next_at,
+            true => output.next_at,
             false => now.next(TICK),
         }
     }
@@ -241,77 +240,81 @@ impl Term {
         if commands.is_empty() {
             return None;
         }
-        let inner = Arc::clone(&self.inner);
+        let context = Arc::clone(&self.context);
         Some(essential::spawn("proposals", async move {
-            let proposals = commands.into_iter().map(|command| propose(&inner, command));
-            let mut proposals = futures::stream::iter(proposals).buffered(PROPOSED_AT_ONCE);
+            let proposals = commands
+                .into_iter()
+                .map(|command| propose(&context, command));
+            let mut proposals = futures::stream::iter(proposals).buffered(PROPOSALS_IN_FLIGHT_MAX);
             while proposals.next().await == Some(true) {}
         }))
     }
 
-    fn ask(&mut self, asked: Asked) {
-        let (state, now, at) = (self.inner.state(), clock::now(), clock::wall());
-        let later = match asked {
-            Asked::Chain(asked) => {
-                let request = &asked.request;
-                let plan = chains::plan(&state, self.leader.observed(), request, now, at);
-                let dry_run = request.dry_run;
-                self.answer(asked, plan, dry_run).map(Asked::Chain)
+    fn plan_request(&mut self, request: ChangeRequest) {
+        let (state, now, at) = (self.context.state(), clock::now(), clock::wall());
+        let later = match request {
+            ChangeRequest::Chain(request) => {
+                let body = &request.request;
+                let plan = chains::plan(&state, self.leader.observed(), body, now, at);
+                let dry_run = body.dry_run;
+                self.respond(request, plan, dry_run)
+                    .map(ChangeRequest::Chain)
             }
-            Asked::Node(asked) => {
-                let request = &asked.request;
-                let plan = nodes::plan(&state, self.leader.observed(), request, now, at);
-                let dry_run = request.dry_run;
-                self.answer(asked, plan, dry_run).map(Asked::Node)
+            ChangeRequest::Node(request) => {
+                let body = &request.request;
+                let plan = nodes::plan(&state, self.leader.observed(), body, now, at);
+                let dry_run = body.dry_run;
+                self.respond(request, plan, dry_run)
+                    .map(ChangeRequest::Node)
             }
         };
         self.postponed.extend(later);
     }
 
     /// Answers a question and carries out what is planned; or gives the question back, to be looked at again.
-    fn answer<Q, R: Placed + Send + 'static>(
+    fn respond<Q, R: HasPosition + Send + 'static>(
         &self,
-        asked: Question<Q, R>,
+        request: PendingRequest<Q, R>,
         plan: Result<Plan<R>, Status>,
         dry_run: bool,
-    ) -> Option<Question<Q, R>> {
-        let answer = match plan {
+    ) -> Option<PendingRequest<Q, R>> {
+        let reply = match plan {
             // A new leader has no evidence yet (M2): it hears from the nodes first.
-            Err(_) if clock::now().since(self.began) < EVIDENCE_COMES_WITHIN => return Some(asked),
+            Err(_) if clock::now().since(self.began) < EVIDENCE_WAIT => return Some(request),
             Ok(plan) if !dry_run => {
-                let inner = Arc::clone(&self.inner);
+                let context = Arc::clone(&self.context);
                 essential::spawn("operator change", async move {
-                    let _ = asked.answer.send(carry_out(&inner, plan).await);
+                    let _ = request.reply.send(execute(&context, plan).await);
                 });
                 return None;
             }
             Ok(plan) => Ok(plan.response),
-            Err(why) => Err(why),
+            Err(error) => Err(error),
         };
-        let _ = asked.answer.send(answer);
+        let _ = request.reply.send(reply);
         None
     }
 
-    fn why(&self, thing: Thing) -> Option<Why> {
-        let (state, now) = (self.inner.state(), clock::now());
-        if thing == Thing::Rollout {
-            return rollouts::why(&state, self.leader.rollout());
+    fn explain(&self, target: Target) -> Option<Explanation> {
+        let (state, now) = (self.context.state(), clock::now());
+        if target == Target::Rollout {
+            return view::rollout::explain(&state, self.leader.rollout());
         }
         let found = control::compare(&state, self.leader.observed(), now);
         let wall = clock::wall();
-        control::why(
-            thing,
+        control::explain(
+            target,
             &state,
             self.leader.observed(),
             &found,
-            self.leader.since(),
+            self.leader.ages(),
             now,
             wall,
         )
     }
 }
 
-impl Drop for Term {
+impl Drop for TermState {
     fn drop(&mut self) {
         let led = clock::now().since(self.began);
         tracing::debug!(?led, "a term ends");
@@ -319,35 +322,35 @@ impl Drop for Term {
 }
 
 /// Proposes one command and tells what came of it; false if Raft did not take it.
-async fn propose(inner: &Inner, command: Command) -> bool {
+async fn propose(context: &MasterContext, command: Command) -> bool {
     let cause = command.cause.clone();
     let change = format!("{:?}", command.change);
-    match inner.raft.propose(command).await {
-        Ok(Applied::Refused(why)) => {
-            tracing::debug!(%why, cause, change, "a command was refused");
+    match context.raft.propose(command).await {
+        Ok(Applied::Refused(error)) => {
+            tracing::debug!(%error, cause, change, "a command was refused");
         }
         Ok(Applied::Changed(_)) => tracing::info!(cause, change, "done"),
         Ok(Applied::Kept) => tracing::debug!(cause, change, "kept"),
-        Err(why) => {
-            tracing::warn!(%why, cause, change, "a command was not proposed");
+        Err(error) => {
+            tracing::warn!(%error, cause, change, "a command was not proposed");
             return false;
         }
     }
     true
 }
 
-async fn carry_out<R: Placed>(inner: &Inner, plan: Plan<R>) -> Result<R, Status> {
+async fn execute<R: HasPosition>(context: &MasterContext, plan: Plan<R>) -> Result<R, Status> {
     for command in plan.commands {
-        match inner.raft.propose(command).await {
-            Ok(Applied::Refused(why)) => {
-                return Err(catena_proto::redirect::change_refused(why.to_string()));
+        match context.raft.propose(command).await {
+            Ok(Applied::Refused(error)) => {
+                return Err(catena_proto::redirect::change_refused(error.to_string()));
             }
             Ok(_) => {}
-            Err(why) => return Err(inner.unproposed(&why)),
+            Err(error) => return Err(context.propose_error_status(&error)),
         }
     }
     let mut response = plan.response;
-    response.place(inner.state().position());
+    response.set_position(context.state().position());
     Ok(response)
 }
 

@@ -12,21 +12,16 @@
 )]
 
 mod admin;
-mod changes;
 mod clock;
+mod context;
+mod http;
+mod inbox;
 mod leader;
 mod limits;
-mod masters;
-mod nodes;
-mod pace;
-mod pages;
-mod places;
-mod rollouts;
-mod settings;
+mod plan;
 mod snapshots;
-mod streams;
 mod subscriptions;
-mod views;
+mod view;
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -39,31 +34,33 @@ use catena_daemon::health::Health;
 use catena_proto::config::Settings;
 use catena_proto::ids::{ClusterId, MasterId};
 use catena_proto::level::Speaks;
-use catena_proto::redirect;
-use catena_proto::time::Mono;
 use catena_proto::wire;
 use catena_snapshots::{SnapshotStore, StoreError};
 use catena_transport::{Admission, Callers, GrpcListener, HttpListener, Pool};
 use futures::StreamExt;
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
-use tonic::Status;
 
 use self::admin::AdminService;
-use self::leader::Leader;
+use self::context::MasterContext;
+use self::inbox::LeaderEvent;
+use self::leader::LeaderTask;
 use self::limits::ConnectionLimits;
 use self::subscriptions::ControlService;
 use crate::backup::Backup;
 use crate::raft::{self, Fatal, RaftConfig, RaftHandle, Timing};
 use crate::state::MasterState;
 
+#[doc(hidden)]
+pub use crate::compat::runtime::*;
+
 /// Frames of all nodes that wait for the leader's loop; beyond it their streams wait.
-const HEARD_MAX: usize = 4096;
+const INBOX_MAX: usize = 4096;
 /// How long a stopping master waits for its connections.
-const STOP_WITHIN: Duration = Duration::from_secs(3);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a start waits for another process that holds its addresses and is ending.
-const COPY_ENDS_WITHIN: Duration = Duration::from_secs(3);
-const COPY_LOOK_EVERY: Duration = Duration::from_millis(20);
+const BIND_TIMEOUT: Duration = Duration::from_secs(3);
+const BIND_RETRY: Duration = Duration::from_millis(20);
 
 /// What a master is started with; everything else is a setting of the cluster.
 #[derive(Clone, Debug)]
@@ -86,14 +83,14 @@ pub struct MasterConfig {
     /// Where snapshots of the cluster's state go, if anywhere.
     pub snapshot_store: Option<String>,
     /// What an empty folder is for; without it, an empty one is refused. A used one ignores it.
-    pub beginning: Option<Beginning>,
+    pub beginning: Option<StartMode>,
     /// What this master can speak.
     pub speaks: Speaks,
 }
 
 /// What a master with an empty folder is started for.
 #[derive(Clone, Debug)]
-pub enum Beginning {
+pub enum StartMode {
     /// A new cluster.
     New(Bootstrap),
     /// A cluster that is there, and that this master will be added to.
@@ -148,55 +145,7 @@ impl StartError {
     pub const fn exit_status(&self) -> u8 {
         match self {
             Self::Backup { .. } | Self::Listen { .. } | Self::Store(_) => 2,
-            Self::Raft(why) => why.exit_status(),
-        }
-    }
-}
-
-/// What all tasks of a master share.
-pub(crate) struct Inner {
-    pub(crate) cluster: ClusterId,
-    pub(crate) me: MasterId,
-    pub(crate) raft: RaftHandle,
-    pub(crate) speaks: Speaks,
-    pub(crate) started: Mono,
-    /// A fault switch for tests: no node reaches this master. Never set in builds without the feature `testing`.
-    pub(crate) cut_nodes: watch::Sender<bool>,
-    stop: watch::Sender<bool>,
-}
-
-impl Inner {
-    /// The newest applied state.
-    pub(crate) fn state(&self) -> Arc<MasterState> {
-        Arc::clone(&self.raft.states().borrow())
-    }
-
-    /// Whether this master leads, with a state that is caught up.
-    pub(crate) fn is_leading(&self) -> bool {
-        self.raft.leadership().borrow().is_some()
-    }
-
-    /// Sends whoever wants the leader there.
-    pub(crate) fn check_leading(&self) -> Result<(), Status> {
-        if self.is_leading() {
-            return Ok(());
-        }
-        Err(self.not_leader())
-    }
-
-    /// "Ask the leader."
-    pub(crate) fn not_leader(&self) -> Status {
-        let leader = self.raft.metrics().leader;
-        let elsewhere = leader.filter(|(id, _)| *id != self.me);
-        redirect::not_leader(elsewhere.as_ref().map(|(_, addr)| addr.as_str()))
-    }
-
-    /// Resolves when the master is asked to stop.
-    pub(crate) fn stopped(&self) -> impl Future<Output = ()> + Send + 'static {
-        let mut stop = self.stop.subscribe();
-        async move {
-            // The sender lives as long as the master; if it is gone, so is the master.
-            let _ = stop.wait_for(|stop| *stop).await;
+            Self::Raft(reason) => reason.exit_status(),
         }
     }
 }
@@ -207,7 +156,7 @@ pub struct Master;
 
 /// A master that runs.
 pub struct RunningMaster {
-    inner: Arc<Inner>,
+    context: Arc<MasterContext>,
     /// Its gRPC address.
     pub addr: SocketAddr,
     /// Its HTTP address.
@@ -233,15 +182,18 @@ impl Master {
         config: MasterConfig,
         timing: Timing,
     ) -> Result<RunningMaster, StartError> {
-        let (beginning, bootstrap) = beginning(&config)?;
+        let (beginning, bootstrap) = resolve_start_mode(&config)?;
         let store = config
             .snapshot_store
             .as_deref()
             .map(SnapshotStore::open)
             .transpose()?;
         let grpc = listen(config.listen).await?;
-        let pages = listen(config.http).await?;
-        let (addr, http) = (local(&grpc, config.listen)?, local(&pages, config.http)?);
+        let http_socket = listen(config.http).await?;
+        let (addr, http) = (
+            local(&grpc, config.listen)?,
+            local(&http_socket, config.http)?,
+        );
         let raft = RaftConfig {
             cluster: config.cluster,
             me: config.master,
@@ -254,17 +206,15 @@ impl Master {
         };
         let raft = RaftHandle::start_with_timing(raft, timing).await?;
         tracing::info!(master = %config.master, %addr, %http, "starting");
-        let inner = Arc::new(Inner {
+        let context = Arc::new(MasterContext {
             cluster: config.cluster,
             me: config.master,
             raft,
-            speaks: config.speaks,
-            started: clock::now(),
             cut_nodes: watch::Sender::new(false),
             stop: watch::Sender::new(false),
         });
-        let (heard, hearing) = mpsc::channel(HEARD_MAX);
-        let leader = Leader::new(Arc::clone(&inner), hearing, bootstrap, store);
+        let (inbox, inbox_receiver) = mpsc::channel(INBOX_MAX);
+        let leader = LeaderTask::new(Arc::clone(&context), inbox_receiver, bootstrap, store);
         let files = catena_transport::open_files_max();
         let limits = ConnectionLimits::for_files(files);
         tracing::info!(files, limits.connections, limits.nodes, "connection limits");
@@ -273,16 +223,23 @@ impl Master {
         let limit = |socket| HttpListener::new(socket, http_pool);
         let grpc = GrpcListener::new(grpc, pool);
         let leader = essential::spawn("leader", leader.run());
-        let probed = Arc::clone(&inner);
-        let health = Health::new(move || http::readiness(&probed), inner.stop.subscribe());
-        let routes = http::routes(&inner, heard.clone());
-        catena_daemon::http::start(pages, limit, routes, health.clone())
+        let probed = Arc::clone(&context);
+        let health = Health::new(move || http::readiness(&probed), context.stop.subscribe());
+        let routes = http::routes(&context, inbox.clone());
+        catena_daemon::http::start(http_socket, limit, routes, health.clone())
             .await
             .map_err(|why| StartError::Listen { addr: http, why })?;
-        let server = serve(Arc::clone(&inner), grpc, limits, health, heard);
+        let server = serve(
+            Arc::clone(&context),
+            grpc,
+            limits,
+            health,
+            inbox,
+            config.speaks,
+        );
         let server = essential::spawn("grpc server", server);
         Ok(RunningMaster {
-            inner,
+            context,
             addr,
             http,
             server,
@@ -292,17 +249,17 @@ impl Master {
 }
 
 /// What Raft begins with, and how the cluster is created if it is new.
-fn beginning(
+fn resolve_start_mode(
     config: &MasterConfig,
-) -> Result<(Option<raft::Beginning>, Option<Bootstrap>), StartError> {
+) -> Result<(Option<raft::InitMode>, Option<Bootstrap>), StartError> {
     let file = match &config.beginning {
         None => return Ok((None, None)),
-        Some(Beginning::Join) => return Ok((Some(raft::Beginning::Join), None)),
-        Some(Beginning::New(new)) => return Ok((Some(raft::Beginning::New), Some(new.clone()))),
-        Some(Beginning::Restore(file)) => file,
+        Some(StartMode::Join) => return Ok((Some(raft::InitMode::Join), None)),
+        Some(StartMode::New(new)) => return Ok((Some(raft::InitMode::New), Some(new.clone()))),
+        Some(StartMode::Restore(file)) => file,
     };
     match read_backup(file, config.cluster) {
-        Ok(state) => Ok((Some(raft::Beginning::Restored(Arc::new(state))), None)),
+        Ok(state) => Ok((Some(raft::InitMode::Restored(Arc::new(state))), None)),
         // It was needed for the first start only, and may be gone by now.
         Err(_) if raft::is_used(&config.dir) => Ok((None, None)),
         Err(why) => Err(StartError::Backup {
@@ -314,8 +271,8 @@ fn beginning(
 
 fn read_backup(file: &Path, cluster: ClusterId) -> Result<MasterState, String> {
     let bytes = catena_input::text::read_bytes(file, catena_input::limits::BACKUP);
-    let bytes = bytes.map_err(|why| why.to_string())?;
-    let backup = Backup::read(&bytes).map_err(|why| why.to_string())?;
+    let bytes = bytes.map_err(|error| error.to_string())?;
+    let backup = Backup::read(&bytes).map_err(|error| error.to_string())?;
     match backup.cluster() {
         Some(theirs) if theirs != cluster => Err(format!(
             "it is of cluster {theirs}, and this master of {cluster}: set `cluster_id`, or name the right file"
@@ -323,7 +280,7 @@ fn read_backup(file: &Path, cluster: ClusterId) -> Result<MasterState, String> {
         _ => backup
             .state
             .restored(clock::wall())
-            .map_err(|why| why.to_string()),
+            .map_err(|error| error.to_string()),
     }
 }
 
@@ -334,9 +291,9 @@ async fn listen(addr: SocketAddr) -> Result<TcpListener, StartError> {
         match catena_transport::bind(addr) {
             Err(why)
                 if why.kind() == std::io::ErrorKind::AddrInUse
-                    && clock::now().since(began) < COPY_ENDS_WITHIN =>
+                    && clock::now().since(began) < BIND_TIMEOUT =>
             {
-                tokio::time::sleep(COPY_LOOK_EVERY).await;
+                tokio::time::sleep(BIND_RETRY).await;
             }
             bound => return bound.map_err(|why| StartError::Listen { addr, why }),
         }
@@ -350,23 +307,25 @@ fn local(listener: &TcpListener, addr: SocketAddr) -> Result<SocketAddr, StartEr
 }
 
 async fn serve(
-    inner: Arc<Inner>,
+    context: Arc<MasterContext>,
     listener: GrpcListener,
     limits: ConnectionLimits,
     health: Health,
-    heard: mpsc::Sender<subscriptions::Heard>,
+    inbox: mpsc::Sender<LeaderEvent>,
+    speaks: Speaks,
 ) -> Result<(), tonic::transport::Error> {
-    let control = ControlService::new(Arc::clone(&inner), heard.clone());
+    let control = ControlService::new(Arc::clone(&context), inbox.clone(), speaks);
     let control = wire::control_server::ControlServer::new(control)
         .max_encoding_message_size(catena_proto::limits::CONFIG_BYTES_MAX)
         // A report of a node with every shard.
         .max_decoding_message_size(catena_proto::limits::CONFIG_BYTES_MAX);
     let admin = wire::admin_server::AdminServer::new(AdminService {
-        inner: Arc::clone(&inner),
-        heard,
+        context: Arc::clone(&context),
+        inbox,
+        started: clock::now(),
     });
-    let raft = inner.raft.service();
-    let admission = Admission::new(format!("master {}", inner.me), || {});
+    let raft = context.raft.service();
+    let admission = Admission::new(format!("master {}", context.me), || {});
     let nodes = Callers::Subscribers {
         calls_max: limits.nodes,
     };
@@ -380,14 +339,14 @@ async fn serve(
         .build_v1()
     {
         Ok(reflection) => server.add_service(reflection),
-        Err(why) => {
-            tracing::warn!(%why, "no reflection; serving goes on");
+        Err(error) => {
+            tracing::warn!(%error, "no reflection; serving goes on");
             server
         }
     };
     let incoming = listener.incoming().map(Ok::<_, std::io::Error>);
     server
-        .serve_with_incoming_shutdown(incoming, inner.stopped())
+        .serve_with_incoming_shutdown(incoming, context.stopped())
         .await
 }
 
@@ -396,18 +355,18 @@ impl RunningMaster {
     ///
     /// Cancel-safe.
     pub async fn failed(&self) -> Fatal {
-        self.inner.raft.failed().await
+        self.context.raft.failed().await
     }
 
     /// Stops: gives up leading, ends the connections; within a bound.
     pub async fn shutdown(mut self) {
-        self.inner.stop.send_replace(true);
+        self.context.stop.send_replace(true);
         let ended = async {
             let _ = (&mut self.leader).await;
-            self.inner.raft.shutdown().await;
+            self.context.raft.shutdown().await;
             let _ = (&mut self.server).await;
         };
-        if tokio::time::timeout(STOP_WITHIN, ended).await.is_err() {
+        if tokio::time::timeout(SHUTDOWN_TIMEOUT, ended).await.is_err() {
             self.server.abort();
         }
     }

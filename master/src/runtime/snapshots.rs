@@ -7,23 +7,24 @@ use catena_proto::config::{ClusterConfig, ConfigPosition};
 use catena_proto::time::Mono;
 use catena_snapshots::SnapshotStore;
 
-use super::{Inner, clock};
+use super::clock;
+use super::context::MasterContext;
 use crate::state::{Change, Command, Controller};
 
 /// The whole state is written this often (DESIGN §4.5): a node that boots from it is behind by little, which a
 /// delta makes up, and a write of a few MiB every ten seconds is nothing to any store.
-const SNAPSHOT_EVERY: Duration = Duration::from_secs(10);
+const SNAPSHOT_INTERVAL: Duration = Duration::from_secs(10);
 /// A snapshot of a newer state is not written sooner than this after the last one.
 const SNAPSHOT_PAUSE: Duration = Duration::from_secs(1);
 
 /// Writes the whole state at a fixed pace; a newer one sooner, so that the store is never far behind a quiet cluster.
-pub(super) async fn write(inner: Arc<Inner>, store: SnapshotStore) {
+pub(super) async fn write(context: Arc<MasterContext>, store: SnapshotStore) {
     let mut stored = ConfigPosition::default();
     let mut written: Option<Mono> = None;
-    let mut said = false;
+    let mut is_failing = false;
     loop {
-        let state = inner.state();
-        let due = written.is_none_or(|at| clock::now().since(at) >= SNAPSHOT_EVERY);
+        let state = context.state();
+        let due = written.is_none_or(|at| clock::now().since(at) >= SNAPSHOT_INTERVAL);
         if let Some(config) = state.config().filter(|_| state.frozen().is_none())
             && (due || config.position > stored)
         {
@@ -31,15 +32,15 @@ pub(super) async fn write(inner: Arc<Inner>, store: SnapshotStore) {
             written = Some(clock::now());
             match done {
                 Ok(()) => {
-                    if said {
+                    if is_failing {
                         tracing::info!("the snapshot store is written again");
-                        said = false;
+                        is_failing = false;
                     }
-                    note_stored(&inner, config, &mut stored).await;
+                    record_stored(&context, config, &mut stored).await;
                 }
-                Err(why) if !said => {
-                    said = true;
-                    tracing::warn!(%why, "no snapshot was written");
+                Err(error) if !is_failing => {
+                    is_failing = true;
+                    tracing::warn!(%error, "no snapshot was written");
                 }
                 Err(_) => {}
             }
@@ -49,7 +50,11 @@ pub(super) async fn write(inner: Arc<Inner>, store: SnapshotStore) {
 }
 
 /// Tells the state how far a snapshot reaches, once for each position: its history may be trimmed up to there.
-async fn note_stored(inner: &Inner, config: &ClusterConfig, stored: &mut ConfigPosition) {
+async fn record_stored(
+    context: &MasterContext,
+    config: &ClusterConfig,
+    stored: &mut ConfigPosition,
+) {
     if config.position <= *stored {
         return;
     }
@@ -60,7 +65,7 @@ async fn note_stored(inner: &Inner, config: &ClusterConfig, stored: &mut ConfigP
         change: Change::SnapshotStored(config.position),
     };
     // Another leader says it as well; until then the history is longer.
-    if inner.raft.propose(command).await.is_ok() {
+    if context.raft.propose(command).await.is_ok() {
         *stored = config.position;
     }
 }

@@ -5,7 +5,7 @@
 //! later change takes, and no code exists for "the first time" on a node.
 //!
 //! A shard begins in a `creating` epoch in which nobody serves (rule C4): only
-//! there may a replica be in sync and empty. [`serving`] is the step out of it,
+//! there may a replica be in sync and empty. [`serving_config`] is the step out of it,
 //! taken once every member has reported in sync.
 
 use std::collections::BTreeMap;
@@ -101,7 +101,7 @@ pub fn even_split_keys(shards: usize) -> Result<Vec<Bytes>, BootstrapError> {
 ///
 /// # Errors
 /// Names the part of the plan that makes no cluster.
-pub fn creating(plan: Plan) -> Result<ClusterConfig, BootstrapError> {
+pub fn initial_config(plan: Plan) -> Result<ClusterConfig, BootstrapError> {
     let most = plan.nodes.len().min(limits::CHAIN_MEMBERS_MAX);
     if plan.replicas == 0 || plan.replicas > most {
         return Err(BootstrapError::Replicas {
@@ -121,7 +121,7 @@ pub fn creating(plan: Plan) -> Result<ClusterConfig, BootstrapError> {
     let mut shard = ShardId::ZERO;
     for (at, range) in ranges(&plan.split_keys)?.into_iter().enumerate() {
         shard = shard.next();
-        let members = apart(&ring, at, plan.replicas)
+        let members = spread_over_zones(&ring, at, plan.replicas)
             .into_iter()
             .map(|info| Member {
                 node: info.node,
@@ -170,7 +170,7 @@ fn ring(nodes: &[NodeInfo]) -> Vec<&NodeInfo> {
 }
 
 /// `count` nodes from `at` on round the ring, of different zones while there are any, head first.
-fn apart<'a>(ring: &[&'a NodeInfo], at: usize, count: usize) -> Vec<&'a NodeInfo> {
+fn spread_over_zones<'a>(ring: &[&'a NodeInfo], at: usize, count: usize) -> Vec<&'a NodeInfo> {
     let round = || (0..ring.len()).map(|place| ring[(at + place) % ring.len()]);
     let mut chosen: Vec<&NodeInfo> = Vec::with_capacity(count);
     for info in round() {
@@ -193,11 +193,12 @@ fn apart<'a>(ring: &[&'a NodeInfo], at: usize, count: usize) -> Vec<&'a NodeInfo
 /// The state that follows once every member of every `creating` chain has reported in sync:
 /// the same chains one epoch on, serving. `None` if no chain is being created.
 #[must_use]
-pub fn serving(config: &ClusterConfig) -> Option<ClusterConfig> {
+pub fn serving_config(config: &ClusterConfig) -> Option<ClusterConfig> {
     let mut next = config.clone();
     let mut changed = false;
-    for begun in config.chains.values().filter_map(begun) {
-        next.chains.insert(begun.shard, begun);
+    for next_serving_epoch in config.chains.values().filter_map(next_serving_epoch) {
+        next.chains
+            .insert(next_serving_epoch.shard, next_serving_epoch);
         changed = true;
     }
     next.position.version = next.position.version.next();
@@ -206,7 +207,7 @@ pub fn serving(config: &ClusterConfig) -> Option<ClusterConfig> {
 
 /// The chain that follows a `creating` one once all its members are in sync: one epoch on, serving (rule C4).
 /// `None` if it serves already.
-pub(crate) fn begun(chain: &ChainConfig) -> Option<ChainConfig> {
+pub(crate) fn next_serving_epoch(chain: &ChainConfig) -> Option<ChainConfig> {
     (chain.phase == ChainPhase::Creating).then(|| ChainConfig {
         epoch: chain.epoch.next(),
         phase: ChainPhase::Serving,
@@ -261,7 +262,7 @@ mod tests {
 
     #[test]
     fn heads_rotate_over_the_nodes() {
-        let config = creating(plan(3, 3, 3)).expect("a valid plan");
+        let config = initial_config(plan(3, 3, 3)).expect("a valid plan");
         let heads: Vec<u64> = config
             .chains
             .values()
@@ -282,7 +283,7 @@ mod tests {
         for (info, zone) in plan.nodes.iter_mut().zip(zones) {
             info.zone = (*zone).to_owned();
         }
-        let config = creating(plan).expect("a valid plan");
+        let config = initial_config(plan).expect("a valid plan");
         let members = |c: &ChainConfig| c.members.iter().map(|m| m.node.get()).collect();
         config.chains.values().map(members).collect()
     }
@@ -306,7 +307,7 @@ mod tests {
 
     #[test]
     fn a_new_cluster_serves_nothing_until_the_next_epoch() {
-        let first = creating(plan(3, 2, 2)).expect("a valid plan");
+        let first = initial_config(plan(3, 2, 2)).expect("a valid plan");
         assert_eq!(first.position.version, ConfigVersion::new(1));
         for chain in first.chains.values() {
             assert_eq!(
@@ -314,7 +315,7 @@ mod tests {
                 (Epoch::new(1), ChainPhase::Creating)
             );
         }
-        let second = serving(&first).expect("chains are being created");
+        let second = serving_config(&first).expect("chains are being created");
         assert_eq!(second.position.version, ConfigVersion::new(2));
         for (shard, chain) in &second.chains {
             assert_eq!(
@@ -324,7 +325,7 @@ mod tests {
             // Same stints: what `synced_for` names (rule S1) still holds.
             assert_eq!(chain.members, first.chains[shard].members);
         }
-        assert_eq!(serving(&second), None);
+        assert_eq!(serving_config(&second), None);
     }
 
     #[test]
@@ -346,25 +347,31 @@ mod tests {
     #[test]
     fn a_plan_that_makes_no_cluster_is_refused() {
         assert!(matches!(
-            creating(plan(2, 1, 3)),
+            initial_config(plan(2, 1, 3)),
             Err(BootstrapError::Replicas { most: 2, .. })
         ));
         assert!(matches!(
-            creating(plan(2, 1, 0)),
+            initial_config(plan(2, 1, 0)),
             Err(BootstrapError::Replicas { .. })
         ));
         let mut twice = plan(2, 1, 2);
         twice.nodes[1].node = NodeId::new(1);
         assert_eq!(
-            creating(twice),
+            initial_config(twice),
             Err(BootstrapError::NodeTwice(NodeId::new(1)))
         );
         let mut falling = plan(2, 1, 2);
         falling.split_keys = vec![Bytes::from("b"), Bytes::from("a")];
-        assert_eq!(creating(falling), Err(BootstrapError::SplitKeys { at: 2 }));
+        assert_eq!(
+            initial_config(falling),
+            Err(BootstrapError::SplitKeys { at: 2 })
+        );
         let mut empty = plan(2, 1, 2);
         empty.split_keys = vec![Bytes::new()];
-        assert_eq!(creating(empty), Err(BootstrapError::SplitKeys { at: 1 }));
+        assert_eq!(
+            initial_config(empty),
+            Err(BootstrapError::SplitKeys { at: 1 })
+        );
     }
 
     proptest! {
@@ -376,7 +383,7 @@ mod tests {
             key in proptest::collection::vec(any::<u8>(), 0..6),
         ) {
             let replicas = replicas.min(usize::try_from(nodes).expect("small"));
-            let config = creating(plan(nodes, shards, replicas)).expect("a valid plan");
+            let config = initial_config(plan(nodes, shards, replicas)).expect("a valid plan");
             let holders = config.chains.values().filter(|c| c.range.contains(&key)).count();
             prop_assert_eq!(holders, 1);
             prop_assert_eq!(config.chains.len(), shards);

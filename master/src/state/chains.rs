@@ -8,7 +8,7 @@ use catena_proto::ids::{DiskId, Epoch, NodeId, ShardId};
 use catena_proto::level::Level;
 
 use super::command::{Applied, ChainStep, Command, Controller, Evidence, Refused, Removal};
-use super::reconfigure::{self, Facts};
+use super::reconfigure::{self, StepContext};
 use super::{MasterState, Mutant, ShardRecord};
 
 /// Learners of one shard, an operator's included: a source serves no more than that (`chainnode/src/replica/downlink.rs`).
@@ -37,26 +37,26 @@ impl MasterState {
         shard: ShardId,
         node: NodeId,
         epoch: Epoch,
-        stint: (DiskId, Epoch),
+        period: (DiskId, Epoch),
     ) -> Result<Applied, Refused> {
         let chain = self.chain_at(shard, epoch)?;
-        let is_stint = |entry: &catena_proto::config::Member| {
-            entry.node == node && (entry.disk, entry.joined_epoch) == stint
+        let is_current_period = |entry: &catena_proto::config::Member| {
+            entry.node == node && (entry.disk, entry.joined_epoch) == period
         };
-        let disk = self.seen().nodes.get(&node).map(|info| info.disk);
-        if !chain.members.iter().any(is_stint) || disk != Some(stint.0) {
+        let disk = self.created_config().nodes.get(&node).map(|info| info.disk);
+        if !chain.members.iter().any(is_current_period) || disk != Some(period.0) {
             return Err(reconfigure::rule(
                 "M2",
                 format!(
                     "node {node} with disk {} and a stint from epoch {} is no member of shard {shard} now: it reports \
                      again once it is in sync for its newest stint",
-                    stint.0, stint.1
+                    period.0, period.1
                 ),
             ));
         }
         if self.record_mut(shard)?.in_sync.insert(node) {
             self.log_member(command, "confirm-in-sync", shard, node);
-            self.settle_places(shard);
+            self.clear_completed_placement(shard);
         }
         Ok(Applied::Kept)
     }
@@ -69,8 +69,8 @@ impl MasterState {
         (disk, joined_epoch): (DiskId, Epoch),
     ) -> Result<Applied, Refused> {
         let member = self.chain(shard)?.member(node, disk);
-        let is_stint = member.is_some_and(|m| m.joined_epoch == joined_epoch);
-        if is_stint && self.record_mut(shard)?.in_sync.remove(&node) {
+        let is_current_period = member.is_some_and(|m| m.joined_epoch == joined_epoch);
+        if is_current_period && self.record_mut(shard)?.in_sync.remove(&node) {
             self.log_member(command, "lose-sync", shard, node);
         }
         Ok(Applied::Kept)
@@ -86,21 +86,21 @@ impl MasterState {
         let chain = self.chain_at(shard, expected)?;
         if let ChainStep::Append { node, .. } = step {
             self.check_unwanted(command, shard, *node)?;
-            self.check_not_emptied(*node)?;
+            self.check_not_draining(*node)?;
         }
         if let ChainStep::Remove(_) = step {
-            self.check_turn(command, chain)?;
+            self.check_placement_removal(command, chain)?;
         }
-        let config = self.seen();
-        let everybody: BTreeSet<NodeId> = chain.members.iter().map(|m| m.node).collect();
-        let planted = match step {
-            ChainStep::Append { .. } => self.planted(Mutant::AppendBeforeInSync),
-            ChainStep::Remove(_) => self.planted(Mutant::LastInSyncRemoved),
+        let config = self.created_config();
+        let all_members: BTreeSet<NodeId> = chain.members.iter().map(|m| m.node).collect();
+        let ignores_sync = match step {
+            ChainStep::Append { .. } => self.has_mutant(Mutant::AppendBeforeInSync),
+            ChainStep::Remove(_) => self.has_mutant(Mutant::LastInSyncRemoved),
             _ => false,
         };
-        let facts = Facts {
-            in_sync: match planted {
-                true => &everybody,
+        let context = StepContext {
+            in_sync: match ignores_sync {
+                true => &all_members,
                 false => self.record(shard)?.in_sync(),
             },
             by: &command.by,
@@ -113,9 +113,9 @@ impl MasterState {
             ChainStep::Recover { node } if config.level >= Level::RELEASE_0_3 => {
                 let mut unlisted = chain.clone();
                 unlisted.members.retain(|member| member.node != *node);
-                reconfigure::next_shape(&unlisted, step, &facts)?
+                reconfigure::next_chain_config(&unlisted, step, &context)?
             }
-            _ => reconfigure::next_shape(chain, step, &facts)?,
+            _ => reconfigure::next_chain_config(chain, step, &context)?,
         };
         let learners = match step {
             ChainStep::Append { node, .. } | ChainStep::Recover { node } => {
@@ -164,9 +164,9 @@ impl MasterState {
             return Err(reconfigure::full(chain));
         }
         self.check_unwanted(command, shard, node)?;
-        self.check_not_emptied(node)?;
+        self.check_not_draining(node)?;
         let disk = info.disk;
-        let mut learners: Vec<Learner> = self.seen().learners_of(shard).to_vec();
+        let mut learners: Vec<Learner> = self.created_config().learners_of(shard).to_vec();
         if learners.iter().any(|l| l.node == node) {
             return Ok(Applied::Kept);
         }
@@ -194,7 +194,7 @@ impl MasterState {
         node: NodeId,
     ) -> Result<Applied, Refused> {
         self.chain(shard)?;
-        let mut learners = self.seen().learners_of(shard).iter();
+        let mut learners = self.created_config().learners_of(shard).iter();
         if !learners.any(|l| l.node == node) {
             return Ok(Applied::Kept);
         }
@@ -210,7 +210,7 @@ impl MasterState {
         node: NodeId,
     ) -> Result<Applied, Refused> {
         let disk = self.registered(node)?.disk;
-        self.check_not_emptied(node)?;
+        self.check_not_draining(node)?;
         let is_member = self.chain(shard)?.member(node, disk).is_some();
         let record = self.record_mut(shard)?;
         let forgiven = record.unwanted.remove(&node);
@@ -269,7 +269,7 @@ impl MasterState {
         let shard = next.shard;
         let items = std::iter::once(DeltaItem::Chain(next)).chain(learners);
         let delta = self.publish(items.collect());
-        self.settle_places(shard);
+        self.clear_completed_placement(shard);
         Ok(Applied::Changed(delta))
     }
 
@@ -286,7 +286,7 @@ impl MasterState {
     }
 
     pub(super) fn registered(&self, node: NodeId) -> Result<&NodeInfo, Refused> {
-        let config: &Arc<_> = self.seen();
+        let config: &Arc<_> = self.created_config();
         config.nodes.get(&node).ok_or(Refused::NoNode(node))
     }
 
@@ -336,12 +336,16 @@ impl MasterState {
                 last_sign.as_millis(),
                 survivor_reported.as_millis()
             ),
-            Evidence::Lives { fellow, epoch, .. } => {
-                format!("node {fellow} is in sync and reported epoch {epoch}")
+            Evidence::Lives {
+                fellow: peer,
+                epoch,
+                ..
+            } => {
+                format!("node {peer} is in sync and reported epoch {epoch}")
             }
             Evidence::Unsynced => "not in sync".to_owned(),
         };
-        let told = command.told(&format!("{} ({evidence})", command.cause));
-        self.log_member(&told, "remove-member", shard, removal.node);
+        let annotated = command.with_cause(&format!("{} ({evidence})", command.cause));
+        self.log_member(&annotated, "remove-member", shard, removal.node);
     }
 }

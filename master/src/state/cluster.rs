@@ -11,7 +11,7 @@ use catena_proto::level::Level;
 use catena_proto::limits;
 
 use super::command::{Applied, Command, Refused};
-use super::{CONTROLLERS, MasterState, Plan, ShardRecord};
+use super::{CONTROLLERS, CreationPlan, MasterState, ShardRecord};
 use crate::state::bootstrap;
 
 impl MasterState {
@@ -19,7 +19,7 @@ impl MasterState {
         &mut self,
         command: &Command,
         cluster: ClusterId,
-        plan: Plan,
+        plan: CreationPlan,
         settings: &Settings,
     ) -> Result<Applied, Refused> {
         if let Some(ours) = self.cluster() {
@@ -32,7 +32,7 @@ impl MasterState {
                 )))
             };
         }
-        let invalid = |why: String| Err(Refused::Invalid(why));
+        let invalid = |error: String| Err(Refused::Invalid(error));
         let (replicas, split_keys) = (plan.replicas, &plan.split_keys);
         if replicas == 0 || replicas > limits::CHAIN_MEMBERS_MAX {
             return invalid(format!(
@@ -64,7 +64,7 @@ impl MasterState {
                 limits::KEY_BYTES_MAX
             ));
         }
-        bootstrap::ranges(split_keys).map_err(|why| Refused::Invalid(why.to_string()))?;
+        bootstrap::ranges(split_keys).map_err(|error| Refused::Invalid(error.to_string()))?;
         check_settings(settings)?;
 
         let settings = self.settings.write(command, settings);
@@ -94,7 +94,7 @@ impl MasterState {
         info: NodeInfo,
     ) -> Result<Applied, Refused> {
         check_info(&info)?;
-        let config = self.seen();
+        let config = self.created_config();
         let node = info.node;
         let held = config.nodes.get(&node);
         if held == Some(&info) {
@@ -111,8 +111,8 @@ impl MasterState {
             Some(held) if held.disk == info.disk => ("readdress", false),
             Some(_) => ("new-disk", true),
         };
-        let told = match held.filter(|_| new_disk) {
-            Some(held) => command.told(&format!(
+        let annotated = match held.filter(|_| new_disk) {
+            Some(held) => command.with_cause(&format!(
                 "{} (disk {} instead of {}: in sync nowhere, until it is added again)",
                 command.cause, info.disk, held.disk
             )),
@@ -123,7 +123,7 @@ impl MasterState {
         if new_disk {
             // C4: it is a stranger to whatever names its old disk. The member entries stay, for whoever removes them
             // needs evidence like for any other; but what that disk held is gone, so that it is in sync nowhere.
-            left = self.learning(node);
+            left = self.learner_shards(node);
             items.extend(left.iter().map(|s| self.learners_without(*s, node)));
             self.change_records(
                 |record| record.in_sync.contains(&node),
@@ -139,7 +139,7 @@ impl MasterState {
         for chain in &chains {
             self.shards.insert(chain.shard, ShardRecord::default());
         }
-        self.log(&told, action, &format!("node {node}"));
+        self.log(&annotated, action, &format!("node {node}"));
         for shard in left {
             self.log(
                 command,
@@ -151,19 +151,19 @@ impl MasterState {
             // Nobody needs the cuts any more, and each later version of the state would carry them.
             self.plan.split_keys = Vec::new();
             // One line for all of them: a cluster of many shards would push everything else out of the log.
-            let told = command.told(&format!(
+            let annotated = command.with_cause(&format!(
                 "nodes registered: {}, as many as were waited for; chains made: {}",
-                self.seen().nodes.len(),
+                self.created_config().nodes.len(),
                 chains.len()
             ));
-            self.log(&told, "create-chains", "cluster");
+            self.log(&annotated, "create-chains", "cluster");
         }
         Ok(Applied::Changed(delta))
     }
 
     /// C4: with this node there are as many as were waited for: all chains, creating in epoch 1.
     fn first_chains(&self, last: &NodeInfo) -> Result<Vec<ChainConfig>, Refused> {
-        let config = self.seen();
+        let config = self.created_config();
         if !config.chains.is_empty() || self.frozen.is_some() {
             return Ok(Vec::new());
         }
@@ -173,20 +173,20 @@ impl MasterState {
         if nodes.len() < waited_for {
             return Ok(Vec::new());
         }
-        let first = bootstrap::creating(bootstrap::Plan {
+        let first = bootstrap::initial_config(bootstrap::Plan {
             cluster: config.cluster,
             nodes: nodes.values().cloned().collect(),
             split_keys: self.plan.split_keys.clone(),
             replicas: self.plan.replicas,
             settings: config.settings.clone(),
         });
-        let first = first.map_err(|why| Refused::Invalid(why.to_string()))?;
+        let first = first.map_err(|error| Refused::Invalid(error.to_string()))?;
         Ok(first.chains.values().cloned().collect())
     }
 
     /// Shards that the node follows.
-    pub(super) fn learning(&self, node: NodeId) -> Vec<ShardId> {
-        let learners = self.seen().learners.iter();
+    pub(super) fn learner_shards(&self, node: NodeId) -> Vec<ShardId> {
+        let learners = self.created_config().learners.iter();
         learners
             .filter(|l| l.node == node)
             .map(|l| l.shard)
@@ -195,7 +195,7 @@ impl MasterState {
 
     /// The learners of one shard without this node, as nodes are told.
     pub(super) fn learners_without(&self, shard: ShardId, node: NodeId) -> DeltaItem {
-        let learners = self.seen().learners_of(shard).iter();
+        let learners = self.created_config().learners_of(shard).iter();
         let stay = |l: &&Learner| l.node != node;
         DeltaItem::Learners(shard, learners.filter(stay).copied().collect())
     }
@@ -205,7 +205,7 @@ impl MasterState {
         command: &Command,
         masters: &[MasterInfo],
     ) -> Result<Applied, Refused> {
-        if self.seen().masters == masters {
+        if self.created_config().masters == masters {
             return Ok(Applied::Kept);
         }
         if masters.is_empty() || masters.len() > limits::MASTERS_MAX {
@@ -226,7 +226,7 @@ impl MasterState {
 
     /// Never down: what was written at a level is read for as long as the cluster lives.
     pub(super) fn raise_level(&mut self, command: &Command, level: Level) -> Applied {
-        if level <= self.seen().level {
+        if level <= self.created_config().level {
             return Applied::Kept;
         }
         let delta = self.publish(vec![DeltaItem::Level(level)]);
@@ -259,7 +259,7 @@ impl MasterState {
     }
 
     pub(super) fn note(&mut self, command: &Command, subject: &str, what: &str) -> Applied {
-        if !self.events.says(what, subject, &command.cause) {
+        if !self.events.is_repeat(what, subject, &command.cause) {
             self.log(command, what, subject);
         }
         Applied::Kept
@@ -282,7 +282,7 @@ impl MasterState {
 fn check_settings(settings: &Settings) -> Result<(), Refused> {
     settings
         .check()
-        .map_err(|why| Refused::Invalid(why.to_string()))
+        .map_err(|error| Refused::Invalid(error.to_string()))
 }
 
 /// Nodes refuse an item that breaks these (FAULTS 27); so does the master, before it tells anybody.
@@ -290,11 +290,11 @@ fn check_info(info: &NodeInfo) -> Result<(), Refused> {
     let what = format!("node {}", info.node);
     check_addresses(&what, &info.addr, &info.http)?;
     if info.zone.len() > limits::ZONE_BYTES_MAX {
-        let why = format!("zone exceeds {} bytes", limits::ZONE_BYTES_MAX);
-        return Err(badly_configured(&what, &why));
+        let reason = format!("zone exceeds {} bytes", limits::ZONE_BYTES_MAX);
+        return Err(config_error(&what, &reason));
     }
     if info.node == NodeId::ZERO {
-        return Err(badly_configured(&what, "id is 0: ids start at 1"));
+        return Err(config_error(&what, "id is 0: ids start at 1"));
     }
     Ok(())
 }
@@ -302,8 +302,8 @@ fn check_info(info: &NodeInfo) -> Result<(), Refused> {
 fn check_addresses(what: &str, addr: &str, http: &str) -> Result<(), Refused> {
     for (field, addr, may_be_empty) in [("addr", addr, false), ("http", http, true)] {
         if addr.len() > limits::ADDR_BYTES_MAX {
-            let why = format!("{field} exceeds {} bytes", limits::ADDR_BYTES_MAX);
-            return Err(badly_configured(what, &why));
+            let reason = format!("{field} exceeds {} bytes", limits::ADDR_BYTES_MAX);
+            return Err(config_error(what, &reason));
         }
         let host_and_port = addr.rsplit_once(':').is_some_and(|(host, port)| {
             !host.is_empty()
@@ -311,13 +311,13 @@ fn check_addresses(what: &str, addr: &str, http: &str) -> Result<(), Refused> {
                 && port.parse::<u16>().is_ok_and(|port| port != 0)
         });
         if !(host_and_port || may_be_empty && addr.is_empty()) {
-            let why = format!("{field} `{}` is not `host:port`", addr.escape_debug());
-            return Err(badly_configured(what, &why));
+            let reason = format!("{field} `{}` is not `host:port`", addr.escape_debug());
+            return Err(config_error(what, &reason));
         }
     }
     Ok(())
 }
 
-fn badly_configured(what: &str, why: &str) -> Refused {
+fn config_error(what: &str, why: &str) -> Refused {
     Refused::Invalid(format!("{what}: its {why}: mend its configuration"))
 }

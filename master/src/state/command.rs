@@ -12,7 +12,7 @@ use catena_proto::ids::{ClusterId, DiskId, Epoch, Incarnation, NodeId, SettingsV
 use catena_proto::level::Level;
 use serde::{Deserialize, Serialize};
 
-use super::placement::NodeWish;
+use super::placement::DesiredNodeState;
 use super::rollout::RolloutStep;
 
 /// A reading of the wall clock, milliseconds since 1970: for people and for budgets, never for safety.
@@ -66,7 +66,7 @@ pub struct Command {
 
 impl Command {
     /// The same command with other words for the event log.
-    pub(super) fn told(&self, cause: &str) -> Self {
+    pub(super) fn with_cause(&self, cause: &str) -> Self {
         Self {
             cause: cause.to_owned(),
             ..self.clone()
@@ -181,7 +181,7 @@ pub enum Change {
         /// The node.
         node: NodeId,
         /// The wish.
-        wish: Option<NodeWish>,
+        wish: Option<DesiredNodeState>,
     },
     /// One member is to give its place to a node outside: that one joins first. `to: None` takes it back.
     MoveMember {

@@ -73,9 +73,9 @@ impl EventLog {
             no: self.newest,
             at: command.at,
             by: command.by.clone(),
-            cause: cut(&command.cause).to_owned(),
-            action: cut(action).to_owned(),
-            subject: cut(subject).to_owned(),
+            cause: truncate(&command.cause).to_owned(),
+            action: truncate(action).to_owned(),
+            subject: truncate(subject).to_owned(),
             version,
         };
         self.lines.insert(event.no, Arc::new(event));
@@ -85,11 +85,11 @@ impl EventLog {
     }
 
     /// Whether the newest event about `subject` says exactly this: then saying it again tells nobody anything.
-    pub(super) fn says(&self, action: &str, subject: &str, cause: &str) -> bool {
+    pub(super) fn is_repeat(&self, action: &str, subject: &str, cause: &str) -> bool {
         self.lines()
             .rev()
-            .find(|event| event.subject == cut(subject))
-            .is_some_and(|event| event.action == cut(action) && event.cause == cut(cause))
+            .find(|event| event.subject == truncate(subject))
+            .is_some_and(|event| event.action == truncate(action) && event.cause == truncate(cause))
     }
 
     pub(super) fn check_invariants(&self) {
@@ -127,7 +127,7 @@ mod list {
 }
 
 /// A text as the log keeps it.
-pub(super) fn cut(text: &str) -> &str {
+pub(super) fn truncate(text: &str) -> &str {
     &text[..text.floor_char_boundary(EVENT_TEXT_BYTES_MAX)]
 }
 
@@ -150,12 +150,12 @@ mod tests {
         };
         for _ in 0..EVENTS_MAX + 3 {
             log.write(&command, "hold", "node 1", ConfigVersion::new(4));
-            assert!(log.says("hold", "node 1", &command.cause));
+            assert!(log.is_repeat("hold", "node 1", &command.cause));
         }
         log.check_invariants();
         let first = log.lines().next().expect("lines");
         assert_eq!(first.no, 4);
         assert_eq!(first.cause.len(), EVENT_TEXT_BYTES_MAX);
-        assert!(!log.says("hold", "node 2", &command.cause));
+        assert!(!log.is_repeat("hold", "node 2", &command.cause));
     }
 }

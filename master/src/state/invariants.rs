@@ -49,7 +49,9 @@ impl MasterState {
             check_record(config, &config.chains[shard], record);
         }
         assert!(
-            self.wishes.keys().all(|n| config.nodes.contains_key(n)),
+            self.desired_states
+                .keys()
+                .all(|n| config.nodes.contains_key(n)),
             "wishes are about registered nodes"
         );
         assert!(

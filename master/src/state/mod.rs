@@ -26,6 +26,7 @@ use catena_proto::ids::{ClusterId, Generation, NodeId, ShardId};
 use catena_proto::shared_map::SharedMap;
 use serde::{Deserialize, Serialize};
 
+pub mod bootstrap;
 pub mod chains;
 mod cluster;
 pub mod command;
@@ -34,10 +35,10 @@ pub mod history;
 mod invariants;
 mod mutant;
 pub mod placement;
-mod restored;
+pub mod reconfigure;
+mod restore;
 pub mod rollout;
 mod settings;
-pub mod shape;
 pub mod shard;
 
 pub use command::{
@@ -45,11 +46,14 @@ pub use command::{
 };
 pub use event::Event;
 pub use mutant::Mutant;
-pub use placement::{NodeWish, next_to_turn};
+pub use placement::{DesiredNodeState, next_to_rejoin};
+pub use reconfigure::{StepContext, next_chain_config};
 pub use restore::{Frozen, NothingToRestore};
 pub use settings::{SETTINGS_VERSIONS_MAX, SettingsEntry};
-pub use reconfigure::{Facts, next_shape};
 pub use shard::ShardRecord;
+
+#[doc(hidden)]
+pub use crate::compat::state::*;
 
 /// Controllers that can be switched off, by name.
 pub const CONTROLLERS: &[&str] = &["membership", "placement", "rollout"];
@@ -64,12 +68,12 @@ pub struct MasterState {
     #[serde(with = "shared")]
     config: Option<Arc<ClusterConfig>>,
     /// What the chains are to be cut like, from the first command.
-    plan: Plan,
+    plan: CreationPlan,
     /// A record for each chain of the config, under the same key.
     shards: SharedMap<ShardId, ShardRecord>,
     /// What is wanted of nodes' places.
-    #[serde(default)]
-    wishes: BTreeMap<NodeId, NodeWish>,
+    #[serde(default, rename = "wishes")]
+    desired_states: BTreeMap<NodeId, DesiredNodeState>,
     /// Controllers that are switched off.
     paused: BTreeSet<String>,
     settings: settings::SettingsLog,
@@ -83,12 +87,12 @@ pub struct MasterState {
     /// See [`mutant`]; never in a build that serves.
     #[cfg(feature = "mutants")]
     #[serde(skip)]
-    planted: Option<Mutant>,
+    mutant: Option<Mutant>,
 }
 
 /// How the chains are made once enough nodes have registered.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct Plan {
+struct CreationPlan {
     split_keys: Vec<bytes::Bytes>,
     replicas: usize,
     #[serde(default)]
@@ -107,7 +111,7 @@ impl MasterState {
     pub fn with_mutant(mutant: Option<Mutant>) -> Self {
         #[cfg(feature = "mutants")]
         let state = Self {
-            planted: mutant,
+            mutant,
             ..Self::default()
         };
         #[cfg(not(feature = "mutants"))]
@@ -119,15 +123,15 @@ impl MasterState {
     }
 
     /// Whether a bug was planted; constantly false in ordinary builds.
-    pub(crate) fn planted(&self, mutant: Mutant) -> bool {
+    pub(crate) fn has_mutant(&self, mutant: Mutant) -> bool {
         #[cfg(feature = "mutants")]
-        let planted = self.planted == Some(mutant);
+        let has_mutant = self.mutant == Some(mutant);
         #[cfg(not(feature = "mutants"))]
-        let planted = {
+        let has_mutant = {
             let _ = mutant;
             false
         };
-        planted
+        has_mutant
     }
 
     /// Applies one command of the log. The same commands give the same state, on every master.
@@ -167,7 +171,7 @@ impl MasterState {
                 nodes,
                 settings,
             } => {
-                let plan = Plan {
+                let plan = CreationPlan {
                     split_keys: split_keys.clone(),
                     replicas: *replicas,
                     nodes: *nodes,
@@ -219,7 +223,7 @@ impl MasterState {
             Change::DropLearner { shard, node } => self.drop_learner(command, *shard, *node),
             Change::WantMember { shard, node } => self.want_member(command, *shard, *node),
             Change::UnwantMember { shard, node } => self.unwant_member(command, *shard, *node),
-            Change::WishNode { node, wish } => self.wish_node(command, *node, *wish),
+            Change::WishNode { node, wish } => self.set_desired_state(command, *node, *wish),
             Change::MoveMember { shard, from, to } => self.move_member(command, *shard, *from, *to),
             Change::OrderChain { shard, order } => self.order_chain(command, *shard, order),
             Change::ForgetNode { node } => self.forget_node(command, *node),
@@ -337,14 +341,14 @@ impl MasterState {
     }
 
     /// The cluster config, in a command that needs a cluster; [`MasterState::change`] has looked.
-    fn seen(&self) -> &Arc<ClusterConfig> {
+    fn created_config(&self) -> &Arc<ClusterConfig> {
         self.config
             .as_ref()
             .expect("`change` refuses everything before there is a cluster")
     }
 
     fn chain(&self, shard: ShardId) -> Result<&ChainConfig, Refused> {
-        let chain = self.seen().chains.get(&shard);
+        let chain = self.created_config().chains.get(&shard);
         chain.ok_or(Refused::NoShard(shard))
     }
 
@@ -381,7 +385,7 @@ impl MasterState {
             "C1: nodes take every item of a delta as a newer one: {verdicts:?}"
         );
         self.history.push(delta.clone());
-        if self.planted(Mutant::HistoryForgotten) {
+        if self.has_mutant(Mutant::HistoryForgotten) {
             self.history.forget();
         }
         delta

@@ -1,7 +1,7 @@
 //! Bugs that can be planted on purpose, to prove that the simulation would find them.
 //!
 //! Only builds with the `mutants` feature can plant one; elsewhere
-//! [`super::MasterState::planted`] is constantly false and the compiler drops the branch.
+//! [`super::MasterState::has_mutant`] is constantly false and the compiler drops the branch.
 
 catena_proto::named! {
     /// A planted bug: one rule of the control plane left out or weakened.

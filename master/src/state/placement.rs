@@ -15,9 +15,12 @@ use super::command::{Applied, Command, Controller, Refused};
 use super::reconfigure;
 use super::{MasterState, Mutant, ShardRecord};
 
+#[doc(hidden)]
+pub use crate::compat::state_placement::*;
+
 /// What is wanted of a node's place.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum NodeWish {
+pub enum DesiredNodeState {
     /// It is to leave every chain, and joins none.
     Drain,
     /// The same for good: its process is to end, and the node to be forgotten.
@@ -26,10 +29,10 @@ pub enum NodeWish {
     Return,
 }
 
-impl NodeWish {
+impl DesiredNodeState {
     /// Whether the node is to be in no chain.
     #[must_use]
-    pub const fn empties(self) -> bool {
+    pub const fn is_draining(self) -> bool {
         matches!(self, Self::Drain | Self::Decommission)
     }
 }
@@ -39,7 +42,7 @@ impl NodeWish {
 ///
 /// The longest beginning of `order` that the members have already, whoever stands between, stays where it is.
 #[must_use]
-pub fn next_to_turn(members: &[NodeId], order: &[NodeId]) -> Option<NodeId> {
+pub fn next_to_rejoin(members: &[NodeId], order: &[NodeId]) -> Option<NodeId> {
     let mut rest = members;
     for node in order {
         let Some(at) = rest.iter().position(|member| member == node) else {
@@ -53,84 +56,92 @@ pub fn next_to_turn(members: &[NodeId], order: &[NodeId]) -> Option<NodeId> {
 impl MasterState {
     /// What is wanted of this node's place, if anything special is.
     #[must_use]
-    pub fn wish(&self, node: NodeId) -> Option<NodeWish> {
-        self.wishes.get(&node).copied()
+    pub fn desired_state(&self, node: NodeId) -> Option<DesiredNodeState> {
+        self.desired_states.get(&node).copied()
     }
 
     /// Every node of whose place something special is wanted.
-    pub fn wishes(&self) -> impl Iterator<Item = (NodeId, NodeWish)> {
-        self.wishes.iter().map(|(node, wish)| (*node, *wish))
+    pub fn desired_states(&self) -> impl Iterator<Item = (NodeId, DesiredNodeState)> {
+        self.desired_states
+            .iter()
+            .map(|(node, wish)| (*node, *wish))
     }
 
     /// Whether the node is to be in no chain.
     #[must_use]
-    pub fn is_emptied(&self, node: NodeId) -> bool {
-        self.wish(node).is_some_and(NodeWish::empties)
+    pub fn is_draining(&self, node: NodeId) -> bool {
+        self.desired_state(node)
+            .is_some_and(DesiredNodeState::is_draining)
     }
 
-    fn stays_out(&self, node: NodeId) -> bool {
-        self.is_emptied(node) && !self.planted(Mutant::DrainedJoins)
+    fn is_barred(&self, node: NodeId) -> bool {
+        self.is_draining(node) && !self.has_mutant(Mutant::DrainedJoins)
     }
 
     /// Whether the node is to be no member of this chain.
     #[must_use]
-    pub fn is_to_leave(&self, shard: ShardId, node: NodeId) -> bool {
+    pub fn must_leave(&self, shard: ShardId, node: NodeId) -> bool {
         let record = self.shards.get(&shard);
-        self.stays_out(node) || record.is_some_and(|r| r.moves.contains_key(&node))
+        self.is_barred(node) || record.is_some_and(|r| r.moves.contains_key(&node))
     }
 
     /// Whether a member counts for its chain's length: not one that is to be emptied, for which anybody may come, nor
     /// one whose successor is in the chain.
     #[must_use]
-    pub fn counts(&self, chain: &ChainConfig, record: &ShardRecord, member: NodeId) -> bool {
+    pub fn is_staying(&self, chain: &ChainConfig, record: &ShardRecord, member: NodeId) -> bool {
         let to = record.moves.get(&member);
         let followed = to.is_some_and(|to| chain.position(*to).is_some());
-        !followed && !self.is_emptied(member)
+        !followed && !self.is_draining(member)
     }
 
     /// Members that stay.
     #[must_use]
-    pub fn counted(&self, chain: &ChainConfig, record: &ShardRecord) -> usize {
+    pub fn staying_count(&self, chain: &ChainConfig, record: &ShardRecord) -> usize {
         let members = chain.members.iter();
         members
-            .filter(|m| self.counts(chain, record, m.node))
+            .filter(|m| self.is_staying(chain, record, m.node))
             .count()
     }
 
     /// Whether nobody is needed in a moving member's place: it is gone, and the chain has its length without it.
     #[must_use]
-    pub fn is_moot(&self, chain: &ChainConfig, record: &ShardRecord, from: NodeId) -> bool {
-        let whole = self.counted(chain, record) >= self.replicas_wanted();
+    pub fn is_move_obsolete(
+        &self,
+        chain: &ChainConfig,
+        record: &ShardRecord,
+        from: NodeId,
+    ) -> bool {
+        let whole = self.staying_count(chain, record) >= self.replicas_wanted();
         chain.position(from).is_none() && whole
     }
 
-    pub(super) fn wish_node(
+    pub(super) fn set_desired_state(
         &mut self,
         command: &Command,
         node: NodeId,
-        wish: Option<NodeWish>,
+        wish: Option<DesiredNodeState>,
     ) -> Result<Applied, Refused> {
         self.registered(node)?;
-        let held = self.wish(node);
+        let held = self.desired_state(node);
         if held == wish {
             return Ok(Applied::Kept);
         }
         let action = match wish {
-            Some(NodeWish::Drain) => "drain",
-            Some(NodeWish::Decommission) => "decommission",
-            Some(NodeWish::Return) if !self.is_emptied(node) => {
+            Some(DesiredNodeState::Drain) => "drain",
+            Some(DesiredNodeState::Decommission) => "decommission",
+            Some(DesiredNodeState::Return) if !self.is_draining(node) => {
                 return Err(Refused::Invalid(format!(
                     "node {node} is neither drained nor decommissioned: there is nothing to take back"
                 )));
             }
-            Some(NodeWish::Return) => "undrain",
+            Some(DesiredNodeState::Return) => "undrain",
             None => "settle",
         };
         match wish {
-            Some(wish) => self.wishes.insert(node, wish),
-            None => self.wishes.remove(&node),
+            Some(wish) => self.desired_states.insert(node, wish),
+            None => self.desired_states.remove(&node),
         };
-        if self.is_emptied(node) {
+        if self.is_draining(node) {
             let names = |record: &ShardRecord| {
                 record.wanted.contains(&node) || record.moves.values().any(|to| *to == node)
             };
@@ -144,8 +155,8 @@ impl MasterState {
     }
 
     /// Nothing new goes to a node that is being emptied.
-    pub(super) fn check_not_emptied(&self, node: NodeId) -> Result<(), Refused> {
-        if self.stays_out(node) {
+    pub(super) fn check_not_draining(&self, node: NodeId) -> Result<(), Refused> {
+        if self.is_barred(node) {
             return Err(Refused::Invalid(format!(
                 "node {node} is to be in no chain: `catena node undrain {node}` takes that back"
             )));
@@ -155,12 +166,16 @@ impl MasterState {
 
     /// The placement loop takes a member out of a chain that can do without it, or for an order in which it comes back
     /// (DESIGN §4.4). An operator may have taken the order back while the removal was on its way.
-    pub(super) fn check_turn(&self, command: &Command, chain: &ChainConfig) -> Result<(), Refused> {
+    pub(super) fn check_placement_removal(
+        &self,
+        command: &Command,
+        chain: &ChainConfig,
+    ) -> Result<(), Refused> {
         // Masters of the first release do not ask, and all have to come to the same state.
-        let asks = self.seen().level >= Level::RELEASE_0_2;
+        let asks = self.created_config().level >= Level::RELEASE_0_2;
         let is_spare = chain.members.len() > self.replicas_wanted();
         let in_order = !self.record(chain.shard)?.order.is_empty();
-        let may_go = is_spare || in_order || self.planted(Mutant::DrainRemovesFirst);
+        let may_go = is_spare || in_order || self.has_mutant(Mutant::DrainRemovesFirst);
         if command.by != Controller::Placement || !asks || may_go {
             return Ok(());
         }
@@ -199,7 +214,7 @@ impl MasterState {
             return Err(reconfigure::full(&chain));
         }
         self.check_unwanted(command, shard, to)?;
-        self.check_not_emptied(to)?;
+        self.check_not_draining(to)?;
         let record = self.record_mut(shard)?;
         if record.moves.values().any(|taken| *taken == to) {
             return Err(Refused::Invalid(format!(
@@ -209,8 +224,9 @@ impl MasterState {
         record.unwanted.remove(&to);
         record.order.clear();
         record.moves.insert(from, to);
-        let told = command.told(&format!("{} (node {to} takes its place)", command.cause));
-        self.log_member(&told, "move-member", shard, from);
+        let annotated =
+            command.with_cause(&format!("{} (node {to} takes its place)", command.cause));
+        self.log_member(&annotated, "move-member", shard, from);
         Ok(Applied::Kept)
     }
 
@@ -239,7 +255,7 @@ impl MasterState {
         if order.len() != members.len() || each_once(order) != each_once(&members) {
             return Err(Refused::Invalid(format!(
                 "shard {shard} has the members {}: name each of them once",
-                listed(&members)
+                join_ids(&members)
             )));
         }
         if !record.moves.is_empty() {
@@ -248,14 +264,15 @@ impl MasterState {
             )));
         }
         self.record_mut(shard)?.order = order.to_vec();
-        let told = command.told(&format!("{} (order {})", command.cause, listed(order)));
-        self.log(&told, "order", &subject);
+        let annotated =
+            command.with_cause(&format!("{} (order {})", command.cause, join_ids(order)));
+        self.log(&annotated, "order", &subject);
         Ok(Applied::Kept)
     }
 
     /// What is reached is wanted no more: a move when its member is out and the other one in, an order when the
     /// members stand in it, in sync.
-    pub(super) fn settle_places(&mut self, shard: ShardId) {
+    pub(super) fn clear_completed_placement(&mut self, shard: ShardId) {
         let Ok(chain) = self.chain(shard).cloned() else {
             return;
         };
@@ -268,7 +285,7 @@ impl MasterState {
             .members
             .iter()
             .all(|m| record.in_sync.contains(&m.node));
-        if in_sync && next_to_turn(&nodes(&chain), &record.order).is_none() {
+        if in_sync && next_to_rejoin(&nodes(&chain), &record.order).is_none() {
             record.order.clear();
         }
     }
@@ -279,7 +296,7 @@ impl MasterState {
         node: NodeId,
     ) -> Result<Applied, Refused> {
         self.registered(node)?;
-        let chains = self.seen().chains.values();
+        let chains = self.created_config().chains.values();
         let held: Vec<String> = chains
             .filter(|chain| chain.position(node).is_some())
             .map(|chain| chain.shard.to_string())
@@ -291,7 +308,7 @@ impl MasterState {
             )));
         }
         let mut items = vec![DeltaItem::NodeForgotten(node)];
-        let follows = self.learning(node).into_iter();
+        let follows = self.learner_shards(node).into_iter();
         items.extend(follows.map(|shard| self.learners_without(shard, node)));
         let names = |record: &ShardRecord| {
             let mut moves = record.moves.iter();
@@ -308,7 +325,7 @@ impl MasterState {
                 record.order.clear();
             }
         });
-        self.wishes.remove(&node);
+        self.desired_states.remove(&node);
         let delta = self.publish(items);
         self.log(command, "forget", &format!("node {node}"));
         Ok(Applied::Changed(delta))
@@ -317,8 +334,8 @@ impl MasterState {
 
 fn check_serves(chain: &ChainConfig) -> Result<(), Refused> {
     if chain.phase == ChainPhase::Creating {
-        let why = "the chain is being created: wait until it serves";
-        return Err(reconfigure::rule("C4", why.into()));
+        let reason = "the chain is being created: wait until it serves";
+        return Err(reconfigure::rule("C4", reason.into()));
     }
     Ok(())
 }
@@ -328,7 +345,7 @@ fn nodes(chain: &ChainConfig) -> Vec<NodeId> {
     chain.members.iter().map(|m| m.node).collect()
 }
 
-fn listed(nodes: &[NodeId]) -> String {
+fn join_ids(nodes: &[NodeId]) -> String {
     let words: Vec<String> = nodes.iter().map(ToString::to_string).collect();
     words.join(", ")
 }
@@ -338,26 +355,26 @@ mod tests {
     use super::*;
 
     /// The members after each step, until they stand in the order.
-    fn way(members: &[u64], order: &[u64]) -> Vec<Vec<u64>> {
+    fn steps(members: &[u64], order: &[u64]) -> Vec<Vec<u64>> {
         let ids =
             |nodes: &[u64]| -> Vec<NodeId> { nodes.iter().copied().map(NodeId::new).collect() };
         let (mut members, order) = (ids(members), ids(order));
-        let mut way = Vec::new();
-        while let Some(node) = next_to_turn(&members, &order) {
+        let mut steps = Vec::new();
+        while let Some(node) = next_to_rejoin(&members, &order) {
             members.retain(|member| *member != node);
             members.push(node);
-            way.push(members.iter().map(|n| n.get()).collect());
-            assert!(way.len() <= order.len(), "{way:?}");
+            steps.push(members.iter().map(|n| n.get()).collect());
+            assert!(steps.len() <= order.len(), "{steps:?}");
         }
-        way
+        steps
     }
 
     #[test]
     fn an_order_is_reached_by_as_few_turns_as_there_are() {
-        assert_eq!(way(&[1, 2, 3], &[1, 2, 3]), Vec::<Vec<u64>>::new());
-        assert_eq!(way(&[1, 2, 3], &[2, 3, 1]), [[2, 3, 1]]);
-        assert_eq!(way(&[1, 2, 3], &[1, 3, 2]), [[1, 3, 2]]);
-        assert_eq!(way(&[1, 2, 3], &[3, 2, 1]), [[1, 3, 2], [3, 2, 1]]);
-        assert_eq!(way(&[1, 2, 3], &[3, 1, 2]), [[2, 3, 1], [3, 1, 2]]);
+        assert_eq!(steps(&[1, 2, 3], &[1, 2, 3]), Vec::<Vec<u64>>::new());
+        assert_eq!(steps(&[1, 2, 3], &[2, 3, 1]), [[2, 3, 1]]);
+        assert_eq!(steps(&[1, 2, 3], &[1, 3, 2]), [[1, 3, 2]]);
+        assert_eq!(steps(&[1, 2, 3], &[3, 2, 1]), [[1, 3, 2], [3, 2, 1]]);
+        assert_eq!(steps(&[1, 2, 3], &[3, 1, 2]), [[2, 3, 1], [3, 1, 2]]);
     }
 }

@@ -18,7 +18,7 @@ use crate::state::bootstrap;
 
 /// What a step is judged by, besides the chain itself.
 #[derive(Clone, Copy, Debug)]
-pub struct Facts<'a> {
+pub struct StepContext<'a> {
     /// Members in sync for their present stint.
     pub in_sync: &'a BTreeSet<NodeId>,
     /// Who wants the step.
@@ -34,16 +34,16 @@ pub struct Facts<'a> {
 /// # Errors
 /// [`Refused::Rule`] with the rule that forbids it, [`Refused::NoNode`], or [`Refused::Invalid`] for a step that makes
 /// no sense with this chain.
-pub fn next_shape(
+pub fn next_chain_config(
     chain: &ChainConfig,
     step: &ChainStep,
-    facts: &Facts<'_>,
+    context: &StepContext<'_>,
 ) -> Result<ChainConfig, Refused> {
     let members = match step {
-        ChainStep::Remove(removals) => remove(chain, removals, facts)?,
-        ChainStep::Append { node, disk } => append(chain, *node, *disk, facts)?,
+        ChainStep::Remove(removals) => remove(chain, removals, context)?,
+        ChainStep::Append { node, disk } => append(chain, *node, *disk, context)?,
         ChainStep::Reissue => chain.members.clone(),
-        ChainStep::Recover { node } => recover(chain, *node, facts)?,
+        ChainStep::Recover { node } => recover(chain, *node, context)?,
     };
     let epoch = chain.epoch.next();
     let recovered = match step {
@@ -66,7 +66,7 @@ pub fn begin_serving(
     chain: &ChainConfig,
     in_sync: &BTreeSet<NodeId>,
 ) -> Result<ChainConfig, Refused> {
-    let next = bootstrap::begun(chain).ok_or_else(|| {
+    let next = bootstrap::next_serving_epoch(chain).ok_or_else(|| {
         Refused::Invalid(format!(
             "shard {} serves already, in epoch {}",
             chain.shard, chain.epoch
@@ -89,7 +89,7 @@ pub fn begin_serving(
 fn remove(
     chain: &ChainConfig,
     removals: &[Removal],
-    facts: &Facts<'_>,
+    context: &StepContext<'_>,
 ) -> Result<Vec<Member>, Refused> {
     let gone: BTreeSet<NodeId> = removals.iter().map(|r| r.node).collect();
     if gone.is_empty() || gone.len() != removals.len() {
@@ -120,7 +120,7 @@ fn remove(
         // a node that dies between its registration and its first report would block its shards for ever.
         return Ok(stay);
     }
-    if facts.in_sync.is_empty() {
+    if context.in_sync.is_empty() {
         return Err(rule(
             "M3",
             format!(
@@ -130,19 +130,19 @@ fn remove(
             ),
         ));
     }
-    if !stay.iter().any(|m| facts.in_sync.contains(&m.node)) {
+    if !stay.iter().any(|m| context.in_sync.contains(&m.node)) {
         return Err(rule(
             "M2",
             format!(
                 "no member in sync would be left, of {}: wait until another one is",
-                named(facts.in_sync)
+                named(context.in_sync)
             ),
         ));
     }
     let stays_in_sync =
-        |node: &NodeId| facts.in_sync.contains(node) && stay.iter().any(|m| m.node == *node);
+        |node: &NodeId| context.in_sync.contains(node) && stay.iter().any(|m| m.node == *node);
     for removal in removals {
-        check_evidence(chain, removal, facts.in_sync, stays_in_sync)?;
+        check_evidence(chain, removal, context.in_sync, stays_in_sync)?;
     }
     Ok(stay)
 }
@@ -155,7 +155,7 @@ fn check_evidence(
     stays_in_sync: impl Fn(&NodeId) -> bool,
 ) -> Result<(), Refused> {
     let node = removal.node;
-    let refuse = |why: String| Err(rule("M2", format!("removing node {node}: {why}")));
+    let refuse = |reason: String| Err(rule("M2", format!("removing node {node}: {reason}")));
     match &removal.evidence {
         Evidence::SeemsDead {
             survivor,
@@ -178,15 +178,19 @@ fn check_evidence(
                 ));
             }
         }
-        Evidence::Lives { fellow, epoch, .. } => {
-            if !stays_in_sync(fellow) {
+        Evidence::Lives {
+            fellow: peer,
+            epoch,
+            ..
+        } => {
+            if !stays_in_sync(peer) {
                 return refuse(format!(
-                    "node {fellow} does not stay as a member in sync: name one that does"
+                    "node {peer} does not stay as a member in sync: name one that does"
                 ));
             }
             if *epoch != chain.epoch {
                 return refuse(format!(
-                    "node {fellow} reported epoch {epoch} and the chain is at {}: wait until it has taken that",
+                    "node {peer} reported epoch {epoch} and the chain is at {}: wait until it has taken that",
                     chain.epoch
                 ));
             }
@@ -205,7 +209,7 @@ fn append(
     chain: &ChainConfig,
     node: NodeId,
     disk: DiskId,
-    facts: &Facts<'_>,
+    context: &StepContext<'_>,
 ) -> Result<Vec<Member>, Refused> {
     if chain.phase == ChainPhase::Creating {
         return Err(rule(
@@ -213,7 +217,7 @@ fn append(
             "the chain is being created: append once it serves".into(),
         ));
     }
-    let info = facts.nodes.get(&node).ok_or(Refused::NoNode(node))?;
+    let info = context.nodes.get(&node).ok_or(Refused::NoNode(node))?;
     if chain.position(node).is_some() {
         return Err(entry_exists(chain, info));
     }
@@ -222,7 +226,7 @@ fn append(
     }
     // M1 says "the previous joiner", the last member. Any member that is not in sync is, or follows, a joiner whose
     // records come through it, and a damaged one (S1) repairs from the same predecessor: so it is all of them.
-    let missing = outside(chain, facts.in_sync);
+    let missing = outside(chain, context.in_sync);
     if !missing.is_empty() {
         return Err(rule(
             "M1",
@@ -239,7 +243,7 @@ fn append(
         ));
     }
     let follows = |l: &Learner| (l.shard, l.node, l.disk) == (chain.shard, node, disk);
-    if !facts.learners.iter().any(follows) {
+    if !context.learners.iter().any(follows) {
         return Err(rule(
             "M4",
             format!("node {node} does not follow the chain: add it as a learner first"),
@@ -255,8 +259,12 @@ fn append(
 }
 
 /// M3: by an operator only; the member alone, in a new stint.
-fn recover(chain: &ChainConfig, node: NodeId, facts: &Facts<'_>) -> Result<Vec<Member>, Refused> {
-    if *facts.by != Controller::Operator {
+fn recover(
+    chain: &ChainConfig,
+    node: NodeId,
+    context: &StepContext<'_>,
+) -> Result<Vec<Member>, Refused> {
+    if *context.by != Controller::Operator {
         return Err(rule(
             "M3",
             "only an operator may choose which data to lose".into(),
@@ -268,7 +276,7 @@ fn recover(chain: &ChainConfig, node: NodeId, facts: &Facts<'_>) -> Result<Vec<M
             "the chain has never served, so there is nothing to recover: remove the members that are gone".into(),
         ));
     }
-    let info = facts.nodes.get(&node).ok_or(Refused::NoNode(node))?;
+    let info = context.nodes.get(&node).ok_or(Refused::NoNode(node))?;
     if let Some(at) = chain.position(node)
         && info.disk != chain.members[at].disk
     {

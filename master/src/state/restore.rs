@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 
 use super::command::{Applied, Command, Controller, Refused, WallMs};
 use super::history::History;
-use super::{Change, MasterState, Mutant, Plan, ShardRecord};
+use super::{Change, CreationPlan, MasterState, Mutant, ShardRecord};
 
 /// Epochs that each chain leaves out when a restored state is thawed: more than masters give out in a lifetime of
 /// trouble between the last report of a chain's members and their own end.
@@ -65,9 +65,9 @@ impl MasterState {
         if self.position() != expected {
             return Applied::Kept;
         }
-        let before = Arc::clone(self.seen());
+        let before = Arc::clone(self.created_config());
         self.begin_restore(command);
-        Applied::Changed(before.delta_to(self.seen()))
+        Applied::Changed(before.delta_to(self.created_config()))
     }
 
     /// Moves to a position that no node holds, and drops what may be outdated.
@@ -101,11 +101,11 @@ impl MasterState {
 
     /// A state made of what nodes see: of a snapshot object, where no backup is left.
     #[must_use]
-    pub fn of_config(config: ClusterConfig) -> Self {
+    pub fn from_config(config: ClusterConfig) -> Self {
         let replicas = config.chains.values().map(|c| c.members.len()).max();
         let shards = config.chains.keys();
         let mut state = Self {
-            plan: Plan {
+            plan: CreationPlan {
                 nodes: 0,
                 split_keys: Vec::new(),
                 replicas: replicas.unwrap_or_default(),
@@ -166,7 +166,7 @@ impl MasterState {
                 "only a restored state adopts what nodes hold".to_owned(),
             ));
         }
-        let held = self.seen();
+        let held = self.created_config();
         let newer = |chain: &&ChainConfig| {
             let held = held.chains.get(&chain.shard);
             held.is_none_or(|held| chain.epoch > held.epoch)
@@ -178,7 +178,7 @@ impl MasterState {
         if chains.is_empty() && nodes.is_empty() {
             return Ok(Applied::Kept);
         }
-        let told = command.told(&format!(
+        let annotated = command.with_cause(&format!(
             "{} ({} chains, {} nodes)",
             command.cause,
             chains.len(),
@@ -193,17 +193,17 @@ impl MasterState {
         let mut trial = (**held).clone();
         for item in &items {
             let taken = trial.apply_item(item);
-            taken.map_err(|why| Refused::Invalid(why.to_string()))?;
+            taken.map_err(|error| Refused::Invalid(error.to_string()))?;
         }
         let whole = trial.check();
-        whole.map_err(|why| Refused::Invalid(why.to_string()))?;
+        whole.map_err(|error| Refused::Invalid(error.to_string()))?;
         let delta = self.publish(items);
         for shard in new_shards {
             if !self.shards.contains_key(&shard) {
                 self.shards.insert(shard, ShardRecord::default());
             }
         }
-        self.log(&told, "adopt", "cluster");
+        self.log(&annotated, "adopt", "cluster");
         Ok(Applied::Changed(delta))
     }
 
@@ -225,17 +225,17 @@ impl MasterState {
         if self.frozen.take().is_none() {
             return Applied::Kept;
         }
-        let held = Arc::clone(self.seen());
+        let held = Arc::clone(self.created_config());
         // Masters of the first release count on from what was told, and all have to come to the same state.
         let moment = match held.level >= Level::RELEASE_0_2 {
             true => command.at,
             false => WallMs::default(),
         };
-        let reuses = self.planted(Mutant::EpochsReused);
+        let reuses = self.has_mutant(Mutant::EpochsReused);
         let beyond = |chain: &ChainConfig| ChainConfig {
             epoch: match reuses {
                 true => chain.epoch.next(),
-                false => epoch_beyond(chain.epoch, moment),
+                false => epoch_after_restore(chain.epoch, moment),
             },
             ..chain.clone()
         };
@@ -244,7 +244,8 @@ impl MasterState {
             .write_after(command, &held.settings, settings_seen);
         let chains = held.chains.values().map(beyond).map(DeltaItem::Chain);
         let items = chains.chain([DeltaItem::Settings(settings)]).collect();
-        let generation = generation_beyond(held.position.generation, seen.generation, moment);
+        let generation =
+            generation_after_restore(held.position.generation, seen.generation, moment);
         let delta = self.publish_in(generation, items);
         self.log(command, "thaw", "cluster");
         Applied::Changed(delta)
@@ -253,14 +254,14 @@ impl MasterState {
 
 /// An epoch that no node has seen, not even one that is away and had taken the state of an earlier restore of the same
 /// backup: as with generations, it is the moment at which it began. Masters give out far fewer than one a millisecond.
-fn epoch_beyond(told: Epoch, at: WallMs) -> Epoch {
-    Epoch::new(told.get().saturating_add(EPOCHS_SKIPPED).max(at.0))
+fn epoch_after_restore(reported: Epoch, at: WallMs) -> Epoch {
+    Epoch::new(reported.get().saturating_add(EPOCHS_SKIPPED).max(at.0))
 }
 
 /// A generation that no node has seen: neither one that told, nor one that was away and had taken the state of an
 /// earlier restore. Nobody can ask the latter; so a generation is the moment at which it began, in milliseconds, and
 /// only a clock that went back (FAULTS 17) leaves it at what was told.
-fn generation_beyond(ours: Generation, seen: Generation, at: WallMs) -> Generation {
+fn generation_after_restore(ours: Generation, seen: Generation, at: WallMs) -> Generation {
     ours.max(seen.next()).max(Generation::new(at.0))
 }
 
@@ -305,10 +306,10 @@ mod tests {
             members: vec![member],
         };
         config.chains.insert(chain.shard, chain);
-        let of_first_release = MasterState::of_config(config.clone());
+        let of_first_release = MasterState::from_config(config.clone());
         assert_eq!(restored_at(&of_first_release, 1_800_000), Epoch::new(1005));
         config.level = Level::RELEASE_0_2;
-        let backup = MasterState::of_config(config);
+        let backup = MasterState::from_config(config);
         let epochs = [1_800_000, 1_801_000].map(|ms| restored_at(&backup, ms));
         assert!(epochs[0] < epochs[1], "{epochs:?}");
         // A clock that went back is of no use.

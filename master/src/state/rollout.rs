@@ -18,6 +18,9 @@ use super::MasterState;
 use super::command::{Applied, Command, Controller, Refused, WallMs};
 use super::settings::changes;
 
+#[doc(hidden)]
+pub use crate::compat::state_rollout::*;
+
 /// Waves of a plan; more would be a wave a node in a small cluster, and days in a large one.
 pub const WAVES_MAX: usize = 16;
 /// How long a wave does well before the next one: longer than the minute after which a leak or a timer bites.
@@ -29,7 +32,7 @@ pub const SOAK_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// How many nodes have the new settings after a wave.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Share {
+pub enum WaveSize {
     /// So many.
     Nodes(u32),
     /// So many of a hundred.
@@ -40,7 +43,7 @@ pub enum Share {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RolloutPlan {
     /// The waves; each takes in one node more at least.
-    pub waves: Vec<Share>,
+    pub waves: Vec<WaveSize>,
     /// How long each wave has to do well.
     pub soak: Duration,
     /// And all nodes, before the settings count as good.
@@ -50,7 +53,11 @@ pub struct RolloutPlan {
 impl Default for RolloutPlan {
     fn default() -> Self {
         Self {
-            waves: vec![Share::Nodes(1), Share::Percent(10), Share::Percent(50)],
+            waves: vec![
+                WaveSize::Nodes(1),
+                WaveSize::Percent(10),
+                WaveSize::Percent(50),
+            ],
             soak: SOAK,
             last_soak: LAST_SOAK,
         }
@@ -59,12 +66,13 @@ impl Default for RolloutPlan {
 
 impl RolloutPlan {
     fn check(&self) -> Result<(), Refused> {
-        let invalid = |why: String| Err(Refused::Invalid(why));
+        let invalid = |reason: String| Err(Refused::Invalid(reason));
         if self.waves.len() > WAVES_MAX {
             let count = self.waves.len();
             return invalid(format!("{count} waves: {WAVES_MAX} are allowed"));
         }
-        let bad = |share: &&Share| !matches!(share, Share::Nodes(1..) | Share::Percent(1..=100));
+        let bad =
+            |share: &&WaveSize| !matches!(share, WaveSize::Nodes(1..) | WaveSize::Percent(1..=100));
         if let Some(share) = self.waves.iter().find(bad) {
             return invalid(format!(
                 "a wave of {share:?}: it is 1 node or more, or 1 to 100 percent"
@@ -221,18 +229,18 @@ impl MasterState {
                     DeltaItem::Settings(good),
                     self.end_rollout(command, RolloutEnd::Done),
                 ];
-                Ok(self.tell(command, items, "rollout-done", *version))
+                Ok(self.publish_rollout(command, items, "rollout-done", *version))
             }
             RolloutStep::Back { version } => {
                 self.candidate(*version)?;
-                let good = self.seen().settings.clone();
+                let good = self.created_config().settings.clone();
                 let good = self.settings.write(command, &good);
                 let (how, action) = match command.by {
                     Controller::Operator => (RolloutEnd::Aborted, "rollout-abort"),
                     _ => (RolloutEnd::RolledBack, "rollout-back"),
                 };
                 let items = vec![DeltaItem::Settings(good), self.end_rollout(command, how)];
-                Ok(self.tell(command, items, action, *version))
+                Ok(self.publish_rollout(command, items, action, *version))
             }
             RolloutStep::Pause { version, paused } => {
                 self.candidate(*version)?;
@@ -264,13 +272,14 @@ impl MasterState {
                 candidate.settings.version
             )));
         }
-        let held = self.seen().settings.clone();
-        let Some(next) = super::settings::changed(&held, self.seen().level, values)? else {
+        let held = self.created_config().settings.clone();
+        let Some(next) = super::settings::changed(&held, self.created_config().level, values)?
+        else {
             return Ok(Applied::Kept);
         };
         let settings = self.settings.write(command, &next);
         let version = settings.version;
-        let told = command.told(&format!(
+        let annotated = command.with_cause(&format!(
             "{} ({})",
             command.cause,
             changes(&held, &settings)
@@ -279,8 +288,8 @@ impl MasterState {
             settings,
             nodes: BTreeSet::new(),
         };
-        let applied = self.tell(
-            &told,
+        let applied = self.publish_rollout(
+            &annotated,
             vec![DeltaItem::Candidate(Some(candidate))],
             "rollout",
             version,
@@ -293,7 +302,7 @@ impl MasterState {
             told: self.position(),
             before: None,
             began: command.at,
-            cause: super::event::cut(&command.cause).to_owned(),
+            cause: super::event::truncate(&command.cause).to_owned(),
         });
         Ok(applied)
     }
@@ -306,8 +315,11 @@ impl MasterState {
         (before, is_last): (Option<&Figures>, bool),
     ) -> Result<Applied, Refused> {
         let mut candidate = self.candidate(version)?.clone();
-        if let Some(stranger) = nodes.iter().find(|n| !self.seen().nodes.contains_key(n)) {
-            return Err(Refused::NoNode(*stranger));
+        if let Some(unknown) = nodes
+            .iter()
+            .find(|n| !self.created_config().nodes.contains_key(n))
+        {
+            return Err(Refused::NoNode(*unknown));
         }
         let had = candidate.nodes.len();
         candidate.nodes.extend(nodes);
@@ -322,23 +334,23 @@ impl MasterState {
             }
         }
         let items = vec![DeltaItem::Candidate(Some(candidate))];
-        Ok(self.tell(command, items, "rollout-wave", version))
+        Ok(self.publish_rollout(command, items, "rollout-wave", version))
     }
 
     /// What is being rolled out, if it is still this version.
     fn candidate(&self, version: SettingsVersion) -> Result<&Candidate, Refused> {
-        let candidate = self.seen().candidate.as_ref();
+        let candidate = self.created_config().candidate.as_ref();
         let meant = candidate.filter(|candidate| candidate.settings.version == version);
         meant.ok_or_else(|| {
-            let why =
+            let reason =
                 format!("settings {version} are not being rolled out: see `catena rollout status`");
-            Refused::Invalid(why)
+            Refused::Invalid(reason)
         })
     }
 
     /// Remembers how the present roll-out ends, if there is one; what nodes are told of it.
     pub(super) fn end_rollout(&mut self, command: &Command, how: RolloutEnd) -> DeltaItem {
-        let config = Arc::clone(self.seen());
+        let config = Arc::clone(self.created_config());
         if let (Some(rollout), Some(candidate)) = (self.rollouts.present.take(), &config.candidate)
         {
             self.rollouts.last = Some(RolloutEnded {
@@ -347,13 +359,13 @@ impl MasterState {
                 candidate: candidate.clone(),
                 how,
                 at: command.at,
-                why: super::event::cut(&command.cause).to_owned(),
+                why: super::event::truncate(&command.cause).to_owned(),
             });
         }
         DeltaItem::Candidate(None)
     }
 
-    fn tell(
+    fn publish_rollout(
         &mut self,
         command: &Command,
         items: Vec<DeltaItem>,

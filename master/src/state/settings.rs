@@ -58,7 +58,7 @@ impl SettingsLog {
             settings: settings.clone(),
             at: command.at,
             by: command.by.clone(),
-            cause: super::event::cut(&command.cause).to_owned(),
+            cause: super::event::truncate(&command.cause).to_owned(),
         });
         while self.entries.len() > SETTINGS_VERSIONS_MAX {
             self.entries.pop_front();
@@ -93,9 +93,9 @@ impl MasterState {
         command: &Command,
         values: &BTreeMap<String, u64>,
     ) -> Result<Applied, Refused> {
-        let held = self.seen().settings.clone();
+        let held = self.created_config().settings.clone();
         let rolling = self.rollout().is_some();
-        let next = match changed(&held, self.seen().level, values)? {
+        let next = match changed(&held, self.created_config().level, values)? {
             Some(next) => next,
             // Some nodes may act by others: then this is a change for them.
             None if rolling => held.clone(),
@@ -103,14 +103,15 @@ impl MasterState {
         };
         let next = self.settings.write(command, &next);
         let newest = self.rollout().map_or(&held, |(_, it)| &it.settings);
-        let told = command.told(&format!("{} ({})", command.cause, changes(newest, &next)));
+        let annotated =
+            command.with_cause(&format!("{} ({})", command.cause, changes(newest, &next)));
         let subject = super::rollout::subject(next.version);
         let mut items = vec![DeltaItem::Settings(next)];
         if rolling {
             items.push(self.end_rollout(command, RolloutEnd::Aborted));
         }
         let delta = self.publish(items);
-        self.log(&told, "set", &subject);
+        self.log(&annotated, "set", &subject);
         Ok(Applied::Changed(delta))
     }
 }
@@ -125,15 +126,15 @@ pub(super) fn changed(
 ) -> Result<Option<Settings>, Refused> {
     let known = values.keys().filter_map(|name| Setting::named(name));
     if let Some(newer) = { known }.find(|setting| setting.since > level) {
-        let why = format!(
+        let error = format!(
             "{} can be set once every node and master runs catena 0.2",
             newer.name
         );
-        return Err(Refused::Invalid(why));
+        return Err(Refused::Invalid(error));
     }
     let named = values.iter().map(|(name, value)| (name.as_str(), *value));
     let next = held.with(named);
-    let next = next.map_err(|why| Refused::Invalid(why.to_string()))?;
+    let next = next.map_err(|error| Refused::Invalid(error.to_string()))?;
     Ok((next != *held).then_some(next))
 }
 

@@ -71,9 +71,9 @@ impl ShardRecord {
     /// Takes over what still holds when `next` follows `held`: only stints that go on.
     pub(super) fn carry_over(&mut self, held: &ChainConfig, next: &ChainConfig) {
         self.in_sync.retain(|node| {
-            let stint =
+            let period =
                 |chain: &ChainConfig| chain.members.iter().find(|m| m.node == *node).copied();
-            stint(next).is_some() && stint(next) == stint(held)
+            period(next).is_some() && period(next) == period(held)
         });
     }
 }

@@ -107,7 +107,7 @@ impl Node {
         logs: &BTreeMap<NodeId, u64>,
         ways: &BTreeMap<NodeId, u64>,
     ) -> Vec<LinkReport> {
-        let mut fellows = BTreeSet::new();
+        let mut peers = BTreeSet::new();
         for chain in self.chains.values() {
             let learners = self.learners.iter().filter(|l| l.shard == chain.shard);
             let all: BTreeSet<NodeId> = chain
@@ -117,26 +117,24 @@ impl Node {
                 .chain(learners.map(|l| l.node))
                 .collect();
             if all.contains(&self.id) {
-                fellows.extend(all);
+                peers.extend(all);
             }
         }
-        fellows.remove(&self.id);
+        peers.remove(&self.id);
         // A slow link is as slow from either end.
         let way = |node: NodeId| Duration::from_millis(ways.get(&node).copied().unwrap_or(1));
-        let link = |fellow: NodeId| {
-            let silent = self.heard.get(&fellow).map(|at| now - at);
+        let link = |peer: NodeId| {
+            let silent = self.heard.get(&peer).map(|at| now - at);
             LinkReport {
-                fellow,
+                fellow: peer,
                 alive: silent.is_some_and(|ms| ms <= LINK_SILENCE_MS),
                 silent: silent.map(Duration::from_millis),
                 pace: Pace {
-                    link: Some(way(self.id).max(way(fellow))),
-                    log: Some(Duration::from_millis(
-                        logs.get(&fellow).copied().unwrap_or(1),
-                    )),
+                    link: Some(way(self.id).max(way(peer))),
+                    log: Some(Duration::from_millis(logs.get(&peer).copied().unwrap_or(1))),
                 },
             }
         };
-        fellows.into_iter().map(link).collect()
+        peers.into_iter().map(link).collect()
     }
 }

@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use catena_master::control::{Observed, Since, act, compare};
-use catena_master::state::{Applied, Change, NodeWish, WallMs};
+use catena_master::control::{DiscrepancyAges, Observed, act, compare};
+use catena_master::state::{Applied, Change, DesiredNodeState, WallMs};
 use catena_proto::config::ChainConfig;
 use catena_proto::ids::{DiskId, Epoch, Incarnation, NodeId, Seq, ShardId};
 use catena_proto::report::{LinkReport, NodeOpen, Pace, ReplicaReport, Report, Standing};
@@ -95,8 +95,8 @@ fn inflict(world: &mut World, fault: &Fault) {
             name: "membership".into(),
             paused: *paused,
         }),
-        Fault::Drain(n) => wish(world, id(n), NodeWish::Drain),
-        Fault::Undrain(n) => wish(world, id(n), NodeWish::Return),
+        Fault::Drain(n) => wish(world, id(n), DesiredNodeState::Drain),
+        Fault::Undrain(n) => wish(world, id(n), DesiredNodeState::Return),
         Fault::Move(a, b) => world.propose(Change::MoveMember {
             shard: ShardId::new(1),
             from: id(a),
@@ -114,15 +114,15 @@ fn inflict(world: &mut World, fault: &Fault) {
     }
 }
 
-fn wish(world: &mut World, node: NodeId, wish: NodeWish) {
+fn wish(world: &mut World, node: NodeId, wish: DesiredNodeState) {
     let wish = Some(wish);
     world.propose(Change::WishNode { node, wish });
 }
 
 fn heal(world: &mut World) {
     for id in world.ids() {
-        if world.state.is_emptied(id) {
-            wish(world, id, NodeWish::Return);
+        if world.state.is_draining(id) {
+            wish(world, id, DesiredNodeState::Return);
         }
         if world.is_leaving(id) {
             // Whoever was asked to stop does.
@@ -303,12 +303,12 @@ fn observe(world: &World, all: &[Said], now: u64) -> Observed {
                 why: String::new(),
             })
         });
-        let links = said.alive.iter().enumerate().filter_map(|(fellow, alive)| {
-            let fellow = NodeId::new(fellow as u64 + 1);
+        let links = said.alive.iter().enumerate().filter_map(|(peer, alive)| {
+            let peer = NodeId::new(peer as u64 + 1);
             let alive = (*alive)?;
             let silent = Some(Duration::from_millis(if alive { 10 } else { 900 }));
-            (fellow != node).then_some(LinkReport {
-                fellow,
+            (peer != node).then_some(LinkReport {
+                fellow: peer,
                 alive,
                 silent,
                 pace: Pace::default(),
@@ -349,7 +349,7 @@ proptest! {
         apart in 0..30_000_u64,
     ) {
         let mut world = World::new(&[1, 2, 3, 4, 5], 3, 2);
-        let (mut rules, mut since) = (Rules::default(), Since::default());
+        let (mut rules, mut ages) = (Rules::default(), DiscrepancyAges::default());
         let mut now = 100_000;
         for all in [first, second] {
             now += apart;
@@ -358,11 +358,11 @@ proptest! {
                 let observed = observe(&world, &all, now);
                 let (at, wall) = (Mono::from_millis(now - ago), WallMs(2_000_000_000 + now));
                 let found = compare(&world.state, &observed, at);
-                since.note(&found, at);
+                ages.record(&found, at);
                 if ago > 0 {
                     continue;
                 }
-                let actions = act(&world.state, &observed, &found, &since, at, wall);
+                let actions = act(&world.state, &observed, &found, &ages, at, wall);
                 let commands: Vec<_> = actions.into_iter().filter_map(|action| match action {
                     catena_master::control::Action::Propose(command) => Some(command),
                     catena_master::control::Action::PushAgain(_) => None,

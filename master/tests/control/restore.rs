@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use catena_master::control::{Action, Discrepancy, Observed, Since, act, compare, limits, to_ask};
+use catena_master::control::{
+    Action, Discrepancy, DiscrepancyAges, Observed, act, compare, limits, nodes_to_query,
+};
 use catena_master::state::{Applied, Change, Command, Controller, Frozen, MasterState, WallMs};
 use catena_proto::config::{ChainConfig, ClusterConfig, Member};
 use catena_proto::ids::{DiskId, Epoch, Generation, Incarnation, NodeId, ShardId};
@@ -20,7 +22,7 @@ const BEYOND: u64 = 1_000;
 struct Restored {
     state: MasterState,
     observed: Observed,
-    since: Since,
+    ages: DiscrepancyAges,
     now: Mono,
     /// What the nodes held when the masters were lost.
     held: ClusterConfig,
@@ -38,7 +40,7 @@ impl Restored {
             held: (**world.state.config().expect("created")).clone(),
             state,
             observed: Observed::new(Mono::from_millis(0)),
-            since: Since::default(),
+            ages: DiscrepancyAges::default(),
             now: Mono::from_millis(100),
         }
     }
@@ -75,24 +77,25 @@ impl Restored {
             speaks: catena_proto::level::Speaks::as_program(""),
         };
         self.observed.on_open(self.now, &open);
-        assert_eq!(to_ask(&self.observed, self.now), [node]);
+        assert_eq!(nodes_to_query(&self.observed, self.now), [node]);
         self.observed
-            .on_asked(self.now, node, Generation::new(BEYOND));
-        self.observed.on_told(self.now, node, self.held.clone());
-        assert_eq!(to_ask(&self.observed, self.now), []);
+            .on_config_requested(self.now, node, Generation::new(BEYOND));
+        self.observed
+            .on_config_received(self.now, node, self.held.clone());
+        assert_eq!(nodes_to_query(&self.observed, self.now), []);
     }
 
     /// The loop turns until it has nothing more to do; who is still waited for.
     fn settle(&mut self) -> Vec<u64> {
         loop {
             let found = compare(&self.state, &self.observed, self.now);
-            self.since.note(&found, self.now);
+            self.ages.record(&found, self.now);
             let wall = WallMs(self.now.as_nanos() / 1_000_000);
             let actions = act(
                 &self.state,
                 &self.observed,
                 &found,
-                &self.since,
+                &self.ages,
                 self.now,
                 wall,
             );
@@ -161,7 +164,7 @@ fn a_chain_is_known_once_every_member_of_its_newest_config_has_told() {
         waits,
         "node 3 is in no chain, but may have news"
     );
-    restored.now = restored.now.plus(limits::GRACE);
+    restored.now = restored.now.plus(limits::NEW_LEADER_GRACE);
     assert_eq!(
         restored.settle(),
         [1],
@@ -174,9 +177,10 @@ fn a_chain_is_known_once_every_member_of_its_newest_config_has_told() {
     let position = restored.state.position();
     assert!(position.generation > restored.held.position.generation);
     assert!(position.generation > Generation::new(BEYOND));
-    let late = restored
-        .observed
-        .on_asked(restored.now, NodeId::new(3), position.generation);
+    let late =
+        restored
+            .observed
+            .on_config_requested(restored.now, NodeId::new(3), position.generation);
     assert!(
         position.generation > late,
         "who is asked during the thaw takes its config"
@@ -213,7 +217,7 @@ fn who_is_missing_is_said_and_waited_for_until_an_operator_says_otherwise() {
         restored.tells(node, disk);
     }
     assert_eq!(restored.settle(), [3]);
-    restored.now = restored.now.plus(limits::NOTED_AFTER);
+    restored.now = restored.now.plus(limits::ALARM_AFTER);
     assert_eq!(restored.settle(), [3]);
     let last = restored.state.events().next_back().expect("a hold");
     assert_eq!(

@@ -102,7 +102,7 @@ impl Rules {
         evidence: &Evidence,
     ) {
         for (at, other, shard) in &self.exclusions {
-            let recent = u128::from(wall.0.abs_diff(at.0)) < limits::EXCLUSION_EVERY.as_millis();
+            let recent = u128::from(wall.0.abs_diff(at.0)) < limits::EXCLUSION_INTERVAL.as_millis();
             let config = state.config().expect("created");
             let chain = &config.chains[shard];
             let in_sync = state.shard(*shard).expect("a record").in_sync();
@@ -131,7 +131,7 @@ impl Rules {
         let out = taken.iter().filter(gone).count();
         let unhealed = config.chains.values().any(is_short);
         assert!(
-            !unhealed || out < limits::out_max(config.nodes.len()).max(1),
+            !unhealed || out < limits::out_of_service_max(config.nodes.len()).max(1),
             "budget: {out} nodes are out already, and node {node} would go as well"
         );
     }
@@ -145,7 +145,7 @@ fn within_the_budget_of_copies(state: &MasterState, shard: ShardId, node: NodeId
     let asked = state.shard(shard).expect("a record").wanted();
     let most = match whole && !asked.contains(&node) {
         true => limits::moves_max(nodes),
-        false => limits::copies_max(nodes),
+        false => limits::transfers_max(nodes),
     };
     assert!(copies <= most, "{copies} copies at once, of {most}");
 }

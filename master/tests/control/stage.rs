@@ -8,8 +8,8 @@
 //! `drain N`, `decommission N`, `undrain N`, `forget N`, `move S FROM TO`, `order S N…`, `why THING`, `status`. A node of `cluster`
 //! may name its zone: `1:a`. `disk N ok|low|full` sets the free space of a node.
 
-use catena_master::control::NoThing;
-use catena_master::state::{Change, NodeWish};
+use catena_master::control::ParseTargetError;
+use catena_master::state::{Change, DesiredNodeState};
 use catena_proto::ids::{NodeId, ShardId};
 
 use crate::world::{Manners, Space, World};
@@ -33,7 +33,7 @@ pub(crate) fn play(text: &str) -> Result<String, String> {
             (_, None) => Err("begin with `cluster`".to_owned()),
             (["why", thing], Some(world)) => thing
                 .parse()
-                .map_err(|why: NoThing| why.to_string())
+                .map_err(|why: ParseTargetError| why.to_string())
                 .map(|thing| world.why(thing)),
             (["status"], Some(world)) => {
                 let status = world.status();
@@ -132,9 +132,9 @@ fn perform(world: &mut World, words: &[&str]) -> Result<(), String> {
         [verb @ ("drain" | "decommission" | "undrain"), n] => world.propose(Change::WishNode {
             node: node(n)?,
             wish: Some(match *verb {
-                "drain" => NodeWish::Drain,
-                "decommission" => NodeWish::Decommission,
-                _ => NodeWish::Return,
+                "drain" => DesiredNodeState::Drain,
+                "decommission" => DesiredNodeState::Decommission,
+                _ => DesiredNodeState::Return,
             }),
         }),
         ["forget", n] => world.propose(Change::ForgetNode { node: node(n)? }),

@@ -8,7 +8,7 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use catena_master::control::{Discrepancy, raise_level};
-use catena_master::leader::{Leader, SubscriptionId, TurnInput};
+use catena_master::leader::{Leader, StepInput, SubscriptionId};
 use catena_master::state::{Applied, Change, Command, Controller, MasterState, WallMs};
 use catena_proto::config::{ChainPhase, ConfigPosition, Settings};
 use catena_proto::ids::{ClusterId, DiskId, Incarnation, NodeId, Seq};
@@ -84,7 +84,8 @@ impl World {
             cause: "a scenario".into(),
             change: Change::CreateCluster {
                 cluster: ClusterId::new(7),
-                split_keys: catena_master::bootstrap::even_split_keys(shards).expect("few shards"),
+                split_keys: catena_master::state::bootstrap::even_split_keys(shards)
+                    .expect("few shards"),
                 replicas,
                 nodes: 0,
                 settings: Settings::default(),
@@ -317,8 +318,8 @@ impl World {
             cause: "asked for".into(),
             change,
         };
-        if let Applied::Refused(why) = self.state.apply(&command) {
-            let _ = writeln!(self.transcript, "  refused: {why}");
+        if let Applied::Refused(reason) = self.state.apply(&command) {
+            let _ = writeln!(self.transcript, "  refused: {reason}");
         }
         self.print_events();
     }
@@ -507,7 +508,7 @@ impl World {
     fn control(&mut self) {
         for _ in 0..20 {
             let (now, wall, mut outbox) = (self.mono(), self.wall(), Outbox::default());
-            let input = TurnInput {
+            let input = StepInput {
                 state: &self.state,
                 now,
                 wall,
@@ -516,7 +517,7 @@ impl World {
                 masters_level: Level::OLDEST,
                 is_proposing: false,
             };
-            let turn = self.leader.turn(input, &mut outbox);
+            let turn = self.leader.step(input, &mut outbox);
             assert!(outbox.closed.is_empty(), "the history reaches every node");
             self.rules.check(
                 &self.state,

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use catena_master::raft::{
-    Alarm, Beginning, Entry, LogId, LogStore, StartError, StateMachine, Vote,
+    Entry, FatalSignal, InitMode, LogId, LogStore, StartError, StateMachine, Vote,
 };
 use catena_master::state::MasterState;
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt, RaftStateMachine};
@@ -52,16 +52,17 @@ async fn crashed(shape: Log, file: File) -> Masters {
     let mut masters = Masters::start(1).await;
     masters.propose(&create()).await;
     masters.propose(&note("before")).await;
-    let disk = masters.raft(master(1)).folder();
+    let disk = masters.raft(master(1)).disk_id();
     masters.stop_all().await;
     let dir = masters.folder(master(1));
-    let mut log = LogStore::open(&dir.join("log"), disk, &Alarm::default()).expect("it opens");
+    let mut log =
+        LogStore::open(&dir.join("log"), disk, &FatalSignal::default()).expect("it opens");
     let held = log.try_get_log_entries(0..).await.expect("readable");
     let next = held.len() as u64;
     let missed = |last| (next..=last).map(|index| entry(SNAPSHOT_TERM, index));
 
     let scratch = tempfile::tempdir().expect("a directory");
-    let leader = StateMachine::open(scratch.path(), CLUSTER, master(1), Alarm::default());
+    let leader = StateMachine::open(scratch.path(), CLUSTER, master(1), FatalSignal::default());
     let mut leader = leader.expect("it opens");
     let all = held.into_iter().chain(missed(SNAPSHOT_INDEX));
     leader.apply(all).await.expect("applied");
@@ -148,7 +149,7 @@ async fn the_log_is_not_purged_unless_the_snapshot_was_stored() {
     let listener = masters.prepare(master(1)).await;
     // A restore installs a snapshot as one from a leader is installed. Here it cannot be written.
     std::fs::create_dir_all(temporary(&masters)).expect("an obstacle");
-    let restore = Beginning::Restored(Arc::new(MasterState::new()));
+    let restore = InitMode::Restored(Arc::new(MasterState::new()));
     let config = masters.config(master(1), Some(restore));
     masters
         .run(config.clone(), listener)

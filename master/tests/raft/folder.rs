@@ -1,6 +1,6 @@
 //! What a master's folder must be before it votes.
 
-use catena_master::raft::{Beginning, RaftHandle, StartError};
+use catena_master::raft::{InitMode, RaftHandle, StartError};
 use catena_proto::ids::ClusterId;
 
 use crate::kit::{Masters, master, note};
@@ -12,7 +12,7 @@ async fn refused(
     let mut config = masters.config(master(1), None);
     change(&mut config);
     match RaftHandle::start(config).await {
-        Err(why) => why,
+        Err(error) => error,
         Ok(_) => panic!("it started"),
     }
 }
@@ -34,7 +34,7 @@ async fn a_folder_that_is_empty_foreign_or_in_use_is_refused() {
     assert!(matches!(other, StartError::NotOurs { .. }), "{other}");
     let unlisted = refused(&masters, |config| {
         config.listed.clear();
-        config.beginning = Some(Beginning::New);
+        config.beginning = Some(InitMode::New);
     })
     .await;
     assert!(
@@ -57,7 +57,7 @@ async fn a_lost_log_is_not_an_empty_one() {
     masters.stop_all().await;
     let log = masters.folder(master(1)).join("log");
     std::fs::remove_dir_all(&log).expect("removed");
-    let lost = refused(&masters, |config| config.beginning = Some(Beginning::New)).await;
+    let lost = refused(&masters, |config| config.beginning = Some(InitMode::New)).await;
     assert!(matches!(lost, StartError::Damaged { .. }), "{lost}");
     assert_eq!(lost.exit_status(), 4);
 }

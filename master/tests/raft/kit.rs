@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use catena_master::raft::{Beginning, RaftConfig, RaftHandle, StartError, Timing};
+use catena_master::raft::{InitMode, RaftConfig, RaftHandle, StartError, Timing};
 use catena_master::state::{Applied, Change, Command, Controller, MasterState, WallMs};
 use catena_proto::config::Settings;
 use catena_proto::ids::{ClusterId, MasterId};
@@ -95,11 +95,11 @@ pub(crate) struct Masters {
 impl Masters {
     /// A new cluster, all of them running.
     pub(crate) async fn start(count: u64) -> Self {
-        Self::start_from(count, &Beginning::New).await
+        Self::start_from(count, &InitMode::New).await
     }
 
     /// The same from another beginning.
-    pub(crate) async fn start_from(count: u64, beginning: &Beginning) -> Self {
+    pub(crate) async fn start_from(count: u64, beginning: &InitMode) -> Self {
         let mut masters = Self::default();
         let listeners = masters.prepare_all(count).await;
         masters.run_all(listeners, beginning).await;
@@ -118,7 +118,7 @@ impl Masters {
                 .relays
                 .insert(*id, Relay::start(*address, rtt).await);
         }
-        masters.run_all(listeners, &Beginning::New).await;
+        masters.run_all(listeners, &InitMode::New).await;
         masters
     }
 
@@ -130,7 +130,7 @@ impl Masters {
         listeners
     }
 
-    async fn run_all(&mut self, listeners: Vec<(MasterId, TcpListener)>, beginning: &Beginning) {
+    async fn run_all(&mut self, listeners: Vec<(MasterId, TcpListener)>, beginning: &InitMode) {
         for (id, listener) in listeners {
             let config = self.config(id, Some(beginning.clone()));
             self.run(config, listener).await.expect("it starts");
@@ -148,7 +148,7 @@ impl Masters {
         self.folders[&id].path()
     }
 
-    pub(crate) fn config(&self, id: MasterId, beginning: Option<Beginning>) -> RaftConfig {
+    pub(crate) fn config(&self, id: MasterId, beginning: Option<InitMode>) -> RaftConfig {
         let listed = self.addresses.keys();
         RaftConfig {
             cluster: CLUSTER,
@@ -180,7 +180,7 @@ impl Masters {
     /// Starts a master that waits to be added; its address.
     pub(crate) async fn join(&mut self, id: MasterId) -> String {
         let listener = self.prepare(id).await;
-        let config = self.config(id, Some(Beginning::Join));
+        let config = self.config(id, Some(InitMode::Join));
         let addr = config.addr.clone();
         self.run(config, listener).await.expect("it starts");
         addr

@@ -3,21 +3,21 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use catena_master::raft::{Beginning, Fatal, MembersChange, MembersError, ProposeError};
+use catena_master::raft::{Fatal, InitMode, MembershipChange, MembershipError, ProposeError};
 use catena_proto::ids::MasterId;
 use tokio::net::TcpListener;
 
 use crate::kit::{Masters, create, master, note, subjects, wait};
 
 /// Changes the masters by whoever leads, until it is done.
-async fn change(masters: &Masters, change: MembersChange) {
+async fn change(masters: &Masters, change: MembershipChange) {
     let until_done = async {
         loop {
             let leader = masters.raft(masters.leader().await);
-            match leader.change_members(&change, false).await {
+            match leader.change_membership(&change, false).await {
                 Ok(_) => return,
-                Err(MembersError::Propose(_)) => tokio::task::yield_now().await,
-                Err(why) => panic!("{change:?}: {why}"),
+                Err(MembershipError::Propose(_)) => tokio::task::yield_now().await,
+                Err(error) => panic!("{change:?}: {error}"),
             }
         }
     };
@@ -51,9 +51,9 @@ async fn a_dead_master_is_replaced_and_learns_of_it_when_it_comes_back() {
     let dead = master(2);
     masters.stop(dead).await;
     let addr = masters.join(master(4)).await;
-    change(&masters, MembersChange::Add(master(4), addr)).await;
+    change(&masters, MembershipChange::Add(master(4), addr)).await;
     wait_voters(&masters, &[1, 2, 3, 4]).await;
-    change(&masters, MembersChange::Remove(dead)).await;
+    change(&masters, MembershipChange::Remove(dead)).await;
     wait_voters(&masters, &[1, 3, 4]).await;
     masters.propose(&note("two")).await;
     let state = masters.agree_on("two").await;
@@ -62,7 +62,7 @@ async fn a_dead_master_is_replaced_and_learns_of_it_when_it_comes_back() {
     masters.restart(dead).await.expect("it starts");
     let told = wait("it is told", masters.raft(dead).failed()).await;
     assert!(
-        matches!(&told, Fatal::Outside(why) if why.contains("removed")),
+        matches!(&told, Fatal::Outside(reason) if reason.contains("removed")),
         "{told}"
     );
     assert_eq!(told.exit_status(), 3);
@@ -77,13 +77,13 @@ async fn an_emptied_folder_gives_no_vote_and_no_majority() {
     let mut others = [1, 2, 3].map(master).into_iter().filter(|id| *id != leader);
     let (emptied, stopped) = (others.next().expect("one"), others.next().expect("two"));
     masters.stop(emptied).await;
-    for beginning in [Beginning::New, Beginning::Join] {
+    for beginning in [InitMode::New, InitMode::Join] {
         let listener = masters.prepare(emptied).await;
         let config = masters.config(emptied, Some(beginning));
         masters.run(config, listener).await.expect("it starts");
         let told = wait("it is told", masters.raft(emptied).failed()).await;
         assert!(
-            matches!(&told, Fatal::Outside(why) if why.contains("another folder")),
+            matches!(&told, Fatal::Outside(reason) if reason.contains("another folder")),
             "{told}"
         );
         // Its server goes on in this test. It must not help the leader to a majority.
@@ -111,11 +111,11 @@ async fn the_leader_hands_over_and_may_then_be_removed() {
         let leader = masters.leader().await;
         let next = [1, 2, 3].map(master).into_iter().find(|id| *id != leader);
         let next = next.expect("another one");
-        change(&masters, MembersChange::Transfer(Some(next))).await;
+        change(&masters, MembershipChange::Transfer(Some(next))).await;
         assert_eq!(masters.leader().await, next);
     }
     let leader = masters.leader().await;
-    change(&masters, MembersChange::Remove(leader)).await;
+    change(&masters, MembershipChange::Remove(leader)).await;
     let left: Vec<u64> = (1..=3).filter(|id| master(*id) != leader).collect();
     masters.stop(leader).await;
     wait_voters(&masters, &left).await;
@@ -167,7 +167,7 @@ async fn a_restored_state_reaches_masters_that_never_had_it() {
     let state = lost.agree_on("one").await;
     lost.stop_all().await;
 
-    let mut masters = Masters::start_from(3, &Beginning::Restored(state)).await;
+    let mut masters = Masters::start_from(3, &InitMode::Restored(state)).await;
     let restored = masters.agree_on("one").await;
     assert_eq!(subjects(&restored), ["one"]);
     masters.propose(&note("two")).await;

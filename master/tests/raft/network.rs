@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use catena_master::raft::{MembersChange, Timing};
+use catena_master::raft::{MembershipChange, Timing};
 
 use crate::kit::{Masters, create, master, note, wait};
 
@@ -44,7 +44,7 @@ async fn one_of_five_masters_hands_over_at_a_round_trip_of_200_ms() {
     let masters = Masters::start_behind_relays(5, rtt, Timing::default()).await;
     masters.propose(&create()).await;
     masters.propose(&note("before")).await;
-    let transfer = MembersChange::Transfer(Some(master(3)));
+    let transfer = MembershipChange::Transfer(Some(master(3)));
     let handing_over = async {
         loop {
             let leader = masters.leader().await;
@@ -52,7 +52,10 @@ async fn one_of_five_masters_hands_over_at_a_round_trip_of_200_ms() {
                 return;
             }
             // On a busy machine another master may win; an operator would try again too.
-            let _ = masters.raft(leader).change_members(&transfer, false).await;
+            let _ = masters
+                .raft(leader)
+                .change_membership(&transfer, false)
+                .await;
         }
     };
     wait("master 3 leads", handing_over).await;

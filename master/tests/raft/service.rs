@@ -21,7 +21,7 @@ async fn a_foreign_a_mislead_and_a_garbled_message_change_nothing() {
     let mut masters = Masters::start(1).await;
     masters.leader().await;
     let addr = masters.config(master(1), None).addr;
-    let folder = Bytes::copy_from_slice(&masters.raft(master(1)).folder().to_bytes());
+    let folder = Bytes::copy_from_slice(&masters.raft(master(1)).disk_id().to_bytes());
     let mut client = client_of(&addr);
     let message = |cluster: ClusterId, to: u64, payload: &'static [u8]| RaftRequest {
         cluster_id: Bytes::copy_from_slice(&cluster.to_bytes()),
@@ -72,7 +72,7 @@ async fn a_snapshot_that_is_not_whole_is_refused_and_raft_goes_on() {
     let mut masters = Masters::start(1).await;
     masters.leader().await;
     let addr = masters.config(master(1), None).addr;
-    let folder = Bytes::copy_from_slice(&masters.raft(master(1)).folder().to_bytes());
+    let folder = Bytes::copy_from_slice(&masters.raft(master(1)).disk_id().to_bytes());
     let mut client = client_of(&addr);
     let piece = |offset: u64, data: &[u8], done: bool| {
         let json = serde_json::json!({
@@ -119,7 +119,7 @@ async fn a_master_of_the_release_before_has_no_say_once_the_level_has_risen() {
     let mut masters = Masters::start(1).await;
     masters.propose(&crate::kit::create()).await;
     let addr = masters.config(master(1), None).addr;
-    let folder = Bytes::copy_from_slice(&masters.raft(master(1)).folder().to_bytes());
+    let folder = Bytes::copy_from_slice(&masters.raft(master(1)).disk_id().to_bytes());
     let mut client = client_of(&addr);
     let introduction = || RaftRequest {
         cluster_id: Bytes::copy_from_slice(&CLUSTER.to_bytes()),

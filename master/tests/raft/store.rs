@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use catena_master::raft::{
-    Alarm, Entry, LogId, LogStore, MasterRaft, StartError, StateMachine, StorageError, Vote,
+    Entry, FatalSignal, LogId, LogStore, MasterRaft, StartError, StateMachine, StorageError, Vote,
 };
 use catena_proto::ids::DiskId;
 use catena_wal::{Disk, DiskError, LogOptions, RealDisk};
@@ -24,11 +24,11 @@ const OPTIONS: LogOptions = LogOptions {
 
 fn open_log(dir: &Path) -> Result<LogStore, StartError> {
     let disk = RealDisk::open(dir).expect("a folder");
-    LogStore::on(disk, dir, OPTIONS, &Alarm::default())
+    LogStore::with_disk(disk, dir, OPTIONS, &FatalSignal::default())
 }
 
 fn open_machine(dir: &Path) -> Result<StateMachine, StartError> {
-    StateMachine::open(dir, CLUSTER, master(1), Alarm::default())
+    StateMachine::open(dir, CLUSTER, master(1), FatalSignal::default())
 }
 
 fn id(term: u64, index: u64) -> LogId {
@@ -221,7 +221,7 @@ async fn a_snapshot_is_taken_up_again_and_a_damaged_one_is_refused() {
         dir.path(),
         catena_proto::ids::ClusterId::new(1),
         master(1),
-        Alarm::default(),
+        FatalSignal::default(),
     );
     assert!(matches!(foreign, Err(StartError::Damaged { .. })));
 
@@ -285,13 +285,13 @@ async fn a_failed_sync_ends_the_master_and_is_never_tried_again() {
         disk: RealDisk::open(dir.path()).expect("a folder"),
         fails: Arc::clone(&fails),
     };
-    let alarm = Alarm::default();
-    let mut log = LogStore::on(disk, dir.path(), OPTIONS, &alarm).expect("it opens");
+    let fatal_signal = FatalSignal::default();
+    let mut log = LogStore::with_disk(disk, dir.path(), OPTIONS, &fatal_signal).expect("it opens");
     log.blocking_append([entry(1, 0)]).await.expect("appended");
-    assert_eq!(alarm.raised(), None);
+    assert_eq!(fatal_signal.raised(), None);
     fails.store(true, Ordering::SeqCst);
     assert!(log.blocking_append([entry(1, 1)]).await.is_err());
-    let fatal = alarm.wait().await;
+    let fatal = fatal_signal.wait().await;
     assert_eq!(fatal.exit_status(), 4);
     assert!(fatal.to_string().contains("EIO"), "{fatal}");
     fails.store(false, Ordering::SeqCst);
@@ -302,8 +302,8 @@ async fn a_failed_sync_ends_the_master_and_is_never_tried_again() {
 #[test]
 fn the_log_in_a_folder_is_that_of_its_disk() {
     let dir = tempfile::tempdir().expect("a folder");
-    let alarm = Alarm::default();
-    drop(LogStore::open(dir.path(), DiskId::new(1), &alarm).expect("it opens"));
-    let other = LogStore::open(dir.path(), DiskId::new(2), &alarm);
+    let fatal_signal = FatalSignal::default();
+    drop(LogStore::open(dir.path(), DiskId::new(1), &fatal_signal).expect("it opens"));
+    let other = LogStore::open(dir.path(), DiskId::new(2), &fatal_signal);
     assert!(matches!(other, Err(StartError::Damaged { .. })));
 }

@@ -37,7 +37,7 @@ pub(crate) fn play(text: &str) -> Result<String, String> {
             (_, None) => Err("begin with `cluster`".to_owned()),
             (words, Some(world)) => perform(world, words),
         };
-        done.map_err(|why| format!("line {}: {why}", at + 1))?;
+        done.map_err(|error| format!("line {}: {error}", at + 1))?;
         if let Some(world) = &mut world {
             out += &std::mem::take(&mut world.transcript);
         }

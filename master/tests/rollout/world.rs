@@ -6,7 +6,7 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use catena_master::control::Observed;
-use catena_master::rollout::Progress;
+use catena_master::rollout::RolloutController;
 use catena_master::state::rollout::{RolloutPlan, RolloutStep};
 use catena_master::state::{Applied, Change, Command, Controller, MasterState, WallMs};
 use catena_proto::config::{ConfigPosition, Settings};
@@ -56,7 +56,7 @@ pub(crate) struct World {
     pub(crate) state: MasterState,
     now: u64,
     observed: Observed,
-    progress: Progress,
+    progress: RolloutController,
     nodes: BTreeMap<NodeId, Node>,
     cut: bool,
     pub(crate) harm: Harm,
@@ -71,7 +71,7 @@ impl World {
             state: MasterState::new(),
             now: 0,
             observed: Observed::new(Mono::ZERO),
-            progress: Progress::default(),
+            progress: RolloutController::default(),
             nodes: BTreeMap::new(),
             cut: false,
             harm: Harm::None,
@@ -154,7 +154,7 @@ impl World {
     /// Another master leads, and has seen nothing.
     pub(crate) fn new_leader(&mut self) {
         self.observed = Observed::new(Mono::from_millis(self.now));
-        self.progress = Progress::default();
+        self.progress = RolloutController::default();
         for node in self.nodes.values_mut() {
             node.connected = false;
         }
@@ -178,8 +178,8 @@ impl World {
             cause: "asked for".into(),
             change,
         });
-        if let Applied::Refused(why) = applied {
-            let _ = writeln!(self.transcript, "  refused: {why}");
+        if let Applied::Refused(reason) = applied {
+            let _ = writeln!(self.transcript, "  refused: {reason}");
         }
     }
 
@@ -209,7 +209,7 @@ impl World {
                 self.live(id);
             }
             let (now, wall) = (Mono::from_millis(self.now), self.wall());
-            if let Some(command) = self.progress.turn(&self.state, &self.observed, now, wall) {
+            if let Some(command) = self.progress.step(&self.state, &self.observed, now, wall) {
                 let applied = self.apply(command);
                 assert!(
                     !matches!(applied, Applied::Refused(_)),

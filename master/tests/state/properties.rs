@@ -141,11 +141,11 @@ fn random_commands_reach_every_action_and_every_rule() {
         play.by = Controller::Membership;
         for draw in tree.current() {
             let line = command(&play, draw);
-            let Some(why) = play.line(&line).ok().and_then(|l| l.into_iter().next()) else {
+            let Some(reason) = play.line(&line).ok().and_then(|l| l.into_iter().next()) else {
                 continue;
             };
             for rule in ["M1", "M2", "M3", "M4", "C4", "look again"] {
-                if why.starts_with("refused") && why.contains(rule) {
+                if reason.starts_with("refused") && reason.contains(rule) {
                     rules.insert(rule);
                 }
             }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use catena_master::state::rollout::{RolloutPlan, RolloutStep};
 use catena_master::state::{
-    Applied, ChainStep, Change, Controller, Event, Evidence, NodeWish, Refused, Removal,
+    Applied, ChainStep, Change, Controller, DesiredNodeState, Event, Evidence, Refused, Removal,
 };
 use catena_proto::config::{
     ChainConfig, ChainPhase, ConfigPosition, Delta, DeltaItem, Learner, MasterInfo, Member,
@@ -78,7 +78,7 @@ impl Play {
             match self.witness.run(self.by.clone(), cause, change) {
                 Applied::Changed(delta) => shown_delta(&delta),
                 Applied::Kept => "kept".into(),
-                Applied::Refused(why) => format!("refused: {why}"),
+                Applied::Refused(reason) => format!("refused: {reason}"),
             },
         ])
     }
@@ -159,9 +159,9 @@ impl Play {
             "drain" | "decommission" | "undrain" | "settle" => Change::WishNode {
                 node: NodeId::new(number(first)?),
                 wish: match verb {
-                    "drain" => Some(NodeWish::Drain),
-                    "decommission" => Some(NodeWish::Decommission),
-                    "undrain" => Some(NodeWish::Return),
+                    "drain" => Some(DesiredNodeState::Drain),
+                    "decommission" => Some(DesiredNodeState::Decommission),
+                    "undrain" => Some(DesiredNodeState::Return),
                     _ => None,
                 },
             },
@@ -372,7 +372,7 @@ impl Play {
                 ""
             }
         )];
-        for (node, wish) in state.wishes() {
+        for (node, wish) in state.desired_states() {
             lines.push(format!("node {node}: {wish:?}"));
         }
         if let Some(frozen) = state.frozen() {
@@ -465,8 +465,8 @@ impl Play {
 }
 
 /// The rule that a refusal names; `–` for what makes no sense.
-pub(crate) fn shown_refusal(why: &Refused) -> String {
-    match why {
+pub(crate) fn shown_refusal(reason: &Refused) -> String {
+    match reason {
         Refused::Rule { rule, .. } => rule.clone(),
         Refused::EpochMoved { .. } => "epoch".into(),
         Refused::NoNode(_) | Refused::NoShard(_) | Refused::Invalid(_) => "–".into(),

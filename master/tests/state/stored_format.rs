@@ -9,8 +9,10 @@ use std::fmt::Debug;
 
 use catena_master::backup::Backup;
 use catena_master::raft::MasterNode;
-use catena_master::state::rollout::{RolloutEnd, RolloutStep, Share};
-use catena_master::state::{ChainStep, Change, Command, Controller, Evidence, Frozen, NodeWish};
+use catena_master::state::rollout::{RolloutEnd, RolloutStep, WaveSize};
+use catena_master::state::{
+    ChainStep, Change, Command, Controller, DesiredNodeState, Evidence, Frozen,
+};
 use catena_proto::config::{ChainPhase, DeltaItem};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -72,9 +74,9 @@ fn raft_log_entries_keep_their_json_names() {
     assert_every_variant_round_trips::<Change>("Change");
     assert_every_variant_round_trips::<ChainStep>("ChainStep");
     assert_every_variant_round_trips::<Evidence>("Evidence");
-    assert_every_variant_round_trips::<NodeWish>("DesiredNodeState");
+    assert_every_variant_round_trips::<DesiredNodeState>("DesiredNodeState");
     assert_every_variant_round_trips::<RolloutStep>("RolloutStep");
-    assert_every_variant_round_trips::<Share>("WaveSize");
+    assert_every_variant_round_trips::<WaveSize>("WaveSize");
 }
 
 #[test]

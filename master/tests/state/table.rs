@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use catena_master::state::{Applied, Change, Controller, Facts, next_shape};
+use catena_master::state::{Applied, Change, Controller, StepContext, next_chain_config};
 use catena_proto::config::ChainPhase;
 use catena_proto::ids::{NodeId, ShardId};
 
@@ -112,11 +112,11 @@ fn cell(play: &mut Play, step: &str, members: u64, in_sync: &BTreeSet<u64>) -> S
         .split(' ')
         .map(|n| n.parse().expect("a node"))
         .collect();
-    let fellow = (1..=members).find(|n| in_sync.contains(n) && !gone.contains(n));
+    let peer = (1..=members).find(|n| in_sync.contains(n) && !gone.contains(n));
     let removals: Vec<String> = gone
         .iter()
-        .map(|n| match (in_sync.contains(n), fellow) {
-            (true, Some(fellow)) => format!("{n} lives by {fellow}"),
+        .map(|n| match (in_sync.contains(n), peer) {
+            (true, Some(peer)) => format!("{n} lives by {peer}"),
             // Nobody could say that it lives or is dead.
             (true, None) => format!("{n} dead by {n}"),
             (false, _) => format!("{n} unsynced"),
@@ -147,26 +147,26 @@ fn apply(play: &mut Play, step: &str) -> String {
     if let Change::ReconfigureChain { step, .. } = &change {
         // The function by itself says the same as the state that it drives.
         let config = before.config().expect("a cluster");
-        let facts = Facts {
+        let facts = StepContext {
             in_sync: before.shard(SHARD).expect("a record").in_sync(),
             by: &play.by,
             nodes: &config.nodes,
             learners: &config.learners,
         };
         let next = chain(&play.witness.state, SHARD).expect("a chain");
-        match (&applied, next_shape(&held, step, &facts)) {
-            (Applied::Refused(why), Err(said)) => assert_eq!(*why, said),
+        match (&applied, next_chain_config(&held, step, &facts)) {
+            (Applied::Refused(reason), Err(said)) => assert_eq!(*reason, said),
             (Applied::Changed(_), Ok(shape)) => assert_eq!(*next, shape),
             // What an operator wants is looked at before the shape is.
-            (Applied::Refused(why), Ok(_)) => {
+            (Applied::Refused(reason), Ok(_)) => {
                 let record = before.shard(SHARD).expect("a record");
-                assert!(!record.unwanted().is_empty(), "{why}");
+                assert!(!record.unwanted().is_empty(), "{reason}");
             }
             (applied, shape) => panic!("{applied:?} and {shape:?}"),
         }
     }
     match applied {
-        Applied::Refused(why) => shown_refusal(&why),
+        Applied::Refused(reason) => shown_refusal(&reason),
         _ => play.shown_members(SHARD),
     }
 }

@@ -1,12 +1,12 @@
 //! One change costs the same in a small cluster and in one a hundred times as large: counted, not timed.
 
-use catena_master::bootstrap::{self, Plan};
+use catena_master::size::{StateSize, measure};
 use catena_master::state::MasterState;
-use catena_master::weight::{Weight, weigh};
+use catena_master::state::bootstrap::{self, Plan};
 use catena_proto::config::{NodeInfo, Settings};
 use catena_proto::ids::{ClusterId, DiskId, NodeId};
 
-fn cluster(nodes: u64, chains: usize) -> Weight {
+fn cluster(nodes: u64, chains: usize) -> StateSize {
     let node = |id: u64| NodeInfo {
         node: NodeId::new(id),
         disk: DiskId::new(u128::MAX - u128::from(id)),
@@ -14,22 +14,22 @@ fn cluster(nodes: u64, chains: usize) -> Weight {
         http: format!("node-{id}.example:7001"),
         zone: format!("zone-{}", id % 3),
     };
-    let first = bootstrap::creating(Plan {
+    let first = bootstrap::initial_config(Plan {
         cluster: ClusterId::new(7),
         nodes: (1..=nodes).map(node).collect(),
         split_keys: bootstrap::even_split_keys(chains).expect("few enough"),
         replicas: 3,
         settings: Settings::default(),
     });
-    let config = bootstrap::serving(&first.expect("a plan that works")).expect("chains");
-    weigh(&MasterState::of_config(config)).expect("it has chains")
+    let config = bootstrap::serving_config(&first.expect("a plan that works")).expect("chains");
+    measure(&MasterState::from_config(config)).expect("it has chains")
 }
 
 #[test]
 fn one_change_and_one_chain_weigh_the_same_in_a_cluster_a_hundred_times_as_large() {
     let (small, large) = (cluster(10, 100), cluster(1_000, 10_000));
     // Longer numbers and names, and no more.
-    let same = |of: fn(&Weight) -> usize| {
+    let same = |of: fn(&StateSize) -> usize| {
         let (before, after) = (of(&small), of(&large));
         assert!(
             10 * after <= 11 * before,

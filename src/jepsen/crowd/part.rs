@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use catena_jepsen::crowd::{Crowd, Traffic};
 use catena_jepsen::live::lab::Lab;
-use catena_master::weight::Weight;
+use catena_master::size::StateSize;
 use serde::Serialize;
 
 use crate::bench::cpu::{Reading, connections, memory_bytes};
@@ -92,11 +92,15 @@ fn pids(lab: &Lab) -> Vec<u32> {
 struct State<'a> {
     part: &'static str,
     #[serde(flatten)]
-    weight: &'a Weight,
+    weight: &'a StateSize,
 }
 
 /// Tells all of it.
-pub(super) fn write(output: &mut Output, parts: &[Part], weight: &Weight) -> Result<(), Failure> {
+pub(super) fn write(
+    output: &mut Output,
+    parts: &[Part],
+    weight: &StateSize,
+) -> Result<(), Failure> {
     if output.is_json() {
         for part in parts {
             output.json(part)?;

@@ -6,8 +6,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use catena_chainnode::sim::World;
-use catena_master::control::limits::{EXCLUSION_EVERY, LEARNER_LAG_RECORDS_MAX, out_max};
-use catena_master::control::{Observed, SignGone};
+use catena_master::control::limits::{
+    EXCLUSION_INTERVAL, LEARNER_LAG_RECORDS_MAX, out_of_service_max,
+};
+use catena_master::control::{AbsenceReason, Observed};
 use catena_master::state::{
     Applied, ChainStep, Change, Command, Controller, Evidence, MasterState, Removal, WallMs,
 };
@@ -118,7 +120,7 @@ fn judge_places(world: &mut World, after: &MasterState, command: &Command) {
         | Change::AddLearner { node, .. } => Some(*node),
         _ => None,
     };
-    if let Some(node) = joins.filter(|node| after.is_emptied(*node)) {
+    if let Some(node) = joins.filter(|node| after.is_draining(*node)) {
         let what = format!("node {node} joins: {}", command.cause);
         let rule = "places: a drained node joins nothing (DESIGN §4.4)";
         world.oracle.report_violation(rule, what);
@@ -253,7 +255,11 @@ impl Judge {
                 world.oracle.report_violation(rule, what);
             }
             // A death by the loop's own word, or of somebody that it cannot have heard for long.
-            let signs = [SignGone::NeverCame, SignGone::Broken, SignGone::Silent];
+            let signs = [
+                AbsenceReason::NeverCame,
+                AbsenceReason::Broken,
+                AbsenceReason::Silent,
+            ];
             let death = signs.iter().any(|sign| why.contains(sign.as_str()));
             let lately = self.last_reached(proposed.master, |o| o == n);
             if !death && world.now.since(lately) <= WITNESSED_WITHIN {
@@ -322,7 +328,7 @@ impl Judge {
         (shard, removal): (ShardId, &Removal),
     ) {
         let node = removal.node;
-        let every = u64::try_from(EXCLUSION_EVERY.as_millis()).unwrap_or(u64::MAX);
+        let every = u64::try_from(EXCLUSION_INTERVAL.as_millis()).unwrap_or(u64::MAX);
         let soon = |at: &WallMs| command.at.0.abs_diff(at.0) < every;
         let other = self
             .unhealed
@@ -346,7 +352,7 @@ impl Judge {
         };
         let others = self.out.iter().filter(|n| **n != node && away(n)).count();
         let registered = after.config().map_or(0, |c| c.nodes.len());
-        if others >= out_max(registered) && removal.evidence != Evidence::Unsynced {
+        if others >= out_of_service_max(registered) && removal.evidence != Evidence::Unsynced {
             let what = format!(
                 "node {node} is excluded while {others} of {registered} nodes are out and away"
             );

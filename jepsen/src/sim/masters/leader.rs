@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use catena_chainnode::sim::World;
-use catena_master::leader::{Leader, Rejection, SubscriptionId, TurnInput};
+use catena_master::leader::{Leader, Rejection, StepInput, SubscriptionId};
 use catena_master::state::{Change, Command, Controller, MasterState, Mutant};
 use catena_proto::config::{ConfigPosition, Settings};
 use catena_proto::ids::NodeId;
@@ -189,7 +189,7 @@ impl Masters {
             nodes: 0,
             settings: Settings::default(),
         });
-        let input = TurnInput {
+        let input = StepInput {
             state,
             now,
             wall: Self::wall(now),
@@ -199,7 +199,7 @@ impl Masters {
             is_proposing: !term.proposing.is_empty() || self.masters[m].applied < term.committed,
         };
         let links = &mut self.links;
-        let commands = term.leader.turn(input, &mut Sender { links, now }).commands;
+        let commands = term.leader.step(input, &mut Sender { links, now }).commands;
         for (_, seen) in term.leader.observed().nodes() {
             judge_history(world, state, seen.acked);
         }

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use catena_chainnode::sim::World;
-use catena_master::state::rollout::{RolloutPlan, RolloutStep, Share};
+use catena_master::state::rollout::{RolloutPlan, RolloutStep, WaveSize};
 use catena_master::state::{Change, Command, MasterState};
 use catena_proto::config::Settings;
 use catena_proto::figures::{Figures, Latencies};
@@ -71,7 +71,7 @@ pub(super) fn begin(state: &MasterState, harmful: bool) -> Change {
     Change::Rollout(RolloutStep::Begin {
         values: BTreeMap::from([(SETTING.to_owned(), value)]),
         plan: RolloutPlan {
-            waves: vec![Share::Nodes(1), Share::Percent(50)],
+            waves: vec![WaveSize::Nodes(1), WaveSize::Percent(50)],
             soak: SOAK,
             last_soak: SOAK,
         },

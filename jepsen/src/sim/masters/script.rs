@@ -27,7 +27,7 @@ use std::time::Duration;
 use catena_chainnode::sim::World;
 use catena_master::control::{PLACEMENT, removal_evidence};
 use catena_master::state::rollout::RolloutStep;
-use catena_master::state::{ChainStep, Change, Command, Controller, NodeWish, Removal};
+use catena_master::state::{ChainStep, Change, Command, Controller, DesiredNodeState, Removal};
 use catena_proto::ids::{NodeId, ShardId};
 
 use super::agent::Mode;
@@ -114,8 +114,8 @@ impl Masters {
                 };
                 self.ask(world, change);
             }
-            ["op", "drain", n] => self.wish(world, n, NodeWish::Drain)?,
-            ["op", "undrain", n] => self.wish(world, n, NodeWish::Return)?,
+            ["op", "drain", n] => self.wish(world, n, DesiredNodeState::Drain)?,
+            ["op", "undrain", n] => self.wish(world, n, DesiredNodeState::Return)?,
             ["op", "rest"] => {
                 let name = PLACEMENT.to_owned();
                 self.ask(world, Change::SwitchController { name, paused: true });
@@ -200,7 +200,7 @@ impl Masters {
         Some(())
     }
 
-    fn wish(&mut self, world: &mut World, n: &str, wish: NodeWish) -> Option<()> {
+    fn wish(&mut self, world: &mut World, n: &str, wish: DesiredNodeState) -> Option<()> {
         let node = NodeId::new(n.parse().ok()?);
         let wish = Some(wish);
         self.ask(world, Change::WishNode { node, wish });

@@ -1,16 +1,18 @@
 //! Differences between what is desired and what is observed.
 
+mod rebalance;
+
 use std::fmt;
 use std::time::Duration;
 
 use catena_proto::config::ConfigPosition;
 use catena_proto::ids::{DiskId, Epoch, NodeId, ShardId};
 
-use super::placement::Better;
+pub use self::rebalance::RebalanceStep;
 
 /// What the leader misses of a node that seems dead.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum SignGone {
+pub enum AbsenceReason {
     /// It never subscribed to this leader.
     NeverCame,
     /// Its subscription broke.
@@ -19,7 +21,7 @@ pub enum SignGone {
     Silent,
 }
 
-impl SignGone {
+impl AbsenceReason {
     /// As it stands in a cause, after "node 3".
     #[must_use]
     pub const fn as_str(self) -> &'static str {
@@ -33,7 +35,7 @@ impl SignGone {
 
 /// What of a member is slow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Part {
+pub enum SlowComponent {
     /// Appending to its log, or syncing it.
     Log,
     /// The way to it and back.
@@ -79,7 +81,7 @@ pub enum Discrepancy {
         /// The node.
         node: NodeId,
         /// What is missed.
-        sign: SignGone,
+        sign: AbsenceReason,
     },
     /// Neighbours that both report, of which at least one does not hear the other (FAULTS 19).
     LinkBroken {
@@ -142,7 +144,7 @@ pub enum Discrepancy {
         /// The node.
         node: NodeId,
         /// What of it.
-        part: Part,
+        part: SlowComponent,
         /// How long that takes, as the fellow says that sees it best.
         took: Duration,
         /// How long it takes with the others.
@@ -178,7 +180,7 @@ pub enum Discrepancy {
     /// Some nodes carry more chains, heads or tails than others, and one change would make it more even.
     Uneven {
         /// The change.
-        better: Better,
+        better: RebalanceStep,
         /// A node waits for its share: nothing is gained by leaving the cluster in peace first.
         at_once: bool,
     },
@@ -219,7 +221,7 @@ pub enum Discrepancy {
         /// The learner.
         node: NodeId,
         /// Why.
-        why: UselessWhy,
+        why: DropReason,
     },
     /// A node stores a replica that rule M5 allows it to delete.
     RedundantReplica {
@@ -253,7 +255,7 @@ pub enum Discrepancy {
 
 /// Why a learner makes no sense.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum UselessWhy {
+pub enum DropReason {
     /// Its node is not registered, or gives no sign of life.
     Gone,
     /// Its disk is not the registered one.
@@ -268,7 +270,7 @@ pub enum UselessWhy {
     DiskFull,
 }
 
-impl UselessWhy {
+impl DropReason {
     /// As it stands in a cause.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
@@ -284,6 +286,16 @@ impl UselessWhy {
 }
 
 impl Discrepancy {
+    /// Returns the node that is stale or refuses a push, if the discrepancy is of such a kind.
+    pub(crate) const fn lagging_node(&self) -> Option<NodeId> {
+        match self {
+            Self::Stale { node, .. }
+            | Self::ReplicaStale { node, .. }
+            | Self::Refusing { node, .. } => Some(*node),
+            _ => None,
+        }
+    }
+
     /// Its kind in a word, for tables and metrics.
     #[must_use]
     pub const fn kind(&self) -> &'static str {
@@ -461,8 +473,8 @@ impl fmt::Display for Discrepancy {
                 others,
             } => {
                 let what = match part {
-                    Part::Log => "a record waits for its log for",
-                    Part::Link => "a frame to it and back takes",
+                    SlowComponent::Log => "a record waits for its log for",
+                    SlowComponent::Link => "a frame to it and back takes",
                 };
                 write!(
                     f,

@@ -8,7 +8,7 @@ use crate::state::Change;
 
 /// A change of one chain.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Better {
+pub enum RebalanceStep {
     /// A member gives its place to a node that carries fewer chains, or is in a zone of its own.
     Move {
         /// The shard.
@@ -27,9 +27,9 @@ pub enum Better {
     },
 }
 
-impl Better {
+impl RebalanceStep {
     /// Who has more to do afterwards.
-    pub(crate) fn busier(&self) -> Option<NodeId> {
+    pub(crate) fn gaining_node(&self) -> Option<NodeId> {
         match self {
             Self::Move { to, .. } => Some(*to),
             Self::Order { order, .. } => order.first().copied(),
@@ -55,7 +55,7 @@ impl Better {
     }
 }
 
-impl fmt::Display for Better {
+impl fmt::Display for RebalanceStep {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Move { shard, from, to } => write!(

@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use catena_proto::ids::{NodeId, ShardId};
 
-use crate::control::round::Turn;
-use crate::control::limits::{LEARNERS_PER_NODE_MAX, copies_max, moves_max};
+use crate::control::limits::{LEARNERS_PER_NODE_MAX, moves_max, transfers_max};
+use crate::control::round::Round;
 
 /// Learners under way, with those that this call adds, and the chains that each node carries.
 #[derive(Clone, Debug)]
-pub(crate) struct Copies {
+pub(crate) struct TransferBudget {
     /// Chains that a node is a member or a learner of.
     chains: BTreeMap<NodeId, usize>,
     /// Chains that it follows.
@@ -18,34 +18,34 @@ pub(crate) struct Copies {
     begun: BTreeSet<ShardId>,
     /// Learners that are dropped in this call: they are not taken again at once.
     dropped: BTreeSet<(ShardId, NodeId)>,
-    under_way: usize,
+    in_flight: usize,
     /// Registered nodes: the budget grows with them.
     nodes: usize,
     /// For plans, the budget says only when.
     unbounded: bool,
 }
 
-impl Copies {
-    pub(crate) fn of(turn: &Turn<'_>, dropped: BTreeSet<(ShardId, NodeId)>) -> Self {
-        let mut copies = Self {
+impl TransferBudget {
+    pub(crate) fn of(round: &Round<'_>, dropped: BTreeSet<(ShardId, NodeId)>) -> Self {
+        let mut budget = Self {
             chains: BTreeMap::new(),
             follows: BTreeMap::new(),
             begun: BTreeSet::new(),
             dropped,
-            under_way: 0,
-            nodes: turn.config.nodes.len(),
+            in_flight: 0,
+            nodes: round.config.nodes.len(),
             unbounded: false,
         };
-        let chains = turn.config.chains.values();
+        let chains = round.config.chains.values();
         for member in chains.flat_map(|chain| &chain.members) {
-            *copies.chains.entry(member.node).or_default() += 1;
+            *budget.chains.entry(member.node).or_default() += 1;
         }
-        for learner in &turn.config.learners {
-            if !copies.dropped.contains(&(learner.shard, learner.node)) {
-                copies.add(learner.shard, learner.node);
+        for learner in &round.config.learners {
+            if !budget.dropped.contains(&(learner.shard, learner.node)) {
+                budget.add(learner.shard, learner.node);
             }
         }
-        copies
+        budget
     }
 
     /// The same load, with room for everything.
@@ -59,7 +59,7 @@ impl Copies {
         *self.chains.entry(node).or_default() += 1;
         *self.follows.entry(node).or_default() += 1;
         self.begun.insert(shard);
-        self.under_way += 1;
+        self.in_flight += 1;
     }
 
     /// Chains that a node carries.
@@ -68,7 +68,7 @@ impl Copies {
     }
 
     /// One copy at a time is what a chain is slowed down by least; the state holds the loops to it.
-    pub(crate) fn is_begun(&self, shard: ShardId) -> bool {
+    pub(crate) fn has_learner(&self, shard: ShardId) -> bool {
         self.begun.contains(&shard)
     }
 
@@ -77,27 +77,27 @@ impl Copies {
     }
 
     /// Whether the budget has room for a repair on any node.
-    pub(crate) const fn has_room(&self) -> bool {
-        self.under_way < copies_max(self.nodes) || self.unbounded
+    pub(crate) const fn has_capacity(&self) -> bool {
+        self.in_flight < transfers_max(self.nodes) || self.unbounded
     }
 
     /// Whether the budget has room for a repair on this node.
-    pub(crate) fn may_follow(&self, node: NodeId) -> bool {
+    pub(crate) fn allows_learner(&self, node: NodeId) -> bool {
         let follows = self.follows.get(&node).copied().unwrap_or(0);
-        self.has_room() && (follows < LEARNERS_PER_NODE_MAX || self.unbounded)
+        self.has_capacity() && (follows < LEARNERS_PER_NODE_MAX || self.unbounded)
     }
 
     /// Whether the budget has room for a move: repairs come first, and leave a part of it free.
-    pub(crate) fn may_move(&self) -> bool {
-        self.under_way < moves_max(self.nodes) || self.unbounded
+    pub(crate) fn allows_move(&self) -> bool {
+        self.in_flight < moves_max(self.nodes) || self.unbounded
     }
 
     /// The budget in words.
-    pub(crate) fn told(&self) -> String {
-        let (copies, moves) = (copies_max(self.nodes), moves_max(self.nodes));
+    pub(crate) fn describe(&self) -> String {
+        let (budget, moves) = (transfers_max(self.nodes), moves_max(self.nodes));
         format!(
-            "{} copies are under way: repairs begin while there are fewer than {copies}, moves while fewer than {moves}",
-            self.under_way
+            "{} copies are under way: repairs begin while there are fewer than {budget}, moves while fewer than {moves}",
+            self.in_flight
         )
     }
 }

@@ -9,33 +9,27 @@ use catena_proto::report::{ReplicaReport, Standing};
 use catena_proto::time::Mono;
 
 use super::deletion;
-use crate::control::discrepancy::{Discrepancy, SignGone, UselessWhy};
+use crate::control::discrepancy::{AbsenceReason, Discrepancy, DropReason};
 use crate::control::limits::{LEARNER_GONE_AFTER, LEARNER_LAG_RECORDS_MAX, LEARNER_LAG_TIME_MAX};
-use crate::control::observe::observed::{NodeSeen, Observed, Subscription};
-use crate::control::placement;
-use crate::control::observe::slow;
 use crate::control::observe::failure_detector::{broken_links, in_service, is_broken};
-use crate::control::restore;
+use crate::control::observe::{Observed, ObservedNode, Subscription};
 use crate::state::{MasterState, Mutant, ShardRecord};
 
-/// Every difference between `desired` and `observed` at `now`; none before there is a cluster. Nodes come first,
-/// then the links between them, then chains in order.
-#[must_use]
-pub fn compare(desired: &MasterState, observed: &Observed, now: Mono) -> Vec<Discrepancy> {
-    let Some(config) = desired.config() else {
-        return Vec::new();
-    };
-    if desired.frozen().is_some() {
-        return restore::compare(config, observed, now);
-    }
-    let compared = Compared {
+/// Returns the discrepancies of nodes, then of links, then of each chain.
+pub(crate) fn compare(
+    desired: &MasterState,
+    config: &ClusterConfig,
+    observed: &Observed,
+    now: Mono,
+) -> Vec<Discrepancy> {
+    let comparison = Comparison {
         desired,
         config,
         observed,
         now,
     };
     let mut found = Vec::new();
-    compared.nodes(&mut found);
+    comparison.nodes(&mut found);
     let links = broken_links(config, observed, now).into_iter();
     found.extend(links.map(|(low, high)| Discrepancy::LinkBroken { low, high }));
     let chains = || {
@@ -43,44 +37,32 @@ pub fn compare(desired: &MasterState, observed: &Observed, now: Mono) -> Vec<Dis
         chains.filter_map(|chain| Some((chain, desired.shard(chain.shard)?)))
     };
     for (chain, record) in chains() {
-        compared.members(chain, record, &mut found);
+        comparison.members(chain, record, &mut found);
     }
-    let behind: BTreeSet<NodeId> = found.iter().filter_map(behind).collect();
+    let behind: BTreeSet<NodeId> = found.iter().filter_map(Discrepancy::lagging_node).collect();
     for (chain, record) in chains() {
-        compared.length(chain, record, &behind, &mut found);
-        compared.learners(chain, record, &mut found);
+        comparison.length(chain, record, &behind, &mut found);
+        comparison.learners(chain, record, &mut found);
     }
     found.extend(deletion::compare(desired, observed, now));
-    found.extend(slow::compare(observed, now));
-    found.extend(placement::compare(desired, observed, now));
     found
 }
 
-/// The node that does not follow the desired state, if that is what `discrepancy` says.
-pub(crate) const fn behind(discrepancy: &Discrepancy) -> Option<NodeId> {
-    match discrepancy {
-        Discrepancy::Stale { node, .. }
-        | Discrepancy::ReplicaStale { node, .. }
-        | Discrepancy::Refusing { node, .. } => Some(*node),
-        _ => None,
-    }
-}
-
-struct Compared<'a> {
+struct Comparison<'a> {
     desired: &'a MasterState,
     config: &'a ClusterConfig,
     observed: &'a Observed,
     now: Mono,
 }
 
-impl Compared<'_> {
+impl Comparison<'_> {
     fn nodes(&self, found: &mut Vec<Discrepancy>) {
         let serving = in_service(self.config);
         let follow: BTreeSet<NodeId> = self.config.learners.iter().map(|l| l.node).collect();
         for (node, registered) in &self.config.nodes {
             let node = *node;
             let seen = self.observed.node(node);
-            if let Some(sign) = self.sign_gone(seen)
+            if let Some(sign) = self.absence(seen)
                 && serving.contains(&node)
             {
                 found.push(Discrepancy::SeemsDead { node, sign });
@@ -110,18 +92,24 @@ impl Compared<'_> {
         }
     }
 
-    fn sign_gone(&self, seen: Option<&NodeSeen>) -> Option<SignGone> {
+    fn absence(&self, seen: Option<&ObservedNode>) -> Option<AbsenceReason> {
         match seen {
-            None => Some(SignGone::NeverCame),
-            Some(seen) if !seen.is_connected() => Some(SignGone::Broken),
-            Some(seen) => seen.is_silent(self.now).then_some(SignGone::Silent),
+            None => Some(AbsenceReason::NeverCame),
+            Some(seen) if !seen.is_connected() => Some(AbsenceReason::Broken),
+            Some(seen) => seen.is_silent(self.now).then_some(AbsenceReason::Silent),
         }
     }
 
     /// What is in force matters where the node is a member or a learner; a former one has nothing that could be.
-    fn versions(&self, node: NodeId, seen: &NodeSeen, serves: bool, found: &mut Vec<Discrepancy>) {
+    fn versions(
+        &self,
+        node: NodeId,
+        seen: &ObservedNode,
+        serves: bool,
+        found: &mut Vec<Discrepancy>,
+    ) {
         let wanted = self.desired.position();
-        let serves = serves && !self.desired.planted(Mutant::AckedIsEffective);
+        let serves = serves && !self.desired.has_mutant(Mutant::AckedIsEffective);
         if seen.acked < wanted || (serves && seen.effective < wanted) {
             found.push(Discrepancy::Stale {
                 node,
@@ -137,10 +125,10 @@ impl Compared<'_> {
         &self,
         chain: &ChainConfig,
         member: &Member,
-        seen: &NodeSeen,
+        seen: &ObservedNode,
         replica: Option<&ReplicaReport>,
     ) -> Option<Discrepancy> {
-        let believed = self.desired.planted(Mutant::AckedIsEffective);
+        let believed = self.desired.has_mutant(Mutant::AckedIsEffective);
         if believed || !seen.is_connected() || seen.last.is_none() || seen.disk != member.disk {
             return None;
         }
@@ -196,7 +184,7 @@ impl Compared<'_> {
         chain: &ChainConfig,
         record: &ShardRecord,
         member: &Member,
-        (seen, replica): (&NodeSeen, &ReplicaReport),
+        (seen, replica): (&ObservedNode, &ReplicaReport),
     ) -> Option<Discrepancy> {
         let node = member.node;
         let is_head = chain.head() == Some(member) && chain.phase == ChainPhase::Serving;
@@ -217,7 +205,7 @@ impl Compared<'_> {
         chain: &ChainConfig,
         record: &ShardRecord,
         member: &Member,
-        (seen, replica): (&NodeSeen, &ReplicaReport),
+        (seen, replica): (&ObservedNode, &ReplicaReport),
     ) -> Option<Discrepancy> {
         let newest = seen.disk == member.disk
             && replica.epoch == chain.epoch
@@ -239,7 +227,7 @@ impl Compared<'_> {
                 disk: member.disk,
             });
         }
-        let ignored = self.desired.planted(Mutant::LostSyncIgnored);
+        let ignored = self.desired.has_mutant(Mutant::LostSyncIgnored);
         (counted && !replica.synced && !ignored).then_some(Discrepancy::SyncLost {
             shard,
             node,
@@ -257,7 +245,7 @@ impl Compared<'_> {
     ) {
         let shard = chain.shard;
         let (members, wanted) = (
-            self.desired.counted(chain, record),
+            self.desired.staying_count(chain, record),
             self.desired.replicas_wanted(),
         );
         if chain.phase == ChainPhase::Creating {
@@ -273,7 +261,7 @@ impl Compared<'_> {
         }
         let mut living = record.in_sync().iter().filter(|node| {
             let seen = self.observed.node(**node);
-            self.sign_gone(seen).is_none()
+            self.absence(seen).is_none()
         });
         match (living.next(), living.next()) {
             (None, _) => found.push(Discrepancy::Blocked { shard }),
@@ -290,23 +278,23 @@ impl Compared<'_> {
             let node = learner.node;
             let registered = self.config.nodes.get(&node).map(|info| info.disk);
             let succeeds = |(from, to): (&NodeId, &NodeId)| {
-                *to == node && !self.desired.is_moot(chain, record, *from)
+                *to == node && !self.desired.is_move_obsolete(chain, record, *from)
             };
             let wanted = record.wanted().contains(&node) || record.moves().iter().any(succeeds);
-            let full =
-                self.desired.counted(chain, record) >= self.desired.replicas_wanted() && !wanted;
+            let full = self.desired.staying_count(chain, record) >= self.desired.replicas_wanted()
+                && !wanted;
             let why = if registered.is_none() || self.is_long_gone(node) {
-                Some(UselessWhy::Gone)
+                Some(DropReason::Gone)
             } else if registered != Some(learner.disk) {
-                Some(UselessWhy::DiskChanged)
+                Some(DropReason::DiskChanged)
             } else if record.unwanted().contains(&node) {
-                Some(UselessWhy::Unwanted)
-            } else if self.desired.is_to_leave(shard, node) {
-                Some(UselessWhy::Leaves)
-            } else if self.observed.node(node).is_some_and(NodeSeen::is_full) {
-                Some(UselessWhy::DiskFull)
+                Some(DropReason::Unwanted)
+            } else if self.desired.must_leave(shard, node) {
+                Some(DropReason::Leaves)
+            } else if self.observed.node(node).is_some_and(ObservedNode::is_full) {
+                Some(DropReason::DiskFull)
             } else {
-                full.then_some(UselessWhy::ChainFull)
+                full.then_some(DropReason::ChainFull)
             };
             if let Some(why) = why {
                 found.push(Discrepancy::UselessLearner { shard, node, why });
@@ -320,7 +308,7 @@ impl Compared<'_> {
             let Some(seen) = seen.filter(|s| s.is_reporting(self.now)) else {
                 continue;
             };
-            let in_time = all_in_sync || self.desired.planted(Mutant::AppendBeforeInSync);
+            let in_time = all_in_sync || self.desired.has_mutant(Mutant::AppendBeforeInSync);
             if !in_time || chain.phase == ChainPhase::Creating || seen.disk != learner.disk {
                 continue;
             }
@@ -348,12 +336,12 @@ impl Compared<'_> {
     ///
     /// Reports come a second apart, and under load a second is many records: both sides are compared at the moment
     /// of the learner's report, by the rate at which the chain commits.
-    fn caught_up(&self, chain: &ChainConfig, node: NodeId, learner: &NodeSeen) -> Option<u64> {
+    fn caught_up(&self, chain: &ChainConfig, node: NodeId, learner: &ObservedNode) -> Option<u64> {
         let shard = chain.shard;
         let replica = learner.replica(shard)?;
         let reported = learner.last.as_ref()?;
         let uptime = reported.report.uptime + self.now.since(reported.at);
-        if self.desired.planted(Mutant::LearnerAppendedEarly) {
+        if self.desired.has_mutant(Mutant::LearnerAppendedEarly) {
             return Some(0);
         }
         if replica.standing != Standing::Learner

@@ -13,16 +13,16 @@ use catena_proto::level::Level;
 use catena_proto::report::{Deletion, ReplicaReport, Standing, is_disk_alarm};
 use catena_proto::time::Mono;
 
-use crate::control::round::MEMBERSHIP;
+use super::MEMBERSHIP;
 use crate::control::discrepancy::Discrepancy;
 use crate::control::limits::{DELETED_AFTER, DELETIONS_PER_FRAME_MAX};
-use crate::control::observe::observed::Observed;
-use crate::control::observe::ages::Since;
+use crate::control::observe::DiscrepancyAges;
+use crate::control::observe::Observed;
 use crate::state::{MasterState, Mutant};
 
 /// The reason why a removed replica keeps its data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Kept {
+pub(crate) enum KeepReason {
     #[error("the node is joining the chain")]
     Joining,
     #[error("the replica is not in the newest epoch yet")]
@@ -45,40 +45,40 @@ pub(crate) fn check(
     observed: &Observed,
     (node, replica): (NodeId, &ReplicaReport),
     now: Mono,
-) -> Result<(), Kept> {
+) -> Result<(), KeepReason> {
     let shard = replica.shard;
     let (config, record) = desired
         .config()
         .zip(desired.shard(shard))
-        .ok_or(Kept::Behind)?;
+        .ok_or(KeepReason::Behind)?;
     let chain = config
         .chains
         .get(&shard)
         .filter(|c| c.epoch == replica.epoch);
-    let chain = chain.ok_or(Kept::Behind)?;
+    let chain = chain.ok_or(KeepReason::Behind)?;
     let is_joining = chain.position(node).is_some()
         || config.learners_of(shard).iter().any(|l| l.node == node)
         || record.wanted().contains(&node)
         || record.order().contains(&node)
         || record.moves().values().any(|to| *to == node);
     if is_joining {
-        return Err(Kept::Joining);
+        return Err(KeepReason::Joining);
     }
     if replica.fenced {
-        return Err(Kept::Fenced);
+        return Err(KeepReason::Fenced);
     }
-    if desired.planted(Mutant::DeletedBeforeInSync) {
+    if desired.has_mutant(Mutant::DeletedBeforeInSync) {
         return Ok(());
     }
     // A short chain takes a former member back, which then catches up from its own log.
     if chain.phase != ChainPhase::Serving
-        || desired.counted(chain, record) < desired.replicas_wanted()
+        || desired.staying_count(chain, record) < desired.replicas_wanted()
     {
-        return Err(Kept::Short);
+        return Err(KeepReason::Short);
     }
     chain.members.iter().try_for_each(|member| {
         if !record.in_sync().contains(&member.node) {
-            return Err(Kept::NotInSync(member.node));
+            return Err(KeepReason::NotInSync(member.node));
         }
         check_member(observed, chain, member, replica, now)
     })
@@ -91,21 +91,21 @@ fn check_member(
     member: &Member,
     removed: &ReplicaReport,
     now: Mono,
-) -> Result<(), Kept> {
+) -> Result<(), KeepReason> {
     let node = member.node;
     let seen = observed.node(node);
     let seen = seen.filter(|seen| seen.is_reporting(now) && seen.disk == member.disk);
-    let seen = seen.ok_or(Kept::NotInSync(node))?;
+    let seen = seen.ok_or(KeepReason::NotInSync(node))?;
     let replica = seen.replica(chain.shard);
     let replica = replica.filter(|replica| replica.epoch == chain.epoch && replica.in_sync);
-    let replica = replica.ok_or(Kept::NotInSync(node))?;
+    let replica = replica.ok_or(KeepReason::NotInSync(node))?;
     let mut alarms = seen.last.iter().flat_map(|last| &last.report.alarms);
     if alarms.any(|(name, _)| !is_disk_alarm(name)) {
-        return Err(Kept::Corrupt(node));
+        return Err(KeepReason::Corrupt(node));
     }
     // After `chain recover` or a forced thaw, the chain may lack writes that only this replica has.
     if removed.commit > replica.commit {
-        return Err(Kept::Ahead(node));
+        return Err(KeepReason::Ahead(node));
     }
     Ok(())
 }
@@ -151,24 +151,24 @@ pub(crate) fn compare(desired: &MasterState, observed: &Observed, now: Mono) -> 
     found
 }
 
-/// Returns the permissions to send to each node. `since` has taken `found` in.
+/// Returns the permissions to send to each node. `ages` has taken `found` in.
 ///
 /// There are none while the controller [`MEMBERSHIP`] is paused.
 #[must_use]
 pub fn deletions(
     desired: &MasterState,
     found: &[Discrepancy],
-    since: &Since,
+    ages: &DiscrepancyAges,
     now: Mono,
 ) -> BTreeMap<NodeId, Vec<Deletion>> {
     let mut deletions: BTreeMap<NodeId, Vec<Deletion>> = BTreeMap::new();
     if desired.is_paused(MEMBERSHIP) {
         return deletions;
     }
-    let is_hasty = desired.planted(Mutant::DeletedBeforeInSync);
+    let skips_wait = desired.has_mutant(Mutant::DeletedBeforeInSync);
     for discrepancy in found {
         if let Discrepancy::RedundantReplica { shard, node, epoch } = *discrepancy
-            && (since.lasting(discrepancy, now) >= DELETED_AFTER || is_hasty)
+            && (ages.age(discrepancy, now) >= DELETED_AFTER || skips_wait)
         {
             let of_node = deletions.entry(node).or_default();
             if of_node.len() < DELETIONS_PER_FRAME_MAX {

@@ -4,15 +4,15 @@ use catena_proto::config::ChainPhase;
 use catena_proto::ids::{Epoch, NodeId, ShardId};
 use catena_proto::time::Mono;
 
-use crate::control::observe::observed::{NodeSeen, Observed};
-use crate::control::observe::failure_detector::witness;
+use crate::control::observe::failure_detector::confirming_peer;
+use crate::control::observe::{Observed, ObservedNode};
 use crate::state::{Evidence, MasterState, Mutant};
 
 /// Why there is no evidence for a removal, and what would help.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum NoEvidence {
     #[error("node {node} is no member of shard {shard}: see `catena chain show {shard}`")]
-    NoMember { shard: ShardId, node: NodeId },
+    NotMember { shard: ShardId, node: NodeId },
     #[error("node {node} is the only member of shard {shard}: append another one first")]
     OnlyMember { shard: ShardId, node: NodeId },
     #[error(
@@ -22,7 +22,7 @@ pub(crate) enum NoEvidence {
     #[error(
         "M3 forbids it: no member of shard {shard} is in sync; it waits for one; see `catena why chain/{shard}`"
     )]
-    NobodyInSync { shard: ShardId },
+    NoneInSync { shard: ShardId },
     #[error(
         "M2 forbids it now: no other in-sync member of shard {shard} has reported epoch {epoch} to this leader since node {node} was heard last; try again in a second"
     )]
@@ -48,7 +48,7 @@ pub fn removal_evidence(
     node: NodeId,
     now: Mono,
 ) -> Result<Evidence, String> {
-    evidence(desired, observed, shard, node, now).map_err(|why| why.to_string())
+    evidence(desired, observed, shard, node, now).map_err(|error| error.to_string())
 }
 
 pub(crate) fn evidence(
@@ -58,7 +58,7 @@ pub(crate) fn evidence(
     node: NodeId,
     now: Mono,
 ) -> Result<Evidence, NoEvidence> {
-    let no_member = NoEvidence::NoMember { shard, node };
+    let no_member = NoEvidence::NotMember { shard, node };
     let Some((config, record)) = desired.config().zip(desired.shard(shard)) else {
         return Err(no_member);
     };
@@ -70,9 +70,9 @@ pub(crate) fn evidence(
     if chain.members.len() == 1 {
         return Err(NoEvidence::OnlyMember { shard, node });
     }
-    let everybody = chain.members.iter().map(|m| m.node).collect();
-    let in_sync = match desired.planted(Mutant::LastInSyncRemoved) {
-        true => &everybody,
+    let all_members = chain.members.iter().map(|m| m.node).collect();
+    let in_sync = match desired.has_mutant(Mutant::LastInSyncRemoved) {
+        true => &all_members,
         false => record.in_sync(),
     };
     // C4: nobody has served yet, so there is nothing to lose and nothing to prove.
@@ -80,7 +80,7 @@ pub(crate) fn evidence(
         return Ok(Evidence::Unsynced);
     }
     if in_sync.is_empty() {
-        return Err(NoEvidence::NobodyInSync { shard });
+        return Err(NoEvidence::NoneInSync { shard });
     }
     if !in_sync.contains(&node) {
         return Ok(Evidence::Unsynced);
@@ -92,9 +92,10 @@ pub(crate) fn evidence(
     let last_sign = observed.last_sign(node);
     let seen = observed.node(node);
     let gone = seen.is_none_or(|seen| !seen.is_connected() || seen.is_silent(now));
-    let is_current = |seen: &NodeSeen| seen.replica(shard).is_some_and(|r| r.epoch == chain.epoch);
+    let is_current =
+        |seen: &ObservedNode| seen.replica(shard).is_some_and(|r| r.epoch == chain.epoch);
     // Whoever stays must be there, with the disk that the chain knows, and have spoken since a suspect that is gone.
-    let staying: Vec<(NodeId, &NodeSeen)> = chain
+    let staying: Vec<(NodeId, &ObservedNode)> = chain
         .members
         .iter()
         .filter(|m| m.node != node && in_sync.contains(&m.node))
@@ -102,8 +103,8 @@ pub(crate) fn evidence(
             let seen = observed.node(m.node)?;
             let newer = seen.last.as_ref().is_some_and(|r| r.at > last_sign);
             // What it was confirmed for it may have lost since, and said so already.
-            let ignored = desired.planted(Mutant::LastInSyncRemoved)
-                || desired.planted(Mutant::LostSyncIgnored);
+            let ignored = desired.has_mutant(Mutant::LastInSyncRemoved)
+                || desired.has_mutant(Mutant::LostSyncIgnored);
             let synced = ignored || seen.replica(shard).is_some_and(|r| r.synced);
             let counts =
                 seen.disk == m.disk && synced && seen.is_reporting(now) && (newer || !gone);
@@ -113,25 +114,25 @@ pub(crate) fn evidence(
     let current = staying.iter().find(|(_, seen)| is_current(seen));
 
     if gone
-        && let Ok(witness) = witness(config, observed, node, now)
+        && let Ok(witness) = confirming_peer(config, observed, node, now)
         // One that is up to date rather than one that is not; either is in sync.
         && let Some((survivor, seen)) = current.or_else(|| staying.first())
     {
         let reported = seen.last.as_ref().map_or(last_sign, |r| r.at);
         return Ok(Evidence::SeemsDead {
             survivor: *survivor,
-            survivor_reported: observed.span(reported),
-            last_sign: observed.span(last_sign),
+            survivor_reported: observed.time_in_term(reported),
+            last_sign: observed.time_in_term(last_sign),
             witness,
         });
     }
-    let (fellow, seen) = current.ok_or(NoEvidence::NoReport {
+    let (peer, seen) = current.ok_or(NoEvidence::NoReport {
         shard,
         node,
         epoch: chain.epoch,
     })?;
     Ok(Evidence::Lives {
-        fellow: *fellow,
+        fellow: *peer,
         epoch: chain.epoch,
         incarnation: seen.incarnation,
     })

@@ -13,13 +13,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use catena_proto::config::{ChainConfig, ChainPhase};
 use catena_proto::ids::{NodeId, ShardId};
 
-use crate::control::round::Turn;
-use super::candidates::{choose, unfit};
-use super::budget::Copies;
+use super::budget::TransferBudget;
+use super::candidates::{choose, ineligibility};
 use crate::control::discrepancy::Discrepancy;
+use crate::control::discrepancy::RebalanceStep;
+use crate::control::limits::{ALARM_AFTER, FULL_REPLACED_AFTER, NEW_LEADER_GRACE};
 use crate::control::observe::history::{DISK_OF_NODE, disk_of};
-use crate::control::limits::{FULL_REPLACED_AFTER, GRACE, NOTED_AFTER};
-use crate::control::placement::Better;
+use crate::control::round::Round;
 use crate::state::ShardRecord;
 
 /// The next step for one full member of one chain.
@@ -38,46 +38,47 @@ pub(crate) enum Remedy {
 /// The nodes that could replace a full member, in one turn.
 pub(crate) struct Spares {
     nodes: Vec<NodeId>,
-    copies: Copies,
+    budget: TransferBudget,
 }
 
 impl Spares {
-    pub(crate) fn of(turn: &Turn<'_>) -> Self {
-        let nodes = turn.config.nodes.keys().copied();
+    pub(crate) fn of(round: &Round<'_>) -> Self {
+        let nodes = round.config.nodes.keys().copied();
         Self {
             nodes: nodes
-                .filter(|n| turn.is_well(*n) && turn.has_room(*n))
+                .filter(|n| round.is_healthy(*n) && round.has_capacity(*n))
                 .collect(),
-            copies: Copies::of(turn, BTreeSet::new()).without_budget(),
+            budget: TransferBudget::of(round, BTreeSet::new()).without_budget(),
         }
     }
 
     /// Decides the next step for the full member `node` of `chain`.
     pub(crate) fn remedy(
         &self,
-        turn: &Turn<'_>,
+        round: &Round<'_>,
         chain: &ChainConfig,
         record: &ShardRecord,
         node: NodeId,
     ) -> Remedy {
-        let wanted = turn.desired.replicas_wanted();
+        let wanted = round.desired.replicas_wanted();
         let others = || chain.members.iter().map(|m| m.node).filter(|n| *n != node);
-        let staying = others().filter(|n| turn.desired.counts(chain, record, *n));
-        let learners = turn.config.learners_of(chain.shard);
+        let staying = others().filter(|n| round.desired.is_staying(chain, record, *n));
+        let learners = round.config.learners_of(chain.shard);
         let has_replacement =
             staying.count() >= wanted || learners.iter().any(|l| self.nodes.contains(&l.node));
-        let fits = |spare: &NodeId| unfit(turn, chain, record, &self.copies, *spare).is_none();
+        let fits =
+            |spare: &NodeId| ineligibility(round, chain, record, &self.budget, *spare).is_none();
         if !has_replacement && !self.nodes.iter().any(fits) {
             return Remedy::NoSpare;
         }
         if chain.members.len() < wanted || others().any(|n| !record.in_sync().contains(&n)) {
             return Remedy::Wait;
         }
-        if chain.members.len() == 1 || others().any(|n| turn.full.contains_key(&n)) {
+        if chain.members.len() == 1 || others().any(|n| round.full.contains_key(&n)) {
             let is_idle = !has_replacement && learners.is_empty() && record.moves().is_empty();
             return if is_idle { Remedy::Move } else { Remedy::Wait };
         }
-        if others().all(|n| turn.is_well(n)) {
+        if others().all(|n| round.is_healthy(n)) {
             Remedy::Remove
         } else {
             Remedy::Wait
@@ -86,73 +87,73 @@ impl Spares {
 }
 
 /// Lists the members that have been full for long enough and whose next step is `remedy`.
-fn due(turn: &Turn<'_>, remedy: Remedy) -> Vec<(ShardId, NodeId)> {
+fn due(round: &Round<'_>, remedy: Remedy) -> Vec<(ShardId, NodeId)> {
     let is_due = |node: &NodeId| {
-        let lasting = turn.full.get(node);
-        lasting.is_some_and(|lasting| *lasting >= FULL_REPLACED_AFTER)
+        let age = round.full.get(node);
+        age.is_some_and(|age| *age >= FULL_REPLACED_AFTER)
     };
-    let mut full = turn.full.keys();
-    if !full.any(|node| is_due(node) && turn.serving.contains(node)) {
+    let mut full = round.full.keys();
+    if !full.any(|node| is_due(node) && round.serving.contains(node)) {
         return Vec::new();
     }
-    let spares = Spares::of(turn);
-    let chains = turn.config.chains.values();
+    let spares = Spares::of(round);
+    let chains = round.config.chains.values();
     let serving = chains.filter(|chain| chain.phase == ChainPhase::Serving);
     let next = serving.filter_map(|chain| {
         let node = chain.members.iter().map(|m| m.node).find(is_due)?;
-        let record = turn.desired.shard(chain.shard)?;
-        (spares.remedy(turn, chain, record, node) == remedy).then_some((chain.shard, node))
+        let record = round.desired.shard(chain.shard)?;
+        (spares.remedy(round, chain, record, node) == remedy).then_some((chain.shard, node))
     });
     next.collect()
 }
 
 /// Returns the full members to remove now, each with the shards to remove it from.
-pub(crate) fn removals(turn: &Turn<'_>) -> BTreeMap<NodeId, BTreeSet<ShardId>> {
+pub(crate) fn removals(round: &Round<'_>) -> BTreeMap<NodeId, BTreeSet<ShardId>> {
     let mut removals: BTreeMap<NodeId, BTreeSet<ShardId>> = BTreeMap::new();
-    for (shard, node) in due(turn, Remedy::Remove) {
+    for (shard, node) in due(round, Remedy::Remove) {
         removals.entry(node).or_default().insert(shard);
     }
     removals
 }
 
 /// Returns at most `moves_max` moves of full members, each with its cause.
-pub(crate) fn moves(turn: &Turn<'_>, moves_max: usize) -> Vec<(String, Better)> {
-    let due = due(turn, Remedy::Move);
+pub(crate) fn moves(round: &Round<'_>, moves_max: usize) -> Vec<(String, RebalanceStep)> {
+    let due = due(round, Remedy::Move);
     if due.is_empty() {
         return Vec::new();
     }
-    let mut copies = Copies::of(turn, BTreeSet::new()).without_budget();
+    let mut budget = TransferBudget::of(round, BTreeSet::new()).without_budget();
     let moves = due.into_iter().filter_map(|(shard, from)| {
-        let (chain, record) = turn.shard(shard).filter(|_| !turn.is_changed(shard))?;
-        let (to, _) = choose(turn, chain, record, &copies, true)?;
-        copies.add(shard, to);
+        let (chain, record) = round.shard(shard).filter(|_| !round.is_changed(shard))?;
+        let (to, _) = choose(round, chain, record, &budget, true)?;
+        budget.add(shard, to);
         let cause = Discrepancy::DiskFull { node: from }.to_string();
-        Some((cause, Better::Move { shard, from, to }))
+        Some((cause, RebalanceStep::Move { shard, from, to }))
     });
     moves.take(moves_max).collect()
 }
 
 /// Returns whether a former member of `shard` is full: the chain does not wait for its return.
-pub(crate) fn has_lost_full_member(turn: &Turn<'_>, shard: ShardId) -> bool {
-    let mut full = turn.full.keys();
-    full.any(|node| turn.history.left.contains_key(&(shard, *node)))
+pub(crate) fn has_lost_full_member(round: &Round<'_>, shard: ShardId) -> bool {
+    let mut full = round.full.keys();
+    full.any(|node| round.history.left.contains_key(&(shard, *node)))
 }
 
 /// Raises an alarm for each full node. The event log then shows how often a disk has filled.
-pub(crate) fn note(turn: &mut Turn<'_>) {
-    let lasting = turn.full.iter().filter(|(_, span)| **span >= NOTED_AFTER);
+pub(crate) fn raise_alarms(round: &mut Round<'_>) {
+    let age = round.full.iter().filter(|(_, span)| **span >= ALARM_AFTER);
     // An open alarm continues under a new leader, or one incident would count as two.
-    let is_new_leader = turn.now.since(turn.observed.leader_since()) < GRACE;
-    let open = turn.history.open.keys();
+    let is_new_leader = round.now.since(round.observed.leader_since()) < NEW_LEADER_GRACE;
+    let open = round.history.open.keys();
     let open = open.filter_map(|(_, subject)| disk_of(subject));
-    let open = open.filter(|node| is_new_leader || turn.full.contains_key(node));
-    let nodes: Vec<NodeId> = lasting.map(|(node, _)| *node).chain(open).collect();
+    let open = open.filter(|node| is_new_leader || round.full.contains_key(node));
+    let nodes: Vec<NodeId> = age.map(|(node, _)| *node).chain(open).collect();
     for node in nodes {
         let cause = format!(
             "{}, and chains that it is a member of refuse writes: free space on it, or start a \
              spare node",
             Discrepancy::DiskFull { node }
         );
-        turn.notes.alarm(format!("{DISK_OF_NODE}{node}"), cause);
+        round.alarms.alarm(format!("{DISK_OF_NODE}{node}"), cause);
     }
 }

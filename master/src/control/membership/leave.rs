@@ -8,36 +8,36 @@ use std::collections::BTreeSet;
 
 use catena_proto::ids::{NodeId, ShardId};
 
-use crate::control::round::Turn;
-use crate::control::discrepancy::Discrepancy;
 use super::evidence::evidence;
+use crate::control::discrepancy::Discrepancy;
+use crate::control::round::Round;
 use crate::state::{ChainStep, Controller, Evidence, Removal};
 
 /// Takes every node that leaves out of every chain that two in sync stay in, or one if the chain has its wanted length.
 /// The others keep it: whoever stops one node after the other does not shrink a chain to one disk, and each comes back
 /// to what it was.
-pub(crate) fn run(turn: &mut Turn<'_>) {
-    let leaving: BTreeSet<NodeId> = turn.found.iter().filter_map(leaves).collect();
+pub(crate) fn run(round: &mut Round<'_>) {
+    let leaving: BTreeSet<NodeId> = round.found.iter().filter_map(leaves).collect();
     if leaving.is_empty() {
         return;
     }
-    let by = std::mem::replace(&mut turn.by, Controller::System);
+    let by = std::mem::replace(&mut round.by, Controller::System);
     for node in &leaving {
-        let chains = turn.config.chains.values();
+        let chains = round.config.chains.values();
         let removals: Vec<(ShardId, Evidence)> = chains
-            .filter(|chain| chain.position(*node).is_some() && !turn.is_changed(chain.shard))
+            .filter(|chain| chain.position(*node).is_some() && !round.is_changed(chain.shard))
             .filter(|chain| {
-                let record = turn.desired.shard(chain.shard);
+                let record = round.desired.shard(chain.shard);
                 let stay = record.map_or(0, |r| {
                     let in_sync = r.in_sync().iter();
-                    in_sync.filter(|n| stays(turn, **n)).count()
+                    in_sync.filter(|n| stays(round, **n)).count()
                 });
-                let whole = chain.members.len() >= turn.desired.replicas_wanted();
-                stay >= 2 || (stay == 1 && whole)
+                let is_full_length = chain.members.len() >= round.desired.replicas_wanted();
+                stay >= 2 || (stay == 1 && is_full_length)
             })
             .filter_map(|chain| {
                 // What is missing comes with a fellow's next report, or the node stops without it.
-                let found = evidence(turn.desired, turn.observed, chain.shard, *node, turn.now);
+                let found = evidence(round.desired, round.observed, chain.shard, *node, round.now);
                 Some((chain.shard, found.ok()?))
             })
             .collect();
@@ -47,17 +47,18 @@ pub(crate) fn run(turn: &mut Turn<'_>) {
                 evidence,
             };
             let cause = Discrepancy::Leaving { node: *node }.to_string();
-            turn.reconfigure(shard, cause, ChainStep::Remove(vec![removal]));
+            round.reconfigure(shard, cause, ChainStep::Remove(vec![removal]));
         }
     }
-    turn.by = by;
+    round.by = by;
 }
 
 /// Whoever was asked to stop and is silent by now has stopped, and one that says nothing may have.
-fn stays(turn: &Turn<'_>, node: NodeId) -> bool {
-    let seen = turn.observed.node(node);
+fn stays(round: &Round<'_>, node: NodeId) -> bool {
+    let seen = round.observed.node(node);
     let last = seen.and_then(|seen| seen.last.as_ref());
-    turn.observed.is_reporting(node, turn.now) && last.is_some_and(|said| !said.report.leaving)
+    round.observed.is_reporting(node, round.now)
+        && last.is_some_and(|measured| !measured.report.leaving)
 }
 
 const fn leaves(discrepancy: &Discrepancy) -> Option<NodeId> {

@@ -12,12 +12,12 @@ use catena_proto::report::STATE_INCOMPLETE;
 use catena_proto::time::Mono;
 
 use super::deletion::lacks_replica;
-use crate::control::observe::observed::{NodeSeen, Observed};
+use crate::control::observe::{Observed, ObservedNode};
 use crate::state::MasterState;
 
 /// The data with which a recovered shard continues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Remains {
+pub(crate) enum RemainingData {
     /// The node's replica, whose log ends at this position.
     Data(Seq),
     /// No data: the shard starts empty.
@@ -28,14 +28,14 @@ pub(crate) enum Remains {
 
 /// The reason why a chain is not recovered on a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Unfit {
+pub(crate) enum Ineligible {
     #[error("node {0} does not report, so its data is unknown: start it, or choose another node")]
     Silent(NodeId),
     #[error(
         "node {node} has no replica of shard {shard} with data, and node {better} has one: \
          use `catena chain recover {shard} {better}`"
     )]
-    Passes {
+    BetterCandidate {
         shard: ShardId,
         node: NodeId,
         better: NodeId,
@@ -60,52 +60,52 @@ pub(crate) struct Recovery<'a> {
 
 impl Recovery<'_> {
     /// Returns the data that a recovery on `node` would keep.
-    pub(crate) fn check(&self, node: NodeId) -> Result<Remains, Unfit> {
+    pub(crate) fn check(&self, node: NodeId) -> Result<RemainingData, Ineligible> {
         let shard = self.chain.shard;
         if let Some(last) = self.data(node) {
-            return Ok(Remains::Data(last));
+            return Ok(RemainingData::Data(last));
         }
         let Some(seen) = self.reporting(node) else {
             return match self.is_member(node) {
-                true => Ok(Remains::Unknown),
-                false => Err(Unfit::Silent(node)),
+                true => Ok(RemainingData::Unknown),
+                false => Err(Ineligible::Silent(node)),
             };
         };
         // The recovery would void that node's data.
         if let Some((better, _)) = self.best_data() {
-            return Err(Unfit::Passes {
+            return Err(Ineligible::BetterCandidate {
                 shard,
                 node,
                 better,
             });
         }
-        self.check_empty(node, seen).map(|()| Remains::Empty)
+        self.check_empty(node, seen).map(|()| RemainingData::Empty)
     }
 
     /// Returns the node that loses the least data. If none has any, it is a node with free space
     /// that is not drained.
-    pub(crate) fn best(&self) -> Option<(NodeId, Remains)> {
+    pub(crate) fn best(&self) -> Option<(NodeId, RemainingData)> {
         if let Some((node, last)) = self.best_data() {
-            return Some((node, Remains::Data(last)));
+            return Some((node, RemainingData::Data(last)));
         }
         let fit = self.observed.nodes().filter(|(node, seen)| {
             self.reporting(*node).is_some() && self.check_empty(*node, seen).is_ok()
         });
         let best = fit.min_by_key(|(node, seen)| {
-            let is_leaving = seen.is_leaving() || self.desired.is_emptied(*node);
+            let is_leaving = seen.is_leaving() || self.desired.is_draining(*node);
             (seen.is_full(), is_leaving, *node)
         });
-        best.map(|(node, _)| (node, Remains::Empty))
+        best.map(|(node, _)| (node, RemainingData::Empty))
     }
 
-    fn check_empty(&self, node: NodeId, seen: &NodeSeen) -> Result<(), Unfit> {
+    fn check_empty(&self, node: NodeId, seen: &ObservedNode) -> Result<(), Ineligible> {
         let is_listed = self.chain.position(node).is_some() && !self.is_member(node);
         let level = self.desired.config().map(|config| config.level);
         if is_listed && level < Some(Level::RELEASE_0_3) {
-            return Err(Unfit::Listed(node));
+            return Err(Ineligible::Listed(node));
         }
         if seen.replica(self.chain.shard).is_none() && seen.speaks.newest < Level::RELEASE_0_3 {
-            return Err(Unfit::TooOld(node));
+            return Err(Ineligible::TooOld(node));
         }
         Ok(())
     }
@@ -128,7 +128,7 @@ impl Recovery<'_> {
     }
 
     /// Returns a node that reports with its registered disk.
-    fn reporting(&self, node: NodeId) -> Option<&NodeSeen> {
+    fn reporting(&self, node: NodeId) -> Option<&ObservedNode> {
         let registered = self.desired.config()?.nodes.get(&node)?;
         let seen = self.observed.node(node)?;
         (seen.is_reporting(self.now) && seen.disk == registered.disk).then_some(seen)

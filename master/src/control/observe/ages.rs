@@ -7,9 +7,8 @@ use catena_proto::config::ConfigPosition;
 use catena_proto::ids::{Epoch, NodeId, ShardId};
 use catena_proto::time::Mono;
 
-use crate::control::membership::compare::behind;
-use crate::control::discrepancy::{Discrepancy, UselessWhy};
-use super::observed::Observed;
+use super::Observed;
+use crate::control::discrepancy::{Discrepancy, DropReason};
 
 /// The identity of a discrepancy across comparisons.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -25,7 +24,7 @@ enum Detail {
     None,
     Epoch(Epoch),
     Peer(NodeId),
-    Why(UselessWhy),
+    Reason(DropReason),
 }
 
 /// A point in the sequence of configs that a node follows.
@@ -49,7 +48,7 @@ impl Discrepancy {
         let detail = match self {
             Self::RedundantReplica { epoch, .. } => Detail::Epoch(*epoch),
             Self::LinkBroken { high, .. } => Detail::Peer(*high),
-            Self::UselessLearner { why, .. } => Detail::Why(*why),
+            Self::UselessLearner { why, .. } => Detail::Reason(*why),
             _ => Detail::None,
         };
         Key {
@@ -80,19 +79,19 @@ impl Discrepancy {
 
 /// The time since which each current discrepancy has existed.
 #[derive(Clone, Debug, Default)]
-pub struct Since {
+pub struct DiscrepancyAges {
     entries: BTreeMap<Key, Entry>,
 }
 
-impl Since {
+impl DiscrepancyAges {
     /// Records a comparison: new discrepancies start to age, and absent ones are forgotten.
-    pub fn note(&mut self, found: &[Discrepancy], now: Mono) {
+    pub fn record(&mut self, found: &[Discrepancy], now: Mono) {
         self.update(found, now, |_| false);
     }
 
-    /// Like [`Since::note`], but a stale node keeps its age until a report shows that it has caught
+    /// Like [`DiscrepancyAges::record`], but a stale node keeps its age until a report shows that it has caught
     /// up. Disconnecting or restarting does not reset its deadline.
-    pub fn note_observed(&mut self, found: &[Discrepancy], observed: &Observed, now: Mono) {
+    pub fn record_observed(&mut self, found: &[Discrepancy], observed: &Observed, now: Mono) {
         self.update(found, now, |node| {
             let seen = observed.node(node);
             seen.is_some_and(|seen| !seen.is_connected() || seen.last.is_none())
@@ -110,7 +109,7 @@ impl Since {
             let new = Entry {
                 since: now,
                 goal,
-                is_behind: behind(discrepancy).is_some(),
+                is_behind: discrepancy.lagging_node().is_some(),
             };
             (key, kept.copied().unwrap_or(new))
         });
@@ -121,7 +120,7 @@ impl Since {
 
     /// Returns the start time of a discrepancy; `None` if the last comparison did not find it.
     #[must_use]
-    pub fn of(&self, discrepancy: &Discrepancy) -> Option<Mono> {
+    pub fn first_seen(&self, discrepancy: &Discrepancy) -> Option<Mono> {
         self.entries
             .get(&discrepancy.key())
             .map(|entry| entry.since)
@@ -129,8 +128,8 @@ impl Since {
 
     /// Returns the age of a discrepancy; zero if it is new.
     #[must_use]
-    pub fn lasting(&self, discrepancy: &Discrepancy, now: Mono) -> Duration {
-        self.of(discrepancy)
+    pub fn age(&self, discrepancy: &Discrepancy, now: Mono) -> Duration {
+        self.first_seen(discrepancy)
             .map_or(Duration::ZERO, |since| now.since(since))
     }
 }

@@ -18,28 +18,28 @@ pub(crate) fn in_service(config: &ClusterConfig) -> BTreeSet<NodeId> {
 
 /// Why nobody can bear witness to a death.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Unwitnessed {
+pub(crate) enum Unconfirmed {
     /// A fellow still hears it.
-    Heard(NodeId),
+    StillReachable(NodeId),
     /// No fellow that reports knows it.
-    Nobody,
+    NoPeer,
 }
 
 /// A fellow that reports, since the suspect's last sign of life, that its link to it is broken; if no fellow reports
 /// since then that it hears it.
 ///
 /// A link that never carried anything speaks only for neighbours: others need not have one.
-pub(crate) fn witness(
+pub(crate) fn confirming_peer(
     config: &ClusterConfig,
     observed: &Observed,
     suspect: NodeId,
     now: Mono,
-) -> Result<NodeId, Unwitnessed> {
+) -> Result<NodeId, Unconfirmed> {
     let last_sign = observed.last_sign(suspect);
     let mut found = None;
-    for (fellow, seen) in observed.nodes() {
-        let registered = config.nodes.contains_key(&fellow);
-        if fellow == suspect || !registered || !seen.is_reporting(now) {
+    for (peer, seen) in observed.nodes() {
+        let registered = config.nodes.contains_key(&peer);
+        if peer == suspect || !registered || !seen.is_reporting(now) {
             continue;
         }
         let newer = seen.last.as_ref().is_some_and(|r| r.at > last_sign);
@@ -47,17 +47,17 @@ pub(crate) fn witness(
             continue;
         };
         if link.alive {
-            return Err(Unwitnessed::Heard(fellow));
+            return Err(Unconfirmed::StillReachable(peer));
         }
-        let speaks = link.silent.is_some() || are_neighbours(config, fellow, suspect);
-        if speaks && found.is_none() {
-            found = Some(fellow);
+        let is_meaningful = link.silent.is_some() || are_neighbors(config, peer, suspect);
+        if is_meaningful && found.is_none() {
+            found = Some(peer);
         }
     }
-    found.ok_or(Unwitnessed::Nobody)
+    found.ok_or(Unconfirmed::NoPeer)
 }
 
-fn are_neighbours(config: &ClusterConfig, a: NodeId, b: NodeId) -> bool {
+fn are_neighbors(config: &ClusterConfig, a: NodeId, b: NodeId) -> bool {
     config.chains.values().any(|chain| {
         let pairs = chain.members.windows(2);
         pairs.into_iter().any(|pair| {
@@ -77,7 +77,7 @@ pub(crate) fn broken_links(
     for (node, seen) in observed.nodes() {
         let links = seen.last.iter().flat_map(|last| &last.report.links);
         let silent = links.filter(|link| !link.alive).map(|link| link.fellow);
-        broken.extend(silent.map(|fellow| (node.min(fellow), node.max(fellow))));
+        broken.extend(silent.map(|peer| (node.min(peer), node.max(peer))));
     }
     let report = |(a, b)| observed.is_reporting(a, now) && observed.is_reporting(b, now);
     broken.retain(|link| report(*link) && is_broken(observed, link.0, link.1));
@@ -86,36 +86,36 @@ pub(crate) fn broken_links(
         return broken;
     }
     let pairs = config.chains.values().flat_map(|c| c.members.windows(2));
-    let neighbours: BTreeSet<(NodeId, NodeId)> = pairs
+    let neighbors: BTreeSet<(NodeId, NodeId)> = pairs
         .map(|pair| (pair[0].node, pair[1].node))
         .map(|(a, b)| (a.min(b), a.max(b)))
         .collect();
-    broken.retain(|link| neighbours.contains(link));
+    broken.retain(|link| neighbors.contains(link));
     broken
 }
 
 /// Whether one end at least says that it does not hear the other.
 pub(crate) fn is_broken(observed: &Observed, a: NodeId, b: NodeId) -> bool {
-    let says_broken = |from: NodeId, to: NodeId| {
+    let reports_broken = |from: NodeId, to: NodeId| {
         let link = observed.node(from).and_then(|seen| seen.link(to));
         link.is_some_and(|link| !link.alive)
     };
-    says_broken(a, b) || says_broken(b, a)
+    reports_broken(a, b) || reports_broken(b, a)
 }
 
 /// The end of a broken link that goes, the one that stays, and why it is this way round.
-pub(crate) struct Broken {
-    pub(crate) goes: NodeId,
+pub(crate) struct LinkEnds {
+    pub(crate) excluded: NodeId,
     pub(crate) stays: NodeId,
-    pub(crate) because: &'static str,
+    pub(crate) reason: &'static str,
 }
 
 /// Of a broken link's two ends, the one with more broken links; ties, the later in a chain that has both.
-pub(crate) fn who_goes(
+pub(crate) fn choose_link_end(
     config: &ClusterConfig,
     broken: &BTreeSet<(NodeId, NodeId)>,
     (a, b): (NodeId, NodeId),
-) -> Broken {
+) -> LinkEnds {
     let mut count: BTreeMap<NodeId, usize> = BTreeMap::new();
     for (low, high) in broken {
         *count.entry(*low).or_default() += 1;
@@ -127,16 +127,16 @@ pub(crate) fn who_goes(
         Some(at_a > at_b)
     });
     let tie = of(a) == of(b);
-    let a_goes = of(a) > of(b) || (tie && a_later.unwrap_or(false));
-    let (goes, stays) = if a_goes { (a, b) } else { (b, a) };
-    let because = if tie {
+    let excludes_a = of(a) > of(b) || (tie && a_later.unwrap_or(false));
+    let (excluded, stays) = if excludes_a { (a, b) } else { (b, a) };
+    let reason = if tie {
         "is the later in the chain"
     } else {
         "has more broken links"
     };
-    Broken {
-        goes,
+    LinkEnds {
+        excluded,
         stays,
-        because,
+        reason,
     }
 }

@@ -11,8 +11,40 @@ use std::time::Duration;
 use catena_proto::ids::{NodeId, ShardId};
 
 use crate::control::limits::{FLAP_WAIT_FIRST, FLAP_WAIT_MAX, FLAP_WINDOW, FLAPS_MIN, FULL_WINDOW};
-use crate::control::alarms::Word;
 use crate::state::{Controller, Event, WallMs};
+
+/// What kind of note.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum AlarmKind {
+    /// The loop would act, and must not (`SUSPICION_HOLD`).
+    Hold,
+    /// Somebody should look.
+    Alarm,
+}
+
+impl AlarmKind {
+    pub(crate) const fn begin_action(self) -> &'static str {
+        match self {
+            Self::Hold => "hold",
+            Self::Alarm => "alarm",
+        }
+    }
+
+    pub(crate) const fn end_action(self) -> &'static str {
+        match self {
+            Self::Hold => "hold-over",
+            Self::Alarm => "alarm-over",
+        }
+    }
+
+    /// The word of an event's action, and whether it begins there or is over.
+    pub(crate) fn parse(action: &str) -> Option<(Self, bool)> {
+        [Self::Hold, Self::Alarm].into_iter().find_map(|kind| {
+            let begins = action == kind.begin_action();
+            (begins || action == kind.end_action()).then_some((kind, begins))
+        })
+    }
+}
 
 /// One member that the loop took out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,7 +66,7 @@ pub(crate) struct History {
     /// When a shard was reissued last.
     pub(crate) reissued: BTreeMap<ShardId, WallMs>,
     /// Notes that began and are not over, and when they did.
-    pub(crate) open: BTreeMap<(Word, String), WallMs>,
+    pub(crate) open: BTreeMap<(AlarmKind, String), WallMs>,
     /// The times at which a node went out of service, each once however many chains it was in.
     outages: BTreeMap<NodeId, Vec<WallMs>>,
     /// The times at which an alarm about a node's full disk began.
@@ -45,7 +77,7 @@ pub(crate) struct History {
 pub(crate) const DISK_OF_NODE: &str = "disk of node ";
 
 /// The time between two wall clocks, whichever is ahead.
-pub(crate) fn apart(a: WallMs, b: WallMs) -> Duration {
+pub(crate) fn wall_distance(a: WallMs, b: WallMs) -> Duration {
     Duration::from_millis(a.0.abs_diff(b.0))
 }
 
@@ -94,15 +126,15 @@ impl History {
                 }
             }
             action if by_loop => {
-                if let Some((word, begins)) = Word::parse(action) {
-                    let note = (word, event.subject.clone());
+                if let Some((kind, begins)) = AlarmKind::parse(action) {
+                    let alarm = (kind, event.subject.clone());
                     if begins {
-                        self.open.insert(note, event.at);
+                        self.open.insert(alarm, event.at);
                         if let Some(node) = disk_of(&event.subject) {
                             self.filled.entry(node).or_default().push(event.at);
                         }
                     } else {
-                        self.open.remove(&note);
+                        self.open.remove(&alarm);
                     }
                 }
             }
@@ -113,14 +145,16 @@ impl History {
     /// Counts how often the disk of `node` became full within [`FULL_WINDOW`].
     pub(crate) fn times_full(&self, node: NodeId, wall: WallMs) -> usize {
         let times = self.filled.get(&node).into_iter().flatten();
-        times.filter(|at| apart(wall, **at) < FULL_WINDOW).count()
+        times
+            .filter(|at| wall_distance(wall, **at) < FULL_WINDOW)
+            .count()
     }
 
     /// How long a node that flaps must still wait before it is taken in again; `None` if it need not (FAULTS 21).
-    pub(crate) fn flap_wait(&self, node: NodeId, wall: WallMs) -> Option<Duration> {
+    pub(crate) fn flap_backoff(&self, node: NodeId, wall: WallMs) -> Option<Duration> {
         let outages = self.outages.get(&node)?.iter();
         let recent: Vec<WallMs> = outages
-            .filter(|at| apart(wall, **at) < FLAP_WINDOW)
+            .filter(|at| wall_distance(wall, **at) < FLAP_WINDOW)
             .copied()
             .collect();
         let last = *recent.last()?;
@@ -128,7 +162,7 @@ impl History {
         let beyond = count.checked_sub(FLAPS_MIN)?;
         let factor = 2_u32.saturating_pow(beyond);
         let wait = FLAP_WAIT_FIRST.saturating_mul(factor).min(FLAP_WAIT_MAX);
-        wait.checked_sub(apart(wall, last))
+        wait.checked_sub(wall_distance(wall, last))
             .filter(|left| !left.is_zero())
     }
 }

@@ -16,16 +16,16 @@ use catena_proto::report::{
 };
 use catena_proto::time::Mono;
 
-use crate::control::limits::{PUSH_AGAIN_AFTER, RATE_SPAN_MIN, SILENT_AFTER};
-use crate::control::restore::Told;
+use super::held_configs::HeldConfigs;
+use crate::control::limits::{PUSH_RETRY_AFTER, RATE_SPAN_MIN, SILENT_AFTER};
 
 /// Everything that this leader has seen of the nodes; bounded by [`NODES_MAX`].
 #[derive(Clone, Debug)]
 pub struct Observed {
     leader_since: Mono,
-    nodes: BTreeMap<NodeId, NodeSeen>,
+    nodes: BTreeMap<NodeId, ObservedNode>,
     /// Only of nodes that were asked: after a restore.
-    told: Told,
+    held_configs: HeldConfigs,
 }
 
 /// Whether a node's stream to this leader stands.
@@ -45,7 +45,7 @@ pub enum Subscription {
 
 /// A report and when it came.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Reported {
+pub struct ReceivedReport {
     /// When it came.
     pub at: Mono,
     /// What it says.
@@ -54,7 +54,7 @@ pub struct Reported {
 
 /// A push of which the node did not accept everything.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Refusal {
+pub struct PushRefusal {
     /// When it said so.
     pub at: Mono,
     /// The state that the push led to.
@@ -63,7 +63,7 @@ pub struct Refusal {
     pub reason: String,
 }
 
-impl Refusal {
+impl PushRefusal {
     /// Returns whether a node that held `before`, and subscribes with `held`, has since accepted
     /// the refused config from another source.
     fn is_overcome(&self, before: ConfigPosition, held: ConfigPosition) -> bool {
@@ -73,7 +73,7 @@ impl Refusal {
 
 /// What was seen of one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct NodeSeen {
+pub struct ObservedNode {
     /// Its stream.
     pub subscription: Subscription,
     /// The disk that it has.
@@ -83,7 +83,7 @@ pub struct NodeSeen {
     /// What it can speak, and the version of its program.
     pub speaks: Speaks,
     /// Its newest report of this incarnation; replicas by shard, links by fellow.
-    pub last: Option<Reported>,
+    pub last: Option<ReceivedReport>,
     /// Commit points in an earlier report, for the rate of writes.
     commits_before: Option<(Mono, BTreeMap<ShardId, Seq>)>,
     /// The newest state that was pushed to it.
@@ -102,12 +102,12 @@ pub struct NodeSeen {
     /// The newest state in force on every replica that it names.
     pub effective: ConfigPosition,
     /// What it refused, until it accepts something as new.
-    pub refusal: Option<Refusal>,
+    pub refusal: Option<PushRefusal>,
     /// When anything came from it.
     pub last_sign: Mono,
 }
 
-impl NodeSeen {
+impl ObservedNode {
     /// Whether its stream stands.
     #[must_use]
     pub const fn is_connected(&self) -> bool {
@@ -117,7 +117,7 @@ impl NodeSeen {
     /// Connected, and its newest report is not older than [`SILENT_AFTER`].
     #[must_use]
     pub fn is_reporting(&self, now: Mono) -> bool {
-        let fresh = |seen: &Reported| now.since(seen.at) < SILENT_AFTER;
+        let fresh = |seen: &ReceivedReport| now.since(seen.at) < SILENT_AFTER;
         self.is_connected() && self.last.as_ref().is_some_and(fresh)
     }
 
@@ -159,7 +159,7 @@ impl NodeSeen {
     /// Returns whether it has just come back, and has had no time to answer the push that it missed.
     pub(crate) fn is_catching_up(&self, now: Mono) -> bool {
         self.resubscribed
-            .is_some_and(|at| now.since(at) < PUSH_AGAIN_AFTER)
+            .is_some_and(|at| now.since(at) < PUSH_RETRY_AFTER)
     }
 
     /// Records the accepted position. The deadline moves only when the oldest unanswered push is in.
@@ -179,12 +179,12 @@ impl NodeSeen {
         report.replicas.get(at).filter(|r| r.shard == shard)
     }
 
-    /// Its newest report's line on the link to `fellow`.
+    /// Its newest report's line on the link to `peer`.
     #[must_use]
-    pub fn link(&self, fellow: NodeId) -> Option<&LinkReport> {
+    pub fn link(&self, peer: NodeId) -> Option<&LinkReport> {
         let report = &self.last.as_ref()?.report;
-        let at = report.links.partition_point(|l| l.fellow < fellow);
-        report.links.get(at).filter(|l| l.fellow == fellow)
+        let at = report.links.partition_point(|l| l.fellow < peer);
+        report.links.get(at).filter(|l| l.fellow == peer)
     }
 
     /// Records a second that `shard` committed between its two latest reports; 0 when they say nothing.
@@ -212,7 +212,7 @@ impl Observed {
         Self {
             leader_since,
             nodes: BTreeMap::new(),
-            told: Told::default(),
+            held_configs: HeldConfigs::default(),
         }
     }
 
@@ -224,18 +224,18 @@ impl Observed {
 
     /// `at` as evidence carries it: the span since this master became leader.
     #[must_use]
-    pub const fn span(&self, at: Mono) -> Duration {
+    pub const fn time_in_term(&self, at: Mono) -> Duration {
         at.since(self.leader_since)
     }
 
     /// What was seen of `node`; `None` if it never subscribed to this leader.
     #[must_use]
-    pub fn node(&self, node: NodeId) -> Option<&NodeSeen> {
+    pub fn node(&self, node: NodeId) -> Option<&ObservedNode> {
         self.nodes.get(&node)
     }
 
     /// All nodes that subscribed, by id.
-    pub fn nodes(&self) -> impl Iterator<Item = (NodeId, &NodeSeen)> {
+    pub fn nodes(&self) -> impl Iterator<Item = (NodeId, &ObservedNode)> {
         self.nodes.iter().map(|(node, seen)| (*node, seen))
     }
 
@@ -259,10 +259,10 @@ impl Observed {
             // More nodes cannot be registered either (limits), so nothing is lost by not seeing it.
             return;
         }
-        self.told.forget(open.node);
+        self.held_configs.forget(open.node);
         let before = self.nodes.remove(&open.node);
         let before = before.filter(|seen| seen.disk == open.disk);
-        let mut seen = NodeSeen {
+        let mut seen = ObservedNode {
             subscription: Subscription::Connected { since: now },
             disk: open.disk,
             incarnation: open.incarnation,
@@ -327,7 +327,7 @@ impl Observed {
         // A node may hold every shard: what it says of one is found without reading all.
         report.replicas.sort_by_key(|replica| replica.shard);
         report.links.sort_by_key(|link| link.fellow);
-        seen.last = Some(Reported { at: now, report });
+        seen.last = Some(ReceivedReport { at: now, report });
     }
 
     /// A node said what became of a push.
@@ -342,7 +342,7 @@ impl Observed {
                 seen.refusal = None;
             }
             Some(item) => {
-                seen.refusal = Some(Refusal {
+                seen.refusal = Some(PushRefusal {
                     at: now,
                     to: outcome.to,
                     reason: item.reason,
@@ -353,26 +353,31 @@ impl Observed {
 
     /// What nodes have told of their configs.
     #[must_use]
-    pub const fn told(&self) -> &Told {
-        &self.told
+    pub const fn held_configs(&self) -> &HeldConfigs {
+        &self.held_configs
     }
 
     /// Discards the collected configs, so that a later freeze asks every node again.
-    pub(crate) fn forget_told(&mut self) {
-        self.told = Told::default();
+    pub(crate) fn clear_held_configs(&mut self) {
+        self.held_configs = HeldConfigs::default();
     }
 
     /// A node is asked for its config; returns the generation that it is told these masters go on beyond. That is the first
     /// one offered here: a later one could be newer than that of a thaw which is under way.
-    pub fn on_asked(&mut self, now: Mono, node: NodeId, beyond: Generation) -> Generation {
-        self.told.asked(now, node, beyond)
+    pub fn on_config_requested(
+        &mut self,
+        now: Mono,
+        node: NodeId,
+        beyond: Generation,
+    ) -> Generation {
+        self.held_configs.on_requested(now, node, beyond)
     }
 
     /// It told.
-    pub fn on_told(&mut self, now: Mono, node: NodeId, config: ClusterConfig) {
+    pub fn on_config_received(&mut self, now: Mono, node: NodeId, config: ClusterConfig) {
         if let Some(seen) = self.nodes.get_mut(&node) {
             seen.last_sign = now;
-            self.told.take(node, seen.disk, &config);
+            self.held_configs.insert(node, seen.disk, &config);
         }
     }
 
@@ -392,7 +397,7 @@ impl Observed {
                 seen.unanswered_since = Some(now);
                 seen.unanswered = seen.sent;
                 seen.resubscribed
-                    .take_if(|at| now.since(*at) >= PUSH_AGAIN_AFTER);
+                    .take_if(|at| now.since(*at) >= PUSH_RETRY_AFTER);
             }
         }
     }

@@ -12,16 +12,14 @@ use catena_proto::ids::NodeId;
 use catena_proto::report::Pace;
 use catena_proto::time::Mono;
 
-use crate::control::round::Turn;
-use crate::control::discrepancy::{Discrepancy, Part};
-use crate::control::limits::{SLOW_FACTOR, SLOW_LINK_MIN, SLOW_LOG_MIN, SLOW_NOTED_AFTER};
-use crate::control::alarms::Word;
-use super::observed::Observed;
+use super::Observed;
+use crate::control::discrepancy::{Discrepancy, SlowComponent};
+use crate::control::limits::{SLOW_FACTOR, SLOW_LINK_MIN, SLOW_LOG_MIN};
 
 /// A node is slow no more once it is below half of what made it so: who stands at the border does not come and go.
-const LATER_PART: u32 = 2;
+const HYSTERESIS_DIVISOR: u32 = 2;
 
-impl Part {
+impl SlowComponent {
     const ALL: [Self; 2] = [Self::Log, Self::Link];
 
     const fn of(self, pace: &Pace) -> Option<Duration> {
@@ -40,12 +38,12 @@ impl Part {
 }
 
 /// What fellows say of each node: the least of it, and who said something.
-type Said = BTreeMap<NodeId, (Duration, Vec<NodeId>)>;
+type PeerMeasurements = BTreeMap<NodeId, (Duration, Vec<NodeId>)>;
 
 /// Nodes that are slower than their fellows, each once, for the worse reason first.
 pub(crate) fn compare(observed: &Observed, now: Mono) -> Vec<Discrepancy> {
     let mut found: BTreeMap<NodeId, Discrepancy> = BTreeMap::new();
-    for part in Part::ALL {
+    for part in SlowComponent::ALL {
         // As a rule nobody is: then no node is compared with any other.
         let links = || {
             let reporting = observed.nodes().filter(|(_, seen)| seen.is_reporting(now));
@@ -55,26 +53,26 @@ pub(crate) fn compare(observed: &Observed, now: Mono) -> Vec<Discrepancy> {
                 alive.filter_map(move |link| Some((by, link.fellow, part.of(&link.pace)?)))
             })
         };
-        let least = part.floor() / LATER_PART;
+        let least = part.floor() / HYSTERESIS_DIVISOR;
         if !links().any(|(_, _, took)| took >= least) {
             continue;
         }
-        let mut said = Said::new();
+        let mut measured = PeerMeasurements::new();
         for (by, of, took) in links() {
-            let (least, witnesses) = said.entry(of).or_insert((took, Vec::new()));
+            let (least, reporters) = measured.entry(of).or_insert((took, Vec::new()));
             *least = took.min(*least);
-            witnesses.push(by);
+            reporters.push(by);
         }
-        for (node, (took, witnesses)) in &said {
-            let mut others: Vec<Duration> = witnesses
+        for (node, (took, reporters)) in &measured {
+            let mut others: Vec<Duration> = reporters
                 .iter()
-                .filter_map(|fellow| Some(said.get(fellow)?.0))
+                .filter_map(|peer| Some(measured.get(peer)?.0))
                 .collect();
             others.sort_unstable();
             let Some(others) = others.get(others.len() / 2).copied() else {
                 continue;
             };
-            if *took >= least && *took >= others * SLOW_FACTOR / LATER_PART {
+            if *took >= least && *took >= others * SLOW_FACTOR / HYSTERESIS_DIVISOR {
                 found.entry(*node).or_insert(Discrepancy::Slow {
                     node: *node,
                     part,
@@ -87,29 +85,8 @@ pub(crate) fn compare(observed: &Observed, now: Mono) -> Vec<Discrepancy> {
     found.into_values().collect()
 }
 
-/// Says which node is slow, once it has been so for a while.
-pub(crate) fn note(turn: &mut Turn<'_>) {
-    for discrepancy in turn.found {
-        let Discrepancy::Slow { node, .. } = discrepancy else {
-            continue;
-        };
-        let subject = format!("node {node}");
-        let is_told = turn
-            .history
-            .open
-            .contains_key(&(Word::Alarm, subject.clone()));
-        let long = turn.lasting(discrepancy) >= SLOW_NOTED_AFTER;
-        if is_told || (long && is_plain(discrepancy)) {
-            let cause = format!(
-                "{discrepancy}: writes of its chains wait for it; look at its disk, its processor and its network, or take it out (`catena node drain {node}`)"
-            );
-            turn.notes.alarm(subject, cause);
-        }
-    }
-}
-
 /// Whether it is slow enough to be told or acted on, and not only to stay so.
-pub(crate) fn is_plain(discrepancy: &Discrepancy) -> bool {
+pub(crate) fn is_clearly_slow(discrepancy: &Discrepancy) -> bool {
     match discrepancy {
         Discrepancy::Slow {
             part, took, others, ..

@@ -10,16 +10,16 @@ use catena_proto::config::{ChainConfig, ChainPhase, ClusterConfig};
 use catena_proto::ids::NodeId;
 use catena_proto::time::Mono;
 
-use super::{Better, in_sync_but, returns};
-use crate::control::discrepancy::Discrepancy;
-use crate::control::observe::observed::{NodeSeen, Observed};
+use super::{all_in_sync_except, returning_nodes};
+use crate::control::discrepancy::{Discrepancy, RebalanceStep};
+use crate::control::observe::{Observed, ObservedNode};
 use crate::state::{MasterState, ShardRecord};
 
 /// Nodes that carry least are looked at as new members, this many: beyond them little is gained, and a large cluster
 /// must not cost more a turn.
 const TARGETS_MAX: usize = 8;
 /// A chain this long keeps two members while one changes its place.
-pub(super) const TURNED_LEN_MIN: usize = 3;
+pub(super) const REORDER_LEN_MIN: usize = 3;
 
 /// What a node carries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -30,62 +30,62 @@ struct Load {
 }
 
 /// All chains and nodes at one moment.
-pub(super) struct Places<'a> {
+pub(super) struct LoadModel<'a> {
     desired: &'a MasterState,
     config: &'a ClusterConfig,
     observed: &'a Observed,
     loads: BTreeMap<NodeId, Load>,
     /// Nodes that could take another chain, those that carry least first.
-    able: Vec<NodeId>,
+    available: Vec<NodeId>,
     /// Chains that are whole, in sync, and of which nothing else is wanted.
-    still: Vec<&'a ChainConfig>,
-    at_rest: bool,
+    settled: Vec<&'a ChainConfig>,
+    stable: bool,
 }
 
-impl<'a> Places<'a> {
+impl<'a> LoadModel<'a> {
     pub(super) fn of(desired: &'a MasterState, observed: &'a Observed, now: Mono) -> Option<Self> {
         let config = desired.config()?;
-        let mut places = Self {
+        let mut model = Self {
             desired,
             config,
             observed,
             loads: BTreeMap::new(),
-            able: Vec::new(),
-            still: Vec::new(),
-            at_rest: true,
+            available: Vec::new(),
+            settled: Vec::new(),
+            stable: true,
         };
         let followed: BTreeSet<_> = config.learners.iter().map(|l| l.shard).collect();
         for (shard, record) in desired.shards() {
             let Some(chain) = config.chains.get(shard) else {
                 continue;
             };
-            places.count(chain, record);
+            model.count(chain, record);
             let wanted = !record.moves().is_empty()
                 || !record.order().is_empty()
-                || chain.members.iter().any(|m| desired.is_emptied(m.node));
-            let whole = chain.phase == ChainPhase::Serving
+                || chain.members.iter().any(|m| desired.is_draining(m.node));
+            let is_full_length = chain.phase == ChainPhase::Serving
                 && chain.members.len() >= desired.replicas_wanted()
-                && in_sync_but(chain, record, None)
+                && all_in_sync_except(chain, record, None)
                 && !followed.contains(shard);
-            match (wanted, whole) {
-                (false, true) => places.still.push(chain),
-                (false, false) => places.at_rest = false,
+            match (wanted, is_full_length) {
+                (false, true) => model.settled.push(chain),
+                (false, false) => model.stable = false,
                 (true, _) => {}
             }
         }
-        let able = config.nodes.values().filter(|info| {
+        let available = config.nodes.values().filter(|info| {
             let seen = observed.node(info.node);
-            let reports = |seen: &NodeSeen| {
+            let reports = |seen: &ObservedNode| {
                 let full = seen.last.as_ref().is_none_or(|r| r.report.read_only);
                 seen.is_reporting(now) && seen.disk == info.disk && !full
             };
-            seen.is_some_and(reports) && !desired.is_emptied(info.node)
+            seen.is_some_and(reports) && !desired.is_draining(info.node)
         });
-        places.able = able.map(|info| info.node).collect();
-        let loads = &places.loads;
+        model.available = available.map(|info| info.node).collect();
+        let loads = &model.loads;
         let carried = |node: &NodeId| loads.get(node).map_or(0, |load| load.chains);
-        places.able.sort_by_key(|node| (carried(node), *node));
-        Some(places)
+        model.available.sort_by_key(|node| (carried(node), *node));
+        Some(model)
     }
 
     /// Adds a chain as it will be.
@@ -97,7 +97,7 @@ impl<'a> Places<'a> {
         let joined = record.moves().values().copied();
         members.extend(joined.filter(|to| chain.position(*to).is_none()));
         members
-            .retain(|node| !record.moves().contains_key(node) && !self.desired.is_emptied(*node));
+            .retain(|node| !record.moves().contains_key(node) && !self.desired.is_draining(*node));
         for node in &members {
             self.load_mut(*node).chains += 1;
         }
@@ -122,8 +122,8 @@ impl<'a> Places<'a> {
     }
 
     /// Whether no chain lacks anything; what is only being moved does not count.
-    pub(super) const fn is_at_rest(&self) -> bool {
-        self.at_rest
+    pub(super) const fn is_stable(&self) -> bool {
+        self.stable
     }
 
     /// Moves whose new member cannot come, or is not needed any more; or that has come in a lost one's place, and
@@ -138,8 +138,11 @@ impl<'a> Places<'a> {
                 let is_in = |node: &NodeId| chain.position(*node).is_some();
                 let longer = chain.members.len() > self.desired.replicas_wanted();
                 let stuck = match is_in(to) {
-                    false => !self.able.contains(to) || self.desired.is_moot(chain, record, *from),
-                    true => !longer && self.able.iter().all(is_in),
+                    false => {
+                        !self.available.contains(to)
+                            || self.desired.is_move_obsolete(chain, record, *from)
+                    }
+                    true => !longer && self.available.iter().all(is_in),
                 };
                 if stuck {
                     found.push(Discrepancy::MoveStuck {
@@ -155,8 +158,10 @@ impl<'a> Places<'a> {
 
     /// Members that share a zone, where a node of a zone that the chain has not could take the later one's place.
     pub(super) fn shared_zones(&self) -> Vec<Discrepancy> {
-        let still = self.still.iter();
-        still.filter_map(|chain| self.shared_zone(chain)).collect()
+        let settled = self.settled.iter();
+        settled
+            .filter_map(|chain| self.shared_zone(chain))
+            .collect()
     }
 
     fn shared_zone(&self, chain: &ChainConfig) -> Option<Discrepancy> {
@@ -170,7 +175,7 @@ impl<'a> Places<'a> {
             }
         }
         let (from, zone) = second?;
-        let to = self.able.iter().copied().find(|node| {
+        let to = self.available.iter().copied().find(|node| {
             let other = self.zone(*node).is_some_and(|zone| !zones.contains(zone));
             other && self.may_join(chain, *node)
         })?;
@@ -188,18 +193,18 @@ impl<'a> Places<'a> {
         let seen = self.observed.node(node);
         chain.position(node).is_none()
             && !unwanted
-            && !seen.is_some_and(NodeSeen::is_short_of_space)
+            && !seen.is_some_and(ObservedNode::is_short_of_space)
     }
 
     /// Nodes that an operator wants back: the next chain for each, or that it has its share.
     pub(super) fn returning(&self) -> Vec<Discrepancy> {
-        let nodes = returns(self.desired).filter(|node| self.able.contains(node));
-        let next = nodes.filter_map(|node| match self.more_even(&[node]) {
+        let nodes = returning_nodes(self.desired).filter(|node| self.available.contains(node));
+        let next = nodes.filter_map(|node| match self.balancing_move(&[node]) {
             Some(better) => Some(Discrepancy::Uneven {
                 better,
                 at_once: true,
             }),
-            None if self.is_coming(node) || self.is_one_too_many(node) => None,
+            None if self.is_coming(node) || self.is_surplus(node) => None,
             None => Some(Discrepancy::Returned { node }),
         });
         next.collect()
@@ -211,37 +216,37 @@ impl<'a> Places<'a> {
     }
 
     /// Whether it is still to leave a chain in which another node took its place.
-    fn is_one_too_many(&self, node: NodeId) -> bool {
+    fn is_surplus(&self, node: NodeId) -> bool {
         let wanted = self.desired.replicas_wanted();
         let mut chains = self.config.chains.values();
         chains.any(|c| c.members.len() > wanted && c.position(node).is_some())
     }
 
     /// The next change that makes the load more even; `None` if there is none.
-    pub(super) fn better(&self) -> Option<Better> {
-        let least = self.able.len().min(TARGETS_MAX);
-        self.more_even(&self.able[..least])
-            .or_else(|| self.turned())
+    pub(super) fn next_step(&self) -> Option<RebalanceStep> {
+        let least = self.available.len().min(TARGETS_MAX);
+        self.balancing_move(&self.available[..least])
+            .or_else(|| self.best_order())
     }
 
     /// A chain for one of `targets`, from whoever carries most of those that carry two more than it.
-    fn more_even(&self, targets: &[NodeId]) -> Option<Better> {
+    fn balancing_move(&self, targets: &[NodeId]) -> Option<RebalanceStep> {
         let most = self.loads.values().map(|load| load.chains).max()?;
         targets.iter().copied().find_map(|to| {
             let carried = self.load(to).chains;
-            if most < carried + 2 || !self.able.contains(&to) {
+            if most < carried + 2 || !self.available.contains(&to) {
                 return None;
             }
-            let chains = self.still.iter().filter(|c| self.may_join(c, to));
+            let chains = self.settled.iter().filter(|c| self.may_join(c, to));
             let from = chains.flat_map(|chain| {
                 let members = chain.members.iter().map(|m| m.node);
                 let enough = members.filter(|from| self.load(*from).chains >= carried + 2);
-                let apart = enough.filter(|from| self.keeps_zones(chain, *from, to));
-                apart.map(|from| (self.load(from).chains, chain.shard, from))
+                let wall_distance = enough.filter(|from| self.keeps_zones(chain, *from, to));
+                wall_distance.map(|from| (self.load(from).chains, chain.shard, from))
             });
             let (_, shard, from) =
                 from.max_by_key(|(load, shard, from)| (*load, std::cmp::Reverse((*shard, *from))))?;
-            Some(Better::Move { shard, from, to })
+            Some(RebalanceStep::Move { shard, from, to })
         })
     }
 
@@ -255,35 +260,42 @@ impl<'a> Places<'a> {
     }
 
     /// The order of a chain that makes heads most even, and then tails.
-    fn turned(&self) -> Option<Better> {
+    fn best_order(&self) -> Option<RebalanceStep> {
         let spread = |of: fn(&Load) -> i64| {
-            let of_able = || self.able.iter().map(|node| of(&self.load(*node)));
+            let of_able = || self.available.iter().map(|node| of(&self.load(*node)));
             of_able().max().unwrap_or(0) - of_able().min().unwrap_or(0)
         };
         if spread(|load| load.heads) < 2 && spread(|load| load.tails) < 2 {
             return None;
         }
-        let long = |chain: &&&ChainConfig| chain.members.len() >= TURNED_LEN_MIN;
-        let turns = self.still.iter().filter(long).flat_map(|chain| {
-            let all = Turned::all(chain.members.len()).into_iter();
-            all.map(|turned| (self.gain(chain, turned), chain.shard, turned, *chain))
+        let long = |chain: &&&ChainConfig| chain.members.len() >= REORDER_LEN_MIN;
+        let options = self.settled.iter().filter(long).flat_map(|chain| {
+            let all = Reordering::all(chain.members.len()).into_iter();
+            all.map(|reordering| {
+                (
+                    self.gain(chain, reordering),
+                    chain.shard,
+                    reordering,
+                    *chain,
+                )
+            })
         });
-        let (gain, shard, turned, chain) =
-            turns.min_by_key(|(gain, shard, turned, _)| (*gain, *turned, *shard))?;
+        let (gain, shard, reordering, chain) =
+            options.min_by_key(|(gain, shard, reordering, _)| (*gain, *reordering, *shard))?;
         let members: Vec<NodeId> = chain.members.iter().map(|m| m.node).collect();
-        let order = turned.order(&members);
-        (gain < (0, 0)).then_some(Better::Order { shard, order })
+        let order = reordering.order(&members);
+        (gain < (0, 0)).then_some(RebalanceStep::Order { shard, order })
     }
 
     /// By how much the squares of heads, and those of tails, grow.
-    fn gain(&self, chain: &ChainConfig, turned: Turned) -> (i64, i64) {
+    fn gain(&self, chain: &ChainConfig, reordering: Reordering) -> (i64, i64) {
         let last = chain.members.len() - 1;
         let load = |at: usize| self.load(chain.members[at].node);
         // (a + 1)² − a² + (b − 1)² − b² for whoever wins one and whoever loses one.
         let passes = |wins: i64, loses: i64| 2 * (wins - loses + 1);
-        let (head, tail) = match turned {
-            Turned::Round(by) => (by, by - 1),
-            Turned::Last(at) => (0, at),
+        let (head, tail) = match reordering {
+            Reordering::Rotate(by) => (by, by - 1),
+            Reordering::MoveToTail(at) => (0, at),
         };
         let heads = match head {
             0 => 0,
@@ -295,24 +307,24 @@ impl<'a> Places<'a> {
 
 /// Another order of a chain; those that take fewer turns come first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Turned {
+enum Reordering {
     /// The member at this place goes to the end; the head stays.
-    Last(usize),
+    MoveToTail(usize),
     /// So many members go from the beginning to the end, in their order.
-    Round(usize),
+    Rotate(usize),
 }
 
-impl Turned {
+impl Reordering {
     fn all(members: usize) -> Vec<Self> {
-        let last = (1..members - 1).map(Self::Last);
-        last.chain((1..members).map(Self::Round)).collect()
+        let last = (1..members - 1).map(Self::MoveToTail);
+        last.chain((1..members).map(Self::Rotate)).collect()
     }
 
     fn order(self, members: &[NodeId]) -> Vec<NodeId> {
         let mut order = members.to_vec();
         match self {
-            Self::Round(by) => order.rotate_left(by),
-            Self::Last(at) => order[at..].rotate_left(1),
+            Self::Rotate(by) => order.rotate_left(by),
+            Self::MoveToTail(at) => order[at..].rotate_left(1),
         }
         order
     }

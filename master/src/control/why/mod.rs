@@ -2,7 +2,7 @@
 //!
 //! It looks at what the loops look at and changes nothing, so that an answer is
 //! never another one than theirs. A further kind of thing is a variant of
-//! [`Thing`] and a file here.
+//! [`Target`] and a file here.
 
 mod chain;
 mod full_disk;
@@ -15,20 +15,21 @@ use std::str::FromStr;
 use catena_proto::ids::{NodeId, ShardId};
 use catena_proto::time::Mono;
 
-use super::round::{MEMBERSHIP, Turn};
-use super::membership::budget::Copies;
 use super::discrepancy::Discrepancy;
+use super::limits::NEW_LEADER_GRACE;
+use super::membership::MEMBERSHIP;
+use super::membership::budget::TransferBudget;
 use super::membership::exclude::OVERRIDE;
-use super::limits::GRACE;
-use super::alarms::Word;
-use super::observe::observed::Observed;
+use super::observe::DiscrepancyAges;
+use super::observe::Observed;
+use super::observe::history::AlarmKind;
 use super::placement::PLACEMENT;
-use super::observe::ages::Since;
+use super::round::Round;
 use crate::state::{MasterState, WallMs};
 
 /// What can be asked about.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Thing {
+pub enum Target {
     /// A shard's chain.
     Chain(ShardId),
     /// A node.
@@ -39,7 +40,7 @@ pub enum Thing {
     Rollout,
 }
 
-impl fmt::Display for Thing {
+impl fmt::Display for Target {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Chain(shard) => write!(f, "chain/{shard}"),
@@ -53,16 +54,16 @@ impl fmt::Display for Thing {
 /// Nothing that can be asked about has this name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("`{0}` is none of chain/SHARD, node/NODE, drain/NODE, rollout")]
-pub struct NoThing(String);
+pub struct ParseTargetError(String);
 
-impl FromStr for Thing {
-    type Err = NoThing;
+impl FromStr for Target {
+    type Err = ParseTargetError;
 
-    fn from_str(text: &str) -> Result<Self, NoThing> {
+    fn from_str(text: &str) -> Result<Self, ParseTargetError> {
         if text == "rollout" {
             return Ok(Self::Rollout);
         }
-        let unknown = || NoThing(text.to_owned());
+        let unknown = || ParseTargetError(text.to_owned());
         let (kind, id) = text.split_once('/').ok_or_else(unknown)?;
         let id: u64 = id.parse().map_err(|_| unknown())?;
         match kind {
@@ -76,7 +77,7 @@ impl FromStr for Thing {
 
 /// The answer; every line is a sentence for people.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Why {
+pub struct Explanation {
     /// How it is, in a line.
     pub state: String,
     /// What happens by itself, and is waited for.
@@ -89,10 +90,10 @@ pub struct Why {
     pub to_do: Vec<String>,
 }
 
-impl Why {
+impl Explanation {
     /// The gravest line, for a table.
     #[must_use]
-    pub fn gist(&self) -> &str {
+    pub fn summary(&self) -> &str {
         let lines = [&self.blocked_by, &self.budgets, &self.waits_for];
         lines
             .into_iter()
@@ -109,57 +110,63 @@ impl Why {
 
 /// Answers from what a leader sees; `None` if there is no such thing.
 #[must_use]
-pub fn why(
-    thing: Thing,
+pub fn explain(
+    target: Target,
     desired: &MasterState,
     observed: &Observed,
     found: &[Discrepancy],
-    since: &Since,
+    ages: &DiscrepancyAges,
     now: Mono,
     wall: WallMs,
-) -> Option<Why> {
-    let turn = Turn::new(desired, observed, found, since, now, wall)?;
-    let copies = Copies::of(&turn, BTreeSet::new());
-    let mut why = match thing {
-        Thing::Chain(shard) => chain::why(&turn, &copies, shard)?,
-        Thing::Node(node) => node::why(&turn, node)?,
-        Thing::Drain(node) => node::drain(&turn, &copies, node)?,
-        Thing::Rollout => return None,
+) -> Option<Explanation> {
+    let round = Round::new(desired, observed, found, ages, now, wall)?;
+    let budget = TransferBudget::of(&round, BTreeSet::new());
+    let mut explanation = match target {
+        Target::Chain(shard) => chain::explain(&round, &budget, shard)?,
+        Target::Node(node) => node::explain(&round, node)?,
+        Target::Drain(node) => node::drain(&round, &budget, node)?,
+        Target::Rollout => return None,
     };
-    let mut registered = turn.config.nodes.keys();
+    let mut registered = round.config.nodes.keys();
     let unheard =
         registered.any(|node| observed.node(*node).is_none_or(|seen| seen.last.is_none()));
-    if unheard && now.since(observed.leader_since()) < GRACE {
+    if unheard && now.since(observed.leader_since()) < NEW_LEADER_GRACE {
         let line = "this leader is new, and hears from the nodes first";
-        why.waits_for.push(line.to_owned());
+        explanation.waits_for.push(line.to_owned());
     }
-    Some(why)
+    Some(explanation)
 }
 
 /// Holds and alarms that are open about one of these subjects, or about everything.
-fn notes(turn: &Turn<'_>, why: &mut Why, is_about: impl Fn(&str) -> bool) {
-    for (_, subject) in turn.history.open.keys() {
+fn add_open_alarms(
+    round: &Round<'_>,
+    explanation: &mut Explanation,
+    is_about: impl Fn(&str) -> bool,
+) {
+    for (_, subject) in round.history.open.keys() {
         if !is_about(subject) && subject != "cluster" && subject != "pushes" {
             continue;
         }
-        let mut events = turn.desired.events().rev();
+        let mut events = round.desired.events().rev();
         let begun = events.find(|event| {
-            let begins = Word::parse(&event.action).is_some_and(|(_, begins)| begins);
+            let begins = AlarmKind::parse(&event.action).is_some_and(|(_, begins)| begins);
             begins && event.subject == *subject
         });
         if let Some(event) = begun {
-            Why::add(&mut why.blocked_by, event.cause.clone());
+            Explanation::add(&mut explanation.blocked_by, event.cause.clone());
         }
     }
 }
 
 /// Drops holds whose override removes a member, which a chain without one in sync refuses (M3).
-fn drop_overrides(why: &mut Why) {
-    why.blocked_by.retain(|line| !line.ends_with(OVERRIDE));
+fn drop_overrides(explanation: &mut Explanation) {
+    explanation
+        .blocked_by
+        .retain(|line| !line.ends_with(OVERRIDE));
 }
 
 /// Loops that are switched off and would be needed.
-fn switches(turn: &Turn<'_>, why: &mut Why) {
+fn add_paused_controllers(round: &Round<'_>, explanation: &mut Explanation) {
     for (name, does) in [
         (MEMBERSHIP, "nobody is excluded or brought in"),
         (
@@ -167,18 +174,18 @@ fn switches(turn: &Turn<'_>, why: &mut Why) {
             "nobody is taken out to make room, and nothing moves",
         ),
     ] {
-        if turn.desired.is_paused(name) {
+        if round.desired.is_paused(name) {
             let line = format!("the {name} loop is paused: {does}");
-            Why::add(&mut why.blocked_by, line);
+            Explanation::add(&mut explanation.blocked_by, line);
             let line = format!("`catena controller resume {name}`");
-            Why::add(&mut why.to_do, line);
+            Explanation::add(&mut explanation.to_do, line);
         }
     }
 }
 
 /// A difference and for how long it has been there.
-fn told(turn: &Turn<'_>, discrepancy: &Discrepancy) -> String {
-    match turn.lasting(discrepancy).as_secs() {
+fn with_age(round: &Round<'_>, discrepancy: &Discrepancy) -> String {
+    match round.age(discrepancy).as_secs() {
         0 => discrepancy.to_string(),
         seconds => format!("{discrepancy}, for {seconds} s"),
     }

@@ -15,17 +15,20 @@ use futures::future::join_all;
 use openraft::error::{InitializeError, RaftError};
 use openraft::{Raft, Snapshot};
 
-use crate::raft::transport::handshake::{AddressBook, Introduction, Myself, Standing, standing};
-use crate::raft::fatal::{Alarm, Fatal};
-use crate::raft::transport::network::Caller;
+use crate::raft::fatal::{Fatal, FatalSignal};
 use crate::raft::storage::snapshot;
-use crate::raft::timing::{ASK_AGAIN, ASK_AGAIN_NEW};
+use crate::raft::timing::{BOOTSTRAP_HANDSHAKE_INTERVAL, HANDSHAKE_INTERVAL};
+use crate::raft::transport::address_book::AddressBook;
+use crate::raft::transport::handshake::{
+    Handshake, LocalMaster, MembershipStatus, membership_status,
+};
+use crate::raft::transport::network::PeerClient;
 use crate::raft::types::{LogId, MasterNode, MasterRaft, Membership, SnapshotMeta, Vote};
 use crate::state::MasterState;
 
 /// What a master with an empty folder is started for.
 #[derive(Clone, Debug)]
-pub enum Beginning {
+pub enum InitMode {
     /// A new cluster, of every master that is listed.
     New,
     /// A cluster whose masters are lost: a new Raft, of every master that is listed, that starts from this state.
@@ -35,43 +38,47 @@ pub enum Beginning {
 }
 
 /// The task that looks after this master's part.
-pub(crate) struct Part {
+pub(crate) struct BootstrapTask {
     pub(crate) cluster: ClusterId,
-    pub(crate) myself: Myself,
+    pub(crate) local: LocalMaster,
     pub(crate) book: AddressBook,
     /// Masters as the start-up config lists them: by number for a new cluster, later only places to ask at.
     pub(crate) listed: BTreeMap<MasterId, String>,
-    pub(crate) beginning: Option<Beginning>,
-    pub(crate) caller: Caller,
-    pub(crate) alarm: Alarm,
+    pub(crate) beginning: Option<InitMode>,
+    pub(crate) caller: PeerClient,
+    pub(crate) fatal_signal: FatalSignal,
 }
 
-impl Part {
+impl BootstrapTask {
     /// Runs until Raft ends, or this master turns out to be none of the cluster's.
-    pub(crate) async fn look_after(self) {
-        let mut said = String::new();
-        while let Some(me) = self.myself.introduction().await {
-            let begins = me.is_new() && self.to_begin(&me).is_some();
-            let pause = if begins { ASK_AGAIN_NEW } else { ASK_AGAIN };
+    pub(crate) async fn run(self) {
+        let mut logged = String::new();
+        while let Some(me) = self.local.handshake().await {
+            let may_initialize = me.is_new() && self.mode_to_initialize(&me).is_some();
+            let pause = if may_initialize {
+                BOOTSTRAP_HANDSHAKE_INTERVAL
+            } else {
+                HANDSHAKE_INTERVAL
+            };
             if !self.is_known(&me) {
-                let told = self.ask(&me).await;
-                let others: Vec<Introduction> = told.values().flatten().cloned().collect();
-                let waits_for = match standing(&me, &others) {
-                    Standing::Member => String::new(),
-                    Standing::Awaited => match self.begin(&me, &told).await {
+                let handshakes = self.ask(&me).await;
+                let others: Vec<Handshake> = handshakes.values().flatten().cloned().collect();
+                let waits_for = match membership_status(&me, &others) {
+                    MembershipStatus::Member => String::new(),
+                    MembershipStatus::NotYetAdded => match self.begin(&me, &handshakes).await {
                         Ok(()) => String::new(),
-                        Err(why) => why,
+                        Err(error) => error,
                     },
                     outside => {
-                        self.alarm.raise(Fatal::outside(me.master, outside));
+                        self.fatal_signal.raise(not_a_member(me.master, outside));
                         return;
                     }
                 };
-                if said != waits_for {
+                if logged != waits_for {
                     if !waits_for.is_empty() {
                         tracing::info!(master = %me.master, "{waits_for}");
                     }
-                    said = waits_for;
+                    logged = waits_for;
                 }
             }
             tokio::time::sleep(pause).await;
@@ -79,46 +86,46 @@ impl Part {
     }
 
     /// There is a leader, and everybody knows this master as it is.
-    fn is_known(&self, me: &Introduction) -> bool {
-        let metrics = self.myself.raft.metrics();
+    fn is_known(&self, me: &Handshake) -> bool {
+        let metrics = self.local.raft.metrics();
         let metrics = metrics.borrow();
         let members = metrics.membership_config.membership();
         metrics.current_leader.is_some() && members.get_node(&me.master) == Some(&me.node)
     }
 
     /// Introduces this master wherever another one may be; who answered, by address.
-    async fn ask(&self, me: &Introduction) -> BTreeMap<String, Result<Introduction, String>> {
+    async fn ask(&self, me: &Handshake) -> BTreeMap<String, Result<Handshake, String>> {
         let members = me.members.nodes();
-        let members = members.map(|(id, node)| self.book.present(*id, node).addr);
+        let members = members.map(|(id, node)| self.book.resolve(*id, node).addr);
         let mut addrs: Vec<String> = members.chain(self.listed.values().cloned()).collect();
         addrs.retain(|addr| *addr != me.node.addr);
         addrs.sort();
         addrs.dedup();
-        let asked = addrs.into_iter().map(|addr| async move {
-            let answer = self.caller.introduce(&addr, me).await;
-            if let Ok(other) = &answer {
-                self.book.note(other);
+        let requests = addrs.into_iter().map(|addr| async move {
+            let response = self.caller.introduce(&addr, me).await;
+            if let Ok(other) = &response {
+                self.book.record(other);
             }
-            (addr, answer)
+            (addr, response)
         });
-        join_all(asked).await.into_iter().collect()
+        join_all(requests).await.into_iter().collect()
     }
 
     /// The cluster that is this master's to begin.
-    fn to_begin(&self, me: &Introduction) -> Option<&Beginning> {
+    fn mode_to_initialize(&self, me: &Handshake) -> Option<&InitMode> {
         let first = self.listed.keys().next() == Some(&me.master);
         let beginning = self.beginning.as_ref().filter(|_| first);
-        beginning.filter(|beginning| !matches!(beginning, Beginning::Join))
+        beginning.filter(|beginning| !matches!(beginning, InitMode::Join))
     }
 
     /// Begins the cluster, if that is this master's to do and everybody is there; else what is waited for.
     async fn begin(
         &self,
-        me: &Introduction,
-        told: &BTreeMap<String, Result<Introduction, String>>,
+        me: &Handshake,
+        handshakes: &BTreeMap<String, Result<Handshake, String>>,
     ) -> Result<(), String> {
-        let Some(beginning) = self.to_begin(me) else {
-            let there = told.values().flatten().any(|other| !other.is_new());
+        let Some(beginning) = self.mode_to_initialize(me) else {
+            let there = handshakes.values().flatten().any(|other| !other.is_new());
             return Err(match there {
                 true => format!(
                     "waits to be added: `catena master add {} {}`",
@@ -127,32 +134,32 @@ impl Part {
                 false => "waits for the masters of its cluster".to_owned(),
             });
         };
-        let members = everybody(me, &self.listed, told)?;
+        let members = initial_members(me, &self.listed, handshakes)?;
         match beginning {
-            Beginning::Restored(state) => restore(self.cluster, &self.myself.raft, members, state)
+            InitMode::Restored(state) => restore(self.cluster, &self.local.raft, members, state)
                 .await
-                .map_err(|why| format!("the cluster is not restored: {why}")),
-            Beginning::New | Beginning::Join => match self.myself.raft.initialize(members).await {
+                .map_err(|error| format!("the cluster is not restored: {error}")),
+            InitMode::New | InitMode::Join => match self.local.raft.initialize(members).await {
                 Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
-                Err(why) => Err(format!("the cluster does not begin: {why}")),
+                Err(error) => Err(format!("the cluster does not begin: {error}")),
             },
         }
     }
 }
 
 /// Every listed master, if all are there and none has a part in a cluster; else who is missing.
-fn everybody(
-    me: &Introduction,
+fn initial_members(
+    me: &Handshake,
     listed: &BTreeMap<MasterId, String>,
-    told: &BTreeMap<String, Result<Introduction, String>>,
+    handshakes: &BTreeMap<String, Result<Handshake, String>>,
 ) -> Result<BTreeMap<MasterId, MasterNode>, String> {
     let mut members = BTreeMap::from([(me.master, me.node.clone())]);
     for (id, addr) in listed.iter().filter(|(id, _)| **id != me.master) {
-        let other = match told.get(addr) {
+        let other = match handshakes.get(addr) {
             Some(Ok(other)) => other,
-            Some(Err(why)) => {
+            Some(Err(error)) => {
                 return Err(format!(
-                    "a cluster begins with all its masters: master {id} at {addr} is missing ({why})"
+                    "a cluster begins with all its masters: master {id} at {addr} is missing ({error})"
                 ));
             }
             None => return Err(format!("{addr} is listed for master {id} and for this one")),
@@ -186,14 +193,29 @@ async fn restore(
         last_membership: Membership::new(Some(first), members.into()),
         snapshot_id: "restored".to_owned(),
     };
-    let bytes = snapshot::encode(cluster, &meta, state).map_err(|why| why.to_string())?;
+    let bytes = snapshot::encode(cluster, &meta, state).map_err(|error| error.to_string())?;
     let snapshot = Snapshot {
         meta,
         snapshot: Box::new(Cursor::new(bytes)),
     };
     // From a leader before the first one: any vote that follows is higher.
-    let nobody = Vote::new_committed(0, MasterId::ZERO);
-    let installed = raft.install_full_snapshot(nobody, snapshot).await;
-    installed.map_err(|why| why.to_string())?;
-    raft.trigger().elect().await.map_err(|why| why.to_string())
+    let initial_vote = Vote::new_committed(0, MasterId::ZERO);
+    let installed = raft.install_full_snapshot(initial_vote, snapshot).await;
+    installed.map_err(|error| error.to_string())?;
+    raft.trigger()
+        .elect()
+        .await
+        .map_err(|error| error.to_string())
+}
+
+/// What a master hears that has no part in the cluster (any more).
+fn not_a_member(me: MasterId, membership_status: MembershipStatus) -> Fatal {
+    Fatal::Outside(match membership_status {
+        MembershipStatus::VotesLost => format!(
+            "master {me} votes with another folder, and this one does not remember its votes: put that folder back; if it is lost, `catena master remove {me}`, then start this master with --join and add it anew"
+        ),
+        _ => format!(
+            "master {me} was removed from the cluster: delete its folder; to bring it back, start it with --join on an empty one and add it"
+        ),
+    })
 }

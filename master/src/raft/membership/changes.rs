@@ -14,8 +14,8 @@ use openraft::metrics::RaftMetrics;
 use openraft::{ChangeMembers, Raft};
 use tokio::sync::watch;
 
-use crate::raft::transport::handshake::AddressBook;
-use crate::raft::timing::{CHANGE_AGAIN, LEARNER_LAG_MAX};
+use crate::raft::timing::{LEARNER_LAG_MAX, MEMBERSHIP_CHANGE_RETRY};
+use crate::raft::transport::address_book::AddressBook;
 use crate::raft::types::{MasterNode, MasterRaft, Term};
 
 type Metrics = RaftMetrics<MasterId, MasterNode>;
@@ -23,7 +23,7 @@ type Change = ChangeMembers<MasterId, MasterNode>;
 
 /// What an operator wants of the masters.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum MembersChange {
+pub enum MembershipChange {
     /// A master that was started with `--join`, at this address.
     Add(MasterId, String),
     /// A master leaves for good.
@@ -34,20 +34,20 @@ pub enum MembersChange {
 
 /// The masters at one moment.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Council {
+pub(crate) struct RaftMembership {
     /// Who votes.
     pub(crate) voters: BTreeSet<MasterId>,
     /// Who follows, and does not vote yet.
     pub(crate) learners: BTreeSet<MasterId>,
     /// Who answers, of both.
-    pub(crate) answering: BTreeSet<MasterId>,
+    pub(crate) responsive: BTreeSet<MasterId>,
     /// A change is half done.
     pub(crate) changing: bool,
 }
 
 /// What a change would do.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Outlook {
+pub struct ChangePreview {
     /// Who votes then.
     pub voters: BTreeSet<MasterId>,
     /// For people, one sentence each.
@@ -56,14 +56,14 @@ pub struct Outlook {
     pub risk: String,
 }
 
-impl Council {
+impl RaftMembership {
     /// Masters that may still be lost while a majority answers; `None` without a majority.
     fn spare(&self) -> Option<usize> {
-        let answering = self.voters.intersection(&self.answering).count();
-        answering.checked_sub(self.voters.len() / 2 + 1)
+        let responsive = self.voters.intersection(&self.responsive).count();
+        responsive.checked_sub(self.voters.len() / 2 + 1)
     }
 
-    fn outlook(&self, voters: BTreeSet<MasterId>, effect: String) -> Outlook {
+    fn preview(&self, voters: BTreeSet<MasterId>, effect: String) -> ChangePreview {
         let after = Self {
             voters,
             ..self.clone()
@@ -78,7 +78,7 @@ impl Council {
             }
             _ => String::new(),
         };
-        Outlook {
+        ChangePreview {
             effects: vec![
                 effect,
                 format!("the masters then survive the loss of {spare} more"),
@@ -88,7 +88,7 @@ impl Council {
         }
     }
 
-    fn check_quiet(&self) -> Result<(), String> {
+    fn check_no_change_pending(&self) -> Result<(), String> {
         if let Some(learner) = self.learners.first() {
             return Err(format!(
                 "master {learner} is being added: wait until it votes, or take it back with `catena master remove {learner}`"
@@ -101,14 +101,14 @@ impl Council {
     }
 
     /// What adding `master` would do; why it cannot be, and what would help.
-    pub(crate) fn add(&self, master: MasterId) -> Result<Outlook, String> {
+    pub(crate) fn add(&self, master: MasterId) -> Result<ChangePreview, String> {
         if self.voters.contains(&master) {
             return Err(format!(
                 "master {master} votes already: remove it first if it was replaced, or give the new one another number"
             ));
         }
         if !self.learners.contains(&master) {
-            self.check_quiet()?;
+            self.check_no_change_pending()?;
         }
         if self.voters.len() >= MASTERS_MAX {
             return Err(format!(
@@ -121,17 +121,17 @@ impl Council {
         let effect = format!("master {master} follows, and votes once it has caught up");
         // It is added only if it answers.
         let mut there = self.clone();
-        there.answering.insert(master);
-        Ok(there.outlook(voters, effect))
+        there.responsive.insert(master);
+        Ok(there.preview(voters, effect))
     }
 
     /// The same for removing it.
-    pub(crate) fn remove(&self, master: MasterId) -> Result<Outlook, String> {
+    pub(crate) fn remove(&self, master: MasterId) -> Result<ChangePreview, String> {
         if self.learners.contains(&master) {
             let effect = format!("master {master} is not added; it never voted");
-            return Ok(self.outlook(self.voters.clone(), effect));
+            return Ok(self.preview(self.voters.clone(), effect));
         }
-        self.check_quiet()?;
+        self.check_no_change_pending()?;
         let mut voters = self.voters.clone();
         voters.remove(&master);
         if voters.is_empty() {
@@ -144,7 +144,7 @@ impl Council {
             ..self.clone()
         };
         if after.spare().is_none() {
-            let silent = after.voters.difference(&after.answering);
+            let silent = after.voters.difference(&after.responsive);
             let silent: Vec<String> = silent.map(ToString::to_string).collect();
             return Err(format!(
                 "no majority of those that stay would answer, since master {} does not: start it, or remove that one first",
@@ -152,7 +152,7 @@ impl Council {
             ));
         }
         let effect = format!("master {master} votes no more; stop it and delete its folder");
-        Ok(self.outlook(after.voters, effect))
+        Ok(self.preview(after.voters, effect))
     }
 }
 
@@ -165,7 +165,7 @@ fn next_step(metrics: &Metrics, book: &AddressBook) -> Option<Change> {
     }
     let mut nodes = members.nodes();
     let moved = nodes.find_map(|(id, node)| {
-        let present = book.present(*id, node);
+        let present = book.resolve(*id, node);
         (present != *node).then_some((*id, present))
     });
     if let Some((id, present)) = moved {
@@ -182,7 +182,7 @@ fn next_step(metrics: &Metrics, book: &AddressBook) -> Option<Change> {
 }
 
 /// Does what is to be done whenever this master leads, until Raft ends.
-pub(crate) async fn look_after(
+pub(crate) async fn run(
     raft: Raft<MasterRaft>,
     book: AddressBook,
     mut leadership: watch::Receiver<Option<Term>>,
@@ -200,18 +200,18 @@ pub(crate) async fn look_after(
         let what = format!("{step:?}");
         match raft.change_membership(step, false).await {
             Ok(done) => tracing::info!(what, at = done.log_id.index, "the masters changed"),
-            Err(why) => {
-                tracing::debug!(what, %why, "the masters did not change yet");
-                tokio::time::sleep(CHANGE_AGAIN).await;
+            Err(error) => {
+                tracing::debug!(what, %error, "the masters did not change yet");
+                tokio::time::sleep(MEMBERSHIP_CHANGE_RETRY).await;
             }
         }
     }
 }
 
 /// The change of Raft's members that takes a master out.
-pub(crate) fn removal(council: &Council, master: MasterId) -> Change {
+pub(crate) fn removal(membership: &RaftMembership, master: MasterId) -> Change {
     let ids = BTreeSet::from([master]);
-    match council.learners.contains(&master) {
+    match membership.learners.contains(&master) {
         true => ChangeMembers::RemoveNodes(ids),
         false => ChangeMembers::RemoveVoters(ids),
     }
@@ -219,10 +219,10 @@ pub(crate) fn removal(council: &Council, master: MasterId) -> Change {
 
 /// Whether Raft did not even begin with a change.
 pub(crate) const fn was_refused(
-    why: &RaftError<MasterId, ClientWriteError<MasterId, MasterNode>>,
+    reason: &RaftError<MasterId, ClientWriteError<MasterId, MasterNode>>,
 ) -> bool {
     matches!(
-        why,
+        reason,
         RaftError::APIError(ClientWriteError::ChangeMembershipError(_))
     )
 }
@@ -235,51 +235,51 @@ mod tests {
         ids.iter().copied().map(MasterId::new).collect()
     }
 
-    fn council(voters: &[u64], answering: &[u64]) -> Council {
-        Council {
+    fn membership(voters: &[u64], responsive: &[u64]) -> RaftMembership {
+        RaftMembership {
             voters: ids(voters),
-            answering: ids(answering),
-            ..Council::default()
+            responsive: ids(responsive),
+            ..RaftMembership::default()
         }
     }
 
     #[test]
     fn a_removal_never_leaves_fewer_than_a_majority_alive() {
         let id = MasterId::new;
-        let all = council(&[1, 2, 3], &[1, 2, 3]);
+        let all = membership(&[1, 2, 3], &[1, 2, 3]);
         let one_less = all.remove(id(3)).expect("two are left");
         assert_eq!(one_less.voters, ids(&[1, 2]));
         assert!(!one_less.risk.is_empty(), "two masters survive no loss");
-        let five = council(&[1, 2, 3, 4, 5], &[1, 2, 3, 4, 5]);
+        let five = membership(&[1, 2, 3, 4, 5], &[1, 2, 3, 4, 5]);
         assert_eq!(five.remove(id(5)).expect("four are left").risk, "");
 
-        let one_dead = council(&[1, 2, 3], &[1, 2]);
+        let one_dead = membership(&[1, 2, 3], &[1, 2]);
         let dead = one_dead.remove(id(3)).expect("the dead one may go");
         assert_eq!(dead.risk, "", "it is no worse than before");
         let refused = one_dead.remove(id(2)).expect_err("1 alone is no majority");
         assert!(refused.contains("master 3 does not"), "{refused}");
-        let alone = council(&[1], &[1]).remove(id(1)).expect_err("the last");
+        let alone = membership(&[1], &[1]).remove(id(1)).expect_err("the last");
         assert!(alone.contains("add another one"), "{alone}");
     }
 
     #[test]
     fn masters_change_one_at_a_time_and_a_change_can_be_taken_back() {
         let id = MasterId::new;
-        let mut council = council(&[1, 2, 3], &[1, 2, 3]);
-        let added = council.add(id(4)).expect("there is room");
+        let mut membership = membership(&[1, 2, 3], &[1, 2, 3]);
+        let added = membership.add(id(4)).expect("there is room");
         assert_eq!(
             (added.voters, added.risk),
             (ids(&[1, 2, 3, 4]), String::new())
         );
-        council.learners = ids(&[4]);
-        assert!(council.add(id(5)).is_err() && council.remove(id(3)).is_err());
-        assert!(council.add(id(4)).is_ok(), "asked for twice");
+        membership.learners = ids(&[4]);
+        assert!(membership.add(id(5)).is_err() && membership.remove(id(3)).is_err());
+        assert!(membership.add(id(4)).is_ok(), "asked for twice");
         assert_eq!(
-            council.remove(id(4)).expect("taken back").voters,
+            membership.remove(id(4)).expect("taken back").voters,
             ids(&[1, 2, 3])
         );
         assert!(
-            council
+            membership
                 .add(id(3))
                 .expect_err("it votes")
                 .contains("votes already")

@@ -14,9 +14,9 @@ use tonic::transport::Endpoint;
 use crate::raft::types::MasterNode;
 
 /// Bound of a question in a start at the usual address, which a dead host must hardly delay.
-const RESTART_ASK_WITHIN: Duration = Duration::from_millis(150);
+const RESTART_QUERY_TIMEOUT: Duration = Duration::from_millis(150);
 /// Bound of a question that concerns another address of this master.
-const MOVE_ASK_WITHIN: Duration = Duration::from_secs(3);
+const MOVE_QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Returns the address of a running duplicate: the one in the stored `members`, or one that another
 /// member has for this master.
@@ -27,18 +27,18 @@ pub(crate) async fn find(
     members: &openraft::Membership<MasterId, MasterNode>,
 ) -> Option<String> {
     let stored = &members.get_node(&me)?.addr;
-    let within = if stored == advertised {
-        RESTART_ASK_WITHIN
+    let limit = if stored == advertised {
+        RESTART_QUERY_TIMEOUT
     } else {
-        MOVE_ASK_WITHIN
+        MOVE_QUERY_TIMEOUT
     };
-    let mut asked = Vec::new();
+    let mut requests = Vec::new();
     for (_, other) in members.nodes().filter(|(id, _)| **id != me) {
         if other.addr != advertised {
-            asked.push(status(cluster, &other.addr, within));
+            requests.push(status(cluster, &other.addr, limit));
         }
     }
-    let statuses = join_all(asked).await.into_iter().flatten();
+    let statuses = join_all(requests).await.into_iter().flatten();
     let mut addrs: BTreeSet<String> = statuses
         .flat_map(|status| status.masters)
         .filter(|master| master.master_id == me.get())
@@ -47,7 +47,7 @@ pub(crate) async fn find(
     addrs.insert(stored.clone());
     addrs.remove(advertised);
     for addr in addrs {
-        let status = status(cluster, &addr, MOVE_ASK_WITHIN).await;
+        let status = status(cluster, &addr, MOVE_QUERY_TIMEOUT).await;
         if status.is_some_and(|status| status.master_id == me.get()) {
             return Some(addr);
         }
@@ -59,13 +59,13 @@ pub(crate) async fn find(
 async fn status(
     cluster: ClusterId,
     addr: &str,
-    within: Duration,
+    limit: Duration,
 ) -> Option<wire::MasterStatusResponse> {
     let endpoint = Endpoint::from_shared(format!("http://{addr}")).ok()?;
     let mut client =
         wire::admin_client::AdminClient::new(catena_transport::lazy_channel(&endpoint))
             .max_decoding_message_size(2 * limits::CONFIG_BYTES_MAX);
     let asking = client.master_status(wire::MasterStatusRequest::default());
-    let status = timeout(within, asking).await.ok()?.ok()?.into_inner();
+    let status = timeout(limit, asking).await.ok()?.ok()?.into_inner();
     (status.cluster_id[..] == cluster.to_bytes()).then_some(status)
 }

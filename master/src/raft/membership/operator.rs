@@ -8,16 +8,16 @@ use futures::future::join_all;
 use openraft::RaftMetrics;
 use openraft::error::{ClientWriteError, RaftError};
 
-use crate::raft::transport::handshake::Introduction;
-use super::changes::{Council, MembersChange, Outlook, removal, was_refused};
-use crate::raft::transport::network::Caller;
+use super::changes::{ChangePreview, MembershipChange, RaftMembership, removal, was_refused};
 use crate::raft::timing::PROPOSALS_MAX;
+use crate::raft::transport::handshake::Handshake;
+use crate::raft::transport::network::PeerClient;
 use crate::raft::types::MasterNode;
 use crate::raft::{ProposeError, RaftHandle};
 
 /// Why the masters were not changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum MembersError {
+pub enum MembershipError {
     /// It makes no sense, or would leave no majority: nothing was done. The words name the mend.
     #[error("{0}")]
     Refused(String),
@@ -29,8 +29,8 @@ pub enum MembersError {
     Propose(#[from] ProposeError),
 }
 
-fn refused<T>(why: String) -> Result<T, MembersError> {
-    Err(MembersError::Refused(why))
+fn refused<T>(reason: String) -> Result<T, MembershipError> {
+    Err(MembershipError::Refused(reason))
 }
 
 impl RaftHandle {
@@ -39,58 +39,61 @@ impl RaftHandle {
     /// It returns when the change is agreed on; a master that was added votes later, once it has caught up.
     ///
     /// # Errors
-    /// [`MembersError::Refused`]: nothing was done. [`MembersError::Propose`]: this master does not lead (any more), or
+    /// [`MembershipError::Refused`]: nothing was done. [`MembershipError::Propose`]: this master does not lead (any more), or
     /// no majority answered.
-    pub async fn change_members(
+    pub async fn change_membership(
         &self,
-        change: &MembersChange,
+        change: &MembershipChange,
         dry_run: bool,
-    ) -> Result<Outlook, MembersError> {
+    ) -> Result<ChangePreview, MembershipError> {
         self.check_leading()?;
         // The two halves of a change that is being finished are a moment apart, and so are what counts and what is agreed on.
-        let whole = self.raft.wait(Some(self.timing.propose_timeout()));
-        let is_whole = |m: &RaftMetrics<MasterId, MasterNode>| {
+        let settled = self.raft.wait(Some(self.timing.propose_timeout()));
+        let is_settled = |m: &RaftMetrics<MasterId, MasterNode>| {
             let agreed = m.last_applied >= *m.membership_config.log_id();
             agreed && !is_joint(m.membership_config.membership())
         };
-        let whole = whole.metrics(is_whole, "whole");
-        // If it stays so, that is what `council` finds.
-        let _ = whole.await;
-        let (council, nodes) = self.council().await;
+        let settled = settled.metrics(is_settled, "settled");
+        // If it stays so, that is what `membership` finds.
+        let _ = settled.await;
+        let (membership, nodes) = self.membership().await;
         match change {
-            MembersChange::Add(id, addr) => {
-                let outlook = council.add(*id).map_err(MembersError::Refused)?;
-                let newcomer = self.newcomer(*id, addr).await?;
+            MembershipChange::Add(id, addr) => {
+                let preview = membership.add(*id).map_err(MembershipError::Refused)?;
+                let joiner = self.joiner(*id, addr).await?;
                 if !dry_run {
-                    let added = self.raft.add_learner(*id, newcomer.node, false);
+                    let added = self.raft.add_learner(*id, joiner.node, false);
                     self.finished(added).await?;
                 }
-                Ok(outlook)
+                Ok(preview)
             }
-            MembersChange::Remove(id) => {
+            MembershipChange::Remove(id) => {
                 if !nodes.contains_key(id) {
-                    return Err(MembersError::NoSuch(*id));
+                    return Err(MembershipError::NoSuch(*id));
                 }
-                let outlook = council.remove(*id).map_err(MembersError::Refused)?;
+                let preview = membership.remove(*id).map_err(MembershipError::Refused)?;
                 if dry_run {
-                    return Ok(outlook);
+                    return Ok(preview);
                 }
                 if *id == self.me {
                     // Its successor takes it out: whoever asked goes on there.
-                    self.hand_over(&council, &nodes, None).await?;
+                    self.transfer_leadership(&membership, &nodes, None).await?;
                     return Err(self.not_leading().into());
                 }
-                let removed = self.raft.change_membership(removal(&council, *id), false);
+                let removed = self
+                    .raft
+                    .change_membership(removal(&membership, *id), false);
                 self.finished(removed).await?;
-                Ok(outlook)
+                Ok(preview)
             }
-            MembersChange::Transfer(to) => {
-                let successor = successor(self.me, &council, *to)?;
+            MembershipChange::Transfer(to) => {
+                let successor = successor(self.me, &membership, *to)?;
                 if !dry_run && successor != self.me {
-                    self.hand_over(&council, &nodes, Some(successor)).await?;
+                    self.transfer_leadership(&membership, &nodes, Some(successor))
+                        .await?;
                 }
-                Ok(Outlook {
-                    voters: council.voters,
+                Ok(ChangePreview {
+                    voters: membership.voters,
                     effects: vec![format!("master {successor} leads")],
                     risk: String::new(),
                 })
@@ -99,90 +102,92 @@ impl RaftHandle {
     }
 
     /// Who votes and follows, and who of them answers now.
-    async fn council(&self) -> (Council, BTreeMap<MasterId, MasterNode>) {
-        let (mut council, nodes) = {
+    async fn membership(&self) -> (RaftMembership, BTreeMap<MasterId, MasterNode>) {
+        let (mut membership, nodes) = {
             let metrics = self.raft.metrics();
             let metrics = metrics.borrow();
             let members = metrics.membership_config.membership();
-            let council = Council {
+            let membership = RaftMembership {
                 voters: members.voter_ids().collect(),
                 learners: members.learner_ids().collect(),
-                answering: BTreeSet::from([self.me]),
+                responsive: BTreeSet::from([self.me]),
                 changing: is_joint(members),
             };
             let nodes = members.nodes();
-            let nodes = nodes.map(|(id, node)| (*id, self.book.present(*id, node)));
-            (council, nodes.collect::<BTreeMap<_, _>>())
+            let nodes = nodes.map(|(id, node)| (*id, self.book.resolve(*id, node)));
+            (membership, nodes.collect::<BTreeMap<_, _>>())
         };
-        let Some(me) = self.myself.introduction().await else {
-            return (council, nodes);
+        let Some(me) = self.local.handshake().await else {
+            return (membership, nodes);
         };
         let caller = self.caller();
         let others = nodes.iter().filter(|(id, _)| **id != self.me);
-        let asked = others.map(|(id, node)| {
+        let requests = others.map(|(id, node)| {
             let (caller, me) = (&caller, &me);
             async move {
-                let answer = caller.introduce(&node.addr, me).await.ok()?;
-                (answer.master == *id && answer.node.folder == node.folder).then_some(*id)
+                let response = caller.introduce(&node.addr, me).await.ok()?;
+                (response.master == *id && response.node.folder == node.folder).then_some(*id)
             }
         });
-        let answering = join_all(asked).await;
-        council.answering.extend(answering.into_iter().flatten());
-        (council, nodes)
+        let responsive = join_all(requests).await;
+        membership
+            .responsive
+            .extend(responsive.into_iter().flatten());
+        (membership, nodes)
     }
 
     /// The master that is to be added, if it is there and has no past.
-    async fn newcomer(&self, id: MasterId, addr: &str) -> Result<Introduction, MembersError> {
-        let Some(me) = self.myself.introduction().await else {
+    async fn joiner(&self, id: MasterId, addr: &str) -> Result<Handshake, MembershipError> {
+        let Some(me) = self.local.handshake().await else {
             return Err(self.not_leading().into());
         };
-        let caller = Caller {
+        let caller = PeerClient {
             // There is no connection to it yet.
-            within: self.timing.silence_max(),
+            timeout: self.timing.silence_max(),
             ..self.caller()
         };
-        let there = match caller.introduce(addr, &me).await {
-            Ok(there) => there,
-            Err(why) => {
+        let joiner = match caller.introduce(addr, &me).await {
+            Ok(joiner) => joiner,
+            Err(error) => {
                 return refused(format!(
-                    "no master of this cluster answers at {addr} ({why}): start it with --join first"
+                    "no master of this cluster answers at {addr} ({error}): start it with --join first"
                 ));
             }
         };
-        if there.master != id {
-            return refused(format!("{addr} is master {}, not {id}", there.master));
+        if joiner.master != id {
+            return refused(format!("{addr} is master {}, not {id}", joiner.master));
         }
-        if there.node.addr != addr {
+        if joiner.node.addr != addr {
             return refused(format!(
                 "master {id} says that it is reached at {}, not at {addr}: set `advertise` in its config, or name that address",
-                there.node.addr
+                joiner.node.addr
             ));
         }
         let members = self.raft.metrics().borrow().membership_config.clone();
         let known = members.membership().get_node(&id);
-        if known.is_some_and(|known| known.folder != there.node.folder) {
+        if known.is_some_and(|known| known.folder != joiner.node.folder) {
             return refused(format!(
                 "master {id} is being added with another folder: `catena master remove {id}` first"
             ));
         }
-        if known.is_none() && !there.is_new() {
+        if known.is_none() && !joiner.is_new() {
             return refused(format!(
                 "master {id} has had a part in a cluster: empty its folder, and start it with --join"
             ));
         }
-        Ok(there)
+        Ok(joiner)
     }
 
     /// Lets another master lead: waits until a majority may vote, and asks it to start an election.
-    async fn hand_over(
+    async fn transfer_leadership(
         &self,
-        council: &Council,
+        membership: &RaftMembership,
         nodes: &BTreeMap<MasterId, MasterNode>,
         to: Option<MasterId>,
-    ) -> Result<(), MembersError> {
+    ) -> Result<(), MembershipError> {
         let to = match to {
             Some(to) => to,
-            None => successor(self.me, council, None)?,
+            None => successor(self.me, membership, None)?,
         };
         let Some(node) = nodes.get(&to) else {
             return refused(format!("there is no master {to}"));
@@ -201,13 +206,13 @@ impl RaftHandle {
         // Of up to three voters, the successor and this master are a majority. With more, the
         // followers' leases have to expire. They all start with one last heartbeat.
         let _pause =
-            (council.voters.len() > 3).then(|| HeartbeatPause::new(&self.heartbeats_paused));
+            (membership.voters.len() > 3).then(|| HeartbeatPause::new(&self.heartbeats_paused));
         let sent = self.raft.trigger().heartbeat().await;
         sent.map_err(|why| unavailable(why.to_string()))?;
-        tokio::time::sleep(self.timing.hand_over_delay()).await;
-        let asked = self.caller().take_over(to, node).await;
-        asked.map_err(|why| unavailable(format!("master {to} does not take over: {why}")))?;
-        let leads = self.raft.wait(Some(self.timing.hand_over_timeout()));
+        tokio::time::sleep(self.timing.transfer_delay()).await;
+        let requests = self.caller().take_over(to, node).await;
+        requests.map_err(|why| unavailable(format!("master {to} does not take over: {why}")))?;
+        let leads = self.raft.wait(Some(self.timing.transfer_timeout()));
         let leads = leads.metrics(|m| m.current_leader.is_some_and(|id| id != self.me), "");
         let metrics = leads
             .await
@@ -222,7 +227,7 @@ impl RaftHandle {
         change: impl Future<
             Output = Result<T, RaftError<MasterId, ClientWriteError<MasterId, MasterNode>>>,
         >,
-    ) -> Result<(), MembersError> {
+    ) -> Result<(), MembershipError> {
         match tokio::time::timeout(self.timing.propose_timeout(), change).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_)))) => {
@@ -242,13 +247,13 @@ impl RaftHandle {
         }
     }
 
-    fn caller(&self) -> Caller {
-        Caller {
+    fn caller(&self) -> PeerClient {
+        PeerClient {
             cluster: self.cluster,
             me: self.me,
-            within: self.timing.election_timeout(),
+            timeout: self.timing.election_timeout(),
             peers: self.book.peers.clone(),
-            speaks: self.myself.speaks.clone(),
+            speaks: self.local.speaks.clone(),
         }
     }
 
@@ -268,18 +273,19 @@ fn is_joint(members: &openraft::Membership<MasterId, MasterNode>) -> bool {
 /// Who leads next: whom the operator named, or the first that answers.
 fn successor(
     me: MasterId,
-    council: &Council,
+    membership: &RaftMembership,
     to: Option<MasterId>,
-) -> Result<MasterId, MembersError> {
-    let votes = |id: &MasterId| council.voters.contains(id) && council.answering.contains(id);
+) -> Result<MasterId, MembershipError> {
+    let votes =
+        |id: &MasterId| membership.voters.contains(id) && membership.responsive.contains(id);
     match to {
         Some(to) if votes(&to) => Ok(to),
-        Some(to) if council.voters.contains(&to) => refused(format!(
+        Some(to) if membership.voters.contains(&to) => refused(format!(
             "master {to} does not answer: start it, or name another one"
         )),
-        Some(to) => Err(MembersError::NoSuch(to)),
+        Some(to) => Err(MembershipError::NoSuch(to)),
         None => {
-            let others = council.voters.iter().filter(|id| **id != me);
+            let others = membership.voters.iter().filter(|id| **id != me);
             others.copied().find(votes).map_or_else(
                 || refused("no other master answers: start one first".into()),
                 Ok,

@@ -38,22 +38,22 @@ impl IdentityFile {
 
 /// A master's folder, held by this process until it is dropped.
 #[derive(Debug)]
-pub(crate) struct Folder {
+pub(crate) struct DataDir {
     dir: PathBuf,
     identity: IdentityFile,
     _lock: File,
 }
 
-impl Folder {
-    /// Takes the folder. An empty one is prepared only when `begins` says so: a master that forgot its votes must
+impl DataDir {
+    /// Takes the folder. An empty one is prepared only when `may_initialize` says so: a master that forgot its votes must
     /// not vote again.
     pub(crate) fn open(
         dir: &Path,
         cluster: ClusterId,
         me: MasterId,
-        begins: bool,
+        may_initialize: bool,
     ) -> Result<Self, StartError> {
-        let failed = |why| StartError::disk(dir, &why);
+        let failed = |error| StartError::disk(dir, &error);
         std::fs::create_dir_all(dir).map_err(failed)?;
         let lock = File::create(dir.join("lock")).map_err(failed)?;
         match lock.try_lock() {
@@ -63,7 +63,7 @@ impl Folder {
                     dir: dir.to_owned(),
                 });
             }
-            Err(TryLockError::Error(why)) => return Err(failed(why)),
+            Err(TryLockError::Error(error)) => return Err(failed(error)),
         }
         let found = read(dir)?;
         if let Some(found) = &found
@@ -76,7 +76,7 @@ impl Folder {
             });
         }
         let used = found.as_ref().is_some_and(|found| found.log_used);
-        if !used && !begins {
+        if !used && !may_initialize {
             return Err(StartError::EmptyFolder {
                 dir: dir.to_owned(),
             });
@@ -103,11 +103,11 @@ impl Folder {
     }
 
     /// Notes that the log holds metadata, durably.
-    pub(crate) fn note_log_used(&mut self) -> Result<(), StartError> {
+    pub(crate) fn mark_log_used(&mut self) -> Result<(), StartError> {
         if !self.identity.log_used {
             self.identity.log_used = true;
             write(&self.dir, &mut self.identity)
-                .map_err(|why| StartError::disk(&self.dir, &why))?;
+                .map_err(|error| StartError::disk(&self.dir, &error))?;
         }
         Ok(())
     }
@@ -131,7 +131,7 @@ pub fn is_used(dir: &Path) -> bool {
 
 fn fresh(dir: &Path, cluster: ClusterId, me: MasterId) -> Result<IdentityFile, StartError> {
     let mut random = [0; 16];
-    getrandom::fill(&mut random).map_err(|why| StartError::disk(dir, &why))?;
+    getrandom::fill(&mut random).map_err(|error| StartError::disk(dir, &error))?;
     let mut identity = IdentityFile {
         format: FORMAT,
         cluster_id: cluster,
@@ -140,12 +140,12 @@ fn fresh(dir: &Path, cluster: ClusterId, me: MasterId) -> Result<IdentityFile, S
         log_used: false,
         checksum: 0,
     };
-    write(dir, &mut identity).map_err(|why| StartError::disk(dir, &why))?;
+    write(dir, &mut identity).map_err(|error| StartError::disk(dir, &error))?;
     Ok(identity)
 }
 
 fn read(dir: &Path) -> Result<Option<IdentityFile>, StartError> {
-    let damaged = |why: String| StartError::Damaged {
+    let corrupt = |why: String| StartError::Damaged {
         what: dir.join(IDENTITY),
         why,
     };
@@ -155,15 +155,15 @@ fn read(dir: &Path) -> Result<Option<IdentityFile>, StartError> {
         Err(why) => return Err(StartError::disk(dir, &why)),
     };
     let found: IdentityFile =
-        serde_json::from_slice(&text).map_err(|why| damaged(why.to_string()))?;
+        serde_json::from_slice(&text).map_err(|why| corrupt(why.to_string()))?;
     if found.format != FORMAT {
-        return Err(damaged(format!(
+        return Err(corrupt(format!(
             "it has format {}, this build reads {FORMAT}",
             found.format
         )));
     }
     if found.checksum != found.sum() {
-        return Err(damaged("it does not match its checksum".to_owned()));
+        return Err(corrupt("it does not match its checksum".to_owned()));
     }
     Ok(Some(found))
 }

@@ -33,11 +33,11 @@ use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot, watch};
 
-use crate::raft::StartError;
-use crate::raft::fatal::Alarm;
-use super::log_thread::{self, Done, Job, RAFT};
+use super::log_thread::{self, Completion, Job, RAFT};
 use super::snapshot::Durable;
 use super::state_machine::StateMachine;
+use crate::raft::StartError;
+use crate::raft::fatal::FatalSignal;
 use crate::raft::types::{Entry, LogId, MasterRaft, StorageError, StorageIoError, Vote};
 
 /// Length of a segment: twice the largest entry fits. It is filled with zeros when it is made.
@@ -52,7 +52,7 @@ const FORMAT: u32 = 2;
 
 /// What is known beside the entries.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct Marks {
+struct LogMetadata {
     format: u32,
     vote: Option<Vote>,
     committed: Option<LogId>,
@@ -62,8 +62,8 @@ struct Marks {
 /// The log as Raft sees it. What is in here was given to the thread that writes it, in the same order.
 #[derive(Debug, Default)]
 struct View {
-    marks: Marks,
-    /// By index, dense. All behind `marks.purged`.
+    metadata: LogMetadata,
+    /// By index, dense. All behind `metadata.purged`.
     entries: BTreeMap<u64, Entry>,
     /// The last record in the log on the disk.
     end: Seq,
@@ -72,7 +72,9 @@ struct View {
 impl View {
     fn last(&self) -> Option<LogId> {
         let newest = self.entries.last_key_value();
-        newest.map(|(_, entry)| entry.log_id).or(self.marks.purged)
+        newest
+            .map(|(_, entry)| entry.log_id)
+            .or(self.metadata.purged)
     }
 }
 
@@ -93,9 +95,9 @@ pub struct LogReader {
 
 /// Ends the log's thread.
 #[derive(Debug)]
-pub struct LogStop(mpsc::Sender<Job>);
+pub struct LogStopper(mpsc::Sender<Job>);
 
-impl LogStop {
+impl LogStopper {
     /// Resolves when the log's files are closed and nothing will be written any more.
     pub async fn stop(&self) {
         let (done, stopped) = oneshot::channel();
@@ -111,34 +113,34 @@ impl LogStore {
     /// # Errors
     /// [`StartError::Damaged`] when something durable is lost: a master must not vote with a memory that has holes.
     /// [`StartError::Disk`].
-    pub fn open(dir: &Path, disk: DiskId, alarm: &Alarm) -> Result<Self, StartError> {
+    pub fn open(dir: &Path, disk: DiskId, fatal_signal: &FatalSignal) -> Result<Self, StartError> {
         let options = LogOptions {
             segment_bytes: SEGMENT_BYTES,
             // What a snapshot replaced is needed by nobody.
             retained_bytes: 0,
             ..LogOptions::new(disk.get())
         };
-        let real = RealDisk::open(dir).map_err(|why| StartError::disk(dir, &why))?;
-        Self::on(real, dir, options, alarm)
+        let real = RealDisk::open(dir).map_err(|error| StartError::disk(dir, &error))?;
+        Self::with_disk(real, dir, options, fatal_signal)
     }
 
     /// The same on any disk; `dir` is for messages.
     ///
     /// # Errors
     /// As [`LogStore::open`].
-    pub fn on<D: Disk + Send + 'static>(
+    pub fn with_disk<D: Disk + Send + 'static>(
         disk: D,
         dir: &Path,
         options: LogOptions,
-        alarm: &Alarm,
+        fatal_signal: &FatalSignal,
     ) -> Result<Self, StartError> {
-        let (log, recovered) = Log::open(disk, options).map_err(|why| match why {
-            LogError::Open(_) => StartError::damaged(dir, &why),
-            why => StartError::disk(dir, &why),
+        let (log, recovered) = Log::open(disk, options).map_err(|error| match error {
+            LogError::Open(_) => StartError::corrupt(dir, &error),
+            error => StartError::disk(dir, &error),
         })?;
         let view = recover(&log, &recovered, dir)?;
-        let jobs =
-            log_thread::spawn(log, alarm.clone()).map_err(|why| StartError::disk(dir, &why))?;
+        let jobs = log_thread::spawn(log, fatal_signal.clone())
+            .map_err(|error| StartError::disk(dir, &error))?;
         Ok(Self {
             view: Arc::new(RwLock::new(view)),
             jobs,
@@ -148,25 +150,25 @@ impl LogStore {
 
     /// Makes every purge wait until `machine` has a durable snapshot of the purged entries. openraft
     /// requests the purge as soon as it has queued a received snapshot for installation.
-    pub(crate) fn purge_only_behind(&mut self, machine: &StateMachine) {
+    pub(crate) fn purge_only_after(&mut self, machine: &StateMachine) {
         self.snapshots = Some(machine.durable());
     }
 
     /// Whether the log has held anything at all.
     #[must_use]
     pub fn is_used(&self) -> bool {
-        self.view.read().marks.format > 0
+        self.view.read().metadata.format > 0
     }
 
     /// Makes the log one that was used, durably.
     ///
     /// # Errors
     /// The disk failed.
-    pub async fn note_used(&self) -> Result<(), StorageError> {
+    pub async fn mark_used(&self) -> Result<(), StorageError> {
         let meta = {
             let mut view = self.view.write();
-            view.marks.format = FORMAT;
-            meta(&view.marks)
+            view.metadata.format = FORMAT;
+            meta(&view.metadata)
         };
         self.write(vec![meta?], StorageIoError::write).await
     }
@@ -174,13 +176,13 @@ impl LogStore {
     /// The last entry that a snapshot must contain.
     #[must_use]
     pub fn purged(&self) -> Option<LogId> {
-        self.view.read().marks.purged
+        self.view.read().metadata.purged
     }
 
     /// The means to end the log's thread.
     #[must_use]
-    pub fn stopper(&self) -> LogStop {
-        LogStop(self.jobs.clone())
+    pub fn stopper(&self) -> LogStopper {
+        LogStopper(self.jobs.clone())
     }
 
     /// Writes and waits until it is durable.
@@ -193,17 +195,17 @@ impl LogStore {
         let job = Job::Write {
             entries,
             sync: true,
-            done: Done::Waiting(done),
+            done: Completion::Notify(done),
         };
-        let failed = |why: String| StorageError::from(error(AnyError::error(why)));
-        self.give(job).await?;
+        let failed = |reason: String| StorageError::from(error(AnyError::error(reason)));
+        self.submit(job).await?;
         match written.await {
             Ok(result) => result.map_err(failed),
             Err(_) => Err(failed(CLOSED.to_owned())),
         }
     }
 
-    async fn give(&self, job: Job) -> Result<(), StorageError> {
+    async fn submit(&self, job: Job) -> Result<(), StorageError> {
         let closed = |_| StorageIoError::write_logs(AnyError::error(CLOSED)).into();
         self.jobs.send(job).await.map_err(closed)
     }
@@ -221,27 +223,29 @@ fn recover<D: Disk>(log: &Log<D>, recovered: &Recovered, dir: &Path) -> Result<V
         );
     }
     if let Some(hole) = &recovered.hole {
-        return Err(StartError::damaged(dir, hole));
+        return Err(StartError::corrupt(dir, hole));
     }
     let Some(found) = recovered.shards.get(&RAFT) else {
         return Ok(View::default());
     };
     if let Some(damage) = &found.damage {
-        return Err(StartError::damaged(dir, damage));
+        return Err(StartError::corrupt(dir, damage));
     }
-    let marks = match &found.meta {
-        Some(blob) => {
-            serde_json::from_slice::<Marks>(blob).map_err(|why| StartError::damaged(dir, &why))?
-        }
-        None => Marks::default(),
+    let metadata = match &found.meta {
+        Some(blob) => serde_json::from_slice::<LogMetadata>(blob)
+            .map_err(|error| StartError::corrupt(dir, &error))?,
+        None => LogMetadata::default(),
     };
-    if marks.format > FORMAT {
-        let why = format!("it has format {}, this build reads {FORMAT}", marks.format);
-        return Err(StartError::damaged(dir, &why));
+    if metadata.format > FORMAT {
+        let error = format!(
+            "it has format {}, this build reads {FORMAT}",
+            metadata.format
+        );
+        return Err(StartError::corrupt(dir, &error));
     }
-    let purged = marks.purged.map_or(Seq::ZERO, |id| seq(id.index));
+    let purged = metadata.purged.map_or(Seq::ZERO, |id| seq(id.index));
     let mut view = View {
-        marks,
+        metadata,
         entries: BTreeMap::new(),
         end: found.end,
     };
@@ -250,13 +254,13 @@ fn recover<D: Disk>(log: &Log<D>, recovered: &Recovered, dir: &Path) -> Result<V
     }
     let groups = log
         .read(RAFT, found.start.max(purged), usize::MAX)
-        .map_err(|why| StartError::damaged(dir, &why))?;
+        .map_err(|error| StartError::corrupt(dir, &error))?;
     for group in groups {
-        let entry: Entry =
-            serde_json::from_slice(&group.records).map_err(|why| StartError::damaged(dir, &why))?;
+        let entry: Entry = serde_json::from_slice(&group.records)
+            .map_err(|error| StartError::corrupt(dir, &error))?;
         if seq(entry.log_id.index) != group.first || group.first != group.last {
-            let why = format!("record {} holds entry {}", group.first, entry.log_id.index);
-            return Err(StartError::damaged(dir, &why));
+            let error = format!("record {} holds entry {}", group.first, entry.log_id.index);
+            return Err(StartError::corrupt(dir, &error));
         }
         view.entries.insert(entry.log_id.index, entry);
     }
@@ -266,9 +270,9 @@ fn recover<D: Disk>(log: &Log<D>, recovered: &Recovered, dir: &Path) -> Result<V
         .next()
         .map_or(purged, |i| seq(*i).prev());
     // Without a snapshot, an empty cluster's first entry has index 0.
-    if first > purged && view.marks.purged.is_some() {
-        let why = format!("entries from {} on are gone", purged.get());
-        return Err(StartError::damaged(dir, &why));
+    if first > purged && view.metadata.purged.is_some() {
+        let error = format!("entries from {} on are gone", purged.get());
+        return Err(StartError::corrupt(dir, &error));
     }
     Ok(view)
 }
@@ -278,8 +282,8 @@ const fn seq(index: u64) -> Seq {
     Seq::new(index).next()
 }
 
-fn meta(marks: &Marks) -> Result<catena_wal::Entry, StorageError> {
-    let blob = serde_json::to_vec(marks).map_err(|why| StorageIoError::write(&why))?;
+fn meta(metadata: &LogMetadata) -> Result<catena_wal::Entry, StorageError> {
+    let blob = serde_json::to_vec(metadata).map_err(|error| StorageIoError::write(&error))?;
     Ok(catena_wal::Entry::Meta {
         shard: RAFT,
         blob: Bytes::from(blob),
@@ -288,7 +292,7 @@ fn meta(marks: &Marks) -> Result<catena_wal::Entry, StorageError> {
 
 fn group(entry: &Entry) -> Result<catena_wal::Entry, StorageError> {
     let records = serde_json::to_vec(entry)
-        .map_err(|why| StorageIoError::write_log_entry(entry.log_id, &why))?;
+        .map_err(|error| StorageIoError::write_log_entry(entry.log_id, &error))?;
     Ok(catena_wal::Entry::Group {
         shard: RAFT,
         origin: ORIGIN,
@@ -337,7 +341,7 @@ impl RaftLogStorage<MasterRaft> for LogStore {
     async fn get_log_state(&mut self) -> Result<LogState<MasterRaft>, StorageError> {
         let view = self.view.read();
         Ok(LogState {
-            last_purged_log_id: view.marks.purged,
+            last_purged_log_id: view.metadata.purged,
             last_log_id: view.last(),
         })
     }
@@ -351,35 +355,35 @@ impl RaftLogStorage<MasterRaft> for LogStore {
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), StorageError> {
         let meta = {
             let mut view = self.view.write();
-            view.marks.format = FORMAT;
-            view.marks.vote = Some(*vote);
-            meta(&view.marks)
+            view.metadata.format = FORMAT;
+            view.metadata.vote = Some(*vote);
+            meta(&view.metadata)
         };
         self.write(vec![meta?], StorageIoError::write_vote).await
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, StorageError> {
-        Ok(self.view.read().marks.vote)
+        Ok(self.view.read().metadata.vote)
     }
 
     /// It saves a start some time, and is not waited for: a master that forgets it learns it again from the leader.
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), StorageError> {
         let meta = {
             let mut view = self.view.write();
-            view.marks.format = FORMAT;
-            view.marks.committed = committed;
-            meta(&view.marks)
+            view.metadata.format = FORMAT;
+            view.metadata.committed = committed;
+            meta(&view.metadata)
         };
         let job = Job::Write {
             entries: vec![meta?],
             sync: false,
-            done: Done::Nobody,
+            done: Completion::Ignore,
         };
-        self.give(job).await
+        self.submit(job).await
     }
 
     async fn read_committed(&mut self) -> Result<Option<LogId>, StorageError> {
-        Ok(self.view.read().marks.committed)
+        Ok(self.view.read().metadata.committed)
     }
 
     async fn append<I>(
@@ -398,8 +402,8 @@ impl RaftLogStorage<MasterRaft> for LogStore {
                 let first = seq(entry.get_log_id().index);
                 if first != view.end.next() {
                     if !view.entries.is_empty() {
-                        let why = format!("entry {} does not follow {}", first, view.end);
-                        return Err(StorageIoError::write_logs(AnyError::error(why)).into());
+                        let reason = format!("entry {} does not follow {}", first, view.end);
+                        return Err(StorageIoError::write_logs(AnyError::error(reason)).into());
                     }
                     // It follows a snapshot, not what the log held.
                     writes.push(catena_wal::Entry::Reset {
@@ -417,9 +421,9 @@ impl RaftLogStorage<MasterRaft> for LogStore {
         let job = Job::Write {
             entries: writes,
             sync: true,
-            done: Done::Flushed(callback),
+            done: Completion::Flushed(callback),
         };
-        self.give(job).await
+        self.submit(job).await
     }
 
     async fn truncate(&mut self, log_id: LogId) -> Result<(), StorageError> {
@@ -442,19 +446,19 @@ impl RaftLogStorage<MasterRaft> for LogStore {
             let covered = |durable: &Durable| durable.covers >= Some(log_id);
             let settled = snapshots.wait_for(|durable| durable.failed || covered(durable));
             if !settled.await.is_ok_and(|durable| covered(&durable)) {
-                let why = format!("no snapshot was stored for the entries up to {log_id}");
-                return Err(StorageIoError::write_logs(AnyError::error(why)).into());
+                let reason = format!("no snapshot was stored for the entries up to {log_id}");
+                return Err(StorageIoError::write_logs(AnyError::error(reason)).into());
             }
         }
         let meta = {
             let mut view = self.view.write();
-            view.marks.format = FORMAT;
-            view.marks.purged = view.marks.purged.max(Some(log_id));
+            view.metadata.format = FORMAT;
+            view.metadata.purged = view.metadata.purged.max(Some(log_id));
             view.entries = view.entries.split_off(&log_id.index.saturating_add(1));
-            meta(&view.marks)
+            meta(&view.metadata)
         };
         // The mark is durable before anything goes: entries that miss without it are damage.
         self.write(vec![meta?], StorageIoError::write_logs).await?;
-        self.give(Job::Trim(seq(log_id.index))).await
+        self.submit(Job::Trim(seq(log_id.index))).await
     }
 }

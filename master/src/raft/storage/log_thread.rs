@@ -9,7 +9,7 @@ use catena_wal::{Disk, Log, LogError};
 use openraft::storage::LogFlushed;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::raft::fatal::Alarm;
+use crate::raft::fatal::FatalSignal;
 use crate::raft::types::MasterRaft;
 
 /// Jobs that wait for the disk. Raft waits for each of its own before it gives the next.
@@ -18,24 +18,24 @@ const JOBS_MAX: usize = 16;
 pub(crate) const RAFT: ShardId = ShardId::new(1);
 
 /// Whom to tell when a job is done.
-pub(crate) enum Done {
+pub(crate) enum Completion {
     /// Raft, about appended entries.
     Flushed(LogFlushed<MasterRaft>),
     /// Whoever waits for it.
-    Waiting(oneshot::Sender<Result<(), String>>),
+    Notify(oneshot::Sender<Result<(), String>>),
     /// Nobody: it matters only once something later is durable.
-    Nobody,
+    Ignore,
 }
 
-impl Done {
-    fn tell(self, result: Result<(), String>) {
+impl Completion {
+    fn complete(self, result: Result<(), String>) {
         match self {
             Self::Flushed(raft) => {
                 raft.log_io_completed(result.map_err(std::io::Error::other));
             }
             // Whoever stopped waiting does not want to know.
-            Self::Waiting(waiting) => drop(waiting.send(result)),
-            Self::Nobody => {}
+            Self::Notify(waiting) => drop(waiting.send(result)),
+            Self::Ignore => {}
         }
     }
 }
@@ -49,7 +49,7 @@ pub(crate) enum Job {
         /// Durable when it is done.
         sync: bool,
         /// Whom to tell.
-        done: Done,
+        done: Completion,
     },
     /// From now on records up to here may go.
     Trim(Seq),
@@ -60,14 +60,14 @@ pub(crate) enum Job {
 /// Starts the thread; it ends with `Stop`, or when nobody can give it jobs any more.
 pub(crate) fn spawn<D: Disk + Send + 'static>(
     log: Log<D>,
-    alarm: Alarm,
+    fatal_signal: FatalSignal,
 ) -> std::io::Result<mpsc::Sender<Job>> {
     let (jobs, inbox) = mpsc::channel(JOBS_MAX);
-    catena_daemon::essential::spawn_thread("raft-log", move || run(log, inbox, &alarm))?;
+    catena_daemon::essential::spawn_thread("raft-log", move || run(log, inbox, &fatal_signal))?;
     Ok(jobs)
 }
 
-fn run<D: Disk>(mut log: Log<D>, mut inbox: mpsc::Receiver<Job>, alarm: &Alarm) {
+fn run<D: Disk>(mut log: Log<D>, mut inbox: mpsc::Receiver<Job>, fatal_signal: &FatalSignal) {
     let mut floor = Seq::ZERO;
     while let Some(job) = inbox.blocking_recv() {
         match job {
@@ -77,15 +77,15 @@ fn run<D: Disk>(mut log: Log<D>, mut inbox: mpsc::Receiver<Job>, alarm: &Alarm) 
                 done,
             } => {
                 let written = write(&mut log, &entries, sync, floor);
-                if let Err(why) = &written {
-                    alarm.disk(why);
+                if let Err(error) = &written {
+                    fatal_signal.disk(error);
                 }
-                done.tell(written.map_err(|why| why.to_string()));
+                done.complete(written.map_err(|error| error.to_string()));
             }
             Job::Trim(to) => {
                 floor = floor.max(to);
-                if let Err(why) = log.trim(|_| floor) {
-                    alarm.disk(why);
+                if let Err(error) = log.trim(|_| floor) {
+                    fatal_signal.disk(error);
                 }
             }
             Job::Stop(done) => {

@@ -9,71 +9,80 @@
 //! | store the snapshot | a log that ends before the snapshot | purge it |
 //! | purge the log | complete | none |
 
+pub(super) mod data_dir;
+pub(super) mod log_store;
+mod log_thread;
+pub(super) mod snapshot;
+pub(super) mod state_machine;
+
 use std::path::{Path, PathBuf};
 
 use catena_proto::ids::{ClusterId, MasterId};
 use openraft::storage::RaftLogStorage;
 
-use data_dir::Folder;
-use super::{Alarm, LogStore, StartError, StateMachine, StorageError};
-use snapshot;
+use self::data_dir::DataDir;
+use self::log_store::LogStore;
+use self::state_machine::StateMachine;
+use super::error::StartError;
+use super::fatal::FatalSignal;
+use super::types::StorageError;
 
 /// Opens the directory, the log and the state machine, consistent with each other.
 pub(super) async fn open(
     dir: PathBuf,
     cluster: ClusterId,
     me: MasterId,
-    begins: bool,
-    alarm: Alarm,
-) -> Result<(Folder, LogStore, StateMachine), StartError> {
-    let (mut folder, mut log, machine) =
-        blocking(move || read(&dir, cluster, me, begins, &alarm)).await?;
+    may_initialize: bool,
+    fatal_signal: FatalSignal,
+) -> Result<(DataDir, LogStore, StateMachine), StartError> {
+    let (mut data_dir, mut log, machine) =
+        blocking(move || read(&dir, cluster, me, may_initialize, &fatal_signal)).await?;
     let repaired = repair(&mut log, &machine).await;
-    repaired.map_err(|why| StartError::disk(&folder.log_dir(), &why))?;
+    repaired.map_err(|error| StartError::disk(&data_dir.log_dir(), &error))?;
     // Also when the log is not new: the first start may have been killed just before this.
-    let folder = blocking(move || folder.note_log_used().map(|()| folder)).await?;
-    Ok((folder, log, machine))
+    let data_dir = blocking(move || data_dir.mark_log_used().map(|()| data_dir)).await?;
+    Ok((data_dir, log, machine))
 }
 
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, StartError> + Send + 'static,
 ) -> Result<T, StartError> {
     let done = tokio::task::spawn_blocking(work).await;
-    done.map_err(|why| StartError::Raft(why.to_string()))?
+    done.map_err(|error| StartError::Raft(error.to_string()))?
 }
 
 fn read(
     dir: &Path,
     cluster: ClusterId,
     me: MasterId,
-    begins: bool,
-    alarm: &Alarm,
-) -> Result<(Folder, LogStore, StateMachine), StartError> {
-    let folder = Folder::open(dir, cluster, me, begins)?;
-    let mut log = LogStore::open(&folder.log_dir(), folder.disk(), alarm)?;
-    if folder.is_log_used() && !log.is_used() {
-        let why = "it is empty, and held votes before";
-        return Err(StartError::damaged(&folder.log_dir(), &why));
+    may_initialize: bool,
+    fatal_signal: &FatalSignal,
+) -> Result<(DataDir, LogStore, StateMachine), StartError> {
+    let data_dir = DataDir::open(dir, cluster, me, may_initialize)?;
+    let mut log = LogStore::open(&data_dir.log_dir(), data_dir.disk(), fatal_signal)?;
+    if data_dir.is_log_used() && !log.is_used() {
+        let error = "it is empty, and held votes before";
+        return Err(StartError::corrupt(&data_dir.log_dir(), &error));
     }
-    let snapshots = folder.snapshot_dir();
-    let mut machine = StateMachine::open(&snapshots, cluster, me, alarm.clone())?;
+    let snapshots = data_dir.snapshot_dir();
+    let mut machine = StateMachine::open(&snapshots, cluster, me, fatal_signal.clone())?;
     // Release 0.2 purged the log while it was still writing the snapshot.
     if log.purged() > machine.applied() {
         let adopted = snapshot::adopt_unrenamed(&snapshots, cluster, log.purged());
-        if !adopted.map_err(|why| StartError::disk(&snapshots, &why))? {
-            let why = "the log was purged, and the snapshot that replaces it is missing";
-            return Err(StartError::damaged(&snapshots, &why));
+        if !adopted.map_err(|error| StartError::disk(&snapshots, &error))? {
+            let error = "the log was purged, and the snapshot that replaces it is missing";
+            return Err(StartError::corrupt(&snapshots, &error));
         }
         tracing::warn!("completed the interrupted installation of a Raft snapshot");
-        machine = StateMachine::open(&snapshots, cluster, me, alarm.clone())?;
+        machine = StateMachine::open(&snapshots, cluster, me, fatal_signal.clone())?;
     }
-    log.purge_only_behind(&machine);
-    Ok((folder, log, machine))
+    log.purge_only_after(&machine);
+    Ok((data_dir, log, machine))
 }
 
 async fn repair(log: &mut LogStore, machine: &StateMachine) -> Result<(), StorageError> {
     if !log.is_used() {
-        log.note_used().await?;
+        log.mark_used().await?;
     }
     // openraft compares terms first, and so misses a short log that ends in a later term.
     let end = log.get_log_state().await?.last_log_id.map(|id| id.index);

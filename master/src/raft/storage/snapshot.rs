@@ -14,11 +14,11 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use crate::raft::StartError;
-use crate::raft::fatal::Alarm;
 use super::data_dir::{replace, temporary};
-use crate::raft::types::{LogId, MasterRaft, Membership, SNAPSHOT_BYTES_MAX, SnapshotMeta};
 use crate::backup::envelope;
+use crate::raft::StartError;
+use crate::raft::fatal::FatalSignal;
+use crate::raft::types::{LogId, MasterRaft, Membership, SNAPSHOT_BYTES_MAX, SnapshotMeta};
 use crate::state::MasterState;
 
 const FILE: &str = "snapshot.json";
@@ -57,30 +57,30 @@ struct Body {
 
 /// A state with the place in the log that it stands for.
 #[derive(Clone, Debug)]
-pub(crate) struct Taken {
+pub(crate) struct AppliedState {
     pub(crate) applied: Option<LogId>,
     pub(crate) membership: Membership,
     pub(crate) state: Arc<MasterState>,
 }
 
 /// A snapshot's bytes, judged.
-pub(crate) struct Judged {
+pub(crate) struct DecodedSnapshot {
     pub(crate) meta: SnapshotMeta,
     pub(crate) state: MasterState,
 }
 
 /// Reads a snapshot, whoever sent it.
-pub(crate) fn judge(cluster: ClusterId, bytes: &[u8]) -> Result<Judged, SnapshotError> {
-    let damaged = |why: &dyn ToString| SnapshotError::Damaged(why.to_string());
+pub(crate) fn decode(cluster: ClusterId, bytes: &[u8]) -> Result<DecodedSnapshot, SnapshotError> {
+    let corrupt = |error: &dyn ToString| SnapshotError::Damaged(error.to_string());
     if bytes.len() > SNAPSHOT_BYTES_MAX {
         return Err(SnapshotError::TooLarge(bytes.len()));
     }
-    let (owner, body) = envelope::open(bytes).map_err(|why| damaged(&why))?;
+    let (owner, body) = envelope::open(bytes).map_err(|error| corrupt(&error))?;
     if owner != cluster {
         return Err(SnapshotError::Foreign(owner));
     }
-    let body: Body = serde_json::from_slice(body).map_err(|why| damaged(&why))?;
-    Ok(Judged {
+    let body: Body = serde_json::from_slice(body).map_err(|error| corrupt(&error))?;
+    Ok(DecodedSnapshot {
         meta: body.meta,
         state: body.state,
     })
@@ -92,7 +92,7 @@ pub(crate) fn encode(
     state: &MasterState,
 ) -> Result<Vec<u8>, SnapshotError> {
     let sealed = envelope::seal(cluster, &BodyRef { meta, state });
-    let bytes = sealed.map_err(|why| SnapshotError::Io(why.into()))?;
+    let bytes = sealed.map_err(|error| SnapshotError::Io(error.into()))?;
     if bytes.len() > SNAPSHOT_BYTES_MAX {
         return Err(SnapshotError::TooLarge(bytes.len()));
     }
@@ -108,10 +108,10 @@ pub(crate) fn adopt_unrenamed(
 ) -> std::io::Result<bool> {
     let path = temporary(dir, FILE);
     let bytes = match std::fs::read(&path) {
-        Err(why) if why.kind() == std::io::ErrorKind::NotFound => return Ok(false),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(false),
         read => read?,
     };
-    if !judge(cluster, &bytes).is_ok_and(|found| found.meta.last_log_id >= purged) {
+    if !decode(cluster, &bytes).is_ok_and(|found| found.meta.last_log_id >= purged) {
         return Ok(false);
     }
     std::fs::File::open(&path)?.sync_all()?;
@@ -141,7 +141,7 @@ pub(crate) struct Snapshots {
     dir: PathBuf,
     cluster: ClusterId,
     me: MasterId,
-    alarm: Alarm,
+    fatal_signal: FatalSignal,
     current: Mutex<Current>,
     pub(crate) durable: watch::Sender<Durable>,
 }
@@ -152,30 +152,31 @@ impl Snapshots {
         dir: &Path,
         cluster: ClusterId,
         me: MasterId,
-        alarm: Alarm,
-    ) -> Result<(Self, Option<Judged>), StartError> {
-        std::fs::create_dir_all(dir).map_err(|why| StartError::disk(dir, &why))?;
+        fatal_signal: FatalSignal,
+    ) -> Result<(Self, Option<DecodedSnapshot>), StartError> {
+        std::fs::create_dir_all(dir).map_err(|error| StartError::disk(dir, &error))?;
         // The previous process may have been killed between a rename and its fsync.
         let synced = std::fs::File::open(dir).and_then(|dir| dir.sync_all());
-        synced.map_err(|why| StartError::disk(dir, &why))?;
+        synced.map_err(|error| StartError::disk(dir, &error))?;
         let found = match std::fs::read(dir.join(FILE)) {
             Ok(bytes) => Some(
-                judge(cluster, &bytes).map_err(|why| StartError::damaged(&dir.join(FILE), &why))?,
+                decode(cluster, &bytes)
+                    .map_err(|error| StartError::corrupt(&dir.join(FILE), &error))?,
             ),
-            Err(why) if why.kind() == std::io::ErrorKind::NotFound => None,
-            Err(why) => return Err(StartError::disk(dir, &why)),
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
+            Err(error) => return Err(StartError::disk(dir, &error)),
         };
         let snapshots = Self {
             dir: dir.to_owned(),
             cluster,
             me,
-            alarm,
+            fatal_signal,
             durable: watch::Sender::new(Durable {
-                covers: found.as_ref().and_then(|judged| judged.meta.last_log_id),
+                covers: found.as_ref().and_then(|decoded| decoded.meta.last_log_id),
                 failed: false,
             }),
             current: Mutex::new(Current {
-                meta: found.as_ref().map(|judged| judged.meta.clone()),
+                meta: found.as_ref().map(|decoded| decoded.meta.clone()),
                 closed: false,
             }),
         };
@@ -183,18 +184,21 @@ impl Snapshots {
     }
 
     /// Stores a state, unless a newer one is stored already; what is stored then.
-    pub(crate) fn build(&self, taken: &Taken) -> Result<Snapshot<MasterRaft>, SnapshotError> {
-        let at = taken.applied.map_or_else(
+    pub(crate) fn build(
+        &self,
+        applied_state: &AppliedState,
+    ) -> Result<Snapshot<MasterRaft>, SnapshotError> {
+        let at = applied_state.applied.map_or_else(
             || "0-0".to_owned(),
             |id| format!("{}-{}", id.leader_id.term, id.index),
         );
         let meta = SnapshotMeta {
-            last_log_id: taken.applied,
-            last_membership: taken.membership.clone(),
+            last_log_id: applied_state.applied,
+            last_membership: applied_state.membership.clone(),
             // Two masters' snapshots of one place are never mixed in a transfer.
             snapshot_id: format!("{at}-by-{}", self.me),
         };
-        let bytes = encode(self.cluster, &meta, &taken.state)?;
+        let bytes = encode(self.cluster, &meta, &applied_state.state)?;
         self.store(meta, bytes)
     }
 
@@ -204,13 +208,13 @@ impl Snapshots {
         meta: &SnapshotMeta,
         bytes: Vec<u8>,
     ) -> Result<MasterState, SnapshotError> {
-        let judged = judge(self.cluster, &bytes)?;
-        if judged.meta != *meta {
-            let why = format!("it stands for {}, not for {meta}", judged.meta);
-            return Err(SnapshotError::Damaged(why));
+        let decoded = decode(self.cluster, &bytes)?;
+        if decoded.meta != *meta {
+            let reason = format!("it stands for {}, not for {meta}", decoded.meta);
+            return Err(SnapshotError::Damaged(reason));
         }
-        self.store(judged.meta, bytes)?;
-        Ok(judged.state)
+        self.store(decoded.meta, bytes)?;
+        Ok(decoded.state)
     }
 
     fn store(
@@ -229,7 +233,7 @@ impl Snapshots {
             .as_ref()
             .is_none_or(|held| held.last_log_id < meta.last_log_id);
         if newer {
-            replace(&self.dir, FILE, &bytes).inspect_err(|why| self.alarm.disk(why))?;
+            replace(&self.dir, FILE, &bytes).inspect_err(|error| self.fatal_signal.disk(error))?;
             current.meta = Some(meta.clone());
             self.durable
                 .send_modify(|durable| durable.covers = meta.last_log_id);

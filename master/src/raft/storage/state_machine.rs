@@ -14,17 +14,19 @@ use openraft::{
 };
 use tokio::sync::watch;
 
+use super::snapshot::{AppliedState, Durable, SnapshotError, Snapshots};
 use crate::raft::StartError;
-use crate::raft::proposals::Commands;
-use crate::raft::fatal::Alarm;
-use super::snapshot::{Durable, SnapshotError, Snapshots, Taken};
-use crate::raft::types::{Entry, LogId, MasterRaft, Membership, SnapshotMeta, StorageError, StorageIoError};
+use crate::raft::command_batch::CommandBatch;
+use crate::raft::fatal::FatalSignal;
+use crate::raft::types::{
+    Entry, LogId, MasterRaft, Membership, SnapshotMeta, StorageError, StorageIoError,
+};
 use crate::state::{Applied, MasterState};
 
 /// The state with its place in the log, its snapshots, and those who watch it.
 #[derive(Debug)]
 pub struct StateMachine {
-    now: Taken,
+    current: AppliedState,
     published: watch::Sender<Arc<MasterState>>,
     snapshots: Arc<Snapshots>,
 }
@@ -32,15 +34,15 @@ pub struct StateMachine {
 /// Stores one state while newer entries are applied.
 #[derive(Debug)]
 pub struct SnapshotBuilder {
-    taken: Taken,
+    applied_state: AppliedState,
     snapshots: Arc<Snapshots>,
 }
 
 /// Ends the storing of snapshots.
 #[derive(Debug)]
-pub struct SnapshotStop(Arc<Snapshots>);
+pub struct SnapshotStopper(Arc<Snapshots>);
 
-impl SnapshotStop {
+impl SnapshotStopper {
     /// Nothing is stored from here on; it waits for what is being stored. It blocks.
     pub fn stop(&self) {
         self.0.close();
@@ -56,24 +58,24 @@ impl StateMachine {
         dir: &Path,
         cluster: ClusterId,
         me: MasterId,
-        alarm: Alarm,
+        fatal_signal: FatalSignal,
     ) -> Result<Self, StartError> {
-        let (snapshots, found) = Snapshots::open(dir, cluster, me, alarm)?;
-        let now = match found {
-            Some(found) => Taken {
+        let (snapshots, found) = Snapshots::open(dir, cluster, me, fatal_signal)?;
+        let current = match found {
+            Some(found) => AppliedState {
                 applied: found.meta.last_log_id,
                 membership: found.meta.last_membership,
                 state: Arc::new(found.state),
             },
-            None => Taken {
+            None => AppliedState {
                 applied: None,
                 membership: Membership::default(),
                 state: Arc::new(MasterState::new()),
             },
         };
         Ok(Self {
-            published: watch::Sender::new(Arc::clone(&now.state)),
-            now,
+            published: watch::Sender::new(Arc::clone(&current.state)),
+            current,
             snapshots: Arc::new(snapshots),
         })
     }
@@ -87,13 +89,13 @@ impl StateMachine {
     /// The last applied entry.
     #[must_use]
     pub const fn applied(&self) -> Option<LogId> {
-        self.now.applied
+        self.current.applied
     }
 
     /// The means to end the storing of snapshots.
     #[must_use]
-    pub fn stopper(&self) -> SnapshotStop {
-        SnapshotStop(Arc::clone(&self.snapshots))
+    pub fn stopper(&self) -> SnapshotStopper {
+        SnapshotStopper(Arc::clone(&self.snapshots))
     }
 
     pub(crate) fn durable(&self) -> watch::Receiver<Durable> {
@@ -101,7 +103,7 @@ impl StateMachine {
     }
 
     fn publish(&self) {
-        self.published.send_replace(Arc::clone(&self.now.state));
+        self.published.send_replace(Arc::clone(&self.current.state));
     }
 }
 
@@ -109,19 +111,19 @@ impl StateMachine {
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, SnapshotError> + Send + 'static,
 ) -> Result<T, StorageError> {
-    let failed = |why: String| -> StorageError {
-        Failed::from(StorageIoError::write_snapshot(None, AnyError::error(why)))
+    let failed = |error: String| -> StorageError {
+        Failed::from(StorageIoError::write_snapshot(None, AnyError::error(error)))
     };
     match tokio::task::spawn_blocking(work).await {
-        Ok(done) => done.map_err(|why| failed(why.to_string())),
-        Err(why) => Err(failed(why.to_string())),
+        Ok(done) => done.map_err(|error| failed(error.to_string())),
+        Err(error) => Err(failed(error.to_string())),
     }
 }
 
 impl RaftSnapshotBuilder<MasterRaft> for SnapshotBuilder {
     async fn build_snapshot(&mut self) -> Result<Snapshot<MasterRaft>, StorageError> {
-        let (taken, snapshots) = (self.taken.clone(), Arc::clone(&self.snapshots));
-        blocking(move || snapshots.build(&taken)).await
+        let (applied_state, snapshots) = (self.applied_state.clone(), Arc::clone(&self.snapshots));
+        blocking(move || snapshots.build(&applied_state)).await
     }
 }
 
@@ -129,7 +131,7 @@ impl RaftStateMachine<MasterRaft> for StateMachine {
     type SnapshotBuilder = SnapshotBuilder;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, Membership), StorageError> {
-        Ok((self.now.applied, self.now.membership.clone()))
+        Ok((self.current.applied, self.current.membership.clone()))
     }
 
     async fn apply<I>(&mut self, entries: I) -> Result<Vec<Vec<Applied>>, StorageError>
@@ -137,16 +139,16 @@ impl RaftStateMachine<MasterRaft> for StateMachine {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let mut answers = Vec::new();
+        let mut responses = Vec::new();
         for entry in entries {
-            self.now.applied = Some(entry.log_id);
-            answers.push(match entry.payload {
-                EntryPayload::Normal(Commands(commands)) => {
-                    let state = Arc::make_mut(&mut self.now.state);
+            self.current.applied = Some(entry.log_id);
+            responses.push(match entry.payload {
+                EntryPayload::Normal(CommandBatch(commands)) => {
+                    let state = Arc::make_mut(&mut self.current.state);
                     commands.iter().map(|one| state.apply(one)).collect()
                 }
                 EntryPayload::Membership(members) => {
-                    self.now.membership = Membership::new(Some(entry.log_id), members);
+                    self.current.membership = Membership::new(Some(entry.log_id), members);
                     Vec::new()
                 }
                 EntryPayload::Blank => Vec::new(),
@@ -154,12 +156,12 @@ impl RaftStateMachine<MasterRaft> for StateMachine {
         }
         // Before Raft answers whoever proposed: they find what they did.
         self.publish();
-        Ok(answers)
+        Ok(responses)
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
         SnapshotBuilder {
-            taken: self.now.clone(),
+            applied_state: self.current.clone(),
             snapshots: Arc::clone(&self.snapshots),
         }
     }
@@ -177,7 +179,7 @@ impl RaftStateMachine<MasterRaft> for StateMachine {
         let installed = blocking(move || snapshots.install(&wanted, snapshot.into_inner())).await;
         let durable = &self.snapshots.durable;
         let state = installed.inspect_err(|_| durable.send_modify(|it| it.failed = true))?;
-        self.now = Taken {
+        self.current = AppliedState {
             applied: meta.last_log_id,
             membership: meta.last_membership.clone(),
             state: Arc::new(state),

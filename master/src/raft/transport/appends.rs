@@ -31,7 +31,7 @@ impl Appends {
     ) -> Result<RaftReply, Status> {
         let ended = || Status::unavailable("it ended the stream");
         let (requests, mut replies) = match std::mem::take(self) {
-            Self::Calls => return self.call_alone(client, request).await,
+            Self::Calls => return self.call_unary(client, request).await,
             Self::Open(requests, replies) => {
                 requests.send(request).await.map_err(|_| ended())?;
                 (requests, replies)
@@ -41,7 +41,7 @@ impl Appends {
                 let all = tokio_stream::once(request.clone()).chain(ReceiverStream::new(later));
                 match client.append_stream(all).await {
                     Err(status) if status.code() == Code::Unimplemented => {
-                        return self.call_alone(client, request).await;
+                        return self.call_unary(client, request).await;
                     }
                     opened => (requests, Box::new(opened?.into_inner())),
                 }
@@ -52,7 +52,7 @@ impl Appends {
         Ok(reply)
     }
 
-    async fn call_alone(
+    async fn call_unary(
         &mut self,
         client: &mut RaftClient<Channel>,
         request: RaftRequest,
@@ -80,10 +80,10 @@ mod tests {
     /// Answers each message with its payload.
     struct Echo {
         has_streams: bool,
-        streams_asked: AtomicUsize,
+        streams_opened: AtomicUsize,
     }
 
-    type Answer<T = RaftReply> = Result<Response<T>, Status>;
+    type Reply<T = RaftReply> = Result<Response<T>, Status>;
 
     fn echo(request: RaftRequest) -> RaftReply {
         RaftReply {
@@ -92,7 +92,7 @@ mod tests {
         }
     }
 
-    fn unknown<T>() -> Answer<T> {
+    fn unknown<T>() -> Reply<T> {
         Err(Status::unimplemented(""))
     }
 
@@ -103,26 +103,26 @@ mod tests {
         async fn append_stream(
             &self,
             all: Request<Streaming<RaftRequest>>,
-        ) -> Answer<Self::AppendStreamStream> {
-            self.streams_asked.fetch_add(1, Ordering::Relaxed);
+        ) -> Reply<Self::AppendStreamStream> {
+            self.streams_opened.fetch_add(1, Ordering::Relaxed);
             match self.has_streams {
                 true => Ok(Response::new(all.into_inner().map_ok(echo).boxed())),
                 false => unknown(),
             }
         }
-        async fn append(&self, request: Request<RaftRequest>) -> Answer {
+        async fn append(&self, request: Request<RaftRequest>) -> Reply {
             Ok(Response::new(echo(request.into_inner())))
         }
-        async fn vote(&self, _: Request<RaftRequest>) -> Answer {
+        async fn vote(&self, _: Request<RaftRequest>) -> Reply {
             unknown()
         }
-        async fn install_snapshot(&self, _: Request<RaftRequest>) -> Answer {
+        async fn install_snapshot(&self, _: Request<RaftRequest>) -> Reply {
             unknown()
         }
-        async fn introduce(&self, _: Request<RaftRequest>) -> Answer {
+        async fn introduce(&self, _: Request<RaftRequest>) -> Reply {
             unknown()
         }
-        async fn take_over(&self, _: Request<RaftRequest>) -> Answer {
+        async fn take_over(&self, _: Request<RaftRequest>) -> Reply {
             unknown()
         }
     }
@@ -134,7 +134,7 @@ mod tests {
             let addr = format!("http://{}", incoming.local_addr().expect("an address"));
             let other = Arc::new(Echo {
                 has_streams,
-                streams_asked: 0.into(),
+                streams_opened: 0.into(),
             });
             let server = Server::builder().add_service(RaftServer::from_arc(Arc::clone(&other)));
             tokio::spawn(server.serve_with_incoming(incoming));
@@ -155,7 +155,7 @@ mod tests {
                     _ => assert_eq!(call.await.expect("an answer").payload, vec![no]),
                 }
             }
-            assert_eq!(other.streams_asked.load(Ordering::Relaxed), 2);
+            assert_eq!(other.streams_opened.load(Ordering::Relaxed), 2);
         }
     }
 }

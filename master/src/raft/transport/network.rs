@@ -23,10 +23,11 @@ use serde::de::DeserializeOwned;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
-use super::handshake::{AddressBook, Introduction};
+use super::address_book::AddressBook;
 use super::appends::Appends;
+use super::handshake::Handshake;
 use super::peers::Peers;
-use crate::raft::timing::{ENTRIES_BYTES_TARGET, UNREACHABLE_PAUSE};
+use crate::raft::timing::{ENTRIES_BYTES_TARGET, UNREACHABLE_BACKOFF};
 use crate::raft::types::{MasterNode, MasterRaft, RAFT_MESSAGE_BYTES_MAX, SNAPSHOT_CHUNK_BYTES};
 
 /// Room that the envelope of a message needs beside its payload.
@@ -54,7 +55,7 @@ impl RaftNetworkFactory<MasterRaft> for Network {
             cluster: self.cluster,
             me: self.me,
             target,
-            node: self.book.present(target, node),
+            node: self.book.resolve(target, node),
             book: self.book.clone(),
             speaks: self.speaks.clone(),
             client: None,
@@ -78,10 +79,10 @@ pub struct Peer {
 
 /// Why a call had no answer.
 enum Failure {
-    Late(RPCTypes, std::time::Duration),
+    TimedOut(RPCTypes, std::time::Duration),
     TooLarge(usize),
     Refused(Status),
-    Garbled(String),
+    Malformed(String),
     Address(String),
 }
 
@@ -103,7 +104,7 @@ impl Peer {
         option: &RPCOption,
     ) -> Result<A, Failure> {
         let payload =
-            serde_json::to_vec(message).map_err(|why| Failure::Garbled(why.to_string()))?;
+            serde_json::to_vec(message).map_err(|error| Failure::Malformed(error.to_string()))?;
         if payload.len() > bytes_max {
             return Err(Failure::TooLarge(payload.len()));
         }
@@ -115,9 +116,9 @@ impl Peer {
             to_folder_id: Bytes::copy_from_slice(&self.node.folder.to_bytes()),
             speaks: Some((&self.speaks).into()),
         });
-        self.book.peers.note_request(self.target);
+        self.book.peers.record_request(self.target);
         let mut client = self.client()?;
-        let within = option.hard_ttl();
+        let timeout = option.hard_ttl();
         let called = async {
             match kind {
                 RPCTypes::Vote => client.vote(request).await,
@@ -129,16 +130,18 @@ impl Peer {
                 RPCTypes::InstallSnapshot => client.install_snapshot(request).await,
             }
         };
-        let answer = match tokio::time::timeout(within, called).await {
-            Err(_) => Err(Failure::Late(kind, within)),
-            Ok(answer) => answer.map(Response::into_inner).map_err(Failure::Refused),
+        let response = match tokio::time::timeout(timeout, called).await {
+            Err(_) => Err(Failure::TimedOut(kind, timeout)),
+            Ok(response) => response.map(Response::into_inner).map_err(Failure::Refused),
         };
         // Whoever is away may come back with another release.
-        let answer = answer.inspect_err(|_| self.book.forget_level(self.target))?;
-        self.book.peers.note_response(self.target);
-        let theirs = speaks(answer.speaks).map_err(|why| Failure::Garbled(why.to_string()))?;
-        self.book.note_level(self.target, theirs.newest);
-        serde_json::from_slice(&answer.payload).map_err(|why| Failure::Garbled(why.to_string()))
+        let response = response.inspect_err(|_| self.book.forget_level(self.target))?;
+        self.book.peers.record_response(self.target);
+        let theirs =
+            speaks(response.speaks).map_err(|error| Failure::Malformed(error.to_string()))?;
+        self.book.record_level(self.target, theirs.newest);
+        serde_json::from_slice(&response.payload)
+            .map_err(|error| Failure::Malformed(error.to_string()))
     }
 
     fn failed<E: std::error::Error>(
@@ -147,7 +150,7 @@ impl Peer {
         entries: usize,
     ) -> RPCError<MasterId, MasterNode, RaftError<MasterId, E>> {
         match failure {
-            Failure::Late(action, timeout) => Timeout {
+            Failure::TimedOut(action, timeout) => Timeout {
                 action,
                 id: self.me,
                 target: self.target,
@@ -158,29 +161,29 @@ impl Peer {
                 PayloadTooLarge::new_entries_hint(entries as u64 / 2).into()
             }
             Failure::TooLarge(bytes) => {
-                let why = format!("a message of {bytes} bytes to master {}", self.target);
-                unreachable_because(why).into()
+                let reason = format!("a message of {bytes} bytes to master {}", self.target);
+                unreachable_because(reason).into()
             }
             Failure::Refused(status) => {
-                let why = format!("master {} at {}: {status}", self.target, self.node.addr);
-                unreachable_because(why).into()
+                let reason = format!("master {} at {}: {status}", self.target, self.node.addr);
+                unreachable_because(reason).into()
             }
-            Failure::Address(why) => unreachable_because(why).into(),
-            Failure::Garbled(why) => NetworkError::from(AnyError::error(why)).into(),
+            Failure::Address(reason) => unreachable_because(reason).into(),
+            Failure::Malformed(reason) => NetworkError::from(AnyError::error(reason)).into(),
         }
     }
 }
 
 /// Calls outside of Raft: to whoever listens at an address, or to a certain master.
-pub(crate) struct Caller {
+pub(crate) struct PeerClient {
     pub(crate) cluster: ClusterId,
     pub(crate) me: MasterId,
-    pub(crate) within: Duration,
+    pub(crate) timeout: Duration,
     pub(crate) speaks: Speaks,
     pub(crate) peers: Peers,
 }
 
-impl Caller {
+impl PeerClient {
     /// Tells whoever listens at `addr` who we are, and hears who it is.
     ///
     /// # Errors
@@ -188,13 +191,13 @@ impl Caller {
     pub(crate) async fn introduce(
         &self,
         addr: &str,
-        myself: &Introduction,
-    ) -> Result<Introduction, String> {
-        let payload = serde_json::to_vec(myself).map_err(|why| why.to_string())?;
+        local: &Handshake,
+    ) -> Result<Handshake, String> {
+        let payload = serde_json::to_vec(local).map_err(|error| error.to_string())?;
         let request = self.request(MasterId::ZERO, Bytes::new(), payload.into());
         let mut client = self.peers.client(addr)?;
-        let answer = self.wait(client.introduce(request)).await?;
-        serde_json::from_slice(&answer.payload).map_err(|why| why.to_string())
+        let response = self.wait(client.introduce(request)).await?;
+        serde_json::from_slice(&response.payload).map_err(|error| error.to_string())
     }
 
     /// Asks a master to stand for election at once.
@@ -223,16 +226,16 @@ impl Caller {
         &self,
         call: impl Future<Output = Result<Response<wire::RaftReply>, Status>>,
     ) -> Result<wire::RaftReply, String> {
-        match tokio::time::timeout(self.within, call).await {
-            Err(_) => Err(format!("no answer within {:?}", self.within)),
+        match tokio::time::timeout(self.timeout, call).await {
+            Err(_) => Err(format!("no answer within {:?}", self.timeout)),
             Ok(Err(status)) => Err(status.message().to_owned()),
-            Ok(Ok(answer)) => Ok(answer.into_inner()),
+            Ok(Ok(response)) => Ok(response.into_inner()),
         }
     }
 }
 
-fn unreachable_because(why: String) -> Unreachable {
-    Unreachable::from(AnyError::error(why))
+fn unreachable_because(reason: String) -> Unreachable {
+    Unreachable::from(AnyError::error(reason))
 }
 
 impl RaftNetwork<MasterRaft> for Peer {
@@ -267,9 +270,9 @@ impl RaftNetwork<MasterRaft> for Peer {
         let called = self
             .call(RPCTypes::InstallSnapshot, &rpc, PAYLOAD_BYTES_MAX, &option)
             .await;
-        let answer: Result<_, InstallSnapshotError> =
+        let response: Result<_, InstallSnapshotError> =
             called.map_err(|failure| self.failed(failure, 0))?;
-        answer.map_err(|why| RemoteError::new(self.target, RaftError::APIError(why)).into())
+        response.map_err(|error| RemoteError::new(self.target, RaftError::APIError(error)).into())
     }
 
     async fn vote(
@@ -295,6 +298,6 @@ impl RaftNetwork<MasterRaft> for Peer {
     }
 
     fn backoff(&self) -> Backoff {
-        Backoff::new(std::iter::repeat(UNREACHABLE_PAUSE))
+        Backoff::new(std::iter::repeat(UNREACHABLE_BACKOFF))
     }
 }

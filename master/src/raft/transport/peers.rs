@@ -61,7 +61,7 @@ impl Peers {
             Some(channel) => channel.clone(),
             None => {
                 let endpoint = catena_transport::endpoint(addr, self.timing.keepalive());
-                let endpoint = endpoint.map_err(|why| format!("{addr}: {why}"))?;
+                let endpoint = endpoint.map_err(|error| format!("{addr}: {error}"))?;
                 if channels.len() >= CHANNELS_MAX {
                     // Some are of former masters. Clients keep the ones that they use.
                     channels.clear();
@@ -76,12 +76,12 @@ impl Peers {
             .max_encoding_message_size(RAFT_MESSAGE_BYTES_MAX))
     }
 
-    pub(crate) fn note_request(&self, to: MasterId) {
+    pub(crate) fn record_request(&self, to: MasterId) {
         let unanswered = &mut self.state.lock().unanswered_since;
         unanswered.entry(to).or_insert_with(Instant::now);
     }
 
-    pub(crate) fn note_response(&self, from: MasterId) {
+    pub(crate) fn record_response(&self, from: MasterId) {
         self.state.lock().unanswered_since.remove(&from);
     }
 
@@ -92,7 +92,7 @@ impl Peers {
     }
 
     /// Counts a snapshot chunk as a heartbeat. Raft sees only the complete snapshot.
-    pub(crate) fn note_snapshot_chunk(&self) {
+    pub(crate) fn record_snapshot_chunk(&self) {
         self.state.lock().snapshot_received_at = Some(Instant::now());
     }
 

@@ -21,7 +21,8 @@ use serde::de::DeserializeOwned;
 use tokio::sync::Mutex;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::handshake::{AddressBook, Introduction, Myself};
+use super::address_book::AddressBook;
+use super::handshake::{Handshake, LocalMaster};
 use crate::raft::storage::snapshot;
 use crate::raft::types::{MasterRaft, SNAPSHOT_BYTES_MAX, SnapshotMeta};
 
@@ -35,7 +36,7 @@ struct Receiving {
 #[derive(Clone)]
 pub struct RaftService {
     cluster: ClusterId,
-    myself: Myself,
+    local: LocalMaster,
     raft: Raft<MasterRaft>,
     book: AddressBook,
     /// At most one: a leader sends one at a time, and another leader's replaces it.
@@ -43,11 +44,11 @@ pub struct RaftService {
 }
 
 impl RaftService {
-    pub(crate) fn new(cluster: ClusterId, myself: Myself, book: AddressBook) -> Self {
+    pub(crate) fn new(cluster: ClusterId, local: LocalMaster, book: AddressBook) -> Self {
         Self {
             cluster,
-            raft: myself.raft.clone(),
-            myself,
+            raft: local.raft.clone(),
+            local,
             book,
             receiving: Arc::default(),
         }
@@ -66,24 +67,24 @@ impl RaftService {
         if ClusterId::from_slice(&request.cluster_id).ok() == Some(self.cluster) {
             return Ok(());
         }
-        let why = format!(
+        let reason = format!(
             "this is master {} of cluster {}: check `masters` of master {}",
-            self.myself.master, self.cluster, request.from_master_id
+            self.local.master, self.cluster, request.from_master_id
         );
-        Err(Refusal::new(Reason::ForeignCluster, why).to_status())
+        Err(Refusal::new(Reason::ForeignCluster, reason).to_status())
     }
 
     /// Whoever counts this master's answer counts it for a number and a folder. With another folder it has forgotten
     /// what it answered before.
     fn check_me(&self, request: &wire::RaftRequest) -> Result<(), Status> {
-        let me = self.myself.master;
+        let me = self.local.master;
         if request.to_master_id != me.get() {
             return Err(invalid(format!(
                 "this is master {me}, not {}: check the addresses of both",
                 request.to_master_id
             )));
         }
-        if request.to_folder_id != self.myself.node.folder.to_bytes()[..] {
+        if request.to_folder_id != self.local.node.folder.to_bytes()[..] {
             return Err(invalid(format!(
                 "this master {me} has another folder than the one that votes: `catena master remove {me}`, then add it anew"
             )));
@@ -93,77 +94,77 @@ impl RaftService {
 
     /// A master that cannot read what the cluster writes by now takes no part: it would neither apply nor pass it on.
     fn check_level(&self, request: &wire::RaftRequest) -> Result<(), Status> {
-        let theirs = speaks(request.speaks.clone()).map_err(|why| invalid(why.to_string()))?;
-        let level = self.myself.states.borrow().config().map(|c| c.level);
+        let theirs = speaks(request.speaks.clone()).map_err(|error| invalid(error.to_string()))?;
+        let level = self.local.states.borrow().config().map(|c| c.level);
         let who = format!("master {}", request.from_master_id);
-        let here = &self.myself.speaks;
+        let here = &self.local.speaks;
         here.check(level.unwrap_or_default(), who, &theirs)
-            .map_err(|why| invalid(why.to_string()))
+            .map_err(|error| invalid(error.to_string()))
     }
 
-    fn answer<A: Serialize>(&self, answer: &A) -> Result<Response<wire::RaftReply>, Status> {
-        let payload = serde_json::to_vec(answer)
-            .map_err(|why| Status::internal(format!("the answer cannot be written: {why}")))?;
+    fn reply<A: Serialize>(&self, response: &A) -> Result<Response<wire::RaftReply>, Status> {
+        let payload = serde_json::to_vec(response)
+            .map_err(|error| Status::internal(format!("the answer cannot be written: {error}")))?;
         Ok(Response::new(wire::RaftReply {
             payload: Bytes::from(payload),
-            speaks: Some((&self.myself.speaks).into()),
+            speaks: Some((&self.local.speaks).into()),
         }))
     }
 
     /// Takes in one piece; the whole after the last one.
     async fn receive(
         &self,
-        piece: InstallSnapshotRequest<MasterRaft>,
+        chunk: InstallSnapshotRequest<MasterRaft>,
     ) -> Result<Result<Option<Receiving>, InstallSnapshotError>, Status> {
         let mut receiving = self.receiving.lock().await;
-        if piece.offset == 0 {
+        if chunk.offset == 0 {
             *receiving = Some(Receiving {
-                meta: piece.meta.clone(),
+                meta: chunk.meta.clone(),
                 bytes: Vec::new(),
             });
         }
         let expected = receiving
             .as_ref()
-            .filter(|held| held.meta == piece.meta)
+            .filter(|held| held.meta == chunk.meta)
             .map(|held| held.bytes.len() as u64);
         let Some(held) = receiving
             .as_mut()
-            .filter(|_| expected == Some(piece.offset))
+            .filter(|_| expected == Some(chunk.offset))
         else {
             // Its sender begins anew.
             let segment = |offset| SnapshotSegmentId {
-                id: piece.meta.snapshot_id.clone(),
+                id: chunk.meta.snapshot_id.clone(),
                 offset,
             };
             let mismatch = SnapshotMismatch {
                 expect: segment(expected.unwrap_or(0)),
-                got: segment(piece.offset),
+                got: segment(chunk.offset),
             };
             return Ok(Err(mismatch.into()));
         };
-        if held.bytes.len() + piece.data.len() > SNAPSHOT_BYTES_MAX {
+        if held.bytes.len() + chunk.data.len() > SNAPSHOT_BYTES_MAX {
             *receiving = None;
             return Err(invalid(format!(
                 "the snapshot exceeds {SNAPSHOT_BYTES_MAX} bytes"
             )));
         }
-        held.bytes.extend_from_slice(&piece.data);
-        Ok(Ok(if piece.done { receiving.take() } else { None }))
+        held.bytes.extend_from_slice(&chunk.data);
+        Ok(Ok(if chunk.done { receiving.take() } else { None }))
     }
 }
 
 fn read<Q: DeserializeOwned>(request: &wire::RaftRequest) -> Result<Q, Status> {
     serde_json::from_slice(&request.payload)
-        .map_err(|why| invalid(format!("the message cannot be read: {why}")))
+        .map_err(|error| invalid(format!("the message cannot be read: {error}")))
 }
 
-fn invalid(why: String) -> Status {
-    Refusal::new(Reason::Invalid, why).to_status()
+fn invalid(reason: String) -> Status {
+    Refusal::new(Reason::Invalid, reason).to_status()
 }
 
 /// Raft ended: whoever asked comes again, to the process that follows.
-fn ended(why: impl std::fmt::Display) -> Status {
-    Status::unavailable(format!("this master stops: {why}"))
+fn ended(reason: impl std::fmt::Display) -> Status {
+    Status::unavailable(format!("this master stops: {reason}"))
 }
 
 #[tonic::async_trait]
@@ -178,7 +179,7 @@ impl wire::raft_server::Raft for RaftService {
             // This master follows a leader, and gets the entries that it lacked.
             self.book.peers.set_longer_log(false);
         }
-        self.answer(&response)
+        self.reply(&response)
     }
 
     type AppendStreamStream = BoxStream<'static, Result<wire::RaftReply, Status>>;
@@ -206,16 +207,16 @@ impl wire::raft_server::Raft for RaftService {
         request: Request<wire::RaftRequest>,
     ) -> Result<Response<wire::RaftReply>, Status> {
         let message = self.open(request)?;
-        self.answer(&self.raft.vote(message).await.map_err(ended)?)
+        self.reply(&self.raft.vote(message).await.map_err(ended)?)
     }
 
     async fn install_snapshot(
         &self,
         request: Request<wire::RaftRequest>,
     ) -> Result<Response<wire::RaftReply>, Status> {
-        type Answer = Result<InstallSnapshotResponse<MasterId>, InstallSnapshotError>;
-        let piece: InstallSnapshotRequest<MasterRaft> = self.open(request)?;
-        let vote = piece.vote;
+        type Reply = Result<InstallSnapshotResponse<MasterId>, InstallSnapshotError>;
+        let chunk: InstallSnapshotRequest<MasterRaft> = self.open(request)?;
+        let vote = chunk.vote;
         let mine = self
             .raft
             .with_raft_state(|state| *state.vote_ref())
@@ -223,33 +224,33 @@ impl wire::raft_server::Raft for RaftService {
             .map_err(ended)?;
         if vote < mine {
             // A leader that was replaced: it learns so from the vote.
-            return self.answer(&Answer::Ok(InstallSnapshotResponse { vote: mine }));
+            return self.reply(&Reply::Ok(InstallSnapshotResponse { vote: mine }));
         }
-        self.book.peers.note_snapshot_chunk();
-        let whole = match self.receive(piece).await? {
-            Err(mismatch) => return self.answer(&Answer::Err(mismatch)),
-            Ok(None) => return self.answer(&Answer::Ok(InstallSnapshotResponse { vote: mine })),
-            Ok(Some(whole)) => whole,
+        self.book.peers.record_snapshot_chunk();
+        let complete = match self.receive(chunk).await? {
+            Err(mismatch) => return self.reply(&Reply::Err(mismatch)),
+            Ok(None) => return self.reply(&Reply::Ok(InstallSnapshotResponse { vote: mine })),
+            Ok(Some(complete)) => complete,
         };
         // Raft ends on a snapshot that it cannot store, so that it never sees one that is not whole.
-        let (cluster, bytes) = (self.cluster, whole.bytes);
-        let judged = tokio::task::spawn_blocking(move || {
-            snapshot::judge(cluster, &bytes).map(|judged| (judged.meta, bytes))
+        let (cluster, bytes) = (self.cluster, complete.bytes);
+        let decoded = tokio::task::spawn_blocking(move || {
+            snapshot::decode(cluster, &bytes).map(|decoded| (decoded.meta, bytes))
         })
         .await
         .map_err(ended)?;
-        let bytes = match judged {
-            Ok((meta, bytes)) if meta == whole.meta => bytes,
+        let bytes = match decoded {
+            Ok((meta, bytes)) if meta == complete.meta => bytes,
             Ok((meta, _)) => {
                 return Err(invalid(format!(
                     "the snapshot stands for {meta}, not for {}",
-                    whole.meta
+                    complete.meta
                 )));
             }
-            Err(why) => return Err(invalid(why.to_string())),
+            Err(error) => return Err(invalid(error.to_string())),
         };
         let snapshot = Snapshot {
-            meta: whole.meta,
+            meta: complete.meta,
             snapshot: Box::new(Cursor::new(bytes)),
         };
         let installed = self
@@ -257,8 +258,8 @@ impl wire::raft_server::Raft for RaftService {
             .install_full_snapshot(vote, snapshot)
             .await
             .map_err(ended)?;
-        self.book.peers.note_snapshot_chunk();
-        self.answer(&Answer::Ok(installed.into()))
+        self.book.peers.record_snapshot_chunk();
+        self.reply(&Reply::Ok(installed.into()))
     }
     async fn introduce(
         &self,
@@ -267,10 +268,10 @@ impl wire::raft_server::Raft for RaftService {
         let request = request.into_inner();
         self.check_cluster(&request)?;
         self.check_level(&request)?;
-        let theirs: Introduction = read(&request)?;
-        self.book.note(&theirs);
-        let mine = self.myself.introduction().await;
-        self.answer(&mine.ok_or_else(|| ended("Raft has ended"))?)
+        let theirs: Handshake = read(&request)?;
+        self.book.record(&theirs);
+        let mine = self.local.handshake().await;
+        self.reply(&mine.ok_or_else(|| ended("Raft has ended"))?)
     }
 
     async fn take_over(
@@ -281,6 +282,6 @@ impl wire::raft_server::Raft for RaftService {
         self.check_cluster(&request)?;
         self.check_me(&request)?;
         self.raft.trigger().elect().await.map_err(ended)?;
-        self.answer(&())
+        self.reply(&())
     }
 }

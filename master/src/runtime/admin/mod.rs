@@ -1,23 +1,28 @@
 //! The `Admin` service of a master.
 
+mod masters;
+mod propose;
+mod rollouts;
+mod settings;
+
 use std::pin::Pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use catena_proto::redirect;
+use catena_proto::time::Mono;
 use catena_proto::wire;
 use futures::Stream;
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
-use super::plan::chains::{Asked, Question};
-use super::subscriptions::Heard;
-use super::view::{self, ANSWER_WITHIN, LeaderView};
-use super::{Inner, clock};
-use {masters, rollouts, settings};
-use crate::control::{NoThing, Thing};
-use crate::raft::ProposeError;
+use super::clock;
+use super::context::MasterContext;
+use super::inbox::{LEADER_RESPONSE_TIMEOUT, LeaderEvent, request_view};
+use super::plan::{ChangeRequest, OPERATOR_CAUSE, PendingRequest};
+use super::view::{self, LeaderView};
+use crate::control::{ParseTargetError, Target};
 use crate::state::{Applied, CONTROLLERS, Change, Command, Controller, Event};
 
 /// Events that wait for one follower.
@@ -25,8 +30,10 @@ const EVENTS_MAX: usize = 256;
 
 /// The `Admin` service.
 pub(crate) struct AdminService {
-    pub(crate) inner: Arc<Inner>,
-    pub(crate) heard: mpsc::Sender<Heard>,
+    pub(crate) context: Arc<MasterContext>,
+    pub(crate) inbox: mpsc::Sender<LeaderEvent>,
+    /// The start time of this process, for its uptime.
+    pub(crate) started: Mono,
 }
 
 #[tonic::async_trait]
@@ -35,7 +42,7 @@ impl wire::admin_server::Admin for AdminService {
         &self,
         _: Request<wire::NodeStatusRequest>,
     ) -> Result<Response<wire::NodeStatusResponse>, Status> {
-        let master = self.inner.me;
+        let master = self.context.me;
         Err(Status::unimplemented(format!(
             "this is master {master}: a node answers that"
         )))
@@ -45,28 +52,28 @@ impl wire::admin_server::Admin for AdminService {
         &self,
         request: Request<wire::MasterStatusRequest>,
     ) -> Result<Response<wire::MasterStatusResponse>, Status> {
-        let inner = &self.inner;
-        inner.check_cluster_bytes(&request.get_ref().cluster_id)?;
-        let (metrics, state) = (inner.raft.metrics(), inner.state());
+        let context = &self.context;
+        context.check_cluster_bytes(&request.get_ref().cluster_id)?;
+        let (metrics, state) = (context.raft.metrics(), context.state());
         let view = self.view().await;
         let (leader_id, leader_addr) = metrics
             .leader
             .map_or((0, String::new()), |(id, addr)| (id.get(), addr));
         Ok(Response::new(wire::MasterStatusResponse {
-            cluster_id: Bytes::copy_from_slice(&inner.cluster.to_bytes()),
-            master_id: inner.me.get(),
+            cluster_id: Bytes::copy_from_slice(&context.cluster.to_bytes()),
+            master_id: context.me.get(),
             role: metrics.role.to_owned(),
             term: metrics.term,
             applied: metrics.applied,
             leader_id,
             leader_addr,
-            masters: inner.raft.members(),
+            masters: context.raft.members(),
             config: state.config().map(|config| (&**config).into()),
             nodes: view.nodes,
             alarms: view::alarms(&state)
                 .into_iter()
                 .chain(view.rollout_hold)
-                .chain(masters::unreachable_alarms(inner))
+                .chain(masters::unreachable_alarms(context))
                 .collect(),
             paused_controllers: CONTROLLERS
                 .iter()
@@ -74,7 +81,7 @@ impl wire::admin_server::Admin for AdminService {
                 .map(|name| (*name).to_owned())
                 .collect(),
             chains: view.chains,
-            uptime_ms: u64::try_from(clock::now().since(inner.started).as_millis())
+            uptime_ms: u64::try_from(clock::now().since(self.started).as_millis())
                 .unwrap_or(u64::MAX),
         }))
     }
@@ -83,18 +90,19 @@ impl wire::admin_server::Admin for AdminService {
         &self,
         request: Request<wire::ChangeChainRequest>,
     ) -> Result<Response<wire::ChangeChainResponse>, Status> {
-        self.inner
+        self.context
             .check_cluster_bytes(&request.get_ref().cluster_id)?;
-        self.ask(request.into_inner(), Asked::Chain).await
+        self.submit(request.into_inner(), ChangeRequest::Chain)
+            .await
     }
 
     async fn change_node(
         &self,
         request: Request<wire::ChangeNodeRequest>,
     ) -> Result<Response<wire::ChangeNodeResponse>, Status> {
-        self.inner
+        self.context
             .check_cluster_bytes(&request.get_ref().cluster_id)?;
-        self.ask(request.into_inner(), Asked::Node).await
+        self.submit(request.into_inner(), ChangeRequest::Node).await
     }
 
     async fn why(
@@ -102,22 +110,22 @@ impl wire::admin_server::Admin for AdminService {
         request: Request<wire::WhyRequest>,
     ) -> Result<Response<wire::WhyResponse>, Status> {
         let request = request.into_inner();
-        self.inner.check_cluster_bytes(&request.cluster_id)?;
-        self.inner.check_leading()?;
-        let thing: Thing = request
+        self.context.check_cluster_bytes(&request.cluster_id)?;
+        self.context.check_leading()?;
+        let target: Target = request
             .thing
             .parse()
-            .map_err(|why: NoThing| Status::invalid_argument(why.to_string()))?;
-        let (answer, answered) = oneshot::channel();
+            .map_err(|why: ParseTargetError| Status::invalid_argument(why.to_string()))?;
+        let (reply, replied) = oneshot::channel();
         let gone = || Status::unavailable("the master stops");
-        let wondered = Heard::Wondered(thing, answer);
-        self.heard.send(wondered).await.map_err(|_| gone())?;
-        let answer = tokio::time::timeout(ANSWER_WITHIN, answered).await;
-        let answer = answer.map_err(|_| gone())?;
-        let why = answer.map_err(|_| self.inner.not_leader())?;
-        let why = why.ok_or_else(|| redirect::no_such(format!("there is no {thing}")))?;
+        let event = LeaderEvent::Explain(target, reply);
+        self.inbox.send(event).await.map_err(|_| gone())?;
+        let reply = tokio::time::timeout(LEADER_RESPONSE_TIMEOUT, replied).await;
+        let reply = reply.map_err(|_| gone())?;
+        let why = reply.map_err(|_| self.context.not_leader())?;
+        let why = why.ok_or_else(|| redirect::no_such(format!("there is no {target}")))?;
         Ok(Response::new(wire::WhyResponse {
-            thing: thing.to_string(),
+            thing: target.to_string(),
             state: why.state,
             waits_for: why.waits_for,
             blocked_by: why.blocked_by,
@@ -130,7 +138,7 @@ impl wire::admin_server::Admin for AdminService {
         &self,
         _: Request<wire::MeasureReplicasRequest>,
     ) -> Result<Response<wire::MeasureReplicasResponse>, Status> {
-        let master = self.inner.me;
+        let master = self.context.me;
         Err(Status::unimplemented(format!(
             "this is master {master}: a node answers that"
         )))
@@ -143,11 +151,11 @@ impl wire::admin_server::Admin for AdminService {
         request: Request<wire::EventsRequest>,
     ) -> Result<Response<Self::EventsStream>, Status> {
         let request = request.into_inner();
-        self.inner.check_cluster_bytes(&request.cluster_id)?;
-        self.inner.check_leading()?;
+        self.context.check_cluster_bytes(&request.cluster_id)?;
+        self.context.check_leading()?;
         let (out, events) = mpsc::channel(EVENTS_MAX);
-        let mut states = self.inner.raft.states();
-        let stopped = self.inner.stopped();
+        let mut states = self.context.raft.states();
+        let stopped = self.context.stopped();
         tokio::spawn(async move {
             let mut after = request.after_no;
             let mut limit = match request.limit {
@@ -189,7 +197,7 @@ impl wire::admin_server::Admin for AdminService {
         request: Request<wire::SwitchControllerRequest>,
     ) -> Result<Response<wire::SwitchControllerResponse>, Status> {
         let request = request.into_inner();
-        self.inner.check_cluster_bytes(&request.cluster_id)?;
+        self.context.check_cluster_bytes(&request.cluster_id)?;
         if !CONTROLLERS.contains(&request.name.as_str()) {
             return Err(redirect::no_such(format!(
                 "there is no controller `{}`; there is: {}",
@@ -200,16 +208,16 @@ impl wire::admin_server::Admin for AdminService {
         let command = Command {
             at: clock::wall(),
             by: Controller::Operator,
-            cause: "an operator asked for it".to_owned(),
+            cause: OPERATOR_CAUSE.to_owned(),
             change: Change::SwitchController {
                 name: request.name,
                 paused: request.paused,
             },
         };
-        match self.inner.raft.propose(command).await {
-            Ok(Applied::Refused(why)) => Err(redirect::change_refused(why.to_string())),
+        match self.context.raft.propose(command).await {
+            Ok(Applied::Refused(error)) => Err(redirect::change_refused(error.to_string())),
             Ok(_) => Ok(Response::new(wire::SwitchControllerResponse {})),
-            Err(why) => Err(self.inner.unproposed(&why)),
+            Err(error) => Err(self.context.propose_error_status(&error)),
         }
     }
 
@@ -217,20 +225,20 @@ impl wire::admin_server::Admin for AdminService {
         &self,
         request: Request<wire::ListSettingsRequest>,
     ) -> Result<Response<wire::ListSettingsResponse>, Status> {
-        let inner = &self.inner;
-        inner.check_cluster_bytes(&request.get_ref().cluster_id)?;
-        inner.check_leading()?;
-        Ok(Response::new(settings::list(&inner.state())))
+        let context = &self.context;
+        context.check_cluster_bytes(&request.get_ref().cluster_id)?;
+        context.check_leading()?;
+        Ok(Response::new(settings::list(&context.state())))
     }
 
     async fn change_settings(
         &self,
         request: Request<wire::ChangeSettingsRequest>,
     ) -> Result<Response<wire::ChangeSettingsResponse>, Status> {
-        let inner = &self.inner;
-        inner.check_cluster_bytes(&request.get_ref().cluster_id)?;
-        inner.check_leading()?;
-        let changed = settings::change(inner, request.into_inner()).await?;
+        let context = &self.context;
+        context.check_cluster_bytes(&request.get_ref().cluster_id)?;
+        context.check_leading()?;
+        let changed = settings::change(context, request.into_inner()).await?;
         Ok(Response::new(changed))
     }
 
@@ -238,10 +246,10 @@ impl wire::admin_server::Admin for AdminService {
         &self,
         request: Request<wire::ChangeMastersRequest>,
     ) -> Result<Response<wire::ChangeMastersResponse>, Status> {
-        let inner = &self.inner;
-        inner.check_cluster_bytes(&request.get_ref().cluster_id)?;
-        inner.check_leading()?;
-        let changed = masters::change(inner, request.into_inner()).await?;
+        let context = &self.context;
+        context.check_cluster_bytes(&request.get_ref().cluster_id)?;
+        context.check_leading()?;
+        let changed = masters::change(context, request.into_inner()).await?;
         Ok(Response::new(changed))
     }
 
@@ -249,13 +257,13 @@ impl wire::admin_server::Admin for AdminService {
         &self,
         request: Request<wire::ThawMastersRequest>,
     ) -> Result<Response<wire::ThawMastersResponse>, Status> {
-        let inner = &self.inner;
-        inner.check_cluster_bytes(&request.get_ref().cluster_id)?;
-        inner.check_leading()?;
+        let context = &self.context;
+        context.check_cluster_bytes(&request.get_ref().cluster_id)?;
+        context.check_leading()?;
         let chains = self.view().await.chains;
         let waits_for = chains.into_iter().map(|chain| chain.why);
         let waits_for = waits_for.filter(|why| !why.is_empty()).collect();
-        masters::thaw(inner, request.get_ref().dry_run).await?;
+        masters::thaw(context, request.get_ref().dry_run).await?;
         Ok(Response::new(wire::ThawMastersResponse { waits_for }))
     }
 
@@ -265,33 +273,33 @@ impl wire::admin_server::Admin for AdminService {
         &self,
         request: Request<wire::BackupRequest>,
     ) -> Result<Response<Self::BackupStream>, Status> {
-        let inner = &self.inner;
-        inner.check_cluster_bytes(&request.get_ref().cluster_id)?;
-        inner.check_leading()?;
-        let (out, pieces) = mpsc::channel(1);
-        let inner = Arc::clone(inner);
+        let context = &self.context;
+        context.check_cluster_bytes(&request.get_ref().cluster_id)?;
+        context.check_leading()?;
+        let (out, chunks) = mpsc::channel(1);
+        let context = Arc::clone(context);
         tokio::spawn(async move {
-            let written = masters::backup(&inner).await;
-            let pieces = match written {
-                Ok(pieces) => pieces.into_iter().map(Ok).collect(),
-                Err(why) => vec![Err(why)],
+            let written = masters::backup(&context).await;
+            let chunks = match written {
+                Ok(chunks) => chunks.into_iter().map(Ok).collect(),
+                Err(error) => vec![Err(error)],
             };
-            for piece in pieces {
-                if out.send(piece).await.is_err() {
+            for chunk in chunks {
+                if out.send(chunk).await.is_err() {
                     return;
                 }
             }
         });
-        Ok(Response::new(Box::pin(ReceiverStream::new(pieces))))
+        Ok(Response::new(Box::pin(ReceiverStream::new(chunks))))
     }
 
     async fn rollout_status(
         &self,
         request: Request<wire::RolloutStatusRequest>,
     ) -> Result<Response<wire::RolloutStatusResponse>, Status> {
-        let inner = &self.inner;
-        inner.check_cluster_bytes(&request.get_ref().cluster_id)?;
-        inner.check_leading()?;
+        let context = &self.context;
+        context.check_cluster_bytes(&request.get_ref().cluster_id)?;
+        context.check_leading()?;
         let rollout = self.view().await.rollout;
         Ok(Response::new(wire::RolloutStatusResponse { rollout }))
     }
@@ -300,30 +308,30 @@ impl wire::admin_server::Admin for AdminService {
         &self,
         request: Request<wire::ChangeRolloutRequest>,
     ) -> Result<Response<wire::ChangeRolloutResponse>, Status> {
-        let inner = &self.inner;
-        inner.check_cluster_bytes(&request.get_ref().cluster_id)?;
-        inner.check_leading()?;
-        let rollout = rollouts::change(inner, request.into_inner()).await?;
+        let context = &self.context;
+        context.check_cluster_bytes(&request.get_ref().cluster_id)?;
+        context.check_leading()?;
+        let rollout = rollouts::change(context, request.into_inner()).await?;
         Ok(Response::new(wire::ChangeRolloutResponse { rollout }))
     }
 }
 
 impl AdminService {
     /// Has the leader's loop plan and carry out what an operator wants.
-    async fn ask<Q, R>(
+    async fn submit<Q, R>(
         &self,
         request: Q,
-        asked: fn(Question<Q, R>) -> Asked,
+        wrap: fn(PendingRequest<Q, R>) -> ChangeRequest,
     ) -> Result<Response<R>, Status> {
-        self.inner.check_leading()?;
-        let (answer, answered) = oneshot::channel();
-        let asked = Heard::Asked(asked(Question { request, answer }));
+        self.context.check_leading()?;
+        let (reply, replied) = oneshot::channel();
+        let event = LeaderEvent::ChangeRequest(wrap(PendingRequest { request, reply }));
         let gone = || Status::unavailable("the master stops");
-        self.heard.send(asked).await.map_err(|_| gone())?;
-        match tokio::time::timeout(ANSWER_WITHIN, answered).await {
-            Ok(Ok(answer)) => answer.map(Response::new),
+        self.inbox.send(event).await.map_err(|_| gone())?;
+        match tokio::time::timeout(LEADER_RESPONSE_TIMEOUT, replied).await {
+            Ok(Ok(reply)) => reply.map(Response::new),
             // The loop drops what was asked when another master took over.
-            Ok(Err(_)) => Err(self.inner.not_leader()),
+            Ok(Err(_)) => Err(self.context.not_leader()),
             Err(_) => Err(Status::deadline_exceeded(
                 "no majority of the masters answered: the change may or may not be made; see `catena events`",
             )),
@@ -331,17 +339,7 @@ impl AdminService {
     }
 
     async fn view(&self) -> LeaderView {
-        LeaderView::ask(&self.inner, &self.heard).await
-    }
-}
-
-impl Inner {
-    /// What a client hears when a command was not proposed.
-    pub(crate) fn unproposed(&self, why: &ProposeError) -> Status {
-        match why {
-            ProposeError::NotLeader { .. } => self.not_leader(),
-            other => Status::unavailable(other.to_string()),
-        }
+        request_view(&self.context, &self.inbox).await
     }
 }
 

@@ -8,45 +8,15 @@ use catena_proto::ids::{Epoch, NodeId, ShardId};
 use catena_proto::redirect::{change_refused, no_such};
 use catena_proto::time::Mono;
 use catena_proto::wire;
-use tokio::sync::oneshot;
 use tonic::Status;
 
-use super::moves;
-use crate::control::membership::recovery::{Recovery, Remains};
+use super::{HasPosition, OPERATOR_CAUSE, Plan, PlannedChanges, moves};
+use crate::control::recovery::{Recovery, RemainingData};
 use crate::control::{self, Observed};
 use crate::state::{Applied, ChainStep, Change, Command, Controller, MasterState, Removal, WallMs};
 
-/// What the event log says of an operator's change.
-pub(crate) const ASKED_FOR: &str = "an operator asked for it";
-
-/// A request, and where its answer goes.
-#[derive(Debug)]
-pub(crate) struct Question<Q, R> {
-    pub(crate) request: Q,
-    pub(crate) answer: oneshot::Sender<Result<R, Status>>,
-}
-
-/// What an operator may ask for.
-#[derive(Debug)]
-pub(crate) enum Asked {
-    Chain(Question<wire::ChangeChainRequest, wire::ChangeChainResponse>),
-    Node(Question<wire::ChangeNodeRequest, wire::ChangeNodeResponse>),
-}
-
-/// What is to be proposed, and what it will do.
-#[derive(Debug)]
-pub(crate) struct Plan<R> {
-    pub(crate) commands: Vec<Command>,
-    pub(crate) response: R,
-}
-
-/// An answer that names the state that the change led to.
-pub(crate) trait Placed {
-    fn place(&mut self, position: ConfigPosition);
-}
-
-impl Placed for wire::ChangeChainResponse {
-    fn place(&mut self, position: ConfigPosition) {
+impl HasPosition for wire::ChangeChainResponse {
+    fn set_position(&mut self, position: ConfigPosition) {
         self.position = Some(position.into());
     }
 }
@@ -71,11 +41,11 @@ pub(crate) fn plan(
     })?;
     let expected = Epoch::new(request.expected_epoch);
     if expected != Epoch::ZERO && expected != before.epoch {
-        let why = format!(
+        let reason = format!(
             "shard {shard} is at epoch {}, the request expects {expected}: look again",
             before.epoch
         );
-        return Err(change_refused(why));
+        return Err(change_refused(reason));
     }
     let wanted = request
         .change
@@ -85,8 +55,8 @@ pub(crate) fn plan(
         Wanted::RemoveNodeId(node) => removal(state, observed, before, NodeId::new(*node), now)?,
         Wanted::AddNodeId(node) => addition(state, before, NodeId::new(*node))?,
         Wanted::Recover(recover) => recovery(state, observed, before, recover, now)?,
-        Wanted::Move(wanted) => moves::movement(state, observed, before, wanted, now)?,
-        Wanted::Reorder(order) => moves::ordering(before, order),
+        Wanted::Move(wanted) => moves::plan_move(state, observed, before, wanted, now)?,
+        Wanted::Reorder(order) => moves::plan_order(before, order),
     };
     let commands: Vec<Command> = changes
         .into_iter()
@@ -99,8 +69,8 @@ pub(crate) fn plan(
         .collect();
     let mut trial = state.clone();
     for command in &commands {
-        if let Applied::Refused(why) = trial.apply(command) {
-            return Err(change_refused(why.to_string()));
+        if let Applied::Refused(reason) = trial.apply(command) {
+            return Err(change_refused(reason.to_string()));
         }
     }
     let mut after = trial
@@ -112,9 +82,9 @@ pub(crate) fn plan(
         Wanted::AddNodeId(node) => after = appended(state, after, NodeId::new(*node)),
         Wanted::Move(wanted) => {
             after = appended(state, after, NodeId::new(wanted.to_node_id));
-            moves::taken_out(&mut after, NodeId::new(wanted.from_node_id));
+            moves::apply_removal(&mut after, NodeId::new(wanted.from_node_id));
         }
-        Wanted::Reorder(order) => moves::ordered(&mut after, order),
+        Wanted::Reorder(order) => moves::apply_order(&mut after, order),
         Wanted::RemoveNodeId(_) | Wanted::Recover(_) => {}
     }
     let risks = match wanted {
@@ -133,15 +103,13 @@ pub(crate) fn plan(
     })
 }
 
-pub(crate) type Planned = (Vec<(String, Change)>, Vec<String>);
-
 fn removal(
     state: &MasterState,
     observed: &Observed,
     chain: &ChainConfig,
     node: NodeId,
     now: Mono,
-) -> Result<Planned, Status> {
+) -> Result<PlannedChanges, Status> {
     let shard = chain.shard;
     if chain.position(node).is_none() {
         return Err(no_such(format!(
@@ -150,7 +118,7 @@ fn removal(
     }
     let evidence =
         control::removal_evidence(state, observed, shard, node, now).map_err(change_refused)?;
-    let cause = ASKED_FOR.to_owned();
+    let cause = OPERATOR_CAUSE.to_owned();
     let removal = Change::ReconfigureChain {
         shard,
         expected_epoch: chain.epoch,
@@ -168,7 +136,11 @@ fn removal(
     Ok((vec![(cause.clone(), unwanted), (cause, removal)], effects))
 }
 
-fn addition(state: &MasterState, chain: &ChainConfig, node: NodeId) -> Result<Planned, Status> {
+fn addition(
+    state: &MasterState,
+    chain: &ChainConfig,
+    node: NodeId,
+) -> Result<PlannedChanges, Status> {
     let shard = chain.shard;
     let registered = state.config().and_then(|c| c.nodes.get(&node));
     let Some(registered) = registered else {
@@ -189,7 +161,7 @@ fn addition(state: &MasterState, chain: &ChainConfig, node: NodeId) -> Result<Pl
             chain.members.len() + 1
         ),
     ];
-    Ok((vec![(ASKED_FOR.to_owned(), change)], effects))
+    Ok((vec![(OPERATOR_CAUSE.to_owned(), change)], effects))
 }
 
 fn recovery(
@@ -198,7 +170,7 @@ fn recovery(
     chain: &ChainConfig,
     recover: &wire::Recover,
     now: Mono,
-) -> Result<Planned, Status> {
+) -> Result<PlannedChanges, Status> {
     let (shard, node) = (chain.shard, NodeId::new(recover.node_id));
     if !recover.accept_data_loss {
         return Err(change_refused(format!(
@@ -226,16 +198,16 @@ fn recovery(
         false => "what was damaged there is gone, and what came after it",
     };
     let mut effects = vec![match remains {
-        Remains::Empty => format!(
+        RemainingData::Empty => format!(
             "DATA LOSS: shard {shard} starts EMPTY on node {node}: no running node has any of its data, and nodes that return later discard theirs"
         ),
         _ => format!("DATA LOSS: shard {shard} goes on with what node {node} has; {lost}"),
     }];
     match remains {
-        Remains::Data(_) if chain.position(node).is_none() => effects.push(format!(
+        RemainingData::Data(_) if chain.position(node).is_none() => effects.push(format!(
             "node {node} is no member now: what it has is as old as its removal"
         )),
-        Remains::Unknown => effects.push(format!(
+        RemainingData::Unknown => effects.push(format!(
             "node {node} does not report: the chain waits until it is started"
         )),
         _ => {}

@@ -7,18 +7,18 @@ use catena_proto::time::Mono;
 use catena_proto::wire;
 use tonic::Status;
 
-use super::chains::{ASKED_FOR, Planned};
+use super::{OPERATOR_CAUSE, PlannedChanges};
 use crate::control::Observed;
-use crate::state::{Change, MasterState, next_to_turn};
+use crate::state::{Change, MasterState, next_to_rejoin};
 
 /// A member gives its place to a node that joins first.
-pub(crate) fn movement(
+pub(crate) fn plan_move(
     state: &MasterState,
     observed: &Observed,
     chain: &ChainConfig,
     wanted: &wire::MemberMove,
     now: Mono,
-) -> Result<Planned, Status> {
+) -> Result<PlannedChanges, Status> {
     let shard = chain.shard;
     let (from, to) = (
         NodeId::new(wanted.from_node_id),
@@ -57,14 +57,14 @@ pub(crate) fn movement(
     }
     let to = Some(to);
     let change = Change::MoveMember { shard, from, to };
-    Ok((vec![(ASKED_FOR.to_owned(), change)], effects))
+    Ok((vec![(OPERATOR_CAUSE.to_owned(), change)], effects))
 }
 
 /// The members stand in another order.
-pub(crate) fn ordering(chain: &ChainConfig, wanted: &wire::MemberOrder) -> Planned {
+pub(crate) fn plan_order(chain: &ChainConfig, wanted: &wire::MemberOrder) -> PlannedChanges {
     let shard = chain.shard;
     let order = ids(wanted);
-    let steps = turns(chain, &order);
+    let steps = rejoin_count(chain, &order);
     let effects = vec![match steps {
         0 => format!("shard {shard} has this order already"),
         _ => format!(
@@ -73,7 +73,7 @@ pub(crate) fn ordering(chain: &ChainConfig, wanted: &wire::MemberOrder) -> Plann
         ),
     }];
     let change = Change::OrderChain { shard, order };
-    (vec![(ASKED_FOR.to_owned(), change)], effects)
+    (vec![(OPERATOR_CAUSE.to_owned(), change)], effects)
 }
 
 fn ids(order: &wire::MemberOrder) -> Vec<NodeId> {
@@ -81,15 +81,15 @@ fn ids(order: &wire::MemberOrder) -> Vec<NodeId> {
 }
 
 /// How many members change their place on the way to an order.
-fn turns(chain: &ChainConfig, order: &[NodeId]) -> usize {
+fn rejoin_count(chain: &ChainConfig, order: &[NodeId]) -> usize {
     let mut members: Vec<NodeId> = chain.members.iter().map(|m| m.node).collect();
-    let mut turns = 0;
-    while let Some(node) = next_to_turn(&members, order).filter(|_| turns < order.len()) {
+    let mut rejoin_count = 0;
+    while let Some(node) = next_to_rejoin(&members, order).filter(|_| rejoin_count < order.len()) {
         members.retain(|member| *member != node);
         members.push(node);
-        turns += 1;
+        rejoin_count += 1;
     }
-    turns
+    rejoin_count
 }
 
 /// What could be lost on the way from one order to the other.
@@ -100,16 +100,16 @@ pub(crate) fn risks(before: &ChainConfig, after: &ChainConfig) -> Vec<String> {
 }
 
 /// The chain without a member that has left, one epoch on.
-pub(crate) fn taken_out(chain: &mut ChainConfig, node: NodeId) {
+pub(crate) fn apply_removal(chain: &mut ChainConfig, node: NodeId) {
     chain.members.retain(|member| member.node != node);
     chain.epoch = chain.epoch.next();
 }
 
 /// The chain in its new order: two epochs on with each member that leaves and comes back.
-pub(crate) fn ordered(chain: &mut ChainConfig, order: &wire::MemberOrder) {
+pub(crate) fn apply_order(chain: &mut ChainConfig, order: &wire::MemberOrder) {
     let order = ids(order);
-    let turns = u64::try_from(turns(chain, &order)).unwrap_or(u64::MAX);
+    let rejoin_count = u64::try_from(rejoin_count(chain, &order)).unwrap_or(u64::MAX);
     let place = |node: NodeId| order.iter().position(|other| *other == node);
     chain.members.sort_by_key(|member| place(member.node));
-    chain.epoch = Epoch::new(chain.epoch.get().saturating_add(2 * turns));
+    chain.epoch = Epoch::new(chain.epoch.get().saturating_add(2 * rejoin_count));
 }

@@ -7,12 +7,12 @@ use catena_proto::time::Mono;
 use catena_proto::wire::{self, NodeChange};
 use tonic::Status;
 
-use super::chains::{ASKED_FOR, Placed, Plan};
+use super::{HasPosition, OPERATOR_CAUSE, Plan};
 use crate::control::{self, Forecast, Observed};
-use crate::state::{Applied, Change, Command, Controller, MasterState, NodeWish, WallMs};
+use crate::state::{Applied, Change, Command, Controller, DesiredNodeState, MasterState, WallMs};
 
-impl Placed for wire::ChangeNodeResponse {
-    fn place(&mut self, position: ConfigPosition) {
+impl HasPosition for wire::ChangeNodeResponse {
+    fn set_position(&mut self, position: ConfigPosition) {
         self.position = Some(position.into());
     }
 }
@@ -37,9 +37,9 @@ pub(crate) fn plan(
         wish: Some(wish),
     };
     let change = match request.change() {
-        NodeChange::Drain => wish(NodeWish::Drain),
-        NodeChange::Decommission => wish(NodeWish::Decommission),
-        NodeChange::Undrain => wish(NodeWish::Return),
+        NodeChange::Drain => wish(DesiredNodeState::Drain),
+        NodeChange::Decommission => wish(DesiredNodeState::Decommission),
+        NodeChange::Undrain => wish(DesiredNodeState::Return),
         NodeChange::Forget => {
             check_gone(observed, node)?;
             Change::ForgetNode { node }
@@ -49,19 +49,21 @@ pub(crate) fn plan(
     let command = Command {
         at,
         by: Controller::Operator,
-        cause: ASKED_FOR.to_owned(),
+        cause: OPERATOR_CAUSE.to_owned(),
         change,
     };
     let mut trial = state.clone();
-    if let Applied::Refused(why) = trial.apply(&command) {
-        return Err(change_refused(why.to_string()));
+    if let Applied::Refused(reason) = trial.apply(&command) {
+        return Err(change_refused(reason.to_string()));
     }
-    let forecasts = match trial.is_emptied(node) {
+    let forecasts = match trial.is_draining(node) {
         true => control::forecast(&trial, observed, node, now, at),
         false => Vec::new(),
     };
     let blockers: Vec<String> = forecasts.iter().filter_map(blocker).collect();
-    if !blockers.is_empty() && now.since(observed.leader_since()) < control::limits::GRACE {
+    if !blockers.is_empty()
+        && now.since(observed.leader_since()) < control::limits::NEW_LEADER_GRACE
+    {
         // It may have heard of nobody yet; the question is looked at again.
         return Err(change_refused(blockers.join("; ")));
     }
@@ -94,8 +96,8 @@ fn check_gone(observed: &Observed, node: NodeId) -> Result<(), Status> {
 }
 
 fn blocker(forecast: &Forecast) -> Option<String> {
-    let why = forecast.blocked.as_ref()?;
-    Some(format!("shard {}: {why}", forecast.shard))
+    let reason = forecast.blocked.as_ref()?;
+    Some(format!("shard {}: {reason}", forecast.shard))
 }
 
 fn forecast(forecast: Forecast) -> wire::ChainForecast {
@@ -130,17 +132,17 @@ fn effects(
                     "node {node} leaves {chains} chains, each after another node has joined it: none is shorter meanwhile"
                 ),
             }];
-            effects.push(left_after(trial, observed, now));
+            effects.push(describe_remaining(trial, observed, now));
             effects
         }
     }
 }
 
 /// How many nodes could still be lost for good and be made up for.
-fn left_after(trial: &MasterState, observed: &Observed, now: Mono) -> String {
+fn describe_remaining(trial: &MasterState, observed: &Observed, now: Mono) -> String {
     let wanted = trial.replicas_wanted();
     let nodes = trial.config().into_iter().flat_map(|c| c.nodes.keys());
-    let able = nodes.filter(|n| !trial.is_emptied(**n) && observed.is_reporting(**n, now));
+    let able = nodes.filter(|n| !trial.is_draining(**n) && observed.is_reporting(**n, now));
     let able = able.count();
     match able.checked_sub(wanted) {
         None => format!("{able} nodes are left for chains of {wanted} members"),

@@ -18,45 +18,45 @@ const BYTES_PER_SECOND: NonZeroU32 = NonZeroU32::new(16 << 20).expect("it is not
 const LATE_AFTER: Duration = Duration::from_secs(2);
 /// So many late answers, and one of so many nodes, are pressure; a few slow nodes are their own trouble.
 const LATE_MIN: usize = 3;
-const LATE_ONE_OF: usize = 20;
+const LATE_ONE_IN: usize = 20;
 /// A turn of the leader's loop that takes longer leaves Raft too little of the machine.
-const TURN_MAX: Duration = Duration::from_millis(200);
+const STEP_DURATION_MAX: Duration = Duration::from_millis(200);
 /// The pace changes once in this time.
-const BRAKED_EVERY: Duration = Duration::from_secs(1);
+const BACKOFF_INTERVAL: Duration = Duration::from_secs(1);
 /// Pushes leave at a thirty-second of the pace at least: 15 a second.
-const BRAKE_MAX: NonZeroU32 = NonZeroU32::new(32).expect("it is not 0");
+const BACKOFF_MAX: NonZeroU32 = NonZeroU32::new(32).expect("it is not 0");
 
 /// How many times slower than they could pushes leave: twice as slow with each second under pressure, twice as fast with
 /// each one without, as TCP and every overload control after it do.
 #[derive(Clone, Copy, Debug)]
-struct Brake {
+struct Backoff {
     times: NonZeroU32,
     changed: Mono,
 }
 
-impl Brake {
-    fn turn(&mut self, now: Mono, is_pressed: bool) {
-        if now.since(self.changed) < BRAKED_EVERY {
+impl Backoff {
+    fn update(&mut self, now: Mono, is_overloaded: bool) {
+        if now.since(self.changed) < BACKOFF_INTERVAL {
             return;
         }
         self.changed = now;
-        let times = match is_pressed {
+        let times = match is_overloaded {
             true => self.times.get().saturating_mul(2),
             false => self.times.get() / 2,
         };
-        self.times = NonZeroU32::new(times).map_or(NonZeroU32::MIN, |times| times.min(BRAKE_MAX));
+        self.times = NonZeroU32::new(times).map_or(NonZeroU32::MIN, |times| times.min(BACKOFF_MAX));
     }
 }
 
 /// Whether nodes answer pushes late, as a crowded network or machine makes them.
-fn are_answers_late(observed: &Observed, now: Mono) -> bool {
+fn are_acks_late(observed: &Observed, now: Mono) -> bool {
     let (mut nodes, mut late) = (0, 0);
     for (_, seen) in observed.nodes().filter(|(_, seen)| seen.is_connected()) {
         nodes += 1;
         let waits = seen.unanswered_since.map(|since| now.since(since));
         late += usize::from(waits.is_some_and(|waits| waits >= LATE_AFTER));
     }
-    late >= LATE_MIN && late * LATE_ONE_OF >= nodes
+    late >= LATE_MIN && late * LATE_ONE_IN >= nodes
 }
 
 /// A budget of bytes.
@@ -77,18 +77,18 @@ impl ByteBudget {
 }
 
 /// The pace of pushes.
-pub(crate) struct Pace {
+pub(crate) struct PushLimiter {
     pushes: DefaultDirectRateLimiter,
     bytes: ByteBudget,
-    brake: Brake,
+    backoff: Backoff,
 }
 
-impl Pace {
+impl PushLimiter {
     pub(crate) fn new(now: Mono) -> Self {
         Self {
             pushes: RateLimiter::direct(Quota::per_second(PUSHES_PER_SECOND)),
             bytes: ByteBudget::new(),
-            brake: Brake {
+            backoff: Backoff {
                 times: NonZeroU32::MIN,
                 changed: now,
             },
@@ -96,14 +96,14 @@ impl Pace {
     }
 
     /// Slows down under pressure: answers that come late, or a loop whose last turn took long.
-    pub(crate) fn brake(&mut self, observed: &Observed, last_turn: Duration, now: Mono) {
-        let is_pressed = last_turn > TURN_MAX || are_answers_late(observed, now);
-        self.brake.turn(now, is_pressed);
+    pub(crate) fn adjust(&mut self, observed: &Observed, last_step: Duration, now: Mono) {
+        let is_overloaded = last_step > STEP_DURATION_MAX || are_acks_late(observed, now);
+        self.backoff.update(now, is_overloaded);
     }
 
     /// Whether a push of so many bytes may leave now.
     pub(crate) fn allows(&self, bytes: usize) -> bool {
-        let times = self.brake.times;
+        let times = self.backoff.times;
         let bytes = bytes.saturating_mul(usize::try_from(times.get()).unwrap_or(1));
         matches!(self.pushes.check_n(times), Ok(Ok(()))) && self.bytes.allows(bytes)
     }
@@ -124,20 +124,20 @@ mod tests {
     #[test]
     fn pushes_leave_slower_with_each_second_of_pressure_and_faster_with_each_one_without() {
         let at = Mono::from_millis;
-        let mut pace = Pace::new(at(0));
-        let (calm, slow) = (Duration::ZERO, TURN_MAX * 2);
-        let nobody = Observed::new(at(0));
-        pace.brake(&nobody, slow, at(999));
-        assert_eq!(pace.brake.times.get(), 1, "a second has not passed");
+        let mut limiter = PushLimiter::new(at(0));
+        let (calm, slow) = (Duration::ZERO, STEP_DURATION_MAX * 2);
+        let no_nodes = Observed::new(at(0));
+        limiter.adjust(&no_nodes, slow, at(999));
+        assert_eq!(limiter.backoff.times.get(), 1, "a second has not passed");
         for second in 1..10 {
-            pace.brake(&nobody, slow, at(second * 1_000));
+            limiter.adjust(&no_nodes, slow, at(second * 1_000));
         }
-        assert_eq!(pace.brake.times, BRAKE_MAX);
-        let left = (0..1_000).filter(|_| pace.allows(0)).count();
+        assert_eq!(limiter.backoff.times, BACKOFF_MAX);
+        let left = (0..1_000).filter(|_| limiter.allows(0)).count();
         assert!((15..30).contains(&left), "{left} of 500 left");
         for second in 10..20 {
-            pace.brake(&nobody, calm, at(second * 1_000));
+            limiter.adjust(&no_nodes, calm, at(second * 1_000));
         }
-        assert_eq!(pace.brake.times.get(), 1);
+        assert_eq!(limiter.backoff.times.get(), 1);
     }
 }

@@ -10,9 +10,9 @@ use catena_proto::{redirect, wire};
 use prost::Message;
 use tonic::Status;
 
-use super::push_limiter::Pace;
-use super::Outgoing;
+use super::push_limiter::PushLimiter;
 use crate::leader::{Rejection, Sent, SubscriptionId, Transport};
+use crate::runtime::inbox::Outgoing;
 
 /// A restarted node whose previous stream has not closed yet retries after this.
 const CONTESTED_RETRY: Duration = Duration::from_millis(100);
@@ -20,14 +20,14 @@ const CONTESTED_RETRY: Duration = Duration::from_millis(100);
 /// The streams of one term. Dropping a sender ends its stream.
 pub(crate) struct Streams {
     senders: BTreeMap<SubscriptionId, Outgoing>,
-    pub(crate) pace: Pace,
+    pub(crate) limiter: PushLimiter,
 }
 
 impl Streams {
     pub(crate) fn new(now: Mono) -> Self {
         Self {
             senders: BTreeMap::new(),
-            pace: Pace::new(now),
+            limiter: PushLimiter::new(now),
         }
     }
 
@@ -40,7 +40,7 @@ impl Transport for Streams {
     fn send(&mut self, to: SubscriptionId, frame: &MasterFrame) -> Sent {
         let is_heartbeat = matches!(frame, MasterFrame::Alive | MasterFrame::Delete(_));
         let frame = wire::MasterFrame::from(frame.clone());
-        if !is_heartbeat && !self.pace.allows(frame.encoded_len()) {
+        if !is_heartbeat && !self.limiter.allows(frame.encoded_len()) {
             return Sent::Throttled;
         }
         match self.senders.get(&to).map(|out| out.try_send(Ok(frame))) {
@@ -56,12 +56,12 @@ impl Transport for Streams {
 
 /// Returns the status that ends a rejected subscription.
 pub(crate) fn status_of(rejection: &Rejection) -> Status {
-    let why = rejection.to_string();
+    let reason = rejection.to_string();
     match rejection {
-        Rejection::OtherDisk(_) => redirect::change_refused(why),
-        Rejection::Contested { .. } => Refusal::new(Reason::NotReady, why)
+        Rejection::OtherDisk(_) => redirect::change_refused(reason),
+        Rejection::Contested { .. } => Refusal::new(Reason::NotReady, reason)
             .retry_after(CONTESTED_RETRY)
             .to_status(),
-        Rejection::Duplicate { .. } => Status::already_exists(why),
+        Rejection::Duplicate { .. } => Status::already_exists(reason),
     }
 }

@@ -1,20 +1,18 @@
 //! What the leader knows, as an operator sees it.
 
+pub(super) mod rollout;
+
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use catena_proto::config::{ChainConfig, ClusterConfig};
 use catena_proto::ids::{NodeId, ShardId};
 use catena_proto::time::Mono;
 use catena_proto::wire;
-use tokio::sync::{mpsc, oneshot};
 
-use super::subscriptions::Heard;
-use super::{Inner, clock};
-use super::admin::rollouts;
-use crate::control::{self, Discrepancy, NodeSeen, Observed, Since, Thing};
-use crate::rollout::Progress;
-use crate::state::{Controller, Event, MasterState, NodeWish};
+use super::clock;
+use crate::control::{self, Discrepancy, DiscrepancyAges, Observed, ObservedNode, Target};
+use crate::rollout::RolloutController;
+use crate::state::{Controller, DesiredNodeState, Event, MasterState};
 
 /// Words of the event log that begin something an operator should know, and that end it.
 const RAISED: &[(&str, &str)] = &[("hold", "SUSPICION_HOLD"), ("alarm", "CONTROL_ALARM")];
@@ -31,29 +29,13 @@ pub(crate) struct LeaderView {
     pub(crate) rollout_hold: Option<wire::Alarm>,
 }
 
-/// The leader's loop answers within this time, or is not the leader any more.
-pub(super) const ANSWER_WITHIN: Duration = Duration::from_secs(5);
-
 impl LeaderView {
-    /// What the leader sees; nothing on a master that does not lead.
-    pub(super) async fn ask(inner: &Inner, heard: &mpsc::Sender<Heard>) -> Self {
-        if !inner.is_leading() {
-            return Self::default();
-        }
-        let (answer, answered) = oneshot::channel();
-        if heard.send(Heard::Viewed(answer)).await.is_err() {
-            return Self::default();
-        }
-        let answered = tokio::time::timeout(ANSWER_WITHIN, answered).await;
-        answered.ok().and_then(Result::ok).unwrap_or_default()
-    }
-
     pub(crate) fn new(
         state: &MasterState,
         observed: &Observed,
         found: &[Discrepancy],
-        since: &Since,
-        progress: &Progress,
+        ages: &DiscrepancyAges,
+        progress: &RolloutController,
         now: Mono,
     ) -> Self {
         let Some(config) = state.config() else {
@@ -70,34 +52,34 @@ impl LeaderView {
         let members = config.chains.values().flat_map(|chain| &chain.members);
         let members: BTreeSet<NodeId> = members.map(|member| member.node).collect();
         let follow: BTreeSet<NodeId> = config.learners.iter().map(|l| l.node).collect();
-        let (left, gravest) = (last_removals(state), gravest(found));
+        let (left, most_severe) = (last_removals(state), most_severe(found));
         let nodes = config.nodes.keys().map(|node| {
             let is_member = members.contains(node);
             let is_learner = follow.contains(node);
             let seen = observed.node(*node);
-            let word = match seen {
+            let status = match seen {
                 Some(seen) if seen.is_reporting(now) && (is_member || is_learner) => {
-                    if state.is_emptied(*node) {
+                    if state.is_draining(*node) {
                         "draining"
                     } else {
                         "up"
                     }
                 }
-                Some(seen) if seen.is_reporting(now) => idle_word(state, &left, *node),
+                Some(seen) if seen.is_reporting(now) => idle_status(state, &left, *node),
                 _ if is_member || dead.contains(node) && is_learner => "suspect",
                 _ => "down",
             };
-            let mut view = node_view(*node, word, seen, now);
-            let about = match state.wish(*node) {
+            let mut view = node_view(*node, status, seen, now);
+            let about = match state.desired_state(*node) {
                 Some(wish) => {
-                    view.wish = wish_word(wish).to_owned();
-                    Some(asked_about(wish, *node))
+                    view.wish = desired_state_name(wish).to_owned();
+                    Some(explain_target(wish, *node))
                 }
-                None => (word == "excluded").then_some(Thing::Node(*node)),
+                None => (status == "excluded").then_some(Target::Node(*node)),
             };
             if let Some(about) = about {
-                let why = control::why(about, state, observed, found, since, now, clock::wall());
-                view.why = why.map_or_else(String::new, |why| why.gist().to_owned());
+                let why = control::explain(about, state, observed, found, ages, now, clock::wall());
+                view.why = why.map_or_else(String::new, |why| why.summary().to_owned());
             }
             view
         });
@@ -108,7 +90,7 @@ impl LeaderView {
                 shard_id: shard.get(),
                 in_sync_node_ids: in_sync.unwrap_or_default(),
                 learners: learners(config, observed, chain),
-                why: gravest
+                why: most_severe
                     .get(shard)
                     .map_or_else(String::new, ToString::to_string),
                 replicas_wanted: u32::try_from(state.replicas_wanted()).unwrap_or(u32::MAX),
@@ -128,34 +110,34 @@ impl LeaderView {
         Self {
             nodes: nodes.collect(),
             chains: chains.collect(),
-            rollout: rollouts::view(state, Some(progress)),
-            rollout_hold: rollouts::hold(state, progress, now),
+            rollout: rollout::view(state, Some(progress)),
+            rollout_hold: rollout::hold(state, progress, now),
         }
     }
 }
 
-const fn wish_word(wish: NodeWish) -> &'static str {
+const fn desired_state_name(wish: DesiredNodeState) -> &'static str {
     match wish {
-        NodeWish::Drain => "drain",
-        NodeWish::Decommission => "decommission",
-        NodeWish::Return => "return",
+        DesiredNodeState::Drain => "drain",
+        DesiredNodeState::Decommission => "decommission",
+        DesiredNodeState::Return => "return",
     }
 }
 
-const fn asked_about(wish: NodeWish, node: NodeId) -> Thing {
-    match wish.empties() {
-        true => Thing::Drain(node),
-        false => Thing::Node(node),
+const fn explain_target(wish: DesiredNodeState, node: NodeId) -> Target {
+    match wish.is_draining() {
+        true => Target::Drain(node),
+        false => Target::Node(node),
     }
 }
 
 /// A node in no chain: a spare, or one that was taken out and is not back yet.
-fn idle_word(
+fn idle_status(
     state: &MasterState,
     left: &BTreeMap<&str, &Controller>,
     node: NodeId,
 ) -> &'static str {
-    if state.is_emptied(node) {
+    if state.is_draining(node) {
         return "drained";
     }
     match left.get(node.to_string().as_str()) {
@@ -177,18 +159,18 @@ fn last_removals(state: &MasterState) -> BTreeMap<&str, &Controller> {
         .collect()
 }
 
-fn node_view(node: NodeId, word: &str, seen: Option<&NodeSeen>, now: Mono) -> wire::NodeView {
+fn node_view(node: NodeId, status: &str, seen: Option<&ObservedNode>, now: Mono) -> wire::NodeView {
     let Some(seen) = seen else {
         return wire::NodeView {
             node_id: node.get(),
-            state: word.to_owned(),
+            state: status.to_owned(),
             ..wire::NodeView::default()
         };
     };
     let report = seen.last.as_ref();
     wire::NodeView {
         node_id: node.get(),
-        state: word.to_owned(),
+        state: status.to_owned(),
         incarnation: seen.incarnation.get(),
         sent: Some(seen.sent.into()),
         acked: Some(seen.acked.into()),
@@ -204,7 +186,7 @@ fn node_view(node: NodeId, word: &str, seen: Option<&NodeSeen>, now: Mono) -> wi
 }
 
 /// What a node refuses of what is pushed to it, or took and does without since.
-fn refusal(seen: &NodeSeen) -> String {
+fn refusal(seen: &ObservedNode) -> String {
     let pushed = seen.refusal.as_ref().map(|r| r.reason.clone());
     let without = || {
         let report = &seen.last.as_ref()?.report;
@@ -247,7 +229,7 @@ fn learners(
 }
 
 /// What each chain waits for: the gravest thing that the loop found about it.
-fn gravest(found: &[Discrepancy]) -> BTreeMap<ShardId, &Discrepancy> {
+fn most_severe(found: &[Discrepancy]) -> BTreeMap<ShardId, &Discrepancy> {
     let rank = |d: &Discrepancy| match d {
         Discrepancy::Blocked { .. } => 0,
         Discrepancy::LastInSyncStale { .. } => 1,
@@ -255,30 +237,30 @@ fn gravest(found: &[Discrepancy]) -> BTreeMap<ShardId, &Discrepancy> {
         Discrepancy::WrongDisk { .. } => 3,
         _ => 4,
     };
-    let mut gravest: BTreeMap<ShardId, &Discrepancy> = BTreeMap::new();
+    let mut most_severe: BTreeMap<ShardId, &Discrepancy> = BTreeMap::new();
     // No chain waits for the deletion of a replica outside it.
     let is_of_chain = |d: &&Discrepancy| !matches!(d, Discrepancy::RedundantReplica { .. });
     for discrepancy in found.iter().filter(is_of_chain) {
         let Some(shard) = discrepancy.shard() else {
             continue;
         };
-        let held = gravest.entry(shard).or_insert(discrepancy);
+        let held = most_severe.entry(shard).or_insert(discrepancy);
         if rank(discrepancy) < rank(held) {
             *held = discrepancy;
         }
     }
-    gravest
+    most_severe
 }
 
 /// What is raised and not over, from the event log: it outlives a change of leader.
 pub(crate) fn alarms(state: &MasterState) -> Vec<wire::Alarm> {
     let mut raised: BTreeMap<(String, String), &Event> = BTreeMap::new();
     for event in state.events() {
-        for (word, name) in RAISED {
+        for (status, name) in RAISED {
             let key = ((*name).to_owned(), event.subject.clone());
-            if event.action == *word {
+            if event.action == *status {
                 raised.entry(key).or_insert(event);
-            } else if event.action.strip_suffix(OVER) == Some(word) {
+            } else if event.action.strip_suffix(OVER) == Some(status) {
                 raised.remove(&key);
             }
         }

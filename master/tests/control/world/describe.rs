@@ -2,23 +2,23 @@
 
 use std::fmt::Write as _;
 
-use catena_master::control::{Thing, compare, why};
+use catena_master::control::{Target, compare, explain};
 use catena_proto::ids::NodeId;
 
 use super::World;
 
 impl World {
     /// Appends the answer of `catena why` to the transcript.
-    pub(crate) fn why(&mut self, thing: Thing) {
+    pub(crate) fn why(&mut self, thing: Target) {
         let (now, wall) = (self.mono(), self.wall());
         let (state, observed) = (&self.state, self.leader.observed());
         let found = compare(state, observed, now);
-        let Some(why) = why(
+        let Some(why) = explain(
             thing,
             state,
             observed,
             &found,
-            self.leader.since(),
+            self.leader.ages(),
             now,
             wall,
         ) else {

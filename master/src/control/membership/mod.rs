@@ -1,0 +1,36 @@
+//! The membership controller: keeps every chain at its desired length with healthy members.
+//!
+//! It excludes failed members and admits learners, within budgets. It never removes a healthy
+//! member to improve balance; that is the job of `placement`.
+
+mod admit;
+pub(super) mod budget;
+pub(super) mod candidates;
+mod compare;
+pub(super) mod deletion;
+pub(super) mod evidence;
+pub(super) mod exclude;
+pub(super) mod full_disk;
+mod leave;
+pub(crate) mod recovery;
+pub(super) mod register;
+mod slow;
+mod stale;
+pub(super) mod sync;
+
+pub(super) use self::compare::compare;
+use super::round::Round;
+
+/// The name by which the membership loop is switched off.
+pub const MEMBERSHIP: &str = "membership";
+
+/// Runs the controller for one round. The mildest remedies come first.
+pub(super) fn run(round: &mut Round<'_>) {
+    stale::retry_pushes(round);
+    leave::run(round);
+    exclude::run(round);
+    stale::reissue(round);
+    slow::raise_alarms(round);
+    full_disk::raise_alarms(round);
+    admit::run(round);
+}

@@ -1,0 +1,52 @@
+//! Records the sync status that members report, and starts serving chains that are complete.
+//!
+//! This runs even while the membership controller is paused: it only records facts.
+
+use crate::control::discrepancy::Discrepancy;
+use crate::control::limits::SYNC_UPDATES_MAX;
+use crate::control::round::Round;
+use crate::state::Change;
+
+/// What members say of themselves becomes what the masters know; a chain that is whole begins to serve.
+pub(crate) fn run(round: &mut Round<'_>) {
+    for discrepancy in round.found {
+        if round.action_count() >= SYNC_UPDATES_MAX {
+            return;
+        }
+        let change = match discrepancy {
+            Discrepancy::InSyncUnconfirmed {
+                shard,
+                node,
+                epoch,
+                joined_epoch,
+                disk,
+            } => Change::ConfirmInSync {
+                shard: *shard,
+                node: *node,
+                epoch: *epoch,
+                joined_epoch: *joined_epoch,
+                disk: *disk,
+            },
+            Discrepancy::SyncLost {
+                shard,
+                node,
+                joined_epoch,
+                disk,
+            } => Change::LoseSync {
+                shard: *shard,
+                node: *node,
+                joined_epoch: *joined_epoch,
+                disk: *disk,
+            },
+            Discrepancy::Created { shard, epoch } => Change::BeginServing {
+                shard: *shard,
+                expected_epoch: *epoch,
+            },
+            _ => continue,
+        };
+        if let Discrepancy::Created { shard, .. } = discrepancy {
+            round.mark_changed(*shard);
+        }
+        round.propose(discrepancy.to_string(), change);
+    }
+}

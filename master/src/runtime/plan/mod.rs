@@ -1,0 +1,47 @@
+//! Plans an operator's change to a chain or node on a copy of the state.
+//!
+//! A dry run returns the same plan without proposing it, so it cannot differ from the real change.
+//! Planning needs the observed state and therefore runs on the leader task. It proposes nothing.
+
+pub(super) mod chains;
+mod moves;
+pub(super) mod nodes;
+
+use catena_proto::config::ConfigPosition;
+use catena_proto::wire;
+use tokio::sync::oneshot;
+use tonic::Status;
+
+use crate::state::{Change, Command};
+
+/// What the event log says of an operator's change.
+pub(crate) const OPERATOR_CAUSE: &str = "an operator asked for it";
+
+/// A request, and where its answer goes.
+#[derive(Debug)]
+pub(crate) struct PendingRequest<Q, R> {
+    pub(crate) request: Q,
+    pub(crate) reply: oneshot::Sender<Result<R, Status>>,
+}
+
+/// What an operator may ask for.
+#[derive(Debug)]
+pub(crate) enum ChangeRequest {
+    Chain(PendingRequest<wire::ChangeChainRequest, wire::ChangeChainResponse>),
+    Node(PendingRequest<wire::ChangeNodeRequest, wire::ChangeNodeResponse>),
+}
+
+/// What is to be proposed, and what it will do.
+#[derive(Debug)]
+pub(crate) struct Plan<R> {
+    pub(crate) commands: Vec<Command>,
+    pub(crate) response: R,
+}
+
+/// An answer that names the state that the change led to.
+pub(crate) trait HasPosition {
+    fn set_position(&mut self, position: ConfigPosition);
+}
+
+/// The changes to propose, each with its cause, and their effects as text for the operator.
+type PlannedChanges = (Vec<(String, Change)>, Vec<String>);
