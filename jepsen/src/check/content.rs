@@ -8,7 +8,7 @@
 
 use bytes::Bytes;
 
-use super::word_hash::WordMap;
+use super::fixed_map::WordMap;
 
 /// A content of a key: absent, or a sequence of bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

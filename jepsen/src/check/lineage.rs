@@ -19,9 +19,9 @@
 use std::collections::BTreeMap;
 
 use super::content::{ContentId, Contents};
+use super::fixed_map::WordMap;
 use super::key_state::{Act, CasTold, Condition};
 use super::model::KeyOp;
-use super::word_hash::WordMap;
 
 /// Traced contents for each operation, at most: without ambiguity there is about one.
 const TRACED_PER_OP_MAX: usize = 16;

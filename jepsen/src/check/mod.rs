@@ -18,12 +18,12 @@
 //! - [`specification`]: everything that a history can be held to, by name.
 
 pub mod bank;
-mod chains;
 mod content;
+mod dancing_links;
 mod edn;
 pub mod edn_history;
 pub mod exactly_once;
-mod foresight;
+mod fixed_map;
 #[cfg(test)]
 mod generate;
 pub mod history;
@@ -36,33 +36,33 @@ pub mod json_scan;
 pub mod json_watch;
 mod key_state;
 mod lineage;
-mod linear;
 pub mod model;
 pub mod operation;
 pub mod page;
 pub mod parse;
-#[cfg(test)]
-mod properties;
 pub mod property;
+mod pruning;
 pub mod report;
 pub mod scan;
+mod search;
+#[cfg(test)]
+mod search_tests;
+mod shrink;
 pub mod specification;
 mod timeline;
-mod timeline_text;
+mod violation_text;
 mod visited;
 pub mod watch;
-mod window;
-mod word_hash;
 
 use bytes::Bytes;
 
 use self::history::History;
-pub use self::linear::{Exhausted, Limits};
-use self::linear::{Found, decide};
 use self::model::{KeyHistory, Model, ModelError};
 use self::operation::{Operation, Outcome};
 use self::parse::{Format, ParseError};
 use self::report::{Report, UndecidedKey, Violation};
+pub use self::search::{Exhausted, Limits};
+use self::search::{Found, decide};
 use self::specification::{Judgement, Specification};
 
 /// How a check is done.
@@ -209,7 +209,7 @@ impl KeyCheck<'_> {
                         ..options.limits
                     };
                     let cost = report.steps - before;
-                    let window = window::shrink(&mut self.ready, limits, cost);
+                    let window = shrink::shrink(&mut self.ready, limits, cost);
                     let contents = &mut self.ready.contents;
                     let violation = Violation::new(self.key, &self.operations, window, contents);
                     report.violations.push(violation);

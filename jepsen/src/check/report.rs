@@ -7,11 +7,11 @@ use super::OutcomeCounts;
 use super::content::{ContentId, Contents};
 use super::history::History;
 use super::json_bytes::to_json;
-use super::linear::Exhausted;
 use super::model::Model;
 use super::operation::{Operation, Outcome, Shown};
-use super::timeline_text;
-use super::window::Window;
+use super::search::Exhausted;
+use super::shrink::Window;
+use super::violation_text;
 
 /// The verdict on a whole history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -248,7 +248,7 @@ impl Report {
         }
         for violation in &self.violations {
             text += "\n";
-            text += &timeline_text::violation(violation);
+            text += &violation_text::violation(violation);
         }
         if self.violations_not_shown > 0 {
             text += &format!(

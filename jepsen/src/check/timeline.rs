@@ -17,9 +17,9 @@
 
 use std::collections::BTreeSet;
 
+use super::fixed_map::WordMap;
 use super::key_state::Act;
 use super::model::KeyOp;
-use super::word_hash::WordMap;
 
 /// An operation that took effect between its call and its return.
 #[derive(Clone, Copy, Debug)]

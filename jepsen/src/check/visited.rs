@@ -6,7 +6,7 @@
 //! so a position is hopeless as soon as one with the same rest and no more
 //! of any class used was tried.
 
-use super::word_hash::WordMap;
+use super::fixed_map::WordMap;
 
 /// How many optional operations of each class are used, without zeros, by class.
 pub(super) type Used = Vec<(u32, u32)>;

@@ -39,13 +39,13 @@
 
 mod bounds;
 mod check;
-mod data;
 mod deletion;
 mod lease;
 mod master;
 mod mutation;
 mod properties;
 mod replay;
+mod replication;
 mod rules;
 mod state;
 mod step;

@@ -9,10 +9,10 @@ use catena_chainnode::sim::{ScriptError, World, address, execute};
 use catena_proto::ids::ShardId;
 
 use super::clients::Clients;
-use super::ending;
+use super::final_checks;
+use super::goal::Goal;
 use super::masters::Masters;
-use super::planted::{Bug, Planted};
-use super::until::Goal;
+use super::mutants::{Bug, Planted};
 use crate::check::model::Model;
 use crate::check::report::Verdict;
 use crate::check::{Options, check_history};
@@ -71,7 +71,7 @@ impl Cluster {
             }
             ["tick", ms] => self.pass(ms.parse().unwrap_or(0), false),
             ["run", ms] => self.pass(ms.parse().unwrap_or(0), true),
-            ["end"] => ending::end(self),
+            ["end"] => final_checks::end(self),
             ["until", what, ms] if let Some(goal) = Goal::of(what) => {
                 goal.wait(self, ms.parse().unwrap_or(0));
             }

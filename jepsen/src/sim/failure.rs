@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::random::Setup;
+use super::random_run::Setup;
 use super::trace::Trace;
 
 /// Longest script that a failure's text shows; a longer one is told by `--trace`.
@@ -56,7 +56,7 @@ impl Failure {
         json!({
             "seed": self.seed,
             "steps": self.setup.steps,
-            "mutant": self.setup.mutant.map(super::planted::Planted::name),
+            "mutant": self.setup.mutant.map(super::mutants::Planted::name),
             "rule": self.rule,
             "what": self.what,
             "script": self.trace.lines(),

@@ -3,11 +3,11 @@
 use catena_chainnode::sim::World;
 
 use super::cluster::Cluster;
-use super::configs::{self, list};
+use super::config_source::{self, list};
 use super::dice::Dice;
-use super::disks::{self, Chances};
-use super::kinds::{Fault, Faults};
-use super::random::Choice;
+use super::disk_faults::{self, Chances};
+use super::fault_kinds::{Fault, Faults};
+use super::random_run::Choice;
 
 /// Faults that come one at a time, at any moment; the others are drawn where they belong.
 const AT_ANY_MOMENT: &[Fault] = &[
@@ -182,7 +182,7 @@ pub(super) fn inject(
             let up: Vec<u64> = nodes.into_iter().filter(|n| world.is_up(*n)).collect();
             let victim = dice.pick(&up)?;
             let mut commands = vec![crash(world, dice, victim)];
-            let member = configs::members(world).contains(&victim);
+            let member = config_source::members(world).contains(&victim);
             let rare = if member { 4 } else { 2 };
             if faults.has(Fault::EmptyDisk) && chances.lose.contains(&victim) && dice.one_in(rare) {
                 commands.push(format!("empty {victim}"));
@@ -203,7 +203,7 @@ pub(super) fn inject(
             vec![format!("pause {}", dice.pick(&running)?)]
         }
         Fault::ClosedSession => {
-            let head = configs::head(world).filter(|head| world.is_running(*head))?;
+            let head = config_source::head(world).filter(|head| world.is_running(*head))?;
             let open = world.nodes.get(&head)?.disk.state.sessions.keys();
             let open: Vec<u64> = open.map(|session| session.get()).collect();
             vec![world.here(&format!("at {head} close {}", dice.pick(&open)?))]
@@ -218,7 +218,7 @@ pub(super) fn inject(
         | Fault::HungDisk
         | Fault::BitRot
         | Fault::OldDisk
-        | Fault::SwappedDisks => disks::strike(kind, world, dice, chances)?,
+        | Fault::SwappedDisks => disk_faults::strike(kind, world, dice, chances)?,
         Fault::HangUp => vec![format!("hangup {}", dice.pick(&nodes)?)],
         _ => slow_disk(world, dice),
     };
@@ -289,7 +289,7 @@ fn split(dice: &mut Dice, nodes: &[u64]) -> Vec<String> {
 
 /// Processes die and are back before anybody's lease is over.
 fn bounce(world: &World, dice: &mut Dice, nodes: &[u64]) -> Vec<String> {
-    let members = configs::members(world);
+    let members = config_source::members(world);
     let all = dice.one_in(2);
     let one = dice.pick(nodes);
     let bounced = |n: &u64| {

@@ -4,7 +4,7 @@ use catena_chainnode::replica::Mutant;
 use catena_client::plan::Mutant as ClientMutant;
 use catena_master::state::Mutant as MasterMutant;
 
-use super::planted::{Bug, Planted};
+use super::mutants::{Bug, Planted};
 
 /// A script for the stage, and the rule that it breaks when its bug is planted.
 #[derive(Clone, Copy, Debug)]

@@ -3,7 +3,7 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use super::cluster::Cluster;
-use super::planted::Planted;
+use super::mutants::Planted;
 
 /// The name under which a panic of a replica counts as a broken rule.
 pub(super) const PANIC: &str = "a replica's own invariants";

@@ -16,7 +16,7 @@
 mod readers;
 mod sdk;
 mod watchers;
-mod work;
+mod worker;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -32,7 +32,7 @@ use catena_proto::time::Mono;
 use self::readers::Readers;
 use self::sdk::Sdk;
 use self::watchers::Watchers;
-use self::work::Worker;
+use self::worker::Worker;
 use crate::check::history::History;
 use crate::check::operation::{Expect, Op, Outcome, Process};
 

@@ -12,10 +12,10 @@ use catena_proto::level::Level;
 use catena_proto::report::NodeFrame;
 use catena_proto::time::Mono;
 
-use super::judge::Proposed;
+use super::invariants::Proposed;
 use super::link::{Down, Sender, Up};
-use super::{CLUSTER, Masters, copies, rollouts};
-use crate::sim::planted::Bug;
+use super::{CLUSTER, Masters, duplicates, rollouts};
+use crate::sim::mutants::Bug;
 
 /// The whole state goes to the store at least this often.
 const STORE_EVERY: Duration = Duration::from_secs(10);
@@ -151,7 +151,7 @@ impl Masters {
                         };
                         if matches!(why, Rejection::Duplicate { .. }) {
                             let what = format!("the only process of node {node} must exit: {why}");
-                            world.oracle.report_violation(copies::RULE, what);
+                            world.oracle.report_violation(duplicates::RULE, what);
                         }
                         self.links.say_down(id, now, Down::Closed);
                     }

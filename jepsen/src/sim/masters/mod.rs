@@ -18,16 +18,16 @@
 //! | `script` | commands |
 
 mod agent;
-mod agents;
-mod copies;
-mod judge;
+mod agent_loop;
+mod duplicates;
+mod invariants;
 mod leader;
 mod link;
+mod queries;
 mod restore;
 mod rollouts;
 mod script;
 mod store;
-mod views;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -39,11 +39,11 @@ use catena_proto::ids::ClusterId;
 use catena_proto::time::Mono;
 
 use self::agent::Agent;
-use self::judge::Judge;
+use self::invariants::Judge;
 use self::leader::Master;
 use self::link::Links;
 use self::store::Store;
-use super::planted::{Bug, Planted};
+use super::mutants::{Bug, Planted};
 
 /// Masters look at the world this often.
 const TURN: Duration = Duration::from_millis(25);

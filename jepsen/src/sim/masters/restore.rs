@@ -5,7 +5,7 @@ use catena_master::state::MasterState;
 use catena_proto::config::ClusterConfig;
 
 use super::Masters;
-use super::judge::Judge;
+use super::invariants::Judge;
 
 impl Masters {
     /// What `catena backup create` writes.

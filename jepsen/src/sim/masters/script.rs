@@ -31,7 +31,7 @@ use catena_master::state::{ChainStep, Change, Command, Controller, DesiredNodeSt
 use catena_proto::ids::{NodeId, ShardId};
 
 use super::agent::Mode;
-use super::{Masters, copies, rollouts};
+use super::{Masters, duplicates, rollouts};
 
 impl Masters {
     /// Plays a command of the masters; `None` if it is none.
@@ -171,7 +171,7 @@ impl Masters {
             ["no-copies"] => {
                 let running = self.copies.first();
                 (
-                    copies::RULE,
+                    duplicates::RULE,
                     running.map(|n| format!("a copy of node {n} runs")),
                 )
             }

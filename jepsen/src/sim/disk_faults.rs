@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 
 use super::cluster::Cluster;
-use super::configs;
-use super::council;
+use super::config_source;
 use super::dice::Dice;
-use super::kinds::Fault;
+use super::fault_kinds::Fault;
+use super::master_faults;
 
 /// Whose disks may suffer now: the chain would make it good, in each shard.
 #[derive(Debug)]
@@ -53,12 +53,12 @@ impl Chances {
 
 /// Another member holds everything: this node's disk may be lost.
 fn can_lose(world: &Cluster, n: u64) -> bool {
-    let member = configs::members(world).contains(&n);
+    let member = config_source::members(world).contains(&n);
     // One that runs: what a torn disk has is known at its next start.
     let sound = |m: &u64| *m != n && world.is_up(*m);
-    let others = configs::whole(world).iter().any(sound);
+    let others = config_source::whole(world).iter().any(sound);
     match &world.masters {
-        Some(masters) if member => council::can_lose(masters, world, n),
+        Some(masters) if member => master_faults::can_lose(masters, world, n),
         // Masters may have left the data to somebody who was a member: an operator will look for it there.
         Some(_) => others,
         None => others || !member,

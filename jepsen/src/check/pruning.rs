@@ -20,12 +20,12 @@
 //!   if the write is overwritten before that, nothing saw it, and without it
 //!   everything else is as it was.
 
-use super::chains::Chains;
 use super::content::{ContentId, Contents};
+use super::dancing_links::Chains;
+use super::fixed_map::WordMap;
 use super::key_state::{Act, CasTold, Condition, KeyState};
 use super::lineage::{Lineage, needed};
 use super::timeline::Timeline;
-use super::word_hash::WordMap;
 
 /// A class that could make more needed contents than this counts as able to make any.
 const SUPPLIES_MAX: usize = 64;

@@ -8,14 +8,14 @@ use catena_proto::ids::{Seq, ShardId};
 use catena_proto::time::Mono;
 
 use super::cluster::Cluster;
-use super::configs::Configs;
-use super::council;
+use super::config_source::Configs;
 use super::dice::Dice;
-use super::disks::Chances;
+use super::disk_faults::Chances;
 use super::failure::Failure;
+use super::fault_kinds::{Fault, Faults};
 use super::faults::{self, Rates};
-use super::kinds::{Fault, Faults};
-use super::planted::Planted;
+use super::master_faults;
+use super::mutants::Planted;
 use super::trace::Trace;
 use super::workload::Workload;
 
@@ -208,7 +208,7 @@ impl Sim {
     fn run(&mut self, steps: u64) -> Result<(), Broken> {
         let beginning = match self.company {
             Company::Alone => faults::beginning(&self.faults, &mut self.dice),
-            Company::Masters => council::beginning(&self.faults, &mut self.dice),
+            Company::Masters => master_faults::beginning(&self.faults, &mut self.dice),
         };
         for command in beginning {
             self.play(command)?;
@@ -352,7 +352,7 @@ impl Sim {
             let (faults, dice) = (&self.faults, &mut self.dice);
             return match self
                 .world
-                .at(shard, |world| council::act(world, faults, dice))
+                .at(shard, |world| master_faults::act(world, faults, dice))
             {
                 Some((Some(kind), command)) => self.hurt(kind, vec![command]),
                 Some((None, command)) => self.play(command),

@@ -11,7 +11,7 @@ use catena_proto::time::Mono;
 use super::agent::{Agent, Mode, Subscribed};
 use super::link::{Down, Up};
 use super::{CLUSTER, Masters};
-use crate::sim::planted::Bug;
+use crate::sim::mutants::Bug;
 
 /// A master that is silent for this long is left.
 const SILENCE: Duration = Duration::from_secs(3);

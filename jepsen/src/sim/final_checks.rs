@@ -11,9 +11,9 @@ use catena_proto::ids::{NodeId, Seq, ShardId};
 use catena_proto::report::Standing;
 
 use super::cluster::Cluster;
-use super::configs;
-use super::council;
+use super::config_source;
 use super::faults;
+use super::master_faults;
 use super::masters::Masters;
 use crate::check::operation::Outcome as Seen;
 
@@ -109,7 +109,7 @@ fn heal(cluster: &mut Cluster) -> Held {
         return heal_by_masters(cluster);
     }
     for shard in shards(cluster) {
-        for command in cluster.at(shard, configs::heal) {
+        for command in cluster.at(shard, config_source::heal) {
             play(cluster, &command)?;
         }
     }
@@ -118,11 +118,11 @@ fn heal(cluster: &mut Cluster) -> Held {
 
 /// The masters bring everything back without anybody's help: the wanted length, all in sync, every config in force.
 fn heal_by_masters(cluster: &mut Cluster) -> Held {
-    for command in council::heal(cluster) {
+    for command in master_faults::heal(cluster) {
         play(cluster, &command)?;
     }
     thaw(cluster)?;
-    for command in council::wishes_end(cluster) {
+    for command in master_faults::wishes_end(cluster) {
         play(cluster, &command)?;
     }
     let mut lacks = None;
@@ -172,7 +172,7 @@ fn wait_for_deletions(cluster: &mut Cluster) -> Held {
 
 /// No node outside the chain has rows, sessions or log records, unless the masters spare it.
 fn are_deleted(cluster: &Cluster) -> Look {
-    let commit = configs::head(cluster).and_then(|n| replica_status(cluster, n));
+    let commit = config_source::head(cluster).and_then(|n| replica_status(cluster, n));
     let commit = commit.map_or(Seq::ZERO, |status| status.commit);
     for (n, node) in &cluster.nodes {
         let Some(status) = replica_status(cluster, *n) else {
@@ -265,7 +265,7 @@ fn look(cluster: &mut Cluster, shard: ShardId, at: impl FnOnce(&Cluster) -> Look
 }
 
 fn serves(cluster: &Cluster) -> Look {
-    let members = configs::members(cluster);
+    let members = config_source::members(cluster);
     let is_synced = |n: &u64| replica_status(cluster, *n).is_some_and(|s| s.synced);
     if !members.iter().any(is_synced) {
         return Err((NOBODY_LEFT, statuses(cluster)));
@@ -306,7 +306,7 @@ fn read_all(cluster: &mut Cluster, shard: ShardId) -> Held {
     let keys = keys.filter(|key| cluster.shard_of(key) == shard);
     let keys = keys.map(|k| String::from_utf8_lossy(k).into_owned());
     let what: Vec<String> = keys.chain(["..".to_owned()]).collect();
-    for n in cluster.at(shard, |world| configs::members(world)) {
+    for n in cluster.at(shard, |world| config_source::members(world)) {
         for what in &what {
             let before = cluster.clients.readers.answered;
             let read = cluster.at(shard, |world| world.here(&format!("read {n} {what}")));
@@ -324,7 +324,7 @@ fn read_all(cluster: &mut Cluster, shard: ShardId) -> Held {
 
 /// Whoever watches gets to the end, at one member or another; or begins anew, if nobody has kept what comes next.
 fn watch_to_the_end(cluster: &mut Cluster, shard: ShardId) -> Held {
-    let members = cluster.at(shard, |world| configs::members(world));
+    let members = cluster.at(shard, |world| config_source::members(world));
     for watcher in cluster.clients.watchers.of(shard) {
         let mut is_there = false;
         for n in members.iter().chain(&members) {
@@ -352,7 +352,7 @@ fn watch_to_the_end(cluster: &mut Cluster, shard: ShardId) -> Held {
 
 /// Members, and learners that follow, hold the same rows and sessions at the same position.
 fn are_equal(cluster: &Cluster) -> Look {
-    let members = configs::members(cluster);
+    let members = config_source::members(cluster);
     let Some(head) = members.first().and_then(|n| cluster.nodes.get(n)) else {
         return Ok(());
     };
@@ -401,7 +401,7 @@ fn holds_committed(cluster: &Cluster) -> Look {
     let expected = keys
         .into_iter()
         .map(|key| (key, cluster.oracle.value(key, end)));
-    let head = configs::head(cluster).and_then(|head| cluster.nodes.get(&head));
+    let head = config_source::head(cluster).and_then(|head| cluster.nodes.get(&head));
     let Some(rows) = head.map(|node| &node.disk.state.rows) else {
         return Ok(());
     };
@@ -416,7 +416,7 @@ fn holds_committed(cluster: &Cluster) -> Look {
 fn is_bounded(cluster: &Cluster) -> Look {
     let keys = cluster.nodes.values().map(|n| n.disk.state.rows.len());
     let keys = keys.max().unwrap_or(0) + 1;
-    for n in configs::members(cluster) {
+    for n in config_source::members(cluster) {
         let status = replica_status(cluster, n);
         let kept = status.filter(|s| s.pending_bytes > 0 || s.overlay_len > keys);
         if let Some(status) = kept {

@@ -12,8 +12,8 @@ use std::collections::BTreeSet;
 
 use super::content::{ContentId, Contents};
 use super::key_state::{Act, CasTold, Condition};
-use super::linear::{Found, Limits, contents_before_last, decide};
 use super::model::{KeyHistory, KeyOp};
+use super::search::{Found, Limits, contents_before_last, decide};
 
 /// Most loosened writes that are shown: beyond a screen nobody reads them.
 pub(super) const OPTIONAL_SHOWN_MAX: usize = 12;

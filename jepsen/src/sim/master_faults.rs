@@ -2,7 +2,7 @@
 
 use super::cluster::Cluster;
 use super::dice::Dice;
-use super::kinds::{Fault, Faults};
+use super::fault_kinds::{Fault, Faults};
 use super::masters::Masters;
 
 /// The masters of a run.
@@ -16,7 +16,7 @@ pub(super) fn beginning(faults: &Faults, dice: &mut Dice) -> Vec<String> {
     let mut commands = super::faults::clocks(count, faults, dice);
     let split = super::faults::shards(dice);
     commands.extend(split.first().map(|_| format!("shards {}", split.join(","))));
-    commands.push(format!("nodes {}", super::configs::list(&nodes)));
+    commands.push(format!("nodes {}", super::config_source::list(&nodes)));
     commands.push(format!("masters {MASTERS} {replicas}"));
     commands.push("run 1500".to_owned());
     commands
@@ -73,10 +73,10 @@ pub(super) fn act(
         27 => (Fault::Operator, format!("op undrain {n}")),
         28 => (Fault::Operator, world.here(&format!("op move {n} {other}"))),
         29 => {
-            let mut order = super::configs::members(world);
+            let mut order = super::config_source::members(world);
             let by = dice.index(order.len().max(1));
             order.rotate_left(by);
-            let order = super::configs::list(&order);
+            let order = super::config_source::list(&order);
             if order.is_empty() {
                 return None;
             }
@@ -142,7 +142,7 @@ pub(super) fn wishes_end(world: &Cluster) -> Vec<String> {
 /// node's disk may be lost. M2 promises no more: a member that reported and was lost in the same moment is what its
 /// evidence cannot know.
 pub(super) fn can_lose(masters: &Masters, world: &Cluster, n: u64) -> bool {
-    let others = super::configs::whole(world);
+    let others = super::config_source::whole(world);
     let sound = |o: &u64| *o != n && world.is_running(*o) && masters.is_subscribed(*o);
     masters.in_flight() == 0 && others.iter().any(sound)
 }

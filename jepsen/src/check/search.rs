@@ -18,12 +18,12 @@
 
 use std::collections::BTreeSet;
 
-use super::chains::Chains;
 use super::content::{ContentId, Contents};
-use super::foresight::{Foresight, Outlook, Purpose, Remaining, can_be_contradicted};
+use super::dancing_links::Chains;
 use super::key_state::{Act, KeyState, Version};
 use super::lineage::Lineage;
 use super::model::KeyOp;
+use super::pruning::{Foresight, Outlook, Purpose, Remaining, can_be_contradicted};
 use super::timeline::Timeline;
 use super::visited::{Used, Visited};
 

@@ -6,7 +6,7 @@ use catena_proto::ids::{NodeId, Seq};
 
 use super::cluster::Cluster;
 use super::dice::Dice;
-use super::kinds::{Fault, Faults};
+use super::fault_kinds::{Fault, Faults};
 
 /// What the source remembers.
 #[derive(Debug, Default)]

@@ -6,8 +6,8 @@ use std::ops::Range;
 use serde_json::{Value, json};
 
 use super::failure::Failure;
-use super::kinds::Fault;
-use super::random::{Outcome, Setup, simulate};
+use super::fault_kinds::Fault;
+use super::random_run::{Outcome, Setup, simulate};
 
 /// What runs of many seeds did.
 #[derive(Clone, Debug, Default)]
