@@ -10,7 +10,7 @@ use std::process::ExitCode;
 
 use catena_input::{limits, text};
 use catena_jepsen::check::report::Verdict;
-use catena_jepsen::check::specification::{Judgement, Specification};
+use catena_jepsen::check::specification::{CheckResult, Specification};
 use catena_jepsen::check::{self, Options};
 use clap::Subcommand;
 
@@ -96,7 +96,7 @@ pub(crate) fn run(command: Command, output: &mut Output) -> Result<ExitCode, Fai
             "`catena jepsen check --help` names the formats and models",
         )
     })?;
-    if matches!(&report, Judgement::Keys(report) if report.keys == 0 && report.steps == 0) {
+    if matches!(&report, CheckResult::Keys(report) if report.keys == 0 && report.steps == 0) {
         return Err(Failure::usage(
             what,
             "the history has no operation that this model checks, so there is nothing to check",

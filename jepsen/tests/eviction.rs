@@ -4,7 +4,7 @@
 //! whose clients compete for one slot, and checks each history for linearizability.
 #![allow(missing_docs, reason = "a test")]
 
-use catena_jepsen::sim::{Planted, Trace};
+use catena_jepsen::sim::{AnyMutant, Trace};
 
 const SETUP: &str = "> nodes 1,2\n> chain 1,2\n> sessions 2 1\n> clients 2 2 100 5000\n\
                      > client 2 append l a,\n> run 100\n> client 1 append l b,\n> run 100\n";
@@ -33,7 +33,7 @@ fn scripts() -> impl Iterator<Item = String> {
 #[test]
 fn no_order_of_evictions_lost_responses_and_failover_breaks_exactly_once() {
     for script in scripts() {
-        let broken = Trace::from_script(&script).first_broken(None);
+        let broken = Trace::from_script(&script).first_violation(None);
         assert_eq!(broken, None, "{script}");
     }
 }
@@ -41,8 +41,8 @@ fn no_order_of_evictions_lost_responses_and_failover_breaks_exactly_once() {
 #[test]
 fn the_search_finds_a_bug_on_either_side() {
     for name in ["evicted-session-writes", "session-replaced-after-try"] {
-        let mutant: Planted = name.parse().expect("a mutant");
-        let mut broken = scripts().map(|s| Trace::from_script(&s).first_broken(Some(mutant)));
+        let mutant: AnyMutant = name.parse().expect("a mutant");
+        let mut broken = scripts().map(|s| Trace::from_script(&s).first_violation(Some(mutant)));
         assert!(broken.any(|rule| rule.is_some()), "{name}");
     }
 }

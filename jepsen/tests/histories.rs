@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use catena_jepsen::check::model::Model;
 use catena_jepsen::check::report::{Report, Verdict};
-use catena_jepsen::check::specification::{Judgement, Specification};
+use catena_jepsen::check::specification::{CheckResult, Specification};
 use catena_jepsen::check::{Options, check_history, parse, run_file};
 
 /// All recorded histories together need about a thousandth of this.
@@ -26,8 +26,8 @@ fn check(path: &Path, model: Model) -> Report {
     options.limits.steps_max = STEPS_MAX;
     let judged = run_file(&text, Specification::Keys(model), &options);
     match judged.unwrap_or_else(|error| panic!("{}: {error}", path.display())) {
-        Judgement::Keys(report) => report,
-        Judgement::Property(report) => panic!("{report:?} is of no model"),
+        CheckResult::Keys(report) => report,
+        CheckResult::Property(report) => panic!("{report:?} is of no model"),
     }
 }
 

@@ -3,8 +3,9 @@
 
 use catena_chainnode::sim;
 use catena_jepsen::model::{
-    Bounds, Limits, Mutation, Rules, Scenario, check, numbered, scenario, script,
+    Bounds, Limits, Mutation, Rules, Scenario, check, format_steps, scenario, script,
 };
+use catena_proto::rng::Rng;
 use stateright::Model;
 
 /// States that a search of these tests may generate; a scenario of more is searched in part.
@@ -61,9 +62,9 @@ fn a_counterexample_is_the_same_each_time() {
     let (property, steps) = first.broken.expect("caught");
     assert_eq!(property, "R2, R3: no stale read");
     assert!(
-        numbered(&steps).starts_with("  1. node 1 "),
+        format_steps(&steps).starts_with("  1. node 1 "),
         "{}",
-        numbered(&steps)
+        format_steps(&steps)
     );
 }
 
@@ -95,17 +96,14 @@ fn traces_of_the_model_are_clean_on_the_production_replica() {
         };
         let mut state = rules.init_states().pop().expect("a first state");
         let mut steps = Vec::new();
-        let mut dice = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
+        let mut rng = Rng::new(seed as u64);
         for _ in 0..40 {
             let mut actions = Vec::new();
             rules.actions(&state, &mut actions);
             if actions.is_empty() {
                 break;
             }
-            dice ^= dice << 13;
-            dice ^= dice >> 7;
-            dice ^= dice << 17;
-            let step = actions.swap_remove(dice % actions.len());
+            let step = actions.swap_remove(rng.index(actions.len()));
             state = rules
                 .next_state(&state, step)
                 .expect("a step that was offered");

@@ -1,17 +1,17 @@
 //! Every planted bug is caught by its directed schedule, and the schedule is clean without the bug.
 #![allow(missing_docs, reason = "a test")]
 
-use catena_jepsen::sim::{Planted, SCHEDULES, Schedule, Trace};
+use catena_jepsen::sim::{AnyMutant, SCHEDULES, Schedule, Trace};
 
 #[test]
 fn every_planted_bug_has_a_schedule() {
-    let scheduled: Vec<Planted> = SCHEDULES.iter().map(|s| s.mutant).collect();
-    assert_eq!(scheduled, Planted::all());
+    let scheduled: Vec<AnyMutant> = SCHEDULES.iter().map(|s| s.mutant).collect();
+    assert_eq!(scheduled, AnyMutant::all());
 }
 
 /// The rule that the schedule breaks with this bug.
-fn broken(schedule: &Schedule, mutant: Option<Planted>) -> Option<&'static str> {
-    Trace::from_script(schedule.script).first_broken(mutant)
+fn broken(schedule: &Schedule, mutant: Option<AnyMutant>) -> Option<&'static str> {
+    Trace::from_script(schedule.script).first_violation(mutant)
 }
 
 #[test]
@@ -35,8 +35,8 @@ fn every_schedule_breaks_its_rule_with_the_bug_and_nothing_without() {
 fn what_breaks_in_another_shard_is_seen() {
     let script =
         "> shards k\n> nodes 1,2\n> chain 1,2\n> s2 chain 2,1\n> at 2 put z x\n> stabilize\n";
-    let bug: Planted = "ack-before-sync".parse().expect("a bug");
-    let rule = Trace::from_script(script).first_broken(Some(bug));
+    let bug: AnyMutant = "ack-before-sync".parse().expect("a bug");
+    let rule = Trace::from_script(script).first_violation(Some(bug));
     assert!(rule.is_some_and(|rule| rule.starts_with("acknowledged means durable")));
-    assert_eq!(Trace::from_script(script).first_broken(None), None);
+    assert_eq!(Trace::from_script(script).first_violation(None), None);
 }

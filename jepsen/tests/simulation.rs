@@ -7,9 +7,9 @@
 
 use std::ops::Range;
 
-use catena_jepsen::sim::{Company, Fault, Faults, Setup, Summary, Trace, run, simulate};
+use catena_jepsen::sim::{ConfigSource, Fault, Faults, Setup, Summary, Trace, run, simulate};
 
-fn setup(company: Company, steps: u64) -> Setup {
+fn setup(company: ConfigSource, steps: u64) -> Setup {
     Setup {
         company: Some(company),
         ..Setup::new(steps)
@@ -28,7 +28,7 @@ fn holds(seeds: Range<u64>, setup: &Setup) -> Summary {
 
 #[test]
 fn the_same_seed_gives_the_same_run() {
-    for company in [Company::Alone, Company::Masters] {
+    for company in [ConfigSource::Alone, ConfigSource::Masters] {
         for seed in 0..4 {
             let one = simulate(seed, &setup(company, 800)).expect("it holds");
             let two = simulate(seed, &setup(company, 800)).expect("it holds");
@@ -41,7 +41,7 @@ fn the_same_seed_gives_the_same_run() {
 
 #[test]
 fn a_slice_of_seeds_holds() {
-    let summary = holds(0..600, &setup(Company::Alone, 2_000));
+    let summary = holds(0..600, &setup(ConfigSource::Alone, 2_000));
     assert!(
         summary.committed > 10_000
             && summary.epochs > 1_000
@@ -53,7 +53,7 @@ fn a_slice_of_seeds_holds() {
 
 #[test]
 fn a_slice_of_seeds_with_masters_holds() {
-    let summary = holds(0..400, &setup(Company::Masters, 1_200));
+    let summary = holds(0..400, &setup(ConfigSource::Masters, 1_200));
     assert!(
         summary.committed > 5_000 && summary.epochs > 1_500,
         "{}",
@@ -85,7 +85,7 @@ fn scripts_that_once_broke_a_rule_hold() {
     let mut broken = Vec::new();
     for file in files {
         let text = std::fs::read_to_string(&file).expect("a script");
-        if let Some(rule) = Trace::from_script(&text).breaks(None) {
+        if let Some(rule) = Trace::from_script(&text).violated_rule(None) {
             broken.push(format!("{}: {rule}", file.display()));
         }
     }

@@ -8,7 +8,7 @@
 use std::process::ExitCode;
 use std::time::Instant;
 
-use catena_jepsen::model::{Limits, Mutation, Report, Scenario, check, numbered};
+use catena_jepsen::model::{Limits, Mutation, Report, Scenario, check, format_steps};
 
 use crate::exit::Failure;
 use crate::output::Output;
@@ -81,7 +81,7 @@ fn search(
     let report = check(scenario.bounds, mutation, Limits::default());
     let seconds = began.elapsed().as_secs_f64();
     let (rule, steps) = match &report.broken {
-        Some((rule, steps)) => (Some(*rule), numbered(steps)),
+        Some((rule, steps)) => (Some(*rule), format_steps(steps)),
         None => (None, String::new()),
     };
     if output.is_json() {

@@ -14,7 +14,8 @@ use std::time::{Duration, Instant};
 
 use catena_chainnode::replica::MUTANTS;
 use catena_jepsen::sim::{
-    self, Company, Failure as Finding, Fault, Faults, Outcome, Planted, SCHEDULES, Setup, Summary,
+    self, AnyMutant, ConfigSource, Failure as Finding, Fault, Faults, Outcome, SCHEDULES, Setup,
+    Summary,
 };
 use indicatif::{ProgressBar, ProgressStyle};
 
@@ -44,7 +45,7 @@ pub(crate) struct SimArgs {
     faults: Faults,
     /// Plant this bug, to see that it is found (builds with the `mutants` feature)
     #[arg(long, value_name = "NAME")]
-    mutant: Option<Planted>,
+    mutant: Option<AnyMutant>,
     /// Let three masters decide about the chain in every run; else each seed decides whether they do
     #[arg(long)]
     masters: bool,
@@ -71,8 +72,8 @@ pub(crate) struct SimArgs {
 impl SimArgs {
     fn setup(&self) -> Setup {
         let company = match (self.masters, self.no_masters) {
-            (true, _) => Some(Company::Masters),
-            (_, true) => Some(Company::Alone),
+            (true, _) => Some(ConfigSource::Masters),
+            (_, true) => Some(ConfigSource::Alone),
             _ => None,
         };
         Setup {
@@ -135,7 +136,7 @@ pub(crate) fn run(args: SimArgs, output: &mut Output) -> Result<ExitCode, Failur
             .lines()
             .map(|l| format!("{}\n", l.trim_start()))
             .collect();
-        let told = sim::Trace::from_script(&text).tell(args.mutant);
+        let told = sim::Trace::from_script(&text).transcript(args.mutant);
         output.line(told.trim_end().as_bytes())?;
         output.flush()?;
         return Ok(ExitCode::SUCCESS);
@@ -232,9 +233,9 @@ fn on_all_cores(args: &SimArgs, output: &mut Output) -> Result<Summary, Failure>
         for done in receiver {
             bar.inc(1);
             match done {
-                Ok(outcome) => summary.note(&outcome),
+                Ok(outcome) => summary.record(&outcome),
                 Err(finding) => {
-                    summary.note_failure();
+                    summary.record_failure();
                     bar.set_message(format!("{} failed", summary.failed));
                     let in_full = summary.failed <= TOLD_MAX;
                     printed = bar.suspend(|| tell(&finding, in_full, output));

@@ -12,16 +12,16 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::history::History;
-use super::operation::Shown;
+use super::operation::DisplayBytes;
 use super::property::PropertyReport;
-use super::scan::Scanned;
+use super::scan::CompletedScan;
 
 /// Checks every scan that came in one page and has no limit; an empty one is from before there were accounts.
 #[must_use]
 pub fn check(history: &History) -> PropertyReport {
     let mut report = PropertyReport::new("bank", "consistent reads of all accounts");
     // The first total of each range that was scanned.
-    let mut first: BTreeMap<(&Bytes, &Option<Bytes>), (i128, &Scanned)> = BTreeMap::new();
+    let mut first: BTreeMap<(&Bytes, &Option<Bytes>), (i128, &CompletedScan)> = BTreeMap::new();
     for scanned in history.scans() {
         let Some(total) = total(scanned) else {
             continue;
@@ -32,7 +32,7 @@ pub fn check(history: &History) -> PropertyReport {
         if total != expected {
             report.add(format!(
                 "the accounts from {} on hold {total} together, and held {expected} before\n{}{}",
-                Shown(&scanned.scan.from),
+                DisplayBytes(&scanned.scan.from),
                 accounts("before", at),
                 accounts("then", scanned),
             ));
@@ -41,7 +41,7 @@ pub fn check(history: &History) -> PropertyReport {
     report
 }
 
-fn total(scanned: &Scanned) -> Option<i128> {
+fn total(scanned: &CompletedScan) -> Option<i128> {
     let [page] = scanned.pages.as_slice() else {
         return None;
     };
@@ -54,14 +54,14 @@ fn total(scanned: &Scanned) -> Option<i128> {
         .sum()
 }
 
-fn accounts(when: &str, scanned: &Scanned) -> String {
+fn accounts(when: &str, scanned: &CompletedScan) -> String {
     let row = |row: &super::scan::Row| {
         let version = row.version.map(|version| format!(" (version {version})"));
         let version = version.unwrap_or_default();
         format!(
             "  {when:<7}{}: {}{version}\n",
-            Shown(&row.key),
-            Shown(&row.value)
+            DisplayBytes(&row.key),
+            DisplayBytes(&row.value)
         )
     };
     let mut rows: Vec<_> = scanned.pages.iter().flatten().collect();

@@ -9,7 +9,7 @@ use super::edn::{Edn, Reader};
 use super::history::History;
 use super::jepsen_event::{FUNCTIONS, JepsenEvent, scalar};
 use super::operation::Process;
-use super::parse::{LineProblem, ParseError};
+use super::parse::{LineError, ParseError};
 
 /// Reads a history of EDN maps.
 ///
@@ -32,9 +32,9 @@ pub fn parse(text: &str) -> Result<History, ParseError> {
         }
         let value = reader
             .next_value()
-            .map_err(|error| ParseError::line(line, LineProblem::Syntax(error.to_string())))?;
+            .map_err(|error| ParseError::line(line, LineError::Syntax(error.to_string())))?;
         let result = match value {
-            None if is_in_vector => Err(LineProblem::Syntax(
+            None if is_in_vector => Err(LineError::Syntax(
                 "the vector of events is not closed".to_owned(),
             )),
             None => return Ok(history),
@@ -47,30 +47,30 @@ pub fn parse(text: &str) -> Result<History, ParseError> {
     }
 }
 
-fn add(history: &mut History, event: &Edn) -> Result<(), LineProblem> {
+fn add(history: &mut History, event: &Edn) -> Result<(), LineError> {
     if !matches!(event, Edn::Map(_)) {
-        return Err(LineProblem::Syntax("an event is a map".to_owned()));
+        return Err(LineError::Syntax("an event is a map".to_owned()));
     }
     let is_client_function =
         matches!(event.get("f"), Some(Edn::Keyword(f)) if FUNCTIONS.contains(&f.as_str()));
     let process = match event.get("process") {
-        Some(Edn::Int(number)) => u64::try_from(*number).map_err(|_| LineProblem::Field {
+        Some(Edn::Int(number)) => u64::try_from(*number).map_err(|_| LineError::Field {
             name: ":process",
             wanted: "a number from 0",
         })?,
         // Only the nemesis and its like may be skipped, never a client.
         Some(Edn::Keyword(name)) if name == "nemesis" || !is_client_function => return Ok(()),
         Some(_) => {
-            return Err(LineProblem::Field {
+            return Err(LineError::Field {
                 name: ":process",
                 wanted: "a number",
             });
         }
-        None => return Err(LineProblem::Missing(":process")),
+        None => return Err(LineError::Missing(":process")),
     };
     let key = match event.get("key") {
         None => Bytes::new(),
-        Some(key) => scalar(key).flatten().ok_or(LineProblem::Field {
+        Some(key) => scalar(key).flatten().ok_or(LineError::Field {
             name: ":key",
             wanted: "a string or a number",
         })?,
@@ -91,21 +91,21 @@ fn add(history: &mut History, event: &Edn) -> Result<(), LineProblem> {
     .add_to(history)
 }
 
-fn keyword<'a>(event: &'a Edn, name: &str, shown: &'static str) -> Result<&'a str, LineProblem> {
+fn keyword<'a>(event: &'a Edn, name: &str, shown: &'static str) -> Result<&'a str, LineError> {
     match event.get(name) {
         Some(Edn::Keyword(word)) => Ok(word),
-        Some(_) => Err(LineProblem::Field {
+        Some(_) => Err(LineError::Field {
             name: shown,
             wanted: "a keyword",
         }),
-        None => Err(LineProblem::Missing(shown)),
+        None => Err(LineError::Missing(shown)),
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::check::operation::{Answer, Op, Outcome};
+    use crate::check::operation::{Op, Outcome, Response};
 
     #[test]
     fn nothing_is_skipped_or_unbounded() {
@@ -151,7 +151,7 @@ mod tests {
         );
         assert_eq!(get.key, Bytes::from_static(b"7"));
         assert_eq!(get.end_time_ns, Some(15));
-        let read = Answer::Read {
+        let read = Response::Read {
             value: Some(Bytes::from_static(b"x")),
             version: None,
         };

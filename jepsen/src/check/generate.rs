@@ -2,26 +2,15 @@
 
 use bytes::Bytes;
 use catena_proto::ids::Seq;
+use catena_proto::rng::Rng;
 
 use super::history::History;
 use super::model::Model;
-use super::operation::{Answer, Expect, Op, Operation, Outcome, Process};
+use super::operation::{Expect, Op, Operation, Outcome, Process, Response};
 
-/// SplitMix64: all choices come from one printed seed.
-pub(super) struct Rng(pub(super) u64);
-
-impl Rng {
-    pub(super) fn below(&mut self, bound: u64) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut word = self.0;
-        word = (word ^ (word >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        word = (word ^ (word >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        (word ^ (word >> 31)) % bound.max(1)
-    }
-
-    fn percent(&mut self, percent: u64) -> bool {
-        self.below(100) < percent
-    }
+/// Returns true with a probability of `percent` in 100.
+fn chance(rng: &mut Rng, percent: u64) -> bool {
+    rng.below(100) < percent
 }
 
 /// What a generated run looks like.
@@ -57,22 +46,22 @@ impl Key {
         Some(Seq::new(self.version))
     }
 
-    fn apply(&mut self, op: &Op, gap: u64) -> Option<Answer> {
+    fn apply(&mut self, op: &Op, gap: u64) -> Option<Response> {
         Some(match op {
-            Op::Get => Answer::Read {
+            Op::Get => Response::Read {
                 value: self.value.clone().map(Bytes::from),
                 version: self.value.is_some().then_some(Seq::new(self.version)),
             },
-            Op::Put { value } => Answer::Written {
+            Op::Put { value } => Response::Written {
                 version: self.write(Some(value.to_vec()), gap),
             },
             // The store does that by itself; no client is made here that asks for it.
             Op::Expire { .. } => return None,
-            Op::Delete if self.value.is_none() => Answer::Deleted {
+            Op::Delete if self.value.is_none() => Response::Deleted {
                 existed: Some(false),
                 version: None,
             },
-            Op::Delete => Answer::Deleted {
+            Op::Delete => Response::Deleted {
                 existed: Some(true),
                 version: self.write(None, gap),
             },
@@ -83,11 +72,11 @@ impl Key {
                     Expect::Version(old) => self.value.is_some() && self.version == old.get(),
                 };
                 if holds {
-                    Answer::Written {
+                    Response::Written {
                         version: self.write(Some(value.to_vec()), gap),
                     }
                 } else {
-                    Answer::Mismatch { version: None }
+                    Response::Mismatch { version: None }
                 }
             }
             Op::Incr { by } => {
@@ -97,7 +86,7 @@ impl Key {
                 };
                 let sum = old.checked_add(*by)?;
                 let version = self.write(Some(sum.to_string().into_bytes()), gap);
-                Answer::Counted {
+                Response::Counted {
                     value: Some(sum),
                     version,
                 }
@@ -105,7 +94,7 @@ impl Key {
             Op::Append { value } => {
                 let mut whole = self.value.clone().unwrap_or_default();
                 whole.extend_from_slice(value);
-                Answer::Written {
+                Response::Written {
                     version: self.write(Some(whole), gap),
                 }
             }
@@ -117,14 +106,14 @@ struct Pending {
     process: Process,
     op: Op,
     /// Its answer (`None` inside = refused), once it took effect.
-    applied: Option<Option<Answer>>,
+    applied: Option<Option<Response>>,
     /// Its client has given it up.
     ghost: bool,
 }
 
 /// A linearizable history.
 pub(super) fn linearizable(seed: u64, shape: Shape) -> History {
-    let mut rng = Rng(seed);
+    let mut rng = Rng::new(seed);
     let mut history = History::new();
     let mut key = Key::default();
     if shape.model == Model::KvAppend {
@@ -176,26 +165,26 @@ fn step_pending(
     idle: &mut Vec<u64>,
 ) {
     let op = &mut pending[at];
-    if op.applied.is_none() && (!op.ghost || rng.percent(20)) {
+    if op.applied.is_none() && (!op.ghost || chance(rng, 20)) {
         let gap = rng.below(3);
         op.applied = Some(key.apply(&op.op, gap));
         return;
     }
     if op.ghost {
-        if op.applied.is_some() || rng.percent(5) {
+        if op.applied.is_some() || chance(rng, 5) {
             pending.swap_remove(at);
         }
         return;
     }
     let process = op.process;
     idle.push(process.get());
-    if rng.percent(shape.unknown_percent) {
+    if chance(rng, shape.unknown_percent) {
         history
             .complete(process, Outcome::Unknown, None)
             .expect("it is in flight");
         // Half of them have not happened yet.
         op.ghost = true;
-        if rng.percent(50) {
+        if chance(rng, 50) {
             pending.swap_remove(at);
         }
         return;
@@ -209,22 +198,22 @@ fn step_pending(
         .expect("it is in flight");
 }
 
-fn hide_version(rng: &mut Rng, shape: Shape, answer: Answer) -> Answer {
-    if rng.percent(shape.versions_percent) {
+fn hide_version(rng: &mut Rng, shape: Shape, answer: Response) -> Response {
+    if chance(rng, shape.versions_percent) {
         return answer;
     }
     match answer {
-        Answer::Read { value, .. } => Answer::Read {
+        Response::Read { value, .. } => Response::Read {
             value,
             version: None,
         },
-        Answer::Written { .. } => Answer::Written { version: None },
-        Answer::Mismatch { .. } => Answer::Mismatch { version: None },
-        Answer::Deleted { existed, .. } => Answer::Deleted {
+        Response::Written { .. } => Response::Written { version: None },
+        Response::Mismatch { .. } => Response::Mismatch { version: None },
+        Response::Deleted { existed, .. } => Response::Deleted {
             existed,
             version: None,
         },
-        Answer::Counted { value, .. } => Answer::Counted {
+        Response::Counted { value, .. } => Response::Counted {
             value,
             version: None,
         },
@@ -232,7 +221,7 @@ fn hide_version(rng: &mut Rng, shape: Shape, answer: Answer) -> Answer {
 }
 
 fn random_op(rng: &mut Rng, shape: Shape, left: u64, key: &Key) -> Op {
-    if rng.percent(shape.reads_percent) {
+    if chance(rng, shape.reads_percent) {
         return Op::Get;
     }
     let no = if shape.values == 0 {
@@ -242,13 +231,13 @@ fn random_op(rng: &mut Rng, shape: Shape, left: u64, key: &Key) -> Op {
     };
     let value = Bytes::from(format!("{no}"));
     let old = match &key.value {
-        Some(old) if rng.percent(60) => Expect::Value(Bytes::from(old.clone())),
+        Some(old) if chance(rng, 60) => Expect::Value(Bytes::from(old.clone())),
         _ => Expect::Value(Bytes::from(format!("{}", rng.below(shape.values.max(4))))),
     };
     match shape.model {
-        Model::Register if rng.percent(40) => Op::Cas { expect: old, value },
+        Model::Register if chance(rng, 40) => Op::Cas { expect: old, value },
         Model::Register => Op::Put { value },
-        Model::KvAppend if rng.percent(10) => Op::Put { value },
+        Model::KvAppend if chance(rng, 10) => Op::Put { value },
         Model::KvAppend => Op::Append {
             value: Bytes::from(format!("{no},")),
         },
@@ -277,31 +266,33 @@ fn random_op(rng: &mut Rng, shape: Shape, left: u64, key: &Key) -> Op {
 
 /// The same history with the answer of one operation falsified; `None` when it has no answer to falsify.
 pub(super) fn falsify(history: &History, seed: u64) -> Option<History> {
-    let mut rng = Rng(seed);
+    let mut rng = Rng::new(seed);
     let told = |operation: &&Operation| {
         matches!(
             operation.outcome,
-            Outcome::Ok(Answer::Read { .. } | Answer::Counted { .. } | Answer::Mismatch { .. })
+            Outcome::Ok(
+                Response::Read { .. } | Response::Counted { .. } | Response::Mismatch { .. }
+            )
         )
     };
     let candidates: Vec<Operation> = history.operations().iter().filter(told).cloned().collect();
     let victim = candidates.get(rng.below(candidates.len() as u64) as usize)?;
     let other = &candidates[rng.below(candidates.len() as u64) as usize];
     let answer = match (&victim.outcome, &other.outcome) {
-        (Outcome::Ok(Answer::Mismatch { .. }), _) => Answer::Written { version: None },
-        (Outcome::Ok(Answer::Read { .. }), Outcome::Ok(Answer::Read { value, version }))
+        (Outcome::Ok(Response::Mismatch { .. }), _) => Response::Written { version: None },
+        (Outcome::Ok(Response::Read { .. }), Outcome::Ok(Response::Read { value, version }))
             if other != victim =>
         {
-            Answer::Read {
+            Response::Read {
                 value: value.clone(),
                 version: *version,
             }
         }
-        (Outcome::Ok(Answer::Read { .. }), _) => Answer::Read {
+        (Outcome::Ok(Response::Read { .. }), _) => Response::Read {
             value: Some(Bytes::from(format!("{}", rng.below(4)))),
             version: None,
         },
-        (_, _) => Answer::Counted {
+        (_, _) => Response::Counted {
             value: Some(rng.below(6) as i64),
             version: None,
         },
@@ -414,7 +405,7 @@ type After = (Option<Vec<u8>>, Vec<Option<u64>>);
 fn results(
     key: &mut Key,
     operation: &Operation,
-    told: Option<&Answer>,
+    told: Option<&Response>,
     writes: &[Option<u64>],
     blank: &Option<Vec<u8>>,
 ) -> Vec<After> {
@@ -429,7 +420,7 @@ fn results(
             let version = version.get();
             let exists = before.is_some();
             match told {
-                Some(Answer::Mismatch { .. }) => {
+                Some(Response::Mismatch { .. }) => {
                     let can = !exists || last != Some(version);
                     return if can {
                         vec![(before, writes.to_vec())]
@@ -459,8 +450,8 @@ fn results(
     let told_version = match (&answer, told) {
         (_, None) => None,
         (
-            Answer::Read { value: is, .. },
-            Some(Answer::Read {
+            Response::Read { value: is, .. },
+            Some(Response::Read {
                 value: told,
                 version,
             }),
@@ -471,18 +462,18 @@ fn results(
             }
             *version
         }
-        (Answer::Written { .. }, Some(Answer::Written { version }))
-        | (Answer::Mismatch { .. }, Some(Answer::Mismatch { version })) => *version,
+        (Response::Written { .. }, Some(Response::Written { version }))
+        | (Response::Mismatch { .. }, Some(Response::Mismatch { version })) => *version,
         (
-            Answer::Deleted { existed: is, .. },
-            Some(Answer::Deleted {
+            Response::Deleted { existed: is, .. },
+            Some(Response::Deleted {
                 existed: told,
                 version,
             }),
         ) if told.is_none() || is == told => *version,
         (
-            Answer::Counted { value: is, .. },
-            Some(Answer::Counted {
+            Response::Counted { value: is, .. },
+            Some(Response::Counted {
                 value: told,
                 version,
             }),

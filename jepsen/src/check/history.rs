@@ -12,9 +12,12 @@ use std::ops::Range;
 use bytes::Bytes;
 use catena_proto::ids::Seq;
 
-use super::operation::{Answer, Moment, Op, Operation, Outcome, Process};
-use super::scan::{Row, Scan, Scanned};
-use super::watch::Watched;
+use super::operation::{EventIndex, Op, Operation, Outcome, Process, Response};
+use super::scan::{CompletedScan, Row, Scan};
+use super::watch::WatchRecord;
+
+#[doc(hidden)]
+pub use crate::compat::check_history::*;
 
 /// Most events that one history may hold: positions are 32-bit.
 pub const EVENTS_MAX: u32 = u32::MAX - 1;
@@ -53,9 +56,9 @@ pub struct History {
     /// The index of each process's open operation.
     open: BTreeMap<Process, usize>,
     moments: u32,
-    scans: Vec<Scanned>,
-    open_scans: BTreeMap<Process, (Scan, Moment)>,
-    watches: Vec<Watched>,
+    scans: Vec<CompletedScan>,
+    open_scans: BTreeMap<Process, (Scan, EventIndex)>,
+    watches: Vec<WatchRecord>,
     /// The operations that each open batch consists of.
     open_batches: BTreeMap<Process, Range<usize>>,
     /// Values whose time will be over, by when that can be at the earliest, in nanoseconds.
@@ -73,7 +76,7 @@ struct Expiring {
 
 /// How a batch ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum BatchEnd {
+pub enum BatchOutcome {
     /// All changes were made, perhaps with this version.
     Written(Option<Seq>),
     /// A condition did not hold, so nothing was changed. Which one, and the version that its key had, if that is known.
@@ -137,7 +140,7 @@ impl History {
             return Err(HistoryError::NotOpen(process.get()));
         };
         if let Outcome::Ok(answer) = &outcome
-            && !answer.fits(&operation.op)
+            && !answer.is_valid_for(&operation.op)
         {
             return Err(HistoryError::WrongAnswer {
                 process: process.get(),
@@ -196,7 +199,7 @@ impl History {
     pub fn complete_batch(
         &mut self,
         process: Process,
-        end: BatchEnd,
+        end: BatchOutcome,
         time_ns: Option<u64>,
     ) -> Result<(), HistoryError> {
         self.expire(time_ns)?;
@@ -209,22 +212,22 @@ impl History {
             operation.end_time_ns = time_ns;
             let has_condition = matches!(operation.op, Op::Cas { .. });
             operation.outcome = match end {
-                BatchEnd::Written(version) => Outcome::Ok(match operation.op {
-                    Op::Delete => Answer::Deleted {
+                BatchOutcome::Written(version) => Outcome::Ok(match operation.op {
+                    Op::Delete => Response::Deleted {
                         existed: None,
                         version: None,
                     },
-                    Op::Incr { .. } => Answer::Counted {
+                    Op::Incr { .. } => Response::Counted {
                         value: None,
                         version,
                     },
-                    _ => Answer::Written { version },
+                    _ => Response::Written { version },
                 }),
-                BatchEnd::Mismatch(Some(which), version) if which == at && has_condition => {
-                    Outcome::Ok(Answer::Mismatch { version })
+                BatchOutcome::Mismatch(Some(which), version) if which == at && has_condition => {
+                    Outcome::Ok(Response::Mismatch { version })
                 }
-                BatchEnd::Mismatch(..) | BatchEnd::Failed => Outcome::Failed,
-                BatchEnd::Unknown => Outcome::Unknown,
+                BatchOutcome::Mismatch(..) | BatchOutcome::Failed => Outcome::Failed,
+                BatchOutcome::Unknown => Outcome::Unknown,
             };
         }
         Ok(())
@@ -235,7 +238,7 @@ impl History {
     /// The store counts that time by its log, which is never faster than a clock. So from then on the key may
     /// be removed at any moment, if it still has the value: an operation that nobody is told about. Without
     /// a time in the history that may be at once.
-    pub fn will_expire(
+    pub fn record_ttl(
         &mut self,
         process: Process,
         key: Bytes,
@@ -307,7 +310,7 @@ impl History {
         let end = self.next_moment()?;
         match pages {
             None => self.reads_not_checked += 1,
-            Some(pages) => self.scans.push(Scanned {
+            Some(pages) => self.scans.push(CompletedScan {
                 process,
                 scan,
                 call,
@@ -320,24 +323,24 @@ impl History {
 
     /// All scans that were answered, in the order of their ends.
     #[must_use]
-    pub fn scans(&self) -> &[Scanned] {
+    pub fn scans(&self) -> &[CompletedScan] {
         &self.scans
     }
 
     /// Records what a watch told, once it is over. It is no operation: whoever watches may do other things meanwhile.
-    pub fn add_watch(&mut self, watched: Watched) {
+    pub fn add_watch(&mut self, watched: WatchRecord) {
         self.watches.push(watched);
     }
 
     /// What watches told, in the order of their ends.
     #[must_use]
-    pub fn watches(&self) -> &[Watched] {
+    pub fn watches(&self) -> &[WatchRecord] {
         &self.watches
     }
 
     /// The part of a history that is about keys with this prefix, for a verdict of its own.
     #[must_use]
-    pub fn part(&self, prefix: &[u8]) -> Self {
+    pub fn with_prefix(&self, prefix: &[u8]) -> Self {
         let operations = self.operations.iter();
         let scans = self.scans.iter();
         Self {
@@ -361,11 +364,11 @@ impl History {
     }
 
     /// Counts a read that no checker understands, so that the report can say so.
-    pub fn note_read_not_checked(&mut self) {
+    pub fn count_unchecked_read(&mut self) {
         self.reads_not_checked += 1;
     }
 
-    /// How many reads [`History::note_read_not_checked`] counted.
+    /// How many reads [`History::count_unchecked_read`] counted.
     #[must_use]
     pub const fn reads_not_checked(&self) -> u64 {
         self.reads_not_checked
@@ -388,7 +391,7 @@ impl History {
     }
 
     /// The moment of a call of `process`, which must have nothing in flight.
-    fn call(&mut self, process: Process) -> Result<Moment, HistoryError> {
+    fn call(&mut self, process: Process) -> Result<EventIndex, HistoryError> {
         let is_open = self.open.contains_key(&process)
             || self.open_scans.contains_key(&process)
             || self.open_batches.contains_key(&process);
@@ -398,11 +401,11 @@ impl History {
         self.next_moment()
     }
 
-    fn next_moment(&mut self) -> Result<Moment, HistoryError> {
+    fn next_moment(&mut self) -> Result<EventIndex, HistoryError> {
         if self.moments >= EVENTS_MAX {
             return Err(HistoryError::TooLong);
         }
-        let moment = Moment::new(self.moments);
+        let moment = EventIndex::new(self.moments);
         self.moments += 1;
         Ok(moment)
     }
@@ -449,12 +452,12 @@ mod tests {
         let second = |s: u64| Some(s * 1_000_000_000);
         let mut history = History::new();
         let value = Bytes::from_static(b"v");
-        history.will_expire(p, key(), value.clone(), second(1), 3_000);
+        history.record_ttl(p, key(), value.clone(), second(1), 3_000);
         let put = Op::Put {
             value: value.clone(),
         };
         history.invoke(p, key(), put, second(1)).expect("call");
-        let written = Outcome::Ok(Answer::Written { version: None });
+        let written = Outcome::Ok(Response::Written { version: None });
         history.complete(p, written, second(2)).expect("its end");
         assert_eq!(history.operations().len(), 1);
         history.invoke(p, key(), Op::Get, second(4)).expect("call");
@@ -467,7 +470,7 @@ mod tests {
         let p = Process::new(1);
         let mut history = History::new();
         history.invoke(p, key(), Op::Get, None).expect("call");
-        let written = Outcome::Ok(Answer::Written { version: None });
+        let written = Outcome::Ok(Response::Written { version: None });
         assert_eq!(
             history.complete(p, written, None),
             Err(HistoryError::WrongAnswer {

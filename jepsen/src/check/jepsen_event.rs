@@ -11,8 +11,8 @@ use bytes::Bytes;
 
 use super::edn::Edn;
 use super::history::{History, HistoryError};
-use super::operation::{Answer, Expect, Op, Outcome, Process};
-use super::parse::LineProblem;
+use super::operation::{Expect, Op, Outcome, Process, Response};
+use super::parse::LineError;
 
 /// The functions that clients call, as opposed to the nemesis.
 pub(super) const FUNCTIONS: [&str; 10] = [
@@ -40,7 +40,7 @@ pub(super) struct JepsenEvent<'a> {
 
 impl JepsenEvent<'_> {
     /// Adds the event to a history.
-    pub(super) fn add_to(&self, history: &mut History) -> Result<(), LineProblem> {
+    pub(super) fn add_to(&self, history: &mut History) -> Result<(), LineError> {
         if self.kind == "invoke" {
             return Ok(history.invoke(self.process, self.key.clone(), self.op()?, self.time_ns)?);
         }
@@ -49,11 +49,13 @@ impl JepsenEvent<'_> {
         };
         let outcome = match self.kind {
             "ok" => Outcome::Ok(self.answer(&open.op)?),
-            "fail" if self.is_mismatch(&open.op) => Outcome::Ok(Answer::Mismatch { version: None }),
+            "fail" if self.is_mismatch(&open.op) => {
+                Outcome::Ok(Response::Mismatch { version: None })
+            }
             "fail" => Outcome::Failed,
             "info" => Outcome::Unknown,
             other => {
-                return Err(LineProblem::Unsupported {
+                return Err(LineError::Unsupported {
                     what: ":type",
                     found: other.to_owned(),
                 });
@@ -62,7 +64,7 @@ impl JepsenEvent<'_> {
         Ok(history.complete(self.process, outcome, self.time_ns)?)
     }
 
-    fn op(&self) -> Result<Op, LineProblem> {
+    fn op(&self) -> Result<Op, LineError> {
         Ok(match self.function {
             "read" | "get" => Op::Get,
             "write" | "put" => Op::Put {
@@ -76,7 +78,7 @@ impl JepsenEvent<'_> {
                 Edn::Int(by) => Op::Incr { by: *by },
                 Edn::Nil => Op::Incr { by: 1 },
                 _ => {
-                    return Err(LineProblem::Field {
+                    return Err(LineError::Field {
                         name: ":value",
                         wanted: "a number",
                     });
@@ -93,7 +95,7 @@ impl JepsenEvent<'_> {
                 _ => return Err(PAIR),
             },
             other => {
-                return Err(LineProblem::Unsupported {
+                return Err(LineError::Unsupported {
                     what: ":f",
                     found: other.to_owned(),
                 });
@@ -101,20 +103,20 @@ impl JepsenEvent<'_> {
         })
     }
 
-    fn answer(&self, op: &Op) -> Result<Answer, LineProblem> {
+    fn answer(&self, op: &Op) -> Result<Response, LineError> {
         Ok(match op {
-            Op::Get => Answer::Read {
+            Op::Get => Response::Read {
                 value: scalar(self.value).ok_or(SCALAR)?,
                 version: None,
             },
             Op::Put { .. } | Op::Append { .. } | Op::Cas { .. } | Op::Expire { .. } => {
-                Answer::Written { version: None }
+                Response::Written { version: None }
             }
-            Op::Delete => Answer::Deleted {
+            Op::Delete => Response::Deleted {
                 existed: None,
                 version: None,
             },
-            Op::Incr { .. } => Answer::Counted {
+            Op::Incr { .. } => Response::Counted {
                 value: None,
                 version: None,
             },
@@ -125,16 +127,16 @@ impl JepsenEvent<'_> {
         matches!(op, Op::Cas { .. }) && !self.has_error && self.op().is_ok_and(|same| same == *op)
     }
 
-    fn bytes(&self) -> Result<Bytes, LineProblem> {
+    fn bytes(&self) -> Result<Bytes, LineError> {
         scalar(self.value).flatten().ok_or(SCALAR)
     }
 }
 
-const SCALAR: LineProblem = LineProblem::Field {
+const SCALAR: LineError = LineError::Field {
     name: ":value",
     wanted: "a string or a number",
 };
-const PAIR: LineProblem = LineProblem::Field {
+const PAIR: LineError = LineError::Field {
     name: ":value",
     wanted: "a pair [old new]",
 };

@@ -11,7 +11,7 @@ use super::edn::{Edn, Reader};
 use super::history::History;
 use super::jepsen_event::{FUNCTIONS, JepsenEvent};
 use super::operation::Process;
-use super::parse::{LineProblem, ParseError};
+use super::parse::{LineError, ParseError};
 
 const TYPES: [&str; 4] = [":invoke", ":ok", ":fail", ":info"];
 
@@ -41,7 +41,7 @@ fn is_function(word: &str) -> bool {
 
 /// Refuses text that is not read as an event but has the shape of one: a process number followed by
 /// a keyword, or a type followed by a client's function.
-fn refuse_event_in(text: &str) -> Result<(), LineProblem> {
+fn refuse_event_in(text: &str) -> Result<(), LineError> {
     let is_type = |word: &str| {
         let name = word.trim_start_matches(|c: char| c.is_ascii_digit() || c == ':');
         TYPES
@@ -59,7 +59,7 @@ fn refuse_event_in(text: &str) -> Result<(), LineProblem> {
             || is_function(second) && before != ":nemesis" && is_type(first)
             || is_function(second) && is_number(before) && !first.starts_with(':');
         if is_event {
-            return Err(LineProblem::Syntax(format!(
+            return Err(LineError::Syntax(format!(
                 "`{first} {second}` is part of a malformed event; write one event a line, as in `0 :ok :read 2`, \
                  with a process number and :invoke, :ok, :fail or :info"
             )));
@@ -68,7 +68,7 @@ fn refuse_event_in(text: &str) -> Result<(), LineProblem> {
     Ok(())
 }
 
-fn parse_line(history: &mut History, line: &str) -> Result<(), LineProblem> {
+fn parse_line(history: &mut History, line: &str) -> Result<(), LineError> {
     let mut rest = line;
     let mut before = "";
     let kind = loop {
@@ -87,18 +87,18 @@ fn parse_line(history: &mut History, line: &str) -> Result<(), LineProblem> {
     if before.starts_with(':') {
         return refuse_event_in(line);
     }
-    let process = before.parse().map_err(|_| LineProblem::Field {
+    let process = before.parse().map_err(|_| LineError::Field {
         name: "process",
         wanted: "a number before the type",
     })?;
     let mut reader = Reader::new(rest);
     let mut next = |missing| match reader.next_value() {
         Ok(Some(value)) => Ok(value),
-        Ok(None) => Err(LineProblem::Missing(missing)),
-        Err(error) => Err(LineProblem::Syntax(error.to_string())),
+        Ok(None) => Err(LineError::Missing(missing)),
+        Err(error) => Err(LineError::Syntax(error.to_string())),
     };
     let Edn::Keyword(function) = next("function")? else {
-        return Err(LineProblem::Field {
+        return Err(LineError::Field {
             name: "function",
             wanted: "a keyword",
         });
@@ -120,7 +120,7 @@ fn parse_line(history: &mut History, line: &str) -> Result<(), LineProblem> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::check::operation::{Answer, Outcome};
+    use crate::check::operation::{Outcome, Response};
 
     #[test]
     fn outcomes_are_told_apart() {
@@ -146,10 +146,10 @@ mod tests {
         assert_eq!(
             outcomes,
             [
-                Outcome::Ok(Answer::Mismatch { version: None }),
+                Outcome::Ok(Response::Mismatch { version: None }),
                 Outcome::Unknown,
                 Outcome::Failed,
-                Outcome::Ok(Answer::Read {
+                Outcome::Ok(Response::Read {
                     value: None,
                     version: None
                 }),

@@ -12,10 +12,10 @@
 use bytes::Bytes;
 use serde_json::{Map, Value, json};
 
-use super::history::BatchEnd;
+use super::history::BatchOutcome;
 use super::json_lines::{Fields, finish, op_fields};
 use super::operation::{Op, Process};
-use super::parse::LineProblem;
+use super::parse::LineError;
 
 /// The line for a batch's call.
 #[must_use]
@@ -35,21 +35,21 @@ pub fn batch_invoke_line(
 #[must_use]
 pub fn batch_end_line(
     process: Process,
-    end: BatchEnd,
+    end: BatchOutcome,
     error: Option<&str>,
     time_ns: Option<u64>,
 ) -> String {
     let kind = match end {
-        BatchEnd::Written(_) | BatchEnd::Mismatch(..) => "ok",
-        BatchEnd::Failed => "fail",
-        BatchEnd::Unknown => "info",
+        BatchOutcome::Written(_) | BatchOutcome::Mismatch(..) => "ok",
+        BatchOutcome::Failed => "fail",
+        BatchOutcome::Unknown => "info",
     };
     let mut event = json!({ "type": kind, "process": process.get(), "op": "batch" });
-    if let BatchEnd::Mismatch(which, _) = end {
+    if let BatchOutcome::Mismatch(which, _) = end {
         event["matched"] = json!(false);
         event["condition"] = json!(which);
     }
-    if let BatchEnd::Written(Some(version)) | BatchEnd::Mismatch(_, Some(version)) = end {
+    if let BatchOutcome::Written(Some(version)) | BatchOutcome::Mismatch(_, Some(version)) = end {
         event["version"] = json!(version);
     }
     if let Some(error) = error {
@@ -59,14 +59,12 @@ pub fn batch_end_line(
 }
 
 /// What a call changes.
-pub(super) fn changes(event: &Map<String, Value>) -> Result<Vec<(Bytes, Op)>, LineProblem> {
-    let wrong = || LineProblem::Field {
+pub(super) fn changes(event: &Map<String, Value>) -> Result<Vec<(Bytes, Op)>, LineError> {
+    let wrong = || LineError::Field {
         name: "changes",
         wanted: "a list of changes, each with `op` and `key`",
     };
-    let changes = event
-        .get("changes")
-        .ok_or(LineProblem::Missing("changes"))?;
+    let changes = event.get("changes").ok_or(LineError::Missing("changes"))?;
     let change = |change: &Value| {
         let fields = Fields(change.as_object().ok_or_else(wrong)?);
         let op = match fields.op()? {
@@ -88,15 +86,15 @@ pub(super) fn changes(event: &Map<String, Value>) -> Result<Vec<(Bytes, Op)>, Li
 }
 
 /// How a batch ended whose last line has this `type`.
-pub(super) fn end(kind: &str, fields: &Fields<'_>) -> Result<BatchEnd, LineProblem> {
+pub(super) fn end(kind: &str, fields: &Fields<'_>) -> Result<BatchOutcome, LineError> {
     let version = fields.version()?;
     Ok(match kind {
-        "fail" => BatchEnd::Failed,
-        "info" => BatchEnd::Unknown,
+        "fail" => BatchOutcome::Failed,
+        "info" => BatchOutcome::Unknown,
         _ if fields.flag("matched")? == Some(false) => {
             let which = fields.count("condition")?;
-            BatchEnd::Mismatch(which.and_then(|which| usize::try_from(which).ok()), version)
+            BatchOutcome::Mismatch(which.and_then(|which| usize::try_from(which).ok()), version)
         }
-        _ => BatchEnd::Written(version),
+        _ => BatchOutcome::Written(version),
     })
 }

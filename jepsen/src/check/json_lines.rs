@@ -23,8 +23,8 @@ use serde_json::{Map, Value, json};
 
 use super::history::History;
 use super::json_bytes::{from_json, to_json};
-use super::operation::{Answer, Expect, Op, Outcome, Process};
-use super::parse::{EVENT_VALUES_MAX, LineProblem, ParseError};
+use super::operation::{Expect, Op, Outcome, Process, Response};
+use super::parse::{EVENT_VALUES_MAX, LineError, ParseError};
 use super::{json_batch, json_scan, json_watch};
 
 /// Reads a history in our own format.
@@ -95,22 +95,22 @@ pub fn end_line(
     let mut event = json!({ "type": kind, "process": process.get() });
     if let Outcome::Ok(answer) = outcome {
         let version = match answer {
-            Answer::Read { value, version } => {
+            Response::Read { value, version } => {
                 event["value"] = value.as_ref().map_or(Value::Null, |value| to_json(value));
                 version
             }
-            Answer::Written { version } => version,
-            Answer::Mismatch { version } => {
+            Response::Written { version } => version,
+            Response::Mismatch { version } => {
                 event["matched"] = json!(false);
                 version
             }
-            Answer::Deleted { existed, version } => {
+            Response::Deleted { existed, version } => {
                 if let Some(existed) = existed {
                     event["deleted"] = json!(existed);
                 }
                 version
             }
-            Answer::Counted { value, version } => {
+            Response::Counted { value, version } => {
                 if let Some(value) = value {
                     event["value"] = json!(value.to_string());
                 }
@@ -177,13 +177,13 @@ fn count_values(line: &str) -> usize {
     count
 }
 
-fn parse_line(history: &mut History, line: &str) -> Result<(), LineProblem> {
+fn parse_line(history: &mut History, line: &str) -> Result<(), LineError> {
     if line.len() > EVENT_VALUES_MAX / 4 && count_values(line) > EVENT_VALUES_MAX {
         let why = format!("too many values in one event (the limit is {EVENT_VALUES_MAX})");
-        return Err(LineProblem::Syntax(why));
+        return Err(LineError::Syntax(why));
     }
     let event: Map<String, Value> = serde_json::from_str(line)
-        .map_err(|error| LineProblem::Syntax(format!("{error}; write one JSON object a line")))?;
+        .map_err(|error| LineError::Syntax(format!("{error}; write one JSON object a line")))?;
     let fields = Fields(&event);
     let kind = fields.text("type")?;
     if kind == "note" {
@@ -192,7 +192,7 @@ fn parse_line(history: &mut History, line: &str) -> Result<(), LineProblem> {
     let process = Process::new(
         fields
             .count("process")?
-            .ok_or(LineProblem::Missing("process"))?,
+            .ok_or(LineError::Missing("process"))?,
     );
     let time_ns = fields.count("time")?;
     match kind {
@@ -206,7 +206,7 @@ fn parse_line(history: &mut History, line: &str) -> Result<(), LineProblem> {
         "ok" | "fail" | "info" if matches!(fields.text("op"), Ok("watch")) => {
             match json_watch::watched(process, &fields)? {
                 Some(watched) => history.add_watch(watched),
-                None => history.note_read_not_checked(),
+                None => history.count_unchecked_read(),
             }
             Ok(())
         }
@@ -220,7 +220,7 @@ fn parse_line(history: &mut History, line: &str) -> Result<(), LineProblem> {
             let (key, op) = (fields.key()?, fields.op()?);
             let ttl_ms = fields.count("ttl_ms")?;
             if let (Some(ttl_ms), Op::Put { value } | Op::Cas { value, .. }) = (ttl_ms, &op) {
-                history.will_expire(process, key.clone(), value.clone(), time_ns, ttl_ms);
+                history.record_ttl(process, key.clone(), value.clone(), time_ns, ttl_ms);
             }
             Ok(history.invoke(process, key, op, time_ns)?)
         }
@@ -234,7 +234,7 @@ fn parse_line(history: &mut History, line: &str) -> Result<(), LineProblem> {
         }
         "fail" => Ok(history.complete(process, Outcome::Failed, time_ns)?),
         "info" => Ok(history.complete(process, Outcome::Unknown, time_ns)?),
-        other => Err(LineProblem::Unsupported {
+        other => Err(LineError::Unsupported {
             what: "type",
             found: other.to_owned(),
         }),
@@ -244,23 +244,23 @@ fn parse_line(history: &mut History, line: &str) -> Result<(), LineProblem> {
 pub(super) struct Fields<'a>(pub(super) &'a Map<String, Value>);
 
 impl Fields<'_> {
-    fn text(&self, name: &'static str) -> Result<&str, LineProblem> {
+    fn text(&self, name: &'static str) -> Result<&str, LineError> {
         match self.0.get(name) {
-            None => Err(LineProblem::Missing(name)),
+            None => Err(LineError::Missing(name)),
             Some(Value::String(text)) => Ok(text),
-            Some(_) => Err(LineProblem::Field {
+            Some(_) => Err(LineError::Field {
                 name,
                 wanted: "a string",
             }),
         }
     }
 
-    pub(super) fn count(&self, name: &'static str) -> Result<Option<u64>, LineProblem> {
+    pub(super) fn count(&self, name: &'static str) -> Result<Option<u64>, LineError> {
         match self.0.get(name) {
             None | Some(Value::Null) => Ok(None),
             Some(value) => match value.as_u64() {
                 Some(count) => Ok(Some(count)),
-                None => Err(LineProblem::Field {
+                None => Err(LineError::Field {
                     name,
                     wanted: "a whole number from 0",
                 }),
@@ -268,11 +268,11 @@ impl Fields<'_> {
         }
     }
 
-    pub(super) fn flag(&self, name: &'static str) -> Result<Option<bool>, LineProblem> {
+    pub(super) fn flag(&self, name: &'static str) -> Result<Option<bool>, LineError> {
         match self.0.get(name) {
             None | Some(Value::Null) => Ok(None),
             Some(Value::Bool(flag)) => Ok(Some(*flag)),
-            Some(_) => Err(LineProblem::Field {
+            Some(_) => Err(LineError::Field {
                 name,
                 wanted: "true or false",
             }),
@@ -280,7 +280,7 @@ impl Fields<'_> {
     }
 
     /// A signed number, which may be written as a string (as the CLI prints the result of `incr`).
-    fn signed(&self, name: &'static str) -> Result<Option<i64>, LineProblem> {
+    fn signed(&self, name: &'static str) -> Result<Option<i64>, LineError> {
         let number = match self.0.get(name) {
             None | Some(Value::Null) => return Ok(None),
             Some(Value::String(text)) => text.parse().ok(),
@@ -288,37 +288,37 @@ impl Fields<'_> {
         };
         match number {
             Some(number) => Ok(Some(number)),
-            None => Err(LineProblem::Field {
+            None => Err(LineError::Field {
                 name,
                 wanted: "a 64-bit whole number",
             }),
         }
     }
 
-    pub(super) fn bytes_if_there(&self, name: &'static str) -> Result<Option<Bytes>, LineProblem> {
+    pub(super) fn bytes_if_there(&self, name: &'static str) -> Result<Option<Bytes>, LineError> {
         match self.0.get(name) {
             None | Some(Value::Null) => Ok(None),
             Some(_) => self.bytes(name).map(Some),
         }
     }
 
-    fn bytes(&self, name: &'static str) -> Result<Bytes, LineProblem> {
-        let value = self.0.get(name).ok_or(LineProblem::Missing(name))?;
-        from_json(value).ok_or(LineProblem::Field {
+    fn bytes(&self, name: &'static str) -> Result<Bytes, LineError> {
+        let value = self.0.get(name).ok_or(LineError::Missing(name))?;
+        from_json(value).ok_or(LineError::Field {
             name,
             wanted: "a string or {\"base64\":\"…\"}",
         })
     }
 
-    pub(super) fn key(&self) -> Result<Bytes, LineProblem> {
+    pub(super) fn key(&self) -> Result<Bytes, LineError> {
         self.bytes("key")
     }
 
-    pub(super) fn version(&self) -> Result<Option<Seq>, LineProblem> {
+    pub(super) fn version(&self) -> Result<Option<Seq>, LineError> {
         Ok(self.count("version")?.map(Seq::new))
     }
 
-    pub(super) fn op(&self) -> Result<Op, LineProblem> {
+    pub(super) fn op(&self) -> Result<Op, LineError> {
         Ok(match self.text("op")? {
             "get" => Op::Get,
             "delete" => Op::Delete,
@@ -336,7 +336,7 @@ impl Fields<'_> {
                 value: self.bytes("value")?,
             },
             other => {
-                return Err(LineProblem::Unsupported {
+                return Err(LineError::Unsupported {
                     what: "op",
                     found: other.to_owned(),
                 });
@@ -349,49 +349,51 @@ impl Fields<'_> {
         names.iter().any(|name| self.0.contains_key(*name))
     }
 
-    pub(super) fn expect(&self) -> Result<Expect, LineProblem> {
+    pub(super) fn expect(&self) -> Result<Expect, LineError> {
         let absent = self.flag("expect_absent")? == Some(true);
         let version = self.count("expect_version")?;
         match (absent, version, self.0.contains_key("expect_value")) {
             (true, None, false) => Ok(Expect::Absent),
             (false, Some(version), false) => Ok(Expect::Version(Seq::new(version))),
             (false, None, true) => Ok(Expect::Value(self.bytes("expect_value")?)),
-            _ => Err(LineProblem::Field {
+            _ => Err(LineError::Field {
                 name: "expect_…",
                 wanted: "exactly one of expect_absent (true), expect_version, expect_value",
             }),
         }
     }
 
-    fn answer(&self, op: &Op) -> Result<Answer, LineProblem> {
+    fn answer(&self, op: &Op) -> Result<Response, LineError> {
         let version = self.version()?;
         Ok(match op {
             // No client asks for it, so `op` never reads it.
             Op::Expire { .. } => {
-                return Err(LineProblem::Unsupported {
+                return Err(LineError::Unsupported {
                     what: "op",
                     found: op.name().to_owned(),
                 });
             }
             // "Absent" must be said: a lost field is not an answer.
             Op::Get => match self.0.get("value") {
-                Some(Value::Null) => Answer::Read {
+                Some(Value::Null) => Response::Read {
                     value: None,
                     version,
                 },
-                _ => Answer::Read {
+                _ => Response::Read {
                     value: Some(self.bytes("value")?),
                     version,
                 },
             },
-            Op::Put { .. } | Op::Append { .. } => Answer::Written { version },
-            Op::Delete => Answer::Deleted {
+            Op::Put { .. } | Op::Append { .. } => Response::Written { version },
+            Op::Delete => Response::Deleted {
                 existed: self.flag("deleted")?,
                 version,
             },
-            Op::Cas { .. } if self.flag("matched")? == Some(false) => Answer::Mismatch { version },
-            Op::Cas { .. } => Answer::Written { version },
-            Op::Incr { .. } => Answer::Counted {
+            Op::Cas { .. } if self.flag("matched")? == Some(false) => {
+                Response::Mismatch { version }
+            }
+            Op::Cas { .. } => Response::Written { version },
+            Op::Incr { .. } => Response::Counted {
                 value: self.signed("value")?,
                 version,
             },

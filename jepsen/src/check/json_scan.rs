@@ -12,7 +12,7 @@ use serde_json::{Map, Value, json};
 use super::json_bytes::{from_json, to_json};
 use super::json_lines::{Fields, finish};
 use super::operation::Process;
-use super::parse::LineProblem;
+use super::parse::LineError;
 use super::scan::{Row, Scan};
 
 /// The line for a scan's call.
@@ -53,7 +53,7 @@ pub fn scan_end_line(process: Process, pages: Option<&[Vec<Row>]>, time_ns: Opti
 }
 
 /// What a call asks for.
-pub(super) fn asked(fields: &Fields<'_>) -> Result<Scan, LineProblem> {
+pub(super) fn asked(fields: &Fields<'_>) -> Result<Scan, LineError> {
     Ok(Scan {
         from: fields.bytes_if_there("from")?.unwrap_or_default(),
         to: fields.bytes_if_there("to")?,
@@ -63,8 +63,8 @@ pub(super) fn asked(fields: &Fields<'_>) -> Result<Scan, LineProblem> {
 }
 
 /// The pages of an answer, if it tells them.
-pub(super) fn pages(event: &Map<String, Value>) -> Result<Option<Vec<Vec<Row>>>, LineProblem> {
-    let wrong = || LineProblem::Field {
+pub(super) fn pages(event: &Map<String, Value>) -> Result<Option<Vec<Vec<Row>>>, LineError> {
+    let wrong = || LineError::Field {
         name: "pages",
         wanted: "lists of rows, each with `key` and `value`",
     };

@@ -16,12 +16,12 @@ use serde_json::{Value, json};
 use super::json_bytes::{from_json, to_json};
 use super::json_lines::{Fields, finish};
 use super::operation::Process;
-use super::parse::LineProblem;
-use super::watch::Watched;
+use super::parse::LineError;
+use super::watch::WatchRecord;
 
 /// The line for all that a watch told.
 #[must_use]
-pub fn watch_line(watched: &Watched, time_ns: Option<u64>) -> String {
+pub fn watch_line(watched: &WatchRecord, time_ns: Option<u64>) -> String {
     let change = |change: &WatchChange| {
         let (seq, key) = (change.seq, to_json(&change.key));
         let value = match &change.now {
@@ -50,7 +50,7 @@ pub fn watch_line(watched: &Watched, time_ns: Option<u64>) -> String {
 pub(super) fn watched(
     process: Process,
     fields: &Fields<'_>,
-) -> Result<Option<Watched>, LineProblem> {
+) -> Result<Option<WatchRecord>, LineError> {
     let Some(changes) = fields.0.get("changes") else {
         return Ok(None);
     };
@@ -72,13 +72,13 @@ pub(super) fn watched(
     let changes = changes
         .as_array()
         .and_then(|all| all.iter().map(change).collect());
-    let seq = |name| Ok::<_, LineProblem>(fields.count(name)?.map(Seq::new));
-    Ok(Some(Watched {
+    let seq = |name| Ok::<_, LineError>(fields.count(name)?.map(Seq::new));
+    Ok(Some(WatchRecord {
         process,
         prefix: fields.bytes_if_there("prefix")?.unwrap_or_default(),
-        after: seq("after")?.ok_or(LineProblem::Missing("after"))?,
-        to: seq("to")?.ok_or(LineProblem::Missing("to"))?,
-        changes: changes.ok_or(LineProblem::Field {
+        after: seq("after")?.ok_or(LineError::Missing("after"))?,
+        to: seq("to")?.ok_or(LineError::Missing("to"))?,
+        changes: changes.ok_or(LineError::Field {
             name: "changes",
             wanted: "a list of changes, each with `seq`, `key` and `value`",
         })?,

@@ -63,7 +63,7 @@ use self::parse::{Format, ParseError};
 use self::report::{Report, UndecidedKey, Violation};
 pub use self::search::{Exhausted, Limits};
 use self::search::{Found, decide};
-use self::specification::{Judgement, Specification};
+use self::specification::{CheckResult, Specification};
 
 /// How a check is done.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -115,7 +115,7 @@ pub fn run_file(
     text: &str,
     specification: Specification,
     options: &Options,
-) -> Result<Judgement, CheckError> {
+) -> Result<CheckResult, CheckError> {
     let history = parse::parse(text, options.format)?;
     Ok(specification.check(&history, options)?)
 }

@@ -17,7 +17,7 @@ use bytes::Bytes;
 
 use super::content::{ContentId, Contents};
 use super::key_state::{Act, CasTold, Condition, KeyState, Version};
-use super::operation::{Answer, Expect, Op, Operation, Outcome};
+use super::operation::{Expect, Op, Operation, Outcome, Response};
 
 /// A sequential specification.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -155,20 +155,20 @@ impl KeyHistory {
     }
 }
 
-fn act(op: &Op, told: Option<&Answer>, blank: ContentId, contents: &mut Contents) -> Option<Act> {
+fn act(op: &Op, told: Option<&Response>, blank: ContentId, contents: &mut Contents) -> Option<Act> {
     let version = match told {
         Some(
-            Answer::Written { version }
-            | Answer::Mismatch { version }
-            | Answer::Read { version, .. }
-            | Answer::Deleted { version, .. }
-            | Answer::Counted { version, .. },
+            Response::Written { version }
+            | Response::Mismatch { version }
+            | Response::Read { version, .. }
+            | Response::Deleted { version, .. }
+            | Response::Counted { version, .. },
         ) => version.map(catena_proto::ids::Seq::get),
         None => None,
     };
     Some(match op {
         Op::Get => match told {
-            Some(Answer::Read { value, .. }) => {
+            Some(Response::Read { value, .. }) => {
                 let content = value.as_ref().map_or(blank, |value| contents.intern(value));
                 Act::Read { content, version }
             }
@@ -179,7 +179,7 @@ fn act(op: &Op, told: Option<&Answer>, blank: ContentId, contents: &mut Contents
             version,
         },
         Op::Delete => match told {
-            Some(Answer::Deleted { existed, .. }) => Act::Delete {
+            Some(Response::Deleted { existed, .. }) => Act::Delete {
                 existed: *existed,
                 version,
             },
@@ -196,14 +196,14 @@ fn act(op: &Op, told: Option<&Answer>, blank: ContentId, contents: &mut Contents
             },
             content: contents.intern(value),
             told: match told {
-                Some(Answer::Mismatch { .. }) => CasTold::Mismatch(version),
+                Some(Response::Mismatch { .. }) => CasTold::Mismatch(version),
                 Some(_) => CasTold::Matched(version),
                 None => CasTold::Nothing,
             },
         },
         Op::Incr { by } => {
             let sum = match told {
-                Some(Answer::Counted {
+                Some(Response::Counted {
                     value: Some(sum), ..
                 }) => Some(contents.integer(*sum)),
                 _ => None,

@@ -8,6 +8,9 @@ use std::fmt;
 use bytes::Bytes;
 use catena_proto::ids::Seq;
 
+#[doc(hidden)]
+pub use crate::compat::check_operation::*;
+
 /// A logical client: it has one operation in flight at a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Process(u64);
@@ -37,9 +40,9 @@ impl fmt::Display for Process {
 /// Checkers order operations by this alone: times are shown to people and
 /// never compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Moment(u32);
+pub struct EventIndex(u32);
 
-impl Moment {
+impl EventIndex {
     /// The `index`th event of a history, from 0.
     #[must_use]
     pub const fn new(index: u32) -> Self {
@@ -128,15 +131,15 @@ impl fmt::Display for Op {
         match self {
             Self::Get | Self::Delete => f.write_str(self.name()),
             Self::Put { value } | Self::Append { value } | Self::Expire { value } => {
-                write!(f, "{} {}", self.name(), Shown(value))
+                write!(f, "{} {}", self.name(), DisplayBytes(value))
             }
             Self::Cas { expect, value } => {
                 match expect {
                     Expect::Absent => f.write_str("cas absent")?,
-                    Expect::Value(old) => write!(f, "cas {}", Shown(old))?,
+                    Expect::Value(old) => write!(f, "cas {}", DisplayBytes(old))?,
                     Expect::Version(version) => write!(f, "cas version {version}")?,
                 }
-                write!(f, " -> {}", Shown(value))
+                write!(f, " -> {}", DisplayBytes(value))
             }
             Self::Incr { by } => write!(f, "incr {by}"),
         }
@@ -146,7 +149,7 @@ impl fmt::Display for Op {
 /// What an operation that succeeded was told. `None` stands for "the history
 /// does not say", and then nothing is checked.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub enum Answer {
+pub enum Response {
     /// `get`: the value, or that the key is absent.
     Read {
         /// The value; `None` means that the key was absent.
@@ -180,10 +183,10 @@ pub enum Answer {
     },
 }
 
-impl Answer {
+impl Response {
     /// Whether this can be an answer to `op` at all.
     #[must_use]
-    pub const fn fits(&self, op: &Op) -> bool {
+    pub const fn is_valid_for(&self, op: &Op) -> bool {
         match op {
             Op::Get => matches!(self, Self::Read { .. }),
             Op::Put { .. } | Op::Append { .. } => matches!(self, Self::Written { .. }),
@@ -206,12 +209,12 @@ impl Answer {
     }
 }
 
-impl fmt::Display for Answer {
+impl fmt::Display for Response {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Read {
                 value: Some(value), ..
-            } => write!(f, "{}", Shown(value))?,
+            } => write!(f, "{}", DisplayBytes(value))?,
             Self::Read { value: None, .. } => f.write_str("absent")?,
             Self::Written { .. } => f.write_str("ok")?,
             Self::Mismatch { .. } => f.write_str("did not match")?,
@@ -236,7 +239,7 @@ impl fmt::Display for Answer {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Outcome {
     /// It was executed, once, between its call and its return.
-    Ok(Answer),
+    Ok(Response),
     /// It was not executed and never will be.
     Failed,
     /// It may be executed at any time after its call, or never.
@@ -253,9 +256,9 @@ pub struct Operation {
     /// What was asked.
     pub op: Op,
     /// When it was called.
-    pub call: Moment,
+    pub call: EventIndex,
     /// When its outcome was recorded; `None` while it is open (and then it is `Unknown`).
-    pub end: Option<Moment>,
+    pub end: Option<EventIndex>,
     /// How it ended.
     pub outcome: Outcome,
     /// The recorder's clock at the call, in nanoseconds since the start of the run.
@@ -268,12 +271,12 @@ pub struct Operation {
 ///
 /// A long value is cut in the middle, since what differs is mostly at an end.
 #[derive(Clone, Copy, Debug)]
-pub struct Shown<'a>(pub &'a [u8]);
+pub struct DisplayBytes<'a>(pub &'a [u8]);
 
 /// Longest text that is shown whole, in characters: about half a terminal line.
 const SHOWN_CHARS_MAX: usize = 48;
 
-impl fmt::Display for Shown<'_> {
+impl fmt::Display for DisplayBytes<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let text = match std::str::from_utf8(self.0) {
             Ok(text) => format!("{text:?}"),
@@ -298,10 +301,10 @@ mod tests {
 
     #[test]
     fn long_values_are_cut_in_the_middle_and_say_their_length() {
-        assert_eq!(Shown(b"ab").to_string(), "\"ab\"");
-        assert_eq!(Shown(&[0xff, 0x01]).to_string(), "0xff01");
+        assert_eq!(DisplayBytes(b"ab").to_string(), "\"ab\"");
+        assert_eq!(DisplayBytes(&[0xff, 0x01]).to_string(), "0xff01");
         let long = vec![b'x'; 500];
-        let shown = Shown(&long).to_string();
+        let shown = DisplayBytes(&long).to_string();
         assert!(
             shown.contains('…') && shown.ends_with("(500 bytes)"),
             "{shown}"
@@ -310,17 +313,17 @@ mod tests {
 
     #[test]
     fn an_answer_fits_only_its_own_kind_of_request() {
-        let read = Answer::Read {
+        let read = Response::Read {
             value: None,
             version: None,
         };
-        assert!(read.fits(&Op::Get));
-        assert!(!read.fits(&Op::Delete));
+        assert!(read.is_valid_for(&Op::Get));
+        assert!(!read.is_valid_for(&Op::Delete));
         let cas = Op::Cas {
             expect: Expect::Absent,
             value: Bytes::new(),
         };
-        assert!(Answer::Mismatch { version: None }.fits(&cas));
-        assert!(Answer::Written { version: None }.fits(&cas));
+        assert!(Response::Mismatch { version: None }.is_valid_for(&cas));
+        assert!(Response::Written { version: None }.is_valid_for(&cas));
     }
 }

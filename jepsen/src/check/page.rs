@@ -16,9 +16,9 @@ use bytes::Bytes;
 use catena_proto::ids::Seq;
 
 use super::history::History;
-use super::operation::{Answer, Op, Operation, Outcome, Shown};
+use super::operation::{DisplayBytes, Op, Operation, Outcome, Response};
 use super::property::PropertyReport;
-use super::scan::{Row, Scanned};
+use super::scan::{CompletedScan, Row};
 
 /// What is known of a key's writes.
 #[derive(Debug, Default)]
@@ -56,16 +56,16 @@ pub fn check(history: &History) -> PropertyReport {
 pub(super) fn version_made(operation: &Operation) -> Option<Seq> {
     match &operation.outcome {
         Outcome::Ok(
-            Answer::Written { version }
-            | Answer::Counted { version, .. }
-            | Answer::Deleted { version, .. },
+            Response::Written { version }
+            | Response::Counted { version, .. }
+            | Response::Deleted { version, .. },
         ) => *version,
         _ => None,
     }
 }
 
 fn may_delete(operation: &Operation) -> bool {
-    let was_nothing = Outcome::Ok(Answer::Deleted {
+    let was_nothing = Outcome::Ok(Response::Deleted {
         existed: Some(false),
         version: None,
     });
@@ -75,7 +75,11 @@ fn may_delete(operation: &Operation) -> bool {
 }
 
 /// What is wrong with a page, in words.
-fn breach(scanned: &Scanned, page: &[Row], keys: &BTreeMap<&Bytes, Writes<'_>>) -> Option<String> {
+fn breach(
+    scanned: &CompletedScan,
+    page: &[Row],
+    keys: &BTreeMap<&Bytes, Writes<'_>>,
+) -> Option<String> {
     let newest = page.iter().max_by_key(|row| row.version)?;
     let moment = newest.version?;
     let (first, last) = (page.first()?, page.last()?);
@@ -106,8 +110,8 @@ fn breach(scanned: &Scanned, page: &[Row], keys: &BTreeMap<&Bytes, Writes<'_>>) 
             "{process} scanned, and one page shows\n  {newest_key} at version {moment}, and\n  {key} {seen},\n\
              but {writer} had written {key} at version {version}, which is before {moment}: {op}\n",
             process = scanned.process,
-            newest_key = Shown(&newest.key),
-            key = Shown(key),
+            newest_key = DisplayBytes(&newest.key),
+            key = DisplayBytes(key),
             writer = write.process,
             op = write.op,
         ))

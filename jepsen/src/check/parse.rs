@@ -5,6 +5,9 @@ use super::history::{History, HistoryError};
 use super::jepsen_log;
 use super::json_lines;
 
+#[doc(hidden)]
+pub use crate::compat::check_parse::*;
+
 /// Values in one event. A parsed value takes at least 32 bytes, however short its text is.
 pub(super) const EVENT_VALUES_MAX: usize = 2_000_000;
 
@@ -21,7 +24,7 @@ pub enum Format {
 
 /// What is wrong with a line.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum LineProblem {
+pub enum LineError {
     /// It is not of the format's syntax.
     #[error("it does not read as an event: {0}")]
     Syntax(String),
@@ -60,7 +63,7 @@ pub enum ParseError {
         /// Its number, from 1.
         line: usize,
         /// What is wrong.
-        problem: LineProblem,
+        problem: LineError,
     },
     /// The first line is of no known format.
     #[error(
@@ -70,7 +73,7 @@ pub enum ParseError {
 }
 
 impl ParseError {
-    pub(super) const fn line(index: usize, problem: LineProblem) -> Self {
+    pub(super) const fn line(index: usize, problem: LineError) -> Self {
         Self::Line {
             line: index + 1,
             problem,
@@ -99,7 +102,7 @@ pub fn detect(text: &str) -> Result<Format, ParseError> {
     let first_field = first_item.and_then(|item| item.strip_prefix('{'));
     if first_field.is_some_and(|field| field.trim_start().starts_with('"')) {
         let advice = "write one JSON object a line, not an array".to_owned();
-        return Err(ParseError::line(0, LineProblem::Syntax(advice)));
+        return Err(ParseError::line(0, LineError::Syntax(advice)));
     }
     if line.starts_with(['#', '[', ';']) {
         return Ok(Format::Edn);

@@ -8,7 +8,7 @@ use super::content::{ContentId, Contents};
 use super::history::History;
 use super::json_bytes::to_json;
 use super::model::Model;
-use super::operation::{Operation, Outcome, Shown};
+use super::operation::{DisplayBytes, Operation, Outcome};
 use super::search::Exhausted;
 use super::shrink::Window;
 use super::violation_text;
@@ -130,7 +130,7 @@ impl Violation {
                     "op": operation.op.to_string(),
                     "outcome": outcome_text(&operation.outcome),
                     "call": operation.call.get(),
-                    "end": operation.end.map(super::operation::Moment::get),
+                    "end": operation.end.map(super::operation::EventIndex::get),
                     "call_time": operation.call_time_ns,
                     "end_time": operation.end_time_ns,
                     "role": match row.role {
@@ -257,7 +257,11 @@ impl Report {
             );
         }
         for undecided in &self.undecided {
-            text += &format!("\nkey {}: {}\n", Shown(&undecided.key), undecided.why());
+            text += &format!(
+                "\nkey {}: {}\n",
+                DisplayBytes(&undecided.key),
+                undecided.why()
+            );
         }
         text
     }

@@ -12,7 +12,10 @@ use bytes::Bytes;
 use catena_proto::ids::Seq;
 
 use super::history::History;
-use super::operation::{Answer, Moment, Op, Operation, Outcome, Process};
+use super::operation::{EventIndex, Op, Operation, Outcome, Process, Response};
+
+#[doc(hidden)]
+pub use crate::compat::check_scan::*;
 
 /// Most reads that scans are turned into; what is beyond is counted as not checked. About 500 MB.
 const READS_MAX: usize = 4_000_000;
@@ -43,20 +46,20 @@ pub struct Row {
 
 /// A scan that was answered whole.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Scanned {
+pub struct CompletedScan {
     /// Who asked.
     pub process: Process,
     /// What for.
     pub scan: Scan,
     /// When it was called.
-    pub call: Moment,
+    pub call: EventIndex,
     /// When the last page had come.
-    pub end: Moment,
+    pub end: EventIndex,
     /// The pages, in the order in which they came. A page lies in one shard.
     pub pages: Vec<Vec<Row>>,
 }
 
-impl Scanned {
+impl CompletedScan {
     /// Whether the scan says something of `key`: it is in the range, and not behind the last row that fitted the limit.
     fn covers(&self, key: &Bytes) -> bool {
         let is_in_range = *key >= self.scan.from && self.scan.to.as_ref().is_none_or(|to| key < to);
@@ -107,7 +110,7 @@ pub fn as_reads(history: &History) -> (Vec<Operation>, u64) {
                 op: Op::Get,
                 call: scanned.call,
                 end: Some(scanned.end),
-                outcome: Outcome::Ok(Answer::Read {
+                outcome: Outcome::Ok(Response::Read {
                     value: row.map(|row| row.value.clone()),
                     version: row.and_then(|row| row.version),
                 }),

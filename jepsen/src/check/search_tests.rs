@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use super::generate::{Shape, brute_force, falsify, linearizable, with_outcome};
 use super::history::History;
 use super::model::Model;
-use super::operation::{Answer, Outcome};
+use super::operation::{Outcome, Response};
 use super::report::{Role, Verdict};
 use super::{Exhausted, Limits, Options, check_history, json_lines};
 
@@ -121,7 +121,7 @@ proptest! {
                 // It was told that it changed nothing, and it is not doubted that this is true.
                 Outcome::Failed
                 | Outcome::Ok(
-                    Answer::Mismatch { .. } | Answer::Deleted { existed: Some(false), .. },
+                    Response::Mismatch { .. } | Response::Deleted { existed: Some(false), .. },
                 ) => Outcome::Failed,
                 Outcome::Ok(_) | Outcome::Unknown => Outcome::Unknown,
             }

@@ -11,6 +11,9 @@ use super::property::PropertyReport;
 use super::report::{Report, Verdict};
 use super::{Options, bank, check_history, page, watch};
 
+#[doc(hidden)]
+pub use crate::compat::check_specification::*;
+
 /// A model of single keys, or a property of something larger.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Specification {
@@ -31,7 +34,7 @@ pub struct UnknownSpecification(String);
 
 /// What came of a check.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Judgement {
+pub enum CheckResult {
     /// Of single keys.
     Keys(Report),
     /// Of a property.
@@ -71,12 +74,12 @@ impl Specification {
     ///
     /// # Errors
     /// When the history has operations that the model does not know.
-    pub fn check(self, history: &History, options: &Options) -> Result<Judgement, ModelError> {
+    pub fn check(self, history: &History, options: &Options) -> Result<CheckResult, ModelError> {
         match self {
-            Self::Keys(model) => check_history(history, model, options).map(Judgement::Keys),
-            Self::Scan => Ok(Judgement::Property(page::check(history))),
-            Self::Watch => Ok(Judgement::Property(watch::check_history(history))),
-            Self::Bank => Ok(Judgement::Property(bank::check(history))),
+            Self::Keys(model) => check_history(history, model, options).map(CheckResult::Keys),
+            Self::Scan => Ok(CheckResult::Property(page::check(history))),
+            Self::Watch => Ok(CheckResult::Property(watch::check_history(history))),
+            Self::Bank => Ok(CheckResult::Property(bank::check(history))),
         }
     }
 }
@@ -97,7 +100,7 @@ impl FromStr for Specification {
     }
 }
 
-impl Judgement {
+impl CheckResult {
     /// The verdict.
     #[must_use]
     pub const fn verdict(&self) -> Verdict {

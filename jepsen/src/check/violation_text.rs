@@ -8,7 +8,7 @@
 //!   p0  get      "1"          ├─┤  <- cannot be explained: the key could only hold "2"
 //! ```
 
-use super::operation::{Operation, Outcome, Shown};
+use super::operation::{DisplayBytes, Operation, Outcome};
 use super::report::{Role, Violation, outcome_text};
 
 /// Widest drawing of the spans, in characters.
@@ -27,7 +27,7 @@ pub(super) fn violation(violation: &Violation) -> String {
         .iter()
         .filter(|row| row.role != Role::Optional)
         .count();
-    let mut text = format!("key {}: ", Shown(&violation.key));
+    let mut text = format!("key {}: ", DisplayBytes(&violation.key));
     if needed == 0 {
         return text + "no order of its operations explains all answers\n";
     }
@@ -92,7 +92,7 @@ fn held(violation: &Violation) -> String {
     let mut values: Vec<String> = held
         .iter()
         .map(|value| match value {
-            Some(value) => Shown(value).to_string(),
+            Some(value) => DisplayBytes(value).to_string(),
             None => "nothing".to_owned(),
         })
         .collect();
@@ -122,7 +122,7 @@ impl Scale {
             .iter()
             .flat_map(|operation| [Some(operation.call), end(operation)])
             .flatten()
-            .map(super::operation::Moment::get)
+            .map(super::operation::EventIndex::get)
             .collect();
         moments.sort_unstable();
         Self { moments }
@@ -155,7 +155,7 @@ impl Scale {
 }
 
 /// An unknown outcome may take effect after its end, so its span has none.
-fn end(operation: &Operation) -> Option<super::operation::Moment> {
+fn end(operation: &Operation) -> Option<super::operation::EventIndex> {
     match operation.outcome {
         Outcome::Ok(_) | Outcome::Failed => operation.end,
         Outcome::Unknown => None,

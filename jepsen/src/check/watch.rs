@@ -10,13 +10,16 @@ use catena_proto::ids::Seq;
 use catena_proto::watch::{KeyNow, WatchChange};
 
 use super::history::History;
-use super::operation::{Answer, Op, Operation, Outcome, Process};
+use super::operation::{Op, Operation, Outcome, Process, Response};
 use super::page::version_made;
 use super::property::PropertyReport;
 
+#[doc(hidden)]
+pub use crate::compat::check_watch::*;
+
 /// All that a watch of one shard's keys told, over however many connections.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Watched {
+pub struct WatchRecord {
     /// Who watched.
     pub process: Process,
     /// What the keys begin with.
@@ -31,7 +34,7 @@ pub struct Watched {
 
 /// What is wrong with what a watch told.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Flaw {
+pub enum WatchViolation {
     /// A change was committed and never told.
     #[error("lost: {0:?}")]
     Lost(Box<WatchChange>),
@@ -56,17 +59,17 @@ pub fn check(
     told: &[WatchChange],
     committed: &[WatchChange],
     maybe: impl Fn(&WatchChange) -> bool,
-) -> Result<(), Flaw> {
+) -> Result<(), WatchViolation> {
     let certain: BTreeMap<(Seq, &Bytes), &KeyNow> =
         committed.iter().map(|c| (name(c), &c.now)).collect();
     let mut seen = BTreeSet::new();
     let mut last = after;
     for change in told {
         if change.seq <= after || !seen.insert(name(change)) {
-            return Err(Flaw::Doubled(Box::new(change.clone())));
+            return Err(WatchViolation::Doubled(Box::new(change.clone())));
         }
         if change.seq < last {
-            return Err(Flaw::OutOfOrder(Box::new(change.clone()), last));
+            return Err(WatchViolation::OutOfOrder(Box::new(change.clone()), last));
         }
         last = change.seq;
         let happened = match certain.get(&name(change)) {
@@ -74,14 +77,14 @@ pub fn check(
             None => maybe(change),
         };
         if !happened {
-            return Err(Flaw::Invented(Box::new(change.clone())));
+            return Err(WatchViolation::Invented(Box::new(change.clone())));
         }
     }
     match committed
         .iter()
         .find(|change| !seen.contains(&name(change)))
     {
-        Some(lost) => Err(Flaw::Lost(Box::new(lost.clone()))),
+        Some(lost) => Err(WatchViolation::Lost(Box::new(lost.clone()))),
         None => Ok(()),
     }
 }
@@ -103,7 +106,7 @@ pub fn check_history(history: &History) -> PropertyReport {
         certain.sort_by_key(|change| change.seq);
         let maybe = |change: &WatchChange| operations.iter().any(|o| may_be(o, change));
         if let Err(flaw) = check(watched.after, &watched.changes, &certain, maybe) {
-            let Watched { process, .. } = watched;
+            let WatchRecord { process, .. } = watched;
             report.add(format!("the watch of {process}: {flaw}\n"));
         }
     }
@@ -113,13 +116,13 @@ pub fn check_history(history: &History) -> PropertyReport {
 /// The change that an operation made for certain.
 fn certain(operation: &Operation) -> Option<WatchChange> {
     let now = match (&operation.op, &operation.outcome) {
-        (Op::Put { value } | Op::Cas { value, .. }, Outcome::Ok(Answer::Written { .. })) => {
+        (Op::Put { value } | Op::Cas { value, .. }, Outcome::Ok(Response::Written { .. })) => {
             KeyNow::Put(value.clone())
         }
-        (Op::Incr { .. }, Outcome::Ok(Answer::Counted { value, .. })) => {
+        (Op::Incr { .. }, Outcome::Ok(Response::Counted { value, .. })) => {
             KeyNow::Put(value.as_ref()?.to_string().into())
         }
-        (Op::Delete, Outcome::Ok(Answer::Deleted { .. })) => KeyNow::Deleted,
+        (Op::Delete, Outcome::Ok(Response::Deleted { .. })) => KeyNow::Deleted,
         _ => return None,
     };
     Some(WatchChange {
@@ -167,7 +170,7 @@ mod tests {
         ]
     }
 
-    fn judged(told: &[WatchChange]) -> Result<(), Flaw> {
+    fn judged(told: &[WatchChange]) -> Result<(), WatchViolation> {
         let maybe = |change: &WatchChange| change.key == "unsure";
         check(Seq::new(3), told, &committed(), maybe)
     }
@@ -216,19 +219,22 @@ mod tests {
     fn each_flaw_has_its_name() {
         let [a, b, c] = [0, 1, 2].map(|at| committed()[at].clone());
         let lost = judged(&[a.clone(), c.clone()]);
-        assert_eq!(lost, Err(Flaw::Lost(b.clone().into())));
+        assert_eq!(lost, Err(WatchViolation::Lost(b.clone().into())));
         let doubled = judged(&[a.clone(), a.clone(), b.clone(), c.clone()]);
-        assert_eq!(doubled, Err(Flaw::Doubled(a.clone().into())));
+        assert_eq!(doubled, Err(WatchViolation::Doubled(a.clone().into())));
         let old = change(3, "a", "0");
         assert_eq!(
             judged(std::slice::from_ref(&old)),
-            Err(Flaw::Doubled(old.into()))
+            Err(WatchViolation::Doubled(old.into()))
         );
         let swapped = judged(&[a.clone(), c, b.clone()]);
-        assert_eq!(swapped, Err(Flaw::OutOfOrder(b.into(), Seq::new(6))));
+        assert_eq!(
+            swapped,
+            Err(WatchViolation::OutOfOrder(b.into(), Seq::new(6)))
+        );
         for invented in [change(4, "a", "9"), change(5, "a", "1")] {
             let told = judged(std::slice::from_ref(&invented));
-            assert_eq!(told, Err(Flaw::Invented(invented.into())));
+            assert_eq!(told, Err(WatchViolation::Invented(invented.into())));
         }
     }
 }

@@ -9,7 +9,7 @@ use std::path::Path;
 use super::load::Workload;
 use crate::check::model::Model;
 use crate::check::report::Verdict;
-use crate::check::specification::{Judgement, Specification};
+use crate::check::specification::{CheckResult, Specification};
 use crate::check::{Limits, Options, parse};
 
 /// Memory that one search may use: it runs beside the cluster that it judges.
@@ -65,7 +65,7 @@ pub fn judge(history: &Path, workloads: &[Workload]) -> io::Result<Standings> {
     };
     let mut standings = Standings::new();
     for workload in workloads {
-        let part = whole.part(format!("{workload}/").as_bytes());
+        let part = whole.with_prefix(format!("{workload}/").as_bytes());
         let mut standing = Standing {
             verdict: Verdict::Linearizable,
             operations: (part.operations().len() + part.scans().len()) as u64,
@@ -84,7 +84,7 @@ pub fn judge(history: &Path, workloads: &[Workload]) -> io::Result<Standings> {
 }
 
 impl Standing {
-    fn hear(&mut self, judged: &Judgement) {
+    fn hear(&mut self, judged: &CheckResult) {
         self.verdict = worse(self.verdict, judged.verdict());
         if judged.verdict() != Verdict::Linearizable {
             self.texts.push(judged.to_text());

@@ -7,7 +7,7 @@ use stateright::{Checker, HasDiscoveries, Model};
 use super::bounds::{Bounds, Scenario};
 use super::mutation::Mutation;
 use super::rules::Rules;
-use super::step::{Step, numbered};
+use super::step::{Step, format_steps};
 
 /// Where a search ends at the latest. The default is no limit, on one thread.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -93,7 +93,7 @@ impl fmt::Display for Report {
         )?;
         match &self.broken {
             None => write!(f, "every property holds"),
-            Some((name, steps)) => write!(f, "broken: {name}\n{}", numbered(steps)),
+            Some((name, steps)) => write!(f, "broken: {name}\n{}", format_steps(steps)),
         }
     }
 }

@@ -56,4 +56,7 @@ pub use self::mutation::Mutation;
 pub use self::replay::script;
 pub use self::rules::Rules;
 pub use self::state::State;
-pub use self::step::{Step, numbered};
+pub use self::step::{Step, format_steps};
+
+#[doc(hidden)]
+pub use crate::compat::model::*;

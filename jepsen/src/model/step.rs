@@ -232,7 +232,7 @@ impl fmt::Display for Step {
 
 /// A trace for people: one numbered line a step.
 #[must_use]
-pub fn numbered(steps: &[Step]) -> String {
+pub fn format_steps(steps: &[Step]) -> String {
     steps
         .iter()
         .enumerate()

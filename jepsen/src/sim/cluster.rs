@@ -12,7 +12,7 @@ use super::clients::Clients;
 use super::final_checks;
 use super::goal::Goal;
 use super::masters::Masters;
-use super::mutants::{Bug, Planted};
+use super::mutants::{AnyMutant, ControlMutant};
 use crate::check::model::Model;
 use crate::check::report::Verdict;
 use crate::check::{Options, check_history};
@@ -28,7 +28,7 @@ pub(super) struct Cluster {
     pub(super) clients: Clients,
     /// Without masters: nodes whose config says that they follow. A restart does not change that.
     pub(super) learners: BTreeSet<(ShardId, u64)>,
-    planted: Option<Planted>,
+    planted: Option<AnyMutant>,
 }
 
 impl Deref for Cluster {
@@ -46,11 +46,11 @@ impl DerefMut for Cluster {
 }
 
 impl Cluster {
-    pub(super) fn new(planted: Option<Planted>) -> Self {
+    pub(super) fn new(planted: Option<AnyMutant>) -> Self {
         Self {
-            world: World::with_mutant(planted.and_then(Planted::replica)),
+            world: World::with_mutant(planted.and_then(AnyMutant::replica)),
             masters: None,
-            clients: Clients::new(planted.and_then(Planted::client)),
+            clients: Clients::new(planted.and_then(AnyMutant::client)),
             learners: BTreeSet::new(),
             planted,
         }
@@ -202,7 +202,7 @@ impl Cluster {
 
     /// M1 is left out on purpose, with what would make up for it.
     pub(super) fn joins_at_once(&self) -> bool {
-        self.planted == Some(Planted::Control(Bug::AppendWhileJoining))
+        self.planted == Some(AnyMutant::Control(ControlMutant::AppendWhileJoining))
     }
 
     /// What the script did against rules M, if anything that was not meant: then a broken rule proves nothing.

@@ -3,9 +3,9 @@
 use catena_chainnode::sim::World;
 use catena_proto::config::Member;
 use catena_proto::ids::{NodeId, Seq};
+use catena_proto::rng::Rng;
 
 use super::cluster::Cluster;
-use super::dice::Dice;
 use super::fault_kinds::{Fault, Faults};
 
 /// What the source remembers.
@@ -50,10 +50,10 @@ fn nodes(world: &World) -> Vec<u64> {
 }
 
 impl Configs {
-    pub(super) fn new(dice: &mut Dice) -> Self {
+    pub(super) fn new(rng: &mut Rng) -> Self {
         Self {
-            length_max: 2 + dice.index(4),
-            hasty: dice.one_in(4),
+            length_max: 2 + rng.index(4),
+            hasty: rng.one_in(4),
         }
     }
 
@@ -62,10 +62,10 @@ impl Configs {
         &self,
         cluster: &Cluster,
         faults: &Faults,
-        dice: &mut Dice,
+        rng: &mut Rng,
     ) -> Option<(Fault, String)> {
         let late = faults.has(Fault::LateConfigs);
-        let kind = match dice.below(16) {
+        let kind = match rng.below(16) {
             8..=11 => Fault::LateConfigs,
             12 | 13 => Fault::OldConfigs,
             _ => Fault::Changes,
@@ -75,49 +75,49 @@ impl Configs {
         }
         let world: &World = cluster;
         let command = match kind {
-            Fault::LateConfigs => Some(format!("offer {}", dice.pick(&nodes(world))?)),
+            Fault::LateConfigs => Some(format!("offer {}", rng.pick(&nodes(world))?)),
             Fault::OldConfigs => {
                 // An older config finds its way to somebody (FAULTS 5).
                 let newest = world.chain()?.epoch.get();
-                let epoch = 1 + dice.below(newest);
-                Some(format!("again {} {epoch}", dice.pick(&nodes(world))?))
+                let epoch = 1 + rng.below(newest);
+                Some(format!("again {} {epoch}", rng.pick(&nodes(world))?))
             }
-            _ => match dice.below(10) {
-                0..=3 => Self::remove(world, late, dice),
-                4..=7 => self.append(cluster, late, dice),
-                _ => follow(cluster, dice),
+            _ => match rng.below(10) {
+                0..=3 => Self::remove(world, late, rng),
+                4..=7 => self.append(cluster, late, rng),
+                _ => follow(cluster, rng),
             },
         };
         command.map(|command| (kind, cluster.here(&command)))
     }
 
     /// M2: any subset goes, as long as somebody who holds everything stays.
-    fn remove(world: &World, late: bool, dice: &mut Dice) -> Option<String> {
+    fn remove(world: &World, late: bool, rng: &mut Rng) -> Option<String> {
         let members = members(world);
-        let one = dice.pick(&members);
-        let way = dice.below(4);
+        let one = rng.pick(&members);
+        let way = rng.below(4);
         let hears = |n: u64| {
             one.is_some_and(|m| {
                 n == m || !(world.is_partitioned(n, m) || world.is_partitioned(m, n))
             })
         };
-        let goes = |n: &u64, dice: &mut Dice| match way {
+        let goes = |n: &u64, rng: &mut Rng| match way {
             0 | 1 => Some(*n) == one,
             // As a master on one side of a cut does: whoever it does not hear goes.
             2 => !hears(*n),
-            _ => dice.one_in(2),
+            _ => rng.one_in(2),
         };
-        let stay: Vec<u64> = members.iter().copied().filter(|n| !goes(n, dice)).collect();
+        let stay: Vec<u64> = members.iter().copied().filter(|n| !goes(n, rng)).collect();
         let whole = whole(world);
         let safe = whole.iter().any(|n| stay.contains(n));
         let chain = world.chain().into_iter().flat_map(|c| &c.members);
         let left = chain.filter(|m| stay.contains(&m.node.get())).copied();
         let safe = safe && !world.starts_with_restored_disk(&left.collect::<Vec<Member>>());
-        (safe && stay.len() < members.len()).then(|| make(world, late, dice, &stay))
+        (safe && stay.len() < members.len()).then(|| make(world, late, rng, &stay))
     }
 
     /// M1, M4: one tail at a time, only when everybody before it is in sync, and mostly one that has followed.
-    fn append(&self, world: &Cluster, late: bool, dice: &mut Dice) -> Option<String> {
+    fn append(&self, world: &Cluster, late: bool, rng: &mut Rng) -> Option<String> {
         let mut members = members(world);
         let waits = whole(world).len() < members.len() && !world.joins_at_once();
         if members.len() >= self.length_max || waits {
@@ -128,43 +128,39 @@ impl Configs {
             .filter(|n| !members.contains(n) && world.is_up(*n))
             .filter(|n| self.hasty || world.learners.contains(&(world.shard(), *n)))
             .collect();
-        let joiner = dice.pick(&outside)?;
+        let joiner = rng.pick(&outside)?;
         members.push(joiner);
-        Some(make(world, late, dice, &members))
+        Some(make(world, late, rng, &members))
     }
 }
 
 /// M4, M5: a node outside follows, or deletes its replica.
-fn follow(world: &Cluster, dice: &mut Dice) -> Option<String> {
+fn follow(world: &Cluster, rng: &mut Rng) -> Option<String> {
     let members = members(world);
     let outside: Vec<u64> = nodes(world)
         .into_iter()
         .filter(|n| !members.contains(n) && world.is_up(*n))
         .collect();
-    let n = dice.pick(&outside)?;
-    if world.learners.contains(&(world.shard(), n)) && dice.one_in(4) {
+    let n = rng.pick(&outside)?;
+    if world.learners.contains(&(world.shard(), n)) && rng.one_in(4) {
         return Some(format!("learn {n} off"));
     }
     let has_data = world.nodes.get(&n)?.disk.durable() > Seq::ZERO;
-    if has_data && dice.one_in(3) {
+    if has_data && rng.one_in(3) {
         // M5: mostly for the newest epoch, otherwise a permission that arrives late.
         let newest = world.chain()?.epoch.get();
-        let late = if dice.one_in(3) {
-            dice.below(newest)
-        } else {
-            0
-        };
+        let late = if rng.one_in(3) { rng.below(newest) } else { 0 };
         return Some(format!("delete {n} {}", newest - late));
     }
     Some(format!("learn {n}"))
 }
 
-fn make(world: &World, late: bool, dice: &mut Dice, members: &[u64]) -> String {
+fn make(world: &World, late: bool, rng: &mut Rng, members: &[u64]) -> String {
     // Some hear of it at once, others later or from each other (C3); now and then nobody.
-    let few = 1 + dice.below(4);
+    let few = 1 + rng.below(4);
     let to: Vec<u64> = nodes(world)
         .into_iter()
-        .filter(|_| !late || !dice.one_in(few))
+        .filter(|_| !late || !rng.one_in(few))
         .collect();
     let to = if to.is_empty() {
         "nobody".to_owned()

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeSet;
 
+use catena_proto::rng::Rng;
+
 use super::cluster::Cluster;
 use super::config_source;
-use super::dice::Dice;
 use super::fault_kinds::Fault;
 use super::master_faults;
 
@@ -69,22 +70,22 @@ fn can_lose(world: &Cluster, n: u64) -> bool {
 pub(super) fn strike(
     kind: Fault,
     world: &Cluster,
-    dice: &mut Dice,
+    rng: &mut Rng,
     chances: &Chances,
 ) -> Option<Vec<String>> {
     let nodes = world.nodes.keys().copied();
     let running = nodes.filter(|n| world.is_running(*n) && !world.is_held(*n));
     let running: Vec<u64> = running.collect();
-    let n = dice.pick(&running)?;
-    let number = dice.below(1 << 20);
+    let n = rng.pick(&running)?;
+    let number = rng.below(1 << 20);
     Some(match kind {
         Fault::TornWrite => vec![format!("crash {n} torn {number}")],
         // Power may be lost before it is back.
-        Fault::Kill if dice.one_in(2) => vec![format!("kill {n}"), format!("crash {n}")],
+        Fault::Kill if rng.one_in(2) => vec![format!("kill {n}"), format!("crash {n}")],
         Fault::Kill => vec![format!("kill {n}")],
         // At once: a fault that is armed would strike whenever the disk is used next.
         Fault::FailedSync if world.unsynced(n) > 0 => {
-            let what = ["sync", "write"][dice.index(2)];
+            let what = ["sync", "write"][rng.index(2)];
             vec![format!("fail {n} {what}"), format!("persist {n}")]
         }
         Fault::HungDisk => vec![format!("hang {n}")],
@@ -97,7 +98,7 @@ pub(super) fn strike(
         ],
         Fault::OldDisk => {
             let old = running.iter().filter(|n| chances.go_back.contains(n));
-            let n = dice.pick(&old.copied().collect::<Vec<u64>>())?;
+            let n = rng.pick(&old.copied().collect::<Vec<u64>>())?;
             vec![
                 format!("crash {n}"),
                 format!("restore {n}"),
@@ -107,7 +108,7 @@ pub(super) fn strike(
         Fault::SwappedDisks => {
             let both = |(a, b): &&(u64, u64)| running.contains(a) && running.contains(b);
             let pairs: Vec<(u64, u64)> = chances.swap.iter().filter(both).copied().collect();
-            let (a, b) = dice.pick(&pairs)?;
+            let (a, b) = rng.pick(&pairs)?;
             vec![
                 format!("crash {a},{b}"),
                 format!("swap {a}-{b}"),

@@ -56,7 +56,7 @@ impl Failure {
         json!({
             "seed": self.seed,
             "steps": self.setup.steps,
-            "mutant": self.setup.mutant.map(super::mutants::Planted::name),
+            "mutant": self.setup.mutant.map(super::mutants::AnyMutant::name),
             "rule": self.rule,
             "what": self.what,
             "script": self.trace.lines(),

@@ -1,10 +1,10 @@
 //! What goes wrong, and what goes on: one command at a time, with rates drawn from the seed.
 
 use catena_chainnode::sim::World;
+use catena_proto::rng::Rng;
 
 use super::cluster::Cluster;
 use super::config_source::{self, list};
-use super::dice::Dice;
 use super::disk_faults::{self, Chances};
 use super::fault_kinds::{Fault, Faults};
 use super::random_run::Choice;
@@ -54,32 +54,32 @@ pub(super) struct Rates {
 }
 
 impl Rates {
-    pub(super) fn draw(dice: &mut Dice) -> Self {
+    pub(super) fn draw(rng: &mut Rng) -> Self {
         Self {
-            deliver: 200 + dice.below(400),
-            sync: 60 + dice.below(150),
-            apply: 20 + dice.below(60),
-            tick: 30 + dice.below(120),
-            writes: 40 + dice.below(100),
-            reads: 30 + dice.below(100),
-            calm: [0, 2, 10][dice.index(3)],
-            configs: dice.below(30),
-            faults: dice.below(30),
-            mends: 10 + dice.below(60),
-            trims: [2, 20][dice.index(2)],
-            settings: if dice.one_in(3) { 3 } else { 0 },
-            tick_ms_max: [3, 10, 40, 130][dice.index(4)],
+            deliver: 200 + rng.below(400),
+            sync: 60 + rng.below(150),
+            apply: 20 + rng.below(60),
+            tick: 30 + rng.below(120),
+            writes: 40 + rng.below(100),
+            reads: 30 + rng.below(100),
+            calm: [0, 2, 10][rng.index(3)],
+            configs: rng.below(30),
+            faults: rng.below(30),
+            mends: 10 + rng.below(60),
+            trims: [2, 20][rng.index(2)],
+            settings: if rng.one_in(3) { 3 } else { 0 },
+            tick_ms_max: [3, 10, 40, 130][rng.index(4)],
         }
     }
 
     /// With masters: their loop takes seconds for what a scripted source of configs does at once.
-    pub(super) fn with_masters(self, dice: &mut Dice) -> Self {
+    pub(super) fn with_masters(self, rng: &mut Rng) -> Self {
         Self {
-            calm: 10 + dice.below(40),
-            configs: 5 + dice.below(30),
-            faults: dice.below(20),
+            calm: 10 + rng.below(40),
+            configs: 5 + rng.below(30),
+            faults: rng.below(20),
             settings: 0,
-            tick_ms_max: [10, 40, 130, 400][dice.index(4)],
+            tick_ms_max: [10, 40, 130, 400][rng.index(4)],
             ..self
         }
     }
@@ -98,7 +98,7 @@ impl Rates {
     }
 
     /// What happens next.
-    pub(super) fn choose(&self, dice: &mut Dice) -> Choice {
+    pub(super) fn choose(&self, rng: &mut Rng) -> Choice {
         let weights = [
             (Choice::Deliver, self.deliver),
             (Choice::Sync, self.sync),
@@ -113,7 +113,7 @@ impl Rates {
             (Choice::Trim, self.trims),
             (Choice::Setting, self.settings),
         ];
-        let mut roll = dice.below(weights.iter().map(|(_, weight)| weight).sum());
+        let mut roll = rng.below(weights.iter().map(|(_, weight)| weight).sum());
         for (choice, weight) in weights {
             if roll < weight {
                 return choice;
@@ -123,11 +123,11 @@ impl Rates {
         Choice::Tick
     }
 
-    pub(super) fn tick_ms(&self, dice: &mut Dice) -> u64 {
-        match dice.below(40) {
-            0 => 1 + dice.below(2_500),
-            1..=3 => 1 + dice.below(200),
-            _ => 1 + dice.below(self.tick_ms_max),
+    pub(super) fn tick_ms(&self, rng: &mut Rng) -> u64 {
+        match rng.below(40) {
+            0 => 1 + rng.below(2_500),
+            1..=3 => 1 + rng.below(200),
+            _ => 1 + rng.below(self.tick_ms_max),
         }
     }
 }
@@ -137,13 +137,13 @@ pub(super) fn mend(
     world: &Cluster,
     chances: &Chances,
     faults: &Faults,
-    dice: &mut Dice,
+    rng: &mut Rng,
 ) -> Option<(Option<Fault>, String)> {
     let nodes: Vec<u64> = world.nodes.keys().copied().collect();
     let down: Vec<u64> = nodes.iter().copied().filter(|n| !world.is_up(*n)).collect();
-    if !down.is_empty() && dice.one_in(2) {
-        let n = dice.pick(&down)?;
-        if faults.has(Fault::DamagedLog) && chances.lose.contains(&n) && dice.one_in(6) {
+    if !down.is_empty() && rng.one_in(2) {
+        let n = rng.pick(&down)?;
+        if faults.has(Fault::DamagedLog) && chances.lose.contains(&n) && rng.one_in(6) {
             return Some((Some(Fault::DamagedLog), format!("restart {n} damaged")));
         }
         return Some((None, format!("restart {n}")));
@@ -152,18 +152,18 @@ pub(super) fn mend(
         .into_iter()
         .filter(|n| world.is_up(*n) && !world.is_running(*n))
         .collect();
-    if !stopped.is_empty() && dice.one_in(2) {
-        return Some((None, format!("resume {}", dice.pick(&stopped)?)));
+    if !stopped.is_empty() && rng.one_in(2) {
+        return Some((None, format!("resume {}", rng.pick(&stopped)?)));
     }
-    let (a, b) = dice.pick(&cuts(world))?;
+    let (a, b) = rng.pick(&cuts(world))?;
     Some((None, format!("heal {a}-{b}")))
 }
 
 /// Which kinds a run has: some runs are without crashes, some without partitions.
-pub(super) fn draw(allowed: &Faults, dice: &mut Dice) -> Faults {
+pub(super) fn draw(allowed: &Faults, rng: &mut Rng) -> Faults {
     let mut drawn = allowed.clone();
     // Every kind is rolled for, so that a shorter list leaves the rest of the run as it was.
-    let rolls: Vec<bool> = Fault::ALL.iter().map(|_| !dice.one_in(4)).collect();
+    let rolls: Vec<bool> = Fault::ALL.iter().map(|_| !rng.one_in(4)).collect();
     drawn.retain(|kind| rolls.get(*kind as usize).copied().unwrap_or(true));
     drawn
 }
@@ -173,18 +173,18 @@ pub(super) fn inject(
     world: &Cluster,
     chances: &Chances,
     faults: &Faults,
-    dice: &mut Dice,
+    rng: &mut Rng,
 ) -> Option<(Fault, Vec<String>)> {
-    let kind = dice.pick(AT_ANY_MOMENT).filter(|kind| faults.has(*kind))?;
+    let kind = rng.pick(AT_ANY_MOMENT).filter(|kind| faults.has(*kind))?;
     let nodes: Vec<u64> = world.nodes.keys().copied().collect();
     let commands = match kind {
         Fault::Crash => {
             let up: Vec<u64> = nodes.into_iter().filter(|n| world.is_up(*n)).collect();
-            let victim = dice.pick(&up)?;
-            let mut commands = vec![crash(world, dice, victim)];
+            let victim = rng.pick(&up)?;
+            let mut commands = vec![crash(world, rng, victim)];
             let member = config_source::members(world).contains(&victim);
             let rare = if member { 4 } else { 2 };
-            if faults.has(Fault::EmptyDisk) && chances.lose.contains(&victim) && dice.one_in(rare) {
+            if faults.has(Fault::EmptyDisk) && chances.lose.contains(&victim) && rng.one_in(rare) {
                 commands.push(format!("empty {victim}"));
                 return Some((Fault::EmptyDisk, commands));
             }
@@ -192,24 +192,24 @@ pub(super) fn inject(
         }
         Fault::PowerCut => {
             let up = nodes.into_iter().filter(|n| world.is_up(*n));
-            up.map(|n| crash(world, dice, n)).collect()
+            up.map(|n| crash(world, rng, n)).collect()
         }
-        Fault::Partition | Fault::OneWay => partition(dice, &nodes, kind == Fault::Partition),
-        Fault::Loss => break_stream(world, dice),
-        Fault::Split => split(dice, &nodes),
-        Fault::Bounce => bounce(world, dice, &nodes),
+        Fault::Partition | Fault::OneWay => partition(rng, &nodes, kind == Fault::Partition),
+        Fault::Loss => break_stream(world, rng),
+        Fault::Split => split(rng, &nodes),
+        Fault::Bounce => bounce(world, rng, &nodes),
         Fault::Pause => {
             let running: Vec<u64> = nodes.into_iter().filter(|n| world.is_running(*n)).collect();
-            vec![format!("pause {}", dice.pick(&running)?)]
+            vec![format!("pause {}", rng.pick(&running)?)]
         }
         Fault::ClosedSession => {
             let head = config_source::head(world).filter(|head| world.is_running(*head))?;
             let open = world.nodes.get(&head)?.disk.state.sessions.keys();
             let open: Vec<u64> = open.map(|session| session.get()).collect();
-            vec![world.here(&format!("at {head} close {}", dice.pick(&open)?))]
+            vec![world.here(&format!("at {head} close {}", rng.pick(&open)?))]
         }
         Fault::SessionLimit => {
-            let (sessions, slots) = (2 + dice.below(3), 2 + dice.below(6));
+            let (sessions, slots) = (2 + rng.below(3), 2 + rng.below(6));
             vec![format!("sessions {sessions} {slots}")]
         }
         Fault::TornWrite
@@ -218,31 +218,31 @@ pub(super) fn inject(
         | Fault::HungDisk
         | Fault::BitRot
         | Fault::OldDisk
-        | Fault::SwappedDisks => disk_faults::strike(kind, world, dice, chances)?,
-        Fault::HangUp => vec![format!("hangup {}", dice.pick(&nodes)?)],
-        _ => slow_disk(world, dice),
+        | Fault::SwappedDisks => disk_faults::strike(kind, world, rng, chances)?,
+        Fault::HangUp => vec![format!("hangup {}", rng.pick(&nodes)?)],
+        _ => slow_disk(world, rng),
     };
     (!commands.is_empty()).then_some((kind, commands))
 }
 
 /// Of what was not synced nothing survives, or all, or the first part of it.
-fn crash(world: &Cluster, dice: &mut Dice, n: u64) -> String {
+fn crash(world: &Cluster, rng: &mut Rng, n: u64) -> String {
     let unsynced = world.unsynced(n);
-    match dice.below(3) {
+    match rng.below(3) {
         0 => format!("crash {n} keep"),
-        1 if unsynced > 1 => format!("crash {n} keep {}", dice.below(unsynced as u64)),
+        1 if unsynced > 1 => format!("crash {n} keep {}", rng.below(unsynced as u64)),
         _ => format!("crash {n}"),
     }
 }
 
 /// Settings that come and go: the lease's length, how often rounds start, and a disk without room.
-pub(super) fn setting(n: u64, dice: &mut Dice) -> (Fault, String) {
-    match dice.below(4) {
+pub(super) fn setting(n: u64, rng: &mut Rng) -> (Fault, String) {
+    match rng.below(4) {
         0 => (Fault::FullDisk, format!("full {n}")),
         1 => (Fault::FullDisk, format!("room {n}")),
         _ => {
-            let lease_ms = [20, 100, 500, 1_000, 2_000][dice.index(5)];
-            let round_ms = 1 + dice.below(lease_ms / 2);
+            let lease_ms = [20, 100, 500, 1_000, 2_000][rng.index(5)];
+            let round_ms = 1 + rng.below(lease_ms / 2);
             let command = format!("settings {n} {lease_ms} {round_ms}");
             (Fault::LeaseSettings, command)
         }
@@ -260,27 +260,27 @@ pub(super) fn cuts(world: &World) -> Vec<(u64, u64)> {
         .collect()
 }
 
-fn partition(dice: &mut Dice, nodes: &[u64], both: bool) -> Vec<String> {
-    let Some(a) = dice.pick(nodes) else {
+fn partition(rng: &mut Rng, nodes: &[u64], both: bool) -> Vec<String> {
+    let Some(a) = rng.pick(nodes) else {
         return Vec::new();
     };
     let others: Vec<u64> = nodes.iter().copied().filter(|b| *b != a).collect();
-    let hears = dice.one_in(2);
+    let hears = rng.one_in(2);
     let cut = |b: u64| match (both, hears) {
         (true, _) => format!("partition {a}-{b}"),
         (false, true) => format!("oneway {a}->{b}"),
         (false, false) => format!("oneway {b}->{a}"),
     };
-    if dice.one_in(3) {
+    if rng.one_in(3) {
         // From everybody.
         return others.into_iter().map(cut).collect();
     }
-    dice.pick(&others).map(cut).into_iter().collect()
+    rng.pick(&others).map(cut).into_iter().collect()
 }
 
 /// Two sides that do not hear each other.
-fn split(dice: &mut Dice, nodes: &[u64]) -> Vec<String> {
-    let (here, there): (Vec<u64>, Vec<u64>) = nodes.iter().partition(|_| dice.one_in(2));
+fn split(rng: &mut Rng, nodes: &[u64]) -> Vec<String> {
+    let (here, there): (Vec<u64>, Vec<u64>) = nodes.iter().partition(|_| rng.one_in(2));
     let pairs = here
         .iter()
         .flat_map(|a| there.iter().map(move |b| format!("partition {a}-{b}")));
@@ -288,10 +288,10 @@ fn split(dice: &mut Dice, nodes: &[u64]) -> Vec<String> {
 }
 
 /// Processes die and are back before anybody's lease is over.
-fn bounce(world: &World, dice: &mut Dice, nodes: &[u64]) -> Vec<String> {
+fn bounce(world: &World, rng: &mut Rng, nodes: &[u64]) -> Vec<String> {
     let members = config_source::members(world);
-    let all = dice.one_in(2);
-    let one = dice.pick(nodes);
+    let all = rng.one_in(2);
+    let one = rng.pick(nodes);
     let bounced = |n: &u64| {
         if all {
             members.contains(n)
@@ -304,36 +304,36 @@ fn bounce(world: &World, dice: &mut Dice, nodes: &[u64]) -> Vec<String> {
         .copied()
         .filter(|n| world.is_up(*n) && bounced(n))
         .collect();
-    let keep = if dice.one_in(2) { " keep" } else { "" };
+    let keep = if rng.one_in(2) { " keep" } else { "" };
     let mut commands: Vec<String> = bounced.iter().map(|n| format!("crash {n}{keep}")).collect();
-    if dice.one_in(2) {
-        commands.push(format!("tick {}", 1 + dice.below(20)));
+    if rng.one_in(2) {
+        commands.push(format!("tick {}", 1 + rng.below(20)));
     }
     commands.extend(bounced.iter().map(|n| format!("restart {n}")));
     commands
 }
 
-fn break_stream(world: &World, dice: &mut Dice) -> Vec<String> {
+fn break_stream(world: &World, rng: &mut Rng) -> Vec<String> {
     let busy = world.busy_links();
-    let broken = dice.pick(&busy).map(|(a, b)| format!("break {a}->{b}"));
+    let broken = rng.pick(&busy).map(|(a, b)| format!("break {a}->{b}"));
     broken.into_iter().collect()
 }
 
 /// A sync is over, and its completion is late.
-fn slow_disk(world: &World, dice: &mut Dice) -> Vec<String> {
+fn slow_disk(world: &World, rng: &mut Rng) -> Vec<String> {
     let nodes = world.nodes.keys().copied();
     let waiting = nodes.filter(|n| world.is_up(*n) && world.unsynced(*n) > 0);
     let waiting: Vec<u64> = waiting.collect();
-    let held = dice.pick(&waiting).map(|n| format!("hold {n}"));
+    let held = rng.pick(&waiting).map(|n| format!("hold {n}"));
     held.into_iter().collect()
 }
 
 /// The first nodes and their clocks, within ρ (R2).
-pub(super) fn beginning(faults: &Faults, dice: &mut Dice) -> Vec<String> {
-    let count = 1 + dice.below(5);
-    let members = 1 + dice.below(count.min(4));
-    let mut commands = clocks(count, faults, dice);
-    let split = shards(dice);
+pub(super) fn beginning(faults: &Faults, rng: &mut Rng) -> Vec<String> {
+    let count = 1 + rng.below(5);
+    let members = 1 + rng.below(count.min(4));
+    let mut commands = clocks(count, faults, rng);
+    let split = shards(rng);
     let nodes: Vec<u64> = (1..=count).collect();
     let members: Vec<u64> = (1..=members).collect();
     commands.extend(split.first().map(|_| format!("shards {}", split.join(","))));
@@ -342,9 +342,9 @@ pub(super) fn beginning(faults: &Faults, dice: &mut Dice) -> Vec<String> {
     for shard in 2..2 + split.len() {
         // Another order, so that a node is head here and tail there.
         let mut members = nodes.clone();
-        members.rotate_left(dice.index(nodes.len()));
-        members.truncate(1 + dice.index(nodes.len().min(4)));
-        if dice.one_in(2) {
+        members.rotate_left(rng.index(nodes.len()));
+        members.truncate(1 + rng.index(nodes.len().min(4)));
+        if rng.one_in(2) {
             members.reverse();
         }
         commands.push(format!("s{shard} chain {}", list(&members)));
@@ -353,18 +353,18 @@ pub(super) fn beginning(faults: &Faults, dice: &mut Dice) -> Vec<String> {
 }
 
 /// Where the key space is split: in half of the runs nowhere, else once or twice. Clients write on all sides.
-pub(super) fn shards(dice: &mut Dice) -> Vec<&'static str> {
+pub(super) fn shards(rng: &mut Rng) -> Vec<&'static str> {
     let mut keys = vec!["b", "c", "m", "o"];
-    let count = [0, 0, 1, 2][dice.index(4)];
+    let count = [0, 0, 1, 2][rng.index(4)];
     while keys.len() > count {
-        keys.remove(dice.index(keys.len()));
+        keys.remove(rng.index(keys.len()));
     }
     keys
 }
 
 /// A rate for each node's clock: exact, or at a limit of ρ.
-pub(super) fn clocks(count: u64, faults: &Faults, dice: &mut Dice) -> Vec<String> {
-    let rates = (1..=count).map(|n| (n, [-1_000, 0, 1_000][dice.index(3)]));
+pub(super) fn clocks(count: u64, faults: &Faults, rng: &mut Rng) -> Vec<String> {
+    let rates = (1..=count).map(|n| (n, [-1_000, 0, 1_000][rng.index(3)]));
     let rates: Vec<(u64, i64)> = rates.collect();
     let wrong = rates.iter().filter(|_| faults.has(Fault::ClockRates));
     wrong.map(|(n, ppm)| format!("clock {n} {ppm}")).collect()

@@ -1,7 +1,8 @@
 //! What happens to the masters of a random run, and to the ways to them.
 
+use catena_proto::rng::Rng;
+
 use super::cluster::Cluster;
-use super::dice::Dice;
 use super::fault_kinds::{Fault, Faults};
 use super::masters::Masters;
 
@@ -9,12 +10,12 @@ use super::masters::Masters;
 const MASTERS: u64 = 3;
 
 /// Nodes and masters of a run, and its chain's wanted length.
-pub(super) fn beginning(faults: &Faults, dice: &mut Dice) -> Vec<String> {
-    let count = 2 + dice.below(4);
-    let replicas = 2 + dice.below(count.min(3) - 1);
+pub(super) fn beginning(faults: &Faults, rng: &mut Rng) -> Vec<String> {
+    let count = 2 + rng.below(4);
+    let replicas = 2 + rng.below(count.min(3) - 1);
     let nodes: Vec<u64> = (1..=count).collect();
-    let mut commands = super::faults::clocks(count, faults, dice);
-    let split = super::faults::shards(dice);
+    let mut commands = super::faults::clocks(count, faults, rng);
+    let split = super::faults::shards(rng);
     commands.extend(split.first().map(|_| format!("shards {}", split.join(","))));
     commands.push(format!("nodes {}", super::config_source::list(&nodes)));
     commands.push(format!("masters {MASTERS} {replicas}"));
@@ -26,18 +27,18 @@ pub(super) fn beginning(faults: &Faults, dice: &mut Dice) -> Vec<String> {
 pub(super) fn act(
     world: &Cluster,
     faults: &Faults,
-    dice: &mut Dice,
+    rng: &mut Rng,
 ) -> Option<(Option<Fault>, String)> {
     let masters = world.masters.as_ref()?;
-    let m = dice.index(masters.count());
+    let m = rng.index(masters.count());
     let nodes: Vec<u64> = world.nodes.keys().copied().collect();
-    let n = dice.pick(&nodes)?;
-    let late = match dice.below(3) {
+    let n = rng.pick(&nodes)?;
+    let late = match rng.below(3) {
         0 => String::new(),
-        _ => format!(" late {}", 1 + dice.below(3)),
+        _ => format!(" late {}", 1 + rng.below(3)),
     };
-    let other = dice.pick(&nodes)?;
-    let (kind, command) = match dice.below(38) {
+    let other = rng.pick(&nodes)?;
+    let (kind, command) = match rng.below(38) {
         0..=2 => (Fault::LeaderChange, format!("lead {m}{late}")),
         3 | 4 => (Fault::StaleLeader, format!("usurp {m}{late}")),
         5 => (Fault::NoLeader, "deposed".to_owned()),
@@ -47,7 +48,7 @@ pub(super) fn act(
             let leader = masters.leader().unwrap_or(m);
             (Fault::IsolatedMaster, format!("alone {leader}"))
         }
-        9 => match dice.below(7) {
+        9 => match rng.below(7) {
             0..=2 => (Fault::DeafNode, format!("mode {n} deaf")),
             3 => (Fault::RefusingNode, format!("mode {n} nack")),
             4 => (Fault::RefusingNode, format!("mode {n} unwritable")),
@@ -55,15 +56,15 @@ pub(super) fn act(
             _ => (Fault::CopiedDirectory, format!("copy {n}")),
         },
         10 => {
-            let how = ["down", "empty", "garbage", "back"][dice.index(4)];
+            let how = ["down", "empty", "garbage", "back"][rng.index(4)];
             (Fault::Store, format!("store {how}"))
         }
         11 => {
-            let ms = [0, 30, 200, 800][dice.index(4)];
+            let ms = [0, 30, 200, 800][rng.index(4)];
             (Fault::SlowReports, format!("delay {n} {ms}"))
         }
         12 => {
-            let ms = [0, 50, 400, 1_500][dice.index(4)];
+            let ms = [0, 50, 400, 1_500][rng.index(4)];
             (Fault::SlowCommits, format!("commits {ms}"))
         }
         13 => (Fault::LaggingMaster, format!("mlag {m}")),
@@ -74,7 +75,7 @@ pub(super) fn act(
         28 => (Fault::Operator, world.here(&format!("op move {n} {other}"))),
         29 => {
             let mut order = super::config_source::members(world);
-            let by = dice.index(order.len().max(1));
+            let by = rng.index(order.len().max(1));
             order.rotate_left(by);
             let order = super::config_source::list(&order);
             if order.is_empty() {
@@ -83,7 +84,7 @@ pub(super) fn act(
             (Fault::Operator, world.here(&format!("op order {order}")))
         }
         30 | 31 => {
-            let what = ["good", "good", "bad", "pause", "resume"][dice.index(5)];
+            let what = ["good", "good", "bad", "pause", "resume"][rng.index(5)];
             (Fault::Operator, format!("op settings {what}"))
         }
         32 => (Fault::Restore, "restore masters".to_owned()),

@@ -48,8 +48,11 @@ mod workload;
 
 pub use self::failure::Failure;
 pub use self::fault_kinds::{Fault, Faults};
-pub use self::mutants::{Bug, Planted};
-pub use self::random_run::{Company, Outcome, Setup, simulate, trace};
+pub use self::mutants::{AnyMutant, ControlMutant};
+pub use self::random_run::{ConfigSource, Outcome, Setup, simulate, trace};
 pub use self::schedules::{SCHEDULES, Schedule};
 pub use self::summary::{Summary, run};
 pub use self::trace::Trace;
+
+#[doc(hidden)]
+pub use crate::compat::sim::*;

@@ -12,7 +12,7 @@ use catena_proto::named::UnknownName;
 
 catena_proto::named! {
     /// A bug in the leader or in a node's config acceptor: one rule left out or weakened.
-    pub enum Bug {
+    pub enum ControlMutant {
         /// §4.3: what an older start of a node has reported counts for the newer one.
         OlderIncarnationCounts = "older-incarnation-counts",
         /// C1: whatever the store holds is taken, newer or not.
@@ -32,7 +32,7 @@ catena_proto::named! {
     }
 }
 
-impl Bug {
+impl ControlMutant {
     pub(super) const fn leader(self) -> Option<leader::Mutant> {
         match self {
             Self::OlderIncarnationCounts => Some(leader::Mutant::OlderIncarnationCounts),
@@ -55,24 +55,24 @@ impl Bug {
 
 /// What is planted in a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Planted {
+pub enum AnyMutant {
     /// In every replica.
     Replica(Mutant),
     /// In the masters' state or loop.
     Master(MasterMutant),
     /// In what a master or a node does around them.
-    Control(Bug),
+    Control(ControlMutant),
     /// In every client.
     Client(ClientMutant),
 }
 
-impl Planted {
+impl AnyMutant {
     /// All of them, in the order of the tables in `docs/internals/testing.md`.
     #[must_use]
     pub fn all() -> Vec<Self> {
         let replica = Mutant::ALL.iter().copied().map(Self::Replica);
         let masters = MasterMutant::ALL.iter().copied().map(Self::Master);
-        let control = Bug::ALL.iter().copied().map(Self::Control);
+        let control = ControlMutant::ALL.iter().copied().map(Self::Control);
         let clients = ClientMutant::ALL.iter().copied().map(Self::Client);
         replica
             .chain(masters)
@@ -106,7 +106,7 @@ impl Planted {
     pub(super) const fn replica(self) -> Option<Mutant> {
         match self {
             Self::Replica(mutant) => Some(mutant),
-            Self::Control(Bug::AppendWhileJoining) => Some(Mutant::UnsyncedSource),
+            Self::Control(ControlMutant::AppendWhileJoining) => Some(Mutant::UnsyncedSource),
             _ => None,
         }
     }
@@ -118,7 +118,7 @@ impl Planted {
         }
     }
 
-    pub(super) const fn control(self) -> Option<Bug> {
+    pub(super) const fn control(self) -> Option<ControlMutant> {
         match self {
             Self::Control(bug) => Some(bug),
             _ => None,
@@ -133,13 +133,13 @@ impl Planted {
     }
 }
 
-impl fmt::Display for Planted {
+impl fmt::Display for AnyMutant {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.name())
     }
 }
 
-impl FromStr for Planted {
+impl FromStr for AnyMutant {
     type Err = UnknownName;
 
     fn from_str(text: &str) -> Result<Self, UnknownName> {

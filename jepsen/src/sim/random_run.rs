@@ -5,17 +5,17 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
 use catena_proto::ids::{Seq, ShardId};
+use catena_proto::rng::Rng;
 use catena_proto::time::Mono;
 
 use super::cluster::Cluster;
 use super::config_source::Configs;
-use super::dice::Dice;
 use super::disk_faults::Chances;
 use super::failure::Failure;
 use super::fault_kinds::{Fault, Faults};
 use super::faults::{self, Rates};
 use super::master_faults;
-use super::mutants::Planted;
+use super::mutants::AnyMutant;
 use super::trace::Trace;
 use super::workload::Workload;
 
@@ -30,7 +30,7 @@ const DELAY_MS_MAX: u64 = 3_000;
 
 /// Who decides about the chain in a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Company {
+pub enum ConfigSource {
     /// A scripted source of configs that likes bad moments.
     Alone,
     /// Three masters with the production state and loop.
@@ -43,11 +43,11 @@ pub struct Setup {
     /// Steps before everything is healed.
     pub steps: u64,
     /// Who decides about the chain; `None` leaves it to the seed.
-    pub company: Option<Company>,
+    pub company: Option<ConfigSource>,
     /// The kinds of faults that the seed may choose from.
     pub faults: Faults,
     /// A bug that is planted.
-    pub mutant: Option<Planted>,
+    pub mutant: Option<AnyMutant>,
 }
 
 impl Setup {
@@ -67,8 +67,8 @@ impl Setup {
     pub fn command(&self, seed: u64) -> String {
         let company = match self.company {
             None => "",
-            Some(Company::Alone) => " --no-masters",
-            Some(Company::Masters) => " --masters",
+            Some(ConfigSource::Alone) => " --no-masters",
+            Some(ConfigSource::Masters) => " --masters",
         };
         let mutant = self.mutant.map(|mutant| format!(" --mutant {mutant}"));
         format!(
@@ -109,9 +109,9 @@ struct Sim {
     trace: Trace,
     workload: Workload,
     configs: Configs,
-    dice: Dice,
+    rng: Rng,
     /// For watchers, who change nothing: with or without them a seed does the same.
-    watchers: Dice,
+    watchers: Rng,
     rates: Rates,
     /// The kinds that this run has.
     faults: Faults,
@@ -119,7 +119,7 @@ struct Sim {
     /// Wires that deliver nothing before that moment.
     slow: BTreeMap<(u64, u64), Mono>,
     hurry: u64,
-    company: Company,
+    company: ConfigSource,
     /// The epochs that were seen last, of all chains together.
     epochs: u64,
     digest: crc32fast::Hasher,
@@ -176,24 +176,24 @@ fn text_of(panic: &(dyn std::any::Any + Send)) -> String {
 
 impl Sim {
     fn new(seed: u64, setup: &Setup) -> Self {
-        let mut dice = Dice::new(seed);
+        let mut rng = Rng::new(seed);
         let mut world = Cluster::new(setup.mutant);
         world.quiet = true;
-        let drawn = [Company::Alone, Company::Masters][dice.index(2)];
+        let drawn = [ConfigSource::Alone, ConfigSource::Masters][rng.index(2)];
         let company = setup.company.unwrap_or(drawn);
-        let faults = faults::draw(&setup.faults, &mut dice);
-        let (configs, workload) = (Configs::new(&mut dice), Workload::draw(&mut dice));
-        let mut rates = Rates::draw(&mut dice);
-        if company == Company::Masters {
-            rates = rates.with_masters(&mut dice);
+        let faults = faults::draw(&setup.faults, &mut rng);
+        let (configs, workload) = (Configs::new(&mut rng), Workload::draw(&mut rng));
+        let mut rates = Rates::draw(&mut rng);
+        if company == ConfigSource::Masters {
+            rates = rates.with_masters(&mut rng);
         }
         Self {
             world,
             trace: Trace::default(),
             workload,
             configs,
-            dice,
-            watchers: Dice::new(!seed),
+            rng,
+            watchers: Rng::new(!seed),
             rates,
             faults,
             injected: BTreeMap::new(),
@@ -207,13 +207,13 @@ impl Sim {
 
     fn run(&mut self, steps: u64) -> Result<(), Broken> {
         let beginning = match self.company {
-            Company::Alone => faults::beginning(&self.faults, &mut self.dice),
-            Company::Masters => master_faults::beginning(&self.faults, &mut self.dice),
+            ConfigSource::Alone => faults::beginning(&self.faults, &mut self.rng),
+            ConfigSource::Masters => master_faults::beginning(&self.faults, &mut self.rng),
         };
         for command in beginning {
             self.play(command)?;
         }
-        let clients = Workload::beginning(&mut self.dice);
+        let clients = Workload::beginning(&mut self.rng);
         self.play(clients)?;
         for _ in 0..steps {
             self.step()?;
@@ -224,14 +224,14 @@ impl Sim {
 
     /// Now and then a watcher turns to another node, whatever that is doing.
     fn watch(&mut self) -> Result<(), Broken> {
-        let dice = &mut self.watchers;
-        if !dice.one_in(WATCHER_TURNS_IN) {
+        let rng = &mut self.watchers;
+        if !rng.one_in(WATCHER_TURNS_IN) {
             return Ok(());
         }
         let nodes: Vec<u64> = self.world.nodes.keys().copied().collect();
-        let node = dice.pick(&nodes).unwrap_or(1);
-        let shard = dice.pick(&self.world.shards()).unwrap_or(ShardId::new(1));
-        let turn = format!("watcher {} {node}", 1 + dice.below(WATCHERS));
+        let node = rng.pick(&nodes).unwrap_or(1);
+        let shard = rng.pick(&self.world.shards()).unwrap_or(ShardId::new(1));
+        let turn = format!("watcher {} {node}", 1 + rng.below(WATCHERS));
         let turn = self.world.at(shard, |world| world.here(&turn));
         self.play(turn)
     }
@@ -263,10 +263,10 @@ impl Sim {
 
     fn step(&mut self) -> Result<(), Broken> {
         self.hurry = self.hurry.saturating_sub(1);
-        if self.company == Company::Masters {
+        if self.company == ConfigSource::Masters {
             let epochs = self.world.config_count();
             if std::mem::replace(&mut self.epochs, epochs) != epochs {
-                self.hurry = 1 + self.dice.below(HURRY_STEPS);
+                self.hurry = 1 + self.rng.below(HURRY_STEPS);
             }
         }
         let rates = if self.hurry > 0 {
@@ -275,35 +275,35 @@ impl Sim {
             self.rates
         };
         let nodes: Vec<u64> = self.world.nodes.keys().copied().collect();
-        let n = self.dice.pick(&nodes).unwrap_or(1);
+        let n = self.rng.pick(&nodes).unwrap_or(1);
         let shards = self.world.shards();
-        let shard = self.dice.pick(&shards).unwrap_or(ShardId::new(1));
-        match rates.choose(&mut self.dice) {
+        let shard = self.rng.pick(&shards).unwrap_or(ShardId::new(1));
+        match rates.choose(&mut self.rng) {
             Choice::Deliver => self.deliver(),
             Choice::Sync => self.sync(n),
             Choice::Apply => {
-                let lazy = if self.dice.one_in(3) { "" } else { " lazy" };
+                let lazy = if self.rng.one_in(3) { "" } else { " lazy" };
                 self.play(format!("apply {n}{lazy}"))
             }
             Choice::Tick => {
-                let ms = rates.tick_ms(&mut self.dice);
+                let ms = rates.tick_ms(&mut self.rng);
                 self.play(format!("tick {ms}"))
             }
             Choice::Write => {
-                let write = self.workload.write(&self.world, &mut self.dice);
+                let write = self.workload.write(&self.world, &mut self.rng);
                 write.map_or(Ok(()), |command| self.play(command))
             }
             Choice::Read => {
-                let (workload, dice) = (&self.workload, &mut self.dice);
-                let reads = self.world.at(shard, |world| workload.read(n, world, dice));
+                let (workload, rng) = (&self.workload, &mut self.rng);
+                let reads = self.world.at(shard, |world| workload.read(n, world, rng));
                 reads.into_iter().try_for_each(|c| self.play(c))
             }
             Choice::Calm => {
                 let most = match self.company {
-                    Company::Alone => 400,
-                    Company::Masters => 3_000,
+                    ConfigSource::Alone => 400,
+                    ConfigSource::Masters => 3_000,
                 };
-                let ms = 10 + self.dice.below(most);
+                let ms = 10 + self.rng.below(most);
                 self.play(format!("run {ms}"))
             }
             Choice::Change => self.change(shard),
@@ -311,7 +311,7 @@ impl Sim {
             Choice::Mend => self.mend(),
             Choice::Trim => self.trim(shard, n),
             Choice::Setting => {
-                let (kind, command) = faults::setting(n, &mut self.dice);
+                let (kind, command) = faults::setting(n, &mut self.rng);
                 match self.faults.has(kind) {
                     true => self.hurt(kind, vec![command]),
                     false => Ok(()),
@@ -325,13 +325,13 @@ impl Sim {
         self.slow.retain(|_, until| *until > now);
         let mut wires = self.world.busy_links();
         wires.retain(|wire| !self.slow.contains_key(wire));
-        let Some((from, to)) = self.dice.pick(&wires) else {
+        let Some((from, to)) = self.rng.pick(&wires) else {
             return Ok(());
         };
-        let how_many = match self.dice.below(6) {
+        let how_many = match self.rng.below(6) {
             0..=2 => String::new(),
             3 => " 2".to_owned(),
-            4 => format!(" {}", 3 + self.dice.below(4)),
+            4 => format!(" {}", 3 + self.rng.below(4)),
             _ => " all".to_owned(),
         };
         self.play(format!("deliver {from}->{to}{how_many}"))
@@ -348,11 +348,11 @@ impl Sim {
     }
 
     fn change(&mut self, shard: ShardId) -> Result<(), Broken> {
-        if self.company == Company::Masters {
-            let (faults, dice) = (&self.faults, &mut self.dice);
+        if self.company == ConfigSource::Masters {
+            let (faults, rng) = (&self.faults, &mut self.rng);
             return match self
                 .world
-                .at(shard, |world| master_faults::act(world, faults, dice))
+                .at(shard, |world| master_faults::act(world, faults, rng))
             {
                 Some((Some(kind), command)) => self.hurt(kind, vec![command]),
                 Some((None, command)) => self.play(command),
@@ -360,32 +360,32 @@ impl Sim {
             };
         }
         let before = self.world.config_count();
-        for _ in 0..=self.dice.below(3) {
-            let (configs, faults, dice) = (&self.configs, &self.faults, &mut self.dice);
-            let change = |world: &Cluster| configs.act(world, faults, dice);
+        for _ in 0..=self.rng.below(3) {
+            let (configs, faults, rng) = (&self.configs, &self.faults, &mut self.rng);
+            let change = |world: &Cluster| configs.act(world, faults, rng);
             let change = self.world.at(shard, change);
             if let Some((kind, command)) = change {
                 self.hurt(kind, vec![command])?;
             }
         }
         if self.world.config_count() != before {
-            self.hurry = 1 + self.dice.below(HURRY_STEPS);
+            self.hurry = 1 + self.rng.below(HURRY_STEPS);
         }
         Ok(())
     }
 
     fn fault(&mut self, shard: ShardId) -> Result<(), Broken> {
-        if self.dice.one_in(12)
+        if self.rng.one_in(12)
             && self.faults.has(Fault::Delay)
-            && let Some(wire) = self.dice.pick(&self.world.busy_links())
+            && let Some(wire) = self.rng.pick(&self.world.busy_links())
         {
-            let delay = Duration::from_millis(self.dice.below(DELAY_MS_MAX));
+            let delay = Duration::from_millis(self.rng.below(DELAY_MS_MAX));
             self.slow.insert(wire, self.world.now.plus(delay));
             return self.hurt(Fault::Delay, Vec::new());
         }
         let chances = Chances::of(&mut self.world);
-        let (faults, dice) = (&self.faults, &mut self.dice);
-        let fault = |world: &Cluster| faults::inject(world, &chances, faults, dice);
+        let (faults, rng) = (&self.faults, &mut self.rng);
+        let fault = |world: &Cluster| faults::inject(world, &chances, faults, rng);
         match self.world.at(shard, fault) {
             Some((kind, commands)) => self.hurt(kind, commands),
             None => Ok(()),
@@ -394,7 +394,7 @@ impl Sim {
 
     fn mend(&mut self) -> Result<(), Broken> {
         let chances = Chances::of(&mut self.world);
-        match faults::mend(&self.world, &chances, &self.faults, &mut self.dice) {
+        match faults::mend(&self.world, &chances, &self.faults, &mut self.rng) {
             Some((Some(kind), command)) => self.hurt(kind, vec![command]),
             Some((None, command)) => self.play(command),
             None => Ok(()),
@@ -402,7 +402,7 @@ impl Sim {
     }
 
     fn trim(&mut self, shard: ShardId, n: u64) -> Result<(), Broken> {
-        if self.faults.has(Fault::OldDisk) && self.world.masters.is_none() && self.dice.one_in(2) {
+        if self.faults.has(Fault::OldDisk) && self.world.masters.is_none() && self.rng.one_in(2) {
             return self.play(format!("backup {n}"));
         }
         let trim = self.world.at(shard, |world| {

@@ -4,13 +4,13 @@ use catena_chainnode::replica::Mutant;
 use catena_client::plan::Mutant as ClientMutant;
 use catena_master::state::Mutant as MasterMutant;
 
-use super::mutants::{Bug, Planted};
+use super::mutants::{AnyMutant, ControlMutant};
 
 /// A script for the stage, and the rule that it breaks when its bug is planted.
 #[derive(Clone, Copy, Debug)]
 pub struct Schedule {
     /// The bug.
-    pub mutant: Planted,
+    pub mutant: AnyMutant,
     /// How the broken rule's name begins.
     pub breaks: &'static str,
     /// The script.
@@ -23,14 +23,14 @@ macro_rules! schedule {
     };
     ($kind:ident($mutant:expr), $file:literal, $breaks:literal) => {
         Schedule {
-            mutant: Planted::$kind($mutant),
+            mutant: AnyMutant::$kind($mutant),
             breaks: $breaks,
             script: include_str!(concat!("../../schedules/", $file, ".txt")),
         }
     };
 }
 
-/// One for each of [`Planted::all`].
+/// One for each of [`AnyMutant::all`].
 pub const SCHEDULES: &[Schedule] = &[
     schedule!(NoDebt, "no-debt", "no stale read"),
     schedule!(DebtToRemovedOnly, "debt-to-removed-only", "no stale read"),
@@ -198,34 +198,38 @@ pub const SCHEDULES: &[Schedule] = &[
         "M5"
     ),
     schedule!(
-        Control(Bug::OlderIncarnationCounts),
+        Control(ControlMutant::OlderIncarnationCounts),
         "older-incarnation-counts",
         "M2"
     ),
-    schedule!(Control(Bug::StoreRolledBack), "store-rolled-back", "C1"),
     schedule!(
-        Control(Bug::ForeignSnapshot),
+        Control(ControlMutant::StoreRolledBack),
+        "store-rolled-back",
+        "C1"
+    ),
+    schedule!(
+        Control(ControlMutant::ForeignSnapshot),
         "foreign-snapshot",
         "FAULTS 25"
     ),
     schedule!(
-        Control(Bug::UnappliedPushed),
+        Control(ControlMutant::UnappliedPushed),
         "unapplied-pushed",
         "only rolled-back masters"
     ),
     schedule!(
-        Control(Bug::AppendWhileJoining),
+        Control(ControlMutant::AppendWhileJoining),
         "append-while-joining",
         "S2"
     ),
     schedule!(
-        Control(Bug::StaleDeadlineReset),
+        Control(ControlMutant::StaleDeadlineReset),
         "stale-deadline-reset",
         "a stale member is removed"
     ),
-    schedule!(Control(Bug::CopyAdmitted), "copy-admitted", "C6"),
+    schedule!(Control(ControlMutant::CopyAdmitted), "copy-admitted", "C6"),
     schedule!(
-        Control(Bug::RollbackIgnored),
+        Control(ControlMutant::RollbackIgnored),
         "rollback-ignored",
         "the masters converge"
     ),

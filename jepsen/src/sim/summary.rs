@@ -37,14 +37,14 @@ pub struct Summary {
 pub fn run(seeds: Range<u64>, setup: &Setup) -> Result<Summary, Box<Failure>> {
     let mut summary = Summary::default();
     for seed in seeds {
-        summary.note(&simulate(seed, setup)?);
+        summary.record(&simulate(seed, setup)?);
     }
     Ok(summary)
 }
 
 impl Summary {
     /// A seed held.
-    pub fn note(&mut self, outcome: &Outcome) {
+    pub fn record(&mut self, outcome: &Outcome) {
         self.seeds += 1;
         self.shards += outcome.shards;
         self.simulated_ms += outcome.simulated_ms;
@@ -57,7 +57,7 @@ impl Summary {
     }
 
     /// A seed broke something.
-    pub const fn note_failure(&mut self) {
+    pub const fn record_failure(&mut self) {
         self.seeds += 1;
         self.failed += 1;
     }

@@ -3,7 +3,7 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use super::cluster::Cluster;
-use super::mutants::Planted;
+use super::mutants::AnyMutant;
 
 /// The name under which a panic of a replica counts as a broken rule.
 pub(super) const PANIC: &str = "a replica's own invariants";
@@ -35,20 +35,20 @@ impl Trace {
 
     /// The rule that the run breaks when it is played again, if it does; a panic of a replica counts as one.
     #[must_use]
-    pub fn breaks(&self, mutant: Option<Planted>) -> Option<&'static str> {
+    pub fn violated_rule(&self, mutant: Option<AnyMutant>) -> Option<&'static str> {
         rule_broken_by(&self.lines, mutant, Rules::Kept).0
     }
 
-    /// As [`Trace::breaks`], also when the script breaks rules M itself, as a directed schedule may.
+    /// As [`Trace::violated_rule`], also when the script breaks rules M itself, as a directed schedule may.
     #[must_use]
-    pub fn first_broken(&self, mutant: Option<Planted>) -> Option<&'static str> {
+    pub fn first_violation(&self, mutant: Option<AnyMutant>) -> Option<&'static str> {
         rule_broken_by(&self.lines, mutant, Rules::Bent).0
     }
 
     /// Plays it, and tells every command, message and event, and the broken rule if there is one.
     #[must_use]
-    pub fn tell(&self, mutant: Option<Planted>) -> String {
-        let end = match self.first_broken(mutant) {
+    pub fn transcript(&self, mutant: Option<AnyMutant>) -> String {
+        let end = match self.first_violation(mutant) {
             Some(rule) => format!("broken: {rule}"),
             None => "every rule held".to_owned(),
         };
@@ -70,7 +70,7 @@ impl Trace {
     }
 
     /// The script with everything that is said at each command, as a golden scenario has it.
-    pub(super) fn told(&self, mutant: Option<Planted>) -> String {
+    pub(super) fn told(&self, mutant: Option<AnyMutant>) -> String {
         let mut world = Cluster::new(mutant);
         let mut told = String::new();
         for line in &self.lines {
@@ -87,12 +87,12 @@ impl Trace {
 
     /// The shortest trace that was found that breaks the same rule: parts are left out as long as it does.
     #[must_use]
-    pub fn shrunk(&self, mutant: Option<Planted>, rule: &str) -> Self {
-        let breaks = |lines: &[String]| {
+    pub fn shrunk(&self, mutant: Option<AnyMutant>, rule: &str) -> Self {
+        let violates = |lines: &[String]| {
             let (found, work) = rule_broken_by(lines, mutant, Rules::Kept);
             (found == Some(rule), work)
         };
-        let (again, mut work) = breaks(&self.lines);
+        let (again, mut work) = violates(&self.lines);
         if !again {
             return self.clone();
         }
@@ -104,7 +104,7 @@ impl Trace {
             while at < lines.len() && work < WORK_MAX {
                 let mut fewer = lines.clone();
                 fewer.drain(at..(at + part).min(lines.len()));
-                let (still, cost) = breaks(&fewer);
+                let (still, cost) = violates(&fewer);
                 work += cost;
                 if still {
                     lines = fewer;
@@ -132,7 +132,7 @@ enum Rules {
 /// The rule that these commands break, and what it cost to find out.
 fn rule_broken_by(
     lines: &[String],
-    mutant: Option<Planted>,
+    mutant: Option<AnyMutant>,
     rules: Rules,
 ) -> (Option<&'static str>, u64) {
     let mut world = Cluster::new(mutant);
@@ -175,8 +175,8 @@ mod tests {
             lines.insert(2, format!("tick {at}"));
         }
         let trace = Trace { lines };
-        let mutant = Some(Planted::Replica(Mutant::ConfigBeforePersist));
-        let rule = trace.breaks(mutant).expect("it breaks a rule");
+        let mutant = Some(AnyMutant::Replica(Mutant::ConfigBeforePersist));
+        let rule = trace.violated_rule(mutant).expect("it breaks a rule");
         let shrunk = trace.shrunk(mutant, rule);
         assert_eq!(shrunk.lines(), ["nodes 1,2,3", "chain 1,2,3"]);
     }

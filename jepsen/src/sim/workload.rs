@@ -1,7 +1,8 @@
 //! What clients of a random run ask for: few keys, so that they meet, and values that are written once.
 
+use catena_proto::rng::Rng;
+
 use super::cluster::Cluster;
-use super::dice::Dice;
 
 /// The keys of a run, and what was written last.
 #[derive(Debug)]
@@ -13,36 +14,36 @@ pub(super) struct Workload {
 }
 
 impl Workload {
-    pub(super) fn draw(dice: &mut Dice) -> Self {
+    pub(super) fn draw(rng: &mut Rng) -> Self {
         // Few keys meet each other; many make a scan long.
-        let most = [2, 8][dice.index(2)];
-        let keys = ["a", "b", "c", "d", "e", "f", "g", "h"][..=dice.index(most)].to_vec();
+        let most = [2, 8][rng.index(2)];
+        let keys = ["a", "b", "c", "d", "e", "f", "g", "h"][..=rng.index(most)].to_vec();
         Self {
             keys,
             values: 0,
-            without_session: dice.one_in(3),
+            without_session: rng.one_in(3),
         }
     }
 
     /// Workers, the clients that they share, and their patience.
-    pub(super) fn beginning(dice: &mut Dice) -> String {
-        let workers = 1 + dice.below(4);
-        let sdks = 1 + dice.below(workers);
-        let of_try = [50, 300, 300, 2_000][dice.index(4)];
-        let of_operation = [1_000, 5_000][dice.index(2)];
+    pub(super) fn beginning(rng: &mut Rng) -> String {
+        let workers = 1 + rng.below(4);
+        let sdks = 1 + rng.below(workers);
+        let of_try = [50, 300, 300, 2_000][rng.index(4)];
+        let of_operation = [1_000, 5_000][rng.index(2)];
         format!("clients {workers} {sdks} {of_try} {of_operation}")
     }
 
     /// Somebody who has nothing under way begins a write.
-    pub(super) fn write(&mut self, world: &Cluster, dice: &mut Dice) -> Option<String> {
-        if dice.one_in(12) {
-            return self.batch(world, dice);
+    pub(super) fn write(&mut self, world: &Cluster, rng: &mut Rng) -> Option<String> {
+        if rng.one_in(12) {
+            return self.batch(world, rng);
         }
-        let worker = dice.pick(&world.clients.idle())?;
+        let worker = rng.pick(&world.clients.idle())?;
         self.values += 1;
         let value = format!("v{}", self.values);
-        let key = dice.pick(&self.keys)?;
-        let what = match dice.below(12) {
+        let key = rng.pick(&self.keys)?;
+        let what = match rng.below(12) {
             0..=3 => format!("put {key} {value}"),
             4 => format!("del {key}"),
             5 => format!("cas {key} absent {value}"),
@@ -54,7 +55,7 @@ impl Workload {
             8 => format!("append l {value},"),
             _ => "incr n 1".to_owned(),
         };
-        let once = match self.without_session && dice.one_in(4) {
+        let once = match self.without_session && rng.one_in(4) {
             true => "once ",
             false => "",
         };
@@ -62,12 +63,12 @@ impl Workload {
     }
 
     /// Two keys of their own that change together, one of them for a while only; the oracle judges them, no history does.
-    fn batch(&mut self, world: &Cluster, dice: &mut Dice) -> Option<String> {
+    fn batch(&mut self, world: &Cluster, rng: &mut Rng) -> Option<String> {
         let head = world.chain_of(world.shard_of(b"t"))?.head()?.node;
         self.values += 1;
         let value = self.values;
-        let ms = [1, 50, 400, 3_000][dice.index(4)];
-        Some(match dice.below(5) {
+        let ms = [1, 50, 400, 3_000][rng.index(4)];
+        Some(match rng.below(5) {
             0 => format!("at {head} batch put t {value} + incr u 1 + read u"),
             1 => format!("at {head} batch live t {value} {ms} + put u {value}"),
             2 => format!("at {head} batch if t present + ttl t {ms} + put u {value}"),
@@ -77,7 +78,7 @@ impl Workload {
     }
 
     /// A reader begins or ends a read at a node.
-    pub(super) fn read(&self, n: u64, world: &Cluster, dice: &mut Dice) -> Vec<String> {
+    pub(super) fn read(&self, n: u64, world: &Cluster, rng: &mut Rng) -> Vec<String> {
         if world.is_up(n) && !world.is_running(n) {
             // A stopped process keeps what it has in hand (FAULTS 1).
             return Vec::new();
@@ -85,22 +86,22 @@ impl Workload {
         if !world.shards_with_pending_read(n).is_empty() {
             return vec![format!("answer {n}")];
         }
-        let key = self.some_key(dice);
-        if dice.one_in(12) {
+        let key = self.some_key(rng);
+        if rng.one_in(12) {
             return vec![format!("stale {n} {key}")];
         }
-        let what = match dice.below(6) {
+        let what = match rng.below(6) {
             0 => {
-                let other = self.some_key(dice);
-                let rows = ["", "", " 2", " 2 reverse"][dice.index(4)];
-                match dice.below(3) {
+                let other = self.some_key(rng);
+                let rows = ["", "", " 2", " 2 reverse"][rng.index(4)];
+                match rng.below(3) {
                     0 => format!("..{rows}"),
                     _ => format!("{}..{}{rows}", key.min(other), key.max(other)),
                 }
             }
             _ => key.to_owned(),
         };
-        let verb = if dice.one_in(2) { "read" } else { "admit" };
+        let verb = if rng.one_in(2) { "read" } else { "admit" };
         let read = format!("{verb} {n} {what}");
         match what.starts_with("..") {
             true => vec![world.here(&read)],
@@ -108,8 +109,8 @@ impl Workload {
         }
     }
 
-    fn some_key(&self, dice: &mut Dice) -> &'static str {
-        let at = dice.index(self.keys.len() + 2);
+    fn some_key(&self, rng: &mut Rng) -> &'static str {
+        let at = rng.index(self.keys.len() + 2);
         let other = if at == self.keys.len() { "l" } else { "n" };
         self.keys.get(at).copied().unwrap_or(other)
     }

@@ -14,11 +14,12 @@ use catena_chainnode::engine::{
 use catena_jepsen::live::disks::{DiskFault, DiskImage, FaultyDisk};
 use catena_proto::config::KeyRange;
 use catena_proto::ids::LogTime;
+use catena_proto::rng::Rng;
 use tempfile::TempDir;
 
 use crate::check::{self, Checked, ok};
 use crate::model::{Model, Mutation, Shard, State};
-use crate::workload::{self, Crash, KEYS, Keys, Rng, Step, TIME_PER_SEQ, Workload, key};
+use crate::workload::{self, Crash, KEYS, Keys, RngExt, Step, TIME_PER_SEQ, Workload, key};
 
 /// Views that are held at the same time.
 const VIEWS_MAX: usize = 3;
@@ -83,7 +84,7 @@ pub(crate) fn run(
     skipped: &str,
     coverage: &mut Coverage,
 ) -> Checked {
-    let mut rng = Rng(seed);
+    let mut rng = Rng::new(seed);
     let workload = Workload::new(&mut rng);
     let steps = workload.steps(&mut rng);
     let mut run = Run {
@@ -102,7 +103,7 @@ pub(crate) fn run(
         .iter()
         .map(|step| {
             started += 1;
-            (step, Rng(rng.next()))
+            (step, Rng::new(rng.next_u64()))
         })
         .filter(|(step, _)| !skipped.split(',').any(|name| step.is_named(name)));
     let outcome = loop {
@@ -174,7 +175,7 @@ impl Run<'_> {
     }
 
     fn continue_from(&mut self, (crash, image): (Crash, DiskImage)) {
-        let seed = self.rng.next();
+        let seed = self.rng.next_u64();
         self.mount = Mount::new(|dir| match crash {
             Crash::Kill => Some(image.mount_after_kill(dir.path(), seed)),
             Crash::PowerCut => Some(image.mount_after_cut(dir.path(), seed)),
@@ -243,7 +244,7 @@ impl Run<'_> {
                 if let Some(disk) = &self.mount.disk
                     && !self.rng.one_in(4)
                 {
-                    disk.start_sampling(self.rng.next());
+                    disk.start_sampling(self.rng.next_u64());
                     self.pending_crash = Some(*crash);
                 }
                 let _ = self.step(engine, views, inner)?;
@@ -289,7 +290,7 @@ impl Run<'_> {
         keys: &[Bytes],
         change: fn(Bytes, u64, &mut Rng) -> RowChange,
     ) -> Checked {
-        for keys in keys.chunks(self.rng.pick(&[300, 1000, KEYS as usize])) {
+        for keys in keys.chunks(self.rng.choose(&[300, 1000, KEYS as usize])) {
             let seq = self.next_seq();
             let rows = keys
                 .iter()
@@ -309,7 +310,7 @@ impl Run<'_> {
     fn expire(&mut self, engine: &dyn Engine, shard: Shard) -> Checked {
         let until = LogTime::new(self.seq * TIME_PER_SEQ);
         for _ in 0..EXPIRY_SEARCHES_MAX {
-            let keys_max = self.rng.pick(&[0, 2, 100, 2000]);
+            let keys_max = self.rng.choose(&[0, 2, 100, 2000]);
             let due = ok(engine.due(shard.id(), until, keys_max))?;
             check::due(&due, &self.model.current, shard, until, keys_max)?;
             let keys: Vec<_> = due.keys.into_iter().map(|(key, ..)| key).collect();
@@ -391,8 +392,8 @@ impl Run<'_> {
                 },
             };
             let limit = PageLimit {
-                rows: rng.pick(&[0, 1, 1, 7, 500]),
-                bytes: rng.pick(&[0, 400, 1 << 20, 1 << 20]),
+                rows: rng.choose(&[0, 1, 1, 7, 500]),
+                bytes: rng.choose(&[0, 400, 1 << 20, 1 << 20]),
             };
             let reverse = rng.one_in(2);
             check::page(&*newest, current, &range, limit, reverse)?;
@@ -412,7 +413,7 @@ impl Run<'_> {
             while filler.write_all(&vec![0; bytes]).is_ok() {}
         }
         let filled = filler.metadata().expect("the filler's size").len();
-        let free = self.rng.pick(&[0, 0, 12 << 10, 64 << 10]);
+        let free = self.rng.choose(&[0, 0, 12 << 10, 64 << 10]);
         filler
             .set_len(filled.saturating_sub(free))
             .expect("a shorter filler");

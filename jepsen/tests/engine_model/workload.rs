@@ -15,6 +15,7 @@ use catena_proto::config::KeyRange;
 use catena_proto::ids::{LogTime, RequestNo, Seq, SessionId, SlotNo};
 use catena_proto::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use catena_proto::op::Outcome;
+use catena_proto::rng::Rng;
 
 use crate::model::{SHARDS, Shard};
 
@@ -27,33 +28,27 @@ pub(crate) const TIME_PER_SEQ: u64 = 10;
 
 /// Incompressible bytes, of which every value is a slice.
 static VALUES: LazyLock<Bytes> = LazyLock::new(|| {
-    let mut rng = Rng(0);
-    let words = (0..2 * VALUE_BYTES_MAX / 8).flat_map(|_| rng.next().to_le_bytes());
+    let mut rng = Rng::new(0);
+    let words = (0..2 * VALUE_BYTES_MAX / 8).flat_map(|_| rng.next_u64().to_le_bytes());
     words.collect()
 });
 
-/// The splitmix64 generator.
-#[derive(Clone, Debug)]
-pub(crate) struct Rng(pub(crate) u64);
+/// Draws that [`Rng`] does not offer.
+pub(crate) trait RngExt {
+    /// Returns a number in `range`, which must not be empty.
+    fn within(&mut self, range: Range<u32>) -> u32;
 
-impl Rng {
-    pub(crate) fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let z = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        let z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
+    /// Returns an element of `items`, which must not be empty.
+    fn choose<T: Copy>(&mut self, items: &[T]) -> T;
+}
+
+impl RngExt for Rng {
+    fn within(&mut self, range: Range<u32>) -> u32 {
+        range.start + self.below(u64::from(range.end - range.start)) as u32
     }
 
-    pub(crate) fn within(&mut self, range: Range<u32>) -> u32 {
-        range.start + (self.next() % u64::from(range.end - range.start)) as u32
-    }
-
-    pub(crate) fn one_in(&mut self, n: u32) -> bool {
-        self.within(0..n) == 0
-    }
-
-    pub(crate) fn pick<T: Copy>(&mut self, of: &[T]) -> T {
-        of[self.within(0..of.len() as u32) as usize]
+    fn choose<T: Copy>(&mut self, items: &[T]) -> T {
+        items[self.index(items.len())]
     }
 }
 
@@ -196,13 +191,13 @@ impl Workload {
     pub(crate) fn new(rng: &mut Rng) -> Self {
         Self {
             options: EngineOptions {
-                cache_bytes: rng.pick(&[64 << 10, 4 << 20]),
+                cache_bytes: rng.choose(&[64 << 10, 4 << 20]),
                 row_cache_bytes: 64 << 10,
-                write_buffer_bytes: rng.pick(&[16 << 10, 64 << 10, 256 << 10]),
+                write_buffer_bytes: rng.choose(&[16 << 10, 64 << 10, 256 << 10]),
             },
-            shard_count: rng.pick(&[1, 3, 3]),
-            hot_keys: rng.pick(&[24, 400, KEYS]),
-            value_bytes_max: rng.pick(&[200, 200, 3000, 40_000, 40_000, VALUE_BYTES_MAX]),
+            shard_count: rng.choose(&[1, 3, 3]),
+            hot_keys: rng.choose(&[24, 400, KEYS]),
+            value_bytes_max: rng.choose(&[200, 200, 3000, 40_000, 40_000, VALUE_BYTES_MAX]),
         }
     }
 
@@ -215,14 +210,14 @@ impl Workload {
         }
         let mut steps = Vec::new();
         while steps.len() < STEPS {
-            steps.extend(rng.pick(&generators)(self, rng));
+            steps.extend(rng.choose(&generators)(self, rng));
         }
         steps.push(Step::Restart { flush: true });
         steps
     }
 
     fn shard(&self, rng: &mut Rng) -> Shard {
-        rng.pick(&SHARDS[..self.shard_count])
+        rng.choose(&SHARDS[..self.shard_count])
     }
 
     fn keys(&self, rng: &mut Rng) -> Keys {
@@ -267,7 +262,7 @@ impl Workload {
 
     /// Reads repeatedly over thousands of deleted keys, then puts some of them again.
     fn drained_queue(&self, rng: &mut Rng) -> Vec<Step> {
-        let (shard, start) = (self.shard(rng), rng.pick(&[0, 100, KEYS / 2]));
+        let (shard, start) = (self.shard(rng), rng.choose(&[0, 100, KEYS / 2]));
         let numbers = start..start + rng.within(1500..KEYS / 2);
         let keys = || Keys {
             shard,
@@ -313,7 +308,7 @@ impl Workload {
     pub(crate) fn put(key: Bytes, seq: u64, rng: &mut Rng) -> RowChange {
         let expires = seq * TIME_PER_SEQ + u64::from(rng.within(1..200));
         let row = StoredRow {
-            value: value(rng.pick(&[0, 8, 60, 150]), rng),
+            value: value(rng.choose(&[0, 8, 60, 150]), rng),
             version: Seq::new(seq),
             expires: rng.one_in(3).then_some(LogTime::new(expires)),
         };
@@ -347,7 +342,7 @@ impl Workload {
         let long_count = if is_huge {
             usize::from(rng.one_in(8))
         } else {
-            rng.pick(&[0, 1, 8])
+            rng.choose(&[0, 1, 8])
         };
         for row in rows
             .iter_mut()
@@ -372,13 +367,13 @@ fn value(bytes: usize, rng: &mut Rng) -> Bytes {
 }
 
 fn session_change(seq: u64, rng: &mut Rng) -> SessionRowChange {
-    let session = SessionId::new(rng.pick(&[1, 2, 255, 256, u64::MAX]));
+    let session = SessionId::new(rng.choose(&[1, 2, 255, 256, u64::MAX]));
     match rng.within(0..5) {
         0 => SessionRowChange::Closed(session),
         1 | 2 => SessionRowChange::Used(session, LogTime::new(seq)),
         _ => SessionRowChange::Slot(SlotRow {
             session,
-            slot: SlotNo::new(rng.pick(&[0, 1, 256, u16::MAX])),
+            slot: SlotNo::new(rng.choose(&[0, 1, 256, u16::MAX])),
             no: RequestNo::new(seq),
             seq: Seq::new(seq),
             outcome: Outcome::Written {

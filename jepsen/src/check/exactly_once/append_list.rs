@@ -10,7 +10,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::check::operation::{Op, Operation, Outcome, Shown};
+use crate::check::operation::{DisplayBytes, Op, Operation, Outcome};
 
 /// The final value cannot come from the appends that were asked for.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -91,7 +91,7 @@ pub fn check<'a>(
 
 /// From the end: no item may have been called after the earliest acknowledgement behind it.
 fn check_order(in_order: &[(&[u8], &Operation)]) -> Result<(), AppendListError> {
-    let mut earliest: Option<(&[u8], crate::check::operation::Moment)> = None;
+    let mut earliest: Option<(&[u8], crate::check::operation::EventIndex)> = None;
     for (item, operation) in in_order.iter().rev() {
         if let Some((earlier, end)) = earliest
             && end < operation.call
@@ -111,7 +111,7 @@ fn check_order(in_order: &[(&[u8], &Operation)]) -> Result<(), AppendListError> 
 }
 
 fn shown(item: &[u8]) -> String {
-    Shown(item).to_string()
+    DisplayBytes(item).to_string()
 }
 
 #[cfg(test)]
@@ -120,11 +120,11 @@ mod tests {
 
     use super::*;
     use crate::check::history::History;
-    use crate::check::operation::{Answer, Process};
+    use crate::check::operation::{Process, Response};
 
     /// `a` then `b` acknowledged, `c` failed, `d` unknown.
     fn history() -> History {
-        let written = Outcome::Ok(Answer::Written { version: None });
+        let written = Outcome::Ok(Response::Written { version: None });
         let mut history = History::new();
         for (item, outcome) in [
             ("a;", written.clone()),

@@ -80,11 +80,11 @@ mod tests {
 
     use super::*;
     use crate::check::history::History;
-    use crate::check::operation::{Answer, Process};
+    use crate::check::operation::{Process, Response};
 
     /// Acknowledged 5 and -1, failed 100, unknown 10 and -3.
     fn history() -> History {
-        let counted = Outcome::Ok(Answer::Counted {
+        let counted = Outcome::Ok(Response::Counted {
             value: None,
             version: None,
         });

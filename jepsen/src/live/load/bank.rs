@@ -14,9 +14,9 @@ use catena_client::{Batch, BatchDone, Error, ScanRange};
 use super::keys::Keys;
 use super::scan::scan;
 use super::worker::{Worker, condition};
-use crate::check::history::BatchEnd;
+use crate::check::history::BatchOutcome;
 use crate::check::json_batch::{batch_end_line, batch_invoke_line};
-use crate::check::operation::{Answer, Expect, Op, Outcome};
+use crate::check::operation::{Expect, Op, Outcome, Response};
 use crate::live::timeline::Done;
 
 /// Banks that are open at a time.
@@ -60,7 +60,7 @@ async fn transfer(worker: &mut Worker, bank: &Bytes) {
     let [from, to] = [from, to].map(|at| account_of(bank, ACCOUNTS[at]));
     let by = 1 + i64::try_from(worker.dice.below(20)).unwrap_or(0);
     let read = worker.ask(from.clone(), Op::Get).await;
-    let Outcome::Ok(Answer::Read { value, version }) = read else {
+    let Outcome::Ok(Response::Read { value, version }) = read else {
         return;
     };
     let held = value.and_then(|value| std::str::from_utf8(&value).ok()?.parse::<i64>().ok());
@@ -98,7 +98,7 @@ async fn batch(worker: &mut Worker, changes: &[(Bytes, Op)]) {
     let answer = client.batch(asked(changes)).await;
     let (end, why) = match answer.map(|answer| answer.done) {
         Ok(BatchDone::Written(done) | BatchDone::Otherwise { written: done, .. }) => {
-            (BatchEnd::Written(Some(done.version)), None)
+            (BatchOutcome::Written(Some(done.version)), None)
         }
         Ok(BatchDone::Mismatch {
             condition, actual, ..
@@ -110,18 +110,21 @@ async fn batch(worker: &mut Worker, changes: &[(Bytes, Op)]) {
                 .enumerate()
                 .filter(conditional)
                 .nth(condition);
-            (BatchEnd::Mismatch(which.map(|(at, _)| at), actual), None)
+            (
+                BatchOutcome::Mismatch(which.map(|(at, _)| at), actual),
+                None,
+            )
         }
-        Err(Error::Failed(why)) => (BatchEnd::Failed, Some(why.to_string())),
-        Err(Error::Unknown(why)) => (BatchEnd::Unknown, Some(why.to_string())),
+        Err(Error::Failed(why)) => (BatchOutcome::Failed, Some(why.to_string())),
+        Err(Error::Unknown(why)) => (BatchOutcome::Unknown, Some(why.to_string())),
     };
     let now = Some(circle.recorder.now_ns());
     let line = batch_end_line(worker.process, end, why.as_deref(), now);
     circle.recorder.line(&line);
     let done = match end {
-        BatchEnd::Written(_) | BatchEnd::Mismatch(..) => Done::Ok,
-        BatchEnd::Failed => Done::Failed,
-        BatchEnd::Unknown => {
+        BatchOutcome::Written(_) | BatchOutcome::Mismatch(..) => Done::Ok,
+        BatchOutcome::Failed => Done::Failed,
+        BatchOutcome::Unknown => {
             let keys = changes.iter().map(|(key, _)| key.clone());
             circle.uncertain.lock().extend(keys);
             Done::Unknown

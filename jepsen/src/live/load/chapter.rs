@@ -20,7 +20,7 @@ use super::ledger::Ledger;
 use super::recorder::Recorder;
 use super::worker::{Circle, Worker};
 use super::{Workload, append, bank, counter, register, scan, ttl, watch};
-use crate::check::operation::{Answer, Op, Outcome};
+use crate::check::operation::{Op, Outcome, Response};
 use crate::live::timeline::Timeline;
 
 /// How long the last values live that have a time to live.
@@ -187,7 +187,7 @@ impl Chapter {
         let version = loop {
             let outcome = self.closing.ask(key.clone(), Op::Get).await;
             match outcome {
-                Outcome::Ok(Answer::Read { version, .. }) if version.is_none() || !must_go => {
+                Outcome::Ok(Response::Read { version, .. }) if version.is_none() || !must_go => {
                     break version;
                 }
                 _ => self.closing.pause().await,

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use catena_proto::ids::Seq;
 
-use crate::check::operation::Shown;
+use crate::check::operation::DisplayBytes;
 
 /// Most keys that are remembered: some 100 MiB. The oldest chapters' go first.
 const KEYS_MAX: usize = 1_000_000;
@@ -79,7 +79,7 @@ impl Ledger {
                 let (was, is) = (words(held.version), words(now));
                 format!(
                     "{} was {was}, and is {is}, though nobody wrote it since",
-                    Shown(key)
+                    DisplayBytes(key)
                 )
             })
         };

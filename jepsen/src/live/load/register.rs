@@ -7,7 +7,7 @@ use catena_proto::ids::Seq;
 
 use super::keys::Keys;
 use super::worker::Worker;
-use crate::check::operation::{Answer, Expect, Op, Outcome};
+use crate::check::operation::{Expect, Op, Outcome, Response};
 
 /// Clients meet on so many keys.
 pub(super) const SLOTS: u32 = 3;
@@ -33,7 +33,7 @@ pub(super) async fn run(mut worker: Worker, keys: Arc<Keys>) {
                 value: worker.fresh_value(),
             },
         };
-        if let Outcome::Ok(Answer::Read { value, version }) = worker.ask(key.clone(), op).await {
+        if let Outcome::Ok(Response::Read { value, version }) = worker.ask(key.clone(), op).await {
             seen = Some((key, value, version));
         }
     }

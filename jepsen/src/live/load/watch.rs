@@ -10,7 +10,7 @@ use catena_proto::watch::WatchChange;
 use super::keys::Keys;
 use super::worker::Worker;
 use crate::check::operation::Op;
-use crate::check::watch::Watched;
+use crate::check::watch::WatchRecord;
 
 /// Keys that are there at a time.
 pub(super) const SLOTS: u32 = 8;
@@ -41,7 +41,7 @@ pub(super) async fn run(mut worker: Worker, keys: Arc<Keys>) {
 /// Watches all of them, and writes down what it is told, until it has seen the last key.
 pub(super) async fn follow(mut worker: Worker, keys: Arc<Keys>) {
     let last = last_key(&keys);
-    let mut told: Option<Watched> = None;
+    let mut told: Option<WatchRecord> = None;
     let mut token = None;
     loop {
         let Some(client) = worker.client().await else {
@@ -62,7 +62,7 @@ pub(super) async fn follow(mut worker: Worker, keys: Arc<Keys>) {
             }
         };
         let start = place(&watch);
-        let watched = told.get_or_insert_with(|| Watched {
+        let watched = told.get_or_insert_with(|| WatchRecord {
             process: worker.process,
             prefix: keys.prefix().to_owned().into(),
             after: start,

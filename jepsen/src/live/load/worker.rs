@@ -17,8 +17,8 @@ use parking_lot::Mutex;
 use super::recorder::Recorder;
 use crate::check::json_lines::{end_line, invoke_line};
 use crate::check::json_watch::watch_line;
-use crate::check::operation::{Answer, Expect, Op, Outcome, Process};
-use crate::check::watch::Watched;
+use crate::check::operation::{Expect, Op, Outcome, Process, Response};
+use crate::check::watch::WatchRecord;
 use crate::live::timeline::{Done, Timeline};
 use crate::sim::dice::Dice;
 
@@ -152,7 +152,7 @@ impl Worker {
     }
 
     /// Writes down what a watch told.
-    pub(super) fn watched(&self, told: Option<Watched>) {
+    pub(super) fn watched(&self, told: Option<WatchRecord>) {
         let recorder = &self.circle.recorder;
         if let Some(told) = told {
             recorder.line(&watch_line(&told, Some(recorder.now_ns())));
@@ -175,7 +175,7 @@ async fn send(
     let answered = match op {
         Op::Get => client.get(key).await.map(|read| {
             let (value, version) = read.map(|read| (read.value, read.version)).unzip();
-            Answer::Read { value, version }
+            Response::Read { value, version }
         }),
         Op::Put { value } => {
             let put = match ttl {
@@ -185,14 +185,14 @@ async fn send(
             put.map(written)
         }
         Op::Append { value } => client.append(key, value.clone()).await.map(written),
-        Op::Delete => client.delete(key).await.map(|deleted| Answer::Deleted {
+        Op::Delete => client.delete(key).await.map(|deleted| Response::Deleted {
             existed: Some(deleted.existed),
             version: deleted.existed.then_some(deleted.version),
         }),
         Op::Incr { by } => client
             .increment(key, *by)
             .await
-            .map(|counter| Answer::Counted {
+            .map(|counter| Response::Counted {
                 value: Some(counter.value),
                 version: Some(counter.version),
             }),
@@ -201,7 +201,7 @@ async fn send(
             let swapped = client.compare_and_swap(key, expect, value.clone()).await;
             swapped.map(|swap| match swap {
                 Swap::Swapped(done) => written(done),
-                Swap::Mismatch { actual, .. } => Answer::Mismatch { version: actual },
+                Swap::Mismatch { actual, .. } => Response::Mismatch { version: actual },
             })
         }
         // It happens by itself, and no workload asks for it.
@@ -214,8 +214,8 @@ async fn send(
     }
 }
 
-fn written(done: Written) -> Answer {
-    Answer::Written {
+fn written(done: Written) -> Response {
+    Response::Written {
         version: Some(done.version),
     }
 }

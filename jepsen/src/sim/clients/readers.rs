@@ -90,5 +90,5 @@ impl Readers {
 fn read(row: Option<(Bytes, Seq)>) -> Outcome {
     let version = row.as_ref().map(|(_, version)| *version);
     let value = row.map(|(value, _)| value);
-    Outcome::Ok(operation::Answer::Read { value, version })
+    Outcome::Ok(operation::Response::Read { value, version })
 }

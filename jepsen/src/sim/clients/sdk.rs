@@ -10,9 +10,8 @@ use catena_client::plan::session::SessionPlan;
 use catena_client::plan::{PAUSE_MAX, PAUSE_MIN};
 use catena_proto::config::ChainConfig;
 use catena_proto::ids::ShardId;
+use catena_proto::rng::Rng;
 use catena_proto::time::Mono;
-
-use crate::sim::dice::Dice;
 
 /// What a client has open at the head of one shard (DESIGN §3.4).
 #[derive(Debug, Default)]
@@ -33,7 +32,7 @@ pub(super) struct Sdk {
     pub(super) asked: u64,
     /// Whose turn it is to be asked for routes.
     turn: usize,
-    jitter: Dice,
+    jitter: Rng,
 }
 
 impl Sdk {
@@ -45,7 +44,7 @@ impl Sdk {
             started: now,
             asked: 0,
             turn: usize::try_from(number).unwrap_or(0),
-            jitter: Dice::new(number),
+            jitter: Rng::new(number),
         }
     }
 

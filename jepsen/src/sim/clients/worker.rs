@@ -14,7 +14,7 @@ use catena_proto::op::{Command, Outcome, RequestId};
 use catena_proto::time::Mono;
 
 use super::{Clients, Patience};
-use crate::check::operation::{Answer, Outcome as Seen, Process};
+use crate::check::operation::{Outcome as Seen, Process, Response};
 
 /// Tries of one kind, and the pauses between them.
 #[derive(Clone, Copy, Debug)]
@@ -313,15 +313,15 @@ const fn seen(verdict: Verdict) -> Seen {
 
 fn answer(outcome: Outcome) -> Seen {
     Seen::Ok(match outcome {
-        Outcome::Written { version } => Answer::Written {
+        Outcome::Written { version } => Response::Written {
             version: Some(version),
         },
-        Outcome::Deleted { version, existed } => Answer::Deleted {
+        Outcome::Deleted { version, existed } => Response::Deleted {
             existed: Some(existed),
             version: existed.then_some(version),
         },
-        Outcome::CasFailed { actual } => Answer::Mismatch { version: actual },
-        Outcome::Incremented { version, value } => Answer::Counted {
+        Outcome::CasFailed { actual } => Response::Mismatch { version: actual },
+        Outcome::Incremented { version, value } => Response::Counted {
             value: Some(value),
             version: Some(version),
         },

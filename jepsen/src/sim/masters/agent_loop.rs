@@ -11,7 +11,7 @@ use catena_proto::time::Mono;
 use super::agent::{Agent, Mode, Subscribed};
 use super::link::{Down, Up};
 use super::{CLUSTER, Masters};
-use crate::sim::mutants::Bug;
+use crate::sim::mutants::ControlMutant;
 
 /// A master that is silent for this long is left.
 const SILENCE: Duration = Duration::from_secs(3);
@@ -28,7 +28,7 @@ impl Masters {
             let (Some(disk), Some(inc)) = (world.disk_of(n), world.incarnation_of(n)) else {
                 continue;
             };
-            let mutant = self.bug.and_then(Bug::acceptor);
+            let mutant = self.bug.and_then(ControlMutant::acceptor);
             let agent = self
                 .agents
                 .entry(n)

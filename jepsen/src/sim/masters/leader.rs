@@ -15,7 +15,7 @@ use catena_proto::time::Mono;
 use super::invariants::Proposed;
 use super::link::{Down, Sender, Up};
 use super::{CLUSTER, Masters, duplicates, rollouts};
-use crate::sim::mutants::Bug;
+use crate::sim::mutants::ControlMutant;
 
 /// The whole state goes to the store at least this often.
 const STORE_EVERY: Duration = Duration::from_secs(10);
@@ -64,9 +64,9 @@ pub(super) struct Term {
 
 impl Master {
     /// It leads from now on, with nothing seen yet.
-    pub(super) fn begin(&mut self, now: Mono, bug: Option<Bug>) {
+    pub(super) fn begin(&mut self, now: Mono, bug: Option<ControlMutant>) {
         self.term = Some(Term {
-            leader: Leader::new(now, bug.and_then(Bug::leader)),
+            leader: Leader::new(now, bug.and_then(ControlMutant::leader)),
             proposing: VecDeque::new(),
             proposed_at: now,
             committed: 0,

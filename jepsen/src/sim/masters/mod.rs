@@ -43,7 +43,7 @@ use self::invariants::Judge;
 use self::leader::Master;
 use self::link::Links;
 use self::store::Store;
-use super::mutants::{Bug, Planted};
+use super::mutants::{AnyMutant, ControlMutant};
 
 /// Masters look at the world this often.
 const TURN: Duration = Duration::from_millis(25);
@@ -72,7 +72,7 @@ pub(in crate::sim) struct Masters {
     store: Store,
     judge: Judge,
     next_turn: Mono,
-    bug: Option<Bug>,
+    bug: Option<ControlMutant>,
     /// How long a proposal takes until it is committed.
     commit_takes: Duration,
     /// What operators asked, and when it is committed.
@@ -91,13 +91,13 @@ impl Masters {
         count: usize,
         replicas: usize,
         world: &World,
-        planted: Option<Planted>,
+        planted: Option<AnyMutant>,
     ) -> Self {
         let now = world.now;
-        let mutant = planted.and_then(Planted::master);
+        let mutant = planted.and_then(AnyMutant::master);
         let mut masters: Vec<Master> = (0..count).map(|_| Master::new(mutant)).collect();
         if let Some(first) = masters.first_mut() {
-            first.begin(now, planted.and_then(Planted::control));
+            first.begin(now, planted.and_then(AnyMutant::control));
         }
         Self {
             log: Vec::new(),
@@ -112,7 +112,7 @@ impl Masters {
             store: Store::default(),
             judge: Judge::default(),
             next_turn: now,
-            bug: planted.and_then(Planted::control),
+            bug: planted.and_then(AnyMutant::control),
             commit_takes: Duration::ZERO,
             asked: VecDeque::new(),
             backup: None,
