@@ -8,7 +8,7 @@
 
 use bytes::Bytes;
 
-use super::fixed_map::WordMap;
+use super::fixed_map::FixedMap;
 
 /// A content of a key: absent, or a sequence of bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -47,10 +47,10 @@ struct Node {
 #[derive(Debug)]
 pub(super) struct Contents {
     nodes: Vec<Node>,
-    by_hash: WordMap<(u64, usize), Vec<ContentId>>,
-    appended: WordMap<(u32, u32), ContentId>,
+    by_hash: FixedMap<(u64, usize), Vec<ContentId>>,
+    appended: FixedMap<(u32, u32), ContentId>,
     /// Within a search: the only appends that do not lead to [`ContentId::OTHER`].
-    edges: Option<WordMap<(u32, u32), ContentId>>,
+    edges: Option<FixedMap<(u32, u32), ContentId>>,
 }
 
 /// An odd multiplier for the rolling hash; any will do, since bytes decide.
@@ -80,14 +80,14 @@ impl Contents {
         Self {
             // "Other" is longer than anything, so it begins nothing.
             nodes: vec![node(0), node(usize::MAX)],
-            by_hash: WordMap::default(),
-            appended: WordMap::default(),
+            by_hash: FixedMap::default(),
+            appended: FixedMap::default(),
             edges: None,
         }
     }
 
     /// Makes every append that is not among these lead to [`ContentId::OTHER`]; `None` ends that.
-    pub(super) fn restrict(&mut self, edges: Option<WordMap<(u32, u32), ContentId>>) {
+    pub(super) fn restrict(&mut self, edges: Option<FixedMap<(u32, u32), ContentId>>) {
         self.edges = edges;
     }
 

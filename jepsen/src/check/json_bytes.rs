@@ -4,17 +4,17 @@
 //! the standard alphabet with padding (RFC 4648 §4), and only the canonical
 //! form is read.
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use serde_json::{Value, json};
-
-const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
 
 /// The JSON form of `bytes`.
 #[must_use]
 pub(super) fn to_json(bytes: &[u8]) -> Value {
     match std::str::from_utf8(bytes) {
         Ok(text) => Value::String(text.to_owned()),
-        Err(_) => json!({ "base64": encode(bytes) }),
+        Err(_) => json!({ "base64": STANDARD.encode(bytes) }),
     }
 }
 
@@ -25,60 +25,23 @@ pub(super) fn from_json(value: &Value) -> Option<Bytes> {
         Value::String(text) => Some(Bytes::copy_from_slice(text.as_bytes())),
         Value::Number(number) => Some(Bytes::from(number.to_string())),
         Value::Object(fields) if fields.len() == 1 => match fields.get("base64") {
-            Some(Value::String(text)) => decode(text).map(Bytes::from),
+            Some(Value::String(text)) => STANDARD.decode(text).ok().map(Bytes::from),
             _ => None,
         },
         _ => None,
     }
 }
 
-fn encode(bytes: &[u8]) -> String {
-    let mut text = String::with_capacity(bytes.len().div_ceil(3) * 4);
-    for chunk in bytes.chunks(3) {
-        let group = chunk
-            .iter()
-            .fold(0u32, |group, byte| group << 8 | u32::from(*byte))
-            << (8 * (3 - chunk.len()));
-        for place in 0..4 {
-            if place <= chunk.len() {
-                let digit = (group >> (18 - 6 * place)) & 63;
-                text.push(char::from(ALPHABET[digit as usize]));
-            } else {
-                text.push('=');
-            }
-        }
-    }
-    text
-}
-
-fn decode(text: &str) -> Option<Vec<u8>> {
-    let digits = text.trim_end_matches('=');
-    let mut bytes = Vec::with_capacity(digits.len() / 4 * 3 + 2);
-    for chunk in digits.as_bytes().chunks(4) {
-        let mut group = 0u32;
-        for digit in chunk {
-            let value = ALPHABET.iter().position(|known| known == digit)?;
-            group = group << 6 | u32::try_from(value).ok()?;
-        }
-        group <<= 6 * (4 - chunk.len());
-        let [_, first, second, third] = group.to_be_bytes();
-        match chunk.len() {
-            4 => bytes.extend([first, second, third]),
-            3 => bytes.extend([first, second]),
-            2 => bytes.push(first),
-            _ => return None,
-        }
-    }
-    // One spelling for each value: stray bits and wrong padding are refused.
-    (encode(&bytes) == text).then_some(bytes)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn decode(text: &str) -> Option<Bytes> {
+        from_json(&json!({ "base64": text }))
+    }
+
     #[test]
-    fn base64_agrees_with_the_examples_of_rfc_4648() {
+    fn only_canonical_base64_is_accepted() {
         for (plain, coded) in [
             ("", ""),
             ("f", "Zg=="),
@@ -88,7 +51,6 @@ mod tests {
             ("fooba", "Zm9vYmE="),
             ("foobar", "Zm9vYmFy"),
         ] {
-            assert_eq!(encode(plain.as_bytes()), coded);
             assert_eq!(decode(coded).as_deref(), Some(plain.as_bytes()));
         }
         for bad in ["Z", "Zg", "Zh==", "Z===", "Zm9v====", "Zm9-"] {
@@ -97,8 +59,9 @@ mod tests {
     }
 
     #[test]
-    fn bytes_that_are_no_text_come_back() {
+    fn non_utf8_bytes_round_trip() {
         let bytes = Bytes::from_static(&[0xff, 0x00, 0x80]);
+        assert_eq!(to_json(&bytes), json!({ "base64": "/wCA" }));
         assert_eq!(from_json(&to_json(&bytes)), Some(bytes));
         assert_eq!(from_json(&json!(7)), Some(Bytes::from_static(b"7")));
         assert_eq!(from_json(&json!({"base64": "Zg==", "more": 1})), None);

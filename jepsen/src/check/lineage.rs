@@ -19,7 +19,7 @@
 use std::collections::BTreeMap;
 
 use super::content::{ContentId, Contents};
-use super::fixed_map::WordMap;
+use super::fixed_map::FixedMap;
 use super::key_state::{Act, CasTold, Condition};
 use super::model::KeyOp;
 
@@ -30,13 +30,13 @@ const TRACED_PER_OP_MAX: usize = 16;
 #[derive(Debug)]
 pub(super) struct Lineage {
     /// (content, item) to the content after the append, within the lines.
-    edges: WordMap<(u32, u32), ContentId>,
+    edges: FixedMap<(u32, u32), ContentId>,
     /// All contents of the lines.
-    traced: WordMap<u32, Traced>,
+    traced: FixedMap<u32, Traced>,
     /// Per item: how many operations append it.
-    items: WordMap<u32, u32>,
+    items: FixedMap<u32, u32>,
     /// Per item that is pinned: the content before it.
-    pins: WordMap<u32, ContentId>,
+    pins: FixedMap<u32, ContentId>,
     /// Contents that are made once, and by which item if by an append.
     made_once: Vec<(ContentId, Option<u32>)>,
     contradiction: bool,
@@ -54,10 +54,10 @@ impl Lineage {
     /// Traces the contents that the operations name; `None` when it would say nothing.
     pub(super) fn new(ops: &[KeyOp], initial: ContentId, contents: &mut Contents) -> Option<Self> {
         let mut lineage = Self {
-            edges: WordMap::default(),
-            traced: WordMap::default(),
-            items: WordMap::default(),
-            pins: WordMap::default(),
+            edges: FixedMap::default(),
+            traced: FixedMap::default(),
+            items: FixedMap::default(),
+            pins: FixedMap::default(),
             made_once: Vec::new(),
             contradiction: false,
         };
@@ -101,7 +101,7 @@ impl Lineage {
 
     /// The same operations without distinctions that no answer makes.
     pub(super) fn simplify(&self, ops: &[KeyOp]) -> Vec<KeyOp> {
-        let used: WordMap<u32, ()> = self.edges.keys().map(|(_, item)| (*item, ())).collect();
+        let used: FixedMap<u32, ()> = self.edges.keys().map(|(_, item)| (*item, ())).collect();
         let content_or_other = |content: ContentId| {
             if self.traced.contains_key(&content.get()) {
                 content
@@ -143,7 +143,7 @@ impl Lineage {
     }
 
     /// Hands over the appends within the lines.
-    pub(super) fn take_edges(&mut self) -> WordMap<(u32, u32), ContentId> {
+    pub(super) fn take_edges(&mut self) -> FixedMap<(u32, u32), ContentId> {
         std::mem::take(&mut self.edges)
     }
 
@@ -201,7 +201,7 @@ impl Lineage {
             .map(|content| ContentId::from_raw(*content))
             .collect();
         by_len.sort_unstable_by_key(|content| (contents.len(*content), *content));
-        let mut made: WordMap<u32, ()> = WordMap::default();
+        let mut made: FixedMap<u32, ()> = FixedMap::default();
         for content in by_len {
             let Some(traced) = self.traced.get_mut(&content.get()) else {
                 continue;
@@ -227,7 +227,7 @@ impl Lineage {
             .filter(|op| op.ret.is_some())
             .filter_map(|op| needed(&op.act))
             .collect();
-        let mut done: WordMap<u32, ()> = WordMap::default();
+        let mut done: FixedMap<u32, ()> = FixedMap::default();
         while let Some(content) = occurs.pop() {
             if done.insert(content.get(), ()).is_some() {
                 continue;
@@ -267,8 +267,8 @@ impl Lineage {
 
     fn zones_collide(&self, ops: &[KeyOp], initial: ContentId) -> bool {
         // (first return, last call) of the operations that name or make the content.
-        let mut zones: WordMap<u32, (u32, u32)> = WordMap::default();
-        let mut zones_of_item: WordMap<u32, Vec<u32>> = WordMap::default();
+        let mut zones: FixedMap<u32, (u32, u32)> = FixedMap::default();
+        let mut zones_of_item: FixedMap<u32, Vec<u32>> = FixedMap::default();
         for (content, item) in &self.made_once {
             let start = if *content == initial { 0 } else { u32::MAX };
             zones.insert(content.get(), (start, 0));

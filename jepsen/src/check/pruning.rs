@@ -22,7 +22,7 @@
 
 use super::content::{ContentId, Contents};
 use super::dancing_links::Chains;
-use super::fixed_map::WordMap;
+use super::fixed_map::FixedMap;
 use super::key_state::{Act, CasTold, Condition, KeyState};
 use super::lineage::{Lineage, needed};
 use super::timeline::Timeline;
@@ -36,7 +36,7 @@ pub(super) struct Foresight {
     /// The contents that certain operations need.
     contents: Vec<ContentId>,
     /// Where a content is in `contents`.
-    index: WordMap<u32, u32>,
+    index: FixedMap<u32, u32>,
     /// Per certain operation: the need, an index into `contents`.
     need_of: Vec<Option<u32>>,
     /// Per class: the need of its optional operation, if that must happen.
@@ -127,7 +127,7 @@ impl Foresight {
                 Act::Read { .. } | Act::Incr { .. } | Act::Delete { .. }
             )
         });
-        let mut index: WordMap<u32, u32> = WordMap::default();
+        let mut index: FixedMap<u32, u32> = FixedMap::default();
         let mut needs: Vec<ContentId> = Vec::new();
         let mut needed: Vec<u32> = Vec::new();
         let mut note = |content: ContentId| {
@@ -245,8 +245,8 @@ impl Foresight {
         &self,
         timeline: &Timeline,
         contents: &mut Contents,
-    ) -> WordMap<u32, Vec<u32>> {
-        let mut chunks_by_len: std::collections::BTreeMap<usize, WordMap<u32, ()>> =
+    ) -> FixedMap<u32, Vec<u32>> {
+        let mut chunks_by_len: std::collections::BTreeMap<usize, FixedMap<u32, ()>> =
             std::collections::BTreeMap::new();
         for class in &timeline.classes {
             if let Act::Append { chunk, .. } = class.act {
@@ -256,7 +256,7 @@ impl Foresight {
                     .insert(chunk.get(), ());
             }
         }
-        let mut ends: WordMap<u32, Vec<u32>> = WordMap::default();
+        let mut ends: FixedMap<u32, Vec<u32>> = FixedMap::default();
         for (content, need) in self.contents.iter().zip(0u32..) {
             let bytes = contents.bytes(*content);
             for (len, chunks) in chunks_by_len

@@ -17,7 +17,7 @@
 
 use std::collections::BTreeSet;
 
-use super::fixed_map::WordMap;
+use super::fixed_map::FixedMap;
 use super::key_state::Act;
 use super::model::KeyOp;
 
@@ -61,7 +61,7 @@ pub(super) struct Timeline {
 impl Timeline {
     /// Arranges operations, whose calls and returns are all different.
     pub(super) fn new(ops: &[KeyOp]) -> Self {
-        let mut class_of: WordMap<Act, u32> = WordMap::default();
+        let mut class_of: FixedMap<Act, u32> = FixedMap::default();
         let mut classes: Vec<Class> = Vec::new();
         let mut certain: Vec<Certain> = Vec::new();
         let mut by_call: Vec<&KeyOp> = ops.iter().collect();

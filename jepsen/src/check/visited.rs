@@ -6,7 +6,7 @@
 //! so a position is hopeless as soon as one with the same rest and no more
 //! of any class used was tried.
 
-use super::fixed_map::WordMap;
+use super::fixed_map::FixedMap;
 
 /// How many optional operations of each class are used, without zeros, by class.
 pub(super) type Used = Vec<(u32, u32)>;
@@ -15,10 +15,10 @@ pub(super) type Used = Vec<(u32, u32)>;
 #[derive(Debug, Default)]
 pub(super) struct Visited {
     /// Per (bound, mask, state): the least sets of used operations, none of which contains another.
-    positions: WordMap<Box<[u64]>, Vec<u32>>,
+    positions: FixedMap<Box<[u64]>, Vec<u32>>,
     /// The sets by number, and back.
     sets: Vec<Used>,
-    numbers: WordMap<Used, u32>,
+    numbers: FixedMap<Used, u32>,
     bytes: usize,
 }
 
