@@ -1,4 +1,4 @@
-//! The stage with clients, and with or without masters beside it: what a script is played on.
+//! The script interpreter: a simulated cluster of nodes, clients and, optionally, masters.
 
 use std::collections::BTreeSet;
 use std::ops::{Deref, DerefMut};
@@ -17,18 +17,18 @@ use crate::check::model::Model;
 use crate::check::report::Verdict;
 use crate::check::{Options, check_history};
 
-/// Everything is delivered this often while a script says `run`.
+/// The interval at which all messages are delivered during a `run` command.
 const RUN_STEP: Duration = Duration::from_millis(10);
 
-/// Replicas, disks, wires and clients; and masters, once a script has started them.
+/// The simulated nodes, disks and network, the clients, and the masters once a script starts them.
 #[derive(Debug)]
 pub(super) struct Cluster {
     world: World,
     pub(super) masters: Option<Masters>,
     pub(super) clients: Clients,
-    /// Without masters: nodes whose config says that they follow. A restart does not change that.
+    /// Without masters: the replicas that are configured as learners. This survives a restart.
     pub(super) learners: BTreeSet<(ShardId, u64)>,
-    planted: Option<AnyMutant>,
+    any_mutant: Option<AnyMutant>,
 }
 
 impl Deref for Cluster {
@@ -46,31 +46,32 @@ impl DerefMut for Cluster {
 }
 
 impl Cluster {
-    pub(super) fn new(planted: Option<AnyMutant>) -> Self {
+    pub(super) fn new(any_mutant: Option<AnyMutant>) -> Self {
         Self {
-            world: World::with_mutant(planted.and_then(AnyMutant::replica)),
+            world: World::with_mutant(any_mutant.and_then(AnyMutant::replica)),
             masters: None,
-            clients: Clients::new(planted.and_then(AnyMutant::client)),
+            clients: Clients::new(any_mutant.and_then(AnyMutant::client)),
             learners: BTreeSet::new(),
-            planted,
+            any_mutant,
         }
     }
 
-    /// Plays one command, of the stage, of the masters or of clients; `end` heals everything and checks what must hold then.
+    /// Executes one script command for the nodes, the masters or the clients. `end` heals all
+    /// faults and runs the final checks.
     pub(super) fn execute(&mut self, line: &str) -> Result<(), ScriptError> {
         let Some((shard, words)) = address(&self.world, line) else {
-            // The stage says what is wrong with it.
+            // The nodes' interpreter reports the syntax error.
             return execute(&mut self.world, line);
         };
         match words[..] {
             ["masters", count, replicas] => {
                 if let (Ok(count), Ok(replicas)) = (count.parse(), replicas.parse()) {
-                    let masters = Masters::new(count, replicas, &self.world, self.planted);
+                    let masters = Masters::new(count, replicas, &self.world, self.any_mutant);
                     self.masters.get_or_insert(masters);
                 }
             }
-            ["tick", ms] => self.pass(ms.parse().unwrap_or(0), false),
-            ["run", ms] => self.pass(ms.parse().unwrap_or(0), true),
+            ["tick", ms] => self.advance(ms.parse().unwrap_or(0), false),
+            ["run", ms] => self.advance(ms.parse().unwrap_or(0), true),
             ["end"] => final_checks::end(self),
             ["until", what, ms] if let Some(goal) = Goal::of(what) => {
                 goal.wait(self, ms.parse().unwrap_or(0));
@@ -78,8 +79,8 @@ impl Cluster {
             ["watcher", watcher, n] => {
                 if let (Ok(watcher), Ok(n)) = (watcher.parse(), n.parse()) {
                     let watchers = &mut self.clients.watchers;
-                    let ask = |world: &mut World| watchers.ask(world, watcher, n);
-                    self.world.within(shard, ask);
+                    let connect = |world: &mut World| watchers.connect(world, watcher, n);
+                    self.world.within(shard, connect);
                 }
             }
             _ => {
@@ -88,7 +89,7 @@ impl Cluster {
                 let masters = self.masters.as_mut().filter(|_| of_clients.is_none());
                 let of_masters = masters.and_then(|masters| masters.play(world, shard, &words));
                 if of_clients.or(of_masters).is_none() {
-                    self.on_stage(line, shard, &words)?;
+                    self.execute_on_nodes(line, shard, &words)?;
                 }
             }
         }
@@ -96,14 +97,20 @@ impl Cluster {
         Ok(())
     }
 
-    /// A command of the stage itself; reads are written into the history, and what a node's config says is remembered.
-    fn on_stage(&mut self, line: &str, shard: ShardId, words: &[&str]) -> Result<(), ScriptError> {
+    /// Executes a command for the nodes. Records reads and writes in the history, and tracks which
+    /// nodes are learners.
+    fn execute_on_nodes(
+        &mut self,
+        line: &str,
+        shard: ShardId,
+        words: &[&str],
+    ) -> Result<(), ScriptError> {
         if let ["at", _, what @ ..] = words {
-            self.clients.note_write(what);
+            self.clients.record_direct_write(what);
         }
         execute(&mut self.world, line)?;
         let node = words.get(1).and_then(|n| n.parse::<u64>().ok());
-        let answer = std::mem::take(&mut self.world.answers).pop();
+        let response = std::mem::take(&mut self.world.answers).pop();
         let readers = &mut self.clients.readers;
         match (words, node) {
             (["admit", _, what, ..], Some(n))
@@ -111,12 +118,12 @@ impl Cluster {
             {
                 readers.begin((shard, n), what, &mut self.clients.history);
             }
-            (["read", _, what, ..], Some(n)) if answer.is_some() => {
+            (["read", _, what, ..], Some(n)) if response.is_some() => {
                 readers.begin((shard, n), what, &mut self.clients.history);
-                readers.end((shard, n), answer.as_ref(), &mut self.clients.history);
+                readers.end((shard, n), response.as_ref(), &mut self.clients.history);
             }
             (["answer", ..], Some(n)) => {
-                readers.end((shard, n), answer.as_ref(), &mut self.clients.history);
+                readers.end((shard, n), response.as_ref(), &mut self.clients.history);
             }
             (["learn", _], Some(n)) => drop(self.learners.insert((shard, n))),
             (["learn", _, "off"], Some(n)) => drop(self.learners.remove(&(shard, n))),
@@ -137,12 +144,13 @@ impl Cluster {
             }
             _ => {}
         }
-        self.clients.note_versions(answer.as_ref());
+        self.clients.record_versions(response.as_ref());
         Ok(())
     }
 
-    /// Time passes; masters, nodes and clients take their turns in between. With `deliver` everything arrives as well.
-    pub(super) fn pass(&mut self, ms: u64, deliver: bool) {
+    /// Advances time by `ms`, running masters, nodes and clients as their timers fire. With
+    /// `deliver`, messages are delivered too.
+    pub(super) fn advance(&mut self, ms: u64, deliver: bool) {
         let end = self.world.now.plus(Duration::from_millis(ms));
         while self.world.now < end {
             if deliver {
@@ -166,28 +174,28 @@ impl Cluster {
         self.world.collect_violations();
     }
 
-    /// Asks something while the stage looks at a shard.
-    pub(super) fn at<T>(&mut self, shard: ShardId, ask: impl FnOnce(&Self) -> T) -> T {
+    /// Calls `query` with `shard` as the current shard.
+    pub(super) fn at<T>(&mut self, shard: ShardId, query: impl FnOnce(&Self) -> T) -> T {
         let before = self.world.select_shard(shard);
-        let answer = ask(self);
+        let result = query(self);
         self.world.select_shard(before);
-        answer
+        result
     }
 
-    /// A command for the shard that the stage looks at.
-    pub(super) fn here(&self, command: &str) -> String {
+    /// Returns `command` addressed to the current shard.
+    pub(super) fn for_current_shard(&self, command: &str) -> String {
         match self.world.shards().len() {
             1 => command.to_owned(),
             _ => format!("s{} {command}", self.world.shard()),
         }
     }
 
-    /// Why the masters' cluster is not as it is wanted yet.
-    pub(super) fn lacks(&mut self) -> Option<String> {
-        self.masters.as_ref()?.lacks(&mut self.world)
+    /// Returns the reason why the masters have not reached the desired state, if any.
+    pub(super) fn divergence(&mut self) -> Option<String> {
+        self.masters.as_ref()?.divergence(&mut self.world)
     }
 
-    /// What clients were told has to be explained by one order of their operations.
+    /// Checks the clients' history for linearizability, and reports a violation to the oracle.
     pub(super) fn check_history(&mut self) {
         let report = check_history(&self.clients.history, Model::Catena, &Options::default());
         let broken = match report {
@@ -200,19 +208,20 @@ impl Cluster {
             .report_violation("linearizability per key", broken);
     }
 
-    /// M1 is left out on purpose, with what would make up for it.
-    pub(super) fn joins_at_once(&self) -> bool {
-        self.planted == Some(AnyMutant::Control(ControlMutant::AppendWhileJoining))
+    /// Returns true if the run's mutant deliberately disables M1 and the safeguard in S1.
+    pub(super) fn appends_while_joining(&self) -> bool {
+        self.any_mutant == Some(AnyMutant::Control(ControlMutant::AppendWhileJoining))
     }
 
-    /// What the script did against rules M, if anything that was not meant: then a broken rule proves nothing.
+    /// Returns the script's own violation of rules M, unless the mutant intends it. After such a
+    /// violation, a broken invariant says nothing about the code under test.
     pub(super) fn foul(&self) -> Option<&'static str> {
-        let meant = |foul: &&str| self.joins_at_once() && foul.starts_with("M1: nobody");
+        let meant = |foul: &&str| self.appends_while_joining() && foul.starts_with("M1: nobody");
         self.world.invalid_step().filter(|foul| !meant(foul))
     }
 }
 
-/// Whole milliseconds, at least one.
+/// Rounds up to whole milliseconds, at least one.
 fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_nanos().div_ceil(1_000_000))
         .unwrap_or(u64::MAX)

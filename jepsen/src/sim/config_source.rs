@@ -1,4 +1,5 @@
-//! A scripted source of configs that keeps to rules M1 to M5, and likes bad moments.
+//! A scripted config source for runs without masters. It must obey rules M1 to M5, and prefers
+//! awkward moments within them.
 
 use catena_chainnode::sim::World;
 use catena_proto::config::Member;
@@ -8,16 +9,16 @@ use catena_proto::rng::Rng;
 use super::cluster::Cluster;
 use super::fault_kinds::{Fault, Faults};
 
-/// What the source remembers.
+/// The parameters of the config source in one run.
 #[derive(Debug, Default)]
-pub(super) struct Configs {
-    /// Longest chain that it makes.
+pub(super) struct ScriptedConfigs {
+    /// The maximum chain length.
     length_max: usize,
-    /// It appends whoever is outside, without waiting for it to follow first.
-    hasty: bool,
+    /// True if it also appends nodes that were not learners first.
+    skips_learning: bool,
 }
 
-/// Members of the newest config.
+/// Returns the members of the newest config.
 pub(super) fn members(world: &World) -> Vec<u64> {
     world
         .chain()
@@ -25,13 +26,13 @@ pub(super) fn members(world: &World) -> Vec<u64> {
         .unwrap_or_default()
 }
 
-/// The head of the newest config.
+/// Returns the head of the newest config.
 pub(super) fn head(world: &World) -> Option<u64> {
     world.chain()?.head().map(|m| m.node).map(NodeId::get)
 }
 
-/// Members whose disks hold all that is committed.
-pub(super) fn whole(world: &World) -> Vec<u64> {
+/// Returns the members whose disks hold every committed record.
+pub(super) fn complete_members(world: &World) -> Vec<u64> {
     let of = |m: &&Member| world.has_all_committed(m);
     world
         .chain()
@@ -39,7 +40,7 @@ pub(super) fn whole(world: &World) -> Vec<u64> {
         .unwrap_or_default()
 }
 
-/// Nodes as a script lists them.
+/// Formats nodes as a script argument: `1,2,3`.
 pub(super) fn list(nodes: &[u64]) -> String {
     let words: Vec<String> = nodes.iter().map(ToString::to_string).collect();
     words.join(",")
@@ -49,16 +50,17 @@ fn nodes(world: &World) -> Vec<u64> {
     world.nodes.keys().copied().collect()
 }
 
-impl Configs {
+impl ScriptedConfigs {
     pub(super) fn new(rng: &mut Rng) -> Self {
         Self {
             length_max: 2 + rng.index(4),
-            hasty: rng.one_in(4),
+            skips_learning: rng.one_in(4),
         }
     }
 
-    /// Something that a master may do now, or a delivery of something that it did; as a command, with its kind.
-    pub(super) fn act(
+    /// Draws a config change that a master could make now, or a delivery of an earlier one. Returns
+    /// the fault kind and the script command.
+    pub(super) fn draw_action(
         &self,
         cluster: &Cluster,
         faults: &Faults,
@@ -77,7 +79,7 @@ impl Configs {
         let command = match kind {
             Fault::LateConfigs => Some(format!("offer {}", rng.pick(&nodes(world))?)),
             Fault::OldConfigs => {
-                // An older config finds its way to somebody (FAULTS 5).
+                // A node receives an old config again.
                 let newest = world.chain()?.epoch.get();
                 let epoch = 1 + rng.below(newest);
                 Some(format!("again {} {epoch}", rng.pick(&nodes(world))?))
@@ -85,57 +87,57 @@ impl Configs {
             _ => match rng.below(10) {
                 0..=3 => Self::remove(world, late, rng),
                 4..=7 => self.append(cluster, late, rng),
-                _ => follow(cluster, rng),
+                _ => change_non_member(cluster, rng),
             },
         };
-        command.map(|command| (kind, cluster.here(&command)))
+        command.map(|command| (kind, cluster.for_current_shard(&command)))
     }
 
-    /// M2: any subset goes, as long as somebody who holds everything stays.
+    /// M2: removes any subset of members, provided that one with all committed records stays.
     fn remove(world: &World, late: bool, rng: &mut Rng) -> Option<String> {
         let members = members(world);
         let one = rng.pick(&members);
         let way = rng.below(4);
-        let hears = |n: u64| {
+        let reaches = |n: u64| {
             one.is_some_and(|m| {
                 n == m || !(world.is_partitioned(n, m) || world.is_partitioned(m, n))
             })
         };
         let goes = |n: &u64, rng: &mut Rng| match way {
             0 | 1 => Some(*n) == one,
-            // As a master on one side of a cut does: whoever it does not hear goes.
-            2 => !hears(*n),
+            // Like a master on one side of a partition: removes the members on the other side.
+            2 => !reaches(*n),
             _ => rng.one_in(2),
         };
         let stay: Vec<u64> = members.iter().copied().filter(|n| !goes(n, rng)).collect();
-        let whole = whole(world);
-        let safe = whole.iter().any(|n| stay.contains(n));
+        let complete = complete_members(world);
+        let safe = complete.iter().any(|n| stay.contains(n));
         let chain = world.chain().into_iter().flat_map(|c| &c.members);
         let left = chain.filter(|m| stay.contains(&m.node.get())).copied();
         let safe = safe && !world.starts_with_restored_disk(&left.collect::<Vec<Member>>());
-        (safe && stay.len() < members.len()).then(|| make(world, late, rng, &stay))
+        (safe && stay.len() < members.len()).then(|| config_command(world, late, rng, &stay))
     }
 
-    /// M1, M4: one tail at a time, only when everybody before it is in sync, and mostly one that has followed.
+    /// M1, M4: appends one tail, only when all members are in sync, and usually a learner.
     fn append(&self, world: &Cluster, late: bool, rng: &mut Rng) -> Option<String> {
         let mut members = members(world);
-        let waits = whole(world).len() < members.len() && !world.joins_at_once();
+        let waits = complete_members(world).len() < members.len() && !world.appends_while_joining();
         if members.len() >= self.length_max || waits {
             return None;
         }
         let outside: Vec<u64> = nodes(world)
             .into_iter()
             .filter(|n| !members.contains(n) && world.is_up(*n))
-            .filter(|n| self.hasty || world.learners.contains(&(world.shard(), *n)))
+            .filter(|n| self.skips_learning || world.learners.contains(&(world.shard(), *n)))
             .collect();
         let joiner = rng.pick(&outside)?;
         members.push(joiner);
-        Some(make(world, late, rng, &members))
+        Some(config_command(world, late, rng, &members))
     }
 }
 
-/// M4, M5: a node outside follows, or deletes its replica.
-fn follow(world: &Cluster, rng: &mut Rng) -> Option<String> {
+/// M4, M5: makes a non-member start or stop learning, or delete its replica.
+fn change_non_member(world: &Cluster, rng: &mut Rng) -> Option<String> {
     let members = members(world);
     let outside: Vec<u64> = nodes(world)
         .into_iter()
@@ -155,8 +157,8 @@ fn follow(world: &Cluster, rng: &mut Rng) -> Option<String> {
     Some(format!("learn {n}"))
 }
 
-fn make(world: &World, late: bool, rng: &mut Rng, members: &[u64]) -> String {
-    // Some hear of it at once, others later or from each other (C3); now and then nobody.
+fn config_command(world: &World, late: bool, rng: &mut Rng, members: &[u64]) -> String {
+    // Some nodes, possibly none, get the config now; the others get it later or from a peer (C3).
     let few = 1 + rng.below(4);
     let to: Vec<u64> = nodes(world)
         .into_iter()
@@ -170,11 +172,12 @@ fn make(world: &World, late: bool, rng: &mut Rng, members: &[u64]) -> String {
     format!("config {} to {to}", list(members))
 }
 
-/// Everybody is told the newest config; who cannot become in sync by itself is taken out: a replaced disk (C4),
-/// and whoever has nobody whole above it (M3).
+/// Returns the commands that end a run: every node gets the newest config, and members that cannot
+/// get in sync are removed. These are members with a replaced disk (C4) and members without a
+/// complete replica upstream (M3).
 pub(super) fn heal(world: &Cluster) -> Vec<String> {
     let all = list(&nodes(world));
-    let mut commands = vec![world.here(&format!("offer {all}"))];
+    let mut commands = vec![world.for_current_shard(&format!("offer {all}"))];
     let Some(chain) = world.chain() else {
         return commands;
     };
@@ -186,7 +189,7 @@ pub(super) fn heal(world: &Cluster) -> Vec<String> {
     let above = chain.members.iter().skip(first.unwrap_or(0));
     let stay: Vec<u64> = above.filter(stays).map(|m| m.node.get()).collect();
     if first.is_some() && stay.len() < chain.members.len() {
-        commands.push(world.here(&format!("config {} to {all}", list(&stay))));
+        commands.push(world.for_current_shard(&format!("config {} to {all}", list(&stay))));
     }
     commands
 }

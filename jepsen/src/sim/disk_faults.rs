@@ -1,4 +1,4 @@
-//! What happens to disks of a random run: the production log lies on them.
+//! Disk fault injection in a random run. The production log runs on these disks.
 
 use std::collections::BTreeSet;
 
@@ -9,69 +9,74 @@ use super::config_source;
 use super::fault_kinds::Fault;
 use super::master_faults;
 
-/// Whose disks may suffer now: the chain would make it good, in each shard.
+/// The nodes whose disks may lose data now, because the chain of every shard can recover from it.
 #[derive(Debug)]
-pub(super) struct Chances {
-    /// All that they hold may be lost.
-    pub(super) lose: BTreeSet<u64>,
-    /// They may become their last copy.
-    go_back: BTreeSet<u64>,
-    /// They may come back with each other's.
+pub(super) struct DiskFaultTargets {
+    /// Nodes that may lose all their data.
+    pub(super) can_lose: BTreeSet<u64>,
+    /// Nodes whose disk may be rolled back to its last backup.
+    can_roll_back: BTreeSet<u64>,
+    /// Pairs of nodes that may swap their disks.
     swap: Vec<(u64, u64)>,
 }
 
-impl Chances {
+impl DiskFaultTargets {
     pub(super) fn of(world: &mut Cluster) -> Self {
         let nodes: BTreeSet<u64> = world.nodes.keys().copied().collect();
         let pairs = nodes
             .iter()
             .flat_map(|a| nodes.range(a + 1..).map(|b| (*a, *b)));
-        let mut chances = Self {
+        let mut targets = Self {
             swap: pairs.collect(),
-            go_back: nodes.clone(),
-            lose: nodes,
+            can_roll_back: nodes.clone(),
+            can_lose: nodes,
         };
         if world.masters.is_some() {
-            // They take a member by its word, and would let one go on alone that forgot what it had (M2).
-            chances.go_back.clear();
-            chances.swap.clear();
+            // Masters trust a member's report, and could leave a rolled-back member as the only one
+            // (M2).
+            targets.can_roll_back.clear();
+            targets.swap.clear();
         }
         for shard in world.shards() {
             world.at(shard, |world| {
-                // What one lacks that went back is with those above it: they keep it.
-                let calm = !world.is_catching_up();
-                chances.lose.retain(|n| calm && can_lose(world, *n));
-                chances
-                    .go_back
-                    .retain(|n| calm && world.may_restore_disk(*n));
-                let may_swap = |(a, b): &(u64, u64)| calm && world.may_swap(*a, *b);
-                chances.swap.retain(may_swap);
+                // The records that a rolled-back member lacks must stay available upstream.
+                let is_settled = !world.is_catching_up();
+                targets
+                    .can_lose
+                    .retain(|n| is_settled && can_lose(world, *n));
+                targets
+                    .can_roll_back
+                    .retain(|n| is_settled && world.may_restore_disk(*n));
+                let may_swap = |(a, b): &(u64, u64)| is_settled && world.may_swap(*a, *b);
+                targets.swap.retain(may_swap);
             });
         }
-        chances
+        targets
     }
 }
 
-/// Another member holds everything: this node's disk may be lost.
+/// Returns true if the disk of node `n` may be lost without losing a committed record.
 fn can_lose(world: &Cluster, n: u64) -> bool {
     let member = config_source::members(world).contains(&n);
-    // One that runs: what a torn disk has is known at its next start.
-    let sound = |m: &u64| *m != n && world.is_up(*m);
-    let others = config_source::whole(world).iter().any(sound);
+    // The other member must be up: what a torn write left is known only at the next start.
+    let is_healthy = |m: &u64| *m != n && world.is_up(*m);
+    let others = config_source::complete_members(world)
+        .iter()
+        .any(is_healthy);
     match &world.masters {
         Some(masters) if member => master_faults::can_lose(masters, world, n),
-        // Masters may have left the data to somebody who was a member: an operator will look for it there.
+        // The only copy may be on this former member, from which an operator would recover it.
         Some(_) => others,
         None => others || !member,
     }
 }
 
-/// A fault of this kind strikes a node's disk, if the moment allows it.
-pub(super) fn strike(
+/// Returns the commands for a disk fault of this kind, or `None` if no node is eligible now.
+pub(super) fn inject(
     kind: Fault,
     world: &Cluster,
     rng: &mut Rng,
-    chances: &Chances,
+    targets: &DiskFaultTargets,
 ) -> Option<Vec<String>> {
     let nodes = world.nodes.keys().copied();
     let running = nodes.filter(|n| world.is_running(*n) && !world.is_held(*n));
@@ -80,24 +85,24 @@ pub(super) fn strike(
     let number = rng.below(1 << 20);
     Some(match kind {
         Fault::TornWrite => vec![format!("crash {n} torn {number}")],
-        // Power may be lost before it is back.
+        // The power may fail before the process restarts.
         Fault::Kill if rng.one_in(2) => vec![format!("kill {n}"), format!("crash {n}")],
         Fault::Kill => vec![format!("kill {n}")],
-        // At once: a fault that is armed would strike whenever the disk is used next.
+        // Sync immediately; otherwise the armed fault would fire at an arbitrary later access.
         Fault::FailedSync if world.unsynced(n) > 0 => {
             let what = ["sync", "write"][rng.index(2)];
             vec![format!("fail {n} {what}"), format!("persist {n}")]
         }
         Fault::HungDisk => vec![format!("hang {n}")],
-        // Found at once: what is damaged and not found yet is beyond what anybody can report (M2). A bit, and no whole
-        // sector: zeros at a log's end are a torn write to whoever reads them.
-        Fault::BitRot if chances.lose.contains(&n) => vec![
+        // Restart immediately, because no node can report corruption that it has not detected (M2).
+        // Flip one bit rather than a sector: zeros at the end of a log look like a torn write.
+        Fault::BitRot if targets.can_lose.contains(&n) => vec![
             format!("crash {n}"),
             format!("flip {n} {number}"),
             format!("restart {n}"),
         ],
         Fault::OldDisk => {
-            let old = running.iter().filter(|n| chances.go_back.contains(n));
+            let old = running.iter().filter(|n| targets.can_roll_back.contains(n));
             let n = rng.pick(&old.copied().collect::<Vec<u64>>())?;
             vec![
                 format!("crash {n}"),
@@ -107,7 +112,7 @@ pub(super) fn strike(
         }
         Fault::SwappedDisks => {
             let both = |(a, b): &&(u64, u64)| running.contains(a) && running.contains(b);
-            let pairs: Vec<(u64, u64)> = chances.swap.iter().filter(both).copied().collect();
+            let pairs: Vec<(u64, u64)> = targets.swap.iter().filter(both).copied().collect();
             let (a, b) = rng.pick(&pairs)?;
             vec![
                 format!("crash {a},{b}"),

@@ -1,31 +1,32 @@
-//! A run that broke something: what, and how to see it again.
+//! The report of a failed run, with the command that reproduces it.
 
 use serde_json::{Value, json};
 
 use super::random_run::Setup;
 use super::trace::Trace;
 
-/// Longest script that a failure's text shows; a longer one is told by `--trace`.
+/// The longest script that a report prints; `--trace` prints longer ones.
 const SCRIPT_LINES_SHOWN_MAX: usize = 150;
 
-/// A run that broke something.
+/// A run that violated a rule.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("seed {seed}: {rule}; repeat it: {}", self.setup.command(self.seed))]
 pub struct Failure {
-    /// The seed.
+    /// The seed of the run.
     pub seed: u64,
-    /// The run, besides its seed.
+    /// The other parameters of the run.
     pub setup: Setup,
-    /// The broken rule.
+    /// The name of the violated rule.
     pub rule: String,
-    /// What was seen.
+    /// The details of the violation.
     pub what: String,
-    /// The run, or the shortest part of it that was found to break the same rule.
+    /// The script of the run or, after [`Failure::shrunk`], a shorter one that violates the same
+    /// rule.
     pub trace: Trace,
 }
 
 impl Failure {
-    /// With the shortest script that was found that breaks the same rule.
+    /// Replaces the script with the shortest one found that violates the same rule.
     #[must_use]
     pub fn shrunk(self) -> Self {
         Self {
@@ -34,14 +35,14 @@ impl Failure {
         }
     }
 
-    /// What was seen, and the script; each line begins with two spaces.
+    /// Returns the details and the script, each line indented by two spaces.
     #[must_use]
     pub fn details(&self) -> String {
         let lines = self.trace.lines().len();
         let script = match lines <= SCRIPT_LINES_SHOWN_MAX {
             true => self.trace.to_script(),
             false => format!(
-                "{lines} commands; `--trace {}` in the place of `--seeds` shows them",
+                "{lines} commands; use `--trace {}` instead of `--seeds` to print them",
                 self.seed
             ),
         };
@@ -50,7 +51,7 @@ impl Failure {
         lines.collect::<Vec<_>>().join("\n")
     }
 
-    /// The same for scripts.
+    /// Returns the report as a JSON object.
     #[must_use]
     pub fn to_json(&self) -> Value {
         json!({

@@ -1,104 +1,104 @@
-//! The kinds of faults, by the names of `--faults`.
+//! The fault kinds that `--faults` accepts.
 
 use std::collections::BTreeSet;
 
 catena_proto::named! {
-    /// A kind of fault.
+    /// A kind of simulated fault.
     pub enum Fault {
-        /// A stream between two nodes breaks and loses what it carried.
+        /// A stream between two nodes breaks and loses the messages in flight.
         Loss = "loss",
-        /// What one node sends to another takes up to three seconds, while all else goes on.
+        /// Messages from one node to another are delayed by up to three seconds.
         Delay = "delay",
-        /// Two nodes do not hear each other.
+        /// Two nodes are partitioned from each other.
         Partition = "partition",
-        /// One node does not hear another, which hears it; or one that nobody hears, or that hears nobody.
+        /// An asymmetric partition: a node cannot send to, or receive from, one peer or all peers.
         OneWay = "one-way",
-        /// The network falls into two halves.
+        /// The network is partitioned into two sides.
         Split = "split",
-        /// Clients lose their connections to a node; what they sent arrives.
+        /// Client connections to a node break; requests already sent still arrive.
         HangUp = "hang-up",
-        /// A session that is in use is closed, as if it had been idle for too long.
+        /// A session that is in use is closed, as if it had expired.
         ClosedSession = "closed-session",
-        /// A process dies; of what was not synced nothing survives, or a part (a torn write), or all of it.
+        /// A node crashes and keeps none, some or all of its unsynced writes.
         Crash = "crash",
-        /// Processes die and are back before anybody's lease is over.
+        /// Nodes crash and restart before any lease expires.
         Bounce = "bounce",
-        /// Every process dies at once.
+        /// All nodes crash at once.
         PowerCut = "power-cut",
-        /// A process stops with whatever it has in hand, and goes on later (SIGSTOP).
+        /// A process is paused in the middle of its work and resumed later (SIGSTOP).
         Pause = "pause",
-        /// A sync is over, and its completion is late.
+        /// An fsync finishes, but its completion is delivered late.
         LateSync = "late-sync",
-        /// Power is lost while a log is written: any sectors of it made it.
+        /// The power fails during a log write; an arbitrary subset of the sectors is kept.
         TornWrite = "torn-write",
-        /// A process is killed; what it wrote stays in the page cache, unless power is lost before it is back.
+        /// A process is killed; its writes stay in the page cache, unless the power fails too.
         Kill = "kill",
-        /// A write or a sync of a log fails, and the process ends.
+        /// A write or fsync of the log fails, and the process exits.
         FailedSync = "failed-sync",
-        /// A disk does not answer.
+        /// A disk hangs.
         HungDisk = "hung-disk",
-        /// A bit of a log changes while no process looks.
+        /// A bit of a log flips while its node is down.
         BitRot = "bit-rot",
-        /// A disk has no room: no writes, until there is some.
+        /// A disk is full and rejects writes until space is freed.
         FullDisk = "full-disk",
-        /// A node comes back with an empty disk.
+        /// A node restarts with an empty disk.
         EmptyDisk = "empty-disk",
-        /// A node comes back with its whole disk as it was some time ago.
+        /// A node restarts with an old copy of its entire disk.
         OldDisk = "old-disk",
-        /// Two nodes come back with each other's disks.
+        /// Two nodes restart with each other's disks.
         SwappedDisks = "swapped-disks",
-        /// A node finds at its start that its log is damaged.
+        /// A node finds its log corrupt at startup.
         DamagedLog = "damaged-log",
-        /// Clocks run at the limits of ρ.
+        /// Clocks run fast or slow, at the limit of the drift bound ρ.
         ClockRates = "clock-rates",
-        /// Leases and rounds change their length.
+        /// The lease duration and the round interval change.
         LeaseSettings = "lease-settings",
-        /// Members come and go, by rules M, while the change before is half done.
+        /// The membership changes, within rules M, while the previous change is still in progress.
         Changes = "changes",
-        /// A config reaches some nodes only; the others hear of it late, or from each other.
+        /// A config reaches only some nodes; the others get it late, or from a peer.
         LateConfigs = "late-configs",
-        /// An older config finds its way to a node, or the same one again.
+        /// A node receives an old or duplicate config.
         OldConfigs = "old-configs",
-        /// Logs are trimmed as far as they may be, so that followers have to copy the state.
+        /// Logs are trimmed as far as allowed, so that lagging replicas need a state transfer.
         Trims = "trims",
-        /// Another master leads; of what the old one had under way, a part is committed.
+        /// Another master becomes leader; some of the old leader's proposals are committed.
         LeaderChange = "leader-change",
-        /// The same, and the old leader goes on believing in itself.
+        /// Another master becomes leader, and the old leader does not notice.
         StaleLeader = "stale-leader",
-        /// No master leads: the majority is dead.
+        /// The masters have no leader, because a majority is down.
         NoLeader = "no-leader",
-        /// A master dies.
+        /// A master crashes.
         MasterCrash = "master-crash",
-        /// A node and a master do not reach each other.
+        /// A node is partitioned from a master.
         MasterCut = "master-cut",
-        /// No node reaches the leader.
+        /// The leader is partitioned from all nodes.
         IsolatedMaster = "isolated-master",
-        /// A master applies nothing of what is committed.
+        /// A master stops applying committed commands.
         LaggingMaster = "lagging-master",
-        /// A commit of the masters takes up to a second and a half.
+        /// A Raft commit takes up to 1.5 seconds.
         SlowCommits = "slow-commits",
-        /// What a node and its master say to each other takes up to 800 ms.
+        /// Messages between a node and its master take up to 800 ms.
         SlowReports = "slow-reports",
-        /// A node accepts configs and puts none in force.
+        /// A node accepts configs but does not put them into effect.
         DeafNode = "deaf-node",
-        /// A node refuses every config.
+        /// A node refuses or cannot persist every config.
         RefusingNode = "refusing-node",
         /// A second process subscribes from a copy of a running node's directory.
         CopiedDirectory = "copied-directory",
-        /// The snapshot store is down, emptied, put back to an older copy, or full of garbage and another cluster's objects.
+        /// The snapshot store is down, emptied, rolled back, or holds corrupt and foreign objects.
         Store = "store",
-        /// An operator adds, removes, moves and turns members, and changes settings, while the loop has something under way.
+        /// An operator changes members, their order, or settings while the control loop is acting.
         Operator = "operator",
-        /// All masters are lost with their folders, and new ones begin with a backup.
+        /// All masters lose their data directories, and new ones start from a backup.
         Restore = "restore",
-        /// Nobody asks a node anything, so that it says nothing of new settings.
+        /// A node gets no requests, so it has no statistics for a settings rollout.
         IdleNode = "idle-node",
         /// A shard has room for only a few sessions and results, so clients evict each other.
         SessionLimit = "session-limit",
     }
 }
 
-/// Which kinds a run may have.
+/// The set of fault kinds that a run may use. The default is all kinds.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Faults(BTreeSet<Fault>);
 
@@ -109,7 +109,7 @@ impl Default for Faults {
 }
 
 impl Faults {
-    /// Only these.
+    /// Creates a set of only these kinds.
     #[must_use]
     pub fn only(kinds: impl IntoIterator<Item = Fault>) -> Self {
         Self(kinds.into_iter().collect())
@@ -119,12 +119,11 @@ impl Faults {
         self.0.contains(&kind)
     }
 
-    /// Those that pass.
     pub(super) fn retain(&mut self, keep: impl FnMut(&Fault) -> bool) {
         self.0.retain(keep);
     }
 
-    /// As `--faults` takes them; nothing if they are all.
+    /// Formats the set as a `--faults` argument; empty if the set has all kinds.
     pub(super) fn argument(&self) -> String {
         if self.0.len() == Fault::ALL.len() {
             return String::new();
@@ -158,7 +157,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_failure_says_is_what_the_option_takes() {
+    fn the_printed_faults_argument_parses_back() {
         let some = Faults::only([Fault::Crash, Fault::Loss]);
         assert_eq!(some.argument(), " --faults loss,crash");
         assert_eq!("loss,crash".parse(), Ok(some));

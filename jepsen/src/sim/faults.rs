@@ -1,15 +1,16 @@
-//! What goes wrong, and what goes on: one command at a time, with rates drawn from the seed.
+//! The random schedule of a run: step rates drawn from the seed, and fault injection for nodes and
+//! the network.
 
 use catena_chainnode::sim::World;
 use catena_proto::rng::Rng;
 
 use super::cluster::Cluster;
 use super::config_source::{self, list};
-use super::disk_faults::{self, Chances};
+use super::disk_faults::{self, DiskFaultTargets};
 use super::fault_kinds::{Fault, Faults};
 use super::random_run::Choice;
 
-/// Faults that come one at a time, at any moment; the others are drawn where they belong.
+/// The faults that [`inject`] draws from. The other kinds are drawn by the steps that they affect.
 const AT_ANY_MOMENT: &[Fault] = &[
     Fault::Crash,
     Fault::Crash,
@@ -33,7 +34,7 @@ const AT_ANY_MOMENT: &[Fault] = &[
     Fault::SessionLimit,
 ];
 
-/// How often each kind of thing happens, as weights.
+/// The relative weight of each kind of step.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Rates {
     deliver: u64,
@@ -42,14 +43,14 @@ pub(super) struct Rates {
     tick: u64,
     writes: u64,
     reads: u64,
-    calm: u64,
+    run: u64,
     configs: u64,
-    /// Of a hundred steps, roughly.
+    /// The weight of fault injection; all weights together are in the order of a thousand.
     faults: u64,
-    mends: u64,
+    recoveries: u64,
     settings: u64,
     trims: u64,
-    /// A tick is at most this long, mostly.
+    /// The usual upper bound of a tick; a few ticks are longer.
     tick_ms_max: u64,
 }
 
@@ -62,20 +63,21 @@ impl Rates {
             tick: 30 + rng.below(120),
             writes: 40 + rng.below(100),
             reads: 30 + rng.below(100),
-            calm: [0, 2, 10][rng.index(3)],
+            run: [0, 2, 10][rng.index(3)],
             configs: rng.below(30),
             faults: rng.below(30),
-            mends: 10 + rng.below(60),
+            recoveries: 10 + rng.below(60),
             trims: [2, 20][rng.index(2)],
             settings: if rng.one_in(3) { 3 } else { 0 },
             tick_ms_max: [3, 10, 40, 130][rng.index(4)],
         }
     }
 
-    /// With masters: their loop takes seconds for what a scripted source of configs does at once.
+    /// Adjusts the rates for a run with masters, whose control loop takes seconds for a change that
+    /// the scripted config source makes instantly.
     pub(super) fn with_masters(self, rng: &mut Rng) -> Self {
         Self {
-            calm: 10 + rng.below(40),
+            run: 10 + rng.below(40),
             configs: 5 + rng.below(30),
             faults: rng.below(20),
             settings: 0,
@@ -84,20 +86,21 @@ impl Rates {
         }
     }
 
-    /// While a change is half done: leases still run, links are being made; more of everything, in little time.
-    pub(super) const fn hurried(self) -> Self {
+    /// Returns the rates for a reconfiguration in progress, while old leases run and links are
+    /// being established: more requests, changes and faults in less time.
+    pub(super) const fn during_change(self) -> Self {
         Self {
             reads: self.reads * 3,
             writes: self.writes * 2,
             configs: self.configs * 6,
             faults: self.faults * 3,
-            calm: 0,
+            run: 0,
             tick_ms_max: 8,
             ..self
         }
     }
 
-    /// What happens next.
+    /// Draws the next step.
     pub(super) fn choose(&self, rng: &mut Rng) -> Choice {
         let weights = [
             (Choice::Deliver, self.deliver),
@@ -106,10 +109,10 @@ impl Rates {
             (Choice::Tick, self.tick),
             (Choice::Write, self.writes),
             (Choice::Read, self.reads),
-            (Choice::Calm, self.calm),
+            (Choice::Run, self.run),
             (Choice::Change, self.configs),
             (Choice::Fault, self.faults),
-            (Choice::Mend, self.mends),
+            (Choice::Recover, self.recoveries),
             (Choice::Trim, self.trims),
             (Choice::Setting, self.settings),
         ];
@@ -132,10 +135,10 @@ impl Rates {
     }
 }
 
-/// A stopped process starts, or a cut wire heals.
-pub(super) fn mend(
+/// Draws a command that restarts or resumes a node, or heals a partition.
+pub(super) fn recover(
     world: &Cluster,
-    chances: &Chances,
+    targets: &DiskFaultTargets,
     faults: &Faults,
     rng: &mut Rng,
 ) -> Option<(Option<Fault>, String)> {
@@ -143,7 +146,7 @@ pub(super) fn mend(
     let down: Vec<u64> = nodes.iter().copied().filter(|n| !world.is_up(*n)).collect();
     if !down.is_empty() && rng.one_in(2) {
         let n = rng.pick(&down)?;
-        if faults.has(Fault::DamagedLog) && chances.lose.contains(&n) && rng.one_in(6) {
+        if faults.has(Fault::DamagedLog) && targets.can_lose.contains(&n) && rng.one_in(6) {
             return Some((Some(Fault::DamagedLog), format!("restart {n} damaged")));
         }
         return Some((None, format!("restart {n}")));
@@ -159,19 +162,20 @@ pub(super) fn mend(
     Some((None, format!("heal {a}-{b}")))
 }
 
-/// Which kinds a run has: some runs are without crashes, some without partitions.
+/// Draws the fault kinds of one run (swarm testing): some runs have no crashes, some no partitions.
 pub(super) fn draw(allowed: &Faults, rng: &mut Rng) -> Faults {
     let mut drawn = allowed.clone();
-    // Every kind is rolled for, so that a shorter list leaves the rest of the run as it was.
+    // Draw for every kind, so that restricting `allowed` does not shift the random sequence.
     let rolls: Vec<bool> = Fault::ALL.iter().map(|_| !rng.one_in(4)).collect();
     drawn.retain(|kind| rolls.get(*kind as usize).copied().unwrap_or(true));
     drawn
 }
 
-/// Something breaks, if the run has this kind and the moment allows it.
+/// Draws a fault and returns its commands, or `None` if the run excludes its kind or no node is
+/// eligible.
 pub(super) fn inject(
     world: &Cluster,
-    chances: &Chances,
+    targets: &DiskFaultTargets,
     faults: &Faults,
     rng: &mut Rng,
 ) -> Option<(Fault, Vec<String>)> {
@@ -184,7 +188,10 @@ pub(super) fn inject(
             let mut commands = vec![crash(world, rng, victim)];
             let member = config_source::members(world).contains(&victim);
             let rare = if member { 4 } else { 2 };
-            if faults.has(Fault::EmptyDisk) && chances.lose.contains(&victim) && rng.one_in(rare) {
+            if faults.has(Fault::EmptyDisk)
+                && targets.can_lose.contains(&victim)
+                && rng.one_in(rare)
+            {
                 commands.push(format!("empty {victim}"));
                 return Some((Fault::EmptyDisk, commands));
             }
@@ -206,7 +213,7 @@ pub(super) fn inject(
             let head = config_source::head(world).filter(|head| world.is_running(*head))?;
             let open = world.nodes.get(&head)?.disk.state.sessions.keys();
             let open: Vec<u64> = open.map(|session| session.get()).collect();
-            vec![world.here(&format!("at {head} close {}", rng.pick(&open)?))]
+            vec![world.for_current_shard(&format!("at {head} close {}", rng.pick(&open)?))]
         }
         Fault::SessionLimit => {
             let (sessions, slots) = (2 + rng.below(3), 2 + rng.below(6));
@@ -218,14 +225,14 @@ pub(super) fn inject(
         | Fault::HungDisk
         | Fault::BitRot
         | Fault::OldDisk
-        | Fault::SwappedDisks => disk_faults::strike(kind, world, rng, chances)?,
+        | Fault::SwappedDisks => disk_faults::inject(kind, world, rng, targets)?,
         Fault::HangUp => vec![format!("hangup {}", rng.pick(&nodes)?)],
         _ => slow_disk(world, rng),
     };
     (!commands.is_empty()).then_some((kind, commands))
 }
 
-/// Of what was not synced nothing survives, or all, or the first part of it.
+/// Returns a crash that keeps none, all, or a prefix of the unsynced writes.
 fn crash(world: &Cluster, rng: &mut Rng, n: u64) -> String {
     let unsynced = world.unsynced(n);
     match rng.below(3) {
@@ -235,7 +242,7 @@ fn crash(world: &Cluster, rng: &mut Rng, n: u64) -> String {
     }
 }
 
-/// Settings that come and go: the lease's length, how often rounds start, and a disk without room.
+/// Draws a change of a node's lease duration and round interval, or fills or frees its disk.
 pub(super) fn setting(n: u64, rng: &mut Rng) -> (Fault, String) {
     match rng.below(4) {
         0 => (Fault::FullDisk, format!("full {n}")),
@@ -249,7 +256,7 @@ pub(super) fn setting(n: u64, rng: &mut Rng) -> (Fault, String) {
     }
 }
 
-/// Pairs of nodes with a cut wire between them.
+/// Returns the pairs of nodes that are partitioned in at least one direction.
 pub(super) fn cuts(world: &World) -> Vec<(u64, u64)> {
     let nodes: Vec<u64> = world.nodes.keys().copied().collect();
     let pairs = nodes
@@ -265,20 +272,20 @@ fn partition(rng: &mut Rng, nodes: &[u64], both: bool) -> Vec<String> {
         return Vec::new();
     };
     let others: Vec<u64> = nodes.iter().copied().filter(|b| *b != a).collect();
-    let hears = rng.one_in(2);
-    let cut = |b: u64| match (both, hears) {
+    let reaches = rng.one_in(2);
+    let cut = |b: u64| match (both, reaches) {
         (true, _) => format!("partition {a}-{b}"),
         (false, true) => format!("oneway {a}->{b}"),
         (false, false) => format!("oneway {b}->{a}"),
     };
     if rng.one_in(3) {
-        // From everybody.
+        // Isolate the node from all others.
         return others.into_iter().map(cut).collect();
     }
     rng.pick(&others).map(cut).into_iter().collect()
 }
 
-/// Two sides that do not hear each other.
+/// Partitions the network into two sides.
 fn split(rng: &mut Rng, nodes: &[u64]) -> Vec<String> {
     let (here, there): (Vec<u64>, Vec<u64>) = nodes.iter().partition(|_| rng.one_in(2));
     let pairs = here
@@ -287,7 +294,7 @@ fn split(rng: &mut Rng, nodes: &[u64]) -> Vec<String> {
     pairs.collect()
 }
 
-/// Processes die and are back before anybody's lease is over.
+/// Crashes nodes and restarts them before any lease expires.
 fn bounce(world: &World, rng: &mut Rng, nodes: &[u64]) -> Vec<String> {
     let members = config_source::members(world);
     let all = rng.one_in(2);
@@ -319,7 +326,7 @@ fn break_stream(world: &World, rng: &mut Rng) -> Vec<String> {
     broken.into_iter().collect()
 }
 
-/// A sync is over, and its completion is late.
+/// Delays the completion of a finished fsync.
 fn slow_disk(world: &World, rng: &mut Rng) -> Vec<String> {
     let nodes = world.nodes.keys().copied();
     let waiting = nodes.filter(|n| world.is_up(*n) && world.unsynced(*n) > 0);
@@ -328,8 +335,8 @@ fn slow_disk(world: &World, rng: &mut Rng) -> Vec<String> {
     held.into_iter().collect()
 }
 
-/// The first nodes and their clocks, within ρ (R2).
-pub(super) fn beginning(faults: &Faults, rng: &mut Rng) -> Vec<String> {
+/// Returns the commands that create the nodes and chains, with clock rates within ρ (R2).
+pub(super) fn setup_commands(faults: &Faults, rng: &mut Rng) -> Vec<String> {
     let count = 1 + rng.below(5);
     let members = 1 + rng.below(count.min(4));
     let mut commands = clocks(count, faults, rng);
@@ -340,7 +347,7 @@ pub(super) fn beginning(faults: &Faults, rng: &mut Rng) -> Vec<String> {
     commands.push(format!("nodes {}", list(&nodes)));
     commands.push(format!("chain {}", list(&members)));
     for shard in 2..2 + split.len() {
-        // Another order, so that a node is head here and tail there.
+        // Use another order, so that a node can be the head of one chain and the tail of another.
         let mut members = nodes.clone();
         members.rotate_left(rng.index(nodes.len()));
         members.truncate(1 + rng.index(nodes.len().min(4)));
@@ -352,7 +359,8 @@ pub(super) fn beginning(faults: &Faults, rng: &mut Rng) -> Vec<String> {
     commands
 }
 
-/// Where the key space is split: in half of the runs nowhere, else once or twice. Clients write on all sides.
+/// Draws the split keys: none in half of the runs, otherwise one or two. The workload has keys on
+/// both sides of each.
 pub(super) fn shards(rng: &mut Rng) -> Vec<&'static str> {
     let mut keys = vec!["b", "c", "m", "o"];
     let count = [0, 0, 1, 2][rng.index(4)];
@@ -362,7 +370,7 @@ pub(super) fn shards(rng: &mut Rng) -> Vec<&'static str> {
     keys
 }
 
-/// A rate for each node's clock: exact, or at a limit of ρ.
+/// Draws each node's clock rate: exact, or at either limit of the drift bound ρ.
 pub(super) fn clocks(count: u64, faults: &Faults, rng: &mut Rng) -> Vec<String> {
     let rates = (1..=count).map(|n| (n, [-1_000, 0, 1_000][rng.index(3)]));
     let rates: Vec<(u64, i64)> = rates.collect();

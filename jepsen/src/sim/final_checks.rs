@@ -1,6 +1,8 @@
-//! The end of a run: everything is healed, and then the chain must be whole, equal, and serve.
+//! The end of a run: heals all faults, then checks liveness, convergence, durability and
+//! linearizability.
 //!
-//! It is one command of a script, `end`, so that what shows only here can be replayed and shrunk as well.
+//! This is the script command `end`, so that failures that appear only here can be replayed and
+//! shrunk like any other.
 
 use std::collections::BTreeSet;
 
@@ -15,75 +17,79 @@ use super::config_source;
 use super::faults;
 use super::master_faults;
 use super::masters::Masters;
-use crate::check::operation::Outcome as Seen;
+use crate::check::operation::Outcome as Recorded;
 
-/// Time that a healed chain has to be in sync on all members: debts of a restart (`L_max`), then catching up.
+/// The time for a healed chain to get in sync: the lease wait after a restart (`L_max`), then
+/// catch-up.
 const IN_SYNC_WITHIN_MS: u64 = 5_000;
-/// Time that masters have to make the chain whole again: the damping of a flapping node, and copying.
-const WHOLE_WITHIN_MS: u64 = 300_000;
-const WHOLE_LOOK_MS: u64 = 1_000;
-/// Time that removed replicas have to delete their data once every chain is whole.
+/// The time for the masters to restore all chains, including flap damping and state transfers.
+const RESTORED_WITHIN_MS: u64 = 300_000;
+const POLL_MS: u64 = 1_000;
+/// The time for removed replicas to delete their data once every chain is restored.
 const DELETED_WITHIN_MS: u64 = 10_000;
-/// The usual settings.
+/// The default lease duration and round interval.
 const LEASE_MS: u64 = 500;
 const ROUND_MS: u64 = 100;
-/// Time that a new client has for its first write on a chain that is in sync: it finds its way, and opens a session.
+/// The time for a new client's first write to a healthy chain, including discovery and opening a
+/// session.
 const WRITE_WITHIN_MS: u64 = 1_000;
 
-/// Time that nodes have to find the masters, and to tell them what they hold.
-const TOLD_WITHIN_MS: u64 = 10_000;
+/// The time for nodes to find restored masters and report their configs.
+const REPORTED_WITHIN_MS: u64 = 10_000;
 
 const LIVENESS: &str = "liveness after healing";
-/// By itself, so that nobody takes a script that never had a chain for a shorter one that shows the same.
-const NOBODY_LEFT: &str = "a member with data is left after healing";
+/// A rule of its own, so that shrinking does not mistake a script that never had a chain for a
+/// shorter reproduction of a liveness failure.
+const NO_MEMBER_LEFT: &str = "a member with data is left after healing";
 
-/// A rule is broken, and the oracle knows it: nothing after that proves anything.
-struct Broken;
+/// A violation has been reported to the oracle; later checks would be meaningless.
+struct Violated;
 
-type Held = Result<(), Broken>;
+type Checked = Result<(), Violated>;
 
-/// What a look at one shard found: the broken rule, and what was seen.
-type Look = Result<(), (&'static str, String)>;
+/// The result of checking one shard. The error is the violated rule and the details.
+type ShardCheck = Result<(), (&'static str, String)>;
 
-/// Heals everything, and checks what must hold then. A part of a script that never made a cluster proves nothing.
+/// Heals all faults and runs the final checks. Does nothing if the script, for example a shrunk
+/// one, never created a cluster.
 pub(super) fn end(cluster: &mut Cluster) {
     let begun = match &cluster.masters {
-        Some(masters) => masters.can_do_with(cluster.nodes.len()),
+        Some(masters) => masters.has_enough_nodes(cluster.nodes.len()),
         None => cluster.config_count() > 0 && !cluster.nodes.is_empty(),
     };
     if begun {
-        // What is broken has been told to the oracle.
+        // A violation has already been reported to the oracle.
         let _ = heal(cluster).and_then(|()| check(cluster));
     }
 }
 
-/// Shards that have a chain.
+/// Returns the shards that have a chain.
 fn shards(cluster: &Cluster) -> Vec<ShardId> {
     let mut shards = cluster.shards();
     shards.retain(|shard| cluster.chain_of(*shard).is_some());
     shards
 }
 
-fn play(cluster: &mut Cluster, line: &str) -> Held {
+fn play(cluster: &mut Cluster, line: &str) -> Checked {
     let played = cluster.execute(line);
     debug_assert!(played.is_ok(), "{played:?}");
-    still_holds(cluster)
+    check_oracle(cluster)
 }
 
-fn still_holds(cluster: &Cluster) -> Held {
+fn check_oracle(cluster: &Cluster) -> Checked {
     match cluster.oracle.violation().is_some() || cluster.foul().is_some() {
-        true => Err(Broken),
+        true => Err(Violated),
         false => Ok(()),
     }
 }
 
-fn broken(cluster: &mut Cluster, rule: &'static str, what: String) -> Held {
+fn violate(cluster: &mut Cluster, rule: &'static str, what: String) -> Checked {
     cluster.oracle.report_violation(rule, what);
-    Err(Broken)
+    Err(Violated)
 }
 
-/// Wires, processes, disks: all faults end.
-fn heal(cluster: &mut Cluster) -> Held {
+/// Ends all network, process and disk faults.
+fn heal(cluster: &mut Cluster) -> Checked {
     for (a, b) in faults::cuts(cluster) {
         play(cluster, &format!("heal {a}-{b}"))?;
     }
@@ -116,62 +122,67 @@ fn heal(cluster: &mut Cluster) -> Held {
     play(cluster, &format!("run {IN_SYNC_WITHIN_MS}"))
 }
 
-/// The masters bring everything back without anybody's help: the wanted length, all in sync, every config in force.
-fn heal_by_masters(cluster: &mut Cluster) -> Held {
+/// Waits until the masters have restored the desired state: chains at full length and in sync, and
+/// every config in effect.
+fn heal_by_masters(cluster: &mut Cluster) -> Checked {
     for command in master_faults::heal(cluster) {
         play(cluster, &command)?;
     }
     thaw(cluster)?;
-    for command in master_faults::wishes_end(cluster) {
+    for command in master_faults::reset_operator_state(cluster) {
         play(cluster, &command)?;
     }
-    let mut lacks = None;
-    for _ in 0..WHOLE_WITHIN_MS / WHOLE_LOOK_MS {
+    let mut divergence = None;
+    for _ in 0..RESTORED_WITHIN_MS / POLL_MS {
         for shard in shards(cluster) {
             if let Some(command) = cluster.at(shard, recovery) {
                 play(cluster, &command)?;
             }
         }
-        play(cluster, &format!("run {WHOLE_LOOK_MS}"))?;
-        lacks = cluster.lacks();
-        let places_rest = cluster.masters.as_ref().is_some_and(Masters::places_rest);
-        if lacks.is_none() && !places_rest {
-            // Whole, and it could always be more even: what is looked at now stays where it is.
+        play(cluster, &format!("run {POLL_MS}"))?;
+        divergence = cluster.divergence();
+        let is_placement_paused = cluster
+            .masters
+            .as_ref()
+            .is_some_and(Masters::is_placement_paused);
+        if divergence.is_none() && !is_placement_paused {
+            // Placement might keep rebalancing; pause it so that the checks see a stable cluster.
             play(cluster, "op rest")?;
-        } else if lacks.is_none() {
-            // What follows from the last change: leases, learners that go.
+        } else if divergence.is_none() {
+            // Let the effects of the last change settle: leases, and learners that are dropped.
             play(cluster, &format!("run {IN_SYNC_WITHIN_MS}"))?;
             return wait_for_deletions(cluster);
         }
     }
-    let story = cluster.masters.as_ref().map(|m| m.story());
+    let events = cluster.masters.as_ref().map(|m| m.recent_events());
     let what = format!(
         "{}\n{}{}",
-        lacks.unwrap_or_default(),
-        story.unwrap_or_default(),
+        divergence.unwrap_or_default(),
+        events.unwrap_or_default(),
         all_statuses(cluster)
     );
-    broken(cluster, "the masters restore the wanted length", what)
+    violate(cluster, "the masters restore the replication factor", what)
 }
 
-/// M5: once every chain is whole, the removed replicas are deleted.
-fn wait_for_deletions(cluster: &mut Cluster) -> Held {
+/// M5: waits until the removed replicas are deleted, once every chain is restored.
+fn wait_for_deletions(cluster: &mut Cluster) -> Checked {
     let shards = shards(cluster);
-    for _ in 0..DELETED_WITHIN_MS / WHOLE_LOOK_MS {
+    for _ in 0..DELETED_WITHIN_MS / POLL_MS {
         if shards
             .iter()
             .all(|shard| cluster.at(*shard, are_deleted).is_ok())
         {
             return Ok(());
         }
-        play(cluster, &format!("run {WHOLE_LOOK_MS}"))?;
+        play(cluster, &format!("run {POLL_MS}"))?;
     }
     let mut shards = shards.into_iter();
-    shards.try_for_each(|shard| look(cluster, shard, are_deleted))
+    shards.try_for_each(|shard| check_shard(cluster, shard, are_deleted))
 }
 
-/// No node outside the chain has rows, sessions or log records, unless the masters spare it.
-fn are_deleted(cluster: &Cluster) -> Look {
+/// Checks that no non-member has rows, sessions or log records, unless the masters let it keep
+/// them.
+fn are_deleted(cluster: &Cluster) -> ShardCheck {
     let commit = config_source::head(cluster).and_then(|n| replica_status(cluster, n));
     let commit = commit.map_or(Seq::ZERO, |status| status.commit);
     for (n, node) in &cluster.nodes {
@@ -183,34 +194,35 @@ fn are_deleted(cluster: &Cluster) -> Look {
             || cluster
                 .masters
                 .as_ref()
-                .is_some_and(|m| m.awaits(cluster.shard(), *n));
+                .is_some_and(|m| m.needs_replica(cluster.shard(), *n));
         let state = &node.disk.state;
         let has_data =
             !state.rows.is_empty() || !state.sessions.is_empty() || node.disk.durable() > Seq::ZERO;
         if status.standing == Standing::Outside && has_data && !is_spared {
             let what = format!("node {n} keeps its data\n{}", statuses(cluster));
-            return Err(("M5: a removed replica is deleted in the end", what));
+            return Err(("M5: a removed replica is eventually deleted", what));
         }
     }
     Ok(())
 }
 
-/// Restored masters wait for every disk that a chain names. One that was lost never tells: an operator says so, once
-/// everybody else has told.
-fn thaw(cluster: &mut Cluster) -> Held {
+/// Thaws restored masters. They wait for a report from every disk that a chain names, and a lost
+/// disk never reports, so an operator ends the wait after all other nodes have reported.
+fn thaw(cluster: &mut Cluster) -> Checked {
     let waits = |cluster: &Cluster| cluster.masters.as_ref().is_some_and(Masters::is_frozen);
     if waits(cluster) {
-        play(cluster, &format!("run {TOLD_WITHIN_MS}"))?;
+        play(cluster, &format!("run {REPORTED_WITHIN_MS}"))?;
     }
     if waits(cluster) {
         play(cluster, "op thaw")?;
-        play(cluster, &format!("run {WHOLE_LOOK_MS}"))?;
+        play(cluster, &format!("run {POLL_MS}"))?;
     }
     Ok(())
 }
 
-/// Everything is on the disk of a former member, and on no member's: the last other one was lost before anybody could
-/// know, while this one was being removed. M3 makes the chain wait; an operator looks for such a disk.
+/// Returns the operator command that recovers a chain from a former member, if only such a node has
+/// all committed records. This happens when the last other copy is lost, still undetected, while
+/// the node is being removed; M3 then makes the chain wait for an operator.
 fn recovery(cluster: &Cluster) -> Option<String> {
     let chain = cluster.chain()?;
     if chain.phase == ChainPhase::Creating
@@ -219,29 +231,30 @@ fn recovery(cluster: &Cluster) -> Option<String> {
         return None;
     }
     let committed = cluster.oracle.committed().last().map(|(seq, _)| *seq);
-    let whole = cluster.nodes.iter().find(|(n, node)| {
-        let stint = node.disk.synced_for().map(|(disk, joined_epoch)| Member {
+    let complete = cluster.nodes.iter().find(|(n, node)| {
+        let member_entry = node.disk.synced_for().map(|(disk, joined_epoch)| Member {
             node: NodeId::new(**n),
             disk,
             joined_epoch,
         });
-        let synced = stint.is_some_and(|member| cluster.has_all_committed(&member));
+        let synced = member_entry.is_some_and(|member| cluster.has_all_committed(&member));
         synced && committed.is_none_or(|seq| seq <= node.disk.durable())
     });
-    whole.map(|(n, _)| cluster.here(&format!("op recover {n}")))
+    complete.map(|(n, _)| cluster.for_current_shard(&format!("op recover {n}")))
 }
 
-/// Every chain serves, everything acknowledged is there, and replicas that are equally far are equal.
-fn check(cluster: &mut Cluster) -> Held {
+/// Checks that every chain serves, no acknowledged write is lost, and replicas at the same position
+/// are equal.
+fn check(cluster: &mut Cluster) -> Checked {
     let shards = shards(cluster);
     for shard in &shards {
-        look(cluster, *shard, serves)?;
+        check_shard(cluster, *shard, serves)?;
     }
     for shard in &shards {
-        write_anew(cluster, *shard)?;
+        write_with_new_client(cluster, *shard)?;
     }
     while cluster.clients.is_busy() {
-        // Each operation ends in its time.
+        // Terminates, because every operation has a timeout.
         play(cluster, "run 100")?;
     }
     for shard in &shards {
@@ -249,26 +262,30 @@ fn check(cluster: &mut Cluster) -> Held {
         watch_to_the_end(cluster, *shard)?;
     }
     for shard in &shards {
-        look(cluster, *shard, are_equal)?;
-        look(cluster, *shard, holds_committed)?;
-        look(cluster, *shard, is_bounded)?;
+        check_shard(cluster, *shard, are_equal)?;
+        check_shard(cluster, *shard, holds_committed)?;
+        check_shard(cluster, *shard, is_bounded)?;
     }
     cluster.check_history();
-    still_holds(cluster)
+    check_oracle(cluster)
 }
 
-fn look(cluster: &mut Cluster, shard: ShardId, at: impl FnOnce(&Cluster) -> Look) -> Held {
+fn check_shard(
+    cluster: &mut Cluster,
+    shard: ShardId,
+    at: impl FnOnce(&Cluster) -> ShardCheck,
+) -> Checked {
     match cluster.at(shard, at) {
         Ok(()) => Ok(()),
-        Err((rule, what)) => broken(cluster, rule, format!("shard {shard}: {what}")),
+        Err((rule, what)) => violate(cluster, rule, format!("shard {shard}: {what}")),
     }
 }
 
-fn serves(cluster: &Cluster) -> Look {
+fn serves(cluster: &Cluster) -> ShardCheck {
     let members = config_source::members(cluster);
     let is_synced = |n: &u64| replica_status(cluster, *n).is_some_and(|s| s.synced);
     if !members.iter().any(is_synced) {
-        return Err((NOBODY_LEFT, statuses(cluster)));
+        return Err((NO_MEMBER_LEFT, statuses(cluster)));
     }
     for n in members {
         let status = replica_status(cluster, n);
@@ -281,39 +298,41 @@ fn serves(cluster: &Cluster) -> Look {
     Ok(())
 }
 
-/// Somebody who knows nothing yet finds the chain, and writes.
-fn write_anew(cluster: &mut Cluster, shard: ShardId) -> Held {
+/// Checks that a client without routes finds the chain and writes to it.
+fn write_with_new_client(cluster: &mut Cluster, shard: ShardId) -> Checked {
     let start = cluster.at(shard, |world| world.range().start);
     let key = format!("{}_last", String::from_utf8_lossy(&start));
     let now = cluster.now;
-    let newcomer = cluster.clients.newcomer(now);
-    play(cluster, &format!("client {newcomer} put {key} x"))?;
+    let worker = cluster.clients.add_client(now);
+    play(cluster, &format!("client {worker} put {key} x"))?;
     play(cluster, &format!("run {WRITE_WITHIN_MS}"))?;
-    let seen = cluster.clients.last_outcome(newcomer).cloned();
-    if matches!(seen, Some(Seen::Ok(_))) {
+    let seen = cluster.clients.last_outcome(worker).cloned();
+    if matches!(seen, Some(Recorded::Ok(_))) {
         return Ok(());
     }
     let what = format!("a new client's write: {seen:?}");
-    look(cluster, shard, |world| {
+    check_shard(cluster, shard, |world| {
         Err((LIVENESS, format!("{what}\n{}", statuses(world))))
     })
 }
 
-/// What was acknowledged is read back at every member, key by key and in one scan: the history's checker knows what
-/// that must be.
-fn read_all(cluster: &mut Cluster, shard: ShardId) -> Held {
+/// Reads every key at every member, individually and in one scan. The linearizability check
+/// verifies the results later.
+fn read_all(cluster: &mut Cluster, shard: ShardId) -> Checked {
     let keys = cluster.clients.history.by_key().into_keys();
     let keys = keys.filter(|key| cluster.shard_of(key) == shard);
     let keys = keys.map(|k| String::from_utf8_lossy(k).into_owned());
     let what: Vec<String> = keys.chain(["..".to_owned()]).collect();
     for n in cluster.at(shard, |world| config_source::members(world)) {
         for what in &what {
-            let before = cluster.clients.readers.answered;
-            let read = cluster.at(shard, |world| world.here(&format!("read {n} {what}")));
+            let before = cluster.clients.readers.responses;
+            let read = cluster.at(shard, |world| {
+                world.for_current_shard(&format!("read {n} {what}"))
+            });
             play(cluster, &read)?;
-            if cluster.clients.readers.answered == before {
+            if cluster.clients.readers.responses == before {
                 let what = format!("node {n} refuses to read {what}");
-                look(cluster, shard, |world| {
+                check_shard(cluster, shard, |world| {
                     Err((LIVENESS, format!("{what}\n{}", statuses(world))))
                 })?;
             }
@@ -322,27 +341,28 @@ fn read_all(cluster: &mut Cluster, shard: ShardId) -> Held {
     Ok(())
 }
 
-/// Whoever watches gets to the end, at one member or another; or begins anew, if nobody has kept what comes next.
-fn watch_to_the_end(cluster: &mut Cluster, shard: ShardId) -> Held {
+/// Checks that every watcher reaches the last committed record at some member, starting over if its
+/// position was trimmed everywhere.
+fn watch_to_the_end(cluster: &mut Cluster, shard: ShardId) -> Checked {
     let members = cluster.at(shard, |world| config_source::members(world));
     for watcher in cluster.clients.watchers.of(shard) {
         let mut is_there = false;
         for n in members.iter().chain(&members) {
-            let ask = format!("watcher {watcher} {n}");
-            let ask = cluster.at(shard, |world| world.here(&ask));
-            play(cluster, &ask)?;
+            let command = format!("watcher {watcher} {n}");
+            let command = cluster.at(shard, |world| world.for_current_shard(&command));
+            play(cluster, &command)?;
             play(cluster, "run 100")?;
             let last = |world: &Cluster| world.oracle.committed().last().map(|(seq, _)| *seq);
             let last = cluster.at(shard, last);
-            is_there = cluster.clients.watchers.seen(shard, watcher) >= last;
+            is_there = cluster.clients.watchers.position(shard, watcher) >= last;
             if is_there {
                 break;
             }
         }
         if !is_there {
-            let seen = cluster.clients.watchers.seen(shard, watcher);
-            let what = format!("watcher {watcher} has seen {seen:?}, and no member goes on");
-            look(cluster, shard, |world| {
+            let seen = cluster.clients.watchers.position(shard, watcher);
+            let what = format!("watcher {watcher} is stuck at {seen:?} on every member");
+            check_shard(cluster, shard, |world| {
                 Err((LIVENESS, format!("{what}\n{}", statuses(world))))
             })?;
         }
@@ -350,8 +370,8 @@ fn watch_to_the_end(cluster: &mut Cluster, shard: ShardId) -> Held {
     Ok(())
 }
 
-/// Members, and learners that follow, hold the same rows and sessions at the same position.
-fn are_equal(cluster: &Cluster) -> Look {
+/// Checks that members and learners have the same rows and sessions at the same position.
+fn are_equal(cluster: &Cluster) -> ShardCheck {
     let members = config_source::members(cluster);
     let Some(head) = members.first().and_then(|n| cluster.nodes.get(n)) else {
         return Ok(());
@@ -377,7 +397,7 @@ fn are_equal(cluster: &Cluster) -> Look {
     Ok(())
 }
 
-/// Live keys with value and version, and sessions with their results.
+/// Formats a node's rows with values and versions, and its sessions with their results.
 fn digest(node: &Node) -> String {
     let state = &node.disk.state;
     let sessions: Vec<String> = state
@@ -392,8 +412,8 @@ fn digest(node: &Node) -> String {
     format!("{:?} {sessions:?}", state.rows)
 }
 
-/// Every record that was ever committed is in the final state, as the last word on its key says.
-fn holds_committed(cluster: &Cluster) -> Look {
+/// Checks that each key in the final state reflects the last committed record that changed it.
+fn holds_committed(cluster: &Cluster) -> ShardCheck {
     let records = cluster.oracle.committed();
     let effects = records.flat_map(|(_, record)| &record.effects);
     let keys: BTreeSet<&Bytes> = effects.map(|effect| &effect.key).collect();
@@ -407,20 +427,20 @@ fn holds_committed(cluster: &Cluster) -> Look {
     };
     let lost = { expected }.find(|(key, row)| rows.get(*key) != row.as_ref());
     lost.map_or(Ok(()), |(key, row)| {
-        let what = format!("{key:?} is {:?}, committed was {row:?}", rows.get(key));
-        Err(("what was committed stays", what))
+        let what = format!("{key:?} is {:?}, but {row:?} was committed", rows.get(key));
+        Err(("committed writes are never lost", what))
     })
 }
 
-/// Nothing is kept that nobody needs any more.
-fn is_bounded(cluster: &Cluster) -> Look {
+/// Checks that an idle member holds no pending writes and no oversized overlay.
+fn is_bounded(cluster: &Cluster) -> ShardCheck {
     let keys = cluster.nodes.values().map(|n| n.disk.state.rows.len());
     let keys = keys.max().unwrap_or(0) + 1;
     for n in config_source::members(cluster) {
         let status = replica_status(cluster, n);
         let kept = status.filter(|s| s.pending_bytes > 0 || s.overlay_len > keys);
         if let Some(status) = kept {
-            let what = format!("node {n} at rest keeps {status:?}");
+            let what = format!("idle node {n} still holds {status:?}");
             return Err(("memory is bounded", what));
         }
     }
@@ -448,6 +468,6 @@ fn statuses(cluster: &Cluster) -> String {
 
 fn all_statuses(cluster: &mut Cluster) -> String {
     let shards = cluster.shards().into_iter();
-    let told = shards.map(|s| format!("shard {s}:\n{}", cluster.at(s, statuses)));
-    told.collect()
+    let texts = shards.map(|s| format!("shard {s}:\n{}", cluster.at(s, statuses)));
+    texts.collect()
 }

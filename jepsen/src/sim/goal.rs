@@ -1,54 +1,55 @@
-//! `until WHAT MS`: what masters bring about by themselves, within a bound, while a fault lasts.
+//! The script command `until GOAL MS`: a condition that the masters must reach within a time limit,
+//! while a fault lasts.
 
 use super::cluster::Cluster;
 use super::masters::Masters;
 
-/// Time between two looks.
-const LOOK_MS: u64 = 500;
+/// The interval between checks of the condition.
+const POLL_MS: u64 = 500;
 
-/// What a script waits for.
+/// A condition that a script waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Goal {
-    /// `whole`: chains of the wanted length, in sync, and each config in force.
-    Whole,
-    /// `harmless`: no settings that do harm.
-    Harmless,
+    /// `whole`: all chains are at full length and in sync, and every config is in effect.
+    Restored,
+    /// `harmless`: no bad settings are in effect or being rolled out.
+    NoRegression,
 }
 
 impl Goal {
-    /// The goal of this name.
+    /// Parses the name of a goal.
     pub(super) fn of(name: &str) -> Option<Self> {
         match name {
-            "whole" => Some(Self::Whole),
-            "harmless" => Some(Self::Harmless),
+            "whole" => Some(Self::Restored),
+            "harmless" => Some(Self::NoRegression),
             _ => None,
         }
     }
 
     const fn rule(self) -> &'static str {
         match self {
-            Self::Whole => "the masters restore the wanted length",
-            Self::Harmless => "roll-outs: harm goes back by itself (DESIGN §4.4)",
+            Self::Restored => "the masters restore the replication factor",
+            Self::NoRegression => "rollouts: a regression is rolled back automatically",
         }
     }
 
-    fn lacks(self, cluster: &mut Cluster) -> Option<String> {
+    fn divergence(self, cluster: &mut Cluster) -> Option<String> {
         match self {
-            Self::Whole => cluster.lacks(),
-            Self::Harmless => cluster.masters.as_ref().and_then(Masters::harm),
+            Self::Restored => cluster.divergence(),
+            Self::NoRegression => cluster.masters.as_ref().and_then(Masters::regression),
         }
     }
 
-    /// Lets time pass until it is reached. That it never is breaks a rule.
+    /// Advances time until the goal is reached. Reports a violation if that takes longer than `ms`.
     pub(super) fn wait(self, cluster: &mut Cluster, ms: u64) {
-        for _ in 0..ms.div_ceil(LOOK_MS) {
-            if self.lacks(cluster).is_none() || cluster.oracle.violation().is_some() {
+        for _ in 0..ms.div_ceil(POLL_MS) {
+            if self.divergence(cluster).is_none() || cluster.oracle.violation().is_some() {
                 return;
             }
-            cluster.pass(LOOK_MS, true);
+            cluster.advance(POLL_MS, true);
         }
-        if let Some(lacks) = self.lacks(cluster) {
-            cluster.oracle.report_violation(self.rule(), lacks);
+        if let Some(divergence) = self.divergence(cluster) {
+            cluster.oracle.report_violation(self.rule(), divergence);
         }
     }
 }

@@ -1,4 +1,5 @@
-//! What happens to the masters of a random run, and to the ways to them.
+//! Fault injection for the control plane in a random run: masters, their connections, the snapshot
+//! store and operator commands.
 
 use catena_proto::rng::Rng;
 
@@ -6,11 +7,11 @@ use super::cluster::Cluster;
 use super::fault_kinds::{Fault, Faults};
 use super::masters::Masters;
 
-/// The masters of a run.
+/// The number of masters in a run.
 const MASTERS: u64 = 3;
 
-/// Nodes and masters of a run, and its chain's wanted length.
-pub(super) fn beginning(faults: &Faults, rng: &mut Rng) -> Vec<String> {
+/// Returns the commands that create the nodes and masters, with a random replication factor.
+pub(super) fn setup_commands(faults: &Faults, rng: &mut Rng) -> Vec<String> {
     let count = 2 + rng.below(4);
     let replicas = 2 + rng.below(count.min(3) - 1);
     let nodes: Vec<u64> = (1..=count).collect();
@@ -23,8 +24,9 @@ pub(super) fn beginning(faults: &Faults, rng: &mut Rng) -> Vec<String> {
     commands
 }
 
-/// Something happens to the masters, if the run has that kind, or is over.
-pub(super) fn act(
+/// Draws a control plane fault, if the run allows its kind, or a command that ends one. The latter
+/// has no fault kind.
+pub(super) fn draw_action(
     world: &Cluster,
     faults: &Faults,
     rng: &mut Rng,
@@ -68,11 +70,20 @@ pub(super) fn act(
             (Fault::SlowCommits, format!("commits {ms}"))
         }
         13 => (Fault::LaggingMaster, format!("mlag {m}")),
-        22 => (Fault::Operator, world.here(&format!("op remove {n}"))),
-        23 => (Fault::Operator, world.here(&format!("op add {n}"))),
+        22 => (
+            Fault::Operator,
+            world.for_current_shard(&format!("op remove {n}")),
+        ),
+        23 => (
+            Fault::Operator,
+            world.for_current_shard(&format!("op add {n}")),
+        ),
         26 => (Fault::Operator, format!("op drain {n}")),
         27 => (Fault::Operator, format!("op undrain {n}")),
-        28 => (Fault::Operator, world.here(&format!("op move {n} {other}"))),
+        28 => (
+            Fault::Operator,
+            world.for_current_shard(&format!("op move {n} {other}")),
+        ),
         29 => {
             let mut order = super::config_source::members(world);
             let by = rng.index(order.len().max(1));
@@ -81,7 +92,10 @@ pub(super) fn act(
             if order.is_empty() {
                 return None;
             }
-            (Fault::Operator, world.here(&format!("op order {order}")))
+            (
+                Fault::Operator,
+                world.for_current_shard(&format!("op order {order}")),
+            )
         }
         30 | 31 => {
             let what = ["good", "good", "bad", "pause", "resume"][rng.index(5)];
@@ -89,12 +103,12 @@ pub(super) fn act(
         }
         32 => (Fault::Restore, "restore masters".to_owned()),
         33 => (Fault::IdleNode, format!("load {n} none")),
-        other => return Some((None, mend(other, masters, (n, m)))),
+        other => return Some((None, recover(other, masters, (n, m)))),
     };
     faults.has(kind).then_some((Some(kind), command))
 }
 
-fn mend(roll: u64, masters: &Masters, (n, m): (u64, usize)) -> String {
+fn recover(roll: u64, masters: &Masters, (n, m): (u64, usize)) -> String {
     match roll {
         14 => format!("mgo {m}"),
         15 => format!("mheal {n} {m}"),
@@ -109,7 +123,7 @@ fn mend(roll: u64, masters: &Masters, (n, m): (u64, usize)) -> String {
     }
 }
 
-/// All that was done to the masters ends.
+/// Returns the commands that end all control plane faults.
 pub(super) fn heal(world: &Cluster) -> Vec<String> {
     let Some(masters) = world.masters.as_ref() else {
         return Vec::new();
@@ -130,20 +144,23 @@ pub(super) fn heal(world: &Cluster) -> Vec<String> {
     commands
 }
 
-/// Operators want nothing special any more. Masters that still wait for what nodes hold would not listen.
-pub(super) fn wishes_end(world: &Cluster) -> Vec<String> {
+/// Returns the commands that undrain all nodes and resume a paused rollout. Frozen masters would
+/// refuse them, so they must be thawed first.
+pub(super) fn reset_operator_state(world: &Cluster) -> Vec<String> {
     let nodes = world.nodes.keys();
-    // Also when it is not drained: that may be asked for and not committed yet.
+    // Also for nodes that are not drained: a drain may be requested but not yet committed.
     let undrained = nodes.map(|n| format!("op undrain {n}"));
     let resumed = ["op settings resume".to_owned()];
     undrained.chain(resumed).collect()
 }
 
-/// Another member holds everything, and the leader hears it; nothing is under way that would take it out: then this
-/// node's disk may be lost. M2 promises no more: a member that reported and was lost in the same moment is what its
-/// evidence cannot know.
+/// Returns true if the disk of member `n` may be lost now: another running member has all committed
+/// records and is subscribed to the leader, and no command is in flight that could remove it.
+///
+/// M2 guarantees no more than this, because its evidence cannot reflect a disk that is lost just
+/// after its node reported.
 pub(super) fn can_lose(masters: &Masters, world: &Cluster, n: u64) -> bool {
-    let others = super::config_source::whole(world);
-    let sound = |o: &u64| *o != n && world.is_running(*o) && masters.is_subscribed(*o);
-    masters.in_flight() == 0 && others.iter().any(sound)
+    let others = super::config_source::complete_members(world);
+    let is_healthy = |o: &u64| *o != n && world.is_running(*o) && masters.is_subscribed(*o);
+    masters.in_flight() == 0 && others.iter().any(is_healthy)
 }

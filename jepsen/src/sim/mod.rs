@@ -1,31 +1,28 @@
-//! The simulation: production replicas under faults, every choice drawn from one seed.
+//! Deterministic simulation: production replicas, masters and clients under injected faults. Every
+//! choice must come from the run's seed.
 //!
-//! It plays on `catena_chainnode::sim`: replicas, model disks, wires, clocks.
-//! A run is a script of the stage's language, one command a step, so what it
-//! did can be read, replayed, shrunk and kept as a golden scenario. The oracle
-//! watches each step for broken rules; at the end everything is healed, the
-//! chain must serve again, replicas must be equal, and the clients' history
-//! must be linearizable. Chains are decided by a scripted source of configs that
-//! keeps to rules M, or by three masters with the production state and loop.
-//! Half of the runs have two or three shards: each has a chain and an oracle of
-//! its own, and all share the nodes, their logs and the wires. What is not in
-//! it: Raft itself, and engines on disk.
+//! The nodes, disks, network and clocks are those of `catena_chainnode`'s simulator. A run is a
+//! script with one command per step, so it can be read, replayed, shrunk and kept as a regression
+//! test. An oracle checks the invariants after each step. At the end all faults are healed; then
+//! every chain must serve, replicas must be equal, and the clients' history must be linearizable.
 //!
-//! | file | knows |
+//! Chain configs come from a scripted source that obeys rules M, or from three masters that run the
+//! production state machine and control loop. Half of the runs have two or three shards, each with
+//! its own chain and oracle, which share the nodes, logs and network. Raft and the on-disk storage
+//! engines are not simulated.
+//!
+//! | module | contents |
 //! |---|---|
-//! | `dice` | where choices come from |
-//! | `trace`, `failure` | a run as a script; shrinking; how a failure is told |
-//! | `cluster` | the stage with clients and masters beside it |
-//! | `clients`, `workload` | clients that decide as the SDK does, readers, the history; what they ask for |
-//! | `configs` | what a master may do, and when that hurts |
-//! | `masters` | one ordered log, leaders, subscriptions, the snapshot store |
-//! | `kinds`, `faults`, `council` | faults by name; what goes wrong with nodes, and with masters |
-//! | `disks` | what happens to disks |
-//! | `planted`, `schedules` | bugs that can be planted, and the directed schedule of each |
-//! | `random` | one run |
-//! | `ending` | healing, and what must hold then |
-//! | `until` | what must come about while a fault lasts |
-//! | `run` | many seeds |
+//! | `random_run`, `summary` | one seeded run; statistics of many |
+//! | `cluster` | the script interpreter: nodes, clients and masters |
+//! | `trace`, `failure` | a run as a script, replay and shrinking; failure reports |
+//! | `clients`, `workload` | writers, readers, watchers and their history; their requests |
+//! | `config_source` | the scripted config source |
+//! | `masters` | the control plane: command log, leaders, subscriptions, snapshot store |
+//! | `fault_kinds`, `faults`, `disk_faults`, `master_faults` | fault injection |
+//! | `mutants`, `schedules` | deliberate bugs, and the directed schedule that exposes each |
+//! | `goal` | liveness checks while a fault lasts |
+//! | `final_checks` | healing and the checks at the end of a run |
 
 mod clients;
 mod cluster;

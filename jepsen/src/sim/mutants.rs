@@ -1,4 +1,5 @@
-//! Bugs that can be planted in a simulated cluster: in the replica, or in the control plane.
+//! Mutants: deliberate bugs in the replica, the control plane or the client, which show that the
+//! simulation's checks detect them.
 
 use std::fmt;
 use std::str::FromStr;
@@ -11,23 +12,23 @@ use catena_master::state::Mutant as MasterMutant;
 use catena_proto::named::UnknownName;
 
 catena_proto::named! {
-    /// A bug in the leader or in a node's config acceptor: one rule left out or weakened.
+    /// A mutant of the leader or of a node's config acceptor: one rule is disabled or weakened.
     pub enum ControlMutant {
-        /// §4.3: what an older start of a node has reported counts for the newer one.
+        /// A report from a node's previous incarnation counts for the current one.
         OlderIncarnationCounts = "older-incarnation-counts",
-        /// C1: whatever the store holds is taken, newer or not.
+        /// C1: a node accepts the snapshot in the store even if it is older.
         StoreRolledBack = "store-rolled-back",
-        /// FAULTS 25: a snapshot of another cluster is taken.
+        /// A node accepts a snapshot of another cluster.
         ForeignSnapshot = "foreign-snapshot",
-        /// §4.1: a leader pushes what is not committed.
+        /// A leader pushes uncommitted changes.
         UnappliedPushed = "unapplied-pushed",
-        /// M1, S1: the next one is appended while another joins, and the joiner hands over before it is in sync (either alone suffices).
+        /// M1, S1: a tail is appended while another joins, and an unsynced joiner forwards.
         AppendWhileJoining = "append-while-joining",
-        /// A new subscription restarts the deadline of a stale node.
+        /// A new subscription resets the deadline of a stale node.
         StaleDeadlineReset = "stale-deadline-reset",
         /// C6: a second process takes over the subscription of a running node.
         CopyAdmitted = "copy-admitted",
-        /// Nodes that are ahead of the masters go unnoticed.
+        /// The masters do not notice nodes that are ahead of them.
         RollbackIgnored = "rollback-ignored",
     }
 }
@@ -53,21 +54,21 @@ impl ControlMutant {
     }
 }
 
-/// What is planted in a run.
+/// A mutant of any component; the value of `--mutant`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum AnyMutant {
-    /// In every replica.
+    /// A mutant of every replica.
     Replica(Mutant),
-    /// In the masters' state or loop.
+    /// A mutant of the masters' state machine or control loop.
     Master(MasterMutant),
-    /// In what a master or a node does around them.
+    /// A mutant of the leader or of the nodes' config acceptor.
     Control(ControlMutant),
-    /// In every client.
+    /// A mutant of every client.
     Client(ClientMutant),
 }
 
 impl AnyMutant {
-    /// All of them, in the order of the tables in `docs/internals/testing.md`.
+    /// Returns all mutants, in the order of `--list-mutants`.
     #[must_use]
     pub fn all() -> Vec<Self> {
         let replica = Mutant::ALL.iter().copied().map(Self::Replica);
@@ -81,24 +82,24 @@ impl AnyMutant {
             .collect()
     }
 
-    /// The name used on the command line.
+    /// Returns the name used on the command line.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
             Self::Replica(mutant) => mutant.name(),
             Self::Master(mutant) => mutant.name(),
-            Self::Control(bug) => bug.name(),
+            Self::Control(control_mutant) => control_mutant.name(),
             Self::Client(mutant) => mutant.name(),
         }
     }
 
-    /// The rule that is left out or weakened, in one sentence.
+    /// Returns a one-sentence description of the disabled or weakened rule.
     #[must_use]
     pub const fn about(self) -> &'static str {
         match self {
             Self::Replica(mutant) => mutant.about(),
             Self::Master(mutant) => mutant.about(),
-            Self::Control(bug) => bug.about(),
+            Self::Control(control_mutant) => control_mutant.about(),
             Self::Client(mutant) => mutant.about(),
         }
     }
@@ -120,7 +121,7 @@ impl AnyMutant {
 
     pub(super) const fn control(self) -> Option<ControlMutant> {
         match self {
-            Self::Control(bug) => Some(bug),
+            Self::Control(control_mutant) => Some(control_mutant),
             _ => None,
         }
     }

@@ -1,4 +1,4 @@
-//! One run: safety under faults, then everything is healed and liveness is checked.
+//! One seeded run: checks safety under random faults, then heals them and checks liveness.
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -9,8 +9,8 @@ use catena_proto::rng::Rng;
 use catena_proto::time::Mono;
 
 use super::cluster::Cluster;
-use super::config_source::Configs;
-use super::disk_faults::Chances;
+use super::config_source::ScriptedConfigs;
+use super::disk_faults::DiskFaultTargets;
 use super::failure::Failure;
 use super::fault_kinds::{Fault, Faults};
 use super::faults::{self, Rates};
@@ -19,39 +19,40 @@ use super::mutants::AnyMutant;
 use super::trace::Trace;
 use super::workload::Workload;
 
-/// A change counts as half done for this many steps.
-const HURRY_STEPS: u64 = 120;
-/// A watcher turns to another node once in so many steps: often enough to be caught by every kind of change.
-const WATCHER_TURNS_IN: u64 = 25;
-/// Watchers of each shard.
+/// The maximum number of steps for which a reconfiguration counts as in progress.
+const CHANGE_STEPS_MAX: u64 = 120;
+/// A watcher moves to another node once in this many steps: often enough to coincide with every
+/// kind of change.
+const WATCHER_MOVES_ONE_IN: u64 = 25;
+/// The number of watchers per shard.
 const WATCHERS: u64 = 2;
-/// Longest that a message is under way, apart from what else holds it up.
+/// The maximum delay that [`Fault::Delay`] adds to a message.
 const DELAY_MS_MAX: u64 = 3_000;
 
-/// Who decides about the chain in a run.
+/// The source of chain configs in a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ConfigSource {
-    /// A scripted source of configs that likes bad moments.
+    /// No masters: a scripted source that prefers awkward moments.
     Alone,
-    /// Three masters with the production state and loop.
+    /// Three masters that run the production state machine and control loop.
     Masters,
 }
 
-/// What a run is made of, besides its seed.
+/// The parameters of a run, apart from its seed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Setup {
-    /// Steps before everything is healed.
+    /// The number of steps before all faults are healed.
     pub steps: u64,
-    /// Who decides about the chain; `None` leaves it to the seed.
+    /// The source of chain configs; with `None` the seed decides.
     pub company: Option<ConfigSource>,
-    /// The kinds of faults that the seed may choose from.
+    /// The fault kinds that the seed may choose from.
     pub faults: Faults,
-    /// A bug that is planted.
+    /// The mutant to enable, if any.
     pub mutant: Option<AnyMutant>,
 }
 
 impl Setup {
-    /// All faults, no bug, and masters as the seed wants.
+    /// Creates a setup with all fault kinds, no mutant, and a config source chosen by the seed.
     #[must_use]
     pub fn new(steps: u64) -> Self {
         Self {
@@ -62,17 +63,17 @@ impl Setup {
         }
     }
 
-    /// The command that runs a seed again, exactly.
+    /// Returns the command line that reproduces the run of `seed`.
     #[must_use]
     pub fn command(&self, seed: u64) -> String {
-        let company = match self.company {
+        let masters = match self.company {
             None => "",
             Some(ConfigSource::Alone) => " --no-masters",
             Some(ConfigSource::Masters) => " --masters",
         };
         let mutant = self.mutant.map(|mutant| format!(" --mutant {mutant}"));
         format!(
-            "catena jepsen sim --seeds {seed}..{} --steps {}{company}{}{}",
+            "catena jepsen sim --seeds {seed}..{} --steps {}{masters}{}{}",
             seed + 1,
             self.steps,
             self.faults.argument(),
@@ -81,26 +82,26 @@ impl Setup {
     }
 }
 
-/// What a run did; equal for equal seeds.
+/// The statistics of a run that passed. Equal seeds and setups produce equal outcomes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Outcome {
     /// Simulated time, in milliseconds.
     pub simulated_ms: u64,
-    /// Nodes in it.
+    /// The number of nodes.
     pub nodes: u64,
-    /// Shards, each with a chain of its own over these nodes.
+    /// The number of shards, each with its own chain over the nodes.
     pub shards: u64,
-    /// Records that were committed.
+    /// The number of committed records.
     pub committed: u64,
-    /// Operations in the clients' history.
+    /// The number of operations in the clients' history.
     pub operations: u64,
-    /// Epochs that were made.
+    /// The number of epochs created.
     pub epochs: u64,
-    /// Faults by kind.
+    /// The number of injected faults, by kind.
     pub faults: BTreeMap<Fault, u64>,
-    /// A digest of everything that was done and said.
+    /// A checksum of all commands and their transcript.
     pub digest: u32,
-    /// The whole run.
+    /// The script of the run.
     pub trace: Trace,
 }
 
@@ -108,26 +109,26 @@ struct Sim {
     world: Cluster,
     trace: Trace,
     workload: Workload,
-    configs: Configs,
+    configs: ScriptedConfigs,
     rng: Rng,
-    /// For watchers, who change nothing: with or without them a seed does the same.
+    /// A separate generator for watchers, so that they do not affect the rest of the run.
     watchers: Rng,
     rates: Rates,
-    /// The kinds that this run has.
+    /// The fault kinds drawn for this run.
     faults: Faults,
     injected: BTreeMap<Fault, u64>,
-    /// Wires that deliver nothing before that moment.
+    /// Delayed links, each with the time until which it delivers nothing.
     slow: BTreeMap<(u64, u64), Mono>,
-    hurry: u64,
-    company: ConfigSource,
-    /// The epochs that were seen last, of all chains together.
+    change_steps_left: u64,
+    config_source: ConfigSource,
+    /// The number of epochs of all chains at the previous step.
     epochs: u64,
     digest: crc32fast::Hasher,
 }
 
-/// What a run broke, before it is told.
+/// A violated rule and its details.
 #[derive(Debug)]
-struct Broken {
+struct RuleViolation {
     rule: String,
     what: String,
 }
@@ -135,20 +136,21 @@ struct Broken {
 /// Runs one seed.
 ///
 /// # Errors
-/// [`Failure`]: a rule was broken, the chain did not come back, replicas differ, or the history is not linearizable.
+/// Returns a [`Failure`] if an invariant is violated, a chain does not recover, replicas differ, or
+/// the history is not linearizable.
 pub fn simulate(seed: u64, setup: &Setup) -> Result<Outcome, Box<Failure>> {
     let mut sim = Sim::new(seed, setup);
-    // A replica that finds its own invariants broken panics: that is a finding like any other.
+    // A replica panics when its own assertions fail; that counts as a violation.
     let run = catch_unwind(AssertUnwindSafe(|| sim.run(setup.steps)));
     let broken = match run {
         Ok(Ok(())) => return Ok(sim.outcome()),
         Ok(Err(broken)) => broken,
-        Err(panic) => Broken {
+        Err(panic) => RuleViolation {
             rule: super::trace::PANIC.to_owned(),
-            what: text_of(panic.as_ref()),
+            what: panic_message(panic.as_ref()),
         },
     };
-    let Broken { rule, what } = broken;
+    let RuleViolation { rule, what } = broken;
     Err(Box::new(Failure {
         seed,
         setup: setup.clone(),
@@ -158,17 +160,18 @@ pub fn simulate(seed: u64, setup: &Setup) -> Result<Outcome, Box<Failure>> {
     }))
 }
 
-/// Plays a seed up to its first broken rule, and tells every command, message and event.
+/// Runs a seed up to its first violation, and returns the transcript of every command, message and
+/// event.
 #[must_use]
 pub fn trace(seed: u64, setup: &Setup) -> String {
     let (lines, end) = match simulate(seed, setup) {
         Ok(outcome) => (outcome.trace, "every rule held".to_owned()),
         Err(failure) => (failure.trace, format!("{}: {}", failure.rule, failure.what)),
     };
-    format!("{}{end}\n", lines.told(setup.mutant))
+    format!("{}{end}\n", lines.replay_with_output(setup.mutant))
 }
 
-fn text_of(panic: &(dyn std::any::Any + Send)) -> String {
+fn panic_message(panic: &(dyn std::any::Any + Send)) -> String {
     let text = panic.downcast_ref::<String>().map(String::as_str);
     let text = text.or_else(|| panic.downcast_ref::<&str>().copied());
     text.unwrap_or("a panic without a message").to_owned()
@@ -180,11 +183,11 @@ impl Sim {
         let mut world = Cluster::new(setup.mutant);
         world.quiet = true;
         let drawn = [ConfigSource::Alone, ConfigSource::Masters][rng.index(2)];
-        let company = setup.company.unwrap_or(drawn);
+        let config_source = setup.company.unwrap_or(drawn);
         let faults = faults::draw(&setup.faults, &mut rng);
-        let (configs, workload) = (Configs::new(&mut rng), Workload::draw(&mut rng));
+        let (configs, workload) = (ScriptedConfigs::new(&mut rng), Workload::draw(&mut rng));
         let mut rates = Rates::draw(&mut rng);
-        if company == ConfigSource::Masters {
+        if config_source == ConfigSource::Masters {
             rates = rates.with_masters(&mut rng);
         }
         Self {
@@ -198,22 +201,22 @@ impl Sim {
             faults,
             injected: BTreeMap::new(),
             slow: BTreeMap::new(),
-            hurry: 0,
-            company,
+            change_steps_left: 0,
+            config_source,
             epochs: 0,
             digest: crc32fast::Hasher::new(),
         }
     }
 
-    fn run(&mut self, steps: u64) -> Result<(), Broken> {
-        let beginning = match self.company {
-            ConfigSource::Alone => faults::beginning(&self.faults, &mut self.rng),
-            ConfigSource::Masters => master_faults::beginning(&self.faults, &mut self.rng),
+    fn run(&mut self, steps: u64) -> Result<(), RuleViolation> {
+        let setup_commands = match self.config_source {
+            ConfigSource::Alone => faults::setup_commands(&self.faults, &mut self.rng),
+            ConfigSource::Masters => master_faults::setup_commands(&self.faults, &mut self.rng),
         };
-        for command in beginning {
+        for command in setup_commands {
             self.play(command)?;
         }
-        let clients = Workload::beginning(&mut self.rng);
+        let clients = Workload::setup_commands(&mut self.rng);
         self.play(clients)?;
         for _ in 0..steps {
             self.step()?;
@@ -222,26 +225,26 @@ impl Sim {
         self.play("end".to_owned())
     }
 
-    /// Now and then a watcher turns to another node, whatever that is doing.
-    fn watch(&mut self) -> Result<(), Broken> {
+    /// Occasionally moves a watcher to a random node, in whatever state that node is.
+    fn watch(&mut self) -> Result<(), RuleViolation> {
         let rng = &mut self.watchers;
-        if !rng.one_in(WATCHER_TURNS_IN) {
+        if !rng.one_in(WATCHER_MOVES_ONE_IN) {
             return Ok(());
         }
         let nodes: Vec<u64> = self.world.nodes.keys().copied().collect();
         let node = rng.pick(&nodes).unwrap_or(1);
         let shard = rng.pick(&self.world.shards()).unwrap_or(ShardId::new(1));
         let turn = format!("watcher {} {node}", 1 + rng.below(WATCHERS));
-        let turn = self.world.at(shard, |world| world.here(&turn));
+        let turn = self.world.at(shard, |world| world.for_current_shard(&turn));
         self.play(turn)
     }
 
-    /// Plays a command; an error is the first broken rule.
-    fn play(&mut self, command: String) -> Result<(), Broken> {
+    /// Executes a command. Returns the first violation as an error.
+    fn play(&mut self, command: String) -> Result<(), RuleViolation> {
         self.trace.play(&mut self.world, command);
         self.digest.update(self.world.take_transcript().as_bytes());
         let broken = |rule: &str, what: &str| {
-            Err(Broken {
+            Err(RuleViolation {
                 rule: rule.to_owned(),
                 what: what.to_owned(),
             })
@@ -255,22 +258,22 @@ impl Sim {
         }
     }
 
-    /// The same for something that goes wrong, which is counted.
-    fn hurt(&mut self, kind: Fault, commands: Vec<String>) -> Result<(), Broken> {
+    /// Executes the commands of a fault, and counts the fault.
+    fn inject_fault(&mut self, kind: Fault, commands: Vec<String>) -> Result<(), RuleViolation> {
         *self.injected.entry(kind).or_insert(0) += 1;
         commands.into_iter().try_for_each(|c| self.play(c))
     }
 
-    fn step(&mut self) -> Result<(), Broken> {
-        self.hurry = self.hurry.saturating_sub(1);
-        if self.company == ConfigSource::Masters {
+    fn step(&mut self) -> Result<(), RuleViolation> {
+        self.change_steps_left = self.change_steps_left.saturating_sub(1);
+        if self.config_source == ConfigSource::Masters {
             let epochs = self.world.config_count();
             if std::mem::replace(&mut self.epochs, epochs) != epochs {
-                self.hurry = 1 + self.rng.below(HURRY_STEPS);
+                self.change_steps_left = 1 + self.rng.below(CHANGE_STEPS_MAX);
             }
         }
-        let rates = if self.hurry > 0 {
-            self.rates.hurried()
+        let rates = if self.change_steps_left > 0 {
+            self.rates.during_change()
         } else {
             self.rates
         };
@@ -298,8 +301,8 @@ impl Sim {
                 let reads = self.world.at(shard, |world| workload.read(n, world, rng));
                 reads.into_iter().try_for_each(|c| self.play(c))
             }
-            Choice::Calm => {
-                let most = match self.company {
+            Choice::Run => {
+                let most = match self.config_source {
                     ConfigSource::Alone => 400,
                     ConfigSource::Masters => 3_000,
                 };
@@ -308,19 +311,19 @@ impl Sim {
             }
             Choice::Change => self.change(shard),
             Choice::Fault => self.fault(shard),
-            Choice::Mend => self.mend(),
+            Choice::Recover => self.recover(),
             Choice::Trim => self.trim(shard, n),
             Choice::Setting => {
                 let (kind, command) = faults::setting(n, &mut self.rng);
                 match self.faults.has(kind) {
-                    true => self.hurt(kind, vec![command]),
+                    true => self.inject_fault(kind, vec![command]),
                     false => Ok(()),
                 }
             }
         }
     }
 
-    fn deliver(&mut self) -> Result<(), Broken> {
+    fn deliver(&mut self) -> Result<(), RuleViolation> {
         let now = self.world.now;
         self.slow.retain(|_, until| *until > now);
         let mut wires = self.world.busy_links();
@@ -337,7 +340,7 @@ impl Sim {
         self.play(format!("deliver {from}->{to}{how_many}"))
     }
 
-    fn sync(&mut self, n: u64) -> Result<(), Broken> {
+    fn sync(&mut self, n: u64) -> Result<(), RuleViolation> {
         if self.world.is_held(n) {
             return self.play(format!("release {n}"));
         }
@@ -347,14 +350,13 @@ impl Sim {
         self.play(format!("persist {n}"))
     }
 
-    fn change(&mut self, shard: ShardId) -> Result<(), Broken> {
-        if self.company == ConfigSource::Masters {
+    fn change(&mut self, shard: ShardId) -> Result<(), RuleViolation> {
+        if self.config_source == ConfigSource::Masters {
             let (faults, rng) = (&self.faults, &mut self.rng);
-            return match self
-                .world
-                .at(shard, |world| master_faults::act(world, faults, rng))
-            {
-                Some((Some(kind), command)) => self.hurt(kind, vec![command]),
+            return match self.world.at(shard, |world| {
+                master_faults::draw_action(world, faults, rng)
+            }) {
+                Some((Some(kind), command)) => self.inject_fault(kind, vec![command]),
                 Some((None, command)) => self.play(command),
                 None => Ok(()),
             };
@@ -362,46 +364,46 @@ impl Sim {
         let before = self.world.config_count();
         for _ in 0..=self.rng.below(3) {
             let (configs, faults, rng) = (&self.configs, &self.faults, &mut self.rng);
-            let change = |world: &Cluster| configs.act(world, faults, rng);
+            let change = |world: &Cluster| configs.draw_action(world, faults, rng);
             let change = self.world.at(shard, change);
             if let Some((kind, command)) = change {
-                self.hurt(kind, vec![command])?;
+                self.inject_fault(kind, vec![command])?;
             }
         }
         if self.world.config_count() != before {
-            self.hurry = 1 + self.rng.below(HURRY_STEPS);
+            self.change_steps_left = 1 + self.rng.below(CHANGE_STEPS_MAX);
         }
         Ok(())
     }
 
-    fn fault(&mut self, shard: ShardId) -> Result<(), Broken> {
+    fn fault(&mut self, shard: ShardId) -> Result<(), RuleViolation> {
         if self.rng.one_in(12)
             && self.faults.has(Fault::Delay)
             && let Some(wire) = self.rng.pick(&self.world.busy_links())
         {
             let delay = Duration::from_millis(self.rng.below(DELAY_MS_MAX));
             self.slow.insert(wire, self.world.now.plus(delay));
-            return self.hurt(Fault::Delay, Vec::new());
+            return self.inject_fault(Fault::Delay, Vec::new());
         }
-        let chances = Chances::of(&mut self.world);
+        let targets = DiskFaultTargets::of(&mut self.world);
         let (faults, rng) = (&self.faults, &mut self.rng);
-        let fault = |world: &Cluster| faults::inject(world, &chances, faults, rng);
+        let fault = |world: &Cluster| faults::inject(world, &targets, faults, rng);
         match self.world.at(shard, fault) {
-            Some((kind, commands)) => self.hurt(kind, commands),
+            Some((kind, commands)) => self.inject_fault(kind, commands),
             None => Ok(()),
         }
     }
 
-    fn mend(&mut self) -> Result<(), Broken> {
-        let chances = Chances::of(&mut self.world);
-        match faults::mend(&self.world, &chances, &self.faults, &mut self.rng) {
-            Some((Some(kind), command)) => self.hurt(kind, vec![command]),
+    fn recover(&mut self) -> Result<(), RuleViolation> {
+        let targets = DiskFaultTargets::of(&mut self.world);
+        match faults::recover(&self.world, &targets, &self.faults, &mut self.rng) {
+            Some((Some(kind), command)) => self.inject_fault(kind, vec![command]),
             Some((None, command)) => self.play(command),
             None => Ok(()),
         }
     }
 
-    fn trim(&mut self, shard: ShardId, n: u64) -> Result<(), Broken> {
+    fn trim(&mut self, shard: ShardId, n: u64) -> Result<(), RuleViolation> {
         if self.faults.has(Fault::OldDisk) && self.world.masters.is_none() && self.rng.one_in(2) {
             return self.play(format!("backup {n}"));
         }
@@ -412,10 +414,10 @@ impl Sim {
             let node = world.nodes.get(&n)?;
             let floor = node.replica.as_ref()?.log_floor();
             let floor = floor.min(node.disk.durable());
-            (floor > Seq::ZERO).then(|| world.here(&format!("trim {n} {floor}")))
+            (floor > Seq::ZERO).then(|| world.for_current_shard(&format!("trim {n} {floor}")))
         });
         match trim.filter(|_| self.faults.has(Fault::Trims)) {
-            Some(trim) => self.hurt(Fault::Trims, vec![trim]),
+            Some(trim) => self.inject_fault(Fault::Trims, vec![trim]),
             None => Ok(()),
         }
     }
@@ -440,7 +442,7 @@ impl Sim {
     }
 }
 
-/// What a step of a run can be.
+/// The kinds of steps in a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Choice {
     Deliver,
@@ -449,10 +451,10 @@ pub(super) enum Choice {
     Tick,
     Write,
     Read,
-    Calm,
+    Run,
     Change,
     Fault,
-    Mend,
+    Recover,
     Trim,
     Setting,
 }

@@ -1,4 +1,5 @@
-//! The directed schedule of each planted bug: it breaks a rule with the bug, and nothing without.
+//! The directed schedule of each mutant: a script that violates a rule with the mutant, and none
+//! without it.
 
 use catena_chainnode::replica::Mutant;
 use catena_client::plan::Mutant as ClientMutant;
@@ -6,14 +7,14 @@ use catena_master::state::Mutant as MasterMutant;
 
 use super::mutants::{AnyMutant, ControlMutant};
 
-/// A script for the stage, and the rule that it breaks when its bug is planted.
+/// A script, and the rule that it violates when its mutant is enabled.
 #[derive(Clone, Copy, Debug)]
 pub struct Schedule {
-    /// The bug.
+    /// The mutant that the script exposes.
     pub mutant: AnyMutant,
-    /// How the broken rule's name begins.
+    /// A prefix of the violated rule's name.
     pub breaks: &'static str,
-    /// The script.
+    /// The text of the script.
     pub script: &'static str,
 }
 
@@ -30,7 +31,7 @@ macro_rules! schedule {
     };
 }
 
-/// One for each of [`AnyMutant::all`].
+/// One schedule for each mutant in [`AnyMutant::all`], in the same order.
 pub const SCHEDULES: &[Schedule] = &[
     schedule!(NoDebt, "no-debt", "no stale read"),
     schedule!(DebtToRemovedOnly, "debt-to-removed-only", "no stale read"),
@@ -106,7 +107,7 @@ pub const SCHEDULES: &[Schedule] = &[
     schedule!(
         WatchShowsUncommitted,
         "watch-shows-uncommitted",
-        "a watch tells"
+        "a watch delivers"
     ),
     schedule!(DamageCutOff, "damage-cut-off", "S2"),
     schedule!(DeletionOfAnyEpoch, "deletion-of-any-epoch", "M5"),
@@ -120,7 +121,7 @@ pub const SCHEDULES: &[Schedule] = &[
     schedule!(
         Master(MasterMutant::UnwitnessedExclusion),
         "unwitnessed-exclusion",
-        "a death needs a witness"
+        "a peer must confirm"
     ),
     schedule!(
         Master(MasterMutant::LastInSyncRemoved),
@@ -155,17 +156,17 @@ pub const SCHEDULES: &[Schedule] = &[
     schedule!(
         Master(MasterMutant::DrainRemovesFirst),
         "drain-removes-first",
-        "places: who is to leave"
+        "placement: a member leaves"
     ),
     schedule!(
         Master(MasterMutant::DrainedJoins),
         "drained-joins",
-        "places: a drained node"
+        "placement: a drained node"
     ),
     schedule!(
         Master(MasterMutant::HistoryForgotten),
         "history-forgotten",
-        "the history reaches back"
+        "the delta history reaches back"
     ),
     schedule!(
         Master(MasterMutant::AckedIsEffective),
@@ -175,12 +176,12 @@ pub const SCHEDULES: &[Schedule] = &[
     schedule!(
         Master(MasterMutant::RolloutWithoutData),
         "rollout-without-data",
-        "roll-outs: no data"
+        "rollouts: no wave passes"
     ),
     schedule!(
         Master(MasterMutant::GatesPaused),
         "gates-paused",
-        "roll-outs: harm goes back"
+        "rollouts: a regression is rolled back"
     ),
     schedule!(
         Master(MasterMutant::RestoredAtOnce),
@@ -210,7 +211,7 @@ pub const SCHEDULES: &[Schedule] = &[
     schedule!(
         Control(ControlMutant::ForeignSnapshot),
         "foreign-snapshot",
-        "FAULTS 25"
+        "no config of another cluster"
     ),
     schedule!(
         Control(ControlMutant::UnappliedPushed),
@@ -251,6 +252,6 @@ pub const SCHEDULES: &[Schedule] = &[
     schedule!(
         Client(ClientMutant::WatchResumesAtSeq),
         "watch-resumes-at-seq",
-        "a watch tells"
+        "a watch delivers"
     ),
 ];

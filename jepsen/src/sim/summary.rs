@@ -1,4 +1,4 @@
-//! What many runs did, together.
+//! Runs a range of seeds and aggregates their statistics.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -9,31 +9,31 @@ use super::failure::Failure;
 use super::fault_kinds::Fault;
 use super::random_run::{Outcome, Setup, simulate};
 
-/// What runs of many seeds did.
+/// The totals of many runs. All fields except `seeds` and `failed` count only the runs that passed.
 #[derive(Clone, Debug, Default)]
 pub struct Summary {
-    /// Seeds that were run.
+    /// The number of seeds that were run.
     pub seeds: u64,
-    /// Seeds that broke something.
+    /// The number of seeds that violated a rule.
     pub failed: u64,
-    /// Shards in the seeds that held.
+    /// The number of shards.
     pub shards: u64,
-    /// Simulated time of the seeds that held, in milliseconds.
+    /// The simulated time, in milliseconds.
     pub simulated_ms: u64,
-    /// Records committed in them.
+    /// The number of committed records.
     pub committed: u64,
-    /// Client operations in them.
+    /// The number of client operations.
     pub operations: u64,
-    /// Epochs made in them.
+    /// The number of epochs created.
     pub epochs: u64,
-    /// Faults in them, by kind.
+    /// The number of injected faults, by kind.
     pub faults: BTreeMap<Fault, u64>,
 }
 
-/// Runs the seeds one after the other.
+/// Runs the seeds sequentially.
 ///
 /// # Errors
-/// The first failure.
+/// Returns the first failure.
 pub fn run(seeds: Range<u64>, setup: &Setup) -> Result<Summary, Box<Failure>> {
     let mut summary = Summary::default();
     for seed in seeds {
@@ -43,7 +43,7 @@ pub fn run(seeds: Range<u64>, setup: &Setup) -> Result<Summary, Box<Failure>> {
 }
 
 impl Summary {
-    /// A seed held.
+    /// Adds a run that passed.
     pub fn record(&mut self, outcome: &Outcome) {
         self.seeds += 1;
         self.shards += outcome.shards;
@@ -56,13 +56,13 @@ impl Summary {
         }
     }
 
-    /// A seed broke something.
+    /// Counts a run that failed.
     pub const fn record_failure(&mut self) {
         self.seeds += 1;
         self.failed += 1;
     }
 
-    /// A few lines for people.
+    /// Formats the totals as text.
     #[must_use]
     pub fn to_text(&self) -> String {
         let faults = self
@@ -85,7 +85,7 @@ impl Summary {
         )
     }
 
-    /// The same for scripts.
+    /// Returns the totals as a JSON object.
     #[must_use]
     pub fn to_json(&self) -> Value {
         let faults = self.faults.iter().map(|(kind, times)| (kind.name(), times));

@@ -1,30 +1,30 @@
-//! A run as a script of the stage's language: it can be read, replayed, shrunk, and kept as a golden scenario.
+//! A run as a script: recording, replay and shrinking.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use super::cluster::Cluster;
 use super::mutants::AnyMutant;
 
-/// The name under which a panic of a replica counts as a broken rule.
+/// The rule name under which a replica's panic is reported.
 pub(super) const PANIC: &str = "a replica's own invariants";
 
-/// What shrinking a failure may cost: commands played, and simulated time in units of ten milliseconds.
+/// The budget for shrinking one failure: commands executed plus simulated time in units of 10 ms.
 const WORK_MAX: u64 = 3_000_000;
 
-/// Every command of a run, in order.
+/// The commands of a run, in order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Trace {
     lines: Vec<String>,
 }
 
 impl Trace {
-    /// The commands.
+    /// Returns the commands.
     #[must_use]
     pub fn lines(&self) -> &[String] {
         &self.lines
     }
 
-    /// The commands of a script; all else in it is left out.
+    /// Extracts the commands, the lines that start with `> `, from a script.
     #[must_use]
     pub fn from_script(text: &str) -> Self {
         let lines = text.lines().filter_map(|line| line.strip_prefix("> "));
@@ -33,63 +33,67 @@ impl Trace {
         }
     }
 
-    /// The rule that the run breaks when it is played again, if it does; a panic of a replica counts as one.
+    /// Replays the script and returns the first violated rule; a replica's panic counts as one.
+    /// Returns `None` if the script itself violates rules M first.
     #[must_use]
     pub fn violated_rule(&self, mutant: Option<AnyMutant>) -> Option<&'static str> {
-        rule_broken_by(&self.lines, mutant, Rules::Kept).0
+        rule_broken_by(&self.lines, mutant, MembershipRules::Enforced).0
     }
 
-    /// As [`Trace::violated_rule`], also when the script breaks rules M itself, as a directed schedule may.
+    /// Like [`Trace::violated_rule`], but allows the script to violate rules M, as a directed
+    /// schedule may.
     #[must_use]
     pub fn first_violation(&self, mutant: Option<AnyMutant>) -> Option<&'static str> {
-        rule_broken_by(&self.lines, mutant, Rules::Bent).0
+        rule_broken_by(&self.lines, mutant, MembershipRules::Ignored).0
     }
 
-    /// Plays it, and tells every command, message and event, and the broken rule if there is one.
+    /// Replays the script and returns every command, message and event, followed by the verdict.
     #[must_use]
     pub fn transcript(&self, mutant: Option<AnyMutant>) -> String {
         let end = match self.first_violation(mutant) {
             Some(rule) => format!("broken: {rule}"),
             None => "every rule held".to_owned(),
         };
-        format!("{}{end}\n", self.told(mutant))
+        format!("{}{end}\n", self.replay_with_output(mutant))
     }
 
-    /// Adds a command, and plays it.
+    /// Appends a command and executes it.
     pub(super) fn play(&mut self, world: &mut Cluster, line: String) {
-        // Noted first: it may be the one that a replica does not survive.
+        // Append first, so that the trace includes a command on which a replica panics.
         self.lines.push(line);
         let played = self.lines.last().map(|line| world.execute(line));
         debug_assert!(matches!(played, Some(Ok(()))), "{played:?}");
     }
 
-    /// The script as a file of scenarios has it.
+    /// Formats the commands as a scenario file.
     #[must_use]
     pub fn to_script(&self) -> String {
         self.lines.iter().map(|l| format!("> {l}\n")).collect()
     }
 
-    /// The script with everything that is said at each command, as a golden scenario has it.
-    pub(super) fn told(&self, mutant: Option<AnyMutant>) -> String {
+    /// Replays the script and returns each command followed by its output, like a golden
+    /// transcript.
+    pub(super) fn replay_with_output(&self, mutant: Option<AnyMutant>) -> String {
         let mut world = Cluster::new(mutant);
-        let mut told = String::new();
+        let mut output = String::new();
         for line in &self.lines {
-            told.push_str(&format!("> {line}\n"));
-            // The run's failure may be that a replica did not survive this command.
+            output.push_str(&format!("> {line}\n"));
+            // The run's failure may be a panic in this command.
             let played = catch_unwind(AssertUnwindSafe(|| world.execute(line)));
-            told.push_str(&world.take_transcript());
+            output.push_str(&world.take_transcript());
             if played.is_err() {
                 break;
             }
         }
-        told
+        output
     }
 
-    /// The shortest trace that was found that breaks the same rule: parts are left out as long as it does.
+    /// Returns the shortest trace found that still violates `rule`, by removing ever smaller chunks
+    /// of commands (delta debugging).
     #[must_use]
     pub fn shrunk(&self, mutant: Option<AnyMutant>, rule: &str) -> Self {
         let violates = |lines: &[String]| {
-            let (found, work) = rule_broken_by(lines, mutant, Rules::Kept);
+            let (found, work) = rule_broken_by(lines, mutant, MembershipRules::Enforced);
             (found == Some(rule), work)
         };
         let (again, mut work) = violates(&self.lines);
@@ -122,18 +126,18 @@ impl Trace {
     }
 }
 
-/// Whether a script that breaks rules M itself proves anything.
+/// The handling of a replay in which the script itself violates rules M.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Rules {
-    Kept,
-    Bent,
+enum MembershipRules {
+    Enforced,
+    Ignored,
 }
 
-/// The rule that these commands break, and what it cost to find out.
+/// Replays the commands. Returns the violated rule and the cost, in the unit of [`WORK_MAX`].
 fn rule_broken_by(
     lines: &[String],
     mutant: Option<AnyMutant>,
-    rules: Rules,
+    rules: MembershipRules,
 ) -> (Option<&'static str>, u64) {
     let mut world = Cluster::new(mutant);
     world.quiet = true;
@@ -142,14 +146,14 @@ fn rule_broken_by(
     (found.unwrap_or(Some(PANIC)), work)
 }
 
-fn replay(world: &mut Cluster, lines: &[String], rules: Rules) -> Option<&'static str> {
+fn replay(world: &mut Cluster, lines: &[String], rules: MembershipRules) -> Option<&'static str> {
     for line in lines {
-        // A command may make no sense any more without those that were left out.
+        // Shrinking may have removed a command that this one depends on.
         if world.execute(line).is_err() {
             continue;
         }
         world.take_transcript();
-        if rules == Rules::Kept && world.invalid_step().is_some() {
+        if rules == MembershipRules::Enforced && world.invalid_step().is_some() {
             return None;
         }
         if let Some(violation) = world.oracle.violation() {
@@ -167,7 +171,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_trace_shrinks_to_what_breaks_the_rule() {
+    fn shrinking_keeps_only_the_commands_that_cause_the_violation() {
         let mut lines: Vec<String> = ["nodes 1,2,3", "chain 1,2,3", "config 1,2 to 1"]
             .map(str::to_owned)
             .to_vec();
@@ -176,7 +180,7 @@ mod tests {
         }
         let trace = Trace { lines };
         let mutant = Some(AnyMutant::Replica(Mutant::ConfigBeforePersist));
-        let rule = trace.violated_rule(mutant).expect("it breaks a rule");
+        let rule = trace.violated_rule(mutant).expect("a violation");
         let shrunk = trace.shrunk(mutant, rule);
         assert_eq!(shrunk.lines(), ["nodes 1,2,3", "chain 1,2,3"]);
     }

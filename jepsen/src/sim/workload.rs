@@ -1,21 +1,21 @@
-//! What clients of a random run ask for: few keys, so that they meet, and values that are written once.
+//! The client workload of a random run: few keys, for contention, and unique values.
 
 use catena_proto::rng::Rng;
 
 use super::cluster::Cluster;
 
-/// The keys of a run, and what was written last.
+/// The keys of a run and the counter for unique values.
 #[derive(Debug)]
 pub(super) struct Workload {
     keys: Vec<&'static str>,
     values: u64,
-    /// Some writes go without a session.
+    /// True if some writes are sent without a session.
     without_session: bool,
 }
 
 impl Workload {
     pub(super) fn draw(rng: &mut Rng) -> Self {
-        // Few keys meet each other; many make a scan long.
+        // Few keys cause contention; many keys make scans long.
         let most = [2, 8][rng.index(2)];
         let keys = ["a", "b", "c", "d", "e", "f", "g", "h"][..=rng.index(most)].to_vec();
         Self {
@@ -25,16 +25,16 @@ impl Workload {
         }
     }
 
-    /// Workers, the clients that they share, and their patience.
-    pub(super) fn beginning(rng: &mut Rng) -> String {
+    /// Returns the command that creates the workers and clients, with random timeouts.
+    pub(super) fn setup_commands(rng: &mut Rng) -> String {
         let workers = 1 + rng.below(4);
         let sdks = 1 + rng.below(workers);
-        let of_try = [50, 300, 300, 2_000][rng.index(4)];
-        let of_operation = [1_000, 5_000][rng.index(2)];
-        format!("clients {workers} {sdks} {of_try} {of_operation}")
+        let per_attempt = [50, 300, 300, 2_000][rng.index(4)];
+        let per_operation = [1_000, 5_000][rng.index(2)];
+        format!("clients {workers} {sdks} {per_attempt} {per_operation}")
     }
 
-    /// Somebody who has nothing under way begins a write.
+    /// Draws a write for an idle worker, or a batch.
     pub(super) fn write(&mut self, world: &Cluster, rng: &mut Rng) -> Option<String> {
         if rng.one_in(12) {
             return self.batch(world, rng);
@@ -62,7 +62,8 @@ impl Workload {
         Some(format!("client {worker} {once}{what}"))
     }
 
-    /// Two keys of their own that change together, one of them for a while only; the oracle judges them, no history does.
+    /// Draws a batch on two dedicated keys, one of which may have a TTL. The oracle checks them;
+    /// they are not in the history.
     fn batch(&mut self, world: &Cluster, rng: &mut Rng) -> Option<String> {
         let head = world.chain_of(world.shard_of(b"t"))?.head()?.node;
         self.values += 1;
@@ -77,10 +78,10 @@ impl Workload {
         })
     }
 
-    /// A reader begins or ends a read at a node.
+    /// Draws a command that starts or finishes a read at node `n`.
     pub(super) fn read(&self, n: u64, world: &Cluster, rng: &mut Rng) -> Vec<String> {
         if world.is_up(n) && !world.is_running(n) {
-            // A stopped process keeps what it has in hand (FAULTS 1).
+            // A paused process keeps its admitted read, and responds only after it resumes.
             return Vec::new();
         }
         if !world.shards_with_pending_read(n).is_empty() {
@@ -104,7 +105,7 @@ impl Workload {
         let verb = if rng.one_in(2) { "read" } else { "admit" };
         let read = format!("{verb} {n} {what}");
         match what.starts_with("..") {
-            true => vec![world.here(&read)],
+            true => vec![world.for_current_shard(&read)],
             false => vec![read],
         }
     }

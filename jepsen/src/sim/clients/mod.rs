@@ -1,17 +1,18 @@
-//! Clients that decide as real ones do, and readers at any node; what they saw is the history.
+//! Simulated clients: writers, readers and watchers. Their operations form the history that is
+//! checked for linearizability.
 //!
-//! A client here is `catena_client::plan` with a simulated runtime around it:
-//! routes are learned from refusals and from nodes that may be behind, tries
-//! time out, connections break, and [`Tries`](catena_client::plan::retry::Tries)
-//! says whether a write was done, failed, or is unknown.
+//! A client is the SDK's pure core, `catena_client::plan`, in a simulated runtime. It learns routes
+//! from refusals and from nodes that may be stale, its attempts time out, and its connections
+//! break. The SDK's retry logic decides whether a write succeeded, failed or has an unknown
+//! outcome; this module must not decide that itself.
 //!
-//! | command | what it does |
+//! | script command | effect |
 //! |---|---|
-//! | `clients 4 2 300 5000` | four workers share two clients; a try may take 300 ms, an operation 5 s |
-//! | `client 1 put k v` | worker 1 begins a write, unless it has one under way: `put del cas incr append` |
+//! | `clients 4 2 300 5000` | 4 workers share 2 clients; timeouts: 300 ms per attempt, 5 s per operation |
+//! | `client 1 put k v` | worker 1 starts a write (`put del cas incr append`), unless it is busy |
 //! | `client 1 once put k v` | the same without a session |
-//! | `hangup 2` | every client's connection to node 2 breaks; what was sent is there |
-//! | `watcher 1 2` | watcher 1 of the shard's keys turns to node 2, and goes on from what it has seen |
+//! | `hangup 2` | all client connections to node 2 break; requests already sent still arrive |
+//! | `watcher 1 2` | watcher 1 of the shard connects to node 2 and resumes from its position |
 
 mod readers;
 mod sdk;
@@ -36,31 +37,31 @@ use self::worker::Worker;
 use crate::check::history::History;
 use crate::check::operation::{Expect, Op, Outcome, Process};
 
-/// Processes from this number on ask once and are gone.
-const FIRST_STRANGER: u64 = 1_000_000_000;
+/// The first process id for writes that bypass the clients. Each such process writes once.
+const FIRST_DIRECT_WRITER: u64 = 1_000_000_000;
 
-/// What one try, and one operation, may take.
+/// Client timeouts.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Patience {
-    of_try: Duration,
-    of_operation: Duration,
+pub(super) struct Timeouts {
+    per_attempt: Duration,
+    per_operation: Duration,
 }
 
-/// Every client and reader of a cluster.
+/// All clients, readers and watchers of a cluster, and the history that they record.
 #[derive(Debug)]
 pub(super) struct Clients {
     sdks: Vec<Sdk>,
     workers: Vec<Worker>,
-    /// Whose try a request is.
+    /// The worker that waits for each request in flight, by request number.
     by_request: BTreeMap<u64, usize>,
-    patience: Patience,
+    timeouts: Timeouts,
     pub(super) readers: Readers,
     pub(super) watchers: Watchers,
     pub(super) history: History,
-    /// The newest version of each key that a reader saw, for `cas`.
+    /// The last version that a reader saw of each key; the workload uses it for `cas`.
     pub(super) versions: BTreeMap<Bytes, Seq>,
-    /// Writes that were asked of nodes directly.
-    strangers: u64,
+    /// The number of writes that were submitted directly to nodes.
+    direct_writes: u64,
     mutant: Option<Mutant>,
 }
 
@@ -70,27 +71,27 @@ impl Clients {
             sdks: Vec::new(),
             workers: Vec::new(),
             by_request: BTreeMap::new(),
-            patience: Patience {
-                of_try: Duration::from_millis(300),
-                of_operation: Duration::from_secs(5),
+            timeouts: Timeouts {
+                per_attempt: Duration::from_millis(300),
+                per_operation: Duration::from_secs(5),
             },
             readers: Readers::default(),
             watchers: Watchers::new(mutant),
             history: History::new(),
             versions: BTreeMap::new(),
-            strangers: 0,
+            direct_writes: 0,
             mutant,
         }
     }
 
-    /// Plays a command of clients; `None` if it is none.
+    /// Executes a client command. Returns `None` if `words` is not one.
     pub(super) fn play(&mut self, world: &mut World, words: &[&str]) -> Option<()> {
         match words {
-            ["clients", workers, sdks, of_try, of_operation] => {
+            ["clients", workers, sdks, per_attempt, per_operation] => {
                 let ms = |word: &str| word.parse().ok().map(Duration::from_millis);
-                self.patience = Patience {
-                    of_try: ms(of_try)?,
-                    of_operation: ms(of_operation)?,
+                self.timeouts = Timeouts {
+                    per_attempt: ms(per_attempt)?,
+                    per_operation: ms(per_operation)?,
                 };
                 let sdks: usize = sdks.parse().ok().filter(|n| *n > 0)?;
                 let first = self.sdks.len();
@@ -105,30 +106,30 @@ impl Clients {
             ["hangup", n] => {
                 let n = n.parse().ok()?;
                 for w in 0..self.workers.len() {
-                    self.lose(w, n, world);
+                    self.disconnect(w, n, world);
                 }
-                self.watchers.lose(n);
+                self.watchers.disconnect(n);
             }
             _ => return None,
         }
         Some(())
     }
 
-    /// Another client, which knows nothing yet; its only worker.
-    pub(super) fn newcomer(&mut self, now: Mono) -> usize {
+    /// Adds a client without routes or sessions, and returns the script number of its only worker.
+    pub(super) fn add_client(&mut self, now: Mono) -> usize {
         self.sdks.push(Sdk::new(self.sdks.len() as u64, now));
         self.workers.push(Worker::new(self.sdks.len() - 1));
         self.workers.len()
     }
 
-    /// Workers that have nothing under way, as scripts number them.
+    /// Returns the script numbers (from 1) of the workers that have no write in flight.
     pub(super) fn idle(&self) -> Vec<usize> {
         let workers = self.workers.iter().enumerate();
-        let idle = workers.filter(|(_, worker)| worker.doing.is_none());
+        let idle = workers.filter(|(_, worker)| worker.pending.is_none());
         idle.map(|(at, _)| at + 1).collect()
     }
 
-    /// How the last operation of a worker ended.
+    /// Returns the outcome of a worker's last operation.
     pub(super) fn last_outcome(&self, worker: usize) -> Option<&Outcome> {
         self.workers.get(worker.checked_sub(1)?)?.last.as_ref()
     }
@@ -139,21 +140,21 @@ impl Clients {
             return None;
         };
         let worker = self.workers.get_mut(w)?;
-        if worker.doing.is_some() {
+        if worker.pending.is_some() {
             return Some(());
         }
-        // The recorder is told before the request leaves.
-        let asked = asked(&op)?;
+        // The invocation is recorded before the request is sent.
+        let request = history_op(&op)?;
         let invoked = self
             .history
-            .invoke(Process::new(w as u64), key.clone(), asked, None);
+            .invoke(Process::new(w as u64), key.clone(), request, None);
         debug_assert!(invoked.is_ok(), "{invoked:?}");
-        let asked = (world.shard_of(&key), Command::Write { key, op });
-        worker.begin(asked, kind, self.mutant, world.now);
+        let request = (world.shard_of(&key), Command::Write { key, op });
+        worker.begin(request, kind, self.mutant, world.now);
         Some(())
     }
 
-    /// Clients go on until they wait for something.
+    /// Runs all clients until each one waits for a response or a timer.
     pub(super) fn settle(&mut self, world: &mut World) {
         self.readers.settle(world, &mut self.history);
         self.watchers.settle(world);
@@ -168,26 +169,27 @@ impl Clients {
         }
     }
 
-    /// Something is asked of a node directly: nobody waits for the answer, so it may be done, or not.
-    pub(super) fn note_write(&mut self, what: &[&str]) {
+    /// Records a write that is submitted directly to a node. No client waits for the response, so
+    /// its outcome stays unknown.
+    pub(super) fn record_direct_write(&mut self, what: &[&str]) {
         if let Some((_, Command::Write { key, op })) = parse_request(what)
-            && let Some(asked) = asked(&op)
+            && let Some(request) = history_op(&op)
         {
-            self.strangers += 1;
-            let process = Process::new(FIRST_STRANGER + self.strangers);
-            let invoked = self.history.invoke(process, key, asked, None);
+            self.direct_writes += 1;
+            let process = Process::new(FIRST_DIRECT_WRITER + self.direct_writes);
+            let invoked = self.history.invoke(process, key, request, None);
             debug_assert!(invoked.is_ok(), "{invoked:?}");
         }
     }
 
-    /// Whether somebody has something under way.
+    /// Returns true if any worker has a write in flight.
     pub(super) fn is_busy(&self) -> bool {
-        self.workers.iter().any(|worker| worker.doing.is_some())
+        self.workers.iter().any(|worker| worker.pending.is_some())
     }
 
-    /// What a reader saw is what the next `cas` may ask for.
-    pub(super) fn note_versions(&mut self, answer: Option<&ReadResponse>) {
-        match answer {
+    /// Remembers the versions in a read response, so that later `cas` requests can match.
+    pub(super) fn record_versions(&mut self, response: Option<&ReadResponse>) {
+        match response {
             Some(ReadResponse::Row {
                 key,
                 row: Some((_, version)),
@@ -200,15 +202,15 @@ impl Clients {
         }
     }
 
-    /// When a client has something to do next, whatever happens.
+    /// Returns the time of the next client timer.
     pub(super) fn next_due(&self) -> Option<Mono> {
-        let due = self.workers.iter().filter_map(|w| w.due(&self.patience));
+        let due = self.workers.iter().filter_map(|w| w.due(&self.timeouts));
         due.min()
     }
 }
 
-/// The words of the history; `None` for what it has no word for.
-fn asked(op: &WriteOp) -> Option<Op> {
+/// Converts a write to a history operation. Returns `None` if histories cannot express it.
+fn history_op(op: &WriteOp) -> Option<Op> {
     Some(match op.clone() {
         WriteOp::Put { value } => Op::Put { value },
         WriteOp::Delete => Op::Delete,

@@ -1,4 +1,5 @@
-//! Readers at single nodes. Each key of an answer is a read of its own in the history, also those of a scan.
+//! Readers at individual nodes. Each key of a response, including each key of a scan, is recorded
+//! as a separate read in the history.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,23 +10,23 @@ use catena_proto::ids::{Seq, ShardId};
 use crate::check::history::History;
 use crate::check::operation::{self, Op, Outcome, Process};
 
-/// Processes from this number on are readers.
+/// The first process id for readers.
 const FIRST_READER: u64 = 1_000;
 
-/// Where somebody reads: a node's replica of a shard.
-type Place = (ShardId, u64);
+/// A replica: its shard and its node.
+type ReplicaId = (ShardId, u64);
 
-/// Reads between their halves.
+/// Reads that a node has admitted and not yet responded to.
 #[derive(Debug, Default)]
 pub(in crate::sim) struct Readers {
-    open: BTreeMap<Place, Vec<(Bytes, Process)>>,
+    open: BTreeMap<ReplicaId, Vec<(Bytes, Process)>>,
     made: u64,
-    /// Answers that left.
-    pub(in crate::sim) answered: u64,
+    /// The number of reads that returned a result.
+    pub(in crate::sim) responses: u64,
 }
 
-/// Whether `what`, a key or `from..to`, names this key.
-fn names(what: &str, key: &[u8]) -> bool {
+/// Returns true if `what`, a key or a range `from..to`, includes `key`.
+fn includes(what: &str, key: &[u8]) -> bool {
     match what.split_once("..") {
         None => key == what.as_bytes(),
         Some((start, end)) => key >= start.as_bytes() && (end.is_empty() || key < end.as_bytes()),
@@ -33,12 +34,12 @@ fn names(what: &str, key: &[u8]) -> bool {
 }
 
 impl Readers {
-    /// A node has admitted a read; nothing happened since it was asked.
-    pub(in crate::sim) fn begin(&mut self, at: Place, what: &str, history: &mut History) {
+    /// Records the invocation of a read that a node has just admitted.
+    pub(in crate::sim) fn begin(&mut self, at: ReplicaId, what: &str, history: &mut History) {
         self.end(at, None, history);
-        // What nobody ever asked to write is not looked for.
+        // A scan is checked only for the keys that occur in the history.
         let known: BTreeSet<Bytes> = history.operations().iter().map(|o| o.key.clone()).collect();
-        let mut keys: Vec<Bytes> = known.into_iter().filter(|k| names(what, k)).collect();
+        let mut keys: Vec<Bytes> = known.into_iter().filter(|k| includes(what, k)).collect();
         if keys.is_empty() && !what.contains("..") {
             keys.push(Bytes::copy_from_slice(what.as_bytes()));
         }
@@ -53,16 +54,16 @@ impl Readers {
         self.open.insert(at, reads);
     }
 
-    /// The answer left, or was thrown away: then nobody saw anything.
+    /// Completes the replica's open read. Without a response the read is recorded as failed.
     pub(in crate::sim) fn end(
         &mut self,
-        at: Place,
-        answer: Option<&ReadResponse>,
+        at: ReplicaId,
+        response: Option<&ReadResponse>,
         history: &mut History,
     ) {
-        self.answered += u64::from(answer.is_some());
+        self.responses += u64::from(response.is_some());
         for (key, reader) in self.open.remove(&at).unwrap_or_default() {
-            let found = match answer {
+            let found = match response {
                 Some(ReadResponse::Row { row, .. }) => Some(row.clone()),
                 Some(ReadResponse::Page { range, rows }) if range.contains(&key) => {
                     let row = rows.iter().find(|(k, _)| *k == key);
@@ -76,9 +77,9 @@ impl Readers {
         }
     }
 
-    /// Reads whose process died are answered by nobody.
+    /// Fails the reads whose node has crashed.
     pub(in crate::sim) fn settle(&mut self, world: &World, history: &mut History) {
-        let open: Vec<Place> = self.open.keys().copied().collect();
+        let open: Vec<ReplicaId> = self.open.keys().copied().collect();
         for (shard, n) in open {
             if !world.shards_with_pending_read(n).contains(&shard) {
                 self.end((shard, n), None, history);

@@ -1,4 +1,5 @@
-//! What the workers of one client share: routes, a session a shard, the retry budget.
+//! The state that the workers of one client share: routes, one session per shard, and the retry
+//! budget.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,11 +14,11 @@ use catena_proto::ids::ShardId;
 use catena_proto::rng::Rng;
 use catena_proto::time::Mono;
 
-/// What a client has open at the head of one shard (DESIGN §3.4).
+/// A client's session at the head of one shard.
 #[derive(Debug, Default)]
 pub(super) struct Session {
     pub(super) plan: SessionPlan,
-    /// The worker that opens the session; the others wait for it.
+    /// The worker that is opening the session; the other workers wait for it.
     pub(super) opener: Option<usize>,
 }
 
@@ -28,10 +29,10 @@ pub(super) struct Sdk {
     sessions: BTreeMap<ShardId, Session>,
     budget: Budget,
     started: Mono,
-    /// First tries sent, which fill the budget.
-    pub(super) asked: u64,
-    /// Whose turn it is to be asked for routes.
-    turn: usize,
+    /// The number of requests sent, which refills the retry budget.
+    pub(super) requests_sent: u64,
+    /// The round-robin position among the nodes that are queried for routes.
+    refresh_cursor: usize,
     jitter: Rng,
 }
 
@@ -42,8 +43,8 @@ impl Sdk {
             sessions: BTreeMap::new(),
             budget: Budget::new(),
             started: now,
-            asked: 0,
-            turn: usize::try_from(number).unwrap_or(0),
+            requests_sent: 0,
+            refresh_cursor: usize::try_from(number).unwrap_or(0),
             jitter: Rng::new(number),
         }
     }
@@ -52,37 +53,39 @@ impl Sdk {
         self.sessions.entry(shard).or_default()
     }
 
-    /// The chain that holds a key, as far as this client was told.
+    /// Returns the chain of `key` according to this client's routes.
     pub(super) fn route(&self, key: &[u8]) -> Option<&ChainConfig> {
         self.routes.of_key(key).map(|route| &route.chain)
     }
 
-    /// Takes a chain config; true if it is news.
+    /// Adds a chain config to the routes. Returns true if it was newer.
     pub(super) fn learn(&mut self, chain: &ChainConfig) -> bool {
         self.routes.learn([chain]).contains(&Learned::Newer)
     }
 
-    /// Asks the next node that answers for its routes, which may be old; true if they are news.
+    /// Fetches the routes of the next running node, which may be stale. Returns true if any was
+    /// newer.
     pub(super) fn refresh(&mut self, world: &World) -> bool {
         let running = world.nodes.keys().filter(|n| world.is_running(**n));
         let running: Vec<u64> = running.copied().collect();
-        self.turn += 1;
-        let asked = running.get(self.turn % running.len().max(1));
-        let told = asked.map(|n| world.replicas(*n)).unwrap_or_default();
-        let told: Vec<&ChainConfig> = told.values().filter_map(|r| r.chain()).collect();
-        self.routes.learn(told).contains(&Learned::Newer)
+        self.refresh_cursor += 1;
+        let node = running.get(self.refresh_cursor % running.len().max(1));
+        let chains = node.map(|n| world.replicas(*n)).unwrap_or_default();
+        let chains: Vec<&ChainConfig> = chains.values().filter_map(|r| r.chain()).collect();
+        self.routes.learn(chains).contains(&Learned::Newer)
     }
 
-    /// The pause before a repeated try: twice the one before, up to a bound, and never the same for two clients.
-    pub(super) fn pause(&mut self, no: u32) -> Duration {
+    /// Returns the delay before retry number `no`: capped exponential backoff with jitter.
+    pub(super) fn backoff(&mut self, no: u32) -> Duration {
         let full = PAUSE_MIN.saturating_mul(1 << no.min(10)).min(PAUSE_MAX);
         let ms = u64::try_from(full.as_millis()).unwrap_or(u64::MAX);
         Duration::from_millis(ms + self.jitter.below(ms))
     }
 
-    /// The moment from `at` on at which another try is allowed; `None` if that is not before `until`.
-    pub(super) fn allowed(&mut self, mut at: Mono, until: Mono) -> Option<Mono> {
-        while let Err(wait) = self.budget.take(at.since(self.started), self.asked) {
+    /// Returns the earliest time from `at` on at which the retry budget allows an attempt, or
+    /// `None` if that is not before `until`.
+    pub(super) fn next_retry_at(&mut self, mut at: Mono, until: Mono) -> Option<Mono> {
+        while let Err(wait) = self.budget.take(at.since(self.started), self.requests_sent) {
             at = at.plus(wait);
             if at >= until {
                 return None;

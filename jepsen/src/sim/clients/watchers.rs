@@ -1,5 +1,6 @@
-//! Watchers: each follows every key of a shard at whichever node a script says, and goes on elsewhere from where it
-//! stands. What it is told is held to what was committed.
+//! Simulated watchers. Each one watches all keys of a shard at the node that the script selects,
+//! and resumes from its position when it moves to another node. The changes that it receives are
+//! checked against the committed records.
 
 use std::collections::BTreeMap;
 
@@ -13,29 +14,30 @@ use catena_proto::watch::{KeyNow, WatchBatch, WatchChange, WatchFrom};
 
 use crate::check::watch;
 
-/// The rule that all of them watch over.
-const TELLS: &str = "a watch tells what was committed (DESIGN §3.6)";
+/// The name of the rule that the watchers check.
+const RULE: &str = "a watch delivers exactly the committed changes";
 
-/// Follows one shard.
+/// A watcher of one shard.
 #[derive(Debug)]
 struct Watcher {
     cursor: Cursor,
-    /// The node that tells it something, that process's start, and the watch there.
+    /// The node that it is connected to, that node's incarnation, and the server side of the watch.
     at: Option<(u64, Incarnation, Watch)>,
-    /// What it was told, whatever its cursor makes of that; `None` if it has not begun.
-    told: Option<Seq>,
-    /// What it wants next is kept nowhere any more: it begins anew.
-    forgotten: bool,
+    /// The highest position delivered, tracked independently of the cursor under test. `None`
+    /// before the first batch.
+    delivered: Option<Seq>,
+    /// True if no node can resume from its position, so that it must start over.
+    must_restart: bool,
 }
 
-/// Every watcher, by its shard and number.
+/// All watchers, by shard and number.
 #[derive(Debug)]
 pub(in crate::sim) struct Watchers {
     all: BTreeMap<(ShardId, u64), Watcher>,
     mutant: Option<Mutant>,
 }
 
-/// This start of a node's process.
+/// Returns the incarnation of node `n`, or `None` if the node is down.
 fn incarnation(world: &World, n: u64) -> Option<Incarnation> {
     let replica = world.nodes.get(&n)?.replica.as_ref()?;
     Some(replica.read_view().incarnation)
@@ -49,18 +51,18 @@ impl Watchers {
         }
     }
 
-    /// A watcher of the shard that the stage looks at turns to a node; a new one begins there.
-    pub(in crate::sim) fn ask(&mut self, world: &mut World, watcher: u64, n: u64) {
+    /// Connects a watcher of the current shard to node `n`, creating the watcher if necessary.
+    pub(in crate::sim) fn connect(&mut self, world: &mut World, watcher: u64, n: u64) {
         let (shard, mutant) = (world.shard(), self.mutant);
         let watcher = self.all.entry((shard, watcher)).or_insert_with(|| Watcher {
             cursor: Cursor::with_mutant(shard, None, mutant),
             at: None,
-            told: None,
-            forgotten: false,
+            delivered: None,
+            must_restart: false,
         });
-        if std::mem::take(&mut watcher.forgotten) {
+        if std::mem::take(&mut watcher.must_restart) {
             watcher.cursor = Cursor::with_mutant(shard, None, mutant);
-            watcher.told = None;
+            watcher.delivered = None;
         }
         let WatchFrom::Positions(from) = watcher.cursor.begin() else {
             return;
@@ -68,37 +70,37 @@ impl Watchers {
         let from = from.first().copied();
         watcher.at =
             incarnation(world, n).map(|start| (n, start, Watch::new(shard, world.range(), from)));
-        watcher.hear(world);
+        watcher.poll(world);
     }
 
-    /// Connections to a node break.
-    pub(super) fn lose(&mut self, n: u64) {
+    /// Breaks all watch connections to node `n`.
+    pub(super) fn disconnect(&mut self, n: u64) {
         for watcher in self.all.values_mut() {
             watcher.at = watcher.at.take().filter(|(at, ..)| *at != n);
         }
     }
 
-    /// Everybody hears what there is to hear.
+    /// Delivers all available changes to all watchers.
     pub(super) fn settle(&mut self, world: &mut World) {
         for ((shard, _), watcher) in &mut self.all {
-            world.within(*shard, |world| watcher.hear(world));
+            world.within(*shard, |world| watcher.poll(world));
         }
     }
 
-    /// The watchers of a shard.
+    /// Returns the numbers of a shard's watchers.
     pub(in crate::sim) fn of(&self, shard: ShardId) -> Vec<u64> {
         let all = self.all.keys().filter(|(of, _)| *of == shard);
         all.map(|(_, number)| *number).collect()
     }
 
-    /// How far a watcher is; `None` if it has not begun.
-    pub(in crate::sim) fn seen(&self, shard: ShardId, watcher: u64) -> Option<Seq> {
-        self.all.get(&(shard, watcher))?.told
+    /// Returns a watcher's position, or `None` before its first batch.
+    pub(in crate::sim) fn position(&self, shard: ShardId, watcher: u64) -> Option<Seq> {
+        self.all.get(&(shard, watcher))?.delivered
     }
 }
 
 impl Watcher {
-    fn hear(&mut self, world: &mut World) {
+    fn poll(&mut self, world: &mut World) {
         let Some((n, start, mut watch)) = self.at.take() else {
             return;
         };
@@ -106,7 +108,7 @@ impl Watcher {
             return;
         }
         if !world.is_running(n) {
-            // A stopped process says nothing, and may go on.
+            // A paused process sends nothing, but the connection stays open.
             self.at = Some((n, start, watch));
             return;
         }
@@ -122,15 +124,16 @@ impl Watcher {
                 let members: Vec<_> = chain.iter().flat_map(|c| &c.members).collect();
                 let members = members.into_iter().map(|member| member.node);
                 let gone = self.cursor.gone_at(NodeId::new(n), oldest, members);
-                self.forgotten = gone.is_some();
+                self.must_restart = gone.is_some();
             }
-            Err(WatchEnd::TakenBack { .. }) => self.forgotten = true,
+            Err(WatchEnd::TakenBack { .. }) => self.must_restart = true,
             Err(
                 why
                 @ (WatchEnd::Beyond { .. } | WatchEnd::Unreadable(_) | WatchEnd::Damaged { .. }),
             ) => {
-                let what = format!("node {n} refuses what another member gave out: {why}");
-                world.oracle.report_violation(TELLS, what);
+                let what =
+                    format!("node {n} rejects a position that another member delivered: {why}");
+                world.oracle.report_violation(RULE, what);
             }
             Err(WatchEnd::NotWhole | WatchEnd::Behind) => {}
         }
@@ -138,20 +141,23 @@ impl Watcher {
 
     fn take(&mut self, world: &mut World, n: u64, batch: WatchBatch) {
         let to = batch.position.seq;
-        let told = match self.cursor.take(batch) {
-            Ok(told) => told,
+        let delivered = match self.cursor.take(batch) {
+            Ok(delivered) => delivered,
             Err(why) => {
                 return world
                     .oracle
-                    .report_violation(TELLS, format!("node {n}: {why}"));
+                    .report_violation(RULE, format!("node {n}: {why}"));
             }
         };
         let newest = world.oracle.committed_after(Seq::ZERO).next_back();
         if newest.map_or(Seq::ZERO, |(seq, _)| *seq) < to {
-            let what = format!("node {n} told everything up to seq {to}, which is not committed");
-            return world.oracle.report_violation(TELLS, what);
+            let what = format!("node {n} delivered changes up to seq {to}, which is not committed");
+            return world.oracle.report_violation(RULE, what);
         }
-        let Some(before) = self.told.replace(self.told.map_or(to, |told| told.max(to))) else {
+        let Some(before) = self
+            .delivered
+            .replace(self.delivered.map_or(to, |delivered| delivered.max(to)))
+        else {
             return;
         };
         let committed = world.oracle.committed_after(before);
@@ -159,15 +165,15 @@ impl Watcher {
         let committed: Vec<WatchChange> = committed
             .flat_map(|(seq, record)| changes(*seq, record))
             .collect();
-        if let Err(flaw) = watch::check(before, &told, &committed, |_| false) {
+        if let Err(violation) = watch::check(before, &delivered, &committed, |_| false) {
             world
                 .oracle
-                .report_violation(TELLS, format!("node {n}: {flaw}"));
+                .report_violation(RULE, format!("node {n}: {violation}"));
         }
     }
 }
 
-/// What a record did, as a watch is to tell it.
+/// Returns the changes that a watch must deliver for a record.
 fn changes(seq: Seq, record: &Record) -> impl Iterator<Item = WatchChange> {
     record.effects.iter().map(move |effect| WatchChange {
         seq,

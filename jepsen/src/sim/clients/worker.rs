@@ -1,7 +1,7 @@
-//! One write under way: who is asked, what follows a try, and how it ends.
+//! A worker and its write in flight: routing, sessions, retries and the outcome.
 //!
-//! The steps are those of `client/src/data.rs` and `client/src/shared.rs`, with simulated time and nodes in the
-//! place of tasks and connections; every decision is `plan`'s.
+//! The steps mirror the SDK's write path, with simulated time and nodes instead of tasks and
+//! connections. Every decision is made by `catena_client::plan`.
 
 use catena_chainnode::replica::Refusal;
 use catena_chainnode::sim::World;
@@ -13,64 +13,64 @@ use catena_proto::ids::ShardId;
 use catena_proto::op::{Command, Outcome, RequestId};
 use catena_proto::time::Mono;
 
-use super::{Clients, Patience};
-use crate::check::operation::{Outcome as Seen, Process, Response};
+use super::{Clients, Timeouts};
+use crate::check::operation::{Outcome as Recorded, Process, Response};
 
-/// Tries of one kind, and the pauses between them.
+/// The retry state of one request.
 #[derive(Clone, Copy, Debug)]
 struct Attempt {
     tries: Tries,
-    pauses: u32,
+    backoffs: u32,
 }
 
 impl Attempt {
     const fn new(kind: Kind, mutant: Option<Mutant>) -> Self {
         Self {
             tries: Tries::with_mutant(kind, mutant),
-            pauses: 0,
+            backoffs: 0,
         }
     }
 }
 
-/// Where a write is.
+/// The state of a write in flight.
 #[derive(Clone, Copy, Debug)]
-enum At {
-    /// Its next try begins at this moment.
+enum WriteState {
+    /// The next attempt starts at this time.
     Due(Mono),
-    /// Another worker opens the session that it needs.
-    InLine,
-    /// A try is under way.
+    /// Another worker is opening the session, or the session has no free slot.
+    AwaitingSession,
+    /// An attempt is in flight.
     Sent { number: u64, node: u64, since: Mono },
 }
 
-/// A write under way.
+/// A write in flight.
 #[derive(Debug)]
-pub(super) struct Doing {
+pub(super) struct PendingWrite {
     command: Command,
-    /// Where its key lies.
+    /// The shard of the key.
     shard: ShardId,
     kind: Kind,
     began: Mono,
     attempt: Attempt,
-    /// It opens the session that it needs: an operation of its own.
+    /// Set while this worker opens the session, which is a request with retries of its own.
     opening: Option<Attempt>,
-    name: Option<RequestId>,
-    at: At,
+    request_id: Option<RequestId>,
+    at: WriteState,
 }
 
-/// Does one write after the other.
+/// A client thread: executes one write at a time.
 #[derive(Debug)]
 pub(super) struct Worker {
     sdk: usize,
-    pub(super) doing: Option<Doing>,
-    pub(super) last: Option<Seen>,
+    pub(super) pending: Option<PendingWrite>,
+    pub(super) last: Option<Recorded>,
 }
 
 impl Worker {
     pub(super) const fn new(sdk: usize) -> Self {
         Self {
             sdk,
-            doing: None,
+            pending: None,
             last: None,
         }
     }
@@ -83,236 +83,243 @@ impl Worker {
         now: Mono,
     ) {
         self.last = None;
-        self.doing = Some(Doing {
+        self.pending = Some(PendingWrite {
             command,
             shard,
             kind,
             began: now,
             attempt: Attempt::new(kind, mutant),
             opening: None,
-            name: None,
-            at: At::Due(now),
+            request_id: None,
+            at: WriteState::Due(now),
         });
     }
 
-    /// When it goes on by itself.
-    pub(super) fn due(&self, patience: &Patience) -> Option<Mono> {
-        let doing = self.doing.as_ref()?;
-        let end = doing.began.plus(patience.of_operation);
-        Some(match doing.at {
-            At::Due(at) => at,
-            At::InLine => end,
-            At::Sent { since, .. } if doing.kind == Kind::Session => {
-                end.min(since.plus(patience.of_try))
+    /// Returns the time of the worker's next timer.
+    pub(super) fn due(&self, timeouts: &Timeouts) -> Option<Mono> {
+        let pending = self.pending.as_ref()?;
+        let end = pending.began.plus(timeouts.per_operation);
+        Some(match pending.at {
+            WriteState::Due(at) => at,
+            WriteState::AwaitingSession => end,
+            WriteState::Sent { since, .. } if pending.kind == Kind::Session => {
+                end.min(since.plus(timeouts.per_attempt))
             }
-            At::Sent { .. } => end,
+            WriteState::Sent { .. } => end,
         })
     }
 }
 
 impl Clients {
-    /// Works off what replicas answered; false if that was nothing.
+    /// Processes the replicas' responses. Returns false if there were none.
     pub(super) fn take_replies(&mut self, world: &mut World) -> bool {
         let replies = std::mem::take(&mut world.replies);
         let any = !replies.is_empty();
         for (number, result) in replies {
-            // What nobody waits for any more changes nothing.
+            // A response to an abandoned attempt is ignored.
             if let Some(w) = self.by_request.remove(&number) {
-                self.answered(w, result, world);
+                self.on_response(w, result, world);
             }
         }
         any
     }
 
-    fn answered(&mut self, w: usize, result: Result<Outcome, Refusal>, world: &mut World) {
+    fn on_response(&mut self, w: usize, result: Result<Outcome, Refusal>, world: &mut World) {
         let worker = &mut self.workers[w];
-        let Some(doing) = &mut worker.doing else {
+        let Some(pending) = &mut worker.pending else {
             return;
         };
-        let At::Sent { node, .. } = doing.at else {
+        let WriteState::Sent { node, .. } = pending.at else {
             return;
         };
         match result {
-            Ok(Outcome::SessionOpened { session }) if doing.opening.is_some() => {
-                doing.opening = None;
-                doing.at = At::Due(world.now);
-                let held = self.sdks[worker.sdk].session(doing.shard);
+            Ok(Outcome::SessionOpened { session }) if pending.opening.is_some() => {
+                pending.opening = None;
+                pending.at = WriteState::Due(world.now);
+                let held = self.sdks[worker.sdk].session(pending.shard);
                 held.plan.opened(session);
                 held.opener = None;
             }
-            Ok(outcome) => self.finish(w, answer(outcome)),
+            Ok(outcome) => self.finish(w, to_response(outcome)),
             Err(refusal) => {
-                let mut told = refusal.to_client_error();
-                let held = world.replicas(node).remove(&doing.shard);
-                let routed = matches!(told.reason, Reason::WrongChain | Reason::NotReady);
+                let mut details = refusal.to_client_error();
+                let held = world.replicas(node).remove(&pending.shard);
+                let routed = matches!(details.reason, Reason::WrongChain | Reason::NotReady);
                 if let Some(chain) = held.and_then(|r| r.chain()).filter(|_| routed) {
-                    told = told.route(chain.clone(), Vec::new());
+                    details = details.route(chain.clone(), Vec::new());
                 }
-                self.trouble(w, &Trouble::Refused(Box::new(told)), world);
+                self.on_attempt_error(w, &Trouble::Refused(Box::new(details)), world);
             }
         }
     }
 
-    /// The connection to this node breaks; what was sent may arrive all the same.
-    pub(super) fn lose(&mut self, w: usize, node: u64, world: &mut World) {
-        let doing = self.workers[w].doing.as_ref();
-        if let Some(At::Sent {
+    /// Breaks the worker's connection to `node`. A request that was sent may still be executed.
+    pub(super) fn disconnect(&mut self, w: usize, node: u64, world: &mut World) {
+        let pending = self.workers[w].pending.as_ref();
+        if let Some(WriteState::Sent {
             number, node: to, ..
-        }) = doing.map(|d| d.at)
+        }) = pending.map(|d| d.at)
             && to == node
         {
             self.by_request.remove(&number);
-            self.trouble(w, &Trouble::Lost("the connection broke".into()), world);
+            self.on_attempt_error(w, &Trouble::Lost("the connection broke".into()), world);
         }
     }
 
-    /// A worker does what it can do now; false if it waits.
+    /// Advances a worker by one step. Returns false if it has to wait.
     pub(super) fn proceed(&mut self, w: usize, world: &mut World) -> bool {
         let worker = &self.workers[w];
-        let (Some(doing), Some(due)) = (&worker.doing, worker.due(&self.patience)) else {
+        let (Some(pending), Some(due)) = (&worker.pending, worker.due(&self.timeouts)) else {
             return false;
         };
-        let (at, sdk, shard) = (doing.at, worker.sdk, doing.shard);
+        let (at, sdk, shard) = (pending.at, worker.sdk, pending.shard);
         match at {
-            At::Sent { node, .. } if !world.is_up(node) => self.lose(w, node, world),
-            At::Sent { number, .. } if world.now >= due => {
+            WriteState::Sent { node, .. } if !world.is_up(node) => self.disconnect(w, node, world),
+            WriteState::Sent { number, .. } if world.now >= due => {
                 self.by_request.remove(&number);
-                self.trouble(w, &Trouble::Silent, world);
+                self.on_attempt_error(w, &Trouble::Silent, world);
             }
-            At::Due(_) if world.now >= due => self.send(w, world),
-            At::InLine if world.now >= due => self.finish(w, Seen::Failed),
-            At::InLine if self.sdks[sdk].session(shard).opener.is_none() => self.send(w, world),
+            WriteState::Due(_) if world.now >= due => self.send(w, world),
+            WriteState::AwaitingSession if world.now >= due => self.finish(w, Recorded::Failed),
+            WriteState::AwaitingSession if self.sdks[sdk].session(shard).opener.is_none() => {
+                self.send(w, world)
+            }
             _ => return false,
         }
         true
     }
 
-    /// The next try, at whoever this client holds for the head.
+    /// Sends the next attempt to the head in the client's routes.
     fn send(&mut self, w: usize, world: &mut World) {
         let worker = &mut self.workers[w];
-        let Some(doing) = &mut worker.doing else {
+        let Some(pending) = &mut worker.pending else {
             return;
         };
         let sdk = &mut self.sdks[worker.sdk];
-        let Command::Write { key, .. } = &doing.command else {
+        let Command::Write { key, .. } = &pending.command else {
             return;
         };
         let head = sdk.route(key).and_then(|chain| chain.head());
         let Some(head) = head.map(|member| member.node.get()) else {
-            let why = "the chain that holds the key is not known yet";
-            return self.trouble(w, &Trouble::NotSent(why.into()), world);
+            let why = "no route for the key yet";
+            return self.on_attempt_error(w, &Trouble::NotSent(why.into()), world);
         };
-        if doing.kind == Kind::Session && doing.name.is_none() && doing.opening.is_none() {
-            let session = sdk.session(doing.shard);
+        if pending.kind == Kind::Session
+            && pending.request_id.is_none()
+            && pending.opening.is_none()
+        {
+            let session = sdk.session(pending.shard);
             match session.plan.take() {
-                Ok(name) => doing.name = Some(name),
+                Ok(request_id) => pending.request_id = Some(request_id),
                 Err(NoName::NoSession) if session.opener.is_none() => {
                     session.opener = Some(w);
-                    doing.opening = Some(Attempt::new(Kind::Repeatable, None));
+                    pending.opening = Some(Attempt::new(Kind::Repeatable, None));
                 }
                 Err(NoName::NoSession | NoName::NoSlot) => {
-                    doing.at = At::InLine;
+                    pending.at = WriteState::AwaitingSession;
                     return;
                 }
             }
         }
         if !world.is_up(head) {
-            let why = Trouble::NotSent("the connection is refused".into());
-            return self.trouble(w, &why, world);
+            let why = Trouble::NotSent("connection refused".into());
+            return self.on_attempt_error(w, &why, world);
         }
-        let (id, command) = match doing.opening {
+        let (id, command) = match pending.opening {
             Some(_) => (None, Command::OpenSession),
-            None => (doing.name, doing.command.clone()),
+            None => (pending.request_id, pending.command.clone()),
         };
-        sdk.asked += 1;
+        sdk.requests_sent += 1;
         let number = world.next_request();
-        doing.at = At::Sent {
+        pending.at = WriteState::Sent {
             number,
             node: head,
             since: world.now,
         };
         self.by_request.insert(number, w);
         if !world.quiet {
-            world.log(&format!("  client {} asks {head}: {command:?}", w + 1));
+            world.log(&format!("  client {} sends to {head}: {command:?}", w + 1));
         }
-        world.within(doing.shard, |world| world.submit(head, id, command));
+        world.within(pending.shard, |world| world.submit(head, id, command));
     }
 
-    /// A try brought no answer: `plan` says what follows.
-    fn trouble(&mut self, w: usize, trouble: &Trouble, world: &World) {
+    /// Handles a failed attempt; `plan` decides what follows.
+    fn on_attempt_error(&mut self, w: usize, error: &Trouble, world: &World) {
         let (now, worker) = (world.now, &mut self.workers[w]);
-        let Some(doing) = &mut worker.doing else {
+        let Some(pending) = &mut worker.pending else {
             return;
         };
         let sdk = &mut self.sdks[worker.sdk];
-        let learned = match trouble {
+        let learned = match error {
             Trouble::Refused(refusal) => refusal.chain.as_deref().is_some_and(|c| sdk.learn(c)),
             _ => false,
         };
-        let attempt = doing.opening.as_mut().unwrap_or(&mut doing.attempt);
+        let attempt = pending.opening.as_mut().unwrap_or(&mut pending.attempt);
         let moment = Moment {
-            elapsed: now.since(doing.began),
-            timeout: self.patience.of_operation,
-            pause: sdk.pause(attempt.pauses),
+            elapsed: now.since(pending.began),
+            timeout: self.timeouts.per_operation,
+            pause: sdk.backoff(attempt.backoffs),
             candidates: 1,
             learned,
         };
-        attempt.pauses += 1;
-        let next = attempt.tries.decide(trouble, &moment);
+        attempt.backoffs += 1;
+        let next = attempt.tries.decide(error, &moment);
         let due = match next {
-            Next::GiveUp(verdict) => return self.finish(w, seen(verdict)),
+            Next::GiveUp(verdict) => return self.finish(w, to_outcome(verdict)),
             Next::NewSession => {
-                if let Some(name) = doing.name.take() {
-                    sdk.session(doing.shard).plan.lost(name.session);
+                if let Some(request_id) = pending.request_id.take() {
+                    sdk.session(pending.shard).plan.lost(request_id.session);
                 }
                 now
             }
             Next::Unary => now,
             Next::Retry { after } => now.plus(after),
-            // A client that is told of another chain meanwhile goes on at once.
+            // A client that learns a newer route during the backoff retries immediately.
             Next::Reroute { .. } if !learned && sdk.refresh(world) => now,
             Next::Reroute { after } => now.plus(after),
         };
         let verdict = attempt.tries.verdict();
-        let end = doing.began.plus(self.patience.of_operation);
-        let due = match next.takes_token(trouble) {
-            true => sdk.allowed(due, end),
+        let end = pending.began.plus(self.timeouts.per_operation);
+        let due = match next.takes_token(error) {
+            true => sdk.next_retry_at(due, end),
             false => Some(due),
         };
         match due {
-            Some(due) => doing.at = At::Due(due),
-            None => self.finish(w, seen(verdict)),
+            Some(due) => pending.at = WriteState::Due(due),
+            None => self.finish(w, to_outcome(verdict)),
         }
     }
 
-    fn finish(&mut self, w: usize, seen: Seen) {
+    fn finish(&mut self, w: usize, recorded: Recorded) {
         let worker = &mut self.workers[w];
         let sdk = &mut self.sdks[worker.sdk];
-        if let Some(doing) = worker.doing.take() {
-            if let At::Sent { number, .. } = doing.at {
+        if let Some(pending) = worker.pending.take() {
+            if let WriteState::Sent { number, .. } = pending.at {
                 self.by_request.remove(&number);
             }
-            let session = sdk.session(doing.shard);
-            if let Some(name) = doing.name {
-                session.plan.give_back(name);
+            let session = sdk.session(pending.shard);
+            if let Some(request_id) = pending.request_id {
+                session.plan.give_back(request_id);
             }
             session.opener = session.opener.filter(|opener| *opener != w);
         }
-        worker.last = Some(seen.clone());
-        let done = self.history.complete(Process::new(w as u64), seen, None);
+        worker.last = Some(recorded.clone());
+        let done = self
+            .history
+            .complete(Process::new(w as u64), recorded, None);
         debug_assert!(done.is_ok(), "{done:?}");
     }
 }
 
-const fn seen(verdict: Verdict) -> Seen {
+const fn to_outcome(verdict: Verdict) -> Recorded {
     match verdict {
-        Verdict::Failed => Seen::Failed,
-        Verdict::Unknown => Seen::Unknown,
+        Verdict::Failed => Recorded::Failed,
+        Verdict::Unknown => Recorded::Unknown,
     }
 }
 
-fn answer(outcome: Outcome) -> Seen {
-    Seen::Ok(match outcome {
+fn to_response(outcome: Outcome) -> Recorded {
+    Recorded::Ok(match outcome {
         Outcome::Written { version } => Response::Written {
             version: Some(version),
         },
@@ -325,10 +332,14 @@ fn answer(outcome: Outcome) -> Seen {
             value: Some(value),
             version: Some(version),
         },
-        // `n` holds small numbers only, values are short, and no session's request opens or closes one.
+        // Unreachable: the counter `n` stays small, values are short, and writes neither open nor
+        // close a session.
         outcome => {
-            debug_assert!(false, "no write of this workload ends with {outcome:?}");
-            return Seen::Unknown;
+            debug_assert!(
+                false,
+                "unexpected outcome for a write of this workload: {outcome:?}"
+            );
+            return Recorded::Unknown;
         }
     })
 }

@@ -20,12 +20,12 @@ use catena_proto::time::Mono;
 use super::CLUSTER;
 use super::rollouts::Load;
 
-/// How a node behaves towards configs.
+/// The way in which a node handles configs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Mode {
     #[default]
     Normal,
-    /// Accepts and persists, and puts nothing in force.
+    /// Accepts and persists configs, but does not put them into effect.
     Deaf,
     /// Refuses every push.
     Nack,
@@ -35,14 +35,14 @@ pub(super) enum Mode {
     Flapping,
 }
 
-/// A stream that stands, seen from the node.
+/// The node's side of an open subscription.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Subscribed {
+pub(super) struct Subscription {
     pub(super) stream: u64,
     pub(super) master: usize,
-    pub(super) heard: Mono,
-    /// Its master was restored, and has asked what the node holds.
-    pub(super) asked: bool,
+    pub(super) last_received: Mono,
+    /// True while a restored master has queried the node's config and not yet pushed a new one.
+    pub(super) is_queried: bool,
 }
 
 /// The node's side of the control plane.
@@ -52,30 +52,32 @@ pub(super) struct Agent {
     pub(super) incarnation: Incarnation,
     pub(super) running: bool,
     pub(super) started: Mono,
-    /// Persisted with the disk.
+    /// The accepted config; survives a restart on the same disk.
     pub(super) config: ClusterConfig,
-    /// The same: the settings that it acts by.
+    /// The settings in effect and the crash loop state; survives a restart on the same disk.
     probation: CrashLoopGuard,
     pub(super) load: Load,
     source: &'static str,
     pub(super) mode: Mode,
     mutant: Option<acceptor::Mutant>,
-    pub(super) subscribed: Option<Subscribed>,
+    pub(super) subscribed: Option<Subscription>,
     pub(super) cursor: usize,
     pub(super) retry_at: Mono,
     pub(super) store_at: Mono,
     no: u64,
     pub(super) reported: Mono,
-    said: Option<Report>,
+    last_report: Option<Report>,
     pub(super) effective: ConfigPosition,
-    /// When each fellow was heard last.
-    heard: BTreeMap<u64, Mono>,
+    /// The time of the last message from each peer.
+    last_received: BTreeMap<u64, Mono>,
     broken: BTreeSet<u64>,
-    /// When it last knew that it runs, and since when it does again after a stop.
-    pub(super) looked: Mono,
+    /// The last time at which the process ran. `awake` and `asleep` are the end and start of its
+    /// last pause.
+    pub(super) last_ran: Mono,
     awake: Mono,
     asleep: Mono,
-    /// When this node last found its link to a fellow broken: the truth behind a witness.
+    /// The last time at which the link to each peer was found broken: the ground truth for
+    /// exclusions.
     pub(super) found_broken: BTreeMap<u64, Mono>,
 }
 
@@ -98,22 +100,22 @@ impl Agent {
             store_at: Mono::ZERO,
             no: 0,
             reported: Mono::ZERO,
-            said: None,
+            last_report: None,
             effective: ConfigPosition::default(),
-            heard: BTreeMap::new(),
+            last_received: BTreeMap::new(),
             broken: BTreeSet::new(),
-            looked: Mono::ZERO,
+            last_ran: Mono::ZERO,
             awake: Mono::ZERO,
             asleep: Mono::ZERO,
             found_broken: BTreeMap::new(),
         }
     }
 
-    /// The process starts on what its disk holds.
+    /// Starts the process from the state on its disk.
     pub(super) fn start(&mut self, n: u64, world: &mut World, disk: DiskId, inc: Incarnation) {
         let (config, mode, idle) = (self.config.clone(), self.mode, self.load.idle);
         let probation = std::mem::take(&mut self.probation);
-        // Not the process's: it is what really was, also before this start.
+        // This is ground truth rather than process state, so it survives the restart.
         let found_broken = std::mem::take(&mut self.found_broken);
         let same = self.disk == disk;
         *self = Self::new(disk, self.mutant);
@@ -122,8 +124,8 @@ impl Agent {
         if same {
             (self.config, self.probation) = (config, probation);
         }
-        let told = self.config.settings_of(NodeId::new(n));
-        self.probation.start(world.now, "sim", told);
+        let settings = self.config.settings_of(NodeId::new(n));
+        self.probation.start(world.now, "sim", settings);
         self.incarnation = inc;
         self.running = true;
         let clock = world.clock(n);
@@ -131,19 +133,19 @@ impl Agent {
             testimony.resume(clock);
         }
         self.started = world.now;
-        self.looked = world.now;
-        self.put_in_force(n, world);
+        self.last_ran = world.now;
+        self.apply_config(n, world);
     }
 
-    /// The replicas get what the config says, and judge it by themselves (C1).
-    pub(super) fn put_in_force(&mut self, n: u64, world: &mut World) {
+    /// Passes the config to the replicas, which validate it themselves (C1).
+    pub(super) fn apply_config(&mut self, n: u64, world: &mut World) {
         if self.mode == Mode::Deaf {
             return;
         }
-        let told = self.config.settings_of(NodeId::new(n));
-        self.probation.adopt(world.now, told);
+        let settings = self.config.settings_of(NodeId::new(n));
+        self.probation.adopt(world.now, settings);
         for (shard, chain) in &self.config.chains {
-            let learns = self.follows(n, *shard);
+            let learns = self.is_learner(n, *shard);
             world.within(*shard, |world| {
                 world.step(n, Input::Learn(learns));
                 world.step(n, Input::Config(chain.clone()));
@@ -151,11 +153,12 @@ impl Agent {
         }
     }
 
-    /// Hands the replicas their permissions to delete (M5).
+    /// Passes the permissions to delete on to the replicas (M5).
     pub(super) fn delete(n: u64, world: &mut World, deletions: &[Deletion]) {
         for Deletion { shard, epoch } in deletions.iter().copied() {
-            // A stage gives every node a replica of every shard. A real node has none that it
-            // never used, and joins from the log where a deleted one needs a state transfer.
+            // Every simulated node has a replica of every shard. A real node has none for a shard
+            // that it never used, and can join that shard from the log, whereas a deleted replica
+            // needs a state transfer.
             let replica = world.replicas(n).get(&shard).map(|r| r.last());
             if replica.is_some_and(|last| last > Seq::ZERO) {
                 world.within(shard, |world| world.step(n, Input::Delete { epoch }));
@@ -163,14 +166,14 @@ impl Agent {
         }
     }
 
-    fn follows(&self, n: u64, shard: ShardId) -> bool {
+    fn is_learner(&self, n: u64, shard: ShardId) -> bool {
         let me = (shard, NodeId::new(n), self.disk);
         let mut learners = self.config.learners.iter();
         learners.any(|l| (l.shard, l.node, l.disk) == me)
     }
 
-    /// What it holds, with the chains that a replica knows better.
-    pub(super) fn tell(&self, n: u64, world: &World) -> ClusterConfig {
+    /// Returns the node's config, updated with any newer chains that its replicas know.
+    pub(super) fn newest_config_known(&self, n: u64, world: &World) -> ClusterConfig {
         let mut config = self.config.clone();
         let replicas = world.replicas(n).into_values();
         for chain in replicas.filter_map(|replica| replica.newest_config()) {
@@ -188,13 +191,13 @@ impl Agent {
         }
     }
 
-    /// Offers a full config; returns whether it was accepted.
+    /// Offers a full config. Returns true if it was accepted.
     pub(super) fn accept(&mut self, n: u64, world: &mut World, offered: &ClusterConfig) -> bool {
         if matches!(self.mode, Mode::Deaf | Mode::Nack) {
             return false;
         }
         let decision = self.acceptor(n, world).full(offered);
-        let accepted = decision.and_then(|it| self.carry_out(n, world, it, "snapshot"));
+        let accepted = decision.and_then(|it| self.apply_decision(n, world, it, "snapshot"));
         accepted.is_ok()
     }
 
@@ -203,11 +206,11 @@ impl Agent {
             Mode::Nack => Err(AcceptError::Switch),
             _ => self.acceptor(n, world).push(delta, Vec::new()),
         };
-        let result = decision.and_then(|it| self.carry_out(n, world, it, "push"));
+        let result = decision.and_then(|it| self.apply_decision(n, world, it, "push"));
         acceptor::respond(delta.to, delta.items.len(), result)
     }
 
-    fn carry_out(
+    fn apply_decision(
         &mut self,
         n: u64,
         world: &mut World,
@@ -222,7 +225,7 @@ impl Agent {
                 return Err(AcceptError::Persist("a simulated fault".to_owned()));
             }
             Some(next) => self.adopt(n, world, next, source),
-            None => self.put_in_force(n, world),
+            None => self.apply_config(n, world),
         }
         Ok(decision.refused)
     }
@@ -234,7 +237,7 @@ impl Agent {
         if let Some(testimony) = world.testimonies.get_mut(&n) {
             testimony.on_config_accepted(clock, self.config.position);
         }
-        self.put_in_force(n, world);
+        self.apply_config(n, world);
     }
 
     pub(super) fn open(&self, n: u64) -> NodeOpen {
@@ -251,59 +254,59 @@ impl Agent {
         }
     }
 
-    /// The process runs at this moment; `heard` are the nodes whose frames reach it now.
-    pub(super) fn beat(&mut self, now: Mono, heard: &[u64]) {
-        if now.since(self.looked) >= Duration::from_millis(200) {
-            (self.asleep, self.awake) = (self.looked, now);
+    /// Records that the process runs at `now` and receives heartbeats from `reachable`.
+    pub(super) fn heartbeat(&mut self, now: Mono, reachable: &[u64]) {
+        if now.since(self.last_ran) >= Duration::from_millis(200) {
+            (self.asleep, self.awake) = (self.last_ran, now);
         }
-        self.looked = now;
-        self.load.pass(now, self.probation.in_force());
-        for fellow in heard {
-            self.heard.insert(*fellow, now);
-            self.broken.remove(fellow);
-        }
-    }
-
-    /// A stream from or to this fellow broke.
-    pub(super) fn lose(&mut self, fellow: u64) {
-        if self.heard.contains_key(&fellow) {
-            self.broken.insert(fellow);
+        self.last_ran = now;
+        self.load.advance(now, self.probation.in_force());
+        for peer in reachable {
+            self.last_received.insert(*peer, now);
+            self.broken.remove(peer);
         }
     }
 
-    fn fellows(&self, n: u64) -> BTreeSet<u64> {
-        let mut fellows = BTreeSet::new();
+    /// Records that a stream to or from `peer` broke.
+    pub(super) fn on_link_broken(&mut self, peer: u64) {
+        if self.last_received.contains_key(&peer) {
+            self.broken.insert(peer);
+        }
+    }
+
+    fn peers(&self, n: u64) -> BTreeSet<u64> {
+        let mut peers = BTreeSet::new();
         for (shard, chain) in &self.config.chains {
             let member = chain.member(NodeId::new(n), self.disk).is_some();
-            if member || self.follows(n, *shard) {
-                fellows.extend(chain.members.iter().map(|m| m.node.get()));
+            if member || self.is_learner(n, *shard) {
+                peers.extend(chain.members.iter().map(|m| m.node.get()));
             }
             if member {
                 let learners = self.config.learners.iter().filter(|l| l.shard == *shard);
-                fellows.extend(learners.map(|l| l.node.get()));
+                peers.extend(learners.map(|l| l.node.get()));
             }
         }
-        fellows.remove(&n);
-        fellows
+        peers.remove(&n);
+        peers
     }
 
     fn links(&mut self, n: u64, now: Mono) -> Vec<LinkReport> {
         let silence = Duration::from_millis(self.config.settings.link_silence_ms);
         let just_awake = now.since(self.awake) <= Duration::from_millis(100);
         let mut links = Vec::new();
-        for fellow in self.fellows(n) {
-            let heard = self.heard.get(&fellow).copied();
-            let recent = heard.is_some_and(|at| {
+        for peer in self.peers(n) {
+            let last_received = self.last_received.get(&peer).copied();
+            let recent = last_received.is_some_and(|at| {
                 now.since(at) <= silence || (just_awake && self.asleep.since(at) <= silence)
             });
-            let alive = recent && !self.broken.contains(&fellow);
+            let alive = recent && !self.broken.contains(&peer);
             if !alive {
-                self.found_broken.insert(fellow, now);
+                self.found_broken.insert(peer, now);
             }
             links.push(LinkReport {
-                fellow: NodeId::new(fellow),
+                fellow: NodeId::new(peer),
                 alive,
-                silent: heard.map(|at| now.since(at)),
+                silent: last_received.map(|at| now.since(at)),
                 pace: Pace::default(),
             });
         }
@@ -314,13 +317,14 @@ impl Agent {
         let now = world.clock(n);
         let replicas = world.replicas(n).into_values();
         let mut reports: Vec<_> = replicas.filter_map(|r| r.report(now)).collect();
-        // Words are no news.
+        // A change of the explanatory text alone must not trigger a report.
         reports.iter_mut().for_each(|report| report.why.clear());
         reports
     }
 
-    /// The newest config whose chain is in force on the replica, as the runtime reckons it.
-    fn reckon_effective(&mut self, n: u64, world: &World) {
+    /// Advances `effective` once the replicas have entered the config's epochs, as the runtime
+    /// does.
+    fn update_effective(&mut self, n: u64, world: &World) {
         let replicas = world.replicas(n);
         let in_force = self.config.chains.values().all(|chain| {
             let replica = replicas.get(&chain.shard);
@@ -333,10 +337,10 @@ impl Agent {
         }
     }
 
-    /// A report, if there is news or one is due.
+    /// Returns a report if something changed or a periodic one is due.
     pub(super) fn report(&mut self, n: u64, world: &World) -> Option<Report> {
         let now = world.now;
-        self.reckon_effective(n, world);
+        self.update_effective(n, world);
         let replicas = Self::replicas(n, world);
         let mut report = Report {
             no: self.no,
@@ -353,37 +357,37 @@ impl Agent {
             leaving: false,
         };
         let due = now.since(self.reported) >= Duration::from_secs(1);
-        if !due && self.said.as_ref() == Some(&essence(&report)) {
+        if !due && self.last_report.as_ref() == Some(&stable_fields(&report)) {
             return None;
         }
-        self.said = Some(essence(&report));
+        self.last_report = Some(stable_fields(&report));
         self.reported = now;
         self.no += 1;
         report.no = self.no;
         Some(report)
     }
 
-    /// The next report is news in any case.
-    pub(super) fn forget_said(&mut self) {
-        self.said = None;
+    /// Forces the next report to be sent.
+    pub(super) fn force_report(&mut self) {
+        self.last_report = None;
     }
 }
 
-/// A report without what changes all the time.
-fn essence(report: &Report) -> Report {
-    let mut essence = report.clone();
-    essence.no = 0;
-    essence.uptime = Duration::ZERO;
-    essence.figures = Figures::default();
-    for link in &mut essence.links {
+/// Returns the report without the fields that change continuously.
+fn stable_fields(report: &Report) -> Report {
+    let mut stable = report.clone();
+    stable.no = 0;
+    stable.uptime = Duration::ZERO;
+    stable.figures = Figures::default();
+    for link in &mut stable.links {
         link.silent = None;
     }
-    for replica in &mut essence.replicas {
+    for replica in &mut stable.replicas {
         replica.last = Seq::ZERO;
         replica.durable = replica.last;
         replica.commit = replica.last;
         replica.applied = replica.last;
         replica.serving_reads = false;
     }
-    essence
+    stable
 }

@@ -1,4 +1,5 @@
-//! One turn of every node's end: processes, beats, subscriptions, reports, pushes.
+//! One iteration of every node's control plane loop: process starts and exits, heartbeats,
+//! subscriptions, pushes and reports.
 
 use std::time::Duration;
 
@@ -8,27 +9,27 @@ use catena_proto::config::ConfigPosition;
 use catena_proto::report::{MasterFrame, NodeFrame};
 use catena_proto::time::Mono;
 
-use super::agent::{Agent, Mode, Subscribed};
-use super::link::{Down, Up};
+use super::agent::{Agent, Mode, Subscription};
+use super::link::{ToMaster, ToNode};
 use super::{CLUSTER, Masters};
 use crate::sim::mutants::ControlMutant;
 
-/// A master that is silent for this long is left.
+/// A node disconnects from a master that is silent for this long.
 const SILENCE: Duration = Duration::from_secs(3);
-/// Between two tries to reach a master.
+/// The delay between attempts to connect to a master.
 const RETRY: Duration = Duration::from_millis(150);
-/// How often the store is looked at while no master is connected.
+/// The interval at which a node without a master polls the snapshot store.
 const STORE_EVERY: Duration = Duration::from_secs(1);
 
 impl Masters {
-    /// Processes that died take their streams along; those that started begin on what their disk holds.
-    pub(super) fn processes(&mut self, world: &mut World) {
+    /// Closes the streams of processes that have exited, and starts the agents of new processes.
+    pub(super) fn sync_processes(&mut self, world: &mut World) {
         let nodes: Vec<u64> = world.nodes.keys().copied().collect();
         for n in nodes {
             let (Some(disk), Some(inc)) = (world.disk_of(n), world.incarnation_of(n)) else {
                 continue;
             };
-            let mutant = self.bug.and_then(ControlMutant::acceptor);
+            let mutant = self.control_mutant.and_then(ControlMutant::acceptor);
             let agent = self
                 .agents
                 .entry(n)
@@ -37,12 +38,13 @@ impl Masters {
             if agent.running && (!up || agent.incarnation != inc) {
                 agent.running = false;
                 if let Some(subscribed) = agent.subscribed.take() {
-                    self.links.say_up(subscribed.stream, world.now, Up::Closed);
+                    self.links
+                        .send_to_master(subscribed.stream, world.now, ToMaster::Closed);
                 }
                 for (other, agent) in &mut self.agents {
-                    // A host that lives says at once that the process is gone.
+                    // Peers that can reach the host see the connection reset immediately.
                     if !world.is_partitioned(n, *other) {
-                        agent.lose(n);
+                        agent.on_link_broken(n);
                     }
                 }
             }
@@ -53,7 +55,7 @@ impl Masters {
         }
     }
 
-    /// A node without a config reads the store first.
+    /// Loads a config from the snapshot store if the node has none.
     fn boot(&mut self, n: u64, world: &mut World) {
         let new = |a: &Agent| a.config.position == ConfigPosition::default();
         let found = self
@@ -75,84 +77,91 @@ impl Masters {
             .collect();
         for n in &running {
             let reach = |o: &&u64| **o != *n && !world.is_partitioned(**o, *n);
-            let heard: Vec<u64> = running.iter().filter(reach).copied().collect();
+            let reachable: Vec<u64> = running.iter().filter(reach).copied().collect();
             if let Some(agent) = self.agents.get_mut(n) {
-                agent.beat(world.now, &heard);
+                agent.heartbeat(world.now, &reachable);
             }
         }
         for n in running {
-            self.hear(n, world);
+            self.receive_frames(n, world);
             self.subscribe(n, world);
             self.report(n, world);
             self.read_store(n, world);
         }
     }
 
-    fn hear(&mut self, n: u64, world: &mut World) {
+    fn receive_frames(&mut self, n: u64, world: &mut World) {
         let now = world.now;
         while let Some(subscribed) = self.agents.get(&n).and_then(|a| a.subscribed) {
             let reachable = !self.cut.contains(&(n, subscribed.master));
-            let silent = now.since(subscribed.heard) >= SILENCE;
-            let said = match reachable {
-                true => self.links.hear_down(subscribed.stream, now),
+            let silent = now.since(subscribed.last_received) >= SILENCE;
+            let message = match reachable {
+                true => self.links.recv_at_node(subscribed.stream, now),
                 false => None,
             };
             let Some(agent) = self.agents.get_mut(&n) else {
                 return;
             };
-            let Some(said) = said else {
+            let Some(message) = message else {
                 if silent {
-                    self.leave(n, now);
+                    self.disconnect(n, now);
                 }
                 return;
             };
             if let Some(subscribed) = &mut agent.subscribed {
-                subscribed.heard = now;
-                subscribed.asked |= matches!(said, Down::Frame(MasterFrame::Tell(_)));
-                subscribed.asked &= !matches!(said, Down::Frame(MasterFrame::Push(_)));
+                subscribed.last_received = now;
+                subscribed.is_queried |= matches!(message, ToNode::Frame(MasterFrame::Tell(_)));
+                subscribed.is_queried &= !matches!(message, ToNode::Frame(MasterFrame::Push(_)));
                 let clock = world.clock(n);
-                if let Some(testimony) = world.testimonies.get_mut(&n).filter(|_| subscribed.asked)
+                if let Some(testimony) = world
+                    .testimonies
+                    .get_mut(&n)
+                    .filter(|_| subscribed.is_queried)
                 {
                     testimony.renew(clock);
                 }
             }
-            match said {
-                Down::Frame(MasterFrame::Alive) => {}
-                Down::Frame(MasterFrame::Delete(deletions)) => Agent::delete(n, world, &deletions),
-                Down::Closed => {
+            match message {
+                ToNode::Frame(MasterFrame::Alive) => {}
+                ToNode::Frame(MasterFrame::Delete(deletions)) => {
+                    Agent::delete(n, world, &deletions)
+                }
+                ToNode::Closed => {
                     agent.subscribed = None;
                     agent.cursor += 1;
                     agent.retry_at = now.plus(RETRY);
                     self.links.drop_stream(subscribed.stream);
                 }
-                Down::Frame(MasterFrame::Tell(beyond)) => {
+                ToNode::Frame(MasterFrame::Tell(beyond)) => {
                     let clock = world.clock(n);
                     let testimony = world.testimonies.entry(n).or_default();
                     testimony.engage(clock, beyond);
-                    let told = Up::Frame(NodeFrame::Held(Box::new(agent.tell(n, world))));
-                    self.links.say_up(subscribed.stream, now, told);
+                    let frame = ToMaster::Frame(NodeFrame::Held(Box::new(
+                        agent.newest_config_known(n, world),
+                    )));
+                    self.links.send_to_master(subscribed.stream, now, frame);
                 }
-                Down::Frame(MasterFrame::ReadSnapshot(_)) => {
-                    self.leave(n, now);
+                ToNode::Frame(MasterFrame::ReadSnapshot(_)) => {
+                    self.disconnect(n, now);
                     self.catch_up(n, subscribed.master, world);
                 }
-                Down::Frame(MasterFrame::Push(delta)) => {
+                ToNode::Frame(MasterFrame::Push(delta)) => {
                     match agent.accept_delta(n, world, &delta) {
                         Response::Outcome(outcome) => {
-                            let outcome = Up::Frame(NodeFrame::Outcome(outcome));
-                            self.links.say_up(subscribed.stream, now, outcome);
+                            let outcome = ToMaster::Frame(NodeFrame::Outcome(outcome));
+                            self.links.send_to_master(subscribed.stream, now, outcome);
                             if agent.mode == Mode::Flapping {
-                                self.leave(n, now);
+                                self.disconnect(n, now);
                             }
                         }
-                        Response::Resubscribe(_) | Response::Leave(_) => self.leave(n, now),
+                        Response::Resubscribe(_) | Response::Leave(_) => self.disconnect(n, now),
                     }
                 }
             }
         }
     }
 
-    /// The store first, then the master's own state.
+    /// Fetches a full config: from the snapshot store, or else from the master.
     fn catch_up(&mut self, n: u64, master: usize, world: &mut World) {
         let held = self.agents.get(&n).map(|a| a.config.position);
         let stored = held.and_then(|held| self.store.newest(CLUSTER, held));
@@ -172,12 +181,13 @@ impl Masters {
         }
     }
 
-    fn leave(&mut self, n: u64, now: Mono) {
+    fn disconnect(&mut self, n: u64, now: Mono) {
         let Some(agent) = self.agents.get_mut(&n) else {
             return;
         };
         if let Some(subscribed) = agent.subscribed.take() {
-            self.links.say_up(subscribed.stream, now, Up::Closed);
+            self.links
+                .send_to_master(subscribed.stream, now, ToMaster::Closed);
         }
         agent.retry_at = now.plus(RETRY);
     }
@@ -201,33 +211,34 @@ impl Masters {
             agent.retry_at = now.plus(RETRY);
             return;
         };
-        agent.subscribed = Some(Subscribed {
+        agent.subscribed = Some(Subscription {
             stream,
             master,
-            heard: now,
-            asked: false,
+            last_received: now,
+            is_queried: false,
         });
-        agent.forget_said();
+        agent.force_report();
         self.links
-            .say_up(stream, now, Up::Frame(NodeFrame::Open(agent.open(n))));
+            .send_to_master(stream, now, ToMaster::Frame(NodeFrame::Open(agent.open(n))));
     }
 
     fn report(&mut self, n: u64, world: &World) {
         let Some(agent) = self.agents.get_mut(&n) else {
             return;
         };
-        // Looked at also when nobody listens: the links' state is what witnesses are judged by.
+        // Build the report even without a subscription: it records the link state against which
+        // exclusions are checked.
         let report = agent.report(n, world);
         if let (Some(report), Some(subscribed)) = (report, agent.subscribed) {
-            self.links.say_up(
+            self.links.send_to_master(
                 subscribed.stream,
                 world.now,
-                Up::Frame(NodeFrame::Report(Box::new(report))),
+                ToMaster::Frame(NodeFrame::Report(Box::new(report))),
             );
         }
     }
 
-    /// While no master is connected the store is the only source of newer configs.
+    /// Polls the snapshot store, the only source of new configs while no master is connected.
     fn read_store(&mut self, n: u64, world: &mut World) {
         let Some(agent) = self.agents.get_mut(&n) else {
             return;

@@ -1,7 +1,7 @@
-//! Processes that subscribe from a copy of a running node's directory.
+//! Duplicate processes, started from a copy of a running node's data directory.
 //!
-//! A copy has no replicas here. It tries only while the leader hears the original, since it is a
-//! legitimate successor otherwise.
+//! A duplicate has no replicas here. It subscribes only while the original reports to the leader,
+//! since it would be a legitimate successor otherwise.
 
 use catena_chainnode::sim::World;
 use catena_master::leader::{Leader, Rejection, SubscriptionId};
@@ -15,11 +15,11 @@ pub(super) const RULE: &str = "C6: one process holds an identity";
 
 impl Masters {
     /// Lets each copy subscribe once; one that is declared a duplicate exits.
-    pub(super) fn subscribe_copies(&mut self, leader: &mut Leader, world: &mut World) {
+    pub(super) fn subscribe_duplicates(&mut self, leader: &mut Leader, world: &mut World) {
         let now = world.now;
-        self.copies.retain(|n| {
-            let is_heard = leader.observed().is_reporting(NodeId::new(*n), now);
-            let Some(original) = self.agents.get(n).filter(|_| is_heard) else {
+        self.duplicates.retain(|n| {
+            let is_reporting = leader.observed().is_reporting(NodeId::new(*n), now);
+            let Some(original) = self.agents.get(n).filter(|_| is_reporting) else {
                 return true;
             };
             let open = NodeOpen {

@@ -1,6 +1,7 @@
-//! What the masters must never do, held against the truth: the real processes, disks and links, not what was reported.
+//! The invariants of the control plane, checked against ground truth: the actual state of
+//! processes, disks and links, not what the nodes reported.
 //!
-//! Chains themselves (C1, M1, M2) are judged by the stage when they are decided.
+//! The rules for chain configs (C1, M1, M2) are checked by the `World` when a config is decided.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -21,46 +22,50 @@ use catena_proto::time::Mono;
 use super::CLUSTER;
 use super::agent::Agent;
 
-/// A witness's link was broken at most this long ago: a report counts for 1.5 s, and travels.
-const WITNESSED_WITHIN: Duration = Duration::from_secs(4);
-/// A report counts for 1.5 s, and is under way for 0.8 s at most.
-const HEARD_WITHIN: Duration = Duration::from_millis(2_500);
-/// A leader that nobody has reached for this long knows it.
-const UNREACHED_AFTER: Duration = Duration::from_secs(2);
-/// Two turns: what a clock of ours and one of the loop's may differ by.
+/// The maximum age of the link failure that confirms an exclusion: a report is valid for 1.5 s,
+/// plus its transit time.
+const CONFIRMED_WITHIN: Duration = Duration::from_secs(4);
+/// The maximum age of a report that a leader uses: it is valid for 1.5 s, and in transit for at
+/// most 0.8 s.
+const REPORT_AGE_MAX: Duration = Duration::from_millis(2_500);
+/// A leader that no node has reached for this long must know that it is isolated.
+const ISOLATED_AFTER: Duration = Duration::from_secs(2);
+/// The possible difference between the checker's clock and the control loop's: two iterations.
 const TOLERANCE: Duration = Duration::from_millis(50);
-/// A process that has been away this long is of no use in anybody's eyes.
-const AWAY_AFTER: Duration = Duration::from_secs(4);
+/// A process that has not run for this long is certainly unavailable.
+const DOWN_AFTER: Duration = Duration::from_secs(4);
 
-/// What is remembered for the rules that look at more than one moment.
+/// The state of the invariants that span time.
 #[derive(Debug, Default)]
-pub(super) struct Judge {
-    /// When each node last reached each master.
+pub(super) struct Invariants {
+    /// The last time at which each node reached each master.
     reached: BTreeMap<(u64, usize), Mono>,
-    /// When the newest thing was said that each master has heard of each node; `None` once that one is gone.
-    heard: BTreeMap<(u64, usize), Option<Mono>>,
-    /// Members that held everything as far as the proposer could know, by the epoch that a removal was proposed for.
+    /// The send time of the last message that each master received from each node; `None` after a
+    /// disconnect.
+    last_received: BTreeMap<(u64, usize), Option<Mono>>,
+    /// The members that, as far as the proposer of a removal could know, had all committed records;
+    /// by shard and by the epoch that the removal ends.
     known: BTreeMap<(ShardId, Epoch), BTreeSet<NodeId>>,
-    /// Exclusions by the loop since the chain was whole last.
+    /// The control loop's exclusions since each chain was last at full length and in sync.
     unhealed: Vec<(WallMs, NodeId, ShardId)>,
-    /// Nodes that the loop took out and nobody appended since.
+    /// The nodes that the control loop excluded and that have not been appended since.
     out: BTreeSet<NodeId>,
-    /// The newest config that each disk held.
+    /// The newest config position and epochs that each disk has held.
     held: BTreeMap<(u64, DiskId), (ConfigPosition, BTreeMap<ShardId, Epoch>)>,
     position: ConfigPosition,
 }
 
-/// What a leader proposes, with what is true at that moment.
+/// A leader's proposal, with the ground truth at that time.
 pub(super) struct Proposed<'a> {
     pub(super) master: usize,
     pub(super) state: &'a MasterState,
     pub(super) command: &'a Command,
     pub(super) agents: &'a BTreeMap<u64, Agent>,
-    /// What this leader was told.
+    /// The leader's observations of the nodes.
     pub(super) observed: &'a Observed,
 }
 
-/// Whether a node's reports truly reach this master now.
+/// Returns true if the reports of node `n` actually reach `master` now.
 fn reaches(
     world: &World,
     agents: &BTreeMap<u64, Agent>,
@@ -73,8 +78,8 @@ fn reaches(
         && world.is_running(n)
 }
 
-/// M4, R4: who is appended by the loop has been up for longer than `L_max`, and is close.
-fn judge_append(world: &mut World, proposed: &Proposed<'_>) {
+/// M4, R4: checks that an appended node has been up for longer than `L_max` and has caught up.
+fn check_append(world: &mut World, proposed: &Proposed<'_>) {
     let Change::ReconfigureChain {
         shard,
         step: ChainStep::Append { node, .. },
@@ -87,7 +92,8 @@ fn judge_append(world: &mut World, proposed: &Proposed<'_>) {
     let Some(agent) = proposed.agents.get(&n) else {
         return;
     };
-    // A start of which the leader has not heard yet is the replica's to judge: it owes for L_max after it (R4).
+    // If the leader has not yet seen a restart, the replica protects itself with a lease wait of
+    // `L_max` (R4).
     let seen = proposed.observed.node(*node).map(|seen| seen.incarnation);
     if seen != Some(agent.incarnation) {
         return;
@@ -103,15 +109,16 @@ fn judge_append(world: &mut World, proposed: &Proposed<'_>) {
         let committed = world.oracle.committed().last();
         committed.map_or(Seq::ZERO, |(s, _)| *s).since(durable)
     });
-    // Twice what the loop allows: reports are a second old, and a run commits slowly.
+    // Allow twice the control loop's limit: reports are up to a second old, and commits can be
+    // slow.
     if lag > 2 * LEARNER_LAG_RECORDS_MAX {
         let what = format!("node {n} is appended {lag} records behind");
-        world.oracle.report_violation("M4: a joiner is close", what);
+        world.oracle.report_violation("M4: a joiner has caught up", what);
     }
 }
 
-/// §4.4: what an operator drains joins nothing, and leaves no chain shorter than wanted.
-fn judge_places(world: &mut World, after: &MasterState, command: &Command) {
+/// Checks that a drained node joins no chain, and that placement leaves no chain short.
+fn check_placement(world: &mut World, after: &MasterState, command: &Command) {
     let joins = match &command.change {
         Change::ReconfigureChain {
             step: ChainStep::Append { node, .. },
@@ -122,7 +129,7 @@ fn judge_places(world: &mut World, after: &MasterState, command: &Command) {
     };
     if let Some(node) = joins.filter(|node| after.is_draining(*node)) {
         let what = format!("node {node} joins: {}", command.cause);
-        let rule = "places: a drained node joins nothing (DESIGN §4.4)";
+        let rule = "placement: a drained node joins no chain";
         world.oracle.report_violation(rule, what);
     }
     let Change::ReconfigureChain {
@@ -135,16 +142,16 @@ fn judge_places(world: &mut World, after: &MasterState, command: &Command) {
     };
     let chain = after.config().and_then(|c| c.chains.get(shard));
     let left = chain.map_or(0, |chain| chain.members.len());
-    // A new order is made by members that leave and come back (M1).
+    // Reordering removes members and appends them again, so the chain is short meanwhile (M1).
     let turns = after.shard(*shard).is_some_and(|r| !r.order().is_empty());
     if command.by == Controller::Placement && !turns && left < after.replicas_wanted() {
         let what = format!("shard {shard} has {left} members: {}", command.cause);
-        let rule = "places: who is to leave stays until another one is there (DESIGN §4.4)";
+        let rule = "placement: a member leaves only after its replacement has joined";
         world.oracle.report_violation(rule, what);
     }
 }
 
-/// The removals of a command of the loop, and the shard that they are from.
+/// Returns the shard and the removals if the command is an exclusion by the membership controller.
 fn exclusions(command: &Command) -> Option<(ShardId, &[Removal])> {
     match &command.change {
         Change::ReconfigureChain {
@@ -156,8 +163,9 @@ fn exclusions(command: &Command) -> Option<(ShardId, &[Removal])> {
     }
 }
 
-impl Judge {
-    /// New masters: what nodes hold must still never go back, and nothing else is remembered.
+impl Invariants {
+    /// Returns the state for restored masters. Only the nodes' configs carry over, since they still
+    /// must not regress.
     pub(super) fn after_restore(before: Self) -> Self {
         Self {
             held: before.held,
@@ -165,8 +173,8 @@ impl Judge {
         }
     }
 
-    /// A leader's turn begins: who reaches it?
-    pub(super) fn reached(
+    /// Records which nodes reach a leader at the start of its iteration.
+    pub(super) fn record_reachability(
         &mut self,
         world: &World,
         master: usize,
@@ -180,15 +188,23 @@ impl Judge {
         }
     }
 
-    /// A master heard something of a node that was said at this moment; `None`: that it is gone.
-    pub(super) fn heard(&mut self, now: Mono, pair: (u64, usize), said: Option<Mono>) {
-        // Also what waited while they did not reach each other: it sounds as new as any.
+    /// Records that a master received a message that a node sent at `sent_at`, or a disconnect if
+    /// that is `None`.
+    pub(super) fn on_message(&mut self, now: Mono, pair: (u64, usize), sent_at: Option<Mono>) {
+        // This includes messages that were queued during a partition: the master cannot see their
+        // age.
         self.reached.insert(pair, now);
-        self.heard.insert(pair, said);
+        self.last_received.insert(pair, sent_at);
     }
 
-    /// A removal is proposed: what could this master know of those that stay?
-    pub(super) fn note_known(&mut self, world: &mut World, master: usize, change: &Change) {
+    /// Records, for a proposed removal, which members `master` could know to have all committed
+    /// records.
+    pub(super) fn record_known_complete(
+        &mut self,
+        world: &mut World,
+        master: usize,
+        change: &Change,
+    ) {
         let Change::ReconfigureChain {
             shard,
             expected_epoch,
@@ -197,22 +213,26 @@ impl Judge {
         else {
             return;
         };
-        let whole: Vec<NodeId> = world.within(*shard, |world| {
+        let complete: Vec<NodeId> = world.within(*shard, |world| {
             let members = world.chain().into_iter().flat_map(|c| &c.members);
-            let whole = members.filter(|member| {
-                let heard = self.heard.get(&(member.node.get(), master)).copied();
-                let recent = |said: &Mono| world.now.since(*said) <= HEARD_WITHIN;
-                let heard = heard.flatten().filter(recent);
-                heard.is_some_and(|said| world.had_all_committed_at(member, said))
+            let complete = members.filter(|member| {
+                let last_received = self
+                    .last_received
+                    .get(&(member.node.get(), master))
+                    .copied();
+                let recent = |sent_at: &Mono| world.now.since(*sent_at) <= REPORT_AGE_MAX;
+                let last_received = last_received.flatten().filter(recent);
+                last_received.is_some_and(|sent_at| world.had_all_committed_at(member, sent_at))
             });
-            whole.map(|member| member.node).collect()
+            complete.map(|member| member.node).collect()
         });
         let known = self.known.entry((*shard, *expected_epoch));
-        known.or_default().extend(whole);
+        known.or_default().extend(complete);
     }
 
-    /// Who held everything as far as could be known when the end of this epoch was proposed.
-    pub(super) fn known(&self, shard: ShardId, epoch: Epoch) -> BTreeSet<NodeId> {
+    /// Returns the members known to have all committed records when the end of `epoch` was
+    /// proposed.
+    pub(super) fn known_complete(&self, shard: ShardId, epoch: Epoch) -> BTreeSet<NodeId> {
         self.known.get(&(shard, epoch)).cloned().unwrap_or_default()
     }
 
@@ -222,13 +242,14 @@ impl Judge {
         of.map(|(_, at)| *at).max().unwrap_or(Mono::ZERO)
     }
 
-    /// No exclusion for death without a witness, and none by a leader that is cut off.
-    pub(super) fn proposed(&mut self, world: &mut World, proposed: &Proposed<'_>) {
-        self.note_known(world, proposed.master, &proposed.command.change);
+    /// Checks a proposal: a node is excluded as dead only if a peer confirms it, and never by an
+    /// isolated leader.
+    pub(super) fn check_proposal(&mut self, world: &mut World, proposed: &Proposed<'_>) {
+        self.record_known_complete(world, proposed.master, &proposed.command.change);
         let Some(config) = proposed.state.config() else {
             return;
         };
-        judge_append(world, proposed);
+        check_append(world, proposed);
         let Some((shard, removals)) = exclusions(proposed.command) else {
             return;
         };
@@ -246,15 +267,16 @@ impl Judge {
             }
             let why = &proposed.command.cause;
             let reached = self.last_reached(proposed.master, |_| true);
-            if world.now.since(reached) > UNREACHED_AFTER {
+            if world.now.since(reached) > ISOLATED_AFTER {
                 let what = format!(
-                    "nobody reaches master {}, it excludes node {n}: {why}",
+                    "master {} is isolated but excludes node {n}: {why}",
                     proposed.master
                 );
-                let rule = "SUSPICION_HOLD: a leader that is cut off excludes nobody";
+                let rule = "SUSPICION_HOLD: an isolated leader excludes no node";
                 world.oracle.report_violation(rule, what);
             }
-            // A death by the loop's own word, or of somebody that it cannot have heard for long.
+            // The exclusion counts as one for death if its cause says so, or if the node has not
+            // reached this master for a long time.
             let signs = [
                 AbsenceReason::NeverCame,
                 AbsenceReason::Broken,
@@ -262,25 +284,26 @@ impl Judge {
             ];
             let death = signs.iter().any(|sign| why.contains(sign.as_str()));
             let lately = self.last_reached(proposed.master, |o| o == n);
-            if !death && world.now.since(lately) <= WITNESSED_WITHIN {
+            if !death && world.now.since(lately) <= CONFIRMED_WITHIN {
                 continue;
             }
-            let recent = |at: &Mono| world.now.since(*at) <= WITNESSED_WITHIN;
+            let recent = |at: &Mono| world.now.since(*at) <= CONFIRMED_WITHIN;
             let saw = |agent: &Agent| agent.found_broken.get(&n).is_some_and(recent);
-            let mut fellows = proposed.agents.iter().filter(|(f, _)| **f != n);
-            let witnessed = fellows.any(|(_, agent)| saw(agent));
-            if !witnessed {
+            let mut peers = proposed.agents.iter().filter(|(f, _)| **f != n);
+            let is_confirmed = peers.any(|(_, agent)| saw(agent));
+            if !is_confirmed {
                 let what =
-                    format!("node {n} is excluded, and no fellow's link to it was broken: {why}");
+                    format!("node {n} is excluded, but no peer's link to it was broken: {why}");
                 world
                     .oracle
-                    .report_violation("a death needs a witness (DESIGN §4.3)", what);
+                    .report_violation("a peer must confirm a node's death", what);
             }
         }
     }
 
-    /// A command was committed: budgets, and the state's own positions.
-    pub(super) fn committed(
+    /// Checks a committed command: the exclusion budgets, placement, and that config positions only
+    /// increase.
+    pub(super) fn check_commit(
         &mut self,
         world: &mut World,
         agents: &BTreeMap<u64, Agent>,
@@ -294,7 +317,7 @@ impl Judge {
             let what = format!("{:?} came after {:?}", position, self.position);
             world
                 .oracle
-                .report_violation("C1: positions never go back", what);
+                .report_violation("C1: config positions never decrease", what);
         }
         self.position = position;
         if !matches!(applied, Applied::Changed(_)) {
@@ -307,10 +330,10 @@ impl Judge {
         {
             self.out.remove(node);
         }
-        judge_places(world, after, command);
+        check_placement(world, after, command);
         if let Some((shard, removals)) = exclusions(command) {
             let chain = before.and_then(|c| c.chains.get(&shard));
-            // C4: nobody has served yet.
+            // C4: a chain that is being created has never served, so the budgets do not apply.
             let serves = chain.is_some_and(|c| c.phase != ChainPhase::Creating);
             for removal in removals.iter().filter(|_| serves) {
                 self.excluded(world, agents, after, command, (shard, removal));
@@ -340,51 +363,50 @@ impl Judge {
                 "node {node} is excluded {ms} ms after node {other}: {}",
                 command.cause
             );
-            world
-                .oracle
-                .report_violation("budget: one exclusion each 10 s", what);
+            world.oracle.report_violation("budget: one exclusion per 10 s", what);
         }
         self.unhealed.push((command.at, node, shard));
         self.out.insert(node);
         let away = |n: &NodeId| {
-            let looked = agents.get(&n.get()).map_or(Mono::ZERO, |a| a.looked);
-            world.now.since(looked) > AWAY_AFTER
+            let last_ran = agents.get(&n.get()).map_or(Mono::ZERO, |a| a.last_ran);
+            world.now.since(last_ran) > DOWN_AFTER
         };
         let others = self.out.iter().filter(|n| **n != node && away(n)).count();
         let registered = after.config().map_or(0, |c| c.nodes.len());
         if others >= out_of_service_max(registered) && removal.evidence != Evidence::Unsynced {
             let what = format!(
-                "node {node} is excluded while {others} of {registered} nodes are out and away"
+                "node {node} is excluded while {others} of {registered} nodes are already \
+                 excluded and down"
             );
             world
                 .oracle
-                .report_violation("budget: never past half of the nodes", what);
+                .report_violation("budget: never more than half of the nodes", what);
         }
     }
 
-    /// A chain that is whole has healed.
+    /// Forgets the exclusions from chains that are at full length and in sync again.
     fn heal(&mut self, after: &MasterState) {
         self.unhealed.retain(|(.., shard)| {
             let chain = after.config().and_then(|c| c.chains.get(shard));
-            let whole = chain
+            let complete = chain
                 .zip(after.shard(*shard))
                 .is_some_and(|(chain, record)| {
                     let mut members = chain.members.iter();
                     chain.members.len() >= after.replicas_wanted()
                         && members.all(|m| record.in_sync().contains(&m.node))
                 });
-            !whole
+            !complete
         });
     }
 
-    /// What nodes hold never goes back (C1).
-    pub(super) fn look(&mut self, world: &mut World, agents: &BTreeMap<u64, Agent>) {
+    /// Checks that no node's config regresses (C1) or belongs to another cluster.
+    pub(super) fn check_node_configs(&mut self, world: &mut World, agents: &BTreeMap<u64, Agent>) {
         for (n, agent) in agents {
             let chains = agent.config.chains.iter();
             let epochs: BTreeMap<ShardId, Epoch> = chains.map(|(s, c)| (*s, c.epoch)).collect();
             if agent.config.cluster != CLUSTER {
                 let what = format!("node {n} holds a config of {}", agent.config.cluster);
-                let rule = "FAULTS 25: no config of another cluster";
+                let rule = "no config of another cluster is accepted";
                 world.oracle.report_violation(rule, what);
             }
             let now = (agent.config.position, epochs);
@@ -396,7 +418,7 @@ impl Judge {
                 let what = format!("node {n} went from {held:?} back to {now:?}");
                 world
                     .oracle
-                    .report_violation("C1: a node's config never goes back", what);
+                    .report_violation("C1: a node's config never regresses", what);
             }
             *held = now;
         }

@@ -1,4 +1,5 @@
-//! One simulated master: its replicated state, and the Raft and network around the production leader.
+//! One simulated master: its replicated state, and the simulated Raft and network around the
+//! production leader.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -13,29 +14,29 @@ use catena_proto::report::NodeFrame;
 use catena_proto::time::Mono;
 
 use super::invariants::Proposed;
-use super::link::{Down, Sender, Up};
+use super::link::{Sender, ToMaster, ToNode};
 use super::{CLUSTER, Masters, duplicates, rollouts};
 use crate::sim::mutants::ControlMutant;
 
-/// The whole state goes to the store at least this often.
+/// The maximum interval between snapshots in the snapshot store.
 const STORE_EVERY: Duration = Duration::from_secs(10);
-/// A master that no majority answers stops to count itself as a leader after this.
-const BELIEVES_FOR: Duration = Duration::from_millis(1_500);
+/// A deposed leader steps down after this time without a quorum.
+const STEP_DOWN_AFTER: Duration = Duration::from_millis(1_500);
 
 /// One master.
 #[derive(Debug)]
 pub(super) struct Master {
     pub(super) up: bool,
     pub(super) state: MasterState,
-    /// Entries of the log that it has applied.
+    /// The number of log entries that it has applied.
     pub(super) applied: usize,
-    /// It applies nothing until a step of the script says otherwise.
+    /// True while it applies nothing (`mlag`).
     pub(super) lags: bool,
     pub(super) term: Option<Term>,
 }
 
 impl Master {
-    /// A master with nothing in its log.
+    /// Creates a master with an empty log.
     pub(super) fn new(mutant: Option<Mutant>) -> Self {
         Self {
             up: true,
@@ -47,26 +48,27 @@ impl Master {
     }
 }
 
-/// What one term of leadership has.
+/// The state of one term of leadership.
 #[derive(Debug)]
 pub(super) struct Term {
     pub(super) leader: Leader,
-    /// Proposed and not committed, in order.
+    /// Commands that are proposed and not committed, in order.
     pub(super) proposing: VecDeque<Command>,
     proposed_at: Mono,
-    /// Its own commands are committed up to here: a proposer hears of that by applying them.
+    /// The log length after its last committed proposal. A proposer learns of a commit by applying
+    /// it.
     committed: usize,
     stored: ConfigPosition,
     stored_at: Option<Mono>,
-    /// Raft has another leader since then, and this one does not know.
+    /// The time at which another master was elected without this one noticing.
     pub(super) deposed: Option<Mono>,
 }
 
 impl Master {
-    /// It leads from now on, with nothing seen yet.
-    pub(super) fn begin(&mut self, now: Mono, bug: Option<ControlMutant>) {
+    /// Makes the master a leader that has observed nothing yet.
+    pub(super) fn begin(&mut self, now: Mono, control_mutant: Option<ControlMutant>) {
         self.term = Some(Term {
-            leader: Leader::new(now, bug.and_then(ControlMutant::leader)),
+            leader: Leader::new(now, control_mutant.and_then(ControlMutant::leader)),
             proposing: VecDeque::new(),
             proposed_at: now,
             committed: 0,
@@ -88,23 +90,23 @@ impl Masters {
                 .term
                 .as_ref()
                 .and_then(|t| t.deposed)
-                .is_some_and(|at| world.now.since(at) >= BELIEVES_FOR);
+                .is_some_and(|at| world.now.since(at) >= STEP_DOWN_AFTER);
             if over {
                 self.end_term(m, world.now);
             }
             let Some(mut term) = self.masters[m].term.take() else {
                 continue;
             };
-            self.hear_nodes(m, &mut term, world);
+            self.receive_from_nodes(m, &mut term, world);
             self.commit_proposals(m, &mut term, world);
-            self.subscribe_copies(&mut term.leader, world);
+            self.subscribe_duplicates(&mut term.leader, world);
             self.lead(m, &mut term, world);
             self.write_snapshot(m, &mut term, world);
             self.masters[m].term = Some(term);
         }
     }
 
-    /// Applies what is committed and not applied yet.
+    /// Applies the committed commands that master `m` has not applied yet.
     pub(super) fn catch_up_state(&mut self, m: usize) {
         let master = &mut self.masters[m];
         let deposed = master.term.as_ref().is_some_and(|t| t.deposed.is_some());
@@ -117,15 +119,15 @@ impl Masters {
         master.applied = self.log.len();
     }
 
-    /// It leads no more: its streams end.
+    /// Ends the leadership of master `m` and closes its streams.
     pub(super) fn end_term(&mut self, m: usize, now: Mono) {
         self.masters[m].term = None;
         for stream in self.links.of_master(m) {
-            self.links.say_down(stream, now, Down::Closed);
+            self.links.send_to_node(stream, now, ToNode::Closed);
         }
     }
 
-    fn hear_nodes(&mut self, m: usize, term: &mut Term, world: &mut World) {
+    fn receive_from_nodes(&mut self, m: usize, term: &mut Term, world: &mut World) {
         let now = world.now;
         for id in self.links.of_master(m) {
             let Some(node) = self.links.get(id).map(|s| s.node) else {
@@ -135,28 +137,31 @@ impl Masters {
                 continue;
             }
             let name = NodeId::new(node);
-            while let Some((at, said)) = self.links.hear_up(id, now) {
+            while let Some((at, message)) = self.links.recv_at_master(id, now) {
                 let subscription = SubscriptionId(id);
                 let is_current = term.leader.is_current(name, subscription);
-                if is_current || matches!(said, Up::Frame(NodeFrame::Open(_))) {
-                    let lives = !matches!(said, Up::Closed);
-                    self.judge.heard(now, (node, m), lives.then_some(at));
+                if is_current || matches!(message, ToMaster::Frame(NodeFrame::Open(_))) {
+                    let lives = !matches!(message, ToMaster::Closed);
+                    self.invariants
+                        .on_message(now, (node, m), lives.then_some(at));
                 }
                 let links = &mut self.links;
                 let sender = &mut Sender { links, now };
-                match said {
-                    Up::Frame(NodeFrame::Open(open)) => {
+                match message {
+                    ToMaster::Frame(NodeFrame::Open(open)) => {
                         let Err(why) = term.leader.on_open(now, subscription, open, sender) else {
                             continue;
                         };
                         if matches!(why, Rejection::Duplicate { .. }) {
-                            let what = format!("the only process of node {node} must exit: {why}");
+                            let what = format!(
+                                "the only process of node {node} was rejected as a duplicate: {why}"
+                            );
                             world.oracle.report_violation(duplicates::RULE, what);
                         }
-                        self.links.say_down(id, now, Down::Closed);
+                        self.links.send_to_node(id, now, ToNode::Closed);
                     }
-                    Up::Frame(frame) => term.leader.on_frame(now, subscription, name, frame),
-                    Up::Closed => {
+                    ToMaster::Frame(frame) => term.leader.on_frame(now, subscription, name, frame),
+                    ToMaster::Closed => {
                         term.leader.on_closed(now, subscription, name, sender);
                         self.links.drop_stream(id);
                     }
@@ -165,9 +170,9 @@ impl Masters {
         }
     }
 
-    /// Only the true leader's proposals are committed, in order; a deposed one waits in vain.
+    /// Commits the current leader's proposals in order. A deposed leader's proposals never commit.
     fn commit_proposals(&mut self, m: usize, term: &mut Term, world: &mut World) {
-        if self.leader != Some(m) || world.now < term.proposed_at.plus(self.commit_takes) {
+        if self.leader != Some(m) || world.now < term.proposed_at.plus(self.commit_delay) {
             return;
         }
         while let Some(command) = term.proposing.pop_front() {
@@ -177,9 +182,10 @@ impl Masters {
         }
     }
 
-    /// Runs one turn of the leader, and judges what it proposes.
+    /// Runs one iteration of the leader and checks its proposals.
     fn lead(&mut self, m: usize, term: &mut Term, world: &mut World) {
-        self.judge.reached(world, m, &self.agents, &self.cut);
+        self.invariants
+            .record_reachability(world, m, &self.agents, &self.cut);
         let now = world.now;
         let state = &self.masters[m].state;
         let create = state.config().is_none().then(|| Change::CreateCluster {
@@ -201,10 +207,10 @@ impl Masters {
         let links = &mut self.links;
         let commands = term.leader.step(input, &mut Sender { links, now }).commands;
         for (_, seen) in term.leader.observed().nodes() {
-            judge_history(world, state, seen.acked);
+            check_delta_history(world, state, seen.acked);
         }
         for command in &commands {
-            rollouts::judge(world, state, command, &self.agents);
+            rollouts::check_command(world, state, command, &self.agents);
             let proposed = Proposed {
                 master: m,
                 state,
@@ -212,7 +218,7 @@ impl Masters {
                 agents: &self.agents,
                 observed: term.leader.observed(),
             };
-            self.judge.proposed(world, &proposed);
+            self.invariants.check_proposal(world, &proposed);
         }
         if !commands.is_empty() {
             term.proposed_at = now;
@@ -220,7 +226,7 @@ impl Masters {
         term.proposing.extend(commands);
     }
 
-    /// At a fixed pace, and sooner when something is new.
+    /// Writes a snapshot periodically, and sooner when the config has changed.
     fn write_snapshot(&mut self, m: usize, term: &mut Term, world: &World) {
         let state = &self.masters[m].state;
         let Some(config) = state.config().filter(|_| state.frozen().is_none()) else {
@@ -246,13 +252,14 @@ impl Masters {
     }
 }
 
-/// §4.1: whoever holds what the newest snapshot has, or more, is brought along with a delta.
-fn judge_history(world: &mut World, state: &MasterState, held: ConfigPosition) {
+/// Checks that a node at or after the newest snapshot can be updated with a delta.
+fn check_delta_history(world: &mut World, state: &MasterState, held: ConfigPosition) {
     let (stored, newest) = (state.snapshot_position(), state.position());
     let is_covered = held.generation == newest.generation && held >= stored && held < newest;
     if is_covered && state.frozen().is_none() && state.items_since(held).is_none() {
-        let what = format!("no way leads from {held:?} to {newest:?}, stored is {stored:?}");
-        let rule = "the history reaches back to the newest snapshot (DESIGN §4.1)";
+        let what =
+            format!("no delta from {held:?} to {newest:?}; the newest snapshot is at {stored:?}");
+        let rule = "the delta history reaches back to the newest snapshot";
         world.oracle.report_violation(rule, what);
     }
 }

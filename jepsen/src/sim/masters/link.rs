@@ -1,4 +1,5 @@
-//! Subscriptions: two queues each, in order, that lose what they hold only by breaking.
+//! Simulated subscriptions between nodes and masters. Each is a pair of FIFO queues that loses
+//! messages only when it breaks.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -7,16 +8,16 @@ use catena_master::leader::{Sent, SubscriptionId, Transport};
 use catena_proto::report::{MasterFrame, NodeFrame};
 use catena_proto::time::Mono;
 
-/// What a node says.
+/// A message from a node to a master.
 #[derive(Clone, Debug)]
-pub(super) enum Up {
+pub(super) enum ToMaster {
     Frame(NodeFrame),
     Closed,
 }
 
-/// What a master says.
+/// A message from a master to a node.
 #[derive(Clone, Debug)]
-pub(super) enum Down {
+pub(super) enum ToNode {
     Frame(MasterFrame),
     Closed,
 }
@@ -26,17 +27,17 @@ pub(super) enum Down {
 pub(super) struct Stream {
     pub(super) node: u64,
     pub(super) master: usize,
-    /// When it arrives, when it was said, and what.
-    up: VecDeque<(Mono, Mono, Up)>,
-    down: VecDeque<(Mono, Down)>,
+    /// The arrival time, the send time and the message.
+    up: VecDeque<(Mono, Mono, ToMaster)>,
+    down: VecDeque<(Mono, ToNode)>,
 }
 
-/// Every subscription, by its number.
+/// All subscriptions, by id.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Links {
     streams: BTreeMap<u64, Stream>,
     made: u64,
-    /// How long a message takes, by node.
+    /// The message delay of each node.
     pub(super) delays: BTreeMap<u64, Duration>,
 }
 
@@ -61,46 +62,49 @@ impl Links {
         self.streams.get(&id)
     }
 
-    /// Streams of one master, in the order in which they were opened.
+    /// Returns the streams of a master, oldest first.
     pub(super) fn of_master(&self, master: usize) -> Vec<u64> {
         let of = self.streams.iter().filter(|(_, s)| s.master == master);
         of.map(|(id, _)| *id).collect()
     }
 
-    pub(super) fn say_up(&mut self, id: u64, now: Mono, what: Up) {
+    pub(super) fn send_to_master(&mut self, id: u64, now: Mono, what: ToMaster) {
         let delay = self.streams.get(&id).map(|s| self.delay(s.node));
         if let (Some(stream), Some(delay)) = (self.streams.get_mut(&id), delay) {
             stream.up.push_back((now.plus(delay), now, what));
         }
     }
 
-    pub(super) fn say_down(&mut self, id: u64, now: Mono, what: Down) {
+    pub(super) fn send_to_node(&mut self, id: u64, now: Mono, what: ToNode) {
         let delay = self.streams.get(&id).map(|s| self.delay(s.node));
         if let (Some(stream), Some(delay)) = (self.streams.get_mut(&id), delay) {
             stream.down.push_back((now.plus(delay), what));
         }
     }
 
-    /// What a node said, and when it did so.
-    pub(super) fn hear_up(&mut self, id: u64, now: Mono) -> Option<(Mono, Up)> {
+    /// Returns the next message that has arrived at the master, with its send time.
+    pub(super) fn recv_at_master(&mut self, id: u64, now: Mono) -> Option<(Mono, ToMaster)> {
         let stream = self.streams.get_mut(&id)?;
         stream.up.front().filter(|(due, ..)| *due <= now)?;
-        stream.up.pop_front().map(|(_, said, what)| (said, what))
+        stream
+            .up
+            .pop_front()
+            .map(|(_, sent_at, what)| (sent_at, what))
     }
 
-    pub(super) fn hear_down(&mut self, id: u64, now: Mono) -> Option<Down> {
+    pub(super) fn recv_at_node(&mut self, id: u64, now: Mono) -> Option<ToNode> {
         let stream = self.streams.get_mut(&id)?;
         stream.down.front().filter(|(due, _)| *due <= now)?;
         stream.down.pop_front().map(|(_, what)| what)
     }
 
-    /// Both ends are gone: what is under way is lost.
+    /// Removes a stream that both ends have closed; messages in flight are lost.
     pub(super) fn drop_stream(&mut self, id: u64) {
         self.streams.remove(&id);
     }
 }
 
-/// The links at one moment, as a leader's transport. It has no rate limit.
+/// The leader's transport over the simulated links at one instant. It has no rate limit.
 pub(super) struct Sender<'a> {
     pub(super) links: &'a mut Links,
     pub(super) now: Mono,
@@ -109,11 +113,12 @@ pub(super) struct Sender<'a> {
 impl Transport for Sender<'_> {
     fn send(&mut self, to: SubscriptionId, frame: &MasterFrame) -> Sent {
         self.links
-            .say_down(to.0, self.now, Down::Frame(frame.clone()));
+            .send_to_node(to.0, self.now, ToNode::Frame(frame.clone()));
         Sent::Queued
     }
 
     fn close(&mut self, subscription: SubscriptionId) {
-        self.links.say_down(subscription.0, self.now, Down::Closed);
+        self.links
+            .send_to_node(subscription.0, self.now, ToNode::Closed);
     }
 }

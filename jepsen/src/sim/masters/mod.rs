@@ -1,21 +1,23 @@
-//! The masters of a simulated cluster: one ordered log, several appliers, and the production loop on top.
+//! The simulated control plane: one ordered command log, several masters that apply it, and the
+//! production leader.
 //!
-//! Raft itself is not played. What it promises is: one order of commands, at
-//! most one leader a term, whose commands are committed or lost when it falls,
-//! and deposed leaders that do not know it yet. Everything that decides is the
-//! production code: `MasterState`, `Leader`, the nodes' `Acceptor`, snapshot objects.
+//! Raft itself is not simulated, only its guarantees: one order of commands, at most one leader per
+//! term, proposals that are either committed or lost when their leader fails, and deposed leaders
+//! that have not noticed yet. Every decision must be made by production code: `MasterState`,
+//! `Leader`, the nodes' `Acceptor` and the snapshot codec.
 //!
-//! | file | knows |
+//! | module | contents |
 //! |---|---|
-//! | `agent` | the node's end: config, reports, subscription |
-//! | `link` | what travels between a node and a master |
-//! | `leader` | one master: its state, its term |
-//! | `copies` | second processes with the identity of a running node |
+//! | `agent`, `agent_loop` | the node's side: config, subscription, reports |
+//! | `link` | message queues between nodes and masters |
+//! | `leader` | one master: its state and its term |
+//! | `duplicates` | second processes with the identity of a running node |
 //! | `store` | the snapshot store |
-//! | `judge` | what the masters must never do |
-//! | `rollouts` | settings on their way, and what must never become of them |
-//! | `restore` | new masters that begin with a backup |
-//! | `script` | commands |
+//! | `invariants` | the invariants of the control plane |
+//! | `rollouts` | settings rollouts and their invariants |
+//! | `restore` | restore from a backup |
+//! | `script` | script commands |
+//! | `queries` | the masters' state, for random runs and final checks |
 
 mod agent;
 mod agent_loop;
@@ -39,65 +41,65 @@ use catena_proto::ids::ClusterId;
 use catena_proto::time::Mono;
 
 use self::agent::Agent;
-use self::invariants::Judge;
+use self::invariants::Invariants;
 use self::leader::Master;
 use self::link::Links;
 use self::store::Store;
 use super::mutants::{AnyMutant, ControlMutant};
 
-/// Masters look at the world this often.
+/// The interval between iterations of the masters and agents.
 const TURN: Duration = Duration::from_millis(25);
 const CLUSTER: ClusterId = ClusterId::new(0xca7e);
-/// Where the masters' wall clocks begin: any date does.
+/// The arbitrary start of the masters' wall clock, in Unix milliseconds.
 const WALL_BEGIN_MS: u64 = 1_800_000_000_000;
 
-/// All masters, what the nodes know of them, and what lies between.
+/// All masters, the nodes' agents, and the links between them.
 #[derive(Debug)]
 pub(in crate::sim) struct Masters {
     /// Committed commands, in order.
     log: Vec<Command>,
-    /// The state after the whole log.
+    /// The state after applying the entire log.
     truth: MasterState,
     masters: Vec<Master>,
-    /// The one that Raft would let commit; `None` while there is none.
+    /// The master whose proposals Raft would commit, if any.
     leader: Option<usize>,
-    /// Members wanted in each chain.
+    /// The replication factor.
     replicas: usize,
-    /// Where the stage's shards but the first one begin.
+    /// The first key of every shard but the first.
     split_keys: Vec<Bytes>,
     agents: BTreeMap<u64, Agent>,
     links: Links,
-    /// Pairs of node and master that do not reach each other.
+    /// The pairs of node and master that are partitioned.
     cut: BTreeSet<(u64, usize)>,
     store: Store,
-    judge: Judge,
+    invariants: Invariants,
     next_turn: Mono,
-    bug: Option<ControlMutant>,
-    /// How long a proposal takes until it is committed.
-    commit_takes: Duration,
-    /// What operators asked, and when it is committed.
-    asked: VecDeque<(Mono, Command)>,
+    control_mutant: Option<ControlMutant>,
+    /// The delay from a proposal to its commit.
+    commit_delay: Duration,
+    /// Operator commands in flight, each with its commit time.
+    operator_commands: VecDeque<(Mono, Command)>,
     /// The last backup.
     backup: Option<MasterState>,
-    /// The masters run on old directories and have not noticed.
+    /// True while the masters run on old data directories and have not noticed.
     is_rolled_back: bool,
-    /// Nodes of which a copy is running.
-    copies: BTreeSet<u64>,
+    /// The nodes that have a running duplicate.
+    duplicates: BTreeSet<u64>,
 }
 
 impl Masters {
-    /// `count` masters without a cluster; the first one leads.
+    /// Creates `count` masters without a cluster. The first one is the leader.
     pub(super) fn new(
         count: usize,
         replicas: usize,
         world: &World,
-        planted: Option<AnyMutant>,
+        any_mutant: Option<AnyMutant>,
     ) -> Self {
         let now = world.now;
-        let mutant = planted.and_then(AnyMutant::master);
+        let mutant = any_mutant.and_then(AnyMutant::master);
         let mut masters: Vec<Master> = (0..count).map(|_| Master::new(mutant)).collect();
         if let Some(first) = masters.first_mut() {
-            first.begin(now, planted.and_then(AnyMutant::control));
+            first.begin(now, any_mutant.and_then(AnyMutant::control));
         }
         Self {
             log: Vec::new(),
@@ -110,25 +112,25 @@ impl Masters {
             links: Links::default(),
             cut: BTreeSet::new(),
             store: Store::default(),
-            judge: Judge::default(),
+            invariants: Invariants::default(),
             next_turn: now,
-            bug: planted.and_then(AnyMutant::control),
-            commit_takes: Duration::ZERO,
-            asked: VecDeque::new(),
+            control_mutant: any_mutant.and_then(AnyMutant::control),
+            commit_delay: Duration::ZERO,
+            operator_commands: VecDeque::new(),
             backup: None,
             is_rolled_back: false,
-            copies: BTreeSet::new(),
+            duplicates: BTreeSet::new(),
         }
     }
 
-    /// The moment of the next turn.
+    /// Returns the time of the next iteration.
     pub(super) const fn next_turn(&self) -> Mono {
         self.next_turn
     }
 
-    /// Takes in what a command of the stage did: processes that died or started.
+    /// Reacts to nodes that crashed or started, and runs an iteration if one is due.
     pub(super) fn settle(&mut self, world: &mut World) {
-        self.processes(world);
+        self.sync_processes(world);
         if world.now >= self.next_turn {
             self.turn(world);
             self.next_turn = world.now.plus(TURN);
@@ -138,16 +140,19 @@ impl Masters {
     fn turn(&mut self, world: &mut World) {
         self.agents_turn(world);
         while self.leader.is_some()
-            && self.asked.front().is_some_and(|(due, _)| *due <= world.now)
-            && let Some((_, command)) = self.asked.pop_front()
+            && self
+                .operator_commands
+                .front()
+                .is_some_and(|(due, _)| *due <= world.now)
+            && let Some((_, command)) = self.operator_commands.pop_front()
         {
             self.commit(world, command);
         }
         self.masters_turn(world);
-        self.judge.look(world, &self.agents);
+        self.invariants.check_node_configs(world, &self.agents);
     }
 
-    /// The order of commands grows by one: that decides.
+    /// Commits a command: applies it, checks the invariants, and appends it to the log.
     fn commit(&mut self, world: &mut World, command: Command) -> Applied {
         let before = self.truth.config().cloned();
         let was_frozen = self.is_frozen();
@@ -156,7 +161,7 @@ impl Masters {
             let rule = "only rolled-back masters are behind a node";
             world.oracle.report_violation(rule, command.cause.clone());
         }
-        self.judge.committed(
+        self.invariants.check_commit(
             world,
             &self.agents,
             &self.truth,

@@ -1,4 +1,4 @@
-//! What random runs and their endings want to know of the masters.
+//! Read-only queries of the masters' state, for random runs and final checks.
 
 use catena_chainnode::sim::World;
 use catena_master::control::PLACEMENT;
@@ -8,8 +8,8 @@ use catena_proto::ids::{NodeId, ShardId};
 use super::Masters;
 
 impl Masters {
-    /// Why the cluster is not as it is wanted yet; `None` once it is.
-    pub(in crate::sim) fn lacks(&self, world: &mut World) -> Option<String> {
+    /// Returns the reason why the cluster is not in its desired state, or `None` if it is.
+    pub(in crate::sim) fn divergence(&self, world: &mut World) -> Option<String> {
         let Some(config) = self.truth.config() else {
             return Some("there is no cluster".to_owned());
         };
@@ -17,21 +17,21 @@ impl Masters {
             return Some("there is no chain".to_owned());
         }
         if self.is_frozen() {
-            return Some("restored masters wait for what nodes hold".to_owned());
+            return Some("restored masters are waiting for the nodes' reports".to_owned());
         }
         if let Some(candidate) = &config.candidate {
             let version = candidate.settings.version;
-            return Some(format!("settings {version} are on their way"));
+            return Some(format!("settings {version} are being rolled out"));
         }
         for (shard, chain) in &config.chains {
-            let lacks = world.within(*shard, |world| self.chain_lacks(chain, world));
-            if let Some(what) = lacks {
+            let divergence = world.within(*shard, |world| self.chain_lacks(chain, world));
+            if let Some(what) = divergence {
                 return Some(format!("shard {shard}: {what}"));
             }
         }
         if let Some(learner) = config.learners.first() {
             return Some(format!(
-                "node {} follows shard {}",
+                "node {} is still a learner of shard {}",
                 learner.node, learner.shard
             ));
         }
@@ -43,7 +43,7 @@ impl Masters {
                 || (concerned && agent.effective < config.position);
             if agent.running && behind {
                 return Some(format!(
-                    "node {n} holds version {}, {} is in force, {} is wanted",
+                    "node {n} has accepted version {}, {} is in effect, {} is desired",
                     agent.config.position.version, agent.effective.version, config.position.version
                 ));
             }
@@ -54,7 +54,7 @@ impl Masters {
     fn chain_lacks(&self, chain: &ChainConfig, world: &World) -> Option<String> {
         let (count, wanted) = (chain.members.len(), self.replicas);
         if count < wanted {
-            return Some(format!("the chain has {count} members of {wanted}"));
+            return Some(format!("the chain has {count} of {wanted} members"));
         }
         let record = self.truth.shard(chain.shard)?;
         let mut members = chain.members.iter();
@@ -62,16 +62,16 @@ impl Masters {
             return Some(format!("node {} is not in sync", m.node));
         }
         if world.chain() != Some(chain) {
-            return Some("the stage's chain is another one".to_owned());
+            return Some("the simulator's chain differs from the masters' chain".to_owned());
         }
-        // The masters' record is of the past: a disk that was lost since counts there until its node has reported.
+        // The masters' record lags: a lost disk counts as in sync until its node reports.
         let mut members = chain.members.iter();
         let lost = members.find(|m| !world.has_all_committed(m))?;
-        Some(format!("node {} does not hold everything", lost.node))
+        Some(format!("node {} lacks committed records", lost.node))
     }
 
-    /// The newest lines of the event log.
-    pub(in crate::sim) fn story(&self) -> String {
+    /// Formats the last entries of the event log.
+    pub(in crate::sim) fn recent_events(&self) -> String {
         let lines: Vec<String> = self
             .truth
             .events()
@@ -90,7 +90,7 @@ impl Masters {
         lines.into_iter().rev().collect()
     }
 
-    /// Masters, and which of them leads.
+    /// Returns the number of masters.
     pub(in crate::sim) fn count(&self) -> usize {
         self.masters.len()
     }
@@ -99,29 +99,29 @@ impl Masters {
         self.leader
     }
 
-    /// Whether so many nodes can make chains of the wanted length.
-    pub(in crate::sim) const fn can_do_with(&self, nodes: usize) -> bool {
+    /// Returns true if `nodes` nodes are enough for the replication factor.
+    pub(in crate::sim) const fn has_enough_nodes(&self, nodes: usize) -> bool {
         nodes >= self.replicas
     }
 
-    /// Returns whether a move or an order is pending that the node keeps its replica for (M5).
-    pub(in crate::sim) fn awaits(&self, shard: ShardId, n: u64) -> bool {
+    /// Returns true if node `n` must keep its replica for a pending move or reordering (M5).
+    pub(in crate::sim) fn needs_replica(&self, shard: ShardId, n: u64) -> bool {
         let record = self.truth.shard(shard);
         record.is_some_and(|r| !r.moves().is_empty() || r.order().contains(&NodeId::new(n)))
     }
 
-    /// Whether chains are left where they are.
-    pub(in crate::sim) fn places_rest(&self) -> bool {
+    /// Returns true if the placement controller is paused.
+    pub(in crate::sim) fn is_placement_paused(&self) -> bool {
         self.truth.is_paused(PLACEMENT)
     }
 
-    /// Commands of the leader and of operators that are proposed and not committed.
+    /// Returns the number of uncommitted commands of the leader and of operators.
     pub(in crate::sim) fn in_flight(&self) -> usize {
         let term = self.leader.and_then(|m| self.masters[m].term.as_ref());
-        self.asked.len() + term.map_or(0, |t| t.proposing.len())
+        self.operator_commands.len() + term.map_or(0, |t| t.proposing.len())
     }
 
-    /// Whether the node's subscription to the true leader stands.
+    /// Returns true if node `n` has a working subscription to the current leader.
     pub(in crate::sim) fn is_subscribed(&self, n: u64) -> bool {
         let to = self.agents.get(&n).and_then(|a| a.subscribed);
         to.is_some_and(|s| Some(s.master) == self.leader && !self.cut.contains(&(n, s.master)))

@@ -1,19 +1,20 @@
-//! All masters are lost with their folders, and new ones begin with a backup (DESIGN §4.1).
+//! Disaster recovery: all masters lose their data directories and restart from a backup or from old
+//! directories.
 
 use catena_chainnode::sim::World;
 use catena_master::state::MasterState;
 use catena_proto::config::ClusterConfig;
 
 use super::Masters;
-use super::invariants::Judge;
+use super::invariants::Invariants;
 
 impl Masters {
-    /// What `catena backup create` writes.
+    /// Takes a backup, as `catena backup create` does.
     pub(super) fn back_up(&mut self) {
         self.backup = Some(self.truth.clone());
     }
 
-    /// New masters on the backup, if there is one that holds a chain.
+    /// Starts new masters from the backup, if there is one and it has a chain.
     pub(super) fn restore(&mut self, world: &World) {
         let backup = self.backup.as_ref();
         let restored = backup.and_then(|backup| backup.restored(Self::wall(world.now)).ok());
@@ -39,21 +40,22 @@ impl Masters {
         }
         self.truth = restored;
         self.log.clear();
-        self.asked.clear();
-        // Budgets and witnesses are in the event log, which is the backup's now.
-        self.judge = Judge::after_restore(std::mem::take(&mut self.judge));
+        self.operator_commands.clear();
+        // Budgets and confirmations are derived from the event log, which is now the backup's.
+        self.invariants = Invariants::after_restore(std::mem::take(&mut self.invariants));
         self.leader = Some(0);
         if let Some(first) = self.masters.first_mut() {
-            first.begin(world.now, self.bug);
+            first.begin(world.now, self.control_mutant);
         }
     }
 
-    /// Whether restored masters still wait for what nodes hold.
+    /// Returns true while restored masters wait for the nodes to report their configs.
     pub(in crate::sim) const fn is_frozen(&self) -> bool {
         self.truth.frozen().is_some()
     }
 
-    /// A command was committed: what holds of chains from now on. `thawed` is what restored masters go on from.
+    /// Registers the chain configs that a committed command decided with the `World`. `thawed` is
+    /// the config from which restored masters continue.
     pub(super) fn decide(&self, world: &mut World, thawed: Option<&ClusterConfig>) {
         let Some(config) = self
             .truth
@@ -68,7 +70,7 @@ impl Masters {
         for (shard, chain) in &config.chains {
             let ended = world.chain_of(*shard).map(|c| c.epoch).unwrap_or_default();
             if chain.epoch != ended {
-                let known = self.judge.known(*shard, ended);
+                let known = self.invariants.known_complete(*shard, ended);
                 world.within(*shard, |world| world.decide(chain.clone(), &known));
             }
         }

@@ -1,6 +1,7 @@
-//! Settings on their way through a simulated cluster: what a node does with them, and what a roll-out must never do.
+//! Settings rollouts in the simulation: their effect on a node, and their invariants.
 //!
-//! An odd number of retained bytes is the harmful value here: a node that acts by it answers each request late.
+//! An odd value of `log_retained_bytes` stands for a bad setting: a node that uses it responds
+//! slowly to every request.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,59 +16,60 @@ use catena_proto::time::Mono;
 use super::Masters;
 use super::agent::Agent;
 
-/// The setting that roll-outs of a run change.
+/// The setting that simulated rollouts change.
 const SETTING: &str = "log_retained_bytes";
-/// Its values here, with 1 added for the harmful ones.
+/// The base of the setting's values. Bad values are odd.
 const VALUE: u64 = 1 << 30;
-/// A request is asked every so many looks of a node at itself, which are 25 ms apart: twenty a second, as nodes ask
-/// themselves.
-const LOOKS_A_REQUEST: u64 = 2;
-const USUAL: Duration = Duration::from_millis(1);
-const HARMED: Duration = Duration::from_secs(2);
-/// Short, so that a run sees some of them end.
+/// A node serves one request per this many iterations of 25 ms: 20 per second, like its probe.
+const ITERATIONS_PER_REQUEST: u64 = 2;
+const LATENCY_NORMAL: Duration = Duration::from_millis(1);
+const LATENCY_BAD: Duration = Duration::from_secs(2);
+/// The soak time, short enough for some rollouts to finish within a run.
 const SOAK: Duration = Duration::from_secs(6);
-/// A window of figures, its reports' way, and a proposal's: who was asked nothing for so long has shown nothing.
-const SHOWN_WITHIN: Duration = Duration::from_secs(9);
+/// One statistics window plus the delays of a report and a proposal. A node without a request for
+/// this long has contributed no data.
+const DATA_AGE_MAX: Duration = Duration::from_secs(9);
 
-/// How a node answers its clients, in the counts of its reports.
+/// A node's simulated request load and the statistics that it reports.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Load {
-    /// Nobody asks it anything.
+    /// True if the node gets no requests.
     pub(super) idle: bool,
     pub(super) figures: Figures,
-    looks: u64,
-    /// When it was last asked something.
-    asked: Mono,
+    iterations: u64,
+    /// The time of the last request.
+    last_request: Mono,
 }
 
 impl Load {
-    /// The node runs, and acts by these settings.
-    pub(super) fn pass(&mut self, now: Mono, settings: Option<&Settings>) {
-        self.looks += 1;
-        if self.idle || !self.looks.is_multiple_of(LOOKS_A_REQUEST) {
+    /// Simulates one iteration of a running node under these settings.
+    pub(super) fn advance(&mut self, now: Mono, settings: Option<&Settings>) {
+        self.iterations += 1;
+        if self.idle || !self.iterations.is_multiple_of(ITERATIONS_PER_REQUEST) {
             return;
         }
-        let took = match settings.is_some_and(does_harm) {
-            true => HARMED,
-            false => USUAL,
+        let took = match settings.is_some_and(is_bad) {
+            true => LATENCY_BAD,
+            false => LATENCY_NORMAL,
         };
         let mut counts = *self.figures.reads.counts();
         if let Some(count) = counts.get_mut(Latencies::step(took)) {
             *count += 1;
         }
         self.figures.reads = Latencies::new(counts);
-        self.asked = now;
+        self.last_request = now;
     }
 }
 
-const fn does_harm(settings: &Settings) -> bool {
+const fn is_bad(settings: &Settings) -> bool {
     settings.log_retained_bytes % 2 == 1
 }
 
-/// Other settings, in short waves. Two changes in a row differ.
-pub(super) fn begin(state: &MasterState, harmful: bool) -> Change {
+/// Returns the command that starts a rollout with short waves. Consecutive rollouts use different
+/// values.
+pub(super) fn begin(state: &MasterState, bad: bool) -> Change {
     let held = state.config().map(|config| config.settings.version.get());
-    let value = VALUE + 2 * held.unwrap_or_default() + u64::from(harmful);
+    let value = VALUE + 2 * held.unwrap_or_default() + u64::from(bad);
     Change::Rollout(RolloutStep::Begin {
         values: BTreeMap::from([(SETTING.to_owned(), value)]),
         plan: RolloutPlan {
@@ -78,8 +80,9 @@ pub(super) fn begin(state: &MasterState, harmful: bool) -> Change {
     })
 }
 
-/// No data is not health, and harm is never called good: held against what nodes really did.
-pub(super) fn judge(
+/// Checks against ground truth that a rollout neither advances without data nor finishes with bad
+/// settings.
+pub(super) fn check_command(
     world: &mut World,
     state: &MasterState,
     command: &Command,
@@ -97,28 +100,28 @@ pub(super) fn judge(
         let mut nodes = candidate.nodes.iter();
         nodes.any(|node| node.get() == **n)
     });
-    let shown = |agent: &Agent| world.now.since(agent.load.asked) <= SHOWN_WITHIN;
-    if !candidate.nodes.is_empty() && !having.into_iter().any(|(_, agent)| shown(agent)) {
+    let has_data = |agent: &Agent| world.now.since(agent.load.last_request) <= DATA_AGE_MAX;
+    if !candidate.nodes.is_empty() && !having.into_iter().any(|(_, agent)| has_data(agent)) {
         let what = format!(
-            "nodes {:?} were asked nothing for {SHOWN_WITHIN:?}: {}",
+            "nodes {:?} served no request for {DATA_AGE_MAX:?}: {}",
             candidate.nodes, command.cause
         );
-        let rule = "roll-outs: no data is not health (FAULTS 30)";
+        let rule = "rollouts: no wave passes without data";
         world.oracle.report_violation(rule, what);
     }
-    if finishes && does_harm(&candidate.settings) {
-        let rule = "roll-outs: harm is not called good (DESIGN §4.4)";
+    if finishes && is_bad(&candidate.settings) {
+        let rule = "rollouts: bad settings never become the known-good ones";
         world.oracle.report_violation(rule, command.cause.clone());
     }
 }
 
 impl Masters {
-    /// What is being rolled out, or is in force, and does harm.
-    pub(in crate::sim) fn harm(&self) -> Option<String> {
+    /// Describes the bad settings that are in effect or being rolled out, if any.
+    pub(in crate::sim) fn regression(&self) -> Option<String> {
         let config = self.truth.config()?;
         let candidate = config.candidate.as_ref().map(|c| &c.settings);
         let all = [Some(&config.settings), candidate].into_iter().flatten();
-        let harmful = all.into_iter().find(|settings| does_harm(settings))?;
-        Some(format!("settings {} do harm", harmful.version))
+        let bad = all.into_iter().find(|settings| is_bad(settings))?;
+        Some(format!("settings {} cause a regression", bad.version))
     }
 }

@@ -1,26 +1,30 @@
-//! The masters' part of the script language (the stage's own is in `chainnode/src/sim/script.rs`).
+//! The script commands for the control plane. `catena_chainnode` defines those for nodes.
 //!
-//! | command | what it does |
+//! | command | effect |
 //! |---|---|
-//! | `masters 3 REPLICAS` | three masters, of which 0 leads, make a cluster of the nodes that come |
-//! | `lead M [late K]` | master M leads; the old one knows, and K of its commands under way are still committed |
-//! | `usurp M [late K]` | the same, and the old one goes on believing that it leads |
-//! | `deposed` | nobody leads: the majority is dead |
-//! | `mcrash M`, `mstart M` | a master's process |
-//! | `mcut N M`, `mheal N M`, `alone M`, `mheal` | who reaches whom; nobody reaches M; everybody reaches everybody |
-//! | `mlag M`, `mgo M` | a master applies nothing; it goes on |
-//! | `mode N normal\|deaf\|nack\|unwritable\|flapping` | how a node treats configs |
+//! | `masters 3 REPLICAS` | starts three masters, with 0 as leader; they create a cluster of the nodes |
+//! | `lead M [late K]` | M is elected; the old leader steps down, and K of its proposals still commit |
+//! | `usurp M [late K]` | the same, but the old leader does not notice |
+//! | `deposed` | there is no leader, as if a majority were down |
+//! | `mcrash M`, `mstart M` | crashes or starts a master |
+//! | `mcut N M`, `mheal N M` | partitions node N from master M, or heals that |
+//! | `alone M`, `mheal` | partitions M from all nodes; heals all partitions of masters |
+//! | `mlag M`, `mgo M` | a master stops or resumes applying commands |
+//! | `mode N normal\|deaf\|nack\|unwritable\|flapping` | sets how a node handles configs |
 //! | `copy N` | a second process subscribes from a copy of the node's directory |
+//! | `delay N MS`, `commits MS` | sets the delay of a node's messages, or of a commit |
+//! | `load N none\|usual` | sets whether a node gets requests |
+//! | `store down\|up\|empty\|garbage\|back` | changes the snapshot store |
+//! | `backup masters`, `restore masters` | takes a backup; starts new masters from it |
 //! | `rollback masters` | the masters restart from directories as old as the last backup |
-//! | `expect outside N`, `expect converged`, `expect no-copies` | no chain has N; the cluster is as desired; every copy has exited |
-//! | `delay N MS`, `commits MS` | how long a message, or a commit, takes |
-//! | `op add N`, `op remove N`, `op recover N` | what an operator asks for; the last one accepts the loss of what only others have |
-//! | `op drain N`, `op undrain N`, `op rest` | no chain is to have N, or it may have its share again; places stay as they are |
-//! | `op move F T`, `op order A,B,C` | a member gives its place to another node; the members stand in another order |
-//! | `op settings good\|bad`, `op settings pause\|resume` | new settings begin their way through the cluster; it is paused, or goes on |
-//! | `load N none\|usual` | whether anybody asks a node anything |
-//! | `backup masters`, `restore masters`, `op thaw` | the masters' state is kept; new masters begin with it; they wait for nobody any more |
-//! | `store down\|up\|empty\|garbage\|back` | the snapshot store |
+//! | `op thaw` | restored masters stop waiting for reports |
+//! | `op add N`, `op remove N` | an operator adds or removes a member |
+//! | `op recover N` | an operator recovers the chain from N, accepting the loss of what N lacks |
+//! | `op drain N`, `op undrain N`, `op rest` | drains or undrains a node; pauses placement |
+//! | `op move F T`, `op order A,B,C` | replaces member F with node T; reorders the members |
+//! | `op settings good\|bad\|pause\|resume` | starts, pauses or resumes a settings rollout |
+//! | `expect outside N` | checks that no chain has N |
+//! | `expect converged`, `expect no-duplicates` | checks the desired state; that all duplicates exited |
 
 use std::time::Duration;
 
@@ -34,7 +38,7 @@ use super::agent::Mode;
 use super::{Masters, duplicates, rollouts};
 
 impl Masters {
-    /// Plays a command of the masters; `None` if it is none.
+    /// Executes a control plane command. Returns `None` if `words` is not one.
     pub(in crate::sim) fn play(
         &mut self,
         world: &mut World,
@@ -92,18 +96,18 @@ impl Masters {
                 agent.mode = mode;
                 world.set_ignores_configs(n, mode == Mode::Deaf);
                 if world.is_up(n) {
-                    agent.put_in_force(n, world);
+                    agent.apply_config(n, world);
                 }
             }
             ["delay", n, ms] => {
                 let delay = Duration::from_millis(ms.parse().ok()?);
                 self.links.delays.insert(n.parse().ok()?, delay);
             }
-            ["commits", ms] => self.commit_takes = Duration::from_millis(ms.parse().ok()?),
+            ["commits", ms] => self.commit_delay = Duration::from_millis(ms.parse().ok()?),
             ["op", "remove", n] => self.operator_removes(world, shard, n.parse().ok()?),
             ["op", "add", n] => {
                 let node = NodeId::new(n.parse().ok()?);
-                self.ask(world, Change::WantMember { shard, node });
+                self.submit(world, Change::WantMember { shard, node });
             }
             ["op", "recover", n] => {
                 let node = NodeId::new(n.parse().ok()?);
@@ -112,26 +116,26 @@ impl Masters {
                     expected_epoch: world.chain_of(shard)?.epoch,
                     step: ChainStep::Recover { node },
                 };
-                self.ask(world, change);
+                self.submit(world, change);
             }
-            ["op", "drain", n] => self.wish(world, n, DesiredNodeState::Drain)?,
-            ["op", "undrain", n] => self.wish(world, n, DesiredNodeState::Return)?,
+            ["op", "drain", n] => self.set_desired_state(world, n, DesiredNodeState::Drain)?,
+            ["op", "undrain", n] => self.set_desired_state(world, n, DesiredNodeState::Return)?,
             ["op", "rest"] => {
                 let name = PLACEMENT.to_owned();
-                self.ask(world, Change::SwitchController { name, paused: true });
+                self.submit(world, Change::SwitchController { name, paused: true });
             }
             ["op", "move", from, to] => {
                 let (from, to) = (from.parse().ok()?, to.parse().ok()?);
                 let (from, to) = (NodeId::new(from), Some(NodeId::new(to)));
-                self.ask(world, Change::MoveMember { shard, from, to });
+                self.submit(world, Change::MoveMember { shard, from, to });
             }
             ["op", "order", nodes] => {
                 let nodes = nodes.split(',').map(|n| n.parse().map(NodeId::new));
                 let order = nodes.collect::<Result<_, _>>().ok()?;
-                self.ask(world, Change::OrderChain { shard, order });
+                self.submit(world, Change::OrderChain { shard, order });
             }
             ["op", "settings", what] => self.settings(world, what)?,
-            ["op", "thaw"] => self.ask(world, Change::StopWaiting),
+            ["op", "thaw"] => self.submit(world, Change::StopWaiting),
             ["load", n, load] => {
                 let agent = self.agents.get_mut(&n.parse().ok()?)?;
                 agent.load.idle = match *load {
@@ -144,7 +148,7 @@ impl Masters {
             ["restore", "masters"] => self.restore(world),
             ["rollback", "masters"] => self.roll_back(world),
             ["copy", n] => {
-                self.copies.insert(n.parse().ok()?);
+                self.duplicates.insert(n.parse().ok()?);
             }
             ["expect", what @ ..] => self.expect(world, what)?,
             ["store", "down"] => self.store.down = true,
@@ -167,9 +171,9 @@ impl Masters {
                 let violation = chain.map(|c| format!("node {node} is in shard {}", c.shard));
                 ("a stale member is removed, like a dead one", violation)
             }
-            ["converged"] => ("the masters converge", self.lacks(world)),
+            ["converged"] => ("the masters converge", self.divergence(world)),
             ["no-copies"] => {
-                let running = self.copies.first();
+                let running = self.duplicates.first();
                 (
                     duplicates::RULE,
                     running.map(|n| format!("a copy of node {n} runs")),
@@ -196,18 +200,19 @@ impl Masters {
             },
             _ => return None,
         };
-        self.ask(world, change);
+        self.submit(world, change);
         Some(())
     }
 
-    fn wish(&mut self, world: &mut World, n: &str, wish: DesiredNodeState) -> Option<()> {
+    fn set_desired_state(&mut self, world: &mut World, n: &str, wish: DesiredNodeState) -> Option<()> {
         let node = NodeId::new(n.parse().ok()?);
         let wish = Some(wish);
-        self.ask(world, Change::WishNode { node, wish });
+        self.submit(world, Change::WishNode { node, wish });
         Some(())
     }
 
-    /// What `catena chain remove-member` makes of it, if the leader has the evidence that M2 wants.
+    /// Removes a member as `catena chain remove-member` does, if the leader has the evidence for
+    /// M2.
     fn operator_removes(&mut self, world: &mut World, shard: ShardId, n: u64) {
         let node = NodeId::new(n);
         let Some(master) = self.leader.and_then(|m| self.masters.get(m)) else {
@@ -230,28 +235,29 @@ impl Masters {
             expected_epoch: chain.epoch,
             step: ChainStep::Remove(vec![Removal { node, evidence }]),
         };
-        self.ask(world, change);
+        self.submit(world, change);
     }
 
-    fn ask(&mut self, world: &mut World, change: Change) {
+    fn submit(&mut self, world: &mut World, change: Change) {
         if let Some(leader) = self.leader {
-            self.judge.note_known(world, leader, &change);
+            self.invariants
+                .record_known_complete(world, leader, &change);
         }
         let command = Command {
             at: Self::wall(world.now),
             by: Controller::Operator,
-            cause: "an operator wants it".to_owned(),
+            cause: "requested by an operator".to_owned(),
             change,
         };
-        self.asked
-            .push_back((world.now.plus(self.commit_takes), command));
+        self.operator_commands
+            .push_back((world.now.plus(self.commit_delay), command));
     }
 
     fn index(&self, word: &str) -> Option<usize> {
         word.parse().ok().filter(|m| *m < self.masters.len())
     }
 
-    /// A new leader: what the old one had under way is committed before anything of the new one, or lost.
+    /// Elects a new leader. The old leader's proposals are committed before the new one's, or lost.
     fn elect(&mut self, world: &mut World, m: &str, rest: &[&str], knows: bool) -> Option<()> {
         let m = self.index(m)?;
         let late = match rest {
@@ -263,16 +269,16 @@ impl Masters {
             return Some(());
         }
         self.depose(world, late, knows);
-        // Whoever was deposed before and is elected again has learnt of it.
+        // A deposed leader that is elected again has learned that its old term is over.
         self.end_term(m, world.now);
         let master = &mut self.masters[m];
         master.lags = false;
-        // Raft's barrier: it has applied everything of the terms before.
+        // Raft's barrier: a new leader has applied all entries of earlier terms.
         for command in &self.log[master.applied..] {
             master.state.apply(command);
         }
         master.applied = self.log.len();
-        master.begin(world.now, self.bug);
+        master.begin(world.now, self.control_mutant);
         self.leader = Some(m);
         Some(())
     }
@@ -289,7 +295,7 @@ impl Masters {
         for command in proposing.into_iter().take(late) {
             self.commit(world, command);
         }
-        self.asked.clear();
+        self.operator_commands.clear();
         if knows {
             self.end_term(old, world.now);
         } else if let Some(term) = &mut self.masters[old].term {

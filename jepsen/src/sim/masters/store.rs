@@ -1,4 +1,5 @@
-//! The snapshot store: production objects in a list that may be away, emptied, put back, or filled with garbage.
+//! A simulated snapshot store of production snapshot objects. It can be unavailable, emptied,
+//! rolled back or corrupted.
 
 use std::collections::BTreeMap;
 
@@ -7,19 +8,19 @@ use catena_proto::config::{ClusterConfig, ConfigPosition};
 use catena_proto::ids::ClusterId;
 use catena_proto::snapshot;
 
-/// Objects that are kept; older ones are thinned.
+/// The number of objects kept; older ones are deleted.
 const KEPT_MAX: usize = 6;
 
-/// Objects by name.
+/// Snapshot objects by name.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Store {
     objects: BTreeMap<String, Bytes>,
-    /// It does not answer.
+    /// True while the store is unavailable.
     pub(super) down: bool,
 }
 
 impl Store {
-    /// Create-if-absent; false if the store does not answer.
+    /// Creates the snapshot unless it exists. Returns false if the store is unavailable.
     pub(super) fn write(&mut self, config: &ClusterConfig) -> bool {
         if self.down {
             return false;
@@ -34,7 +35,7 @@ impl Store {
         true
     }
 
-    /// The highest object that is whole and of this cluster, if it is newer than `held`.
+    /// Returns the newest intact snapshot of `cluster`, if it is newer than `held`.
     pub(super) fn newest(&self, cluster: ClusterId, held: ConfigPosition) -> Option<ClusterConfig> {
         let objects = self.objects.iter().rev().filter(|_| !self.down);
         objects
@@ -42,7 +43,7 @@ impl Store {
             .find_map(|(_, bytes)| snapshot::decode(bytes, Some(cluster)).ok())
     }
 
-    /// The highest whole object, however old, and of whatever cluster if none is named.
+    /// Returns the newest intact snapshot, however old; of any cluster if `cluster` is `None`.
     pub(super) fn any(&self, cluster: Option<ClusterId>) -> Option<ClusterConfig> {
         let objects = self.objects.values().rev().filter(|_| !self.down);
         objects
@@ -54,14 +55,14 @@ impl Store {
         self.objects.clear();
     }
 
-    /// Replaced by an older copy of itself.
+    /// Rolls the store back to its oldest object.
     pub(super) fn roll_back(&mut self) {
         while self.objects.len() > 1 {
             self.objects.pop_last();
         }
     }
 
-    /// Damaged objects under names beyond every real one, and one of another cluster.
+    /// Corrupts all objects, and adds one of another cluster whose name sorts after every real one.
     pub(super) fn fill_with_garbage(&mut self) {
         for bytes in self.objects.values_mut() {
             let mut bad = bytes.to_vec();
