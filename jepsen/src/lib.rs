@@ -1,4 +1,5 @@
-//! What makes people trust the store: simulation, planted bugs, and checkers of histories.
+//! The test harness: deterministic simulation, model checking, fault injection on real processes,
+//! and history checkers. No server code may depend on it.
 
 pub mod check;
 mod compat;

@@ -33,16 +33,16 @@ fn scripts() -> impl Iterator<Item = String> {
 #[test]
 fn no_order_of_evictions_lost_responses_and_failover_breaks_exactly_once() {
     for script in scripts() {
-        let broken = Trace::from_script(&script).first_violation(None);
-        assert_eq!(broken, None, "{script}");
+        let violation = Trace::from_script(&script).first_violation(None);
+        assert_eq!(violation, None, "{script}");
     }
 }
 
 #[test]
-fn the_search_finds_a_bug_on_either_side() {
+fn the_search_detects_a_node_mutant_and_a_client_mutant() {
     for name in ["evicted-session-writes", "session-replaced-after-try"] {
         let mutant: AnyMutant = name.parse().expect("a mutant");
-        let mut broken = scripts().map(|s| Trace::from_script(&s).first_violation(Some(mutant)));
-        assert!(broken.any(|rule| rule.is_some()), "{name}");
+        let mut violation = scripts().map(|s| Trace::from_script(&s).first_violation(Some(mutant)));
+        assert!(violation.any(|rule| rule.is_some()), "{name}");
     }
 }

@@ -1,4 +1,4 @@
-//! The checker against recorded histories whose verdicts are known (see `histories/NOTICE.md`).
+//! Tests the checker against recorded histories with known verdicts (see `histories/NOTICE.md`).
 #![allow(
     clippy::disallowed_methods,
     reason = "the test reads the recorded files"
@@ -14,7 +14,7 @@ use catena_jepsen::check::{Options, check_history, parse, run_file};
 /// All recorded histories together need about a thousandth of this.
 const STEPS_MAX: u64 = 1_000_000;
 
-fn folder(name: &str) -> PathBuf {
+fn dir(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("tests/histories")
         .join(name)
@@ -24,10 +24,10 @@ fn check(path: &Path, model: Model) -> Report {
     let text = std::fs::read_to_string(path).expect("the history is in the repository");
     let mut options = Options::default();
     options.limits.steps_max = STEPS_MAX;
-    let judged = run_file(&text, Specification::Keys(model), &options);
-    match judged.unwrap_or_else(|error| panic!("{}: {error}", path.display())) {
+    let result = run_file(&text, Specification::Keys(model), &options);
+    match result.unwrap_or_else(|error| panic!("{}: {error}", path.display())) {
         CheckResult::Keys(report) => report,
-        CheckResult::Property(report) => panic!("{report:?} is of no model"),
+        CheckResult::Property(report) => panic!("expected the report of a model, found {report:?}"),
     }
 }
 
@@ -52,8 +52,8 @@ fn assert_verdict(path: &Path, model: Model, verdict: Verdict) {
 
 #[test]
 fn etcd_registers_get_their_known_verdicts() {
-    let folder = folder("jepsen-etcd");
-    let verdicts = std::fs::read_to_string(folder.join("VERDICTS.tsv")).expect("the table");
+    let dir = dir("jepsen-etcd");
+    let verdicts = std::fs::read_to_string(dir.join("VERDICTS.tsv")).expect("the table");
     let mut checked = 0;
     for line in verdicts.lines() {
         let (file, verdict) = line.split_once('\t').expect("two columns");
@@ -62,9 +62,9 @@ fn etcd_registers_get_their_known_verdicts() {
             "not" => Verdict::NotLinearizable,
             other => panic!("the verdict {other} is not known"),
         };
-        assert_verdict(&folder.join(file), Model::Register, verdict);
-        // The largest model has the register in it, and must agree.
-        assert_verdict(&folder.join(file), Model::Catena, verdict);
+        assert_verdict(&dir.join(file), Model::Register, verdict);
+        // The `catena` model includes the register, so it must agree.
+        assert_verdict(&dir.join(file), Model::Catena, verdict);
         checked += 1;
     }
     assert_eq!(checked, 52);
@@ -78,13 +78,13 @@ fn string_maps_get_their_known_verdicts() {
         ("c10-ok.txt", Verdict::Linearizable),
         ("c10-bad.txt", Verdict::NotLinearizable),
     ] {
-        assert_verdict(&folder("kv").join(file), Model::KvAppend, verdict);
+        assert_verdict(&dir("kv").join(file), Model::KvAppend, verdict);
     }
 }
 
 #[test]
-fn a_violation_is_shown_as_the_few_operations_that_matter() {
-    let report = check(&folder("kv").join("c01-bad.txt"), Model::KvAppend);
+fn a_violation_is_reported_as_a_minimal_counterexample() {
+    let report = check(&dir("kv").join("c01-bad.txt"), Model::KvAppend);
     let expected = r#"not linearizable
   model kv-append, 8 keys, 38 operations ok, 0 failed, 0 unknown
 
@@ -103,15 +103,15 @@ key "7": these 2 of 5 operations contradict each other, whatever the others did
 }
 
 #[test]
-fn a_model_that_lacks_an_operation_says_so() {
-    let path = folder("kv").join("c01-ok.txt");
+fn an_operation_that_the_model_lacks_is_an_error() {
+    let path = dir("kv").join("c01-ok.txt");
     let text = std::fs::read_to_string(path).expect("the history is in the repository");
     let error = run_file(
         &text,
         Specification::Keys(Model::Register),
         &Options::default(),
     )
-    .expect_err("it appends");
+    .expect_err("the history has appends");
     assert!(
         error
             .to_string()
@@ -120,7 +120,8 @@ fn a_model_that_lacks_an_operation_says_so() {
     );
 }
 
-/// The first block of the page that is fenced as `kind` and begins with `start`.
+/// Returns the first code block of `history-format.md` that is fenced as `kind` and begins with
+/// `start`.
 fn documented(kind: &str, start: &str) -> String {
     let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/history-format.md");
     let page = std::fs::read_to_string(page).expect("the page is in the repository");
@@ -141,6 +142,6 @@ fn the_documented_example_is_read_as_documented() {
 
 #[test]
 fn the_documented_report_is_what_the_checker_prints() {
-    let report = check(&folder("jepsen-etcd").join("etcd_036.log"), Model::Register);
+    let report = check(&dir("jepsen-etcd").join("etcd_036.log"), Model::Register);
     assert_eq!(documented("text", "not linearizable"), report.to_text());
 }

@@ -1,4 +1,5 @@
-//! The model of the rules: they hold in every scenario, each weakened one is caught, and production replicas play its traces.
+//! Tests of the protocol model: its properties hold in every scenario, every mutation is detected,
+//! and its traces replay cleanly on the production replica.
 #![allow(missing_docs, reason = "a test")]
 
 use catena_chainnode::sim;
@@ -8,7 +9,7 @@ use catena_jepsen::model::{
 use catena_proto::rng::Rng;
 use stateright::Model;
 
-/// States that a search of these tests may generate; a scenario of more is searched in part.
+/// The state limit of these tests. Larger scenarios are searched partially.
 const STATES_MAX: usize = 1_000_000;
 
 const LIMITS: Limits = Limits {
@@ -22,7 +23,7 @@ fn the_rules_hold_in_every_scenario() {
     for scenario in Scenario::ALL {
         let report = check(scenario.bounds, None, LIMITS);
         assert!(report.broken.is_none(), "{}: {report}", scenario.name);
-        // `three`, `spare` and `deletion` are long: `docs/internals/model-checking.md` has the figures of the whole searches.
+        // These three exceed the limit; `docs/internals/model-checking.md` has their full sizes.
         let long = ["three", "spare", "deletion"].contains(&scenario.name);
         assert!(
             report.complete || long,
@@ -34,7 +35,7 @@ fn the_rules_hold_in_every_scenario() {
 }
 
 #[test]
-fn the_tiny_bounds_are_searched_whole() {
+fn the_tiny_bounds_are_searched_completely() {
     let report = check(Bounds::TINY, None, Limits::default());
     assert!(report.broken.is_none(), "{report}");
     assert!(report.complete && report.states > 20_000, "{report}");
@@ -53,9 +54,8 @@ fn every_mutation_is_caught_in_its_scenario() {
     }
 }
 
-/// What the search finds, it finds again, in the same steps.
 #[test]
-fn a_counterexample_is_the_same_each_time() {
+fn counterexamples_are_deterministic() {
     let once = || check(scenario(Mutation::NoDebt), Some(Mutation::NoDebt), LIMITS);
     let (first, second) = (once(), once());
     assert_eq!(first, second);
@@ -69,7 +69,7 @@ fn a_counterexample_is_the_same_each_time() {
 }
 
 #[test]
-fn names_are_found_again() {
+fn mutation_and_scenario_names_resolve() {
     for mutation in Mutation::ALL {
         assert_eq!(Mutation::named(mutation.name()), Some(*mutation));
         assert!(
@@ -81,12 +81,13 @@ fn names_are_found_again() {
     assert_eq!(Mutation::named("no-such"), None);
 }
 
-/// Walks through every scenario, chosen by a fixed rule, played by production replicas: their oracle must be content.
+/// Replays seeded random walks through the scenarios on production replicas, under the simulator's
+/// oracle.
 #[test]
 fn traces_of_the_model_are_clean_on_the_production_replica() {
     for seed in 0..600_usize {
         let scenario = Scenario::ALL[seed % Scenario::ALL.len()];
-        // A disk that silently went back is what L2's alarm is for: the stage has a scenario of its own for it.
+        // A silent disk rollback triggers L2's alarm by design; a golden scenario covers it.
         if scenario.bounds.rollbacks > 0 {
             continue;
         }
@@ -104,9 +105,7 @@ fn traces_of_the_model_are_clean_on_the_production_replica() {
                 break;
             }
             let step = actions.swap_remove(rng.index(actions.len()));
-            state = rules
-                .next_state(&state, step)
-                .expect("a step that was offered");
+            state = rules.next_state(&state, step).expect("an enabled step");
             steps.push(step);
         }
         let text = script(scenario.bounds, &steps);

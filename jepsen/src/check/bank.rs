@@ -1,11 +1,11 @@
-//! Money that is moved between accounts is never made or lost.
+//! The bank checker: transfers between accounts conserve the total, so batches are atomic.
 //!
-//! Clients move amounts between the accounts of one shard, each time in one batch that takes from one and gives
-//! to the other. A page of a scan shows one moment, so every page that has all accounts shows the same
-//! total. A batch that was made in part, or seen in part, changes it.
+//! Clients transfer amounts between the accounts of one shard, each transfer in one batch. A scan
+//! page is a snapshot, so every page that contains all accounts must show the same total. A batch
+//! that is applied or observed partially changes the total.
 //!
-//! What is not found: accounts that are wrong and add up. That each one by itself is right is
-//! the search's business.
+//! This checker does not detect wrong balances that add up to the right total; the linearizability
+//! search checks each account.
 
 use std::collections::BTreeMap;
 
@@ -16,11 +16,11 @@ use super::operation::DisplayBytes;
 use super::property::PropertyReport;
 use super::scan::CompletedScan;
 
-/// Checks every scan that came in one page and has no limit; an empty one is from before there were accounts.
+/// Checks every scan without a limit that returned exactly one page.
 #[must_use]
 pub fn check(history: &History) -> PropertyReport {
     let mut report = PropertyReport::new("bank", "consistent reads of all accounts");
-    // The first total of each range that was scanned.
+    // The first total seen for each scanned range.
     let mut first: BTreeMap<(&Bytes, &Option<Bytes>), (i128, &CompletedScan)> = BTreeMap::new();
     for scanned in history.scans() {
         let Some(total) = total(scanned) else {
@@ -31,7 +31,7 @@ pub fn check(history: &History) -> PropertyReport {
         let (expected, at) = *first.entry(range).or_insert((total, scanned));
         if total != expected {
             report.add(format!(
-                "the accounts from {} on hold {total} together, and held {expected} before\n{}{}",
+                "the accounts starting at {} total {total}, but totaled {expected} before\n{}{}",
                 DisplayBytes(&scanned.scan.from),
                 accounts("before", at),
                 accounts("then", scanned),
@@ -76,7 +76,7 @@ mod tests {
     use crate::check::report::Verdict;
     use crate::check::{Options, check_history, json_lines};
 
-    /// Ten are moved from `a` to `b`, and two scans are open meanwhile.
+    /// A transfer of 10 from `a` to `b`, concurrent with two scans.
     fn history(first: (&str, &str), second: (&str, &str)) -> History {
         let page = |(a, b): (&str, &str)| {
             format!(r#"[{{"key":"a","value":"{a}"}},{{"key":"b","value":"{b}"}}]"#)
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn a_total_that_changes_is_found_though_each_account_is_possible() {
+    fn a_changed_total_is_a_violation_even_if_each_account_is_linearizable() {
         for (second, verdict) in [
             (("50", "50"), Verdict::Linearizable),
             (("40", "60"), Verdict::Linearizable),
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn an_account_that_never_held_an_amount_is_found_by_the_search() {
+    fn the_search_detects_a_balance_that_was_never_written() {
         let history = history(("50", "50"), ("0", "100"));
         assert_eq!(check(&history).verdict(), Verdict::Linearizable);
         let keys = check_history(&history, Model::Catena, &Options::default()).expect("known");

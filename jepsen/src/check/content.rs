@@ -1,16 +1,14 @@
-//! Interned values: each content that a key can have is one small number.
+//! Value interning: maps each content that a key can have to a small id.
 //!
-//! Appending to a value of many kilobytes must not copy it for every step of
-//! a search, so a content is a piece of bytes behind a parent. Two ways to
-//! the same bytes give the same number: a rolling hash finds the candidate,
-//! and the bytes themselves decide. Equality of contents is equality of
-//! numbers, exactly.
+//! A search must not copy a value of many kilobytes for every append, so a content is stored as a
+//! parent content plus a suffix. Equal bytes always get the same id, however they were built: a
+//! rolling hash finds candidates, and a byte comparison decides. Comparing ids is therefore exact.
 
 use bytes::Bytes;
 
 use super::fixed_map::FixedMap;
 
-/// A content of a key: absent, or a sequence of bytes.
+/// The interned content of a key: absent, or a byte string.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct ContentId(u32);
 
@@ -18,15 +16,15 @@ impl ContentId {
     /// The key does not exist.
     pub(super) const ABSENT: Self = Self(0);
 
-    /// The key exists, with a content that no answer names.
+    /// The key exists with a content that no response mentions.
     pub(super) const OTHER: Self = Self(1);
 
-    /// A number that [`ContentId::get`] gave.
+    /// Wraps a number returned by [`ContentId::get`].
     pub(super) const fn from_raw(raw: u32) -> Self {
         Self(raw)
     }
 
-    /// The number itself, for keys of caches.
+    /// Returns the id as a number, for use in cache keys.
     pub(super) const fn get(self) -> u32 {
         self.0
     }
@@ -34,29 +32,31 @@ impl ContentId {
 
 #[derive(Debug)]
 struct Node {
-    /// What this content ends with; all of it when there is no parent.
+    /// The bytes after the parent's; the entire content if there is no parent.
     tail: Bytes,
     parent: Option<ContentId>,
     len: usize,
     hash: u64,
-    /// A content that this one is known to be a prefix of: the last one asked about.
+    /// A cache for [`Contents::is_prefix`]: the last content that this one was found to be a prefix
+    /// of.
     prefix_of: Option<ContentId>,
 }
 
-/// The contents seen so far in one key's history.
+/// The interned contents of one key's history.
 #[derive(Debug)]
 pub(super) struct Contents {
     nodes: Vec<Node>,
     by_hash: FixedMap<(u64, usize), Vec<ContentId>>,
     appended: FixedMap<(u32, u32), ContentId>,
-    /// Within a search: the only appends that do not lead to [`ContentId::OTHER`].
+    /// During a search, the only appends that do not yield [`ContentId::OTHER`].
     edges: Option<FixedMap<(u32, u32), ContentId>>,
 }
 
-/// An odd multiplier for the rolling hash; any will do, since bytes decide.
+/// The multiplier of the rolling hash. Any odd number works, because collisions are resolved by
+/// comparing bytes.
 const BASE: u64 = 0x0100_0000_01b3;
 
-/// `BASE * BASE_INVERSE` is 1 in 64 bits.
+/// The multiplicative inverse of `BASE` modulo 2^64.
 const BASE_INVERSE: u64 = 0xce96_5057_aff6_957b;
 
 const _: () = assert!(BASE.wrapping_mul(BASE_INVERSE) == 1);
@@ -68,7 +68,7 @@ fn roll(hash: u64, bytes: &[u8]) -> u64 {
 }
 
 impl Contents {
-    /// Only [`ContentId::ABSENT`] and [`ContentId::OTHER`].
+    /// Creates a table with only [`ContentId::ABSENT`] and [`ContentId::OTHER`].
     pub(super) fn new() -> Self {
         let node = |len| Node {
             tail: Bytes::new(),
@@ -78,7 +78,7 @@ impl Contents {
             prefix_of: None,
         };
         Self {
-            // "Other" is longer than anything, so it begins nothing.
+            // `OTHER` is longer than any content, so it is a prefix of none.
             nodes: vec![node(0), node(usize::MAX)],
             by_hash: FixedMap::default(),
             appended: FixedMap::default(),
@@ -86,17 +86,17 @@ impl Contents {
         }
     }
 
-    /// Makes every append that is not among these lead to [`ContentId::OTHER`]; `None` ends that.
+    /// Makes every append outside `edges` yield [`ContentId::OTHER`]. `None` lifts the restriction.
     pub(super) fn restrict(&mut self, edges: Option<FixedMap<(u32, u32), ContentId>>) {
         self.edges = edges;
     }
 
-    /// How many contents there are: what they cost in memory grows with it.
+    /// Returns the number of contents, from which the search estimates its memory use.
     pub(super) fn count(&self) -> usize {
         self.nodes.len()
     }
 
-    /// The content with these bytes.
+    /// Returns the id of `bytes`, adding it if necessary.
     pub(super) fn intern(&mut self, bytes: &Bytes) -> ContentId {
         match self.find(bytes) {
             Some(id) => id,
@@ -104,16 +104,16 @@ impl Contents {
         }
     }
 
-    /// The content with these bytes, if there is one already.
+    /// Returns the id of `bytes` if it is already interned.
     pub(super) fn find(&self, bytes: &[u8]) -> Option<ContentId> {
         let candidates = self.by_hash.get(&(roll(0, bytes), bytes.len()))?;
         candidates
             .iter()
             .copied()
-            .find(|id| self.ends_at(*id, bytes))
+            .find(|id| self.has_bytes(*id, bytes))
     }
 
-    /// `content` with `chunk` behind it; absent counts as empty.
+    /// Returns `content` with `chunk` appended. An absent content counts as empty.
     pub(super) fn append(&mut self, content: ContentId, chunk: ContentId) -> ContentId {
         if let Some(edges) = &self.edges {
             let after = edges.get(&(content.0, chunk.0));
@@ -128,7 +128,7 @@ impl Contents {
         let candidates = self.by_hash.get(&(hash, len)).cloned().unwrap_or_default();
         let same = candidates.into_iter().find(|candidate| {
             let bytes = self.bytes(*candidate);
-            bytes.ends_with(&tail) && self.ends_at(content, &bytes[..len - tail.len()])
+            bytes.ends_with(&tail) && self.has_bytes(content, &bytes[..len - tail.len()])
         });
         let id = match same {
             Some(id) => id,
@@ -139,12 +139,12 @@ impl Contents {
         id
     }
 
-    /// What was there before `suffix` was appended; `content` must end with it.
+    /// Returns `content` without `suffix`. `content` must end with `suffix`.
     pub(super) fn without_suffix(&mut self, content: ContentId, suffix: ContentId) -> ContentId {
         let whole = self.bytes(content);
         let tail = self.bytes(suffix);
         let len = whole.len().saturating_sub(tail.len());
-        // The rolling hash runs backwards, so tracing a long value costs no more than its last item.
+        // Roll the hash backward, so that hashing costs only the length of the suffix.
         let mut hash = self.node(content).hash;
         for byte in tail.iter().rev() {
             hash = hash
@@ -158,19 +158,19 @@ impl Contents {
         match candidates
             .iter()
             .copied()
-            .find(|id| self.ends_at(*id, &whole[..len]))
+            .find(|id| self.has_bytes(*id, &whole[..len]))
         {
             Some(id) => id,
             None => self.add(whole.slice(..len), None, len, hash),
         }
     }
 
-    /// The content of a decimal integer.
+    /// Returns the content for the decimal form of `value`.
     pub(super) fn integer(&mut self, value: i64) -> ContentId {
         self.intern(&Bytes::from(value.to_string()))
     }
 
-    /// The integer that a content stands for; absent counts as 0, and what is no number is `None`.
+    /// Parses a content as a decimal integer. An absent content counts as 0.
     pub(super) fn integer_of(&mut self, content: ContentId) -> Option<i64> {
         if content == ContentId::ABSENT {
             return Some(0);
@@ -178,14 +178,14 @@ impl Contents {
         std::str::from_utf8(&self.bytes(content)).ok()?.parse().ok()
     }
 
-    /// Length in bytes; 0 for absent.
+    /// Returns the length in bytes; 0 for an absent content.
     pub(super) fn len(&self, content: ContentId) -> usize {
         self.node(content).len
     }
 
-    /// All bytes of a content in one piece (empty for absent).
+    /// Returns the bytes of a content; empty if it is absent.
     ///
-    /// The piece is kept, so asking again costs nothing.
+    /// The flattened bytes are cached, so a second call is free.
     pub(super) fn bytes(&mut self, content: ContentId) -> Bytes {
         if self.node(content).parent.is_some() {
             let mut pieces = Vec::new();
@@ -204,7 +204,8 @@ impl Contents {
         self.node(content).tail.clone()
     }
 
-    /// Whether `content` is the beginning of `whole`; absent and empty begin everything.
+    /// Returns true if `content` is a prefix of `whole`. Absent and empty are prefixes of
+    /// everything.
     pub(super) fn is_prefix(&mut self, content: ContentId, whole: ContentId) -> bool {
         if content == whole || self.len(content) == 0 {
             return true;
@@ -236,8 +237,8 @@ impl Contents {
         true
     }
 
-    /// Whether `whole` has `chunk` at the place where `content` ends.
-    pub(super) fn goes_on_with(
+    /// Returns true if `whole` contains `chunk` at the offset where `content` ends.
+    pub(super) fn continues_with(
         &mut self,
         whole: ContentId,
         content: ContentId,
@@ -251,12 +252,12 @@ impl Contents {
     }
 
     fn node(&self, id: ContentId) -> &Node {
-        // Ids are made by this table only, and nodes are never removed.
+        // Only this table creates ids, and it never removes nodes.
         &self.nodes[id.0 as usize]
     }
 
     fn add(&mut self, tail: Bytes, parent: Option<ContentId>, len: usize, hash: u64) -> ContentId {
-        // A search's memory bound ends it long before 2^32 contents.
+        // The search reaches its memory limit long before 2^32 contents.
         let id = ContentId(u32::try_from(self.nodes.len()).unwrap_or(u32::MAX));
         self.nodes.push(Node {
             tail,
@@ -269,8 +270,8 @@ impl Contents {
         id
     }
 
-    /// Whether a content that exists has exactly these bytes.
-    fn ends_at(&self, content: ContentId, bytes: &[u8]) -> bool {
+    /// Returns true if `content`, which must not be absent, consists of exactly these bytes.
+    fn has_bytes(&self, content: ContentId, bytes: &[u8]) -> bool {
         let mut rest = bytes;
         let mut at = Some(content);
         while let Some(id) = at {
@@ -294,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn the_same_bytes_have_one_number_whichever_way_they_came() {
+    fn equal_bytes_get_the_same_id_however_they_were_built() {
         let mut contents = Contents::new();
         let [a, b, ab, bc, c] =
             ["a", "b", "ab", "bc", "c"].map(|text| contents.intern(&bytes(text)));
@@ -314,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn prefixes_are_told_by_bytes_over_pieces() {
+    fn prefix_checks_compare_bytes_across_appends() {
         let mut contents = Contents::new();
         let [a, b, whole] = ["a", "b", "abab"].map(|text| contents.intern(&bytes(text)));
         let ab = contents.append(a, b);
@@ -323,12 +324,12 @@ mod tests {
         assert!(contents.is_prefix(aba, whole));
         assert!(
             contents.is_prefix(aba, whole),
-            "the remembered answer is the same"
+            "the cached result is the same"
         );
         assert!(!contents.is_prefix(abaa, whole));
         assert!(!contents.is_prefix(b, whole));
-        assert!(contents.goes_on_with(whole, aba, b));
-        assert!(!contents.goes_on_with(whole, aba, a));
+        assert!(contents.continues_with(whole, aba, b));
+        assert!(!contents.continues_with(whole, aba, a));
         assert!(contents.is_prefix(ContentId::ABSENT, whole));
     }
 

@@ -1,23 +1,23 @@
-//! Linked lists over numbers, from which an entry can leave and come back in constant time.
+//! Doubly linked lists of indices with constant-time removal and undo (Knuth's dancing links).
 //!
-//! A search takes operations out and puts them back in the reverse order
-//! (Knuth's "dancing links"): an entry that left still knows its neighbours.
+//! A removed entry keeps its links to its neighbors, so a backtracking search can restore entries
+//! in the reverse order of their removal.
 
-/// Several disjoint lists over the entries `0..n`; each keeps the order that it was made with.
+/// Several disjoint lists over the entries `0..n`. Each list keeps its initial order.
 #[derive(Debug)]
-pub(super) struct Chains {
+pub(super) struct DancingLinks {
     next: Vec<u32>,
     prev: Vec<u32>,
     entries: u32,
 }
 
-impl Chains {
-    /// Lists over `entries` entries; an entry is in one list at most.
+impl DancingLinks {
+    /// Creates the lists. Each of the `entries` entries may be in at most one list.
     pub(super) fn new(entries: u32, lists: &[Vec<u32>]) -> Self {
         let size = entries as usize + lists.len();
         let own: Vec<u32> = (entries..).take(size - entries as usize).collect();
         let alone = (0..entries).chain(own.iter().copied());
-        let mut chains = Self {
+        let mut links = Self {
             next: alone.clone().collect(),
             prev: alone.collect(),
             entries,
@@ -25,42 +25,42 @@ impl Chains {
         for (list, end) in lists.iter().zip(own) {
             let mut last = end;
             for entry in list {
-                chains.next[last as usize] = *entry;
-                chains.prev[*entry as usize] = last;
+                links.next[last as usize] = *entry;
+                links.prev[*entry as usize] = last;
                 last = *entry;
             }
-            chains.next[last as usize] = end;
-            chains.prev[end as usize] = last;
+            links.next[last as usize] = end;
+            links.prev[end as usize] = last;
         }
-        chains
+        links
     }
 
-    /// The first entry of a list.
+    /// Returns the first entry of a list.
     pub(super) fn first(&self, list: u32) -> Option<u32> {
         self.entry(self.next[(self.entries + list) as usize])
     }
 
-    /// The entry after this one in its list.
+    /// Returns the successor of `entry` in its list.
     pub(super) fn after(&self, entry: u32) -> Option<u32> {
         self.entry(self.next[entry as usize])
     }
 
-    /// Takes an entry out; harmless for one that is in no list.
-    pub(super) fn take(&mut self, entry: u32) {
+    /// Removes an entry. Does nothing for an entry that was never in a list.
+    pub(super) fn remove(&mut self, entry: u32) {
         let (prev, next) = (self.prev[entry as usize], self.next[entry as usize]);
         self.next[prev as usize] = next;
         self.prev[next as usize] = prev;
     }
 
-    /// Puts back the entry that was taken out last among those that are out.
-    pub(super) fn put_back(&mut self, entry: u32) {
+    /// Restores `entry`, which must be the most recently removed entry that is not yet restored.
+    pub(super) fn restore(&mut self, entry: u32) {
         let (prev, next) = (self.prev[entry as usize], self.next[entry as usize]);
         self.next[prev as usize] = entry;
         self.prev[next as usize] = entry;
     }
 
-    fn entry(&self, place: u32) -> Option<u32> {
-        (place < self.entries).then_some(place)
+    fn entry(&self, index: u32) -> Option<u32> {
+        (index < self.entries).then_some(index)
     }
 }
 
@@ -68,22 +68,22 @@ impl Chains {
 mod tests {
     use super::*;
 
-    fn list(chains: &Chains, no: u32) -> Vec<u32> {
-        std::iter::successors(chains.first(no), |entry| chains.after(*entry)).collect()
+    fn list(links: &DancingLinks, no: u32) -> Vec<u32> {
+        std::iter::successors(links.first(no), |entry| links.after(*entry)).collect()
     }
 
     #[test]
-    fn entries_come_back_to_where_they_were() {
-        let mut chains = Chains::new(5, &[vec![3, 0, 2], vec![], vec![1]]);
+    fn restored_entries_keep_their_order() {
+        let mut links = DancingLinks::new(5, &[vec![3, 0, 2], vec![], vec![1]]);
         for entry in [0, 3, 4] {
-            chains.take(entry);
+            links.remove(entry);
         }
-        assert_eq!(list(&chains, 0), [2]);
+        assert_eq!(list(&links, 0), [2]);
         for entry in [4, 3, 0] {
-            chains.put_back(entry);
+            links.restore(entry);
         }
-        assert_eq!(list(&chains, 0), [3, 0, 2]);
-        assert_eq!(list(&chains, 1), Vec::<u32>::new());
-        assert_eq!(list(&chains, 2), [1]);
+        assert_eq!(list(&links, 0), [3, 0, 2]);
+        assert_eq!(list(&links, 1), Vec::<u32>::new());
+        assert_eq!(list(&links, 2), [1]);
     }
 }

@@ -1,12 +1,12 @@
-//! A reader for the part of EDN that histories use. It knows syntax only.
+//! A parser for the subset of EDN that histories use. It handles syntax only.
 //!
-//! Numbers that are no 64-bit integers, symbols and characters are kept as
-//! text; tags are dropped and their value is kept; a set reads as a vector.
-//! Nesting is bounded, so that hostile input cannot exhaust the stack.
+//! Symbols, characters and numbers other than 64-bit integers are kept as text. A tag is dropped
+//! and its value kept. A set is read as a vector. Nesting is limited, so that no input can overflow
+//! the stack.
 
 use super::parse::EVENT_VALUES_MAX;
 
-/// Deepest nesting that is read; histories need four.
+/// The maximum nesting depth. Histories need four levels.
 const DEPTH_MAX: u32 = 32;
 
 /// An EDN value.
@@ -16,22 +16,22 @@ pub(super) enum Edn {
     Nil,
     /// `true`, `false`
     Bool(bool),
-    /// An integer of 64 bits.
+    /// A 64-bit integer.
     Int(i64),
     /// A string.
     Text(String),
     /// A keyword, without its colon.
     Keyword(String),
-    /// Any other word or number, as it is spelled.
+    /// Any other token, as written.
     Word(String),
     /// A vector, list or set.
     Vector(Vec<Edn>),
-    /// A map, in the order of the text.
+    /// A map, with its entries in input order.
     Map(Vec<(Edn, Edn)>),
 }
 
 impl Edn {
-    /// The value of a keyword in a map.
+    /// Returns the value for `keyword` if this is a map that has it.
     #[must_use]
     pub(super) fn get(&self, keyword: &str) -> Option<&Self> {
         let Self::Map(entries) = self else {
@@ -44,27 +44,27 @@ impl Edn {
     }
 }
 
-/// Where and why a text is not EDN.
+/// An EDN syntax error.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{what} at byte {at}")]
 pub(super) struct EdnError {
-    /// The byte's offset in the text.
+    /// The byte offset in the text.
     pub(super) at: usize,
-    /// What is wrong there.
+    /// The description of the error.
     pub(super) what: &'static str,
 }
 
-/// Reads values one after the other from a text.
+/// Reads a sequence of values from a text.
 #[derive(Debug)]
 pub(super) struct Reader<'a> {
     text: &'a str,
     at: usize,
-    /// Values read since the current outermost value began.
+    /// The number of values read since the start of the current top-level value.
     values: usize,
 }
 
 impl<'a> Reader<'a> {
-    /// A reader at the start of `text`.
+    /// Creates a reader at the start of `text`.
     #[must_use]
     pub(super) const fn new(text: &'a str) -> Self {
         Self {
@@ -74,26 +74,26 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// The offset of the next value, past blanks and comments.
+    /// Skips whitespace and comments, and returns the offset of the next value.
     pub(super) fn position(&mut self) -> usize {
-        self.skip_blanks();
+        self.skip_whitespace();
         self.at
     }
 
     /// Skips `byte` if it comes next, and returns true if it did.
     pub(super) fn skip(&mut self, byte: u8) -> bool {
-        self.skip_blanks();
+        self.skip_whitespace();
         let is_next = self.peek() == Some(byte);
         self.at += usize::from(is_next);
         is_next
     }
 
-    /// The next value, or `None` at the end of the text.
+    /// Returns the next value, or `None` at the end of the text.
     ///
     /// # Errors
-    /// When the text goes on with something that is not EDN.
+    /// Fails if the next value is not valid EDN.
     pub(super) fn next_value(&mut self) -> Result<Option<Edn>, EdnError> {
-        self.skip_blanks();
+        self.skip_whitespace();
         if self.at == self.text.len() {
             Ok(None)
         } else {
@@ -110,7 +110,7 @@ impl<'a> Reader<'a> {
         Err(EdnError { at: self.at, what })
     }
 
-    fn skip_blanks(&mut self) {
+    fn skip_whitespace(&mut self) {
         while let Some(byte) = self.peek() {
             if byte == b';' {
                 let rest = &self.text[self.at..];
@@ -131,7 +131,7 @@ impl<'a> Reader<'a> {
         if self.values > EVENT_VALUES_MAX {
             return self.error("too many values in one event (the limit is 2,000,000)");
         }
-        self.skip_blanks();
+        self.skip_whitespace();
         match self.peek() {
             None => self.error("the text ends in the middle of a value"),
             Some(b'"') => self.text_value(),
@@ -155,11 +155,11 @@ impl<'a> Reader<'a> {
                     return self.items(b'}', depth).map(Edn::Vector);
                 }
                 if self.word().is_empty() {
-                    return self.error("a tag wants a name");
+                    return self.error("a tag has no name");
                 }
                 self.value(depth + 1)
             }
-            Some(b']' | b')' | b'}') => self.error("a bracket closes nothing"),
+            Some(b']' | b')' | b'}') => self.error("unmatched closing bracket"),
             Some(_) => {
                 let word = self.word();
                 if word.is_empty() {
@@ -175,7 +175,7 @@ impl<'a> Reader<'a> {
         self.at += 1;
         let mut items = Vec::new();
         loop {
-            self.skip_blanks();
+            self.skip_whitespace();
             if self.peek() == Some(close) {
                 self.at += 1;
                 return Ok(items);
@@ -201,13 +201,13 @@ impl<'a> Reader<'a> {
                     Some((_, same @ ('"' | '\\'))) => text.push(same),
                     _ => {
                         return self
-                            .error("an escape that is not \\n \\t \\r \\\" \\\\ in the string");
+                            .error("a string has an escape other than \\n \\t \\r \\\" \\\\");
                     }
                 },
                 char => text.push(char),
             }
         }
-        self.error("a string does not end")
+        self.error("unterminated string")
     }
 
     fn word(&mut self) -> &'a str {
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn broken_or_hostile_text_is_an_error_and_no_panic() {
+    fn malformed_or_deeply_nested_text_is_an_error() {
         let deep = "[".repeat(100_000);
         for text in [
             "{", "{:a}", "]", "\"abc", "\"\\q\"", "#", "[1 2", "\"\\", "# {", &deep,

@@ -1,7 +1,8 @@
-//! Histories as EDN maps: `{:process 0, :type :invoke, :f :append, :key "0", :value "x"}`.
+//! The parser for histories of EDN maps: `{:process 0, :type :invoke, :f :append, :key "0", :value
+//! "x"}`.
 //!
-//! One map after the other, or one vector of them; Jepsen's `history.edn` is
-//! of this form. Other keys are ignored.
+//! A history is a sequence of maps or one vector of maps, like Jepsen's `history.edn`. Unknown keys
+//! are ignored.
 
 use bytes::Bytes;
 
@@ -11,14 +12,14 @@ use super::jepsen_event::{FUNCTIONS, JepsenEvent, scalar};
 use super::operation::Process;
 use super::parse::{LineError, ParseError};
 
-/// Reads a history of EDN maps.
+/// Parses a history of EDN maps.
 ///
 /// # Errors
-/// The first map that is malformed or cannot follow the ones before it.
+/// Fails at the first map that is malformed or inconsistent with the events before it.
 pub fn parse(text: &str) -> Result<History, ParseError> {
     let mut history = History::new();
     let mut reader = Reader::new(text);
-    // Line numbers are counted forwards with the reader, so a long text is walked once.
+    // Count lines incrementally, so that a long text is scanned only once.
     let (mut line, mut counted) = (0, 0);
     // A vector of events is read one event at a time, which bounds the memory of its syntax tree.
     let mut is_in_vector = false;
@@ -49,16 +50,16 @@ pub fn parse(text: &str) -> Result<History, ParseError> {
 
 fn add(history: &mut History, event: &Edn) -> Result<(), LineError> {
     if !matches!(event, Edn::Map(_)) {
-        return Err(LineError::Syntax("an event is a map".to_owned()));
+        return Err(LineError::Syntax("an event must be a map".to_owned()));
     }
     let is_client_function =
         matches!(event.get("f"), Some(Edn::Keyword(f)) if FUNCTIONS.contains(&f.as_str()));
     let process = match event.get("process") {
         Some(Edn::Int(number)) => u64::try_from(*number).map_err(|_| LineError::Field {
             name: ":process",
-            wanted: "a number from 0",
+            wanted: "a non-negative number",
         })?,
-        // Only the nemesis and its like may be skipped, never a client.
+        // Skip events of the nemesis and similar processes, but never a client's.
         Some(Edn::Keyword(name)) if name == "nemesis" || !is_client_function => return Ok(()),
         Some(_) => {
             return Err(LineError::Field {
@@ -108,7 +109,7 @@ mod tests {
     use crate::check::operation::{Op, Outcome, Response};
 
     #[test]
-    fn nothing_is_skipped_or_unbounded() {
+    fn malformed_and_oversized_events_are_rejected() {
         let event = "{:process 0, :type :invoke, :f :read}";
         assert_eq!(
             parse(&format!("[{event}]"))
@@ -131,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn appends_and_gets_keep_their_keys_and_answers() {
+    fn appends_and_gets_keep_their_keys_and_responses() {
         let history = parse(
             r#"{:process 0, :type :invoke, :f :append, :key "7", :value "x"}
                {:process :nemesis, :type :info, :f :start}
@@ -159,12 +160,12 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_map_is_named_by_its_line() {
+    fn an_error_names_the_line_of_the_invalid_map() {
         for (text, part) in [
             ("{:process 0, :type :invoke, :f :mystery}", "mystery"),
             ("{:process 0, :f :read}", ":type"),
             ("{:type :ok, :f :read}", ":process"),
-            ("{:process 0, :type :ok, :f :read}", "did not call"),
+            ("{:process 0, :type :ok, :f :read}", "did not invoke"),
             ("7", "a map"),
         ] {
             let error = parse(&format!("\n{text}")).expect_err(text).to_string();

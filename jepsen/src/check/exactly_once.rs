@@ -1,9 +1,8 @@
-//! Exactly once, seen from the end: properties that need no search.
+//! Exactly-once checkers that compare a key's final value with the acknowledged writes.
 //!
-//! They are weaker than linearizability and cost nothing, so a run of hours
-//! with millions of operations on one key can still be held to them: after
-//! everything is healed, one final read is compared with what was
-//! acknowledged (DESIGN §3.4, FAULTS 4).
+//! They are weaker than linearizability but need no search, so they also work for runs of hours
+//! with millions of operations on one key. The final value must be read after all faults are
+//! healed.
 
 pub mod append_list;
 pub mod counter_total;

@@ -1,4 +1,5 @@
-//! Histories for tests: random runs that are linearizable by construction, and small falsifications of them.
+//! Test support: random histories that are linearizable by construction, small corruptions of them,
+//! and a brute-force reference checker.
 
 use bytes::Bytes;
 use catena_proto::ids::Seq;
@@ -13,24 +14,24 @@ fn chance(rng: &mut Rng, percent: u64) -> bool {
     rng.below(100) < percent
 }
 
-/// What a generated run looks like.
+/// The parameters of a generated history.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Shape {
     pub(super) model: Model,
     pub(super) clients: u64,
     pub(super) operations: u64,
-    /// How many different values are written; 0 = each write has its own.
+    /// The number of distinct values written; 0 gives each write a unique value.
     pub(super) values: u64,
     pub(super) reads_percent: u64,
     pub(super) unknown_percent: u64,
-    /// Of 100 answers that could tell a version, how many do.
+    /// The percentage of responses that include their version.
     pub(super) versions_percent: u64,
 }
 
 /// The key of all generated operations.
 pub(super) const KEY: Bytes = Bytes::from_static(b"k");
 
-/// A straightforward key, written apart from `key_state` on purpose.
+/// A simple model of one key, deliberately independent of `key_state`.
 #[derive(Clone, Debug, Default)]
 struct Key {
     value: Option<Vec<u8>>,
@@ -55,7 +56,7 @@ impl Key {
             Op::Put { value } => Response::Written {
                 version: self.write(Some(value.to_vec()), gap),
             },
-            // The store does that by itself; no client is made here that asks for it.
+            // Only the store expires keys; generated clients never request it.
             Op::Expire { .. } => return None,
             Op::Delete if self.value.is_none() => Response::Deleted {
                 existed: Some(false),
@@ -105,13 +106,13 @@ impl Key {
 struct Pending {
     process: Process,
     op: Op,
-    /// Its answer (`None` inside = refused), once it took effect.
+    /// The response once the operation has taken effect; the inner `None` means that it failed.
     applied: Option<Option<Response>>,
-    /// Its client has given it up.
-    ghost: bool,
+    /// True if the client has abandoned the operation.
+    is_abandoned: bool,
 }
 
-/// A linearizable history.
+/// Generates a linearizable history.
 pub(super) fn linearizable(seed: u64, shape: Shape) -> History {
     let mut rng = Rng::new(seed);
     let mut history = History::new();
@@ -124,19 +125,19 @@ pub(super) fn linearizable(seed: u64, shape: Shape) -> History {
     let mut pending: Vec<Pending> = Vec::new();
     let mut idle: Vec<u64> = (0..shape.clients).collect();
     let mut left = shape.operations;
-    while left > 0 || pending.iter().any(|op| !op.ghost) {
+    while left > 0 || pending.iter().any(|op| !op.is_abandoned) {
         let choice = rng.below(3);
         if choice == 0 && left > 0 && !idle.is_empty() {
             let process = Process::new(idle.swap_remove(rng.below(idle.len() as u64) as usize));
             let op = random_op(&mut rng, shape, left, &key);
             history
                 .invoke(process, KEY, op.clone(), None)
-                .expect("it is idle");
+                .expect("an idle process");
             pending.push(Pending {
                 process,
                 op,
                 applied: None,
-                ghost: false,
+                is_abandoned: false,
             });
             left -= 1;
         } else if !pending.is_empty() {
@@ -165,12 +166,12 @@ fn step_pending(
     idle: &mut Vec<u64>,
 ) {
     let op = &mut pending[at];
-    if op.applied.is_none() && (!op.ghost || chance(rng, 20)) {
+    if op.applied.is_none() && (!op.is_abandoned || chance(rng, 20)) {
         let gap = rng.below(3);
         op.applied = Some(key.apply(&op.op, gap));
         return;
     }
-    if op.ghost {
+    if op.is_abandoned {
         if op.applied.is_some() || chance(rng, 5) {
             pending.swap_remove(at);
         }
@@ -181,28 +182,28 @@ fn step_pending(
     if chance(rng, shape.unknown_percent) {
         history
             .complete(process, Outcome::Unknown, None)
-            .expect("it is in flight");
-        // Half of them have not happened yet.
-        op.ghost = true;
+            .expect("an operation in flight");
+        // Half of the abandoned operations stay pending.
+        op.is_abandoned = true;
         if chance(rng, 50) {
             pending.swap_remove(at);
         }
         return;
     }
     let outcome = match pending.swap_remove(at).applied.flatten() {
-        Some(answer) => Outcome::Ok(hide_version(rng, shape, answer)),
+        Some(response) => Outcome::Ok(hide_version(rng, shape, response)),
         None => Outcome::Failed,
     };
     history
         .complete(process, outcome, None)
-        .expect("it is in flight");
+        .expect("an operation in flight");
 }
 
-fn hide_version(rng: &mut Rng, shape: Shape, answer: Response) -> Response {
+fn hide_version(rng: &mut Rng, shape: Shape, response: Response) -> Response {
     if chance(rng, shape.versions_percent) {
-        return answer;
+        return response;
     }
-    match answer {
+    match response {
         Response::Read { value, .. } => Response::Read {
             value,
             version: None,
@@ -264,10 +265,10 @@ fn random_op(rng: &mut Rng, shape: Shape, left: u64, key: &Key) -> Op {
     }
 }
 
-/// The same history with the answer of one operation falsified; `None` when it has no answer to falsify.
+/// Returns the history with one response altered, or `None` if it has no suitable response.
 pub(super) fn falsify(history: &History, seed: u64) -> Option<History> {
     let mut rng = Rng::new(seed);
-    let told = |operation: &&Operation| {
+    let reported = |operation: &&Operation| {
         matches!(
             operation.outcome,
             Outcome::Ok(
@@ -275,10 +276,15 @@ pub(super) fn falsify(history: &History, seed: u64) -> Option<History> {
             )
         )
     };
-    let candidates: Vec<Operation> = history.operations().iter().filter(told).cloned().collect();
+    let candidates: Vec<Operation> = history
+        .operations()
+        .iter()
+        .filter(reported)
+        .cloned()
+        .collect();
     let victim = candidates.get(rng.below(candidates.len() as u64) as usize)?;
     let other = &candidates[rng.below(candidates.len() as u64) as usize];
-    let answer = match (&victim.outcome, &other.outcome) {
+    let response = match (&victim.outcome, &other.outcome) {
         (Outcome::Ok(Response::Mismatch { .. }), _) => Response::Written { version: None },
         (Outcome::Ok(Response::Read { .. }), Outcome::Ok(Response::Read { value, version }))
             if other != victim =>
@@ -299,14 +305,14 @@ pub(super) fn falsify(history: &History, seed: u64) -> Option<History> {
     };
     Some(with_outcome(history, |operation| {
         if operation.call == victim.call {
-            Outcome::Ok(answer.clone())
+            Outcome::Ok(response.clone())
         } else {
             operation.outcome.clone()
         }
     }))
 }
 
-/// The same calls and ends with other outcomes.
+/// Returns the same invocations and completions with different outcomes.
 pub(super) fn with_outcome(history: &History, outcome: impl Fn(&Operation) -> Outcome) -> History {
     let mut events: Vec<_> = Vec::new();
     for operation in history.operations() {
@@ -323,21 +329,24 @@ pub(super) fn with_outcome(history: &History, outcome: impl Fn(&Operation) -> Ou
                 let Operation {
                     process, key, op, ..
                 } = operation.clone();
-                again.invoke(process, key, op, None).expect("as before");
+                again
+                    .invoke(process, key, op, None)
+                    .expect("the original order of events");
             }
             Some(outcome) => {
                 again
                     .complete(operation.process, outcome, None)
-                    .expect("as before");
+                    .expect("the original order of events");
             }
         }
     }
     again
 }
 
-/// Whether a history of one key is linearizable, by trying every order of every choice of unknown operations.
+/// Returns true if a single-key history is linearizable, by trying every order of every subset of
+/// the unknown operations.
 pub(super) fn brute_force(model: Model, history: &History) -> bool {
-    let blank = match model {
+    let initial = match model {
         Model::KvAppend => Some(Vec::new()),
         Model::Counter => Some(b"0".to_vec()),
         Model::Register | Model::Catena => None,
@@ -348,18 +357,19 @@ pub(super) fn brute_force(model: Model, history: &History) -> bool {
         .filter(|operation| operation.outcome != Outcome::Failed)
         .collect();
     let mut placed = vec![false; operations.len()];
-    // The first "write" is the blank state, with version 0.
+    // The first "write" is the initial state, with version 0.
     let writes = vec![Some(0)];
-    extend(&operations, &mut placed, &blank, &writes, &blank)
+    extend(&operations, &mut placed, &initial, &writes, &initial)
 }
 
-/// `writes` has what is known of the version of every write so far.
+/// Tries to place the remaining operations. `writes` has the version of each placed write, if
+/// known.
 fn extend(
     operations: &[&Operation],
     placed: &mut Vec<bool>,
     value: &Option<Vec<u8>>,
     writes: &[Option<u64>],
-    blank: &Option<Vec<u8>>,
+    initial: &Option<Vec<u8>>,
 ) -> bool {
     let certain = |operation: &Operation| matches!(operation.outcome, Outcome::Ok(_));
     if operations
@@ -382,14 +392,14 @@ fn extend(
             version: 0,
             seq: 0,
         };
-        let told = match &operation.outcome {
-            Outcome::Ok(answer) => Some(answer),
+        let reported = match &operation.outcome {
+            Outcome::Ok(response) => Some(response),
             _ => None,
         };
-        for (value, writes) in results(&mut key, operation, told, writes, blank) {
+        for (value, writes) in results(&mut key, operation, reported, writes, initial) {
             placed[at] = true;
             let found =
-                versions_can_grow(&writes) && extend(operations, placed, &value, &writes, blank);
+                versions_can_grow(&writes) && extend(operations, placed, &value, &writes, initial);
             placed[at] = false;
             if found {
                 return true;
@@ -401,17 +411,18 @@ fn extend(
 
 type After = (Option<Vec<u8>>, Vec<Option<u64>>);
 
-/// What can follow an operation, if it can have been told that.
+/// Returns the states that can follow an operation with this response; none if the response is
+/// impossible.
 fn results(
     key: &mut Key,
     operation: &Operation,
-    told: Option<&Response>,
+    reported: Option<&Response>,
     writes: &[Option<u64>],
-    blank: &Option<Vec<u8>>,
+    initial: &Option<Vec<u8>>,
 ) -> Vec<After> {
     let before = key.value.clone();
-    let last = *writes.last().expect("the blank state is there");
-    // A condition on the version is decided here, since only the list knows versions.
+    let last = *writes.last().expect("the initial state");
+    // Evaluate a version condition here, since only `writes` has the versions.
     let (op, named) = match &operation.op {
         Op::Cas {
             expect: Expect::Version(version),
@@ -419,7 +430,7 @@ fn results(
         } => {
             let version = version.get();
             let exists = before.is_some();
-            match told {
+            match reported {
                 Some(Response::Mismatch { .. }) => {
                     let can = !exists || last != Some(version);
                     return if can {
@@ -439,25 +450,28 @@ fn results(
         }
         op => (op.clone(), None),
     };
-    let Some(answer) = key.apply(&op, 0) else {
+    let Some(response) = key.apply(&op, 0) else {
         return Vec::new();
     };
     let mut writes = writes.to_vec();
     if named.is_some() {
-        *writes.last_mut().expect("the blank state is there") = named;
+        *writes.last_mut().expect("the initial state") = named;
     }
     let wrote = key.version > 0;
-    let told_version = match (&answer, told) {
+    let reported_version = match (&response, reported) {
         (_, None) => None,
         (
             Response::Read { value: is, .. },
             Some(Response::Read {
-                value: told,
+                value: reported,
                 version,
             }),
         ) => {
-            let told = told.as_ref().map(|told| told.to_vec()).or(blank.clone());
-            if told != is.as_ref().map(|is| is.to_vec()) {
+            let reported = reported
+                .as_ref()
+                .map(|reported| reported.to_vec())
+                .or(initial.clone());
+            if reported != is.as_ref().map(|is| is.to_vec()) {
                 return Vec::new();
             }
             *version
@@ -467,33 +481,34 @@ fn results(
         (
             Response::Deleted { existed: is, .. },
             Some(Response::Deleted {
-                existed: told,
+                existed: reported,
                 version,
             }),
-        ) if told.is_none() || is == told => *version,
+        ) if reported.is_none() || is == reported => *version,
         (
             Response::Counted { value: is, .. },
             Some(Response::Counted {
-                value: told,
+                value: reported,
                 version,
             }),
-        ) if told.is_none() || is == told => *version,
+        ) if reported.is_none() || is == reported => *version,
         _ => return Vec::new(),
     }
     .map(Seq::get);
     if wrote {
-        writes.push(told_version);
-    } else if let Some(told) = told_version {
-        let last = writes.last_mut().expect("the blank state is there");
-        if last.is_some_and(|last| last != told) {
+        writes.push(reported_version);
+    } else if let Some(reported) = reported_version {
+        let last = writes.last_mut().expect("the initial state");
+        if last.is_some_and(|last| last != reported) {
             return Vec::new();
         }
-        *last = Some(told);
+        *last = Some(reported);
     }
     vec![(key.value.clone(), writes)]
 }
 
-/// Whether versions can be given to the untold writes so that all of them grow.
+/// Returns true if the writes without a known version can be given versions so that all versions
+/// increase.
 fn versions_can_grow(writes: &[Option<u64>]) -> bool {
     let mut least = 0;
     for version in writes {

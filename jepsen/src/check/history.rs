@@ -1,10 +1,9 @@
-//! A recorded run in memory: operations in the order of their calls.
+//! An in-memory history: the operations of a run in invocation order.
 //!
-//! Every format parser and every in-process recorder (the simulation) builds
-//! its history through [`History::invoke`] and [`History::complete`], so the
-//! rules of a well-formed history are kept in one place: a process has one
-//! operation in flight; an answer fits its request; what is still open at the
-//! end is *unknown*. A process may go on after an unknown outcome.
+//! All parsers and the simulation build histories through [`History::invoke`] and
+//! [`History::complete`], so well-formedness is enforced in one place: a process has at most one
+//! operation in flight, a response must match its request, and an operation that never completes
+//! has an unknown outcome. A process may continue after an unknown outcome.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -19,54 +18,55 @@ use super::watch::WatchRecord;
 #[doc(hidden)]
 pub use crate::compat::check_history::*;
 
-/// Most events that one history may hold: positions are 32-bit.
+/// The maximum number of events in a history; event indices have 32 bits.
 pub const EVENTS_MAX: u32 = u32::MAX - 1;
 
-/// Clocks may be wrong by one part in so many (ρ, DESIGN §3.5).
+/// The reciprocal of the clock drift bound ρ: clock rates differ by at most 1 in 1,000.
 const CLOCK_ERROR_PART: u64 = 1_000;
 
-/// Why an event cannot follow the ones before it.
+/// A reason why an event is inconsistent with the events before it.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum HistoryError {
-    /// A process called while its last operation was open.
+    /// A process invoked an operation while its previous one was in flight.
     #[error(
-        "process {0} calls an operation while its last one is open: record `ok`, `fail` or `info` for that one first"
+        "process {0} invokes an operation while its previous one is open: record `ok`, `fail` \
+         or `info` for that one first"
     )]
     StillOpen(u64),
-    /// A process ended an operation that it had not called.
-    #[error("process {0} ends an operation that it did not call: record its `invoke` first")]
+    /// A process completed an operation that it had not invoked.
+    #[error("process {0} completes an operation that it did not invoke: record its `invoke` first")]
     NotOpen(u64),
-    /// The answer belongs to another kind of request.
-    #[error("process {process} was answered something that is no answer to `{op}`")]
+    /// The response is for a different kind of request.
+    #[error("the response to process {process} is not valid for `{op}`")]
     WrongAnswer {
         /// The process.
         process: u64,
-        /// The open operation's name.
+        /// The name of the operation in flight.
         op: &'static str,
     },
-    /// There is no room for another position.
+    /// The history already has [`EVENTS_MAX`] events.
     #[error("the history has more than {EVENTS_MAX} events: split it by key, and check each part")]
     TooLong,
 }
 
-/// A recorded run.
+/// The operations, scans and watches that clients recorded during a run.
 #[derive(Clone, Debug, Default)]
 pub struct History {
     operations: Vec<Operation>,
     /// The index of each process's open operation.
     open: BTreeMap<Process, usize>,
-    moments: u32,
+    event_count: u32,
     scans: Vec<CompletedScan>,
     open_scans: BTreeMap<Process, (Scan, EventIndex)>,
     watches: Vec<WatchRecord>,
-    /// The operations that each open batch consists of.
+    /// The range of `operations` that belongs to each process's open batch.
     open_batches: BTreeMap<Process, Range<usize>>,
-    /// Values whose time will be over, by when that can be at the earliest, in nanoseconds.
+    /// Values with a TTL, by the earliest time at which they can expire, in nanoseconds.
     expiring: BTreeMap<(u64, usize), Expiring>,
     reads_not_checked: u64,
 }
 
-/// A value that was written with a time to live.
+/// A value that was written with a TTL.
 #[derive(Clone, Debug)]
 struct Expiring {
     process: Process,
@@ -74,30 +74,31 @@ struct Expiring {
     value: Bytes,
 }
 
-/// How a batch ended.
+/// The outcome of a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BatchOutcome {
-    /// All changes were made, perhaps with this version.
+    /// All changes were applied, with this version if it is known.
     Written(Option<Seq>),
-    /// A condition did not hold, so nothing was changed. Which one, and the version that its key had, if that is known.
+    /// A condition failed, so nothing changed. Holds the index of the change with that condition
+    /// and the version of its key, if known.
     Mismatch(Option<usize>, Option<Seq>),
-    /// Nothing was done and nothing will be.
+    /// The batch was not applied and never will be.
     Failed,
-    /// It may be done at any later time, whole, or never.
+    /// The batch may be applied atomically at any later time, or never.
     Unknown,
 }
 
 impl History {
-    /// An empty history.
+    /// Creates an empty history.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Records that `process` calls `op` now; the recorder must do so *before* the request leaves.
+    /// Records that `process` invokes `op`. Must be called *before* the request is sent.
     ///
     /// # Errors
-    /// When the process has an operation in flight, or the history is full.
+    /// Fails if the process has an operation in flight, or the history is full.
     pub fn invoke(
         &mut self,
         process: Process,
@@ -121,10 +122,12 @@ impl History {
         Ok(())
     }
 
-    /// Records how the operation in flight of `process` ended; the recorder must do so *after* the answer came.
+    /// Records the outcome of the operation that `process` has in flight. Must be called *after*
+    /// the response has arrived.
     ///
     /// # Errors
-    /// When the process has none in flight, the answer is no answer to it, or the history is full.
+    /// Fails if the process has no operation in flight, the response does not match the request, or
+    /// the history is full.
     pub fn complete(
         &mut self,
         process: Process,
@@ -135,12 +138,12 @@ impl History {
             return Err(HistoryError::NotOpen(process.get()));
         };
         self.expire(time_ns)?;
-        let end = self.next_moment()?;
+        let end = self.next_event()?;
         let Some(operation) = self.operations.get_mut(index) else {
             return Err(HistoryError::NotOpen(process.get()));
         };
-        if let Outcome::Ok(answer) = &outcome
-            && !answer.is_valid_for(&operation.op)
+        if let Outcome::Ok(response) = &outcome
+            && !response.is_valid_for(&operation.op)
         {
             return Err(HistoryError::WrongAnswer {
                 process: process.get(),
@@ -154,19 +157,18 @@ impl History {
         Ok(())
     }
 
-    /// The request that `process` has in flight.
+    /// Returns the single-key operation that `process` has in flight.
     #[must_use]
     pub fn in_flight(&self, process: Process) -> Option<&Operation> {
         self.operations.get(*self.open.get(&process)?)
     }
 
-    /// Records that `process` asks for several changes at once now: an operation for each key, with its condition.
+    /// Records that `process` invokes a batch, as one operation per key with that key's condition.
     ///
-    /// Each key is linearizable by itself if the batch is; that all changes are made together is
-    /// another property ([`super::bank`]).
+    /// If the batch is linearizable, so is each key. [`super::bank`] checks atomicity.
     ///
     /// # Errors
-    /// As [`History::invoke`].
+    /// See [`History::invoke`].
     pub fn invoke_batch(
         &mut self,
         process: Process,
@@ -192,10 +194,10 @@ impl History {
         Ok(())
     }
 
-    /// Records how the batch of `process` ended.
+    /// Records the outcome of the batch that `process` has in flight.
     ///
     /// # Errors
-    /// When the process has no batch in flight, or the history is full.
+    /// Fails if the process has no batch in flight, or the history is full.
     pub fn complete_batch(
         &mut self,
         process: Process,
@@ -205,7 +207,7 @@ impl History {
         self.expire(time_ns)?;
         let batch = self.open_batches.remove(&process);
         let batch = batch.ok_or(HistoryError::NotOpen(process.get()))?;
-        let moment = self.next_moment()?;
+        let moment = self.next_event()?;
         let operations = self.operations.get_mut(batch).unwrap_or_default();
         for (at, operation) in operations.iter_mut().enumerate() {
             operation.end = Some(moment);
@@ -233,11 +235,12 @@ impl History {
         Ok(())
     }
 
-    /// Records that the value which `process` is about to write at `time_ns` has a time to live.
+    /// Records that the value which `process` is about to write at `time_ns` has a TTL.
     ///
-    /// The store counts that time by its log, which is never faster than a clock. So from then on the key may
-    /// be removed at any moment, if it still has the value: an operation that nobody is told about. Without
-    /// a time in the history that may be at once.
+    /// The store measures a TTL in log time, which never runs faster than a clock. Once the TTL has
+    /// passed, the store may therefore delete the key at any time if it still has this value; the
+    /// history gets an [`Op::Expire`] with an unknown outcome. Without `time_ns` the key may expire
+    /// immediately.
     pub fn record_ttl(
         &mut self,
         process: Process,
@@ -259,10 +262,10 @@ impl History {
         self.expiring.insert((due, self.operations.len()), expiring);
     }
 
-    /// Adds the removals that have become possible by now.
+    /// Adds an [`Op::Expire`] for each TTL that may have passed by `now_ns`.
     fn expire(&mut self, now_ns: Option<u64>) -> Result<(), HistoryError> {
         while let Some(next) = self.expiring.first_entry() {
-            // Without times everything may have happened.
+            // Without a timestamp, any TTL may have passed.
             if now_ns.is_some_and(|now| next.key().0 > now) {
                 break;
             }
@@ -271,7 +274,7 @@ impl History {
                 key,
                 value,
             } = next.remove();
-            let call = self.next_moment()?;
+            let call = self.next_event()?;
             self.operations.push(Operation {
                 process,
                 key,
@@ -286,20 +289,21 @@ impl History {
         Ok(())
     }
 
-    /// Records that `process` begins a scan now.
+    /// Records that `process` invokes a scan.
     ///
     /// # Errors
-    /// As [`History::invoke`].
+    /// See [`History::invoke`].
     pub fn invoke_scan(&mut self, process: Process, scan: Scan) -> Result<(), HistoryError> {
         let call = self.call(process)?;
         self.open_scans.insert(process, (scan, call));
         Ok(())
     }
 
-    /// Records the pages that the scan of `process` brought; `None` if it failed, or if they are not known.
+    /// Records the pages that the scan of `process` returned; `None` if it failed or they are
+    /// unknown.
     ///
     /// # Errors
-    /// When the process scans nothing, or the history is full.
+    /// Fails if the process has no scan in flight, or the history is full.
     pub fn complete_scan(
         &mut self,
         process: Process,
@@ -307,7 +311,7 @@ impl History {
     ) -> Result<(), HistoryError> {
         let open = self.open_scans.remove(&process);
         let (scan, call) = open.ok_or(HistoryError::NotOpen(process.get()))?;
-        let end = self.next_moment()?;
+        let end = self.next_event()?;
         match pages {
             None => self.reads_not_checked += 1,
             Some(pages) => self.scans.push(CompletedScan {
@@ -321,24 +325,25 @@ impl History {
         Ok(())
     }
 
-    /// All scans that were answered, in the order of their ends.
+    /// Returns the scans that returned pages, in completion order.
     #[must_use]
     pub fn scans(&self) -> &[CompletedScan] {
         &self.scans
     }
 
-    /// Records what a watch told, once it is over. It is no operation: whoever watches may do other things meanwhile.
+    /// Records the changes that a finished watch delivered. A watch is not an operation, so its
+    /// process may run operations meanwhile.
     pub fn add_watch(&mut self, watched: WatchRecord) {
         self.watches.push(watched);
     }
 
-    /// What watches told, in the order of their ends.
+    /// Returns the recorded watches, in completion order.
     #[must_use]
     pub fn watches(&self) -> &[WatchRecord] {
         &self.watches
     }
 
-    /// The part of a history that is about keys with this prefix, for a verdict of its own.
+    /// Returns the operations, scans and watches on keys with `prefix`, to be checked separately.
     #[must_use]
     pub fn with_prefix(&self, prefix: &[u8]) -> Self {
         let operations = self.operations.iter();
@@ -358,29 +363,29 @@ impl History {
                 .filter(|watched| watched.prefix.starts_with(prefix))
                 .cloned()
                 .collect(),
-            moments: self.moments,
+            event_count: self.event_count,
             ..Self::default()
         }
     }
 
-    /// Counts a read that no checker understands, so that the report can say so.
+    /// Counts a read that no checker can verify, so that the report can mention it.
     pub fn count_unchecked_read(&mut self) {
         self.reads_not_checked += 1;
     }
 
-    /// How many reads [`History::count_unchecked_read`] counted.
+    /// Returns the number of reads that no checker can verify.
     #[must_use]
     pub const fn reads_not_checked(&self) -> u64 {
         self.reads_not_checked
     }
 
-    /// All operations in the order of their calls.
+    /// Returns all operations in invocation order.
     #[must_use]
     pub fn operations(&self) -> &[Operation] {
         &self.operations
     }
 
-    /// The operations of each key, in the order of their calls.
+    /// Returns the operations of each key in invocation order.
     #[must_use]
     pub fn by_key(&self) -> BTreeMap<&Bytes, Vec<&Operation>> {
         let mut keys: BTreeMap<&Bytes, Vec<&Operation>> = BTreeMap::new();
@@ -390,7 +395,7 @@ impl History {
         keys
     }
 
-    /// The moment of a call of `process`, which must have nothing in flight.
+    /// Allocates the event index for an invocation by `process`, which must be idle.
     fn call(&mut self, process: Process) -> Result<EventIndex, HistoryError> {
         let is_open = self.open.contains_key(&process)
             || self.open_scans.contains_key(&process)
@@ -398,15 +403,15 @@ impl History {
         if is_open {
             return Err(HistoryError::StillOpen(process.get()));
         }
-        self.next_moment()
+        self.next_event()
     }
 
-    fn next_moment(&mut self) -> Result<EventIndex, HistoryError> {
-        if self.moments >= EVENTS_MAX {
+    fn next_event(&mut self) -> Result<EventIndex, HistoryError> {
+        if self.event_count >= EVENTS_MAX {
             return Err(HistoryError::TooLong);
         }
-        let moment = EventIndex::new(self.moments);
-        self.moments += 1;
+        let moment = EventIndex::new(self.event_count);
+        self.event_count += 1;
         Ok(moment)
     }
 }
@@ -430,14 +435,14 @@ mod tests {
         );
         history
             .complete(p, Outcome::Unknown, None)
-            .expect("its end");
+            .expect("a completion");
         history
             .invoke(p, key(), Op::Get, None)
-            .expect("goes on after an unknown outcome");
+            .expect("a process may continue after an unknown outcome");
     }
 
     #[test]
-    fn what_is_still_open_at_the_end_is_unknown() {
+    fn an_operation_without_a_completion_is_unknown() {
         let mut history = History::new();
         history
             .invoke(Process::new(1), key(), Op::Delete, None)
@@ -447,7 +452,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_may_be_gone_once_its_time_is_over_and_not_before() {
+    fn a_value_may_expire_only_after_its_ttl() {
         let p = Process::new(1);
         let second = |s: u64| Some(s * 1_000_000_000);
         let mut history = History::new();
@@ -458,7 +463,9 @@ mod tests {
         };
         history.invoke(p, key(), put, second(1)).expect("call");
         let written = Outcome::Ok(Response::Written { version: None });
-        history.complete(p, written, second(2)).expect("its end");
+        history
+            .complete(p, written, second(2))
+            .expect("a completion");
         assert_eq!(history.operations().len(), 1);
         history.invoke(p, key(), Op::Get, second(4)).expect("call");
         let ops: Vec<&Op> = history.operations().iter().map(|it| &it.op).collect();
@@ -466,7 +473,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_of_another_kind_is_refused() {
+    fn a_response_of_another_kind_is_rejected() {
         let p = Process::new(1);
         let mut history = History::new();
         history.invoke(p, key(), Op::Get, None).expect("call");

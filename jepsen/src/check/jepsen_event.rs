@@ -1,11 +1,10 @@
-//! What Jepsen's events mean, whichever way they were written down.
+//! The meaning of Jepsen's events, shared by the EDN parser and the log parser.
 //!
-//! - `:info` is *unknown*, and its process may call again.
-//! - `:fail` of a `:cas` that repeats its arguments is the observation that
-//!   the comparison did not match (this is how the etcd histories were
-//!   recorded, and what their verdicts rest on); any other `:fail`, such as
-//!   `:timed-out` of a read, only says that nothing was done.
-//! - Events of processes that are no numbers (`:nemesis`) concern no client.
+//! - `:info` is an unknown outcome, and its process may invoke again.
+//! - A `:fail` of a `:cas` that repeats its arguments is an observed mismatch. The etcd histories
+//!   were recorded that way, and their verdicts depend on it. Any other `:fail`, such as a read's
+//!   `:timed-out`, means only that the operation had no effect.
+//! - Events of non-numeric processes, such as `:nemesis`, are not client operations.
 
 use bytes::Bytes;
 
@@ -19,7 +18,7 @@ pub(super) const FUNCTIONS: [&str; 10] = [
     "read", "get", "write", "put", "append", "delete", "add", "incr", "inc", "cas",
 ];
 
-/// One event, in Jepsen's words.
+/// One event of a Jepsen history.
 #[derive(Debug)]
 pub(super) struct JepsenEvent<'a> {
     /// The client.
@@ -30,9 +29,9 @@ pub(super) struct JepsenEvent<'a> {
     pub(super) function: &'a str,
     /// The key; histories of a single register have none.
     pub(super) key: Bytes,
-    /// Argument or result.
+    /// The argument or the result.
     pub(super) value: &'a Edn,
-    /// Whether the event names an error.
+    /// True if the event has an `:error`.
     pub(super) has_error: bool,
     /// Nanoseconds since the start of the run.
     pub(super) time_ns: Option<u64>,
@@ -48,7 +47,7 @@ impl JepsenEvent<'_> {
             return Err(HistoryError::NotOpen(self.process.get()).into());
         };
         let outcome = match self.kind {
-            "ok" => Outcome::Ok(self.answer(&open.op)?),
+            "ok" => Outcome::Ok(self.response(&open.op)?),
             "fail" if self.is_mismatch(&open.op) => {
                 Outcome::Ok(Response::Mismatch { version: None })
             }
@@ -103,7 +102,7 @@ impl JepsenEvent<'_> {
         })
     }
 
-    fn answer(&self, op: &Op) -> Result<Response, LineError> {
+    fn response(&self, op: &Op) -> Result<Response, LineError> {
         Ok(match op {
             Op::Get => Response::Read {
                 value: scalar(self.value).ok_or(SCALAR)?,
@@ -141,7 +140,8 @@ const PAIR: LineError = LineError::Field {
     wanted: "a pair [old new]",
 };
 
-/// `nil` as absent, a string or number as its bytes; `None` for anything else.
+/// Converts `nil` to absent, and a string or number to its bytes. Returns `None` for any other
+/// value.
 pub(super) fn scalar(value: &Edn) -> Option<Option<Bytes>> {
     match value {
         Edn::Nil => Some(None),

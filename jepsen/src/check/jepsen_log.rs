@@ -1,9 +1,8 @@
-//! Histories as Jepsen logs them: `INFO  jepsen.util - 0 :invoke :cas [3 0]`.
+//! The parser for Jepsen's log lines: `INFO  jepsen.util - 0 :invoke :cas [3 0]`.
 //!
-//! What stands before the process is the logger's and varies with its
-//! settings, so an event is found by its shape: a process, one of
-//! `:invoke :ok :fail :info`, a function, a value. Other lines of a log are
-//! skipped, unless they resemble an event: a skipped event could hide a violation.
+//! The prefix before the process depends on the logger's settings, so an event is recognized by its
+//! shape: a process, one of `:invoke :ok :fail :info`, a function and a value. Other lines are
+//! skipped, unless they resemble an event: skipping an event could hide a violation.
 
 use bytes::Bytes;
 
@@ -15,10 +14,10 @@ use super::parse::{LineError, ParseError};
 
 const TYPES: [&str; 4] = [":invoke", ":ok", ":fail", ":info"];
 
-/// Reads a history from Jepsen's log lines.
+/// Parses a history from Jepsen's log lines.
 ///
 /// # Errors
-/// The first event that is malformed or cannot follow the ones before it.
+/// Fails at the first event that is malformed or inconsistent with the events before it.
 pub fn parse(text: &str) -> Result<History, ParseError> {
     let mut history = History::new();
     for (index, line) in text.lines().enumerate() {
@@ -27,8 +26,8 @@ pub fn parse(text: &str) -> Result<History, ParseError> {
     Ok(history)
 }
 
-/// Whether a line could be the first of such a log.
-pub(super) fn looks_like_it(line: &str) -> bool {
+/// Returns true if `line` could be the first line of a Jepsen log.
+pub(super) fn is_log_line(line: &str) -> bool {
     line.contains("jepsen") || line.split_whitespace().any(|word| TYPES.contains(&word))
 }
 
@@ -39,9 +38,9 @@ fn is_function(word: &str) -> bool {
         .any(|known| known.eq_ignore_ascii_case(name))
 }
 
-/// Refuses text that is not read as an event but has the shape of one: a process number followed by
-/// a keyword, or a type followed by a client's function.
-fn refuse_event_in(text: &str) -> Result<(), LineError> {
+/// Rejects text that was not parsed as an event but resembles one: a process number followed by a
+/// keyword, or a type followed by a client function.
+fn reject_event_in(text: &str) -> Result<(), LineError> {
     let is_type = |word: &str| {
         let name = word.trim_start_matches(|c: char| c.is_ascii_digit() || c == ':');
         TYPES
@@ -52,7 +51,7 @@ fn refuse_event_in(text: &str) -> Result<(), LineError> {
     for word in text.split_whitespace() {
         window = [window[1], window[2], word];
         let [before, first, second] = window;
-        // Maps that a log prints have numbers after keywords.
+        // Logged maps have numbers after keywords.
         let is_in_map = before.trim_start_matches(['{', '[', '(']).starts_with(':');
         let is_number = |word: &str| word.parse::<u64>().is_ok();
         let is_event = is_number(first) && second.starts_with(':') && !is_in_map
@@ -60,8 +59,9 @@ fn refuse_event_in(text: &str) -> Result<(), LineError> {
             || is_function(second) && is_number(before) && !first.starts_with(':');
         if is_event {
             return Err(LineError::Syntax(format!(
-                "`{first} {second}` is part of a malformed event; write one event a line, as in `0 :ok :read 2`, \
-                 with a process number and :invoke, :ok, :fail or :info"
+                "`{first} {second}` is part of a malformed event; write one event per line, \
+                 as in `0 :ok :read 2`, with a process number and :invoke, :ok, :fail or \
+                 :info"
             )));
         }
     }
@@ -74,7 +74,7 @@ fn parse_line(history: &mut History, line: &str) -> Result<(), LineError> {
     let kind = loop {
         let trimmed = rest.trim_start();
         if trimmed.is_empty() {
-            return refuse_event_in(line);
+            return reject_event_in(line);
         }
         let end = trimmed.find(char::is_whitespace).unwrap_or(trimmed.len());
         let (word, after) = trimmed.split_at(end);
@@ -85,7 +85,7 @@ fn parse_line(history: &mut History, line: &str) -> Result<(), LineError> {
         before = word;
     };
     if before.starts_with(':') {
-        return refuse_event_in(line);
+        return reject_event_in(line);
     }
     let process = before.parse().map_err(|_| LineError::Field {
         name: "process",
@@ -104,7 +104,7 @@ fn parse_line(history: &mut History, line: &str) -> Result<(), LineError> {
         });
     };
     let value = next("value")?;
-    refuse_event_in(&rest[reader.position()..])?;
+    reject_event_in(&rest[reader.position()..])?;
     JepsenEvent {
         process: Process::new(process),
         kind: kind.trim_start_matches(':'),
@@ -123,7 +123,7 @@ mod tests {
     use crate::check::operation::{Outcome, Response};
 
     #[test]
-    fn outcomes_are_told_apart() {
+    fn each_event_type_maps_to_its_outcome() {
         let history = parse(
             "INFO  jepsen.core - Run starts\n\
              INFO  jepsen.core - {:count 3 :op {:process 0, :type :ok, :f :read, :value 2}}\n\
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_event_is_not_skipped() {
+    fn a_malformed_event_is_not_skipped() {
         for line in [
             "INFO  jepsen.util - 0\t:invoke",
             "INFO  jepsen.util - x\t:invoke\t:read\tnil",

@@ -1,4 +1,4 @@
-//! Batches in our own history format: [`super::json_lines`] has the rest.
+//! Batch events in Catena's history format; see [`super::json_lines`] for the format itself.
 //!
 //! ```text
 //! {"type":"invoke","process":0,"op":"batch","changes":[{"op":"put","key":"a","value":"90","expect_version":17},{"op":"delete","key":"b"}]}
@@ -6,8 +6,8 @@
 //! {"type":"ok","process":0,"op":"batch","matched":false,"condition":0,"version":18}
 //! ```
 //!
-//! A change is written as the call of the same operation; `put` may carry a
-//! condition, and then reads as `cas`. `condition` is the index of the change whose condition did not hold.
+//! A change has the fields of the corresponding single-key invocation. A `put` with a condition is
+//! read as a `cas`. `condition` is the index of the change whose condition failed.
 
 use bytes::Bytes;
 use serde_json::{Map, Value, json};
@@ -17,7 +17,7 @@ use super::json_lines::{Fields, finish, op_fields};
 use super::operation::{Op, Process};
 use super::parse::LineError;
 
-/// The line for a batch's call.
+/// Formats the invocation of a batch.
 #[must_use]
 pub fn batch_invoke_line(
     process: Process,
@@ -31,7 +31,7 @@ pub fn batch_invoke_line(
     finish(event, time_ns)
 }
 
-/// The line for a batch's end; `error` is for people.
+/// Formats the completion of a batch. Checkers ignore `error`.
 #[must_use]
 pub fn batch_end_line(
     process: Process,
@@ -58,7 +58,7 @@ pub fn batch_end_line(
     finish(event, time_ns)
 }
 
-/// What a call changes.
+/// Parses the changes of a batch invocation.
 pub(super) fn changes(event: &Map<String, Value>) -> Result<Vec<(Bytes, Op)>, LineError> {
     let wrong = || LineError::Field {
         name: "changes",
@@ -85,7 +85,7 @@ pub(super) fn changes(event: &Map<String, Value>) -> Result<Vec<(Bytes, Op)>, Li
         .collect()
 }
 
-/// How a batch ended whose last line has this `type`.
+/// Parses the outcome of a batch from its completion, whose `type` is `kind`.
 pub(super) fn end(kind: &str, fields: &Fields<'_>) -> Result<BatchOutcome, LineError> {
     let version = fields.version()?;
     Ok(match kind {

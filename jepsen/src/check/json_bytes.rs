@@ -1,15 +1,14 @@
-//! Keys and values in JSON: a string, or `{"base64":"…"}` for what is not UTF-8.
+//! Keys and values in JSON: a string, or `{"base64":"…"}` for bytes that are not UTF-8.
 //!
-//! INTERFACE fixes this form for everything that Catena prints. The codec is
-//! the standard alphabet with padding (RFC 4648 §4), and only the canonical
-//! form is read.
+//! All of Catena's JSON output uses this form. The encoding is the standard alphabet with padding
+//! (RFC 4648, section 4), and only its canonical form is accepted.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use serde_json::{Value, json};
 
-/// The JSON form of `bytes`.
+/// Converts bytes to their JSON form.
 #[must_use]
 pub(super) fn to_json(bytes: &[u8]) -> Value {
     match std::str::from_utf8(bytes) {
@@ -18,7 +17,8 @@ pub(super) fn to_json(bytes: &[u8]) -> Value {
     }
 }
 
-/// The bytes of a JSON form; a number stands for its decimal digits. `None` when it is none of these.
+/// Converts a JSON form to bytes; a number stands for its decimal digits. Returns `None` for any
+/// other value.
 #[must_use]
 pub(super) fn from_json(value: &Value) -> Option<Bytes> {
     match value {

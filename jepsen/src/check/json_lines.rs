@@ -1,7 +1,6 @@
-//! Our own history format: JSON lines, one event a line, in the order of events.
+//! The parser and writer for Catena's history format: JSON lines, one event per line.
 //!
-//! `docs/reference/history-format.md` is its public description; the reader and the
-//! writer here are held to it by tests. In short:
+//! `docs/reference/history-format.md` specifies the format, and tests check its examples. In short:
 //!
 //! ```text
 //! {"type":"note","text":"seed 7, fault: kill node 2"}
@@ -13,9 +12,9 @@
 //! {"type":"info","process":1,"error":"deadline exceeded"}
 //! ```
 //!
-//! The order of the lines is the order of the events; `time` (nanoseconds
-//! since the start of the run) is for people. Fields that are not known are
-//! ignored, so recorders can add their own.
+//! The order of the lines is the order of the events. `time`, in nanoseconds since the start of the
+//! run, is used only for display and for TTLs. Unknown fields are ignored, so recorders can add
+//! their own.
 
 use bytes::Bytes;
 use catena_proto::ids::Seq;
@@ -27,10 +26,10 @@ use super::operation::{Expect, Op, Outcome, Process, Response};
 use super::parse::{EVENT_VALUES_MAX, LineError, ParseError};
 use super::{json_batch, json_scan, json_watch};
 
-/// Reads a history in our own format.
+/// Parses a history in Catena's format.
 ///
 /// # Errors
-/// The first line that is malformed or cannot follow the ones before it.
+/// Fails at the first line that is malformed or inconsistent with the events before it.
 pub fn parse(text: &str) -> Result<History, ParseError> {
     let mut history = History::new();
     for (index, line) in text.lines().enumerate() {
@@ -41,7 +40,7 @@ pub fn parse(text: &str) -> Result<History, ParseError> {
     Ok(history)
 }
 
-/// The line for a call; what it writes may have a time to live.
+/// Formats the invocation of a single-key operation, with the TTL of a write if it has one.
 #[must_use]
 pub fn invoke_line(
     process: Process,
@@ -59,7 +58,7 @@ pub fn invoke_line(
     finish(event, time_ns)
 }
 
-/// What is asked of a key: the part of a call that a change in a batch has, too.
+/// Returns the fields that describe an operation, shared by invocations and the changes of a batch.
 pub(super) fn op_fields(key: &[u8], op: &Op) -> Value {
     let mut event = json!({ "op": op.name(), "key": to_json(key) });
     match op {
@@ -79,7 +78,7 @@ pub(super) fn op_fields(key: &[u8], op: &Op) -> Value {
     event
 }
 
-/// The line for the end of the operation that `process` has in flight; `error` is for people.
+/// Formats the completion of the operation that `process` has in flight. Checkers ignore `error`.
 #[must_use]
 pub fn end_line(
     process: Process,
@@ -93,8 +92,8 @@ pub fn end_line(
         Outcome::Unknown => "info",
     };
     let mut event = json!({ "type": kind, "process": process.get() });
-    if let Outcome::Ok(answer) = outcome {
-        let version = match answer {
+    if let Outcome::Ok(response) = outcome {
+        let version = match response {
             Response::Read { value, version } => {
                 event["value"] = value.as_ref().map_or(Value::Null, |value| to_json(value));
                 version
@@ -127,13 +126,14 @@ pub fn end_line(
     finish(event, time_ns)
 }
 
-/// A whole history in our own format, but for what is more than an operation of one key: scans, batches, times to live.
+/// Formats the single-key operations of a history. Scans, watches, TTLs and the grouping of batches
+/// are not written.
 #[must_use]
 pub fn to_json_lines(history: &History) -> String {
     let mut events: Vec<(_, String)> = Vec::new();
     for operation in history.operations() {
         if matches!(operation.op, Op::Expire { .. }) {
-            // It follows from the write before it.
+            // An expiry is derived from its write and has no line of its own.
             continue;
         }
         let called = invoke_line(
@@ -183,7 +183,7 @@ fn parse_line(history: &mut History, line: &str) -> Result<(), LineError> {
         return Err(LineError::Syntax(why));
     }
     let event: Map<String, Value> = serde_json::from_str(line)
-        .map_err(|error| LineError::Syntax(format!("{error}; write one JSON object a line")))?;
+        .map_err(|error| LineError::Syntax(format!("{error}; write one JSON object per line")))?;
     let fields = Fields(&event);
     let kind = fields.text("type")?;
     if kind == "note" {
@@ -197,14 +197,14 @@ fn parse_line(history: &mut History, line: &str) -> Result<(), LineError> {
     let time_ns = fields.count("time")?;
     match kind {
         "invoke" if fields.text("op")? == "scan" => {
-            Ok(history.invoke_scan(process, json_scan::asked(&fields)?)?)
+            Ok(history.invoke_scan(process, json_scan::parse_scan(&fields)?)?)
         }
         "ok" | "fail" | "info" if matches!(fields.text("op"), Ok("scan")) => {
             Ok(history.complete_scan(process, json_scan::pages(&event)?)?)
         }
         "invoke" if fields.text("op")? == "watch" => Ok(()),
         "ok" | "fail" | "info" if matches!(fields.text("op"), Ok("watch")) => {
-            match json_watch::watched(process, &fields)? {
+            match json_watch::parse_watch(process, &fields)? {
                 Some(watched) => history.add_watch(watched),
                 None => history.count_unchecked_read(),
             }
@@ -229,8 +229,8 @@ fn parse_line(history: &mut History, line: &str) -> Result<(), LineError> {
                 Some(operation) => operation.op.clone(),
                 None => return Err(super::history::HistoryError::NotOpen(process.get()).into()),
             };
-            let answer = fields.answer(&op)?;
-            Ok(history.complete(process, Outcome::Ok(answer), time_ns)?)
+            let response = fields.response(&op)?;
+            Ok(history.complete(process, Outcome::Ok(response), time_ns)?)
         }
         "fail" => Ok(history.complete(process, Outcome::Failed, time_ns)?),
         "info" => Ok(history.complete(process, Outcome::Unknown, time_ns)?),
@@ -262,7 +262,7 @@ impl Fields<'_> {
                 Some(count) => Ok(Some(count)),
                 None => Err(LineError::Field {
                     name,
-                    wanted: "a whole number from 0",
+                    wanted: "a non-negative integer",
                 }),
             },
         }
@@ -279,7 +279,7 @@ impl Fields<'_> {
         }
     }
 
-    /// A signed number, which may be written as a string (as the CLI prints the result of `incr`).
+    /// Parses a signed integer, which may be a string, as the CLI prints the result of `incr`.
     fn signed(&self, name: &'static str) -> Result<Option<i64>, LineError> {
         let number = match self.0.get(name) {
             None | Some(Value::Null) => return Ok(None),
@@ -290,12 +290,12 @@ impl Fields<'_> {
             Some(number) => Ok(Some(number)),
             None => Err(LineError::Field {
                 name,
-                wanted: "a 64-bit whole number",
+                wanted: "a 64-bit integer",
             }),
         }
     }
 
-    pub(super) fn bytes_if_there(&self, name: &'static str) -> Result<Option<Bytes>, LineError> {
+    pub(super) fn optional_bytes(&self, name: &'static str) -> Result<Option<Bytes>, LineError> {
         match self.0.get(name) {
             None | Some(Value::Null) => Ok(None),
             Some(_) => self.bytes(name).map(Some),
@@ -363,17 +363,17 @@ impl Fields<'_> {
         }
     }
 
-    fn answer(&self, op: &Op) -> Result<Response, LineError> {
+    fn response(&self, op: &Op) -> Result<Response, LineError> {
         let version = self.version()?;
         Ok(match op {
-            // No client asks for it, so `op` never reads it.
+            // Unreachable from input: `Fields::op` never returns an expiry.
             Op::Expire { .. } => {
                 return Err(LineError::Unsupported {
                     what: "op",
                     found: op.name().to_owned(),
                 });
             }
-            // "Absent" must be said: a lost field is not an answer.
+            // An absent key needs an explicit `null`, so that a missing field is an error.
             Op::Get => match self.0.get("value") {
                 Some(Value::Null) => Response::Read {
                     value: None,
@@ -427,16 +427,16 @@ mod tests {
 "#;
 
     #[test]
-    fn what_is_written_reads_back_the_same() {
+    fn a_history_round_trips() {
         let history = parse(EXAMPLE).expect("the example is well formed");
         assert_eq!(history.operations().len(), 8);
         assert_eq!(history.reads_not_checked(), 1);
-        let again = parse(&to_json_lines(&history)).expect("our own lines are well formed");
+        let again = parse(&to_json_lines(&history)).expect("the writer's output is well formed");
         assert_eq!(again.operations(), history.operations());
     }
 
     #[test]
-    fn malformed_lines_are_named_by_number_and_cause() {
+    fn errors_name_the_line_and_the_cause() {
         let open = r#"{"type":"invoke","process":0,"op":"get","key":"a"}"#;
         for (line, part) in [
             ("nonsense", "expected"),
@@ -466,7 +466,7 @@ mod tests {
                 "open",
             ),
             (r#"{"type":"ok","process":0}"#, "`value`"),
-            (r#"{"type":"ok","process":9}"#, "did not call"),
+            (r#"{"type":"ok","process":9}"#, "did not invoke"),
             (r#"{"type":"maybe","process":0}"#, "maybe"),
         ] {
             let error = parse(&format!("{open}\n{line}\n"))

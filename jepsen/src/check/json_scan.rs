@@ -1,11 +1,11 @@
-//! Scans in our own history format: [`super::json_lines`] has the rest.
+//! Scan events in Catena's history format; see [`super::json_lines`] for the format itself.
 //!
 //! ```text
 //! {"type":"invoke","process":0,"op":"scan","from":"a","to":"b","limit":10,"reverse":false}
 //! {"type":"ok","process":0,"op":"scan","pages":[[{"key":"a1","value":"x","version":17}]]}
 //! ```
 //!
-//! Without `pages` an answer says nothing, and the scan is counted as not checked.
+//! A scan whose completion has no `pages` is counted as not checked.
 
 use serde_json::{Map, Value, json};
 
@@ -15,7 +15,7 @@ use super::operation::Process;
 use super::parse::LineError;
 use super::scan::{Row, Scan};
 
-/// The line for a scan's call.
+/// Formats the invocation of a scan.
 #[must_use]
 pub fn scan_invoke_line(process: Process, scan: &Scan, time_ns: Option<u64>) -> String {
     let mut event = json!({
@@ -33,7 +33,7 @@ pub fn scan_invoke_line(process: Process, scan: &Scan, time_ns: Option<u64>) -> 
     finish(event, time_ns)
 }
 
-/// The line for a scan's end: its pages, or that it failed.
+/// Formats the completion of a scan; `None` for `pages` records a failure.
 #[must_use]
 pub fn scan_end_line(process: Process, pages: Option<&[Vec<Row>]>, time_ns: Option<u64>) -> String {
     let kind = if pages.is_some() { "ok" } else { "fail" };
@@ -52,17 +52,17 @@ pub fn scan_end_line(process: Process, pages: Option<&[Vec<Row>]>, time_ns: Opti
     finish(event, time_ns)
 }
 
-/// What a call asks for.
-pub(super) fn asked(fields: &Fields<'_>) -> Result<Scan, LineError> {
+/// Parses the parameters of a scan invocation.
+pub(super) fn parse_scan(fields: &Fields<'_>) -> Result<Scan, LineError> {
     Ok(Scan {
-        from: fields.bytes_if_there("from")?.unwrap_or_default(),
-        to: fields.bytes_if_there("to")?,
+        from: fields.optional_bytes("from")?.unwrap_or_default(),
+        to: fields.optional_bytes("to")?,
         limit: fields.count("limit")?,
         reverse: fields.flag("reverse")?.unwrap_or(false),
     })
 }
 
-/// The pages of an answer, if it tells them.
+/// Parses the pages of a completion, if it has any.
 pub(super) fn pages(event: &Map<String, Value>) -> Result<Option<Vec<Vec<Row>>>, LineError> {
     let wrong = || LineError::Field {
         name: "pages",

@@ -1,13 +1,13 @@
-//! Watches in our own history format: [`super::json_lines`] has the rest.
+//! Watch events in Catena's history format; see [`super::json_lines`] for the format itself.
 //!
 //! ```text
 //! {"type":"invoke","process":0,"op":"watch","prefix":"a"}
 //! {"type":"ok","process":0,"op":"watch","prefix":"a","after":16,"to":18,"changes":[{"seq":17,"key":"a1","value":"x"}]}
 //! ```
 //!
-//! One line has all that was told, in its order; a `value` of `null` says that the key was gone. A long value that was
-//! added to has `suffix` and `base`, the version before, in the place of `value`. Without `changes`
-//! it says nothing, and the watch is counted as not checked.
+//! One line holds all delivered changes in delivery order. A `value` of `null` is a deletion. An
+//! append to a long value has `suffix` and `base`, the previous version, instead of `value`. A
+//! watch without `changes` is counted as not checked.
 
 use catena_proto::ids::Seq;
 use catena_proto::watch::{KeyNow, WatchChange};
@@ -19,7 +19,7 @@ use super::operation::Process;
 use super::parse::LineError;
 use super::watch::WatchRecord;
 
-/// The line for all that a watch told.
+/// Formats all changes that a watch delivered.
 #[must_use]
 pub fn watch_line(watched: &WatchRecord, time_ns: Option<u64>) -> String {
     let change = |change: &WatchChange| {
@@ -46,8 +46,8 @@ pub fn watch_line(watched: &WatchRecord, time_ns: Option<u64>) -> String {
     finish(event, time_ns)
 }
 
-/// What a watch told, if the line says so.
-pub(super) fn watched(
+/// Parses the completion of a watch. Returns `None` if it has no `changes`.
+pub(super) fn parse_watch(
     process: Process,
     fields: &Fields<'_>,
 ) -> Result<Option<WatchRecord>, LineError> {
@@ -75,7 +75,7 @@ pub(super) fn watched(
     let seq = |name| Ok::<_, LineError>(fields.count(name)?.map(Seq::new));
     Ok(Some(WatchRecord {
         process,
-        prefix: fields.bytes_if_there("prefix")?.unwrap_or_default(),
+        prefix: fields.optional_bytes("prefix")?.unwrap_or_default(),
         after: seq("after")?.ok_or(LineError::Missing("after"))?,
         to: seq("to")?.ok_or(LineError::Missing("to"))?,
         changes: changes.ok_or(LineError::Field {

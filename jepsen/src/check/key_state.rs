@@ -1,29 +1,27 @@
-//! What one key does: the sequential specification that histories are held to.
+//! The sequential specification of one key.
 //!
-//! An [`Act`] is an operation together with what it was told. [`Act::step`]
-//! says whether it could have been told that in a given state, and which
-//! state follows. All of Catena's single-key operations are here; the models
-//! (`model`) are subsets of them.
+//! An [`Action`] is an operation together with its response. [`Action::step`] decides whether that
+//! response is possible in a given state, and returns the next state. All of Catena's single-key
+//! operations are defined here; the models in `model` are subsets of them.
 //!
-//! Versions: each write of a key gives it a higher version (DESIGN §2), and
-//! some writes do not tell which. So a state knows its version, or only a
-//! bound; a read that tells the version turns the bound into knowledge.
+//! Every write gives its key a higher version, but not every response reports it. A state therefore
+//! has an exact version or only a lower bound, which a later read can make exact.
 
 use super::content::{ContentId, Contents};
 
-/// What is known of a key's version.
+/// The checker's knowledge of a key's version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) enum Version {
-    /// The history tells no versions of this key.
+    /// The history has no versions for this key.
     Untracked,
-    /// This very one.
+    /// Exactly this version.
     Known(u64),
-    /// This one or a higher one.
+    /// This version or a higher one.
     AtLeast(u64),
 }
 
 impl Version {
-    /// The lowest version that the key can have.
+    /// Returns the lowest version that the key can have.
     pub(super) const fn floor(self) -> u64 {
         match self {
             Self::Untracked => 0,
@@ -31,21 +29,23 @@ impl Version {
         }
     }
 
-    /// After a write that told `told`; `None` if it cannot have told that.
-    fn written(self, told: Option<u64>) -> Option<Self> {
-        match (self, told) {
+    /// Returns the version after a write that reported `reported`, or `None` if that is impossible.
+    fn written(self, reported: Option<u64>) -> Option<Self> {
+        match (self, reported) {
             (Self::Untracked, _) => Some(self),
-            (_, Some(told)) => (told > self.floor()).then_some(Self::Known(told)),
+            (_, Some(reported)) => (reported > self.floor()).then_some(Self::Known(reported)),
             (_, None) => Some(Self::AtLeast(self.floor().saturating_add(1))),
         }
     }
 
-    /// After an observation of `told`; `None` if it cannot have been observed.
-    fn observed(self, told: Option<u64>) -> Option<Self> {
-        match (self, told) {
+    /// Returns the version after a read that reported `reported`, or `None` if that is impossible.
+    fn observed(self, reported: Option<u64>) -> Option<Self> {
+        match (self, reported) {
             (Self::Untracked, _) | (_, None) => Some(self),
-            (Self::Known(version), Some(told)) => (version == told).then_some(self),
-            (Self::AtLeast(bound), Some(told)) => (told >= bound).then_some(Self::Known(told)),
+            (Self::Known(version), Some(reported)) => (version == reported).then_some(self),
+            (Self::AtLeast(bound), Some(reported)) => {
+                (reported >= bound).then_some(Self::Known(reported))
+            }
         }
     }
 }
@@ -53,9 +53,9 @@ impl Version {
 /// The state of one key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct KeyState {
-    /// Its content.
+    /// The key's content.
     pub(super) content: ContentId,
-    /// Its version; that of the deletion for a deleted key.
+    /// The key's version; for a deleted key, the version of the deletion.
     pub(super) version: Version,
 }
 
@@ -68,25 +68,25 @@ pub(super) enum Condition {
     Version(u64),
 }
 
-/// What a compare-and-swap was told.
+/// The result of a compare-and-swap.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) enum CasTold {
-    /// Nothing: its outcome is unknown.
+pub(super) enum CasResult {
+    /// The outcome is unknown.
     Nothing,
-    /// The condition held, and perhaps the new version.
+    /// The condition held. Holds the new version, if reported.
     Matched(Option<u64>),
-    /// The condition did not hold, and perhaps the version that the key had.
+    /// The condition failed. Holds the key's version, if reported.
     Mismatch(Option<u64>),
 }
 
-/// An operation with what it was told.
+/// An operation together with its response. `None` in a field means that it was not reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) enum Act {
+pub(super) enum Action {
     /// A read.
     Read {
-        /// What it saw.
+        /// The content that was read.
         content: ContentId,
-        /// The version that it saw.
+        /// The version that was read.
         version: Option<u64>,
     },
     /// A put.
@@ -98,7 +98,7 @@ pub(super) enum Act {
     },
     /// A deletion.
     Delete {
-        /// Whether there was something to delete.
+        /// True if the key existed.
         existed: Option<bool>,
         /// The deletion's version.
         version: Option<u64>,
@@ -109,8 +109,8 @@ pub(super) enum Act {
         condition: Condition,
         /// The new content.
         content: ContentId,
-        /// What it was told.
-        told: CasTold,
+        /// The result.
+        result: CasResult,
     },
     /// An increment.
     Incr {
@@ -123,22 +123,22 @@ pub(super) enum Act {
     },
     /// An append.
     Append {
-        /// What is appended.
+        /// The appended bytes.
         chunk: ContentId,
         /// The new version.
         version: Option<u64>,
     },
 }
 
-impl Act {
-    /// The state after this act in `state`, or `None` if it cannot happen there as it was told.
+impl Action {
+    /// Returns the state after this action, or `None` if its response is impossible in `state`.
     pub(super) fn step(&self, state: KeyState, contents: &mut Contents) -> Option<KeyState> {
-        let written = |content, told| {
-            let version = state.version.written(told)?;
+        let written = |content, reported| {
+            let version = state.version.written(reported)?;
             Some(KeyState { content, version })
         };
-        let observed = |told| {
-            let version = state.version.observed(told)?;
+        let observed = |reported| {
+            let version = state.version.observed(reported)?;
             Some(KeyState {
                 content: state.content,
                 version,
@@ -159,15 +159,15 @@ impl Act {
             Self::Cas {
                 condition,
                 content,
-                told,
-            } => match told {
-                CasTold::Mismatch(version) => condition
+                result,
+            } => match result {
+                CasResult::Mismatch(version) => condition
                     .can_fail(state)
                     .then(|| observed(version))
                     .flatten(),
-                CasTold::Nothing | CasTold::Matched(_) => {
-                    let version = match told {
-                        CasTold::Matched(version) => version,
+                CasResult::Nothing | CasResult::Matched(_) => {
+                    let version = match result {
+                        CasResult::Matched(version) => version,
                         _ => None,
                     };
                     let known = condition.can_hold(state)?;
@@ -192,12 +192,12 @@ impl Act {
         }
     }
 
-    /// The same act when nothing is known of its end, or `None` if it then can change nothing.
-    pub(super) const fn untold(&self) -> Option<Self> {
+    /// Returns the same action with an unknown outcome, or `None` if the action changes nothing.
+    pub(super) const fn with_unknown_outcome(&self) -> Option<Self> {
         match *self {
             Self::Read { .. }
             | Self::Cas {
-                told: CasTold::Mismatch(_),
+                result: CasResult::Mismatch(_),
                 ..
             }
             | Self::Delete {
@@ -217,7 +217,7 @@ impl Act {
             } => Some(Self::Cas {
                 condition,
                 content,
-                told: CasTold::Nothing,
+                result: CasResult::Nothing,
             }),
             Self::Incr { by, .. } => Some(Self::Incr {
                 by,
@@ -231,13 +231,13 @@ impl Act {
         }
     }
 
-    /// Whether it can change no state's content.
+    /// Returns true if the action changes no content in any state.
     pub(super) const fn is_observation(&self) -> bool {
-        self.untold().is_none()
+        self.with_unknown_outcome().is_none()
     }
 
-    /// The version that it was told or named: the key's history is ordered by these.
-    pub(super) const fn told_version(&self) -> Option<u64> {
+    /// Returns the version in the action's response. Reported versions order the key's history.
+    pub(super) const fn reported_version(&self) -> Option<u64> {
         match *self {
             Self::Read { version, .. }
             | Self::Put { version, .. }
@@ -245,19 +245,19 @@ impl Act {
             | Self::Incr { version, .. }
             | Self::Append { version, .. } => version,
             Self::Cas {
-                told: CasTold::Matched(version) | CasTold::Mismatch(version),
+                result: CasResult::Matched(version) | CasResult::Mismatch(version),
                 ..
             } => version,
             Self::Cas {
-                told: CasTold::Nothing,
+                result: CasResult::Nothing,
                 ..
             } => None,
         }
     }
 
-    /// Whether it says anything about versions.
+    /// Returns true if the action reports a version or has a version condition.
     pub(super) const fn tracks_versions(&self) -> bool {
-        self.told_version().is_some()
+        self.reported_version().is_some()
             || matches!(
                 self,
                 Self::Cas {
@@ -269,7 +269,8 @@ impl Act {
 }
 
 impl Condition {
-    /// What is known of the version if the condition holds in `state`; `None` if it cannot.
+    /// Returns the version that the key has if the condition holds in `state`, or `None` if it
+    /// cannot hold.
     fn can_hold(self, state: KeyState) -> Option<Version> {
         match self {
             Self::Content(content) => (content == state.content).then_some(state.version),

@@ -1,105 +1,103 @@
-//! Where each content that an answer names must have come from.
+//! Lineage analysis: traces each content in a response back to the writes that can have produced
+//! it.
 //!
-//! Before the search, every named content is traced back over the appends
-//! that could have ended it, to the writes that could have begun it. This
-//! tells three things that are true of every linearization:
+//! Before the search, every such content is traced back through the appends that could have ended
+//! it, to the writes that could have started it. That yields three facts about every linearization:
 //!
-//! - contents outside these lines are all alike: no answer can tell them
-//!   apart, so they become one ([`ContentId::OTHER`]), and the writes that
-//!   lead nowhere else become one class;
-//! - an append whose item is appended once, and that is the only way to a
-//!   content that was seen, is *pinned* to the content before it;
-//! - a content that was seen and can be made once only holds for one stretch
-//!   of time, so the answers that name it frame a *zone* in which the key had
-//!   it for certain. Zones cannot overlap, and nothing that contradicts a
-//!   content fits into its zone (Gibbons and Korach, 1997).
+//! - No response distinguishes contents outside these lineages, so they are merged into
+//!   [`ContentId::OTHER`], and the writes that produce only them form one class.
+//! - An append is *pinned* to the content before it if its item is appended only once and it is the
+//!   only way to produce an observed content.
+//! - An observed content that can be produced only once exists for one interval, so the responses
+//!   that show it define a *zone* in which the key certainly had it. Zones cannot overlap, and no
+//!   operation that contradicts a content fits inside its zone (Gibbons and Korach, 1997).
 //!
-//! Where increments are, or the lines are too many, nothing is said.
+//! The analysis is skipped for histories with increments or with too many lineages.
 
 use std::collections::BTreeMap;
 
 use super::content::{ContentId, Contents};
 use super::fixed_map::FixedMap;
-use super::key_state::{Act, CasTold, Condition};
+use super::key_state::{Action, CasResult, Condition};
 use super::model::KeyOp;
 
-/// Traced contents for each operation, at most: without ambiguity there is about one.
+/// The limit of traced contents per operation. An unambiguous history needs about one.
 const TRACED_PER_OP_MAX: usize = 16;
 
-/// The lines of the contents that answers name.
+/// The lineages of the contents that occur in responses.
 #[derive(Debug)]
 pub(super) struct Lineage {
-    /// (content, item) to the content after the append, within the lines.
+    /// Maps (content, item) to the content after the append, within the lineages.
     edges: FixedMap<(u32, u32), ContentId>,
-    /// All contents of the lines.
+    /// All contents in the lineages.
     traced: FixedMap<u32, Traced>,
-    /// Per item: how many operations append it.
+    /// Per item: the number of operations that append it.
     items: FixedMap<u32, u32>,
-    /// Per item that is pinned: the content before it.
+    /// Per pinned item: the content before it.
     pins: FixedMap<u32, ContentId>,
-    /// Contents that are made once, and by which item if by an append.
-    made_once: Vec<(ContentId, Option<u32>)>,
+    /// The contents that are produced exactly once, each with its item if an append produces it.
+    produced_once: Vec<(ContentId, Option<u32>)>,
     contradiction: bool,
 }
 
 #[derive(Debug, Default)]
 struct Traced {
-    /// The appends that could have made it: item, and the content before.
+    /// The appends that could have produced the content, as (item, previous content).
     appends: Vec<(ContentId, ContentId)>,
-    /// How many operations set the whole value to it.
+    /// The number of operations that set the entire value to the content.
     setters: u32,
 }
 
 impl Lineage {
-    /// Traces the contents that the operations name; `None` when it would say nothing.
+    /// Traces the contents that `ops` mention. Returns `None` if the analysis does not apply.
     pub(super) fn new(ops: &[KeyOp], initial: ContentId, contents: &mut Contents) -> Option<Self> {
         let mut lineage = Self {
             edges: FixedMap::default(),
             traced: FixedMap::default(),
             items: FixedMap::default(),
             pins: FixedMap::default(),
-            made_once: Vec::new(),
+            produced_once: Vec::new(),
             contradiction: false,
         };
         let mut named: Vec<ContentId> = Vec::new();
         for op in ops {
-            match op.act {
-                Act::Incr { .. } => return None,
-                Act::Append { chunk, .. } if contents.len(chunk) == 0 => return None,
-                Act::Append { chunk, .. } => *lineage.items.entry(chunk.get()).or_default() += 1,
-                Act::Cas {
+            match op.action {
+                Action::Incr { .. } => return None,
+                Action::Append { chunk, .. } if contents.len(chunk) == 0 => return None,
+                Action::Append { chunk, .. } => *lineage.items.entry(chunk.get()).or_default() += 1,
+                Action::Cas {
                     condition: Condition::Content(content),
                     ..
                 } => named.push(content),
-                Act::Read { content, .. } => named.push(content),
-                Act::Put { .. } | Act::Delete { .. } | Act::Cas { .. } => {}
+                Action::Read { content, .. } => named.push(content),
+                Action::Put { .. } | Action::Delete { .. } | Action::Cas { .. } => {}
             }
         }
         named.push(ContentId::ABSENT);
         lineage.trace(named, ops.len() * TRACED_PER_OP_MAX + 1024, contents)?;
         for op in ops {
-            let set = match op.act {
-                Act::Put { content, .. } => content,
-                Act::Cas { content, .. } if !op.act.is_observation() => content,
-                Act::Delete { .. } if !op.act.is_observation() => ContentId::ABSENT,
+            let set = match op.action {
+                Action::Put { content, .. } => content,
+                Action::Cas { content, .. } if !op.action.is_observation() => content,
+                Action::Delete { .. } if !op.action.is_observation() => ContentId::ABSENT,
                 _ => continue,
             };
             if let Some(traced) = lineage.traced.get_mut(&set.get()) {
                 traced.setters += 1;
             }
         }
-        lineage.keep_what_can_be_made(initial, contents);
+        lineage.drop_impossible_derivations(initial, contents);
         lineage.derive(ops, initial, contents);
-        lineage.contradiction |= lineage.zones_collide(ops, initial);
+        lineage.contradiction |= lineage.has_zone_conflict(ops, initial);
         Some(lineage)
     }
 
-    /// Whether the operations have no linearization, by what was derived alone.
+    /// Returns true if the analysis alone proves that no linearization exists.
     pub(super) const fn contradicts(&self) -> bool {
         self.contradiction
     }
 
-    /// The same operations without distinctions that no answer makes.
+    /// Returns `ops` with all untraced contents replaced by [`ContentId::OTHER`].
     pub(super) fn simplify(&self, ops: &[KeyOp]) -> Vec<KeyOp> {
         let used: FixedMap<u32, ()> = self.edges.keys().map(|(_, item)| (*item, ())).collect();
         let content_or_other = |content: ContentId| {
@@ -109,40 +107,40 @@ impl Lineage {
                 ContentId::OTHER
             }
         };
-        let simpler = |act: Act| match act {
-            Act::Put { content, version } => Act::Put {
+        let simpler = |action: Action| match action {
+            Action::Put { content, version } => Action::Put {
                 content: content_or_other(content),
                 version,
             },
-            Act::Cas {
+            Action::Cas {
                 condition,
                 content,
-                told,
-            } => Act::Cas {
+                result,
+            } => Action::Cas {
                 condition,
                 content: content_or_other(content),
-                told,
+                result,
             },
-            Act::Append { chunk, version } if !used.contains_key(&chunk.get()) => Act::Put {
+            Action::Append { chunk, version } if !used.contains_key(&chunk.get()) => Action::Put {
                 content: ContentId::OTHER,
                 version,
             },
-            act => act,
+            action => action,
         };
         ops.iter()
             .map(|op| KeyOp {
-                act: simpler(op.act),
+                action: simpler(op.action),
                 ..*op
             })
             .collect()
     }
 
-    /// The content that an append of `item` must find.
+    /// Returns the content that must precede the append of `item`, if the item is pinned.
     pub(super) fn pin(&self, item: ContentId) -> Option<ContentId> {
         self.pins.get(&item.get()).copied()
     }
 
-    /// Hands over the appends within the lines.
+    /// Takes the appends within the lineages, for [`Contents::restrict`].
     pub(super) fn take_edges(&mut self) -> FixedMap<(u32, u32), ContentId> {
         std::mem::take(&mut self.edges)
     }
@@ -193,8 +191,9 @@ impl Lineage {
         Some(())
     }
 
-    /// Drops the ways that begin nowhere: "x1" has no other way than the item "1" merely because it ends with "1".
-    fn keep_what_can_be_made(&mut self, initial: ContentId, contents: &Contents) {
+    /// Drops derivations from contents that cannot be produced: "x1" did not come from appending
+    /// "1" to "x" if no write produces "x".
+    fn drop_impossible_derivations(&mut self, initial: ContentId, contents: &Contents) {
         let mut by_len: Vec<ContentId> = self
             .traced
             .keys()
@@ -220,12 +219,13 @@ impl Lineage {
         self.edges.retain(|(before, _), _| empty_or_made(*before));
     }
 
-    /// Goes back from what was seen, as long as there is one way only.
+    /// Walks back from each observed content while its derivation is unique, recording pins and
+    /// contradictions.
     fn derive(&mut self, ops: &[KeyOp], initial: ContentId, contents: &Contents) {
         let mut occurs: Vec<ContentId> = ops
             .iter()
             .filter(|op| op.ret.is_some())
-            .filter_map(|op| needed(&op.act))
+            .filter_map(|op| needed(&op.action))
             .collect();
         let mut done: FixedMap<u32, ()> = FixedMap::default();
         while let Some(content) = occurs.pop() {
@@ -242,10 +242,10 @@ impl Lineage {
                 .sum();
             match (content == initial, traced.setters + appended) {
                 (false, 0) => self.contradiction = true,
-                (true, 0) => self.made_once.push((content, None)),
+                (true, 0) => self.produced_once.push((content, None)),
                 (false, 1) => {
                     let item = traced.appends.first().map(|(item, _)| item.get());
-                    self.made_once.push((content, item));
+                    self.produced_once.push((content, item));
                 }
                 _ => {}
             }
@@ -265,11 +265,12 @@ impl Lineage {
         }
     }
 
-    fn zones_collide(&self, ops: &[KeyOp], initial: ContentId) -> bool {
-        // (first return, last call) of the operations that name or make the content.
+    fn has_zone_conflict(&self, ops: &[KeyOp], initial: ContentId) -> bool {
+        // Per content: the first return and the last call of the operations that observe or produce
+        // it.
         let mut zones: FixedMap<u32, (u32, u32)> = FixedMap::default();
         let mut zones_of_item: FixedMap<u32, Vec<u32>> = FixedMap::default();
-        for (content, item) in &self.made_once {
+        for (content, item) in &self.produced_once {
             let start = if *content == initial { 0 } else { u32::MAX };
             zones.insert(content.get(), (start, 0));
             if let Some(item) = item {
@@ -284,17 +285,19 @@ impl Lineage {
         };
         for op in ops {
             if op.ret.is_some()
-                && let Some(content) = needed(&op.act)
+                && let Some(content) = needed(&op.action)
             {
                 widen(content.get(), op);
             }
-            match op.act {
-                Act::Put { content, .. } => widen(content.get(), op),
-                Act::Cas { content, .. } if !op.act.is_observation() => widen(content.get(), op),
-                Act::Delete { .. } if !op.act.is_observation() => {
+            match op.action {
+                Action::Put { content, .. } => widen(content.get(), op),
+                Action::Cas { content, .. } if !op.action.is_observation() => {
+                    widen(content.get(), op)
+                }
+                Action::Delete { .. } if !op.action.is_observation() => {
                     widen(ContentId::ABSENT.get(), op);
                 }
-                Act::Append { chunk, .. } => {
+                Action::Append { chunk, .. } => {
                     for content in zones_of_item.get(&chunk.get()).into_iter().flatten() {
                         widen(*content, op);
                     }
@@ -318,21 +321,21 @@ impl Lineage {
                 let Some(ret) = op.ret else { return false };
                 let after = zones.partition_point(|(start, ..)| *start < op.call);
                 let zone = after.checked_sub(1).and_then(|at| zones.get(at));
-                zone.is_some_and(|(_, end, content)| ret < *end && !fits(&op.act, *content))
+                zone.is_some_and(|(_, end, content)| ret < *end && !fits(&op.action, *content))
             })
     }
 }
 
-/// The content that the operation, as it was told, must have found.
-pub(super) fn needed(act: &Act) -> Option<ContentId> {
-    match *act {
-        Act::Read { content, .. } => Some(content),
-        Act::Cas {
+/// Returns the content that the key must have had before the action, according to its response.
+pub(super) fn needed(action: &Action) -> Option<ContentId> {
+    match *action {
+        Action::Read { content, .. } => Some(content),
+        Action::Cas {
             condition: Condition::Content(content),
-            told: CasTold::Matched(_),
+            result: CasResult::Matched(_),
             ..
         } => Some(content),
-        Act::Delete {
+        Action::Delete {
             existed: Some(false),
             ..
         } => Some(ContentId::ABSENT),
@@ -340,29 +343,29 @@ pub(super) fn needed(act: &Act) -> Option<ContentId> {
     }
 }
 
-/// Whether the operation can happen while the key has `content`, and goes on having it.
-fn fits(act: &Act, content: ContentId) -> bool {
-    match *act {
-        Act::Read { content: seen, .. } => seen == content,
-        Act::Put { content: set, .. } => set == content,
-        Act::Delete { existed, .. } => content == ContentId::ABSENT && existed != Some(true),
-        Act::Cas {
+/// Returns true if the action can take effect while the key has `content`, and leave it unchanged.
+fn fits(action: &Action, content: ContentId) -> bool {
+    match *action {
+        Action::Read { content: seen, .. } => seen == content,
+        Action::Put { content: set, .. } => set == content,
+        Action::Delete { existed, .. } => content == ContentId::ABSENT && existed != Some(true),
+        Action::Cas {
             condition,
-            told: CasTold::Mismatch(_),
+            result: CasResult::Mismatch(_),
             ..
         } => condition != Condition::Content(content),
-        Act::Cas {
+        Action::Cas {
             condition: Condition::Content(old),
             content: set,
             ..
         } => old == content && set == content,
-        Act::Cas {
+        Action::Cas {
             condition: Condition::Version(_),
             content: set,
             ..
         } => set == content,
-        Act::Incr { .. } => true,
-        Act::Append { .. } => false,
+        Action::Incr { .. } => true,
+        Action::Append { .. } => false,
     }
 }
 
@@ -390,24 +393,24 @@ mod tests {
         }
 
         fn append(&mut self, item: &'static str, call: u32, ret: u32) {
-            let act = Act::Append {
+            let action = Action::Append {
                 chunk: self.id(item),
                 version: None,
             };
-            self.push(act, call, ret);
+            self.push(action, call, ret);
         }
 
         fn read(&mut self, value: &'static str, call: u32, ret: u32) {
-            let act = Act::Read {
+            let action = Action::Read {
                 content: self.id(value),
                 version: None,
             };
-            self.push(act, call, ret);
+            self.push(action, call, ret);
         }
 
-        fn push(&mut self, act: Act, call: u32, ret: u32) {
+        fn push(&mut self, action: Action, call: u32, ret: u32) {
             self.ops.push(KeyOp {
-                act,
+                action,
                 call,
                 ret: Some(ret),
                 source: 0,
@@ -420,7 +423,7 @@ mod tests {
     }
 
     #[test]
-    fn appends_that_were_seen_are_pinned_and_others_are_alike() {
+    fn observed_appends_are_pinned_and_unobserved_ones_are_merged() {
         let mut case = Case::new();
         case.append("a,", 0, 1);
         case.append("b,", 2, 3);
@@ -433,13 +436,13 @@ mod tests {
         assert_eq!(lineage.pin(c), None);
         let simpler = lineage.simplify(&case.ops);
         assert_eq!(
-            simpler[3].act,
-            Act::Put {
+            simpler[3].action,
+            Action::Put {
                 content: ContentId::OTHER,
                 version: None
             }
         );
-        assert_eq!(simpler[0].act, case.ops[0].act);
+        assert_eq!(simpler[0].action, case.ops[0].action);
     }
 
     #[test]
@@ -453,7 +456,7 @@ mod tests {
     }
 
     #[test]
-    fn a_read_of_the_past_falls_into_the_zone_of_the_present() {
+    fn a_stale_read_is_a_zone_conflict() {
         let mut case = Case::new();
         case.append("a,", 0, 1);
         case.append("b,", 2, 3);
@@ -463,7 +466,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_that_nobody_wrote_is_a_contradiction() {
+    fn a_value_that_was_never_written_is_a_contradiction() {
         let mut case = Case::new();
         case.append("a,", 0, 1);
         case.read("b,", 4, 5);

@@ -1,21 +1,21 @@
-//! Checkers for recorded histories: was everything that clients saw possible?
+//! History checkers: linearizability per key, and properties of scans, batches and watches.
 //!
-//! [`run_file`] is what `catena jepsen check` calls, [`check_history`] what
-//! the simulation calls with a history that it built in memory. Everything
-//! here is pure: no clock, no files, no randomness; a check is bounded by
-//! steps and bytes, and one that runs out says *undecided*, never "passed".
+//! `catena jepsen check` calls [`run_file`]; the simulation calls [`check_history`]. The checkers
+//! must stay pure: no clock, files or randomness. A check is limited by steps and bytes, and one
+//! that reaches a limit is *undecided*, never passed.
 //!
-//! - Words: [`operation`], [`history`].
-//! - Formats: [`json_lines`] (our own), [`edn_history`], [`jepsen_log`];
-//!   [`parse`] tells them apart.
-//! - Specification: [`model`].
-//! - Search: `linear`, with `lineage`, `timeline`, `foresight`, `visited`; `window`
-//!   shrinks what it refuses.
-//! - Verdicts for people and programs: [`report`].
-//! - Batches become an operation for each key that they change ([`history`]); [`bank`] looks whether they are atomic.
-//! - Scans: [`scan`] makes reads of them for the search, [`page`] holds each page to one moment.
-//! - Properties that need no search: [`page`], [`exactly_once`], [`watch`]; [`property`] is their verdict.
-//! - [`specification`]: everything that a history can be held to, by name.
+//! | topic | modules |
+//! |---|---|
+//! | data model | [`operation`], [`history`], [`scan`] |
+//! | formats | [`json_lines`] (Catena's own), [`edn_history`], [`jepsen_log`]; [`parse`] detects them |
+//! | sequential specifications | [`model`], `key_state` |
+//! | linearizability search | `search`, with `lineage`, `timeline`, `pruning` and `visited` |
+//! | counterexamples | `shrink`, `violation_text` |
+//! | checks without a search | [`page`] (snapshots), [`bank`] (atomicity), [`watch`], [`exactly_once`] |
+//! | results | [`report`], [`property`] |
+//! | all checks by name | [`specification`] |
+//!
+//! The search sees a batch as one operation per key, and a scan as one read per key.
 
 pub mod bank;
 mod content;
@@ -62,24 +62,24 @@ use self::operation::{Operation, Outcome};
 use self::parse::{Format, ParseError};
 use self::report::{Report, UndecidedKey, Violation};
 pub use self::search::{Exhausted, Limits};
-use self::search::{Found, decide};
+use self::search::{SearchResult, decide};
 use self::specification::{CheckResult, Specification};
 
-/// How a check is done.
+/// The options of a check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Options {
-    /// What the search of the whole history may cost.
+    /// The limits for the search of the entire history.
     pub limits: Limits,
-    /// Steps that may be spent on making each violation small.
+    /// The maximum number of steps for minimizing each violation.
     pub shrink_steps_max: u64,
-    /// How many violated keys are shrunk and shown; others are only counted.
+    /// The number of violated keys that are minimized and shown; the rest are only counted.
     pub violations_shown_max: usize,
-    /// The history's format; `None` tells it by the first line.
+    /// The history's format; `None` detects it from the first line.
     pub format: Option<Format>,
 }
 
 impl Default for Options {
-    /// About a minute at most, and 1 GiB.
+    /// Limits the search to about a minute and 1 GiB.
     fn default() -> Self {
         Self {
             limits: Limits {
@@ -93,24 +93,25 @@ impl Default for Options {
     }
 }
 
-/// Steps that each key gets in the first round, so that one hard key cannot hide a violation in an easy one.
+/// The step limit per key in the first pass, so that one hard key cannot hide a violation in an
+/// easy one.
 const FIRST_ROUND_STEPS_MAX: u64 = 1_000_000;
 
-/// Why a history could not be checked at all.
+/// A reason why a history could not be checked.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CheckError {
-    /// It could not be read.
+    /// The history could not be parsed.
     #[error(transparent)]
     Parse(#[from] ParseError),
-    /// It has operations that the model does not know.
+    /// The history has an operation that the model does not support.
     #[error(transparent)]
     Model(#[from] ModelError),
 }
 
-/// Checks the text of a history file.
+/// Parses the text of a history file and checks it against `specification`.
 ///
 /// # Errors
-/// When the text is no history, or has operations that the model does not know.
+/// Fails if the text is not a valid history, or has an operation that the model does not support.
 pub fn run_file(
     text: &str,
     specification: Specification,
@@ -123,7 +124,7 @@ pub fn run_file(
 /// Checks that each key of a history is linearizable.
 ///
 /// # Errors
-/// When it has operations that the model does not know.
+/// Fails if the history has an operation that the model does not support.
 pub fn check_history(
     history: &History,
     model: Model,
@@ -132,7 +133,7 @@ pub fn check_history(
     let mut report = Report::new(model, history);
     let (scanned, not_read) = match model {
         Model::Catena => scan::as_reads(history),
-        // What these say of an absent key is not what a scan says.
+        // These models have their own meaning of an absent key, which differs from a scan's.
         Model::Register | Model::KvAppend | Model::Counter => {
             (Vec::new(), history.scans().len() as u64)
         }
@@ -181,7 +182,7 @@ struct KeyCheck<'a> {
 }
 
 impl KeyCheck<'_> {
-    /// Notes a violation in the report; gives the key back when it could not be decided.
+    /// Searches the key and adds any violation to `report`. Returns the key if it is undecided.
     fn check(
         mut self,
         steps_max: u64,
@@ -200,18 +201,19 @@ impl KeyCheck<'_> {
         } = &mut self.ready;
         let before = report.steps;
         match decide(ops, *initial, contents, limits, &mut report.steps) {
-            Found::Linearizable => None,
-            Found::Undecided(exhausted) => Some((self, exhausted)),
-            Found::NotLinearizable => {
+            SearchResult::Linearizable => None,
+            SearchResult::Undecided(exhausted) => Some((self, exhausted)),
+            SearchResult::NotLinearizable => {
                 if report.violations.len() < options.violations_shown_max.max(1) {
                     let limits = Limits {
                         steps_max: options.shrink_steps_max,
                         ..options.limits
                     };
                     let cost = report.steps - before;
-                    let window = shrink::shrink(&mut self.ready, limits, cost);
+                    let counterexample = shrink::shrink(&mut self.ready, limits, cost);
                     let contents = &mut self.ready.contents;
-                    let violation = Violation::new(self.key, &self.operations, window, contents);
+                    let violation =
+                        Violation::new(self.key, &self.operations, counterexample, contents);
                     report.violations.push(violation);
                 } else {
                     report.violations_not_shown += 1;
@@ -222,14 +224,14 @@ impl KeyCheck<'_> {
     }
 }
 
-/// How many operations ended in each way.
+/// The number of operations with each outcome.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct OutcomeCounts {
-    /// Executed.
+    /// Operations that were executed.
     pub ok: u64,
-    /// Not executed.
+    /// Operations that were not executed.
     pub failed: u64,
-    /// Perhaps executed.
+    /// Operations that may have been executed.
     pub unknown: u64,
 }
 

@@ -1,22 +1,21 @@
-//! The models that a history can be held to: which operations they speak, and what an absent key reads as.
+//! The single-key models: the operations that each supports, and its initial value.
 //!
-//! | model | operations | a key that nobody wrote |
+//! | model | operations | initial value |
 //! |---|---|---|
 //! | `register` | get (read), put (write), cas by value or absent | absent (`nil`) |
 //! | `kv-append` | get, put, append | the empty string |
 //! | `counter` | get, incr | `0` |
-//! | `catena` | all of get, put, delete, cas (value, version, absent), incr, append, with versions | absent |
+//! | `catena` | get, put, delete, cas (value, version, absent), incr, append; with versions | absent |
 //!
-//! Each is partitioned by key: a history is linearizable exactly if each
-//! key's part is (Herlihy and Wing, 1990, theorem 1). TTLs, scans and batches
-//! are no single-key operations; they have checkers of their own.
+//! Keys are checked independently: a history is linearizable if and only if each key's subhistory
+//! is (Herlihy and Wing, 1990, theorem 1). Properties that span keys have their own checkers.
 
 use std::fmt;
 
 use bytes::Bytes;
 
 use super::content::{ContentId, Contents};
-use super::key_state::{Act, CasTold, Condition, KeyState, Version};
+use super::key_state::{Action, CasResult, Condition, KeyState, Version};
 use super::operation::{Expect, Op, Operation, Outcome, Response};
 
 /// A sequential specification.
@@ -24,15 +23,15 @@ use super::operation::{Expect, Op, Operation, Outcome, Response};
 pub enum Model {
     /// A register with compare-and-swap.
     Register,
-    /// Strings with put and append; absent is empty.
+    /// A string with put and append; an absent key reads as empty.
     KvAppend,
-    /// A counter; absent is 0.
+    /// A counter; an absent key reads as 0.
     Counter,
-    /// Everything that Catena does with a single key.
+    /// All of Catena's single-key operations.
     Catena,
 }
 
-/// A history has an operation that its model does not know.
+/// The error for an operation that the model does not support.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "the model `{model}` has no operation `{op}`: check with `--model catena`, which has all of them"
@@ -46,7 +45,7 @@ impl Model {
     /// All models, in the order of the documentation.
     pub const ALL: [Self; 4] = [Self::Register, Self::KvAppend, Self::Counter, Self::Catena];
 
-    /// The name on the command line.
+    /// Returns the name used on the command line.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -57,7 +56,7 @@ impl Model {
         }
     }
 
-    const fn knows(self, op: &Op) -> bool {
+    const fn supports(self, op: &Op) -> bool {
         match self {
             Self::Register => match op {
                 Op::Get | Op::Put { .. } => true,
@@ -70,8 +69,8 @@ impl Model {
         }
     }
 
-    /// What an absent key reads as.
-    fn blank(self, contents: &mut Contents) -> ContentId {
+    /// Returns the content that an absent key reads as.
+    fn initial_content(self, contents: &mut Contents) -> ContentId {
         match self {
             Self::Register | Self::Catena => ContentId::ABSENT,
             Self::KvAppend => contents.intern(&Bytes::new()),
@@ -86,59 +85,61 @@ impl fmt::Display for Model {
     }
 }
 
-/// An operation of one key, as the search sees it.
+/// An operation on one key, in the form that the search uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct KeyOp {
-    /// What was done, and told.
-    pub(super) act: Act,
-    /// Its call in the order of events.
+    /// The operation and its response.
+    pub(super) action: Action,
+    /// The event index of the invocation.
     pub(super) call: u32,
-    /// Its return; `None` when it may take effect at any time after its call, or never.
+    /// The event index of the return; `None` if the operation may take effect at any time after its
+    /// call, or never.
     pub(super) ret: Option<u32>,
-    /// Its index in the key's operations.
+    /// The index among the key's recorded operations.
     pub(super) source: usize,
 }
 
-/// A key's history, ready for the search.
+/// A key's history, prepared for the search.
 #[derive(Debug)]
 pub(super) struct KeyHistory {
-    /// The contents that its operations name.
+    /// The contents that the operations mention.
     pub(super) contents: Contents,
-    /// The operations that matter, in the order of their calls.
+    /// The operations that constrain the search, in call order.
     pub(super) ops: Vec<KeyOp>,
-    /// The key's state before all of them.
+    /// The key's initial state.
     pub(super) initial: KeyState,
 }
 
 impl KeyHistory {
-    /// Translates one key's operations. Failed ones and reads without an answer say nothing, and are dropped.
+    /// Converts one key's operations. Drops failed operations and reads without a response, which
+    /// constrain nothing.
     pub(super) fn new(model: Model, operations: &[&Operation]) -> Result<Self, ModelError> {
         let mut contents = Contents::new();
-        let blank = model.blank(&mut contents);
+        let initial_content = model.initial_content(&mut contents);
         let mut ops = Vec::with_capacity(operations.len());
         for (source, operation) in operations.iter().enumerate() {
-            if !model.knows(&operation.op) {
+            if !model.supports(&operation.op) {
                 return Err(ModelError {
                     model,
                     op: operation.op.to_string(),
                 });
             }
             let call = operation.call.get();
-            let (told, ret) = match (&operation.outcome, operation.end) {
+            let (response, ret) = match (&operation.outcome, operation.end) {
                 (Outcome::Failed, _) => continue,
-                (Outcome::Ok(answer), Some(end)) => (Some(answer), Some(end.get())),
+                (Outcome::Ok(response), Some(end)) => (Some(response), Some(end.get())),
                 (Outcome::Ok(_), None) | (Outcome::Unknown, _) => (None, None),
             };
-            if let Some(act) = act(&operation.op, told, blank, &mut contents) {
+            if let Some(action) = action(&operation.op, response, initial_content, &mut contents) {
                 ops.push(KeyOp {
-                    act,
+                    action,
                     call,
                     ret,
                     source,
                 });
             }
         }
-        let tracked = ops.iter().any(|op| op.act.tracks_versions());
+        let tracked = ops.iter().any(|op| op.action.tracks_versions());
         let version = if tracked {
             Version::Known(0)
         } else {
@@ -148,15 +149,20 @@ impl KeyHistory {
             contents,
             ops,
             initial: KeyState {
-                content: blank,
+                content: initial_content,
                 version,
             },
         })
     }
 }
 
-fn act(op: &Op, told: Option<&Response>, blank: ContentId, contents: &mut Contents) -> Option<Act> {
-    let version = match told {
+fn action(
+    op: &Op,
+    response: Option<&Response>,
+    initial_content: ContentId,
+    contents: &mut Contents,
+) -> Option<Action> {
+    let version = match response {
         Some(
             Response::Written { version }
             | Response::Mismatch { version }
@@ -167,61 +173,63 @@ fn act(op: &Op, told: Option<&Response>, blank: ContentId, contents: &mut Conten
         None => None,
     };
     Some(match op {
-        Op::Get => match told {
+        Op::Get => match response {
             Some(Response::Read { value, .. }) => {
-                let content = value.as_ref().map_or(blank, |value| contents.intern(value));
-                Act::Read { content, version }
+                let content = value
+                    .as_ref()
+                    .map_or(initial_content, |value| contents.intern(value));
+                Action::Read { content, version }
             }
             _ => return None,
         },
-        Op::Put { value } => Act::Put {
+        Op::Put { value } => Action::Put {
             content: contents.intern(value),
             version,
         },
-        Op::Delete => match told {
-            Some(Response::Deleted { existed, .. }) => Act::Delete {
+        Op::Delete => match response {
+            Some(Response::Deleted { existed, .. }) => Action::Delete {
                 existed: *existed,
                 version,
             },
-            _ => Act::Delete {
+            _ => Action::Delete {
                 existed: None,
                 version: None,
             },
         },
-        Op::Cas { expect, value } => Act::Cas {
+        Op::Cas { expect, value } => Action::Cas {
             condition: match expect {
                 Expect::Absent => Condition::Content(ContentId::ABSENT),
                 Expect::Value(old) => Condition::Content(contents.intern(old)),
                 Expect::Version(version) => Condition::Version(version.get()),
             },
             content: contents.intern(value),
-            told: match told {
-                Some(Response::Mismatch { .. }) => CasTold::Mismatch(version),
-                Some(_) => CasTold::Matched(version),
-                None => CasTold::Nothing,
+            result: match response {
+                Some(Response::Mismatch { .. }) => CasResult::Mismatch(version),
+                Some(_) => CasResult::Matched(version),
+                None => CasResult::Nothing,
             },
         },
         Op::Incr { by } => {
-            let sum = match told {
+            let sum = match response {
                 Some(Response::Counted {
                     value: Some(sum), ..
                 }) => Some(contents.integer(*sum)),
                 _ => None,
             };
-            Act::Incr {
+            Action::Incr {
                 by: *by,
                 sum,
                 version,
             }
         }
-        Op::Append { value } => Act::Append {
+        Op::Append { value } => Action::Append {
             chunk: contents.intern(value),
             version,
         },
-        Op::Expire { value } => Act::Cas {
+        Op::Expire { value } => Action::Cas {
             condition: Condition::Content(contents.intern(value)),
             content: ContentId::ABSENT,
-            told: CasTold::Nothing,
+            response: CasResult::Nothing,
         },
     })
 }

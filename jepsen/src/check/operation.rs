@@ -1,7 +1,7 @@
-//! What a client asked of one key, when, and what it was told.
+//! The operations of a history: request, response, and position in the order of events.
 //!
-//! These are the words that every history format is translated into, and the
-//! only ones that the checkers know. They have no opinion on what is correct.
+//! Every format is parsed into these types, and the checkers use no others. They must not encode
+//! what is correct; that is the job of the models.
 
 use std::fmt;
 
@@ -11,18 +11,18 @@ use catena_proto::ids::Seq;
 #[doc(hidden)]
 pub use crate::compat::check_operation::*;
 
-/// A logical client: it has one operation in flight at a time.
+/// A logical client, which has at most one operation in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Process(u64);
 
 impl Process {
-    /// Wraps the number by which a history names the client.
+    /// Wraps the client's number in the history.
     #[must_use]
     pub const fn new(raw: u64) -> Self {
         Self(raw)
     }
 
-    /// The number by which a history names the client.
+    /// Returns the client's number in the history.
     #[must_use]
     pub const fn get(self) -> u64 {
         self.0
@@ -35,21 +35,20 @@ impl fmt::Display for Process {
     }
 }
 
-/// A place in the order of a history's events; no two events share one.
+/// The unique position of an event in a history.
 ///
-/// Checkers order operations by this alone: times are shown to people and
-/// never compared.
+/// Checkers order operations by this index alone, never by their timestamps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct EventIndex(u32);
 
 impl EventIndex {
-    /// The `index`th event of a history, from 0.
+    /// Wraps an index, counted from 0.
     #[must_use]
     pub const fn new(index: u32) -> Self {
         Self(index)
     }
 
-    /// The event's index in its history, from 0.
+    /// Returns the index, counted from 0.
     #[must_use]
     pub const fn get(self) -> u32 {
         self.0
@@ -77,7 +76,7 @@ pub enum Op {
         /// The new value.
         value: Bytes,
     },
-    /// Removes the key.
+    /// Deletes the key.
     Delete,
     /// Sets the value if the condition holds.
     Cas {
@@ -93,19 +92,19 @@ pub enum Op {
     },
     /// Appends to the value; absent counts as empty.
     Append {
-        /// What is appended.
+        /// The bytes to append.
         value: Bytes,
     },
-    /// The key's time is over: the store itself removes it if it still has this value. No client asks for
-    /// it, and no file has it; it follows from a write with a time to live.
+    /// The store deletes the key because its TTL has passed, if the key still has this value. This
+    /// is derived from a write with a TTL; no client requests it and no file contains it.
     Expire {
-        /// The value that was written with a time to live.
+        /// The value that was written with a TTL.
         value: Bytes,
     },
 }
 
 impl Op {
-    /// The operation's name in our history format.
+    /// Returns the operation's name in Catena's history format.
     #[must_use]
     pub const fn name(&self) -> &'static str {
         match self {
@@ -119,7 +118,7 @@ impl Op {
         }
     }
 
-    /// Whether it can change nothing, whatever its outcome.
+    /// Returns true if the operation never changes the key.
     #[must_use]
     pub const fn is_read(&self) -> bool {
         matches!(self, Self::Get)
@@ -146,45 +145,45 @@ impl fmt::Display for Op {
     }
 }
 
-/// What an operation that succeeded was told. `None` stands for "the history
-/// does not say", and then nothing is checked.
+/// The response to a successful operation. Unless stated otherwise, `None` in a field means that
+/// the history does not record it, and it is not checked.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Response {
-    /// `get`: the value, or that the key is absent.
+    /// The response to a `get`.
     Read {
         /// The value; `None` means that the key was absent.
         value: Option<Bytes>,
-        /// The version that came with it.
+        /// The version of the value.
         version: Option<Seq>,
     },
-    /// `put`, `append`, and a `cas` whose condition held.
+    /// The response to a `put`, an `append`, or a `cas` whose condition held.
     Written {
-        /// The version that the write made.
+        /// The version that the write created.
         version: Option<Seq>,
     },
-    /// A `cas` that was executed and whose condition did not hold.
+    /// The response to a `cas` whose condition failed.
     Mismatch {
         /// The version that the key had.
         version: Option<Seq>,
     },
-    /// `delete`.
+    /// The response to a `delete`.
     Deleted {
-        /// Whether there was something to delete.
+        /// True if the key existed.
         existed: Option<bool>,
-        /// The version of the deletion, if something was deleted.
+        /// The version of the deletion, if the key existed.
         version: Option<Seq>,
     },
-    /// `incr`.
+    /// The response to an `incr`.
     Counted {
-        /// The sum.
+        /// The value after the increment.
         value: Option<i64>,
-        /// The version that the write made.
+        /// The version that the write created.
         version: Option<Seq>,
     },
 }
 
 impl Response {
-    /// Whether this can be an answer to `op` at all.
+    /// Returns true if this kind of response can belong to `op`.
     #[must_use]
     pub const fn is_valid_for(&self, op: &Op) -> bool {
         match op {
@@ -193,7 +192,7 @@ impl Response {
             Op::Delete => matches!(self, Self::Deleted { .. }),
             Op::Cas { .. } => matches!(self, Self::Written { .. } | Self::Mismatch { .. }),
             Op::Incr { .. } => matches!(self, Self::Counted { .. }),
-            // Nobody is told.
+            // No client requests an expiry, so it has no response.
             Op::Expire { .. } => false,
         }
     }
@@ -235,45 +234,45 @@ impl fmt::Display for Response {
     }
 }
 
-/// How an operation ended; nothing may turn one into another.
+/// The outcome of an operation. No code may convert one outcome into another.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Outcome {
-    /// It was executed, once, between its call and its return.
+    /// The operation was executed exactly once, between its call and its return.
     Ok(Response),
-    /// It was not executed and never will be.
+    /// The operation was not executed and never will be.
     Failed,
-    /// It may be executed at any time after its call, or never.
+    /// The operation may be executed at any time after its call, or never.
     Unknown,
 }
 
 /// One operation of a history.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Operation {
-    /// Who asked.
+    /// The client.
     pub process: Process,
-    /// For which key.
+    /// The key.
     pub key: Bytes,
-    /// What was asked.
+    /// The request.
     pub op: Op,
-    /// When it was called.
+    /// The invocation event.
     pub call: EventIndex,
-    /// When its outcome was recorded; `None` while it is open (and then it is `Unknown`).
+    /// The completion event; `None` while the operation is in flight, with the outcome `Unknown`.
     pub end: Option<EventIndex>,
-    /// How it ended.
+    /// The outcome.
     pub outcome: Outcome,
-    /// The recorder's clock at the call, in nanoseconds since the start of the run.
+    /// The time of the invocation, in nanoseconds since the start of the run.
     pub call_time_ns: Option<u64>,
-    /// The recorder's clock at the end, in nanoseconds since the start of the run.
+    /// The time of the completion, in nanoseconds since the start of the run.
     pub end_time_ns: Option<u64>,
 }
 
-/// Bytes as a person can read them: quoted text, or hexadecimal when they are no text.
+/// Displays bytes as quoted text, or as hexadecimal if they are not UTF-8.
 ///
-/// A long value is cut in the middle, since what differs is mostly at an end.
+/// A long value is elided in the middle, because values usually differ at an end.
 #[derive(Clone, Copy, Debug)]
 pub struct DisplayBytes<'a>(pub &'a [u8]);
 
-/// Longest text that is shown whole, in characters: about half a terminal line.
+/// The longest text that is not elided, in characters: about half a terminal line.
 const SHOWN_CHARS_MAX: usize = 48;
 
 impl fmt::Display for DisplayBytes<'_> {
@@ -300,7 +299,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn long_values_are_cut_in_the_middle_and_say_their_length() {
+    fn long_values_are_elided_and_show_their_length() {
         assert_eq!(DisplayBytes(b"ab").to_string(), "\"ab\"");
         assert_eq!(DisplayBytes(&[0xff, 0x01]).to_string(), "0xff01");
         let long = vec![b'x'; 500];
@@ -312,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_fits_only_its_own_kind_of_request() {
+    fn a_response_is_valid_only_for_its_kind_of_request() {
         let read = Response::Read {
             value: None,
             version: None,

@@ -1,14 +1,15 @@
-//! A page of a scan shows one moment of its shard.
+//! Checks that each page of a scan is a snapshot of its shard.
 //!
-//! Versions of a shard's keys are places in one order. If a page shows a key at version 40, it is
-//! of a moment at or after 40; so every other key has to be shown as it was at 40 or later. What is found:
+//! The versions of all keys in a shard are positions in one log. A page with a key at version 40
+//! was read at position 40 or later, so it must show every other key as of 40 or later. In such a
+//! page, this checker detects:
 //!
-//! - a key at version 17, though it was written again at 30, and the page shows something of 40;
-//! - a key that is missing, though it was written at 30, nothing can have deleted it since, and the page shows something of 40.
+//! - a key at version 17 that was overwritten at 30;
+//! - a missing key that was written at 30 and cannot have been deleted since.
 //!
-//! What is not found: a page whose *newest* row is too new for the rest, when the writes in between have no known version
-//! (their outcome is unknown); and anything in histories without versions. That each row by itself is possible
-//! is the search's business ([`super::scan::as_reads`]).
+//! It cannot detect a violation if the writes in between have unknown outcomes and thus no
+//! versions, or in a history without versions. The linearizability search checks each row
+//! individually ([`super::scan::as_reads`]).
 
 use std::collections::BTreeMap;
 
@@ -20,12 +21,12 @@ use super::operation::{DisplayBytes, Op, Operation, Outcome, Response};
 use super::property::PropertyReport;
 use super::scan::{CompletedScan, Row};
 
-/// What is known of a key's writes.
+/// The writes to one key.
 #[derive(Debug, Default)]
 struct Writes<'a> {
-    /// By version.
+    /// The writes with a known version.
     known: BTreeMap<Seq, &'a Operation>,
-    /// Whether a delete of unknown outcome, or without a version, may have removed it at any time.
+    /// True if a delete with an unknown outcome or version may have removed the key at any time.
     maybe_deleted: bool,
 }
 
@@ -44,15 +45,15 @@ pub fn check(history: &History) -> PropertyReport {
     for scanned in history.scans() {
         for page in &scanned.pages {
             report.looked_at += 1;
-            if let Some(breach) = breach(scanned, page, &keys) {
-                report.add(breach);
+            if let Some(violation) = find_violation(scanned, page, &keys) {
+                report.add(violation);
             }
         }
     }
     report
 }
 
-/// The version that an operation made, if it made one and says so.
+/// Returns the version that an operation created, if its response reports one.
 pub(super) fn version_made(operation: &Operation) -> Option<Seq> {
     match &operation.outcome {
         Outcome::Ok(
@@ -65,23 +66,23 @@ pub(super) fn version_made(operation: &Operation) -> Option<Seq> {
 }
 
 fn may_delete(operation: &Operation) -> bool {
-    let was_nothing = Outcome::Ok(Response::Deleted {
+    let was_absent = Outcome::Ok(Response::Deleted {
         existed: Some(false),
         version: None,
     });
     matches!(operation.op, Op::Delete)
         && operation.outcome != Outcome::Failed
-        && operation.outcome != was_nothing
+        && operation.outcome != was_absent
 }
 
-/// What is wrong with a page, in words.
-fn breach(
+/// Describes the first violation in a page, if any.
+fn find_violation(
     scanned: &CompletedScan,
     page: &[Row],
     keys: &BTreeMap<&Bytes, Writes<'_>>,
 ) -> Option<String> {
     let newest = page.iter().max_by_key(|row| row.version)?;
-    let moment = newest.version?;
+    let position = newest.version?;
     let (first, last) = (page.first()?, page.last()?);
     let (low, high) = (
         first.key.clone().min(last.key.clone()),
@@ -92,13 +93,13 @@ fn breach(
         let (later, seen) = match shown.get(key) {
             Some(row) => {
                 let after = row.version?.next();
-                let later = writes.known.range(after..=moment.max(after)).next_back();
-                let later = later.filter(|(version, _)| **version <= moment)?;
+                let later = writes.known.range(after..=position.max(after)).next_back();
+                let later = later.filter(|(version, _)| **version <= position)?;
                 (later, format!("at version {}", row.version?))
             }
             None => {
-                let later = writes.known.range(..=moment).next_back()?;
-                let deleted_after = writes.known.range(moment..).any(|(_, it)| it.op == Op::Delete);
+                let later = writes.known.range(..=position).next_back()?;
+                let deleted_after = writes.known.range(position..).any(|(_, it)| it.op == Op::Delete);
                 if later.1.op == Op::Delete || deleted_after || writes.maybe_deleted {
                     return None;
                 }
@@ -107,8 +108,8 @@ fn breach(
         };
         let (version, write) = later;
         Some(format!(
-            "{process} scanned, and one page shows\n  {newest_key} at version {moment}, and\n  {key} {seen},\n\
-             but {writer} had written {key} at version {version}, which is before {moment}: {op}\n",
+            "{process} scanned, and one page shows\n  {newest_key} at version {position}, and\n  {key} {seen},\n\
+             but {writer} had written {key} at version {version}, which is before {position}: {op}\n",
             process = scanned.process,
             newest_key = DisplayBytes(&newest.key),
             key = DisplayBytes(key),
@@ -125,7 +126,8 @@ mod tests {
     use crate::check::report::Verdict;
     use crate::check::{Options, check_history, json_lines};
 
-    /// `a` is written at 1 and 3, `b` at 2 and 4, `c` at 5 and deleted at 6; then comes a page.
+    /// A history in which `a` is written at 1 and 3, `b` at 2 and 4, and `c` at 5 and deleted at 6,
+    /// with a scan that returns `page`.
     fn history(page: &str) -> History {
         let writes = [("a", 1), ("b", 2), ("a", 3), ("b", 4), ("c", 5)];
         let mut text = String::new();
@@ -135,7 +137,7 @@ mod tests {
                  {{\"type\":\"ok\",\"process\":1,\"version\":{version}}}\n"
             );
         }
-        // Open the whole time, so that each row by itself can be explained.
+        // The scan is concurrent with all writes, so each row alone is linearizable.
         let scan = r#"{"type":"invoke","process":0,"op":"scan"}"#;
         let rest = format!(
             r#"{{"type":"invoke","process":1,"op":"delete","key":"c"}}
@@ -153,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn pages_of_one_moment_pass() {
+    fn snapshot_pages_pass() {
         for rows in [
             &[("a", 1)][..],
             &[("a", 1), ("b", 2)],
@@ -171,8 +173,8 @@ mod tests {
     }
 
     #[test]
-    fn a_page_of_two_moments_is_found_though_each_row_is_possible() {
-        // `a` had been written again before `b` was; `b` is missing between two that are later.
+    fn a_torn_page_is_a_violation_even_if_each_row_is_linearizable() {
+        // `a` was overwritten before `b` was; `b` is missing between two newer rows.
         for rows in [
             &[("a", 1), ("b", 4)][..],
             &[("a", 3), ("c", 5)],
@@ -192,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn a_row_that_its_key_never_held_is_found_by_the_search() {
+    fn the_search_detects_a_row_that_was_never_written() {
         for rows in [&[("a", 2)][..], &[("z", 9)]] {
             let report = check_history(&history(&page(rows)), Model::Catena, &Options::default());
             let report = report.expect("known");

@@ -1,4 +1,4 @@
-//! The front door for histories: which format a text is in, and what can be wrong with it.
+//! The entry point for parsing histories: format detection and parse errors.
 
 use super::edn_history;
 use super::history::{History, HistoryError};
@@ -8,13 +8,14 @@ use super::json_lines;
 #[doc(hidden)]
 pub use crate::compat::check_parse::*;
 
-/// Values in one event. A parsed value takes at least 32 bytes, however short its text is.
+/// The maximum number of values in one event. It bounds memory: a parsed value takes at least 32
+/// bytes, however short its text is.
 pub(super) const EVENT_VALUES_MAX: usize = 2_000_000;
 
 /// A format of recorded histories.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Format {
-    /// Our own: JSON lines, see [`super::json_lines`].
+    /// Catena's own format; see [`super::json_lines`].
     JsonLines,
     /// EDN maps, see [`super::edn_history`].
     Edn,
@@ -22,52 +23,51 @@ pub enum Format {
     JepsenLog,
 }
 
-/// What is wrong with a line.
+/// An error in one line of a history.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum LineError {
-    /// It is not of the format's syntax.
-    #[error("it does not read as an event: {0}")]
+    /// The line has a syntax error.
+    #[error("invalid event: {0}")]
     Syntax(String),
-    /// A field that it needs is not there.
+    /// A required field is missing.
     #[error("`{0}` is missing")]
     Missing(&'static str),
-    /// A field is there and has another type.
-    #[error("`{name}` wants {wanted}")]
+    /// A field has the wrong type.
+    #[error("`{name}` must be {wanted}")]
     Field {
-        /// The field.
+        /// The name of the field.
         name: &'static str,
-        /// What it wants.
+        /// A description of the valid values.
         wanted: &'static str,
     },
-    /// A word that no checker knows; skipping it could hide a write.
-    #[error(
-        "{what} `{found}` is not one that the checkers know (see docs/reference/history-format.md)"
-    )]
+    /// An event type or operation is unknown. It is not skipped, because that could hide a write.
+    #[error("unsupported {what} `{found}` (see docs/reference/history-format.md)")]
     Unsupported {
-        /// Which field.
+        /// The name of the field.
         what: &'static str,
-        /// Its content.
+        /// The unsupported value.
         found: String,
     },
-    /// The event cannot follow the ones before it.
+    /// The event is inconsistent with the events before it.
     #[error(transparent)]
     Order(#[from] HistoryError),
 }
 
-/// Why a text could not be read as a history.
+/// A reason why a text could not be parsed as a history.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ParseError {
-    /// A line is wrong.
+    /// A line is invalid.
     #[error("line {line}: {problem}")]
     Line {
-        /// Its number, from 1.
+        /// The line number, from 1.
         line: usize,
-        /// What is wrong.
+        /// The error in the line.
         problem: LineError,
     },
-    /// The first line is of no known format.
+    /// The first line matches no supported format.
     #[error(
-        "the format is not known: the first line should be a JSON object, an EDN map, or a line such as `INFO jepsen.util - 0 :invoke :read nil`"
+        "unknown history format: the first line must be a JSON object, an EDN map, or a line \
+         such as `INFO jepsen.util - 0 :invoke :read nil`"
     )]
     UnknownFormat,
 }
@@ -81,10 +81,11 @@ impl ParseError {
     }
 }
 
-/// Tells the format by the first line that is not blank; an empty text is our own format without events.
+/// Detects the format from the first non-blank line. An empty text is an empty history in Catena's
+/// format.
 ///
 /// # Errors
-/// [`ParseError::UnknownFormat`].
+/// Returns [`ParseError::UnknownFormat`] if no format matches, and a syntax error for a JSON array.
 pub fn detect(text: &str) -> Result<Format, ParseError> {
     let Some(line) = text
         .lines()
@@ -94,29 +95,30 @@ pub fn detect(text: &str) -> Result<Format, ParseError> {
         return Ok(Format::JsonLines);
     };
     if let Some(inside) = text.trim_start().strip_prefix('{') {
-        // An object may be spread over lines, which the JSON reader refuses with advice.
+        // A JSON object that spans lines is detected too, so that the JSON parser can explain the
+        // error.
         let json = inside.trim_start().starts_with(['"', '}']);
         return Ok(if json { Format::JsonLines } else { Format::Edn });
     }
     let first_item = text.trim_start().strip_prefix('[').map(str::trim_start);
     let first_field = first_item.and_then(|item| item.strip_prefix('{'));
     if first_field.is_some_and(|field| field.trim_start().starts_with('"')) {
-        let advice = "write one JSON object a line, not an array".to_owned();
+        let advice = "write one JSON object per line, not an array".to_owned();
         return Err(ParseError::line(0, LineError::Syntax(advice)));
     }
     if line.starts_with(['#', '[', ';']) {
         return Ok(Format::Edn);
     }
-    if jepsen_log::looks_like_it(line) {
+    if jepsen_log::is_log_line(line) {
         return Ok(Format::JepsenLog);
     }
     Err(ParseError::UnknownFormat)
 }
 
-/// Reads a history in the format given, or in the one that its first line shows.
+/// Parses a history in `format`, or in the detected format if that is `None`.
 ///
 /// # Errors
-/// The first line that is malformed or cannot follow the ones before it.
+/// Fails at the first line that is malformed or inconsistent with the events before it.
 pub fn parse(text: &str, format: Option<Format>) -> Result<History, ParseError> {
     let format = match format {
         Some(format) => format,
@@ -134,7 +136,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_line_tells_the_format() {
+    fn the_format_is_detected_from_the_first_line() {
         assert_eq!(detect("\n{\"type\":\"note\"}"), Ok(Format::JsonLines));
         assert_eq!(detect(""), Ok(Format::JsonLines));
         assert_eq!(detect("{:process 0, :type :invoke}"), Ok(Format::Edn));

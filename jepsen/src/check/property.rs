@@ -1,24 +1,24 @@
-//! The verdict of a checker that holds a history to one property, without a search.
+//! The result of a checker that verifies one property without a search.
 
 use serde_json::{Value, json};
 
 use super::report::Verdict;
 
-/// Most breaches that are shown.
+/// The maximum number of violations that a report describes.
 const SHOWN_MAX: usize = 5;
 
-/// What a property's checker found.
+/// The result of checking one property.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PropertyReport {
     /// The property's name on the command line.
     pub name: &'static str,
-    /// What was looked at, in the plural.
+    /// The plural noun for the checked items, such as "pages".
     pub things: &'static str,
-    /// How many of them.
+    /// The number of checked items.
     pub looked_at: u64,
-    /// What is wrong, each in words for people, ending with a line break.
+    /// Descriptions of the violations, each ending with a newline.
     pub breaches: Vec<String>,
-    /// How many more there are.
+    /// The number of further violations that are not described.
     pub not_shown: u64,
 }
 
@@ -33,15 +33,15 @@ impl PropertyReport {
         }
     }
 
-    pub(super) fn add(&mut self, breach: String) {
+    pub(super) fn add(&mut self, violation: String) {
         if self.breaches.len() < SHOWN_MAX {
-            self.breaches.push(breach);
+            self.breaches.push(violation);
         } else {
             self.not_shown += 1;
         }
     }
 
-    /// The verdict. A property that nothing was held to is undecided: that is no pass.
+    /// Returns the verdict. If no item was checked, it is undecided rather than a pass.
     #[must_use]
     pub const fn verdict(&self) -> Verdict {
         if !self.breaches.is_empty() {
@@ -53,7 +53,7 @@ impl PropertyReport {
         }
     }
 
-    /// The verdict on the first line, then its reasons, ending with a line break.
+    /// Formats the verdict on the first line, followed by the details. Ends with a newline.
     #[must_use]
     pub fn to_text(&self) -> String {
         let Self {
@@ -66,9 +66,9 @@ impl PropertyReport {
             "{}\n  property {name}, {looked_at} {things}\n",
             self.verdict().name()
         );
-        for breach in &self.breaches {
+        for violation in &self.breaches {
             text += "\n";
-            text += breach;
+            text += violation;
         }
         if self.not_shown > 0 {
             text += &format!("\n{} more\n", self.not_shown);
@@ -76,7 +76,7 @@ impl PropertyReport {
         text
     }
 
-    /// The same as one JSON object.
+    /// Returns the report as a JSON object.
     #[must_use]
     pub fn to_json(&self) -> Value {
         json!({

@@ -1,96 +1,97 @@
-//! Reasons why a search cannot succeed from where it is, seen long before it fails.
+//! Search pruning: detects early that a partial linearization cannot be completed.
 //!
-//! Each rule is a necessary condition of success, so it never changes a
-//! verdict; it only spares the search the orders of operations that some
-//! later answer contradicts.
+//! Each rule is a necessary condition for success, so pruning must never change a verdict. It only
+//! skips orders that a later response contradicts. An operation *needs* the content that its
+//! response shows the key had; a *producer* is a write that could create that content.
 //!
-//! - **Supply**: an operation that was told the content `v` (it *needs* `v`)
-//!   is still to be placed, the key does not have `v` now, and no operation
-//!   that could make `v` is left.
-//! - **Next need**: as above for the first need in the order of returns, and
-//!   counting only makers that were called before it returned.
-//! - **Prefix**: with appends, the content must be a prefix of the next need,
-//!   unless something that sets the whole value can still come in between.
-//! - **Version**: versions only grow, so the lowest version that is still to
-//!   be told must lie ahead.
-//! - **Purpose**: an optional write is placed only if something can depend on
-//!   it: a need that it fulfils or begins, another optional write that is
-//!   conditional on it, or an answer that the present content contradicts.
-//!   What depends on it comes before the next need does, or is the next need:
-//!   if the write is overwritten before that, nothing saw it, and without it
-//!   everything else is as it was.
+//! - **Supply**: prune if an unplaced operation needs `v`, the key does not have `v`, and no
+//!   producer of `v` is left.
+//! - **Next need**: the same for the first need in return order, counting only producers that were
+//!   invoked before it returned.
+//! - **Prefix**: with appends, the content must be a prefix of the next need, unless a write of the
+//!   entire value can still come in between.
+//! - **Version**: versions only increase, so the lowest version that an unplaced operation reports
+//!   must still be reachable.
+//! - **Purpose**: an optional write is placed only if something can depend on it: a need that it
+//!   satisfies or is a prefix of, another optional write that is conditional on it, or a response
+//!   that the current content contradicts. The dependent operation must be the next need or precede
+//!   it: a write that is overwritten earlier was never observed and can be omitted.
 
 use super::content::{ContentId, Contents};
-use super::dancing_links::Chains;
+use super::dancing_links::DancingLinks;
 use super::fixed_map::FixedMap;
-use super::key_state::{Act, CasTold, Condition, KeyState};
+use super::key_state::{Action, CasResult, Condition, KeyState};
 use super::lineage::{Lineage, needed};
 use super::timeline::Timeline;
 
-/// A class that could make more needed contents than this counts as able to make any.
+/// A class that could produce more needed contents than this is treated as able to produce any.
 const SUPPLIES_MAX: usize = 64;
 
-/// What is still needed, and what could still supply it.
+/// The contents that unplaced operations still need, and the writes that could produce them.
 #[derive(Debug)]
-pub(super) struct Foresight {
+pub(super) struct Pruner {
     /// The contents that certain operations need.
     contents: Vec<ContentId>,
-    /// Where a content is in `contents`.
+    /// The index of each content in `contents`.
     index: FixedMap<u32, u32>,
-    /// Per certain operation: the need, an index into `contents`.
+    /// Per certain operation: its need, as an index into `contents`.
     need_of: Vec<Option<u32>>,
-    /// Per class: the need of its optional operation, if that must happen.
+    /// Per class: the need of its optional operation, if that operation must take effect.
     need_of_optional: Vec<Option<u32>>,
-    /// Per place in the order of returns: the first operation from there on that needs something.
+    /// Per index in return order: the first operation from there on that has a need.
     next_needing: Vec<u32>,
-    /// Per need: unplaced operations that need it, and that could make it.
+    /// Per need: the number of unplaced operations that have it, and (`producers`) that could
+    /// produce it.
     needed: Vec<u32>,
-    makers: Vec<u32>,
-    /// Per class: the needs it could make; `None` when it could make any.
+    producers: Vec<u32>,
+    /// Per class: the needs that it could produce; `None` means any.
     supplies: Vec<Option<Vec<u32>>>,
-    /// Unplaced operations that could make anything.
-    makers_of_any: u32,
-    /// Per need: the classes that could make it, apart from those that can make any.
-    maker_classes: Vec<Vec<u32>>,
-    /// The classes that could make any content.
-    wild_classes: Vec<u32>,
-    /// With appends and without increments: the classes that set the whole value, and to what.
+    /// The number of unplaced operations that could produce any content.
+    wildcard_producers: u32,
+    /// Per need: the classes that could produce it, excluding `wildcard_classes`.
+    producer_classes: Vec<Vec<u32>>,
+    /// The classes that could produce any content.
+    wildcard_classes: Vec<u32>,
+    /// The classes that set the entire value, with that value. `None` unless the history has
+    /// appends and no increments.
     resets: Option<Vec<(u32, ContentId)>>,
-    /// Per need, once asked: the classes whose value is a prefix of it.
+    /// Per need, computed lazily: the classes in `resets` whose value is a prefix of it.
     bases: Vec<Option<Vec<u32>>>,
-    /// Whether contents are appended to.
+    /// True if the history has appends.
     has_appends: bool,
-    /// Whether contents are added to: then any write may be a step to any sum.
+    /// True if the history has increments, so that any write may contribute to any sum.
     has_increments: bool,
-    /// Optional writes that are conditional on a content: the class, and that content.
+    /// The classes of optional writes that are conditional on a content, with that content.
     conditional: Vec<(u32, ContentId)>,
-    /// Optional writes that are conditional on a version, which any write can bring.
+    /// The classes of optional writes that are conditional on a version, which any write can
+    /// create.
     by_version: Vec<u32>,
 }
 
-/// What an optional write must do to be worth placing.
+/// The condition under which an optional write is worth placing.
 #[derive(Debug)]
 pub(super) enum Purpose {
-    /// Anything may be of use.
+    /// Any write may be useful.
     Any,
-    /// Lead to one of these contents, or to a prefix of one where contents are appended to.
+    /// The write must produce one of these contents or, if the history has appends, a prefix of
+    /// one.
     Towards(Vec<ContentId>),
 }
 
-/// What is left of the operations, as the search keeps it.
+/// The search's view of the unplaced operations.
 pub(super) struct Remaining<'a> {
     pub(super) timeline: &'a Timeline,
-    /// The unplaced certain operations, by call.
-    pub(super) unplaced: &'a Chains,
+    /// The unplaced certain operations, in call order.
+    pub(super) unplaced: &'a DancingLinks,
     /// Per class: its unplaced certain operations.
-    pub(super) members: &'a Chains,
-    /// Per class: how many of its optional operations are placed.
+    pub(super) members: &'a DancingLinks,
+    /// Per class: the number of its optional operations that are placed.
     pub(super) used: &'a [u32],
     pub(super) placed: &'a [bool],
 }
 
 impl Remaining<'_> {
-    /// Whether an unplaced operation of the class was called before `moment`.
+    /// Returns true if an unplaced operation of `class` was invoked before the event `moment`.
     fn any_called_before(&self, class: u32, moment: u32) -> bool {
         let certain = self.members.first(class);
         let optional = &self.timeline.classes[class as usize].optional;
@@ -101,30 +102,31 @@ impl Remaining<'_> {
     }
 }
 
-/// What the rules say of a state.
+/// The result of applying the pruning rules to a state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Outlook {
-    /// Some answer can no longer be explained.
-    Hopeless,
-    /// Nothing speaks against it.
+    /// Some response can no longer be explained.
+    DeadEnd,
+    /// No rule applies.
     Open,
-    /// Nothing speaks against it, but whatever is appended next must follow this content.
-    Along(ContentId),
+    /// The search may continue, but the next append must keep the value a prefix of this content.
+    Toward(ContentId),
 }
 
-impl Foresight {
-    /// Looks at the answers of the first `needing` certain operations in the order of returns.
+impl Pruner {
+    /// Collects the needs from the responses of the first `needing` certain operations in return
+    /// order.
     pub(super) fn new(
         timeline: &Timeline,
         lineage: Option<&Lineage>,
         needing: usize,
         contents: &mut Contents,
     ) -> Self {
-        // Sums tell the number before only where every content is a number as we spell it.
-        let sums_tell = timeline.classes.iter().all(|class| {
+        // A sum implies the previous content only if every content is a canonical decimal number.
+        let sums_imply_content = timeline.classes.iter().all(|class| {
             matches!(
-                class.act,
-                Act::Read { .. } | Act::Incr { .. } | Act::Delete { .. }
+                class.action,
+                Action::Read { .. } | Action::Incr { .. } | Action::Delete { .. }
             )
         });
         let mut index: FixedMap<u32, u32> = FixedMap::default();
@@ -139,42 +141,47 @@ impl Foresight {
             needed[need as usize] += 1;
             need
         };
-        // An append that is pinned needs the content before it; what begins from nothing needs nothing.
-        let pin = |act: &Act, contents: &Contents| match (lineage, *act) {
-            (Some(lineage), Act::Append { chunk, .. }) => lineage
+        // A pinned append needs the content before it, unless that is empty.
+        let pin = |action: &Action, contents: &Contents| match (lineage, *action) {
+            (Some(lineage), Action::Append { chunk, .. }) => lineage
                 .pin(chunk)
                 .filter(|before| contents.len(*before) > 0),
             _ => None,
         };
         let mut need_of = Vec::with_capacity(timeline.certain.len());
-        for (place, op) in timeline.certain.iter().enumerate() {
-            let told = if place < needing {
-                need(&op.act, sums_tell, contents)
+        for (rank, op) in timeline.certain.iter().enumerate() {
+            let observed = if rank < needing {
+                need(&op.action, sums_imply_content, contents)
             } else {
                 None
             };
-            need_of.push(told.or_else(|| pin(&op.act, contents)).map(&mut note));
+            need_of.push(
+                observed
+                    .or_else(|| pin(&op.action, contents))
+                    .map(&mut note),
+            );
         }
-        // A pinned item is appended once, so its class has one operation, and an optional one must happen.
+        // A pinned item is appended once, so its class has one operation, which must take effect
+        // even if it is optional.
         let need_of_optional = timeline
             .classes
             .iter()
             .map(|class| {
-                let before = (!class.optional.is_empty()).then(|| pin(&class.act, contents));
+                let before = (!class.optional.is_empty()).then(|| pin(&class.action, contents));
                 before.flatten().map(&mut note)
             })
             .collect();
         let mut next_needing = vec![timeline.certain.len() as u32; timeline.certain.len() + 1];
-        for place in (0..timeline.certain.len()).rev() {
-            next_needing[place] = match need_of[place] {
-                Some(_) => place as u32,
-                None => next_needing[place + 1],
+        for rank in (0..timeline.certain.len()).rev() {
+            next_needing[rank] = match need_of[rank] {
+                Some(_) => rank as u32,
+                None => next_needing[rank + 1],
             };
         }
-        let mut foresight = Self {
+        let mut pruner = Self {
             bases: vec![None; needs.len()],
-            makers: vec![0; needs.len()],
-            maker_classes: vec![Vec::new(); needs.len()],
+            producers: vec![0; needs.len()],
+            producer_classes: vec![Vec::new(); needs.len()],
             contents: needs,
             index,
             need_of,
@@ -182,22 +189,22 @@ impl Foresight {
             next_needing,
             needed,
             supplies: Vec::with_capacity(timeline.classes.len()),
-            makers_of_any: 0,
-            wild_classes: Vec::new(),
+            wildcard_producers: 0,
+            wildcard_classes: Vec::new(),
             resets: resets(timeline),
             has_appends: timeline
                 .classes
                 .iter()
-                .any(|class| matches!(class.act, Act::Append { .. })),
+                .any(|class| matches!(class.action, Action::Append { .. })),
             has_increments: timeline
                 .classes
                 .iter()
-                .any(|class| matches!(class.act, Act::Incr { .. })),
+                .any(|class| matches!(class.action, Action::Incr { .. })),
             conditional: conditional(timeline),
             by_version: by_version(timeline),
         };
-        foresight.count_supplies(timeline, contents);
-        foresight
+        pruner.count_supplies(timeline, contents);
+        pruner
     }
 
     fn count_supplies(&mut self, timeline: &Timeline, contents: &mut Contents) {
@@ -210,37 +217,37 @@ impl Foresight {
                     .into_iter()
                     .collect()
             };
-            let supplies: Option<Vec<u32>> = match class.act {
-                _ if class.act.is_observation() => Some(Vec::new()),
-                Act::Put { content, .. } | Act::Cas { content, .. } => Some(fixed(content)),
-                Act::Delete { .. } => Some(fixed(ContentId::ABSENT)),
-                Act::Incr { sum: Some(sum), .. } => Some(fixed(sum)),
-                Act::Incr { sum: None, .. } => None,
-                Act::Append { chunk, .. } if contents.len(chunk) == 0 => None,
-                Act::Append { chunk, .. } => {
+            let supplies: Option<Vec<u32>> = match class.action {
+                _ if class.action.is_observation() => Some(Vec::new()),
+                Action::Put { content, .. } | Action::Cas { content, .. } => Some(fixed(content)),
+                Action::Delete { .. } => Some(fixed(ContentId::ABSENT)),
+                Action::Incr { sum: Some(sum), .. } => Some(fixed(sum)),
+                Action::Incr { sum: None, .. } => None,
+                Action::Append { chunk, .. } if contents.len(chunk) == 0 => None,
+                Action::Append { chunk, .. } => {
                     Some(by_suffix.get(&chunk.get()).cloned().unwrap_or_default())
                 }
-                Act::Read { .. } => Some(Vec::new()),
+                Action::Read { .. } => Some(Vec::new()),
             };
             let supplies = supplies.filter(|supplies| supplies.len() <= SUPPLIES_MAX);
             let members = (class.certain.len() + class.optional.len()) as u32;
             match &supplies {
                 Some(supplies) => {
                     for need in supplies {
-                        self.makers[*need as usize] += members;
-                        self.maker_classes[*need as usize].push(no);
+                        self.producers[*need as usize] += members;
+                        self.producer_classes[*need as usize].push(no);
                     }
                 }
                 None => {
-                    self.makers_of_any += members;
-                    self.wild_classes.push(no);
+                    self.wildcard_producers += members;
+                    self.wildcard_classes.push(no);
                 }
             }
             self.supplies.push(supplies);
         }
     }
 
-    /// Per appended chunk: the needs that end with it.
+    /// Returns, for each appended chunk, the needs that end with it.
     fn needs_by_appended_suffix(
         &self,
         timeline: &Timeline,
@@ -249,7 +256,7 @@ impl Foresight {
         let mut chunks_by_len: std::collections::BTreeMap<usize, FixedMap<u32, ()>> =
             std::collections::BTreeMap::new();
         for class in &timeline.classes {
-            if let Act::Append { chunk, .. } = class.act {
+            if let Action::Append { chunk, .. } = class.action {
                 chunks_by_len
                     .entry(contents.len(chunk))
                     .or_default()
@@ -273,68 +280,69 @@ impl Foresight {
         ends
     }
 
-    /// Notes that a certain operation was placed.
+    /// Records that a certain operation was placed.
     pub(super) fn place(&mut self, id: u32, class: u32) {
         if let Some(need) = self.need_of[id as usize] {
             self.needed[need as usize] -= 1;
         }
-        self.spend(class);
+        self.remove_producer(class);
     }
 
-    /// Takes [`Foresight::place`] back.
-    pub(super) fn take_back(&mut self, id: u32, class: u32) {
+    /// Undoes [`Pruner::place`].
+    pub(super) fn unplace(&mut self, id: u32, class: u32) {
         if let Some(need) = self.need_of[id as usize] {
             self.needed[need as usize] += 1;
         }
-        self.unspend(class);
+        self.restore_producer(class);
     }
 
-    /// Notes that an optional operation of a class was placed.
-    pub(super) fn use_up(&mut self, class: u32) {
+    /// Records that an optional operation of `class` was placed.
+    pub(super) fn place_optional(&mut self, class: u32) {
         if let Some(need) = self.need_of_optional[class as usize] {
             self.needed[need as usize] -= 1;
         }
-        self.spend(class);
+        self.remove_producer(class);
     }
 
-    /// Takes [`Foresight::use_up`] back.
-    pub(super) fn give_back(&mut self, class: u32) {
+    /// Undoes [`Pruner::place_optional`].
+    pub(super) fn unplace_optional(&mut self, class: u32) {
         if let Some(need) = self.need_of_optional[class as usize] {
             self.needed[need as usize] += 1;
         }
-        self.unspend(class);
+        self.restore_producer(class);
     }
 
-    fn spend(&mut self, class: u32) {
+    fn remove_producer(&mut self, class: u32) {
         match &self.supplies[class as usize] {
             Some(supplies) => {
                 for need in supplies {
-                    self.makers[*need as usize] -= 1;
+                    self.producers[*need as usize] -= 1;
                 }
             }
-            None => self.makers_of_any -= 1,
+            None => self.wildcard_producers -= 1,
         }
     }
 
-    fn unspend(&mut self, class: u32) {
+    fn restore_producer(&mut self, class: u32) {
         match &self.supplies[class as usize] {
             Some(supplies) => {
                 for need in supplies {
-                    self.makers[*need as usize] += 1;
+                    self.producers[*need as usize] += 1;
                 }
             }
-            None => self.makers_of_any += 1,
+            None => self.wildcard_producers += 1,
         }
     }
 
-    /// The rule *supply*, for what changed when an operation of `class` led from `before` to `after`.
+    /// Applies the *supply* rule after an operation of `class` changed the content from `before` to
+    /// `after`. Returns false to prune.
     pub(super) fn is_supplied(&self, class: u32, before: ContentId, after: ContentId) -> bool {
-        if self.makers_of_any > 0 || before == after {
+        if self.wildcard_producers > 0 || before == after {
             return true;
         }
         let starved = |need: u32| {
             self.needed[need as usize] > 0
-                && self.makers[need as usize] == 0
+                && self.producers[need as usize] == 0
                 && self.contents[need as usize] != after
         };
         let left = self.index.get(&before.get()).copied();
@@ -342,7 +350,8 @@ impl Foresight {
         !left.into_iter().chain(used).any(starved)
     }
 
-    /// The other rules, in a state whose first unplaced operation in the order of returns is `first`.
+    /// Applies the *next need* and *prefix* rules. `first` is the first unplaced operation in
+    /// return order.
     pub(super) fn outlook(
         &mut self,
         state: KeyState,
@@ -358,10 +367,10 @@ impl Foresight {
         let before = remaining.timeline.certain[next as usize].ret;
         let comes = |class: &u32| remaining.any_called_before(*class, before);
         if content != state.content
-            && !self.wild_classes.iter().any(comes)
-            && !self.maker_classes[need as usize].iter().any(comes)
+            && !self.wildcard_classes.iter().any(comes)
+            && !self.producer_classes[need as usize].iter().any(comes)
         {
-            return Outlook::Hopeless;
+            return Outlook::DeadEnd;
         }
         if content == ContentId::ABSENT || self.resets.is_none() {
             return Outlook::Open;
@@ -370,13 +379,13 @@ impl Foresight {
             return Outlook::Open;
         }
         if contents.is_prefix(state.content, content) {
-            Outlook::Along(content)
+            Outlook::Toward(content)
         } else {
-            Outlook::Hopeless
+            Outlook::DeadEnd
         }
     }
 
-    /// The first unplaced operation in the order of returns that needs something, from `first` on.
+    /// Returns the first unplaced operation from `first` on, in return order, that has a need.
     fn next_needing(&self, first: u32, remaining: &Remaining<'_>) -> u32 {
         let mut next = self.next_needing[first as usize];
         while remaining.placed.get(next as usize) == Some(&true) {
@@ -385,7 +394,7 @@ impl Foresight {
         next
     }
 
-    /// The rule *purpose*.
+    /// Applies the *purpose* rule.
     pub(super) fn purpose(
         &self,
         state: KeyState,
@@ -413,9 +422,9 @@ impl Foresight {
             if let Some(need) = self.need_of[id as usize] {
                 towards.push(self.contents[need as usize]);
             }
-            match contradicts(&op.act) {
+            match contradicts(&op.action) {
                 Contradicts::Nothing => {}
-                // With appends, what comes in between can lead from here to the content.
+                // Later appends can turn the current content into the contradicting one.
                 Contradicts::Content(content)
                     if self.has_appends && contents.is_prefix(state.content, content) =>
                 {
@@ -443,7 +452,7 @@ impl Foresight {
         Purpose::Towards(towards)
     }
 
-    /// Whether a write that leads to `content` has the purpose.
+    /// Returns true if a write that produces `content` serves `purpose`.
     pub(super) fn serves(
         &self,
         purpose: &Purpose,
@@ -471,53 +480,55 @@ impl Foresight {
     }
 }
 
-/// The content that a certain operation was told that the key had before it.
-fn need(act: &Act, sums_tell: bool, contents: &mut Contents) -> Option<ContentId> {
-    match *act {
-        Act::Incr {
+/// Returns the content that the key must have had before a certain operation, according to its
+/// response.
+fn need(action: &Action, sums_imply_content: bool, contents: &mut Contents) -> Option<ContentId> {
+    match *action {
+        Action::Incr {
             by, sum: Some(sum), ..
-        } if sums_tell => {
-            // 0 may also be "absent".
+        } if sums_imply_content => {
+            // A previous value of 0 may also mean that the key was absent.
             let before = contents
                 .integer_of(sum)?
                 .checked_sub(by)
                 .filter(|before| *before != 0)?;
             Some(contents.integer(before))
         }
-        _ => needed(act),
+        _ => needed(action),
     }
 }
 
-/// In which states an operation cannot have been told what it was told, apart from its need.
+/// The states that contradict an operation's response, apart from its need.
 enum Contradicts {
     Nothing,
     Content(ContentId),
-    /// It depends on the version.
+    /// The states depend on the version.
     Version,
 }
 
-/// Whether some state's content or version contradicts the operation, apart from its need.
-pub(super) fn can_be_contradicted(act: &Act) -> bool {
-    !matches!(contradicts(act), Contradicts::Nothing)
+/// Returns true if some content or version contradicts the operation's response, apart from its
+/// need.
+pub(super) fn can_be_contradicted(action: &Action) -> bool {
+    !matches!(contradicts(action), Contradicts::Nothing)
 }
 
-fn contradicts(act: &Act) -> Contradicts {
-    match *act {
-        Act::Cas {
+fn contradicts(action: &Action) -> Contradicts {
+    match *action {
+        Action::Cas {
             condition: Condition::Version(_),
             ..
         } => Contradicts::Version,
-        // A version that no certain write made is one that an optional write may have made.
-        Act::Cas {
-            told: CasTold::Mismatch(Some(_)),
+        // An optional write may have created a version that no certain write created.
+        Action::Cas {
+            result: CasResult::Mismatch(Some(_)),
             ..
         } => Contradicts::Version,
-        Act::Cas {
+        Action::Cas {
             condition: Condition::Content(content),
-            told: CasTold::Mismatch(None),
+            result: CasResult::Mismatch(None),
             ..
         } => Contradicts::Content(content),
-        Act::Delete {
+        Action::Delete {
             existed: Some(true),
             ..
         } => Contradicts::Content(ContentId::ABSENT),
@@ -526,8 +537,8 @@ fn contradicts(act: &Act) -> Contradicts {
 }
 
 fn conditional(timeline: &Timeline) -> Vec<(u32, ContentId)> {
-    let condition = |class: &u32| match timeline.classes[*class as usize].act {
-        Act::Cas {
+    let condition = |class: &u32| match timeline.classes[*class as usize].action {
+        Action::Cas {
             condition: Condition::Content(content),
             ..
         } => Some((*class, content)),
@@ -542,10 +553,10 @@ fn conditional(timeline: &Timeline) -> Vec<(u32, ContentId)> {
 
 fn by_version(timeline: &Timeline) -> Vec<u32> {
     let named = |class: &u32| {
-        let act = timeline.classes[*class as usize].act;
+        let action = timeline.classes[*class as usize].action;
         matches!(
-            act,
-            Act::Cas {
+            action,
+            Action::Cas {
                 condition: Condition::Version(_),
                 ..
             }
@@ -560,17 +571,19 @@ fn by_version(timeline: &Timeline) -> Vec<u32> {
 }
 
 fn resets(timeline: &Timeline) -> Option<Vec<(u32, ContentId)>> {
-    let acts = || timeline.classes.iter().map(|class| class.act);
-    if !acts().any(|act| matches!(act, Act::Append { .. }))
-        || acts().any(|act| matches!(act, Act::Incr { .. }))
+    let acts = || timeline.classes.iter().map(|class| class.action);
+    if !acts().any(|action| matches!(action, Action::Append { .. }))
+        || acts().any(|action| matches!(action, Action::Incr { .. }))
     {
         return None;
     }
-    let resets = acts().zip(0u32..).filter_map(|(act, class)| match act {
-        _ if act.is_observation() => None,
-        Act::Put { content, .. } | Act::Cas { content, .. } => Some((class, content)),
-        Act::Delete { .. } => Some((class, ContentId::ABSENT)),
-        Act::Read { .. } | Act::Incr { .. } | Act::Append { .. } => None,
-    });
+    let resets = acts()
+        .zip(0u32..)
+        .filter_map(|(action, class)| match action {
+            _ if action.is_observation() => None,
+            Action::Put { content, .. } | Action::Cas { content, .. } => Some((class, content)),
+            Action::Delete { .. } => Some((class, ContentId::ABSENT)),
+            Action::Read { .. } | Action::Incr { .. } | Action::Append { .. } => None,
+        });
     Some(resets.collect())
 }

@@ -1,4 +1,4 @@
-//! The verdict on a history, for people and for programs.
+//! The result of a linearizability check, as data, text and JSON.
 
 use bytes::Bytes;
 use serde_json::{Value, json};
@@ -10,22 +10,23 @@ use super::json_bytes::to_json;
 use super::model::Model;
 use super::operation::{DisplayBytes, Operation, Outcome};
 use super::search::Exhausted;
-use super::shrink::Window;
+use super::shrink::Counterexample;
 use super::violation_text;
 
-/// The verdict on a whole history.
+/// The verdict on an entire history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
     /// Every key is linearizable.
     Linearizable,
-    /// At least one key is not.
+    /// At least one key is not linearizable.
     NotLinearizable,
-    /// No key was found that is not, and at least one could not be decided. This is no pass.
+    /// No violation was found, but the search reached a limit for at least one key. This is not a
+    /// pass.
     Undecided,
 }
 
 impl Verdict {
-    /// The verdict in words.
+    /// Returns the verdict as it is printed.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -36,14 +37,16 @@ impl Verdict {
     }
 }
 
-/// Why an operation is shown in a violation.
+/// The role of an operation in a violation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// It is part of the contradiction.
+    /// The operation is part of the contradiction.
     Needed,
-    /// The same, and it returned last: with the others before it, it cannot be explained.
+    /// The operation of the contradiction that returned last; the earlier ones make its response
+    /// impossible.
     Unexplained,
-    /// It could have helped, and does not, even if it took effect at any time after its call, or never.
+    /// A related write that does not resolve the contradiction, even if it took effect at any time
+    /// after its call, or never.
     Optional,
 }
 
@@ -52,7 +55,7 @@ pub enum Role {
 pub struct Row {
     /// The operation as recorded.
     pub operation: Operation,
-    /// Why it is shown.
+    /// The operation's role in the violation.
     pub role: Role,
 }
 
@@ -61,15 +64,16 @@ pub struct Row {
 pub struct Violation {
     /// The key.
     pub key: Bytes,
-    /// How many operations the history has on this key.
+    /// The number of operations on this key in the history.
     pub operations: usize,
-    /// The operations that contradict each other, and the writes that could have helped, by call.
+    /// The contradicting operations and the related writes, in call order.
     pub rows: Vec<Row>,
-    /// How many more of the latter there are.
+    /// The number of related writes that are omitted from `rows`.
     pub optional_more: usize,
-    /// What the key could hold when the unexplained operation took effect (`None` = absent), if that could be told.
+    /// The values that the key could have had when the unexplained operation took effect, if they
+    /// could be determined. The inner `None` means absent.
     pub could_hold: Option<Vec<Option<Bytes>>>,
-    /// Whether no operation of the contradiction can be spared.
+    /// True if the contradiction is minimal: no single operation can be dropped from it.
     pub is_least: bool,
 }
 
@@ -77,7 +81,7 @@ impl Violation {
     pub(super) fn new(
         key: &Bytes,
         operations: &[&Operation],
-        window: Option<Window>,
+        counterexample: Option<Counterexample>,
         contents: &mut Contents,
     ) -> Self {
         let mut violation = Self {
@@ -88,30 +92,30 @@ impl Violation {
             could_hold: None,
             is_least: false,
         };
-        let Some(window) = window else {
+        let Some(counterexample) = counterexample else {
             return violation;
         };
         let row = |index: &usize, role| {
             let operation = (*operations.get(*index)?).clone();
             let role = match role {
-                Role::Needed if Some(*index) == window.unexplained => Role::Unexplained,
+                Role::Needed if Some(*index) == counterexample.unexplained => Role::Unexplained,
                 role => role,
             };
             Some(Row { operation, role })
         };
-        let needed = window
+        let needed = counterexample
             .needed
             .iter()
             .filter_map(|index| row(index, Role::Needed));
-        let optional = window
+        let optional = counterexample
             .optional
             .iter()
             .filter_map(|index| row(index, Role::Optional));
         violation.rows = needed.chain(optional).collect();
         violation.rows.sort_by_key(|row| row.operation.call);
-        violation.optional_more = window.optional_more;
-        violation.is_least = window.is_least;
-        violation.could_hold = window.could_hold.map(|held| {
+        violation.optional_more = counterexample.optional_more;
+        violation.is_least = counterexample.is_least;
+        violation.could_hold = counterexample.could_hold.map(|held| {
             held.into_iter()
                 .map(|content| (content != ContentId::ABSENT).then(|| contents.bytes(content)))
                 .collect()
@@ -157,12 +161,12 @@ impl Violation {
     }
 }
 
-/// A key that could not be decided.
+/// A key for which the search reached a limit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UndecidedKey {
     /// The key.
     pub key: Bytes,
-    /// What ran out.
+    /// The limit that was reached.
     pub exhausted: Exhausted,
 }
 
@@ -170,33 +174,33 @@ impl UndecidedKey {
     const fn why(&self) -> &'static str {
         match self.exhausted {
             Exhausted::Steps => {
-                "the search ran out of steps: give it more, or record fewer operations a key"
+                "the search ran out of steps: raise the limit, or record fewer operations per key"
             }
             Exhausted::Memory => {
-                "the search ran out of memory: give it more, or record fewer operations a key"
+                "the search ran out of memory: raise the limit, or record fewer operations per key"
             }
         }
     }
 }
 
-/// The outcome of a check.
+/// The result of a linearizability check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Report {
-    /// What the history was held to.
+    /// The model that the history was checked against.
     pub model: Model,
-    /// How many keys it has.
+    /// The number of keys in the history.
     pub keys: usize,
-    /// How its operations ended.
+    /// The number of operations with each outcome.
     pub outcomes: OutcomeCounts,
-    /// Reads that no checker of single keys looks at (scans, watches).
+    /// The number of scans and watches that were not checked.
     pub reads_not_checked: u64,
-    /// What the search cost.
+    /// The number of search steps.
     pub steps: u64,
-    /// Keys that are not linearizable.
+    /// The keys that are not linearizable.
     pub violations: Vec<Violation>,
-    /// How many more of these there are.
+    /// The number of further keys that are not linearizable.
     pub violations_not_shown: usize,
-    /// Keys that could not be decided.
+    /// The keys for which the search reached a limit.
     pub undecided: Vec<UndecidedKey>,
 }
 
@@ -214,7 +218,7 @@ impl Report {
         }
     }
 
-    /// The verdict.
+    /// Returns the verdict.
     #[must_use]
     pub const fn verdict(&self) -> Verdict {
         if !self.violations.is_empty() {
@@ -226,7 +230,7 @@ impl Report {
         }
     }
 
-    /// The verdict on the first line, then its reasons, ending with a line break.
+    /// Formats the verdict on the first line, followed by the details. Ends with a newline.
     #[must_use]
     pub fn to_text(&self) -> String {
         let OutcomeCounts {
@@ -266,7 +270,7 @@ impl Report {
         text
     }
 
-    /// The same as one JSON object.
+    /// Returns the report as a JSON object.
     #[must_use]
     pub fn to_json(&self) -> Value {
         let violations: Vec<Value> = self.violations.iter().map(Violation::to_json).collect();
@@ -291,10 +295,10 @@ impl Report {
     }
 }
 
-/// An outcome in words.
+/// Formats an outcome.
 pub(super) fn outcome_text(outcome: &Outcome) -> String {
     match outcome {
-        Outcome::Ok(answer) => answer.to_string(),
+        Outcome::Ok(response) => response.to_string(),
         Outcome::Failed => "failed".to_owned(),
         Outcome::Unknown => "unknown".to_owned(),
     }

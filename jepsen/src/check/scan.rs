@@ -1,10 +1,9 @@
-//! Scans in a history: what was asked for, and the pages that came.
+//! Scans in a history, and their conversion to single-key reads.
 //!
-//! Each page is read at one moment between the scan's call and its end. So each
-//! row is a read of its key, and so is each key of the range that is not there:
-//! [`as_reads`] turns them into such reads, and the search for linearizations
-//! looks at them like at any other. That every row of a page comes from *the
-//! same* moment is another property, with a checker of its own ([`super::page`]).
+//! Each page is read at one instant between the scan's invocation and its completion. Every row is
+//! therefore a read of its key, and so is every key in the range that is missing. [`as_reads`]
+//! creates these reads for the linearizability search. [`super::page`] checks that all rows of a
+//! page come from *the same* instant.
 
 use std::collections::BTreeSet;
 
@@ -17,65 +16,67 @@ use super::operation::{EventIndex, Op, Operation, Outcome, Process, Response};
 #[doc(hidden)]
 pub use crate::compat::check_scan::*;
 
-/// Most reads that scans are turned into; what is beyond is counted as not checked. About 500 MB.
+/// The limit of reads created from scans, about 500 MB. Further scans are counted as not checked.
 const READS_MAX: usize = 4_000_000;
 
-/// What a scan asks for.
+/// The parameters of a scan.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Scan {
-    /// First key.
+    /// The inclusive start of the range.
     pub from: Bytes,
-    /// First key beyond; `None` is the end of the key space.
+    /// The exclusive end of the range; `None` is the end of the key space.
     pub to: Option<Bytes>,
-    /// Most rows.
+    /// The maximum number of rows.
     pub limit: Option<u64>,
-    /// From the last key to the first.
+    /// True for descending key order.
     pub reverse: bool,
 }
 
-/// A key that was there.
+/// A row that a scan returned.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Row {
     /// The key.
     pub key: Bytes,
-    /// Its value.
+    /// The value.
     pub value: Bytes,
-    /// Its version, if the history says so.
+    /// The version, if the history records it.
     pub version: Option<Seq>,
 }
 
-/// A scan that was answered whole.
+/// A scan that returned all its pages.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CompletedScan {
-    /// Who asked.
+    /// The client.
     pub process: Process,
-    /// What for.
+    /// The parameters of the scan.
     pub scan: Scan,
-    /// When it was called.
+    /// The invocation event.
     pub call: EventIndex,
-    /// When the last page had come.
+    /// The completion event, after the last page.
     pub end: EventIndex,
-    /// The pages, in the order in which they came. A page lies in one shard.
+    /// The pages in order of arrival. A page never spans shards.
     pub pages: Vec<Vec<Row>>,
 }
 
 impl CompletedScan {
-    /// Whether the scan says something of `key`: it is in the range, and not behind the last row that fitted the limit.
+    /// Returns true if the scan observed `key`: it is in the range, and not beyond the row at which
+    /// the limit was reached.
     fn covers(&self, key: &Bytes) -> bool {
         let is_in_range = *key >= self.scan.from && self.scan.to.as_ref().is_none_or(|to| key < to);
         let rows: usize = self.pages.iter().map(Vec::len).sum();
-        let is_cut = self.scan.limit.is_some_and(|limit| rows as u64 >= limit);
+        let is_truncated = self.scan.limit.is_some_and(|limit| rows as u64 >= limit);
         let last = self.pages.iter().flatten().last();
-        let is_reached = match last.filter(|_| is_cut) {
+        let is_reached = match last.filter(|_| is_truncated) {
             Some(last) if self.scan.reverse => *key >= last.key,
             Some(last) => *key <= last.key,
-            None => !is_cut,
+            None => !is_truncated,
         };
         is_in_range && is_reached
     }
 }
 
-/// The reads of single keys that the scans of a history contain, and how many scans are left out for want of room.
+/// Converts the scans of a history to single-key reads. Also returns the number of scans that were
+/// skipped to limit memory.
 #[must_use]
 pub fn as_reads(history: &History) -> (Vec<Operation>, u64) {
     let rows = history

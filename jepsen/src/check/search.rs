@@ -1,69 +1,67 @@
-//! The search for a linearization of one key's history.
+//! The linearizability search for one key's history.
 //!
-//! The algorithm is Wing and Gong's (1993) with Lowe's memoisation (2017), as
-//! in porcupine: place one operation after the other, each called before the
-//! first return that is not placed yet; remember each position that was
-//! tried; go back when stuck. On top of it:
+//! The algorithm is Wing and Gong's (1993) with Lowe's memoization (2017), as in Porcupine: *place*
+//! operations one at a time, each invoked before the first unplaced return; remember every position
+//! tried; backtrack at a dead end. It has these optimizations:
 //!
-//! - what every linearization must look like is derived first (`lineage`),
-//!   which decides many histories by itself;
-//! - observations that fit the state are placed at once, without an
-//!   alternative: they change nothing, and placing them now forbids nothing;
-//! - operations with the same act, and optional ones, are tried one per class
-//!   (`timeline`), and positions that used fewer optional ones stand for those
-//!   that used more (`visited`);
-//! - positions that a later answer contradicts are left at once (`foresight`).
+//! - `lineage` first derives constraints on every linearization, which alone decides many
+//!   histories.
+//! - Observations that match the state are placed immediately, without branching: they change
+//!   nothing, so placing them early excludes nothing.
+//! - Only one operation per class of equal actions is tried (`timeline`), and a position that used
+//!   fewer optional operations subsumes one that used more (`visited`).
+//! - Positions that a later response contradicts are abandoned early (`pruning`).
 //!
-//! The search reads no clock: it is bounded by steps and by bytes.
+//! The search must not read a clock; it is limited by steps and bytes.
 
 use std::collections::BTreeSet;
 
 use super::content::{ContentId, Contents};
-use super::dancing_links::Chains;
-use super::key_state::{Act, KeyState, Version};
+use super::dancing_links::DancingLinks;
+use super::key_state::{Action, KeyState, Version};
 use super::lineage::Lineage;
 use super::model::KeyOp;
-use super::pruning::{Foresight, Outlook, Purpose, Remaining, can_be_contradicted};
+use super::pruning::{Outlook, Pruner, Purpose, Remaining, can_be_contradicted};
 use super::timeline::Timeline;
 use super::visited::{Used, Visited};
 
-/// What a search may cost.
+/// The resource limits of a search.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Operations that may be tried; a step takes 20 to 500 ns.
+    /// The maximum number of steps. A step tries one operation and takes 20 to 500 ns.
     pub steps_max: u64,
-    /// Bytes that remembered positions and values may take, about.
+    /// The approximate maximum size of the cached positions and values, in bytes.
     pub memory_bytes_max: usize,
 }
 
-/// Why a search ended without a verdict.
+/// The limit that ended a search without a verdict.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Exhausted {
-    /// It tried [`Limits::steps_max`] operations.
+    /// The search reached [`Limits::steps_max`].
     Steps,
-    /// It remembered [`Limits::memory_bytes_max`].
+    /// The search reached [`Limits::memory_bytes_max`].
     Memory,
 }
 
-/// The answer of a search.
+/// The result of a search.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Found {
-    /// There is a linearization.
+pub(super) enum SearchResult {
+    /// A linearization exists.
     Linearizable,
-    /// There is none.
+    /// No linearization exists.
     NotLinearizable,
-    /// It could not be told.
+    /// The search reached a limit.
     Undecided(Exhausted),
 }
 
-/// Decides whether the operations have a linearization from `initial`; `steps` is raised by what it cost.
+/// Searches for a linearization of `ops` from `initial`, and adds the cost to `steps`.
 pub(super) fn decide(
     ops: &[KeyOp],
     initial: KeyState,
     contents: &mut Contents,
     limits: Limits,
     steps: &mut u64,
-) -> Found {
+) -> SearchResult {
     *steps += ops.len() as u64;
     let Some(mut lineage) = Lineage::new(ops, initial.content, contents) else {
         let timeline = Timeline::new(ops);
@@ -73,7 +71,7 @@ pub(super) fn decide(
         return found;
     };
     if lineage.contradicts() {
-        return Found::NotLinearizable;
+        return SearchResult::NotLinearizable;
     }
     let timeline = Timeline::new(&lineage.simplify(ops));
     contents.restrict(Some(lineage.take_edges()));
@@ -84,8 +82,8 @@ pub(super) fn decide(
     found
 }
 
-/// All contents that the key can have when the certain operation that returns last has to
-/// take effect, every other one being placed; `None` when that could not be told.
+/// Returns every content that the key can have when all certain operations except the last to
+/// return are placed. Returns `None` if the search reaches a limit.
 pub(super) fn contents_before_last(
     ops: &[KeyOp],
     initial: KeyState,
@@ -97,42 +95,43 @@ pub(super) fn contents_before_last(
     let mut search = Search::new(&timeline, None, contents, limits, Goal::Survey);
     let found = search.run(initial);
     *steps += search.steps;
-    (found == Found::NotLinearizable).then_some(search.surveyed)
+    (found == SearchResult::NotLinearizable).then_some(search.surveyed)
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Goal {
     /// Find one linearization.
     Decide,
-    /// Visit every position in which only the last return is left, and never place that one.
+    /// Visit every position in which only the last return is unplaced, without ever placing it.
     Survey,
 }
 
-/// An operation that can be placed.
+/// An operation that the search can place next.
 #[derive(Clone, Copy, Debug)]
-enum Place {
-    /// A certain one, by its place in the order of returns.
+enum Choice {
+    /// A certain operation, by its index in return order.
     Certain(u32),
-    /// The earliest unused optional one of a class.
+    /// The earliest unused optional operation of a class.
     Optional(u32),
 }
 
-/// A position with what is still to be tried there.
+/// A position on the search stack, with its untried choices.
 #[derive(Debug)]
 struct Frame {
     state: KeyState,
     first: u32,
     outlook: Outlook,
-    /// How long the trail is at this position.
+    /// The length of the trail at this position.
     trail_len: usize,
-    /// Where its untried choices begin.
+    /// The start of this position's untried choices in `choices`.
     choices_start: usize,
-    /// Optional operations come last, when everything certain failed.
+    /// True once the optional operations are listed, which happens after all certain ones have
+    /// failed.
     optional_listed: bool,
 }
 
-/// What entering a position showed.
-enum Entered {
+/// The result of entering a position.
+enum EnterResult {
     Done,
     DeadEnd,
     Branch,
@@ -141,27 +140,28 @@ enum Entered {
 struct Search<'a> {
     timeline: &'a Timeline,
     lineage: Option<&'a Lineage>,
-    /// Whether a write that leads to "other" changes nothing for anyone when the key holds that already.
-    others_place_themselves: bool,
+    /// True if a put of [`ContentId::OTHER`] over the same content is unobservable, so that it can
+    /// be placed like an observation.
+    places_other_eagerly: bool,
     contents: &'a mut Contents,
     limits: Limits,
     goal: Goal,
-    foresight: Foresight,
+    pruner: Pruner,
     visited: Visited,
-    /// Unplaced certain operations, by call.
-    unplaced: Chains,
-    /// The same per class.
-    members: Chains,
-    /// The same for those that were told a version, by version.
-    versions: Chains,
+    /// The unplaced certain operations, in call order.
+    unplaced: DancingLinks,
+    /// The unplaced certain operations of each class.
+    members: DancingLinks,
+    /// The unplaced certain operations that report a version, in version order.
+    versions: DancingLinks,
     placed: Vec<bool>,
-    /// Per class: optional operations placed.
+    /// Per class: the number of placed optional operations.
     used: Vec<u32>,
-    /// The same, sparse.
+    /// The sparse form of `used`.
     used_set: Used,
-    /// Everything placed, in order, so that it can be taken back.
-    trail: Vec<Place>,
-    choices: Vec<(Place, KeyState)>,
+    /// All placed operations in order, for backtracking.
+    trail: Vec<Choice>,
+    choices: Vec<(Choice, KeyState)>,
     frames: Vec<Frame>,
     surveyed: BTreeSet<ContentId>,
     position: Vec<u64>,
@@ -169,18 +169,18 @@ struct Search<'a> {
     steps: u64,
 }
 
-/// Whether a write leads to a content that no answer names, wherever it is placed.
-const fn leads_to_other(act: &Act) -> bool {
+/// Returns true if the action always produces a content that no response mentions.
+const fn leads_to_other(action: &Action) -> bool {
     matches!(
-        act,
-        Act::Put {
+        action,
+        Action::Put {
             content: ContentId::OTHER,
             ..
         }
     )
 }
 
-/// What an interned value costs beside the bytes that it shares with the history.
+/// The overhead of an interned value, excluding the bytes that it shares with the history.
 const CONTENT_BYTES: usize = 192;
 
 impl<'a> Search<'a> {
@@ -192,7 +192,8 @@ impl<'a> Search<'a> {
         goal: Goal,
     ) -> Self {
         let entries = timeline.certain.len() as u32;
-        // A survey asks what the last operation could be told, so what it was told does not count.
+        // A survey finds the possible responses of the last operation, so it ignores the actual
+        // one.
         let needing = match goal {
             Goal::Decide => timeline.certain.len(),
             Goal::Survey => timeline.certain.len().saturating_sub(1),
@@ -203,21 +204,21 @@ impl<'a> Search<'a> {
             .map(|class| class.certain.clone())
             .collect();
         Self {
-            foresight: Foresight::new(timeline, lineage, needing, contents),
+            pruner: Pruner::new(timeline, lineage, needing, contents),
             lineage,
-            others_place_themselves: lineage.is_some()
+            places_other_eagerly: lineage.is_some()
                 && !timeline
                     .classes
                     .iter()
-                    .any(|class| can_be_contradicted(&class.act)),
+                    .any(|class| can_be_contradicted(&class.action)),
             contents_at_start: contents.count(),
             contents,
             limits,
             goal,
             visited: Visited::default(),
-            unplaced: Chains::new(entries, std::slice::from_ref(&timeline.by_call)),
-            members: Chains::new(entries, &members),
-            versions: Chains::new(entries, std::slice::from_ref(&timeline.by_version)),
+            unplaced: DancingLinks::new(entries, std::slice::from_ref(&timeline.by_call)),
+            members: DancingLinks::new(entries, &members),
+            versions: DancingLinks::new(entries, std::slice::from_ref(&timeline.by_version)),
             placed: vec![false; timeline.certain.len()],
             used: vec![0; timeline.classes.len()],
             used_set: Vec::new(),
@@ -231,25 +232,25 @@ impl<'a> Search<'a> {
         }
     }
 
-    fn run(&mut self, initial: KeyState) -> Found {
-        if let Entered::Done = self.enter(initial, 0) {
-            return Found::Linearizable;
+    fn run(&mut self, initial: KeyState) -> SearchResult {
+        if let EnterResult::Done = self.enter(initial, 0) {
+            return SearchResult::Linearizable;
         }
         while let Some(frame) = self.frames.last() {
             if self.steps >= self.limits.steps_max {
-                return Found::Undecided(Exhausted::Steps);
+                return SearchResult::Undecided(Exhausted::Steps);
             }
             if self.memory_bytes() >= self.limits.memory_bytes_max {
-                return Found::Undecided(Exhausted::Memory);
+                return SearchResult::Undecided(Exhausted::Memory);
             }
             let (trail_len, choices_start) = (frame.trail_len, frame.choices_start);
             let optional_listed = frame.optional_listed;
-            self.take_back_to(trail_len);
+            self.backtrack_to(trail_len);
             if self.choices.len() > choices_start {
-                if let Some((place, after)) = self.choices.pop()
-                    && let Entered::Done = self.try_choice(place, after)
+                if let Some((choice, after)) = self.choices.pop()
+                    && let EnterResult::Done = self.try_choice(choice, after)
                 {
-                    return Found::Linearizable;
+                    return SearchResult::Linearizable;
                 }
             } else if optional_listed {
                 self.frames.pop();
@@ -257,42 +258,42 @@ impl<'a> Search<'a> {
                 self.list_optional();
             }
         }
-        Found::NotLinearizable
+        SearchResult::NotLinearizable
     }
 
     fn memory_bytes(&self) -> usize {
         self.visited.bytes() + (self.contents.count() - self.contents_at_start) * CONTENT_BYTES
     }
 
-    fn try_choice(&mut self, place: Place, after: KeyState) -> Entered {
+    fn try_choice(&mut self, choice: Choice, after: KeyState) -> EnterResult {
         let Some(frame) = self.frames.last() else {
-            return Entered::DeadEnd;
+            return EnterResult::DeadEnd;
         };
         let (before, first) = (frame.state, frame.first);
-        self.place(place);
-        let class = match place {
-            Place::Certain(id) => self.timeline.certain[id as usize].class,
-            Place::Optional(class) => class,
+        self.place(choice);
+        let class = match choice {
+            Choice::Certain(id) => self.timeline.certain[id as usize].class,
+            Choice::Optional(class) => class,
         };
         if self
-            .foresight
+            .pruner
             .is_supplied(class, before.content, after.content)
         {
             self.enter(after, first)
         } else {
-            Entered::DeadEnd
+            EnterResult::DeadEnd
         }
     }
 
-    /// Goes on from a state: places what needs no choice, and lists the certain choices.
-    fn enter(&mut self, state: KeyState, first: u32) -> Entered {
+    /// Enters a position: places the operations that need no choice, and lists the certain choices.
+    fn enter(&mut self, state: KeyState, first: u32) -> EnterResult {
         let first = self.place_observations(state, first);
         if first as usize == self.placed.len() {
-            return Entered::Done;
+            return EnterResult::Done;
         }
         let outlook = self.outlook(state, first);
-        if outlook == Outlook::Hopeless || self.was_tried(state, first) {
-            return Entered::DeadEnd;
+        if outlook == Outlook::DeadEnd || self.was_tried(state, first) {
+            return EnterResult::DeadEnd;
         }
         if self.is_last(first) {
             self.surveyed.insert(state.content);
@@ -306,15 +307,16 @@ impl<'a> Search<'a> {
             optional_listed: false,
         });
         self.list_certain(state, first, outlook);
-        Entered::Branch
+        EnterResult::Branch
     }
 
-    /// Whether `id` is the operation that a survey never places.
+    /// Returns true if `id` is the operation that a survey never places.
     fn is_last(&self, id: u32) -> bool {
         self.goal == Goal::Survey && id as usize + 1 == self.placed.len()
     }
 
-    /// Places observations that fit the state, and returns the first unplaced operation in the order of returns.
+    /// Places the observations that match `state`. Returns the first unplaced operation in return
+    /// order.
     fn place_observations(&mut self, state: KeyState, mut first: u32) -> u32 {
         loop {
             while self.placed.get(first as usize) == Some(&true) {
@@ -330,12 +332,12 @@ impl<'a> Search<'a> {
                 if op.call > bound.ret {
                     break;
                 }
-                let free = op.act.is_observation()
-                    || (self.others_place_themselves && leads_to_other(&op.act));
+                let free = op.action.is_observation()
+                    || (self.places_other_eagerly && leads_to_other(&op.action));
                 if free && !self.is_last(id) {
                     self.steps += 1;
-                    if op.act.step(state, self.contents) == Some(state) {
-                        self.place(Place::Certain(id));
+                    if op.action.step(state, self.contents) == Some(state) {
+                        self.place(Choice::Certain(id));
                     }
                 }
             }
@@ -350,11 +352,11 @@ impl<'a> Search<'a> {
             && let Some(lowest) = self.versions.first(0)
             && !self.is_last(lowest)
         {
-            let act = self.timeline.certain[lowest as usize].act;
-            let told = act.told_version().unwrap_or(u64::MAX);
+            let action = self.timeline.certain[lowest as usize].action;
+            let reported = action.reported_version().unwrap_or(u64::MAX);
             let floor = state.version.floor();
-            if told < floor || (told == floor && !act.is_observation()) {
-                return Outlook::Hopeless;
+            if reported < floor || (reported == floor && !action.is_observation()) {
+                return Outlook::DeadEnd;
             }
         }
         let remaining = Remaining {
@@ -364,8 +366,7 @@ impl<'a> Search<'a> {
             used: &self.used,
             placed: &self.placed,
         };
-        self.foresight
-            .outlook(state, first, &remaining, self.contents)
+        self.pruner.outlook(state, first, &remaining, self.contents)
     }
 
     fn was_tried(&mut self, state: KeyState, first: u32) -> bool {
@@ -403,24 +404,24 @@ impl<'a> Search<'a> {
                 break;
             }
             at = self.unplaced.after(id);
-            if self.is_last(id) || !self.may_follow(&op.act, state, outlook) {
+            if self.is_last(id) || !self.may_follow(&op.action, state, outlook) {
                 continue;
             }
             self.steps += 1;
-            if let Some(after) = op.act.step(state, self.contents) {
-                self.choices.push((Place::Certain(id), after));
+            if let Some(after) = op.action.step(state, self.contents) {
+                self.choices.push((Choice::Certain(id), after));
             }
         }
         self.keep_one_per_class(start);
     }
 
-    /// Sorts the choices so that the first return is tried first (from the end), one per class.
+    /// Keeps one choice per class, sorted so that the earliest return is popped first.
     fn keep_one_per_class(&mut self, start: usize) {
         let certain = &self.timeline.certain;
-        let id = |choice: &(Place, KeyState)| match choice.0 {
-            Place::Certain(id) | Place::Optional(id) => id,
+        let id = |choice: &(Choice, KeyState)| match choice.0 {
+            Choice::Certain(id) | Choice::Optional(id) => id,
         };
-        let class = |choice: &(Place, KeyState)| certain[id(choice) as usize].class;
+        let class = |choice: &(Choice, KeyState)| certain[id(choice) as usize].class;
         let choices = &mut self.choices[start..];
         choices.sort_unstable_by_key(|choice| (class(choice), id(choice)));
         let mut kept = 0;
@@ -434,7 +435,7 @@ impl<'a> Search<'a> {
         self.choices.truncate(start + kept);
     }
 
-    /// Lists the optional choices of the last frame.
+    /// Lists the optional choices of the top frame.
     fn list_optional(&mut self) {
         let Some(frame) = self.frames.last_mut() else {
             return;
@@ -443,7 +444,7 @@ impl<'a> Search<'a> {
         let (state, first, outlook) = (frame.state, frame.first, frame.outlook);
         let bound = self.timeline.certain[first as usize].ret;
         let purpose = match self.goal {
-            // A survey wants everything that is possible, whether or not it serves an answer.
+            // A survey needs every possible content, whether or not a response depends on it.
             Goal::Survey => Purpose::Any,
             Goal::Decide => {
                 let remaining = Remaining {
@@ -453,8 +454,7 @@ impl<'a> Search<'a> {
                     used: &self.used,
                     placed: &self.placed,
                 };
-                self.foresight
-                    .purpose(state, first, &remaining, self.contents)
+                self.pruner.purpose(state, first, &remaining, self.contents)
             }
         };
         for class in &self.timeline.optional_classes {
@@ -466,24 +466,22 @@ impl<'a> Search<'a> {
             });
             if certain_first
                 || next.is_none_or(|call| *call > bound)
-                || !self.may_follow(&info.act, state, outlook)
+                || !self.may_follow(&info.action, state, outlook)
             {
                 continue;
             }
             self.steps += 1;
-            if let Some(after) = info.act.step(state, self.contents)
+            if let Some(after) = info.action.step(state, self.contents)
                 && after != state
-                && self
-                    .foresight
-                    .serves(&purpose, after.content, self.contents)
+                && self.pruner.serves(&purpose, after.content, self.contents)
             {
-                self.choices.push((Place::Optional(*class), after));
+                self.choices.push((Choice::Optional(*class), after));
             }
         }
     }
 
-    fn may_follow(&mut self, act: &Act, state: KeyState, outlook: Outlook) -> bool {
-        let Act::Append { chunk, .. } = *act else {
+    fn may_follow(&mut self, action: &Action, state: KeyState, outlook: Outlook) -> bool {
+        let Action::Append { chunk, .. } = *action else {
             return true;
         };
         match (self.lineage.and_then(|lineage| lineage.pin(chunk)), outlook) {
@@ -491,26 +489,26 @@ impl<'a> Search<'a> {
                 let lens = [before, state.content].map(|content| self.contents.len(content));
                 before == state.content || lens == [0, 0]
             }
-            (None, Outlook::Along(whole)) => {
-                self.contents.goes_on_with(whole, state.content, chunk)
+            (None, Outlook::Toward(whole)) => {
+                self.contents.continues_with(whole, state.content, chunk)
             }
-            (None, Outlook::Open | Outlook::Hopeless) => true,
+            (None, Outlook::Open | Outlook::DeadEnd) => true,
         }
     }
 
-    fn place(&mut self, place: Place) {
-        match place {
-            Place::Certain(id) => {
-                self.unplaced.take(id);
-                self.members.take(id);
-                self.versions.take(id);
+    fn place(&mut self, choice: Choice) {
+        match choice {
+            Choice::Certain(id) => {
+                self.unplaced.remove(id);
+                self.members.remove(id);
+                self.versions.remove(id);
                 self.placed[id as usize] = true;
-                self.foresight
+                self.pruner
                     .place(id, self.timeline.certain[id as usize].class);
             }
-            Place::Optional(class) => {
+            Choice::Optional(class) => {
                 self.used[class as usize] += 1;
-                self.foresight.use_up(class);
+                self.pruner.place_optional(class);
                 match self
                     .used_set
                     .binary_search_by_key(&class, |(class, _)| *class)
@@ -520,23 +518,23 @@ impl<'a> Search<'a> {
                 }
             }
         }
-        self.trail.push(place);
+        self.trail.push(choice);
     }
 
-    fn take_back_to(&mut self, len: usize) {
+    fn backtrack_to(&mut self, len: usize) {
         while self.trail.len() > len {
             match self.trail.pop() {
-                Some(Place::Certain(id)) => {
-                    self.versions.put_back(id);
-                    self.members.put_back(id);
-                    self.unplaced.put_back(id);
+                Some(Choice::Certain(id)) => {
+                    self.versions.restore(id);
+                    self.members.restore(id);
+                    self.unplaced.restore(id);
                     self.placed[id as usize] = false;
-                    self.foresight
-                        .take_back(id, self.timeline.certain[id as usize].class);
+                    self.pruner
+                        .unplace(id, self.timeline.certain[id as usize].class);
                 }
-                Some(Place::Optional(class)) => {
+                Some(Choice::Optional(class)) => {
                     self.used[class as usize] -= 1;
-                    self.foresight.give_back(class);
+                    self.pruner.unplace_optional(class);
                     if let Ok(at) = self
                         .used_set
                         .binary_search_by_key(&class, |(class, _)| *class)

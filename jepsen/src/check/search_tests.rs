@@ -1,4 +1,5 @@
-//! The search held to what is known by construction, and to a checker that tries everything.
+//! Property tests of the search, against generated linearizable histories and a brute-force
+//! checker.
 
 use proptest::prelude::*;
 
@@ -9,7 +10,7 @@ use super::operation::{Outcome, Response};
 use super::report::{Role, Verdict};
 use super::{Exhausted, Limits, Options, check_history, json_lines};
 
-/// Little enough that a search which explodes shows as undecided, at once.
+/// Limits so low that an exponential search quickly ends as undecided.
 const OPTIONS: Options = Options {
     limits: Limits {
         steps_max: 1_000_000,
@@ -22,7 +23,7 @@ const OPTIONS: Options = Options {
 
 fn verdict(model: Model, history: &History) -> Verdict {
     check_history(history, model, &OPTIONS)
-        .expect("the model knows what it generates")
+        .expect("the model supports the generated operations")
         .verdict()
 }
 
@@ -62,20 +63,20 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
 
     #[test]
-    fn what_a_correct_key_did_is_linearizable(seed: u64, shape in shape(1..150, 1..9)) {
+    fn generated_histories_are_linearizable(seed: u64, shape in shape(1..150, 1..9)) {
         let history = linearizable(seed, shape);
         let found = verdict(shape.model, &history);
-        // Increments, undelimited appends and many unknown writes together can be too much to
-        // search; they may be undecided, and never refused.
+        // A mix of increments, undelimited appends and many unknown writes can exceed the limits.
+        // Such a history may be undecided, but never a violation.
         let is_right = found == Verdict::Linearizable
             || (shape.model == Model::Catena && found == Verdict::Undecided);
         prop_assert!(is_right, "{:?}\n{}", found, json_lines::to_json_lines(&history));
     }
 
     #[test]
-    fn our_own_format_loses_nothing(seed: u64, shape in shape(1..60, 1..9)) {
+    fn generated_histories_round_trip_through_json_lines(seed: u64, shape in shape(1..60, 1..9)) {
         let history = linearizable(seed, shape);
-        let again = json_lines::parse(&json_lines::to_json_lines(&history)).expect("our own lines");
+        let again = json_lines::parse(&json_lines::to_json_lines(&history)).expect("the writer's output is well formed");
         prop_assert_eq!(again.operations(), history.operations());
     }
 }
@@ -84,7 +85,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(3000))]
 
     #[test]
-    fn falsified_answers_get_the_verdict_of_trying_everything(
+    fn altered_histories_get_the_brute_force_verdict(
         seed: u64,
         shape in shape(2..8, 1..5),
     ) {
@@ -105,7 +106,7 @@ proptest! {
     }
 
     #[test]
-    fn the_window_is_a_contradiction_by_itself(seed: u64, shape in shape(4..9, 2..5)) {
+    fn a_minimized_violation_is_a_contradiction_by_itself(seed: u64, shape in shape(4..9, 2..5)) {
         let Some(history) = falsify(&linearizable(seed, shape), seed) else { return Ok(()) };
         let report = check_history(&history, shape.model, &OPTIONS).expect("known");
         let Some(violation) = report.violations.first() else { return Ok(()) };
@@ -118,7 +119,8 @@ proptest! {
         let loosened = with_outcome(&history, |operation| {
             match &operation.outcome {
                 outcome if needed.contains(&operation.call) => outcome.clone(),
-                // It was told that it changed nothing, and it is not doubted that this is true.
+                // These operations reported that they changed nothing; shrinking takes that as
+                // true.
                 Outcome::Failed
                 | Outcome::Ok(
                     Response::Mismatch { .. } | Response::Deleted { existed: Some(false), .. },
@@ -135,10 +137,10 @@ proptest! {
     }
 }
 
-/// A checker that accepts everything would pass most tests above, so count what is refused.
+/// Counts violations, because a checker that accepts everything would pass most tests above.
 #[test]
-fn most_falsified_reads_are_refused() {
-    let mut refused = 0;
+fn most_altered_reads_are_violations() {
+    let mut violations = 0;
     for seed in 0..200 {
         let shape = Shape {
             model: Model::KvAppend,
@@ -150,9 +152,9 @@ fn most_falsified_reads_are_refused() {
             versions_percent: 0,
         };
         let history = falsify(&linearizable(seed, shape), seed).expect("there are reads");
-        refused += u32::from(verdict(shape.model, &history) == Verdict::NotLinearizable);
+        violations += u32::from(verdict(shape.model, &history) == Verdict::NotLinearizable);
     }
-    assert!(refused > 150, "{refused} of 200");
+    assert!(violations > 150, "{violations} of 200");
 }
 
 #[test]
@@ -183,7 +185,7 @@ fn fifty_clients_on_one_key_need_little_search() {
 }
 
 #[test]
-fn what_was_not_searched_to_the_end_is_undecided() {
+fn a_search_that_reaches_a_limit_is_undecided() {
     let shape = Shape {
         model: Model::Register,
         clients: 20,
@@ -216,9 +218,10 @@ fn what_was_not_searched_to_the_end_is_undecided() {
     }
 }
 
-/// Found by breaking the rule *purpose* on purpose: random histories did not reach it.
+/// A gap in the *purpose* rule that was found by mutating the rule; random histories did not reach
+/// it.
 #[test]
-fn an_unknown_write_may_matter_only_by_what_an_append_makes_of_it() {
+fn an_unknown_write_can_matter_only_through_a_later_append() {
     let history = json_lines::parse(
         r#"{"type":"invoke","process":0,"op":"put","key":"k","value":"a"}
            {"type":"ok","process":0}
@@ -234,13 +237,14 @@ fn an_unknown_write_may_matter_only_by_what_an_append_makes_of_it() {
     assert_eq!(verdict(Model::Catena, &history), Verdict::Linearizable);
 }
 
-/// Two operations of process 0, one after the other; the second's answer decides.
-fn after(first: &str, end: &str, second: &str, answer: &str) -> Verdict {
+/// Checks two sequential operations of process 0, and compares the verdict with the brute-force
+/// checker's.
+fn after(first: &str, end: &str, second: &str, response: &str) -> Verdict {
     let text = format!(
         r#"{{"type":"invoke","process":0,"key":"k",{first}}}
            {{"process":0,{end}}}
            {{"type":"invoke","process":0,"key":"k",{second}}}
-           {{"type":"ok","process":0,{answer}}}"#
+           {{"type":"ok","process":0,{response}}}"#
     );
     let history = json_lines::parse(&text).expect("well formed");
     let found = verdict(Model::Catena, &history);
@@ -253,10 +257,10 @@ fn after(first: &str, end: &str, second: &str, answer: &str) -> Verdict {
 }
 
 #[test]
-fn each_outcome_means_what_it_says() {
+fn ok_fail_and_info_constrain_later_reads() {
     let put = r#""op":"put","value":"x""#;
     let get = r#""op":"get""#;
-    for (end, answer, expected) in [
+    for (end, response, expected) in [
         (r#""type":"ok""#, r#""value":"x""#, Verdict::Linearizable),
         (
             r#""type":"ok""#,
@@ -272,15 +276,15 @@ fn each_outcome_means_what_it_says() {
         (r#""type":"info""#, r#""value":"x""#, Verdict::Linearizable),
         (r#""type":"info""#, r#""value":null"#, Verdict::Linearizable),
     ] {
-        assert_eq!(after(put, end, get, answer), expected, "{end} {answer}");
+        assert_eq!(after(put, end, get, response), expected, "{end} {response}");
     }
 }
 
 #[test]
-fn versions_grow_with_each_write_told_or_not() {
+fn versions_must_increase_with_each_write() {
     let put = r#""op":"put","value":"x""#;
-    let told = r#""type":"ok","version":7"#;
-    for (second, answer, expected) in [
+    let written = r#""type":"ok","version":7"#;
+    for (second, response, expected) in [
         (put, r#""version":8"#, Verdict::Linearizable),
         (put, r#""version":7"#, Verdict::NotLinearizable),
         (
@@ -295,9 +299,9 @@ fn versions_grow_with_each_write_told_or_not() {
         ),
     ] {
         assert_eq!(
-            after(put, told, second, answer),
+            after(put, written, second, response),
             expected,
-            "{second} {answer}"
+            "{second} {response}"
         );
     }
 }

@@ -1,61 +1,68 @@
-//! The smallest part of a history that cannot be explained.
+//! Shrinks a non-linearizable history to a minimal counterexample.
 //!
-//! First the shortest prefix that has no linearization: what returns after it
-//! counts as unknown. Then operations are *loosened* as long as none appears:
-//! an observation is left out, and a write may take effect at any time after
-//! its call, or never. Each loosening only adds linearizations, so what is
-//! left is a proof: these few operations contradict each other whatever the
-//! rest did. (Leaving a write out would prove nothing: the read of its value
-//! would be "unexplained" by our own doing.)
+//! The first step finds the shortest prefix without a linearization; operations that return after
+//! it count as unknown. Then operations are *relaxed* as long as no linearization appears: an
+//! observation is dropped, and a write may take effect at any time after its call, or never.
+//! Relaxing only adds linearizations, so the result is a proof: the remaining operations contradict
+//! each other whatever the rest did. Writes must not be dropped, because that would make reads of
+//! their values look like violations.
 
 use std::collections::BTreeSet;
 
 use super::content::{ContentId, Contents};
-use super::key_state::{Act, CasTold, Condition};
+use super::key_state::{Action, CasResult, Condition};
 use super::model::{KeyHistory, KeyOp};
-use super::search::{Found, Limits, contents_before_last, decide};
+use super::search::{Limits, SearchResult, contents_before_last, decide};
 
-/// Most loosened writes that are shown: beyond a screen nobody reads them.
+/// The maximum number of relaxed writes that are shown, so that a report fits on a screen.
 pub(super) const OPTIONAL_SHOWN_MAX: usize = 12;
 
-/// Undecided attempts to find the shortest prefix that use up all steps: what is shown last rests on it.
+/// The step budget covers this many undecided attempts to find the shortest prefix. They get a
+/// large share because the unexplained operation depends on that prefix.
 const PREFIX_ATTEMPTS: u64 = 4;
 
-/// Most steps that one attempt to loosen something may take.
+/// The upper bound of the step limit for one attempt to relax operations.
 const ATTEMPT_STEPS_MAX: u64 = 500_000;
 
-/// Steps that every such attempt may take.
+/// The lower bound of that step limit.
 const ATTEMPT_STEPS_MIN: u64 = 20_000;
 
-/// How much more than the last contradiction the next one may take to find.
+/// The step limit of an attempt, as a multiple of the cost of the last contradiction.
 ///
-/// An attempt that takes much longer is mostly one that has a linearization
-/// in some far corner: the steps are better spent on smaller parts.
+/// An attempt that takes much longer usually has a linearization that is hard to find, so the steps
+/// are better spent on smaller chunks.
 const ATTEMPT_FACTOR: u64 = 8;
 
-/// A part of a key's history that cannot be explained.
+/// A part of a key's history that has no linearization.
 #[derive(Debug)]
-pub(super) struct Window {
-    /// Indices of the operations that contradict each other, in the order of calls.
+pub(super) struct Counterexample {
+    /// The indices of the contradicting operations, in call order.
     pub(super) needed: Vec<usize>,
-    /// The one of them that returns last: with the others before it, it cannot be explained.
-    /// `None` when the shortest prefix was not found, so that it may lie earlier.
+    /// The contradicting operation that returns last, whose response the earlier ones make
+    /// impossible. `None` if the shortest prefix was not found, so that the violation may be
+    /// earlier.
     pub(super) unexplained: Option<usize>,
-    /// Loosened writes that could have supplied what the needed ones saw, if they had come at another time.
+    /// The relaxed writes that could have produced a value that the contradicting operations
+    /// observed.
     pub(super) optional: Vec<usize>,
-    /// How many more of these there are.
+    /// The number of such writes that are omitted from `optional`.
     pub(super) optional_more: usize,
-    /// What the key could hold when the unexplained operation took effect; `None` when it could not be told.
+    /// The contents that the key could have had when the unexplained operation took effect, if they
+    /// could be determined.
     pub(super) could_hold: Option<BTreeSet<ContentId>>,
-    /// Whether no single operation more could be loosened.
+    /// True if no further single operation can be relaxed.
     pub(super) is_least: bool,
 }
 
-/// Shrinks a history without a linearization, within `limits` and some attempts more;
-/// `cost` is what it took to find that it has none.
+/// Shrinks a history that has no linearization, within approximately `limits`. `cost` is the number
+/// of steps that proved the violation.
 ///
-/// `None` if nothing certain is in it, which no history without a linearization is.
-pub(super) fn shrink(history: &mut KeyHistory, limits: Limits, cost: u64) -> Option<Window> {
+/// Returns `None` only for a history without certain operations, which is always linearizable.
+pub(super) fn shrink(
+    history: &mut KeyHistory,
+    limits: Limits,
+    cost: u64,
+) -> Option<Counterexample> {
     let mut shrinker = Shrinker {
         history,
         limits,
@@ -71,7 +78,7 @@ pub(super) fn shrink(history: &mut KeyHistory, limits: Limits, cost: u64) -> Opt
     } else {
         None
     };
-    let least = shrinker.loosen(prefix);
+    let least = shrinker.relax(prefix);
     shrinker.describe(&least, is_shortest, could_hold)
 }
 
@@ -80,14 +87,14 @@ struct Shrinker<'a> {
     limits: Limits,
     spent: u64,
     attempt_steps_max: u64,
-    /// What the last contradiction took to find.
+    /// The number of steps that the last contradiction took to find.
     last_cost: u64,
-    /// Whether an attempt of the present round was not decided.
+    /// True if an attempt in the current pass was undecided.
     gave_up: bool,
 }
 
 impl Shrinker<'_> {
-    /// Whether these operations provably have no linearization.
+    /// Returns true if `ops` provably have no linearization.
     fn fails(&mut self, ops: &[KeyOp]) -> bool {
         let before = self.spent;
         let left = self.limits.steps_max.saturating_sub(before);
@@ -100,18 +107,18 @@ impl Shrinker<'_> {
         } = &mut *self.history;
         let found = decide(ops, *initial, contents, limits, &mut self.spent);
         match found {
-            Found::Linearizable => {}
-            Found::Undecided(_) => self.gave_up = true,
-            Found::NotLinearizable => self.last_cost = self.spent - before,
+            SearchResult::Linearizable => {}
+            SearchResult::Undecided(_) => self.gave_up = true,
+            SearchResult::NotLinearizable => self.last_cost = self.spent - before,
         }
-        found == Found::NotLinearizable
+        found == SearchResult::NotLinearizable
     }
 
     fn shortest_prefix(&mut self) -> Vec<KeyOp> {
         let ops = self.history.ops.clone();
         let mut ends: Vec<u32> = ops.iter().filter_map(|op| op.ret).collect();
         ends.sort_unstable();
-        // The whole fails; find the first end at which the prefix does.
+        // The entire history fails; bisect for the first return at which its prefix fails.
         let (mut low, mut high) = (0, ends.len().saturating_sub(1));
         while low < high {
             let middle = low + (high - low) / 2;
@@ -124,8 +131,9 @@ impl Shrinker<'_> {
         ends.get(high).map_or(ops.clone(), |end| prefix(&ops, *end))
     }
 
-    /// Loosens as much as possible: large parts first, then single operations, until a round changes nothing.
-    fn loosen(&mut self, mut ops: Vec<KeyOp>) -> Vec<KeyOp> {
+    /// Relaxes as many operations as possible: large chunks first, then single operations until a
+    /// pass changes nothing.
+    fn relax(&mut self, mut ops: Vec<KeyOp>) -> Vec<KeyOp> {
         let Some(last) = ops.iter().filter_map(|op| op.ret).max() else {
             return ops;
         };
@@ -134,35 +142,36 @@ impl Shrinker<'_> {
                 .filter(|op| op.ret.is_some_and(|ret| ret < last))
                 .count()
         };
-        let mut part = certain(&ops).div_ceil(2);
-        while part > 0 {
+        let mut chunk_len = certain(&ops).div_ceil(2);
+        while chunk_len > 0 {
             let before = certain(&ops);
             let mut start = 0;
             self.gave_up = false;
             while start < certain(&ops) {
                 self.attempt_steps_max =
                     (self.last_cost * ATTEMPT_FACTOR).clamp(ATTEMPT_STEPS_MIN, ATTEMPT_STEPS_MAX);
-                let looser = loosened(&ops, last, start..start + part);
-                if self.fails(&looser) {
-                    ops = looser;
+                let candidate = relax_range(&ops, last, start..start + chunk_len);
+                if self.fails(&candidate) {
+                    ops = candidate;
                 } else {
-                    start += part;
+                    start += chunk_len;
                 }
                 if self.spent >= self.limits.steps_max {
                     self.gave_up = true;
                     return ops;
                 }
             }
-            part = match part {
+            chunk_len = match chunk_len {
                 1 if certain(&ops) < before => 1,
                 1 => 0,
-                _ => part / 2,
+                _ => chunk_len / 2,
             };
         }
         ops
     }
 
-    /// What the key could hold when the last operation to return took effect, by all the others.
+    /// Returns the contents that the key can have before the last operation to return, given all
+    /// others.
     fn could_hold(&mut self, prefix: &[KeyOp]) -> Option<BTreeSet<ContentId>> {
         let limits = Limits {
             steps_max: ATTEMPT_STEPS_MAX,
@@ -179,7 +188,7 @@ impl Shrinker<'_> {
         ops: &[KeyOp],
         is_shortest: bool,
         could_hold: Option<BTreeSet<ContentId>>,
-    ) -> Option<Window> {
+    ) -> Option<Counterexample> {
         let needed: Vec<usize> = ops
             .iter()
             .filter(|op| op.ret.is_some())
@@ -191,25 +200,25 @@ impl Shrinker<'_> {
             .max_by_key(|op| op.ret)?;
         let unexplained = is_shortest.then_some(last.source);
         let contents = &mut self.history.contents;
-        let wanted: Vec<ContentId> = ops
+        let observed: Vec<ContentId> = ops
             .iter()
             .filter(|op| op.ret.is_some())
-            .filter_map(|op| wanted(&op.act))
+            .filter_map(|op| observed(&op.action))
             .collect();
         let mut optional: Vec<usize> = ops
             .iter()
             .filter(|op| op.ret.is_none())
             .filter(|op| {
-                wanted
+                observed
                     .iter()
-                    .any(|content| could_supply(&op.act, *content, contents))
+                    .any(|content| could_supply(&op.action, *content, contents))
             })
             .map(|op| op.source)
             .collect();
         let optional_more = optional.len().saturating_sub(OPTIONAL_SHOWN_MAX);
         optional.drain(..optional_more);
         let is_least = is_shortest && !self.gave_up;
-        Some(Window {
+        Some(Counterexample {
             needed,
             unexplained,
             optional,
@@ -220,19 +229,20 @@ impl Shrinker<'_> {
     }
 }
 
-/// What was known at the moment `end`: later calls are gone, later returns are not known.
+/// Returns the history as of event `end`: later calls are dropped, and later returns become
+/// unknown.
 fn prefix(ops: &[KeyOp], end: u32) -> Vec<KeyOp> {
     ops.iter()
         .filter(|op| op.call <= end)
         .filter_map(|op| match op.ret {
-            Some(ret) if ret > end => loose(op),
+            Some(ret) if ret > end => relaxed(op),
             _ => Some(*op),
         })
         .collect()
 }
 
-/// Loosens some of the certain operations that return before `last`, counted in their order.
-fn loosened(ops: &[KeyOp], last: u32, which: std::ops::Range<usize>) -> Vec<KeyOp> {
+/// Relaxes the certain operations that return before `last` and whose ordinal is in `which`.
+fn relax_range(ops: &[KeyOp], last: u32, which: std::ops::Range<usize>) -> Vec<KeyOp> {
     let mut no = 0;
     ops.iter()
         .filter_map(|op| {
@@ -241,7 +251,7 @@ fn loosened(ops: &[KeyOp], last: u32, which: std::ops::Range<usize>) -> Vec<KeyO
             }
             no += 1;
             if which.contains(&(no - 1)) {
-                loose(op)
+                relaxed(op)
             } else {
                 Some(*op)
             }
@@ -249,37 +259,40 @@ fn loosened(ops: &[KeyOp], last: u32, which: std::ops::Range<usize>) -> Vec<KeyO
         .collect()
 }
 
-fn loose(op: &KeyOp) -> Option<KeyOp> {
+fn relaxed(op: &KeyOp) -> Option<KeyOp> {
     Some(KeyOp {
-        act: op.act.untold()?,
+        action: op.action.with_unknown_outcome()?,
         ret: None,
         ..*op
     })
 }
 
-fn wanted(act: &Act) -> Option<ContentId> {
-    match *act {
-        Act::Read { content, .. } => Some(content),
-        Act::Cas {
+fn observed(action: &Action) -> Option<ContentId> {
+    match *action {
+        Action::Read { content, .. } => Some(content),
+        Action::Cas {
             condition: Condition::Content(content),
-            told: CasTold::Matched(_),
+            result: CasResult::Matched(_),
             ..
         } => Some(content),
-        Act::Incr { sum, .. } => sum,
+        Action::Incr { sum, .. } => sum,
         _ => None,
     }
 }
 
-/// Whether the write could have a part in making `content`.
-fn could_supply(act: &Act, content: ContentId, contents: &mut Contents) -> bool {
-    match *act {
-        Act::Put { content: made, .. } | Act::Cas { content: made, .. } => made == content,
-        Act::Append { chunk, .. } => {
+/// Returns true if the write could contribute to `content`.
+fn could_supply(action: &Action, content: ContentId, contents: &mut Contents) -> bool {
+    match *action {
+        Action::Put { content: made, .. } | Action::Cas { content: made, .. } => made == content,
+        Action::Append { chunk, .. } => {
             let (whole, chunk) = (contents.bytes(content), contents.bytes(chunk));
-            !chunk.is_empty() && whole.windows(chunk.len()).any(|part| part == chunk)
+            !chunk.is_empty()
+                && whole
+                    .windows(chunk.len())
+                    .any(|chunk_len| chunk_len == chunk)
         }
-        Act::Delete { .. } => content == ContentId::ABSENT,
-        Act::Incr { .. } => true,
-        Act::Read { .. } => false,
+        Action::Delete { .. } => content == ContentId::ABSENT,
+        Action::Incr { .. } => true,
+        Action::Read { .. } => false,
     }
 }

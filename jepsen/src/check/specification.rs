@@ -1,4 +1,4 @@
-//! Everything that a history can be held to, by the name that `--model` takes.
+//! All checks, by the names that `--model` accepts.
 
 use std::fmt;
 use std::str::FromStr;
@@ -14,35 +14,35 @@ use super::{Options, bank, check_history, page, watch};
 #[doc(hidden)]
 pub use crate::compat::check_specification::*;
 
-/// A model of single keys, or a property of something larger.
+/// A check: a single-key model, or a property that spans keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Specification {
     /// Each key is linearizable.
     Keys(Model),
-    /// Each page of a scan shows one moment of its shard.
+    /// Each page of a scan is a snapshot of its shard.
     Scan,
-    /// Watches tell every change once and in order.
+    /// Watches deliver every change exactly once and in order.
     Watch,
-    /// What batches move between accounts is never made or lost.
+    /// Transfers in batches conserve the total of all accounts.
     Bank,
 }
 
-/// A name that is no specification's.
+/// The error for an unknown specification name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("`{0}` is no model: it wants one of {all}", all = Specification::names())]
+#[error("unknown model `{0}`: use one of {all}", all = Specification::names())]
 pub struct UnknownSpecification(String);
 
-/// What came of a check.
+/// The result of checking a [`Specification`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CheckResult {
-    /// Of single keys.
+    /// The result for a single-key model.
     Keys(Report),
-    /// Of a property.
+    /// The result for a property.
     Property(PropertyReport),
 }
 
 impl Specification {
-    /// All of them, in the order of the documentation.
+    /// All specifications, in the order of the documentation.
     pub const ALL: [Self; 7] = [
         Self::Keys(Model::Register),
         Self::Keys(Model::KvAppend),
@@ -53,7 +53,7 @@ impl Specification {
         Self::Bank,
     ];
 
-    /// The name on the command line.
+    /// Returns the name used on the command line.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -64,16 +64,16 @@ impl Specification {
         }
     }
 
-    /// All names, for people.
+    /// Returns all names as a comma-separated list.
     #[must_use]
     pub fn names() -> String {
         Self::ALL.map(Self::name).join(", ")
     }
 
-    /// Holds a history to it.
+    /// Checks `history` against this specification.
     ///
     /// # Errors
-    /// When the history has operations that the model does not know.
+    /// Fails if the history has an operation that the model does not support.
     pub fn check(self, history: &History, options: &Options) -> Result<CheckResult, ModelError> {
         match self {
             Self::Keys(model) => check_history(history, model, options).map(CheckResult::Keys),
@@ -101,7 +101,7 @@ impl FromStr for Specification {
 }
 
 impl CheckResult {
-    /// The verdict.
+    /// Returns the verdict.
     #[must_use]
     pub const fn verdict(&self) -> Verdict {
         match self {
@@ -110,7 +110,7 @@ impl CheckResult {
         }
     }
 
-    /// The verdict on the first line, then its reasons, ending with a line break.
+    /// Formats the verdict on the first line, followed by the details. Ends with a newline.
     #[must_use]
     pub fn to_text(&self) -> String {
         match self {
@@ -119,7 +119,7 @@ impl CheckResult {
         }
     }
 
-    /// The same as one JSON object.
+    /// Returns the result as a JSON object.
     #[must_use]
     pub fn to_json(&self) -> Value {
         match self {

@@ -1,85 +1,82 @@
-//! One key's operations, arranged for the search.
+//! One key's operations, indexed for the search.
 //!
-//! - *Certain* operations have a return. They are numbered in the order of
-//!   their returns, so the first one that is not placed yet bounds what can be
-//!   placed next: only operations called before its return.
-//! - *Optional* operations have none: each may be placed any time after its
-//!   call, or never.
-//! - Operations with the same act form a *class*. Of those that can be placed
-//!   now only one has to be tried: the one that returns first, and optional
-//!   ones, earliest call first, after all certain ones. (Two of them could
-//!   swap places in any order that uses the other one first.)
-//! - A *slot* is the place of a certain operation in a bit mask: operations
-//!   that overlap never share one. Since everything called after the bound is
-//!   unplaced, and everything that returned before it is placed, the bound and
-//!   the mask of the unplaced ones in between name the set exactly, in a few
-//!   words, however long the history is.
+//! - *Certain* operations have a return. They are numbered in return order, so the first unplaced
+//!   one is the *bound*: only operations invoked before its return can be placed next.
+//! - *Optional* operations have no return. Each may be placed at any time after its call, or never.
+//! - Operations with the same action form a *class*. Of those that can be placed now, only one has
+//!   to be tried: the certain one that returns first or, if there is none, the optional one with
+//!   the earliest call. Any order that uses another one first stays valid when the two are swapped.
+//! - A *slot* is a certain operation's bit in a mask; overlapping operations never share one. Every
+//!   operation invoked after the bound is unplaced, and every one that returned before it is
+//!   placed. The bound and a mask of the unplaced operations in between therefore identify the
+//!   placed set in a few words, however long the history is.
 
 use std::collections::BTreeSet;
 
 use super::fixed_map::FixedMap;
-use super::key_state::Act;
+use super::key_state::Action;
 use super::model::KeyOp;
 
 /// An operation that took effect between its call and its return.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Certain {
-    pub(super) act: Act,
+    pub(super) action: Action,
     pub(super) class: u32,
     pub(super) call: u32,
     pub(super) ret: u32,
     pub(super) slot: u32,
 }
 
-/// The operations with one act.
+/// The operations with the same action.
 #[derive(Clone, Debug)]
 pub(super) struct Class {
-    pub(super) act: Act,
-    /// Its certain operations, in the order of calls.
+    pub(super) action: Action,
+    /// The certain operations, in call order.
     pub(super) certain: Vec<u32>,
-    /// The calls of its optional operations, in order.
+    /// The calls of the optional operations, in order.
     pub(super) optional: Vec<u32>,
 }
 
-/// One key's operations, arranged.
+/// One key's operations, indexed.
 #[derive(Clone, Debug)]
 pub(super) struct Timeline {
-    /// Certain operations in the order of returns.
+    /// The certain operations, in return order.
     pub(super) certain: Vec<Certain>,
-    /// The same in the order of calls.
+    /// The indices of the certain operations, in call order.
     pub(super) by_call: Vec<u32>,
-    /// Those that were told a version, by version (observations last).
+    /// The certain operations that report a version, in version order, with writes before
+    /// observations.
     pub(super) by_version: Vec<u32>,
     /// All classes.
     pub(super) classes: Vec<Class>,
     /// The classes that have optional operations.
     pub(super) optional_classes: Vec<u32>,
-    /// How many 64-bit words a mask of slots has.
+    /// The number of 64-bit words in a mask of slots.
     pub(super) mask_words: usize,
 }
 
 impl Timeline {
-    /// Arranges operations, whose calls and returns are all different.
+    /// Indexes `ops`, whose call and return events must all be distinct.
     pub(super) fn new(ops: &[KeyOp]) -> Self {
-        let mut class_of: FixedMap<Act, u32> = FixedMap::default();
+        let mut class_of: FixedMap<Action, u32> = FixedMap::default();
         let mut classes: Vec<Class> = Vec::new();
         let mut certain: Vec<Certain> = Vec::new();
         let mut by_call: Vec<&KeyOp> = ops.iter().collect();
         by_call.sort_by_key(|op| op.call);
         for op in by_call {
-            let class = *class_of.entry(op.act).or_insert_with(|| {
+            let class = *class_of.entry(op.action).or_insert_with(|| {
                 classes.push(Class {
-                    act: op.act,
+                    action: op.action,
                     certain: Vec::new(),
                     optional: Vec::new(),
                 });
-                // Positions are 32-bit (`history::EVENTS_MAX`), so counts are too.
+                // Event indices have 32 bits (`history::EVENTS_MAX`), so counts fit too.
                 classes.len() as u32 - 1
             });
             match op.ret {
                 Some(ret) => {
                     certain.push(Certain {
-                        act: op.act,
+                        action: op.action,
                         class,
                         call: op.call,
                         ret,
@@ -101,11 +98,11 @@ impl Timeline {
         let mut by_version: Vec<u32> = by_call
             .iter()
             .copied()
-            .filter(|id| certain[*id as usize].act.told_version().is_some())
+            .filter(|id| certain[*id as usize].action.reported_version().is_some())
             .collect();
         by_version.sort_by_key(|id| {
-            let act = certain[*id as usize].act;
-            (act.told_version(), act.is_observation())
+            let action = certain[*id as usize].action;
+            (action.reported_version(), action.is_observation())
         });
         let optional_classes = (0..classes.len() as u32)
             .filter(|class| !classes[*class as usize].optional.is_empty())
@@ -121,7 +118,7 @@ impl Timeline {
     }
 }
 
-/// Gives each operation the lowest slot that is free at its call; returns how many there are.
+/// Gives each operation the lowest slot that is free at its call. Returns the number of slots.
 fn assign_slots(certain: &mut [Certain], by_call: &[u32]) -> usize {
     let mut free: BTreeSet<u32> = BTreeSet::new();
     let mut slots = 0;
@@ -146,12 +143,12 @@ mod tests {
     use crate::check::content::ContentId;
 
     fn read(call: u32, ret: Option<u32>) -> KeyOp {
-        let act = Act::Read {
+        let action = Action::Read {
             content: ContentId::ABSENT,
             version: None,
         };
         KeyOp {
-            act,
+            action,
             call,
             ret,
             source: 0,

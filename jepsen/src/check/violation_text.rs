@@ -1,4 +1,5 @@
-//! A violation as a small table: one operation a line, with its span drawn to scale of events.
+//! Formats a violation as a table with one operation per line and its interval drawn in event
+//! order.
 //!
 //! ```text
 //! key "x": these 3 of 85 operations contradict each other, whatever the others did
@@ -11,16 +12,17 @@
 use super::operation::{DisplayBytes, Operation, Outcome};
 use super::report::{Role, Violation, outcome_text};
 
-/// Widest drawing of the spans, in characters.
+/// The maximum width of the interval drawing, in characters.
 const SPAN_CHARS_MAX: usize = 60;
 
-/// Most operations that are listed: the last ones, since the earlier ones only say where the key stood.
+/// The maximum number of operations listed. The last ones are kept, since earlier ones only
+/// establish the key's state.
 const ROWS_SHOWN_MAX: usize = 40;
 
-/// Most contents that are listed as possible.
-const HELD_SHOWN_MAX: usize = 6;
+/// The maximum number of possible values listed.
+const VALUES_SHOWN_MAX: usize = 6;
 
-/// The violation as text, ending with a line break.
+/// Formats a violation. Ends with a newline.
 pub(super) fn violation(violation: &Violation) -> String {
     let needed = violation
         .rows
@@ -29,7 +31,7 @@ pub(super) fn violation(violation: &Violation) -> String {
         .count();
     let mut text = format!("key {}: ", DisplayBytes(&violation.key));
     if needed == 0 {
-        return text + "no order of its operations explains all answers\n";
+        return text + "no order of its operations explains all responses\n";
     }
     text += &format!(
         "these {needed} of {} operations contradict each other, whatever the others did\n\n",
@@ -67,7 +69,7 @@ pub(super) fn violation(violation: &Violation) -> String {
         }
         line += &match row.role {
             Role::Needed => String::new(),
-            Role::Unexplained => format!(" <- cannot be explained{}", held(violation)),
+            Role::Unexplained => format!(" <- cannot be explained{}", possible_values(violation)),
             Role::Optional => " (does not help, even later or never)".to_owned(),
         };
         text += line.trim_end();
@@ -85,11 +87,11 @@ pub(super) fn violation(violation: &Violation) -> String {
     text
 }
 
-fn held(violation: &Violation) -> String {
-    let Some(held) = &violation.could_hold else {
+fn possible_values(violation: &Violation) -> String {
+    let Some(contents) = &violation.could_hold else {
         return String::new();
     };
-    let mut values: Vec<String> = held
+    let mut values: Vec<String> = contents
         .iter()
         .map(|value| match value {
             Some(value) => DisplayBytes(value).to_string(),
@@ -97,10 +99,10 @@ fn held(violation: &Violation) -> String {
         })
         .collect();
     values.sort();
-    let more = values.len().saturating_sub(HELD_SHOWN_MAX);
-    values.truncate(HELD_SHOWN_MAX);
+    let more = values.len().saturating_sub(VALUES_SHOWN_MAX);
+    values.truncate(VALUES_SHOWN_MAX);
     match (values.is_empty(), more) {
-        (true, _) => ": already the operations before it contradict each other".to_owned(),
+        (true, _) => ": the operations before it already contradict each other".to_owned(),
         (false, 0) => format!(": the key could only hold {}", values.join(" or ")),
         (false, more) => {
             format!(
@@ -111,30 +113,30 @@ fn held(violation: &Violation) -> String {
     }
 }
 
-/// Places events on a line: the events shown, evenly spaced, and squeezed if they are many.
+/// Maps the displayed events to evenly spaced columns, compressed if there are many.
 struct Scale {
-    moments: Vec<u32>,
+    events: Vec<u32>,
 }
 
 impl Scale {
     fn new(operations: &[&Operation]) -> Self {
-        let mut moments: Vec<u32> = operations
+        let mut events: Vec<u32> = operations
             .iter()
             .flat_map(|operation| [Some(operation.call), end(operation)])
             .flatten()
             .map(super::operation::EventIndex::get)
             .collect();
-        moments.sort_unstable();
-        Self { moments }
+        events.sort_unstable();
+        Self { events }
     }
 
-    fn column(&self, moment: u32) -> usize {
-        let place = self.moments.partition_point(|other| *other < moment);
-        let last = self.moments.len().saturating_sub(1).max(1);
+    fn column(&self, event: u32) -> usize {
+        let rank = self.events.partition_point(|other| *other < event);
+        let last = self.events.len().saturating_sub(1).max(1);
         if last * 2 < SPAN_CHARS_MAX {
-            place * 2
+            rank * 2
         } else {
-            place * (SPAN_CHARS_MAX - 1) / last
+            rank * (SPAN_CHARS_MAX - 1) / last
         }
     }
 
@@ -147,14 +149,15 @@ impl Scale {
                 format!("{blank}├{}┤", "─".repeat(width))
             }
             None => {
-                let last = self.moments.last().map_or(start, |last| self.column(*last));
+                let last = self.events.last().map_or(start, |last| self.column(*last));
                 format!("{blank}├{}╌>", "╌".repeat(last.saturating_sub(start + 1)))
             }
         }
     }
 }
 
-/// An unknown outcome may take effect after its end, so its span has none.
+/// Returns the end of an operation's interval. An unknown outcome has none, since it may take
+/// effect later.
 fn end(operation: &Operation) -> Option<super::operation::EventIndex> {
     match operation.outcome {
         Outcome::Ok(_) | Outcome::Failed => operation.end,

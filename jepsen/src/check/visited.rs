@@ -1,34 +1,35 @@
-//! The cache that makes the search finite in practice: which positions were already tried.
+//! The memoization cache of the search: the positions that were already tried (Lowe, 2017).
 //!
-//! A position is the set of placed certain operations, the key's state, and
-//! which optional operations were used up (Lowe's memoisation of Wing and
-//! Gong). Using fewer optional operations leaves strictly more to choose from,
-//! so a position is hopeless as soon as one with the same rest and no more
-//! of any class used was tried.
+//! A position is the set of placed certain operations, the key's state, and the optional operations
+//! used. Using fewer optional operations leaves strictly more choices, so a position is a dead end
+//! if an otherwise equal one that used no more of any class was already tried.
 
 use super::fixed_map::FixedMap;
 
-/// How many optional operations of each class are used, without zeros, by class.
+/// The number of used optional operations per class, sorted by class, without zero counts.
 pub(super) type Used = Vec<(u32, u32)>;
 
-/// Positions that were tried.
+/// The positions that were tried.
 #[derive(Debug, Default)]
 pub(super) struct Visited {
-    /// Per (bound, mask, state): the least sets of used operations, none of which contains another.
+    /// Per (bound, mask, state): the minimal sets of used optional operations, as indices into
+    /// `sets`.
     positions: FixedMap<Box<[u64]>, Vec<u32>>,
-    /// The sets by number, and back.
+    /// The interned sets; `numbers` is the reverse index.
     sets: Vec<Used>,
     numbers: FixedMap<Used, u32>,
     bytes: usize,
 }
 
-/// What an entry of the map costs beside its key: the key's pointer, the list's head and the map's own byte, at 7/8 load.
+/// The overhead of a map entry: the key's pointer, the list's header and the control byte, at a
+/// load factor of 7/8.
 const ENTRY_BYTES: usize = 64;
 
 impl Visited {
-    /// Whether the position, or a better one, was tried before; if not, it counts as tried from now on.
+    /// Returns true if this position, or one that subsumes it, was already tried; otherwise records
+    /// it.
     ///
-    /// `work` is raised by the number of comparisons.
+    /// Adds the cost of the comparisons to `work`.
     pub(super) fn was_tried(&mut self, position: &[u64], used: &Used, work: &mut u64) -> bool {
         if let Some(tried) = self.positions.get(position) {
             *work += tried.len() as u64 / 8;
@@ -42,7 +43,7 @@ impl Visited {
         let number = match self.numbers.get(used) {
             Some(number) => *number,
             None => {
-                // The memory bound ends a search long before 2^32 sets.
+                // The search reaches its memory limit long before 2^32 sets.
                 let number = self.sets.len() as u32;
                 self.sets.push(used.clone());
                 self.numbers.insert(used.clone(), number);
@@ -65,13 +66,13 @@ impl Visited {
         false
     }
 
-    /// About how many bytes the cache holds.
+    /// Returns the approximate size of the cache in bytes.
     pub(super) const fn bytes(&self) -> usize {
         self.bytes
     }
 }
 
-/// Whether `more` uses at least as many of each class as `less`.
+/// Returns true if `more` uses at least as many operations of each class as `less`.
 fn contains(more: &Used, less: &Used) -> bool {
     let mut more = more.iter();
     less.iter().all(|(class, count)| {
@@ -86,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_position_with_fewer_operations_used_stands_for_those_with_more() {
+    fn a_position_with_fewer_used_operations_subsumes_those_with_more() {
         let mut visited = Visited::default();
         let mut work = 0;
         let mut tried = |used: &[(u32, u32)]| visited.was_tried(&[7, 7], &used.to_vec(), &mut work);

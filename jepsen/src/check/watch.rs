@@ -1,7 +1,7 @@
-//! A watch tells what was committed: each change once, in order, nothing lost and nothing that never happened.
+//! Checks that a watch delivers exactly the committed changes, each once and in order.
 //!
-//! These are the guarantees that etcd states for its watches (ordered, unique, reliable, atomic). A watch names
-//! each change by its `seq`, so no search is needed.
+//! These are the guarantees that etcd documents for its watches: ordered, unique, reliable and
+//! atomic. Every change carries its `seq`, so no search is needed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,46 +17,47 @@ use super::property::PropertyReport;
 #[doc(hidden)]
 pub use crate::compat::check_watch::*;
 
-/// All that a watch of one shard's keys told, over however many connections.
+/// Everything that one watch of a shard delivered, across all its reconnections.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WatchRecord {
-    /// Who watched.
+    /// The client.
     pub process: Process,
-    /// What the keys begin with.
+    /// The watched key prefix.
     pub prefix: Bytes,
-    /// It began after this position.
+    /// The position after which the watch started.
     pub after: Seq,
-    /// It was told everything up to this one.
+    /// The position up to which the watch delivered all changes.
     pub to: Seq,
-    /// The changes, in the order in which they were told.
+    /// The changes, in delivery order.
     pub changes: Vec<WatchChange>,
 }
 
-/// What is wrong with what a watch told.
+/// A violation of the guarantees of a watch.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WatchViolation {
-    /// A change was committed and never told.
+    /// A committed change was not delivered.
     #[error("lost: {0:?}")]
     Lost(Box<WatchChange>),
-    /// A change was told again.
-    #[error("doubled: {0:?}")]
+    /// A change was delivered twice, or is not after the start position.
+    #[error("duplicated: {0:?}")]
     Doubled(Box<WatchChange>),
-    /// An older change came after a newer one.
+    /// An older change was delivered after a newer one.
     #[error("out of order: {0:?} came after seq {1}")]
     OutOfOrder(Box<WatchChange>, Seq),
-    /// A change was told that nobody ever committed.
-    #[error("never happened: {0:?}")]
+    /// A delivered change was never committed.
+    #[error("never committed: {0:?}")]
     Invented(Box<WatchChange>),
 }
 
-/// Holds what a watch told, in its order, to what was committed of the same keys meanwhile. It had been told everything up to
-/// `after`. `maybe` says of a change that nobody is sure of whether it can have happened.
+/// Compares the changes that a watch delivered after position `after` with the changes committed to
+/// the same keys. For a delivered change that is not in `committed`, `maybe` returns true if a
+/// write with an unknown outcome could have made it.
 ///
 /// # Errors
-/// The first flaw.
+/// Returns the first violation.
 pub fn check(
     after: Seq,
-    told: &[WatchChange],
+    delivered: &[WatchChange],
     committed: &[WatchChange],
     maybe: impl Fn(&WatchChange) -> bool,
 ) -> Result<(), WatchViolation> {
@@ -64,7 +65,7 @@ pub fn check(
         committed.iter().map(|c| (name(c), &c.now)).collect();
     let mut seen = BTreeSet::new();
     let mut last = after;
-    for change in told {
+    for change in delivered {
         if change.seq <= after || !seen.insert(name(change)) {
             return Err(WatchViolation::Doubled(Box::new(change.clone())));
         }
@@ -89,11 +90,12 @@ pub fn check(
     }
 }
 
-/// Holds every watch of a history to the writes in it. Their keys must be written with versions, by operations that tell
-/// the new value: `put`, `cas`, `incr`, `delete`.
+/// Checks every watch of a history against its writes. The watched keys must be written only by
+/// operations that record the version and determine the new value: `put`, `cas`, `incr` and
+/// `delete`.
 #[must_use]
 pub fn check_history(history: &History) -> PropertyReport {
-    let mut report = PropertyReport::new("watch", "changes told to watches");
+    let mut report = PropertyReport::new("watch", "changes delivered to watches");
     for watched in history.watches() {
         report.looked_at += watched.changes.len() as u64;
         let operations = history.operations().iter();
@@ -104,16 +106,16 @@ pub fn check_history(history: &History) -> PropertyReport {
             |change: &WatchChange| change.seq > watched.after && change.seq <= watched.to;
         let mut certain: Vec<WatchChange> = certain.filter(while_watched).collect();
         certain.sort_by_key(|change| change.seq);
-        let maybe = |change: &WatchChange| operations.iter().any(|o| may_be(o, change));
-        if let Err(flaw) = check(watched.after, &watched.changes, &certain, maybe) {
+        let maybe = |change: &WatchChange| operations.iter().any(|o| could_have_made(o, change));
+        if let Err(violation) = check(watched.after, &watched.changes, &certain, maybe) {
             let WatchRecord { process, .. } = watched;
-            report.add(format!("the watch of {process}: {flaw}\n"));
+            report.add(format!("the watch of {process}: {violation}\n"));
         }
     }
     report
 }
 
-/// The change that an operation made for certain.
+/// Returns the change that an operation certainly made.
 fn certain(operation: &Operation) -> Option<WatchChange> {
     let now = match (&operation.op, &operation.outcome) {
         (Op::Put { value } | Op::Cas { value, .. }, Outcome::Ok(Response::Written { .. })) => {
@@ -133,14 +135,14 @@ fn certain(operation: &Operation) -> Option<WatchChange> {
     })
 }
 
-/// Whether an operation whose outcome nobody knows can have made a change.
-fn may_be(operation: &Operation, change: &WatchChange) -> bool {
-    let told = match (&operation.op, &change.now) {
+/// Returns true if `operation` has an unknown outcome and could have made `change`.
+fn could_have_made(operation: &Operation, change: &WatchChange) -> bool {
+    let matches = match (&operation.op, &change.now) {
         (Op::Put { value } | Op::Cas { value, .. }, KeyNow::Put(now)) => value == now,
         (Op::Incr { .. }, KeyNow::Put(_)) | (Op::Delete, KeyNow::Deleted) => true,
         _ => false,
     };
-    told && operation.key == change.key && operation.outcome == Outcome::Unknown
+    matches && operation.key == change.key && operation.outcome == Outcome::Unknown
 }
 
 const fn name(change: &WatchChange) -> (Seq, &Bytes) {
@@ -170,22 +172,22 @@ mod tests {
         ]
     }
 
-    fn judged(told: &[WatchChange]) -> Result<(), WatchViolation> {
+    fn check_delivered(delivered: &[WatchChange]) -> Result<(), WatchViolation> {
         let maybe = |change: &WatchChange| change.key == "unsure";
-        check(Seq::new(3), told, &committed(), maybe)
+        check(Seq::new(3), delivered, &committed(), maybe)
     }
 
     #[test]
-    fn what_was_committed_is_told_once_and_in_order() {
-        assert_eq!(judged(&committed()), Ok(()));
-        let mut told = committed();
-        told.insert(2, change(5, "unsure", "x"));
-        assert_eq!(judged(&told), Ok(()));
+    fn committed_changes_in_order_pass() {
+        assert_eq!(check_delivered(&committed()), Ok(()));
+        let mut delivered = committed();
+        delivered.insert(2, change(5, "unsure", "x"));
+        assert_eq!(check_delivered(&delivered), Ok(()));
     }
 
     #[test]
-    fn a_history_is_held_to_its_writes() {
-        let history = |told: &str| {
+    fn watches_are_checked_against_the_writes_of_the_history() {
+        let history = |delivered: &str| {
             let text = format!(
                 r#"{{"type":"invoke","process":0,"op":"put","key":"w/a","value":"1"}}
 {{"type":"ok","process":0,"version":5}}
@@ -193,7 +195,7 @@ mod tests {
 {{"type":"info","process":0}}
 {{"type":"invoke","process":0,"op":"delete","key":"w/a"}}
 {{"type":"ok","process":0,"deleted":true,"version":8}}
-{{"type":"ok","process":1,"op":"watch","prefix":"w/","after":4,"to":9,"changes":[{told}]}}
+{{"type":"ok","process":1,"op":"watch","prefix":"w/","after":4,"to":9,"changes":[{delivered}]}}
 "#
             );
             let history = crate::check::json_lines::parse(&text).expect("a history");
@@ -216,25 +218,25 @@ mod tests {
     }
 
     #[test]
-    fn each_flaw_has_its_name() {
+    fn each_kind_of_violation_is_classified() {
         let [a, b, c] = [0, 1, 2].map(|at| committed()[at].clone());
-        let lost = judged(&[a.clone(), c.clone()]);
+        let lost = check_delivered(&[a.clone(), c.clone()]);
         assert_eq!(lost, Err(WatchViolation::Lost(b.clone().into())));
-        let doubled = judged(&[a.clone(), a.clone(), b.clone(), c.clone()]);
+        let doubled = check_delivered(&[a.clone(), a.clone(), b.clone(), c.clone()]);
         assert_eq!(doubled, Err(WatchViolation::Doubled(a.clone().into())));
         let old = change(3, "a", "0");
         assert_eq!(
-            judged(std::slice::from_ref(&old)),
+            check_delivered(std::slice::from_ref(&old)),
             Err(WatchViolation::Doubled(old.into()))
         );
-        let swapped = judged(&[a.clone(), c, b.clone()]);
+        let swapped = check_delivered(&[a.clone(), c, b.clone()]);
         assert_eq!(
             swapped,
             Err(WatchViolation::OutOfOrder(b.into(), Seq::new(6)))
         );
         for invented in [change(4, "a", "9"), change(5, "a", "1")] {
-            let told = judged(std::slice::from_ref(&invented));
-            assert_eq!(told, Err(WatchViolation::Invented(invented.into())));
+            let delivered = check_delivered(std::slice::from_ref(&invented));
+            assert_eq!(delivered, Err(WatchViolation::Invented(invented.into())));
         }
     }
 }

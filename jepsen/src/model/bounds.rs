@@ -1,40 +1,42 @@
-//! How far a search goes.
+//! The bounds of a model check, and the named scenarios.
 
 use super::state::{EPOCHS, NODES, ROUNDS, WRITES};
 
-/// Bounds of one search. Whatever is 0 does not happen.
+/// The bounds of one search. A count of 0 disables that kind of step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Bounds {
-    /// Members of the first chain, 1 to 3; they start linked and in sync.
+    /// The number of members in the initial chain, 1 to 3. They start linked and in sync.
     pub members: u8,
-    /// All nodes, at most 3: those that are not members are spares.
+    /// The number of nodes, at most 3. Nodes that are not members are spares.
     pub nodes: u8,
-    /// Epochs, the first included, at most 4.
+    /// The number of epochs including the first, at most 4.
     pub epochs: u8,
-    /// Writes that heads accept, at most 3.
+    /// The number of writes that heads accept, at most 3.
     pub writes: u8,
-    /// Crashes; whoever crashed may restart.
+    /// The number of crashes. A crashed node may restart.
     pub crashes: u8,
-    /// Rounds that heads start, at most 2.
+    /// The number of lease rounds that heads start, at most 2.
     pub rounds: u8,
-    /// Links that break without a crash.
+    /// The number of link failures without a crash.
     pub breaks: u8,
-    /// Reads whose beginning and end are apart. With 0, a read is one moment.
+    /// The number of reads that take several steps. With 0, reads are instantaneous.
     pub reads: u8,
-    /// Disks that are replaced by empty ones while their node is down (C4).
+    /// The number of disks that are replaced with empty ones while their node is down (C4).
     pub swaps: u8,
-    /// Logs that are found damaged at a start: the replica is unsynced, with an empty log (S1, M3).
+    /// The number of logs found corrupt at startup; the replica is then unsynced and empty (S1,
+    /// M3).
     pub damages: u8,
-    /// Crashes after which the disk holds less than it promised. Only with one epoch.
+    /// The number of crashes that lose synced records. Only applies with one epoch.
     pub rollbacks: u8,
-    /// Spares follow as learners before they are appended (L4).
+    /// True if spares replicate as learners before they are appended (L4).
     pub learners: bool,
-    /// Removed replicas delete their data (M5). Only without lost disks, which cost copies too.
+    /// True if removed replicas delete their data (M5). Do not combine with disk losses, which also
+    /// reduce the number of copies.
     pub deletions: bool,
 }
 
 impl Bounds {
-    /// Nothing but three members and one epoch.
+    /// Three members, one epoch, and no other steps.
     const NONE: Self = Self {
         members: 3,
         nodes: 3,
@@ -51,7 +53,7 @@ impl Bounds {
         deletions: false,
     };
 
-    /// What the checks of every day search whole.
+    /// Two members, two epochs, two writes and one crash: small enough for every test run.
     pub const TINY: Self = Self {
         members: 2,
         nodes: 2,
@@ -82,7 +84,7 @@ impl Bounds {
 }
 
 impl Bounds {
-    /// The same within what the model can hold: a larger bound is cut to the largest.
+    /// Returns these bounds, each limited to what the model's state can represent.
     #[must_use]
     pub fn clamped(self) -> Self {
         let nodes = self.nodes.clamp(1, NODES as u8);
@@ -93,24 +95,25 @@ impl Bounds {
             members: self.members.clamp(1, nodes),
             writes: self.writes.min(WRITES as u8),
             rounds: self.rounds.min(ROUNDS as u8),
-            // A solo member cannot see a rollback: with more epochs there would be one.
+            // A sole member cannot detect a rollback, and a second epoch could leave only one
+            // member.
             rollbacks: if epochs == 1 { self.rollbacks } else { 0 },
             ..self
         }
     }
 }
 
-/// Named bounds, for the command line, and for the mutations that need few kinds of steps.
+/// Named bounds, for the command line and for mutations that need only a few kinds of steps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Scenario {
-    /// Its name, in kebab case.
+    /// The name, in kebab case.
     pub name: &'static str,
-    /// Its bounds.
+    /// The bounds.
     pub bounds: Bounds,
 }
 
 impl Scenario {
-    /// Every scenario. The rules hold in each; a test says so.
+    /// All scenarios. A test checks that the properties hold in each.
     pub const ALL: &'static [Self] = &[
         Self {
             name: "tiny",
@@ -301,7 +304,7 @@ impl Scenario {
         },
     ];
 
-    /// The scenario of that name.
+    /// Returns the scenario with this name.
     #[must_use]
     pub fn named(name: &str) -> Option<Self> {
         Self::ALL

@@ -1,4 +1,4 @@
-//! Searching the model.
+//! Runs the model checker and reports its result.
 
 use std::fmt;
 
@@ -9,33 +9,35 @@ use super::mutation::Mutation;
 use super::rules::Rules;
 use super::step::{Step, format_steps};
 
-/// Where a search ends at the latest. The default is no limit, on one thread.
+/// The limits of a search. The default is unlimited, on one thread.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Limits {
-    /// About how many states are generated.
+    /// The approximate maximum number of generated states.
     pub states_max: Option<usize>,
-    /// How many steps a trace has.
+    /// The maximum number of steps in a trace.
     pub depth_max: Option<usize>,
-    /// Threads; 0 counts as 1. Only with one is a counterexample the shortest.
+    /// The number of threads; 0 counts as 1. Only one thread guarantees a shortest counterexample.
     pub threads: usize,
 }
 
-/// What a search found.
+/// The result of a search.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Report {
-    /// Distinct states.
+    /// The number of distinct states.
     pub states: usize,
-    /// States that were generated, those that were known already included.
+    /// The number of generated states, including duplicates.
     pub generated: usize,
-    /// The longest of the shortest ways to a state.
+    /// The greatest distance of a state from the initial state.
     pub depth: usize,
-    /// It saw everything within its bounds: no limit ended it, and no broken property.
+    /// True if the search covered every state within its bounds, without reaching a limit or a
+    /// violation.
     pub complete: bool,
-    /// A broken property and the way to it.
+    /// A violated property and the steps that lead to it.
     pub broken: Option<(&'static str, Vec<Step>)>,
 }
 
-/// Searches breadth first until a property breaks, all is seen, or a limit is met.
+/// Searches breadth first until a property is violated, all states are visited, or a limit is
+/// reached.
 #[must_use]
 pub fn check(bounds: Bounds, mutation: Option<Mutation>, limits: Limits) -> Report {
     let mut builder = Rules {
@@ -45,18 +47,18 @@ pub fn check(bounds: Bounds, mutation: Option<Mutation>, limits: Limits) -> Repo
     .checker()
     .threads(limits.threads.max(1))
     .finish_when(HasDiscoveries::Any);
-    if let Some(most) = limits.states_max {
-        builder = builder.target_state_count(most);
+    if let Some(limit) = limits.states_max {
+        builder = builder.target_state_count(limit);
     }
-    if let Some(most) = limits.depth_max {
-        builder = builder.target_max_depth(most);
+    if let Some(limit) = limits.depth_max {
+        builder = builder.target_max_depth(limit);
     }
     let checker = builder.spawn_bfs().join();
     let broken = checker
         .discoveries()
         .into_iter()
         .map(|(name, path)| (name, path.into_actions()))
-        // Ties go by name, so that a search reports the same each time.
+        // Break ties by name, so that the result is deterministic.
         .min_by_key(|(name, steps)| (steps.len(), *name));
     Report {
         states: checker.unique_state_count(),
@@ -65,15 +67,15 @@ pub fn check(bounds: Bounds, mutation: Option<Mutation>, limits: Limits) -> Repo
         complete: broken.is_none()
             && limits
                 .states_max
-                .is_none_or(|most| checker.state_count() < most)
+                .is_none_or(|limit| checker.state_count() < limit)
             && limits
                 .depth_max
-                .is_none_or(|most| checker.max_depth() < most),
+                .is_none_or(|limit| checker.max_depth() < limit),
         broken,
     }
 }
 
-/// The bounds of the scenario in which a mutation is known to be caught.
+/// Returns the bounds of a scenario that is known to detect `mutation`.
 #[must_use]
 pub fn scenario(mutation: Mutation) -> Bounds {
     Scenario::named(mutation.scenario()).map_or(Bounds::THREE, |scenario| scenario.bounds)
@@ -81,14 +83,14 @@ pub fn scenario(mutation: Mutation) -> Bounds {
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let how = if self.complete {
-            "all of them"
+        let coverage = if self.complete {
+            "complete"
         } else {
-            "not all that there are"
+            "incomplete"
         };
         writeln!(
             f,
-            "{} states ({how}), {} generated, depth {}",
+            "{} states ({coverage}), {} generated, depth {}",
             self.states, self.generated, self.depth
         )?;
         match &self.broken {

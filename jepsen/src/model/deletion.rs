@@ -2,7 +2,7 @@
 
 use super::mutation::Mutation;
 use super::rules::Rules;
-use super::state::{Broken, Member, State};
+use super::state::{Member, State, Violation};
 use super::step::Step;
 
 impl Rules {
@@ -21,7 +21,7 @@ impl Rules {
         }
     }
 
-    /// Returns whether the chain of `epoch` has its full length and is in sync on all members.
+    /// Returns true if the chain of `epoch` has its full length and all members are in sync.
     fn is_redundant(self, state: &State, epoch: u8) -> bool {
         let members = state.config(epoch).members();
         let in_sync = |member: &Member| {
@@ -42,7 +42,7 @@ impl Rules {
             let nodes = state.nodes.iter();
             let copies = nodes.filter(|other| other.on_disk > at && other.log.at(at) == write);
             if deleted.at(at) == write && copies.count() < usize::from(self.bounds.members) {
-                state.breaks_property(Broken::NeededCopyDeleted);
+                state.record_violation(Violation::NeededCopyDeleted);
             }
         }
     }

@@ -1,11 +1,11 @@
-//! Rules R1 to R4: rounds, windows, promises and debts.
+//! The model of rules R1 to R4: lease rounds, windows, promises and lease waits.
 
 use super::mutation::Mutation;
 use super::rules::Rules;
 use super::state::{EPOCHS, ROUNDS, State, Windows, window, windows_of};
 
 impl Rules {
-    /// R1: a round begins at the head, whose own sighting this is.
+    /// R1: the head starts a round, which counts as its own receipt of it.
     pub(super) fn start_round(self, state: &mut State, head: u8) {
         let epoch = state.node(head).epoch;
         let round = state.rounds_started() + 1;
@@ -17,7 +17,8 @@ impl Rules {
         }
     }
 
-    /// R1, R2: a sighting on the way down; it is passed on at the first one only, on the link of now.
+    /// R1, R2: a member receives a round from upstream. It forwards the round only the first time,
+    /// on its current link.
     pub(super) fn on_round_down(self, state: &mut State, node: u8) {
         let round = std::mem::take(&mut state.node_mut(node).round_in);
         let epoch = state.round_epoch(round);
@@ -41,7 +42,7 @@ impl Rules {
         }
     }
 
-    /// R1: a sighting on the way up; at the head the round is complete.
+    /// R1: a member receives a round from downstream. At the head, this completes the round.
     pub(super) fn on_round_up(self, state: &mut State, from: u8, to: u8) {
         let round = std::mem::take(&mut state.node_mut(from).round_out);
         let epoch = state.round_epoch(round);
@@ -57,14 +58,16 @@ impl Rules {
         }
     }
 
-    /// R2: the lease counts from the first sighting. Promises made before do not outlast it.
+    /// R2: opens the lease window at the first receipt of a round. Earlier promises do not cover
+    /// it.
     fn open_window(state: &mut State, node: u8, round: u8) {
         state.node_mut(node).seen = round;
         Self::close_windows(state, window(node, round));
         state.windows |= window(node, round);
     }
 
-    /// R1: bound until every lease that can come of an earlier sighting is over.
+    /// R1: the node promises to respect every lease that the windows now open in this epoch can
+    /// become.
     fn promise(state: &mut State, node: u8, epoch: u8) {
         let of_epoch = (1..=ROUNDS as u8).filter(|round| state.round_epoch(*round) == epoch);
         let mask = of_epoch.fold(0, |mask, round| {
@@ -74,40 +77,40 @@ impl Rules {
         state.node_mut(node).promises[usize::from(epoch)] = open;
     }
 
-    /// These windows are over, also in what promises remember of them.
+    /// Closes these windows, and removes them from all promises.
     pub(super) fn close_windows(state: &mut State, closed: Windows) {
         state.windows &= !closed;
         for node in &mut state.nodes {
             node.promises
                 .iter_mut()
                 .for_each(|promise| *promise &= !closed);
-            node.ghosts &= !closed;
+            node.forgotten_promises &= !closed;
         }
     }
 
-    /// The windows whose end somebody waits for: all others may as well stay open.
+    /// Returns the windows whose end some node waits for. Closing any other would enable no step.
     pub(super) fn awaited_windows(self, state: &State) -> Windows {
-        let debts = state
+        let waits = state
             .nodes
             .iter()
             .filter(|node| node.up)
             .fold(0, |mask, node| {
-                let owing = (0..=EPOCHS).filter(|epoch| node.owed[*epoch] != 0);
-                let mask = owing.fold(mask, |mask, epoch| mask | node.promises[epoch]);
-                if node.unsure {
-                    mask | node.ghosts
+                let waiting = (0..=EPOCHS).filter(|epoch| node.waiting_for[*epoch] != 0);
+                let mask = waiting.fold(mask, |mask, epoch| mask | node.promises[epoch]);
+                if node.restart_wait {
+                    mask | node.forgotten_promises
                 } else {
                     mask
                 }
             });
-        // M4: a node is appended only after it was up for longer than L_max.
+        // M4: a node is appended only after it has been up for longer than L_max.
         let spares = (0..self.bounds.nodes).filter(|id| {
             state.newest < self.bounds.epochs && state.config(state.newest).position(*id).is_none()
         });
-        spares.fold(debts, |mask, id| mask | state.node(id).ghosts)
+        spares.fold(waits, |mask, id| mask | state.node(id).forgotten_promises)
     }
 
-    /// R2: does this node hold a lease?
+    /// R2: returns true if the node holds a lease.
     pub(super) fn has_lease(self, state: &State, id: u8) -> bool {
         let node = state.node(id);
         (1..=ROUNDS as u8).any(|round| {
@@ -120,75 +123,77 @@ impl Rules {
         })
     }
 
-    /// R3, R4: what a newer epoch makes a node owe.
-    pub(super) fn go_into_debt(self, state: &mut State, id: u8, epoch: u8) {
+    /// R3, R4: starts the lease wait of a node that enters a newer epoch.
+    pub(super) fn start_lease_wait(self, state: &mut State, id: u8, epoch: u8) {
         let before = state.node(id).epoch;
         if !self.is(Mutation::LeaseSurvivesEpoch) {
             Self::close_windows(state, windows_of(id));
         }
         let newer = state.config(epoch).mask();
-        let mut fellows = if before == 0 {
+        let mut peers = if before == 0 {
             0
         } else {
             state.config(before).mask() & !(1 << id)
         };
         if self.is(Mutation::DebtToRemovedOnly) {
-            fellows &= !newer;
+            peers &= !newer;
         }
         let node = state.node_mut(id);
         if self.is(Mutation::DebtForgottenAtSecondChange) {
-            node.owed = [0; EPOCHS + 1];
+            node.waiting_for = [0; EPOCHS + 1];
         }
         let at = usize::from(before);
         if node.promises[at] & !windows_of(id) != 0 && !self.is(Mutation::NoDebt) {
-            node.owed[at] = fellows;
+            node.waiting_for[at] = peers;
         }
-        node.unsure |= node.ghosts != 0;
+        node.restart_wait |= node.forgotten_promises != 0;
     }
 
-    /// R4: what a node forgets in a crash, and has to reckon with afterwards.
+    /// R4: a crash erases the node's promises, so it must assume afterward that any of them still
+    /// holds.
     pub(super) fn forget_promises(self, state: &mut State, id: u8) {
         Self::close_windows(state, windows_of(id));
         let node = state.node_mut(id);
         let all = node
             .promises
             .iter()
-            .fold(node.ghosts, |mask, promise| mask | promise);
-        node.ghosts = if self.is(Mutation::DebtForgottenByRestart) {
+            .fold(node.forgotten_promises, |mask, promise| mask | promise);
+        node.forgotten_promises = if self.is(Mutation::DebtForgottenByRestart) {
             0
         } else {
             all
         };
         node.promises = [0; EPOCHS + 1];
-        node.owed = [0; EPOCHS + 1];
-        node.unsure = node.paid != node.epoch && node.ghosts != 0;
+        node.waiting_for = [0; EPOCHS + 1];
+        node.restart_wait = node.wait_cleared != node.epoch && node.forgotten_promises != 0;
     }
 
-    /// Debts that ran out, or that an announcement paid (R3, C5), are gone.
-    pub(super) fn settle_debts(state: &mut State, id: u8) {
+    /// Ends the lease waits whose promises have expired, or whose peers have announced the epoch
+    /// (R3, C5).
+    pub(super) fn settle_lease_waits(state: &mut State, id: u8) {
         let own = state.node(id).epoch;
         let announced = (0..state.nodes.len() as u8)
-            .filter(|fellow| state.node(*fellow).epoch >= own)
-            .fold(0, |mask, fellow| mask | 1 << fellow);
+            .filter(|peer| state.node(*peer).epoch >= own)
+            .fold(0, |mask, peer| mask | 1 << peer);
         let node = state.node_mut(id);
         for epoch in 0..=EPOCHS {
             let over = node.promises[epoch] & !windows_of(id) == 0;
-            node.owed[epoch] = if over {
+            node.waiting_for[epoch] = if over {
                 0
             } else {
-                node.owed[epoch] & !announced
+                node.waiting_for[epoch] & !announced
             };
-            // A promise of an older epoch that nobody is owed for has no further effect.
-            if epoch != usize::from(own) && node.owed[epoch] == 0 {
+            // A promise of an older epoch has no further effect once the node waits for no peer.
+            if epoch != usize::from(own) && node.waiting_for[epoch] == 0 {
                 node.promises[epoch] = 0;
             }
         }
-        node.unsure &= node.ghosts != 0;
+        node.restart_wait &= node.forgotten_promises != 0;
     }
 
-    /// Does it owe anybody?
-    pub(super) fn in_debt(state: &State, id: u8) -> bool {
+    /// Returns true if the node is waiting for old leases to expire.
+    pub(super) fn is_in_lease_wait(state: &State, id: u8) -> bool {
         let node = state.node(id);
-        node.unsure || node.owed.iter().any(|owed| *owed != 0)
+        node.restart_wait || node.waiting_for.iter().any(|waiting_for| *waiting_for != 0)
     }
 }

@@ -1,18 +1,19 @@
-//! Rules M1 to M4: which changes the master makes.
+//! The model of rules M1 to M4: the membership changes that the master may make.
 
 use super::mutation::Mutation;
 use super::rules::Rules;
-use super::state::{Broken, Config, Member, Nodes, State};
+use super::state::{Config, Member, Nodes, State, Violation};
 use super::step::Step;
 
 impl Rules {
-    /// Is this entry's node really in sync for its stint, with that disk (S1, C4)?
+    /// Returns true if the node is synced for this entry's membership period and disk (S1, C4).
     pub(super) fn is_synced(state: &State, member: &Member) -> bool {
         let node = state.node(member.node);
         node.synced == member.joined && node.disk == member.disk
     }
 
-    /// Whom the master takes to be in sync. It knows the truth, unless it ignores disk ids.
+    /// Returns the members that the master believes to be in sync. That is the truth, unless it
+    /// ignores disk ids.
     fn confirmed(self, state: &State, config: &Config) -> Nodes {
         let synced = config
             .members()
@@ -26,8 +27,8 @@ impl Rules {
         }
     }
 
-    /// Mutation of C4: who was once confirmed stays so, whatever becomes of its disk.
-    pub(super) fn note_confirmed(self, state: &mut State) {
+    /// Mutation of C4: a confirmed member stays confirmed even if its disk is replaced.
+    pub(super) fn update_confirmed(self, state: &mut State) {
         let config = *state.config(state.newest);
         state.confirmed = if self.is(Mutation::DiskIdIgnored) {
             self.confirmed(state, &config)
@@ -36,7 +37,7 @@ impl Rules {
         };
     }
 
-    /// The changes that the master may make now.
+    /// Adds the changes that the master may make now.
     pub(super) fn changes(self, state: &State, steps: &mut Vec<Step>) {
         if state.newest >= self.bounds.epochs {
             return;
@@ -44,7 +45,7 @@ impl Rules {
         let config = state.config(state.newest);
         let confirmed = self.confirmed(state, config);
         for kept in 1..config.mask() {
-            // M2: who is in sync stays, at least one of them.
+            // M2: at least one member that is in sync stays.
             let leaves = kept & confirmed != 0 || self.is(Mutation::RemovesLastInSync);
             if kept & !config.mask() == 0 && leaves {
                 steps.push(Step::Remove { kept });
@@ -57,13 +58,17 @@ impl Rules {
         for node in 0..self.bounds.nodes {
             let spare = state.node(node);
             // M4: up for longer than L_max.
-            if config.position(node).is_none() && spare.up && spare.ghosts == 0 && !spare.fenced {
+            if config.position(node).is_none()
+                && spare.up
+                && spare.forgotten_promises == 0
+                && !spare.fenced
+            {
                 steps.push(Step::Append { node });
             }
         }
     }
 
-    /// M2: members leave.
+    /// M2: removes all members except `kept`.
     pub(super) fn remove(state: &mut State, kept: Nodes) {
         let config = state.config(state.newest).keep(kept);
         if !config
@@ -71,12 +76,12 @@ impl Rules {
             .iter()
             .any(|member| Self::is_synced(state, member))
         {
-            state.breaks_property(Broken::LastInSyncRemoved);
+            state.record_violation(Violation::LastInSyncRemoved);
         }
         Self::issue(state, config);
     }
 
-    /// M1: a tail is appended; this begins its stint.
+    /// M1: appends a tail, which starts its membership period.
     pub(super) fn append(state: &mut State, node: u8) {
         let member = Member {
             node,

@@ -1,41 +1,38 @@
-//! The rules of the chain as a small model, searched exhaustively (`stateright`).
+//! An abstract model of the chain protocol, checked exhaustively with `stateright`.
 //!
-//! Random runs walk past holes that need one particular order of a few rare
-//! steps; an exhaustive search at small bounds does not (DESIGN §3.5). Rounds
-//! that are under way, single sightings, promises, debts, and the halves of a
-//! read are steps of their own. [`check`] searches; every rule that concerns the
-//! protocol can be weakened ([`Mutation`]), to see that the search notices; and a
-//! trace can be played by the production replicas ([`script`]).
+//! Random runs miss bugs that need one particular order of a few rare steps; an exhaustive search
+//! at small bounds finds them. Each receipt of a lease round, the end of each lease window, and
+//! each phase of a read is a separate step. [`check`] runs the search. A [`Mutation`] weakens one
+//! protocol rule to show that the search detects it, and [`script`] converts a trace for the
+//! production replicas.
 //!
-//! # Why the steps are as large as they are
+//! # Granularity of the steps
 //!
-//! - *Records, watermark, commit point and the news of a complete round* pass
-//!   between neighbours in one exchange. They only grow on one link, and a frame
-//!   of another link or epoch is refused (C3, L3), so a late frame does what an
-//!   earlier exchange would have done. The two mutations that accept late frames
-//!   have steps of their own for them.
-//! - *Rounds* are the exception, since the moment of a sighting counts (R2):
-//!   they are under way on a link, delivered later or lost with it.
-//! - *Time* is an order. At its sighting of a round a member opens a **window**,
-//!   which is a lease once the round is known to be complete; windows end at any
-//!   moment. A promise remembers the windows that were open when it was made
-//!   last, and lasts as long as one of them does (R1, R2 and ρ say no more).
-//! - What only ever helps happens at once: an announcement pays its debts (C5), a
-//!   promise that backs no window is over, who may be in sync is, the tail commits,
-//!   the head answers. A window ends only when somebody waits for that.
+//! - *Records, the watermark, the commit point and round completions* pass between neighbors in one
+//!   exchange. They only increase on one link, and frames of another link or epoch are refused (C3,
+//!   L3), so a late frame has the effect of an earlier exchange. The two mutations that accept late
+//!   frames have their own steps.
+//! - *Rounds* are the exception, because the time of their receipt matters (R2). They are in flight
+//!   on a link, and are delivered later or lost with it.
+//! - *Time* is only an order. On receiving a round, a member opens a **window**, which becomes a
+//!   lease once the round is known to be complete. A window can end at any time. A promise records
+//!   the windows that were open when it was last made, and lasts until they have all ended; R1, R2
+//!   and the drift bound ρ guarantee no more.
+//! - Steps that only enable progress happen immediately: an announcement clears lease waits (C5), a
+//!   promise without open windows expires, a member gets in sync, the tail commits, and the head
+//!   responds. A window ends only if a node waits for that.
 //!
-//! # What it does not cover
+//! # Not covered
 //!
-//! - Several keys, sessions, log time, scans, the learner's scan of a state
-//!   (M4): the simulation's part. Records are only told apart.
-//! - The master's own reports and evidence: it knows who is in sync at the
-//!   moment of a removal (M2), and its changes are one sequence (C2).
-//! - Clock rates beyond ρ; anything live: only safety is searched.
-//! - A cut that is not yet durable at a crash; only whole suffixes are lost.
-//! - The applied position is lost at a crash, the worst case of L5. A disk that
-//!   is rolled back is modelled only in one epoch ([`Bounds::rollbacks`]): a solo member
-//!   cannot see it (DESIGN §3.5, what is left over).
-//! - The `creating` epoch (C4), operators (M3's other half).
+//! - Multiple keys, sessions, log time, scans and state transfer (M4); the simulation covers these.
+//!   Records have only an identity.
+//! - The master's reports and evidence: it knows which members are in sync at the time of a removal
+//!   (M2), and its changes form one sequence (C2).
+//! - Clock drift beyond ρ, and liveness.
+//! - A truncation that is not yet durable at a crash; a crash loses only a suffix of the log.
+//! - A durable applied position: a crash always loses it, the worst case of L5.
+//! - A disk rollback across epochs ([`Bounds::rollbacks`]), which a sole member cannot detect.
+//! - The `creating` epoch (C4), and recovery by an operator (M3).
 
 mod bounds;
 mod check;

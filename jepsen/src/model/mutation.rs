@@ -1,4 +1,4 @@
-//! Rules that are left out on purpose, to see that the search would notice.
+//! Mutations: protocol rules that are deliberately weakened, to show that the search detects it.
 
 macro_rules! mutations {
     ($($(#[doc = $doc:literal])+ $name:ident = $kebab:literal in $scenario:literal;)+) => {
@@ -9,22 +9,22 @@ macro_rules! mutations {
         }
 
         impl Mutation {
-            /// Every mutation.
+            /// All mutations.
             pub const ALL: &'static [Self] = &[$(Self::$name,)+];
 
-            /// Its name on the command line.
+            /// Returns the name used on the command line.
             #[must_use]
             pub fn name(self) -> &'static str {
                 match self { $(Self::$name => $kebab,)+ }
             }
 
-            /// A scenario that catches it within seconds.
+            /// Returns the name of a scenario that detects the mutation within seconds.
             #[must_use]
             pub fn scenario(self) -> &'static str {
                 match self { $(Self::$name => $scenario,)+ }
             }
 
-            /// What it leaves out.
+            /// Returns a description of the weakened rule.
             #[must_use]
             pub fn rule(self) -> &'static str {
                 match self { $(Self::$name => concat!($($doc,)+).trim_ascii(),)+ }
@@ -38,63 +38,64 @@ mutations! {
     OlderConfigAccepted = "older-config-accepted" in "removal";
     /// C3: records of an older epoch are accepted.
     OldEpochAccepted = "old-epoch-accepted" in "removal-crash";
-    /// C4: a disk's id does not matter.
+    /// C4: disk ids are ignored.
     DiskIdIgnored = "disk-id-ignored" in "disk";
-    /// L1: records are told apart by (epoch, seq) alone.
+    /// L1: records are identified by (epoch, seq) alone.
     IdentityByEpochAndSeq = "identity-by-epoch-and-seq" in "suffix-two";
-    /// L2: a cut keeps the link downwards.
+    /// L2: a truncation keeps the downstream link.
     CutKeepsLinkDown = "cut-keeps-link-down" in "suffix";
-    /// L2: a cut may go below the own commit.
+    /// L2: a replica may truncate below its own commit point.
     CutBelowCommit = "cut-below-commit" in "rollback";
     /// L3: a frame of an older link is accepted.
     OldLinkAccepted = "old-link-accepted" in "suffix-two";
-    /// L3: a completion of an older log generation counts.
+    /// L3: an fsync completion of an older log generation counts.
     StaleGeneration = "stale-generation" in "suffix-two";
     /// L4: a learner gets uncommitted records.
     LearnerUncommitted = "learner-uncommitted" in "learner";
-    /// L5: a restart takes the log's end as committed.
+    /// L5: after a restart, the entire log counts as committed.
     CommitIsDurableOnStart = "commit-is-durable-on-start" in "suffix-two";
-    /// DESIGN 3.2: the tail commits what it has not synced.
+    /// Durability: the tail commits records that it has not synced.
     CommitWithoutOwnSync = "commit-without-own-sync" in "suffix-two";
-    /// DESIGN 3.2: the watermark runs ahead of the own sync.
+    /// Durability: the watermark includes records that the sender has not synced.
     WatermarkWithoutOwnSync = "watermark-without-own-sync" in "suffix-two";
-    /// DESIGN 3.2: what is appended counts as synced.
+    /// Durability: an appended record counts as synced.
     AckBeforeSync = "ack-before-sync" in "suffix-two";
-    /// S1: who is not in sync hands over.
+    /// S1: a member that is not in sync opens a link.
     UnsyncedSource = "unsynced-source" in "damage";
-    /// S2: no barrier.
+    /// S2: there is no barrier.
     NoBarrier = "no-barrier" in "joining";
-    /// S2: in sync on receipt of the barrier, before it is durable.
+    /// S2: a member is in sync on receiving the barrier record, before it is durable.
     InSyncOnReceipt = "in-sync-on-receipt" in "joining";
-    /// R1: a round goes down again on a later link.
+    /// R1: a round is sent again on a later link.
     RoundResent = "round-resent" in "new-link";
-    /// R1: only the sighting on the way down promises.
+    /// R1: a member promises only when a round goes down the chain.
     PromiseOnlyDown = "promise-only-down" in "lease";
-    /// R2: a lease is used before its round completed.
+    /// R2: a lease is used before its round has completed.
     LeaseBeforeCompletion = "lease-before-completion" in "lease";
-    /// R2: a complete round covers later ones.
+    /// R2: a completed round also validates later rounds.
     CompletionCoversLater = "completion-covers-later" in "two-rounds";
-    /// R2: a lease goes on in a newer epoch.
+    /// R2: a lease stays valid in a newer epoch.
     LeaseSurvivesEpoch = "lease-survives-epoch" in "debts-three";
     /// R2: a read checks the lease only at its start.
     ReadWithoutVerify = "read-without-verify" in "read";
     /// R2: a read checks the lease only at its end.
     ReadWithoutAdmit = "read-without-admit" in "read";
-    /// R3: a newer epoch brings no debt.
+    /// R3: a newer epoch starts no lease wait.
     NoDebt = "no-debt" in "lease";
-    /// R3: owed to removed members only.
+    /// R3: a lease wait covers only removed members.
     DebtToRemovedOnly = "debt-to-removed-only" in "debts-three";
-    /// R3: forgotten at the next change.
+    /// R3: the next change clears a lease wait.
     DebtForgottenAtSecondChange = "debt-forgotten-at-second-change" in "debts-three";
-    /// R3: a debtor is in sync and hands over; it only does not commit.
+    /// R3: a member in a lease wait gets in sync and opens links; it only does not commit.
     DebtorHandsOver = "debtor-hands-over" in "debts";
-    /// R4: forgotten by a restart.
+    /// R4: a restart clears a lease wait.
     DebtForgottenByRestart = "debt-forgotten-by-restart" in "restart";
-    /// M1: appended while another joins, and S1's hand-over off too (either alone suffices).
+    /// M1, S1: a tail is appended while another joins, and an unsynced joiner opens a link. Either
+    /// rule alone prevents the violation.
     AppendWhileJoining = "append-while-joining" in "joining";
-    /// M2: the last in sync may be removed.
+    /// M2: the last member that is in sync may be removed.
     RemovesLastInSync = "removes-last-in-sync" in "joining";
-    /// M3: an unsynced head or solo becomes in sync by itself.
+    /// M3: an unsynced head or sole member gets in sync by itself.
     UnsyncedHeadServes = "unsynced-head-serves" in "damage";
     /// M5: data is deleted before the new epoch is in sync on all its members.
     DeletedBeforeInSync = "deleted-before-in-sync" in "deletion";
@@ -103,7 +104,7 @@ mutations! {
 }
 
 impl Mutation {
-    /// The mutation of that name.
+    /// Returns the mutation with this name.
     #[must_use]
     pub fn named(name: &str) -> Option<Self> {
         Self::ALL

@@ -1,58 +1,60 @@
-//! What must hold in every state.
+//! The safety properties, which must hold in every state.
 
 use stateright::Property;
 
 use super::rules::Rules;
-use super::state::{Broken, State};
+use super::state::{State, Violation};
 
 impl Rules {
-    /// The properties, by the numbers of DESIGN §3.5.
+    /// Returns the properties, named by their rules in `docs/internals/protocol.md`.
     pub(super) fn all_properties() -> Vec<Property<Self>> {
         vec![
-            Property::always("C1: epochs never go back", |_, s: &State| {
-                s.broken != Broken::EpochWentBack
+            Property::always("C1: epochs never decrease", |_, s: &State| {
+                s.violation != Violation::EpochWentBack
             }),
             Property::always("L1, L2: one committed record per seq", |_, s: &State| {
-                s.broken != Broken::TwoRecords
+                s.violation != Violation::TwoRecords
             }),
             Property::always("L2: no false alarm", |_, s: &State| {
-                s.broken != Broken::FalseAlarm
+                s.violation != Violation::FalseAlarm
             }),
             Property::always(
-                "S2: what was acknowledged stays on every synced member",
-                |_, s: &State| s.broken != Broken::AcknowledgedLost,
+                "S2: acknowledged writes stay on every synced member",
+                |_, s: &State| s.violation != Violation::AcknowledgedLost,
             ),
             Property::always(
-                "DESIGN 3.2: acknowledged means durable on every synced member",
-                |_, s: &State| s.broken != Broken::AcknowledgedNotDurable,
+                "durability: acknowledged means durable on every synced member",
+                |_, s: &State| s.violation != Violation::AcknowledgedNotDurable,
             ),
             Property::always("R2, R3: no stale read", |_, s: &State| {
-                s.broken != Broken::StaleRead
-            }),
-            Property::always("M2: never the last in sync removed", |_, s: &State| {
-                s.broken != Broken::LastInSyncRemoved
+                s.violation != Violation::StaleRead
             }),
             Property::always(
+                "M2: the last in-sync member is never removed",
+                |_, s: &State| s.violation != Violation::LastInSyncRemoved,
+            ),
+            Property::always(
                 "M5: a deletion leaves a full set of copies",
-                |_, s: &State| s.broken != Broken::NeededCopyDeleted,
+                |_, s: &State| s.violation != Violation::NeededCopyDeleted,
             ),
         ]
     }
 
-    /// A commit point rose: there is one committed record at each position.
-    pub(super) fn note_commit(self, state: &mut State, id: u8) {
+    /// Checks, after a commit point has advanced, that each position has only one committed record.
+    pub(super) fn check_commit(self, state: &mut State, id: u8) {
         let node = *state.node(id);
         for at in 0..node.commit {
             match (state.committed.at(at), node.log.at(at)) {
                 (0, write) => state.committed.set(at, write),
-                (one, other) if one != other => state.breaks_property(Broken::TwoRecords),
+                (one, other) if one != other => state.record_violation(Violation::TwoRecords),
                 _ => {}
             }
         }
         self.acknowledge(state, id);
     }
 
-    /// The head answers whatever is committed in its own epoch, once commit ≥ barrier (S2).
+    /// Acknowledges the records that the head has committed, once its commit point has reached the
+    /// barrier (S2).
     fn acknowledge(self, state: &mut State, id: u8) {
         let node = *state.node(id);
         let head = self
@@ -65,23 +67,23 @@ impl Rules {
             let write = node.log.at(at);
             state.acknowledged.set(at, write);
             let members = *state.config(node.epoch);
-            let lies = state.rollbacks != 0;
-            // One that joins has it before its barrier is met (S2).
+            let has_rollback = state.rollbacks != 0;
+            // A joining member receives the record before it reaches its barrier (S2).
             let mut synced = members
                 .members()
                 .iter()
                 .filter(|member| Self::is_synced(state, member));
             let durable = synced.all(|member| {
-                let fellow = state.node(member.node);
-                fellow.on_disk > at && fellow.log.at(at) == write
+                let replica = state.node(member.node);
+                replica.on_disk > at && replica.log.at(at) == write
             });
-            if !durable && !lies {
-                state.breaks_property(Broken::AcknowledgedNotDurable);
+            if !durable && !has_rollback {
+                state.record_violation(Violation::AcknowledgedNotDurable);
             }
         }
     }
 
-    /// S1, S2, R2: may this node answer a linearizable read at this moment?
+    /// S1, S2, R2: returns true if the node may serve a linearizable read now.
     pub(super) fn serves(self, state: &State, id: u8) -> bool {
         let node = state.node(id);
         let Some(_) = self.membership(state, id) else {
@@ -92,8 +94,8 @@ impl Rules {
         node.up && !node.fenced && node.in_sync && barrier && (solo || self.has_lease(state, id))
     }
 
-    /// Would a read at this node see every acknowledged write? The tail answers from what it committed,
-    /// any other member waits for what it has pending (DESIGN 3.3).
+    /// Returns true if a read at this node would see every acknowledged write. The tail serves its
+    /// committed records; any other member waits for its pending records to commit.
     pub(super) fn sees_all(self, state: &State, id: u8) -> bool {
         let node = state.node(id);
         let tail = state
@@ -105,11 +107,11 @@ impl Rules {
         node.log.holds(&state.acknowledged, end)
     }
 
-    /// Looks at what no single step can know.
-    pub(super) fn judge(self, state: &mut State) {
+    /// Checks the properties that depend on the global state rather than on one step.
+    pub(super) fn check_global_properties(self, state: &mut State) {
         for id in 0..self.bounds.nodes {
             if self.serves(state, id) && !self.sees_all(state, id) {
-                state.breaks_property(Broken::StaleRead);
+                state.record_violation(Violation::StaleRead);
             }
         }
         let newest = *state.config(state.newest);
@@ -118,7 +120,7 @@ impl Rules {
             let synced = Self::is_synced(state, member);
             if synced && state.rollbacks == 0 && !node.log.holds(&state.acknowledged, node.on_disk)
             {
-                state.breaks_property(Broken::AcknowledgedLost);
+                state.record_violation(Violation::AcknowledgedLost);
             }
         }
     }

@@ -1,22 +1,23 @@
-//! A trace of the model as a script for the production replicas.
+//! Converts a trace of the model to a script for the production replicas.
 //!
-//! The script delivers what a step needs between the two nodes that it names, and nothing else; the stage's oracle
-//! judges the replicas. Epoch 1 of the model is epoch 2 of the stage, whose first one is `creating`.
+//! For each step, the script delivers only the messages between the two nodes involved, and the
+//! simulator's oracle checks the replicas. Epoch 1 of the model is epoch 2 of the simulator, whose
+//! first epoch is `creating`.
 
 use std::fmt::Write as _;
 
 use super::bounds::Bounds;
 use super::step::Step;
 
-/// What the script has to remember between steps.
+/// A script under construction.
 struct Script {
     text: String,
-    /// Members of the newest config.
+    /// The members of the newest config.
     members: Vec<u8>,
     writes: u32,
 }
 
-/// The script that plays these steps on a stage. Nodes count from 1 there.
+/// Returns the simulator script for these steps. The script numbers nodes from 1.
 #[must_use]
 pub fn script(bounds: Bounds, steps: &[Step]) -> String {
     let members: Vec<u8> = (0..bounds.members).collect();
@@ -28,9 +29,9 @@ pub fn script(bounds: Bounds, steps: &[Step]) -> String {
     };
     for step in steps {
         script.step(step);
-        // Whoever may read does so, and the oracle compares.
+        // Read at every node after every step, so that the oracle detects a stale read.
         for node in &all {
-            script.say(&format!("read {} k", node + 1));
+            script.push(&format!("read {} k", node + 1));
         }
     }
     script.text
@@ -42,27 +43,27 @@ fn names(nodes: &[u8]) -> String {
 }
 
 impl Script {
-    fn say(&mut self, command: &str) {
+    fn push(&mut self, command: &str) {
         let _ = writeln!(self.text, "> {command}");
     }
 
-    /// Everything that is under way between two nodes arrives, and what they answer to it.
-    fn pass(&mut self, a: u8, b: u8) {
+    /// Delivers all messages between two nodes, and the responses to them.
+    fn exchange(&mut self, a: u8, b: u8) {
         for _ in 0..2 {
-            self.say(&format!("deliver {}->{} all", a + 1, b + 1));
-            self.say(&format!("deliver {}->{} all", b + 1, a + 1));
+            self.push(&format!("deliver {}->{} all", a + 1, b + 1));
+            self.push(&format!("deliver {}->{} all", b + 1, a + 1));
         }
     }
 
-    /// The node before this one in the newest config.
-    fn before(&self, node: u8) -> Option<u8> {
+    /// Returns the predecessor of `node` in the newest config.
+    fn predecessor(&self, node: u8) -> Option<u8> {
         let at = self.members.iter().position(|m| *m == node)?;
         self.members.get(at.checked_sub(1)?).copied()
     }
 
     fn config(&mut self) {
         let members = names(&self.members);
-        self.say(&format!("config {members} to nobody"));
+        self.push(&format!("config {members} to nobody"));
     }
 
     fn step(&mut self, step: &Step) {
@@ -70,29 +71,29 @@ impl Script {
             Step::Write { node } => {
                 self.writes += 1;
                 let value = self.writes;
-                self.say(&format!("at {} put k v{value}", node + 1));
+                self.push(&format!("at {} put k v{value}", node + 1));
             }
-            Step::Sync { node } => self.say(&format!("persist {}", node + 1)),
+            Step::Sync { node } => self.push(&format!("persist {}", node + 1)),
             Step::Handshake { from, to }
             | Step::Forward { from, to }
             | Step::Commit { from, to }
-            | Step::Learn { from, to } => self.pass(from, to),
-            Step::StartRound { .. } => self.say("tick 100"),
+            | Step::Learn { from, to } => self.exchange(from, to),
+            Step::StartRound { .. } => self.push("tick 100"),
             Step::RoundDown { node } => {
-                if let Some(before) = self.before(node) {
-                    self.say(&format!("deliver {}->{} all", before + 1, node + 1));
+                if let Some(predecessor) = self.predecessor(node) {
+                    self.push(&format!("deliver {}->{} all", predecessor + 1, node + 1));
                 }
             }
             Step::RoundUp { from } => {
-                if let Some(before) = self.before(from) {
-                    self.say(&format!("deliver {}->{} all", from + 1, before + 1));
+                if let Some(predecessor) = self.predecessor(from) {
+                    self.push(&format!("deliver {}->{} all", from + 1, predecessor + 1));
                 }
             }
-            // The model lets time pass at one node only; on the stage it passes everywhere.
-            Step::WindowEnds { .. } => self.say("tick 510"),
+            // In the model time passes at one node; in the simulator it passes at all of them.
+            Step::WindowEnds { .. } => self.push("tick 510"),
             Step::Accept { node, epoch } => {
-                self.say(&format!("again {} {}", node + 1, epoch + 1));
-                self.say(&format!("persist {}", node + 1));
+                self.push(&format!("again {} {}", node + 1, epoch + 1));
+                self.push(&format!("persist {}", node + 1));
             }
             Step::Remove { kept } => {
                 self.members.retain(|m| kept & (1 << m) != 0);
@@ -104,21 +105,22 @@ impl Script {
             }
             Step::AllowDeletion { .. } => {}
             Step::Delete { node, epoch } => {
-                self.say(&format!("delete {} {}", node + 1, epoch + 1));
-                self.say(&format!("persist {}", node + 1));
+                self.push(&format!("delete {} {}", node + 1, epoch + 1));
+                self.push(&format!("persist {}", node + 1));
             }
-            Step::Crash { node, .. } => self.say(&format!("crash {}", node + 1)),
-            Step::Restart { node } => self.say(&format!("restart {}", node + 1)),
-            Step::SwapDisk { node } => self.say(&format!("empty {}", node + 1)),
-            Step::Damage { node } => self.say(&format!("restart {} damaged", node + 1)),
+            Step::Crash { node, .. } => self.push(&format!("crash {}", node + 1)),
+            Step::Restart { node } => self.push(&format!("restart {}", node + 1)),
+            Step::SwapDisk { node } => self.push(&format!("empty {}", node + 1)),
+            Step::Damage { node } => self.push(&format!("restart {} damaged", node + 1)),
             Step::Break { to } => {
-                if let Some(before) = self.before(to) {
-                    self.say(&format!("break {}->{}", before + 1, to + 1));
+                if let Some(predecessor) = self.predecessor(to) {
+                    self.push(&format!("break {}->{}", predecessor + 1, to + 1));
                 }
             }
-            Step::ReadAdmit { node } => self.say(&format!("admit {} k", node + 1)),
-            Step::ReadVerify { node } => self.say(&format!("answer {}", node + 1)),
-            // What only a weakened rule does, or a look at the state.
+            Step::ReadAdmit { node } => self.push(&format!("admit {} k", node + 1)),
+            Step::ReadVerify { node } => self.push(&format!("answer {}", node + 1)),
+            // These steps have no counterpart: they only inspect the state, or exist only in a
+            // mutation.
             Step::ReadLook { .. } | Step::LateFrame { .. } | Step::StaleCompletion { .. } => {}
         }
     }

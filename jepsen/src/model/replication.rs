@@ -1,11 +1,12 @@
-//! Rules L and S: links, records, commit points, barriers, crashes.
+//! The model of rules L and S: links, records, commit points, barriers and crashes.
 
 use super::mutation::Mutation;
 use super::rules::Rules;
-use super::state::{Broken, Late, Log, Member, Origin, Read, State, UNKNOWN};
+use super::state::{Late, Log, Member, Origin, Read, State, UNKNOWN, Violation};
 
 impl Rules {
-    /// A node's place in the chain of its own epoch, if it is a member with its present disk (C4).
+    /// Returns a node's position and entry in the config of its own epoch, if it is a member with
+    /// its current disk (C4).
     pub(super) fn membership(self, state: &State, id: u8) -> Option<(usize, Member)> {
         let node = state.node(id);
         let config = state.config(node.epoch);
@@ -14,7 +15,7 @@ impl Rules {
         (member.disk == node.disk || self.is(Mutation::DiskIdIgnored)).then_some((position, member))
     }
 
-    /// The successor in the config of a node's own epoch, if it runs.
+    /// Returns the successor in the node's own config, if both are up and not fenced.
     fn successor(self, state: &State, id: u8) -> Option<u8> {
         let (position, _) = self.membership(state, id)?;
         let below = state
@@ -26,20 +27,21 @@ impl Rules {
         (runs(id) && runs(below)).then_some(below)
     }
 
-    /// The successor, if it is in the same epoch (C3).
-    pub(super) fn fellow_successor(self, state: &State, id: u8) -> Option<u8> {
+    /// Returns the successor if it is in the same epoch (C3).
+    pub(super) fn same_epoch_successor(self, state: &State, id: u8) -> Option<u8> {
         let below = self.successor(state, id)?;
         self.membership(state, below)?;
         (state.node(below).epoch == state.node(id).epoch).then_some(below)
     }
 
-    /// The successor, if the link to it is live.
+    /// Returns the successor if the link to it is established.
     pub(super) fn live_successor(self, state: &State, id: u8) -> Option<u8> {
-        self.fellow_successor(state, id)
+        self.same_epoch_successor(state, id)
             .filter(|below| state.node(*below).linked)
     }
 
-    /// To whom records go: the live successor, or with C3 weakened one in a newer epoch.
+    /// Returns the node that accepts this node's records: the linked successor or, with C3
+    /// weakened, a successor in a newer epoch.
     pub(super) fn receiver(self, state: &State, id: u8) -> Option<u8> {
         let late = || {
             let below = self
@@ -50,14 +52,15 @@ impl Rules {
         self.live_successor(state, id).or_else(late)
     }
 
-    /// S1, R3: only who is in sync and owes nothing hands over.
-    pub(super) fn may_hand_over(self, state: &State, id: u8) -> bool {
+    /// S1, R3: returns true if the node may open a link, which requires being in sync and not in a
+    /// lease wait.
+    pub(super) fn may_open_link(self, state: &State, id: u8) -> bool {
         let unsynced = self.is(Mutation::UnsyncedSource) || self.is(Mutation::AppendWhileJoining);
-        let in_debt = Self::in_debt(state, id) && !self.is(Mutation::DebtorHandsOver);
-        (state.node(id).in_sync || unsynced) && !in_debt
+        let is_waiting = Self::is_in_lease_wait(state, id) && !self.is(Mutation::DebtorHandsOver);
+        (state.node(id).in_sync || unsynced) && !is_waiting
     }
 
-    /// The head's write: logged with its origin (L1).
+    /// Appends a write to the head's log, with its origin (L1).
     pub(super) fn write(self, state: &mut State, head: u8) {
         state.writes += 1;
         let write = state.writes;
@@ -73,7 +76,8 @@ impl Rules {
         state.origins[usize::from(write) - 1] = origin;
     }
 
-    /// How far two logs agree, and whether they may part there (L1, L2).
+    /// Returns the length of the common prefix of two logs, and whether `to` may be truncated there
+    /// (L1, L2).
     fn compare(self, state: &State, from: u8, to: u8) -> (u8, bool) {
         let (above, below) = (state.node(from).log, state.node(to));
         let origin = |write: u8| state.origins[usize::from(write.max(1)) - 1];
@@ -93,14 +97,14 @@ impl Rules {
         (agree, agree >= below.commit && !(older && synced))
     }
 
-    /// L2: a link begins.
+    /// L2: establishes a link.
     pub(super) fn handshake(self, state: &mut State, from: u8, to: u8) {
-        let (agree, may_cut) = self.compare(state, from, to);
-        if !may_cut && !self.is(Mutation::CutBelowCommit) {
+        let (agree, may_truncate) = self.compare(state, from, to);
+        if !may_truncate && !self.is(Mutation::CutBelowCommit) {
             state.node_mut(from).fenced = true;
             state.node_mut(to).fenced = true;
             if state.rollbacks == 0 {
-                state.breaks_property(Broken::FalseAlarm);
+                state.record_violation(Violation::FalseAlarm);
             }
             return;
         }
@@ -111,7 +115,7 @@ impl Rules {
         } else {
             0
         };
-        self.cut(state, to, agree);
+        self.truncate(state, to, agree);
         let node = state.node_mut(to);
         node.commit = node.commit.min(agree);
         node.linked = true;
@@ -124,8 +128,8 @@ impl Rules {
         }
     }
 
-    /// L2, L3: a cut is a new generation, and breaks the link downwards.
-    fn cut(self, state: &mut State, id: u8, last: u8) {
+    /// L2, L3: truncates a log, which starts a new log generation and breaks the downstream link.
+    fn truncate(self, state: &mut State, id: u8, last: u8) {
         let node = state.node_mut(id);
         let before = node.log.last();
         if last >= before {
@@ -134,7 +138,7 @@ impl Rules {
         if self.is(Mutation::StaleGeneration) && node.on_disk < before {
             node.stale_sync = before;
         }
-        node.log.cut(last);
+        node.log.truncate(last);
         node.on_disk = node.on_disk.min(last);
         node.durable = node.durable.min(last);
         if !self.is(Mutation::CutKeepsLinkDown) {
@@ -142,7 +146,7 @@ impl Rules {
         }
     }
 
-    /// Records, watermark, and the news of a complete round.
+    /// Forwards records, the watermark and the latest completed round.
     pub(super) fn forward(self, state: &mut State, from: u8, to: u8) {
         let above = *state.node(from);
         let head = self
@@ -159,7 +163,7 @@ impl Rules {
         node.complete = node.complete.max(above.complete);
     }
 
-    /// Everybody above, and the sender, is durable up to here.
+    /// Returns the position up to which the sender and all members upstream of it are durable.
     pub(super) fn watermark(self, sender: &super::state::Node, head: bool) -> u8 {
         let own = if self.is(Mutation::WatermarkWithoutOwnSync) {
             sender.log.last()
@@ -169,29 +173,29 @@ impl Rules {
         if head { own } else { own.min(sender.watermark) }
     }
 
-    /// L4: a learner gets committed records only, and takes them as such.
+    /// L4: a learner receives only committed records, and treats them as committed.
     pub(super) fn learn(self, state: &mut State, from: u8, to: u8) {
-        let (agree, may_cut) = self.compare(state, from, to);
-        if !may_cut {
+        let (agree, may_truncate) = self.compare(state, from, to);
+        if !may_truncate {
             state.node_mut(to).fenced = true;
-            state.breaks_property(Broken::FalseAlarm);
+            state.record_violation(Violation::FalseAlarm);
             return;
         }
         let source = *state.node(from);
-        let end = self.learners_end(&source);
+        let end = self.learner_end(&source);
         let node = state.node_mut(to);
-        node.log.cut(agree.min(end));
+        node.log.truncate(agree.min(end));
         for at in node.log.last()..end {
             node.log.push(source.log.at(at));
         }
         node.on_disk = node.log.last();
         node.durable = node.on_disk;
         node.commit = end;
-        self.note_commit(state, to);
+        self.check_commit(state, to);
     }
 
-    /// Up to where a learner gets records.
-    pub(super) fn learners_end(self, source: &super::state::Node) -> u8 {
+    /// Returns the position up to which a learner receives records.
+    pub(super) fn learner_end(self, source: &super::state::Node) -> u8 {
         if self.is(Mutation::LearnerUncommitted) {
             source.log.last()
         } else {
@@ -202,9 +206,9 @@ impl Rules {
     /// C1, S2: a node enters an epoch.
     pub(super) fn accept(self, state: &mut State, id: u8, epoch: u8) {
         if epoch < state.node(id).epoch {
-            state.breaks_property(Broken::EpochWentBack);
+            state.record_violation(Violation::EpochWentBack);
         }
-        self.go_into_debt(state, id, epoch);
+        self.start_lease_wait(state, id, epoch);
         state.node_mut(id).epoch = epoch;
         if !self.is(Mutation::LeaseSurvivesEpoch) {
             state.node_mut(id).complete = 0;
@@ -217,7 +221,7 @@ impl Rules {
         }
     }
 
-    /// S2: links and barrier are gone; the head's barrier is its own end.
+    /// S2: resets the link and the barrier. The head's barrier is the end of its own log.
     fn start_epoch(self, state: &mut State, id: u8) {
         let head = self
             .membership(state, id)
@@ -230,7 +234,7 @@ impl Rules {
         node.barrier = if head { node.log.last() } else { UNKNOWN };
     }
 
-    /// L3: whoever follows this node has no link any more, and what was under way on it is lost.
+    /// L3: breaks the link to the node's successor; messages in flight on it are lost.
     fn unlink_below(self, state: &mut State, id: u8) {
         let epoch = state.node(id).epoch;
         let config = *state.config(epoch);
@@ -247,7 +251,7 @@ impl Rules {
         }
     }
 
-    /// The link of a node to its predecessor breaks.
+    /// Breaks the link between a node and its predecessor.
     pub(super) fn unlink(self, state: &mut State, id: u8) {
         if self.is(Mutation::OldLinkAccepted) {
             self.keep_late_frame(state, id);
@@ -259,7 +263,7 @@ impl Rules {
         node.round_out = 0;
     }
 
-    /// Mutation of L3: the frame that was under way arrives after all, later.
+    /// Mutation of L3: keeps the frame in flight, to be delivered after the link is gone.
     fn keep_late_frame(self, state: &mut State, to: u8) {
         let Some((position, _)) = self.membership(state, to) else {
             return;
@@ -278,7 +282,7 @@ impl Rules {
         }
     }
 
-    /// A process dies; `kept` records are found again.
+    /// Crashes a node; `kept` records survive on its disk.
     pub(super) fn crash(self, state: &mut State, id: u8, kept: u8) {
         state.crashes += 1;
         if kept < state.node(id).on_disk {
@@ -288,7 +292,7 @@ impl Rules {
         self.forget_promises(state, id);
         let node = state.node_mut(id);
         node.up = false;
-        node.log.cut(kept);
+        node.log.truncate(kept);
         node.on_disk = kept;
         node.durable = kept;
         node.commit = 0;
@@ -306,7 +310,7 @@ impl Rules {
         }
     }
 
-    /// L5: it starts on what the disk kept; nothing is known to be committed.
+    /// L5: restarts a node from its disk, with no record known to be committed.
     pub(super) fn restart(self, state: &mut State, id: u8) {
         let node = state.node_mut(id);
         node.up = true;
@@ -317,22 +321,22 @@ impl Rules {
         self.start_epoch(state, id);
     }
 
-    /// C4: an empty disk; epoch and stint are gone with the old one.
+    /// C4: replaces the disk with an empty one; the epoch and the synced state are lost.
     pub(super) fn swap_disk(self, state: &mut State, id: u8) {
         state.swaps += 1;
         let node = state.node_mut(id);
         node.disk += 1;
         node.epoch = 0;
-        node.paid = 0;
+        node.wait_cleared = 0;
         node.synced = 0;
         node.log = Log::default();
         node.on_disk = 0;
         node.durable = 0;
-        node.unsure = node.ghosts != 0;
+        node.restart_wait = node.forgotten_promises != 0;
     }
 
-    /// S1: what is left of a damaged log counts as nothing; only a fellow can repair it.
-    pub(super) fn damage(state: &mut State, id: u8) {
+    /// S1: a corrupt log counts as empty and unsynced; only a peer can repair it.
+    pub(super) fn corrupt_log(state: &mut State, id: u8) {
         state.damages += 1;
         let node = state.node_mut(id);
         node.synced = 0;
@@ -341,17 +345,18 @@ impl Rules {
         node.durable = 0;
     }
 
-    /// S2 and the tail's part of the commit point: what follows at once.
+    /// Applies the immediate consequences of a step at one node: getting in sync (S2) and the
+    /// tail's commit.
     pub(super) fn settle_node(self, state: &mut State, id: u8) {
-        let in_debt = Self::in_debt(state, id);
+        let is_waiting = Self::is_in_lease_wait(state, id);
         let node = *state.node(id);
-        if !in_debt {
-            state.node_mut(id).paid = node.epoch;
+        if !is_waiting {
+            state.node_mut(id).wait_cleared = node.epoch;
         }
         let Some((position, member)) = self.membership(state, id) else {
             return;
         };
-        let stops = in_debt && !self.is(Mutation::DebtorHandsOver);
+        let stops = is_waiting && !self.is(Mutation::DebtorHandsOver);
         if stops || !node.up || node.fenced {
             return;
         }
@@ -368,7 +373,7 @@ impl Rules {
             node.synced = member.joined;
         }
         let tail = position + 1 == state.config(node.epoch).members().len();
-        if tail && state.node(id).in_sync && !in_debt {
+        if tail && state.node(id).in_sync && !is_waiting {
             let own = if self.is(Mutation::CommitWithoutOwnSync) {
                 node.log.last()
             } else {
@@ -382,6 +387,6 @@ impl Rules {
             let node = state.node_mut(id);
             node.commit = node.commit.max(reached);
         }
-        self.note_commit(state, id);
+        self.check_commit(state, id);
     }
 }

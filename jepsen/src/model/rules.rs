@@ -1,18 +1,18 @@
-//! The model: which steps there are, and what they do.
+//! The transition relation of the model: the enabled steps and their effects.
 
 use stateright::{Model, Property};
 
 use super::bounds::Bounds;
 use super::mutation::Mutation;
-use super::state::{Broken, Read, State, window, windows_of};
+use super::state::{Read, State, Violation, window, windows_of};
 use super::step::Step;
 
 /// The model of one shard.
 #[derive(Clone, Copy, Debug)]
 pub struct Rules {
-    /// How far it goes.
+    /// The bounds of the search.
     pub bounds: Bounds,
-    /// The rule that is left out.
+    /// The weakened rule, if any.
     pub mutation: Option<Mutation>,
 }
 
@@ -21,10 +21,11 @@ impl Rules {
         self.mutation == Some(mutation)
     }
 
-    /// What happens at once after each step, and what is without effect from then on.
+    /// Applies the immediate consequences of a step, and clears state that can no longer have an
+    /// effect.
     fn settle(self, state: &mut State) {
         for id in 0..self.bounds.nodes {
-            Self::settle_debts(state, id);
+            Self::settle_lease_waits(state, id);
             if state.node(id).up {
                 self.settle_node(state, id);
             }
@@ -36,11 +37,11 @@ impl Rules {
                 state.origins[usize::from(write) - 1] = Default::default();
             }
         }
-        self.note_confirmed(state);
-        self.judge(state);
+        self.update_confirmed(state);
+        self.check_global_properties(state);
     }
 
-    /// C3, L3: rounds under way that nobody will take.
+    /// C3, L3: drops rounds in flight that no node will accept.
     fn drop_rounds(self, state: &mut State) {
         for id in 0..self.bounds.nodes {
             let node = *state.node(id);
@@ -55,7 +56,7 @@ impl Rules {
         }
     }
 
-    /// Who takes the round that is under way up from a node.
+    /// Returns the node that will accept the round that `from` has sent upstream.
     fn round_receiver(self, state: &State, from: u8) -> Option<u8> {
         let epoch = state.round_epoch(state.node(from).round_out);
         let config = state.config(epoch);
@@ -64,11 +65,11 @@ impl Rules {
         (node.up && !node.fenced && node.epoch == epoch).then_some(above)
     }
 
-    /// What a node that runs can do.
+    /// Adds the steps of a running node.
     fn node_steps(self, state: &State, id: u8, steps: &mut Vec<Step>) {
         let node = state.node(id);
-        let place = self.membership(state, id);
-        if let Some((position, member)) = place {
+        let membership = self.membership(state, id);
+        if let Some((position, member)) = membership {
             let synced = member.joined == node.synced;
             if position == 0 && synced && state.writes < self.bounds.writes {
                 steps.push(Step::Write { node: id });
@@ -97,21 +98,21 @@ impl Rules {
         }
     }
 
-    /// What a member does on its link downwards.
+    /// Adds the steps of a member on its downstream link.
     fn link_steps(self, state: &State, id: u8, head: bool, steps: &mut Vec<Step>) {
         let node = state.node(id);
-        if let Some(to) = self.fellow_successor(state, id)
+        if let Some(to) = self.same_epoch_successor(state, id)
             && !state.node(to).linked
-            && self.may_hand_over(state, id)
+            && self.may_open_link(state, id)
         {
             steps.push(Step::Handshake { from: id, to });
         }
         if let Some(to) = self.receiver(state, id) {
             let below = state.node(to);
-            let news = node.log.last() > below.log.last()
+            let has_update = node.log.last() > below.log.last()
                 || self.watermark(node, head) > below.watermark
                 || node.complete > below.complete;
-            if news {
+            if has_update {
                 steps.push(Step::Forward { from: id, to });
             }
         }
@@ -127,11 +128,11 @@ impl Rules {
                 steps.push(Step::Break { to: from });
             }
         }
-        if self.bounds.learners && node.in_sync && !Self::in_debt(state, id) {
+        if self.bounds.learners && node.in_sync && !Self::is_in_lease_wait(state, id) {
             for to in 0..self.bounds.nodes {
                 let learner = state.node(to);
                 let outside = state.config(state.newest).position(to).is_none();
-                let more = self.learners_end(node) > learner.commit;
+                let more = self.learner_end(node) > learner.commit;
                 if outside && more && learner.up && !learner.fenced && learner.epoch == node.epoch {
                     steps.push(Step::Learn { from: id, to });
                 }
@@ -139,7 +140,7 @@ impl Rules {
         }
     }
 
-    /// R2: a read whose beginning and end are apart.
+    /// R2: adds the next phase of a multi-step read.
     fn read_steps(self, state: &State, id: u8, steps: &mut Vec<Step>) {
         match state.read {
             Read::None if state.reads < self.bounds.reads => {
@@ -160,7 +161,7 @@ impl Rules {
         }
     }
 
-    /// What the world does to a node.
+    /// Adds the faults and restarts of a node.
     fn fault_steps(self, state: &State, id: u8, steps: &mut Vec<Step>) {
         let node = state.node(id);
         if !node.up {
@@ -193,7 +194,7 @@ impl Model for Rules {
     }
 
     fn actions(&self, state: &State, steps: &mut Vec<Step>) {
-        if state.broken != Broken::Nothing {
+        if state.violation != Violation::Nothing {
             return;
         }
         for id in 0..self.bounds.nodes {
@@ -238,7 +239,7 @@ impl Model for Rules {
                 self.on_round_up(state, from, to);
             }
             Step::WindowEnds { node, round } => {
-                // An earlier sighting's lease ends no later.
+                // The lease of an earlier round ends no later.
                 let earlier = (1..=round).fold(0, |mask, round| mask | window(node, round));
                 Self::close_windows(state, earlier & windows_of(node));
             }
@@ -250,7 +251,7 @@ impl Model for Rules {
             Step::Crash { node, kept } => self.crash(state, node, kept),
             Step::Restart { node } => self.restart(state, node),
             Step::SwapDisk { node } => self.swap_disk(state, node),
-            Step::Damage { node } => Self::damage(state, node),
+            Step::Damage { node } => Self::corrupt_log(state, node),
             Step::Break { to } => {
                 state.breaks += 1;
                 self.unlink(state, to);
@@ -261,7 +262,7 @@ impl Model for Rules {
                 state.read = Read::Admitted(node);
             }
             Step::ReadLook { node } => state.read = Read::LookedStale(node),
-            Step::ReadVerify { .. } => state.breaks_property(Broken::StaleRead),
+            Step::ReadVerify { .. } => state.record_violation(Violation::StaleRead),
             Step::LateFrame { node } => {
                 let write = std::mem::take(&mut state.late).write;
                 state.node_mut(node).log.push(write);

@@ -1,34 +1,34 @@
-//! What the model remembers. Everything is a small number, so that millions of states fit.
+//! The state of the model. All fields are small integers, so that millions of states fit in memory.
 
 use super::bounds::Bounds;
 
-/// Most nodes.
+/// The maximum number of nodes.
 pub(super) const NODES: usize = 3;
-/// Most epochs.
+/// The maximum number of epochs.
 pub(super) const EPOCHS: usize = 4;
-/// Most writes.
+/// The maximum number of writes.
 pub(super) const WRITES: usize = 3;
-/// Most rounds.
+/// The maximum number of lease rounds.
 pub(super) const ROUNDS: usize = 2;
 /// A barrier that is not known yet (S2).
 pub(super) const UNKNOWN: u8 = u8::MAX;
 
-/// A set of nodes, by bit.
+/// A bit set of nodes.
 pub(super) type Nodes = u8;
-/// A set of windows, by bit: see [`window`].
+/// A bit set of lease windows; see [`window`].
 pub(super) type Windows = u8;
 
-/// The bit of a node's window for a round.
+/// Returns the bit of a node's window for a round.
 pub(super) fn window(node: u8, round: u8) -> Windows {
     1 << (usize::from(node) * ROUNDS + usize::from(round) - 1)
 }
 
-/// All windows of a node.
+/// Returns all windows of a node.
 pub(super) fn windows_of(node: u8) -> Windows {
     ((1 << ROUNDS) - 1) << (usize::from(node) * ROUNDS)
 }
 
-/// A log: the number of the write at each position, 0 behind its end.
+/// A log: the number of the write at each position, and 0 after the end.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Log([u8; WRITES]);
 
@@ -37,14 +37,14 @@ impl Log {
         self.0.iter().take_while(|write| **write != 0).count() as u8
     }
 
-    /// The write at a position, which counts from 0; 0 is none.
+    /// Returns the write at `position`, counted from 0, or 0 if there is none.
     pub(super) fn at(&self, position: u8) -> u8 {
         self.0.get(usize::from(position)).copied().unwrap_or(0)
     }
 
     pub(super) fn set(&mut self, position: u8, write: u8) {
-        if let Some(place) = self.0.get_mut(usize::from(position)) {
-            *place = write;
+        if let Some(slot) = self.0.get_mut(usize::from(position)) {
+            *slot = write;
         }
     }
 
@@ -52,14 +52,14 @@ impl Log {
         self.set(self.last(), write);
     }
 
-    pub(super) fn cut(&mut self, last: u8) {
+    pub(super) fn truncate(&mut self, last: u8) {
         self.0
             .iter_mut()
             .skip(usize::from(last))
             .for_each(|write| *write = 0);
     }
 
-    /// Does the first part of this log, up to `last`, hold all of `other`?
+    /// Returns true if the first `last` records of this log contain all of `other`.
     pub(super) fn holds(&self, other: &Self, last: u8) -> bool {
         other.last() <= last && (0..other.last()).all(|at| self.at(at) == other.at(at))
     }
@@ -73,46 +73,46 @@ impl Log {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Node {
     pub(super) up: bool,
-    /// It stopped for a fork (L2).
+    /// True if the node has stopped because its log forked (L2).
     pub(super) fenced: bool,
     pub(super) incarnation: u8,
     pub(super) disk: u8,
     /// The newest accepted epoch, persisted (C1).
     pub(super) epoch: u8,
-    /// The newest epoch whose debts are paid, persisted (R3).
-    pub(super) paid: u8,
-    /// The stint on this disk for which it is synced, persisted (S1); 0 is none.
+    /// The newest epoch whose lease wait is over, persisted (R3).
+    pub(super) wait_cleared: u8,
+    /// The join epoch of the membership for which this disk is synced, persisted (S1); 0 for none.
     pub(super) synced: u8,
     pub(super) log: Log,
-    /// What a crash leaves of the log.
+    /// The length of the log that survives a crash.
     pub(super) on_disk: u8,
-    /// What it believes to be durable: the same, unless a rule is weakened.
+    /// The length that the node believes to be durable; equal to `on_disk` except in a mutation.
     pub(super) durable: u8,
     pub(super) commit: u8,
     pub(super) in_sync: bool,
-    /// Its link to its predecessor is live (L2).
+    /// True if the link to the predecessor is established (L2).
     pub(super) linked: bool,
     pub(super) barrier: u8,
     pub(super) watermark: u8,
-    /// The newest round that it saw go down.
+    /// The newest round received from upstream.
     pub(super) seen: u8,
-    /// The newest round that it knows to be complete.
+    /// The newest round known to be complete.
     pub(super) complete: u8,
-    /// The round that is under way to it, from its predecessor.
+    /// The round in flight from the predecessor.
     pub(super) round_in: u8,
-    /// The round that is under way from it, to its predecessor.
+    /// The round in flight to the predecessor.
     pub(super) round_out: u8,
-    /// By epoch: the windows that its promise outlasts; none means that the promise is over.
+    /// Per epoch: the windows that the node's promise covers. Empty once the promise has expired.
     pub(super) promises: [Windows; EPOCHS + 1],
-    /// By epoch: the fellows that it owes (R3).
-    pub(super) owed: [Nodes; EPOCHS + 1],
-    /// The windows that promises from before its last start outlast (R4).
-    pub(super) ghosts: Windows,
-    /// In debt until the ghosts are gone (R4).
-    pub(super) unsure: bool,
-    /// A completion of an older generation is under way, for so many records (mutation of L3).
+    /// Per epoch: the peers whose leases the node waits for (R3).
+    pub(super) waiting_for: [Nodes; EPOCHS + 1],
+    /// The windows covered by promises from before the last restart (R4).
+    pub(super) forgotten_promises: Windows,
+    /// True if the node is in a lease wait until `forgotten_promises` is empty (R4).
+    pub(super) restart_wait: bool,
+    /// The log length in a pending fsync completion of an older generation (mutation of L3).
     pub(super) stale_sync: u8,
-    /// The epoch for which the master has allowed it to delete its data (M5); 0 is none.
+    /// The epoch for which the master has allowed the node to delete its data (M5); 0 for none.
     pub(super) may_delete: u8,
 }
 
@@ -162,38 +162,38 @@ impl Config {
     }
 }
 
-/// Where a record comes from (L1).
+/// The origin of a record (L1).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Origin {
     pub(super) epoch: u8,
     pub(super) incarnation: u8,
 }
 
-/// A read whose beginning and end are apart.
+/// The phase of a multi-step read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) enum Read {
-    /// There is none.
+    /// No read is in progress.
     #[default]
     None,
-    /// The node took a view, and its clock.
+    /// The node has admitted the read: it has taken a view and read its clock.
     Admitted(u8),
-    /// It looked at the state, for a read that began then, and what it saw lacks an acknowledged write.
+    /// The node has read a state that lacks an acknowledged write.
     LookedStale(u8),
 }
 
-/// A frame that was under way when its link went (mutation of L3).
+/// A frame that was in flight when its link broke (mutation of L3).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Late {
     pub(super) to: u8,
     pub(super) position: u8,
-    /// 0: there is no such frame.
+    /// The write in the frame; 0 if there is no such frame.
     pub(super) write: u8,
 }
 
-/// A property that does not hold.
+/// The violated property, if any.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub(super) enum Broken {
-    /// All hold.
+pub(super) enum Violation {
+    /// All properties hold.
     #[default]
     Nothing,
     EpochWentBack,
@@ -206,26 +206,26 @@ pub(super) enum Broken {
     NeededCopyDeleted,
 }
 
-/// Everything.
+/// The global state of the model.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct State {
     pub(super) nodes: [Node; NODES],
-    /// By epoch, which counts from 1.
+    /// The config of each epoch; index 0 is epoch 1.
     pub(super) configs: [Config; EPOCHS],
     pub(super) newest: u8,
     /// The open windows.
     pub(super) windows: Windows,
-    /// By round, which counts from 1: the epoch it belongs to; 0 is not started.
+    /// The epoch of each round, or 0 if it has not started; index 0 is round 1.
     pub(super) rounds: [u8; ROUNDS],
-    /// By write, which counts from 1: where it comes from.
+    /// The origin of each write; index 0 is write 1.
     pub(super) origins: [Origin; WRITES],
-    /// What was committed anywhere, by position.
+    /// The records that any node has committed.
     pub(super) committed: Log,
-    /// What clients were told, by position.
+    /// The records that were acknowledged to clients.
     pub(super) acknowledged: Log,
     pub(super) read: Read,
     pub(super) late: Late,
-    /// Whom the master believes to be in sync in the newest config (mutation of C4).
+    /// The members of the newest config that the master believes to be in sync (mutation of C4).
     pub(super) confirmed: Nodes,
     pub(super) writes: u8,
     pub(super) crashes: u8,
@@ -234,11 +234,11 @@ pub struct State {
     pub(super) swaps: u8,
     pub(super) damages: u8,
     pub(super) rollbacks: u8,
-    pub(super) broken: Broken,
+    pub(super) violation: Violation,
 }
 
 impl State {
-    /// The first chain in epoch 1, linked and in sync, with empty logs.
+    /// Returns the initial state: a linked, in-sync chain in epoch 1, with empty logs.
     pub(super) fn first(bounds: Bounds) -> Self {
         let mut config = Config::default();
         let mut nodes = [Node::default(); NODES];
@@ -256,7 +256,7 @@ impl State {
                 incarnation: 1,
                 disk: 1,
                 epoch: 1,
-                paid: 1,
+                wait_cleared: 1,
                 synced: u8::from(member),
                 in_sync: member,
                 linked: member && id > 0,
@@ -285,7 +285,7 @@ impl State {
             swaps: 0,
             damages: 0,
             rollbacks: 0,
-            broken: Broken::Nothing,
+            violation: Violation::Nothing,
         }
     }
 
@@ -297,25 +297,25 @@ impl State {
         &mut self.nodes[usize::from(id)]
     }
 
-    /// The config of an epoch.
+    /// Returns the config of an epoch.
     pub(super) fn config(&self, epoch: u8) -> &Config {
         &self.configs[usize::from(epoch.max(1)) - 1]
     }
 
-    /// The epoch of a round.
+    /// Returns the epoch of a round.
     pub(super) fn round_epoch(&self, round: u8) -> u8 {
         self.rounds[usize::from(round.max(1)) - 1]
     }
 
-    /// How many rounds were started.
+    /// Returns the number of rounds that have started.
     pub(super) fn rounds_started(&self) -> u8 {
         self.rounds.iter().filter(|epoch| **epoch != 0).count() as u8
     }
 
-    /// The first property that broke wins.
-    pub(super) fn breaks_property(&mut self, broken: Broken) {
-        if self.broken == Broken::Nothing {
-            self.broken = broken;
+    /// Records a violation, unless there already is one.
+    pub(super) fn record_violation(&mut self, violation: Violation) {
+        if self.violation == Violation::Nothing {
+            self.violation = violation;
         }
     }
 }

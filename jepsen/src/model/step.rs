@@ -1,81 +1,82 @@
-//! The model's steps, as plain data: a counterexample is a list of them.
+//! The steps of the model, as plain data. A counterexample is a list of steps.
 //!
-//! Each maps to inputs of `catena_chainnode::replica::Replica::step`:
+//! Each step corresponds to inputs of `catena_chainnode::replica::Replica::step`:
 //!
 //! | step | inputs of the production replica |
 //! |---|---|
 //! | `Write` | `Input::Request` at the head |
-//! | `Sync` | `Input::Persisted` up to the log's end |
-//! | `Handshake` | messages `Hello`, `Welcome` and the first `Forward` between the two |
-//! | `Forward`, `Commit` | the messages of that name that are under way |
-//! | `StartRound` | `Input::Timer` of the round, at the head |
+//! | `Sync` | `Input::Persisted` up to the end of the log |
+//! | `Handshake` | the messages `Hello`, `Welcome` and the first `Forward` between the two nodes |
+//! | `Forward`, `Commit` | the messages of that name in flight |
+//! | `StartRound` | `Input::Timer` for the round, at the head |
 //! | `RoundDown`, `RoundUp` | the `Forward` or `Commit` that carries the round |
-//! | `WindowEnds` | time passes at that node until its lease of the round is over |
-//! | `Accept` | `Input::Config`, then `Input::Persisted` of it |
-//! | `Crash`, `Restart` | the replica is dropped; `Replica::recover` on what the disk kept |
-//! | `ReadAdmit`, `ReadLook`, `ReadVerify` | `ReadView::admit`, a look at the state, `ReadView::verify` |
-//! | `AllowDeletion`, `Delete` | nothing; `Input::Delete`, then `Input::Persisted` |
-//! | `Remove`, `Append` | the scripted master makes a config; nobody has it yet |
+//! | `WindowEnds` | time passes at the node until its lease from the round has expired |
+//! | `Accept` | `Input::Config`, then its `Input::Persisted` |
+//! | `Crash`, `Restart` | the replica is dropped; `Replica::recover` from the disk |
+//! | `ReadAdmit`, `ReadLook`, `ReadVerify` | `ReadView::admit`, the lookup, `ReadView::verify` |
+//! | `AllowDeletion`, `Delete` | none; `Input::Delete`, then `Input::Persisted` |
+//! | `Remove`, `Append` | none: the master creates a config, which no node has yet |
 
 use std::fmt;
 
-/// One step. Nodes count from 0 in the data and from 1 in print; epochs, rounds and writes from 1.
+/// One step of the model. Nodes are numbered from 0 but printed from 1; epochs, rounds and writes
+/// are numbered from 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Step {
-    /// The head of its own epoch takes a write and appends it.
+    /// A node that is the head in its own epoch appends a write.
     Write {
         /// The head.
         node: u8,
     },
-    /// The whole log of a node is synced.
+    /// A node syncs its entire log.
     Sync {
         /// The node.
         node: u8,
     },
-    /// A link begins (L2).
+    /// A link is established (L2).
     Handshake {
         /// The predecessor.
         from: u8,
         /// The successor.
         to: u8,
     },
-    /// Records, watermark and the news of a complete round go down.
+    /// Records, the watermark and round completions are forwarded downstream.
     Forward {
         /// The predecessor.
         from: u8,
         /// The successor.
         to: u8,
     },
-    /// The commit point goes up.
+    /// The commit point is sent upstream.
     Commit {
         /// The successor.
         from: u8,
         /// The predecessor.
         to: u8,
     },
-    /// The head starts a round and sends it down (R1).
+    /// The head starts a lease round and sends it downstream (R1).
     StartRound {
         /// The head.
         node: u8,
     },
-    /// A member sees a round go down, promises, and passes it on (R1, R2).
+    /// A member receives a round from upstream, promises, and forwards it (R1, R2).
     RoundDown {
         /// The member.
         node: u8,
     },
-    /// A member's successor's answer to a round arrives: it promises and passes it up (R1).
+    /// A member receives a round back from its successor, promises, and forwards it upstream (R1).
     RoundUp {
         /// The successor that sent it.
         from: u8,
     },
-    /// The time of a node's lease for a round, and for earlier ones, is over.
+    /// A node's lease windows for this round and all earlier ones end.
     WindowEnds {
         /// The node.
         node: u8,
         /// The round.
         round: u8,
     },
-    /// A node persists the config of an epoch and acts on it (C1).
+    /// A node persists the config of an epoch and enters that epoch (C1).
     Accept {
         /// The node.
         node: u8,
@@ -84,7 +85,7 @@ pub enum Step {
     },
     /// The master removes members (M1, M2).
     Remove {
-        /// Who stays, by bit.
+        /// The bit set of the members that stay.
         kept: u8,
     },
     /// The master appends a tail (M1).
@@ -104,14 +105,14 @@ pub enum Step {
         /// The epoch of the permission.
         epoch: u8,
     },
-    /// A process dies.
+    /// A node crashes.
     Crash {
         /// The node.
         node: u8,
-        /// How much of its log is found again.
+        /// The number of log records that survive.
         kept: u8,
     },
-    /// It starts again.
+    /// A crashed node restarts.
     Restart {
         /// The node.
         node: u8,
@@ -121,14 +122,14 @@ pub enum Step {
         /// The node.
         node: u8,
     },
-    /// The log of a node that is down is damaged: it is unsynced, and starts with an empty one (S1).
+    /// The log of a node that is down is corrupted; the node restarts unsynced and empty (S1).
     Damage {
         /// The node.
         node: u8,
     },
-    /// A link breaks; what was under way on it is lost.
+    /// A link breaks, and the messages in flight on it are lost.
     Break {
-        /// The successor of the link.
+        /// The downstream end of the link.
         to: u8,
     },
     /// A learner gets records from a member (L4).
@@ -138,29 +139,30 @@ pub enum Step {
         /// The learner.
         to: u8,
     },
-    /// A node takes its view and its clock for a read (R2).
+    /// A node admits a read: it takes a view and reads its clock (R2).
     ReadAdmit {
         /// The node.
         node: u8,
     },
-    /// A read begins, and the state is looked at. Only looks that miss an acknowledged write are steps.
+    /// A read starts and looks up the state. This is a step only if it misses an acknowledged
+    /// write.
     ReadLook {
         /// The node.
         node: u8,
     },
-    /// The read is answered.
+    /// The node verifies its lease and responds to the read.
     ReadVerify {
         /// The node.
         node: u8,
     },
-    /// Mutation of L3: a frame of a link that is gone arrives.
+    /// Mutation of L3: a frame of a broken link arrives.
     LateFrame {
-        /// Where.
+        /// The receiving node.
         node: u8,
     },
-    /// Mutation of L3: a completion of an older generation arrives.
+    /// Mutation of L3: an fsync completion of an older log generation arrives.
     StaleCompletion {
-        /// Where.
+        /// The receiving node.
         node: u8,
     },
 }
@@ -169,20 +171,20 @@ impl fmt::Display for Step {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let n = |id: &u8| format!("node {}", id + 1);
         match self {
-            Self::Write { node } => write!(f, "{} takes a write", n(node)),
+            Self::Write { node } => write!(f, "{} accepts a write", n(node)),
             Self::Sync { node } => write!(f, "{} syncs its log", n(node)),
             Self::Handshake { from, to } => write!(f, "{} links to {} (L2)", n(from), n(to)),
             Self::Forward { from, to } => write!(f, "{} forwards to {}", n(from), n(to)),
-            Self::Commit { from, to } => write!(f, "{} tells {} its commit point", n(from), n(to)),
+            Self::Commit { from, to } => write!(f, "{} sends {} its commit point", n(from), n(to)),
             Self::StartRound { node } => write!(f, "{} starts a round (R1)", n(node)),
             Self::RoundDown { node } => {
-                write!(f, "{} sees the round go down, and promises (R1)", n(node))
+                write!(f, "{} receives the round and promises (R1)", n(node))
             }
-            Self::RoundUp { from } => write!(f, "the round comes up from {} (R1)", n(from)),
+            Self::RoundUp { from } => write!(f, "the round returns from {} (R1)", n(from)),
             Self::WindowEnds { node, round } => {
                 write!(
                     f,
-                    "the lease time of {} for round {round} is over (R2)",
+                    "the lease window of {} for round {round} ends (R2)",
                     n(node)
                 )
             }
@@ -194,7 +196,7 @@ impl fmt::Display for Step {
                     .collect();
                 write!(
                     f,
-                    "the master leaves nodes {} as members (M2)",
+                    "the master removes all members but nodes {} (M2)",
                     stay.join(",")
                 )
             }
@@ -206,16 +208,14 @@ impl fmt::Display for Step {
             Self::Crash { node, kept } => write!(f, "{} crashes; {kept} records are left", n(node)),
             Self::Restart { node } => write!(f, "{} restarts", n(node)),
             Self::SwapDisk { node } => write!(f, "{} gets an empty disk (C4)", n(node)),
-            Self::Damage { node } => write!(f, "the log of {} is damaged (S1)", n(node)),
+            Self::Damage { node } => write!(f, "the log of {} is corrupted (S1)", n(node)),
             Self::Break { to } => write!(f, "the link to {} breaks (L3)", n(to)),
             Self::Learn { from, to } => write!(f, "{} learns from {} (L4)", n(to), n(from)),
             Self::ReadAdmit { node } => write!(f, "{} admits a read (R2)", n(node)),
-            Self::ReadLook { node } => write!(
-                f,
-                "a read begins at {}, and misses what was acknowledged",
-                n(node)
-            ),
-            Self::ReadVerify { node } => write!(f, "{} answers the read (R2)", n(node)),
+            Self::ReadLook { node } => {
+                write!(f, "a read at {} misses an acknowledged write", n(node))
+            }
+            Self::ReadVerify { node } => write!(f, "{} responds to the read (R2)", n(node)),
             Self::LateFrame { node } => {
                 write!(f, "a frame of an older link reaches {} (L3)", n(node))
             }
@@ -230,7 +230,7 @@ impl fmt::Display for Step {
     }
 }
 
-/// A trace for people: one numbered line a step.
+/// Formats a trace with one numbered line per step.
 #[must_use]
 pub fn format_steps(steps: &[Step]) -> String {
     steps

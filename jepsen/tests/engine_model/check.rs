@@ -80,8 +80,8 @@ pub(crate) fn page(
     equal("the page's (rows, more)", &found, &expected)
 }
 
-/// Compares everything that a view shows.
-pub(crate) fn whole_view(view: &dyn View, state: &State) -> Checked {
+/// Compares the entire contents of a view.
+pub(crate) fn entire_view(view: &dyn View, state: &State) -> Checked {
     for shard in SHARDS {
         let (progress, sessions) = (view.progress(shard.id()), view.sessions(shard.id()));
         equal("the progress", &ok(progress)?, state.progress(shard))?;
@@ -145,7 +145,7 @@ pub(crate) fn recovered(view: &dyn View, model: Model) -> Checked<(State, usize)
             .map(|shard| state.progress(*shard))
             .eq(&progress)
         {
-            match whole_view(view, &state) {
+            match entire_view(view, &state) {
                 Ok(()) => return Ok((state, rest.len())),
                 Err(difference) => why = difference,
             }

@@ -39,14 +39,14 @@ impl Shard {
     }
 }
 
-/// A change that a crash keeps or loses as a whole.
+/// A change that a crash keeps or loses atomically.
 #[derive(Clone, Debug)]
 pub(crate) enum Mutation {
     Apply(Shard, Batch),
     Wipe(Shard, Progress),
 }
 
-/// Everything that a view shows.
+/// The entire contents of a view.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct State {
     pub(crate) rows: BTreeMap<Bytes, StoredRow>,

@@ -152,16 +152,16 @@ impl Run<'_> {
                 self.take_image()
             };
             for (view, state) in views {
-                check::whole_view(&*view, &state).map_err(in_held_view)?;
+                check::entire_view(&*view, &state).map_err(in_held_view)?;
             }
-            check::whole_view(&*ok(engine.view())?, &self.model.current)?;
+            check::entire_view(&*ok(engine.view())?, &self.model.current)?;
             drop(engine);
             if let Some(image) = image {
                 self.continue_from(image);
             }
             return Ok(ControlFlow::Continue(()));
         }
-        check::whole_view(&*ok(engine.view())?, &self.model.current)?;
+        check::entire_view(&*ok(engine.view())?, &self.model.current)?;
         Ok(ControlFlow::Break(()))
     }
 
@@ -226,7 +226,7 @@ impl Run<'_> {
             }
             Step::HoldView | Step::ReleaseView => {
                 if let Some((view, state)) = views.pop_front() {
-                    check::whole_view(&*view, &state).map_err(in_held_view)?;
+                    check::entire_view(&*view, &state).map_err(in_held_view)?;
                 }
             }
             Step::FillDisk => self.fill_disk(),

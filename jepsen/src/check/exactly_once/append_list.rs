@@ -1,56 +1,57 @@
-//! Every acknowledged append is in the final value exactly once, and nothing else is, in an order that time allows.
+//! Checks that a key's final value contains every acknowledged append exactly once, in an order
+//! consistent with real time.
 //!
-//! Source: Jepsen's `set-full` and Elle's list-append ideas, and DESIGN §3.4
-//! (exactly once). Items are appended with a separator behind each, every
-//! item is unique, and the final value is split at the separators:
+//! The idea is that of Jepsen's `set-full` checker and Elle's list-append. Every appended item is
+//! unique and ends with a separator, at which the final value is split:
 //!
-//! - an acknowledged item is there once; an unknown one at most once;
-//! - a failed item, and one that nobody appended, is not there;
-//! - an item that was acknowledged before another was called stands before it.
+//! - an acknowledged item appears once, and one with an unknown outcome at most once;
+//! - a failed item, or one that was never appended, does not appear;
+//! - an item that was acknowledged before another was invoked precedes it.
 
 use std::collections::BTreeMap;
 
 use crate::check::operation::{DisplayBytes, Op, Operation, Outcome};
 
-/// The final value cannot come from the appends that were asked for.
+/// A reason why the appends cannot have produced the final value.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AppendListError {
-    /// The items do not follow the checker's rules, so nothing can be said.
+    /// An item is not unique or does not end with its only separator, so the check is impossible.
     #[error(
-        "the item {0} was appended twice by the workload: give each append an item of its own, ending with the separator"
+        "the item {0} is repeated or malformed: the workload must give each append a unique \
+         item that ends with the separator"
     )]
     NotUnique(String),
-    /// An acknowledged item is not there.
+    /// An acknowledged item is missing.
     #[error("the acknowledged item {0} is not in the final value: an acknowledged append was lost")]
     Lost(String),
-    /// An item is there more than once.
+    /// An item appears more than once.
     #[error("the item {0} is in the final value more than once: a retry was executed again")]
     Doubled(String),
-    /// A failed item is there.
-    #[error("the item {0} is in the final value, but its append failed definitely")]
+    /// An item appears although its append failed.
+    #[error("the item {0} is in the final value, but its append definitely failed")]
     FailedButThere(String),
-    /// Bytes that nobody appended.
-    #[error("the final value has {0}, which nobody appended")]
+    /// The value contains bytes that no client appended.
+    #[error("the final value contains {0}, which no client appended")]
     Foreign(String),
-    /// Two items are in an order that time forbids.
+    /// The order of two items contradicts real time.
     #[error(
-        "the item {later} stands before {earlier}, which was acknowledged before {later} was appended"
+        "the item {later} precedes {earlier}, which was acknowledged before {later} was appended"
     )]
     OutOfOrder {
         /// The item that was acknowledged first.
         earlier: String,
-        /// The item that was called afterwards.
+        /// The item that was invoked afterward.
         later: String,
     },
 }
 
-/// Checks the final value of one key, read after every append had ended or been given up.
+/// Checks `last`, the value of one key read after every append has completed or been abandoned.
 ///
-/// Operations other than `append` are not looked at: the key must have been
-/// absent or empty before, and no one may have set it.
+/// Other operations are ignored: the key must have been absent or empty initially, and never
+/// overwritten.
 ///
 /// # Errors
-/// The first thing that is wrong.
+/// Returns the first violation.
 pub fn check<'a>(
     operations: impl IntoIterator<Item = &'a Operation>,
     last: &[u8],
@@ -64,32 +65,32 @@ pub fn check<'a>(
         let item: &[u8] = value;
         let single = item.iter().position(|byte| *byte == separator) == item.len().checked_sub(1);
         if !single || appended.insert(item, operation).is_some() {
-            return Err(AppendListError::NotUnique(shown(item)));
+            return Err(AppendListError::NotUnique(quoted_item(item)));
         }
     }
-    let mut places: BTreeMap<&[u8], usize> = BTreeMap::new();
+    let mut positions: BTreeMap<&[u8], usize> = BTreeMap::new();
     let mut in_order: Vec<(&[u8], &Operation)> = Vec::new();
     for item in last.split_inclusive(|byte| *byte == separator) {
         let operation = appended
             .get(item)
-            .ok_or_else(|| AppendListError::Foreign(shown(item)))?;
+            .ok_or_else(|| AppendListError::Foreign(quoted_item(item)))?;
         if operation.outcome == Outcome::Failed {
-            return Err(AppendListError::FailedButThere(shown(item)));
+            return Err(AppendListError::FailedButThere(quoted_item(item)));
         }
-        if places.insert(item, in_order.len()).is_some() {
-            return Err(AppendListError::Doubled(shown(item)));
+        if positions.insert(item, in_order.len()).is_some() {
+            return Err(AppendListError::Doubled(quoted_item(item)));
         }
         in_order.push((item, operation));
     }
     for (item, operation) in &appended {
-        if matches!(operation.outcome, Outcome::Ok(_)) && !places.contains_key(item) {
-            return Err(AppendListError::Lost(shown(item)));
+        if matches!(operation.outcome, Outcome::Ok(_)) && !positions.contains_key(item) {
+            return Err(AppendListError::Lost(quoted_item(item)));
         }
     }
     check_order(&in_order)
 }
 
-/// From the end: no item may have been called after the earliest acknowledgement behind it.
+/// Checks that no item was invoked after an item that follows it was acknowledged.
 fn check_order(in_order: &[(&[u8], &Operation)]) -> Result<(), AppendListError> {
     let mut earliest: Option<(&[u8], crate::check::operation::EventIndex)> = None;
     for (item, operation) in in_order.iter().rev() {
@@ -97,8 +98,8 @@ fn check_order(in_order: &[(&[u8], &Operation)]) -> Result<(), AppendListError> 
             && end < operation.call
         {
             return Err(AppendListError::OutOfOrder {
-                earlier: shown(earlier),
-                later: shown(item),
+                earlier: quoted_item(earlier),
+                later: quoted_item(item),
             });
         }
         if let (Outcome::Ok(_), Some(end)) = (&operation.outcome, operation.end)
@@ -110,7 +111,7 @@ fn check_order(in_order: &[(&[u8], &Operation)]) -> Result<(), AppendListError> 
     Ok(())
 }
 
-fn shown(item: &[u8]) -> String {
+fn quoted_item(item: &[u8]) -> String {
     DisplayBytes(item).to_string()
 }
 
@@ -138,23 +139,23 @@ mod tests {
             };
             history
                 .invoke(process, Bytes::from_static(b"k"), op, None)
-                .expect("nothing is in flight");
+                .expect("an idle process");
             history
                 .complete(process, outcome, None)
-                .expect("it is in flight");
+                .expect("an operation in flight");
         }
         history
     }
 
     #[test]
-    fn an_unknown_item_may_be_there_or_not() {
+    fn an_item_with_an_unknown_outcome_is_optional() {
         for last in ["a;b;", "a;b;d;"] {
             assert_eq!(check(history().operations(), last.as_bytes(), b';'), Ok(()));
         }
     }
 
     #[test]
-    fn lost_doubled_failed_foreign_and_misplaced_items_are_caught() {
+    fn lost_duplicated_failed_foreign_and_reordered_items_are_detected() {
         let quoted = |text: &str| format!("{text:?}");
         for (last, error) in [
             ("a;", AppendListError::Lost(quoted("b;"))),
@@ -179,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn a_workload_that_repeats_an_item_is_told_so() {
+    fn a_workload_that_repeats_an_item_is_rejected() {
         let history = history();
         let twice = history.operations().iter().chain(history.operations());
         assert!(matches!(

@@ -1,47 +1,46 @@
-//! A counter's final value lies between what was acknowledged and what may have happened.
+//! Checks that a counter's final value lies within the bounds that its increments allow.
 //!
-//! Source: Jepsen's `counter` checker, and DESIGN §3.4 (exactly once). Each
-//! acknowledged increment counts once, a failed one not at all, an unknown
-//! one once or not at all:
+//! The idea is that of Jepsen's `counter` checker. An acknowledged increment counts once, a failed
+//! one never, and one with an unknown outcome at most once:
 //!
-//! `acknowledged + unknown below 0 <= final <= acknowledged + unknown above 0`
+//! `acknowledged + negative unknown <= final <= acknowledged + positive unknown`
 //!
-//! Sums are of 128 bits, so they cannot overflow.
+//! Sums have 128 bits, so they cannot overflow.
 
 use crate::check::operation::{Op, Operation, Outcome};
 
-/// The final value cannot come from the increments that were asked for.
+/// A reason why the increments cannot have produced the final value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum CounterTotalError {
-    /// Something acknowledged was lost.
+    /// The value is below the lower bound: an acknowledged increment was lost.
     #[error(
         "the counter ends at {last}, below {lowest}: an acknowledged increment was lost, or a negative one counted twice"
     )]
     TooLow {
         /// The final value.
         last: i128,
-        /// The lowest that it can be.
+        /// The lower bound.
         lowest: i128,
     },
-    /// Something counted twice.
+    /// The value is above the upper bound: an increment was applied twice.
     #[error(
         "the counter ends at {last}, above {highest}: an increment counted twice, or a failed one was executed"
     )]
     TooHigh {
         /// The final value.
         last: i128,
-        /// The highest that it can be.
+        /// The upper bound.
         highest: i128,
     },
 }
 
-/// Checks the final value of one key, read after every increment had ended or been given up.
+/// Checks `last`, the value of one key read after every increment has completed or been abandoned.
 ///
-/// Operations other than `incr` are not looked at: the key must have been
-/// absent or 0 before, and no one may have set it.
+/// Other operations are ignored: the key must have been absent or 0 initially, and never
+/// overwritten.
 ///
 /// # Errors
-/// When the value is outside the bounds.
+/// Fails if the value is outside the bounds.
 pub fn check<'a>(
     operations: impl IntoIterator<Item = &'a Operation>,
     last: i64,
@@ -99,23 +98,23 @@ mod tests {
             let process = Process::new(0);
             history
                 .invoke(process, Bytes::from_static(b"n"), Op::Incr { by }, None)
-                .expect("nothing is in flight");
+                .expect("an idle process");
             history
                 .complete(process, outcome, None)
-                .expect("it is in flight");
+                .expect("an operation in flight");
         }
         history
     }
 
     #[test]
-    fn every_total_that_the_unknown_ones_allow_is_accepted() {
+    fn totals_within_the_bounds_are_accepted() {
         for last in [1, 4, 14] {
             assert_eq!(check(history().operations(), last), Ok(()));
         }
     }
 
     #[test]
-    fn a_lost_and_a_doubled_increment_are_caught() {
+    fn lost_and_duplicated_increments_are_detected() {
         assert_eq!(
             check(history().operations(), 0),
             Err(CounterTotalError::TooLow { last: 0, lowest: 1 })

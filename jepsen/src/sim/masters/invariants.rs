@@ -113,7 +113,9 @@ fn check_append(world: &mut World, proposed: &Proposed<'_>) {
     // slow.
     if lag > 2 * LEARNER_LAG_RECORDS_MAX {
         let what = format!("node {n} is appended {lag} records behind");
-        world.oracle.report_violation("M4: a joiner has caught up", what);
+        world
+            .oracle
+            .report_violation("M4: a joiner has caught up", what);
     }
 }
 
@@ -363,7 +365,9 @@ impl Invariants {
                 "node {node} is excluded {ms} ms after node {other}: {}",
                 command.cause
             );
-            world.oracle.report_violation("budget: one exclusion per 10 s", what);
+            world
+                .oracle
+                .report_violation("budget: one exclusion per 10 s", what);
         }
         self.unhealed.push((command.at, node, shard));
         self.out.insert(node);

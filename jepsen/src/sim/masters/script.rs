@@ -204,7 +204,12 @@ impl Masters {
         Some(())
     }
 
-    fn set_desired_state(&mut self, world: &mut World, n: &str, wish: DesiredNodeState) -> Option<()> {
+    fn set_desired_state(
+        &mut self,
+        world: &mut World,
+        n: &str,
+        wish: DesiredNodeState,
+    ) -> Option<()> {
         let node = NodeId::new(n.parse().ok()?);
         let wish = Some(wish);
         self.submit(world, Change::WishNode { node, wish });
