@@ -229,7 +229,7 @@ fn action(
         Op::Expire { value } => Action::Cas {
             condition: Condition::Content(contents.intern(value)),
             content: ContentId::ABSENT,
-            response: CasResult::Nothing,
+            result: CasResult::Nothing,
         },
     })
 }

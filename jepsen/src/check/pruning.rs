@@ -110,7 +110,7 @@ pub(super) enum Outlook {
     /// No rule applies.
     Open,
     /// The search may continue, but the next append must keep the value a prefix of this content.
-    Toward(ContentId),
+    PrefixOf(ContentId),
 }
 
 impl Pruner {
@@ -379,7 +379,7 @@ impl Pruner {
             return Outlook::Open;
         }
         if contents.is_prefix(state.content, content) {
-            Outlook::Toward(content)
+            Outlook::PrefixOf(content)
         } else {
             Outlook::DeadEnd
         }

@@ -489,7 +489,7 @@ impl<'a> Search<'a> {
                 let lens = [before, state.content].map(|content| self.contents.len(content));
                 before == state.content || lens == [0, 0]
             }
-            (None, Outlook::Toward(whole)) => {
+            (None, Outlook::PrefixOf(whole)) => {
                 self.contents.continues_with(whole, state.content, chunk)
             }
             (None, Outlook::Open | Outlook::DeadEnd) => true,

@@ -215,9 +215,10 @@ impl Cluster {
 
     /// Returns the script's own violation of rules M, unless the mutant intends it. After such a
     /// violation, a broken invariant says nothing about the code under test.
-    pub(super) fn foul(&self) -> Option<&'static str> {
-        let meant = |foul: &&str| self.appends_while_joining() && foul.starts_with("M1: nobody");
-        self.world.invalid_step().filter(|foul| !meant(foul))
+    pub(super) fn invalid_step(&self) -> Option<&'static str> {
+        let is_intended =
+            |rule: &&str| self.appends_while_joining() && rule.starts_with("M1: nobody");
+        self.world.invalid_step().filter(|rule| !is_intended(rule))
     }
 }
 

@@ -97,19 +97,23 @@ impl ScriptedConfigs {
     fn remove(world: &World, late: bool, rng: &mut Rng) -> Option<String> {
         let members = members(world);
         let one = rng.pick(&members);
-        let way = rng.below(4);
+        let strategy = rng.below(4);
         let reaches = |n: u64| {
             one.is_some_and(|m| {
                 n == m || !(world.is_partitioned(n, m) || world.is_partitioned(m, n))
             })
         };
-        let goes = |n: &u64, rng: &mut Rng| match way {
+        let is_removed = |n: &u64, rng: &mut Rng| match strategy {
             0 | 1 => Some(*n) == one,
             // Like a master on one side of a partition: removes the members on the other side.
             2 => !reaches(*n),
             _ => rng.one_in(2),
         };
-        let stay: Vec<u64> = members.iter().copied().filter(|n| !goes(n, rng)).collect();
+        let stay: Vec<u64> = members
+            .iter()
+            .copied()
+            .filter(|n| !is_removed(n, rng))
+            .collect();
         let complete = complete_members(world);
         let safe = complete.iter().any(|n| stay.contains(n));
         let chain = world.chain().into_iter().flat_map(|c| &c.members);

@@ -249,8 +249,8 @@ impl Sim {
                 what: what.to_owned(),
             })
         };
-        if let Some(foul) = self.world.invalid_step() {
-            return broken("the simulation itself", foul);
+        if let Some(rule) = self.world.invalid_step() {
+            return broken("the simulation itself", rule);
         }
         match self.world.oracle.violation() {
             Some(violation) => broken(violation.rule, &violation.what),
@@ -302,11 +302,11 @@ impl Sim {
                 reads.into_iter().try_for_each(|c| self.play(c))
             }
             Choice::Run => {
-                let most = match self.config_source {
+                let limit = match self.config_source {
                     ConfigSource::Alone => 400,
                     ConfigSource::Masters => 3_000,
                 };
-                let ms = 10 + self.rng.below(most);
+                let ms = 10 + self.rng.below(limit);
                 self.play(format!("run {ms}"))
             }
             Choice::Change => self.change(shard),

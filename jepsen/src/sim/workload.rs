@@ -16,8 +16,8 @@ pub(super) struct Workload {
 impl Workload {
     pub(super) fn draw(rng: &mut Rng) -> Self {
         // Few keys cause contention; many keys make scans long.
-        let most = [2, 8][rng.index(2)];
-        let keys = ["a", "b", "c", "d", "e", "f", "g", "h"][..=rng.index(most)].to_vec();
+        let limit = [2, 8][rng.index(2)];
+        let keys = ["a", "b", "c", "d", "e", "f", "g", "h"][..=rng.index(limit)].to_vec();
         Self {
             keys,
             values: 0,
