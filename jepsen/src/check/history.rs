@@ -22,7 +22,7 @@ pub use crate::compat::check_history::*;
 pub const EVENTS_MAX: u32 = u32::MAX - 1;
 
 /// The reciprocal of the clock drift bound ρ: clock rates differ by at most 1 in 1,000.
-const CLOCK_ERROR_PART: u64 = 1_000;
+const CLOCK_DRIFT_DIVISOR: u64 = 1_000;
 
 /// A reason why an event is inconsistent with the events before it.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -252,7 +252,7 @@ impl History {
         let ttl_ns = ttl_ms.saturating_mul(1_000_000);
         let due = time_ns
             .unwrap_or(0)
-            .saturating_add(ttl_ns - ttl_ns / CLOCK_ERROR_PART);
+            .saturating_add(ttl_ns - ttl_ns / CLOCK_DRIFT_DIVISOR);
         let due = if time_ns.is_some() { due } else { 0 };
         let expiring = Expiring {
             process,

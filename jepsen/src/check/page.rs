@@ -36,7 +36,7 @@ pub fn check(history: &History) -> PropertyReport {
     let mut keys: BTreeMap<&Bytes, Writes<'_>> = BTreeMap::new();
     for operation in history.operations() {
         let writes = keys.entry(&operation.key).or_default();
-        match version_made(operation) {
+        match created_version(operation) {
             Some(version) => drop(writes.known.insert(version, operation)),
             None => writes.maybe_deleted |= may_delete(operation),
         }
@@ -54,7 +54,7 @@ pub fn check(history: &History) -> PropertyReport {
 }
 
 /// Returns the version that an operation created, if its response reports one.
-pub(super) fn version_made(operation: &Operation) -> Option<Seq> {
+pub(super) fn created_version(operation: &Operation) -> Option<Seq> {
     match &operation.outcome {
         Outcome::Ok(
             Response::Written { version }

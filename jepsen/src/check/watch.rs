@@ -11,7 +11,7 @@ use catena_proto::watch::{KeyNow, WatchChange};
 
 use super::history::History;
 use super::operation::{Op, Operation, Outcome, Process, Response};
-use super::page::version_made;
+use super::page::created_version;
 use super::property::PropertyReport;
 
 #[doc(hidden)]
@@ -128,7 +128,7 @@ fn certain(operation: &Operation) -> Option<WatchChange> {
         _ => return None,
     };
     Some(WatchChange {
-        seq: version_made(operation)?,
+        seq: created_version(operation)?,
         key: operation.key.clone(),
         now,
         previous: None,

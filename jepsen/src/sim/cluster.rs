@@ -157,7 +157,7 @@ impl Cluster {
                 let left = end.since(self.world.now).min(RUN_STEP);
                 self.world.run(millis(left));
             } else {
-                let turn = self.masters.as_ref().map(Masters::next_turn);
+                let turn = self.masters.as_ref().map(Masters::next_iteration);
                 let next = [turn, self.clients.next_due(), Some(end)];
                 let next = next.into_iter().flatten().min().unwrap_or(end);
                 self.world.tick(millis(next.since(self.world.now)));

@@ -11,7 +11,7 @@ use super::fault_kinds::{Fault, Faults};
 use super::random_run::Choice;
 
 /// The faults that [`inject`] draws from. The other kinds are drawn by the steps that they affect.
-const AT_ANY_MOMENT: &[Fault] = &[
+const INJECTED_KINDS: &[Fault] = &[
     Fault::Crash,
     Fault::Crash,
     Fault::PowerCut,
@@ -179,7 +179,7 @@ pub(super) fn inject(
     faults: &Faults,
     rng: &mut Rng,
 ) -> Option<(Fault, Vec<String>)> {
-    let kind = rng.pick(AT_ANY_MOMENT).filter(|kind| faults.has(*kind))?;
+    let kind = rng.pick(INJECTED_KINDS).filter(|kind| faults.has(*kind))?;
     let nodes: Vec<u64> = world.nodes.keys().copied().collect();
     let commands = match kind {
         Fault::Crash => {

@@ -15,11 +15,11 @@ use super::{CLUSTER, Masters};
 use crate::sim::mutants::ControlMutant;
 
 /// A node disconnects from a master that is silent for this long.
-const SILENCE: Duration = Duration::from_secs(3);
+const MASTER_SILENCE_MAX: Duration = Duration::from_secs(3);
 /// The delay between attempts to connect to a master.
-const RETRY: Duration = Duration::from_millis(150);
+const RECONNECT_DELAY: Duration = Duration::from_millis(150);
 /// The interval at which a node without a master polls the snapshot store.
-const STORE_EVERY: Duration = Duration::from_secs(1);
+const STORE_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Masters {
     /// Closes the streams of processes that have exited, and starts the agents of new processes.
@@ -68,7 +68,7 @@ impl Masters {
         }
     }
 
-    pub(super) fn agents_turn(&mut self, world: &mut World) {
+    pub(super) fn run_agents(&mut self, world: &mut World) {
         let nodes: Vec<u64> = self.agents.keys().copied().collect();
         let running: Vec<u64> = nodes
             .iter()
@@ -94,7 +94,7 @@ impl Masters {
         let now = world.now;
         while let Some(subscribed) = self.agents.get(&n).and_then(|a| a.subscribed) {
             let reachable = !self.cut.contains(&(n, subscribed.master));
-            let silent = now.since(subscribed.last_received) >= SILENCE;
+            let silent = now.since(subscribed.last_received) >= MASTER_SILENCE_MAX;
             let message = match reachable {
                 true => self.links.recv_at_node(subscribed.stream, now),
                 false => None,
@@ -129,7 +129,7 @@ impl Masters {
                 ToNode::Closed => {
                     agent.subscribed = None;
                     agent.cursor += 1;
-                    agent.retry_at = now.plus(RETRY);
+                    agent.retry_at = now.plus(RECONNECT_DELAY);
                     self.links.drop_stream(subscribed.stream);
                 }
                 ToNode::Frame(MasterFrame::Tell(beyond)) => {
@@ -189,7 +189,7 @@ impl Masters {
             self.links
                 .send_to_master(subscribed.stream, now, ToMaster::Closed);
         }
-        agent.retry_at = now.plus(RETRY);
+        agent.retry_at = now.plus(RECONNECT_DELAY);
     }
 
     fn subscribe(&mut self, n: u64, world: &World) {
@@ -208,7 +208,7 @@ impl Masters {
         };
         let Some(stream) = stream else {
             agent.cursor += 1;
-            agent.retry_at = now.plus(RETRY);
+            agent.retry_at = now.plus(RECONNECT_DELAY);
             return;
         };
         agent.subscribed = Some(Subscription {
@@ -246,7 +246,7 @@ impl Masters {
         if agent.subscribed.is_some() || world.now < agent.store_at {
             return;
         }
-        agent.store_at = world.now.plus(STORE_EVERY);
+        agent.store_at = world.now.plus(STORE_INTERVAL);
         // Unfiltered, so that the acceptor's own checks are tested.
         let (newest, held) = (self.store.any(None), agent.config.position);
         for found in newest.into_iter().chain(self.store.newest(CLUSTER, held)) {

@@ -19,7 +19,7 @@ use super::{CLUSTER, Masters, duplicates, rollouts};
 use crate::sim::mutants::ControlMutant;
 
 /// The maximum interval between snapshots in the snapshot store.
-const STORE_EVERY: Duration = Duration::from_secs(10);
+const STORE_INTERVAL: Duration = Duration::from_secs(10);
 /// A deposed leader steps down after this time without a quorum.
 const STEP_DOWN_AFTER: Duration = Duration::from_millis(1_500);
 
@@ -80,7 +80,7 @@ impl Master {
 }
 
 impl Masters {
-    pub(super) fn masters_turn(&mut self, world: &mut World) {
+    pub(super) fn run_masters(&mut self, world: &mut World) {
         for m in 0..self.masters.len() {
             if !self.masters[m].up {
                 continue;
@@ -234,7 +234,7 @@ impl Masters {
         };
         let due = term
             .stored_at
-            .is_none_or(|at| world.now.since(at) >= STORE_EVERY);
+            .is_none_or(|at| world.now.since(at) >= STORE_INTERVAL);
         if !due && config.position <= term.stored {
             return;
         }

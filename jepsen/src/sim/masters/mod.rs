@@ -48,7 +48,7 @@ use self::store::Store;
 use super::mutants::{AnyMutant, ControlMutant};
 
 /// The interval between iterations of the masters and agents.
-const TURN: Duration = Duration::from_millis(25);
+const ITERATION_INTERVAL: Duration = Duration::from_millis(25);
 const CLUSTER: ClusterId = ClusterId::new(0xca7e);
 /// The arbitrary start of the masters' wall clock, in Unix milliseconds.
 const WALL_BEGIN_MS: u64 = 1_800_000_000_000;
@@ -73,7 +73,7 @@ pub(in crate::sim) struct Masters {
     cut: BTreeSet<(u64, usize)>,
     store: Store,
     invariants: Invariants,
-    next_turn: Mono,
+    next_iteration: Mono,
     control_mutant: Option<ControlMutant>,
     /// The delay from a proposal to its commit.
     commit_delay: Duration,
@@ -113,7 +113,7 @@ impl Masters {
             cut: BTreeSet::new(),
             store: Store::default(),
             invariants: Invariants::default(),
-            next_turn: now,
+            next_iteration: now,
             control_mutant: any_mutant.and_then(AnyMutant::control),
             commit_delay: Duration::ZERO,
             operator_commands: VecDeque::new(),
@@ -124,21 +124,21 @@ impl Masters {
     }
 
     /// Returns the time of the next iteration.
-    pub(super) const fn next_turn(&self) -> Mono {
-        self.next_turn
+    pub(super) const fn next_iteration(&self) -> Mono {
+        self.next_iteration
     }
 
     /// Reacts to nodes that crashed or started, and runs an iteration if one is due.
     pub(super) fn settle(&mut self, world: &mut World) {
         self.sync_processes(world);
-        if world.now >= self.next_turn {
-            self.turn(world);
-            self.next_turn = world.now.plus(TURN);
+        if world.now >= self.next_iteration {
+            self.iterate(world);
+            self.next_iteration = world.now.plus(ITERATION_INTERVAL);
         }
     }
 
-    fn turn(&mut self, world: &mut World) {
-        self.agents_turn(world);
+    fn iterate(&mut self, world: &mut World) {
+        self.run_agents(world);
         while self.leader.is_some()
             && self
                 .operator_commands
@@ -148,7 +148,7 @@ impl Masters {
         {
             self.commit(world, command);
         }
-        self.masters_turn(world);
+        self.run_masters(world);
         self.invariants.check_node_configs(world, &self.agents);
     }
 
