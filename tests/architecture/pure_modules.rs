@@ -97,6 +97,11 @@ pub(crate) const BOUNDARIES: &[Boundary] = &[
         because: "it names the real disk for whoever opens a folder, and uses nothing of it",
     },
     Boundary {
+        prefix: "jepsen/src/",
+        may_use: &["crate::compat"],
+        because: "modules re-export the released names of their own items",
+    },
+    Boundary {
         prefix: "jepsen/src/sim",
         may_use: &["catena_client::plan"],
         because: "simulated clients decide as real ones do, by the pure part of the SDK",
