@@ -28,7 +28,7 @@ use catena_proto::{snapshot, wire};
 use catena_wal::{Disk, Entry, Log, LogOptions, SimDisk};
 use prost::Message;
 
-#[path = "../src/files.rs"]
+#[path = "../src/config/schema.rs"]
 #[allow(dead_code, reason = "what becomes of the values is the binary's part")]
 mod files;
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use catena_proto::ids::ClusterId;
 use serde::Deserialize;
 
-use crate::exit::Failure;
+use crate::cli::exit::Failure;
 
 /// What `catena dev` writes, as far as it is needed here.
 #[derive(Deserialize)]

@@ -8,8 +8,8 @@ use super::meter::Meter;
 use super::report::{hundredths, memory_row};
 use super::{Args, connect, cpu, watch};
 use crate::cli::Global;
-use crate::exit::Failure;
-use crate::output::Output;
+use crate::cli::exit::Failure;
+use crate::cli::output::Output;
 
 /// One line of JSON, or a small table.
 #[derive(Debug, Serialize)]

@@ -8,8 +8,8 @@ use super::Args;
 use super::cpu::Used;
 use super::load::Workload;
 use super::meter::Totals;
-use crate::exit::Failure;
-use crate::output::Output;
+use crate::cli::exit::Failure;
+use crate::cli::output::Output;
 
 /// One line of JSON, or a small table.
 #[derive(Clone, Debug, Serialize)]

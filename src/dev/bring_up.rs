@@ -14,8 +14,8 @@ use catena_proto::wire;
 
 use super::layout::{ClusterFile, Layout};
 use super::store;
-use crate::exit::Failure;
-use crate::output::note;
+use crate::cli::exit::Failure;
+use crate::cli::output::note;
 
 /// Pause between two looks at the nodes.
 const LOOK_EVERY: Duration = Duration::from_millis(20);

@@ -5,7 +5,7 @@ use catena_chainnode::runtime::{MEMORY_BUDGET_BYTES_MIN, default_memory_budget};
 use super::layout::{ClusterFile, Layout, NodeEntry};
 use super::process::Process;
 use super::store;
-use crate::exit::Failure;
+use crate::cli::exit::Failure;
 
 /// A process for each master, then for each node, not started yet. The commands name nothing inside the daemons'
 /// own folders, so that a process also starts, and says what is wrong, when its folder was emptied.

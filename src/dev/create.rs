@@ -12,8 +12,8 @@ use catena_proto::level::Level;
 
 use super::layout::{BootstrapEntry, ClusterFile, Layout, NodeEntry, write_whole};
 use super::{Args, ports, randomness, store};
-use crate::exit::Failure;
-use crate::settings;
+use crate::cli::exit::Failure;
+use crate::config::settings_file;
 
 /// Masters of a new cluster, unless told otherwise.
 const MASTERS_DEFAULT: u32 = 3;
@@ -35,7 +35,7 @@ pub(crate) struct Made {
 
 /// Makes a new cluster: ids, ports, and what its first processes need.
 pub(crate) async fn create(args: &Args, layout: &Layout) -> Result<Made, Failure> {
-    let settings = settings::read(args.settings.as_deref())?;
+    let settings = settings_file::read(args.settings.as_deref())?;
     let masters = args.masters.unwrap_or(MASTERS_DEFAULT);
     let nodes = args.nodes.unwrap_or(NODES_DEFAULT);
     let replicas = args.replicas.unwrap_or_else(|| REPLICAS_DEFAULT.min(nodes));
@@ -176,7 +176,10 @@ fn no_plan(why: &bootstrap::BootstrapError) -> Failure {
 
 /// Returns the flags that shape a cluster and that `cluster.json` does not keep; null if not given.
 fn shaping_flags(args: &Args) -> Result<serde_json::Value, Failure> {
-    let settings = args.settings.as_deref().map(|it| settings::read(Some(it)));
+    let settings = args
+        .settings
+        .as_deref()
+        .map(|it| settings_file::read(Some(it)));
     Ok(serde_json::json!({
         "--shards": args.shards,
         "--split-keys": args.split_keys,
@@ -225,7 +228,7 @@ pub(crate) async fn keep(
         let newest = tokio::time::timeout(STORE_TIMEOUT, store::newest(layout, cluster.cluster_id));
         let newest = newest.await.ok().transpose()?;
         if newest.is_none() {
-            crate::output::note("the snapshot store does not respond: starting without it\n");
+            crate::cli::output::note("the snapshot store does not respond: starting without it\n");
         }
         newest
     } else {

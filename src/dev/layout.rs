@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 use catena_proto::ids::ClusterId;
 use serde::{Deserialize, Serialize};
 
-use crate::exit::Failure;
+use crate::cli::exit::Failure;
 
 /// The name of `cluster.json` until the cluster is completely created.
 const UNFINISHED: &str = "cluster.json.new";

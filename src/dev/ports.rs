@@ -8,7 +8,7 @@
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 
 use super::randomness;
-use crate::exit::Failure;
+use crate::cli::exit::Failure;
 
 /// Lowest port chosen: below are the well-known ones.
 const PORT_MIN: u16 = 10_000;

@@ -15,7 +15,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::{Child, Command};
 use tokio::time::Instant;
 
-use crate::exit::{DaemonExit, Failure};
+use crate::cli::exit::{DaemonExit, Failure};
 
 /// How long children may take to leave by themselves, all together.
 const STOP_TIMEOUT: Duration = Duration::from_secs(8);

@@ -7,7 +7,7 @@
 
 use catena_proto::ids::ClusterId;
 
-use crate::exit::Failure;
+use crate::cli::exit::Failure;
 
 /// A random number.
 pub(crate) fn number() -> Result<u64, Failure> {

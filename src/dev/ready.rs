@@ -6,8 +6,8 @@ use serde::Serialize;
 
 use super::layout::{ClusterFile, Layout, NodeEntry, write_whole};
 use super::process::Process;
-use crate::exit::Failure;
-use crate::output::Output;
+use crate::cli::exit::Failure;
+use crate::cli::output::Output;
 
 /// The ready file, whole.
 #[derive(Clone, Debug, Serialize)]

@@ -5,7 +5,7 @@ use catena_proto::ids::ClusterId;
 use catena_snapshots::SnapshotStore;
 
 use super::layout::Layout;
-use crate::exit::Failure;
+use crate::cli::exit::Failure;
 
 /// The store as nodes are told of it.
 pub(crate) fn url(layout: &Layout) -> String {

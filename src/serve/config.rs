@@ -15,8 +15,8 @@ use catena_proto::limits::ZONE_BYTES_MAX;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 
 use super::keys::{self, Startup, key, read};
-use crate::exit::{DaemonExit, Failure};
-use crate::files::{self, List, NodeFile};
+use crate::cli::exit::{DaemonExit, Failure};
+use crate::config::schema::{self, List, NodeFile};
 
 /// Parses an engine's name, and lists the names in help and completions.
 pub(crate) fn engine_parser() -> impl TypedValueParser<Value = EngineKind> {
@@ -28,7 +28,7 @@ pub(crate) fn engine_parser() -> impl TypedValueParser<Value = EngineKind> {
 pub(crate) fn memory_budget(text: &str) -> Result<u64, String> {
     let bytes = size(text)?;
     if bytes < MEMORY_BUDGET_BYTES_MIN {
-        let min = crate::sizes::bytes(MEMORY_BUDGET_BYTES_MIN);
+        let min = crate::cli::output::format_bytes(MEMORY_BUDGET_BYTES_MIN);
         return Err(format!("`{text}` is less than the {min} that a node needs"));
     }
     Ok(bytes)
@@ -38,10 +38,10 @@ pub(crate) fn memory_budget(text: &str) -> Result<u64, String> {
 #[derive(Clone, Debug, Default, clap::Args)]
 pub(crate) struct NodeFlags {
     /// Read keys from this TOML file; flags and variables win over it
-    #[arg(long, env = "CATENA_CONFIG", value_name = "FILE", value_parser = crate::arguments::path())]
+    #[arg(long, env = "CATENA_CONFIG", value_name = "FILE", value_parser = crate::cli::arguments::path())]
     pub(crate) config: Option<PathBuf>,
     /// The cluster that the node belongs to (32 hex digits or a UUID; `uuidgen` makes one for a new cluster)
-    #[arg(long, env = "CATENA_CLUSTER_ID", value_name = "ID", value_parser = files::cluster_id)]
+    #[arg(long, env = "CATENA_CLUSTER_ID", value_name = "ID", value_parser = schema::cluster_id)]
     pub(crate) cluster_id: Option<ClusterId>,
     /// The node's number, stable over restarts
     #[arg(long, env = "CATENA_NODE_ID", value_name = "N")]
@@ -125,7 +125,7 @@ fn merge(flags: NodeFlags, file: &str) -> Result<NodeStart, Failure> {
         .config
         .as_ref()
         .map_or_else(|| "the config".into(), |p| p.display().to_string());
-    let file: NodeFile = files::start_config(file).map_err(|why| {
+    let file: NodeFile = schema::start_config(file).map_err(|why| {
         bad(
             name,
             why,
@@ -137,7 +137,7 @@ fn merge(flags: NodeFlags, file: &str) -> Result<NodeStart, Failure> {
         "cluster_id",
         flags.cluster_id,
         file.cluster_id,
-        files::cluster_id,
+        schema::cluster_id,
     )?;
     let engine = key("engine", flags.engine, file.engine, |name| {
         name.to_lowercase()

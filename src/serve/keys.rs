@@ -8,8 +8,8 @@ use clap::ValueEnum;
 
 use super::config::{bad, needed};
 use super::logging::LogFormat;
-use crate::exit::Failure;
-use crate::files::Scalar;
+use crate::cli::exit::Failure;
+use crate::config::schema::Scalar;
 
 /// The logging keys of the file, and the messages that wait until logging has started.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

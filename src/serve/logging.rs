@@ -6,7 +6,7 @@ use std::panic::PanicHookInfo;
 use catena_daemon::stderr;
 use tracing_subscriber::EnvFilter;
 
-use crate::exit::{DaemonExit, Failure};
+use crate::cli::exit::{DaemonExit, Failure};
 
 /// How log lines are written.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]

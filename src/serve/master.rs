@@ -6,7 +6,7 @@ use catena_master::runtime::{Master, MasterConfig, StartError};
 use super::master_config::MasterStart;
 use super::node::refused;
 use super::signals::StopSignals;
-use crate::exit::{DaemonExit, Failure};
+use crate::cli::exit::{DaemonExit, Failure};
 
 /// Runs the master until it is asked to stop, or cannot go on.
 pub(crate) async fn run(start: MasterStart) -> Result<(), Failure> {

@@ -17,9 +17,9 @@ use catena_proto::limits::MASTERS_MAX;
 
 use super::config::{bad, masters, needed};
 use super::keys::{self, Startup, key, read};
-use crate::exit::Failure;
-use crate::files::{self, List, MasterFile};
-use crate::settings;
+use crate::cli::exit::Failure;
+use crate::config::schema::{self, List, MasterFile};
+use crate::config::settings_file;
 
 /// Copies of each shard of a new cluster, unless told otherwise.
 const REPLICAS_DEFAULT: u32 = 3;
@@ -28,10 +28,10 @@ const REPLICAS_DEFAULT: u32 = 3;
 #[derive(Clone, Debug, Default, clap::Args)]
 pub(crate) struct MasterFlags {
     /// Read keys from this TOML file; flags and variables win over it
-    #[arg(long, env = "CATENA_CONFIG", value_name = "FILE", value_parser = crate::arguments::path())]
+    #[arg(long, env = "CATENA_CONFIG", value_name = "FILE", value_parser = crate::cli::arguments::path())]
     pub(crate) config: Option<PathBuf>,
     /// The cluster that the master belongs to (32 hex digits or a UUID; `uuidgen` makes one for a new cluster)
-    #[arg(long, env = "CATENA_CLUSTER_ID", value_name = "ID", value_parser = files::cluster_id)]
+    #[arg(long, env = "CATENA_CLUSTER_ID", value_name = "ID", value_parser = schema::cluster_id)]
     pub(crate) cluster_id: Option<ClusterId>,
     /// The master's number; in a new cluster its place in --masters, from 1
     #[arg(long, env = "CATENA_MASTER_ID", value_name = "N")]
@@ -129,7 +129,7 @@ fn merge(flags: MasterFlags, file: &str) -> Result<MasterStart, Failure> {
         .config
         .as_ref()
         .map_or_else(|| "the config".into(), |p| p.display().to_string());
-    let mut file: MasterFile = files::start_config(file).map_err(|why| {
+    let mut file: MasterFile = schema::start_config(file).map_err(|why| {
         bad(
             name,
             why,
@@ -150,7 +150,7 @@ fn merge(flags: MasterFlags, file: &str) -> Result<MasterStart, Failure> {
         "cluster_id",
         flags.cluster_id,
         file.cluster_id,
-        files::cluster_id,
+        schema::cluster_id,
     )?;
     let dir = startup.dir(flags.dir.or(file.dir))?;
     // A shared file keeps `bootstrap`, also for a master that has joined or moved since.
@@ -311,7 +311,7 @@ fn new_cluster(flags: &MasterFlags) -> Result<Bootstrap, Failure> {
         split_keys,
         replicas: usize::try_from(replicas).unwrap_or(usize::MAX),
         nodes: usize::try_from(flags.nodes.unwrap_or(0)).unwrap_or(usize::MAX),
-        settings: settings::read(flags.settings.as_deref())?,
+        settings: settings_file::read(flags.settings.as_deref())?,
     })
 }
 

@@ -4,7 +4,7 @@ use catena_chainnode::runtime::{Fatal, Node, NodeConfig, NodeOptions, RunningNod
 
 use super::config::NodeStart;
 use super::signals::StopSignals;
-use crate::exit::{DaemonExit, Failure};
+use crate::cli::exit::{DaemonExit, Failure};
 
 const DUPLICATE_HELP: &str = "keep the other process; to add a member, give this one a new id and an empty directory; to move one, stop it before you copy its directory";
 

@@ -2,7 +2,7 @@
 
 use rustix::process::{Pid, Signal, getppid, set_parent_process_death_signal};
 
-use crate::exit::Failure;
+use crate::cli::exit::Failure;
 
 /// Asks the kernel for SIGKILL when the parent ends.
 ///

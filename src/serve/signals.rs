@@ -5,7 +5,7 @@ use std::task::Poll;
 use rustix::process::Signal as Number;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use crate::exit::Failure;
+use crate::cli::exit::Failure;
 
 /// The signals that ask this process to stop.
 #[derive(Debug)]

@@ -1,0 +1,104 @@
+//! How words of the command line become values: durations, hex, endpoints, consistency.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use bytes::Bytes;
+use catena_client::{Consistency, Seq};
+pub(crate) use catena_input::address::parse as address;
+pub(crate) use catena_input::quantity::duration;
+use clap::builder::{PathBufValueParser, TypedValueParser};
+
+/// How long a key lives from now on; `None` is for ever.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Life(pub(crate) Option<Duration>);
+
+/// Parses a duration or `never`.
+pub(crate) fn life(text: &str) -> Result<Life, String> {
+    if text.trim().eq_ignore_ascii_case("never") {
+        return Ok(Life(None));
+    }
+    duration(text).map(|ttl| Life(Some(ttl)))
+}
+
+/// Parses a path, and expands `~` and variables in it.
+pub(crate) fn path() -> impl TypedValueParser<Value = PathBuf> {
+    PathBufValueParser::new().try_map(|path| {
+        let resolved = catena_input::path::resolve(&path)?;
+        if let Some(warning) = resolved.warning {
+            crate::cli::output::note(&format!("warning: {warning}\n"));
+        }
+        Ok::<_, String>(resolved.path)
+    })
+}
+
+/// Parses `linearizable`, `stale[=MAX_LAG_MS]` or `seen=VERSION`.
+pub(crate) fn consistency(text: &str) -> Result<Consistency, String> {
+    match text.split_once('=') {
+        None if text == "linearizable" => Ok(Consistency::Linearizable),
+        None if text == "stale" => Ok(Consistency::Stale { lag_ms_max: None }),
+        Some(("stale", lag)) => {
+            catena_input::quantity::milliseconds(lag).map(|ms| Consistency::Stale {
+                lag_ms_max: Some(ms),
+            })
+        }
+        Some(("seen", version)) => version
+            .parse()
+            .map(|version| Consistency::AtLeast(Seq::new(version)))
+            .map_err(|_| {
+                "the version is that of a write or read in the key's shard, as in seen=17".into()
+            }),
+        _ => Err("it is linearizable, stale, stale=MAX_LAG_MS or seen=VERSION".into()),
+    }
+}
+
+/// Parses pairs of hex digits.
+pub(crate) fn hex(text: &str) -> Result<Bytes, String> {
+    let digits = text.as_bytes();
+    if !digits.len().is_multiple_of(2) || !digits.iter().all(u8::is_ascii_hexdigit) {
+        return Err("hex is pairs of the digits 0-9 and a-f, such as 00ff".into());
+    }
+    let digit = |d: u8| (d as char).to_digit(16).and_then(|d| u8::try_from(d).ok());
+    let pairs = digits.chunks_exact(2);
+    let bytes: Option<Vec<u8>> = pairs
+        .map(|pair| Some(digit(pair[0])? << 4 | digit(pair[1])?))
+        .collect();
+    bytes.map(Bytes::from).ok_or_else(|| "not hex".into())
+}
+
+/// Writes bytes as pairs of hex digits.
+pub(crate) fn to_hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hex_round_trips_and_refuses_the_rest() {
+        assert_eq!(hex("00fF").map(|b| to_hex(&b)), Ok("00ff".into()));
+        for bad in ["0", "0g", "+1", "é"] {
+            assert!(hex(bad).is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn consistency_has_four_forms() {
+        assert_eq!(
+            consistency("stale=7"),
+            Ok(Consistency::Stale {
+                lag_ms_max: Some(7)
+            })
+        );
+        assert_eq!(
+            consistency("stale"),
+            Ok(Consistency::Stale { lag_ms_max: None })
+        );
+        let seen = consistency("seen=17");
+        assert_eq!(seen, Ok(Consistency::AtLeast(Seq::new(17))));
+        assert!(consistency("seen").is_err());
+        assert!(consistency("strong").is_err());
+        assert!(consistency("stale=").is_err());
+    }
+}

@@ -1,0 +1,298 @@
+//! What goes to stdout and stderr: JSON lines or aligned tables, and errors in one form.
+
+#![allow(
+    clippy::disallowed_methods,
+    reason = "runtime: writes to the process's own streams"
+)]
+
+use std::io::{self, BufRead, IsTerminal, Write};
+
+use base64::Engine as _;
+use comfy_table::{ContentArrangement, Table, presets};
+use serde::{Deserialize, Serialize};
+
+use crate::cli::exit::{Exit, Failure};
+
+/// How results and errors are written.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
+pub(crate) enum Format {
+    /// For people.
+    #[default]
+    Table,
+    /// For programs: JSON lines.
+    Json,
+}
+
+/// The process's stdout in the chosen format.
+#[derive(Debug)]
+pub(crate) struct Output {
+    format: Format,
+    out: io::BufWriter<io::Stdout>,
+}
+
+impl Output {
+    /// Writes in `format`.
+    pub(crate) fn new(format: Format) -> Self {
+        Self {
+            format,
+            out: io::BufWriter::new(io::stdout()),
+        }
+    }
+
+    /// Whether results are JSON.
+    pub(crate) fn is_json(&self) -> bool {
+        self.format == Format::Json
+    }
+
+    /// Writes one JSON line.
+    pub(crate) fn json(&mut self, value: &impl Serialize) -> Result<(), Failure> {
+        let line = serde_json::to_vec(value).map_err(|why| Self::broken(&why))?;
+        self.line(&line)
+    }
+
+    /// Writes bytes as they are, without a line end.
+    pub(crate) fn bytes(&mut self, bytes: &[u8]) -> Result<(), Failure> {
+        Self::settle(self.out.write_all(bytes))
+    }
+
+    /// Writes one line as it is.
+    pub(crate) fn line(&mut self, bytes: &[u8]) -> Result<(), Failure> {
+        let written = self
+            .out
+            .write_all(bytes)
+            .and_then(|()| self.out.write_all(b"\n"));
+        Self::settle(written)
+    }
+
+    /// Writes rows under their headings, aligned.
+    pub(crate) fn table(&mut self, heads: &[&str], rows: Vec<Vec<String>>) -> Result<(), Failure> {
+        let text = table(heads, rows);
+        self.line(text.as_bytes())
+    }
+
+    /// Hands everything written so far to whoever reads.
+    pub(crate) fn flush(&mut self) -> Result<(), Failure> {
+        let flushed = self.out.flush();
+        Self::settle(flushed)
+    }
+
+    fn settle(written: io::Result<()>) -> Result<(), Failure> {
+        written.map_err(|why| match why.kind() {
+            io::ErrorKind::BrokenPipe => Failure::reader_left(),
+            _ => Self::broken(&why),
+        })
+    }
+
+    fn broken(why: &dyn std::fmt::Display) -> Failure {
+        Failure::local(
+            "writing the result",
+            why,
+            "check where stdout leads, and whether that disk is full",
+        )
+    }
+}
+
+/// Rows under their headings, aligned, without borders: easy on the eye and for `awk`.
+pub(crate) fn table(heads: &[&str], rows: Vec<Vec<String>>) -> String {
+    let mut table = Table::new();
+    table
+        .load_preset(presets::NOTHING)
+        .set_header(heads.iter().map(|head| head.to_uppercase()));
+    // Only a terminal has a width worth fitting; a file or a pipe keeps whole lines.
+    if io::stdout().is_terminal() {
+        table.set_content_arrangement(ContentArrangement::Dynamic);
+    }
+    for row in rows {
+        table.add_row(row);
+    }
+    for column in table.column_iter_mut() {
+        column.set_padding((0, 2));
+    }
+    let text = table.to_string();
+    let lines: Vec<&str> = text.lines().map(str::trim_end).collect();
+    lines.join("\n")
+}
+
+/// A key or value in JSON: a string, or `{"base64": …}` where it is not UTF-8.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(
+    untagged,
+    expecting = "a key or value is a text, or {\"base64\":\"…\"}"
+)]
+pub(crate) enum JsonBytes {
+    /// UTF-8.
+    Text(String),
+    /// Anything else.
+    Binary {
+        /// Standard alphabet, padded.
+        base64: String,
+    },
+}
+
+impl From<&[u8]> for JsonBytes {
+    fn from(bytes: &[u8]) -> Self {
+        match std::str::from_utf8(bytes) {
+            Ok(text) => Self::Text(text.to_owned()),
+            Err(_) => Self::Binary {
+                base64: base64::engine::general_purpose::STANDARD.encode(bytes),
+            },
+        }
+    }
+}
+
+impl JsonBytes {
+    /// The bytes that are meant.
+    pub(crate) fn bytes(self) -> Result<Vec<u8>, base64::DecodeError> {
+        match self {
+            Self::Text(text) => Ok(text.into_bytes()),
+            Self::Binary { base64 } => base64::engine::general_purpose::STANDARD.decode(base64),
+        }
+    }
+}
+
+/// A key or a bound of a range for a table or a message: UTF-8 as it is, other bytes, control characters and backslashes escaped.
+pub(crate) fn printable(bytes: &[u8]) -> String {
+    let mut text = String::with_capacity(bytes.len());
+    for chunk in bytes.utf8_chunks() {
+        for c in chunk.valid().chars() {
+            if c.is_control() || c == '\\' {
+                text.extend(c.escape_default());
+            } else {
+                text.push(c);
+            }
+        }
+        for byte in chunk.invalid() {
+            text.push_str(&format!("\\x{byte:02x}"));
+        }
+    }
+    text
+}
+
+#[derive(Serialize)]
+struct ErrorLine<'a> {
+    error: ErrorBody<'a>,
+}
+
+#[derive(Serialize)]
+struct ErrorBody<'a> {
+    code: &'static str,
+    message: String,
+    help: &'a str,
+    retryable: bool,
+}
+
+/// Tells stderr why the command did not end with status 0.
+pub(crate) fn report(format: Format, failure: &Failure) {
+    if failure.status == 0 {
+        return;
+    }
+    let text = match format {
+        Format::Table if failure.help.is_empty() => {
+            format!("error: {}: {}\n", failure.what, failure.why)
+        }
+        Format::Table => format!(
+            "error: {}: {}\nhelp: {}\n",
+            failure.what, failure.why, failure.help
+        ),
+        Format::Json => {
+            let error = ErrorLine {
+                error: ErrorBody {
+                    code: failure.code,
+                    message: format!("{}: {}", failure.what, failure.why),
+                    help: &failure.help,
+                    retryable: failure.retryable,
+                },
+            };
+            let error = serde_json::to_string(&error).unwrap_or_default();
+            format!("{error}\n")
+        }
+    };
+    note(&text);
+}
+
+/// Writes to stderr. A closed stderr leaves nobody to tell; the exit status still speaks.
+pub(crate) fn note(text: &str) {
+    catena_daemon::stderr::write(text.as_bytes());
+}
+
+/// Says what is at stake, and lets the operator decide: only the whole word yes goes on.
+pub(crate) fn confirm(what: &str, stake: &str) -> Result<(), Failure> {
+    if !io::stdin().is_terminal() {
+        return Err(Failure::usage(
+            what,
+            format!("{} There is no terminal to ask at", stake.trim_end()),
+            "look with --dry-run first; then pass --yes",
+        ));
+    }
+    note(&format!("{what}: {stake}Type yes to go on: "));
+    let mut answer = String::new();
+    let read = io::stdin().lock().read_line(&mut answer);
+    if read.is_ok() && answer.trim() == "yes" {
+        return Ok(());
+    }
+    Err(Failure::new(
+        Exit::Failed,
+        "not_confirmed",
+        what,
+        "it was not confirmed; nothing was changed",
+        "type yes, the whole word, or pass --yes",
+    ))
+}
+
+/// Formats a size with a binary unit, such as `1.5 KiB`.
+#[allow(clippy::cast_precision_loss, reason = "only one decimal is shown")]
+pub(crate) fn format_bytes(count: u64) -> String {
+    let units = ["KiB", "MiB", "GiB", "TiB"];
+    if count < 1024 {
+        return format!("{count} B");
+    }
+    let (mut size, mut unit) = (count as f64 / 1024.0, 0);
+    while size >= 1024.0 && unit + 1 < units.len() {
+        size /= 1024.0;
+        unit += 1;
+    }
+    format!("{size:.1} {}", units[unit])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sizes_are_formatted_with_binary_units() {
+        assert_eq!(format_bytes(1_023), "1023 B");
+        assert_eq!(format_bytes(1_536), "1.5 KiB");
+        assert_eq!(format_bytes(3 << 30), "3.0 GiB");
+    }
+
+    #[test]
+    fn bytes_that_are_no_text_become_base64() {
+        let json = |bytes: &[u8]| serde_json::to_string(&JsonBytes::from(bytes)).expect("json");
+        assert_eq!(json("käse".as_bytes()), "\"käse\"");
+        assert_eq!(json(&[0xff, 0x00]), r#"{"base64":"/wA="}"#);
+        let back = |json: &str| serde_json::from_str::<JsonBytes>(json).map(JsonBytes::bytes);
+        assert_eq!(
+            back(r#"{"base64":"/wA="}"#).expect("json"),
+            Ok(vec![0xff, 0x00])
+        );
+        assert_eq!(back("\"a\"").expect("json"), Ok(b"a".to_vec()));
+    }
+
+    #[test]
+    fn tables_and_messages_never_carry_control_characters() {
+        assert_eq!(printable(b"a\n\x1b\xffb"), "a\\n\\u{1b}\\xffb");
+        assert_eq!(printable(br"a\nb"), r"a\\nb");
+    }
+
+    #[test]
+    fn columns_are_aligned_and_lines_have_no_trailing_blanks() {
+        let rows = vec![
+            vec!["1".into(), "up".into()],
+            vec!["200".into(), "down".into()],
+        ];
+        assert_eq!(
+            table(&["id", "state"], rows),
+            "ID   STATE\n1    up\n200  down"
+        );
+    }
+}

@@ -1,0 +1,73 @@
+//! Commands that inspect and change the cluster.
+//!
+//! These modules hold only arguments and printing. The logic is in `catena_client::admin`.
+
+mod backup;
+mod chain;
+mod config;
+mod controller;
+mod events;
+mod master;
+mod node;
+mod rollout;
+mod settings;
+mod sizes;
+mod status;
+mod why;
+
+use crate::cli::Global;
+use crate::cli::exit::Failure;
+use crate::cli::output::Output;
+use crate::cli::runtime::run_single_threaded as block_on;
+
+/// The admin commands.
+#[derive(Debug, clap::Subcommand)]
+pub(crate) enum Command {
+    /// Show the health of the cluster; works while parts of it are down
+    Status(status::Args),
+    /// Inspect chains and change their members
+    #[command(subcommand)]
+    Chain(chain::Command),
+    /// Inspect, drain, compact and forget nodes
+    #[command(subcommand)]
+    Node(node::Command),
+    /// Inspect, add and remove masters
+    #[command(subcommand)]
+    Master(master::Command),
+    /// Create and verify backups of the masters' state
+    #[command(subcommand)]
+    Backup(backup::Command),
+    /// Inspect the propagation of the cluster config to the nodes
+    #[command(subcommand)]
+    Config(config::Command),
+    /// Show the control plane's event log
+    Events(events::Args),
+    /// Explain what blocks a chain, a node or a drain, and how to fix it
+    Why(why::Args),
+    /// Pause and resume automatic failover, repair and rebalancing
+    #[command(subcommand)]
+    Controller(controller::Command),
+    /// Show and change cluster settings
+    #[command(subcommand)]
+    Settings(settings::Command),
+    /// Roll out setting changes in waves
+    #[command(subcommand)]
+    Rollout(rollout::Command),
+}
+
+/// Runs an admin command.
+pub(crate) fn run(command: Command, global: &Global, output: &mut Output) -> Result<(), Failure> {
+    match command {
+        Command::Status(args) => block_on(status::run(args, global, output)),
+        Command::Chain(command) => block_on(chain::run(command, global, output)),
+        Command::Node(command) => block_on(node::run(command, global, output)),
+        Command::Master(command) => block_on(master::run(command, global, output)),
+        Command::Backup(command) => block_on(backup::run(command, global, output)),
+        Command::Config(command) => block_on(config::run(command, global, output)),
+        Command::Events(args) => block_on(events::run(args, global, output)),
+        Command::Why(args) => block_on(why::run(args, global, output)),
+        Command::Controller(command) => block_on(controller::run(command, global, output)),
+        Command::Settings(command) => block_on(settings::run(command, global, output)),
+        Command::Rollout(command) => block_on(rollout::run(command, global, output)),
+    }
+}

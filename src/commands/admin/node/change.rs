@@ -1,0 +1,191 @@
+//! Emptying a node, taking that back, and forgetting it.
+
+use catena_proto::wire::{self, NodeChange};
+use serde::Serialize;
+
+use super::wait;
+use crate::cli::Global;
+use crate::cli::change_flags::How;
+use crate::cli::exit::{Exit, Failure};
+use crate::cli::output::Output;
+use crate::commands::admin::sizes::Sizes;
+use crate::commands::admin::status::{Seen, gather};
+
+/// Arguments of the changing commands.
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct Args {
+    /// The node's id
+    node: u64,
+    #[command(flatten)]
+    how: How,
+}
+
+/// What scripts get.
+#[derive(Clone, Debug, Serialize)]
+struct ChangeLine {
+    node: u64,
+    change: &'static str,
+    dry_run: bool,
+    chains: Vec<ChainChange>,
+    /// Of all chains that another node copies; at least.
+    bytes: u64,
+    effects: Vec<String>,
+    /// Why it cannot finish as things are.
+    blockers: Vec<String>,
+    config_version: Option<u64>,
+    /// Whether it was waited for.
+    done: bool,
+}
+
+/// What becomes of one chain.
+#[derive(Clone, Debug, Serialize)]
+struct ChainChange {
+    shard: u64,
+    before: Vec<u64>,
+    after: Vec<u64>,
+    bytes: Option<u64>,
+}
+
+const fn word(change: NodeChange) -> &'static str {
+    match change {
+        NodeChange::Drain => "drain",
+        NodeChange::Undrain => "undrain",
+        NodeChange::Decommission => "decommission",
+        NodeChange::Forget => "forget",
+        NodeChange::Unspecified => "change",
+    }
+}
+
+/// Runs one changing command.
+pub(crate) async fn run(
+    change: NodeChange,
+    args: Args,
+    global: &Global,
+    output: &mut Output,
+) -> Result<(), Failure> {
+    let (node, how) = (args.node, &args.how);
+    let what = format!("node {} {node}", word(change));
+    let seen = gather(global).await?;
+    let send = async |dry_run| {
+        let request = wire::ChangeNodeRequest {
+            node_id: node,
+            change: change.into(),
+            dry_run,
+            ..Default::default()
+        };
+        let answer = seen.to_masters().change_node(request, global.timeout).await;
+        answer.map_err(|error| Failure::write(what.clone(), &error))
+    };
+    let mut plan = send(true).await?;
+    if !how.dry_run {
+        if !plan.blockers.is_empty() && !how.no_wait {
+            return Err(cannot_finish(&what, &plan.blockers));
+        }
+        plan = send(false).await?;
+    }
+    let mut line = line(node, change, how.dry_run, plan, &seen).await;
+    if !how.dry_run && !how.no_wait && change != NodeChange::Forget {
+        let look = match change {
+            NodeChange::Undrain => format!("catena why node/{node}"),
+            _ => format!("catena why drain/{node}"),
+        };
+        let chains = line.chains.len();
+        how.wait(
+            &what,
+            &look,
+            wait::until(&what, node, change, chains, global),
+        )
+        .await?;
+    }
+    line.done = !how.dry_run && !how.no_wait;
+    show(&line, output)
+}
+
+/// Nothing is begun that would wait for ever without a word.
+fn cannot_finish(what: &str, blockers: &[String]) -> Failure {
+    Failure::new(
+        Exit::Failed,
+        "cannot_finish",
+        what,
+        format!(
+            "it cannot finish, and nothing was changed: {}",
+            blockers.join("; ")
+        ),
+        "start another node first; --no-wait leaves the wish standing until it can be",
+    )
+}
+
+async fn line(
+    node: u64,
+    change: NodeChange,
+    dry_run: bool,
+    plan: wire::ChangeNodeResponse,
+    seen: &Seen,
+) -> ChangeLine {
+    // Whoever stays has all that is to be copied.
+    let copied = plan.chains.iter().filter(|chain| {
+        let mut after = chain.after_node_ids.iter();
+        after.any(|member| !chain.before_node_ids.contains(member))
+    });
+    let sources: Vec<(u64, u64)> = copied
+        .map(|chain| {
+            let mut members = chain.before_node_ids.iter().filter(|n| **n != node);
+            (chain.shard_id, *members.next().unwrap_or(&node))
+        })
+        .collect();
+    let sizes = match dry_run {
+        true => Sizes::ask(seen, &sources).await,
+        false => Sizes::default(),
+    };
+    let mut effects = plan.effects;
+    if dry_run && !sources.is_empty() {
+        effects.push(format!("{} are copied", sizes.text()));
+    }
+    let chains = plan.chains.into_iter().map(|chain| ChainChange {
+        shard: chain.shard_id,
+        bytes: sizes.of(chain.shard_id),
+        before: chain.before_node_ids,
+        after: chain.after_node_ids,
+    });
+    ChangeLine {
+        node,
+        change: word(change),
+        dry_run,
+        chains: chains.collect(),
+        bytes: sizes.all(),
+        effects,
+        blockers: plan.blockers,
+        config_version: plan.position.map(|p| p.version),
+        done: false,
+    }
+}
+
+fn show(line: &ChangeLine, output: &mut Output) -> Result<(), Failure> {
+    if output.is_json() {
+        return output.json(line);
+    }
+    let state = match (line.dry_run, line.done) {
+        (true, _) => "would happen",
+        (false, true) => "done",
+        (false, false) => "decided; it goes on by itself",
+    };
+    output.line(format!("node {} {}: {state}", line.change, line.node).as_bytes())?;
+    let members = |nodes: &[u64]| {
+        let nodes: Vec<String> = nodes.iter().map(u64::to_string).collect();
+        nodes.join(" > ")
+    };
+    for chain in &line.chains {
+        let (before, after) = (members(&chain.before), members(&chain.after));
+        output.line(format!("  shard {}: {before}  ->  {after}", chain.shard).as_bytes())?;
+    }
+    for effect in &line.effects {
+        output.line(format!("  {effect}").as_bytes())?;
+    }
+    for blocker in &line.blockers {
+        output.line(format!("  it cannot finish: {blocker}").as_bytes())?;
+    }
+    if line.dry_run {
+        output.line(b"nothing was changed")?;
+    }
+    Ok(())
+}

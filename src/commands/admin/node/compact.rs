@@ -1,0 +1,102 @@
+//! `catena node compact`: runs a compaction on one node and shows its progress.
+
+use std::io::IsTerminal;
+use std::time::{Duration, Instant};
+
+use catena_client::{Cause, Compaction, CompactionStatus, Error, NodeId};
+use indicatif::{ProgressBar, ProgressStyle};
+use serde::Serialize;
+
+use super::no_such_node;
+use crate::cli::Global;
+use crate::cli::exit::Failure;
+use crate::cli::output::format_bytes;
+use crate::cli::output::{Output, note};
+use crate::commands::admin::status::gather;
+
+/// Redraw interval of the progress bar, so that its clock runs during a long step.
+const REDRAW_EVERY: Duration = Duration::from_millis(250);
+
+/// The JSON result.
+#[derive(Debug, Serialize)]
+struct CompactLine {
+    node: u64,
+    before_bytes: u64,
+    after_bytes: u64,
+    elapsed_ms: u128,
+}
+
+/// Runs the command.
+pub(super) async fn run(node: u64, global: &Global, output: &mut Output) -> Result<(), Failure> {
+    let what = format!("node compact {node}");
+    let seen = gather(global).await?;
+    let Some(found) = seen.nodes.get(&node) else {
+        return Err(no_such_node(what));
+    };
+    let began = Instant::now();
+    let (addr, id) = (&found.info.addr, NodeId::new(node));
+    let compacted = async {
+        let compaction = catena_client::compact_at(addr, seen.cluster, id, global.timeout).await?;
+        follow(node, compaction).await
+    };
+    let last = compacted.await.map_err(|error| failure(what, &error))?;
+    let elapsed = began.elapsed();
+    if output.is_json() {
+        return output.json(&CompactLine {
+            node,
+            before_bytes: last.before_bytes,
+            after_bytes: last.disk_bytes,
+            elapsed_ms: elapsed.as_millis(),
+        });
+    }
+    let (before, after) = (
+        format_bytes(last.before_bytes),
+        format_bytes(last.disk_bytes),
+    );
+    let seconds = elapsed.as_secs_f64();
+    let line = format!("node {node} compacted in {seconds:.1} s: {before} before, {after} after");
+    output.line(line.as_bytes())
+}
+
+/// Shows a bar on a terminal, and a line for each tenth elsewhere. Returns the last status.
+async fn follow(node: u64, mut compaction: Compaction) -> Result<CompactionStatus, Error> {
+    let bar = ProgressBar::new(100).with_finish(indicatif::ProgressFinish::AndClear);
+    if let Ok(style) = ProgressStyle::with_template("{elapsed} {bar:30} {wide_msg}") {
+        bar.set_style(style);
+    }
+    bar.enable_steady_tick(REDRAW_EVERY);
+    let (mut last, mut tenths_shown) = (CompactionStatus::default(), None);
+    while let Some(status) = compaction.next().await? {
+        last = status;
+        let done = status.done_bytes.saturating_mul(100);
+        let percent = done.checked_div(status.total_bytes).unwrap_or(0).min(100);
+        let on_disk = format_bytes(status.disk_bytes);
+        let message = format!("node {node}: compacting, {percent} % done, {on_disk} on disk");
+        if tenths_shown < Some(percent / 10) && !std::io::stderr().is_terminal() {
+            tenths_shown = Some(percent / 10);
+            note(&format!("{message}\n"));
+        }
+        bar.set_position(percent);
+        bar.set_message(message);
+    }
+    Ok(last)
+}
+
+fn failure(what: String, error: &Error) -> Failure {
+    let help = match error.cause() {
+        Cause::Unreachable(_) => "start the node; `catena node list` shows which nodes are up",
+        Cause::Interrupted(_) => {
+            "finished steps are kept; run the command again when the node is up"
+        }
+        Cause::Overloaded(_) => "wait until that compaction has ended",
+        Cause::ReadOnly(_) => {
+            "free space on the node's disk or delete keys, then run the command again"
+        }
+        Cause::Refused(_) => "upgrade the node; until then it compacts only in the background",
+        _ => error.help(),
+    };
+    Failure {
+        help: help.into(),
+        ..Failure::write(what, error)
+    }
+}

@@ -1,0 +1,129 @@
+//! `catena node`: inspecting, draining and compacting nodes.
+
+mod change;
+mod compact;
+mod wait;
+
+use catena_proto::wire::NodeChange;
+use clap::Subcommand;
+
+use crate::cli::Global;
+use crate::cli::exit::{Exit, Failure};
+use crate::cli::output::Output;
+use crate::commands::admin::status::{NodeLine, Seen, gather, picture};
+
+/// What can be done with nodes.
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    /// One line a node
+    #[command(after_help = "Example:\n  catena node list --output json")]
+    List,
+    /// One node, replica by replica
+    #[command(after_help = "Example:\n  catena node show 1")]
+    Show {
+        /// The node's id
+        node: u64,
+    },
+    /// Empty a node: others take its places, one after the other, and it joins no chain until it is undrained
+    #[command(after_help = "\
+No chain is shorter than wanted meanwhile. Refused (status 1) when nobody can take its place; with
+--no-wait the wish stands all the same, and goes on when somebody can.
+
+Examples:
+  catena node drain 3 --dry-run
+  catena node drain 3
+  catena why drain/3")]
+    Drain(change::Args),
+    /// Take a drain or a decommission back: the node gets its share of the chains again
+    #[command(after_help = "Example:\n  catena node undrain 3")]
+    Undrain(change::Args),
+    /// Empty a node for good; stop its process after that, and forget it
+    #[command(after_help = "\
+Example:
+  catena node decommission 3 && systemctl stop catena-node && catena node forget 3")]
+    Decommission(change::Args),
+    /// Remove the name of a node that is gone and in no chain; if it comes back, it registers anew
+    #[command(after_help = "Example:\n  catena node forget 3")]
+    Forget(change::Args),
+    /// Compact a node's state now, to free the space of deleted and overwritten keys
+    #[command(after_help = "\
+Nodes also compact by themselves. Reads and writes go on meanwhile, and no master is needed.
+--timeout limits only the wait for the start. Ctrl-C stops the compaction; finished steps are kept.
+
+Examples:
+  catena node compact 3
+  catena node compact 3 --output json
+  for node in 1 2 3; do catena node compact $node; done")]
+    Compact {
+        /// The node's id
+        node: u64,
+    },
+}
+
+/// Runs one command.
+pub(crate) async fn run(
+    command: Command,
+    global: &Global,
+    output: &mut Output,
+) -> Result<(), Failure> {
+    let (change, args) = match command {
+        Command::List => return list(global, output).await,
+        Command::Show { node } => return show(node, global, output).await,
+        Command::Compact { node } => return compact::run(node, global, output).await,
+        Command::Drain(args) => (NodeChange::Drain, args),
+        Command::Undrain(args) => (NodeChange::Undrain, args),
+        Command::Decommission(args) => (NodeChange::Decommission, args),
+        Command::Forget(args) => (NodeChange::Forget, args),
+    };
+    change::run(change, args, global, output).await
+}
+
+async fn list(global: &Global, output: &mut Output) -> Result<(), Failure> {
+    let nodes = picture(&gather(global).await?).nodes;
+    if output.is_json() {
+        return nodes.iter().try_for_each(|node| output.json(node));
+    }
+    output.table(&NodeLine::HEADS, nodes.iter().map(NodeLine::row).collect())
+}
+
+async fn show(node: u64, global: &Global, output: &mut Output) -> Result<(), Failure> {
+    let seen = gather(global).await?;
+    let nodes = picture(&seen).nodes;
+    let Some(line) = nodes.iter().find(|n| n.id == node) else {
+        return Err(no_such_node(format!("node show {node}")));
+    };
+    if output.is_json() {
+        return output.json(line);
+    }
+    output.table(&NodeLine::HEADS, vec![line.row()])?;
+    output.line(b"")?;
+    let heads = [
+        "shard", "epoch", "role", "in sync", "last", "durable", "commit", "applied", "why",
+    ];
+    output.table(&heads, replica_rows(&seen, node))
+}
+
+fn no_such_node(what: String) -> Failure {
+    let help = "`catena node list` names those there are";
+    Failure::new(Exit::NotFound, "not_found", what, "no such node", help)
+}
+
+fn replica_rows(seen: &Seen, node: u64) -> Vec<Vec<String>> {
+    let status = seen.nodes.get(&node).and_then(|n| n.status.as_ref().ok());
+    let replicas = status.map(|s| s.replicas.as_slice()).unwrap_or_default();
+    let row = |replica: &catena_proto::wire::ReplicaStatus| {
+        let chain = replica.chain.as_ref();
+        vec![
+            chain.map_or_else(|| "-".into(), |c| c.shard_id.to_string()),
+            chain.map_or_else(|| "-".into(), |c| c.epoch.to_string()),
+            replica.role.clone(),
+            if replica.in_sync { "yes" } else { "no" }.into(),
+            replica.last_seq.to_string(),
+            replica.durable_seq.to_string(),
+            replica.commit_seq.to_string(),
+            replica.applied_seq.to_string(),
+            replica.why.clone(),
+        ]
+    };
+    replicas.iter().map(row).collect()
+}

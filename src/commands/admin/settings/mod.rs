@@ -1,0 +1,310 @@
+//! `catena settings`: what the cluster's settings are, were, and shall be.
+
+mod value;
+
+use catena_client::{Cause, Error};
+use catena_proto::settings::{SETTINGS, Setting, Settings};
+use catena_proto::wire;
+use clap::Subcommand;
+use serde::Serialize;
+
+use crate::cli::Global;
+use crate::cli::exit::Failure;
+use crate::cli::output::Output;
+use crate::commands::admin::rollout::Plan;
+use crate::commands::admin::status::{gather, rfc3339};
+
+/// What can be done with settings.
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    /// The settings in force, with units, bounds and what speaks for less or more
+    #[command(after_help = "\
+Also while every master is dead: then as the nodes have them.
+
+Examples:
+  catena settings get
+  catena settings get lease_ms")]
+    Get {
+        /// One setting only: its bare value
+        name: Option<String>,
+    },
+    /// Give settings other values: on one node first, then in waves
+    #[command(after_help = "\
+All values are judged together; one out of its bounds is refused with them (status 1), and nothing changes.
+It returns when the roll-out has begun; `catena rollout start` does the same and stays to show it.
+
+Examples:
+  catena settings set lease_ms 800
+  catena settings set lease_ms 800 --soak 30s --waves 1,50%
+  catena settings set lease_ms 500 --at-once --because 'reads fail'
+  catena settings set lease_ms=1s link_silence_ms=600 --because 'the new switches drop frames'
+  catena settings set log_retained_bytes=4GiB --dry-run")]
+    Set(Set),
+    /// Every version of the settings that is kept, newest first
+    #[command(after_help = "Example:\n  catena settings history")]
+    History,
+}
+
+/// Arguments of `catena settings set`.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Set {
+    #[command(flatten)]
+    change: Change,
+    /// On every node now, unproven: for emergencies. Ends a roll-out that is under way
+    #[arg(long, conflicts_with_all = ["soak", "waves"])]
+    at_once: bool,
+    #[command(flatten)]
+    plan: Plan,
+}
+
+/// Which settings get which values, and why.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Change {
+    /// NAME VALUE, or any number of NAME=VALUE
+    #[arg(required = true, value_name = "NAME=VALUE")]
+    values: Vec<String>,
+    /// Only say what would change
+    #[arg(long)]
+    dry_run: bool,
+    /// Why, for `catena events` and `catena settings history`
+    #[arg(long, value_name = "TEXT")]
+    because: Option<String>,
+}
+
+/// One setting.
+#[derive(Debug, Serialize)]
+struct SettingLine {
+    name: &'static str,
+    value: u64,
+    unit: &'static str,
+    default: u64,
+    min: u64,
+    max: u64,
+    version: u64,
+    about: &'static str,
+}
+
+impl SettingLine {
+    const HEADS: [&'static str; 6] = ["name", "value", "unit", "default", "bounds", "about"];
+
+    fn of(setting: &Setting, settings: &Settings) -> Self {
+        let (min, max) = setting.bounds(settings);
+        Self {
+            name: setting.name,
+            value: setting.of(settings),
+            unit: setting.unit.as_str(),
+            default: setting.of(&Settings::default()),
+            min,
+            max,
+            version: settings.version.get(),
+            about: setting.about,
+        }
+    }
+
+    fn row(&self) -> Vec<String> {
+        vec![
+            self.name.to_owned(),
+            self.value.to_string(),
+            self.unit.to_owned(),
+            self.default.to_string(),
+            format!("{}..={}", self.min, self.max),
+            self.about.to_owned(),
+        ]
+    }
+}
+
+/// A setting that got another value.
+#[derive(Debug, Serialize)]
+pub(crate) struct ChangedLine {
+    name: &'static str,
+    from: u64,
+    to: u64,
+}
+
+impl ChangedLine {
+    pub(crate) fn between(before: &Settings, after: &Settings) -> Vec<Self> {
+        let changes = before.changes_to(after);
+        changes
+            .map(|(setting, from, to)| Self {
+                name: setting.name,
+                from,
+                to,
+            })
+            .collect()
+    }
+
+    pub(crate) fn text(&self) -> String {
+        format!("{} {} -> {}", self.name, self.from, self.to)
+    }
+}
+
+/// What a change did, or would do.
+#[derive(Debug, Serialize)]
+struct SetLine {
+    dry_run: bool,
+    at_once: bool,
+    version: u64,
+    changes: Vec<ChangedLine>,
+}
+
+/// One version.
+#[derive(Debug, Serialize)]
+struct VersionLine {
+    version: u64,
+    at: Option<String>,
+    by: String,
+    changes: Vec<ChangedLine>,
+    cause: String,
+}
+
+/// Runs one command.
+pub(crate) async fn run(
+    command: Command,
+    global: &Global,
+    output: &mut Output,
+) -> Result<(), Failure> {
+    match command {
+        Command::Get { name } => get(name.as_deref(), global, output).await,
+        Command::Set(args) => set(args, global, output).await,
+        Command::History => history(global, output).await,
+    }
+}
+
+async fn get(name: Option<&str>, global: &Global, output: &mut Output) -> Result<(), Failure> {
+    let what = "settings get";
+    let only = name.map(|name| value::named(what, name)).transpose()?;
+    let seen = gather(global).await?;
+    // A leader knows the newest; without one the nodes go on with what they have.
+    let known = seen.leader().and_then(|leader| leader.config.as_ref());
+    let config = known.unwrap_or(&seen.config);
+    let settings = parsed(what, config.settings)?;
+    if let Some(setting) = only {
+        return match output.is_json() {
+            true => output.json(&SettingLine::of(setting, &settings)),
+            false => output.line(setting.of(&settings).to_string().as_bytes()),
+        };
+    }
+    let lines = SETTINGS
+        .iter()
+        .map(|setting| SettingLine::of(setting, &settings));
+    if output.is_json() {
+        return lines.into_iter().try_for_each(|line| output.json(&line));
+    }
+    output.table(&SettingLine::HEADS, lines.map(|line| line.row()).collect())
+}
+
+impl Change {
+    /// As people name it.
+    pub(crate) fn what(&self, command: &str) -> String {
+        format!("{command} {}", self.values.join(" "))
+    }
+
+    pub(crate) const fn is_dry_run(&self) -> bool {
+        self.dry_run
+    }
+
+    /// Asks the masters for it; gives the settings that are known to be good, and the new ones.
+    pub(crate) async fn send(
+        &self,
+        what: &str,
+        at_once: bool,
+        plan: &Plan,
+        global: &Global,
+    ) -> Result<(Settings, Settings), Failure> {
+        let values = value::assignments(what, &self.values)?;
+        let request = wire::ChangeSettingsRequest {
+            values: values
+                .into_iter()
+                .map(|(setting, value)| wire::SettingValue {
+                    name: setting.name.to_owned(),
+                    value,
+                })
+                .collect(),
+            cause: self.because.clone().unwrap_or_default(),
+            dry_run: self.dry_run,
+            at_once,
+            plan: Some(plan.to_wire()),
+            ..Default::default()
+        };
+        let masters = gather(global).await?.to_masters();
+        let changed = masters.change_settings(request, global.timeout).await;
+        let changed = changed.map_err(|error| Failure::write(what, &error))?;
+        Ok((parsed(what, changed.before)?, parsed(what, changed.after)?))
+    }
+}
+
+async fn set(args: Set, global: &Global, output: &mut Output) -> Result<(), Failure> {
+    let what = args.change.what("settings set");
+    let sent = args.change.send(&what, args.at_once, &args.plan, global);
+    let (before, after) = sent.await?;
+    let line = SetLine {
+        dry_run: args.change.dry_run,
+        at_once: args.at_once,
+        version: after.version.get(),
+        changes: ChangedLine::between(&before, &after),
+    };
+    if output.is_json() {
+        return output.json(&line);
+    }
+    if line.changes.is_empty() {
+        return output.line(b"nothing to change: these are the values in force");
+    }
+    for change in &line.changes {
+        output.line(change.text().as_bytes())?;
+    }
+    let last = match (line.dry_run, line.at_once) {
+        (true, _) => "nothing was changed".to_owned(),
+        (false, true) => format!(
+            "settings {} are sent to every node, and apply on arrival",
+            line.version
+        ),
+        (false, false) => format!(
+            "settings {} are being rolled out; `catena rollout status` says how far",
+            line.version
+        ),
+    };
+    output.line(last.as_bytes())
+}
+
+async fn history(global: &Global, output: &mut Output) -> Result<(), Failure> {
+    let what = "settings history";
+    let masters = gather(global).await?.to_masters();
+    let versions = masters.settings(global.timeout).await;
+    let versions = versions.map_err(|error| Failure::read(what, &error))?;
+    let mut lines = Vec::with_capacity(versions.len());
+    for (at, entry) in versions.iter().enumerate() {
+        let settings = parsed(what, entry.settings)?;
+        // The first version is told by how it differs from the defaults.
+        let before = match versions.get(at + 1) {
+            Some(older) => parsed(what, older.settings)?,
+            None => Settings::default(),
+        };
+        lines.push(VersionLine {
+            version: settings.version.get(),
+            at: rfc3339(entry.at_ms),
+            by: entry.by.clone(),
+            changes: ChangedLine::between(&before, &settings),
+            cause: entry.cause.clone(),
+        });
+    }
+    if output.is_json() {
+        return lines.iter().try_for_each(|line| output.json(line));
+    }
+    let rows = lines.into_iter().map(|line| {
+        let changes: Vec<String> = line.changes.iter().map(ChangedLine::text).collect();
+        let version = line.version.to_string();
+        let at = line.at.unwrap_or_else(|| "-".to_owned());
+        vec![version, at, line.by, changes.join(", "), line.cause]
+    });
+    let heads = ["version", "at", "by", "changes", "cause"];
+    output.table(&heads, rows.collect())
+}
+
+/// Settings as an answer has them.
+pub(crate) fn parsed(what: &str, settings: Option<wire::Settings>) -> Result<Settings, Failure> {
+    let settings = settings.map(Settings::try_from).transpose();
+    settings
+        .map_err(|why| why.to_string())
+        .and_then(|settings| settings.ok_or_else(|| "the answer holds no settings".to_owned()))
+        .map_err(|why| Failure::read(what, &Error::Failed(Cause::Internal(why))))
+}

@@ -1,0 +1,363 @@
+//! `catena batch`: conditions and changes as JSON lines on stdin, done together or not at all.
+
+use std::io::Read;
+use std::time::Duration;
+
+use catena_client::{Batch, BatchDone, Cause, Expect, Previous, Seq};
+use catena_input::{limits, text};
+use catena_proto::limits::BATCH_OPS_MAX;
+use serde::Serialize;
+
+use super::object::{Object, describe};
+use super::{Binary, PreviousLine, condition_failed, connect, wanted};
+use crate::cli::Global;
+use crate::cli::arguments::Life;
+use crate::cli::exit::{Exit, Failure};
+use crate::cli::output::{Output, printable};
+
+/// Arguments of `catena batch`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Each line of stdin is one condition or change:
+  {\"op\":\"expect\",\"key\":\"a\",\"version\":7}     or \"value\":\"x\", \"absent\":true, \"present\":true
+  {\"op\":\"put\",\"key\":\"a\",\"value\":\"1\"}        and, if it is not to stay, \"ttl\":\"30s\" or \"ttl_ms\":30000
+  {\"op\":\"del\",\"key\":\"b\"}
+  {\"op\":\"incr\",\"key\":\"n\",\"by\":-5}
+  {\"op\":\"append\",\"key\":\"log\",\"value\":\"x\"}
+  {\"op\":\"ttl\",\"key\":\"c\",\"ttl\":\"30s\"}         or \"never\"
+  {\"op\":\"get\",\"key\":\"a\"}                    tells what the key held before
+  {\"op\":\"else\"}                               the changes after it are made if a condition does not hold
+A key or value that is no text is {\"base64\":\"…\"}. All keys lie in one shard; each is changed once at most.
+`ttl` passes over a key that does not exist: expect it to be present if that matters.
+The input may have 48 MiB, and 1024 conditions, changes and reads.
+
+Example:
+  printf '%s\\n' '{\"op\":\"expect\",\"key\":\"a\",\"present\":true}' '{\"op\":\"incr\",\"key\":\"b\"}' | catena batch")]
+pub(crate) struct Args {}
+
+#[derive(Serialize)]
+struct DoneLine {
+    /// Of what was written; none if a condition did not hold and nothing was done.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    version: Option<u64>,
+    shard: u64,
+    /// The first condition that did not hold.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    failed_condition: Option<usize>,
+    /// What was read, in order; `null` for a key that did not exist.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    rows: Option<Vec<PreviousLine>>,
+}
+
+/// Adds one object to the batch; `is_else`: an `else` came before.
+fn add(batch: Batch, mut line: Object, is_else: &mut bool) -> Result<Batch, String> {
+    if let Some(name) = line.unknown() {
+        return Err(format!("unknown field `{name}`"));
+    }
+    let op = line.text("op")?.ok_or("`op` is missing")?;
+    let op = op.trim().to_lowercase();
+    let batch = match op.as_str() {
+        "expect" if *is_else => {
+            return Err("conditions come before `else`: there is one choice in a batch".into());
+        }
+        "else" if *is_else => return Err("there was an `else` before".into()),
+        "else" => {
+            *is_else = true;
+            batch.otherwise()
+        }
+        "expect" => batch.expect(line.required_bytes("key")?, condition(&mut line)?),
+        "put" => {
+            let (key, value) = (line.required_bytes("key")?, line.required_bytes("value")?);
+            match ttl(&mut line)? {
+                Some(Life(Some(ttl))) => batch.put_for(key, value, ttl),
+                _ => batch.put(key, value),
+            }
+        }
+        "del" | "delete" => batch.delete(line.required_bytes("key")?),
+        "incr" => {
+            // A null may be a number that a script failed to compute.
+            let by = match line.is_null("by") {
+                true => return Err("`by` is null".into()),
+                false => line.integer("by")?.unwrap_or(1),
+            };
+            batch.increment(line.required_bytes("key")?, by)
+        }
+        "append" => batch.append(line.required_bytes("key")?, line.required_bytes("value")?),
+        "ttl" => {
+            let life = ttl(&mut line)?.ok_or("`ttl` is missing")?;
+            batch.set_ttl(line.required_bytes("key")?, life.0)
+        }
+        "get" => batch.read(line.required_bytes("key")?),
+        _ => {
+            return Err(format!(
+                "`op` is `{op:.64}`; it must be expect, put, del, incr, append, ttl, get or else"
+            ));
+        }
+    };
+    match line.unused() {
+        Some(name) => Err(format!("`{op}` has no field `{name}`")),
+        None => Ok(batch),
+    }
+}
+
+fn ttl(line: &mut Object) -> Result<Option<Life>, String> {
+    match line.ttl()? {
+        Some(Life(Some(Duration::ZERO))) => Err("`ttl_ms` must be positive".into()),
+        life => Ok(life),
+    }
+}
+
+fn condition(line: &mut Object) -> Result<Expect, String> {
+    let (absent, present) = (line.flag("absent")?, line.flag("present")?);
+    let given = [
+        line.integer("version")?.map(Seq::new).map(Expect::Version),
+        line.bytes("value")?.map(Expect::Value),
+        (absent == Some(true)).then_some(Expect::Absent),
+        (present == Some(true)).then_some(Expect::Present),
+    ];
+    let mut given = given.into_iter().flatten();
+    match (given.next(), given.next(), absent, present) {
+        (Some(expect), None, ..) => Ok(expect),
+        (None, _, Some(false), None) => Err(r#"for "absent":false, write "present":true"#.into()),
+        (None, _, None, Some(false)) => Err(r#"for "present":false, write "absent":true"#.into()),
+        _ => Err("`expect` needs exactly one of `version`, `value`, `absent` and `present`".into()),
+    }
+}
+
+/// Returns the batch, and its conditions in words. An object may span lines.
+fn read(input: impl Read) -> Result<(Batch, Vec<String>), Failure> {
+    const HELP: &str = "nothing was written; `catena batch --help` shows the format and the limits";
+    let text = text::read(input, limits::BATCH);
+    let text = text.map_err(|why| Failure::usage("reading the batch", why.to_string(), HELP))?;
+    let mut batch = Batch::new();
+    let mut conditions = Vec::new();
+    let mut is_else = false;
+    let mut objects = serde_json::Deserializer::from_str(&text).into_iter::<Object>();
+    for count in 0.. {
+        let end_of_previous = objects.byte_offset();
+        let Some(object) = objects.next() else { break };
+        let refuse = |why: String| {
+            let start = text.len() - text[end_of_previous..].trim_start().len();
+            let line = text[..start].matches('\n').count() + 1;
+            Failure::usage(format!("line {line} of the batch"), why, HELP)
+        };
+        if count - usize::from(is_else) > BATCH_OPS_MAX {
+            let why = format!("it has more than {BATCH_OPS_MAX} conditions, changes and reads");
+            let code = catena_client::Error::Failed(Cause::Invalid(String::new())).code();
+            return Err(Failure::new(
+                Exit::Failed,
+                code,
+                "batch",
+                why,
+                "split it into several batches",
+            ));
+        }
+        let object = object.map_err(|why| refuse(describe(&why)))?;
+        batch = add(batch, object, &mut is_else).map_err(refuse)?;
+        if let Some((key, expect)) = batch.conditions().nth(conditions.len()) {
+            let wanted = wanted(expect, Binary { hex: false });
+            conditions.push(format!("{wanted} for {}", printable(key)));
+        }
+    }
+    Ok((batch, conditions))
+}
+
+/// Runs the command.
+pub(super) async fn run(_: &Args, global: &Global, output: &mut Output) -> Result<(), Failure> {
+    let (batch, conditions) = read(std::io::stdin().lock())?;
+    let client = connect(global).await?;
+    let counters = counters(&batch);
+    let done = match batch.is_read_only() {
+        true => "read",
+        false => "written",
+    };
+    let answer = client.batch(batch).await;
+    let answer = answer.map_err(|error| match error.cause() {
+        Cause::NotANumber | Cause::Overflow => {
+            Failure::write(format!("batch: incr {counters}"), &error)
+        }
+        _ => Failure::write("batch", &error),
+    })?;
+    let (version, shard, failed) = match answer.done {
+        BatchDone::Written(done) => (Some(done.version), done.shard, None),
+        BatchDone::Otherwise {
+            written, condition, ..
+        } => (Some(written.version), written.shard, Some(condition)),
+        BatchDone::Mismatch {
+            condition, shard, ..
+        } => (None, shard, Some(condition)),
+    };
+    let rows = answer.rows.map(|rows| {
+        let rows = rows.into_iter().map(Previous::Known);
+        rows.map(|row| PreviousLine::of(&row)).collect()
+    });
+    let line = DoneLine {
+        version: version.map(Seq::get),
+        shard: shard.get(),
+        failed_condition: failed,
+        rows,
+    };
+    if line.version.is_some() || line.rows.is_some() {
+        tell(&line, done, output)?;
+    }
+    match answer.done {
+        BatchDone::Mismatch {
+            condition, actual, ..
+        } => {
+            let wanted = conditions.get(condition).map_or("", String::as_str);
+            Err(condition_failed("batch".into(), wanted, actual))
+        }
+        BatchDone::Written(_) | BatchDone::Otherwise { .. } => Ok(()),
+    }
+}
+
+/// The keys to which the batch adds: one of them is what is wrong with an `incr`.
+fn counters(batch: &Batch) -> String {
+    let keys = batch.counters().map(|key| printable(key));
+    let keys: Vec<String> = keys.collect();
+    keys.join(" or ")
+}
+
+fn tell(line: &DoneLine, done: &str, output: &mut Output) -> Result<(), Failure> {
+    if output.is_json() {
+        return output.json(line);
+    }
+    for row in line.rows.iter().flatten() {
+        match row {
+            PreviousLine::Absent => output.line(b"-")?,
+            PreviousLine::Row { value, version, .. } => {
+                let value = value.clone().bytes().unwrap_or_default();
+                output.line(format!("{}\t{version}", printable(&value)).as_bytes())?;
+            }
+        }
+    }
+    let Some(version) = line.version else {
+        return Ok(());
+    };
+    let which = match line.failed_condition {
+        Some(_) => "a condition did not hold; written instead",
+        None => done,
+    };
+    output.line(format!("{which}: version {version}, shard {}", line.shard).as_bytes())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parsed(text: &str) -> Result<Batch, Failure> {
+        read(text.as_bytes()).map(|(batch, _)| batch)
+    }
+
+    #[test]
+    fn each_kind_of_line_says_what_its_command_would() {
+        let text = r#"
+            {"op":"expect","key":"a","version":7}
+            {"op":"expect","key":{"base64":"/wA="},"absent":true}
+            {"op":"put","key":"a","value":"1","ttl":"30s"}
+            {"op":"del","key":"b"}
+            {"op":"incr","key":"n"}
+            {"op":"append","key":"log","value":"x"}
+            {"op":"ttl","key":"c","ttl":"never"}
+            {"op":"get","key":"a"}
+            {"op":"else"}
+            {"op":"del","key":"a"}
+        "#;
+        let expected = Batch::new()
+            .expect("a", Expect::Version(Seq::new(7)))
+            .expect(&[0xff, 0x00][..], Expect::Absent)
+            .put_for("a", "1", Duration::from_secs(30))
+            .delete("b")
+            .increment("n", 1)
+            .append("log", "x")
+            .set_ttl("c", None)
+            .read("a")
+            .otherwise()
+            .delete("a");
+        assert_eq!(parsed(text).expect("it is well formed"), expected);
+    }
+
+    #[test]
+    fn ordinary_forms_give_the_same_batch() {
+        let put = Batch::new().put_for("a", "100", Duration::from_secs(5400));
+        let clean = put.delete("b").increment("n", 5);
+        for first in [
+            r#"{"op":"PUT","key":"a","value":100,"ttl":"1h30m"}"#,
+            r#"{"op":"put","key":{"base64":"YQ"},"value":"100","ttl_ms":5400000}"#,
+            "\u{feff}{\r\n \"op\": \"put\", \"key\": \"a\",\r\n \"value\": \"100\", \"ttl\": \"1.5h\"\r\n}",
+        ] {
+            let rest = [
+                r#"{"op":"delete","key":"b"}"#,
+                r#"{"op":"incr","key":"n","by":"5"}"#,
+            ];
+            let text = format!("{first}\r{}", rest.join("\r\n"));
+            assert_eq!(parsed(&text).expect(first), clean);
+        }
+    }
+
+    #[test]
+    fn a_refusal_says_what_to_write() {
+        for (bad, advice) in [
+            (
+                r#"[{"op":"get","key":"a"}]"#,
+                "one object a line, not an array",
+            ),
+            (
+                r#"{"op":"put","key":"a","value":[0,"#,
+                "`value` to be a string",
+            ),
+            (
+                r#"{"op":"expect","key":"a","absent":false}"#,
+                r#""present":true"#,
+            ),
+            (
+                r#"{"op":"get","key":{"base64":"!"}}"#,
+                "`key` is not valid base64",
+            ),
+            (&r#"{"op":"get","key":"a"}"#.repeat(2000), "more than 1024"),
+        ] {
+            let why = parsed(bad).expect_err(advice).why;
+            assert!(why.contains(advice), "{why}");
+        }
+    }
+
+    #[test]
+    fn input_over_the_limit_is_refused_as_a_whole() {
+        let first = &br#"{"op":"del","key":"a"}"#[..];
+        let failure = read(first.chain(std::io::repeat(b' '))).expect_err("endless");
+        assert!(failure.why.contains("48 MiB"), "{failure:?}");
+    }
+
+    #[test]
+    fn nothing_is_chosen_behind_an_else() {
+        for bad in [
+            r#"{"op":"else"}"#,
+            r#"{"op":"expect","key":"a","absent":true}"#,
+        ] {
+            let failure = parsed(&format!("{{\"op\":\"else\"}}\n{bad}")).expect_err(bad);
+            assert_eq!(&failure.what[..], "line 2 of the batch");
+        }
+    }
+
+    #[test]
+    fn a_line_that_makes_no_sense_is_named() {
+        for bad in [
+            "x",
+            r#"{"op":"put","key":"a"}"#,
+            r#"{"op":"put","key":"a","value":"1","tll":"30s"}"#,
+            r#"{"op":"expect","key":"a"}"#,
+            r#"{"op":"expect","key":"a","absent":true,"present":true}"#,
+            r#"{"op":"ttl","key":"a","ttl":"30"}"#,
+            r#"{"op":"put","key":"a","value":1.5}"#,
+            r#"{"op":"put","key":"a","value":"1","ttl_ms":0}"#,
+            r#"{"op":"del","key":"a","value":"1"}"#,
+            r#"{"op":"del","key":"a","key":"b"}"#,
+            r#"{"op":"incr","key":"a","by":null}"#,
+        ] {
+            let failure = parsed(&format!("\n{bad}")).expect_err(bad);
+            assert_eq!(
+                (failure.status, &failure.what[..]),
+                (2, "line 2 of the batch")
+            );
+        }
+    }
+}

@@ -1,0 +1,156 @@
+//! Rows from JSON lines. If the first line is the header of an export, the last line must hold the
+//! matching row count and checksum.
+
+use std::io::{self, Read};
+use std::time::Duration;
+
+use catena_input::text::{Lines, invalid};
+
+use super::rows::{Row, Summary};
+use crate::cli::output::JsonBytes;
+use crate::commands::data::dump::{FORMAT, LastLine, RowLine, Tally};
+use crate::commands::data::object::{Object, describe};
+
+#[derive(Debug)]
+enum State {
+    Start,
+    Plain,
+    /// A tool such as `jq` may have reformatted the rows, so they are also summed as `export`
+    /// writes them.
+    Export {
+        as_written: Tally,
+        canonical: Tally,
+    },
+    ExportEnded,
+}
+
+/// A reader of JSON lines.
+#[derive(Debug)]
+pub(super) struct JsonRows<R> {
+    lines: Lines<R>,
+    state: State,
+}
+
+impl<R: Read> JsonRows<R> {
+    pub(super) const fn new(lines: Lines<R>) -> Self {
+        Self {
+            lines,
+            state: State::Start,
+        }
+    }
+
+    /// Returns the next row, or `None` at the end of a complete input.
+    pub(super) fn next_row(&mut self, summary: &mut Summary) -> io::Result<Option<Row>> {
+        while let Some((number, line)) = self.lines.next_non_blank()? {
+            let row = self.state.on_line(line.trim(), summary);
+            if let Some(row) = row.map_err(|why| invalid(format!("line {number}: {why}")))? {
+                return Ok(Some(row));
+            }
+        }
+        match self.state {
+            State::Start => Err(invalid("the input is empty")),
+            State::Export { .. } => Err(invalid(
+                "the export ends early: its checksum line is missing",
+            )),
+            State::Plain | State::ExportEnded => Ok(None),
+        }
+    }
+}
+
+impl State {
+    fn on_line(&mut self, line: &str, summary: &mut Summary) -> Result<Option<Row>, String> {
+        let mut object: Object = serde_json::from_str(line).map_err(|why| match self {
+            Self::Export { .. } if why.is_eof() => {
+                "the export ends early, or this line is truncated".into()
+            }
+            _ => describe(&why),
+        })?;
+        match self {
+            Self::ExportEnded => return Err("it follows the last line of the export".into()),
+            Self::Start if object.has("catena_export") => {
+                let format = object.integer::<u32>("catena_export")?.unwrap_or_default();
+                if format != FORMAT {
+                    return Err(format!(
+                        "the export has format {format}, this build reads {FORMAT}"
+                    ));
+                }
+                summary.cluster_id = Some(
+                    object
+                        .text("cluster_id")?
+                        .ok_or("`cluster_id` is missing")?,
+                );
+                *self = Self::Export {
+                    as_written: Tally::default(),
+                    canonical: Tally::default(),
+                };
+                return Ok(None);
+            }
+            Self::Export {
+                as_written,
+                canonical,
+            } if object.has("crc32") && !object.has("key") => {
+                let last: LastLine = serde_json::from_str(line).map_err(|why| describe(&why))?;
+                if last != as_written.last_line() && last != canonical.last_line() {
+                    return Err(
+                        "the checksum does not match: the export was changed or is corrupt; \
+                                to import edited rows, remove its first and last line"
+                            .into(),
+                    );
+                }
+                *self = Self::ExportEnded;
+                return Ok(None);
+            }
+            Self::Export {
+                as_written,
+                canonical,
+            } => {
+                let row = RowLine {
+                    key: JsonBytes::from(&object.required_bytes("key")?[..]),
+                    value: JsonBytes::from(&object.required_bytes("value")?[..]),
+                    version: object.integer("version")?.ok_or("`version` is missing")?,
+                    ttl_ms: object.integer("ttl_ms")?,
+                };
+                as_written.add(line.as_bytes());
+                canonical.add(&serde_json::to_vec(&row).map_err(|why| why.to_string())?);
+                let bytes = |json: JsonBytes| json.bytes().map_err(|why| why.to_string());
+                let (key, value) = (bytes(row.key)?.into(), bytes(row.value)?.into());
+                return Row::new(
+                    key,
+                    value,
+                    row.ttl_ms.map(Duration::from_millis).map(at_least_1_ms),
+                )
+                .map(Some);
+            }
+            Self::Start | Self::Plain if object.has("crc32") && !object.has("key") => {
+                return Err("it ends an export whose first line is missing".into());
+            }
+            Self::Start | Self::Plain => *self = Self::Plain,
+        }
+        if let Some(name) = object.unknown().filter(|_| summary.warnings.is_empty()) {
+            summary
+                .warnings
+                .push(format!("unknown fields such as `{name}` are ignored"));
+        }
+        row(object).map(Some)
+    }
+}
+
+fn row(mut object: Object) -> Result<Row, String> {
+    if object
+        .text("op")?
+        .is_some_and(|op| !op.eq_ignore_ascii_case("put"))
+    {
+        return Err("an import only puts; `catena batch` takes other values of `op`".into());
+    }
+    let (key, value) = (
+        object.required_bytes("key")?,
+        object.required_bytes("value")?,
+    );
+    let ttl = object.ttl()?.and_then(|life| life.0);
+    Row::new(key, value, ttl.map(at_least_1_ms))
+}
+
+/// `scan` and `export` print 0 for a key that is about to expire, which is not a valid TTL.
+fn at_least_1_ms(ttl: Duration) -> Duration {
+    ttl.max(Duration::from_millis(1))
+}

@@ -1,0 +1,216 @@
+//! `catena import`: writes the rows of an export, of JSON lines or of CSV into a cluster.
+//!
+//! The input is read twice: first it is checked as a whole, then it is written.
+
+mod csv_rows;
+mod json_rows;
+mod rows;
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, Read, Seek, Write};
+use std::os::fd::AsFd;
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+use catena_client::{Client, Error, Options};
+use catena_input::{limits, text};
+use futures::future::join_all;
+use indicatif::ProgressBar;
+use serde::Serialize;
+
+use self::rows::{Row, Rows, Summary};
+use crate::cli::Global;
+use crate::cli::arguments;
+use crate::cli::exit::{Exit, Failure};
+use crate::cli::output::{Output, note};
+
+/// Rows that are written concurrently.
+const CHUNK_ROWS_MAX: usize = 512;
+/// Bytes that are written concurrently, not counting the last row of a chunk.
+const CHUNK_BYTES_MAX: usize = 8 << 20;
+const FORMATS_HELP: &str = "nothing was written; use a complete `catena export`, JSON lines with \
+                            `key` and `value`, or CSV with `key` and `value` columns";
+
+/// Arguments of `catena import`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+The format is detected from the content:
+  a file of `catena export`   its checksum is verified
+  JSON lines                  {\"key\":\"a\",\"value\":\"1\"}, as `catena scan --output json` prints them
+  CSV                         a header with `key` and `value`, separated by commas, semicolons or tabs
+A row may have `ttl` (30s) or `ttl_ms`, which counts from the import. The last row of a key wins.
+
+The whole input is checked before anything is written; input from a pipe is kept in $TMPDIR for that.
+Existing keys are overwritten and other keys stay. Exit status 6 means that a part may have been
+written: run the import again.
+
+Examples:
+  catena import /srv/backup/users.jsonl --dry-run
+  catena import users.csv
+  catena export - --endpoints old:7401 | catena import - --endpoints new:7401")]
+pub(crate) struct Args {
+    /// The file; `-` is stdin
+    #[arg(value_parser = arguments::path(), default_value = "-")]
+    file: PathBuf,
+    /// Only check the input and count its rows
+    #[arg(long)]
+    dry_run: bool,
+}
+
+#[derive(Serialize)]
+struct DoneLine {
+    rows: u64,
+    /// Only an export has one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    from_cluster_id: Option<String>,
+    dry_run: bool,
+}
+
+/// Copies what is read to a temporary file.
+struct Tee<'a> {
+    input: &'a File,
+    copy: &'a File,
+}
+
+impl Read for Tee<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let count = self.input.read(buffer)?;
+        self.copy
+            .write_all(&buffer[..count])
+            .map_err(temporary_file_failed)?;
+        Ok(count)
+    }
+}
+
+fn temporary_file_failed(why: io::Error) -> io::Error {
+    io::Error::other(format!("cannot copy the input to a file in $TMPDIR: {why}"))
+}
+
+/// Checks the whole input, and returns a file that is positioned at the start of the same content.
+fn check(path: &Path, is_dry_run: bool) -> io::Result<(File, Summary)> {
+    let mut file = match path.as_os_str() == "-" {
+        true => File::from(io::stdin().as_fd().try_clone_to_owned()?),
+        false => text::open(path, limits::IMPORT)?,
+    };
+    if file.metadata()?.is_file() {
+        let start = file.stream_position()?;
+        let summary = Rows::new(&file, limits::IMPORT)?.check()?;
+        file.seek(io::SeekFrom::Start(start))?;
+        return Ok((file, summary));
+    }
+    if is_dry_run {
+        let summary = Rows::new(&file, limits::IMPORT_PIPE)?.check()?;
+        return Ok((file, summary));
+    }
+    let mut copy = tempfile::tempfile().map_err(temporary_file_failed)?;
+    let tee = Tee {
+        input: &file,
+        copy: &copy,
+    };
+    let summary = Rows::new(tee, limits::IMPORT_PIPE)?.check()?;
+    copy.rewind()?;
+    Ok((copy, summary))
+}
+
+fn unreadable(what: &str, why: &io::Error) -> Failure {
+    match why.kind() {
+        io::ErrorKind::InvalidData => {
+            Failure::new(Exit::Failed, "damaged", what, why.to_string(), FORMATS_HELP)
+        }
+        _ => Failure::local(what, why, "name a readable file, or - for stdin"),
+    }
+}
+
+/// Runs the command.
+pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Result<(), Failure> {
+    let what = format!("import {}", args.file.display());
+    let spinner = ProgressBar::new_spinner().with_message("checking the input");
+    spinner.enable_steady_tick(std::time::Duration::from_millis(200));
+    let checked = check(&args.file, args.dry_run);
+    spinner.finish_and_clear();
+    let (file, summary) = checked.map_err(|why| unreadable(&what, &why))?;
+    for warning in &summary.warnings {
+        note(&format!("warning: {what}: {warning}\n"));
+    }
+    let rows = summary.rows;
+    if !args.dry_run {
+        write_all(file, rows, &what, global).await?;
+    }
+    if output.is_json() {
+        return output.json(&DoneLine {
+            rows,
+            from_cluster_id: summary.cluster_id,
+            dry_run: args.dry_run,
+        });
+    }
+    let said = match args.dry_run {
+        true => "whole; it would bring",
+        false => "brought",
+    };
+    let origin = summary.cluster_id.map(|id| format!(" of cluster {id}"));
+    output.line(format!("{said} {rows} keys{}", origin.unwrap_or_default()).as_bytes())
+}
+
+/// Writes input that has been checked.
+async fn write_all(file: File, rows: u64, what: &str, global: &Global) -> Result<(), Failure> {
+    // With a session, a write whose response is lost is retried.
+    let options = Options {
+        timeout: global.timeout,
+        connect_timeout: global.timeout,
+        ..Options::default()
+    };
+    let client = Client::connect(global.endpoints()?, options).await;
+    let client = client.map_err(|error| Failure::read("finding the cluster", &error))?;
+    let written = ProgressBar::new(rows);
+    let result = write_chunks(&client, file, what, &written).await;
+    let count = written.position();
+    written.finish_and_clear();
+    client.close().await;
+    result.map_err(|failure| failure.after_changes(count, "written"))
+}
+
+/// Writes chunk after chunk, and counts each acknowledged write in `written`.
+async fn write_chunks(
+    client: &Client,
+    file: File,
+    what: &str,
+    written: &ProgressBar,
+) -> Result<(), Failure> {
+    let unreadable = |why| unreadable(what, &why);
+    let mut rows = Rows::new(file, limits::IMPORT).map_err(unreadable)?;
+    loop {
+        let chunk = next_chunk(&mut rows).map_err(unreadable)?;
+        if chunk.is_empty() {
+            return Ok(());
+        }
+        // Every write is awaited: one that was dropped in flight would have an unknown outcome.
+        let results = join_all(chunk.into_values().map(|row| write(client, row))).await;
+        written.inc(results.iter().flatten().count() as u64);
+        let errors = results.into_iter().filter_map(Result::err);
+        if let Some(error) = errors.max_by_key(Error::is_unknown) {
+            return Err(Failure::write(what, &error));
+        }
+    }
+}
+
+/// Returns the next rows by key. Concurrent writes have no order, so only a key's last row is kept.
+fn next_chunk(rows: &mut Rows<impl Read>) -> io::Result<BTreeMap<Bytes, Row>> {
+    let (mut chunk, mut bytes) = (BTreeMap::new(), 0);
+    while chunk.len() < CHUNK_ROWS_MAX
+        && bytes < CHUNK_BYTES_MAX
+        && let Some(row) = rows.next_row()?
+    {
+        bytes += row.key.len() + row.value.len();
+        chunk.insert(row.key.clone(), row);
+    }
+    Ok(chunk)
+}
+
+async fn write(client: &Client, row: Row) -> Result<(), Error> {
+    match row.ttl {
+        Some(ttl) => client.put_for(row.key, row.value, ttl).await,
+        None => client.put(row.key, row.value).await,
+    }
+    .map(drop)
+}

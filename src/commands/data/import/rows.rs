@@ -1,0 +1,233 @@
+//! The rows of an import, in whichever format the input has.
+
+use std::io::{self, Chain, Cursor, Read};
+use std::time::Duration;
+
+use bytes::Bytes;
+use catena_input::limits::Limits;
+use catena_input::text::{Decoder, Lines, invalid};
+use catena_proto::limits::{KEY_BYTES_MAX, TTL_MAX, VALUE_BYTES_MAX};
+
+use super::csv_rows::CsvRows;
+use super::json_rows::JsonRows;
+
+/// The start of the input, in which the format and the CSV header are looked for.
+const START_BYTES_MAX: u64 = 64 << 10;
+
+/// A row that is within the cluster's limits.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Row {
+    pub(super) key: Bytes,
+    pub(super) value: Bytes,
+    pub(super) ttl: Option<Duration>,
+}
+
+impl Row {
+    /// Refuses what a node would refuse, so that no import stops halfway because of its input.
+    pub(super) fn new(key: Bytes, value: Bytes, ttl: Option<Duration>) -> Result<Self, String> {
+        if !(1..=KEY_BYTES_MAX).contains(&key.len()) {
+            let bytes = key.len();
+            return Err(format!(
+                "the key has {bytes} bytes; 1 to {KEY_BYTES_MAX} are allowed"
+            ));
+        }
+        if value.len() > VALUE_BYTES_MAX {
+            let bytes = value.len();
+            return Err(format!(
+                "the value has {bytes} bytes; the limit is {VALUE_BYTES_MAX}"
+            ));
+        }
+        if ttl > Some(TTL_MAX) {
+            return Err("the TTL is longer than 100 years".into());
+        }
+        Ok(Self { key, value, ttl })
+    }
+}
+
+/// The result of checking an input.
+#[derive(Debug, Default)]
+pub(super) struct Summary {
+    pub(super) rows: u64,
+    /// The cluster that an export was taken from.
+    pub(super) cluster_id: Option<String>,
+    /// The parts of the input that are not imported as they are written; one of each kind.
+    pub(super) warnings: Vec<String>,
+}
+
+type Decoded<R> = Chain<Cursor<Vec<u8>>, Decoder<R>>;
+
+enum Format<R> {
+    Json(Box<JsonRows<Decoded<R>>>),
+    Csv(Box<CsvRows<Decoded<R>>>),
+}
+
+/// A reader of rows.
+pub(super) struct Rows<R> {
+    format: Format<R>,
+    summary: Summary,
+}
+
+impl<R: Read> Rows<R> {
+    /// Detects the format.
+    pub(super) fn new(input: R, limits: Limits) -> io::Result<Self> {
+        let mut decoder = Decoder::new(input, limits)?;
+        let mut start = Vec::new();
+        decoder
+            .by_ref()
+            .take(START_BYTES_MAX)
+            .read_to_end(&mut start)?;
+        let first = start.trim_ascii_start().first().copied();
+        let mut summary = Summary::default();
+        let format = match first {
+            None | Some(b'{' | b'[') => {
+                let lines = Lines::new(Cursor::new(start).chain(decoder), limits);
+                Format::Json(Box::new(JsonRows::new(lines)))
+            }
+            Some(_) => {
+                let header = super::csv_rows::find_header(&start).ok_or_else(|| {
+                    invalid(
+                        "line 1 is not a JSON object, and there is no CSV header with `key` and `value`",
+                    )
+                })?;
+                start.drain(..header.offset);
+                let input = Cursor::new(start).chain(decoder);
+                Format::Csv(Box::new(CsvRows::new(input, header, &mut summary)?))
+            }
+        };
+        Ok(Self { format, summary })
+    }
+
+    /// Returns the next row, or `None` once the input has proved complete.
+    pub(super) fn next_row(&mut self) -> io::Result<Option<Row>> {
+        let row = match &mut self.format {
+            Format::Json(rows) => rows.next_row(&mut self.summary)?,
+            Format::Csv(rows) => rows.next_row(&mut self.summary)?,
+        };
+        self.summary.rows += u64::from(row.is_some());
+        Ok(row)
+    }
+
+    /// Reads all rows.
+    pub(super) fn check(mut self) -> io::Result<Summary> {
+        while self.next_row()?.is_some() {}
+        Ok(self.summary)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use catena_input::limits::IMPORT;
+
+    use super::*;
+    use crate::commands::data::dump::{FORMAT, Tally};
+
+    const JSON: &str = "{\"key\":\"a\",\"value\":\"1\",\"version\":3}\n\
+                        {\"key\":\"b\",\"value\":\"x,\\\"ä\\\"\\r\\n\",\"version\":4,\"ttl_ms\":5000}\n";
+
+    fn export() -> String {
+        let mut tally = Tally::default();
+        JSON.lines().for_each(|line| tally.add(line.as_bytes()));
+        let last = serde_json::to_string(&tally.last_line()).expect("JSON");
+        format!("{{\"catena_export\":{FORMAT},\"cluster_id\":\"c\"}}\n{JSON}{last}\n")
+    }
+
+    fn read(input: impl Read) -> Result<Vec<Row>, String> {
+        let mut rows = Rows::new(input, IMPORT).map_err(|why| why.to_string())?;
+        let all: io::Result<_> = std::iter::from_fn(|| rows.next_row().transpose()).collect();
+        all.map_err(|why| why.to_string())
+    }
+
+    #[test]
+    fn every_format_gives_the_same_rows() {
+        let expected = vec![
+            Row::new("a".into(), "1".into(), None).expect("valid"),
+            Row::new(
+                "b".into(),
+                "x,\"ä\"\r\n".into(),
+                Some(Duration::from_secs(5)),
+            )
+            .expect("valid"),
+        ];
+        let quoted = "\"x,\"\"ä\"\"\r\n\"";
+        for text in [
+            export(),
+            export().replace('\n', "\r\n"),
+            export().replace('\n', "\r"),
+            format!("\u{feff}\n{}\n", export().replace('\n', " \n\n")),
+            export().replace(r#""key":"a","value":"1""#, r#""value": "1", "key": "a""#),
+            export().replace('ä', "\\u00e4"),
+            JSON.to_owned(),
+            JSON.replace("\"1\"", "1")
+                .replace("\"ttl_ms\":5000", "\"ttl\":\"5s\""),
+            format!("key,value,TTL (ms)\na,1,\nb,{quoted},5000.0"),
+            format!(
+                "\u{feff}Users\r\n\r\n\"TTL\";Value;Key;note\r\n;1;a\r\n;;;\r\n5 s;{quoted};b;x\r\n"
+            ),
+            format!("key\tvalue\tttl\ra\t1\t\t\rb\t{quoted}\t5s\r"),
+        ] {
+            assert_eq!(read(text.as_bytes()).as_ref(), Ok(&expected), "{text}");
+            let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+            assert_eq!(read(&utf16[..]).as_ref(), Ok(&expected), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_truncated_or_changed_export_is_refused() {
+        let whole = export().into_bytes();
+        let checksummed = whole
+            .iter()
+            .position(|byte| *byte == b'\n')
+            .expect("a header");
+        for at in 0..whole.len() - 1 {
+            assert!(read(&whole[..at]).is_err(), "ends at {at}");
+            assert!(read(&whole[at + 1..]).is_err(), "starts at {at}");
+            let mut changed = whole.clone();
+            changed[at] ^= 1;
+            assert!(at < checksummed || read(&changed[..]).is_err(), "byte {at}");
+        }
+        assert!(read(&whole.repeat(2)[..]).is_err());
+    }
+
+    #[test]
+    fn a_refusal_names_the_place_and_the_cause() {
+        for (text, cause) in [
+            ("", "empty"),
+            ("a,1\n", "header"),
+            ("key,value,key\n", "twice"),
+            (
+                "key,value\na,1,5\n",
+                "row 1 after the header: it has 3 fields",
+            ),
+            ("key,value\na\n", "no `value`"),
+            ("key,value\n,1\n", "the key has 0 bytes"),
+            ("key,value\na,\"1\nb,2\n", "line 2: a quote is never closed"),
+            (
+                "key,value\ra,\"1\"2\r",
+                "line 2: text follows a closing quote",
+            ),
+            ("key,value,ttl_ms\na,1,0\n", "leave the field empty"),
+            ("[{\"key\":\"a\",\"value\":\"1\"}]", "not an array"),
+            ("\n{\"key\":\"a\"}", "line 2: `value` is missing"),
+            ("{\"key\":\"a\",\"value\":1.50}", "in quotes"),
+            (
+                "{\"op\":\"append\",\"key\":\"a\",\"value\":\"1\"}",
+                "catena batch",
+            ),
+            (
+                "{\"key\":\"a\",\"value\":\"1\",\"ttl\":\"200y\"}",
+                "100 years",
+            ),
+        ] {
+            let why = read(text.as_bytes()).expect_err(text);
+            assert!(why.contains(cause), "{text}: {why}");
+        }
+    }
+
+    #[test]
+    fn an_endless_row_is_refused() {
+        for start in ["{\"key\":\"", "key,value\na,\""] {
+            let why = read(start.as_bytes().chain(io::repeat(b'x'))).expect_err(start);
+            assert!(why.contains("too long"), "{why}");
+        }
+    }
+}

@@ -1,0 +1,289 @@
+//! The flat JSON objects of `batch` and `import`.
+//!
+//! Parsing stops at the first nested value, so an object takes no more memory than its text.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::{STANDARD_NO_PAD, URL_SAFE_NO_PAD};
+use bytes::Bytes;
+use catena_input::quantity;
+use serde::de::{self, DeserializeSeed, IgnoredAny, MapAccess, SeqAccess, Visitor};
+use serde::{Deserialize, Deserializer};
+
+use crate::cli::arguments::{self, Life};
+
+/// The fields that any line may have. The values of others are skipped.
+const NAMES: [&str; 16] = [
+    "op",
+    "key",
+    "value",
+    "version",
+    "absent",
+    "present",
+    "by",
+    "ttl",
+    "ttl_ms",
+    "shard",
+    "seq",
+    "lag_ms",
+    "catena_export",
+    "cluster_id",
+    "rows",
+    "crc32",
+];
+const BYTES_FORM: &str = "a string in quotes, or {\"base64\":\"…\"}";
+/// Floats up to this magnitude represent whole numbers exactly.
+const EXACT_FLOAT_MAX: f64 = (1u64 << 53) as f64;
+
+#[derive(Debug)]
+enum Field {
+    Null,
+    Bool(bool),
+    Integer(i128),
+    Float(f64),
+    Text(String),
+    Base64(String),
+}
+
+/// One object. Each accessor removes its field, and treats `null` as absent.
+#[derive(Debug, Default)]
+pub(super) struct Object {
+    fields: BTreeMap<&'static str, Field>,
+    /// The first name that is not in [`NAMES`].
+    unknown: Option<String>,
+}
+
+impl Object {
+    /// Returns true if the field is present.
+    pub(super) fn has(&self, name: &str) -> bool {
+        !matches!(self.fields.get(name), None | Some(Field::Null))
+    }
+
+    /// Returns true if the field is written as `null`.
+    pub(super) fn is_null(&self, name: &str) -> bool {
+        matches!(self.fields.get(name), Some(Field::Null))
+    }
+
+    /// Returns the first name that no line may have.
+    pub(super) fn unknown(&self) -> Option<&str> {
+        self.unknown.as_deref()
+    }
+
+    /// Returns a field that no accessor has taken.
+    pub(super) fn unused(&self) -> Option<&str> {
+        self.unknown()
+            .or_else(|| self.fields.keys().next().copied())
+    }
+
+    fn take(&mut self, name: &str) -> Option<Field> {
+        let field = self.fields.remove(name);
+        field.filter(|field| !matches!(field, Field::Null))
+    }
+
+    /// Takes a string, or the digits of a number.
+    pub(super) fn text(&mut self, name: &str) -> Result<Option<String>, String> {
+        Ok(match self.take(name) {
+            None => None,
+            Some(Field::Text(text)) => Some(text),
+            Some(Field::Integer(number)) => Some(number.to_string()),
+            Some(Field::Float(number)) if number.abs() <= EXACT_FLOAT_MAX => {
+                Some(number.to_string())
+            }
+            Some(_) => return Err(format!("`{name}` must be a string or a 64-bit number")),
+        })
+    }
+
+    /// Takes a whole number, with or without quotes.
+    pub(super) fn integer<T: std::str::FromStr>(
+        &mut self,
+        name: &str,
+    ) -> Result<Option<T>, String> {
+        let parse = |text: String| {
+            let number = text.trim().parse();
+            number.map_err(|_| format!("`{name}` is not a whole number in its range"))
+        };
+        self.text(name)?.map(parse).transpose()
+    }
+
+    /// Takes `true` or `false`.
+    pub(super) fn flag(&mut self, name: &str) -> Result<Option<bool>, String> {
+        match self.take(name) {
+            None => Ok(None),
+            Some(Field::Bool(flag)) => Ok(Some(flag)),
+            Some(_) => Err(format!("`{name}` must be true or false, without quotes")),
+        }
+    }
+
+    /// Takes a key or a value. A whole number stands for its digits; a fraction is refused, because
+    /// its spelling is lost by now.
+    pub(super) fn bytes(&mut self, name: &str) -> Result<Option<Bytes>, String> {
+        Ok(Some(match self.take(name) {
+            None => return Ok(None),
+            Some(Field::Text(text)) => text.into(),
+            Some(Field::Integer(number)) => number.to_string().into(),
+            Some(Field::Base64(text)) => {
+                let digits = text.trim_end_matches('=');
+                let decoded = STANDARD_NO_PAD.decode(digits);
+                let decoded = decoded.or_else(|why| URL_SAFE_NO_PAD.decode(digits).or(Err(why)));
+                let decoded = decoded.map_err(|why| format!("`{name}` is not valid base64: {why}"));
+                decoded?.into()
+            }
+            Some(_) => return Err(format!("`{name}` must be {BYTES_FORM}")),
+        }))
+    }
+
+    /// Takes a key or a value that must be present.
+    pub(super) fn required_bytes(&mut self, name: &str) -> Result<Bytes, String> {
+        self.bytes(name)?
+            .ok_or_else(|| format!("`{name}` is missing or null"))
+    }
+
+    /// Takes `ttl` or `ttl_ms`.
+    pub(super) fn ttl(&mut self) -> Result<Option<Life>, String> {
+        ttl(
+            self.text("ttl")?.as_deref(),
+            self.text("ttl_ms")?.as_deref(),
+        )
+    }
+}
+
+/// Parses a TTL that is given as a duration or as milliseconds, which may be zero.
+pub(super) fn ttl(ttl: Option<&str>, ttl_ms: Option<&str>) -> Result<Option<Life>, String> {
+    let life = match (ttl, ttl_ms) {
+        (None, None) => return Ok(None),
+        (Some(text), None) => arguments::life(text).map_err(|why| format!("`ttl`: {why}"))?,
+        (None, Some(text)) => {
+            let ms = quantity::milliseconds(text).map_err(|why| format!("`ttl_ms`: {why}"))?;
+            Life(Some(Duration::from_millis(ms)))
+        }
+        (Some(_), Some(_)) => return Err("`ttl` and `ttl_ms` are both set: keep one".into()),
+    };
+    Ok(Some(life))
+}
+
+/// Returns the message of a JSON error without its line, which the caller counts in the whole input.
+pub(super) fn describe(error: &serde_json::Error) -> String {
+    let text = error.to_string();
+    let cause = text
+        .rsplit_once(" at line ")
+        .map_or(&*text, |(cause, _)| cause);
+    match error.is_data() {
+        true => cause.to_owned(),
+        false => format!(
+            "{cause} at column {}: write one JSON object a line",
+            error.column()
+        ),
+    }
+}
+
+impl<'de> Deserialize<'de> for Object {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_any(ObjectVisitor)
+    }
+}
+
+struct ObjectVisitor;
+
+impl<'de> Visitor<'de> for ObjectVisitor {
+    type Value = Object;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("one JSON object a line")
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, _: A) -> Result<Object, A::Error> {
+        Err(de::Error::custom(
+            "write one object a line, not an array; `jq -c '.[]'` converts it",
+        ))
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Object, A::Error> {
+        let mut object = Object::default();
+        while let Some(written) = map.next_key::<String>()? {
+            let mut names = NAMES.into_iter();
+            let Some(name) = names.find(|name| name.eq_ignore_ascii_case(&written)) else {
+                map.next_value::<IgnoredAny>()?;
+                object
+                    .unknown
+                    .get_or_insert_with(|| written.chars().take(64).collect());
+                continue;
+            };
+            let field = map.next_value_seed(FieldVisitor(name))?;
+            if object.fields.insert(name, field).is_some() {
+                return Err(de::Error::duplicate_field(name));
+            }
+        }
+        Ok(object)
+    }
+}
+
+/// Reads the value of the named field.
+struct FieldVisitor(&'static str);
+
+impl<'de> DeserializeSeed<'de> for FieldVisitor {
+    type Value = Field;
+
+    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Field, D::Error> {
+        deserializer.deserialize_any(self)
+    }
+}
+
+impl<'de> Visitor<'de> for FieldVisitor {
+    type Value = Field;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.0 {
+            name @ ("key" | "value") => write!(f, "`{name}` to be {BYTES_FORM}"),
+            name => write!(f, "`{name}` to be a single value"),
+        }
+    }
+
+    fn visit_unit<E>(self) -> Result<Field, E> {
+        Ok(Field::Null)
+    }
+
+    fn visit_bool<E>(self, flag: bool) -> Result<Field, E> {
+        Ok(Field::Bool(flag))
+    }
+
+    fn visit_i64<E>(self, number: i64) -> Result<Field, E> {
+        Ok(Field::Integer(number.into()))
+    }
+
+    fn visit_u64<E>(self, number: u64) -> Result<Field, E> {
+        Ok(Field::Integer(number.into()))
+    }
+
+    fn visit_f64<E>(self, number: f64) -> Result<Field, E> {
+        Ok(Field::Float(number))
+    }
+
+    fn visit_str<E>(self, text: &str) -> Result<Field, E> {
+        Ok(Field::Text(text.to_owned()))
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, _: A) -> Result<Field, A::Error> {
+        Err(de::Error::invalid_type(
+            de::Unexpected::Other("array"),
+            &self,
+        ))
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Field, A::Error> {
+        let mut base64 = None;
+        while let Some(name) = map.next_key::<String>()? {
+            if name != "base64" {
+                map.next_value::<IgnoredAny>()?;
+            } else if base64.replace(map.next_value()?).is_some() {
+                return Err(de::Error::duplicate_field("base64"));
+            }
+        }
+        let object = de::Unexpected::Other("object");
+        base64
+            .map(Field::Base64)
+            .ok_or_else(|| de::Error::invalid_type(object, &self))
+    }
+}

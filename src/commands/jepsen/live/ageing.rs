@@ -1,0 +1,169 @@
+//! `catena jepsen live --workload ageing`: sets up a cluster on small disks and ages it.
+
+use std::collections::BTreeMap;
+use std::process::ExitCode;
+
+use catena_chainnode::engine::EngineKind;
+use catena_jepsen::live::ageing::{self, Cluster, LOG_RETAINED_BYTES, Outcome, Phase, Plan};
+use catena_jepsen::live::disks::SmallDisk;
+use catena_jepsen::live::lab::{Ground, Lab, Member};
+use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
+
+use super::LiveArgs;
+use crate::cli::exit::Failure;
+use crate::cli::output::format_bytes;
+use crate::cli::output::{Output, note};
+use crate::dev::layout::Layout;
+use crate::serve::memory_budget;
+
+/// The default size of each node's disk: twice the default memory budget.
+const DISK_BYTES_DEFAULT: u64 = 1 << 30;
+/// The smallest disk that holds a node's log and the data of the phases that fill no disk.
+const DISK_BYTES_MIN: u64 = 320 << 20;
+/// The largest disk. Disks are in memory, and so is the model of their contents.
+const DISK_BYTES_MAX: u64 = 64 << 30;
+const MEMORY_BUDGET_BYTES_DEFAULT: u64 = 512 << 20;
+/// The longest lease and a long link timeout: the load saturates a small machine, and failovers
+/// are not what this workload tests.
+const PATIENT_SETTINGS: &str = "lease_ms = 2000\nlink_silence_ms = 4000\n";
+
+/// The flags of the ageing workload.
+#[derive(Debug, clap::Args)]
+#[command(next_help_heading = "Options of --workload ageing")]
+pub(super) struct AgeingArgs {
+    /// Phases to repeat, separated by commas; each runs at least once [default: all]
+    #[arg(long, value_name = "LIST", value_delimiter = ',', value_parser = phase_parser())]
+    phases: Option<Vec<Phase>>,
+    /// Size of each node's disk, which is in memory; the work in a phase grows with it [default: 1GiB]
+    #[arg(long, value_name = "SIZE", value_parser = disk_size)]
+    disk_size: Option<u64>,
+    /// Memory budget of each node [default: 512MiB]
+    #[arg(long, value_name = "SIZE", value_parser = memory_budget)]
+    memory_budget: Option<u64>,
+}
+
+fn phase_parser() -> impl TypedValueParser<Value = Phase> {
+    let phases = Phase::ALL.iter();
+    let phases = phases.map(|phase| PossibleValue::new(phase.name()).help(phase.about()));
+    PossibleValuesParser::new(phases).try_map(|name| name.parse::<Phase>())
+}
+
+fn disk_size(text: &str) -> Result<u64, String> {
+    let size = catena_input::quantity::size(text)?;
+    if (DISK_BYTES_MIN..=DISK_BYTES_MAX).contains(&size) {
+        return Ok(size);
+    }
+    let (min, max) = (format_bytes(DISK_BYTES_MIN), format_bytes(DISK_BYTES_MAX));
+    Err(format!("a disk has from {min} to {max}"))
+}
+
+/// Refuses flags that do not apply to the chosen workload.
+pub(super) fn check_flags(args: &LiveArgs) -> Result<(), Failure> {
+    let (flags, why) = if args.is_ageing() {
+        let has_others = args.workload.as_ref().is_some_and(|list| list.len() > 1);
+        let has_faults = args
+            .faults
+            .as_ref()
+            .is_some_and(|kinds| !kinds.0.is_empty());
+        let flags = vec![
+            ("another workload", has_others),
+            ("--faults", has_faults),
+            ("--history", args.history.is_some()),
+            ("--report", args.report.is_some()),
+            ("--engine memory", args.engine == EngineKind::Memory),
+        ];
+        (flags, "cannot be combined with --workload ageing")
+    } else {
+        let flags = vec![
+            ("--phases", args.ageing.phases.is_some()),
+            ("--disk-size", args.ageing.disk_size.is_some()),
+            ("--memory-budget", args.ageing.memory_budget.is_some()),
+        ];
+        (flags, "applies only to --workload ageing")
+    };
+    match flags.into_iter().find(|(_, given)| *given) {
+        Some((flag, _)) => Err(Failure::usage(
+            "jepsen live",
+            format!("{flag} {why}"),
+            "leave it out, or choose another workload",
+        )),
+        None => Ok(()),
+    }
+}
+
+/// Runs the workload; the verdict is the exit status.
+pub(super) async fn run(
+    args: &LiveArgs,
+    ground: &Ground,
+    seed: u64,
+    output: &mut Output,
+) -> Result<ExitCode, Failure> {
+    let flags = &args.ageing;
+    let mut plan = Plan {
+        length: super::length(args),
+        seed,
+        phases: flags.phases.clone().unwrap_or_else(|| Phase::ALL.to_vec()),
+        writers: args.clients,
+        replicas: args.replicas(),
+        disk_bytes: flags.disk_size.unwrap_or(DISK_BYTES_DEFAULT),
+        memory_budget_bytes: flags.memory_budget.unwrap_or(MEMORY_BUDGET_BYTES_DEFAULT),
+    };
+    let layout = Layout::open(args.dir.as_deref())?;
+    let nodes = 1..=u64::from(args.nodes);
+    let directories = nodes.map(|id| (Member::Node(id), layout.node_dir(id)));
+    let lab = Lab::new(ground, &super::members(args)).await;
+    let lab = lab.map_err(|why| super::in_lab(&why))?;
+    let mut cluster = Cluster {
+        lab: &lab,
+        directories: directories.collect(),
+        disks: BTreeMap::new(),
+    };
+    mount_disks(&mut cluster, &mut plan)?;
+
+    let settings = format!("log_retained_bytes = {LOG_RETAINED_BYTES}\n{PATIENT_SETTINGS}");
+    let path = layout.settings_file();
+    std::fs::write(&path, settings).map_err(|why| super::cannot_write(&path, &why))?;
+    let mut description = super::cluster(args, &lab)?;
+    if let Some(bootstrap) = &mut description.to_bootstrap {
+        bootstrap.settings = true;
+    }
+    let budget = Some(plan.memory_budget_bytes.saturating_mul(args.nodes.into()));
+    super::start(args, seed, &layout, &description, &lab, budget).await?;
+
+    let progress = |line: &str| note(&format!("{line}\n"));
+    let summary = ageing::run(&cluster, &plan, ground.asked_to_stop(), &progress).await;
+    lab.kill_all(&super::members(args)).await;
+    if output.is_json() {
+        output.json(&summary)?;
+    } else {
+        output.line(summary.to_text().as_bytes())?;
+    }
+    output.flush()?;
+    Ok(ExitCode::from(match summary.outcome() {
+        Outcome::Good => 0,
+        Outcome::Bad => 1,
+        Outcome::Undecided => 6,
+    }))
+}
+
+/// Mounts a disk for each node. Where that is not allowed, removes the phases that need one.
+fn mount_disks(cluster: &mut Cluster<'_>, plan: &mut Plan) -> Result<(), Failure> {
+    let mounts = cluster.directories.iter().map(|(node, directory)| {
+        std::fs::create_dir_all(directory)?;
+        Ok((*node, SmallDisk::mount(directory, plan.disk_bytes)?))
+    });
+    let why = match mounts.collect::<std::io::Result<_>>() {
+        Ok(disks) => {
+            cluster.disks = disks;
+            return Ok(());
+        }
+        Err(why) => format!("cannot mount a disk: {why}"),
+    };
+    plan.phases.retain(|phase| !phase.fills_a_disk());
+    if plan.phases.is_empty() {
+        let help = "run as root, or choose among queue, churn and fill-delete";
+        return Err(Failure::usage("--phases", why, help));
+    }
+    note(&format!("left out: the phases that fill a disk: {why}\n"));
+    Ok(())
+}

@@ -1,0 +1,488 @@
+//! `catena jepsen live`: a cluster of real processes under load and faults, then its verdict.
+
+mod ageing;
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::time::Duration;
+
+use catena_chainnode::engine::EngineKind;
+use catena_jepsen::check::report::Verdict;
+use catena_jepsen::live::absent::Absent;
+use catena_jepsen::live::disks::FaultyDisk;
+use catena_jepsen::live::lab::{self, Ground, Lab, Launch, Member};
+use catena_jepsen::live::load::Workload;
+use catena_jepsen::live::nemesis::{Kind, Phase, Tools};
+use catena_jepsen::live::report;
+use catena_jepsen::live::run::{self, News, Plan};
+use catena_jepsen::live::summary::Summary;
+
+use crate::cli::exit::Failure;
+use crate::cli::output::{Output, note};
+use crate::dev::layout::{BootstrapEntry, ClusterFile, Layout, NodeEntry};
+use crate::dev::{bring_up, commands, randomness, store};
+use crate::serve::engine_parser;
+
+/// Copies of each shard, if there are so many nodes.
+const REPLICAS: u32 = 3;
+/// Two shards, so that chains share nodes: `append`, `bank` and `counter` lie in one, the rest in the other.
+const SPLIT_KEYS: [&str; 1] = ["m"];
+/// The default of `--history`.
+const HISTORY: &str = "live-history.jsonl";
+/// How long a new cluster may take until it serves.
+const BRING_UP_TIMEOUT: Duration = Duration::from_secs(90);
+
+/// Arguments of `catena jepsen live`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Each process gets a network namespace of its own where the machine allows it (root, and the tools ip, nft, tc);
+else all of them run on loopback, and the faults that this rules out are named and left out.
+
+Examples:
+  catena jepsen live --seconds 60                           every fault, every workload
+  catena jepsen live --seconds 30 --faults kill,partition --workload register,counter --history h.jsonl
+  catena jepsen live --hours 10 --report night.html         histories are checked as it goes, and old ones removed
+  catena jepsen live --seconds 60 --seed 7 --dir run7       the faults of seed 7; data and logs are kept
+  catena jepsen live --seconds 600 --without masters,store --faults kill,power-cut,rolling-restart
+                                                            static stability: nobody may miss them
+  catena jepsen live --workload ageing --seconds 1200       deletes, expiry and full disks: right contents, and
+                                                            bounded disk use, memory and latency
+  catena jepsen check --model catena h.jsonl                the verdict once more
+
+Exit status: 0 only if every history is linearizable and every promise was kept, 1 if not, 2 wrong usage,
+6 if something could not be decided, which is no pass.")]
+pub(crate) struct LiveArgs {
+    /// How long there are faults; healing, reading back and checking come after it [default: 60]
+    #[arg(long, value_name = "S", value_parser = clap::value_parser!(u64).range(1..=2_592_000))]
+    seconds: Option<u64>,
+    /// The same in hours
+    #[arg(long, value_name = "H", conflicts_with = "seconds", value_parser = clap::value_parser!(u64).range(1..=720))]
+    hours: Option<u64>,
+    /// Kinds of faults, separated by commas; or all, or none [default: all]
+    #[arg(long, value_name = "LIST", value_parser = kinds)]
+    faults: Option<Kinds>,
+    /// Parts of the control plane that are gone for the whole run: masters, store, or both
+    #[arg(long, value_name = "LIST", value_delimiter = ',')]
+    without: Vec<Absent>,
+    /// List the faults, what each does, and whether this machine can do it
+    #[arg(long)]
+    list_faults: bool,
+    /// What clients do, separated by commas; or ageing, which runs alone [default: all of register, counter, append,
+    /// scan, bank, ttl, watch]
+    #[arg(long, value_name = "LIST", value_delimiter = ',', value_parser = workload)]
+    workload: Option<Vec<WorkloadArg>>,
+    /// Clients for each workload, each with one operation in flight
+    #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..=200))]
+    clients: u64,
+    /// Where the history goes, as JSON lines; docs/reference/history-format.md describes it [default: live-history.jsonl]
+    #[arg(long, value_name = "FILE", value_parser = crate::cli::arguments::path())]
+    history: Option<PathBuf>,
+    /// Draw the run as an HTML page
+    #[arg(long, value_name = "FILE", value_parser = crate::cli::arguments::path())]
+    report: Option<PathBuf>,
+    /// The same seed chooses the same faults [default: drawn, and told]
+    #[arg(long, value_name = "SEED")]
+    seed: Option<u64>,
+    /// Storage nodes; chains have three members, and the rest are spares
+    #[arg(long, value_name = "N", default_value_t = 4, value_parser = clap::value_parser!(u32).range(1..=50))]
+    nodes: u32,
+    /// Masters
+    #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=7))]
+    masters: u32,
+    /// What keeps the nodes' states on disk
+    #[arg(long, value_parser = engine_parser(), value_name = "NAME", default_value_t)]
+    engine: EngineKind,
+    /// Keep the cluster's data and logs in this new folder [default: a temporary one, removed at exit]
+    #[arg(long, value_name = "DIR", value_parser = crate::cli::arguments::path())]
+    dir: Option<PathBuf>,
+    #[command(flatten)]
+    ageing: ageing::AgeingArgs,
+}
+
+impl LiveArgs {
+    fn is_ageing(&self) -> bool {
+        let mut workloads = self.workload.iter().flatten();
+        workloads.any(|workload| *workload == WorkloadArg::Ageing)
+    }
+
+    /// The workloads whose history is recorded.
+    fn recorded_workloads(&self) -> Vec<Workload> {
+        let Some(chosen) = &self.workload else {
+            return Workload::ALL.to_vec();
+        };
+        let recorded = chosen.iter().filter_map(|workload| match workload {
+            WorkloadArg::Recorded(workload) => Some(*workload),
+            WorkloadArg::Ageing => None,
+        });
+        recorded.collect()
+    }
+
+    fn replicas(&self) -> usize {
+        usize::try_from(REPLICAS.min(self.nodes)).unwrap_or(1)
+    }
+}
+
+/// One name in `--workload`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum WorkloadArg {
+    Recorded(Workload),
+    Ageing,
+}
+
+fn workload(name: &str) -> Result<WorkloadArg, String> {
+    if name == "ageing" {
+        return Ok(WorkloadArg::Ageing);
+    }
+    let recorded = name.parse().map(WorkloadArg::Recorded);
+    recorded.map_err(|why| format!("{why}; or ageing"))
+}
+
+/// The faults asked for.
+#[derive(Clone, Debug)]
+struct Kinds(Vec<Kind>);
+
+fn kinds(list: &str) -> Result<Kinds, String> {
+    match list {
+        "all" => Ok(Kinds(Kind::ALL.to_vec())),
+        "none" => Ok(Kinds(Vec::new())),
+        list => list
+            .split(',')
+            .map(|name| name.trim().parse())
+            .collect::<Result<_, _>>()
+            .map(Kinds),
+    }
+}
+
+/// Runs it; the verdict is the exit status.
+pub(crate) fn run(args: LiveArgs, output: &mut Output) -> Result<ExitCode, Failure> {
+    ageing::check_flags(&args)?;
+    // From here on this process may be the second one, inside namespaces that end with it.
+    match lab::enter().map_err(|why| in_lab(&why))? {
+        lab::Entered::Outside(status) => Ok(ExitCode::from(status)),
+        lab::Entered::Inside(ground) if args.list_faults => list_faults(&ground, output),
+        lab::Entered::Inside(ground) => {
+            crate::cli::runtime::run_multi_threaded(live(args, ground, output))
+        }
+    }
+}
+
+fn list_faults(ground: &Ground, output: &mut Output) -> Result<ExitCode, Failure> {
+    for kind in Kind::ALL {
+        let (name, does, missing) = (kind.name(), kind.describe(), kind.missing(ground));
+        if output.is_json() {
+            let line = serde_json::json!({ "fault": name, "does": does, "missing": missing });
+            output.json(&line)?;
+        } else {
+            let missing = missing.map_or_else(String::new, |why| format!(" (not here: {why})"));
+            output.line(format!("{name:<17}{does}{missing}").as_bytes())?;
+        }
+    }
+    output.flush()?;
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn live(args: LiveArgs, ground: Ground, output: &mut Output) -> Result<ExitCode, Failure> {
+    if !ground.is_apart() {
+        note(&format!("everything runs on loopback: {}\n", ground.why()));
+    }
+    let seed = match args.seed {
+        Some(seed) => seed,
+        // Short enough to be typed.
+        None => randomness::number()? % 1_000_000,
+    };
+    if args.is_ageing() {
+        return ageing::run(&args, &ground, seed, output).await;
+    }
+    let layout = Layout::open(args.dir.as_deref())?;
+    let members = members(&args);
+    let kinds = possible(&args, &ground)?;
+    let lab = Lab::new(&ground, &members).await;
+    let mut lab = lab.map_err(|why| in_lab(&why))?;
+    if kinds.contains(&Kind::Clock) {
+        lab = lab.with_clocks().map_err(|why| in_lab(&why))?;
+    }
+    let disks = disks(&args, &kinds, &layout, seed)?;
+    let cluster = cluster(&args, &lab)?;
+    start(&args, seed, &layout, &cluster, &lab, None).await?;
+    let tools = Tools {
+        lab: &lab,
+        cluster: cluster.cluster_id,
+        store: (!args.without.contains(&Absent::Store)).then(|| layout.store_dir()),
+        disks,
+        dirs: members
+            .iter()
+            .map(|member| (*member, dir(&layout, *member)))
+            .collect(),
+    };
+    let plan = Plan {
+        length: length(&args),
+        seed,
+        kinds,
+        workloads: args.recorded_workloads(),
+        clients: args.clients,
+        replicas: args.replicas(),
+        history: args.history.clone().unwrap_or_else(|| HISTORY.into()),
+    };
+    let summary = run::run(&tools, &plan, ground.asked_to_stop(), &tell).await;
+    let summary = summary.map_err(|why| {
+        Failure::local(
+            "the live run",
+            why,
+            "the harness failed, not the cluster: check its files and try again",
+        )
+    })?;
+    for member in members {
+        lab.kill(member).await;
+    }
+    write_report(&args, &summary)?;
+    if output.is_json() {
+        output.json(&summary.to_json())?;
+    } else {
+        output.line(summary.to_text().trim_end().as_bytes())?;
+    }
+    output.flush()?;
+    Ok(ExitCode::from(match summary.verdict() {
+        Verdict::Linearizable => 0,
+        Verdict::NotLinearizable => 1,
+        Verdict::Undecided => 6,
+    }))
+}
+
+fn length(args: &LiveArgs) -> Duration {
+    let hours = args.hours.map(|hours| hours * 3_600);
+    Duration::from_secs(hours.or(args.seconds).unwrap_or(60))
+}
+
+fn members(args: &LiveArgs) -> Vec<Member> {
+    let masters = (1..=u64::from(args.masters)).map(Member::Master);
+    let nodes = (1..=u64::from(args.nodes)).map(Member::Node);
+    masters.chain(nodes).collect()
+}
+
+fn dir(layout: &Layout, member: Member) -> PathBuf {
+    match member {
+        Member::Master(id) => layout.master_dir(id),
+        Member::Node(id) => layout.node_dir(id),
+    }
+}
+
+/// A disk that can fail for each node, if any fault asks for it: it lies in memory, and is slower than a real one.
+fn disks(
+    args: &LiveArgs,
+    kinds: &[Kind],
+    layout: &Layout,
+    seed: u64,
+) -> Result<BTreeMap<Member, FaultyDisk>, Failure> {
+    let is_needed = kinds.iter().any(|kind| kind.name().starts_with("disk-"));
+    let nodes = (1..=u64::from(args.nodes)).filter(|_| is_needed);
+    let mount = |id| {
+        let dir = layout.node_dir(id);
+        let mounted =
+            std::fs::create_dir_all(&dir).and_then(|()| FaultyDisk::mount(&dir, seed ^ id));
+        let mounted = mounted.map_err(|why| {
+            Failure::local(
+                format!("mounting a disk for node {id}"),
+                why,
+                "leave the faults out whose names begin with disk-",
+            )
+        })?;
+        Ok((Member::Node(id), mounted))
+    };
+    nodes.map(mount).collect()
+}
+
+/// The cluster as `catena dev` would describe it, at the lab's addresses.
+fn cluster(args: &LiveArgs, lab: &Lab) -> Result<ClusterFile, Failure> {
+    let entry = |member: Member, id: u64| {
+        let addresses = lab.address(member);
+        NodeEntry {
+            id,
+            addr: addresses.grpc,
+            http: addresses.http,
+            zone: String::new(),
+        }
+    };
+    Ok(ClusterFile {
+        cluster_id: randomness::cluster_id()?,
+        engine: args.engine.to_string(),
+        masters: (1..=u64::from(args.masters))
+            .map(|id| entry(Member::Master(id), id))
+            .collect(),
+        nodes: (1..=u64::from(args.nodes))
+            .map(|id| entry(Member::Node(id), id))
+            .collect(),
+        to_bootstrap: Some(BootstrapEntry {
+            replicas: REPLICAS.min(args.nodes),
+            // The first three: the last one is a spare.
+            nodes: 0,
+            split_keys: SPLIT_KEYS.map(String::from).to_vec(),
+            settings: false,
+        }),
+    })
+}
+
+/// Starts the cluster, whose nodes share `memory_budget`, and applies `--without`.
+async fn start(
+    args: &LiveArgs,
+    seed: u64,
+    layout: &Layout,
+    cluster: &ClusterFile,
+    lab: &Lab,
+    memory_budget: Option<u64>,
+) -> Result<(), Failure> {
+    store::make(layout)?;
+    note(&format!(
+        "seed {seed}: {} nodes, {} masters\n",
+        args.nodes, args.masters
+    ));
+    tokio::select! {
+        served = bring_up(layout, cluster, lab, memory_budget) => served?,
+        () = lab.ground().asked_to_stop() => return Err(stopped()),
+    }
+    for absent in &args.without {
+        let gone = absent.take_away(lab, &layout.store_dir()).await;
+        gone.map_err(|why| cannot_write(&layout.store_dir(), &why))?;
+        note(&format!("gone for the whole run: {absent}\n"));
+    }
+    Ok(())
+}
+
+/// Starts every process, and returns when every chain serves.
+async fn bring_up(
+    layout: &Layout,
+    cluster: &ClusterFile,
+    lab: &Lab,
+    memory_budget: Option<u64>,
+) -> Result<(), Failure> {
+    for (member, launch) in launches(layout, cluster, memory_budget)? {
+        let started = lab.start(member, launch).await;
+        started.map_err(|why| in_lab(&why))?;
+    }
+    let serving = tokio::time::timeout(BRING_UP_TIMEOUT, bring_up::under_masters(cluster));
+    if serving.await.is_err() {
+        let deaths = lab.deaths();
+        let death = deaths.first().map(|death| {
+            format!(
+                "{} ended: {}\n{}",
+                death.member, death.status, death.last_words
+            )
+        });
+        return Err(Failure::local(
+            "bringing the cluster up",
+            death.unwrap_or_else(|| format!("it does not serve after {BRING_UP_TIMEOUT:?}")),
+            "--dir DIR keeps the logs of its processes",
+        ));
+    }
+    // A master that is started again must never make a cluster anew.
+    let made = ClusterFile {
+        to_bootstrap: None,
+        ..cluster.clone()
+    };
+    for (member, launch) in launches(layout, &made, memory_budget)? {
+        lab.name_again(member, launch);
+    }
+    Ok(())
+}
+
+/// The processes of a cluster, as they are to be started on their hosts.
+pub(super) fn launches(
+    layout: &Layout,
+    cluster: &ClusterFile,
+    memory_budget: Option<u64>,
+) -> Result<Vec<(Member, Launch)>, Failure> {
+    let masters = cluster.masters.iter();
+    let masters = masters.map(|master| (Member::Master(master.id), layout.master_log(master.id)));
+    let nodes = cluster.nodes.iter();
+    let nodes = nodes.map(|node| (Member::Node(node.id), layout.node_log(node.id)));
+    let processes = commands::processes(layout, cluster, memory_budget)?;
+    let launches = masters
+        .chain(nodes)
+        .zip(processes)
+        .map(|((member, log), process)| {
+            let cmd = process.cmd;
+            (member, Launch { cmd, log })
+        });
+    Ok(launches.collect())
+}
+
+/// The faults that can be had on this machine, with this cluster; the others are named.
+fn possible(args: &LiveArgs, ground: &Ground) -> Result<Vec<Kind>, Failure> {
+    let mut possible = Vec::new();
+    let mut last = None;
+    for kind in args.faults.as_ref().map_or(Kind::ALL, |kinds| &kinds.0) {
+        let ruled_out = args.without.iter().find_map(|it| it.rules_out(*kind));
+        match ruled_out.map(String::from).or_else(|| kind.missing(ground)) {
+            None => possible.push(*kind),
+            Some(why) => {
+                note(&format!("left out: {kind}: {why}\n"));
+                last = Some((kind, why));
+            }
+        }
+    }
+    match last {
+        Some((kind, why)) if possible.is_empty() => Err(Failure::usage(
+            format!("--faults {kind}"),
+            format!("none of the faults asked for can be had: {why}"),
+            "run as root, or ask for kill and stop, which need nothing",
+        )),
+        _ => Ok(possible),
+    }
+}
+
+/// Progress, on stderr.
+fn tell(news: News) {
+    match news {
+        News::Part(words) => note(&format!("{words}\n")),
+        News::Fault(told) => match told.phase {
+            Phase::Begins => note(&format!("  {}\n", told.text)),
+            Phase::Ends => {}
+            Phase::LeftOut(why) => note(&format!("  left out: {}: {why}\n", told.text)),
+            Phase::Finding(what) => note(&format!("  FINDING after {}: {what}\n", told.text)),
+        },
+    }
+}
+
+fn write_report(args: &LiveArgs, summary: &Summary) -> Result<(), Failure> {
+    let Some(path) = &args.report else {
+        return Ok(());
+    };
+    let page = report::page(summary, &command(summary.seed));
+    std::fs::write(path, page).map_err(|why| cannot_write(path, &why))?;
+    note(&format!("the report is in {}\n", path.display()));
+    Ok(())
+}
+
+/// The command line that repeats the run.
+fn command(seed: u64) -> String {
+    let mut words: Vec<String> = std::env::args().skip(1).collect();
+    words.insert(0, "catena".into());
+    if !words.iter().any(|word| word.starts_with("--seed")) {
+        words.extend(["--seed".into(), seed.to_string()]);
+    }
+    words.join(" ")
+}
+
+fn cannot_write(path: &Path, why: &std::io::Error) -> Failure {
+    Failure::local(
+        format!("writing {}", path.display()),
+        why,
+        "name a file in a folder that can be written to",
+    )
+}
+
+pub(super) fn in_lab(why: &lab::LabError) -> Failure {
+    Failure::local(
+        "making hosts for the cluster's processes",
+        why,
+        "run as root, or as somebody who may do nothing special: then everything runs on loopback",
+    )
+}
+
+fn stopped() -> Failure {
+    Failure::local(
+        "the live run",
+        "it was stopped before the cluster served",
+        "",
+    )
+}

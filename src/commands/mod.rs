@@ -1,0 +1,112 @@
+//! The command tree, and dispatch from a parsed command line to the command's code.
+
+mod admin;
+mod completions;
+mod data;
+#[cfg(feature = "harness")]
+mod jepsen;
+#[cfg(not(feature = "harness"))]
+mod jepsen_disabled;
+#[cfg(test)]
+mod suggestion_tests;
+mod version;
+
+use std::process::ExitCode;
+
+use clap::{CommandFactory, Parser, Subcommand};
+
+use crate::cli::Global;
+use crate::cli::exit::Failure;
+use crate::cli::output::Output;
+use crate::cli::runtime::run_single_threaded;
+use crate::{bench, dev, serve};
+#[cfg(not(feature = "harness"))]
+use jepsen_disabled as jepsen;
+
+/// A parsed command line.
+#[derive(Debug, Parser)]
+#[command(
+    name = "catena",
+    version,
+    about = "A chain-replicated key-value store: client, servers and test tools",
+    after_help = EXAMPLES,
+    max_term_width = 110,
+    disable_help_subcommand = true,
+    arg_required_else_help = true
+)]
+pub(crate) struct Cli {
+    #[command(flatten)]
+    pub(crate) global: Global,
+    #[command(subcommand)]
+    command: Command,
+}
+
+const EXAMPLES: &str = "\
+Examples:
+  catena dev                                # run a local cluster
+  export CATENA_ENDPOINTS=127.0.0.1:7401    # any node; the others are discovered
+  catena put greeting hello
+  catena get greeting --output json
+  catena status
+
+Exit status:
+  0  success
+  1  failed; nothing was changed
+  2  usage error
+  3  not found
+  4  condition failed
+  5  unavailable; the operation was not applied
+  6  outcome unknown; the operation may have been applied";
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// Run a local cluster in the foreground
+    Dev(dev::Args),
+    /// Run a storage node or a master
+    #[command(subcommand)]
+    Serve(serve::Command),
+    #[command(flatten)]
+    Data(data::Command),
+    #[command(flatten)]
+    Admin(admin::Command),
+    /// Measure a cluster's throughput and latency
+    Bench(bench::Args),
+    /// Test correctness: simulation, model checking, live faults and history checking
+    Jepsen(jepsen::Args),
+    /// Print a shell completion script
+    Completions(completions::Args),
+    /// Show the version, build features and storage engines
+    #[command(after_help = "Examples:\n  catena version\n  catena version --output json")]
+    Version,
+}
+
+/// Runs the command and returns its exit status.
+pub(crate) fn run(cli: Cli) -> Result<ExitCode, Failure> {
+    let global = cli.global;
+    let mut output = Output::new(global.output);
+    match cli.command {
+        Command::Dev(args) => {
+            // Skips the flush: a thread of `dev` may be blocked on stdout and hold its lock.
+            return dev::run(args, global.output).map(|()| ExitCode::SUCCESS);
+        }
+        Command::Serve(command) => serve::run(command)?,
+        Command::Data(command) => run_single_threaded(data::run(command, &global, &mut output))?,
+        Command::Admin(command) => admin::run(command, &global, &mut output)?,
+        Command::Bench(args) => bench::run(args, &global, &mut output)?,
+        Command::Jepsen(args) => return jepsen::run(args, &mut output),
+        Command::Completions(args) => completions::run(args, Cli::command(), &mut output)?,
+        Command::Version => version::run(&mut output)?,
+    }
+    output.flush()?;
+    Ok(ExitCode::SUCCESS)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn command_tree_is_consistent() {
+        Cli::command().debug_assert();
+    }
+}

@@ -1,0 +1,78 @@
+//! The `catena` command: client commands, the node and master servers, and local test tools.
+//!
+//! This library exists for the binary, its tests and its examples. It has no stable API;
+//! applications use the `catena-client` crate.
+//!
+//! Each module may import only modules that are further down in this table.
+//!
+//! | Module | Purpose |
+//! |---|---|
+//! | `commands` | the command tree, and the data, admin and `jepsen` commands |
+//! | `dev`, `bench` | a local cluster of real processes; the load generator |
+//! | `serve` | configuration, startup and shutdown of a node or master process |
+//! | `config` | the TOML file formats |
+//! | `cli` | global flags, argument parsers, output formats and exit statuses |
+
+#![allow(
+    clippy::disallowed_methods,
+    reason = "runtime: commands use the clock, files and the network"
+)]
+
+mod bench;
+mod cli;
+mod commands;
+mod config;
+mod dev;
+mod serve;
+
+use std::process::ExitCode;
+
+use clap::{CommandFactory, Parser};
+
+use cli::exit::{Exit, Failure};
+use cli::output::{self, Format};
+use commands::Cli;
+
+/// Parses the process's arguments, runs the command, and returns its exit status.
+pub fn main() -> ExitCode {
+    let cli = match Cli::try_parse() {
+        Ok(cli) => cli,
+        Err(error) => return report_usage(&error),
+    };
+    let format = cli.global.output;
+    let _flush = FlushStderr;
+    commands::run(cli).unwrap_or_else(|failure| {
+        output::report(format, &failure);
+        failure.exit_code()
+    })
+}
+
+/// Returns the definition of the whole command line, from which the reference pages are generated.
+pub fn command() -> clap::Command {
+    Cli::command()
+}
+
+/// Writes the queued log lines when `main` returns or panics.
+struct FlushStderr;
+
+impl Drop for FlushStderr {
+    fn drop(&mut self) {
+        catena_daemon::stderr::flush();
+    }
+}
+
+/// Prints clap's result: help goes to stdout with status 0, a usage error to stderr with status 2.
+fn report_usage(error: &clap::Error) -> ExitCode {
+    let format = cli::requested_format(std::env::args_os());
+    if !error.use_stderr() || format == Format::Table {
+        // If the stream is closed, there is nowhere to report that.
+        let _ = error.print();
+        return ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(Exit::Usage as u8));
+    }
+    let text = error.render().to_string();
+    let text = text.trim().trim_start_matches("error: ");
+    let (why, help) = text.split_once("\n\n").unwrap_or((text, ""));
+    let failure = Failure::usage("command line", why, help);
+    output::report(format, &failure);
+    failure.exit_code()
+}
