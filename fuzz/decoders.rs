@@ -8,13 +8,13 @@ use bytes::Bytes;
 use catena_chainnode::replica::Meta;
 use catena_client::plan::watch::{parse_token, token};
 use catena_proto::call::{
-    BatchCall, Call, CallId, GetAnswer, GetCall, RoutesPage, ScanCall, ScanPage,
+    BatchCall, Call, CallId, GetCall, GetResponse, RoutesPage, ScanCall, ScanPage,
 };
 use catena_proto::codec::Frame;
 use catena_proto::config::ClusterConfig;
 use catena_proto::conversion::chain::{LinkOpen, page_checksum};
 use catena_proto::conversion::config::ParsedDelta;
-use catena_proto::conversion::frames::{Answers, Calls, LinkFrame, put_answer};
+use catena_proto::conversion::frames::{Calls, LinkFrame, Responses, put_response};
 use catena_proto::conversion::pipe;
 use catena_proto::conversion::write::WriteOrBatch;
 use catena_proto::ids::{Epoch, Incarnation, Origin, Seq, ShardId};
@@ -151,16 +151,17 @@ fn pipe_calls(frame: &Bytes) {
 }
 
 fn pipe_answers(frame: &Bytes) {
-    let read = |frame: &Bytes| Answers::of(frame).collect::<Result<Vec<_>, _>>().ok();
+    let read = |frame: &Bytes| Responses::of(frame).collect::<Result<Vec<_>, _>>().ok();
     let generated = wire::PipeResponse::decode(&frame[..]).ok().map(|frame| {
-        let answer = |told: wire::Response| (CallId::new(told.id), pipe::answer(told.result));
+        let answer =
+            |told: wire::Response| (CallId::new(told.id), pipe::parse_response(told.result));
         frame.responses.into_iter().map(answer).collect::<Vec<_>>()
     });
     assert_eq!(read(frame), generated);
     for (id, answer) in generated.unwrap_or_default() {
         let Ok(answer) = answer else { continue };
         let mut again = Frame::default();
-        put_answer(&mut again, id, &answer);
+        put_response(&mut again, id, &answer);
         assert_eq!(read(&again.to_bytes()), Some(vec![(id, Ok(answer))]));
     }
 }
@@ -194,7 +195,7 @@ pub fn unary(data: &[u8]) {
     write::<wire::BatchRequest>(data);
     read::<BatchCall, wire::BatchRequest>(data);
     read::<GetCall, wire::GetRequest>(data);
-    read::<GetAnswer, wire::GetResponse>(data);
+    read::<GetResponse, wire::GetResponse>(data);
     read::<ScanCall, wire::ScanRequest>(data);
     let _ = wire::RoutesResponse::decode(data).map(RoutesPage::try_from);
 }

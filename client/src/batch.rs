@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use catena_proto::batch::{self, Change, ChangeOp, Condition};
-use catena_proto::call::WriteAnswer;
+use catena_proto::call::WriteResponse;
 use catena_proto::ids::{Seq, ShardId};
 use catena_proto::op::{Expect, Outcome, Row};
 
-use crate::answer::{Previous, Swap, Value, Written};
 use crate::client::{unexpected, written};
+use crate::response::{Previous, Swap, Value, Written};
 use crate::{Cause, Client, Error};
 
 /// Conditions and changes that are decided at once: if every condition holds, every change is made, or else none.
@@ -19,7 +19,7 @@ use crate::{Cause, Client, Error};
 ///
 /// ```no_run
 /// # async fn example(client: catena_client::Client) -> Result<(), catena_client::Error> {
-/// use catena_client::{Batch, BatchDone, Expect};
+/// use catena_client::{Batch, BatchOutcome, Expect};
 ///
 /// let transfer = Batch::new()
 ///     .expect("account/alice", Expect::Value("100".into()))
@@ -40,9 +40,9 @@ pub struct Batch {
 
 /// What a batch is answered.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct BatchAnswer {
+pub struct BatchResponse {
     /// What was done.
-    pub done: BatchDone,
+    pub done: BatchOutcome,
     /// The rows that it read, in order. `None` if it read none, and in a rare case: an earlier try was executed and its
     /// answer lost. What it did is known then, what it read is not.
     pub rows: Option<Vec<Option<Value>>>,
@@ -50,7 +50,7 @@ pub struct BatchAnswer {
 
 /// A batch was decided.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum BatchDone {
+pub enum BatchOutcome {
     /// Every change was made; all keys that were written have this version.
     Written(Written),
     /// A condition did not hold, and the changes behind [`Batch::otherwise`] were made.
@@ -111,7 +111,12 @@ impl Batch {
 
     /// Sets a key's value for as long as `ttl`.
     #[must_use]
-    pub fn put_for(self, key: impl Into<Bytes>, value: impl Into<Bytes>, ttl: Duration) -> Self {
+    pub fn put_with_ttl(
+        self,
+        key: impl Into<Bytes>,
+        value: impl Into<Bytes>,
+        ttl: Duration,
+    ) -> Self {
         let (value, ttl) = (value.into(), Some(ttl));
         self.change(key, ChangeOp::Put { value, ttl })
     }
@@ -141,7 +146,7 @@ impl Batch {
         self.change(key, ChangeOp::SetTtl { ttl })
     }
 
-    /// Its conditions, as they are counted in [`BatchDone::Mismatch`].
+    /// Its conditions, as they are counted in [`BatchOutcome::Mismatch`].
     pub fn conditions(&self) -> impl Iterator<Item = (&Bytes, &Expect)> {
         self.inner.conditions.iter().map(|c| (&c.key, &c.expect))
     }
@@ -174,12 +179,12 @@ impl Client {
     /// Makes every change of the batch if every condition holds, or else none.
     ///
     /// # Errors
-    /// See [`Error`]; a condition that does not hold is [`BatchDone::Mismatch`], no error.
+    /// See [`Error`]; a condition that does not hold is [`BatchOutcome::Mismatch`], no error.
     /// [`Cause::CrossShard`](crate::Cause::CrossShard) when the keys lie in several shards, and the causes of
     /// `increment` and `append`: nothing was changed.
-    pub async fn batch(&self, batch: Batch) -> Result<BatchAnswer, Error> {
+    pub async fn batch(&self, batch: Batch) -> Result<BatchResponse, Error> {
         let has_else = !batch.inner.otherwise.is_empty();
-        let WriteAnswer {
+        let WriteResponse {
             shard,
             outcome,
             found,
@@ -190,7 +195,7 @@ impl Client {
                 let why = "batches with other changes need catena 0.2 on every node and master";
                 return Err(Error::Failed(Cause::NotReady(why.into())));
             }
-            Outcome::ConditionFailed { condition, actual } => BatchDone::Mismatch {
+            Outcome::ConditionFailed { condition, actual } => BatchOutcome::Mismatch {
                 condition: condition.into(),
                 actual,
                 shard,
@@ -199,12 +204,12 @@ impl Client {
                 version,
                 condition,
                 actual,
-            } => BatchDone::Otherwise {
+            } => BatchOutcome::Otherwise {
                 written: Written { version, shard },
                 condition: condition.into(),
                 actual,
             },
-            outcome => BatchDone::Written(written(shard, outcome)?),
+            outcome => BatchOutcome::Written(written(shard, outcome)?),
         };
         let value = |row: Row| Value {
             value: row.value,
@@ -214,7 +219,7 @@ impl Client {
             freshness: None,
         };
         let rows = found.map(|rows| rows.into_iter().map(|row| row.map(value)).collect());
-        Ok(BatchAnswer { done, rows })
+        Ok(BatchResponse { done, rows })
     }
 
     /// Sets a key's value, for as long as `ttl` if there is one, and tells what it held before.
@@ -250,13 +255,13 @@ impl Client {
     ///
     /// # Errors
     /// See [`Error`].
-    pub async fn put_for(
+    pub async fn put_with_ttl(
         &self,
         key: impl Into<Bytes>,
         value: impl Into<Bytes>,
         ttl: Duration,
     ) -> Result<Written, Error> {
-        let batch = Batch::new().put_for(key, value, ttl);
+        let batch = Batch::new().put_with_ttl(key, value, ttl);
         self.batch(batch).await?.written()
     }
 
@@ -264,7 +269,7 @@ impl Client {
     ///
     /// # Errors
     /// See [`Error`]; a condition that does not hold is [`Swap::Mismatch`], no error.
-    pub async fn compare_and_swap_for(
+    pub async fn compare_and_swap_with_ttl(
         &self,
         key: impl Into<Bytes>,
         expect: Expect,
@@ -273,9 +278,9 @@ impl Client {
     ) -> Result<Swap, Error> {
         let key = key.into();
         let batch = Batch::new().expect(key.clone(), expect);
-        let answer = self.batch(batch.put_for(key, value, ttl)).await?;
+        let answer = self.batch(batch.put_with_ttl(key, value, ttl)).await?;
         Ok(match answer.done {
-            BatchDone::Mismatch { actual, shard, .. } => Swap::Mismatch { actual, shard },
+            BatchOutcome::Mismatch { actual, shard, .. } => Swap::Mismatch { actual, shard },
             _ => Swap::Swapped(answer.written()?),
         })
     }
@@ -295,18 +300,18 @@ impl Client {
         let batch = Batch::new().expect(key.clone(), Expect::Present);
         let answer = self.batch(batch.set_ttl(key, ttl)).await?;
         Ok(match answer.done {
-            BatchDone::Mismatch { .. } => None,
+            BatchOutcome::Mismatch { .. } => None,
             _ => Some(answer.written()?),
         })
     }
 }
 
-impl BatchAnswer {
+impl BatchResponse {
     /// Of a batch without conditions: one that failed is no answer to it.
     fn written(&self) -> Result<Written, Error> {
         match self.done {
-            BatchDone::Written(done) => Ok(done),
-            BatchDone::Otherwise { .. } | BatchDone::Mismatch { .. } => {
+            BatchOutcome::Written(done) => Ok(done),
+            BatchOutcome::Otherwise { .. } | BatchOutcome::Mismatch { .. } => {
                 Err(unexpected(Outcome::ConditionFailed {
                     condition: 0,
                     actual: None,

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use catena_proto::call::WriteAnswer;
+use catena_proto::call::WriteResponse;
 use catena_proto::config::{ChainConfig, KeyRange, NodeInfo};
 use catena_proto::ids::{ClusterId, NodeId, ShardId};
 use catena_proto::limits::BATCH_OPS_MAX;
@@ -11,13 +11,14 @@ use catena_proto::op::{Expect, Outcome, WriteOp};
 use catena_proto::wire;
 use futures::{StreamExt, TryStreamExt};
 
-use crate::answer::{Consistency, Counter, Deleted, ScanRange, Swap, Value, Written, of_one_shard};
 use crate::batch::Batch;
-use crate::contact::{self, Core};
+use crate::context::Shared;
 use crate::limits::READS_AT_ONCE;
 use crate::plan::retry::Kind;
+use crate::request::{Consistency, ScanRange, of_one_shard};
+use crate::response::{Counter, Deleted, Swap, Value, Written};
+use crate::routing::discovery::{self, Core};
 use crate::scan::Scan;
-use crate::shared::Shared;
 use crate::watch::{Watch, WatchRange};
 use crate::{Cause, Error, Options};
 
@@ -56,7 +57,7 @@ impl Client {
         E::Item: Into<String>,
     {
         let endpoints = endpoints.into_iter().map(Into::into).collect();
-        let core = Arc::new(contact::connect(endpoints, options).await?);
+        let core = Arc::new(discovery::connect(endpoints, options).await?);
         Ok(Self { core })
     }
 
@@ -127,7 +128,7 @@ impl Client {
         value: impl Into<Bytes>,
     ) -> Result<Written, Error> {
         let value = value.into();
-        let WriteAnswer { shard, outcome, .. } = self
+        let WriteResponse { shard, outcome, .. } = self
             .shared()
             .write(key.into(), WriteOp::Put { value })
             .await?;
@@ -139,7 +140,7 @@ impl Client {
     /// # Errors
     /// See [`Error`].
     pub async fn delete(&self, key: impl Into<Bytes>) -> Result<Deleted, Error> {
-        let WriteAnswer { shard, outcome, .. } =
+        let WriteResponse { shard, outcome, .. } =
             self.shared().write(key.into(), WriteOp::Delete).await?;
         match outcome {
             Outcome::Deleted { version, existed } => Ok(Deleted {
@@ -163,7 +164,7 @@ impl Client {
     ) -> Result<Swap, Error> {
         let value = value.into();
         let write = WriteOp::Cas { expect, value };
-        let WriteAnswer { shard, outcome, .. } = self.shared().write(key.into(), write).await?;
+        let WriteResponse { shard, outcome, .. } = self.shared().write(key.into(), write).await?;
         match outcome {
             Outcome::CasFailed { actual } => Ok(Swap::Mismatch { actual, shard }),
             outcome => written(shard, outcome).map(Swap::Swapped),
@@ -175,7 +176,7 @@ impl Client {
     /// # Errors
     /// See [`Error`]; [`Cause::NotANumber`] and [`Cause::Overflow`] change nothing.
     pub async fn increment(&self, key: impl Into<Bytes>, by: i64) -> Result<Counter, Error> {
-        let WriteAnswer { shard, outcome, .. } = self
+        let WriteResponse { shard, outcome, .. } = self
             .shared()
             .write(key.into(), WriteOp::Incr { by })
             .await?;
@@ -199,7 +200,7 @@ impl Client {
         suffix: impl Into<Bytes>,
     ) -> Result<Written, Error> {
         let suffix = suffix.into();
-        let WriteAnswer { shard, outcome, .. } = self
+        let WriteResponse { shard, outcome, .. } = self
             .shared()
             .write(key.into(), WriteOp::Append { suffix })
             .await?;

@@ -120,7 +120,7 @@ impl Error {
     /// Whether nothing was done because nobody was there to do it (exit status 5 of the CLI).
     #[must_use]
     pub const fn is_unavailable(&self) -> bool {
-        matches!(self, Self::Failed(cause) if cause.is_passing())
+        matches!(self, Self::Failed(cause) if cause.is_transient())
     }
 
     /// Whether asking again later can succeed *and* cannot do the work twice.
@@ -180,7 +180,7 @@ impl Cause {
 
     /// Whether the cause lies in the moment, not in the request.
     #[must_use]
-    pub const fn is_passing(&self) -> bool {
+    pub const fn is_transient(&self) -> bool {
         match self {
             Self::Unreachable(_)
             | Self::NoLeader(_)

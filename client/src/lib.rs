@@ -3,41 +3,40 @@
 //! `Ok`, [`Error::Failed`] or [`Error::Unknown`].
 
 mod admin;
-mod answer;
 mod batch;
 mod client;
-mod compaction;
-mod contact;
-mod data;
+mod compat;
+mod context;
 mod error;
+mod execute;
 mod limits;
 mod node;
 mod options;
 mod pipe;
 pub mod plan;
-mod refresh;
+mod request;
+mod response;
+mod routing;
 mod scan;
 mod session;
-mod shared;
-mod status;
-mod topology;
-mod turns;
 mod watch;
 
-pub use admin::{Events, Masters, Told, replica_sizes_at, status_at};
-pub use answer::{
-    Consistency, Counter, Deleted, Previous, ScanRange, ScanRow, Swap, Value, Written,
+pub use admin::{
+    Compaction, CompactionStatus, Events, Masters, ProcessStatus, compact_at, node_status_at,
+    replica_sizes_at, status_at,
 };
-pub use batch::{Batch, BatchAnswer, BatchDone};
+pub use batch::{Batch, BatchOutcome, BatchResponse};
 pub use catena_proto::call::Freshness;
 pub use catena_proto::config::{ChainConfig, KeyRange, NodeInfo};
 pub use catena_proto::ids::{ClusterId, NodeId, Seq, ShardId};
 pub use catena_proto::op::Expect;
-pub use catena_proto::watch::KeyNow;
+pub use catena_proto::watch::KeyChange;
 pub use client::Client;
-pub use compaction::{Compaction, CompactionStatus, compact_at};
+#[doc(hidden)]
+pub use compat::root::*;
 pub use error::{Cause, Error};
 pub use options::{Options, ReadFrom};
+pub use request::{Consistency, ScanRange};
+pub use response::{Counter, Deleted, Previous, ScanRow, Swap, Value, Written};
 pub use scan::Scan;
-pub use status::node_status_at;
 pub use watch::{Watch, WatchEvent, WatchRange};

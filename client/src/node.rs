@@ -21,7 +21,7 @@ use tonic::transport::{Channel, Endpoint};
 
 use crate::limits::{BULK_IN_FLIGHT_MAX, CONNECT_TRY, PROBE_EVERY, PROBE_TIMEOUT};
 use crate::pipe::{Dial, Pipe, keep_connected};
-use crate::turns::Turns;
+use crate::routing::balancer::Turns;
 use crate::{Cause, Error, Options};
 
 /// A task that ends with its owner.

@@ -18,11 +18,12 @@ use futures::Stream;
 use tokio::time::Instant;
 use tonic::Streaming;
 
-use crate::answer::{ScanRange, ScanRow, of_one_shard};
-use crate::data::from_status;
-use crate::plan::retry::{Kind, Trouble};
-use crate::shared::{Op, Shared, Target};
-use crate::topology::Lane;
+use crate::context::{Op, Shared, Target};
+use crate::execute::from_status;
+use crate::plan::retry::{AttemptError, Kind};
+use crate::request::{ScanRange, of_one_shard};
+use crate::response::ScanRow;
+use crate::routing::topology::Lane;
 use crate::{Cause, Client, Consistency, Error};
 
 /// A scan under way. Each page is linearizable by itself; the whole is not one snapshot, unless [`ScanRange::one_moment`]
@@ -125,7 +126,7 @@ impl Scan {
                             end: left.end.clone(),
                         });
                         // What breaks a limit would break it again.
-                        if !matches!(&trouble, Trouble::Refused(why) if why.reason == Reason::Invalid)
+                        if !matches!(&trouble, AttemptError::Refused(why) if why.reason == Reason::Invalid)
                         {
                             let shard = part.lane.shard;
                             return Err(Error::Failed(Cause::Interrupted(format!(
@@ -151,7 +152,12 @@ impl Scan {
         Ok(false)
     }
 
-    async fn turn(&mut self, shared: &Shared, left: &KeyRange, op: &Op) -> Result<Turned, Trouble> {
+    async fn turn(
+        &mut self,
+        shared: &Shared,
+        left: &KeyRange,
+        op: &Op,
+    ) -> Result<Turned, AttemptError> {
         let until = op.try_until(Instant::now());
         let wait = async {
             let part = match &mut self.part {
@@ -165,7 +171,7 @@ impl Scan {
             if !page.as_asked && part.is_new {
                 let why = "a member of catena 0.1 leaves out a part of what this scan asks for";
                 let refusal = Refusal::new(Reason::NotReady, why);
-                return Err(Trouble::Refused(Box::new(refusal)));
+                return Err(AttemptError::Refused(Box::new(refusal)));
             }
             let page = ScanPage::try_from(page).map_err(|error| stray(&error.to_string()))?;
             check_order(&page, left, self.wanted.reverse)?;
@@ -176,7 +182,7 @@ impl Scan {
         };
         match tokio::time::timeout_at(until, wait).await {
             Ok(turned) => turned,
-            Err(_) => Err(Trouble::Silent),
+            Err(_) => Err(AttemptError::Silent),
         }
     }
 
@@ -252,8 +258,9 @@ async fn open(
     wanted: &ScanRange,
     left: &KeyRange,
     op: &Op,
-) -> Result<Part, Trouble> {
-    let unknown = || Trouble::NotSent("the chain that holds the range is not known yet".into());
+) -> Result<Part, AttemptError> {
+    let unknown =
+        || AttemptError::NotSent("the chain that holds the range is not known yet".into());
     let lane = next_lane(shared, left, wanted.reverse).ok_or_else(unknown)?;
     let now_ms = shared.millis(Instant::now());
     let from = shared.topology.ground().options.read_from;
@@ -264,7 +271,7 @@ async fn open(
     let range = meet(left, &lane.range);
     if matches!(wanted.consistency, Consistency::AtLeast(_)) && range != *left {
         let why = of_one_shard(&format!("the range goes on beyond shard {}", lane.shard));
-        return Err(Trouble::Refused(Box::new(Refusal::new(
+        return Err(AttemptError::Refused(Box::new(Refusal::new(
             Reason::Invalid,
             why,
         ))));
@@ -314,7 +321,7 @@ fn meet(a: &KeyRange, b: &KeyRange) -> KeyRange {
 }
 
 /// A page continues where the last one ended, in order; anything else would lose or double rows unnoticed.
-fn check_order(page: &ScanPage, left: &KeyRange, reverse: bool) -> Result<(), Trouble> {
+fn check_order(page: &ScanPage, left: &KeyRange, reverse: bool) -> Result<(), AttemptError> {
     let rising = |pair: &[catena_proto::call::ScanRow]| pair[0].key < pair[1].key;
     let falling = |pair: &[catena_proto::call::ScanRow]| pair[0].key > pair[1].key;
     let ordered = match reverse {
@@ -334,6 +341,6 @@ fn check_order(page: &ScanPage, left: &KeyRange, reverse: bool) -> Result<(), Tr
 }
 
 /// A page that makes no sense: the scan asks again from where it stands.
-fn stray(what: &str) -> Trouble {
-    Trouble::Refused(Box::new(Refusal::new(Reason::Interrupted, what)))
+fn stray(what: &str) -> AttemptError {
+    AttemptError::Refused(Box::new(Refusal::new(Reason::Interrupted, what)))
 }

@@ -10,7 +10,7 @@ use catena_proto::op::RequestId;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-use crate::plan::session::{NoName, SessionPlan};
+use crate::plan::session::{NoRequestId, SessionPlan};
 
 /// See the module.
 #[derive(Debug)]
@@ -56,11 +56,11 @@ impl Sessions {
     }
 
     /// A name for a write, if there is one at once: as a rule.
-    pub(crate) fn name_now(self: &Arc<Self>) -> Result<Name, NoName> {
-        self.name_for(self.slots.try_acquire().map_err(|_| NoName::NoSlot)?)
+    pub(crate) fn name_now(self: &Arc<Self>) -> Result<Name, NoRequestId> {
+        self.name_for(self.slots.try_acquire().map_err(|_| NoRequestId::NoSlot)?)
     }
 
-    fn name_for(self: &Arc<Self>, permit: SemaphorePermit<'_>) -> Result<Name, NoName> {
+    fn name_for(self: &Arc<Self>, permit: SemaphorePermit<'_>) -> Result<Name, NoRequestId> {
         let request = self.plan.lock().take()?;
         // The name gives it back.
         permit.forget();
@@ -99,7 +99,7 @@ impl Sessions {
 
 impl Drop for Name {
     fn drop(&mut self) {
-        self.sessions.plan.lock().give_back(self.request);
+        self.sessions.plan.lock().release(self.request);
         self.sessions.slots.add_permits(1);
     }
 }

@@ -16,20 +16,20 @@ use catena_proto::call::Header;
 use catena_proto::config::{KeyRange, key_after};
 use catena_proto::errors::Reason;
 use catena_proto::ids::{NodeId, Seq, ShardId};
-use catena_proto::limits::{WATCH_MARK_EVERY, WATCH_SILENCE_MAX};
+use catena_proto::limits::{WATCH_PROGRESS_INTERVAL, WATCH_SILENCE_MAX};
 use catena_proto::op::Row;
-use catena_proto::watch::{KeyNow, WatchBatch, WatchCall, WatchFrom, WatchPosition};
+use catena_proto::watch::{KeyChange, WatchBatch, WatchCall, WatchFrom, WatchPosition};
 use catena_proto::wire;
 use futures::Stream;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::data::from_status;
+use crate::context::{Op, Shared, Target};
+use crate::execute::from_status;
 use crate::node::Task;
-use crate::plan::retry::{Kind, Trouble};
-use crate::plan::watch::{Cursor, TokenOf, parse_token, token};
-use crate::shared::{Op, Shared, Target};
-use crate::topology::{Lane, Topology};
+use crate::plan::retry::{AttemptError, Kind};
+use crate::plan::watch::{ClusterTag, Cursor, parse_token, token};
+use crate::routing::topology::{Lane, Topology};
 use crate::{Cause, Client, Error, Previous, ScanRange, Value};
 
 /// Messages that wait for the caller, those of all shards together.
@@ -41,7 +41,7 @@ pub struct WatchRange {
     range: KeyRange,
     from: WatchFrom,
     /// The cluster that these positions are of, if they say so.
-    of: Option<TokenOf>,
+    of: Option<ClusterTag>,
     previous: bool,
 }
 
@@ -110,7 +110,7 @@ pub struct WatchEvent {
     /// The key.
     pub key: Bytes,
     /// What became of it.
-    pub now: KeyNow,
+    pub now: KeyChange,
     /// What it held before, if [`WatchRange::with_previous`] asks for that. [`Previous::Lost`] for changes from before the
     /// watch came to the node that serves it: a position of long ago, or a fail-over.
     pub previous: Option<Previous>,
@@ -125,7 +125,7 @@ pub struct Watch {
     /// Followers whose trouble was returned: each goes on when its end is dropped.
     halted: Vec<oneshot::Sender<()>>,
     over: Option<Error>,
-    of: TokenOf,
+    of: ClusterTag,
     /// Previous values are wanted.
     previous: bool,
     _followers: Vec<Task>,
@@ -136,7 +136,7 @@ pub struct Watch {
 enum Message {
     Batch(WatchBatch),
     /// Nobody can go on at present; the follower waits until the caller comes again.
-    Trouble(Error, oneshot::Sender<()>),
+    AttemptError(Error, oneshot::Sender<()>),
     /// It cannot go on.
     Over(Error),
 }
@@ -201,7 +201,7 @@ impl Watch {
     /// The same, for whoever stops with `last`, an event that [`Watch::next`] returned just now: the place behind the
     /// record that it is of.
     #[must_use]
-    pub fn token_behind(&self, last: &WatchEvent) -> String {
+    pub fn token_after(&self, last: &WatchEvent) -> String {
         let positions = self.positions.values().copied();
         let positions = positions.map(|at| match at.shard == last.shard {
             true => WatchPosition {
@@ -226,7 +226,7 @@ impl Watch {
 
     /// Begins a follower for each shard, and waits until all have found their place.
     pub(crate) async fn begin(client: Client, wanted: WatchRange) -> Result<Self, Error> {
-        let of = TokenOf::from(client.cluster());
+        let of = ClusterTag::from(client.cluster());
         if wanted.of.is_some_and(|wanted| wanted != of) {
             let why = "the position is of another cluster".to_owned();
             return Err(Error::Failed(Cause::OutOfRange(why)));
@@ -334,7 +334,7 @@ struct Ended {
     at: Option<(Arc<Lane>, NodeId)>,
     /// It brought something.
     heard: bool,
-    trouble: Trouble,
+    trouble: AttemptError,
 }
 
 impl Follower {
@@ -349,11 +349,11 @@ impl Follower {
             if heard {
                 op = shared.begin(Kind::Repeatable);
             }
-            if let (Trouble::Refused(refusal), Some((lane, node))) = (&trouble, &at)
+            if let (AttemptError::Refused(refusal), Some((lane, node))) = (&trouble, &at)
                 && refusal.reason == Reason::Compacted
             {
                 let oldest = refusal.position.map_or(Seq::ZERO, |at| at.seq);
-                if let Some(oldest) = self.cursor.gone_at(*node, oldest, lane.member_ids()) {
+                if let Some(oldest) = self.cursor.mark_compacted(*node, oldest, lane.member_ids()) {
                     let compacted = self.compacted(oldest);
                     return self.end(compacted).await;
                 }
@@ -403,13 +403,14 @@ impl Follower {
     async fn listen(&mut self, shared: &Shared, op: &Op, first: usize) -> Ended {
         let now = Instant::now();
         let ended = |at, heard, trouble| Ended { at, heard, trouble };
-        let unknown = || Trouble::NotSent("the chain that holds the keys is not known yet".into());
+        let unknown =
+            || AttemptError::NotSent("the chain that holds the keys is not known yet".into());
         let Some(lane) = shared.topology.lane(&self.range.start) else {
             return ended(None, false, unknown());
         };
         let from = shared.topology.ground().options.read_from;
-        let may_ask = |member| self.cursor.may_ask(member);
-        let node = lane.reader_of(from, first + op.tries(), shared.millis(now), may_ask);
+        let is_candidate = |member| self.cursor.is_candidate(member);
+        let node = lane.reader_of(from, first + op.tries(), shared.millis(now), is_candidate);
         let Some(node) = node.cloned() else {
             return ended(None, false, unknown());
         };
@@ -430,17 +431,21 @@ impl Follower {
         let mut messages = match timeout_at(op.try_until(now), asked).await {
             Ok(Ok(response)) => response.into_inner(),
             Ok(Err(status)) => return ended(at, false, from_status(&status)),
-            Err(_) => return ended(at, false, Trouble::Silent),
+            Err(_) => return ended(at, false, AttemptError::Silent),
         };
         let mut heard = false;
         loop {
             let message = match timeout(WATCH_SILENCE_MAX, messages.message()).await {
                 Ok(Ok(Some(message))) => message,
                 Ok(Ok(None)) => {
-                    return ended(at, heard, Trouble::Lost("the node has ended it".into()));
+                    return ended(
+                        at,
+                        heard,
+                        AttemptError::Lost("the node has ended it".into()),
+                    );
                 }
                 Ok(Err(status)) => return ended(at, heard, from_status(&status)),
-                Err(_) => return ended(at, heard, Trouble::Silent),
+                Err(_) => return ended(at, heard, AttemptError::Silent),
             };
             let before = self.cursor.position();
             let taken = WatchBatch::try_from(message).map_err(|why| why.to_string());
@@ -451,11 +456,12 @@ impl Follower {
             });
             let batch = match taken {
                 Ok(batch) => batch,
-                Err(why) => return ended(at, heard, Trouble::Lost(why.into())),
+                Err(why) => return ended(at, heard, AttemptError::Lost(why.into())),
             };
             // A member that always says where it is, and ends before the next change, does not count as one that goes on.
             let seq = |at: Option<WatchPosition>| at.map(|at| at.seq);
-            heard |= seq(before) < seq(self.cursor.position()) || now.elapsed() > WATCH_MARK_EVERY;
+            heard |= seq(before) < seq(self.cursor.position())
+                || now.elapsed() > WATCH_PROGRESS_INTERVAL;
             Topology::welcome(&lane, node.id());
             if let Some(begins) = self.begins.take() {
                 // What came with this message is still to be returned.
@@ -463,7 +469,11 @@ impl Follower {
             }
             if self.to.send(Message::Batch(batch)).await.is_err() {
                 // The watch was dropped, and this task ends with it.
-                return ended(at, heard, Trouble::Lost("nobody watches any more".into()));
+                return ended(
+                    at,
+                    heard,
+                    AttemptError::Lost("nobody watches any more".into()),
+                );
             }
         }
     }

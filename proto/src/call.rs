@@ -13,6 +13,9 @@ use crate::errors::Refusal;
 use crate::ids::{ClusterId, Epoch, Seq, SessionId, ShardId};
 use crate::op::{Command, Found, Outcome, RequestId, Row, WriteOp};
 
+#[doc(hidden)]
+pub use crate::compat::call::*;
+
 /// A request's name on one pipe: chosen by the client, echoed in the answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct CallId(u64);
@@ -90,7 +93,7 @@ pub enum CallBody {
 
 /// What a request on a pipe is answered.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Answer {
+pub enum CallResponse {
     /// The key exists.
     Row {
         /// Its value and version.
@@ -214,7 +217,7 @@ pub struct RoutesCall {
 
 /// The answer to a read of one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct GetAnswer {
+pub struct GetResponse {
     /// The shard that holds the key.
     pub shard: ShardId,
     /// Value and version; `None` when the key does not exist.
@@ -225,7 +228,7 @@ pub struct GetAnswer {
 
 /// The answer to a change of one key, or to a batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct WriteAnswer {
+pub struct WriteResponse {
     /// The shard that holds the key.
     pub shard: ShardId,
     /// What was decided and committed.

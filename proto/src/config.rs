@@ -125,7 +125,7 @@ impl ChainConfig {
 
     /// M3: the member whose data an operator made count in this very epoch, if that is what began it.
     #[must_use]
-    pub fn decreed(&self) -> Option<&Member> {
+    pub fn recovered_member(&self) -> Option<&Member> {
         self.members
             .first()
             .filter(|_| self.recovered == self.epoch)

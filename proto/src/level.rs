@@ -13,6 +13,9 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+#[doc(hidden)]
+pub use crate::compat::level::*;
+
 /// A level of the protocol; see the module.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
@@ -86,7 +89,7 @@ const _: () = assert!(Level::OLDEST.0 <= Level::NEWEST.0);
 
 /// What a process can speak, as it says on each connection.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Speaks {
+pub struct ProtocolRange {
     /// The version of its program, for people.
     pub program: String,
     /// The oldest level.
@@ -97,7 +100,7 @@ pub struct Speaks {
 
 /// Two processes that cannot work together, and the mend.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Foreign {
+pub enum IncompatibleProtocol {
     /// The other one is too old.
     #[error(
         "{who} runs catena {theirs}, which speaks up to level {speaks}; here catena {ours} needs level {needed}: upgrade {who}"
@@ -132,10 +135,10 @@ pub enum Foreign {
     },
 }
 
-impl Speaks {
+impl ProtocolRange {
     /// What this build speaks, as this version of the program.
     #[must_use]
-    pub fn as_program(version: &str) -> Self {
+    pub fn of_this_build(version: &str) -> Self {
         Self {
             program: version.to_owned(),
             oldest: Level::OLDEST,
@@ -162,14 +165,14 @@ impl Speaks {
         level: Level,
         who: impl fmt::Display,
         theirs: &Self,
-    ) -> Result<(), Foreign> {
+    ) -> Result<(), IncompatibleProtocol> {
         let named = |program: &str| match program {
             "" => "0.1 or older".to_owned(),
             named => named.to_owned(),
         };
         let needed = self.oldest.max(level);
         if theirs.newest < needed {
-            return Err(Foreign::TooOld {
+            return Err(IncompatibleProtocol::TooOld {
                 who: who.to_string(),
                 theirs: named(&theirs.program),
                 speaks: theirs.newest,
@@ -178,7 +181,7 @@ impl Speaks {
             });
         }
         if theirs.oldest > self.newest {
-            return Err(Foreign::TooNew {
+            return Err(IncompatibleProtocol::TooNew {
                 who: who.to_string(),
                 theirs: named(&theirs.program),
                 needed: theirs.oldest,
@@ -194,8 +197,8 @@ impl Speaks {
 mod tests {
     use super::*;
 
-    fn speaks(program: &str, oldest: u32, newest: u32) -> Speaks {
-        Speaks {
+    fn speaks(program: &str, oldest: u32, newest: u32) -> ProtocolRange {
+        ProtocolRange {
             program: program.to_owned(),
             oldest: Level::new(oldest),
             newest: Level::new(newest),
@@ -217,7 +220,11 @@ mod tests {
             let other = speaks("x", oldest, newest);
             assert_eq!(here.check(first, "node 2", &other), Ok(()));
         }
-        let older = here.check(first, "node 2", &Speaks::first_release(String::new()));
+        let older = here.check(
+            first,
+            "node 2",
+            &ProtocolRange::first_release(String::new()),
+        );
         assert_eq!(
             older.expect_err("too old").to_string(),
             "node 2 runs catena 0.1 or older, which speaks up to level 1; here catena 0.3.0 needs level 2: upgrade node 2"
@@ -229,6 +236,6 @@ mod tests {
         );
         // The cluster has risen: nobody comes back to it with the release before.
         let raised = here.check(Level::new(3), "node 2", &speaks("0.2.0", 1, 2));
-        assert!(matches!(raised, Err(Foreign::TooOld { .. })));
+        assert!(matches!(raised, Err(IncompatibleProtocol::TooOld { .. })));
     }
 }

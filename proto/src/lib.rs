@@ -7,10 +7,10 @@ pub mod batch;
 pub mod call;
 pub mod candidate;
 pub mod codec;
+mod compat;
 pub mod config;
 pub mod conversion;
 pub mod errors;
-pub mod figures;
 pub mod ids;
 pub mod level;
 pub mod limits;
@@ -27,8 +27,12 @@ pub mod rng;
 pub mod settings;
 pub mod shared_map;
 pub mod snapshot;
+pub mod stats;
 pub mod time;
 pub mod watch;
+
+#[doc(hidden)]
+pub use crate::compat::figures;
 
 #[allow(missing_docs, unreachable_pub, clippy::all, clippy::allow_attributes_without_reason, reason = "generated")]
 #[rustfmt::skip]

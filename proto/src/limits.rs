@@ -5,6 +5,9 @@
 
 use std::time::Duration;
 
+#[doc(hidden)]
+pub use crate::compat::limits::*;
+
 /// Longest key, in bytes. Keys are held in memory by overlays and indexes; etcd and TiKV users stay far below.
 pub const KEY_BYTES_MAX: usize = 4 << 10;
 /// Longest value, in bytes. A larger one would hold up a chain's frames for too long; bulk belongs in an object store.
@@ -20,10 +23,10 @@ pub const DELETE_RANGE_KEYS_MAX: u64 = 10_000;
 /// Longest time to live; a longer one is a mistake in the unit.
 pub const TTL_MAX: Duration = Duration::from_secs(100 * 365 * 86_400);
 /// Keys that a head expires with one record: as many as a batch may change.
-pub const EXPIRED_AT_ONCE_MAX: usize = 1000;
+pub const EXPIRY_BATCH_KEYS_MAX: usize = 1000;
 /// While keys of a shard wait for their end, its log time stands still no longer than this: the head writes an empty
 /// record. A failover then adds no more than this to a key's life, and `ttl_ms` is no older.
-pub const LOG_TIME_REST_MS: u64 = 1000;
+pub const LOG_TIME_TICK_MS: u64 = 1000;
 /// What the encoding of one record may add to its keys and values: headers, lengths, a session's result.
 pub const RECORD_OVERHEAD_BYTES_MAX: usize = 64 << 10;
 /// Largest encoded record; any batch fits into one.
@@ -59,13 +62,13 @@ pub const CALLS_BYTES_MAX: usize = 256 << 20;
 /// Scans that a node works on at once. One whose reader has stopped holds some pages, so all of them half a gigabyte at worst.
 pub const SCANS_PER_NODE_MAX: usize = 128;
 /// Bytes of answers that wait for the reader of one pipe; until it has read some, nothing more is read from it.
-pub const PIPE_ANSWERS_BYTES_MAX: usize = 4 << 20;
+pub const PIPE_RESPONSES_BYTES_MAX: usize = 4 << 20;
 /// Largest page of a scan, in bytes of keys and values; the page that holds the first row may exceed it by that row.
 pub const SCAN_PAGE_BYTES_MAX: usize = 1 << 20;
 /// Most rows in a page of a scan.
 pub const SCAN_PAGE_ROWS_MAX: usize = 10_000;
 /// Scans of one moment that a node serves at once: until such a scan ends, its engine keeps what is overwritten.
-pub const MOMENTS_PER_NODE_MAX: usize = 4;
+pub const SNAPSHOT_SCANS_PER_NODE_MAX: usize = 4;
 /// A message of a watch is closed at this size, in bytes of keys and values; it always takes at least one record whole.
 /// With [`WATCHES_PER_NODE_MAX`] it bounds what readers that have stopped reading can hold.
 pub const WATCH_BATCH_BYTES_TARGET: usize = 64 << 10;
@@ -73,15 +76,15 @@ pub const WATCH_BATCH_BYTES_TARGET: usize = 64 << 10;
 /// stopped reading holds some 512 KiB (messages, and what HTTP/2 buffers), so all of them together hold 512 MiB at worst.
 pub const WATCHES_PER_NODE_MAX: usize = 1024;
 /// Rows that a node keeps for watches that want to be told what keys held before, in bytes: some seconds of a busy shard.
-pub const EARLIER_BYTES_MAX: usize = 64 << 20;
+pub const PREV_VALUES_BYTES_MAX: usize = 64 << 20;
 /// What a watch may have on its way to a reader that does not read: its HTTP/2 window.
 pub const WATCH_WINDOW_BYTES: u32 = 256 << 10;
 /// The window of a connection that only watches use: as many as there can be do not hold up one another.
 pub const WATCH_CONNECTION_WINDOW_BYTES: u32 = WATCHES_PER_NODE_MAX as u32 * WATCH_WINDOW_BYTES;
 /// A watch without changes says at this pace how far it is: who goes on from there later reads little of the log again.
-pub const WATCH_MARK_EVERY: Duration = Duration::from_secs(1);
+pub const WATCH_PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// A watch ends at a member that has not been up to date for this long: another one may be. A failover takes less.
-pub const WATCH_BLIND_MAX: Duration = LEASE_MAX;
+pub const WATCH_OUT_OF_DATE_MAX: Duration = LEASE_MAX;
 /// Who watches and hears nothing for this long goes to another member: the node froze, or its machine is gone.
 pub const WATCH_SILENCE_MAX: Duration = Duration::from_secs(4);
 /// A reader that takes nothing for this long though there is something is told where to go on, and makes room for others.
@@ -134,9 +137,9 @@ pub const PENDING_BYTES_MAX: usize = 64 << 20;
 pub const PENDING_BYTES_PER_NODE_MAX: usize = 1 << 30;
 /// Bytes of applied groups that a replica keeps in memory for followers and watches that are a little behind; others read
 /// the log.
-pub const KEPT_BYTES_MAX: usize = 8 << 20;
+pub const LOG_CACHE_BYTES_MAX: usize = 8 << 20;
 /// The same for all replicas of a node together, each with an equal share.
-pub const KEPT_BYTES_PER_NODE_MAX: usize = 64 << 20;
+pub const LOG_CACHE_BYTES_PER_NODE_MAX: usize = 64 << 20;
 /// Records that a head lets wait for commit.
 pub const PENDING_RECORDS_MAX: usize = 200_000;
 /// Bytes of groups that a predecessor sends ahead of what its successor has said it received.
@@ -153,7 +156,7 @@ pub const LEASE_ROUND_MS_DEFAULT: u64 = 100;
 /// A link on which nothing came for this long counts as broken.
 pub const LINK_SILENCE_MS_DEFAULT: u64 = 400;
 /// Handshakes, announcements and follow requests are repeated at this pace until answered.
-pub const RETRY_EVERY: Duration = Duration::from_millis(100);
+pub const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// Bytes of log that a node retains for members and learners that were away.
 pub const LOG_RETAINED_BYTES_DEFAULT: u64 = 1 << 30;
 /// Default of the setting `append_whole_bytes`: as much as a sync takes along for nothing, and most values are shorter.
@@ -164,7 +167,7 @@ pub const REPAIR_BYTES_PER_S_DEFAULT: u64 = 32 << 20;
 pub const CONFIGS_KEPT: usize = 5;
 /// A node that told restored masters what it holds takes nothing older than theirs for so long after their last word.
 /// They are silent for 3 s at most, also while they choose a leader; a chain that does need the news can wait for it.
-pub const TESTIMONY: Duration = Duration::from_secs(10);
+pub const RESTORE_FENCE_DURATION: Duration = Duration::from_secs(10);
 /// Largest encoded cluster configuration (a snapshot object).
 pub const CONFIG_BYTES_MAX: usize = 64 << 20;
 
@@ -172,8 +175,8 @@ const _: () = assert!(RECORD_BYTES_MAX > KEY_BYTES_MAX + VALUE_BYTES_MAX);
 /// Flags, two lengths and a time: what a record adds to each key that it changes.
 const EFFECT_OVERHEAD_BYTES_MAX: usize = 1 + 2 + 4 + 10;
 const _: () = assert!(BATCH_OPS_MAX * EFFECT_OVERHEAD_BYTES_MAX + 128 < RECORD_OVERHEAD_BYTES_MAX);
-const _: () = assert!(EXPIRED_AT_ONCE_MAX <= BATCH_OPS_MAX && BATCH_OPS_MAX <= u16::MAX as usize);
-const _: () = assert!(EXPIRED_AT_ONCE_MAX * KEY_BYTES_MAX <= BATCH_BYTES_MAX);
+const _: () = assert!(EXPIRY_BATCH_KEYS_MAX <= BATCH_OPS_MAX && BATCH_OPS_MAX <= u16::MAX as usize);
+const _: () = assert!(EXPIRY_BATCH_KEYS_MAX * KEY_BYTES_MAX <= BATCH_BYTES_MAX);
 /// What the wire adds to each condition or change: tags, lengths and numbers.
 const WIRE_OP_OVERHEAD_BYTES_MAX: usize = 48;
 const _: () =
@@ -181,9 +184,10 @@ const _: () =
 const _: () = assert!(WATCH_BATCH_BYTES_TARGET < UNARY_BYTES_MAX);
 const _: () = assert!(CALLS_BYTES_MAX > UNARY_BYTES_MAX);
 const _: () = assert!(CALLS_PER_CONNECTION_MAX >= WATCHES_PER_NODE_MAX);
-const _: () = assert!(PIPE_ANSWERS_BYTES_MAX > PIPE_FRAME_BYTES_MAX);
+const _: () = assert!(PIPE_RESPONSES_BYTES_MAX > PIPE_FRAME_BYTES_MAX);
 const _: () = assert!(
-    WATCH_MARK_EVERY.as_millis() + WATCH_BLIND_MAX.as_millis() < WATCH_SILENCE_MAX.as_millis()
+    WATCH_PROGRESS_INTERVAL.as_millis() + WATCH_OUT_OF_DATE_MAX.as_millis()
+        < WATCH_SILENCE_MAX.as_millis()
 );
 const _: () = assert!(GROUP_BYTES_MAX > RECORD_BYTES_MAX);
 const _: () = assert!(LINK_FRAME_BYTES_MAX > GROUP_BYTES_MAX);

@@ -17,6 +17,9 @@ pub use self::outcome::{decode_outcome, encode_outcome};
 pub(crate) use self::read::get_varint;
 pub use self::read::{EffectAt, Header, RecordView};
 
+#[doc(hidden)]
+pub use crate::compat::record::*;
+
 /// A contiguous batch of records of one origin.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Group {
@@ -67,12 +70,12 @@ pub enum NewValue {
     /// This.
     Whole(Bytes),
     /// What it held before, with more at its end.
-    Longer(Longer),
+    Longer(AppendDelta),
 }
 
 /// An addition to a long value, which is not logged again for it.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Longer {
+pub struct AppendDelta {
     /// The key's version before: that of the value which this one begins with.
     pub base: Seq,
     /// The length of that value.
@@ -113,7 +116,7 @@ impl From<Option<Bytes>> for NewValue {
     }
 }
 
-impl Longer {
+impl AppendDelta {
     /// The length of the whole value.
     #[must_use]
     pub fn bytes(&self) -> usize {
@@ -122,7 +125,7 @@ impl Longer {
 
     /// The whole value, if `beginning` is what it begins with. One that nobody else holds is made longer in place.
     #[must_use]
-    pub fn after(&self, beginning: Bytes, version: Seq) -> Option<Bytes> {
+    pub fn apply_to(&self, beginning: Bytes, version: Seq) -> Option<Bytes> {
         if version != self.base || beginning.len() != self.base_bytes as usize {
             return None;
         }

@@ -9,9 +9,12 @@ use crate::config::KeyRange;
 use crate::ids::{Epoch, Seq, ShardId};
 use crate::message::StateRow;
 
+#[doc(hidden)]
+pub use crate::compat::repair::*;
+
 /// The short form of what a copy has under a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Print {
+pub struct RowDigest {
     /// The row's version; zero if it cannot be read.
     pub version: Seq,
     /// A hash of the row; of its bytes as they are if they are damaged.
@@ -22,7 +25,7 @@ pub struct Print {
 
 /// Which copy is asked for, and from which position on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct CopyOf {
+pub struct ReplicaRef {
     /// The shard.
     pub shard: ShardId,
     /// The epoch that both replicas are in.
@@ -35,7 +38,7 @@ pub struct CopyOf {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CompareCall {
     /// The copy.
-    pub of: CopyOf,
+    pub of: ReplicaRef,
     /// The keys.
     pub range: KeyRange,
     /// What the sender has of them, as one number.
@@ -44,11 +47,11 @@ pub struct CompareCall {
 
 /// What a copy has of some keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Compared {
+pub struct Comparison {
     /// The position of the state that was looked at.
     pub applied: Seq,
     /// The prints, in key order; `None` if their digest is the sender's.
-    pub rows: Option<Vec<(Bytes, Print)>>,
+    pub rows: Option<Vec<(Bytes, RowDigest)>>,
     /// Nothing on that node is known to be damaged: whoever cannot read its own copy may give it up.
     pub vouches: bool,
 }
@@ -57,7 +60,7 @@ pub struct Compared {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FetchRowCall {
     /// The copy.
-    pub of: CopyOf,
+    pub of: ReplicaRef,
     /// The key.
     pub key: Bytes,
 }

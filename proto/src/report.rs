@@ -6,11 +6,14 @@
 use std::time::Duration;
 
 use crate::config::{ClusterConfig, ConfigPosition, Role};
-use crate::figures::Figures;
 use crate::ids::{
     ClusterId, DiskId, Epoch, Generation, Incarnation, NodeId, Seq, SettingsVersion, ShardId,
 };
-use crate::level::Speaks;
+use crate::level::ProtocolRange;
+use crate::stats::RequestStats;
+
+#[doc(hidden)]
+pub use crate::compat::report::*;
 
 /// Name of the alarm of a node that refuses writes for lack of disk space.
 pub const DISK_FULL: &str = "DISK_FULL";
@@ -46,12 +49,12 @@ pub struct NodeOpen {
     /// The state it holds; deltas are wanted from here on.
     pub position: ConfigPosition,
     /// What it can speak, and the version of its program.
-    pub speaks: Speaks,
+    pub speaks: ProtocolRange,
 }
 
 /// What a replica is to its chain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Standing {
+pub enum ReplicaRole {
     /// A member with this role.
     Member(Role),
     /// It follows from outside.
@@ -60,7 +63,7 @@ pub enum Standing {
     Outside,
 }
 
-impl Standing {
+impl ReplicaRole {
     /// The word used in JSON, tables and metrics.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
@@ -82,7 +85,7 @@ pub struct ReplicaReport {
     /// `joined_epoch` of its entry in that epoch; zero when it has none.
     pub joined_epoch: Epoch,
     /// What it is to its chain.
-    pub standing: Standing,
+    pub standing: ReplicaRole,
     /// Synced for its present stint (S1).
     pub synced: bool,
     /// In sync in this epoch (S2).
@@ -108,7 +111,7 @@ pub struct ReplicaReport {
 
 /// How fast a fellow is, as its neighbour measures it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Pace {
+pub struct PeerLatency {
     /// A frame's way there and back.
     pub link: Option<Duration>,
     /// How long a record waits there until it is appended and synced.
@@ -125,7 +128,7 @@ pub struct LinkReport {
     /// Since the last frame; `None` when nothing was ever heard.
     pub silent: Option<Duration>,
     /// How fast the fellow is.
-    pub pace: Pace,
+    pub pace: PeerLatency,
 }
 
 /// By which settings a node acts, and how it fares with them.
@@ -161,7 +164,7 @@ pub struct Report {
     /// Alarms: name and detail.
     pub alarms: Vec<(String, String)>,
     /// How it serves, counted since its start.
-    pub figures: Figures,
+    pub figures: RequestStats,
     /// Its settings.
     pub settings: SettingsReport,
     /// It was asked to stop, and wants to be taken out of its chains first.

@@ -12,10 +12,14 @@ use crate::level::Level;
 use crate::limits;
 
 #[cfg(feature = "testing")]
-mod harm;
+mod faults;
 
 #[cfg(feature = "testing")]
-pub use harm::Harm;
+pub use faults::InjectedFaults;
+
+#[cfg(feature = "testing")]
+#[doc(hidden)]
+pub use crate::compat::settings::*;
 
 /// Cluster settings that nodes need; typed, each with a default and bounds.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -39,8 +43,8 @@ pub struct Settings {
     pub repair_bytes_per_s: u64,
     /// For tests of roll-outs.
     #[cfg(feature = "testing")]
-    #[serde(default)]
-    pub harm: Harm,
+    #[serde(default, rename = "harm")]
+    pub faults: InjectedFaults,
 }
 
 /// For settings that were kept before there was this one.
@@ -59,7 +63,7 @@ impl Default for Settings {
             append_whole_bytes: append_whole_bytes_default(),
             repair_bytes_per_s: limits::REPAIR_BYTES_PER_S_DEFAULT,
             #[cfg(feature = "testing")]
-            harm: Harm::default(),
+            faults: InjectedFaults::default(),
         }
     }
 }
@@ -188,11 +192,11 @@ pub const SETTINGS: &[Setting] = &[
         bounds: |_| (REPAIR_BYTES_PER_S_MIN, REPAIR_BYTES_PER_S_MAX),
     },
     #[cfg(feature = "testing")]
-    harm::SLOW,
+    faults::SLOW,
     #[cfg(feature = "testing")]
-    harm::SLOW_AFTER,
+    faults::SLOW_AFTER,
     #[cfg(feature = "testing")]
-    harm::CRASH,
+    faults::CRASH,
 ];
 
 impl Setting {

@@ -10,6 +10,9 @@ use crate::config::KeyRange;
 use crate::ids::{Epoch, Seq, ShardId};
 use crate::op::Row;
 
+#[doc(hidden)]
+pub use crate::compat::watch::*;
+
 /// A place in the changes of one shard: everything up to `seq` has been seen, this included.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct WatchPosition {
@@ -42,7 +45,7 @@ pub struct WatchCall {
     pub from: WatchFrom,
     /// Whether changes are to tell what the key held before.
     pub previous_wanted: bool,
-    /// Whether whoever asks can read [`KeyNow::Longer`]; programs of 0.1 cannot.
+    /// Whether whoever asks can read [`KeyChange::Longer`]; programs of 0.1 cannot.
     pub appends_known: bool,
 }
 
@@ -54,14 +57,14 @@ pub struct WatchChange {
     /// The key.
     pub key: Bytes,
     /// What became of it.
-    pub now: KeyNow,
+    pub now: KeyChange,
     /// What it held before, if that is wanted and known; `Some(None)`: it did not exist.
     pub previous: Option<Option<Row>>,
 }
 
 /// What became of a key.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub enum KeyNow {
+pub enum KeyChange {
     /// It has this value, whichever operation wrote it.
     Put(Bytes),
     /// Its value, which is long, has more at its end; nothing more if only its time to live is new.
@@ -77,7 +80,7 @@ pub enum KeyNow {
     Expired,
 }
 
-impl KeyNow {
+impl KeyChange {
     /// Bytes of the value that it tells; none if the key is gone.
     #[must_use]
     pub fn value_bytes(&self) -> usize {

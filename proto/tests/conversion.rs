@@ -8,15 +8,17 @@ use catena_proto::call::*;
 use catena_proto::codec::Frame;
 use catena_proto::config::*;
 use catena_proto::conversion::config::ParsedDelta;
-use catena_proto::conversion::frames::{Answers, Ask, CallQueue, Calls, Route, put_answer};
+use catena_proto::conversion::frames::{
+    CallBodyRef, CallQueue, Calls, Responses, Route, put_response,
+};
 use catena_proto::conversion::pipe;
 use catena_proto::conversion::write::{UnaryWrite, WriteOrBatch};
 use catena_proto::errors::{Reason, Refusal};
-use catena_proto::figures::{Figures, LATENCY_STEPS, Latencies};
 use catena_proto::ids::*;
 use catena_proto::level::Level;
 use catena_proto::op::*;
 use catena_proto::report::{Report, SettingsReport};
+use catena_proto::stats::{LATENCY_BUCKETS, Latencies, RequestStats};
 use catena_proto::{limits, wire};
 use proptest::prelude::*;
 use prost::Message;
@@ -190,7 +192,7 @@ fn delta_item() -> impl Strategy<Value = DeltaItem> {
 }
 
 fn latencies() -> impl Strategy<Value = Latencies> {
-    any::<[u64; LATENCY_STEPS]>().prop_map(Latencies::new)
+    any::<[u64; LATENCY_BUCKETS]>().prop_map(Latencies::new)
 }
 
 fn report() -> impl Strategy<Value = Report> {
@@ -209,7 +211,7 @@ fn report() -> impl Strategy<Value = Report> {
             read_only: false,
             uptime: Duration::from_secs(1),
             alarms: Vec::new(),
-            figures: Figures {
+            figures: RequestStats {
                 failed,
                 reads,
                 writes,
@@ -435,8 +437,8 @@ proptest! {
         let mut queue = CallQueue::default();
         for (call, _) in &calls {
             let ask = match &call.body {
-                CallBody::Get { key, stale } => Ask::Get(key, stale.as_ref()),
-                CallBody::Command { request, command } => Ask::Command(command, request.as_ref()),
+                CallBody::Get { key, stale } => CallBodyRef::Get(key, stale.as_ref()),
+                CallBody::Command { request, command } => CallBodyRef::Command(command, request.as_ref()),
             };
             let route = Route { shard: call.shard, epoch: call.epoch.unwrap_or(Epoch::ZERO) };
             queue.push(call.id, route, ask);
@@ -464,13 +466,13 @@ proptest! {
         let (mut frame, mut wire, mut sent) = (Frame::default(), wire::PipeResponse::default(), Vec::new());
         for (id, answer) in answers {
             let id = CallId::new(id);
-            put_answer(&mut frame, id, &answer);
+            put_response(&mut frame, id, &answer);
             wire.responses.push(pipe::response(id, answer.clone()));
             sent.push(Ok((id, Ok(answer))));
         }
         prop_assert_eq!(&wire::PipeResponse::decode(frame.to_bytes())?, &wire);
         for frame in [frame, Frame::of(&wire)] {
-            prop_assert_eq!(&Answers::of(&frame.to_bytes()).collect::<Vec<_>>(), &sent);
+            prop_assert_eq!(&Responses::of(&frame.to_bytes()).collect::<Vec<_>>(), &sent);
         }
     }
 
@@ -638,7 +640,7 @@ fn a_long_queue_leaves_in_frames_that_allocate_nothing_for_each_call() {
     let (mut queue, mut wanted) = (CallQueue::default(), keys.iter());
     let cost = allocation_counter::measure(|| {
         for (no, key) in (0..).zip(&keys) {
-            queue.push(CallId::new(no), route, Ask::Get(key, None));
+            queue.push(CallId::new(no), route, CallBodyRef::Get(key, None));
         }
         while let Some(frame) = queue.pack(Duration::ZERO, |_| Some(1)) {
             let frame = frame.to_bytes();
@@ -686,6 +688,6 @@ fn parse_everything(raw: &[u8]) {
     parse::<wire::WriteResponse, WriteAnswer>(raw);
     parse::<wire::PipeError, Refusal>(raw);
     if let Ok(response) = wire::Response::decode(raw) {
-        drop(pipe::answer(response.result));
+        drop(pipe::parse_response(response.result));
     }
 }

@@ -8,7 +8,7 @@ use catena_proto::ids::{
 use catena_proto::limits;
 use catena_proto::op::{Outcome, RequestId};
 use catena_proto::record::{
-    Effect, Effects, Group, GroupBuilder, Longer, NewValue, Record, SessionChange,
+    AppendDelta, Effect, Effects, Group, GroupBuilder, NewValue, Record, SessionChange,
 };
 use proptest::prelude::*;
 
@@ -50,7 +50,7 @@ fn record() -> impl Strategy<Value = Record> {
             no: RequestNo::new(no),
         });
     let longer = (any::<u64>(), 0..9_000_u32, bytes(50)).prop_map(|(base, base_bytes, suffix)| {
-        NewValue::Longer(Longer {
+        NewValue::Longer(AppendDelta {
             base: Seq::new(base),
             base_bytes,
             suffix,

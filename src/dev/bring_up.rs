@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use catena_client::Told;
+use catena_client::ProcessStatus;
 use catena_master::state::bootstrap;
 use catena_proto::config::{ChainConfig, ChainPhase, ClusterConfig};
 use catena_proto::wire;
@@ -79,7 +79,7 @@ async fn no_leader(cluster: &ClusterFile) -> Option<String> {
     }
     let (mut answered, mut leads) = (0, false);
     while let Some(answer) = asked.join_next().await {
-        if let Ok(Ok(Told::Master(status))) = answer {
+        if let Ok(Ok(ProcessStatus::Master(status))) = answer {
             answered += 1;
             leads |= status.role == "leader";
         }

@@ -11,7 +11,7 @@ mod signals;
 
 use std::os::unix::process::CommandExt;
 
-use catena_proto::level::{Level, Speaks};
+use catena_proto::level::{Level, ProtocolRange};
 use clap::Subcommand;
 use rustix::process::{Resource, getrlimit, setrlimit};
 
@@ -76,8 +76,8 @@ pub(crate) struct NodeArgs {
 }
 
 /// What this program can speak. In builds for tests it may hide what came after a level, as the release before would.
-fn speaks() -> Speaks {
-    let mut speaks = Speaks::as_program(env!("CARGO_PKG_VERSION"));
+fn speaks() -> ProtocolRange {
+    let mut speaks = ProtocolRange::of_this_build(env!("CARGO_PKG_VERSION"));
     if catena_chainnode::runtime::TESTING
         && let Ok(level) = std::env::var("CATENA_TESTING_LEVEL")
         && let Ok(level) = level.parse()

@@ -8,7 +8,7 @@ use std::process::{Child, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use catena_client::{Client, KeyNow, Options, Watch, WatchEvent, WatchRange};
+use catena_client::{Client, KeyChange, Options, Watch, WatchEvent, WatchRange};
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::{limits, wire};
 use serde_json::{Value, json};
@@ -79,9 +79,9 @@ async fn follow(mut watch: Watch) -> Changes {
     loop {
         for WatchEvent { seq, key, now, .. } in watch.next().await.expect("it goes on") {
             let value = match now {
-                KeyNow::Put(value) => Some(text(&value)),
-                KeyNow::Longer { .. } => panic!("short values are told whole"),
-                KeyNow::Deleted | KeyNow::Expired => None,
+                KeyChange::Put(value) => Some(text(&value)),
+                KeyChange::Longer { .. } => panic!("short values are told whole"),
+                KeyChange::Deleted | KeyChange::Expired => None,
             };
             note(&mut seen, seq.get(), text(&key), value);
             if key == LAST {

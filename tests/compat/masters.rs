@@ -11,7 +11,7 @@ use catena_master::state::{
 };
 use catena_proto::config::ConfigPosition;
 use catena_proto::ids::{ClusterId, DiskId, MasterId, ShardId};
-use catena_proto::level::Speaks;
+use catena_proto::level::ProtocolRange;
 use catena_snapshots::SnapshotStore;
 use catena_wal::{Log, LogOptions, RealDisk};
 use serde::Serialize;
@@ -76,7 +76,7 @@ async fn replaying_a_raft_log_gives_the_state_that_the_release_had() {
             listed: BTreeMap::new(),
             dir: dir.path().to_owned(),
             beginning: None,
-            speaks: Speaks::as_program(env!("CARGO_PKG_VERSION")),
+            speaks: ProtocolRange::of_this_build(env!("CARGO_PKG_VERSION")),
         };
         let raft = RaftHandle::start(config).await.expect("the master starts");
         let mut leadership = raft.leadership();

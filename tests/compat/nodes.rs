@@ -7,7 +7,7 @@ use catena_chainnode::engine::{EngineError, EngineKind, EngineOptions, open};
 use catena_chainnode::runtime::{Node, NodeConfig, StartError};
 use catena_client::{Client, Options, ScanRange};
 use catena_proto::ids::NodeId;
-use catena_proto::level::Speaks;
+use catena_proto::level::ProtocolRange;
 use serde_json::Value;
 
 use crate::harness::{Cluster, PATIENCE};
@@ -113,7 +113,7 @@ fn node_config(kind: EngineKind, dir: &Path) -> NodeConfig {
         masters: Vec::new(),
         snapshot_store: None,
         engine: kind,
-        speaks: Speaks::as_program(env!("CARGO_PKG_VERSION")),
+        speaks: ProtocolRange::of_this_build(env!("CARGO_PKG_VERSION")),
     }
 }
 

@@ -14,7 +14,7 @@ use catena_proto::ids::{Generation, NodeId};
 use catena_proto::time::Mono;
 
 /// It binds for so long after the last word of the masters that asked. They count on half of it.
-pub const FENCE_DURATION: Duration = catena_proto::limits::TESTIMONY;
+pub const FENCE_DURATION: Duration = catena_proto::limits::RESTORE_FENCE_DURATION;
 
 /// Whether a node has told restored masters what it holds, and waits for what they make of it. It outlives a restart.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -32,7 +32,7 @@ use catena_proto::config::KeyRange;
 use catena_proto::ids::{LogTime, RequestNo, Seq, SessionId, ShardId, SlotNo};
 use catena_proto::message::StateRow;
 use catena_proto::op::{Outcome, Row};
-use catena_proto::repair::Print;
+use catena_proto::repair::RowDigest;
 
 #[cfg(feature = "testing")]
 pub use self::blocking::hold::hold_reads;
@@ -193,7 +193,7 @@ impl From<Page> for PageStep {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RowDigests {
     /// Keys and prints.
-    pub rows: Vec<(Bytes, Print)>,
+    pub rows: Vec<(Bytes, RowDigest)>,
     /// Whether the range holds more beyond them.
     pub more: bool,
     /// Bytes of keys and rows that were read.
@@ -206,7 +206,7 @@ pub struct RowRepair {
     /// The key.
     pub key: Bytes,
     /// What was found there: if anything else is there by now, it stays.
-    pub found: Option<Print>,
+    pub found: Option<RowDigest>,
     /// What belongs there; `None` is no row.
     pub row: Option<StoredRow>,
     /// The position at which it does.

@@ -6,7 +6,7 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 use catena_proto::ids::{LogTime, Seq};
-use catena_proto::repair::Print;
+use catena_proto::repair::RowDigest;
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 use super::{EngineError, StoredRow};
@@ -56,10 +56,10 @@ pub(super) fn put_row(buf: &mut BytesMut, key: &[u8], row: &StoredRow) {
 }
 
 /// The short form of what is stored under `key`. That of a whole row is the same whatever engine and format keep it.
-pub(super) fn print(key: &[u8], raw: &Bytes) -> Print {
+pub(super) fn print(key: &[u8], raw: &Bytes) -> RowDigest {
     match parse(key, raw) {
         Some(row) => row_digest(&row),
-        None => Print {
+        None => RowDigest {
             version: Seq::ZERO,
             sum: xxh3_64(raw),
             damaged: true,
@@ -68,13 +68,13 @@ pub(super) fn print(key: &[u8], raw: &Bytes) -> Print {
 }
 
 /// The short form of a row.
-pub fn row_digest(row: &StoredRow) -> Print {
+pub fn row_digest(row: &StoredRow) -> RowDigest {
     let mut sum = Xxh3::new();
     sum.update(&row.version.get().to_le_bytes());
     // A key never expires at the beginning of log time.
     sum.update(&row.expires.unwrap_or(LogTime::ZERO).get().to_le_bytes());
     sum.update(&row.value);
-    Print {
+    RowDigest {
         version: row.version,
         sum: sum.digest(),
         damaged: false,
@@ -82,7 +82,7 @@ pub fn row_digest(row: &StoredRow) -> Print {
 }
 
 /// Many prints as one number.
-pub fn digest(rows: &[(Bytes, Print)]) -> u64 {
+pub fn digest(rows: &[(Bytes, RowDigest)]) -> u64 {
     let mut sum = Xxh3::new();
     for (key, print) in rows {
         sum.update(&(key.len() as u64).to_le_bytes());

@@ -13,7 +13,7 @@ use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use catena_proto::repair::Print;
+use catena_proto::repair::RowDigest;
 
 pub use self::rate_limit::RateLimiter;
 pub use self::slots::TransferSlots;
@@ -22,7 +22,7 @@ pub use self::throttle::{TransferThrottle, Volume};
 pub use crate::compat::repair::*;
 
 /// What a copy has under a key; `None` is no row.
-pub type KeyDigest = Option<Print>;
+pub type KeyDigest = Option<RowDigest>;
 
 /// What this copy does about a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -74,8 +74,8 @@ pub fn resolve(mine: KeyDigest, others: &[KeyDigest], members: usize) -> Verdict
 /// The keys on which two copies of a range differ, with what each has. Both lists are in key order.
 #[must_use]
 pub fn differences(
-    mine: &[(Bytes, Print)],
-    theirs: &[(Bytes, Print)],
+    mine: &[(Bytes, RowDigest)],
+    theirs: &[(Bytes, RowDigest)],
 ) -> Vec<(Bytes, KeyDigest, KeyDigest)> {
     let (mut mine, mut theirs) = (mine.iter().peekable(), theirs.iter().peekable());
     let mut found = Vec::new();
@@ -104,7 +104,7 @@ mod tests {
     use proptest::prelude::*;
 
     const fn row(sum: u64) -> KeyDigest {
-        Some(Print {
+        Some(RowDigest {
             version: Seq::new(1),
             sum,
             damaged: false,
@@ -112,7 +112,7 @@ mod tests {
     }
 
     const fn bad(sum: u64) -> KeyDigest {
-        Some(Print {
+        Some(RowDigest {
             version: Seq::ZERO,
             sum,
             damaged: true,
@@ -183,7 +183,7 @@ mod tests {
             mine in proptest::collection::btree_map(0..12_u8, 0..3_u64, 0..12),
             theirs in proptest::collection::btree_map(0..12_u8, 0..3_u64, 0..12),
         ) {
-            let list = |map: &BTreeMap<u8, u64>| -> Vec<(Bytes, Print)> {
+            let list = |map: &BTreeMap<u8, u64>| -> Vec<(Bytes, RowDigest)> {
                 let pair = |(key, sum): (&u8, &u64)| Some((Bytes::from(vec![*key]), row(*sum)?));
                 map.iter().filter_map(pair).collect()
             };

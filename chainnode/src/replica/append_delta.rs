@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use catena_proto::ids::{LogTime, Seq};
 use catena_proto::op::Row;
-use catena_proto::record::Longer;
+use catena_proto::record::AppendDelta;
 
 /// The pieces of a value that the engine may not have yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -16,7 +16,7 @@ pub struct AppendDeltas {
     /// What they begin with; `None`: the engine has it.
     start: Option<(Seq, Bytes)>,
     /// Each with its record's `seq`, the oldest first; never empty.
-    ends: VecDeque<(Seq, Longer)>,
+    ends: VecDeque<(Seq, AppendDelta)>,
     /// When the key expires.
     expires: Option<LogTime>,
     /// The replicated clock at the read.
@@ -33,7 +33,7 @@ pub struct MissingBase {
 
 impl AppendDeltas {
     /// The newest piece of a key that expires at `expires`.
-    pub(super) fn new(seq: Seq, end: Longer, expires: Option<LogTime>, now: LogTime) -> Self {
+    pub(super) fn new(seq: Seq, end: AppendDelta, expires: Option<LogTime>, now: LogTime) -> Self {
         Self {
             start: None,
             ends: VecDeque::from([(seq, end)]),
@@ -43,7 +43,7 @@ impl AppendDeltas {
     }
 
     /// Adds the piece before.
-    pub(super) fn follows(&mut self, seq: Seq, end: Longer) {
+    pub(super) fn follows(&mut self, seq: Seq, end: AppendDelta) {
         self.ends.push_front((seq, end));
     }
 
@@ -74,7 +74,7 @@ impl AppendDeltas {
         };
         for (seq, end) in self.ends {
             if seq > version {
-                value = end.after(value, version).ok_or(MissingBase { seq })?;
+                value = end.apply_to(value, version).ok_or(MissingBase { seq })?;
                 version = seq;
             }
         }
@@ -95,14 +95,14 @@ impl AppendDeltas {
 /// [`MissingBase`].
 pub fn apply_delta(
     seq: Seq,
-    end: &Longer,
+    end: &AppendDelta,
     row: Option<(Bytes, Seq)>,
     merging: bool,
 ) -> Result<Option<Bytes>, MissingBase> {
     match row {
         Some((_, version)) if merging && version >= seq => Ok(None),
         Some((value, version)) if version == end.base => end
-            .after(value, version)
+            .apply_to(value, version)
             .map(Some)
             .ok_or(MissingBase { seq }),
         // The copy was made when the key was gone, or written anew: the records up to that moment follow.
@@ -121,8 +121,8 @@ mod tests {
         Seq::new(n)
     }
 
-    fn longer(base: u64, base_bytes: u32, suffix: &'static str) -> Longer {
-        Longer {
+    fn longer(base: u64, base_bytes: u32, suffix: &'static str) -> AppendDelta {
+        AppendDelta {
             base: seq(base),
             base_bytes,
             suffix: suffix.into(),

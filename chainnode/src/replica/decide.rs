@@ -6,7 +6,7 @@ use bytes::{Bytes, BytesMut};
 use catena_proto::ids::{LogTime, Seq};
 use catena_proto::limits;
 use catena_proto::op::{Expect, Outcome, Row, WriteOp};
-use catena_proto::record::{Longer, NewValue};
+use catena_proto::record::{AppendDelta, NewValue};
 
 use super::Refusal;
 use super::overlay::Overlay;
@@ -185,7 +185,7 @@ pub(super) fn joined(
         return Ok(Err(Outcome::ValueTooLarge));
     }
     if bytes > whole_max {
-        return Ok(Ok(NewValue::Longer(Longer {
+        return Ok(Ok(NewValue::Longer(AppendDelta {
             base: old.version,
             // Shorter than `VALUE_BYTES_MAX`.
             base_bytes: u32::try_from(old.bytes()).unwrap_or(u32::MAX),
@@ -316,7 +316,7 @@ mod tests {
         };
         let short = run(append("c"), Some("ab")).1;
         assert_eq!(short, Some(NewValue::Whole("abc".into())));
-        let long = Longer {
+        let long = AppendDelta {
             base: Seq::new(4),
             base_bytes: 3,
             suffix: "d".into(),
@@ -331,7 +331,7 @@ mod tests {
 
     #[test]
     fn a_value_in_pieces_is_put_together_with_the_row_that_came_along_or_read_again() {
-        let end = Longer {
+        let end = AppendDelta {
             base: Seq::new(4),
             base_bytes: 1,
             suffix: "2".into(),

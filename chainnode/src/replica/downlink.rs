@@ -149,7 +149,7 @@ impl Replica {
             origins,
         };
         self.send(to, Body::Hello(hello), out);
-        self.arm(Timer::Retry, now.plus(limits::RETRY_EVERY), out);
+        self.arm(Timer::Retry, now.plus(limits::RETRY_INTERVAL), out);
     }
 
     /// The fellow has just reached our epoch: an unanswered Hello is worth repeating at once.
@@ -558,7 +558,7 @@ impl Replica {
             || !self.pins.is_empty()
             || self.down.iter().any(|d| !d.live)
         {
-            let at = now.plus(limits::RETRY_EVERY);
+            let at = now.plus(limits::RETRY_INTERVAL);
             if self.armed[Timer::Retry as usize].is_none() {
                 self.arm(Timer::Retry, at, out);
             }
@@ -579,7 +579,7 @@ impl Replica {
         self.follow_attempt += 1;
         let (disk, incarnation) = (self.id.disk, self.id.incarnation);
         self.send(source, Body::Follow { disk, incarnation }, out);
-        self.arm(Timer::Retry, now.plus(limits::RETRY_EVERY), out);
+        self.arm(Timer::Retry, now.plus(limits::RETRY_INTERVAL), out);
     }
 
     pub(super) fn on_learn(&mut self, on: bool) {

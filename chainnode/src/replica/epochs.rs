@@ -86,7 +86,7 @@ impl Replica {
     /// Returns this replica's entry if `chain` is a recovery that chooses it (M3).
     pub(super) fn chosen_in(&self, chain: &ChainConfig) -> Option<Member> {
         let is_own = |m: &Member| m.node == self.id.node && m.disk == self.id.disk;
-        chain.decreed().copied().filter(is_own)
+        chain.recovered_member().copied().filter(is_own)
     }
 
     /// Returns whether log and state are a consistent copy of some history, however old or short.

@@ -64,7 +64,7 @@ impl Replica {
         let has_waiting_keys = self.expiry.schedule.has_waiting_keys();
         self.search_expiry_index(now, out);
         let rested = self.clock.at(now).since(self.clock.newest()).as_millis();
-        if has_waiting_keys && rested >= u128::from(limits::LOG_TIME_REST_MS) {
+        if has_waiting_keys && rested >= u128::from(limits::LOG_TIME_TICK_MS) {
             self.log_expirations(now, Effects::new(), out);
         }
     }

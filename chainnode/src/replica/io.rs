@@ -247,7 +247,7 @@ impl MemoryBudget {
         let pending = share(limits::PENDING_BYTES_PER_NODE_MAX).max(limits::GROUP_BYTES_MAX);
         Self {
             pending: pending.min(limits::PENDING_BYTES_MAX),
-            kept: share(limits::KEPT_BYTES_PER_NODE_MAX).min(limits::KEPT_BYTES_MAX),
+            kept: share(limits::LOG_CACHE_BYTES_PER_NODE_MAX).min(limits::LOG_CACHE_BYTES_MAX),
         }
     }
 }

@@ -373,7 +373,7 @@ mod tests {
     fn a_value_in_pieces_begins_with_the_newest_whole_one_or_in_the_engine() {
         let mut overlay = Overlay::default();
         let longer = |base, base_bytes, suffix: &'static str| Effect {
-            value: NewValue::Longer(catena_proto::record::Longer {
+            value: NewValue::Longer(catena_proto::record::AppendDelta {
                 base: Seq::new(base),
                 base_bytes,
                 suffix: suffix.into(),

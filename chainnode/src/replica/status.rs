@@ -2,7 +2,7 @@
 
 use catena_proto::config::{ChainConfig, Role};
 use catena_proto::ids::{Epoch, NodeId, Seq};
-use catena_proto::report::{ReplicaReport, STATE_INCOMPLETE, Standing};
+use catena_proto::report::{ReplicaReport, ReplicaRole, STATE_INCOMPLETE};
 use catena_proto::time::Mono;
 
 use super::{CatchUpBytes, CatchUpProgress, Replica};
@@ -11,7 +11,7 @@ use super::{CatchUpBytes, CatchUpProgress, Replica};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Status {
     /// Its role in the chain.
-    pub standing: Standing,
+    pub standing: ReplicaRole,
     /// Has passed rule S2 in this epoch.
     pub in_sync: bool,
     /// Is synced for its present stint (S1).
@@ -51,9 +51,9 @@ impl Replica {
     #[must_use]
     pub fn status(&self, now: Mono) -> Status {
         let standing = match self.role() {
-            Some(role) => Standing::Member(role),
-            None if self.learn => Standing::Learner,
-            None => Standing::Outside,
+            Some(role) => ReplicaRole::Member(role),
+            None if self.learn => ReplicaRole::Learner,
+            None => ReplicaRole::Outside,
         };
         let view = self.read_view();
         let readable = view.admit(now).is_ok();

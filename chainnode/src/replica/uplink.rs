@@ -444,7 +444,7 @@ impl Replica {
             .as_ref()
             .and_then(|up| up.scan.as_ref())
             .filter(|s| s.writing.is_none());
-        if waiting.is_some_and(|s| now.since(s.asked_at) >= 5 * limits::RETRY_EVERY) {
+        if waiting.is_some_and(|s| now.since(s.asked_at) >= 5 * limits::RETRY_INTERVAL) {
             self.pull(now, out);
         }
     }

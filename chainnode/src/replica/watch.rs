@@ -10,9 +10,9 @@ use catena_proto::config::KeyRange;
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::{Epoch, Seq, ShardId};
 use catena_proto::limits;
-use catena_proto::record::{Group, Longer, NewValue, Record};
+use catena_proto::record::{AppendDelta, Group, NewValue, Record};
 use catena_proto::time::Mono;
-use catena_proto::watch::{KeyNow, WatchBatch, WatchChange, WatchPosition};
+use catena_proto::watch::{KeyChange, WatchBatch, WatchChange, WatchPosition};
 
 use super::{Mutant, Replica, log};
 
@@ -21,7 +21,7 @@ pub const WATCH_READ_BYTES: usize = 256 << 10;
 /// A watch that has caught up looks again no sooner: on a busy shard one look serves many commits.
 const REST: Duration = Duration::from_millis(5);
 /// A replica that is not up to date is looked at again this often.
-const LOOK_AGAIN: Duration = limits::RETRY_EVERY;
+const LOOK_AGAIN: Duration = limits::RETRY_INTERVAL;
 /// What a change adds to its key and value in a message.
 const CHANGE_OVERHEAD_BYTES: usize = 32;
 
@@ -170,7 +170,7 @@ impl Watch {
         }
         let mark_at = self
             .told_at
-            .map_or(now, |t| t.plus(limits::WATCH_MARK_EVERY));
+            .map_or(now, |t| t.plus(limits::WATCH_PROGRESS_INTERVAL));
         if fresh && now >= mark_at {
             self.told_at = Some(now);
             return WatchStep::Mark(WatchBatch {
@@ -196,7 +196,7 @@ impl Watch {
     /// Not up to date for too long, or not at the beginning: then another member is the better choice at once.
     fn is_blind(&self, now: Mono) -> bool {
         let fresh_at = self.fresh_at;
-        fresh_at.is_none_or(|at| now.since(at) >= limits::WATCH_BLIND_MAX)
+        fresh_at.is_none_or(|at| now.since(at) >= limits::WATCH_OUT_OF_DATE_MAX)
     }
 
     /// Makes messages of committed records that follow the position: what they did to the watched keys.
@@ -274,11 +274,11 @@ impl Watch {
             .map(|effect| WatchChange {
                 seq,
                 now: match (effect.is_expiration(), effect.value) {
-                    (true, _) => KeyNow::Expired,
-                    (false, NewValue::Gone) => KeyNow::Deleted,
-                    (false, NewValue::Whole(value)) => KeyNow::Put(value),
-                    (false, NewValue::Longer(Longer { base, suffix, .. })) => {
-                        KeyNow::Longer { base, suffix }
+                    (true, _) => KeyChange::Expired,
+                    (false, NewValue::Gone) => KeyChange::Deleted,
+                    (false, NewValue::Whole(value)) => KeyChange::Put(value),
+                    (false, NewValue::Longer(AppendDelta { base, suffix, .. })) => {
+                        KeyChange::Longer { base, suffix }
                     }
                 },
                 key: effect.key,
@@ -385,16 +385,16 @@ mod tests {
             panic!("one message is enough: {made:?}");
         };
         assert_eq!(batch.position, position(9));
-        let put = || KeyNow::Put(Bytes::from_static(b"x"));
+        let put = || KeyChange::Put(Bytes::from_static(b"x"));
         let told = batch.changes.iter();
         let told: Vec<_> = told
             .map(|c| (c.seq.get(), &c.key[..], c.now.clone()))
             .collect();
-        let wanted: [(u64, &[u8], KeyNow); 4] = [
+        let wanted: [(u64, &[u8], KeyChange); 4] = [
             (6, b"b1", put()),
             (6, b"b2", put()),
-            (7, b"b1", KeyNow::Deleted),
-            (8, b"b2!", KeyNow::Expired),
+            (7, b"b1", KeyChange::Deleted),
+            (8, b"b2!", KeyChange::Expired),
         ];
         assert_eq!(told, wanted);
     }

@@ -4,7 +4,7 @@ use catena_proto::config::{ChainConfig, KeyRange};
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::{Seq, ShardId};
 use catena_proto::limits;
-use catena_proto::repair::{CompareCall, Compared, CopyOf, FetchRowCall, FetchedRow};
+use catena_proto::repair::{CompareCall, Comparison, FetchRowCall, FetchedRow, ReplicaRef};
 
 use super::shared::Shared;
 use crate::engine::{self, EngineError, PageLimit, RowDigests, View};
@@ -47,7 +47,7 @@ pub(crate) fn chain_of(shared: &Shared, shard: ShardId) -> Option<ChainConfig> {
 /// Looks at a copy at one moment; says at which position. Blocks on the disk.
 pub(crate) fn look<T>(
     shared: &Shared,
-    of: CopyOf,
+    of: ReplicaRef,
     read: impl FnOnce(&dyn View) -> Result<T, EngineError>,
 ) -> Result<(Seq, T), CopyError> {
     let is_copy = || chain_of(shared, of.shard).is_some_and(|chain| chain.epoch == of.epoch);
@@ -71,14 +71,17 @@ pub(crate) fn look<T>(
 /// The prints of a range, at one moment.
 pub(crate) fn prints(
     shared: &Shared,
-    of: CopyOf,
+    of: ReplicaRef,
     range: &KeyRange,
 ) -> Result<(Seq, RowDigests), CopyError> {
     look(shared, of, |view| view.prints(range, STRETCH))
 }
 
 /// Answers a fellow that compares.
-pub(crate) fn compare(shared: &Shared, call: &CompareCall) -> Result<(Compared, usize), CopyError> {
+pub(crate) fn compare(
+    shared: &Shared,
+    call: &CompareCall,
+) -> Result<(Comparison, usize), CopyError> {
     let (applied, prints) = look(shared, call.of, |view| {
         view.prints(&call.range, COMPARED_MAX)
     })?;
@@ -87,7 +90,7 @@ pub(crate) fn compare(shared: &Shared, call: &CompareCall) -> Result<(Compared, 
     }
     let is_same = engine::digest(&prints.rows) == call.digest;
     let rows = (!is_same).then_some(prints.rows);
-    let compared = Compared {
+    let compared = Comparison {
         applied,
         rows,
         vouches: shared.repairs.is_nothing_open(),

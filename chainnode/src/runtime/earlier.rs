@@ -101,7 +101,7 @@ impl Earlier {
         let change = (shard, seq, key);
         kept.order.push_back(change.clone());
         kept.rows.insert(change, row);
-        while kept.bytes > limits::EARLIER_BYTES_MAX && kept.order.len() > 1 {
+        while kept.bytes > limits::PREV_VALUES_BYTES_MAX && kept.order.len() > 1 {
             kept.drop_oldest();
         }
     }
@@ -134,7 +134,7 @@ mod tests {
         let wish = earlier.want(SHARD, KeyRange::all());
         assert!(earlier.is_wanted(SHARD, b"a"));
         assert!(!earlier.is_wanted(ShardId::new(2), b"a"));
-        let half = limits::EARLIER_BYTES_MAX / 2;
+        let half = limits::PREV_VALUES_BYTES_MAX / 2;
         for seq in 1..=3 {
             earlier.keep(SHARD, Seq::new(seq), "a".into(), row(half));
         }

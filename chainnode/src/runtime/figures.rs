@@ -4,15 +4,15 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use catena_proto::errors::Reason;
-use catena_proto::figures::{Figures, LATENCY_STEPS, Latencies};
+use catena_proto::stats::{LATENCY_BUCKETS, Latencies, RequestStats};
 
 /// One kind of request, by how long it took.
 #[derive(Debug, Default)]
-struct Counts([AtomicU64; LATENCY_STEPS]);
+struct Counts([AtomicU64; LATENCY_BUCKETS]);
 
 impl Counts {
     fn add(&self, count: u64, took: Duration) {
-        self.0[Latencies::step(took)].fetch_add(count, Ordering::Relaxed);
+        self.0[Latencies::bucket(took)].fetch_add(count, Ordering::Relaxed);
     }
 
     fn read(&self) -> Latencies {
@@ -56,8 +56,8 @@ impl Tally {
         }
     }
 
-    pub(crate) fn figures(&self) -> Figures {
-        Figures {
+    pub(crate) fn figures(&self) -> RequestStats {
+        RequestStats {
             failed: self.failed.load(Ordering::Relaxed),
             reads: self.reads.read(),
             writes: self.writes.read(),

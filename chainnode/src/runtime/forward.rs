@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use catena_proto::call::{
-    BatchCall, CloseSessionCall, GetAnswer, GetCall, OpenSessionCall, ScanCall, WriteCall,
+    BatchCall, CloseSessionCall, GetCall, GetResponse, OpenSessionCall, ScanCall, WriteCall,
 };
 use catena_proto::conversion::write::UnaryWrite;
 use catena_proto::errors::{Reason, Refusal};
@@ -151,7 +151,7 @@ impl Forwarder {
         to: NodeId,
         mut call: GetCall,
         deadline: Mono,
-    ) -> Result<GetAnswer, Status> {
+    ) -> Result<GetResponse, Status> {
         let mut client = self.client(to)?;
         call.header.forwarded = true;
         let answer = client.get(Self::request(call.into(), deadline)).await;

@@ -16,7 +16,7 @@ use super::shared::Shared;
 /// How much longer a request is to take.
 #[cfg(feature = "testing")]
 fn slowness(shared: &Shared) -> Option<Duration> {
-    let harm = shared.settings.get().harm;
+    let harm = shared.settings.get().faults;
     let age = || shared.settings.age(clock::now());
     let begun = harm.slow_ms > 0 && age() >= Duration::from_millis(harm.slow_after_ms);
     begun.then(|| Duration::from_millis(harm.slow_ms))
@@ -37,7 +37,7 @@ pub(crate) async fn slow_down(shared: &Shared) {
 /// Ends the process as a crash would, when it is time.
 #[cfg(feature = "testing")]
 pub(crate) fn crash_if_due(shared: &Shared) {
-    let crash_ms = shared.settings.get().harm.crash_ms;
+    let crash_ms = shared.settings.get().faults.crash_ms;
     if crash_ms > 0 && shared.settings.age(clock::now()) >= Duration::from_millis(crash_ms) {
         tracing::error!("TESTING: this node crashes because a setting says so");
         catena_daemon::stderr::flush();

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use catena_proto::call::{
-    BatchCall, CloseSessionCall, DeleteRangeCall, Freshness, GetAnswer, GetCall, Header,
-    OpenSessionCall, RoutesCall, RoutesPage, ScanCall, WriteAnswer, WriteCall,
+    BatchCall, CloseSessionCall, DeleteRangeCall, Freshness, GetCall, GetResponse, Header,
+    OpenSessionCall, RoutesCall, RoutesPage, ScanCall, WriteCall, WriteResponse,
 };
 use catena_proto::config::ChainConfig;
 use catena_proto::conversion::ParseError;
@@ -206,7 +206,7 @@ impl KvService {
             self.shared.tally.refused(refusal.reason);
             refusal.to_status()
         })?;
-        let answer = WriteAnswer {
+        let answer = WriteResponse {
             shard,
             outcome,
             found,
@@ -248,7 +248,7 @@ impl KvService {
             .find(|n| *n != self.shared.me.node)
     }
 
-    async fn get_one(&self, call: GetCall, deadline: Mono) -> Result<GetAnswer, Status> {
+    async fn get_one(&self, call: GetCall, deadline: Mono) -> Result<GetResponse, Status> {
         self.check(call.header.cluster)?;
         let chain = self.chain_of(&call.key)?;
         let refused = match self.local(&chain) {
@@ -268,7 +268,7 @@ impl KvService {
                 };
                 match answer {
                     Ok((row, freshness)) => {
-                        return Ok(GetAnswer {
+                        return Ok(GetResponse {
                             shard: chain.shard,
                             row,
                             freshness,

@@ -240,7 +240,7 @@ mod tests {
             disk: DiskId::new(1),
             incarnation: Incarnation::new(1),
             to: NodeId::new(2),
-            speaks: catena_proto::level::Speaks::as_program("test"),
+            speaks: catena_proto::level::ProtocolRange::of_this_build("test"),
             addr: String::new(),
             http: String::new(),
         }

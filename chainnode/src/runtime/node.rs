@@ -12,7 +12,7 @@ use catena_daemon::health::Health;
 use catena_proto::config::ClusterConfig;
 use catena_proto::errors::Reason;
 use catena_proto::ids::{ClusterId, NodeId, Seq, ShardId};
-use catena_proto::level::{Level, Speaks};
+use catena_proto::level::{Level, ProtocolRange};
 use catena_proto::{limits, wire};
 use catena_snapshots::{SnapshotStore, StoreError};
 use catena_transport::{Admission, Callers};
@@ -87,7 +87,7 @@ pub struct NodeConfig {
     /// What keeps the state on disk.
     pub engine: EngineKind,
     /// What this node can speak, and the version of its program.
-    pub speaks: Speaks,
+    pub speaks: ProtocolRange,
 }
 
 /// Optional limits of a node, for [`Node::start_with`].

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use catena_proto::config::ClusterConfig;
 use catena_proto::ids::ShardId;
-use catena_proto::level::{Level, Speaks};
+use catena_proto::level::{Level, ProtocolRange};
 use catena_wal::{DiskError, LogError, LogOptions, RealDisk, Tail};
 use tokio::net::TcpListener;
 
@@ -98,7 +98,7 @@ fn open_disk(folder: &Folder) -> Result<RealDisk, StartError> {
 }
 
 /// Whoever can read only what an older release wrote would take newer records for damage.
-pub(super) fn check_level(level: Level, speaks: &Speaks) -> Result<(), StartError> {
+pub(super) fn check_level(level: Level, speaks: &ProtocolRange) -> Result<(), StartError> {
     match level <= speaks.newest {
         true => Ok(()),
         false => Err(StartError::TooOld {

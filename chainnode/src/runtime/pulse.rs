@@ -11,7 +11,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use catena_proto::report::Pace;
+use catena_proto::report::PeerLatency;
 use catena_proto::time::Mono;
 use catena_proto::wire;
 use parking_lot::Mutex;
@@ -148,12 +148,12 @@ impl Pulse {
     }
 
     /// How fast the fellow is, as far as that is known.
-    pub(crate) fn pace(&self, now: Mono) -> Pace {
+    pub(crate) fn pace(&self, now: Mono) -> PeerLatency {
         let state = self.state.lock();
         let overdue = state.log_waits_for.map(|asked| now.since(asked));
         // Who never answers runs a release that knows no such questions.
         let overdue = overdue.filter(|waits| *waits >= OVERDUE && state.link.middle().is_some());
-        Pace {
+        PeerLatency {
             link: state.link.middle(),
             log: state.log.middle().max(overdue),
         }
@@ -169,7 +169,7 @@ mod tests {
     }
 
     /// Two nodes whose clocks have nothing in common, a link that takes `way` each way, and a log that takes `log`.
-    fn after_a_while(way: Duration, log: Duration) -> (Pace, Pace) {
+    fn after_a_while(way: Duration, log: Duration) -> (PeerLatency, PeerLatency) {
         let (a, b) = (Pulse::default(), Pulse::default());
         let (clock_a, clock_b) = (Mono::from_millis(1_000), Mono::from_millis(900_000));
         for beat in 0..40 {
@@ -205,7 +205,7 @@ mod tests {
         let (a, start) = (Pulse::default(), Mono::from_millis(1_000));
         let asked = a.leaves(start).expect("a question").asked;
         // A release that knows no such questions answers none, and is not slow.
-        assert_eq!(a.pace(start.plus(ms(3_000))), Pace::default());
+        assert_eq!(a.pace(start.plus(ms(3_000))), PeerLatency::default());
         let link_only = wire::Pulse {
             returned: asked,
             ..Default::default()
@@ -214,6 +214,6 @@ mod tests {
         assert_eq!(a.pace(start.plus(ms(500))).log, None);
         assert_eq!(a.pace(start.plus(ms(3_000))).log, Some(ms(3_000)));
         a.lost();
-        assert_eq!(a.pace(start.plus(ms(3_000))), Pace::default());
+        assert_eq!(a.pace(start.plus(ms(3_000))), PeerLatency::default());
     }
 }

@@ -5,10 +5,10 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use catena_proto::config::ConfigPosition;
-use catena_proto::figures::Figures;
 use catena_proto::ids::Seq;
 use catena_proto::limits;
-use catena_proto::report::{LinkReport, Pace, ReplicaReport, Report, is_disk_alarm};
+use catena_proto::report::{LinkReport, PeerLatency, ReplicaReport, Report, is_disk_alarm};
+use catena_proto::stats::RequestStats;
 use catena_proto::time::Mono;
 
 use super::alarms;
@@ -113,7 +113,7 @@ fn essence(report: &Report) -> Report {
     let mut essence = report.clone();
     essence.no = 0;
     essence.uptime = Duration::ZERO;
-    essence.figures = Figures::default();
+    essence.figures = RequestStats::default();
     for (name, detail) in &mut essence.alarms {
         if is_disk_alarm(name) {
             // The number of free bytes changes with every write.
@@ -122,7 +122,7 @@ fn essence(report: &Report) -> Report {
     }
     for link in &mut essence.links {
         link.silent = None;
-        link.pace = Pace::default();
+        link.pace = PeerLatency::default();
     }
     for replica in &mut essence.replicas {
         for seq in [

@@ -192,7 +192,7 @@ impl KvService {
         pages: &PageSender,
     ) -> Result<bool, Refusal> {
         let Ok(place) = Arc::clone(&self.shared.moments).try_acquire_owned() else {
-            let most = limits::MOMENTS_PER_NODE_MAX;
+            let most = limits::SNAPSHOT_SCANS_PER_NODE_MAX;
             let why =
                 format!("{most} scans of one moment are under way at this node, as many as may be");
             return Err(self.full(why));

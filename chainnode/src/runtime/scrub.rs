@@ -14,7 +14,7 @@ use bytes::Bytes;
 use catena_proto::config::{ChainConfig, KeyRange, Member, key_after};
 use catena_proto::ids::{NodeId, Seq, ShardId};
 use catena_proto::message::StateRow;
-use catena_proto::repair::{CompareCall, Compared, CopyOf, FetchRowCall, FetchedRow};
+use catena_proto::repair::{CompareCall, Comparison, FetchRowCall, FetchedRow, ReplicaRef};
 use catena_proto::time::Mono;
 use catena_proto::{limits, wire};
 use tonic::Request;
@@ -204,7 +204,7 @@ impl Scrub {
             range: range.clone(),
             digest: engine::digest(&mine.rows),
         };
-        let Some(Compared {
+        let Some(Comparison {
             applied: there,
             rows: Some(theirs),
             ..
@@ -403,7 +403,7 @@ impl Scrub {
     }
 
     /// A fellow's answer, if it has one now.
-    async fn ask(&mut self, fellow: Member, call: CompareCall) -> Option<Compared> {
+    async fn ask(&mut self, fellow: Member, call: CompareCall) -> Option<Comparison> {
         let mut request = Request::new(call.to_wire(self.shared.me.cluster));
         request.set_timeout(ANSWER_WITHIN);
         let answer = self.client(fellow.node)?.compare(request).await.ok()?;
@@ -501,8 +501,8 @@ fn stored(row: StateRow) -> StoredRow {
     }
 }
 
-const fn copy_of(chain: &ChainConfig, as_of: Seq) -> CopyOf {
-    CopyOf {
+const fn copy_of(chain: &ChainConfig, as_of: Seq) -> ReplicaRef {
+    ReplicaRef {
         shard: chain.shard,
         epoch: chain.epoch,
         as_of,

@@ -8,7 +8,7 @@ use std::task::Waker;
 use catena_proto::config::{ChainConfig, ClusterConfig, ConfigPosition, KeyRange, NodeInfo};
 use catena_proto::errors::{Reason, Refusal as WireRefusal};
 use catena_proto::ids::{ClusterId, DiskId, Incarnation, NodeId, Seq, ShardId};
-use catena_proto::level::Speaks;
+use catena_proto::level::ProtocolRange;
 use catena_proto::limits;
 use catena_proto::time::Mono;
 use futures::task::AtomicWaker;
@@ -61,7 +61,7 @@ pub(crate) struct Myself {
     pub(crate) addr: String,
     pub(crate) http: String,
     pub(crate) zone: String,
-    pub(crate) speaks: Speaks,
+    pub(crate) speaks: ProtocolRange,
 }
 
 /// One replica and what hangs on it.
@@ -259,7 +259,7 @@ impl Shared {
             inbox: Inbox::new(INBOX_BYTES_MAX),
             log: Arc::new(LogQueue::new()),
             watches: Watches::default(),
-            moments: Arc::new(Semaphore::new(limits::MOMENTS_PER_NODE_MAX)),
+            moments: Arc::new(Semaphore::new(limits::SNAPSHOT_SCANS_PER_NODE_MAX)),
             scans: Arc::new(Semaphore::new(limits::SCANS_PER_NODE_MAX)),
             shards: RwLock::default(),
             config: RwLock::new(Arc::new(config)),

@@ -1,7 +1,7 @@
 //! Who has come to the wrong node: with a request for another cluster, for a shard that is elsewhere, or from a release that
 //! is too far away. It is refused before anything is looked at (FAULTS 22), and told where to go.
 
-use catena_proto::conversion::config::speaks;
+use catena_proto::conversion::config::protocol_range;
 use catena_proto::conversion::kv::cluster_id;
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::{ClusterId, ShardId};
@@ -35,7 +35,7 @@ pub(super) fn check_speaks(shared: &Shared, theirs: Option<wire::Speaks>) -> Res
     let checked = shared
         .myself
         .speaks
-        .check(Level::OLDEST, "the client", &speaks(theirs)?);
+        .check(Level::OLDEST, "the client", &protocol_range(theirs)?);
     checked.map_err(|why| Refusal::new(Reason::Invalid, why.to_string()))
 }
 

@@ -14,7 +14,9 @@ use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::{NodeId, Seq, ShardId};
 use catena_proto::op::Row;
 use catena_proto::record::Group;
-use catena_proto::watch::{KeyNow, WatchBatch, WatchCall, WatchChange, WatchFrom, WatchPosition};
+use catena_proto::watch::{
+    KeyChange, WatchBatch, WatchCall, WatchChange, WatchFrom, WatchPosition,
+};
 use catena_proto::{limits, wire};
 use futures::stream::{FuturesUnordered, StreamExt};
 use futures::{Stream, future};
@@ -302,7 +304,7 @@ impl KvService {
         // What is committed is applied some milliseconds later; a state that is copied anew may skip it.
         let began = clock::now();
         while shard.replica.read().applied() < newest
-            && clock::now().since(began) < limits::WATCH_MARK_EVERY
+            && clock::now().since(began) < limits::WATCH_PROGRESS_INTERVAL
         {
             tokio::time::sleep(APPLIED_SOON).await;
         }
@@ -426,7 +428,7 @@ fn add_previous(
 
 /// A program of 0.1 would take a change that it cannot read for a broken connection, and ask for it again for ever.
 fn check_known(call: &WatchCall, batch: &WatchBatch) -> Result<(), Refusal> {
-    let is_append = |change: &&WatchChange| matches!(change.now, KeyNow::Longer { .. });
+    let is_append = |change: &&WatchChange| matches!(change.now, KeyChange::Longer { .. });
     let append = batch.changes.iter().find(is_append);
     match append.filter(|_| !call.appends_known) {
         None => Ok(()),
@@ -484,8 +486,8 @@ mod tests {
             }],
         };
         let (base, suffix) = (Seq::new(3), "more".into());
-        let append = batch(KeyNow::Longer { base, suffix });
-        let put = batch(KeyNow::Put("v".into()));
+        let append = batch(KeyChange::Longer { base, suffix });
+        let put = batch(KeyChange::Put("v".into()));
         let mut call = WatchCall {
             header: Header::default(),
             range: KeyRange::all(),
@@ -506,7 +508,7 @@ mod tests {
         let change = |seq: u64| WatchChange {
             seq: Seq::new(seq),
             key: Bytes::from(format!("{seq}")),
-            now: KeyNow::Deleted,
+            now: KeyChange::Deleted,
             previous: None,
         };
         let position = WatchPosition {

@@ -142,7 +142,7 @@ impl Oracle {
                     let before = self.value(&effect.key, seq.prev());
                     let whole = before
                         .clone()
-                        .and_then(|(value, version)| end.after(value, version));
+                        .and_then(|(value, version)| end.apply_to(value, version));
                     if whole.is_none() {
                         let what = format!("seq {seq} adds {end:?} to {before:?}");
                         self.broken("an addition names what it follows (DESIGN §3.1)", what);

@@ -1,7 +1,7 @@
 //! Watches at a node of a stage, carried out as its runtime does.
 
 use catena_proto::ids::Seq;
-use catena_proto::watch::{KeyNow, WatchBatch, WatchChange, WatchPosition};
+use catena_proto::watch::{KeyChange, WatchBatch, WatchChange, WatchPosition};
 
 use super::world::World;
 use crate::replica::{Watch, WatchEnd, WatchStep};
@@ -56,13 +56,13 @@ impl World {
 fn shown(change: &WatchChange) -> String {
     let key = String::from_utf8_lossy(&change.key);
     let now = match &change.now {
-        KeyNow::Put(value) => format!("is {}", String::from_utf8_lossy(value)),
-        KeyNow::Longer { base, suffix } => {
+        KeyChange::Put(value) => format!("is {}", String::from_utf8_lossy(value)),
+        KeyChange::Longer { base, suffix } => {
             let suffix = String::from_utf8_lossy(suffix);
             format!("is that of {base} and {suffix}")
         }
-        KeyNow::Deleted => "is deleted".to_owned(),
-        KeyNow::Expired => "has ended".to_owned(),
+        KeyChange::Deleted => "is deleted".to_owned(),
+        KeyChange::Expired => "has ended".to_owned(),
     };
     format!("  {}: {key} {now}", change.seq)
 }

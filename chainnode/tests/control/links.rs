@@ -142,7 +142,7 @@ async fn a_fellow_that_falls_silent_on_an_open_stream_is_reported_within_the_lim
         disk: nodes.disk(2),
         incarnation: Incarnation::new(1),
         to: NodeId::new(1),
-        speaks: catena_proto::level::Speaks::as_program("test"),
+        speaks: catena_proto::level::ProtocolRange::of_this_build("test"),
         addr: String::new(),
         http: String::new(),
     };

@@ -75,7 +75,7 @@ impl Nodes {
             masters: self.masters.iter().map(ToString::to_string).collect(),
             snapshot_store: (self.with_store).then(|| format!("file://{}", self.store().display())),
             engine: EngineKind::Memory,
-            speaks: catena_proto::level::Speaks::as_program("test"),
+            speaks: catena_proto::level::ProtocolRange::of_this_build("test"),
         });
         let node = node.await.expect("started");
         self.addrs[at] = (node.addr, node.http);

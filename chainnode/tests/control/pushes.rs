@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use catena_proto::config::{ConfigPosition, DeltaItem, KeyRange, Settings};
 use catena_proto::ids::{ClusterId, ShardId};
-use catena_proto::report::{MasterFrame, Standing};
+use catena_proto::report::{MasterFrame, ReplicaRole};
 use catena_proto::{config::Role, wire};
 
 use super::master::Master;
@@ -41,7 +41,7 @@ async fn a_new_node_registers_by_subscribing_and_keeps_what_is_pushed_without_an
     let report = session
         .report_where(|r| r.effective == at(2) && r.replicas[0].in_sync)
         .await;
-    assert_eq!(report.replicas[0].standing, Standing::Member(Role::Solo));
+    assert_eq!(report.replicas[0].standing, ReplicaRole::Member(Role::Solo));
     assert_eq!(report.config_source, "push");
 
     nodes.stop(1).await;

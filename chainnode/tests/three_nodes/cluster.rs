@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use catena_chainnode::engine::EngineKind;
 use catena_chainnode::runtime::{Node, NodeConfig, RunningNode, folder};
-use catena_proto::call::{Answer, Call, CallBody, CallId};
+use catena_proto::call::{Call, CallBody, CallId, CallResponse};
 use catena_proto::config::{ChainConfig, ChainPhase, ClusterConfig, KeyRange, Member, NodeInfo};
 use catena_proto::conversion::pipe;
 use catena_proto::ids::{ClusterId, ConfigVersion, DiskId, Epoch, Generation, NodeId, ShardId};
@@ -78,7 +78,7 @@ impl Cluster {
             masters: Vec::new(),
             snapshot_store: Some(format!("file://{}", self.store().display())),
             engine: self.engine,
-            speaks: catena_proto::level::Speaks::as_program("test"),
+            speaks: catena_proto::level::ProtocolRange::of_this_build("test"),
         }
     }
 
@@ -233,7 +233,7 @@ impl Pipe {
     }
 
     /// Sends one frame, and gives the answers in the order of the calls.
-    pub(crate) async fn call(&mut self, bodies: Vec<CallBody>) -> Vec<Answer> {
+    pub(crate) async fn call(&mut self, bodies: Vec<CallBody>) -> Vec<CallResponse> {
         let first = self.next;
         let count = bodies.len();
         let calls = bodies.into_iter().map(|body| {
@@ -253,7 +253,7 @@ impl Pipe {
             ..Default::default()
         };
         self.frames.send(frame).await.expect("the node lives");
-        let mut answers: Vec<Option<Answer>> = vec![None; count];
+        let mut answers: Vec<Option<CallResponse>> = vec![None; count];
         while answers.iter().any(Option::is_none) {
             let frame = tokio::time::timeout(PATIENCE, self.answers.message()).await;
             let frame = frame
@@ -262,7 +262,7 @@ impl Pipe {
                 .expect("the stream goes on");
             for response in frame.responses {
                 let at = (response.id - first) as usize;
-                answers[at] = Some(pipe::answer(response.result).expect("well formed"));
+                answers[at] = Some(pipe::parse_response(response.result).expect("well formed"));
             }
         }
         answers.into_iter().flatten().collect()
@@ -272,8 +272,8 @@ impl Pipe {
     pub(crate) async fn write(&mut self, key: &str, op: WriteOp) -> Outcome {
         for _ in 0..1000 {
             match self.call(vec![write(key, op.clone())]).await.remove(0) {
-                Answer::Outcome(outcome) => return outcome,
-                Answer::Refused(refusal) if !refusal.indefinite => {
+                CallResponse::Outcome(outcome) => return outcome,
+                CallResponse::Refused(refusal) if !refusal.indefinite => {
                     tokio::time::sleep(Duration::from_millis(10)).await;
                 }
                 other => panic!("{key}: {other:?}"),
@@ -291,11 +291,11 @@ impl Pipe {
     pub(crate) async fn get(&mut self, key: &str) -> Option<String> {
         for _ in 0..1000 {
             match self.call(vec![get(key)]).await.remove(0) {
-                Answer::Row { row, .. } => {
+                CallResponse::Row { row, .. } => {
                     return Some(String::from_utf8_lossy(&row.value).into_owned());
                 }
-                Answer::Absent { .. } => return None,
-                Answer::Refused(_) => tokio::time::sleep(Duration::from_millis(10)).await,
+                CallResponse::Absent { .. } => return None,
+                CallResponse::Refused(_) => tokio::time::sleep(Duration::from_millis(10)).await,
                 other => panic!("{key}: {other:?}"),
             }
         }

@@ -7,9 +7,9 @@
 mod cluster;
 
 use catena_chainnode::engine::EngineKind;
-use catena_proto::call::Answer;
+use catena_proto::call::CallResponse;
 use catena_proto::codec::{Frame, FrameCodec, PIPE_PATH};
-use catena_proto::conversion::frames::Answers;
+use catena_proto::conversion::frames::Responses;
 use catena_proto::op::{Outcome, WriteOp};
 use catena_proto::wire;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -76,10 +76,17 @@ async fn a_frame_of_many_requests_is_answered_whole_and_wrong_ones_by_themselves
     bodies.push(write("k0000", WriteOp::Incr { by: 1 }));
     let answers = head.call(bodies).await;
     assert!(
-        answers.iter().all(|a| matches!(a, Answer::Outcome(_))),
+        answers
+            .iter()
+            .all(|a| matches!(a, CallResponse::Outcome(_))),
         "{answers:?}"
     );
-    let counted = |a: &Answer| matches!(a, Answer::Outcome(Outcome::Incremented { value: 10, .. }));
+    let counted = |a: &CallResponse| {
+        matches!(
+            a,
+            CallResponse::Outcome(Outcome::Incremented { value: 10, .. })
+        )
+    };
     assert_eq!(answers.iter().filter(|a| counted(a)).count(), 1);
 
     let mut tail = cluster.pipe(3).await;
@@ -87,14 +94,14 @@ async fn a_frame_of_many_requests_is_answered_whole_and_wrong_ones_by_themselves
     for (i, answer) in tail.call(reads).await.into_iter().enumerate() {
         let expected = if i == 0 { 1 } else { i };
         let found =
-            matches!(&answer, Answer::Row { row, .. } if row.value == format!("{expected}"));
+            matches!(&answer, CallResponse::Row { row, .. } if row.value == format!("{expected}"));
         assert!(found, "{i}: {answer:?}");
     }
     let refused = tail
         .call(vec![write("x", WriteOp::Delete), get("k0001")])
         .await;
-    assert!(matches!(&refused[0], Answer::Refused(r) if !r.indefinite && r.chain.is_some()));
-    assert!(matches!(refused[1], Answer::Row { .. }));
+    assert!(matches!(&refused[0], CallResponse::Refused(r) if !r.indefinite && r.chain.is_some()));
+    assert!(matches!(refused[1], CallResponse::Row { .. }));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -405,7 +412,7 @@ async fn a_pipe_that_cannot_be_read_any_further_answers_all_that_it_has_done() {
             .transpose()
             .expect("it says why it ends")
         {
-            Ok(frame) => answered.extend(Answers::of(&frame).flatten().map(|(id, _)| id.get())),
+            Ok(frame) => answered.extend(Responses::of(&frame).flatten().map(|(id, _)| id.get())),
             Err(status) => break status,
         }
     };

@@ -8,7 +8,7 @@ use std::task::{Context, Poll};
 use bytes::Bytes;
 use catena_proto::codec::Frame;
 use catena_proto::ids::ClusterId;
-use catena_proto::level::Speaks;
+use catena_proto::level::ProtocolRange;
 use catena_proto::wire;
 use tokio::time::Instant;
 use tokio_stream::Stream;
@@ -59,7 +59,7 @@ impl Stream for Frames {
                 cluster_id: Bytes::copy_from_slice(&cluster.to_bytes()),
                 requests: Vec::new(),
                 sent_ms: Some(0),
-                speaks: Some((&Speaks::as_program(env!("CARGO_PKG_VERSION"))).into()),
+                speaks: Some((&ProtocolRange::of_this_build(env!("CARGO_PKG_VERSION"))).into()),
             })));
         }
         let mut flight = this.pipe.flight.lock();

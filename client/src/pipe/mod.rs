@@ -6,8 +6,8 @@
 //! frame of answers under one lock.
 
 mod connection;
-mod flight;
 mod frames;
+mod in_flight;
 
 use std::future::Future;
 use std::pin::Pin;
@@ -15,17 +15,17 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Waker};
 
-use catena_proto::call::Answer;
+use catena_proto::call::CallResponse;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
 pub(crate) use connection::{Dial, keep_connected, root};
-pub(crate) use flight::Request;
-use flight::{Flight, Ticket};
+pub(crate) use in_flight::Request;
+use in_flight::{Flight, Ticket};
 
 use crate::Options;
-use crate::plan::retry::Trouble;
+use crate::plan::retry::AttemptError;
 
 /// See the module.
 #[derive(Debug)]
@@ -138,7 +138,7 @@ enum Stage<'a> {
 }
 
 impl Future for Call<'_> {
-    type Output = Result<Answer, Trouble>;
+    type Output = Result<CallResponse, AttemptError>;
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let this = self.get_mut();
@@ -168,7 +168,7 @@ impl Future for Call<'_> {
                 }
                 polled
             }
-            Stage::Over => Poll::Ready(Err(Trouble::Silent)),
+            Stage::Over => Poll::Ready(Err(AttemptError::Silent)),
         }
     }
 }

@@ -12,6 +12,9 @@ use catena_proto::errors::{Reason, Refusal};
 use super::mutant::Mutant;
 use crate::{Cause, Error};
 
+#[doc(hidden)]
+pub use crate::compat::retry::*;
+
 /// How often an operation may be carried out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
@@ -25,7 +28,7 @@ pub enum Kind {
 
 /// What a try met in place of an answer.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Trouble {
+pub enum AttemptError {
     /// It never left this process: no route, or no connection.
     NotSent(Arc<str>),
     /// It never left this process: the connection's queue is full.
@@ -38,7 +41,7 @@ pub enum Trouble {
     Refused(Box<Refusal>),
 }
 
-impl Trouble {
+impl AttemptError {
     /// Whether this try certainly did nothing and never will.
     pub fn is_definite(&self) -> bool {
         match self {
@@ -81,7 +84,7 @@ impl Next {
     /// A move to a new session is free. An eviction refuses all writes of a client at once, and
     /// they already wait for one commit together: that of the new session.
     #[must_use]
-    pub const fn takes_token(self, trouble: &Trouble) -> bool {
+    pub const fn takes_token(self, trouble: &AttemptError) -> bool {
         trouble.was_sent() && !matches!(self, Self::NewSession)
     }
 }
@@ -97,7 +100,7 @@ pub enum Verdict {
 
 /// What is known when a try has ended.
 #[derive(Clone, Copy, Debug)]
-pub struct Moment {
+pub struct RetryContext {
     /// Time since the operation began.
     pub elapsed: Duration,
     /// The operation's time-out.
@@ -112,7 +115,7 @@ pub struct Moment {
 
 /// The tries of one operation so far.
 #[derive(Clone, Copy, Debug)]
-pub struct Tries {
+pub struct Attempts {
     kind: Kind,
     count: usize,
     /// A try may have been executed.
@@ -121,7 +124,7 @@ pub struct Tries {
     mutant: Option<Mutant>,
 }
 
-impl Tries {
+impl Attempts {
     /// None yet.
     #[must_use]
     pub const fn new(kind: Kind) -> Self {
@@ -168,7 +171,7 @@ impl Tries {
     }
 
     /// Notes that a try has met `trouble`, and decides what follows.
-    pub fn decide(&mut self, trouble: &Trouble, at: &Moment) -> Next {
+    pub fn decide(&mut self, trouble: &AttemptError, at: &RetryContext) -> Next {
         self.count += 1;
         let before = self.verdict();
         self.uncertain |= !trouble.is_definite();
@@ -187,7 +190,7 @@ impl Tries {
     }
 
     /// What would follow if time were no matter.
-    fn wish(&self, trouble: &Trouble, at: &Moment, before: Verdict) -> Next {
+    fn wish(&self, trouble: &AttemptError, at: &RetryContext, before: Verdict) -> Next {
         if self.kind == Kind::Once && self.uncertain && !self.planted(Mutant::OnceSentAgain) {
             return Next::GiveUp(Verdict::Unknown);
         }
@@ -199,12 +202,14 @@ impl Tries {
             },
         };
         let refusal = match trouble {
-            Trouble::NotSent(_) | Trouble::Lost(_) | Trouble::Silent => return elsewhere,
-            Trouble::Full(_) if before == Verdict::Unknown => {
+            AttemptError::NotSent(_) | AttemptError::Lost(_) | AttemptError::Silent => {
+                return elsewhere;
+            }
+            AttemptError::Full(_) if before == Verdict::Unknown => {
                 return Next::Retry { after: at.pause };
             }
-            Trouble::Full(_) => return Next::GiveUp(self.verdict()),
-            Trouble::Refused(refusal) => refusal,
+            AttemptError::Full(_) => return Next::GiveUp(self.verdict()),
+            AttemptError::Refused(refusal) => refusal,
         };
         let after = at.pause.max(refusal.retry_after.unwrap_or_default());
         match refusal.reason {
@@ -249,7 +254,7 @@ impl Tries {
     }
 
     /// The error of an operation that gives up after `trouble`.
-    pub fn error(&self, verdict: Verdict, trouble: &Trouble, at: &Moment) -> Error {
+    pub fn error(&self, verdict: Verdict, trouble: &AttemptError, at: &RetryContext) -> Error {
         let late = at.elapsed.saturating_add(at.pause) >= at.timeout;
         let cause = cause(trouble, verdict, late.then_some(at.timeout));
         match verdict {
@@ -260,11 +265,11 @@ impl Tries {
 }
 
 /// The words for it; `late` is the time-out that ended the tries, if one did.
-fn cause(trouble: &Trouble, verdict: Verdict, late: Option<Duration>) -> Cause {
+fn cause(trouble: &AttemptError, verdict: Verdict, late: Option<Duration>) -> Cause {
     let refusal = match trouble {
-        Trouble::NotSent(why) => return Cause::Unreachable(why.to_string()),
-        Trouble::Full(why) => return Cause::Overloaded(why.to_string()),
-        Trouble::Lost(why) => {
+        AttemptError::NotSent(why) => return Cause::Unreachable(why.to_string()),
+        AttemptError::Full(why) => return Cause::Overloaded(why.to_string()),
+        AttemptError::Lost(why) => {
             return match late {
                 Some(after) => Cause::TimedOut {
                     after,
@@ -273,13 +278,13 @@ fn cause(trouble: &Trouble, verdict: Verdict, late: Option<Duration>) -> Cause {
                 None => Cause::Interrupted(why.to_string()),
             };
         }
-        Trouble::Silent => {
+        AttemptError::Silent => {
             return Cause::TimedOut {
                 after: late.unwrap_or_default(),
                 last: None,
             };
         }
-        Trouble::Refused(refusal) => refusal,
+        AttemptError::Refused(refusal) => refusal,
     };
     let message = refusal.message.clone();
     match refusal.reason {
@@ -318,7 +323,7 @@ mod tests {
 
     use super::*;
 
-    const MOMENT: Moment = Moment {
+    const MOMENT: RetryContext = RetryContext {
         elapsed: Duration::ZERO,
         timeout: Duration::from_secs(5),
         pause: Duration::from_millis(10),
@@ -326,8 +331,8 @@ mod tests {
         learned: false,
     };
 
-    fn refused(reason: Reason) -> Trouble {
-        Trouble::Refused(Box::new(Refusal::new(reason, "x")))
+    fn refused(reason: Reason) -> AttemptError {
+        AttemptError::Refused(Box::new(Refusal::new(reason, "x")))
     }
 
     fn reroute(ms: u64) -> Next {
@@ -338,20 +343,20 @@ mod tests {
 
     #[test]
     fn a_lost_write_is_sent_again_only_under_a_session() {
-        let lost = Trouble::Lost("reset".into());
-        let mut once = Tries::new(Kind::Once);
+        let lost = AttemptError::Lost("reset".into());
+        let mut once = Attempts::new(Kind::Once);
         assert_eq!(once.decide(&lost, &MOMENT), Next::GiveUp(Verdict::Unknown));
-        let mut session = Tries::new(Kind::Session);
+        let mut session = Attempts::new(Kind::Session);
         assert_eq!(session.decide(&lost, &MOMENT), reroute(10));
     }
 
     #[test]
     fn an_unknown_session_is_replaced_only_if_no_earlier_try_was_sent() {
         let gone = refused(Reason::UnknownSession);
-        let mut tries = Tries::new(Kind::Session);
+        let mut tries = Attempts::new(Kind::Session);
         assert_eq!(tries.decide(&gone, &MOMENT), Next::NewSession);
-        let mut tries = Tries::new(Kind::Session);
-        tries.decide(&Trouble::Silent, &MOMENT);
+        let mut tries = Attempts::new(Kind::Session);
+        tries.decide(&AttemptError::Silent, &MOMENT);
         let next = tries.decide(&gone, &MOMENT);
         assert_eq!(next, Next::GiveUp(Verdict::Unknown));
         let Error::Unknown(Cause::SessionLost(_)) = tries.error(Verdict::Unknown, &gone, &MOMENT)
@@ -362,7 +367,7 @@ mod tests {
 
     #[test]
     fn a_read_asks_each_member_at_once_and_then_takes_pauses() {
-        let mut tries = Tries::new(Kind::Repeatable);
+        let mut tries = Attempts::new(Kind::Repeatable);
         let not_ready = refused(Reason::NotReady);
         assert_eq!(tries.decide(&not_ready, &MOMENT), reroute(0));
         assert_eq!(tries.decide(&not_ready, &MOMENT), reroute(0));
@@ -372,9 +377,9 @@ mod tests {
     #[test]
     fn a_wrong_chain_answer_that_taught_something_costs_no_pause() {
         let wrong = refused(Reason::WrongChain);
-        let mut tries = Tries::new(Kind::Session);
+        let mut tries = Attempts::new(Kind::Session);
         assert_eq!(tries.decide(&wrong, &MOMENT), reroute(10));
-        let learned = Moment {
+        let learned = RetryContext {
             learned: true,
             ..MOMENT
         };
@@ -384,11 +389,11 @@ mod tests {
     #[test]
     fn a_hint_to_stay_away_is_kept_and_never_beyond_the_deadline() {
         let hint = Refusal::new(Reason::Overloaded, "x").retry_after(Duration::from_secs(1));
-        let hint = Trouble::Refused(Box::new(hint));
-        let mut tries = Tries::new(Kind::Session);
+        let hint = AttemptError::Refused(Box::new(hint));
+        let mut tries = Attempts::new(Kind::Session);
         let after = Duration::from_secs(1);
         assert_eq!(tries.decide(&hint, &MOMENT), Next::Retry { after });
-        let late = Moment {
+        let late = RetryContext {
             elapsed: Duration::from_secs(4),
             ..MOMENT
         };
@@ -397,16 +402,16 @@ mod tests {
 
     #[test]
     fn a_full_queue_fails_early_unless_an_earlier_try_is_still_open() {
-        let full = Trouble::Full("4096 requests wait".into());
-        let mut tries = Tries::new(Kind::Session);
+        let full = AttemptError::Full("4096 requests wait".into());
+        let mut tries = Attempts::new(Kind::Session);
         assert_eq!(tries.decide(&full, &MOMENT), Next::GiveUp(Verdict::Failed));
-        let mut tries = Tries::new(Kind::Session);
-        tries.decide(&Trouble::Silent, &MOMENT);
+        let mut tries = Attempts::new(Kind::Session);
+        tries.decide(&AttemptError::Silent, &MOMENT);
         let after = MOMENT.pause;
         assert_eq!(tries.decide(&full, &MOMENT), Next::Retry { after });
     }
 
-    fn trouble() -> impl Strategy<Value = Trouble> {
+    fn trouble() -> impl Strategy<Value = AttemptError> {
         let refusal = (
             prop::sample::select(Reason::ALL),
             any::<bool>(),
@@ -415,13 +420,13 @@ mod tests {
             .prop_map(|(reason, indefinite, ms)| {
                 let mut refusal = Refusal::new(reason, "x").retry_after(Duration::from_millis(ms));
                 refusal.indefinite |= indefinite;
-                Trouble::Refused(Box::new(refusal))
+                AttemptError::Refused(Box::new(refusal))
             });
         prop_oneof![
-            1 => Just(Trouble::NotSent("x".into())),
-            1 => Just(Trouble::Full("x".into())),
-            1 => Just(Trouble::Lost("x".into())),
-            1 => Just(Trouble::Silent),
+            1 => Just(AttemptError::NotSent("x".into())),
+            1 => Just(AttemptError::Full("x".into())),
+            1 => Just(AttemptError::Lost("x".into())),
+            1 => Just(AttemptError::Silent),
             4 => refusal,
         ]
     }
@@ -432,12 +437,12 @@ mod tests {
             kind in prop::sample::select(vec![Kind::Repeatable, Kind::Session, Kind::Once]),
             steps in prop::collection::vec((trouble(), 0..800_u64, any::<bool>()), 1..30),
         ) {
-            let mut tries = Tries::new(kind);
+            let mut tries = Attempts::new(kind);
             let mut elapsed = Duration::ZERO;
             let mut open = false;
             for (trouble, ms, learned) in steps {
                 elapsed += Duration::from_millis(ms);
-                let at = Moment { elapsed, learned, ..MOMENT };
+                let at = RetryContext { elapsed, learned, ..MOMENT };
                 let open_before = open;
                 open |= !trouble.is_definite();
                 let next = tries.decide(&trouble, &at);

@@ -109,7 +109,7 @@ impl RouteTable {
     ///
     /// While a split spreads, an old config of the lower half still covers the
     /// upper one: of two that hold the key, the one that starts later is newer.
-    pub fn of_key(&self, key: &[u8]) -> Option<&Route> {
+    pub fn route_for(&self, key: &[u8]) -> Option<&Route> {
         self.starting_before(|start| start <= key)
             .find(|route| route.chain.range.contains(key))
     }
@@ -180,7 +180,7 @@ mod tests {
 
     fn shard_of(table: &RouteTable, key: &str) -> Option<u64> {
         table
-            .of_key(key.as_bytes())
+            .route_for(key.as_bytes())
             .map(|route| route.chain.shard.get())
     }
 
@@ -260,7 +260,7 @@ mod tests {
                 *seen = epoch.max(*seen);
                 for (shard, epoch) in &highest {
                     let at = usize::try_from(*shard).expect("small");
-                    let route = table.of_key(format!("{}a", bounds[at]).as_bytes()).expect("never forgotten");
+                    let route = table.route_for(format!("{}a", bounds[at]).as_bytes()).expect("never forgotten");
                     prop_assert_eq!(route.chain.epoch.get(), *epoch);
                 }
             }

@@ -8,9 +8,12 @@ use catena_proto::ids::{RequestNo, SessionId, SlotNo};
 use catena_proto::limits::SESSION_SLOTS_MAX;
 use catena_proto::op::RequestId;
 
+#[doc(hidden)]
+pub use crate::compat::session::*;
+
 /// Why no name can be given now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum NoName {
+pub enum NoRequestId {
     /// There is no session: open one.
     NoSession,
     /// Every slot has a write under way: wait for one to end.
@@ -54,8 +57,8 @@ impl SessionPlan {
     }
 
     /// A name for a new write.
-    pub fn take(&mut self) -> Result<RequestId, NoName> {
-        let session = self.session.ok_or(NoName::NoSession)?;
+    pub fn take(&mut self) -> Result<RequestId, NoRequestId> {
+        let session = self.session.ok_or(NoRequestId::NoSession)?;
         let slot = match self.free.pop() {
             Some(slot) => slot,
             None if self.fresh < SESSION_SLOTS_MAX => {
@@ -63,7 +66,7 @@ impl SessionPlan {
                 self.fresh += 1;
                 slot
             }
-            None => return Err(NoName::NoSlot),
+            None => return Err(NoRequestId::NoSlot),
         };
         let at = usize::from(slot.get());
         if self.last_no.len() <= at {
@@ -75,7 +78,7 @@ impl SessionPlan {
     }
 
     /// The write of this name has ended.
-    pub fn give_back(&mut self, request: RequestId) {
+    pub fn release(&mut self, request: RequestId) {
         if self.session == Some(request.session) {
             self.free.push(request.slot);
         }
@@ -109,13 +112,13 @@ mod tests {
     #[test]
     fn slots_run_out_and_come_back() {
         let mut plan = SessionPlan::default();
-        assert_eq!(plan.take(), Err(NoName::NoSession));
+        assert_eq!(plan.take(), Err(NoRequestId::NoSession));
         plan.opened(SessionId::new(7));
         let names: Vec<_> = (0..SESSION_SLOTS_MAX)
             .map(|_| plan.take().expect("a slot is free"))
             .collect();
-        assert_eq!(plan.take(), Err(NoName::NoSlot));
-        plan.give_back(names[3]);
+        assert_eq!(plan.take(), Err(NoRequestId::NoSlot));
+        plan.release(names[3]);
         let again = plan.take().expect("it was given back");
         assert_eq!(again.slot, names[3].slot);
         assert!(again.no > names[3].no);
@@ -130,7 +133,7 @@ mod tests {
         plan.opened(SessionId::new(9));
         plan.opened(SessionId::new(11));
         assert_eq!(plan.session(), Some(SessionId::new(9)));
-        plan.give_back(old);
+        plan.release(old);
         let (a, b) = (plan.take().expect("fresh"), plan.take().expect("fresh"));
         assert_ne!(a.slot, b.slot);
         plan.lost(SessionId::new(7));
@@ -156,7 +159,7 @@ mod tests {
                             plan.lost(session);
                         }
                     }
-                    2..=4 if !held.is_empty() => plan.give_back(held.remove(usize::from(step) % held.len())),
+                    2..=4 if !held.is_empty() => plan.release(held.remove(usize::from(step) % held.len())),
                     _ => {
                         if let Ok(name) = plan.take() {
                             prop_assert!(used.insert(name));

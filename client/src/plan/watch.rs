@@ -7,6 +7,9 @@ use catena_proto::watch::{WatchBatch, WatchChange, WatchFrom, WatchPosition};
 
 use super::Mutant;
 
+#[doc(hidden)]
+pub use crate::compat::watch::*;
+
 /// The place of a watch in one shard. Whatever nodes send, nothing gets past it twice or out of order.
 #[derive(Clone, Debug)]
 pub struct Cursor {
@@ -14,7 +17,7 @@ pub struct Cursor {
     /// `None`: it has not begun, and begins with whatever is committed then.
     at: Option<WatchPosition>,
     /// Members that have not kept what comes next, with the oldest position of each.
-    gone_at: BTreeMap<NodeId, Seq>,
+    compacted_at: BTreeMap<NodeId, Seq>,
     #[cfg(feature = "mutants")]
     mutant: Option<Mutant>,
 }
@@ -43,7 +46,7 @@ impl Cursor {
         Self {
             shard,
             at,
-            gone_at: BTreeMap::new(),
+            compacted_at: BTreeMap::new(),
             #[cfg(feature = "mutants")]
             mutant,
         }
@@ -105,33 +108,33 @@ impl Cursor {
             None => {}
         }
         self.at = Some(position);
-        self.gone_at.clear();
+        self.compacted_at.clear();
         Ok(changes)
     }
 
     /// Whether a member may have what comes next.
     #[must_use]
-    pub fn may_ask(&self, member: NodeId) -> bool {
-        !self.gone_at.contains_key(&member)
+    pub fn is_candidate(&self, member: NodeId) -> bool {
+        !self.compacted_at.contains_key(&member)
     }
 
     /// A member has not kept what comes next. Once every one of `members` has said so, it is gone: the oldest position
     /// that a watch could begin after is returned.
-    pub fn gone_at(
+    pub fn mark_compacted(
         &mut self,
         member: NodeId,
         oldest: Seq,
         members: impl IntoIterator<Item = NodeId>,
     ) -> Option<Seq> {
-        self.gone_at.insert(member, oldest);
-        let all = members.into_iter().all(|member| !self.may_ask(member));
+        self.compacted_at.insert(member, oldest);
+        let all = members.into_iter().all(|member| !self.is_candidate(member));
         self.oldest().filter(|_| all)
     }
 
     /// The oldest position among members that have not kept what comes next; `None` if nobody has said so.
     #[must_use]
     pub fn oldest(&self) -> Option<Seq> {
-        self.gone_at.values().min().copied()
+        self.compacted_at.values().min().copied()
     }
 }
 
@@ -146,9 +149,9 @@ const TOKEN_OF_NOBODY_BEGINS: &str = "w1";
 
 /// Which cluster a token is of: enough to tell two apart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct TokenOf(u32);
+pub struct ClusterTag(u32);
 
-impl From<ClusterId> for TokenOf {
+impl From<ClusterId> for ClusterTag {
     fn from(cluster: ClusterId) -> Self {
         Self(crc32fast::hash(&cluster.to_bytes()))
     }
@@ -156,7 +159,7 @@ impl From<ClusterId> for TokenOf {
 
 /// Positions as one word, to be kept and given back whole. It ends with a checksum, so that a part of it is none.
 #[must_use]
-pub fn token(of: TokenOf, positions: impl IntoIterator<Item = WatchPosition>) -> String {
+pub fn token(of: ClusterTag, positions: impl IntoIterator<Item = WatchPosition>) -> String {
     let mut word = format!("{TOKEN_BEGINS}_{:08x}", of.0);
     for at in positions {
         let recovered = at.recovered.map_or_else(String::new, |e| e.to_string());
@@ -170,7 +173,7 @@ pub fn token(of: TokenOf, positions: impl IntoIterator<Item = WatchPosition>) ->
 ///
 /// # Errors
 /// [`BadToken`]
-pub fn parse_token(word: &str) -> Result<(Option<TokenOf>, Vec<WatchPosition>), BadToken> {
+pub fn parse_token(word: &str) -> Result<(Option<ClusterTag>, Vec<WatchPosition>), BadToken> {
     let (said, check) = word.rsplit_once('_').ok_or(BadToken)?;
     if check != format!("{:08x}", crc32fast::hash(said.as_bytes())) {
         return Err(BadToken);
@@ -180,7 +183,7 @@ pub fn parse_token(word: &str) -> Result<(Option<TokenOf>, Vec<WatchPosition>), 
         Some(TOKEN_OF_NOBODY_BEGINS) => None,
         Some(TOKEN_BEGINS) => {
             let of = parts.next().and_then(|of| u32::from_str_radix(of, 16).ok());
-            Some(TokenOf(of.ok_or(BadToken)?))
+            Some(ClusterTag(of.ok_or(BadToken)?))
         }
         _ => return Err(BadToken),
     };
@@ -207,7 +210,7 @@ fn position(part: &str) -> Option<WatchPosition> {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use catena_proto::watch::KeyNow;
+    use catena_proto::watch::KeyChange;
     use proptest::prelude::*;
 
     use super::*;
@@ -226,7 +229,7 @@ mod tests {
         let change = |seq: &u64| WatchChange {
             seq: Seq::new(*seq),
             key: Bytes::from_static(b"k"),
-            now: KeyNow::Deleted,
+            now: KeyChange::Deleted,
             previous: None,
         };
         WatchBatch {
@@ -255,14 +258,17 @@ mod tests {
     fn changes_are_gone_once_every_member_says_so() {
         let mut cursor = Cursor::new(SHARD, Some(at(4)));
         let members = [1, 2].map(NodeId::new);
-        assert_eq!(cursor.gone_at(members[0], Seq::new(30), members), None);
-        assert!(!cursor.may_ask(members[0]) && cursor.may_ask(members[1]));
-        let gone = cursor.gone_at(members[1], Seq::new(20), members);
+        assert_eq!(
+            cursor.mark_compacted(members[0], Seq::new(30), members),
+            None
+        );
+        assert!(!cursor.is_candidate(members[0]) && cursor.is_candidate(members[1]));
+        let gone = cursor.mark_compacted(members[1], Seq::new(20), members);
         assert_eq!(gone, Some(Seq::new(20)));
         cursor
             .take(batch(5, &[]))
             .expect("somebody had it after all");
-        assert!(cursor.may_ask(members[0]) && cursor.oldest().is_none());
+        assert!(cursor.is_candidate(members[0]) && cursor.oldest().is_none());
     }
 
     proptest! {
@@ -277,8 +283,8 @@ mod tests {
                 recovered: recovered.map(Epoch::new),
             };
             let positions: Vec<_> = positions.into_iter().map(position).collect();
-            let word = token(TokenOf(7), positions.clone());
-            prop_assert_eq!(parse_token(&word), Ok((Some(TokenOf(7)), positions)));
+            let word = token(ClusterTag(7), positions.clone());
+            prop_assert_eq!(parse_token(&word), Ok((Some(ClusterTag(7)), positions)));
             prop_assert_eq!(parse_token(&word[..cut.index(word.len())]), Err(BadToken));
         }
     }

@@ -453,7 +453,7 @@ async fn a_scan_of_one_moment_is_not_taken_from_nodes_that_know_of_none() {
     let cluster = Cluster::start(2, &[]);
     let client = opened(&cluster, hasty()).await;
     cluster.world().is_old = true;
-    let row = client.scan(ScanRange::all().one_moment()).next().await;
+    let row = client.scan(ScanRange::all().snapshot()).next().await;
     let is_refused = matches!(row, Err(Error::Failed(Cause::NotReady(_))));
     assert!(is_refused, "{row:?}");
     let row = client.scan(ScanRange::all()).next().await;

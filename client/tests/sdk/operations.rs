@@ -5,7 +5,7 @@
 use crate::fake::{Cluster, eventually};
 use bytes::Bytes;
 use catena_client::{
-    Batch, BatchDone, Cause, Client, Consistency, Error, Expect, NodeId, Options, Previous,
+    Batch, BatchOutcome, Cause, Client, Consistency, Error, Expect, NodeId, Options, Previous,
     ReadFrom, ScanRange, Seq, Swap, node_status_at,
 };
 
@@ -59,7 +59,7 @@ async fn a_batch_is_decided_as_one_and_stays_inside_a_shard() {
         .increment("a", -2)
         .increment("b", 2);
     let answer = client.batch(transfer.clone()).await.expect("batch");
-    let BatchDone::Written(done) = answer.done else {
+    let BatchOutcome::Written(done) = answer.done else {
         panic!("the condition holds");
     };
     for (key, value) in [("a", "3"), ("b", "2")] {
@@ -70,7 +70,7 @@ async fn a_batch_is_decided_as_one_and_stays_inside_a_shard() {
         );
     }
     let again = client.batch(transfer).await;
-    let mismatch = BatchDone::Mismatch {
+    let mismatch = BatchOutcome::Mismatch {
         condition: 0,
         actual: Some(done.version),
         shard: done.shard,
@@ -83,7 +83,7 @@ async fn a_batch_is_decided_as_one_and_stays_inside_a_shard() {
     let large = vec![b'x'; 1 << 20];
     let done = client.batch(Batch::new().put("a", large.clone()).delete("b"));
     let done = done.await.expect("batch").done;
-    assert!(matches!(done, BatchDone::Written(_)));
+    assert!(matches!(done, BatchOutcome::Written(_)));
     assert_eq!(client.get("b").await, Ok(None));
 
     // What it reads is what was there before.

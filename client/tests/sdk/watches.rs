@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use crate::fake::{Cluster, Fault};
-use catena_client::{Cause, Client, Error, KeyNow, Options, Seq, Watch, WatchEvent, WatchRange};
+use catena_client::{Cause, Client, Error, KeyChange, Options, Seq, Watch, WatchEvent, WatchRange};
 use catena_proto::errors::{Reason, Refusal};
 
 fn start(cuts: &[&'static str]) -> Cluster {
@@ -29,10 +29,10 @@ async fn events(watch: &mut Watch, count: usize) -> Vec<WatchEvent> {
 
 fn values(events: &[WatchEvent]) -> Vec<String> {
     let value = |event: &WatchEvent| match &event.now {
-        KeyNow::Put(value) => String::from_utf8_lossy(value).into_owned(),
-        KeyNow::Longer { suffix, .. } => format!("… {}", String::from_utf8_lossy(suffix)),
-        KeyNow::Deleted => "deleted".into(),
-        KeyNow::Expired => "expired".into(),
+        KeyChange::Put(value) => String::from_utf8_lossy(value).into_owned(),
+        KeyChange::Longer { suffix, .. } => format!("… {}", String::from_utf8_lossy(suffix)),
+        KeyChange::Deleted => "deleted".into(),
+        KeyChange::Expired => "expired".into(),
     };
     events.iter().map(value).collect()
 }

@@ -10,7 +10,7 @@
 //! watch without `changes` is counted as not checked.
 
 use catena_proto::ids::Seq;
-use catena_proto::watch::{KeyNow, WatchChange};
+use catena_proto::watch::{KeyChange, WatchChange};
 use serde_json::{Value, json};
 
 use super::json_bytes::{from_json, to_json};
@@ -25,12 +25,12 @@ pub fn watch_line(watched: &WatchRecord, time_ns: Option<u64>) -> String {
     let change = |change: &WatchChange| {
         let (seq, key) = (change.seq, to_json(&change.key));
         let value = match &change.now {
-            KeyNow::Longer { base, suffix } => {
+            KeyChange::Longer { base, suffix } => {
                 let suffix = to_json(suffix);
                 return json!({ "seq": seq, "key": key, "suffix": suffix, "base": base });
             }
-            KeyNow::Put(value) => to_json(value),
-            KeyNow::Deleted | KeyNow::Expired => Value::Null,
+            KeyChange::Put(value) => to_json(value),
+            KeyChange::Deleted | KeyChange::Expired => Value::Null,
         };
         json!({ "seq": seq, "key": key, "value": value })
     };
@@ -60,9 +60,9 @@ pub(super) fn parse_watch(
             key: from_json(change.get("key")?)?,
             previous: None,
             now: match (change.get("value"), change.get("suffix")) {
-                (Some(Value::Null), _) => KeyNow::Deleted,
-                (Some(value), _) => KeyNow::Put(from_json(value)?),
-                (None, suffix) => KeyNow::Longer {
+                (Some(Value::Null), _) => KeyChange::Deleted,
+                (Some(value), _) => KeyChange::Put(from_json(value)?),
+                (None, suffix) => KeyChange::Longer {
                     base: Seq::new(change.get("base")?.as_u64()?),
                     suffix: from_json(suffix?)?,
                 },

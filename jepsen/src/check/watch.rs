@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use catena_proto::ids::Seq;
-use catena_proto::watch::{KeyNow, WatchChange};
+use catena_proto::watch::{KeyChange, WatchChange};
 
 use super::history::History;
 use super::operation::{Op, Operation, Outcome, Process, Response};
@@ -61,7 +61,7 @@ pub fn check(
     committed: &[WatchChange],
     maybe: impl Fn(&WatchChange) -> bool,
 ) -> Result<(), WatchViolation> {
-    let certain: BTreeMap<(Seq, &Bytes), &KeyNow> =
+    let certain: BTreeMap<(Seq, &Bytes), &KeyChange> =
         committed.iter().map(|c| (name(c), &c.now)).collect();
     let mut seen = BTreeSet::new();
     let mut last = after;
@@ -119,12 +119,12 @@ pub fn check_history(history: &History) -> PropertyReport {
 fn certain(operation: &Operation) -> Option<WatchChange> {
     let now = match (&operation.op, &operation.outcome) {
         (Op::Put { value } | Op::Cas { value, .. }, Outcome::Ok(Response::Written { .. })) => {
-            KeyNow::Put(value.clone())
+            KeyChange::Put(value.clone())
         }
         (Op::Incr { .. }, Outcome::Ok(Response::Counted { value, .. })) => {
-            KeyNow::Put(value.as_ref()?.to_string().into())
+            KeyChange::Put(value.as_ref()?.to_string().into())
         }
-        (Op::Delete, Outcome::Ok(Response::Deleted { .. })) => KeyNow::Deleted,
+        (Op::Delete, Outcome::Ok(Response::Deleted { .. })) => KeyChange::Deleted,
         _ => return None,
     };
     Some(WatchChange {
@@ -138,8 +138,8 @@ fn certain(operation: &Operation) -> Option<WatchChange> {
 /// Returns true if `operation` has an unknown outcome and could have made `change`.
 fn could_have_made(operation: &Operation, change: &WatchChange) -> bool {
     let matches = match (&operation.op, &change.now) {
-        (Op::Put { value } | Op::Cas { value, .. }, KeyNow::Put(now)) => value == now,
-        (Op::Incr { .. }, KeyNow::Put(_)) | (Op::Delete, KeyNow::Deleted) => true,
+        (Op::Put { value } | Op::Cas { value, .. }, KeyChange::Put(now)) => value == now,
+        (Op::Incr { .. }, KeyChange::Put(_)) | (Op::Delete, KeyChange::Deleted) => true,
         _ => false,
     };
     matches && operation.key == change.key && operation.outcome == Outcome::Unknown
@@ -151,7 +151,7 @@ const fn name(change: &WatchChange) -> (Seq, &Bytes) {
 
 #[cfg(test)]
 mod tests {
-    use catena_proto::watch::KeyNow;
+    use catena_proto::watch::KeyChange;
 
     use super::*;
 
@@ -159,7 +159,7 @@ mod tests {
         WatchChange {
             seq: Seq::new(seq),
             key: Bytes::from_static(key.as_bytes()),
-            now: KeyNow::Put(Bytes::from_static(value.as_bytes())),
+            now: KeyChange::Put(Bytes::from_static(value.as_bytes())),
             previous: None,
         }
     }

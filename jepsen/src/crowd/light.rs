@@ -7,15 +7,15 @@ use catena_proto::config::{
     ChainConfig, ChainPhase, ClusterConfig, ConfigPosition, DeltaItem, Role,
 };
 use catena_proto::conversion::config::ParsedDelta;
-use catena_proto::figures::Figures;
 use catena_proto::ids::{
     ClusterId, DiskId, Epoch, Incarnation, NodeId, Seq, SettingsVersion, ShardId,
 };
-use catena_proto::level::Speaks;
+use catena_proto::level::ProtocolRange;
 use catena_proto::report::{
-    ItemRefused, LinkReport, NodeOpen, Pace, PushOutcome, ReplicaReport, Report, SettingsReport,
-    Standing,
+    ItemRefused, LinkReport, NodeOpen, PeerLatency, PushOutcome, ReplicaReport, ReplicaRole,
+    Report, SettingsReport,
 };
+use catena_proto::stats::RequestStats;
 
 /// One light node.
 #[derive(Debug)]
@@ -80,7 +80,7 @@ impl Light {
             http: String::new(),
             zone: self.zone.clone(),
             position: self.held,
-            speaks: Speaks::as_program(env!("CARGO_PKG_VERSION")),
+            speaks: ProtocolRange::of_this_build(env!("CARGO_PKG_VERSION")),
         }
     }
 
@@ -139,7 +139,7 @@ impl Light {
             fellow,
             alive: true,
             silent: Some(Duration::ZERO),
-            pace: Pace::default(),
+            pace: PeerLatency::default(),
         };
         Report {
             no: self.reports,
@@ -155,7 +155,7 @@ impl Light {
             read_only: false,
             uptime,
             alarms: Vec::new(),
-            figures: Figures::default(),
+            figures: RequestStats::default(),
             settings: SettingsReport {
                 version: self.settings,
                 ..SettingsReport::default()
@@ -171,7 +171,7 @@ impl Light {
             shard: chain.shard,
             epoch: chain.epoch,
             joined_epoch: member.map_or(Epoch::ZERO, |member| member.joined_epoch),
-            standing: role.map_or(Standing::Outside, Standing::Member),
+            standing: role.map_or(ReplicaRole::Outside, ReplicaRole::Member),
             synced: true,
             in_sync: true,
             last: Seq::ZERO,

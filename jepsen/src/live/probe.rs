@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use catena_client::{Told, status_at};
+use catena_client::{ProcessStatus, status_at};
 use catena_proto::wire::{MasterStatusResponse, NodeStatusResponse};
 use tokio::task::JoinSet;
 
@@ -46,8 +46,12 @@ pub(super) async fn look(members: &[(Member, String)]) -> Look {
     let mut look = Look::default();
     while let Some(answer) = asked.join_next().await {
         match answer {
-            Ok((member, Ok(Told::Node(status)))) => drop(look.nodes.insert(member, status)),
-            Ok((member, Ok(Told::Master(status)))) => drop(look.masters.insert(member, status)),
+            Ok((member, Ok(ProcessStatus::Node(status)))) => {
+                drop(look.nodes.insert(member, status))
+            }
+            Ok((member, Ok(ProcessStatus::Master(status)))) => {
+                drop(look.masters.insert(member, status))
+            }
             Ok((_, Err(_))) | Err(_) => {}
         }
     }

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use catena_chainnode::sim::Node;
 use catena_proto::config::{ChainPhase, Member};
 use catena_proto::ids::{NodeId, Seq, ShardId};
-use catena_proto::report::Standing;
+use catena_proto::report::ReplicaRole;
 
 use super::cluster::Cluster;
 use super::config_source;
@@ -198,7 +198,7 @@ fn are_deleted(cluster: &Cluster) -> ShardCheck {
         let state = &node.disk.state;
         let has_data =
             !state.rows.is_empty() || !state.sessions.is_empty() || node.disk.durable() > Seq::ZERO;
-        if status.standing == Standing::Outside && has_data && !is_spared {
+        if status.standing == ReplicaRole::Outside && has_data && !is_spared {
             let what = format!("node {n} keeps its data\n{}", statuses(cluster));
             return Err(("M5: a removed replica is eventually deleted", what));
         }
@@ -380,7 +380,10 @@ fn are_equal(cluster: &Cluster) -> ShardCheck {
     let expected = digest(head);
     for (n, node) in &cluster.nodes {
         let standing = replica_status(cluster, *n).map(|s| s.standing);
-        if !matches!(standing, Some(Standing::Member(_) | Standing::Learner)) {
+        if !matches!(
+            standing,
+            Some(ReplicaRole::Member(_) | ReplicaRole::Learner)
+        ) {
             continue;
         }
         if node.disk.state.progress.applied != applied {

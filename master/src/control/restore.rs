@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use catena_proto::config::{ChainConfig, ClusterConfig, ConfigPosition, NodeInfo};
 use catena_proto::ids::NodeId;
-use catena_proto::limits::TESTIMONY;
+use catena_proto::limits::RESTORE_FENCE_DURATION;
 use catena_proto::time::Mono;
 
 use super::discrepancy::Discrepancy;
@@ -69,7 +69,7 @@ pub(super) fn compare(config: &ClusterConfig, observed: &Observed, now: Mono) ->
     let members = chains
         .values()
         .flat_map(|chain| chain.members.iter().map(|member| (chain.shard, member)));
-    let is_fenced = |node| now.since(observed.last_sign(node)) < TESTIMONY / 2;
+    let is_fenced = |node| now.since(observed.last_sign(node)) < RESTORE_FENCE_DURATION / 2;
     members
         .filter(|(_, m)| held_configs.by.get(&m.node) != Some(&m.disk) || !is_fenced(m.node))
         .map(|(shard, member)| Discrepancy::Untold {

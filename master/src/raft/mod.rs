@@ -43,7 +43,7 @@ use std::time::Duration;
 use catena_daemon::essential;
 use catena_proto::config::MasterInfo;
 use catena_proto::ids::{ClusterId, DiskId, MasterId};
-use catena_proto::level::{Level, Speaks};
+use catena_proto::level::{Level, ProtocolRange};
 use catena_proto::wire;
 use catena_proto::wire::raft_server::RaftServer;
 use openraft::{Raft, ServerState};
@@ -101,7 +101,7 @@ pub struct RaftConfig {
     /// What an empty folder is for; without it, an empty one is refused. A used one ignores it.
     pub beginning: Option<InitMode>,
     /// What this master can speak.
-    pub speaks: Speaks,
+    pub speaks: ProtocolRange,
 }
 
 /// What is known of Raft here and now: for status and metrics, never for decisions.

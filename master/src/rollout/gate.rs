@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use catena_proto::figures::{Figures, Latencies};
+use catena_proto::stats::{Latencies, RequestStats};
 
 use super::limits::{
     FAILED_MIN, REQUESTS_MIN, RegressionThreshold, SLOW_MIN, VERSUS_BASELINE, VERSUS_CONTROL,
@@ -27,13 +27,13 @@ pub enum Verdict {
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Comparison {
     /// The nodes that have the settings.
-    pub having: Figures,
+    pub having: RequestStats,
     /// Those and whoever shares a chain with them: a slow member is felt by its whole chain.
-    pub near: Figures,
+    pub near: RequestStats,
     /// The nodes that have not got them; `None` if none of those serves.
-    pub rest: Option<Figures>,
+    pub rest: Option<RequestStats>,
     /// Every node, before the first wave.
-    pub before: Figures,
+    pub before: RequestStats,
 }
 
 /// Judges one window.
@@ -50,7 +50,7 @@ pub fn evaluate(comparison: &Comparison) -> Verdict {
         ("that have not got them", rest.as_ref()),
     ];
     for (who, figures) in all {
-        let requests = figures.map(Figures::requests);
+        let requests = figures.map(RequestStats::requests);
         if let Some(requests) = requests.filter(|requests| *requests < REQUESTS_MIN) {
             return Verdict::Unknown(format!(
                 "the nodes {who} were asked {requests} times within {WINDOW:?}: that says nothing"
@@ -71,7 +71,7 @@ pub fn evaluate(comparison: &Comparison) -> Verdict {
 }
 
 /// In what way `these` are worse than `those`; the words end before whose the last figure is.
-fn worse(these: &Figures, those: &Figures, by: &RegressionThreshold) -> Option<String> {
+fn worse(these: &RequestStats, those: &RequestStats, by: &RegressionThreshold) -> Option<String> {
     if those.requests() < REQUESTS_MIN {
         return None;
     }
@@ -91,8 +91,12 @@ fn worse(these: &Figures, those: &Figures, by: &RegressionThreshold) -> Option<S
     })
 }
 
-fn fails_more(these: &Figures, those: &Figures, by: &RegressionThreshold) -> Option<String> {
-    let share = |figures: &Figures| {
+fn fails_more(
+    these: &RequestStats,
+    those: &RequestStats,
+    by: &RegressionThreshold,
+) -> Option<String> {
+    let share = |figures: &RequestStats| {
         let all = u128::from(figures.requests().max(1));
         u128::from(figures.failed) * 10_000 / all
     };
@@ -127,21 +131,21 @@ fn slower(
 
 #[cfg(test)]
 mod tests {
-    use catena_proto::figures::LATENCY_STEPS;
+    use catena_proto::stats::LATENCY_BUCKETS;
 
     use super::*;
 
-    fn figures(reads: u64, millis: u64, failed: u64) -> Figures {
-        let mut counts = [0; LATENCY_STEPS];
-        counts[Latencies::step(Duration::from_millis(millis))] = reads;
-        Figures {
+    fn figures(reads: u64, millis: u64, failed: u64) -> RequestStats {
+        let mut counts = [0; LATENCY_BUCKETS];
+        counts[Latencies::bucket(Duration::from_millis(millis))] = reads;
+        RequestStats {
             failed,
             reads: Latencies::new(counts),
             writes: Latencies::default(),
         }
     }
 
-    fn versus_control(having: Figures, rest: Figures) -> Verdict {
+    fn versus_control(having: RequestStats, rest: RequestStats) -> Verdict {
         evaluate(&Comparison {
             having,
             near: having.plus(&rest),

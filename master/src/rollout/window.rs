@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use catena_proto::figures::Figures;
 use catena_proto::ids::{Incarnation, NodeId, SettingsVersion};
+use catena_proto::stats::RequestStats;
 use catena_proto::time::Mono;
 
 use super::limits::WINDOW;
@@ -21,12 +21,12 @@ pub(super) struct Window {
 struct Sample {
     incarnation: Incarnation,
     settings: SettingsVersion,
-    figures: Figures,
+    figures: RequestStats,
 }
 
 /// What a window has seen: of nodes that reported at both ends, in one incarnation and with the same settings.
 #[derive(Clone, Debug, Default)]
-pub(super) struct WindowStats(BTreeMap<NodeId, Figures>);
+pub(super) struct WindowStats(BTreeMap<NodeId, RequestStats>);
 
 impl Window {
     pub(super) fn open(observed: &Observed, now: Mono) -> Self {
@@ -71,13 +71,13 @@ impl WindowStats {
     }
 
     /// The figures of these nodes together.
-    pub(super) fn of<'a>(&self, nodes: impl IntoIterator<Item = &'a NodeId>) -> Figures {
+    pub(super) fn of<'a>(&self, nodes: impl IntoIterator<Item = &'a NodeId>) -> RequestStats {
         let figures = nodes.into_iter().filter_map(|node| self.0.get(node));
-        figures.fold(Figures::default(), |sum, figures| sum.plus(figures))
+        figures.fold(RequestStats::default(), |sum, figures| sum.plus(figures))
     }
 
     /// The figures of all nodes together.
-    pub(super) fn all(&self) -> Figures {
+    pub(super) fn all(&self) -> RequestStats {
         self.of(self.0.keys())
     }
 }

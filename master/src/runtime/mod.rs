@@ -33,7 +33,7 @@ use catena_daemon::essential;
 use catena_daemon::health::Health;
 use catena_proto::config::Settings;
 use catena_proto::ids::{ClusterId, MasterId};
-use catena_proto::level::Speaks;
+use catena_proto::level::ProtocolRange;
 use catena_proto::wire;
 use catena_snapshots::{SnapshotStore, StoreError};
 use catena_transport::{Admission, Callers, GrpcListener, HttpListener, Pool};
@@ -85,7 +85,7 @@ pub struct MasterConfig {
     /// What an empty folder is for; without it, an empty one is refused. A used one ignores it.
     pub beginning: Option<StartMode>,
     /// What this master can speak.
-    pub speaks: Speaks,
+    pub speaks: ProtocolRange,
 }
 
 /// What a master with an empty folder is started for.

@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use catena_proto::config::{Candidate, ConfigPosition, DeltaItem, Settings};
-use catena_proto::figures::Figures;
 use catena_proto::ids::{NodeId, SettingsVersion};
+use catena_proto::stats::RequestStats;
 use serde::{Deserialize, Serialize};
 
 use super::MasterState;
@@ -102,7 +102,7 @@ pub enum RolloutStep {
         /// Who comes in.
         nodes: BTreeSet<NodeId>,
         /// How the cluster served before the first wave; only with that one.
-        before: Option<Box<Figures>>,
+        before: Option<Box<RequestStats>>,
         /// It is the last one: whoever comes later gets the settings when they are known to be good.
         is_last: bool,
     },
@@ -139,7 +139,7 @@ pub struct Rollout {
     /// The cluster state with which nodes were told of it.
     pub told: ConfigPosition,
     /// How the cluster served before the first wave.
-    pub before: Option<Figures>,
+    pub before: Option<RequestStats>,
     /// When it began.
     pub began: WallMs,
     /// Why.
@@ -312,7 +312,7 @@ impl MasterState {
         command: &Command,
         version: SettingsVersion,
         nodes: &BTreeSet<NodeId>,
-        (before, is_last): (Option<&Figures>, bool),
+        (before, is_last): (Option<&RequestStats>, bool),
     ) -> Result<Applied, Refused> {
         let mut candidate = self.candidate(version)?.clone();
         if let Some(unknown) = nodes

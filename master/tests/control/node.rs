@@ -6,7 +6,7 @@ use std::time::Duration;
 use catena_proto::config::{ChainConfig, ConfigPosition, Learner};
 use catena_proto::ids::{DiskId, Epoch, NodeId, Seq, ShardId};
 use catena_proto::level::Level;
-use catena_proto::report::{LinkReport, Pace, ReplicaReport, Standing};
+use catena_proto::report::{LinkReport, PeerLatency, ReplicaReport, ReplicaRole};
 use catena_proto::shared_map::SharedMap;
 
 use crate::world::{Manners, Space};
@@ -55,9 +55,9 @@ impl Node {
             let member = chain.member(self.id, self.disk);
             let follows = |l: &Learner| l.shard == chain.shard && l.node == self.id;
             let standing = match chain.role(self.id).filter(|_| member.is_some()) {
-                Some(role) => Standing::Member(role),
-                None if self.learners.iter().any(follows) => Standing::Learner,
-                None if self.stored.contains(&chain.shard) => Standing::Outside,
+                Some(role) => ReplicaRole::Member(role),
+                None if self.learners.iter().any(follows) => ReplicaRole::Learner,
+                None if self.stored.contains(&chain.shard) => ReplicaRole::Outside,
                 None => return None,
             };
             let joined_epoch = member.map_or(Epoch::ZERO, |m| m.joined_epoch);
@@ -129,7 +129,7 @@ impl Node {
                 fellow: peer,
                 alive: silent.is_some_and(|ms| ms <= LINK_SILENCE_MS),
                 silent: silent.map(Duration::from_millis),
-                pace: Pace {
+                pace: PeerLatency {
                     link: Some(way(self.id).max(way(peer))),
                     log: Some(Duration::from_millis(logs.get(&peer).copied().unwrap_or(1))),
                 },

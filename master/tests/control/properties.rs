@@ -7,7 +7,7 @@ use catena_master::control::{DiscrepancyAges, Observed, act, compare};
 use catena_master::state::{Applied, Change, DesiredNodeState, WallMs};
 use catena_proto::config::ChainConfig;
 use catena_proto::ids::{DiskId, Epoch, Incarnation, NodeId, Seq, ShardId};
-use catena_proto::report::{LinkReport, NodeOpen, Pace, ReplicaReport, Report, Standing};
+use catena_proto::report::{LinkReport, NodeOpen, PeerLatency, ReplicaReport, ReplicaRole, Report};
 use catena_proto::time::Mono;
 use proptest::prelude::*;
 
@@ -281,7 +281,7 @@ fn observe(world: &World, all: &[Said], now: u64) -> Observed {
                 http: String::new(),
                 zone: String::new(),
                 position: held,
-                speaks: catena_proto::level::Speaks::as_program("test"),
+                speaks: catena_proto::level::ProtocolRange::of_this_build("test"),
             },
         );
         let replicas = config.chains.values().filter_map(|chain| {
@@ -290,7 +290,7 @@ fn observe(world: &World, all: &[Said], now: u64) -> Observed {
                 shard: chain.shard,
                 epoch: Epoch::new(chain.epoch.get().saturating_sub(said.epoch_back)),
                 joined_epoch: member.joined_epoch,
-                standing: Standing::Member(chain.role(node)?),
+                standing: ReplicaRole::Member(chain.role(node)?),
                 synced: true,
                 in_sync: said.in_sync,
                 last: Seq::new(1),
@@ -311,7 +311,7 @@ fn observe(world: &World, all: &[Said], now: u64) -> Observed {
                 fellow: peer,
                 alive,
                 silent,
-                pace: Pace::default(),
+                pace: PeerLatency::default(),
             })
         });
         observed.on_report(

@@ -74,7 +74,7 @@ impl Restored {
             http: String::new(),
             zone: String::new(),
             position: self.held.position,
-            speaks: catena_proto::level::Speaks::as_program(""),
+            speaks: catena_proto::level::ProtocolRange::of_this_build(""),
         };
         self.observed.on_open(self.now, &open);
         assert_eq!(nodes_to_query(&self.observed, self.now), [node]);

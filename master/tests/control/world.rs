@@ -12,7 +12,7 @@ use catena_master::leader::{Leader, StepInput, SubscriptionId};
 use catena_master::state::{Applied, Change, Command, Controller, MasterState, WallMs};
 use catena_proto::config::{ChainPhase, ConfigPosition, Settings};
 use catena_proto::ids::{ClusterId, DiskId, Incarnation, NodeId, Seq};
-use catena_proto::level::{Level, Speaks};
+use catena_proto::level::{Level, ProtocolRange};
 use catena_proto::report::{
     DISK_FULL, DISK_LOW, Deletion, ItemRefused, MasterFrame, NodeFrame, NodeOpen, PushOutcome,
     Report,
@@ -402,9 +402,9 @@ impl World {
             http: String::new(),
             zone: node.zone.clone(),
             position: node.acked,
-            speaks: Speaks {
+            speaks: ProtocolRange {
                 newest: node.newest,
-                ..Speaks::as_program("test")
+                ..ProtocolRange::of_this_build("test")
             },
         };
         self.sent.insert(id, open.position);

@@ -158,7 +158,7 @@ impl Masters {
             listed: listed.map(|id| (*id, self.advertised(*id))).collect(),
             dir: self.folder(id).to_owned(),
             beginning,
-            speaks: catena_proto::level::Speaks::as_program("test"),
+            speaks: catena_proto::level::ProtocolRange::of_this_build("test"),
         }
     }
 

@@ -10,9 +10,9 @@ use catena_master::rollout::RolloutController;
 use catena_master::state::rollout::{RolloutPlan, RolloutStep};
 use catena_master::state::{Applied, Change, Command, Controller, MasterState, WallMs};
 use catena_proto::config::{ConfigPosition, Settings};
-use catena_proto::figures::{Figures, LATENCY_STEPS, Latencies};
 use catena_proto::ids::{ClusterId, DiskId, Incarnation, NodeId, SettingsVersion};
 use catena_proto::report::{ItemRefused, NodeOpen, PushOutcome, Report, SettingsReport};
+use catena_proto::stats::{LATENCY_BUCKETS, Latencies, RequestStats};
 use catena_proto::time::Mono;
 
 const STEP_MS: u64 = 100;
@@ -44,7 +44,7 @@ pub(crate) struct Node {
     settings: SettingsVersion,
     took_at: u64,
     crashes: u32,
-    figures: Figures,
+    figures: RequestStats,
     reported_at: u64,
     reports: u64,
     pub(crate) noise_ms: u64,
@@ -104,7 +104,7 @@ impl World {
             settings: SettingsVersion::ZERO,
             took_at: self.now,
             crashes: 0,
-            figures: Figures::default(),
+            figures: RequestStats::default(),
             reported_at: 0,
             reports: 0,
             noise_ms: 1,
@@ -138,7 +138,7 @@ impl World {
         node.incarnation += 1;
         node.crashes += 1;
         (node.up, node.starts_at, node.took_at) = (true, None, now);
-        node.figures = Figures::default();
+        node.figures = RequestStats::default();
     }
 
     pub(crate) fn cut(&mut self, cut: bool) {
@@ -307,7 +307,7 @@ impl World {
 
 impl Node {
     fn serve(&mut self, harm: Harm) {
-        let mut counts = [0; LATENCY_STEPS];
+        let mut counts = [0; LATENCY_BUCKETS];
         let mut slow = self.noise_ms;
         match harm {
             Harm::Slow(ms) => slow = ms,
@@ -320,8 +320,8 @@ impl Node {
             }
             Harm::None | Harm::Crash(_) => {}
         }
-        if counts == [0; LATENCY_STEPS] && !matches!(harm, Harm::Fail(_)) {
-            counts[Latencies::step(Duration::from_millis(slow))] = ASKED_IN_A_STEP;
+        if counts == [0; LATENCY_BUCKETS] && !matches!(harm, Harm::Fail(_)) {
+            counts[Latencies::bucket(Duration::from_millis(slow))] = ASKED_IN_A_STEP;
         }
         self.figures.reads = self.figures.reads.plus(&Latencies::new(counts));
     }
@@ -336,7 +336,7 @@ impl Node {
             http: String::new(),
             zone: String::new(),
             position: self.held,
-            speaks: catena_proto::level::Speaks::as_program("test"),
+            speaks: catena_proto::level::ProtocolRange::of_this_build("test"),
         }
     }
 

@@ -2,13 +2,13 @@
 
 use bytes::{Bytes, BytesMut};
 
-use super::config::{address, speaks};
+use super::config::{address, protocol_range};
 use super::{ParseError, bounded, counted, id_bytes};
 use crate::ids::{
     ClusterId, DiskId, Epoch, Incarnation, LinkId, LogTime, NodeId, Origin, RequestNo, RoundNo,
     Seq, SessionId, ShardId, SlotNo,
 };
-use crate::level::Speaks;
+use crate::level::ProtocolRange;
 use crate::message::{
     Body, CommitUp, Forward, Hello, Message, OriginSpan, PullPage, Round, SessionState, Shortage,
     SlotState, StatePage, StateRow, Welcome,
@@ -30,7 +30,7 @@ pub struct LinkOpen {
     /// The node that the sender means to reach.
     pub to: NodeId,
     /// What the sender can speak.
-    pub speaks: Speaks,
+    pub speaks: ProtocolRange,
     /// Where the sender is reached now, `host:port`: gRPC and HTTP. Empty when it does not say.
     pub addr: String,
     /// See `addr`.
@@ -62,7 +62,7 @@ impl TryFrom<wire::LinkOpen> for LinkOpen {
             disk: DiskId::from_slice(&from.disk_id)?,
             incarnation: Incarnation::new(from.incarnation),
             to: NodeId::new(from.to_node_id),
-            speaks: speaks(from.speaks)?,
+            speaks: protocol_range(from.speaks)?,
             addr: address_if_any("addr", from.addr)?,
             http: address_if_any("http", from.http)?,
         })

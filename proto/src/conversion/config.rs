@@ -8,9 +8,12 @@ use crate::config::{
 use crate::ids::{
     ClusterId, ConfigVersion, DiskId, Epoch, Generation, MasterId, NodeId, SettingsVersion, ShardId,
 };
-use crate::level::{Level, Speaks};
+use crate::level::{Level, ProtocolRange};
 use crate::shared_map::SharedMap;
 use crate::{limits, wire};
+
+#[doc(hidden)]
+pub use crate::compat::conversion_config::*;
 
 impl From<&Member> for wire::Member {
     fn from(member: &Member) -> Self {
@@ -182,7 +185,7 @@ impl TryFrom<wire::Learner> for Learner {
 
 impl From<&Settings> for wire::Settings {
     fn from(settings: &Settings) -> Self {
-        let [testing_slow_ms, testing_slow_after_ms, testing_crash_ms] = harm(settings);
+        let [testing_slow_ms, testing_slow_after_ms, testing_crash_ms] = faults(settings);
         Self {
             version: settings.version.get(),
             lease_ms: settings.lease_ms,
@@ -199,14 +202,14 @@ impl From<&Settings> for wire::Settings {
 }
 
 #[cfg(feature = "testing")]
-const fn harm(settings: &Settings) -> [u64; 3] {
-    let harm = settings.harm;
-    [harm.slow_ms, harm.slow_after_ms, harm.crash_ms]
+const fn faults(settings: &Settings) -> [u64; 3] {
+    let faults = settings.faults;
+    [faults.slow_ms, faults.slow_after_ms, faults.crash_ms]
 }
 
 /// Only builds for tests have such settings.
 #[cfg(not(feature = "testing"))]
-const fn harm(_: &Settings) -> [u64; 3] {
+const fn faults(_: &Settings) -> [u64; 3] {
     [0; 3]
 }
 
@@ -229,7 +232,7 @@ impl TryFrom<wire::Settings> for Settings {
                 told => told,
             },
             #[cfg(feature = "testing")]
-            harm: crate::settings::Harm {
+            faults: crate::settings::InjectedFaults {
                 slow_ms: from.testing_slow_ms,
                 slow_after_ms: from.testing_slow_after_ms,
                 crash_ms: from.testing_crash_ms,
@@ -240,8 +243,8 @@ impl TryFrom<wire::Settings> for Settings {
     }
 }
 
-impl From<&Speaks> for wire::Speaks {
-    fn from(speaks: &Speaks) -> Self {
+impl From<&ProtocolRange> for wire::Speaks {
+    fn from(speaks: &ProtocolRange) -> Self {
         Self {
             oldest_level: speaks.oldest.get(),
             newest_level: speaks.newest.get(),
@@ -254,11 +257,11 @@ impl From<&Speaks> for wire::Speaks {
 ///
 /// # Errors
 /// A range without a level, or a name that is too long.
-pub fn speaks(from: Option<wire::Speaks>) -> Result<Speaks, ParseError> {
+pub fn protocol_range(from: Option<wire::Speaks>) -> Result<ProtocolRange, ParseError> {
     let Some(from) = from else {
-        return Ok(Speaks::first_release(String::new()));
+        return Ok(ProtocolRange::first_release(String::new()));
     };
-    let speaks = Speaks {
+    let speaks = ProtocolRange {
         program: bounded("program", from.program, limits::ZONE_BYTES_MAX)?,
         oldest: Level::new(from.oldest_level),
         newest: Level::new(from.newest_level),

@@ -2,18 +2,18 @@
 
 use std::time::Duration;
 
-use super::config::{ParsedDelta, speaks};
+use super::config::{ParsedDelta, protocol_range};
 use super::{ParseError, bounded, counted, each, id_bytes};
 use crate::config::{ConfigPosition, Delta, Role};
-use crate::figures::{Figures, LATENCY_STEPS, Latencies};
 use crate::ids::{
     ClusterId, DiskId, Epoch, Generation, Incarnation, NodeId, Seq, SettingsVersion, ShardId,
 };
-use crate::level::Speaks;
+use crate::level::ProtocolRange;
 use crate::report::{
-    Deletion, ItemRefused, LinkReport, MasterFrame, NodeFrame, NodeOpen, Pace, PushOutcome,
-    ReplicaReport, Report, SettingsReport, Standing,
+    Deletion, ItemRefused, LinkReport, MasterFrame, NodeFrame, NodeOpen, PeerLatency, PushOutcome,
+    ReplicaReport, ReplicaRole, Report, SettingsReport,
 };
+use crate::stats::{LATENCY_BUCKETS, Latencies, RequestStats};
 use crate::{limits, wire};
 
 impl From<NodeOpen> for wire::NodeOpen {
@@ -53,9 +53,9 @@ impl TryFrom<wire::NodeOpen> for NodeOpen {
             speaks: match from.speaks {
                 None => {
                     let program = bounded("version", from.version, limits::ZONE_BYTES_MAX)?;
-                    Speaks::first_release(program)
+                    ProtocolRange::first_release(program)
                 }
-                said => speaks(said)?,
+                said => protocol_range(said)?,
             },
         })
     }
@@ -68,25 +68,25 @@ fn position(
     Ok(from.ok_or(ParseError::Missing(field))?.into())
 }
 
-const fn standing_to_wire(standing: Standing) -> wire::Standing {
+const fn standing_to_wire(standing: ReplicaRole) -> wire::Standing {
     match standing {
-        Standing::Member(Role::Head) => wire::Standing::Head,
-        Standing::Member(Role::Middle) => wire::Standing::Middle,
-        Standing::Member(Role::Tail) => wire::Standing::Tail,
-        Standing::Member(Role::Solo) => wire::Standing::Solo,
-        Standing::Learner => wire::Standing::Learner,
-        Standing::Outside => wire::Standing::Outside,
+        ReplicaRole::Member(Role::Head) => wire::Standing::Head,
+        ReplicaRole::Member(Role::Middle) => wire::Standing::Middle,
+        ReplicaRole::Member(Role::Tail) => wire::Standing::Tail,
+        ReplicaRole::Member(Role::Solo) => wire::Standing::Solo,
+        ReplicaRole::Learner => wire::Standing::Learner,
+        ReplicaRole::Outside => wire::Standing::Outside,
     }
 }
 
-fn standing(from: i32) -> Result<Standing, ParseError> {
+fn standing(from: i32) -> Result<ReplicaRole, ParseError> {
     Ok(match wire::Standing::try_from(from) {
-        Ok(wire::Standing::Head) => Standing::Member(Role::Head),
-        Ok(wire::Standing::Middle) => Standing::Member(Role::Middle),
-        Ok(wire::Standing::Tail) => Standing::Member(Role::Tail),
-        Ok(wire::Standing::Solo) => Standing::Member(Role::Solo),
-        Ok(wire::Standing::Learner) => Standing::Learner,
-        Ok(wire::Standing::Outside) => Standing::Outside,
+        Ok(wire::Standing::Head) => ReplicaRole::Member(Role::Head),
+        Ok(wire::Standing::Middle) => ReplicaRole::Member(Role::Middle),
+        Ok(wire::Standing::Tail) => ReplicaRole::Member(Role::Tail),
+        Ok(wire::Standing::Solo) => ReplicaRole::Member(Role::Solo),
+        Ok(wire::Standing::Learner) => ReplicaRole::Learner,
+        Ok(wire::Standing::Outside) => ReplicaRole::Outside,
         Ok(wire::Standing::Unspecified) | Err(_) => return Err(ParseError::Missing("standing")),
     })
 }
@@ -156,7 +156,7 @@ impl TryFrom<wire::LinkReport> for LinkReport {
             fellow: NodeId::new(from.node_id),
             alive: from.alive,
             silent: (from.silent_ms > 0).then(|| Duration::from_millis(from.silent_ms)),
-            pace: Pace {
+            pace: PeerLatency {
                 link: measured(from.link_us),
                 log: measured(from.log_us),
             },
@@ -181,8 +181,8 @@ fn millis(span: Duration) -> u64 {
     u64::try_from(span.as_millis()).unwrap_or(u64::MAX)
 }
 
-impl From<Figures> for wire::Figures {
-    fn from(figures: Figures) -> Self {
+impl From<RequestStats> for wire::Figures {
+    fn from(figures: RequestStats) -> Self {
         Self {
             failed: figures.failed,
             reads: figures.reads.counts().to_vec(),
@@ -191,7 +191,7 @@ impl From<Figures> for wire::Figures {
     }
 }
 
-impl TryFrom<wire::Figures> for Figures {
+impl TryFrom<wire::Figures> for RequestStats {
     type Error = ParseError;
 
     fn try_from(from: wire::Figures) -> Result<Self, ParseError> {
@@ -204,8 +204,8 @@ impl TryFrom<wire::Figures> for Figures {
 }
 
 fn latencies(field: &'static str, from: Vec<u64>) -> Result<Latencies, ParseError> {
-    let from = counted(field, from, LATENCY_STEPS)?;
-    let mut counts = [0; LATENCY_STEPS];
+    let from = counted(field, from, LATENCY_BUCKETS)?;
+    let mut counts = [0; LATENCY_BUCKETS];
     counts[..from.len()].copy_from_slice(&from);
     Ok(Latencies::new(counts))
 }

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use super::batch::{left, left_ms};
 use super::{ParseError, bounded, counted, each, id_bytes, key, value};
 use crate::call::{
-    CloseSessionCall, DeleteRangeCall, Freshness, GetAnswer, GetCall, Header, OpenSessionCall,
+    CloseSessionCall, DeleteRangeCall, Freshness, GetCall, GetResponse, Header, OpenSessionCall,
     RoutesCall, RoutesPage, ScanCall, ScanPage, ScanRow, StaleBound,
 };
 use crate::config::KeyRange;
@@ -127,8 +127,8 @@ impl TryFrom<wire::GetRequest> for GetCall {
     }
 }
 
-impl From<GetAnswer> for wire::GetResponse {
-    fn from(answer: GetAnswer) -> Self {
+impl From<GetResponse> for wire::GetResponse {
+    fn from(answer: GetResponse) -> Self {
         let found = answer.row.is_some();
         let row = answer.row.unwrap_or(Row {
             value: Bytes::new(),
@@ -147,7 +147,7 @@ impl From<GetAnswer> for wire::GetResponse {
     }
 }
 
-impl TryFrom<wire::GetResponse> for GetAnswer {
+impl TryFrom<wire::GetResponse> for GetResponse {
     type Error = ParseError;
 
     fn try_from(from: wire::GetResponse) -> Result<Self, ParseError> {

@@ -7,11 +7,14 @@ use bytes::Bytes;
 use super::batch::{left, left_ms};
 use super::kv::request;
 use super::{ParseError, key, value};
-use crate::call::{Answer, Call, CallBody, CallId, Freshness, StaleBound};
+use crate::call::{Call, CallBody, CallId, CallResponse, Freshness, StaleBound};
 use crate::errors::Refusal;
 use crate::ids::{Epoch, Seq, SessionId, ShardId};
 use crate::op::{Command, Outcome, Row, WriteOp};
 use crate::wire;
+
+#[doc(hidden)]
+pub use crate::compat::conversion_pipe::*;
 
 impl From<Call> for wire::Request {
     fn from(call: Call) -> Self {
@@ -138,22 +141,22 @@ fn parse_write_op(op: wire::request::Op) -> Result<WriteOp, ParseError> {
 
 /// The answer to `id`, for a frame.
 #[must_use]
-pub fn response(id: CallId, answer: Answer) -> wire::Response {
+pub fn response(id: CallId, answer: CallResponse) -> wire::Response {
     use wire::response::Result as Wire;
     let result = match answer {
-        Answer::Row { row, freshness } => Wire::Row(wire::PipeRow {
+        CallResponse::Row { row, freshness } => Wire::Row(wire::PipeRow {
             value: row.value,
             version: row.version.get(),
             ttl_ms: left_ms(row.ttl),
             applied_seq: freshness.applied.get(),
             lag_ms: freshness.lag_ms,
         }),
-        Answer::Absent { freshness } => Wire::Absent(wire::PipeAbsent {
+        CallResponse::Absent { freshness } => Wire::Absent(wire::PipeAbsent {
             applied_seq: freshness.applied.get(),
             lag_ms: freshness.lag_ms,
         }),
-        Answer::Outcome(outcome) => Wire::Outcome(outcome.into()),
-        Answer::Refused(refusal) => Wire::Error(Box::new((&refusal).into())),
+        CallResponse::Outcome(outcome) => Wire::Outcome(outcome.into()),
+        CallResponse::Refused(refusal) => Wire::Error(Box::new((&refusal).into())),
     };
     wire::Response {
         id: id.get(),
@@ -165,10 +168,10 @@ pub fn response(id: CallId, answer: Answer) -> wire::Response {
 ///
 /// # Errors
 /// The answer's parts break a limit, or its kind is not known. Whether the request was executed is then not known either.
-pub fn answer(result: Option<wire::response::Result>) -> Result<Answer, ParseError> {
+pub fn parse_response(result: Option<wire::response::Result>) -> Result<CallResponse, ParseError> {
     use wire::response::Result as Wire;
     Ok(match result.ok_or(ParseError::Missing("result"))? {
-        Wire::Row(row) => Answer::Row {
+        Wire::Row(row) => CallResponse::Row {
             freshness: Freshness {
                 applied: Seq::new(row.applied_seq),
                 lag_ms: row.lag_ms,
@@ -179,13 +182,13 @@ pub fn answer(result: Option<wire::response::Result>) -> Result<Answer, ParseErr
                 ttl: left(row.ttl_ms),
             },
         },
-        Wire::Absent(absent) => Answer::Absent {
+        Wire::Absent(absent) => CallResponse::Absent {
             freshness: Freshness {
                 applied: Seq::new(absent.applied_seq),
                 lag_ms: absent.lag_ms,
             },
         },
-        Wire::Outcome(outcome) => Answer::Outcome(Outcome::try_from(outcome)?),
-        Wire::Error(error) => Answer::Refused(Refusal::from(*error)),
+        Wire::Outcome(outcome) => CallResponse::Outcome(Outcome::try_from(outcome)?),
+        Wire::Error(error) => CallResponse::Refused(Refusal::from(*error)),
     })
 }

@@ -6,7 +6,7 @@ use super::chain::{row_in, row_out};
 use super::{ParseError, bounded, counted};
 use crate::config::KeyRange;
 use crate::ids::{ClusterId, Epoch, Seq, ShardId};
-use crate::repair::{CompareCall, Compared, CopyOf, FetchRowCall, FetchedRow, Print};
+use crate::repair::{CompareCall, Comparison, FetchRowCall, FetchedRow, ReplicaRef, RowDigest};
 use crate::{limits, wire};
 
 impl CompareCall {
@@ -42,9 +42,9 @@ impl TryFrom<wire::CompareRequest> for CompareCall {
     }
 }
 
-impl From<Compared> for wire::CompareResponse {
-    fn from(compared: Compared) -> Self {
-        let row = |(key, print): (Bytes, Print)| wire::RowPrint {
+impl From<Comparison> for wire::CompareResponse {
+    fn from(compared: Comparison) -> Self {
+        let row = |(key, print): (Bytes, RowDigest)| wire::RowPrint {
             key,
             version: print.version.get(),
             sum: print.sum,
@@ -64,12 +64,12 @@ impl From<Compared> for wire::CompareResponse {
     }
 }
 
-impl TryFrom<wire::CompareResponse> for Compared {
+impl TryFrom<wire::CompareResponse> for Comparison {
     type Error = ParseError;
 
     fn try_from(from: wire::CompareResponse) -> Result<Self, ParseError> {
         let row = |row: wire::RowPrint| {
-            let print = Print {
+            let print = RowDigest {
                 version: Seq::new(row.version),
                 sum: row.sum,
                 damaged: row.damaged,
@@ -134,8 +134,8 @@ impl TryFrom<wire::FetchRowResponse> for FetchedRow {
     }
 }
 
-const fn copy_of(shard: u64, epoch: u64, as_of: u64) -> CopyOf {
-    CopyOf {
+const fn copy_of(shard: u64, epoch: u64, as_of: u64) -> ReplicaRef {
+    ReplicaRef {
         shard: ShardId::new(shard),
         epoch: Epoch::new(epoch),
         as_of: Seq::new(as_of),
@@ -148,7 +148,7 @@ mod tests {
     use crate::ids::LogTime;
     use crate::message::StateRow;
 
-    const OF: CopyOf = copy_of(3, 4, 5);
+    const OF: ReplicaRef = copy_of(3, 4, 5);
 
     #[test]
     fn comparisons_and_rows_come_back_unchanged() {
@@ -165,7 +165,7 @@ mod tests {
                 Ok(call)
             );
         }
-        let print = Print {
+        let print = RowDigest {
             version: Seq::new(1),
             sum: 2,
             damaged: true,
@@ -177,13 +177,13 @@ mod tests {
         ] {
             let applied = Seq::new(8);
             let vouches = rows.is_none();
-            let compared = Compared {
+            let compared = Comparison {
                 applied,
                 rows,
                 vouches,
             };
             let wire = wire::CompareResponse::from(compared.clone());
-            assert_eq!(Compared::try_from(wire), Ok(compared));
+            assert_eq!(Comparison::try_from(wire), Ok(compared));
         }
         let row = StateRow {
             key: Bytes::from_static(b"k"),

@@ -5,7 +5,7 @@ use super::write::{found_row, parse_found_row};
 use super::{ParseError, counted, each, key, value};
 use crate::config::KeyRange;
 use crate::ids::{Epoch, Seq, ShardId};
-use crate::watch::{KeyNow, WatchBatch, WatchCall, WatchChange, WatchFrom, WatchPosition};
+use crate::watch::{KeyChange, WatchBatch, WatchCall, WatchChange, WatchFrom, WatchPosition};
 use crate::{limits, wire};
 
 impl From<WatchPosition> for wire::WatchPosition {
@@ -78,10 +78,10 @@ impl From<WatchChange> for wire::WatchChange {
     fn from(change: WatchChange) -> Self {
         use wire::WatchChangeKind as Kind;
         let (kind, value, base) = match change.now {
-            KeyNow::Put(value) => (Kind::Put, value, 0),
-            KeyNow::Longer { base, suffix } => (Kind::Append, suffix, base.get()),
-            KeyNow::Deleted => (Kind::Delete, bytes::Bytes::new(), 0),
-            KeyNow::Expired => (Kind::Expire, bytes::Bytes::new(), 0),
+            KeyChange::Put(value) => (Kind::Put, value, 0),
+            KeyChange::Longer { base, suffix } => (Kind::Append, suffix, base.get()),
+            KeyChange::Deleted => (Kind::Delete, bytes::Bytes::new(), 0),
+            KeyChange::Expired => (Kind::Expire, bytes::Bytes::new(), 0),
         };
         Self {
             kind: kind.into(),
@@ -100,13 +100,13 @@ impl TryFrom<wire::WatchChange> for WatchChange {
     fn try_from(from: wire::WatchChange) -> Result<Self, ParseError> {
         use wire::WatchChangeKind as Kind;
         let now = match Kind::try_from(from.kind) {
-            Ok(Kind::Put) => KeyNow::Put(value("value", from.value)?),
-            Ok(Kind::Append) => KeyNow::Longer {
+            Ok(Kind::Put) => KeyChange::Put(value("value", from.value)?),
+            Ok(Kind::Append) => KeyChange::Longer {
                 base: Seq::new(from.base_version),
                 suffix: value("value", from.value)?,
             },
-            Ok(Kind::Delete) => KeyNow::Deleted,
-            Ok(Kind::Expire) => KeyNow::Expired,
+            Ok(Kind::Delete) => KeyChange::Deleted,
+            Ok(Kind::Expire) => KeyChange::Expired,
             Ok(Kind::Unspecified) | Err(_) => return Err(ParseError::Missing("kind")),
         };
         Ok(Self {

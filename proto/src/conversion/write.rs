@@ -8,7 +8,7 @@ use super::batch::{left, left_ms, ttl};
 use super::kv::{header, request};
 use super::{ParseError, counted, key, value};
 use crate::batch::{Batch, Change, ChangeOp, Condition};
-use crate::call::{BatchCall, WriteAnswer, WriteCall};
+use crate::call::{BatchCall, WriteCall, WriteResponse};
 use crate::ids::{Seq, SessionId, ShardId};
 use crate::op::{Expect, Outcome, Row, WriteOp};
 use crate::{limits, wire};
@@ -371,8 +371,8 @@ fn condition(number: i64) -> Result<u16, ParseError> {
     })
 }
 
-impl From<WriteAnswer> for wire::WriteResponse {
-    fn from(answer: WriteAnswer) -> Self {
+impl From<WriteResponse> for wire::WriteResponse {
+    fn from(answer: WriteResponse) -> Self {
         let found = answer.found.map_or(Vec::new(), <[_]>::into_vec);
         Self {
             shard_id: answer.shard.get(),
@@ -403,7 +403,7 @@ pub(super) fn parse_found_row(from: wire::FoundRow) -> Result<Option<Row>, Parse
     Ok(from.found.then_some(row))
 }
 
-impl TryFrom<wire::WriteResponse> for WriteAnswer {
+impl TryFrom<wire::WriteResponse> for WriteResponse {
     type Error = ParseError;
 
     fn try_from(from: wire::WriteResponse) -> Result<Self, ParseError> {

@@ -6,9 +6,11 @@
 use bytes::Buf;
 
 use super::{
+    AppendDelta, Effect, Group, NewValue, Record, RecordError, SessionChange, decode_outcome,
+};
+use super::{
     CLOSES_SESSION, EFFECT_EXPIRES, EFFECT_LONGER, EFFECT_VALUE, HAS_REQUEST, OPENS_SESSION,
 };
-use super::{Effect, Group, Longer, NewValue, Record, RecordError, SessionChange, decode_outcome};
 use crate::ids::{LogTime, RequestNo, Seq, SessionId, SlotNo};
 use crate::limits;
 use crate::op::{Outcome, RequestId};
@@ -166,7 +168,7 @@ impl EffectView<'_> {
     fn shared_with(self, group: &Group) -> Effect {
         let bytes = self.bytes.map(|bytes| group.records.slice_ref(bytes));
         let value = match (bytes, self.base) {
-            (Some(suffix), Some((base, base_bytes))) => NewValue::Longer(Longer {
+            (Some(suffix), Some((base, base_bytes))) => NewValue::Longer(AppendDelta {
                 base,
                 base_bytes,
                 suffix,

@@ -3,7 +3,7 @@
 use std::io::Read;
 use std::time::Duration;
 
-use catena_client::{Batch, BatchDone, Cause, Expect, Previous, Seq};
+use catena_client::{Batch, BatchOutcome, Cause, Expect, Previous, Seq};
 use catena_input::{limits, text};
 use catena_proto::limits::BATCH_OPS_MAX;
 use serde::Serialize;
@@ -68,7 +68,7 @@ fn add(batch: Batch, mut line: Object, is_else: &mut bool) -> Result<Batch, Stri
         "put" => {
             let (key, value) = (line.required_bytes("key")?, line.required_bytes("value")?);
             match ttl(&mut line)? {
-                Some(Life(Some(ttl))) => batch.put_for(key, value, ttl),
+                Some(Life(Some(ttl))) => batch.put_with_ttl(key, value, ttl),
                 _ => batch.put(key, value),
             }
         }
@@ -178,11 +178,11 @@ pub(super) async fn run(_: &Args, global: &Global, output: &mut Output) -> Resul
         _ => Failure::write("batch", &error),
     })?;
     let (version, shard, failed) = match answer.done {
-        BatchDone::Written(done) => (Some(done.version), done.shard, None),
-        BatchDone::Otherwise {
+        BatchOutcome::Written(done) => (Some(done.version), done.shard, None),
+        BatchOutcome::Otherwise {
             written, condition, ..
         } => (Some(written.version), written.shard, Some(condition)),
-        BatchDone::Mismatch {
+        BatchOutcome::Mismatch {
             condition, shard, ..
         } => (None, shard, Some(condition)),
     };
@@ -200,13 +200,13 @@ pub(super) async fn run(_: &Args, global: &Global, output: &mut Output) -> Resul
         tell(&line, done, output)?;
     }
     match answer.done {
-        BatchDone::Mismatch {
+        BatchOutcome::Mismatch {
             condition, actual, ..
         } => {
             let wanted = conditions.get(condition).map_or("", String::as_str);
             Err(condition_failed("batch".into(), wanted, actual))
         }
-        BatchDone::Written(_) | BatchDone::Otherwise { .. } => Ok(()),
+        BatchOutcome::Written(_) | BatchOutcome::Otherwise { .. } => Ok(()),
     }
 }
 
@@ -265,7 +265,7 @@ mod tests {
         let expected = Batch::new()
             .expect("a", Expect::Version(Seq::new(7)))
             .expect(&[0xff, 0x00][..], Expect::Absent)
-            .put_for("a", "1", Duration::from_secs(30))
+            .put_with_ttl("a", "1", Duration::from_secs(30))
             .delete("b")
             .increment("n", 1)
             .append("log", "x")
@@ -278,7 +278,7 @@ mod tests {
 
     #[test]
     fn ordinary_forms_give_the_same_batch() {
-        let put = Batch::new().put_for("a", "100", Duration::from_secs(5400));
+        let put = Batch::new().put_with_ttl("a", "100", Duration::from_secs(5400));
         let clean = put.delete("b").increment("n", 5);
         for first in [
             r#"{"op":"PUT","key":"a","value":100,"ttl":"1h30m"}"#,

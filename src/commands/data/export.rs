@@ -116,7 +116,7 @@ impl Dump {
 
 /// Runs the command.
 pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Result<(), Failure> {
-    let range = args.range.range(args.binary)?.one_moment();
+    let range = args.range.range(args.binary)?.snapshot();
     let what = format!("export {}", args.file.display());
     let to_stdout = args.file.as_os_str() == "-";
     let local = |why: std::io::Error| {

@@ -338,7 +338,7 @@ pub(crate) async fn run(
                 return tell(&line, "written", binary, output);
             }
             let done = match life.ttl {
-                Some(ttl) => client.put_for(key.clone(), value, ttl).await,
+                Some(ttl) => client.put_with_ttl(key.clone(), value, ttl).await,
                 None => client.put(key.clone(), value).await,
             };
             let done = done.map_err(|error| Failure::write(what, &error))?;
@@ -458,7 +458,7 @@ async fn cas(
     let wanted = wanted(&expect, binary);
     let done = match life.ttl {
         Some(ttl) => {
-            let swap = client.compare_and_swap_for(key.clone(), expect, value, ttl);
+            let swap = client.compare_and_swap_with_ttl(key.clone(), expect, value, ttl);
             swap.await
         }
         None => client.compare_and_swap(key.clone(), expect, value).await,

@@ -50,7 +50,7 @@ impl Args {
         range.limit = self.limit;
         range.reverse = self.reverse;
         if let Some(after) = &self.after {
-            range = range.behind(&self.binary.bytes("--after", after)?);
+            range = range.after(&self.binary.bytes("--after", after)?);
         }
         range.keys_only = self.keys_only;
         Ok(range.consistency(self.reading.consistency))

@@ -2,7 +2,7 @@
 //!
 //! It outlives whatever happens to nodes; only a position that cannot be had ends it.
 
-use catena_client::{KeyNow, Previous, Seq, WatchEvent, WatchRange};
+use catena_client::{KeyChange, Previous, Seq, WatchEvent, WatchRange};
 use serde::Serialize;
 
 use super::{Binary, PreviousLine, connect};
@@ -94,10 +94,10 @@ impl Args {
 
     fn tell(&self, event: &WatchEvent, output: &mut Output) -> Result<(), Failure> {
         let (what, value) = match &event.now {
-            KeyNow::Put(value) => ("put", Some(&value[..])),
-            KeyNow::Longer { suffix, .. } => ("append", Some(&suffix[..])),
-            KeyNow::Deleted => ("delete", None),
-            KeyNow::Expired => ("expire", None),
+            KeyChange::Put(value) => ("put", Some(&value[..])),
+            KeyChange::Longer { suffix, .. } => ("append", Some(&suffix[..])),
+            KeyChange::Deleted => ("delete", None),
+            KeyChange::Expired => ("expire", None),
         };
         if output.is_json() {
             return output.json(&EventLine {
@@ -108,7 +108,7 @@ impl Args {
                 value: value.map(JsonBytes::from),
                 version: event.seq.get(),
                 base: match &event.now {
-                    KeyNow::Longer { base, .. } => Some(base.get()),
+                    KeyChange::Longer { base, .. } => Some(base.get()),
                     _ => None,
                 },
                 previous: match &event.previous {
@@ -143,7 +143,7 @@ pub(crate) async fn run(args: Args, global: &Global, output: &mut Output) -> Res
                     // A position lies between two records: nobody could go on in the middle of one.
                     let goes_on = events.get(at + 1).is_some_and(|next| next.seq == event.seq);
                     if left == 0 && !goes_on {
-                        return progress(watch.token_behind(event), output);
+                        return progress(watch.token_after(event), output);
                     }
                 }
                 progress(watch.token(), output)?;

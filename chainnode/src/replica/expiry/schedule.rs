@@ -151,7 +151,7 @@ impl Schedule {
         Some(ExpirySearch {
             span,
             newest_first: kind == Kind::Newest,
-            keys_max: limits::EXPIRED_AT_ONCE_MAX,
+            keys_max: limits::EXPIRY_BATCH_KEYS_MAX,
         })
     }
 

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use catena_proto::config::KeyRange;
 use catena_proto::ids::{LogTime, Seq, SessionId, ShardId, SlotNo};
 use catena_proto::message::{SessionState, StateRow};
-use catena_proto::record::{Group, Longer, NewValue, SessionChange};
+use catena_proto::record::{AppendDelta, Group, NewValue, SessionChange};
 use foldhash::fast::FixedState;
 use rustix::process::setpriority_process;
 use rustix::thread::gettid;
@@ -298,7 +298,7 @@ impl ApplyThread {
         &self,
         key: &Bytes,
         seq: Seq,
-        end: &Longer,
+        end: &AppendDelta,
         into: &mut Gathered,
     ) -> Result<Option<Bytes>, EngineError> {
         if let Some(newest) = into.unknown.get_mut(key) {

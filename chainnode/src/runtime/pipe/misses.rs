@@ -30,7 +30,7 @@ const JOBS_MAX: usize = 8;
 /// the memory of a client that does not take its responses.
 const JOB_BYTES_MAX: usize = limits::PIPE_FRAME_BYTES_MAX;
 /// Memory of the gets that wait for a job. Beyond it no further frame is read.
-const QUEUED_BYTES_MAX: usize = limits::PIPE_ANSWERS_BYTES_MAX;
+const QUEUED_BYTES_MAX: usize = limits::PIPE_RESPONSES_BYTES_MAX;
 
 /// The read of the rows that decide a held write.
 pub(super) struct Preread {
@@ -94,7 +94,7 @@ const fn weight(get: &Get) -> usize {
 impl Connection {
     /// Starts jobs and takes their results, while there is room for responses.
     pub(super) fn poll_misses(&mut self, context: &mut Context<'_>) {
-        while !self.misses.is_empty() && self.answers.bytes < limits::PIPE_ANSWERS_BYTES_MAX {
+        while !self.misses.is_empty() && self.answers.bytes < limits::PIPE_RESPONSES_BYTES_MAX {
             self.start_jobs();
             match self.misses.jobs.poll_next_unpin(context) {
                 Poll::Ready(Some(Finished::Gets(gets, result))) => self.on_gets(&gets, result),

@@ -19,10 +19,10 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use catena_proto::call::{Answer, CallBody, CallId, StaleBound};
+use catena_proto::call::{CallBody, CallId, CallResponse, StaleBound};
 use catena_proto::codec::Frame;
 use catena_proto::conversion::ParseError;
-use catena_proto::conversion::frames::{Calls, put_answer};
+use catena_proto::conversion::frames::{Calls, put_response};
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::{Seq, ShardId};
 use catena_proto::limits;
@@ -74,18 +74,18 @@ struct Get {
 /// Responses that wait to be sent.
 #[derive(Default)]
 struct Answers {
-    queue: VecDeque<(CallId, Answer)>,
+    queue: VecDeque<(CallId, CallResponse)>,
     /// Bytes of the values among them.
     bytes: usize,
 }
 
 impl Answers {
-    fn push(&mut self, id: CallId, answer: Answer) {
+    fn push(&mut self, id: CallId, answer: CallResponse) {
         self.bytes += value_bytes(&answer);
         self.queue.push_back((id, answer));
     }
 
-    fn pop_back(&mut self) -> Option<(CallId, Answer)> {
+    fn pop_back(&mut self) -> Option<(CallId, CallResponse)> {
         let (id, answer) = self.queue.pop_back()?;
         self.bytes -= value_bytes(&answer);
         Some((id, answer))
@@ -301,7 +301,7 @@ impl Connection {
     }
 
     fn refuse(&mut self, id: CallId, refusal: Refusal) {
-        self.answers.push(id, Answer::Refused(refusal));
+        self.answers.push(id, CallResponse::Refused(refusal));
     }
 
     /// Refuses a write that has not reached the driver.
@@ -321,7 +321,7 @@ impl Connection {
     /// Whether another frame may be read.
     fn has_room(&self) -> bool {
         self.reads.is_empty()
-            && self.answers.bytes < limits::PIPE_ANSWERS_BYTES_MAX
+            && self.answers.bytes < limits::PIPE_RESPONSES_BYTES_MAX
             && !self.misses.is_full()
     }
 
@@ -421,7 +421,7 @@ impl Connection {
         let waiting = self.waiting.remove(reply.to.request)?;
         let done = reply.result.is_ok().then_some(waiting.since);
         let answer = match (reply.result, waiting.again) {
-            (Ok(outcome), _) => Answer::Outcome(outcome),
+            (Ok(outcome), _) => CallResponse::Outcome(outcome),
             (Err(ReplicaRefusal::ReadAgain), Some(again)) => {
                 let (id, command, deadline) = *again;
                 let (call, shard, since) = (waiting.call, waiting.shard, waiting.since);
@@ -439,7 +439,9 @@ impl Connection {
                 }
                 return None;
             }
-            (Err(refusal), _) => Answer::Refused(self.shared.explain(waiting.shard, &refusal)),
+            (Err(refusal), _) => {
+                CallResponse::Refused(self.shared.explain(waiting.shard, &refusal))
+            }
         };
         self.answers.push(waiting.call, answer);
         done
@@ -460,38 +462,38 @@ impl Connection {
                 self.answers.queue.push_front((call, answer));
                 break;
             }
-            if let Answer::Refused(refusal) = &answer {
+            if let CallResponse::Refused(refusal) = &answer {
                 self.shared.tally.refused(refusal.reason);
             }
             bytes += weight;
-            put_answer(&mut frame, call, &answer);
+            put_response(&mut frame, call, &answer);
         }
         frame
     }
 }
 
 /// Replaces a response that is too large for a frame with the refusal that says so.
-fn refuse_oversized(answer: Answer) -> Answer {
+fn refuse_oversized(answer: CallResponse) -> CallResponse {
     if answer_weight(&answer) <= limits::PIPE_FRAME_BYTES_MAX / 2 {
         return answer;
     }
     let why = "the value exceeds a frame of the pipe: ask by the unary call";
-    Answer::Refused(Refusal::new(Reason::UseUnary, why))
+    CallResponse::Refused(Refusal::new(Reason::UseUnary, why))
 }
 
 /// What an answer holds of a value.
-fn value_bytes(answer: &Answer) -> usize {
+fn value_bytes(answer: &CallResponse) -> usize {
     match answer {
-        Answer::Row { row, .. } => row.value.len(),
-        Answer::Refused(_) | Answer::Absent { .. } | Answer::Outcome(_) => 0,
+        CallResponse::Row { row, .. } => row.value.len(),
+        CallResponse::Refused(_) | CallResponse::Absent { .. } | CallResponse::Outcome(_) => 0,
     }
 }
 
 /// Bytes that an answer takes in a frame, at most.
-fn answer_weight(answer: &Answer) -> usize {
+fn answer_weight(answer: &CallResponse) -> usize {
     match answer {
-        Answer::Row { row, .. } => row.value.len() + ANSWER_BYTES,
-        Answer::Refused(refusal) => {
+        CallResponse::Row { row, .. } => row.value.len() + ANSWER_BYTES,
+        CallResponse::Refused(refusal) => {
             let nodes = refusal
                 .nodes
                 .iter()
@@ -502,6 +504,6 @@ fn answer_weight(answer: &Answer) -> usize {
             });
             128 + refusal.message.len() + chain + nodes.sum::<usize>()
         }
-        Answer::Absent { .. } | Answer::Outcome(_) => ANSWER_BYTES,
+        CallResponse::Absent { .. } | CallResponse::Outcome(_) => ANSWER_BYTES,
     }
 }

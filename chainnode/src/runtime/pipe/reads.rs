@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use catena_proto::call::{Answer, Freshness, StaleBound};
+use catena_proto::call::{CallResponse, Freshness, StaleBound};
 use catena_proto::errors::Refusal;
 use catena_proto::ids::Seq;
 use catena_proto::limits;
@@ -84,7 +84,7 @@ impl Connection {
             shared: &self.shared,
             source: Source::Memory,
             answers: &mut self.answers,
-            answers_bytes_max: limits::PIPE_ANSWERS_BYTES_MAX,
+            answers_bytes_max: limits::PIPE_RESPONSES_BYTES_MAX,
             waits: Vec::new(),
             misses: Vec::new(),
         };
@@ -144,7 +144,7 @@ impl Reader<'_> {
     }
 
     fn refuse(&mut self, get: &Get, refusal: Refusal) {
-        self.answers.push(get.call, Answer::Refused(refusal));
+        self.answers.push(get.call, CallResponse::Refused(refusal));
     }
 
     fn wait(&mut self, get: &Get, shard: &Arc<Shard>, view: ReadView, seq: Seq) {
@@ -220,11 +220,14 @@ impl Reader<'_> {
         let verified = self.shared.verified(&shard, &view);
         let mut count = 0;
         for (_, answer) in self.answers.queue.range_mut(first..) {
-            if matches!(answer, Answer::Row { .. } | Answer::Absent { .. }) {
+            if matches!(
+                answer,
+                CallResponse::Row { .. } | CallResponse::Absent { .. }
+            ) {
                 count += 1;
                 if let Err(refusal) = &verified {
                     self.answers.bytes -= value_bytes(answer);
-                    *answer = Answer::Refused(refusal.clone());
+                    *answer = CallResponse::Refused(refusal.clone());
                 }
             }
         }
@@ -242,9 +245,9 @@ const CURRENT: Freshness = Freshness {
     lag_ms: 0,
 };
 
-fn read_answer(row: Option<Row>, freshness: Freshness) -> Answer {
+fn read_answer(row: Option<Row>, freshness: Freshness) -> CallResponse {
     match row {
-        Some(row) => Answer::Row { row, freshness },
-        None => Answer::Absent { freshness },
+        Some(row) => CallResponse::Row { row, freshness },
+        None => CallResponse::Absent { freshness },
     }
 }

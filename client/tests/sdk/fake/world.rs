@@ -9,7 +9,7 @@ use catena_proto::config::*;
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::*;
 use catena_proto::op::*;
-use catena_proto::watch::{KeyNow, WatchChange};
+use catena_proto::watch::{KeyChange, WatchChange};
 
 /// What a node does to the next request, or to each.
 #[derive(Clone, Debug)]
@@ -255,9 +255,9 @@ impl World {
             .data
             .iter()
             .filter(|(key, row)| before.get(*key) != Some(*row));
-        let written = written.map(|(key, row)| change(key, KeyNow::Put(row.value.clone())));
+        let written = written.map(|(key, row)| change(key, KeyChange::Put(row.value.clone())));
         let deleted = before.keys().filter(|key| !self.data.contains_key(*key));
-        let deleted = deleted.map(|key| change(key, KeyNow::Deleted));
+        let deleted = deleted.map(|key| change(key, KeyChange::Deleted));
         let changes: Vec<WatchChange> = written.chain(deleted).collect();
         self.log.get_or_insert_default().extend(changes);
     }

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use catena_proto::limits::UNARY_BYTES_MAX;
-use catena_proto::report::Standing;
+use catena_proto::report::ReplicaRole;
 use catena_proto::wire::{self, kv_client::KvClient};
 use tonic::Status;
 use tonic::transport::Endpoint;
@@ -46,7 +46,8 @@ async fn chains_now(cluster: &Cluster<'_>, replicas: usize) -> Result<Vec<Chain>
         return Err(obstacle);
     }
     let mut all = look.nodes.values().flat_map(|node| &node.replicas);
-    if !look.masters.is_empty() && all.any(|replica| replica.role == Standing::Learner.as_str()) {
+    if !look.masters.is_empty() && all.any(|replica| replica.role == ReplicaRole::Learner.as_str())
+    {
         return Err("a learner is catching up".into());
     }
     let configs = look.nodes.values().filter_map(|node| node.config.as_ref());

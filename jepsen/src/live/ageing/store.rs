@@ -240,8 +240,8 @@ async fn send(client: &Client, changes: &[Change]) -> Result<(), Error> {
         };
         match ttl {
             Ttl::None => batch.put(key, value.to_bytes()),
-            Ttl::Short => batch.put_for(key, value.to_bytes(), SHORT_TTL),
-            Ttl::Long => batch.put_for(key, value.to_bytes(), LONG_TTL),
+            Ttl::Short => batch.put_with_ttl(key, value.to_bytes(), SHORT_TTL),
+            Ttl::Long => batch.put_with_ttl(key, value.to_bytes(), LONG_TTL),
         }
     });
     client.batch(batch).await.map(drop)

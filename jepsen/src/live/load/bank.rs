@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
-use catena_client::{Batch, BatchDone, Error, ScanRange};
+use catena_client::{Batch, BatchOutcome, Error, ScanRange};
 
 use super::keys::Keys;
 use super::scan::scan;
@@ -97,10 +97,10 @@ async fn batch(worker: &mut Worker, changes: &[(Bytes, Op)]) {
     let began = Instant::now();
     let answer = client.batch(asked(changes)).await;
     let (end, why) = match answer.map(|answer| answer.done) {
-        Ok(BatchDone::Written(done) | BatchDone::Otherwise { written: done, .. }) => {
+        Ok(BatchOutcome::Written(done) | BatchOutcome::Otherwise { written: done, .. }) => {
             (BatchOutcome::Written(Some(done.version)), None)
         }
-        Ok(BatchDone::Mismatch {
+        Ok(BatchOutcome::Mismatch {
             condition, actual, ..
         }) => {
             // Conditions are counted without the changes that have none.

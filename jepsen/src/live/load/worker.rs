@@ -179,7 +179,7 @@ async fn send(
         }),
         Op::Put { value } => {
             let put = match ttl {
-                Some(ttl) => client.put_for(key, value.clone(), ttl).await,
+                Some(ttl) => client.put_with_ttl(key, value.clone(), ttl).await,
                 None => client.put(key, value.clone()).await,
             };
             put.map(written)

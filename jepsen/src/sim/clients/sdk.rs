@@ -55,7 +55,7 @@ impl Sdk {
 
     /// Returns the chain of `key` according to this client's routes.
     pub(super) fn route(&self, key: &[u8]) -> Option<&ChainConfig> {
-        self.routes.of_key(key).map(|route| &route.chain)
+        self.routes.route_for(key).map(|route| &route.chain)
     }
 
     /// Adds a chain config to the routes. Returns true if it was newer.

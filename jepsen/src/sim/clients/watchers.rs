@@ -10,7 +10,7 @@ use catena_client::plan::Mutant;
 use catena_client::plan::watch::Cursor;
 use catena_proto::ids::{Incarnation, NodeId, Seq, ShardId};
 use catena_proto::record::{NewValue, Record};
-use catena_proto::watch::{KeyNow, WatchBatch, WatchChange, WatchFrom};
+use catena_proto::watch::{KeyChange, WatchBatch, WatchChange, WatchFrom};
 
 use crate::check::watch;
 
@@ -123,7 +123,7 @@ impl Watcher {
                 let chain = world.chain();
                 let members: Vec<_> = chain.iter().flat_map(|c| &c.members).collect();
                 let members = members.into_iter().map(|member| member.node);
-                let gone = self.cursor.gone_at(NodeId::new(n), oldest, members);
+                let gone = self.cursor.mark_compacted(NodeId::new(n), oldest, members);
                 self.must_restart = gone.is_some();
             }
             Err(WatchEnd::TakenBack { .. }) => self.must_restart = true,
@@ -180,13 +180,13 @@ fn changes(seq: Seq, record: &Record) -> impl Iterator<Item = WatchChange> {
         key: effect.key.clone(),
         previous: None,
         now: match &effect.value {
-            NewValue::Whole(value) => KeyNow::Put(value.clone()),
-            NewValue::Longer(end) => KeyNow::Longer {
+            NewValue::Whole(value) => KeyChange::Put(value.clone()),
+            NewValue::Longer(end) => KeyChange::Longer {
                 base: end.base,
                 suffix: end.suffix.clone(),
             },
-            NewValue::Gone if effect.expires.is_some() => KeyNow::Expired,
-            NewValue::Gone => KeyNow::Deleted,
+            NewValue::Gone if effect.expires.is_some() => KeyChange::Expired,
+            NewValue::Gone => KeyChange::Deleted,
         },
     })
 }

@@ -6,8 +6,8 @@
 use catena_chainnode::replica::Refusal;
 use catena_chainnode::sim::World;
 use catena_client::plan::Mutant;
-use catena_client::plan::retry::{Kind, Moment, Next, Tries, Trouble, Verdict};
-use catena_client::plan::session::NoName;
+use catena_client::plan::retry::{AttemptError, Attempts, Kind, Next, RetryContext, Verdict};
+use catena_client::plan::session::NoRequestId;
 use catena_proto::errors::Reason;
 use catena_proto::ids::ShardId;
 use catena_proto::op::{Command, Outcome, RequestId};
@@ -19,14 +19,14 @@ use crate::check::operation::{Outcome as Recorded, Process, Response};
 /// The retry state of one request.
 #[derive(Clone, Copy, Debug)]
 struct Attempt {
-    tries: Tries,
+    tries: Attempts,
     backoffs: u32,
 }
 
 impl Attempt {
     const fn new(kind: Kind, mutant: Option<Mutant>) -> Self {
         Self {
-            tries: Tries::with_mutant(kind, mutant),
+            tries: Attempts::with_mutant(kind, mutant),
             backoffs: 0,
         }
     }
@@ -148,7 +148,7 @@ impl Clients {
                 if let Some(chain) = held.and_then(|r| r.chain()).filter(|_| routed) {
                     details = details.route(chain.clone(), Vec::new());
                 }
-                self.on_attempt_error(w, &Trouble::Refused(Box::new(details)), world);
+                self.on_attempt_error(w, &AttemptError::Refused(Box::new(details)), world);
             }
         }
     }
@@ -162,7 +162,7 @@ impl Clients {
             && to == node
         {
             self.by_request.remove(&number);
-            self.on_attempt_error(w, &Trouble::Lost("the connection broke".into()), world);
+            self.on_attempt_error(w, &AttemptError::Lost("the connection broke".into()), world);
         }
     }
 
@@ -177,7 +177,7 @@ impl Clients {
             WriteState::Sent { node, .. } if !world.is_up(node) => self.disconnect(w, node, world),
             WriteState::Sent { number, .. } if world.now >= due => {
                 self.by_request.remove(&number);
-                self.on_attempt_error(w, &Trouble::Silent, world);
+                self.on_attempt_error(w, &AttemptError::Silent, world);
             }
             WriteState::Due(_) if world.now >= due => self.send(w, world),
             WriteState::AwaitingSession if world.now >= due => self.finish(w, Recorded::Failed),
@@ -202,7 +202,7 @@ impl Clients {
         let head = sdk.route(key).and_then(|chain| chain.head());
         let Some(head) = head.map(|member| member.node.get()) else {
             let why = "no route for the key yet";
-            return self.on_attempt_error(w, &Trouble::NotSent(why.into()), world);
+            return self.on_attempt_error(w, &AttemptError::NotSent(why.into()), world);
         };
         if pending.kind == Kind::Session
             && pending.request_id.is_none()
@@ -211,18 +211,18 @@ impl Clients {
             let session = sdk.session(pending.shard);
             match session.plan.take() {
                 Ok(request_id) => pending.request_id = Some(request_id),
-                Err(NoName::NoSession) if session.opener.is_none() => {
+                Err(NoRequestId::NoSession) if session.opener.is_none() => {
                     session.opener = Some(w);
                     pending.opening = Some(Attempt::new(Kind::Repeatable, None));
                 }
-                Err(NoName::NoSession | NoName::NoSlot) => {
+                Err(NoRequestId::NoSession | NoRequestId::NoSlot) => {
                     pending.at = WriteState::AwaitingSession;
                     return;
                 }
             }
         }
         if !world.is_up(head) {
-            let why = Trouble::NotSent("connection refused".into());
+            let why = AttemptError::NotSent("connection refused".into());
             return self.on_attempt_error(w, &why, world);
         }
         let (id, command) = match pending.opening {
@@ -244,18 +244,20 @@ impl Clients {
     }
 
     /// Handles a failed attempt; `plan` decides what follows.
-    fn on_attempt_error(&mut self, w: usize, error: &Trouble, world: &World) {
+    fn on_attempt_error(&mut self, w: usize, error: &AttemptError, world: &World) {
         let (now, worker) = (world.now, &mut self.workers[w]);
         let Some(pending) = &mut worker.pending else {
             return;
         };
         let sdk = &mut self.sdks[worker.sdk];
         let learned = match error {
-            Trouble::Refused(refusal) => refusal.chain.as_deref().is_some_and(|c| sdk.learn(c)),
+            AttemptError::Refused(refusal) => {
+                refusal.chain.as_deref().is_some_and(|c| sdk.learn(c))
+            }
             _ => false,
         };
         let attempt = pending.opening.as_mut().unwrap_or(&mut pending.attempt);
-        let moment = Moment {
+        let moment = RetryContext {
             elapsed: now.since(pending.began),
             timeout: self.timeouts.per_operation,
             pause: sdk.backoff(attempt.backoffs),
@@ -299,7 +301,7 @@ impl Clients {
             }
             let session = sdk.session(pending.shard);
             if let Some(request_id) = pending.request_id {
-                session.plan.give_back(request_id);
+                session.plan.release(request_id);
             }
             session.opener = session.opener.filter(|opener| *opener != w);
         }

@@ -9,12 +9,12 @@ use catena_chainnode::control::crash_loop::CrashLoopGuard;
 use catena_chainnode::replica::Input;
 use catena_chainnode::sim::World;
 use catena_proto::config::{ClusterConfig, ConfigPosition, Delta};
-use catena_proto::figures::Figures;
 use catena_proto::ids::{DiskId, Incarnation, NodeId, Seq, ShardId};
-use catena_proto::level::Speaks;
+use catena_proto::level::ProtocolRange;
 use catena_proto::report::{
-    Deletion, ItemRefused, LinkReport, NodeOpen, Pace, ReplicaReport, Report,
+    Deletion, ItemRefused, LinkReport, NodeOpen, PeerLatency, ReplicaReport, Report,
 };
+use catena_proto::stats::RequestStats;
 use catena_proto::time::Mono;
 
 use super::CLUSTER;
@@ -250,7 +250,7 @@ impl Agent {
             http: format!("node-{n}:2"),
             zone: String::new(),
             position: self.config.position,
-            speaks: Speaks::as_program("sim"),
+            speaks: ProtocolRange::of_this_build("sim"),
         }
     }
 
@@ -307,7 +307,7 @@ impl Agent {
                 fellow: NodeId::new(peer),
                 alive,
                 silent: last_received.map(|at| now.since(at)),
-                pace: Pace::default(),
+                pace: PeerLatency::default(),
             });
         }
         links
@@ -378,7 +378,7 @@ fn stable_fields(report: &Report) -> Report {
     let mut stable = report.clone();
     stable.no = 0;
     stable.uptime = Duration::ZERO;
-    stable.figures = Figures::default();
+    stable.figures = RequestStats::default();
     for link in &mut stable.links {
         link.silent = None;
     }

@@ -10,7 +10,7 @@ use catena_chainnode::sim::World;
 use catena_master::state::rollout::{RolloutPlan, RolloutStep, WaveSize};
 use catena_master::state::{Change, Command, MasterState};
 use catena_proto::config::Settings;
-use catena_proto::figures::{Figures, Latencies};
+use catena_proto::stats::{Latencies, RequestStats};
 use catena_proto::time::Mono;
 
 use super::Masters;
@@ -35,7 +35,7 @@ const DATA_AGE_MAX: Duration = Duration::from_secs(9);
 pub(super) struct Load {
     /// True if the node gets no requests.
     pub(super) idle: bool,
-    pub(super) figures: Figures,
+    pub(super) figures: RequestStats,
     iterations: u64,
     /// The time of the last request.
     last_request: Mono,
@@ -53,7 +53,7 @@ impl Load {
             false => LATENCY_NORMAL,
         };
         let mut counts = *self.figures.reads.counts();
-        if let Some(count) = counts.get_mut(Latencies::step(took)) {
+        if let Some(count) = counts.get_mut(Latencies::bucket(took)) {
             *count += 1;
         }
         self.figures.reads = Latencies::new(counts);

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use catena_proto::config::{ChainConfig, ChainPhase, ClusterConfig, Member};
 use catena_proto::ids::{Epoch, NodeId};
 use catena_proto::limits::LEASE_MAX;
-use catena_proto::report::{ReplicaReport, Standing};
+use catena_proto::report::{ReplicaReport, ReplicaRole};
 use catena_proto::time::Mono;
 
 use super::deletion;
@@ -344,7 +344,7 @@ impl Comparison<'_> {
         if self.desired.has_mutant(Mutant::LearnerAppendedEarly) {
             return Some(0);
         }
-        if replica.standing != Standing::Learner
+        if replica.standing != ReplicaRole::Learner
             || replica.fenced
             || replica.copying
             || uptime <= LEASE_MAX

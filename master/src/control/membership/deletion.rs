@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use catena_proto::config::{ChainConfig, ChainPhase, Member};
 use catena_proto::ids::{NodeId, ShardId};
 use catena_proto::level::Level;
-use catena_proto::report::{Deletion, ReplicaReport, Standing, is_disk_alarm};
+use catena_proto::report::{Deletion, ReplicaReport, ReplicaRole, is_disk_alarm};
 use catena_proto::time::Mono;
 
 use super::MEMBERSHIP;
@@ -114,7 +114,7 @@ fn check_member(
 pub(crate) fn removed(observed: &Observed, node: NodeId) -> impl Iterator<Item = &ReplicaReport> {
     let last = observed.node(node).and_then(|seen| seen.last.as_ref());
     let replicas = last.into_iter().flat_map(|last| &last.report.replicas);
-    replicas.filter(|replica| replica.standing == Standing::Outside)
+    replicas.filter(|replica| replica.standing == ReplicaRole::Outside)
 }
 
 /// Returns whether `node` reports that it has no replica of `shard`, or may be deleting it now.

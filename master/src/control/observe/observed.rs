@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use catena_proto::config::{ClusterConfig, ConfigPosition};
 use catena_proto::ids::{DiskId, Generation, Incarnation, NodeId, Seq, ShardId};
-use catena_proto::level::Speaks;
+use catena_proto::level::ProtocolRange;
 use catena_proto::limits::NODES_MAX;
 use catena_proto::report::{
     LinkReport, NodeOpen, PushOutcome, ReplicaReport, Report, is_disk_alarm,
@@ -81,7 +81,7 @@ pub struct ObservedNode {
     /// Its present start.
     pub incarnation: Incarnation,
     /// What it can speak, and the version of its program.
-    pub speaks: Speaks,
+    pub speaks: ProtocolRange,
     /// Its newest report of this incarnation; replicas by shard, links by fellow.
     pub last: Option<ReceivedReport>,
     /// Commit points in an earlier report, for the rate of writes.

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use catena_proto::ids::NodeId;
-use catena_proto::report::Pace;
+use catena_proto::report::PeerLatency;
 use catena_proto::time::Mono;
 
 use super::Observed;
@@ -22,7 +22,7 @@ const HYSTERESIS_DIVISOR: u32 = 2;
 impl SlowComponent {
     const ALL: [Self; 2] = [Self::Log, Self::Link];
 
-    const fn of(self, pace: &Pace) -> Option<Duration> {
+    const fn of(self, pace: &PeerLatency) -> Option<Duration> {
         match self {
             Self::Log => pace.log,
             Self::Link => pace.link,

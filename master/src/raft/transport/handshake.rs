@@ -9,7 +9,7 @@
 use std::sync::Arc;
 
 use catena_proto::ids::{Generation, MasterId};
-use catena_proto::level::Speaks;
+use catena_proto::level::ProtocolRange;
 use openraft::Raft;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -75,7 +75,7 @@ pub(crate) struct LocalMaster {
     pub(crate) node: MasterNode,
     pub(crate) raft: Raft<MasterRaft>,
     pub(crate) states: watch::Receiver<Arc<MasterState>>,
-    pub(crate) speaks: Speaks,
+    pub(crate) speaks: ProtocolRange,
 }
 
 impl LocalMaster {

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use catena_proto::conversion::config::speaks;
+use catena_proto::conversion::config::protocol_range;
 use catena_proto::ids::{ClusterId, MasterId};
-use catena_proto::level::Speaks;
+use catena_proto::level::ProtocolRange;
 use catena_proto::wire;
 use catena_proto::wire::raft_client::RaftClient;
 use openraft::error::{
@@ -44,7 +44,7 @@ pub struct Network {
     /// Where the masters are now, and what they speak.
     pub book: AddressBook,
     /// What this one speaks.
-    pub speaks: Speaks,
+    pub speaks: ProtocolRange,
 }
 
 impl RaftNetworkFactory<MasterRaft> for Network {
@@ -72,7 +72,7 @@ pub struct Peer {
     target: MasterId,
     node: MasterNode,
     book: AddressBook,
-    speaks: Speaks,
+    speaks: ProtocolRange,
     client: Option<RaftClient<Channel>>,
     appends: Appends,
 }
@@ -137,8 +137,8 @@ impl Peer {
         // Whoever is away may come back with another release.
         let response = response.inspect_err(|_| self.book.forget_level(self.target))?;
         self.book.peers.record_response(self.target);
-        let theirs =
-            speaks(response.speaks).map_err(|error| Failure::Malformed(error.to_string()))?;
+        let theirs = protocol_range(response.speaks)
+            .map_err(|error| Failure::Malformed(error.to_string()))?;
         self.book.record_level(self.target, theirs.newest);
         serde_json::from_slice(&response.payload)
             .map_err(|error| Failure::Malformed(error.to_string()))
@@ -179,7 +179,7 @@ pub(crate) struct PeerClient {
     pub(crate) cluster: ClusterId,
     pub(crate) me: MasterId,
     pub(crate) timeout: Duration,
-    pub(crate) speaks: Speaks,
+    pub(crate) speaks: ProtocolRange,
     pub(crate) peers: Peers,
 }
 

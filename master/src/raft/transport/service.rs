@@ -7,7 +7,7 @@ use std::io::Cursor;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use catena_proto::conversion::config::speaks;
+use catena_proto::conversion::config::protocol_range;
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::{ClusterId, MasterId};
 use catena_proto::wire;
@@ -94,7 +94,8 @@ impl RaftService {
 
     /// A master that cannot read what the cluster writes by now takes no part: it would neither apply nor pass it on.
     fn check_level(&self, request: &wire::RaftRequest) -> Result<(), Status> {
-        let theirs = speaks(request.speaks.clone()).map_err(|error| invalid(error.to_string()))?;
+        let theirs =
+            protocol_range(request.speaks.clone()).map_err(|error| invalid(error.to_string()))?;
         let level = self.local.states.borrow().config().map(|c| c.level);
         let who = format!("master {}", request.from_master_id);
         let here = &self.local.speaks;

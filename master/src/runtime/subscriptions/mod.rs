@@ -15,7 +15,7 @@ use std::time::Duration;
 use catena_proto::conversion::ParseError;
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::NodeId;
-use catena_proto::level::Speaks;
+use catena_proto::level::ProtocolRange;
 use catena_proto::report::{NodeFrame, NodeOpen};
 use catena_proto::{limits, wire};
 use futures::Stream;
@@ -42,7 +42,7 @@ const OVERLOADED_RETRY: Duration = Duration::from_secs(1);
 pub(crate) struct ControlService {
     context: Arc<MasterContext>,
     inbox: mpsc::Sender<LeaderEvent>,
-    speaks: Speaks,
+    speaks: ProtocolRange,
     count: AtomicU64,
     open: Arc<tokio::sync::Semaphore>,
     /// For whole configs: a node boots from the snapshot store as a rule.
@@ -53,7 +53,7 @@ impl ControlService {
     pub(crate) fn new(
         context: Arc<MasterContext>,
         inbox: mpsc::Sender<LeaderEvent>,
-        speaks: Speaks,
+        speaks: ProtocolRange,
     ) -> Self {
         Self {
             context,

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use prost::Message;
 
 use super::fields::{Fields, number_bytes, number_key, open_part, part_key, put_number};
-use super::{ParseError, Part, unreadable};
+use super::{FrameItem, ParseError, unreadable};
 use crate::call::{Call, CallBody, CallId, StaleBound};
 use crate::codec::{Frame, check_parts};
 use crate::ids::{Epoch, ShardId};
@@ -38,7 +38,7 @@ const OVERHEAD_BYTES: usize = 64;
 
 /// What a call asks for, as a [`CallBody`] that its caller keeps for another try.
 #[derive(Clone, Copy, Debug)]
-pub enum Ask<'a> {
+pub enum CallBodyRef<'a> {
     /// A key's row; linearizably, unless there is a bound.
     Get(&'a Bytes, Option<&'a StaleBound>),
     /// Something for the head, under a session's request or at most once.
@@ -122,7 +122,7 @@ impl CallQueue {
     }
 
     /// Adds the newest call. It has to fit a frame.
-    pub fn push(&mut self, id: CallId, route: Route, ask: Ask<'_>) {
+    pub fn push(&mut self, id: CallId, route: Route, ask: CallBodyRef<'_>) {
         let before = self.bodies.len();
         let value = put_body(&mut self.bodies, ask);
         let queued = Queued {
@@ -170,14 +170,14 @@ impl CallQueue {
 }
 
 /// Writes a request from its session on, but for a large value at its end, which is returned.
-fn put_body(out: &mut Vec<u8>, ask: Ask<'_>) -> Option<Bytes> {
+fn put_body(out: &mut Vec<u8>, ask: CallBodyRef<'_>) -> Option<Bytes> {
     match ask {
-        Ask::Get(key, None) => {
+        CallBodyRef::Get(key, None) => {
             open_part(out, KEY, key.len());
             out.extend_from_slice(key);
             open_part(out, GET, 0);
         }
-        Ask::Command(
+        CallBodyRef::Command(
             Command::Write {
                 key,
                 op: WriteOp::Put { value },
@@ -204,13 +204,13 @@ fn put_body(out: &mut Vec<u8>, ask: Ask<'_>) -> Option<Bytes> {
     None
 }
 
-fn put_any_body(out: &mut Vec<u8>, ask: Ask<'_>) {
+fn put_any_body(out: &mut Vec<u8>, ask: CallBodyRef<'_>) {
     let body = match ask {
-        Ask::Get(key, stale) => CallBody::Get {
+        CallBodyRef::Get(key, stale) => CallBody::Get {
             key: key.clone(),
             stale: stale.copied(),
         },
-        Ask::Command(command, request) => CallBody::Command {
+        CallBodyRef::Command(command, request) => CallBody::Command {
             request: request.copied(),
             command: command.clone(),
         },
@@ -261,10 +261,10 @@ impl<'a> Calls<'a> {
 }
 
 impl Iterator for Calls<'_> {
-    type Item = Part<Call>;
+    type Item = FrameItem<Call>;
 
     #[inline]
-    fn next(&mut self) -> Option<Part<Call>> {
+    fn next(&mut self) -> Option<FrameItem<Call>> {
         let request = self.requests.next()?;
         Some(match usual_call(self.frame, Fields(request)) {
             Some(call) => Ok((call.id, Ok(call))),
@@ -325,7 +325,7 @@ fn usual_session(mut fields: Fields<'_>) -> Option<RequestId> {
     session.try_into().ok()
 }
 
-fn any_call(request: Bytes) -> Part<Call> {
+fn any_call(request: Bytes) -> FrameItem<Call> {
     let request = wire::Request::decode(request).map_err(unreadable)?;
     Ok((CallId::new(request.id), request.try_into()))
 }

@@ -5,19 +5,22 @@
 //! wrong, take the way through the generated types, so that there is one meaning and one set of errors
 //! (`docs/decisions/045-frames-in-place.md`).
 
-mod answers;
 mod calls;
 mod fields;
 mod link;
+mod responses;
 
-pub use self::answers::{Answers, put_answer};
-pub use self::calls::{Ask, CallQueue, Calls, Route};
+pub use self::calls::{CallBodyRef, CallQueue, Calls, Route};
 pub use self::link::LinkFrame;
+pub use self::responses::{Responses, put_response};
 use super::ParseError;
 use crate::call::CallId;
 
+#[doc(hidden)]
+pub use crate::compat::conversion_frames::*;
+
 /// One call or answer of a frame, or what is wrong with it. The outer error: the frame cannot be read any further.
-pub type Part<T> = Result<(CallId, Result<T, ParseError>), ParseError>;
+pub type FrameItem<T> = Result<(CallId, Result<T, ParseError>), ParseError>;
 
 #[cold]
 fn unreadable(why: impl ToString) -> ParseError {

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use catena_client::{Masters, Told};
+use catena_client::{Masters, ProcessStatus};
 use catena_proto::ids::ClusterId;
 use catena_proto::wire;
 use tokio::task::JoinSet;
@@ -79,7 +79,7 @@ impl Seen {
     }
 }
 
-type Answers = BTreeMap<String, Result<Told, String>>;
+type Answers = BTreeMap<String, Result<ProcessStatus, String>>;
 
 /// Asks every process that can be found from the endpoints.
 pub(crate) async fn gather(global: &Global) -> Result<Seen, Failure> {
@@ -96,14 +96,14 @@ pub(crate) async fn gather(global: &Global) -> Result<Seen, Failure> {
 }
 
 /// Every address that an answer names.
-fn named_by(told: &Told) -> Vec<String> {
+fn named_by(told: &ProcessStatus) -> Vec<String> {
     let (config, masters): (_, Vec<String>) = match told {
-        Told::Node(node) => {
+        ProcessStatus::Node(node) => {
             let present = node.config.iter().flat_map(|c| &c.masters);
             let present = present.map(|info| info.addr.clone());
             (&node.config, present.chain(node.masters.clone()).collect())
         }
-        Told::Master(master) => {
+        ProcessStatus::Master(master) => {
             let masters = master.masters.iter().map(|info| info.addr.clone());
             (&master.config, masters.collect())
         }
@@ -157,8 +157,8 @@ fn assemble(answers: Answers) -> Result<Seen, Failure> {
     let position =
         |c: &wire::ClusterConfig| c.position.map_or((0, 0), |p| (p.generation, p.version));
     let configs = answers.values().flatten().filter_map(|told| match told {
-        Told::Node(node) => node.config.as_ref(),
-        Told::Master(master) => master.config.as_ref(),
+        ProcessStatus::Node(node) => node.config.as_ref(),
+        ProcessStatus::Master(master) => master.config.as_ref(),
     });
     let config = configs
         .max_by_key(|c| position(c))
@@ -178,8 +178,8 @@ fn one_cluster(answers: &Answers) -> Result<ClusterId, Failure> {
     for (addr, answer) in answers {
         let Ok(told) = answer else { continue };
         let named = match told {
-            Told::Node(node) => &node.cluster_id,
-            Told::Master(master) => &master.cluster_id,
+            ProcessStatus::Node(node) => &node.cluster_id,
+            ProcessStatus::Master(master) => &master.cluster_id,
         };
         let theirs = ClusterId::from_slice(named).map_err(|why| {
             Failure::new(
@@ -231,11 +231,13 @@ fn nodes(config: &wire::ClusterConfig, answers: &Answers) -> BTreeMap<u64, NodeS
         let status = match answers.get(&info.addr) {
             None => Err("it was not asked".into()),
             Some(Err(why)) => Err(why.clone()),
-            Some(Ok(Told::Node(node))) if node.node_id == info.node_id => Ok((**node).clone()),
-            Some(Ok(Told::Node(node))) => {
+            Some(Ok(ProcessStatus::Node(node))) if node.node_id == info.node_id => {
+                Ok((**node).clone())
+            }
+            Some(Ok(ProcessStatus::Node(node))) => {
                 Err(format!("node {} answers at its address", node.node_id))
             }
-            Some(Ok(Told::Master(master))) => Err(format!(
+            Some(Ok(ProcessStatus::Master(master))) => Err(format!(
                 "master {} answers at its address",
                 master.master_id
             )),
@@ -245,7 +247,7 @@ fn nodes(config: &wire::ClusterConfig, answers: &Answers) -> BTreeMap<u64, NodeS
     }
     // A node that no config names (any more) still belongs in the picture.
     for (addr, answer) in answers {
-        if let Ok(Told::Node(status)) = answer {
+        if let Ok(ProcessStatus::Node(status)) = answer {
             nodes.entry(status.node_id).or_insert_with(|| NodeSeen {
                 info: wire::NodeInfo {
                     node_id: status.node_id,
@@ -270,7 +272,7 @@ fn numbered(masters: &[wire::MasterInfo]) -> Vec<(u64, String)> {
 fn masters(config: &wire::ClusterConfig, answers: &Answers) -> BTreeMap<u64, MasterSeen> {
     let told = || answers.values().flatten();
     let of_masters = told().filter_map(|told| match told {
-        Told::Master(master) if !master.masters.is_empty() => Some(master),
+        ProcessStatus::Master(master) if !master.masters.is_empty() => Some(master),
         _ => None,
     });
     let named: Vec<(u64, String)> = match of_masters.max_by_key(|master| master.applied) {
@@ -278,8 +280,8 @@ fn masters(config: &wire::ClusterConfig, answers: &Answers) -> BTreeMap<u64, Mas
         None if !config.masters.is_empty() => numbered(&config.masters),
         None => {
             let of_nodes = told().filter_map(|told| match told {
-                Told::Node(node) => Some(&node.masters),
-                Told::Master(_) => None,
+                ProcessStatus::Node(node) => Some(&node.masters),
+                ProcessStatus::Master(_) => None,
             });
             let longest = of_nodes.max_by_key(|list| list.len());
             (1..).zip(longest.cloned().unwrap_or_default()).collect()
@@ -290,12 +292,14 @@ fn masters(config: &wire::ClusterConfig, answers: &Answers) -> BTreeMap<u64, Mas
         let status = match answers.get(&addr) {
             None => Err("it was not asked".into()),
             Some(Err(why)) => Err(why.clone()),
-            Some(Ok(Told::Master(master))) if master.master_id == id => Ok((**master).clone()),
-            Some(Ok(Told::Master(master))) => Err(format!(
+            Some(Ok(ProcessStatus::Master(master))) if master.master_id == id => {
+                Ok((**master).clone())
+            }
+            Some(Ok(ProcessStatus::Master(master))) => Err(format!(
                 "master {} answers at its address",
                 master.master_id
             )),
-            Some(Ok(Told::Node(node))) => {
+            Some(Ok(ProcessStatus::Node(node))) => {
                 Err(format!("node {} answers at its address", node.node_id))
             }
         };
@@ -304,7 +308,7 @@ fn masters(config: &wire::ClusterConfig, answers: &Answers) -> BTreeMap<u64, Mas
     // Whoever nobody names is none of them: removed, or not added yet. Before there is a cluster, nobody is named.
     let nameless = masters.is_empty();
     for (addr, answer) in answers.iter().filter(|_| nameless) {
-        if let Ok(Told::Master(status)) = answer {
+        if let Ok(ProcessStatus::Master(status)) = answer {
             let seen = MasterSeen {
                 addr: addr.clone(),
                 status: Ok((**status).clone()),

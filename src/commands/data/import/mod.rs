@@ -209,7 +209,7 @@ fn next_chunk(rows: &mut Rows<impl Read>) -> io::Result<BTreeMap<Bytes, Row>> {
 
 async fn write(client: &Client, row: Row) -> Result<(), Error> {
     match row.ttl {
-        Some(ttl) => client.put_for(row.key, row.value, ttl).await,
+        Some(ttl) => client.put_with_ttl(row.key, row.value, ttl).await,
         None => client.put(row.key, row.value).await,
     }
     .map(drop)

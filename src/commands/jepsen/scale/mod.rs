@@ -5,7 +5,7 @@ mod phase;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use catena_client::{Error, Masters, Told, status_at};
+use catena_client::{Error, Masters, ProcessStatus, status_at};
 use catena_jepsen::crowd::Crowd;
 use catena_jepsen::live::lab::{self, Ground, Lab, Member};
 use catena_master::backup::Backup;
@@ -250,7 +250,8 @@ impl Run<'_> {
         let began = Instant::now();
         while began.elapsed() < PART_WITHIN {
             for (id, addr) in (1..).zip(&self.addrs) {
-                if let Ok(Told::Master(status)) = status_at(addr, Duration::from_secs(10)).await
+                if let Ok(ProcessStatus::Master(status)) =
+                    status_at(addr, Duration::from_secs(10)).await
                     && status.role == "leader"
                 {
                     return Ok((Member::Master(id), *status));

@@ -4,7 +4,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use catena_proto::limits::EXPIRED_AT_ONCE_MAX;
+use catena_proto::limits::EXPIRY_BATCH_KEYS_MAX;
 use catena_proto::record::{Effect, NewValue};
 
 use super::*;
@@ -284,15 +284,15 @@ fn a_short_ttl_expires_at_once_in_the_middle_of_a_backlog() {
 #[test]
 fn the_oldest_keys_expire_while_more_fall_due_than_the_head_can_remove() {
     let mut head = Head::new();
-    head.put("old", 3 * EXPIRED_AT_ONCE_MAX, 10);
+    head.put("old", 3 * EXPIRY_BATCH_KEYS_MAX, 10);
     for ms in 0..20 {
-        head.put(&format!("new{ms}"), 2 * EXPIRED_AT_ONCE_MAX, 11 + ms);
+        head.put(&format!("new{ms}"), 2 * EXPIRY_BATCH_KEYS_MAX, 11 + ms);
     }
     head.wait(10);
     for _ in 0..12 {
         head.search();
     }
-    assert!((0..3 * EXPIRED_AT_ONCE_MAX).all(|no| head.expired.contains(&key("old", no))));
+    assert!((0..3 * EXPIRY_BATCH_KEYS_MAX).all(|no| head.expired.contains(&key("old", no))));
 }
 
 #[test]

@@ -7,7 +7,7 @@ use crate::level::Level;
 
 /// What a node does to itself and its clients, on purpose.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Harm {
+pub struct InjectedFaults {
     /// Each request takes so much longer.
     pub slow_ms: u64,
     /// They do so only when the node has had the settings for so long.
@@ -26,8 +26,8 @@ pub(super) const SLOW: Setting = Setting {
     since: Level::RELEASE_0_1,
     about: "TESTING: each request takes so much longer",
     bounded_by: BOUNDED_BY,
-    slot: |settings| &mut settings.harm.slow_ms,
-    value: |settings| settings.harm.slow_ms,
+    slot: |settings| &mut settings.faults.slow_ms,
+    value: |settings| settings.faults.slow_ms,
     bounds: |_| (0, HARM_MS_MAX),
 };
 
@@ -37,8 +37,8 @@ pub(super) const SLOW_AFTER: Setting = Setting {
     since: Level::RELEASE_0_1,
     about: "TESTING: testing_slow_ms begins when a node has had it for so long",
     bounded_by: BOUNDED_BY,
-    slot: |settings| &mut settings.harm.slow_after_ms,
-    value: |settings| settings.harm.slow_after_ms,
+    slot: |settings| &mut settings.faults.slow_after_ms,
+    value: |settings| settings.faults.slow_after_ms,
     bounds: |_| (0, HARM_MS_MAX),
 };
 
@@ -48,7 +48,7 @@ pub(super) const CRASH: Setting = Setting {
     since: Level::RELEASE_0_1,
     about: "TESTING: a node aborts when it has had this for so long; 0 is never",
     bounded_by: BOUNDED_BY,
-    slot: |settings| &mut settings.harm.crash_ms,
-    value: |settings| settings.harm.crash_ms,
+    slot: |settings| &mut settings.faults.crash_ms,
+    value: |settings| settings.faults.crash_ms,
     bounds: |_| (0, HARM_MS_MAX),
 };

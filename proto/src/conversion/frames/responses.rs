@@ -7,8 +7,8 @@ use super::super::pipe;
 use super::fields::{
     Fields, number_bytes, number_key, open_part, part_bytes, part_key, put_number,
 };
-use super::{Part, unreadable};
-use crate::call::{Answer, CallId, Freshness};
+use super::{FrameItem, unreadable};
+use crate::call::{CallId, CallResponse, Freshness};
 use crate::codec::Frame;
 use crate::ids::Seq;
 use crate::limits::VALUE_BYTES_MAX;
@@ -29,7 +29,7 @@ const VERSION: u8 = number_key(2);
 const WRITTEN: u64 = wire::OutcomeKind::Written as u64;
 
 /// Adds the answer to `id` to a frame.
-pub fn put_answer(frame: &mut Frame, id: CallId, answer: &Answer) {
+pub fn put_response(frame: &mut Frame, id: CallId, answer: &CallResponse) {
     let open = |out: &mut Vec<u8>, result, bytes| {
         open_part(out, RESPONSES, number_bytes(id.get()) + part_bytes(bytes));
         put_number(out, ID, id.get());
@@ -37,7 +37,7 @@ pub fn put_answer(frame: &mut Frame, id: CallId, answer: &Answer) {
     };
     let out = frame.plain();
     match answer {
-        Answer::Row { row, freshness }
+        CallResponse::Row { row, freshness }
             if row.ttl.is_none() && *freshness == Freshness::default() =>
         {
             let version = row.version.get();
@@ -50,7 +50,7 @@ pub fn put_answer(frame: &mut Frame, id: CallId, answer: &Answer) {
             frame.put_value(&row.value);
             put_number(frame.plain(), VERSION, version);
         }
-        Answer::Outcome(Outcome::Written { version }) => {
+        CallResponse::Outcome(Outcome::Written { version }) => {
             open(
                 out,
                 OUTCOME,
@@ -69,12 +69,12 @@ pub fn put_answer(frame: &mut Frame, id: CallId, answer: &Answer) {
 
 /// The answers of a frame that came. Their values share its memory.
 #[derive(Debug)]
-pub struct Answers<'a> {
+pub struct Responses<'a> {
     frame: &'a Bytes,
     rest: &'a [u8],
 }
 
-impl<'a> Answers<'a> {
+impl<'a> Responses<'a> {
     /// Nothing is read before it is asked for.
     #[must_use]
     pub fn of(frame: &'a Bytes) -> Self {
@@ -82,11 +82,11 @@ impl<'a> Answers<'a> {
     }
 }
 
-impl Iterator for Answers<'_> {
-    type Item = Part<Answer>;
+impl Iterator for Responses<'_> {
+    type Item = FrameItem<CallResponse>;
 
     #[inline]
-    fn next(&mut self) -> Option<Part<Answer>> {
+    fn next(&mut self) -> Option<FrameItem<CallResponse>> {
         let mut fields = Fields(std::mem::take(&mut self.rest));
         let response = match fields.element(RESPONSES, &mut wire::PipeResponse::default()) {
             Ok(response) => response?,
@@ -101,7 +101,7 @@ impl Iterator for Answers<'_> {
 }
 
 #[inline]
-fn usual_answer(frame: &Bytes, mut fields: Fields<'_>) -> Option<(CallId, Answer)> {
+fn usual_answer(frame: &Bytes, mut fields: Fields<'_>) -> Option<(CallId, CallResponse)> {
     let id = CallId::new(fields.number(ID)?);
     let is_row = fields.has(ROW);
     let mut result = Fields((is_row || fields.has(OUTCOME)).then(|| fields.part())??);
@@ -115,16 +115,19 @@ fn usual_answer(frame: &Bytes, mut fields: Fields<'_>) -> Option<(CallId, Answer
             ttl: None,
         };
         let freshness = Freshness::default();
-        Answer::Row { row, freshness }
+        CallResponse::Row { row, freshness }
     } else {
         result.number(KIND).filter(|kind| *kind == WRITTEN)?;
         let version = Seq::new(result.number(VERSION)?);
-        Answer::Outcome(Outcome::Written { version })
+        CallResponse::Outcome(Outcome::Written { version })
     };
     result.end().map(|()| (id, answer))
 }
 
-fn any_answer(response: Bytes) -> Part<Answer> {
+fn any_answer(response: Bytes) -> FrameItem<CallResponse> {
     let response = wire::Response::decode(response).map_err(unreadable)?;
-    Ok((CallId::new(response.id), pipe::answer(response.result)))
+    Ok((
+        CallId::new(response.id),
+        pipe::parse_response(response.result),
+    ))
 }

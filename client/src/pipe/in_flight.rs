@@ -11,15 +11,15 @@ use std::task::{Poll, Waker};
 use std::time::Duration;
 
 use bytes::Bytes;
-use catena_proto::call::{Answer, CallId};
+use catena_proto::call::{CallId, CallResponse};
 use catena_proto::codec::Frame;
 use catena_proto::conversion::ParseError;
-use catena_proto::conversion::frames::{Answers, Ask, CallQueue, Route};
+use catena_proto::conversion::frames::{CallBodyRef, CallQueue, Responses, Route};
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::limits;
 use tokio::time::Instant;
 
-use crate::plan::retry::Trouble;
+use crate::plan::retry::AttemptError;
 
 /// Bits of a request's name that name its cell; the rest count the cell's uses.
 const CELL_BITS: u32 = 16;
@@ -40,7 +40,7 @@ enum Phase {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Request<'a> {
     pub(crate) route: Route,
-    pub(crate) ask: Ask<'a>,
+    pub(crate) ask: CallBodyRef<'a>,
     /// Its bytes, at most.
     pub(crate) weight: usize,
     pub(crate) deadline: Instant,
@@ -87,7 +87,7 @@ enum State {
         deadline: Instant,
         waker: Waker,
     },
-    Done(Result<Answer, Trouble>),
+    Done(Result<CallResponse, AttemptError>),
 }
 
 /// See the module.
@@ -127,18 +127,18 @@ impl Flight {
     /// Takes a request, and gives it its name.
     ///
     /// # Errors
-    /// [`Trouble::NotSent`] when the connection is down, [`Trouble::Full`] when it holds all it may.
+    /// [`AttemptError::NotSent`] when the connection is down, [`AttemptError::Full`] when it holds all it may.
     pub(crate) fn submit(
         &mut self,
         request: &Request<'_>,
         waker: &Waker,
-    ) -> Result<Ticket, Trouble> {
+    ) -> Result<Ticket, AttemptError> {
         if let Phase::Down(why) = &self.phase {
-            return Err(Trouble::NotSent(Arc::clone(why)));
+            return Err(AttemptError::NotSent(Arc::clone(why)));
         }
         if self.queue.bytes() + request.weight > self.queue_bytes_max {
             let why = format!("{} bytes wait for one connection", self.queue.bytes());
-            return Err(Trouble::Full(why.into()));
+            return Err(AttemptError::Full(why.into()));
         }
         let state = State::Waiting {
             sent: false,
@@ -157,7 +157,7 @@ impl Flight {
             }
             None => {
                 let why = format!("{} requests are under way", self.in_flight_max);
-                return Err(Trouble::Full(why.into()));
+                return Err(AttemptError::Full(why.into()));
             }
         };
         let place = &mut self.cells[cell as usize];
@@ -173,10 +173,14 @@ impl Flight {
     }
 
     /// The answer to a request, once; until then `waker` is called when it comes.
-    pub(crate) fn poll(&mut self, ticket: Ticket, waker: &Waker) -> Poll<Result<Answer, Trouble>> {
+    pub(crate) fn poll(
+        &mut self,
+        ticket: Ticket,
+        waker: &Waker,
+    ) -> Poll<Result<CallResponse, AttemptError>> {
         let Some(cell) = ticket.cell(&mut self.cells) else {
             // Only a caller that polls on after its answer gets here.
-            return Poll::Ready(Err(Trouble::Silent));
+            return Poll::Ready(Err(AttemptError::Silent));
         };
         if let State::Waiting { waker: held, .. } = &mut cell.state {
             held.clone_from(waker);
@@ -186,7 +190,7 @@ impl Flight {
         self.vacate(ticket.cell);
         match state {
             State::Done(result) => Poll::Ready(result),
-            State::Waiting { .. } | State::Vacant => Poll::Ready(Err(Trouble::Silent)),
+            State::Waiting { .. } | State::Vacant => Poll::Ready(Err(AttemptError::Silent)),
         }
     }
 
@@ -270,7 +274,7 @@ impl Flight {
         frame: &Bytes,
         woken: &mut Vec<Waker>,
     ) -> Result<(), ParseError> {
-        for answer in Answers::of(frame) {
+        for answer in Responses::of(frame) {
             let (id, answer) = answer?;
             let Some(cell) = Ticket::of(id).cell(&mut self.cells) else {
                 continue;
@@ -279,7 +283,7 @@ impl Flight {
                 // What a newer node means by it is not known, nor whether it acted.
                 let mut refusal = Refusal::new(Reason::Internal, error.to_string());
                 refusal.indefinite = true;
-                Trouble::Refused(Box::new(refusal))
+                AttemptError::Refused(Box::new(refusal))
             });
             finish(cell, &mut self.unanswered, answer, woken);
         }
@@ -294,9 +298,9 @@ impl Flight {
         for cell in &mut self.cells {
             if let State::Waiting { sent, .. } = cell.state {
                 let trouble = if sent {
-                    Trouble::Lost
+                    AttemptError::Lost
                 } else {
-                    Trouble::NotSent
+                    AttemptError::NotSent
                 };
                 finish(
                     cell,
@@ -324,9 +328,9 @@ impl Flight {
                 && deadline <= now
             {
                 let trouble = if sent {
-                    Trouble::Silent
+                    AttemptError::Silent
                 } else {
-                    Trouble::NotSent("the connection did not become free in time".into())
+                    AttemptError::NotSent("the connection did not become free in time".into())
                 };
                 finish(cell, &mut self.unanswered, Err(trouble), woken);
             }
@@ -348,7 +352,7 @@ impl Flight {
 fn finish(
     cell: &mut Cell,
     unanswered: &mut usize,
-    result: Result<Answer, Trouble>,
+    result: Result<CallResponse, AttemptError>,
     woken: &mut Vec<Waker>,
 ) {
     if !matches!(cell.state, State::Waiting { .. }) {
@@ -375,7 +379,7 @@ fn millis(left: Duration) -> u32 {
 )]
 mod tests {
     use catena_proto::call::{Call, Freshness};
-    use catena_proto::conversion::frames::{Calls, put_answer};
+    use catena_proto::conversion::frames::{Calls, put_response};
     use catena_proto::ids::{Epoch, ShardId};
     use catena_proto::op::{Command, Row, WriteOp};
 
@@ -394,7 +398,7 @@ mod tests {
             }
         }
 
-        fn submit(&mut self, weight: usize, ms: u64) -> Result<Ticket, Trouble> {
+        fn submit(&mut self, weight: usize, ms: u64) -> Result<Ticket, AttemptError> {
             let deadline = self.start + Duration::from_millis(ms);
             let command = Command::Write {
                 key: "k".into(),
@@ -407,7 +411,7 @@ mod tests {
                     shard: ShardId::new(1),
                     epoch: Epoch::new(1),
                 },
-                ask: Ask::Command(&command, None),
+                ask: CallBodyRef::Command(&command, None),
                 weight,
                 deadline,
             };
@@ -433,7 +437,7 @@ mod tests {
         }
 
         fn answer(&mut self, id: CallId, version: u64) {
-            let row = Answer::Row {
+            let row = CallResponse::Row {
                 row: Row {
                     value: Bytes::new(),
                     version: catena_proto::ids::Seq::new(version),
@@ -442,15 +446,15 @@ mod tests {
                 freshness: Freshness::default(),
             };
             let mut frame = Frame::default();
-            put_answer(&mut frame, id, &row);
+            put_response(&mut frame, id, &row);
             self.flight
                 .complete(&frame.to_bytes(), &mut Vec::new())
                 .expect("a frame");
         }
 
-        fn result(&mut self, ticket: Ticket) -> Option<Result<u64, Trouble>> {
+        fn result(&mut self, ticket: Ticket) -> Option<Result<u64, AttemptError>> {
             match self.flight.poll(ticket, Waker::noop()) {
-                Poll::Ready(Ok(Answer::Row { row, .. })) => Some(Ok(row.version.get())),
+                Poll::Ready(Ok(CallResponse::Row { row, .. })) => Some(Ok(row.version.get())),
                 Poll::Ready(Ok(other)) => panic!("{other:?}"),
                 Poll::Ready(Err(trouble)) => Some(Err(trouble)),
                 Poll::Pending => None,
@@ -482,13 +486,16 @@ mod tests {
         let old = bench.flight.connection();
         let why = Arc::from("reset");
         bench.flight.break_down(&why, &mut Vec::new());
-        assert_eq!(bench.result(sent), Some(Err(Trouble::Lost(why.clone()))));
+        assert_eq!(
+            bench.result(sent),
+            Some(Err(AttemptError::Lost(why.clone())))
+        );
         assert_eq!(
             bench.result(queued),
-            Some(Err(Trouble::NotSent(why.clone())))
+            Some(Err(AttemptError::NotSent(why.clone())))
         );
         let refused = bench.submit(1, 100).map(drop);
-        assert_eq!(refused, Err(Trouble::NotSent(why)));
+        assert_eq!(refused, Err(AttemptError::NotSent(why)));
         bench.flight.open();
         bench.submit(1, 100).expect("it is there again");
         let stray = bench
@@ -511,11 +518,14 @@ mod tests {
         assert_eq!(frame[0].timeout, Some(Duration::from_millis(90)));
         let now = bench.start + Duration::from_millis(10);
         bench.flight.expire(now, &mut Vec::new());
-        assert!(matches!(bench.result(late), Some(Err(Trouble::NotSent(_)))));
+        assert!(matches!(
+            bench.result(late),
+            Some(Err(AttemptError::NotSent(_)))
+        ));
         assert_eq!(bench.result(good), None);
         let now = bench.start + Duration::from_millis(100);
         bench.flight.expire(now, &mut Vec::new());
-        assert_eq!(bench.result(good), Some(Err(Trouble::Silent)));
+        assert_eq!(bench.result(good), Some(Err(AttemptError::Silent)));
     }
 
     #[test]
@@ -545,12 +555,15 @@ mod tests {
         for _ in 0..8 {
             bench.submit(weight, 100).expect("room");
         }
-        assert!(matches!(bench.submit(1, 100), Err(Trouble::Full(_))));
+        assert!(matches!(bench.submit(1, 100), Err(AttemptError::Full(_))));
         assert_eq!(bench.pack(0).len(), 2, "256 KiB a frame");
         let mut bench = Bench::new(100);
         for _ in 0..10 {
             bench.submit(weight, 100).expect("room");
         }
-        assert!(matches!(bench.submit(weight, 100), Err(Trouble::Full(_))));
+        assert!(matches!(
+            bench.submit(weight, 100),
+            Err(AttemptError::Full(_))
+        ));
     }
 }

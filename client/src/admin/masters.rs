@@ -1,90 +1,25 @@
-//! What operators ask: a process about itself, and the masters for changes.
+//! Administrative requests to the masters, with redirection to the leader.
 //!
-//! A change is sent to a master once. One that is not the leader says so before
-//! it looks at the change, so going on to the leader does nothing twice; when the
-//! answer to a change is lost, its outcome is unknown and nobody asks again.
+//! A change is never retried once a master may have accepted it. A master that is not the leader
+//! redirects before it examines the change, so following a redirect is safe. If the response to a
+//! change is lost, the outcome is unknown.
 
-#![allow(
-    clippy::disallowed_methods,
-    reason = "runtime: bounds its waits, pauses between tries"
-)]
+#![allow(clippy::disallowed_methods, reason = "runtime: timeouts and backoff")]
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use bytes::Bytes;
-use catena_proto::limits::CONFIG_BYTES_MAX;
 use catena_proto::wire::admin_client::AdminClient;
 use catena_proto::{redirect, wire};
 use tokio::time::Instant;
 use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
 
+use super::{admin, unreachable_at, words};
 use crate::limits::{MASTER_TRY, PAUSE_MAX};
 use crate::node::endpoint;
 use crate::{Cause, Error};
-
-/// Who answers at an address, and what it says about itself.
-#[derive(Clone, Debug)]
-pub enum Told {
-    /// A storage node.
-    Node(Box<wire::NodeStatusResponse>),
-    /// A master.
-    Master(Box<wire::MasterStatusResponse>),
-}
-
-/// Asks whoever listens at `addr` (`host:port`), node or master, about itself.
-///
-/// # Errors
-/// [`Cause::Unreachable`] when nothing of ours answers there within `timeout`.
-pub async fn status_at(addr: &str, timeout: Duration) -> Result<Told, Error> {
-    let mut node = admin(endpoint(addr)?.connect_lazy());
-    let mut master = node.clone();
-    let asked = async {
-        // Both requests at once, which saves a round trip. One of them is unimplemented.
-        let responses = tokio::join!(
-            node.node_status(wire::NodeStatusRequest::default()),
-            master.master_status(wire::MasterStatusRequest::default()),
-        );
-        match responses {
-            (Ok(node), _) => Ok(Told::Node(Box::new(node.into_inner()))),
-            (Err(status), master) if status.code() == Code::Unimplemented => {
-                master.map(|master| Told::Master(Box::new(master.into_inner())))
-            }
-            (Err(status), _) => Err(status),
-        }
-    };
-    match tokio::time::timeout(timeout, asked).await {
-        Ok(Ok(told)) => Ok(told),
-        Ok(Err(status)) => Err(unreachable_at(addr, &words(&status))),
-        Err(_) => Err(unreachable_at(
-            addr,
-            &format!("no answer within {timeout:?}"),
-        )),
-    }
-}
-
-/// How much the node at `addr` holds of these shards; it reads through them for `within` at most.
-///
-/// # Errors
-/// [`Cause::Unreachable`] when no node answers there in time.
-pub async fn replica_sizes_at(
-    addr: &str,
-    shard_ids: Vec<u64>,
-    within: Duration,
-) -> Result<Vec<wire::ReplicaSize>, Error> {
-    let mut admin = admin(endpoint(addr)?.connect_lazy());
-    let request = wire::MeasureReplicasRequest {
-        cluster_id: Bytes::new(),
-        shard_ids,
-        within_ms: u32::try_from(within.as_millis()).unwrap_or(u32::MAX),
-    };
-    match tokio::time::timeout(within + MASTER_TRY, admin.measure_replicas(request)).await {
-        Ok(Ok(answer)) => Ok(answer.into_inner().replicas),
-        Ok(Err(status)) => Err(unreachable_at(addr, &words(&status))),
-        Err(_) => Err(unreachable_at(addr, "it does not answer in time")),
-    }
-}
 
 /// The masters of a cluster, as far as somebody knows their addresses.
 #[derive(Clone, Debug)]
@@ -472,20 +407,4 @@ async fn one<T>(
         )))),
         _ => Taken::Elsewhere(None, words(&status)),
     }
-}
-
-fn admin(channel: Channel) -> AdminClient<Channel> {
-    AdminClient::new(channel).max_decoding_message_size(CONFIG_BYTES_MAX)
-}
-
-/// What went wrong, without the layers that only say "transport error".
-pub(crate) fn words(status: &Status) -> String {
-    match std::error::Error::source(status) {
-        Some(source) => crate::pipe::root(source),
-        None => status.message().to_owned(),
-    }
-}
-
-pub(crate) fn unreachable_at(addr: &str, words: &str) -> Error {
-    Error::Failed(Cause::Unreachable(format!("{addr}: {words}")))
 }

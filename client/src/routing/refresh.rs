@@ -21,10 +21,10 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tonic::transport::Channel;
 
+use crate::context::Shared;
 use crate::limits::{REFRESH_CHAINS, REFRESH_EVERY, REFRESH_KEYS_MAX, REFRESH_TRY};
 use crate::node::kv;
-use crate::shared::Shared;
-use crate::topology::Topology;
+use crate::routing::topology::Topology;
 
 /// Which routes are wanted, and who can be asked besides the nodes.
 #[derive(Debug)]

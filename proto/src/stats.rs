@@ -8,41 +8,41 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 /// Steps of [`Latencies`]: from 64 µs, doubling, to 16 s and beyond.
-pub const LATENCY_STEPS: usize = 20;
+pub const LATENCY_BUCKETS: usize = 20;
 const FIRST_STEP_MICROS: u64 = 64;
 
 /// How many requests took how long: step `n` counts those of up to 64 µs · 2ⁿ, the last one the rest.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
-pub struct Latencies([u64; LATENCY_STEPS]);
+pub struct Latencies([u64; LATENCY_BUCKETS]);
 
 impl Latencies {
     /// Takes counts as they are.
     #[must_use]
-    pub const fn new(counts: [u64; LATENCY_STEPS]) -> Self {
+    pub const fn new(counts: [u64; LATENCY_BUCKETS]) -> Self {
         Self(counts)
     }
 
     /// The counts, fastest first.
     #[must_use]
-    pub const fn counts(&self) -> &[u64; LATENCY_STEPS] {
+    pub const fn counts(&self) -> &[u64; LATENCY_BUCKETS] {
         &self.0
     }
 
     /// The step in which a request of this length counts.
     #[must_use]
-    pub fn step(took: Duration) -> usize {
+    pub fn bucket(took: Duration) -> usize {
         let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
         let times = micros.div_ceil(FIRST_STEP_MICROS).max(1);
         let step = times
             .checked_next_power_of_two()
-            .map_or(LATENCY_STEPS, |times| times.trailing_zeros() as usize);
-        step.min(LATENCY_STEPS - 1)
+            .map_or(LATENCY_BUCKETS, |times| times.trailing_zeros() as usize);
+        step.min(LATENCY_BUCKETS - 1)
     }
 
     /// Longest time of a step; what is beyond the last one is told as its beginning.
     fn longest(step: usize) -> Duration {
-        Duration::from_micros(FIRST_STEP_MICROS << step.min(LATENCY_STEPS - 2))
+        Duration::from_micros(FIRST_STEP_MICROS << step.min(LATENCY_BUCKETS - 2))
     }
 
     /// Requests of any length.
@@ -73,7 +73,7 @@ impl Latencies {
     pub fn slowest(&self, one_of: u64, least: u64) -> Option<Duration> {
         let rank = (self.total() / one_of.max(1)).max(least).max(1);
         let mut slower = 0_u64;
-        for step in (0..LATENCY_STEPS).rev() {
+        for step in (0..LATENCY_BUCKETS).rev() {
             slower = slower.saturating_add(self.0[step]);
             if slower >= rank {
                 return Some(Self::longest(step));
@@ -85,7 +85,7 @@ impl Latencies {
 
 /// What a node answered, and what it should have answered and did not.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Figures {
+pub struct RequestStats {
     /// Requests refused for a reason that lies with the node or its chain, not with the request.
     pub failed: u64,
     /// Linearizable reads, those that the node asks of itself among them.
@@ -94,7 +94,7 @@ pub struct Figures {
     pub writes: Latencies,
 }
 
-impl Figures {
+impl RequestStats {
     /// Requests, answered or not.
     #[must_use]
     pub fn requests(&self) -> u64 {
@@ -128,9 +128,9 @@ mod tests {
     use super::*;
 
     fn of(times: &[(u64, u64)]) -> Latencies {
-        let mut counts = [0; LATENCY_STEPS];
+        let mut counts = [0; LATENCY_BUCKETS];
         for (count, micros) in times {
-            counts[Latencies::step(Duration::from_micros(*micros))] += count;
+            counts[Latencies::bucket(Duration::from_micros(*micros))] += count;
         }
         Latencies::new(counts)
     }
@@ -139,7 +139,7 @@ mod tests {
     fn a_request_counts_in_the_first_step_that_is_long_enough() {
         for (micros, step) in [(0, 0), (64, 0), (65, 1), (128, 1), (129, 2), (u64::MAX, 19)] {
             let took = Duration::from_micros(micros);
-            assert_eq!(Latencies::step(took), step, "{micros} µs");
+            assert_eq!(Latencies::bucket(took), step, "{micros} µs");
         }
     }
 

@@ -1,26 +1,8 @@
-//! What a caller is told when an operation has an answer.
-
-use std::time::Duration;
+//! Request parameters: read consistency levels and scan ranges.
 
 use bytes::Bytes;
-use catena_proto::call::Freshness;
 use catena_proto::config::key_after;
-use catena_proto::ids::{Seq, ShardId};
-
-/// A key's value, as a read returns it.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Value {
-    /// The value.
-    pub value: Bytes,
-    /// The `seq` of the record that wrote it: the version for a `compare_and_swap`.
-    pub version: Seq,
-    /// The shard that holds the key.
-    pub shard: ShardId,
-    /// What is left of the key's time to live, a second too much at most; `None` is for ever. With nothing left it will be gone at any moment.
-    pub ttl: Option<Duration>,
-    /// How old the answer is; of stale reads only.
-    pub freshness: Option<Freshness>,
-}
+use catena_proto::ids::Seq;
 
 /// What a read must guarantee.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -40,79 +22,6 @@ pub enum Consistency {
     /// has told: in another program, say. What reads more than one shard by it is refused: versions of shards have
     /// nothing to do with each other.
     AtLeast(Seq),
-}
-
-/// What a key held before a write; `None` if it did not exist.
-///
-/// [`Previous::Lost`] is rare: an earlier try did the write, and its answer never came.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Previous {
-    /// This.
-    Known(Option<Value>),
-    /// The write was done once, as it should, and what it replaced is not known any more.
-    Lost,
-}
-
-/// A key was written.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Written {
-    /// The key's new version.
-    pub version: Seq,
-    /// The shard that holds the key.
-    pub shard: ShardId,
-}
-
-/// A key is gone.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Deleted {
-    /// The `seq` of the removal.
-    pub version: Seq,
-    /// Whether the key had existed.
-    pub existed: bool,
-    /// The shard that holds the key.
-    pub shard: ShardId,
-}
-
-/// A `compare_and_swap` was decided.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Swap {
-    /// The condition held, and the value is set.
-    Swapped(Written),
-    /// The condition did not hold; nothing was changed.
-    Mismatch {
-        /// The key's version; `None` when it does not exist.
-        actual: Option<Seq>,
-        /// The shard that holds the key.
-        shard: ShardId,
-    },
-}
-
-/// A counter was changed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Counter {
-    /// The new value.
-    pub value: i64,
-    /// The key's new version.
-    pub version: Seq,
-    /// The shard that holds the key.
-    pub shard: ShardId,
-}
-
-/// One row of a scan.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ScanRow {
-    /// The key.
-    pub key: Bytes,
-    /// The value. Rows of one page share their memory: copy a value to keep it for long.
-    pub value: Bytes,
-    /// The `seq` of the record that wrote it.
-    pub version: Seq,
-    /// What is left of the key's time to live; see [`Value::ttl`].
-    pub ttl: Option<Duration>,
-    /// The shard that holds the key.
-    pub shard: ShardId,
-    /// How old its page was when it was read; of stale scans only.
-    pub freshness: Option<Freshness>,
 }
 
 /// What a scan visits, and how.
@@ -200,7 +109,7 @@ impl ScanRange {
     /// Only rows that come behind `key`, the last one of an earlier page: above it, or below it if the range is
     /// [`ScanRange::reversed`] already.
     #[must_use]
-    pub fn behind(mut self, key: &[u8]) -> Self {
+    pub fn after(mut self, key: &[u8]) -> Self {
         if self.reverse {
             let below = Bytes::copy_from_slice(key);
             self.end = Some(self.end.map_or(below.clone(), |end| end.min(below)));
@@ -212,7 +121,7 @@ impl ScanRange {
 
     /// All rows of a shard as they were at one moment; forwards only.
     #[must_use]
-    pub fn one_moment(mut self) -> Self {
+    pub fn snapshot(mut self) -> Self {
         self.one_moment = true;
         self
     }

@@ -10,9 +10,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use catena_proto::batch::{Batch, BatchError};
 use catena_proto::call::{
-    Answer, BatchCall, GetAnswer, GetCall, StaleBound, WriteAnswer, WriteCall,
+    BatchCall, CallResponse, GetCall, GetResponse, StaleBound, WriteCall, WriteResponse,
 };
-use catena_proto::conversion::frames::{Ask, Route};
+use catena_proto::conversion::frames::{CallBodyRef, Route};
 use catena_proto::conversion::write::UnaryWrite;
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::{NodeId, Seq};
@@ -23,14 +23,15 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::time::Instant;
 
-use crate::answer::{Consistency, Value};
+use crate::context::{Op, Shared, Step, Target};
 use crate::limits::{CLOSE_TRY, PIPE_REQUEST_BYTES_MAX, REQUEST_OVERHEAD_BYTES_MAX};
 use crate::node::Node;
 use crate::pipe::Request;
-use crate::plan::retry::{Kind, Trouble};
+use crate::plan::retry::{AttemptError, Kind};
+use crate::request::Consistency;
+use crate::response::Value;
+use crate::routing::topology::{Lane, Topology};
 use crate::session::Name;
-use crate::shared::{Op, Shared, Step, Target};
-use crate::topology::{Lane, Topology};
 use crate::{Cause, Error};
 
 impl Shared {
@@ -61,17 +62,17 @@ impl Shared {
             let tried = if unary {
                 Box::pin(self.get_unary(node, &key, stale, until)).await
             } else {
-                let ask = Ask::Get(&key, stale.as_ref());
+                let ask = CallBodyRef::Get(&key, stale.as_ref());
                 let weight = key.len() + REQUEST_OVERHEAD_BYTES_MAX;
                 self.pipe_call(lane, node, ask, weight, until).await
             };
             let trouble = match tried {
-                Ok(Answer::Row { freshness, .. } | Answer::Absent { freshness })
+                Ok(CallResponse::Row { freshness, .. } | CallResponse::Absent { freshness })
                     if stale.is_some_and(|bound| freshness.applied < bound.seen) =>
                 {
                     behind(freshness.applied)
                 }
-                Ok(Answer::Row { row, freshness }) => {
+                Ok(CallResponse::Row { row, freshness }) => {
                     Topology::welcome(lane, node.id());
                     lane.sessions.saw(row.version.max(freshness.applied));
                     return Ok(Some(Value {
@@ -82,13 +83,15 @@ impl Shared {
                         freshness: stale.map(|_| freshness),
                     }));
                 }
-                Ok(Answer::Absent { freshness }) => {
+                Ok(CallResponse::Absent { freshness }) => {
                     Topology::welcome(lane, node.id());
                     lane.sessions.saw(freshness.applied);
                     return Ok(None);
                 }
-                Ok(Answer::Refused(refusal)) => Trouble::Refused(Box::new(refusal)),
-                Ok(Answer::Outcome(_)) => nonsense("a read was answered with a write's outcome"),
+                Ok(CallResponse::Refused(refusal)) => AttemptError::Refused(Box::new(refusal)),
+                Ok(CallResponse::Outcome(_)) => {
+                    nonsense("a read was answered with a write's outcome")
+                }
                 Err(trouble) => trouble,
             };
             let step = self.again(&mut op, trouble, &key, lane, node.id()).await?;
@@ -101,17 +104,17 @@ impl Shared {
         &self,
         key: Bytes,
         op: WriteOp,
-    ) -> impl Future<Output = Result<WriteAnswer, Error>> {
+    ) -> impl Future<Output = Result<WriteResponse, Error>> {
         self.command(Command::Write { key, op })
     }
 
     /// Changes several keys of one shard.
-    pub(crate) fn batch(&self, batch: Batch) -> impl Future<Output = Result<WriteAnswer, Error>> {
+    pub(crate) fn batch(&self, batch: Batch) -> impl Future<Output = Result<WriteResponse, Error>> {
         self.command(Command::Batch(batch))
     }
 
     /// Has the head of a shard do something.
-    async fn command(&self, command: Command) -> Result<WriteAnswer, Error> {
+    async fn command(&self, command: Command) -> Result<WriteResponse, Error> {
         let command = &command;
         let (key, weight) = check_command(command)?;
         let kind = match self.topology.ground().options.sessions {
@@ -146,21 +149,21 @@ impl Shared {
             let tried = if unary {
                 Box::pin(self.write_unary(node, command.clone(), request, until)).await
             } else {
-                let ask = Ask::Command(command, request.as_ref());
+                let ask = CallBodyRef::Command(command, request.as_ref());
                 let answer = self.pipe_call(lane, node, ask, weight, until).await;
                 answer.map(|answer| (answer, None))
             };
             let trouble = match tried {
-                Ok((Answer::Outcome(outcome), found)) => {
+                Ok((CallResponse::Outcome(outcome), found)) => {
                     lane.sessions.saw(outcome.version().unwrap_or(Seq::ZERO));
-                    return Ok(WriteAnswer {
+                    return Ok(WriteResponse {
                         shard: lane.shard,
                         outcome,
                         found,
                     });
                 }
-                Ok((Answer::Refused(refusal), _)) => Trouble::Refused(Box::new(refusal)),
-                Ok((Answer::Row { .. } | Answer::Absent { .. }, _)) => {
+                Ok((CallResponse::Refused(refusal), _)) => AttemptError::Refused(Box::new(refusal)),
+                Ok((CallResponse::Row { .. } | CallResponse::Absent { .. }, _)) => {
                     nonsense("a write was answered with a row")
                 }
                 Err(trouble) => trouble,
@@ -210,17 +213,17 @@ impl Shared {
                 self.lost_route(&mut op, key, lane.as_deref()).await?;
                 continue;
             };
-            let ask = Ask::Command(&Command::OpenSession, None);
+            let ask = CallBodyRef::Command(&Command::OpenSession, None);
             let until = op.try_until(Instant::now());
             let tried = self
                 .pipe_call(lane, node, ask, REQUEST_OVERHEAD_BYTES_MAX, until)
                 .await;
             let trouble = match tried {
-                Ok(Answer::Outcome(Outcome::SessionOpened { session })) => {
+                Ok(CallResponse::Outcome(Outcome::SessionOpened { session })) => {
                     sessions.opened(session);
                     return Ok(());
                 }
-                Ok(Answer::Refused(refusal)) => Trouble::Refused(Box::new(refusal)),
+                Ok(CallResponse::Refused(refusal)) => AttemptError::Refused(Box::new(refusal)),
                 Ok(_) => nonsense("the opening of a session was answered with something else"),
                 Err(trouble) => trouble,
             };
@@ -236,7 +239,7 @@ impl Shared {
             let command = Command::CloseSession(lane.sessions.session()?);
             let node = lane.head()?;
             Some(async move {
-                let ask = Ask::Command(&command, None);
+                let ask = CallBodyRef::Command(&command, None);
                 self.pipe_call(lane, node, ask, REQUEST_OVERHEAD_BYTES_MAX, until)
                     .await
             })
@@ -250,10 +253,10 @@ impl Shared {
         &self,
         lane: &Lane,
         node: &'a Node,
-        ask: Ask<'a>,
+        ask: CallBodyRef<'a>,
         weight: usize,
         until: Instant,
-    ) -> impl Future<Output = Result<Answer, Trouble>> + use<'a> {
+    ) -> impl Future<Output = Result<CallResponse, AttemptError>> + use<'a> {
         let route = Route {
             shard: lane.shard,
             epoch: lane.epoch,
@@ -266,7 +269,7 @@ impl Shared {
         };
         let pipe = node.pipe(&self.topology.ground().runtime);
         pipe.call(request).inspect(|tried| {
-            if let Err(Trouble::NotSent(_)) = tried {
+            if let Err(AttemptError::NotSent(_)) = tried {
                 node.want();
             }
         })
@@ -279,7 +282,7 @@ impl Shared {
         key: &'a Bytes,
         lane: Option<&'a Lane>,
     ) -> BoxFuture<'a, Result<Step, Error>> {
-        let trouble = Trouble::NotSent("the chain that holds the key is not known yet".into());
+        let trouble = AttemptError::NotSent("the chain that holds the key is not known yet".into());
         let node = None;
         let target = Target { key, lane, node };
         Box::pin(self.recover(op, trouble, target))
@@ -289,7 +292,7 @@ impl Shared {
     fn again<'a>(
         &'a self,
         op: &'a mut Op,
-        trouble: Trouble,
+        trouble: AttemptError,
         key: &'a Bytes,
         lane: &'a Lane,
         node: NodeId,
@@ -309,7 +312,7 @@ impl Shared {
         key: &Bytes,
         stale: Option<StaleBound>,
         until: Instant,
-    ) -> Result<Answer, Trouble> {
+    ) -> Result<CallResponse, AttemptError> {
         let request = wire::GetRequest::from(GetCall {
             header: self.header(),
             key: key.clone(),
@@ -317,11 +320,11 @@ impl Shared {
         });
         let mut kv = node.kv();
         let response = bulk(node, until, kv.get(timed(request, until))).await?;
-        let answer = GetAnswer::try_from(response).map_err(garbled)?;
+        let answer = GetResponse::try_from(response).map_err(garbled)?;
         let freshness = answer.freshness;
         Ok(match answer.row {
-            Some(row) => Answer::Row { row, freshness },
-            None => Answer::Absent { freshness },
+            Some(row) => CallResponse::Row { row, freshness },
+            None => CallResponse::Absent { freshness },
         })
     }
 
@@ -332,7 +335,7 @@ impl Shared {
         command: Command,
         request: Option<RequestId>,
         until: Instant,
-    ) -> Result<(Answer, Found), Trouble> {
+    ) -> Result<(CallResponse, Found), AttemptError> {
         let header = self.header();
         let mut kv = node.kv();
         let call = match command {
@@ -368,9 +371,9 @@ impl Shared {
     }
 }
 
-fn outcome(response: wire::WriteResponse) -> Result<(Answer, Found), Trouble> {
-    let answer = WriteAnswer::try_from(response).map_err(garbled)?;
-    Ok((Answer::Outcome(answer.outcome), answer.found))
+fn outcome(response: wire::WriteResponse) -> Result<(CallResponse, Found), AttemptError> {
+    let answer = WriteResponse::try_from(response).map_err(garbled)?;
+    Ok((CallResponse::Outcome(answer.outcome), answer.found))
 }
 
 /// Waits for a unary call's turn and for its answer.
@@ -378,30 +381,30 @@ async fn bulk<T>(
     node: &Node,
     until: Instant,
     call: impl Future<Output = Result<tonic::Response<T>, tonic::Status>>,
-) -> Result<T, Trouble> {
+) -> Result<T, AttemptError> {
     let waited = tokio::time::timeout_at(until, node.bulk_permits.acquire()).await;
     let Ok(Ok(_permit)) = waited else {
-        return Err(Trouble::NotSent(
+        return Err(AttemptError::NotSent(
             "too many large requests are under way".into(),
         ));
     };
     match tokio::time::timeout_at(until, call).await {
         Ok(Ok(response)) => Ok(response.into_inner()),
         Ok(Err(status)) => Err(from_status(&status)),
-        Err(_) => Err(Trouble::Silent),
+        Err(_) => Err(AttemptError::Silent),
     }
 }
 
 /// What a status of a unary call means.
-pub(crate) fn from_status(status: &tonic::Status) -> Trouble {
+pub(crate) fn from_status(status: &tonic::Status) -> AttemptError {
     let mut source = std::error::Error::source(status);
     while let Some(error) = source {
         if error.is::<tonic::ConnectError>() {
-            return Trouble::NotSent(crate::pipe::root(error).into());
+            return AttemptError::NotSent(crate::pipe::root(error).into());
         }
         source = error.source();
     }
-    Trouble::Refused(Box::new(Refusal::from_status(status)))
+    AttemptError::Refused(Box::new(Refusal::from_status(status)))
 }
 
 /// A unary request that tells the node how long its client waits.
@@ -411,21 +414,21 @@ pub(crate) fn timed<T>(message: T, until: Instant) -> tonic::Request<T> {
     request
 }
 
-fn garbled(error: catena_proto::conversion::ParseError) -> Trouble {
+fn garbled(error: catena_proto::conversion::ParseError) -> AttemptError {
     nonsense(&error.to_string())
 }
 
 /// A node of 0.1 does not know that a reader has seen something, and answers with what it has.
-fn behind(applied: Seq) -> Trouble {
+fn behind(applied: Seq) -> AttemptError {
     let why = format!("the node is at seq {applied}, and the reader has seen more");
-    Trouble::Refused(Box::new(Refusal::new(Reason::TooStale, why)))
+    AttemptError::Refused(Box::new(Refusal::new(Reason::TooStale, why)))
 }
 
 /// An answer that makes no sense: whether the request was executed is not known.
-fn nonsense(what: &str) -> Trouble {
+fn nonsense(what: &str) -> AttemptError {
     let mut refusal = Refusal::new(Reason::Internal, what);
     refusal.indefinite = true;
-    Trouble::Refused(Box::new(refusal))
+    AttemptError::Refused(Box::new(refusal))
 }
 
 /// A small value is copied out of its frame, which would otherwise live as long as the value does.

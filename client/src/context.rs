@@ -15,9 +15,9 @@ use tokio::time::Instant;
 use crate::Error;
 use crate::limits::{PAUSE_MAX, PAUSE_MIN, READ_TRY, WRITE_TRY};
 use crate::plan::budget::Budget;
-use crate::plan::retry::{Kind, Moment, Next, Tries, Trouble};
-use crate::refresh::Refresher;
-use crate::topology::{Lane, Topology};
+use crate::plan::retry::{AttemptError, Attempts, Kind, Next, RetryContext};
+use crate::routing::refresh::Refresher;
+use crate::routing::topology::{Lane, Topology};
 
 /// See the module.
 #[derive(Debug)]
@@ -36,7 +36,7 @@ pub(crate) struct Op {
     kind: Kind,
     began: Instant,
     timeout: Duration,
-    tries: Tries,
+    tries: Attempts,
     /// Made when it is first needed: most operations never are.
     pauses: Option<Box<Pauses>>,
 }
@@ -115,7 +115,7 @@ impl Shared {
             kind,
             began,
             timeout,
-            tries: Tries::new(kind),
+            tries: Attempts::new(kind),
             pauses: None,
         }
     }
@@ -140,7 +140,7 @@ impl Shared {
     pub(crate) async fn recover(
         &self,
         op: &mut Op,
-        trouble: Trouble,
+        trouble: AttemptError,
         target: Target<'_>,
     ) -> Result<Step, Error> {
         let learned = self.learn(&trouble, target);
@@ -150,7 +150,7 @@ impl Shared {
             .get_or_insert_with(|| Box::new(pauses(seeds.next())))
             .next()
             .unwrap_or(PAUSE_MAX);
-        let moment = Moment {
+        let moment = RetryContext {
             elapsed: op.began.elapsed(),
             timeout: op.timeout,
             pause,
@@ -187,11 +187,11 @@ impl Shared {
     }
 
     /// Takes in what a refusal says about routes, and which member to leave alone.
-    fn learn(&self, trouble: &Trouble, target: Target<'_>) -> bool {
+    fn learn(&self, trouble: &AttemptError, target: Target<'_>) -> bool {
         let unwell = match trouble {
-            Trouble::Silent => true,
+            AttemptError::Silent => true,
             // Who refuses at once has no backlog, and would be given every turn.
-            Trouble::Refused(refusal) => {
+            AttemptError::Refused(refusal) => {
                 matches!(
                     refusal.reason,
                     Reason::NotReady | Reason::TooStale | Reason::Overloaded | Reason::WrongChain
@@ -203,7 +203,7 @@ impl Shared {
             lane.avoid(node, self.millis(Instant::now()));
         }
         match trouble {
-            Trouble::Refused(refusal) => refusal.chain.as_deref().is_some_and(|chain| {
+            AttemptError::Refused(refusal) => refusal.chain.as_deref().is_some_and(|chain| {
                 self.topology
                     .learn(std::slice::from_ref(chain), &refusal.nodes)
             }),

@@ -16,12 +16,12 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tonic::transport::Channel;
 
-use crate::admin::{Told, status_at};
+use crate::admin::{ProcessStatus, status_at};
+use crate::context::Shared;
 use crate::limits::{CONNECT_TRY, PAUSE_MAX, REFRESH_EVERY, SOURCES_MAX, SWEEP_EVERY};
 use crate::node::{Ground, Seeds, Task, endpoint};
-use crate::refresh::{Refresher, ask_one, first_question};
-use crate::shared::Shared;
-use crate::topology::Topology;
+use crate::routing::refresh::{Refresher, ask_one, first_question};
+use crate::routing::topology::Topology;
 use crate::{Cause, Error, Options};
 
 /// What a client holds: the shared part, and the tasks that work for it.
@@ -138,7 +138,7 @@ async fn named_by_masters(others: &[String]) -> Vec<String> {
     let asked = others.iter().map(|addr| status_at(addr, CONNECT_TRY));
     let answers = futures::future::join_all(asked).await;
     let masters = answers.into_iter().filter_map(|answer| match answer {
-        Ok(Told::Master(master)) => master.config,
+        Ok(ProcessStatus::Master(master)) => master.config,
         _ => None,
     });
     let nodes = masters.flat_map(|config| config.nodes);

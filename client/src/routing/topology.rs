@@ -14,8 +14,8 @@ use crate::limits::AVOID;
 use crate::node::{Ground, Node};
 use crate::pipe::Pipe;
 use crate::plan::routes::{Learned, RouteTable};
+use crate::routing::balancer::{Stay, Turns};
 use crate::session::Sessions;
-use crate::turns::{Stay, Turns};
 use crate::{Consistency, ReadFrom};
 
 /// A chain at one epoch, ready to be asked.
@@ -65,7 +65,7 @@ impl Lane {
         from: ReadFrom,
         tries: usize,
         now_ms: u64,
-        may_ask: impl Fn(NodeId) -> bool,
+        is_candidate: impl Fn(NodeId) -> bool,
     ) -> Option<&Arc<Node>> {
         let len = self.members.len();
         let first = match from {
@@ -74,7 +74,7 @@ impl Lane {
         };
         let order = |at: usize| {
             let seat = self.members.get((first + at) % len.max(1));
-            seat.filter(|seat| may_ask(seat.node.id()))
+            seat.filter(|seat| is_candidate(seat.node.id()))
         };
         (0..len)
             .filter_map(order)
@@ -127,8 +127,8 @@ impl Seat {
             self.node.want();
             return None;
         }
-        let may_ask = self.avoided_until.load(Ordering::Relaxed) <= now_ms;
-        may_ask.then(|| self.node.pipes().map(Pipe::unanswered).sum())
+        let is_candidate = self.avoided_until.load(Ordering::Relaxed) <= now_ms;
+        is_candidate.then(|| self.node.pipes().map(Pipe::unanswered).sum())
     }
 
     fn serves(&self, now_ms: u64) -> bool {
@@ -191,7 +191,7 @@ impl Topology {
     /// The chain that holds `key`.
     pub(crate) fn lane(&self, key: &[u8]) -> Option<Arc<Lane>> {
         let map = self.map.read();
-        let place = map.table.of_key(key)?.place;
+        let place = map.table.route_for(key)?.place;
         map.lanes.get(place).cloned()
     }
 
