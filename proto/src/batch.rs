@@ -1,9 +1,8 @@
-//! Changes of several keys of one shard that happen together or not at all.
+//! Atomic batches: conditional changes to several keys of one shard.
 //!
-//! All conditions are looked at on one state; if one does not hold, nothing is
-//! changed, or what the batch has for that case. Rows are read from the same state.
-//! A batch is one record of the log, so it is as atomic as any other.
-//! Writes with a time to live are batches too: a plain write carries no time.
+//! All conditions and reads are evaluated on the same state. If a condition fails, the `otherwise`
+//! changes are applied instead of `changes`. A batch is one log record, which makes it atomic. A
+//! write with a TTL is also a batch, because a plain write carries no TTL.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -13,71 +12,72 @@ use bytes::Bytes;
 use crate::limits;
 use crate::op::Expect;
 
-/// Conditions and changes, decided at once.
+/// Conditions, reads and changes that are evaluated atomically.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Batch {
-    /// What must hold; a key may have several.
+    /// The conditions. A key may have several.
     pub conditions: Vec<Condition>,
-    /// What is changed then; each key once at most.
+    /// The changes to apply if all conditions hold. Each key may appear once.
     pub changes: Vec<Change>,
-    /// What is changed if a condition does not hold; each key once at most.
+    /// The changes to apply if a condition fails. Each key may appear once.
     pub otherwise: Vec<Change>,
-    /// Keys whose rows are told as they were before any change, whether the conditions held or not.
+    /// Keys whose rows are returned as they were before any change, whether or not the conditions
+    /// hold.
     pub reads: Vec<Bytes>,
 }
 
-/// What must hold of one key.
+/// A condition on one key.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Condition {
     /// The key.
     pub key: Bytes,
-    /// What is expected of it.
+    /// The expected state of the key.
     pub expect: Expect,
 }
 
-/// What is done to one key.
+/// A change to one key.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Change {
     /// The key.
     pub key: Bytes,
-    /// The change.
+    /// The operation.
     pub op: ChangeOp,
 }
 
-/// A change inside a batch.
+/// An operation on one key within a batch.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum ChangeOp {
     /// Sets the value.
     Put {
         /// The new value.
         value: Bytes,
-        /// How long the key lives; `None` is for ever, whatever it was before.
+        /// The key's TTL. `None` removes any existing TTL.
         ttl: Option<Duration>,
     },
-    /// Removes the key; a missing one is no error.
+    /// Deletes the key. A missing key is not an error.
     Delete,
-    /// Adds to a decimal 64-bit integer; the key's time to live stays.
+    /// Adds to a decimal 64-bit integer and keeps the key's TTL.
     Incr {
-        /// What is added; may be negative.
+        /// The amount to add; may be negative.
         by: i64,
     },
-    /// Appends to the value; the key's time to live stays.
+    /// Appends to the value and keeps the key's TTL.
     Append {
-        /// What is appended.
+        /// The bytes to append.
         suffix: Bytes,
     },
-    /// Leaves the value and gives the key a new time to live; a missing key stays missing.
+    /// Replaces the key's TTL and keeps its value. A missing key stays missing.
     SetTtl {
-        /// From now on; `None` is for ever.
+        /// The new TTL, counted from now. `None` removes the TTL.
         ttl: Option<Duration>,
     },
 }
 
-/// Why a batch is no batch.
+/// The reason why a batch is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BatchError {
-    /// There is nothing in it.
-    #[error("the batch is empty: give it a condition, a change or a key to read")]
+    /// The batch has no conditions, changes or reads.
+    #[error("the batch is empty: add a condition, a change or a read")]
     Empty,
     /// Too many conditions, changes and reads.
     #[error(
@@ -85,7 +85,7 @@ pub enum BatchError {
         limits::BATCH_OPS_MAX
     )]
     TooMany {
-        /// How many it has.
+        /// The actual amount.
         count: usize,
     },
     /// Too many bytes.
@@ -94,50 +94,51 @@ pub enum BatchError {
         limits::BATCH_BYTES_MAX
     )]
     TooLarge {
-        /// How many it has.
+        /// The actual amount.
         bytes: usize,
     },
-    /// Two changes of one key.
-    #[error("the key \"{}\" is changed twice in one batch: make one change of it", .0.escape_ascii())]
+    /// The same key is changed twice.
+    #[error("the key \"{}\" is changed twice in one batch: combine the changes into one", .0.escape_ascii())]
     KeyTwice(Bytes),
-    /// A time to live that is none.
-    #[error("a time to live is between 1 ms and {} days", limits::TTL_MAX.as_secs() / 86_400)]
+    /// A TTL is out of range.
+    #[error("a TTL must be between 1 ms and {} days", limits::TTL_MAX.as_secs() / 86_400)]
     Ttl,
 }
 
 impl Batch {
-    /// The key that says which shard is asked; the others must lie there too. `None` if it is empty.
+    /// Returns the key by which the batch is routed, or `None` if it is empty. All other keys must
+    /// be in the same shard.
     #[must_use]
     pub fn first_key(&self) -> Option<&Bytes> {
         self.keys().next()
     }
 
-    /// Every key that it names, some more than once.
+    /// Returns all keys that the batch names, possibly with duplicates.
     pub fn keys(&self) -> impl Iterator<Item = &Bytes> {
         let conditions = self.conditions.iter().map(|c| &c.key);
         let changes = self.all_changes().map(|c| &c.key);
         conditions.chain(changes).chain(&self.reads)
     }
 
-    /// The changes for either case.
+    /// Returns the changes of both branches.
     fn all_changes(&self) -> impl Iterator<Item = &Change> {
         self.changes.iter().chain(&self.otherwise)
     }
 
-    /// How many conditions, changes and reads it has.
+    /// Returns the number of conditions, changes and reads.
     #[must_use]
     pub const fn count(&self) -> usize {
         self.conditions.len() + self.changes.len() + self.otherwise.len() + self.reads.len()
     }
 
-    /// The keys whose present state decides what becomes of it.
+    /// Returns the keys whose current rows are needed to evaluate the batch.
     pub fn keys_read(&self) -> impl Iterator<Item = &Bytes> {
         let conditions = self.conditions.iter().map(|c| &c.key);
         let changes = self.all_changes().filter(|c| c.op.needs_prior());
         conditions.chain(changes.map(|c| &c.key)).chain(&self.reads)
     }
 
-    /// Every value that it carries.
+    /// Returns all values in the batch's conditions and changes.
     pub fn values(&self) -> impl Iterator<Item = &Bytes> {
         let conditions = self.conditions.iter().filter_map(|c| match &c.expect {
             Expect::Value(value) => Some(value),
@@ -151,16 +152,17 @@ impl Batch {
         conditions.chain(changes)
     }
 
-    /// Bytes of keys and values.
+    /// Returns the total size of keys and values, in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.keys().chain(self.values()).map(Bytes::len).sum()
     }
 
-    /// Whether it is a batch; the lengths of single keys and values are looked at where they are parsed.
+    /// Validates the batch as a whole. The lengths of individual keys and values are checked where
+    /// they are parsed.
     ///
     /// # Errors
-    /// [`BatchError`].
+    /// Returns the first [`BatchError`] found.
     pub fn check(&self) -> Result<(), BatchError> {
         let count = self.count();
         if count == 0 {
@@ -189,13 +191,13 @@ impl Batch {
 }
 
 impl ChangeOp {
-    /// Whether the head must know the key's present state to decide the effect.
+    /// Returns true if the head needs the key's current row to compute the effect.
     #[must_use]
     pub const fn needs_prior(&self) -> bool {
         !matches!(self, Self::Put { .. })
     }
 
-    /// The time to live that it gives the key, if any.
+    /// Returns the TTL that the operation sets, if any.
     #[must_use]
     pub const fn ttl(&self) -> Option<Duration> {
         match self {
@@ -205,7 +207,7 @@ impl ChangeOp {
     }
 }
 
-/// Whole milliseconds, at least one, and no more than [`limits::TTL_MAX`].
+/// Returns true if `ttl` is between one millisecond and [`limits::TTL_MAX`].
 fn ttl_is_allowed(ttl: Duration) -> bool {
     ttl.as_millis() > 0 && ttl <= limits::TTL_MAX
 }
@@ -230,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_has_something_in_it_and_changes_each_key_once() {
+    fn empty_batches_and_duplicate_changes_are_rejected() {
         assert_eq!(Batch::default().check(), Err(BatchError::Empty));
         let twice = batch(vec![put("a", None), put("b", None), put("a", None)]);
         assert_eq!(twice.check(), Err(BatchError::KeyTwice("a".into())));
@@ -238,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn limits_hold_for_the_whole_batch() {
+    fn limits_apply_to_the_whole_batch() {
         let many = batch(vec![put("a", None); limits::BATCH_OPS_MAX + 1]);
         let count = limits::BATCH_OPS_MAX + 1;
         assert_eq!(many.check(), Err(BatchError::TooMany { count }));
@@ -257,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn a_time_to_live_has_a_length_and_an_end() {
+    fn ttl_must_be_within_bounds() {
         for (ttl, good) in [
             (Duration::ZERO, false),
             (Duration::from_micros(999), false),

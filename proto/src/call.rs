@@ -1,7 +1,7 @@
-//! What clients ask nodes, and what they are answered, in domain words.
+//! Client requests ("calls") and their responses, as domain types.
 //!
-//! The same calls travel one by one (`Kv`) and batched (`KvStream.Pipe`); how
-//! they travel is in `conversion::kv` and `conversion::pipe`.
+//! Calls are sent individually (`Kv`) or batched on a pipe (`KvStream.Pipe`). Their wire encoding
+//! is in `conversion::kv` and `conversion::pipe`.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use crate::op::{Command, Found, Outcome, RequestId, Row, WriteOp};
 #[doc(hidden)]
 pub use crate::compat::call::*;
 
-/// A request's name on one pipe: chosen by the client, echoed in the answer.
+/// The ID of a request on one pipe, chosen by the client and echoed in the response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct CallId(u64);
 
@@ -27,176 +27,178 @@ impl CallId {
         Self(raw)
     }
 
-    /// The raw number.
+    /// Returns the raw number.
     #[must_use]
     pub const fn get(self) -> u64 {
         self.0
     }
 }
 
-/// How old the answer to a stale read may be.
+/// Bounds on the staleness of a stale read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StaleBound {
-    /// The greatest lag allowed, in milliseconds; `None` sets no bound.
+    /// The maximum lag in milliseconds. `None` means unbounded.
     pub lag_ms_max: Option<u64>,
-    /// Everything up to this `seq` has to be in it, such as what the reader wrote itself; zero sets no bound.
+    /// The minimum log position of the state, such as the reader's last write. Zero means
+    /// unbounded.
     pub seen: Seq,
 }
 
-/// The state that a stale read was answered from; zero for linearizable reads.
+/// The age of the state that served a stale read. All zero for a linearizable read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Freshness {
-    /// Everything up to this `seq` is in it.
+    /// The state includes all writes up to this position.
     pub applied: Seq,
-    /// Every write that was acknowledged longer ago than this is in it, in milliseconds; or [`Freshness::LAG_UNKNOWN`].
+    /// The state includes every write acknowledged more than this many milliseconds ago.
+    /// [`Freshness::LAG_UNKNOWN`] if the lag is unknown.
     pub lag_ms: u64,
 }
 
 impl Freshness {
-    /// The node was never up to date since its start, and cannot know how old its state is.
+    /// The lag reported by a node that has not been up to date since it started.
     pub const LAG_UNKNOWN: u64 = u64::MAX;
 }
 
-/// One request on a pipe; the client has routed it.
+/// One request on a pipe, already routed by the client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Call {
-    /// Its name on this pipe.
+    /// The request's ID on this pipe.
     pub id: CallId,
-    /// The shard that the client takes to hold the key.
+    /// The shard that holds the key, according to the client's routes.
     pub shard: ShardId,
-    /// The chain epoch that the client routed by, if it knows one.
+    /// The chain epoch of the client's route, if known.
     pub epoch: Option<Epoch>,
-    /// What is left until the client's deadline; `None` leaves it to the node.
+    /// The time left until the client's deadline. `None` selects the node's default.
     pub timeout: Option<Duration>,
-    /// What is asked.
+    /// The operation.
     pub body: CallBody,
 }
 
-/// What a request on a pipe asks for.
+/// The operation of a [`Call`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CallBody {
     /// A read of one key.
     Get {
         /// The key.
         key: Bytes,
-        /// `None`: linearizable.
+        /// The bounds of a stale read. `None` makes the read linearizable.
         stale: Option<StaleBound>,
     },
     /// A command for the head.
     Command {
-        /// The request's name for ever; `None`: at most once.
+        /// The request ID that deduplicates retries. Without one, the request must not be resent.
         request: Option<RequestId>,
-        /// What to do.
+        /// The command.
         command: Command,
     },
 }
 
-/// What a request on a pipe is answered.
+/// The response to a [`Call`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CallResponse {
     /// The key exists.
     Row {
-        /// Its value and version.
+        /// The key's value, version and TTL.
         row: Row,
-        /// Of stale reads.
+        /// The age of the result, for stale reads.
         freshness: Freshness,
     },
     /// The key does not exist.
     Absent {
-        /// Of stale reads.
+        /// The age of the result, for stale reads.
         freshness: Freshness,
     },
-    /// The command was decided and committed.
+    /// The command was executed and committed.
     Outcome(Outcome),
-    /// There is no answer.
+    /// The request failed.
     Refused(Refusal),
 }
 
-/// What every unary request carries.
+/// Metadata of every unary request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Header {
-    /// The cluster that the sender means; optional from clients, checked when present.
+    /// The cluster that the sender expects. Optional for clients, and checked if present.
     pub cluster: Option<ClusterId>,
-    /// Whether a node has forwarded it already; it is forwarded once at most.
+    /// True if a node has already forwarded the request. A request is forwarded at most once.
     pub forwarded: bool,
 }
 
 /// A read of one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GetCall {
-    /// Cluster and hops.
+    /// The request metadata.
     pub header: Header,
     /// The key.
     pub key: Bytes,
-    /// `None`: linearizable.
+    /// The bounds of a stale read. `None` makes the read linearizable.
     pub stale: Option<StaleBound>,
 }
 
-/// A change of one key.
+/// A write to one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WriteCall {
-    /// Cluster and hops.
+    /// The request metadata.
     pub header: Header,
-    /// The request's name for ever; `None`: at most once.
+    /// The request ID that deduplicates retries. Without one, the request must not be resent.
     pub request: Option<RequestId>,
     /// The key.
     pub key: Bytes,
-    /// The change.
+    /// The operation.
     pub op: WriteOp,
 }
 
-/// Changes of several keys of one shard.
+/// An atomic batch within one shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BatchCall {
-    /// Cluster and hops.
+    /// The request metadata.
     pub header: Header,
-    /// The request's name for ever; `None`: at most once.
+    /// The request ID that deduplicates retries. Without one, the request must not be resent.
     pub request: Option<RequestId>,
-    /// The changes.
+    /// The batch.
     pub batch: Batch,
 }
 
-/// A visit of a range of keys, in order.
+/// An ordered scan of a key range.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ScanCall {
-    /// Cluster and hops.
+    /// The request metadata.
     pub header: Header,
-    /// The keys; an empty range has no rows.
+    /// The keys to scan. An empty range has no rows.
     pub range: KeyRange,
-    /// Most rows; `None` for all.
+    /// The maximum number of rows. `None` means no limit.
     pub limit: Option<u64>,
-    /// From the last key to the first.
+    /// True for descending key order.
     pub reverse: bool,
-    /// `None`: each page is linearizable.
+    /// The bounds of a stale scan. `None` makes each page linearizable.
     pub stale: Option<StaleBound>,
-    /// Values are left out.
+    /// True to omit values.
     pub keys_only: bool,
-    /// All pages of a shard are of one moment, and not each of its own.
+    /// True for a snapshot scan: all pages of a shard are read from one point-in-time snapshot.
     pub one_moment: bool,
 }
 
-/// The removal of a range of keys, part by part.
+/// A non-atomic deletion of a key range.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeleteRangeCall {
-    /// Cluster and hops.
+    /// The request metadata.
     pub header: Header,
-    /// The keys; an empty range has none.
+    /// The keys to delete. An empty range deletes nothing.
     pub range: KeyRange,
 }
 
-/// The opening of a session in a shard.
+/// A request to open a session in a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OpenSessionCall {
-    /// Cluster and hops.
+    /// The request metadata.
     pub header: Header,
     /// The shard.
     pub shard: ShardId,
 }
 
-/// The end of a session.
+/// A request to close a session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CloseSessionCall {
-    /// Cluster and hops.
+    /// The request metadata.
     pub header: Header,
     /// The shard.
     pub shard: ShardId,
@@ -204,68 +206,68 @@ pub struct CloseSessionCall {
     pub session: SessionId,
 }
 
-/// A question for routes.
+/// A request for a page of routes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RoutesCall {
-    /// Cluster and hops.
+    /// The request metadata.
     pub header: Header,
-    /// The chain that holds this key comes first.
+    /// The page starts with the chain that holds this key.
     pub start: Bytes,
-    /// Most chains wanted; `None`: as many as fit a page.
+    /// The maximum number of chains. `None` selects the node's page size.
     pub chains_max: Option<usize>,
 }
 
-/// The answer to a read of one key.
+/// The response to a [`GetCall`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GetResponse {
     /// The shard that holds the key.
     pub shard: ShardId,
-    /// Value and version; `None` when the key does not exist.
+    /// The row, or `None` if the key does not exist.
     pub row: Option<Row>,
-    /// Of stale reads.
+    /// The age of the result, for stale reads.
     pub freshness: Freshness,
 }
 
-/// The answer to a change of one key, or to a batch.
+/// The response to a [`WriteCall`] or a [`BatchCall`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WriteResponse {
     /// The shard that holds the key.
     pub shard: ShardId,
-    /// What was decided and committed.
+    /// The committed outcome.
     pub outcome: Outcome,
-    /// The rows that it read.
+    /// The rows that the batch read.
     pub found: Found,
 }
 
-/// A key, its value and its version.
+/// A key and its row.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ScanRow {
     /// The key.
     pub key: Bytes,
-    /// Its value and version.
+    /// The key's value, version and TTL.
     pub row: Row,
 }
 
-/// One page of a scan; linearizable as a whole.
+/// One page of a scan, read atomically.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ScanPage {
-    /// The shard that the rows are of.
+    /// The shard that holds the rows.
     pub shard: ShardId,
     /// The rows, in the scan's order.
     pub rows: Vec<ScanRow>,
-    /// Of stale scans.
+    /// The age of the page, for stale scans.
     pub freshness: Freshness,
 }
 
 /// A page of routes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RoutesPage {
-    /// The cluster that the answering node belongs to.
+    /// The cluster of the responding node.
     pub cluster: ClusterId,
-    /// Chains in the order of their ranges.
+    /// The chains, ordered by start key.
     pub chains: Vec<ChainConfig>,
-    /// The nodes that the chains name.
+    /// The addresses of the chains' members.
     pub nodes: Vec<NodeInfo>,
-    /// Where the next page starts; `None`: this was the last one.
+    /// The start key of the next page, or `None` on the last page.
     pub next: Option<Bytes>,
 }

@@ -1,4 +1,4 @@
-//! Settings that some nodes act by already, and the others not yet.
+//! Candidate settings: a version that is being rolled out and applies only to some nodes.
 
 use std::collections::BTreeSet;
 
@@ -7,12 +7,13 @@ use serde::{Deserialize, Serialize};
 use crate::ids::NodeId;
 use crate::settings::Settings;
 
-/// Settings on their way through the cluster. Every node knows them; only those that are named act by them, and
-/// whoever is new acts by the ones that are known to be good.
+/// Settings that are being rolled out. Every node receives them, but only the listed nodes use
+/// them. All others, including new nodes, use the last known good settings.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Candidate {
-    /// The settings.
+    /// The new settings.
     pub settings: Settings,
-    /// Who acts by them; nobody yet, at first, so that a node can refuse them before it is hurt.
+    /// The nodes that use them. Empty at first, so that a node can reject the settings before they
+    /// take effect anywhere.
     pub nodes: BTreeSet<NodeId>,
 }

@@ -1,8 +1,9 @@
-//! How gRPC messages are read: none may take much more memory than it has bytes.
+//! The gRPC codec, which bounds the memory that decoding a message can allocate.
 //!
-//! An empty part of a message is two bytes on the wire and more than a hundred in memory, so a frame that is well
-//! within its size could fill a machine. What a stranger sends is therefore counted before it is decoded, once it is
-//! large enough to matter.
+//! An empty nested message takes two bytes on the wire and over a hundred in memory, so a frame
+//! well within its size limit could exhaust a machine's memory. The codec therefore counts the
+//! *parts* of large untrusted messages before decoding them. A part is a length-delimited field: a
+//! nested message, a string or a byte string.
 
 mod frame;
 
@@ -23,10 +24,10 @@ use crate::errors::{Reason, Refusal};
 use crate::limits::{LINK_FRAME_PARTS_MAX, NODE_FRAME_PARTS_MAX, REQUEST_PARTS_MAX};
 use crate::wire;
 
-/// Messages up to this size are not counted: all their parts together take some MiB at most.
+/// Messages up to this size are not counted, because they decode to a few MiB at most.
 const SMALL_BYTES: usize = 32 << 10;
 
-/// The codec of every generated service: prost's, with a bound on what servers read.
+/// The codec of every generated service: prost's, with a limit on the parts of a request.
 #[derive(Clone, Debug)]
 pub struct BoundedCodec<T, U>(PhantomData<(T, U)>);
 
@@ -55,7 +56,7 @@ where
     }
 }
 
-/// The writing half of [`BoundedCodec`].
+/// The encoder of [`BoundedCodec`].
 #[derive(Clone, Debug)]
 pub struct PlainEncoder<T>(PhantomData<T>);
 
@@ -63,7 +64,8 @@ impl<T: Message> Encoder for PlainEncoder<T> {
     type Item = T;
     type Error = Status;
 
-    /// The transport's buffer takes a call for each byte of a number: for a small message one more copy is cheaper.
+    /// Encodes small messages into a `Vec` first: the transport's buffer costs a call per varint
+    /// byte, which is slower than one extra copy.
     fn encode(&mut self, message: T, buf: &mut EncodeBuf<'_>) -> Result<(), Status> {
         let bytes = message.encoded_len();
         buf.reserve(bytes);
@@ -78,7 +80,7 @@ impl<T: Message> Encoder for PlainEncoder<T> {
     }
 }
 
-/// The reading half of [`BoundedCodec`].
+/// The decoder of [`BoundedCodec`].
 #[derive(Clone, Debug)]
 pub struct BoundedDecoder<U>(PhantomData<U>);
 
@@ -88,7 +90,7 @@ impl<U: Message + Name + Default> Decoder for BoundedDecoder<U> {
 
     fn decode(&mut self, buf: &mut DecodeBuf<'_>) -> Result<Option<U>, Status> {
         check_parts::<U>(buf.chunk())?;
-        // Fields are read faster from plain bytes than through the transport's buffer; nothing is copied.
+        // Decoding from `Bytes` is faster than through the transport's buffer, and copies nothing.
         let message = U::decode(buf.copy_to_bytes(buf.remaining()));
         message
             .map(Some)
@@ -96,14 +98,14 @@ impl<U: Message + Name + Default> Decoder for BoundedDecoder<U> {
     }
 }
 
-/// Refuses a message that has too many parts.
+/// Rejects a message that has too many parts.
 pub(crate) fn check_parts<U: Name>(bytes: &[u8]) -> Result<(), Status> {
     if bytes.len() > SMALL_BYTES
         && let Some(max) = parts_max(U::NAME)
-        && !SHAPES.fits(U::NAME, bytes, max)
+        && !SCHEMA.fits(U::NAME, bytes, max)
     {
         let why = format!(
-            "{} with more than {max} parts, or that cannot be read: send fewer at once",
+            "{} is malformed or has more than {max} parts: send smaller requests",
             U::NAME
         );
         return Err(Refusal::new(Reason::Invalid, why).to_status());
@@ -111,7 +113,8 @@ pub(crate) fn check_parts<U: Name>(bytes: &[u8]) -> Result<(), Status> {
     Ok(())
 }
 
-/// What servers read is bounded. Answers and configs are read by those who asked for them.
+/// Returns the limit for messages that servers receive. Responses and configs have none, because
+/// the receiver requested them.
 fn parts_max(message: &str) -> Option<usize> {
     match message {
         "LinkFrame" => Some(LINK_FRAME_PARTS_MAX),
@@ -121,19 +124,20 @@ fn parts_max(message: &str) -> Option<usize> {
     }
 }
 
-/// Which fields of which messages take memory of their own.
-struct Shapes {
+/// The length-delimited fields of every message type. Each such field allocates when decoded.
+struct Schema {
     by_name: BTreeMap<String, usize>,
-    /// The fields of each message that have a length, by number, and the message in each that is one.
+    /// For each message type: its length-delimited fields by number, with the index of the nested
+    /// message type if there is one.
     fields: Vec<BTreeMap<u32, Option<usize>>>,
 }
 
-static SHAPES: LazyLock<Shapes> = LazyLock::new(|| {
+static SCHEMA: LazyLock<Schema> = LazyLock::new(|| {
     let files = FileDescriptorSet::decode(wire::DESCRIPTORS);
-    Shapes::of(&files.expect("the descriptors of this build"))
+    Schema::of(&files.expect("the built-in descriptors are valid"))
 });
 
-impl Shapes {
+impl Schema {
     fn of(files: &FileDescriptorSet) -> Self {
         let messages = || files.file.iter().flat_map(|file| &file.message_type);
         let numbered = messages().enumerate();
@@ -157,15 +161,15 @@ impl Shapes {
         Self { by_name, fields }
     }
 
-    /// Whether a message has at most `max` parts, at any depth, and can be read to its end: a decoder may make
-    /// something of bytes at which this one would stop.
+    /// Returns true if a message is well formed and has at most `max` parts at any depth. Malformed
+    /// input is rejected because prost might continue decoding where this parser stops.
     fn fits(&self, message: &str, bytes: &[u8], max: usize) -> bool {
         let Some(shape) = self.by_name.get(message) else {
             return true;
         };
         let mut parts = 0;
-        let mut to_do = vec![(*shape, bytes)];
-        while let Some((shape, mut bytes)) = to_do.pop() {
+        let mut stack = vec![(*shape, bytes)];
+        while let Some((shape, mut bytes)) = stack.pop() {
             while !bytes.is_empty() {
                 let Some((number, part)) = next_field(&mut bytes) else {
                     return false;
@@ -179,7 +183,7 @@ impl Shapes {
                     return false;
                 }
                 if let Some(inner) = inner {
-                    to_do.push((*inner, part));
+                    stack.push((*inner, part));
                 }
             }
         }
@@ -187,7 +191,8 @@ impl Shapes {
     }
 }
 
-/// The next field of a message, with its bytes if it has a length; `None` if it makes no sense.
+/// Returns the next field's number and, if it is length-delimited, its bytes. Returns `None` for
+/// malformed input.
 fn next_field<'a>(bytes: &mut &'a [u8]) -> Option<(u32, Option<&'a [u8]>)> {
     let (number, kind) = decode_key(bytes).ok()?;
     let skipped = match kind {
@@ -203,7 +208,7 @@ fn next_field<'a>(bytes: &mut &'a [u8]) -> Option<(u32, Option<&'a [u8]>)> {
             *bytes = rest;
             return Some((number, Some(part)));
         }
-        // No message of ours has groups.
+        // Catena's messages do not use protobuf groups.
         WireType::StartGroup | WireType::EndGroup => return None,
     };
     *bytes = bytes.get(skipped..)?;
@@ -216,7 +221,7 @@ mod tests {
     use bytes::Bytes;
 
     #[test]
-    fn what_takes_two_bytes_is_counted_at_every_depth() {
+    fn empty_parts_are_counted_at_every_depth() {
         let batch = wire::Batch {
             changes: vec![wire::BatchChange::default(); 3],
             reads: vec![Bytes::new(); 2],
@@ -227,8 +232,8 @@ mod tests {
             ..wire::BatchRequest::default()
         };
         let bytes = request.encode_to_vec();
-        assert!(SHAPES.fits("BatchRequest", &bytes, 6));
-        assert!(!SHAPES.fits("BatchRequest", &bytes, 5));
+        assert!(SCHEMA.fits("BatchRequest", &bytes, 6));
+        assert!(!SCHEMA.fits("BatchRequest", &bytes, 5));
     }
 
     #[test]
@@ -238,17 +243,17 @@ mod tests {
             value,
             ..wire::PutRequest::default()
         };
-        assert!(SHAPES.fits("PutRequest", &request.encode_to_vec(), 1));
+        assert!(SCHEMA.fits("PutRequest", &request.encode_to_vec(), 1));
     }
 
     #[test]
-    fn nothing_hides_behind_what_cannot_be_read() {
+    fn malformed_prefix_cannot_hide_parts() {
         let parts = [0x12, 0].repeat(9);
-        // An empty group, a length beyond the end, one that is none, and a cut number.
-        for nonsense in [&[0x7b, 0x7c][..], &[0x0a, 0x7f], &[0x0a, 0xff], &[0x09, 1]] {
-            let bytes = [nonsense, &parts].concat();
-            assert!(!SHAPES.fits("Batch", &bytes, 8), "{nonsense:?}");
+        // An empty group, a length past the end, an invalid length, and a truncated number.
+        for malformed in [&[0x7b, 0x7c][..], &[0x0a, 0x7f], &[0x0a, 0xff], &[0x09, 1]] {
+            let bytes = [malformed, &parts].concat();
+            assert!(!SCHEMA.fits("Batch", &bytes, 8), "{malformed:?}");
         }
-        assert!(SHAPES.fits("Batch", &parts, 9));
+        assert!(SCHEMA.fits("Batch", &parts, 9));
     }
 }

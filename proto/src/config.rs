@@ -1,8 +1,8 @@
-//! The desired state as nodes and clients see it: chains, nodes, settings.
+//! The cluster configuration as nodes and clients see it: chains, nodes and settings.
 //!
-//! The epoch alone governs a chain; the config version only orders deltas
-//! (DESIGN §2). Values here are well formed by construction or by
-//! [`ClusterConfig::check`]; how they travel is in `conversion`.
+//! Only the epoch decides which chain configuration is newer; the config version only orders
+//! deltas. Values are valid by construction or after [`ClusterConfig::check`]. Their wire encoding
+//! is in `conversion`.
 
 use serde::{Deserialize, Serialize};
 
@@ -19,23 +19,23 @@ mod error;
 
 pub use error::ConfigError;
 
-/// A member of a chain: a node with a certain disk, for one stint (rule C4).
+/// A member of a chain: a node with a specific disk, for one membership period (rule C4).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Member {
     /// The node.
     pub node: NodeId,
-    /// Its folder; a node whose disk id differs is not this member.
+    /// The node's data directory. The same node with another disk ID is not this member.
     pub disk: DiskId,
-    /// The epoch in which its present stint began.
+    /// The epoch in which the current membership period began.
     pub joined_epoch: Epoch,
 }
 
-/// Whether a chain may serve in this epoch.
+/// The phase of a chain, which determines whether it may serve in an epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum ChainPhase {
-    /// The first epoch of a shard: members set up empty replicas, nobody serves (rule C4).
+    /// The first epoch of a shard: members create empty replicas and serve nothing (rule C4).
     Creating,
-    /// The chain serves.
+    /// The chain serves requests.
     Serving,
 }
 
@@ -44,35 +44,35 @@ pub enum ChainPhase {
 pub struct ChainConfig {
     /// The shard that the chain replicates.
     pub shard: ShardId,
-    /// Raised with each change of this chain.
+    /// Increases with each change to this chain.
     pub epoch: Epoch,
     /// The shard's keys.
     pub range: KeyRange,
-    /// Whether anybody serves in this epoch.
+    /// The chain's phase in this epoch.
     pub phase: ChainPhase,
-    /// The epoch of the newest recovery by an operator (rule M3), zero if there never was one: its only member's
-    /// data counts since, and nobody else's from before it.
+    /// The epoch of the latest recovery by an operator (rule M3), or zero if there was none. The
+    /// data of that epoch's only member is authoritative, and all other earlier data is invalid.
     #[serde(default)]
     pub recovered: Epoch,
     /// Head first, tail last; never empty.
     pub members: Vec<Member>,
 }
 
-/// What a node does in a chain; decided by its place in the member list.
+/// The role of a member, determined by its position in the chain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Role {
-    /// First of several: takes the writes.
+    /// The first of several members. It accepts writes.
     Head,
     /// Neither first nor last.
     Middle,
-    /// Last of several: the commit point.
+    /// The last of several members. It sets the commit point.
     Tail,
     /// The only member: head and tail at once.
     Solo,
 }
 
 impl Role {
-    /// The word used in JSON, tables and metrics.
+    /// Returns the name used in JSON, tables and metrics.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -85,7 +85,7 @@ impl Role {
 }
 
 impl ChainConfig {
-    /// The member entry of `node`, if it has one with exactly this disk (rule C4).
+    /// Returns the member entry of `node`, if it has exactly this disk (rule C4).
     #[must_use]
     pub fn member(&self, node: NodeId, disk: DiskId) -> Option<&Member> {
         self.members
@@ -93,13 +93,13 @@ impl ChainConfig {
             .find(|m| m.node == node && m.disk == disk)
     }
 
-    /// Where `node` stands in the chain.
+    /// Returns the index of `node` in the chain; the head is 0.
     #[must_use]
     pub fn position(&self, node: NodeId) -> Option<usize> {
         self.members.iter().position(|m| m.node == node)
     }
 
-    /// The role of `node`, if it is a member.
+    /// Returns the role of `node`, if it is a member.
     #[must_use]
     pub fn role(&self, node: NodeId) -> Option<Role> {
         let at = self.position(node)?;
@@ -111,19 +111,20 @@ impl ChainConfig {
         })
     }
 
-    /// The member before `node`.
+    /// Returns the member before `node`.
     #[must_use]
     pub fn predecessor(&self, node: NodeId) -> Option<&Member> {
         self.members.get(self.position(node)?.checked_sub(1)?)
     }
 
-    /// The member after `node`.
+    /// Returns the member after `node`.
     #[must_use]
     pub fn successor(&self, node: NodeId) -> Option<&Member> {
         self.members.get(self.position(node)? + 1)
     }
 
-    /// M3: the member whose data an operator made count in this very epoch, if that is what began it.
+    /// Returns the member that an operator chose as authoritative, if this epoch was created by a
+    /// recovery (rule M3).
     #[must_use]
     pub fn recovered_member(&self) -> Option<&Member> {
         self.members
@@ -131,22 +132,22 @@ impl ChainConfig {
             .filter(|_| self.recovered == self.epoch)
     }
 
-    /// The member that takes writes.
+    /// Returns the first member, which accepts writes.
     #[must_use]
     pub fn head(&self) -> Option<&Member> {
         self.members.first()
     }
 
-    /// The member that commits.
+    /// Returns the last member, which sets the commit point.
     #[must_use]
     pub fn tail(&self) -> Option<&Member> {
         self.members.last()
     }
 
-    /// Refuses what no master would ever make; parsed configs pass through here.
+    /// Validates the configuration. Every parsed configuration is checked here.
     ///
     /// # Errors
-    /// Names the part that is wrong.
+    /// [`ConfigError::Chain`], naming the invalid part.
     pub fn check(&self) -> Result<(), ConfigError> {
         let bad = |why: String| {
             Err(ConfigError::Chain {
@@ -166,7 +167,7 @@ impl ChainConfig {
         }
         for (at, member) in self.members.iter().enumerate() {
             if self.members[..at].iter().any(|m| m.node == member.node) {
-                return bad(format!("node {} is in it twice", member.node));
+                return bad(format!("node {} is listed twice", member.node));
             }
             if member.joined_epoch == Epoch::ZERO || member.joined_epoch > self.epoch {
                 return bad(format!(
@@ -177,12 +178,12 @@ impl ChainConfig {
         }
         if self.recovered > self.epoch {
             return bad(format!(
-                "it was recovered in epoch {}, beyond its own",
+                "its recovery epoch {} is later than its epoch",
                 self.recovered
             ));
         }
         if self.recovered == self.epoch && self.members.len() != 1 {
-            return bad("a recovery leaves one member (M3)".into());
+            return bad("a recovered chain must have exactly one member (M3)".into());
         }
         if self.range.is_empty() {
             return bad("its key range is empty".into());
@@ -202,116 +203,118 @@ impl ChainConfig {
     }
 }
 
-/// How to reach a node.
+/// The identity and addresses of a registered node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeInfo {
     /// The node.
     pub node: NodeId,
-    /// The disk it registered with.
+    /// The disk that the node registered with.
     pub disk: DiskId,
-    /// Its gRPC address, `host:port`.
+    /// The gRPC address, `host:port`.
     pub addr: String,
-    /// Its HTTP address, `host:port`; empty when unknown.
+    /// The HTTP address, `host:port`; empty if unknown.
     pub http: String,
-    /// Its failure domain; empty when unset.
+    /// The failure domain; empty if not set.
     pub zone: String,
 }
 
-/// A node that follows a chain from outside, to become a member (rule M4). Not governed by the epoch.
+/// A node that replicates a shard from outside the chain in order to become a member (rule M4).
+/// Adding or removing a learner does not change the epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Learner {
-    /// The shard it follows.
+    /// The shard that the node replicates.
     pub shard: ShardId,
     /// The node.
     pub node: NodeId,
-    /// Its disk.
+    /// The node's disk.
     pub disk: DiskId,
 }
 
-/// A position in the history of cluster states: (generation, version), in this order.
+/// A version of the cluster configuration, ordered by generation and then by version.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub struct ConfigPosition {
-    /// Raised by a restore from backup.
+    /// Increases when the masters are restored from a backup.
     pub generation: Generation,
-    /// Raised with every change of anything.
+    /// Increases with every change.
     pub version: ConfigVersion,
 }
 
-/// The whole cluster state as far as nodes and clients need it: what a snapshot object holds.
+/// The part of the cluster state that nodes and clients need. A snapshot object contains one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterConfig {
-    /// The cluster it belongs to; a foreign one is refused (FAULTS 25).
+    /// The cluster's ID. A configuration of another cluster is rejected.
     pub cluster: ClusterId,
-    /// Its place in the history.
+    /// The version of this configuration.
     pub position: ConfigPosition,
     /// Nodes by id.
     pub nodes: SharedMap<NodeId, NodeInfo>,
     /// Chains by shard.
     pub chains: SharedMap<ShardId, ChainConfig>,
-    /// Learners, in order: see [`ClusterConfig::learners_of`].
+    /// Learners, sorted for [`ClusterConfig::learners_of`].
     pub learners: Vec<Learner>,
-    /// Settings that are known to be good: every node acts by them that no candidate names.
+    /// The last known good settings, used by every node that `candidate` does not list.
     pub settings: Settings,
-    /// The masters that vote, by id: where a node looks for their leader.
+    /// The voting masters, sorted by ID. Nodes look for the leader among them.
     #[serde(default)]
     pub masters: Vec<MasterInfo>,
     /// Settings that are being rolled out.
     #[serde(default)]
     pub candidate: Option<Candidate>,
-    /// What every process of the cluster can read and write; it only rises.
+    /// The protocol level that every process in the cluster supports. It never decreases.
     #[serde(default)]
     pub level: Level,
 }
 
-/// One independent part of a delta; each is accepted or refused by itself (DESIGN §4.2).
+/// One change within a [`Delta`]. Each item is accepted or rejected independently.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DeltaItem {
     /// A chain's new configuration; applied only if its epoch is higher (C1).
     Chain(ChainConfig),
-    /// A node registered, moved to another address or came with another disk.
+    /// A node registered, or changed its address or disk.
     Node(NodeInfo),
-    /// A node left for good.
+    /// A node was removed permanently.
     NodeForgotten(NodeId),
-    /// The learners of one shard, all of them.
+    /// The complete list of one shard's learners.
     Learners(ShardId, Vec<Learner>),
     /// New settings.
     Settings(Settings),
-    /// The masters, all of them.
+    /// The complete list of masters.
     Masters(Vec<MasterInfo>),
-    /// What is being rolled out, and to whom so far; `None` when nothing is any more.
+    /// The settings being rolled out and the nodes that use them; `None` when the rollout ends.
     Candidate(Option<Candidate>),
-    /// Every process of the cluster speaks this level.
+    /// Every process in the cluster supports this protocol level.
     Level(Level),
 }
 
-/// The way from one cluster state to a later one; it names its base.
+/// The changes from one version of the cluster configuration to a later one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Delta {
-    /// The cluster it belongs to.
+    /// The cluster's ID.
     pub cluster: ClusterId,
-    /// The state it starts from.
+    /// The version that the delta applies to.
     pub base: ConfigPosition,
-    /// The state it leads to.
+    /// The resulting version.
     pub to: ConfigPosition,
-    /// Chains first, then settings.
+    /// The changes, with chains before settings.
     pub items: Vec<DeltaItem>,
 }
 
-/// What became of one offered chain configuration.
+/// The result of offering a valid configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Acceptance {
-    /// It is newer: take it, after persisting it.
+    /// The offered configuration is newer. Persist it, then use it.
     Newer,
-    /// It is the one already held.
+    /// The offered configuration is identical to the current one.
     Same,
 }
 
-/// Rule C1 and C2 at the point of acceptance: may `offered` replace `held`?
+/// Decides whether `offered` may replace `held` (rules C1 and C2).
 ///
 /// # Errors
-/// [`ConfigError::StaleEpoch`] for an older epoch, [`ConfigError::Conflict`] for the same epoch with other content.
+/// [`ConfigError::StaleEpoch`] for an older epoch, and [`ConfigError::Conflict`] for the same epoch
+/// with different content.
 pub fn accept_chain(
     held: Option<&ChainConfig>,
     offered: &ChainConfig,
@@ -336,7 +339,7 @@ pub fn accept_chain(
 }
 
 impl ClusterConfig {
-    /// A state with nothing in it yet.
+    /// Returns a configuration without nodes or chains.
     #[must_use]
     pub fn empty(cluster: ClusterId) -> Self {
         Self {
@@ -352,14 +355,14 @@ impl ClusterConfig {
         }
     }
 
-    /// The settings that a node is to act by.
+    /// Returns the settings that `node` must use.
     #[must_use]
     pub fn settings_of(&self, node: NodeId) -> &Settings {
         let named = self.candidate.as_ref().filter(|c| c.nodes.contains(&node));
         named.map_or(&self.settings, |candidate| &candidate.settings)
     }
 
-    /// The learners of one shard.
+    /// Returns the learners of one shard.
     #[must_use]
     pub fn learners_of(&self, shard: ShardId) -> &[Learner] {
         let begin = self.learners.partition_point(|l| l.shard < shard);
@@ -367,20 +370,20 @@ impl ClusterConfig {
         &rest[..rest.partition_point(|l| l.shard == shard)]
     }
 
-    /// The chain whose range holds `key`.
+    /// Returns the chain whose range contains `key`.
     #[must_use]
     pub fn chain_of(&self, key: &[u8]) -> Option<&ChainConfig> {
         self.chains.values().find(|c| c.range.contains(key))
     }
 
-    /// Refuses a state that no master would ever make.
+    /// Validates the configuration: sizes, chains, key ranges and settings.
     ///
     /// # Errors
-    /// Names the part that is wrong.
+    /// Names the invalid part.
     pub fn check(&self) -> Result<(), ConfigError> {
         if self.nodes.len() > limits::NODES_MAX || self.chains.len() > limits::SHARDS_MAX {
             return Err(ConfigError::Inconsistent(format!(
-                "{} nodes and {} chains exceed {} and {}",
+                "{} nodes and {} chains exceed the limits of {} and {}",
                 self.nodes.len(),
                 self.chains.len(),
                 limits::NODES_MAX,
@@ -391,7 +394,7 @@ impl ClusterConfig {
             chain.check()?;
             if *shard != chain.shard {
                 return Err(ConfigError::Inconsistent(format!(
-                    "the chain of shard {} is filed under {shard}",
+                    "the chain of shard {} is stored under shard {shard}",
                     chain.shard
                 )));
             }
@@ -416,10 +419,10 @@ impl ClusterConfig {
         candidate.map_or(Ok(()), |candidate| candidate.settings.check())
     }
 
-    /// Applies one item; everything else stays as it is.
+    /// Applies one item.
     ///
     /// # Errors
-    /// The item is refused as a whole and nothing has changed.
+    /// The item is rejected and the configuration is unchanged.
     pub fn apply_item(&mut self, item: &DeltaItem) -> Result<Acceptance, ConfigError> {
         match item {
             DeltaItem::Chain(chain) => {
@@ -463,10 +466,12 @@ impl ClusterConfig {
         Ok(Acceptance::Newer)
     }
 
-    /// Applies a delta item by item; a refused item holds back nothing else. Returns a verdict per item.
+    /// Applies a delta and returns a result for each item. A rejected item does not affect the
+    /// others.
     ///
     /// # Errors
-    /// The delta as a whole: a foreign cluster, or a base that is not this state (FAULTS 28).
+    /// The whole delta is rejected if it belongs to another cluster or its base is not this
+    /// version.
     pub fn apply(
         &mut self,
         delta: &Delta,
@@ -487,7 +492,7 @@ impl ClusterConfig {
         Ok(verdicts)
     }
 
-    /// The delta that leads from `self` to `later`, chains first.
+    /// Returns the delta from `self` to `later`, with chains before settings.
     #[must_use]
     pub fn delta_to(&self, later: &Self) -> Delta {
         let mut items = Vec::new();
@@ -531,7 +536,7 @@ impl ClusterConfig {
         }
     }
 
-    /// Refuses anything of another cluster.
+    /// Checks that `theirs` is this cluster.
     ///
     /// # Errors
     /// [`ConfigError::ForeignCluster`].

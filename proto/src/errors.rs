@@ -1,8 +1,8 @@
-//! Why a request was refused, with a stable reason, and how that travels.
+//! Data plane errors: stable reasons for failed requests, and their gRPC encoding.
 //!
-//! A unary answer carries it as gRPC status plus `google.rpc` details
-//! (`ErrorInfo`, `RetryInfo`), and a wrong-chain answer also as a `PipeError` with the
-//! chain and nodes that the sender lacks. On a pipe it is a `PipeError` alone.
+//! A unary call fails with a gRPC status and `google.rpc` details (`ErrorInfo`, `RetryInfo`). An
+//! error with a route also has a `PipeError` detail with the chain and its nodes. On a pipe, an
+//! error is only a `PipeError`.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -17,41 +17,41 @@ use crate::ids::{Epoch, Seq, ShardId};
 use crate::watch::WatchPosition;
 use crate::{limits, wire};
 
-/// The `domain` of our `ErrorInfo`.
+/// The `domain` of Catena's `google.rpc.ErrorInfo` details.
 pub const ERROR_DOMAIN: &str = "catena.v1";
 const ROUTE_TYPE_URL: &str = "type.googleapis.com/catena.v1.PipeError";
 const INDEFINITE: &str = "indefinite";
 const SHARD_ID: &str = "shard_id";
 const SEQ: &str = "seq";
 const RECOVERED_EPOCH: &str = "recovered_epoch";
-/// A hint beyond this is cut: nobody should be told to stay away for longer.
+/// The cap on a retry delay. Longer delays are reduced to it.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(60);
 
 macro_rules! reasons {
     ($($(#[$doc:meta])* $name:ident, $text:literal, $code:ident;)*) => {
-        /// Why a request was refused; the names are a public contract.
+        /// The reason why a request failed. The names are a stable, public contract.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
         pub enum Reason {
             $($(#[$doc])* $name,)*
         }
 
         impl Reason {
-            /// Every reason.
+            /// All reasons.
             pub const ALL: &[Self] = &[$(Self::$name,)*];
 
-            /// The `reason` of the `ErrorInfo`.
+            /// Returns the `reason` of the `ErrorInfo`.
             #[must_use]
             pub const fn as_str(self) -> &'static str {
                 match self { $(Self::$name => $text,)* }
             }
 
-            /// The gRPC status code that clients without our details act upon.
+            /// Returns the gRPC status code, for clients that do not read the details.
             #[must_use]
             pub const fn code(self) -> Code {
                 match self { $(Self::$name => Code::$code,)* }
             }
 
-            /// The reason with this name.
+            /// Returns the reason whose [`Self::as_str`] is `name`.
             #[must_use]
             pub fn from_name(name: &str) -> Option<Self> {
                 match name { $($text => Some(Self::$name),)* _ => None }
@@ -72,72 +72,79 @@ macro_rules! reasons {
 }
 
 reasons! {
-    /// This node does not hold the key in that role; the refusal says who does. Re-route.
+    /// The node does not hold the key in the required role. Retry with the route that the error
+    /// carries.
     WrongChain, "WRONG_CHAIN", Unavailable;
-    /// No lease, a barrier, a debt, or a blocked chain. Retry.
+    /// The replica cannot serve yet: it has no lease, is catching up or waiting for old leases to
+    /// expire, or its chain is blocked. Retry with backoff.
     NotReady, "NOT_READY", Unavailable;
-    /// Refused early. Retry after the hint.
+    /// Admission control rejected the request. Retry after the indicated delay.
     Overloaded, "OVERLOADED", ResourceExhausted;
     /// The session is closed, and this attempt was not executed. Open a new one. If an earlier
     /// attempt got no response, the outcome of the write is unknown.
     UnknownSession, "UNKNOWN_SESSION", FailedPrecondition;
-    /// The slot has seen a later request.
+    /// The session slot has already executed a later request, and this attempt was not executed.
+    /// Handle it like `UNKNOWN_SESSION`.
     Superseded, "SUPERSEDED", Aborted;
-    /// The shard holds as many sessions as it may. Retry later.
+    /// The shard has no free session or slot and cannot evict one yet. Retry with backoff.
     SessionsExhausted, "SESSIONS_EXHAUSTED", ResourceExhausted;
-    /// The request breaks a limit or makes no sense. Give up.
+    /// The request is malformed or exceeds a limit. Do not retry.
     Invalid, "INVALID", InvalidArgument;
-    /// It expired before any work was done.
+    /// The deadline passed before the request was executed. Retrying is safe.
     Deadline, "DEADLINE", DeadlineExceeded;
-    /// It may or may not have been executed.
+    /// The request may or may not have been executed. Retry a write only with the same request ID.
     Interrupted, "INTERRUPTED", Unknown;
-    /// The request names another cluster. Give up.
+    /// The request names another cluster. Check the endpoints.
     ForeignCluster, "FOREIGN_CLUSTER", FailedPrecondition;
-    /// The disk is full, or the engine refuses. Retry later.
+    /// A member's disk is full, or its storage engine rejects writes. Retry once that is resolved.
     ReadOnly, "READ_ONLY", ResourceExhausted;
-    /// A stale read could not keep its bound. Ask another member.
+    /// The node cannot meet the bound of a stale read. Try another member.
     TooStale, "TOO_STALE", Unavailable;
-    /// A fault of the node's own. Give up.
+    /// An unexpected error on the node. See the node's log.
     Internal, "INTERNAL", Internal;
-    /// The answer exceeds a frame of the pipe. Ask by `Kv`.
+    /// The response is too large for a pipe frame. Repeat the request with `Kv`.
     UseUnary, "USE_UNARY", OutOfRange;
-    /// The keys of a batch lie in several shards. Give up, or write them one by one.
+    /// The keys of a batch belong to several shards. Split the batch by shard.
     CrossShard, "CROSS_SHARD", FailedPrecondition;
-    /// A watch begins before what is kept; the position is the oldest that it can begin at. Read anew, and watch from then on.
+    /// The watch position is older than this node's log; the error carries the oldest available
+    /// position. Try the other members, then start a new watch and read the keys again.
     Compacted, "COMPACTED", OutOfRange;
-    /// A watch begins at a position that its shard has never reached, or that a recovery took back. Give up.
+    /// The shard never reached the watch position, or a recovery discarded it. Start a new watch
+    /// and read the keys again.
     OutOfRange, "OUT_OF_RANGE", OutOfRange;
-    /// A watch's reader took nothing for too long. Go on from the position.
+    /// The client did not read a watch or scan for too long. Resume after the last data received.
     TooSlow, "TOO_SLOW", Aborted;
 }
 
-/// There is no answer to a request, and this is why.
+/// The error response to a data plane request.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub struct Refusal {
-    /// The kind.
+    /// The stable reason.
     pub reason: Reason,
-    /// One sentence for people: what went wrong, with what, and the mend.
+    /// One sentence for humans: what failed, on what, and what to do.
     pub message: String,
-    /// When to come again; in whole milliseconds.
+    /// The time to wait before a retry, in whole milliseconds.
     pub retry_after: Option<Duration>,
-    /// True: a write may have taken effect, or may do so yet. False: nothing was done and nothing will be.
+    /// True if a write may have been executed or may still be. False if this attempt had no effect
+    /// and never will.
     pub indefinite: bool,
-    /// The chain config that the sender lacks (rule C3).
+    /// The chain config that the client should route by (rule C3).
     pub chain: Option<Box<ChainConfig>>,
-    /// How to reach the chain's members.
+    /// The addresses of the chain's members.
     pub nodes: Vec<NodeInfo>,
-    /// Where a watch can go on; it travels with a status, not on a pipe.
+    /// The position from which a watch can resume. Sent only in a gRPC status, not on a pipe.
     pub position: Option<WatchPosition>,
 }
 
 impl Refusal {
-    /// A definite refusal: nothing was done and nothing will be. ([`Reason::Interrupted`] is never definite.)
+    /// Creates a definite error: the attempt had no effect and never will. [`Reason::Interrupted`]
+    /// is the exception, and is always indefinite.
     #[must_use]
     pub fn new(reason: Reason, message: impl Into<String>) -> Self {
         Self {
             reason,
-            message: cut(message.into()),
+            message: truncate(message.into()),
             retry_after: None,
             indefinite: matches!(reason, Reason::Interrupted),
             chain: None,
@@ -146,16 +153,16 @@ impl Refusal {
         }
     }
 
-    /// The write was in hand and its fate is not known.
+    /// Creates an indefinite error for a write that was accepted and whose outcome is unknown.
     #[must_use]
     pub fn interrupted(message: impl Into<String>) -> Self {
         Self::new(Reason::Interrupted, message)
     }
 
-    /// With a hint when to come again, at most a minute.
+    /// Sets the retry delay, capped at one minute.
     #[must_use]
-    pub fn retry_after(mut self, pause: Duration) -> Self {
-        let ms = pause.min(RETRY_AFTER_MAX).as_millis();
+    pub fn retry_after(mut self, delay: Duration) -> Self {
+        let ms = delay.min(RETRY_AFTER_MAX).as_millis();
         self.retry_after = u64::try_from(ms)
             .ok()
             .filter(|ms| *ms > 0)
@@ -163,7 +170,7 @@ impl Refusal {
         self
     }
 
-    /// With the chain that the sender should have asked.
+    /// Attaches the route that the client should use.
     #[must_use]
     pub fn route(mut self, chain: ChainConfig, mut nodes: Vec<NodeInfo>) -> Self {
         nodes.truncate(limits::CHAIN_MEMBERS_MAX);
@@ -172,14 +179,14 @@ impl Refusal {
         self
     }
 
-    /// With the place where a watch can go on.
+    /// Attaches the position from which a watch can resume.
     #[must_use]
     pub const fn position(mut self, position: WatchPosition) -> Self {
         self.position = Some(position);
         self
     }
 
-    /// The refusal as a gRPC status with details.
+    /// Converts the error to a gRPC status with details.
     #[must_use]
     pub fn to_status(&self) -> Status {
         let mut metadata = HashMap::default();
@@ -196,8 +203,8 @@ impl Refusal {
             ERROR_DOMAIN,
             metadata,
         ))];
-        if let Some(pause) = self.retry_after {
-            details.push(RetryInfo::new(Some(pause)).into());
+        if let Some(delay) = self.retry_after {
+            details.push(RetryInfo::new(Some(delay)).into());
         }
         let code = self.reason.code();
         let status = Status::with_error_details_vec(code, self.message.clone(), details);
@@ -207,7 +214,7 @@ impl Refusal {
         }
     }
 
-    /// Adds the route, as far as it fits into headers; a client can ask for what is left out.
+    /// Adds as much of the route as fits the header size limit. A client can request the rest.
     fn with_route(&self, status: Status, chain: &ChainConfig) -> Status {
         let nodes = self.nodes.iter().map(wire::NodeInfo::from).collect();
         for nodes in [nodes, Vec::new()] {
@@ -235,10 +242,10 @@ impl Refusal {
         status
     }
 
-    /// Reads a gRPC status, whoever made it.
+    /// Parses any gRPC status.
     ///
-    /// One without our details comes from a proxy, the transport or a foreign server.
-    /// Only codes that say "never looked at" make it definite.
+    /// A status without Catena's details comes from a proxy, the transport or another server. It is
+    /// definite only if its code implies that the request was never processed.
     #[must_use]
     pub fn from_status(status: &Status) -> Self {
         let message = status.message().to_owned();
@@ -249,18 +256,19 @@ impl Refusal {
             return Self::from_bare_code(status.code(), message);
         };
         let Some(reason) = Reason::from_name(&info.reason) else {
-            // A newer node's reason: its code and its word on definiteness still count.
+            // An unknown reason from a newer node. Its status code and `indefinite` flag still
+            // apply.
             let mut refusal = Self::from_bare_code(status.code(), message);
             refusal.indefinite = info.metadata.get(INDEFINITE).is_none_or(|v| v != "false");
             return refusal;
         };
         let mut refusal = Self::new(reason, message);
         refusal.indefinite |= info.metadata.get(INDEFINITE).is_none_or(|v| v != "false");
-        let pause = status
+        let delay = status
             .get_details_retry_info()
             .and_then(|info| info.retry_delay);
-        if let Some(pause) = pause {
-            refusal = refusal.retry_after(pause);
+        if let Some(delay) = delay {
+            refusal = refusal.retry_after(delay);
         }
         refusal.position = position_in(&info.metadata);
         let route = tonic_types::Status::decode(status.details())
@@ -288,13 +296,13 @@ impl Refusal {
             _ => Reason::Interrupted,
         };
         Self {
-            // A proxy may be overloaded on the way back.
+            // An overloaded proxy may have dropped the response, not the request.
             indefinite: matches!(reason, Reason::Interrupted | Reason::Overloaded),
             ..Self::new(reason, format!("{message} (gRPC {code:?})"))
         }
     }
 
-    /// A route that cannot be read is left out: the refusal holds without it.
+    /// Attaches a route if it is valid. The error is still meaningful without it.
     fn with_parsed_route(
         mut self,
         chain: Option<wire::ChainConfig>,
@@ -328,7 +336,8 @@ impl From<&Refusal> for wire::PipeError {
 }
 
 impl From<wire::PipeError> for Refusal {
-    /// An unknown reason (of a newer node) counts as internal, and as indefinite unless it says otherwise.
+    /// Maps an unknown reason from a newer node to [`Reason::Internal`] and keeps its `indefinite`
+    /// flag.
     fn from(from: wire::PipeError) -> Self {
         let reason = Reason::from_wire(from.reason).unwrap_or(Reason::Internal);
         let mut refusal = Self::new(reason, from.message);
@@ -352,7 +361,7 @@ impl From<Refusal> for Status {
     }
 }
 
-/// The position among the metadata of an `ErrorInfo`; nothing if it is not whole.
+/// Parses a watch position from `ErrorInfo` metadata. Returns `None` if it is incomplete.
 fn position_in(metadata: &HashMap<String, String>) -> Option<WatchPosition> {
     let number = |name: &str| metadata.get(name)?.parse().ok();
     Some(WatchPosition {
@@ -362,8 +371,8 @@ fn position_in(metadata: &HashMap<String, String>) -> Option<WatchPosition> {
     })
 }
 
-/// Cuts a message at its limit, between two characters.
-fn cut(mut message: String) -> String {
+/// Truncates a message to its size limit, at a character boundary.
+fn truncate(mut message: String) -> String {
     if message.len() > limits::REFUSAL_MESSAGE_BYTES_MAX {
         let mut end = limits::REFUSAL_MESSAGE_BYTES_MAX;
         while !message.is_char_boundary(end) {

@@ -1,7 +1,7 @@
-//! The newtypes of the protocol: a position, a name or a count each.
+//! Newtypes for the protocol's identifiers, positions and counters.
 //!
-//! No protocol code handles a bare `u64`; two of these cannot be swapped by
-//! mistake. Their words are those of DESIGN §2.
+//! Protocol code never handles a bare `u64`, so the compiler catches swapped arguments.
+//! `docs/concepts.md` defines the terms.
 
 use std::fmt;
 
@@ -17,22 +17,22 @@ macro_rules! number {
         pub struct $name(u64);
 
         impl $name {
-            /// The number before the first one in use.
+            /// Zero, which precedes the first value in use.
             pub const ZERO: Self = Self(0);
 
-            /// Wraps a raw number; for conversion at a boundary.
+            /// Wraps a raw number, for conversion at an I/O boundary.
             #[must_use]
             pub const fn new(raw: u64) -> Self {
                 Self(raw)
             }
 
-            /// The raw number; for conversion at a boundary.
+            /// Returns the raw number, for conversion at an I/O boundary.
             #[must_use]
             pub const fn get(self) -> u64 {
                 self.0
             }
 
-            /// The number that follows this one (it saturates at the end of the range).
+            /// Returns the next value, saturating at `u64::MAX`.
             #[must_use]
             pub const fn next(self) -> Self {
                 Self(self.0.saturating_add(1))
@@ -54,83 +54,90 @@ macro_rules! number {
 }
 
 number! {
-    /// A `chainnode` process, stable over restarts; chosen by the operator.
+    /// The ID of a storage node, chosen by the operator and stable across restarts.
     NodeId
 }
 number! {
-    /// A `master` process, stable over restarts; its place in the list of masters, from 1.
+    /// The ID of a master, stable across restarts: its position in the list of masters, from 1.
     MasterId
 }
 number! {
-    /// A contiguous range of the key space, replicated by one chain.
+    /// The ID of a shard: a contiguous key range that one chain replicates.
     ShardId
 }
 number! {
-    /// The number of a chain's configuration; raised by the master with each change of that chain (rule C1).
+    /// The version of a chain's configuration. The masters increase it with each change to the
+    /// chain (rule C1).
     Epoch
 }
 number! {
-    /// A chain's position: assigned by the head, dense from 1. `Seq::ZERO` is "before the first record".
+    /// A position in a shard's log, which also serves as a key's version. The head assigns
+    /// positions consecutively from 1; `Seq::ZERO` precedes the first record.
     Seq
 }
 number! {
-    /// The number of the whole cluster state; it orders deltas and nothing else.
+    /// The version of the cluster configuration. It only orders deltas.
     ConfigVersion
 }
 number! {
-    /// Counts the changes of the cluster's settings.
+    /// The version of the cluster settings.
     SettingsVersion
 }
 number! {
-    /// Raised by a restore of the master from a backup; cluster states are ordered by (generation, version).
+    /// A counter that increases when the masters are restored from a backup. Cluster configurations
+    /// are ordered by (generation, version).
     Generation
 }
 number! {
-    /// One start of a process; never used twice on one disk, and unlikely ever to repeat on any.
+    /// The ID of one run of a process. It never repeats on one disk and is unlikely to repeat
+    /// across disks.
     Incarnation
 }
 number! {
-    /// A session's name inside its shard: the `seq` of the `OpenSession` record that made it.
+    /// The ID of a session within its shard: the `seq` of the `OpenSession` record that created it.
     SessionId
 }
 number! {
-    /// A request's number inside a session's slot; each new request of a slot has a higher one.
+    /// The number of a request within a session slot. Each new request in a slot has a higher
+    /// number.
     RequestNo
 }
 number! {
-    /// A lease round of one head incarnation in one epoch (rule R1).
+    /// The number of a lease round within one head incarnation and epoch (rule R1).
     RoundNo
 }
 number! {
-    /// Raised by every cut of a replica's log; completions of an older one are ignored (rule L3).
+    /// A counter that increases whenever a replica's log is truncated. Disk completions of older
+    /// generations are ignored (rule L3).
     LogGeneration
 }
 number! {
-    /// The replicated clock in milliseconds: it moves with records only (DESIGN §3.4).
+    /// A shard's replicated clock in milliseconds. It advances only with log records.
     LogTime
 }
 
 impl From<u64> for MasterId {
-    /// For Raft's own test suite, which makes up ids from numbers.
+    /// Required by openraft's test suite, which creates IDs from numbers.
     fn from(raw: u64) -> Self {
         Self::new(raw)
     }
 }
 
 impl Seq {
-    /// The position that is `count` records after this one.
+    /// Returns the position `count` records after this one.
     #[must_use]
     pub const fn plus(self, count: u64) -> Self {
         Self(self.0.saturating_add(count))
     }
 
-    /// The position before this one; `Seq::ZERO` stays where it is.
+    /// Returns the previous position, saturating at `Seq::ZERO`.
     #[must_use]
     pub const fn prev(self) -> Self {
         Self(self.0.saturating_sub(1))
     }
 
-    /// How many records lie after `other` up to and including this one (0 if it is behind).
+    /// Returns the number of records after `other` up to and including this one; 0 if `other` is
+    /// later.
     #[must_use]
     pub const fn since(self, other: Self) -> u64 {
         self.0.saturating_sub(other.0)
@@ -138,20 +145,20 @@ impl Seq {
 }
 
 impl LogTime {
-    /// The log time `ms` milliseconds after this one.
+    /// Returns the log time `ms` milliseconds after this one.
     #[must_use]
     pub const fn plus_ms(self, ms: u64) -> Self {
         Self(self.0.saturating_add(ms))
     }
 
-    /// The time from `earlier` to this one; nothing if it lies ahead.
+    /// Returns the time elapsed since `earlier`; zero if `earlier` is later.
     #[must_use]
     pub const fn since(self, earlier: Self) -> std::time::Duration {
         std::time::Duration::from_millis(self.0.saturating_sub(earlier.0))
     }
 }
 
-/// A place for one outstanding request inside a session; it keeps one result.
+/// A slot of a session. It has at most one request in flight and stores the latest result.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct SlotNo(u16);
@@ -163,7 +170,7 @@ impl SlotNo {
         Self(raw)
     }
 
-    /// The raw slot number.
+    /// Returns the raw slot number.
     #[must_use]
     pub const fn get(self) -> u16 {
         self.0
@@ -176,9 +183,9 @@ impl fmt::Debug for SlotNo {
     }
 }
 
-/// Why a textual id was refused.
+/// The error for a malformed cluster ID or disk ID.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("`{text}` is not a {what}: it wants 32 hexadecimal digits, as `catena status` prints them")]
+#[error("`{text}` is not a {what}: expected 32 hexadecimal digits, as printed by `catena status`")]
 pub struct IdError {
     what: &'static str,
     text: String,
@@ -191,22 +198,22 @@ macro_rules! hex_id {
         pub struct $name(u128);
 
         impl $name {
-            /// Wraps 128 bits that the caller drew at random.
+            /// Wraps 128 random bits supplied by the caller.
             #[must_use]
             pub const fn new(raw: u128) -> Self {
                 Self(raw)
             }
 
-            /// The 128 bits.
+            /// Returns the 128 bits.
             #[must_use]
             pub const fn get(self) -> u128 {
                 self.0
             }
 
-            /// Reads an id from bytes of the wire or a file; exactly 16 are wanted.
+            /// Parses an ID from its big-endian bytes.
             ///
             /// # Errors
-            /// Any other length.
+            /// `bytes` is not exactly 16 bytes long.
             pub fn from_slice(bytes: &[u8]) -> Result<Self, IdError> {
                 match <[u8; 16]>::try_from(bytes) {
                     Ok(raw) => Ok(Self(u128::from_be_bytes(raw))),
@@ -214,7 +221,7 @@ macro_rules! hex_id {
                 }
             }
 
-            /// The id as 16 bytes, most significant first.
+            /// Returns the ID as 16 big-endian bytes.
             #[must_use]
             pub const fn to_bytes(self) -> [u8; 16] {
                 self.0.to_be_bytes()
@@ -261,17 +268,17 @@ macro_rules! hex_id {
 }
 
 hex_id! {
-    /// The random name of a node's folder; an emptied folder gets another one (rule C4).
+    /// The random ID of a node's data directory. A wiped directory gets a new ID (rule C4).
     DiskId, "disk id"
 }
 hex_id! {
-    /// The random name of a cluster; every request between processes carries it.
+    /// The random ID of a cluster. Every request between Catena processes carries it.
     ClusterId, "cluster id"
 }
 
-/// Who made a record: the head's epoch and incarnation (rule L1).
+/// The creator of a record: the head's epoch and incarnation (rule L1).
 ///
-/// (origin, seq) is unique for ever; (epoch, seq) alone is not.
+/// (origin, seq) is unique forever; (epoch, seq) alone is not.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Origin {
     /// The epoch in which the head assigned the record's `seq`.
@@ -280,12 +287,13 @@ pub struct Origin {
     pub incarnation: Incarnation,
 }
 
-/// One handshake between two processes (rule L3): unique while either of them lives.
+/// The ID of one link handshake between two processes (rule L3). It is unique while either process
+/// runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct LinkId {
     /// The incarnation of the process that began the handshake (the predecessor or source).
     pub incarnation: Incarnation,
-    /// A count of the handshakes which that incarnation began for this shard.
+    /// The number of handshakes that this incarnation has started for the shard.
     pub no: u64,
 }
 
@@ -294,7 +302,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hex_ids_round_trip_and_refuse_what_is_not_hex() {
+    fn hex_ids_round_trip_and_reject_malformed_text() {
         let id = DiskId::new(0xabc);
         assert_eq!(id.to_string().parse::<DiskId>(), Ok(id));
         assert_eq!(DiskId::from_slice(&id.to_bytes()), Ok(id));
@@ -308,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn positions_count_from_the_one_before_the_first() {
+    fn seq_arithmetic_starts_and_saturates_at_zero() {
         assert_eq!(Seq::ZERO.next(), Seq::new(1));
         assert_eq!(Seq::new(9).since(Seq::new(4)), 5);
         assert_eq!(Seq::new(4).since(Seq::new(9)), 0);

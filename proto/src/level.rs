@@ -1,13 +1,14 @@
-//! Upgrades: which messages, records and commands a cluster may use.
+//! Protocol versioning for rolling upgrades: which messages, records and commands a cluster may
+//! use.
 //!
-//! Processes of two releases work side by side while a cluster is upgraded. Each
-//! one says on every connection which *levels* it can speak; who has none in common
-//! is refused. The masters put the highest level that **every** process can speak
-//! into the cluster config, and it only rises. Whoever writes something that the
-//! release before cannot read asks for its level first.
+//! During an upgrade, processes of two releases run together. On every connection, each process
+//! declares the range of protocol *levels* that it supports, and a peer without a common level is
+//! rejected. The masters store the highest level that **every** process supports in the cluster
+//! config; it never decreases. Code that writes anything the previous release cannot read must
+//! check that level first.
 //!
-//! A release has one level at most. What is new in it, and who may use it when:
-//! see [`LEVELS`], and "Upgrades" in `docs/internals/architecture.md` for how to add to it.
+//! A release adds at most one level. [`LEVELS`] lists what each level enables, and
+//! `docs/internals/architecture.md` explains how to add to it.
 
 use std::fmt;
 
@@ -16,25 +17,26 @@ use serde::{Deserialize, Serialize};
 #[doc(hidden)]
 pub use crate::compat::level::*;
 
-/// A level of the protocol; see the module.
+/// A protocol version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Level(u32);
 
 impl Level {
-    /// What catena 0.1 speaks. It does not say so: who says nothing speaks this one alone.
+    /// The level of catena 0.1, which is assumed for a process that declares no range.
     pub const RELEASE_0_1: Self = Self(1);
-    /// What came with catena 0.2.
+    /// The level of catena 0.2.
     pub const RELEASE_0_2: Self = Self(2);
     /// The level of catena 0.3.
     pub const RELEASE_0_3: Self = Self(3);
 
-    /// The oldest one that this build can speak: the release before can always be upgraded from.
+    /// The oldest level that this build supports. An upgrade from the previous release is always
+    /// possible.
     pub const OLDEST: Self = Self::RELEASE_0_1;
-    /// The newest one that this build can speak.
+    /// The newest level that this build supports.
     pub const NEWEST: Self = Self::RELEASE_0_3;
 
-    /// Wraps a raw number; for conversion at a boundary. Zero, which nobody sends, is the first.
+    /// Wraps a raw number. Zero, the value of an absent wire field, means the first level.
     #[must_use]
     pub const fn new(raw: u32) -> Self {
         if raw == 0 {
@@ -44,7 +46,7 @@ impl Level {
         }
     }
 
-    /// The raw number; for conversion at a boundary.
+    /// Returns the raw number.
     #[must_use]
     pub const fn get(self) -> u32 {
         self.0
@@ -63,16 +65,19 @@ impl fmt::Display for Level {
     }
 }
 
-/// Every level with what needs it. Whatever an older process would misread, or refuse, stands here.
+/// Every level and the features that require it. Anything that an older process would misread or
+/// reject must be listed here.
 pub const LEVELS: &[(Level, &[&str])] = &[
     (Level::RELEASE_0_1, &["everything in catena 0.1"]),
     (
         Level::RELEASE_0_2,
         &[
-            "nodes are taken out of their chains before they stop: masters of 0.1 do not hear that they ask for it",
-            "records that add to a long value, and batches with other changes for a failed condition",
+            "graceful removal of a node from its chains before shutdown, a request that \
+             masters of 0.1 ignore",
+            "append delta records, and batches with an `otherwise` branch",
             "`RaiseLevel` in the masters' log, and `level` in the cluster config",
-            "what all masters have to decide alike: epochs of a restore that are moments, and members that stay because their chain's new order was taken back",
+            "state machine changes that all masters must apply identically: timestamp epochs \
+             after a restore, and members that stay when a reorder is canceled",
         ],
     ),
     (
@@ -80,63 +85,65 @@ pub const LEVELS: &[(Level, &[&str])] = &[
         &[
             "the state directory of the default engine, which a node migrates at its first start",
             "a recovery on a node that its chain lists with a former disk",
-            "`Freeze` in the log of masters that were rolled back, once every master speaks this level",
+            "`Freeze` in the log of masters that were rolled back, once every master supports this level",
         ],
     ),
 ];
 
 const _: () = assert!(Level::OLDEST.0 <= Level::NEWEST.0);
 
-/// What a process can speak, as it says on each connection.
+/// The protocol levels that a process supports, which it declares on each connection.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProtocolRange {
-    /// The version of its program, for people.
+    /// The release of the process, for error messages.
     pub program: String,
-    /// The oldest level.
+    /// The oldest supported level.
     pub oldest: Level,
-    /// The newest level.
+    /// The newest supported level.
     pub newest: Level,
 }
 
-/// Two processes that cannot work together, and the mend.
+/// The error for two processes without a usable common protocol level. It names the one to upgrade.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum IncompatibleProtocol {
-    /// The other one is too old.
+    /// The remote process is too old.
     #[error(
-        "{who} runs catena {theirs}, which speaks up to level {speaks}; here catena {ours} needs level {needed}: upgrade {who}"
+        "{who} runs catena {theirs}, which supports up to level {speaks}; this process runs \
+         catena {ours} and needs level {needed}: upgrade {who}"
     )]
     TooOld {
-        /// The other one.
+        /// The remote process.
         who: String,
-        /// Its program.
+        /// The remote release.
         theirs: String,
-        /// Its newest level.
+        /// The newest level that the remote process supports.
         speaks: Level,
-        /// The program here.
+        /// The local release.
         ours: String,
-        /// The level that it would have to speak.
+        /// The required level.
         needed: Level,
     },
-    /// This one is too old.
+    /// The local process is too old.
     #[error(
-        "{who} runs catena {theirs}, which needs level {needed}; here catena {ours} speaks up to level {speaks}: upgrade this process"
+        "{who} runs catena {theirs}, which needs level {needed}; this process runs catena \
+         {ours} and supports up to level {speaks}: upgrade this process"
     )]
     TooNew {
-        /// The other one.
+        /// The remote process.
         who: String,
-        /// Its program.
+        /// The remote release.
         theirs: String,
-        /// Its oldest level.
+        /// The oldest level that the remote process supports.
         needed: Level,
-        /// The program here.
+        /// The local release.
         ours: String,
-        /// The newest level here.
+        /// The newest level that the local process supports.
         speaks: Level,
     },
 }
 
 impl ProtocolRange {
-    /// What this build speaks, as this version of the program.
+    /// Returns the range that this build supports, labeled with the release `version`.
     #[must_use]
     pub fn of_this_build(version: &str) -> Self {
         Self {
@@ -146,7 +153,7 @@ impl ProtocolRange {
         }
     }
 
-    /// What somebody speaks who says nothing about it.
+    /// Returns the range of catena 0.1, which is assumed for a process that declares none.
     #[must_use]
     pub fn first_release(program: String) -> Self {
         Self {
@@ -156,10 +163,11 @@ impl ProtocolRange {
         }
     }
 
-    /// Whether `who`, who speaks `theirs`, can work with this process in a cluster at `level`.
+    /// Checks that the process `who`, which supports `theirs`, can work with this process in a
+    /// cluster at `level`.
     ///
     /// # Errors
-    /// Names both programs, and which one is to be upgraded.
+    /// Names both releases and the process to upgrade.
     pub fn check(
         &self,
         level: Level,
@@ -213,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_a_level_in_common_is_welcome_and_others_learn_what_to_upgrade() {
+    fn check_needs_a_common_level_and_names_the_process_to_upgrade() {
         let here = speaks("0.3.0", 2, 3);
         let first = Level::RELEASE_0_1;
         for (oldest, newest) in [(1, 2), (2, 3), (3, 4)] {
@@ -227,14 +235,16 @@ mod tests {
         );
         assert_eq!(
             older.expect_err("too old").to_string(),
-            "node 2 runs catena 0.1 or older, which speaks up to level 1; here catena 0.3.0 needs level 2: upgrade node 2"
+            "node 2 runs catena 0.1 or older, which supports up to level 1; this process runs \
+             catena 0.3.0 and needs level 2: upgrade node 2"
         );
         let newer = here.check(first, "master 1", &speaks("0.5.0", 4, 5));
         assert_eq!(
             newer.expect_err("too new").to_string(),
-            "master 1 runs catena 0.5.0, which needs level 4; here catena 0.3.0 speaks up to level 3: upgrade this process"
+            "master 1 runs catena 0.5.0, which needs level 4; this process runs catena 0.3.0 \
+             and supports up to level 3: upgrade this process"
         );
-        // The cluster has risen: nobody comes back to it with the release before.
+        // Once the cluster level is raised, the previous release cannot rejoin.
         let raised = here.check(Level::new(3), "node 2", &speaks("0.2.0", 1, 2));
         assert!(matches!(raised, Err(IncompatibleProtocol::TooOld { .. })));
     }

@@ -1,7 +1,7 @@
-//! What every part of Catena shares: domain types, the wire, limits and error details.
+//! Types shared by all parts of Catena: domain types, wire types, limits and errors.
 //!
-//! Pure code uses the domain types only; the one module that knows both the
-//! wire and the domain is `conversion`.
+//! Pure code uses only the domain types. [`conversion`] validates wire messages and converts
+//! between the two.
 
 pub mod batch;
 pub mod call;
@@ -37,7 +37,7 @@ pub use crate::compat::figures;
 #[allow(missing_docs, unreachable_pub, clippy::all, clippy::allow_attributes_without_reason, reason = "generated")]
 #[rustfmt::skip]
 pub mod wire {
-    //! The wire types that `build.rs` generates from `proto/catena/v1`; only boundaries use them.
+    //! Wire types that `build.rs` generates from `proto/catena/v1`. Only I/O boundaries use them.
     tonic::include_proto!("catena.v1");
 
     /// The encoded file descriptors, for gRPC reflection.

@@ -1,16 +1,16 @@
-//! The masters as nodes and clients know them.
+//! The masters' addresses, as distributed to nodes and clients.
 
 use serde::{Deserialize, Serialize};
 
 use crate::ids::MasterId;
 
-/// Where a master is reached.
+/// The identity and addresses of a master.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MasterInfo {
     /// The master.
     pub master: MasterId,
-    /// Its gRPC address, `host:port`.
+    /// The gRPC address, `host:port`.
     pub addr: String,
-    /// Its HTTP address, `host:port`; empty when unknown.
+    /// The HTTP address, `host:port`; empty if unknown.
     pub http: String,
 }

@@ -1,7 +1,7 @@
-//! What nodes say to each other about a shard: the messages of `docs/internals/protocol.md`, as domain types.
+//! The replication messages between nodes, as domain types. See `docs/internals/protocol.md`.
 //!
-//! Each carries the epoch of its sender; one of another epoch is refused
-//! (rule C3). Handlers in `chainnode::replica` mirror these names.
+//! Each message carries its sender's epoch, and a message of another epoch is refused (rule C3).
+//! The handlers in `chainnode::replica` are named after the messages.
 
 use bytes::Bytes;
 
@@ -16,61 +16,61 @@ use crate::record::Group;
 /// A message between the replicas of a shard.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Message {
-    /// The shard that it concerns.
+    /// The shard.
     pub shard: ShardId,
-    /// The epoch that its sender has persisted.
+    /// The epoch that the sender has persisted.
     pub epoch: Epoch,
-    /// What it says.
+    /// The payload.
     pub body: Body,
 }
 
-/// What a message says.
+/// The payload of a [`Message`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Body {
-    /// Predecessor or source → follower: begins a link (rule L2).
+    /// Predecessor or source → follower: starts the link handshake (rule L2).
     Hello(Hello),
-    /// Follower → predecessor: the log is cut, go on from here.
+    /// Follower → predecessor: completes the handshake, after truncating the log.
     Welcome(Welcome),
-    /// Down a link: records, watermark, rounds.
+    /// Down a link: records, the watermark and lease rounds.
     Forward(Forward),
-    /// Up a link: commit point, received and durable positions, rounds.
+    /// Up a link: the commit point, the received and durable positions, and lease rounds.
     Commit(CommitUp),
-    /// "I have persisted this epoch" (rule C5).
+    /// Reports that the sender has persisted the message's epoch (rule C5).
     Announce {
-        /// The sender is in debt and waits for the same from the receiver.
+        /// True if the sender is waiting for old leases and needs the receiver's announcement.
         reply_wanted: bool,
     },
-    /// "Your epoch is not mine, here is mine" (rule C3).
+    /// Rejects a message of another epoch and returns the sender's own config (rule C3).
     Refuse(Box<ChainConfig>),
-    /// Learner → member: be my source (rule M4).
+    /// Learner → member: requests that the member become the learner's source (rule M4).
     Follow {
         /// The learner's disk.
         disk: DiskId,
         /// The learner's incarnation.
         incarnation: Incarnation,
     },
-    /// Follower → source: send a page of your state.
+    /// Follower → source: requests the next chunk of a state transfer.
     PullPage(PullPage),
-    /// Source → follower: a page of state.
+    /// Source → follower: one chunk of a state transfer.
     StatePage(Box<StatePage>),
-    /// An end gives the link up.
+    /// Either end drops the link.
     Unlink {
         /// The link.
         link: LinkId,
     },
-    /// The follower found a real fork: both ends stop (rule L2).
+    /// The logs diverge where they must not be truncated. Both replicas are fenced (rule L2).
     Fork {
         /// The link.
         link: LinkId,
-        /// The last position on which both logs agree, as far as is known.
+        /// The last position at which the logs are known to agree.
         at: Seq,
-        /// What was found, for the alarm.
+        /// A description for the alarm.
         evidence: String,
     },
 }
 
 impl Body {
-    /// The message's name in logs, transcripts and the protocol table.
+    /// Returns the message's name in logs, transcripts and the protocol table.
     #[must_use]
     pub const fn name(&self) -> &'static str {
         match self {
@@ -89,21 +89,21 @@ impl Body {
     }
 }
 
-/// A stretch of a log made by one head: from `first` to before the next span.
+/// A run of records created by one head, from `first` to the start of the next span.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct OriginSpan {
-    /// Who made the records.
+    /// The head that created the records.
     pub origin: Origin,
-    /// The first `seq` of the stretch.
+    /// The first `seq` of the span.
     pub first: Seq,
 }
 
-/// Begins a link.
+/// The first message of a link handshake, which describes the sender's log.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Hello {
     /// The new link's id.
     pub link: LinkId,
-    /// The receiver is a learner: it gets committed records only (rule L4).
+    /// True if the receiver is a learner, which receives only committed records (rule L4).
     pub learner: bool,
     /// The sender's disk.
     pub from_disk: DiskId,
@@ -111,15 +111,15 @@ pub struct Hello {
     pub to_disk: DiskId,
     /// The sender can send records after this position.
     pub retained_after: Seq,
-    /// The end of what it will send: its log's end, or its commit point to a learner.
+    /// The end of the sender's log; for a learner, the sender's commit point.
     pub last: Seq,
-    /// Its commit point.
+    /// The sender's commit point.
     pub commit: Seq,
     /// The origins of positions from `retained_after` (included) to `last`, in order.
     pub origins: Vec<OriginSpan>,
 }
 
-/// Answers a [`Hello`].
+/// The response to a [`Hello`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Welcome {
     /// The link.
@@ -128,33 +128,33 @@ pub struct Welcome {
     pub incarnation: Incarnation,
     /// The follower's disk.
     pub disk: DiskId,
-    /// The follower's log agrees with the sender's up to here and ends here.
+    /// The end of the follower's log, which matches the sender's log up to here.
     pub resume_after: Seq,
-    /// The follower cannot go on from the log: it will pull the state page by page.
+    /// True if the follower cannot catch up from the log and will pull a state transfer.
     pub scan_wanted: bool,
 }
 
 /// A lease round (rule R1).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Round {
-    /// The head that started it.
+    /// The incarnation of the head that started the round.
     pub incarnation: Incarnation,
-    /// Its number at that head in this epoch.
+    /// The round's number at that head in this epoch.
     pub no: RoundNo,
-    /// L in milliseconds, which promise and lease both use.
+    /// The lease duration L in milliseconds, used for both the promise and the lease.
     pub lease_ms: u32,
 }
 
-/// What flows down a link.
+/// The message that flows down a link, toward the tail.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Forward {
     /// The link.
     pub link: LinkId,
-    /// Records, contiguous with what the link carried before.
+    /// Records, contiguous with those sent earlier on the link.
     pub groups: Vec<Group>,
-    /// Everybody above the receiver is durable up to here.
+    /// All members before the receiver have the log on disk up to here.
     pub watermark: Seq,
-    /// To learners: the sender's commit point. Zero to a successor.
+    /// The sender's commit point if the receiver is a learner; otherwise zero.
     pub commit: Seq,
     /// A round on its way down.
     pub round: Option<Round>,
@@ -162,16 +162,16 @@ pub struct Forward {
     pub completed: Option<Round>,
 }
 
-/// What flows up a link.
+/// The message that flows up a link, toward the head.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct CommitUp {
     /// The link.
     pub link: LinkId,
     /// The sender's commit point (rule L5: at most its own log's end).
     pub commit: Seq,
-    /// The sender's log reaches to here, durable or not; opens the sending window.
+    /// The end of the sender's log, durable or not. It opens the send window.
     pub received: Seq,
-    /// The sender's log is durable up to here; for status and the learner's lag.
+    /// The sender's log is durable up to here. Used for status and a learner's lag.
     pub durable: Seq,
     /// A round on its way up.
     pub round: Option<Round>,
@@ -184,66 +184,66 @@ pub struct CommitUp {
 pub struct Shortage {
     /// The member.
     pub node: NodeId,
-    /// Its log has no room even for deletes.
+    /// True if the member cannot even log a delete.
     pub log_full: bool,
 }
 
-/// Asks for a page of state.
+/// A request for the next chunk of a state transfer.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct PullPage {
     /// The link.
     pub link: LinkId,
-    /// Counts pages of this link's scan; echoed.
+    /// The chunk's number on this link, echoed in the response.
     pub page_no: u64,
-    /// Keys after this one; `None` for the first page.
+    /// The chunk starts after this key. `None` requests the first chunk.
     pub after: Option<Bytes>,
 }
 
-/// A row of state.
+/// A row in a state transfer or a repair.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct StateRow {
     /// The key.
     pub key: Bytes,
     /// The value.
     pub value: Bytes,
-    /// The `seq` that wrote it.
+    /// The `seq` of the record that wrote the row.
     pub version: Seq,
-    /// When it expires.
+    /// The expiry time, if the key has a TTL.
     pub expires: Option<LogTime>,
 }
 
-/// A session with its slots.
+/// A client session in a state transfer.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct SessionState {
-    /// Its id.
+    /// The session's ID.
     pub session: SessionId,
-    /// When it was last used.
+    /// The time of last use.
     pub used: LogTime,
-    /// Its slots that hold a result, in order.
+    /// The slots that hold a result, in order.
     pub slots: Vec<SlotState>,
 }
 
-/// A slot's newest result.
+/// The latest result in a session slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct SlotState {
     /// The slot.
     pub slot: SlotNo,
-    /// The request.
+    /// The request's number.
     pub no: RequestNo,
-    /// The record that holds its result.
+    /// The record that holds the result.
     pub seq: Seq,
     /// The result.
     pub outcome: Outcome,
 }
 
-/// A page of a source's state, all of one moment.
+/// One chunk of a state transfer, read atomically from the source's state.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct StatePage {
     /// The link.
     pub link: LinkId,
-    /// The page's number.
+    /// The chunk's number.
     pub page_no: u64,
-    /// The state's position at that moment.
+    /// The log position of the state that was read.
     pub applied: Seq,
     /// The origin of the record at `applied`.
     pub applied_origin: Origin,
@@ -251,10 +251,10 @@ pub struct StatePage {
     pub log_time: LogTime,
     /// Rows in key order.
     pub rows: Vec<StateRow>,
-    /// No rows follow.
+    /// True for the final chunk.
     pub last: bool,
-    /// All sessions, as of `applied`; with the first page only.
+    /// All sessions as of `applied`. First chunk only.
     pub sessions: Vec<SessionState>,
-    /// What all pages together will be, about, for people; 0 if it is not known.
+    /// The approximate size of all chunks in bytes, for progress reporting; 0 if unknown.
     pub state_bytes: u64,
 }

@@ -1,11 +1,13 @@
-//! Enums whose variants a person names on a command line: planted bugs, kinds of faults.
+//! A macro for enums whose variants are selected by name on a command line, such as mutants and
+//! faults.
 
-/// No variant has this name.
+/// The error for a name that matches no variant.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("nothing is named {0:?} here; the command can list the names")]
+#[error("unknown name {0:?}; the command can list the valid names")]
 pub struct UnknownName(pub String);
 
-/// An enum with a name and a sentence for each variant; the sentence is its documentation.
+/// Defines an enum with a command-line name for each variant. A variant's doc comment is also its
+/// description at run time.
 #[macro_export]
 macro_rules! named {
     (
@@ -21,10 +23,10 @@ macro_rules! named {
         }
 
         impl $type {
-            /// Every one, in the order in which pages list them.
+            /// All variants, in declaration order.
             $vis const ALL: &'static [Self] = &[$(Self::$variant,)*];
 
-            /// The name on the command line.
+            /// Returns the name used on the command line.
             #[must_use]
             $vis const fn name(self) -> &'static str {
                 match self {
@@ -32,7 +34,7 @@ macro_rules! named {
                 }
             }
 
-            /// What it is, in one sentence.
+            /// Returns the one-sentence description.
             #[must_use]
             $vis const fn about(self) -> &'static str {
                 match self {
@@ -72,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_finds_its_variant_and_an_unknown_one_is_told() {
+    fn names_parse_to_variants_and_unknown_names_fail() {
         assert_eq!("red-apple".parse(), Ok(Fruit::Apple));
         assert_eq!(Fruit::Pear.about(), "It is not.");
         assert!("Apple".parse::<Fruit>().is_err());

@@ -1,4 +1,4 @@
-//! What a client can ask for and what it is told.
+//! Client operations and their outcomes.
 
 use std::time::Duration;
 
@@ -7,20 +7,20 @@ use bytes::Bytes;
 use crate::batch::Batch;
 use crate::ids::{RequestNo, Seq, SessionId, SlotNo};
 
-/// The condition of a compare-and-swap, or of a batch.
+/// A condition on a key, in a compare-and-swap or a batch.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Expect {
-    /// The key's version is this one.
+    /// The key has this version.
     Version(Seq),
-    /// The key's value is this one.
+    /// The key has this value.
     Value(Bytes),
     /// The key does not exist.
     Absent,
-    /// The key exists, whatever its value.
+    /// The key exists, with any value.
     Present,
 }
 
-/// A change of one key, as a client asks for it.
+/// A write operation on one key.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum WriteOp {
     /// Sets the value.
@@ -28,7 +28,7 @@ pub enum WriteOp {
         /// The new value.
         value: Bytes,
     },
-    /// Removes the key; a missing one is no error.
+    /// Deletes the key. A missing key is not an error.
     Delete,
     /// Sets the value if the condition holds.
     Cas {
@@ -37,57 +37,57 @@ pub enum WriteOp {
         /// The new value.
         value: Bytes,
     },
-    /// Adds to a decimal 64-bit integer; absent counts as 0.
+    /// Adds to a decimal 64-bit integer. A missing key counts as 0.
     Incr {
-        /// What is added; may be negative.
+        /// The amount to add; may be negative.
         by: i64,
     },
-    /// Appends to the value; absent counts as empty.
+    /// Appends to the value. A missing key counts as empty.
     Append {
-        /// What is appended.
+        /// The bytes to append.
         suffix: Bytes,
     },
 }
 
 impl WriteOp {
-    /// Whether the head must know the key's present value to decide the effect.
+    /// Returns true if the head needs the key's current row to compute the effect.
     #[must_use]
     pub const fn needs_prior(&self) -> bool {
         !matches!(self, Self::Put { .. })
     }
 }
 
-/// Names one request for ever, so that it is executed at most once (DESIGN §3.4).
+/// The unique ID of a write, which ensures that it is executed at most once across retries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct RequestId {
-    /// The session, inside the request's shard.
+    /// The session in the request's shard.
     pub session: SessionId,
     /// The slot.
     pub slot: SlotNo,
-    /// Rising in the slot.
+    /// The request's number, which increases within the slot.
     pub no: RequestNo,
 }
 
-/// What a replica has a client's write do.
+/// A state-changing request that the head executes and logs.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Command {
-    /// A change of one key.
+    /// A write to one key.
     Write {
         /// The key.
         key: Bytes,
-        /// The change.
+        /// The operation.
         op: WriteOp,
     },
-    /// Changes of several keys, all or none.
+    /// An atomic batch.
     Batch(Batch),
     /// Opens a session; its id is the record's `seq`.
     OpenSession,
-    /// Closes a session and forgets its results.
+    /// Closes a session and discards its results.
     CloseSession(SessionId),
 }
 
 impl Command {
-    /// Whether the head must know what it has of some key to decide the effect.
+    /// Returns true if the head needs the current row of any key to compute the effect.
     #[must_use]
     pub fn needs_prior(&self) -> bool {
         match self {
@@ -98,7 +98,8 @@ impl Command {
     }
 }
 
-/// The decided result of a command: small, logged with the record, kept by the session's slot.
+/// The result of a command. It is small, logged with the record, and stored in the session slot for
+/// retries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Outcome {
     /// The key was written with this version.
@@ -106,11 +107,11 @@ pub enum Outcome {
         /// The record's `seq`.
         version: Seq,
     },
-    /// The key is gone.
+    /// The key was deleted, or did not exist.
     Deleted {
         /// The record's `seq`.
         version: Seq,
-        /// Whether it existed.
+        /// True if the key existed.
         existed: bool,
     },
     /// The condition did not hold; nothing was changed.
@@ -120,18 +121,18 @@ pub enum Outcome {
     },
     /// A condition of a batch did not hold; nothing was changed.
     ConditionFailed {
-        /// The first one that did not, counted from 0.
+        /// The zero-based index of the first failed condition.
         condition: u16,
-        /// Its key's version, or `None` if it does not exist.
+        /// The version of that condition's key, or `None` if it does not exist.
         actual: Option<Seq>,
     },
-    /// A condition of a batch did not hold, and its other changes were made.
+    /// A condition of a batch did not hold, and its `otherwise` changes were applied.
     Otherwise {
         /// The record's `seq`.
         version: Seq,
-        /// The first condition that did not hold, counted from 0.
+        /// The zero-based index of the first failed condition.
         condition: u16,
-        /// Its key's version, or `None` if it does not exist.
+        /// The version of that condition's key, or `None` if it does not exist.
         actual: Option<Seq>,
     },
     /// The counter was changed.
@@ -147,17 +148,17 @@ pub enum Outcome {
     Overflow,
     /// The value would exceed its limit; nothing was changed.
     ValueTooLarge,
-    /// The session is open.
+    /// The session was opened.
     SessionOpened {
-        /// Its id.
+        /// The session's ID.
         session: SessionId,
     },
-    /// The session is closed.
+    /// The session was closed.
     SessionClosed,
 }
 
 impl Outcome {
-    /// The record that did what was asked, if anything was done.
+    /// Returns the `seq` of the record that wrote or deleted keys, or `None` for any other outcome.
     #[must_use]
     pub const fn version(&self) -> Option<Seq> {
         match self {
@@ -170,9 +171,10 @@ impl Outcome {
     }
 }
 
-/// The rows that a batch read, in the order of [`Batch::reads`]; `None` for a key that did not exist.
+/// The rows that a batch read, in the order of [`Batch::reads`], with `None` for a missing key.
 ///
-/// Nothing at all if it read none, or if it was executed by an earlier try: results are kept for retries, rows are not.
+/// The outer `None` means that the batch had no reads, or that an earlier attempt executed it:
+/// sessions store outcomes but not rows.
 pub type Found = Option<Box<[Option<Row>]>>;
 
 /// A row as a read returns it.
@@ -182,6 +184,6 @@ pub struct Row {
     pub value: Bytes,
     /// The `seq` of the record that wrote it.
     pub version: Seq,
-    /// What is left of its time to live, in whole milliseconds; `None` is for ever.
+    /// The remaining TTL in whole milliseconds, or `None` if the key never expires.
     pub ttl: Option<Duration>,
 }

@@ -1,25 +1,25 @@
-//! Ranges of keys.
+//! Half-open key ranges.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-/// Keys from `start` (inclusive) to `end` (exclusive; `None` is the end of the key space).
+/// The keys from `start` (inclusive) to `end` (exclusive), in bytewise order.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct KeyRange {
-    /// First key of the range; empty is the beginning of the key space.
+    /// The first key of the range. Empty means the start of the key space.
     pub start: Bytes,
-    /// First key beyond the range.
+    /// The first key after the range. `None` means the end of the key space.
     pub end: Option<Bytes>,
 }
 
-/// The smallest key above this one.
+/// Returns the smallest key that is greater than `key`.
 #[must_use]
 pub fn key_after(key: &[u8]) -> Bytes {
     [key, &[0]].concat().into()
 }
 
 impl KeyRange {
-    /// The whole key space.
+    /// Returns the whole key space.
     #[must_use]
     pub const fn all() -> Self {
         Self {
@@ -28,13 +28,13 @@ impl KeyRange {
         }
     }
 
-    /// Whether `key` lies in the range.
+    /// Returns true if `key` is in the range.
     #[must_use]
     pub fn contains(&self, key: &[u8]) -> bool {
         key >= &self.start[..] && self.end.as_ref().is_none_or(|end| key < &end[..])
     }
 
-    /// The keys that lie in both ranges; `None` if there are none.
+    /// Returns the intersection of both ranges, or `None` if it is empty.
     #[must_use]
     pub fn overlap(&self, other: &Self) -> Option<Self> {
         let end = match (&self.end, &other.end) {
@@ -45,7 +45,7 @@ impl KeyRange {
         Some(Self { start, end }).filter(|shared| !shared.is_empty())
     }
 
-    /// Whether the range holds no key at all.
+    /// Returns true if the range contains no key.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.end.as_ref().is_some_and(|end| end <= &self.start)

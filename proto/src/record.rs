@@ -1,8 +1,8 @@
-//! What a log holds: records of decided effects, in groups of one origin.
+//! The replicated log's records and their encoding.
 //!
-//! A record says what *became* of a request, not what was asked (DESIGN §3.1),
-//! so applying it needs no clock and no read. A group is encoded once, by the
-//! head that made it; its bytes are logged, forwarded and re-sent as they are.
+//! A record stores the *effects* of a request, not the request, so applying it needs no clock and
+//! no read. The head encodes records once, in groups; the same bytes are then logged, forwarded and
+//! resent.
 
 mod outcome;
 mod read;
@@ -20,35 +20,35 @@ pub use self::read::{EffectAt, Header, RecordView};
 #[doc(hidden)]
 pub use crate::compat::record::*;
 
-/// A contiguous batch of records of one origin.
+/// A contiguous batch of encoded records from one origin.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Group {
-    /// The head that made it (rule L1).
+    /// The head that created the group (rule L1).
     pub origin: Origin,
     /// The first record's `seq`.
     pub first: Seq,
     /// The last record's `seq`; `first <= last`.
     pub last: Seq,
-    /// The records, each behind its length.
+    /// The length-prefixed records.
     pub records: Bytes,
 }
 
-/// One decided request.
+/// The logged result of one request.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Record {
-    /// The replicated clock at the head when it decided.
+    /// The log time at which the head executed the request.
     pub at: LogTime,
-    /// The request that it answers, if it came in a session.
+    /// The request's ID, if it ran in a session.
     pub request: Option<RequestId>,
-    /// What the client is told.
+    /// The outcome returned to the client.
     pub outcome: Outcome,
-    /// What changes; at most one per key.
+    /// The changes, at most one per key.
     pub effects: Effects,
-    /// A session that it opens or closes.
+    /// The session that the record opens or closes.
     pub session: SessionChange,
 }
 
-/// What one record changes. One effect is the rule, so it costs no allocation.
+/// The effects of one record. The common case of one effect needs no allocation.
 pub type Effects = SmallVec<[Effect; 1]>;
 
 /// A key's new state.
@@ -56,36 +56,37 @@ pub type Effects = SmallVec<[Effect; 1]>;
 pub struct Effect {
     /// The key.
     pub key: Bytes,
-    /// What it holds now.
+    /// The key's new value.
     pub value: NewValue,
-    /// When it expires; `None` is never. A tombstone with a time is an expiration: that is when the key's time was up.
+    /// The expiry time, or `None` without a TTL. On a tombstone it marks an expiration and gives
+    /// the time at which the key expired.
     pub expires: Option<LogTime>,
 }
 
-/// What a key holds after a record.
+/// The value of a key after a record.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum NewValue {
-    /// Nothing: a tombstone.
+    /// A tombstone.
     Gone,
-    /// This.
+    /// The complete value.
     Whole(Bytes),
-    /// What it held before, with more at its end.
+    /// The previous value with bytes appended.
     Longer(AppendDelta),
 }
 
-/// An addition to a long value, which is not logged again for it.
+/// An append to a large value, logged as a delta instead of the complete value.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct AppendDelta {
-    /// The key's version before: that of the value which this one begins with.
+    /// The version of the base value.
     pub base: Seq,
-    /// The length of that value.
+    /// The length of the base value in bytes.
     pub base_bytes: u32,
-    /// What comes after it; nothing if only the key's time to live is new.
+    /// The appended bytes. Empty if only the key's TTL changed.
     pub suffix: Bytes,
 }
 
 impl Effect {
-    /// Whether the key died because its time was up, and not because somebody deleted it.
+    /// Returns true if the key was removed because its TTL expired, not by a client.
     #[must_use]
     pub const fn is_expiration(&self) -> bool {
         self.value.is_gone() && self.expires.is_some()
@@ -93,19 +94,19 @@ impl Effect {
 }
 
 impl NewValue {
-    /// Whether the key is no more.
+    /// Returns true for a tombstone.
     #[must_use]
     pub const fn is_gone(&self) -> bool {
         matches!(self, Self::Gone)
     }
 
-    /// Bytes of it that the record holds.
+    /// Returns the number of value bytes stored in the record.
     #[must_use]
     pub fn logged_bytes(&self) -> usize {
         match self {
             Self::Gone => 0,
             Self::Whole(value) => value.len(),
-            Self::Longer(longer) => longer.suffix.len(),
+            Self::Longer(delta) => delta.suffix.len(),
         }
     }
 }
@@ -117,22 +118,23 @@ impl From<Option<Bytes>> for NewValue {
 }
 
 impl AppendDelta {
-    /// The length of the whole value.
+    /// Returns the length of the resulting value in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.base_bytes as usize + self.suffix.len()
     }
 
-    /// The whole value, if `beginning` is what it begins with. One that nobody else holds is made longer in place.
+    /// Returns `base` with the suffix appended, or `None` if its `version` or length does not match
+    /// the delta. An unshared buffer is extended in place.
     #[must_use]
-    pub fn apply_to(&self, beginning: Bytes, version: Seq) -> Option<Bytes> {
-        if version != self.base || beginning.len() != self.base_bytes as usize {
+    pub fn apply_to(&self, base: Bytes, version: Seq) -> Option<Bytes> {
+        if version != self.base || base.len() != self.base_bytes as usize {
             return None;
         }
         if self.suffix.is_empty() {
-            return Some(beginning);
+            return Some(base);
         }
-        let mut value = beginning.try_into_mut().unwrap_or_else(|shared| {
+        let mut value = base.try_into_mut().unwrap_or_else(|shared| {
             let mut copy = BytesMut::with_capacity(self.bytes());
             copy.extend_from_slice(&shared);
             copy
@@ -142,56 +144,56 @@ impl AppendDelta {
     }
 }
 
-/// What a record does to the table of sessions.
+/// A record's change to the session table.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum SessionChange {
-    /// Nothing, besides the result that the request's slot keeps.
+    /// No change, apart from the result stored in the request's slot.
     #[default]
     None,
-    /// A session opens; its id is the record's `seq`.
+    /// Opens a session whose ID is the record's `seq`.
     Open,
-    /// A session and its results are forgotten.
+    /// Closes a session and discards its results.
     Close(SessionId),
 }
 
-/// Why bytes are not a group.
+/// The reason why bytes are not a valid group.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RecordError {
-    /// They end early, or continue where they should end.
-    #[error("a record is {0}: the sender or the log is damaged")]
+    /// The bytes are truncated or otherwise malformed.
+    #[error("malformed record ({0}): the sender or the log is corrupt")]
     Malformed(&'static str),
-    /// They exceed a limit.
+    /// A size exceeds its limit.
     #[error("a group of {bytes} bytes exceeds the limit of {max}")]
     TooLarge {
-        /// Its size.
+        /// The size in bytes.
         bytes: usize,
         /// The limit.
         max: usize,
     },
-    /// The checksum does not fit what the group says and where it belongs.
+    /// The checksum does not match the group's contents and position.
     #[error("the checksum of the group at seq {first} of shard {shard} does not match")]
     Checksum {
-        /// The shard it claims.
+        /// The group's shard.
         shard: ShardId,
-        /// The `seq` it claims.
+        /// The group's first `seq`.
         first: Seq,
     },
 }
 
 impl Group {
-    /// How many records it holds.
+    /// Returns the number of records.
     #[must_use]
     pub const fn count(&self) -> u64 {
         self.last.since(self.first) + 1
     }
 
-    /// Its weight in queues and windows, in bytes.
+    /// Returns the size in bytes that the group counts for in queues and send windows.
     #[must_use]
     pub const fn weight(&self) -> usize {
         self.records.len() + 64
     }
 
-    /// A checksum that binds the records and where they belong (DESIGN §3.1).
+    /// Returns a checksum over the records, the shard, the origin and the positions.
     #[must_use]
     pub fn checksum(&self, shard: ShardId) -> u32 {
         let mut crc = crc32fast::Hasher::new();
@@ -208,10 +210,10 @@ impl Group {
         crc.finalize()
     }
 
-    /// The part of the group after `seq`; `None` if nothing is left.
+    /// Returns the records after `seq`, or `None` if there are none.
     ///
     /// # Errors
-    /// The bytes are not whole records.
+    /// The group does not consist of complete records.
     pub fn suffix_after(&self, seq: Seq) -> Result<Option<Self>, RecordError> {
         if seq < self.first {
             return Ok(Some(self.clone()));
@@ -227,10 +229,10 @@ impl Group {
         }))
     }
 
-    /// The part of the group up to `seq`; `None` if nothing is left.
+    /// Returns the records up to and including `seq`, or `None` if there are none.
     ///
     /// # Errors
-    /// The bytes are not whole records.
+    /// The group does not consist of complete records.
     pub fn prefix_to(&self, seq: Seq) -> Result<Option<Self>, RecordError> {
         if seq >= self.last {
             return Ok(Some(self.clone()));
@@ -256,7 +258,7 @@ impl Group {
     }
 }
 
-/// Collects the records of one step into a group.
+/// Encodes the records of one replica step into a group.
 #[derive(Debug)]
 pub struct GroupBuilder {
     origin: Origin,
@@ -266,7 +268,7 @@ pub struct GroupBuilder {
 }
 
 impl GroupBuilder {
-    /// An empty group that will start at `first`.
+    /// Creates an empty builder whose first record will be `first`.
     #[must_use]
     pub fn new(origin: Origin, first: Seq) -> Self {
         Self {
@@ -277,50 +279,51 @@ impl GroupBuilder {
         }
     }
 
-    /// Makes room for so many more bytes of records, so that they need not be moved while they come.
+    /// Reserves capacity for `bytes` more, to avoid reallocation.
     pub fn reserve(&mut self, bytes: usize) {
         self.bytes.reserve(bytes);
     }
 
-    /// Appends a record; its `seq` is the return value.
+    /// Appends a record and returns its `seq`.
     pub fn push(&mut self, record: &Record) -> Seq {
-        // Its length goes before it, and takes two bytes as a rule; where it does not, the record is moved.
-        let usual = self.bytes.len()..self.bytes.len() + 2;
-        self.bytes.resize(usual.end, 0);
+        // Reserve two bytes for the length prefix, the common case. Any other size moves the
+        // record.
+        let reserved = self.bytes.len()..self.bytes.len() + 2;
+        self.bytes.resize(reserved.end, 0);
         record.encode(&mut self.bytes);
-        let (len, mut told) = (self.bytes.len() - usual.end, [0; 10]);
-        let mut unused = &mut told[..];
+        let (len, mut prefix) = (self.bytes.len() - reserved.end, [0; 10]);
+        let mut unused = &mut prefix[..];
         put_varint(&mut unused, len as u64);
         let unused = unused.len();
-        let told = &told[..told.len() - unused];
-        if told.len() == usual.len() {
-            self.bytes[usual].copy_from_slice(told);
+        let prefix = &prefix[..prefix.len() - unused];
+        if prefix.len() == reserved.len() {
+            self.bytes[reserved].copy_from_slice(prefix);
         } else {
-            self.bytes.splice(usual, told.iter().copied());
+            self.bytes.splice(reserved, prefix.iter().copied());
         }
         let seq = self.next;
         self.next = seq.next();
         seq
     }
 
-    /// Bytes collected so far.
+    /// Returns the encoded size so far, in bytes.
     #[must_use]
     pub fn len(&self) -> usize {
         self.bytes.len()
     }
 
-    /// Whether nothing was pushed yet.
+    /// Returns true if the current group has no record.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.next == self.first
     }
 
-    /// Closes the group and starts the next one behind it; `None` if nothing was pushed.
+    /// Returns the current group, or `None` if it is empty, and starts the next one.
     pub fn take(&mut self) -> Option<Group> {
         if self.is_empty() {
             return None;
         }
-        // It is kept for long, and counted by its length.
+        // Groups are long-lived and accounted by length, so release excess capacity.
         if self.bytes.capacity() > 2 * self.bytes.len() {
             self.bytes.shrink_to_fit();
         }
@@ -335,14 +338,14 @@ impl GroupBuilder {
     }
 }
 
-// The encoding of a record: flags, log time, then the parts that the flags name.
-// Numbers are LEB128 varints. The version of this format is the log's.
+// A record is encoded as flags, log time, and then the parts that the flags indicate. Numbers are
+// LEB128 varints. The log's format version covers this encoding.
 const HAS_REQUEST: u8 = 1;
 const OPENS_SESSION: u8 = 2;
 const CLOSES_SESSION: u8 = 4;
 const EFFECT_VALUE: u8 = 1;
 const EFFECT_EXPIRES: u8 = 2;
-const EFFECT_LONGER: u8 = 4;
+const EFFECT_APPEND: u8 = 4;
 
 impl Record {
     fn encode(&self, out: &mut impl BufMut) {
@@ -371,7 +374,7 @@ impl Record {
             let mut flags = match effect.value {
                 NewValue::Gone => 0,
                 NewValue::Whole(_) => EFFECT_VALUE,
-                NewValue::Longer(_) => EFFECT_LONGER,
+                NewValue::Longer(_) => EFFECT_APPEND,
             };
             if effect.expires.is_some() {
                 flags |= EFFECT_EXPIRES;
@@ -381,10 +384,10 @@ impl Record {
             match &effect.value {
                 NewValue::Gone => {}
                 NewValue::Whole(value) => put_bytes(out, value),
-                NewValue::Longer(longer) => {
-                    put_varint(out, longer.base.get());
-                    put_varint(out, longer.base_bytes.into());
-                    put_bytes(out, &longer.suffix);
+                NewValue::Longer(delta) => {
+                    put_varint(out, delta.base.get());
+                    put_varint(out, delta.base_bytes.into());
+                    put_bytes(out, &delta.suffix);
                 }
             }
             if let Some(at) = effect.expires {
@@ -408,7 +411,7 @@ fn put_bytes(out: &mut impl BufMut, bytes: &[u8]) {
     out.put_slice(bytes);
 }
 
-/// The origin of nothing: what stands before the first record.
+/// The origin of the position before the first record.
 pub const ORIGIN_NONE: Origin = Origin {
     epoch: crate::ids::Epoch::ZERO,
     incarnation: Incarnation::ZERO,

@@ -1,7 +1,7 @@
-//! What a master says to whom it cannot serve: where the leader is, or why a change is refused.
+//! Control plane errors: redirects to the leader and refused changes.
 //!
-//! These travel as gRPC status with an `ErrorInfo` of [`ERROR_DOMAIN`]; the
-//! data plane's refusals are in `errors`.
+//! Each is a gRPC status with an `ErrorInfo` in [`ERROR_DOMAIN`]. Data plane errors are in
+//! `errors`.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -11,15 +11,16 @@ use tonic_types::{ErrorDetail, ErrorInfo, RetryInfo, StatusExt};
 
 use crate::errors::ERROR_DOMAIN;
 
-/// The reason of a master that is not the leader.
+/// The master is not the leader and did not examine the request. Retry at the address in the
+/// metadata key `leader_addr`, or after the retry delay if no leader is known.
 pub const NOT_LEADER: &str = "NOT_LEADER";
-/// The reason of a change that a rule, or the state, forbids.
+/// A safety rule or the current state forbids the change. Nothing was changed.
 pub const CHANGE_REFUSED: &str = "CHANGE_REFUSED";
-/// The reason of a request that names a chain or node that is not there.
+/// The request names a chain, node or master that does not exist.
 pub const NO_SUCH: &str = "NO_SUCH";
 const LEADER_ADDR: &str = "leader_addr";
-/// A leader is chosen within this time as a rule; come again then.
-const ELECTION: Duration = Duration::from_millis(300);
+/// The retry delay of a redirect. An election usually completes within it.
+const ELECTION_RETRY_DELAY: Duration = Duration::from_millis(300);
 
 fn status(code: Code, message: String, reason: &str, leader: Option<&str>) -> Status {
     let mut metadata = HashMap::default();
@@ -32,42 +33,42 @@ fn status(code: Code, message: String, reason: &str, leader: Option<&str>) -> St
         metadata,
     ))];
     if reason == NOT_LEADER {
-        details.push(RetryInfo::new(Some(ELECTION)).into());
+        details.push(RetryInfo::new(Some(ELECTION_RETRY_DELAY)).into());
     }
     Status::with_error_details_vec(code, message, details)
 }
 
-/// "Ask the leader", with its gRPC address if it is known.
+/// Returns a [`NOT_LEADER`] status, with the leader's gRPC address if it is known.
 #[must_use]
 pub fn not_leader(leader: Option<&str>) -> Status {
     let message = match leader {
-        Some(addr) => format!("this master is not the leader: ask {addr}"),
-        None => "the masters have no leader yet: ask again".to_owned(),
+        Some(addr) => format!("this master is not the leader: retry at {addr}"),
+        None => "the masters have no leader yet: retry later".to_owned(),
     };
     status(Code::FailedPrecondition, message, NOT_LEADER, leader)
 }
 
-/// A rule or the state forbids the change; nothing was changed.
+/// Returns a [`CHANGE_REFUSED`] status.
 #[must_use]
 pub fn change_refused(why: impl Into<String>) -> Status {
     status(Code::FailedPrecondition, why.into(), CHANGE_REFUSED, None)
 }
 
-/// There is no such chain, node or master.
+/// Returns a [`NO_SUCH`] status.
 #[must_use]
 pub fn no_such(what: impl Into<String>) -> Status {
     status(Code::NotFound, what.into(), NO_SUCH, None)
 }
 
-/// The reason of a status of this kind, if it is one of ours.
+/// Returns the `ErrorInfo` reason of a status, if it is in Catena's domain.
 #[must_use]
 pub fn reason_of(status: &Status) -> Option<String> {
     let info = status.get_details_error_info()?;
     (info.domain == ERROR_DOMAIN).then_some(info.reason)
 }
 
-/// Where a master that is not the leader sends us: `Some(None)` when it knows no leader, `None` when the status
-/// says something else.
+/// Returns the leader's address from a redirect: `Some(None)` if the master knows no leader, and
+/// `None` if the status is not a redirect.
 #[must_use]
 pub fn leader_of(status: &Status) -> Option<Option<String>> {
     let info = status.get_details_error_info()?;
@@ -82,9 +83,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_leaders_address_travels_in_a_status() {
-        let said = not_leader(Some("a:1"));
-        assert_eq!(leader_of(&said), Some(Some("a:1".to_owned())));
+    fn leader_address_round_trips_in_a_status() {
+        let status = not_leader(Some("a:1"));
+        assert_eq!(leader_of(&status), Some(Some("a:1".to_owned())));
         assert_eq!(leader_of(&not_leader(None)), Some(None));
         assert_eq!(leader_of(&change_refused("M2")), None);
         assert_eq!(

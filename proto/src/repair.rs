@@ -1,7 +1,6 @@
-//! How fellows compare their copies of a shard, and how one gets a row from another.
+//! Anti-entropy messages: peers compare replicas by row digests and fetch rows for repair.
 //!
-//! Copies are compared by short forms of their rows. What follows from a
-//! difference is `chainnode::repair`'s matter.
+//! `chainnode::repair` decides what to do about a difference.
 
 use bytes::Bytes;
 
@@ -12,64 +11,65 @@ use crate::message::StateRow;
 #[doc(hidden)]
 pub use crate::compat::repair::*;
 
-/// The short form of what a copy has under a key.
+/// The digest of one row in a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RowDigest {
     /// The row's version; zero if it cannot be read.
     pub version: Seq,
-    /// A hash of the row; of its bytes as they are if they are damaged.
+    /// A hash of the row, or of its raw bytes if it is corrupt.
     pub sum: u64,
-    /// The bytes fail their own checksum.
+    /// True if the row is corrupt: it fails its checksum.
     pub damaged: bool,
 }
 
-/// Which copy is asked for, and from which position on.
+/// The replica that a request addresses, and the minimum position of its state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReplicaRef {
     /// The shard.
     pub shard: ShardId,
     /// The epoch that both replicas are in.
     pub epoch: Epoch,
-    /// The state has come at least this far.
+    /// The replica must have applied the log at least up to here.
     pub as_of: Seq,
 }
 
-/// "What do you have of these keys?"
+/// A request to compare a key range with the sender's replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CompareCall {
-    /// The copy.
+    /// The replica to read.
     pub of: ReplicaRef,
-    /// The keys.
+    /// The keys to compare.
     pub range: KeyRange,
-    /// What the sender has of them, as one number.
+    /// The digest of the sender's rows in the range.
     pub digest: u64,
 }
 
-/// What a copy has of some keys.
+/// The response to a [`CompareCall`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Comparison {
-    /// The position of the state that was looked at.
+    /// The log position of the state that was read.
     pub applied: Seq,
-    /// The prints, in key order; `None` if their digest is the sender's.
+    /// The row digests in key order, or `None` if the range digests match.
     pub rows: Option<Vec<(Bytes, RowDigest)>>,
-    /// Nothing on that node is known to be damaged: whoever cannot read its own copy may give it up.
+    /// True if the responder is healthy: it knows of no corruption, so a peer with an unreadable
+    /// replica may discard it.
     pub vouches: bool,
 }
 
-/// "Give me this row."
+/// A request for one row, to repair the sender's copy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FetchRowCall {
-    /// The copy.
+    /// The replica to read.
     pub of: ReplicaRef,
     /// The key.
     pub key: Bytes,
 }
 
-/// A row of a copy.
+/// The response to a [`FetchRowCall`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FetchedRow {
-    /// The position of the state that it was read from.
+    /// The log position of the state that was read.
     pub applied: Seq,
-    /// The row, if there is one.
+    /// The row, if the key exists.
     pub row: Option<StateRow>,
 }

@@ -1,7 +1,8 @@
-//! What a node tells the master about itself: the *monitor* of the closed loop (DESIGN §4.3).
+//! Messages on a node's subscription to the leader: status reports, which feed the control loop,
+//! and config pushes.
 //!
-//! A report is a statement of one incarnation at one moment. The master never
-//! takes it for more: what counts as in sync names epoch, stint and disk (M2).
+//! A report describes one incarnation at one point in time. The masters accept a replica as in sync
+//! only for the reported epoch, membership period and disk (rule M2).
 
 use std::time::Duration;
 
@@ -20,51 +21,52 @@ pub const DISK_FULL: &str = "DISK_FULL";
 /// Name of the alarm of a node whose free disk space is below the warning threshold.
 pub const DISK_LOW: &str = "DISK_LOW";
 /// [`ReplicaReport::why`] of a replica whose positions describe no usable data: its state transfer
-/// or its deletion is unfinished. A recovery that chooses it starts the shard empty (M3).
+/// or its deletion is unfinished. A recovery that chooses it starts the shard empty (M3). Masters
+/// compare this text, so it must not change.
 pub const STATE_INCOMPLETE: &str = "its copy of the state is incomplete";
 
-/// Returns whether an alarm is about disk space. A node has at most one such alarm.
+/// Returns true if an alarm is about disk space. A node has at most one such alarm.
 #[must_use]
 pub fn is_disk_alarm(name: &str) -> bool {
     name == DISK_FULL || name == DISK_LOW
 }
 
-/// Who opens a subscription, and where it stands.
+/// The first frame of a subscription: the node's identity and config version.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeOpen {
-    /// Its cluster.
+    /// The node's cluster.
     pub cluster: ClusterId,
     /// The node.
     pub node: NodeId,
-    /// The disk that its folder has now.
+    /// The ID of the node's data directory.
     pub disk: DiskId,
-    /// The present start.
+    /// The current run of the process.
     pub incarnation: Incarnation,
-    /// Its gRPC address, `host:port`.
+    /// The gRPC address, `host:port`.
     pub addr: String,
-    /// Its HTTP address, `host:port`.
+    /// The HTTP address, `host:port`.
     pub http: String,
-    /// Its failure domain; empty when unset.
+    /// The failure domain; empty if not set.
     pub zone: String,
-    /// The state it holds; deltas are wanted from here on.
+    /// The config version that the node holds. Deltas start from here.
     pub position: ConfigPosition,
-    /// What it can speak, and the version of its program.
+    /// The node's release and supported protocol levels.
     pub speaks: ProtocolRange,
 }
 
-/// What a replica is to its chain.
+/// The role of a replica in its chain, including replicas that are not members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum ReplicaRole {
     /// A member with this role.
     Member(Role),
-    /// It follows from outside.
+    /// The replica follows the chain in order to become a member.
     Learner,
-    /// It was removed, or its disk is not the one that the chain names.
+    /// The replica was removed, or the chain lists another disk for its node.
     Outside,
 }
 
 impl ReplicaRole {
-    /// The word used in JSON, tables and metrics.
+    /// Returns the name used in JSON, tables and metrics.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -75,130 +77,131 @@ impl ReplicaRole {
     }
 }
 
-/// One replica of the node.
+/// The state of one replica in a [`Report`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplicaReport {
     /// The shard.
     pub shard: ShardId,
-    /// The epoch in force on the replica.
+    /// The epoch in effect on the replica.
     pub epoch: Epoch,
-    /// `joined_epoch` of its entry in that epoch; zero when it has none.
+    /// The start of the replica's membership period; zero if it is not a member.
     pub joined_epoch: Epoch,
-    /// What it is to its chain.
+    /// The replica's role.
     pub standing: ReplicaRole,
-    /// Synced for its present stint (S1).
+    /// True if the replica is synced for its current membership period (rule S1).
     pub synced: bool,
-    /// In sync in this epoch (S2).
+    /// True if the replica is in sync in this epoch (rule S2).
     pub in_sync: bool,
-    /// The end of its log.
+    /// The end of the log.
     pub last: Seq,
-    /// Durable up to here.
+    /// The log is synced to disk up to here.
     pub durable: Seq,
-    /// Its commit point.
+    /// The commit point.
     pub commit: Seq,
-    /// In the state up to here.
+    /// The storage engine contains the log up to here.
     pub applied: Seq,
-    /// Stopped by an alarm (C2, L2).
+    /// True if a safety alarm stopped the replica (rules C2, L2).
     pub fenced: bool,
-    /// Would answer a linearizable read now.
+    /// True if the replica could serve a linearizable read now.
     pub serving_reads: bool,
-    /// It has no source, or something that its source had when they met is still on its way. Such a learner is not
-    /// appended (M4): a few records may be many bytes, and every write would wait for them.
+    /// True if the replica has no source, or is still receiving data that its source had at the
+    /// handshake. Such a learner is not promoted (rule M4): a few records can be many bytes, and
+    /// every write would wait for them.
     pub copying: bool,
-    /// What it waits for; empty when nothing.
+    /// The condition that the replica is waiting for; empty if none.
     pub why: String,
 }
 
-/// How fast a fellow is, as its neighbour measures it.
+/// The latencies of a peer, as measured by its neighbor in a chain.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PeerLatency {
-    /// A frame's way there and back.
+    /// The round-trip time of a frame.
     pub link: Option<Duration>,
-    /// How long a record waits there until it is appended and synced.
+    /// The time that the peer needs to append and fsync a record.
     pub log: Option<Duration>,
 }
 
-/// How a node sees the link to a fellow.
+/// A node's view of its link to one peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LinkReport {
-    /// The fellow.
+    /// The peer.
     pub fellow: NodeId,
-    /// Something was heard within the link's silence limit.
+    /// True if a frame arrived within `link_silence_ms`.
     pub alive: bool,
-    /// Since the last frame; `None` when nothing was ever heard.
+    /// The time since the last frame, or `None` if none was ever received.
     pub silent: Option<Duration>,
-    /// How fast the fellow is.
+    /// The peer's measured latencies.
     pub pace: PeerLatency,
 }
 
-/// By which settings a node acts, and how it fares with them.
+/// The settings that a node uses, and any problems with them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SettingsReport {
-    /// The version in force on the node.
+    /// The version in effect on the node.
     pub version: SettingsVersion,
-    /// Times that it crashed since it took them, lately.
+    /// The number of recent crashes since the node adopted this version.
     pub crashes: u32,
-    /// The version that it does without though it was told to take it, and why.
+    /// A version that the node was told to use but rejected, and the reason.
     pub refused: Option<(SettingsVersion, String)>,
 }
 
-/// The state of one node.
+/// A node's periodic status report.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Report {
-    /// Counts the reports of an incarnation from 1.
+    /// The report's sequence number within the incarnation, from 1.
     pub no: u64,
-    /// The newest state that it accepted and persisted.
+    /// The newest config that the node has accepted and persisted.
     pub acked: ConfigPosition,
-    /// The newest state that is in force on every replica that it names.
+    /// The newest config that is in effect on all of the node's replicas.
     pub effective: ConfigPosition,
-    /// Where its config came from: `disk`, `snapshot`, `push` or `peer`.
+    /// The source of the config: `disk`, `snapshot`, `push` or `peer`.
     pub config_source: String,
-    /// Its replicas, by shard.
+    /// The node's replicas, sorted by shard.
     pub replicas: Vec<ReplicaReport>,
-    /// Its links with fellows of its chains.
+    /// The links to the node's peers.
     pub links: Vec<LinkReport>,
-    /// Its disk is full: it takes no writes.
+    /// True if the disk is full and the node rejects writes.
     pub read_only: bool,
-    /// Since the start of this incarnation.
+    /// The time since this incarnation started.
     pub uptime: Duration,
-    /// Alarms: name and detail.
+    /// Active alarms, as name and detail.
     pub alarms: Vec<(String, String)>,
-    /// How it serves, counted since its start.
+    /// Request statistics since the process started.
     pub figures: RequestStats,
-    /// Its settings.
+    /// The settings in use.
     pub settings: SettingsReport,
-    /// It was asked to stop, and wants to be taken out of its chains first.
+    /// True if the node is shutting down and asks to be removed from its chains first.
     pub leaving: bool,
 }
 
-/// An item of a push that a node did not accept.
+/// A delta item that a node rejected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ItemRefused {
-    /// Its place in the delta.
+    /// The item's index in the delta.
     pub index: usize,
-    /// Why, for people.
+    /// A description for humans.
     pub reason: String,
 }
 
-/// What became of a push; items that are not named were accepted and persisted.
+/// The acknowledgment of a pushed delta. Items that are not listed were accepted and persisted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PushOutcome {
-    /// The state that the push led to.
+    /// The delta's target version.
     pub to: ConfigPosition,
-    /// What was refused.
+    /// The rejected items.
     pub refused: Vec<ItemRefused>,
 }
 
-/// What a node says on its subscription.
+/// A message from a node to the leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum NodeFrame {
-    /// First of all: who it is.
+    /// The first frame, which identifies the node.
     Open(NodeOpen),
-    /// How it is.
+    /// A status report.
     Report(Box<Report>),
-    /// What became of a push.
+    /// The acknowledgment of a push.
     Outcome(PushOutcome),
-    /// What it holds: it was asked.
+    /// The node's config, in response to [`MasterFrame::Tell`].
     Held(Box<ClusterConfig>),
 }
 
@@ -207,22 +210,23 @@ pub enum NodeFrame {
 pub struct Deletion {
     /// The shard.
     pub shard: ShardId,
-    /// An epoch without the node that was in force and in sync on all its members.
+    /// An epoch that excludes the node and was in effect and in sync on all its members.
     pub epoch: Epoch,
 }
 
-/// What the master says on a subscription.
+/// A message from the leader to a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MasterFrame {
-    /// The way to a newer state.
+    /// A config change.
     Push(crate::config::Delta),
-    /// The history does not reach back far enough: read the snapshot store, or fetch.
+    /// The delta history does not reach back far enough. The node must read the snapshot store or
+    /// fetch the config.
     ReadSnapshot(ConfigPosition),
-    /// Nothing to push.
+    /// A heartbeat, sent when there is nothing to push.
     Alive,
-    /// Nothing to push, and the node may delete these replicas. Older nodes read it as `Alive`.
+    /// A heartbeat with permission to delete these replicas. Older nodes read it as `Alive`.
     Delete(Vec<Deletion>),
-    /// The node shall say what it holds: the masters were restored from a backup, and will go on in a generation beyond
-    /// this one.
+    /// A query for the node's config, from masters that were restored from a backup and will resume
+    /// in a generation above this one.
     Tell(Generation),
 }

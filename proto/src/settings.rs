@@ -1,8 +1,8 @@
-//! Cluster settings: each with its unit, its bounds and the reason for both.
+//! Cluster settings, each with its unit, bounds and description.
 //!
-//! Whoever shows, parses, compares or checks settings goes by [`SETTINGS`], so
-//! that a new one is a field and a row of it. Values travel and are kept
-//! together, as one version; which version a node acts by is the masters' matter.
+//! All code that shows, parses, compares or validates settings uses [`SETTINGS`], so a new setting
+//! needs only a field and a row there. Values are stored and distributed together as one version;
+//! the masters decide which version each node uses.
 
 use serde::{Deserialize, Serialize};
 
@@ -21,33 +21,33 @@ pub use faults::InjectedFaults;
 #[doc(hidden)]
 pub use crate::compat::settings::*;
 
-/// Cluster settings that nodes need; typed, each with a default and bounds.
+/// One version of the cluster settings. [`SETTINGS`] describes each field and its bounds.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Settings {
-    /// Counts the changes of settings in this cluster; zero in a cluster without masters.
+    /// Increases with every change of the settings; zero in a cluster without masters.
     #[serde(default)]
     pub version: SettingsVersion,
-    /// L of the rules R, in milliseconds; at most `L_max`.
+    /// The lease duration in milliseconds: L in rules R1 to R4, at most `L_max`.
     pub lease_ms: u64,
-    /// Time between two lease rounds, in milliseconds.
+    /// The interval between lease renewal rounds, in milliseconds.
     pub lease_round_ms: u64,
     /// Silence after which a link counts as broken, in milliseconds.
     pub link_silence_ms: u64,
-    /// Log retained per node for members and learners that were away, in bytes.
+    /// The log that each node retains for catch-up and watches, in bytes.
     pub log_retained_bytes: u64,
-    /// Longest value that the log holds whole after an append, in bytes.
+    /// The largest value that is logged in full after an append, in bytes.
     #[serde(default = "append_whole_bytes_default")]
     pub append_whole_bytes: u64,
-    /// What a node reads and sends to repair copies and to make new ones, in bytes a second.
+    /// A node's rate limit for state transfer, log catch-up and scrubbing, in bytes per second.
     #[serde(default = "repair_bytes_per_s_default")]
     pub repair_bytes_per_s: u64,
-    /// For tests of roll-outs.
+    /// Injected faults, for rollout tests.
     #[cfg(feature = "testing")]
     #[serde(default, rename = "harm")]
     pub faults: InjectedFaults,
 }
 
-/// For settings that were kept before there was this one.
+/// The value for stored settings that predate this field.
 const fn repair_bytes_per_s_default() -> u64 {
     limits::REPAIR_BYTES_PER_S_DEFAULT
 }
@@ -68,12 +68,12 @@ impl Default for Settings {
     }
 }
 
-/// For settings that were written down before there was this one.
+/// The value for stored settings that predate this field.
 const fn append_whole_bytes_default() -> u64 {
     limits::APPEND_WHOLE_BYTES_DEFAULT
 }
 
-/// What the number of a setting counts.
+/// The unit of a setting's value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Unit {
     /// Milliseconds.
@@ -83,7 +83,7 @@ pub enum Unit {
 }
 
 impl Unit {
-    /// The word used in JSON and tables.
+    /// Returns the name used in JSON and tables.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -93,44 +93,45 @@ impl Unit {
     }
 }
 
-/// One setting, as people and programs name it.
+/// The metadata and accessors of one setting.
 #[derive(Clone, Copy, Debug)]
 pub struct Setting {
-    /// Its name, unit last.
+    /// The setting's name, which ends with its unit.
     pub name: &'static str,
-    /// What its number counts.
+    /// The unit of the value.
     pub unit: Unit,
-    /// What it does, and what speaks for less or more of it.
+    /// A description of the setting and its trade-offs.
     pub about: &'static str,
-    /// Why its bounds are where they are.
+    /// The reason for the bounds.
     pub bounded_by: &'static str,
-    /// The level that it came with: masters and nodes of older releases know nothing of it.
+    /// The protocol level that introduced the setting. Older masters and nodes do not know it.
     pub since: Level,
     slot: fn(&mut Settings) -> &mut u64,
     value: fn(&Settings) -> u64,
-    /// Least and greatest value; some depend on other settings.
+    /// Returns the minimum and maximum, which may depend on other settings.
     bounds: fn(&Settings) -> (u64, u64),
 }
 
-/// Longest silence that may pass for a living link: a minute without failover is an outage.
+/// A dead link must be detected within a minute; any longer without failover is an outage.
 const LINK_SILENCE_MS_MAX: u64 = 60_000;
-/// A node always keeps the log of a few seconds, or each short absence would copy a whole state.
+/// A node retains at least a few seconds of log, or every short outage would need a state transfer.
 const LOG_RETAINED_BYTES_MIN: u64 = 64 << 20;
-/// 4 TiB: larger than any disk that a log should fill.
+/// 4 TiB, more than a log should occupy on any disk.
 const LOG_RETAINED_BYTES_MAX: u64 = 1 << 42;
-/// Slower, a replica of 1 GiB would be on its way for more than a quarter of an hour, and its chain short of it.
+/// At a lower rate, transferring 1 GiB would leave a chain short of a member for over 15 minutes.
 const REPAIR_BYTES_PER_S_MIN: u64 = 1 << 20;
-/// 16 GiB a second: no limit.
+/// 16 GiB per second, which is effectively unlimited.
 const REPAIR_BYTES_PER_S_MAX: u64 = 1 << 34;
 
-/// Every setting, in the order in which they are shown.
+/// All settings, in display order.
 pub const SETTINGS: &[Setting] = &[
     Setting {
         name: "lease_ms",
         unit: Unit::Milliseconds,
         since: Level::RELEASE_0_1,
-        about: "how long a member may answer reads after a lease round; a failover waits as long, a shorter one suffers more from pauses",
-        bounded_by: "the protocol allows no lease above L_max, 2000 ms (rule R4)",
+        about: "duration of a read lease, during which a member serves linearizable reads locally; a \
+         longer lease delays failover, and a shorter one is more sensitive to pauses",
+        bounded_by: "the protocol limits a lease to L_max, 2000 ms (rule R4)",
         slot: |settings| &mut settings.lease_ms,
         value: |settings| settings.lease_ms,
         bounds: |_| {
@@ -142,8 +143,9 @@ pub const SETTINGS: &[Setting] = &[
         name: "lease_round_ms",
         unit: Unit::Milliseconds,
         since: Level::RELEASE_0_1,
-        about: "time between two lease rounds; more rounds in a lease survive more lost frames, and cost one frame a link each",
-        bounded_by: "two rounds have to fit into lease_ms, or one lost frame ends the reads",
+        about: "interval between lease renewal rounds; a shorter one tolerates more lost frames, and \
+         each round costs one frame per link",
+        bounded_by: "lease_ms must cover two rounds, or a single lost frame would interrupt reads",
         slot: |settings| &mut settings.lease_round_ms,
         value: |settings| settings.lease_round_ms,
         bounds: |settings| (1, settings.lease_ms / 2),
@@ -152,8 +154,9 @@ pub const SETTINGS: &[Setting] = &[
         name: "link_silence_ms",
         unit: Unit::Milliseconds,
         since: Level::RELEASE_0_1,
-        about: "silence after which a link between two nodes counts as broken; a shorter one finds the dead sooner, and takes busy nodes for dead",
-        bounded_by: "two lease rounds have to fit into it, since an idle link carries nothing else",
+        about: "silence after which a link between two nodes counts as broken; a shorter one detects \
+         failures sooner, but can mistake a busy node for a dead one",
+        bounded_by: "it must cover two lease rounds, because an idle link carries nothing else",
         slot: |settings| &mut settings.link_silence_ms,
         value: |settings| settings.link_silence_ms,
         bounds: |settings| {
@@ -165,8 +168,9 @@ pub const SETTINGS: &[Setting] = &[
         name: "log_retained_bytes",
         unit: Unit::Bytes,
         since: Level::RELEASE_0_1,
-        about: "log that a node keeps for members that were away; who was away for longer copies the whole state",
-        bounded_by: "less would make a copy of each short absence",
+        about: "amount of log that a node retains for replicas that catch up and watches that \
+         resume; a replica that is further behind needs a full state transfer",
+        bounded_by: "with less, every short outage would need a full state transfer",
         slot: |settings| &mut settings.log_retained_bytes,
         value: |settings| settings.log_retained_bytes,
         bounds: |_| (LOG_RETAINED_BYTES_MIN, LOG_RETAINED_BYTES_MAX),
@@ -175,8 +179,10 @@ pub const SETTINGS: &[Setting] = &[
         name: "append_whole_bytes",
         unit: Unit::Bytes,
         since: Level::RELEASE_0_2,
-        about: "a value that is no longer than this is logged whole after an append or a new time to live, and watches tell it whole; of a longer one only what is new is logged, sent and told",
-        bounded_by: "no value is longer",
+        about: "largest value that is logged and sent to watches in full after an append or a TTL \
+         change; for a larger value, only the appended bytes are logged, replicated and sent \
+         to watches",
+        bounded_by: "values cannot be larger than 4 MiB",
         slot: |settings| &mut settings.append_whole_bytes,
         value: |settings| settings.append_whole_bytes,
         bounds: |_| (0, limits::VALUE_BYTES_MAX as u64),
@@ -185,8 +191,10 @@ pub const SETTINGS: &[Setting] = &[
         name: "repair_bytes_per_s",
         unit: Unit::Bytes,
         since: Level::RELEASE_0_2,
-        about: "what a node reads and sends for repairs: state and old log for learners, and the search for damage; more makes chains whole sooner. While clients write, copies take less, or as much as it takes to catch up",
-        bounded_by: "less would leave a chain of 1 GiB short of a member for more than a quarter of an hour",
+        about: "rate limit per node for state transfer, log catch-up and scrubbing; a higher one \
+         restores chains sooner. While clients write, transfers use less, or as much as they \
+         need to catch up",
+        bounded_by: "with less, transferring 1 GiB would leave a chain short of a member for over 15 minutes",
         slot: |settings| &mut settings.repair_bytes_per_s,
         value: |settings| settings.repair_bytes_per_s,
         bounds: |_| (REPAIR_BYTES_PER_S_MIN, REPAIR_BYTES_PER_S_MAX),
@@ -200,24 +208,24 @@ pub const SETTINGS: &[Setting] = &[
 ];
 
 impl Setting {
-    /// The setting of this name.
+    /// Returns the setting called `name`.
     #[must_use]
     pub fn named(name: &str) -> Option<&'static Self> {
         SETTINGS.iter().find(|setting| setting.name == name)
     }
 
-    /// Its value in `settings`.
+    /// Returns this setting's value in `settings`.
     #[must_use]
     pub fn of(&self, settings: &Settings) -> u64 {
         (self.value)(settings)
     }
 
-    /// Gives it a value; [`Settings::check`] judges all of them together.
+    /// Sets the value without validation. Call [`Settings::check`] after all changes.
     pub fn set(&self, settings: &mut Settings, value: u64) {
         *(self.slot)(settings) = value;
     }
 
-    /// Least and greatest value beside the other values of `settings`.
+    /// Returns the minimum and maximum, given the other values in `settings`.
     #[must_use]
     pub fn bounds(&self, settings: &Settings) -> (u64, u64) {
         (self.bounds)(settings)
@@ -225,7 +233,7 @@ impl Setting {
 }
 
 impl Settings {
-    /// Refuses values outside their bounds.
+    /// Checks that all values are within their bounds.
     ///
     /// # Errors
     /// Names the setting, its value, the bounds and their reason.
@@ -246,10 +254,10 @@ impl Settings {
         Ok(())
     }
 
-    /// These settings with other values for some of them; the version stays.
+    /// Returns a copy with the given values and the same version.
     ///
     /// # Errors
-    /// [`ConfigError::NoSetting`], or what [`Settings::check`] says of the whole.
+    /// [`ConfigError::NoSetting`], or the error of [`Settings::check`] on the result.
     pub fn with<'a>(
         &self,
         values: impl IntoIterator<Item = (&'a str, u64)>,
@@ -264,13 +272,13 @@ impl Settings {
         Ok(next)
     }
 
-    /// Whether `other` has the same values, whatever its version.
+    /// Returns true if `other` has the same values, ignoring the version.
     #[must_use]
     pub fn same_values(&self, other: &Self) -> bool {
         self.changes_to(other).next().is_none()
     }
 
-    /// What is another value in `next`: setting, from, to.
+    /// Returns each setting that differs in `next`, with its old and new value.
     pub fn changes_to<'a>(
         &'a self,
         next: &'a Self,
@@ -280,7 +288,7 @@ impl Settings {
     }
 }
 
-/// The names of all settings, for messages.
+/// Returns the names of all settings, separated by commas.
 #[must_use]
 pub fn names() -> String {
     let names: Vec<&str> = SETTINGS.iter().map(|setting| setting.name).collect();
@@ -310,9 +318,9 @@ mod tests {
     }
 
     #[test]
-    fn a_change_is_judged_as_a_whole() {
+    fn changes_are_validated_together() {
         let settings = Settings::default();
-        // Each alone would be out of bounds beside the others as they are.
+        // Bounds depend on the other new values, not on the old ones.
         let both = settings.with([("lease_round_ms", 400), ("lease_ms", 1_000)]);
         assert!(matches!(
             both,
@@ -334,10 +342,10 @@ mod tests {
 
     #[test]
     fn no_value_overflows_a_bound() {
-        let wild = Settings {
+        let extreme = Settings {
             lease_round_ms: u64::MAX,
             ..Settings::default()
         };
-        assert!(wild.check().is_err());
+        assert!(extreme.check().is_err());
     }
 }

@@ -1,7 +1,8 @@
-//! Snapshot objects: the whole cluster state, checksummed, under a name that orders it (DESIGN §4.2).
+//! The format of snapshot objects: a checksummed cluster configuration under a name that sorts by
+//! version.
 //!
-//! The master writes them, nodes read them; whoever reads takes the highest
-//! that is whole and of its own cluster. Absent never means "delete".
+//! The leader writes them and nodes read them. A reader uses the newest intact snapshot of its own
+//! cluster. Something that is absent from a snapshot must never be deleted for that reason.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message;
@@ -11,28 +12,28 @@ use crate::conversion::ParseError;
 use crate::ids::{ClusterId, ConfigVersion, Generation};
 use crate::{limits, wire};
 
-/// What a snapshot begins with: a name and a format version.
+/// The magic bytes and the format version.
 const MAGIC: &[u8; 8] = b"CATSNAP\x01";
 const PREFIX: &str = "snapshot-";
 
-/// Why bytes are no snapshot that may be used.
+/// The reason why a snapshot object is unusable.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SnapshotError {
-    /// Not a snapshot, or of another format.
-    #[error("it is no snapshot of this format")]
+    /// The object is not a snapshot, or has another format version.
+    #[error("not a snapshot, or an unsupported snapshot format")]
     Foreign,
-    /// Cut short, or flipped.
-    #[error("its checksum does not match: it is damaged or only partly written")]
+    /// The object is truncated or corrupt.
+    #[error("checksum mismatch: the snapshot is corrupt or only partly written")]
     Damaged,
-    /// Of another cluster.
+    /// The snapshot belongs to another cluster.
     #[error("it belongs to cluster {0}, not to this one")]
     OtherCluster(ClusterId),
-    /// Its contents make no sense.
-    #[error("its contents are refused: {0}")]
+    /// The configuration in the snapshot is invalid.
+    #[error("invalid snapshot contents: {0}")]
     Contents(#[from] ParseError),
 }
 
-/// The name of the object that holds the state at `position`: names sort as positions do.
+/// Returns the object name for `position`. Names sort in the order of their positions.
 #[must_use]
 pub fn name(position: ConfigPosition) -> String {
     let ConfigPosition {
@@ -42,7 +43,7 @@ pub fn name(position: ConfigPosition) -> String {
     format!("{PREFIX}{:020}-{:020}", generation.get(), version.get())
 }
 
-/// The position in an object's name; `None` for any other object.
+/// Parses the position in an object name. Returns `None` if it is not a snapshot's name.
 #[must_use]
 pub fn position(name: &str) -> Option<ConfigPosition> {
     let (generation, version) = name.strip_prefix(PREFIX)?.split_once('-')?;
@@ -55,24 +56,24 @@ pub fn position(name: &str) -> Option<ConfigPosition> {
     })
 }
 
-/// The bytes of a snapshot.
+/// Encodes a snapshot.
 #[must_use]
 pub fn encode(config: &ClusterConfig) -> Bytes {
     let body = wire::ClusterConfig::from(config);
     let mut out = BytesMut::with_capacity(12 + body.encoded_len());
     out.put_slice(MAGIC);
     out.put_u32_le(0);
-    // A BytesMut grows as needed; prost only fails for want of room.
-    body.encode(&mut out).expect("a growing buffer has room");
+    // prost fails only on insufficient capacity, and a `BytesMut` grows as needed.
+    body.encode(&mut out).expect("the buffer grows as needed");
     let crc = crc32fast::hash(&out[12..]);
     out[8..12].copy_from_slice(&crc.to_le_bytes());
     out.freeze()
 }
 
-/// Reads a snapshot, and refuses one that is damaged, or of another cluster than `cluster` (if that is known).
+/// Decodes a snapshot. If `cluster` is given, the snapshot must belong to it.
 ///
 /// # Errors
-/// [`SnapshotError`]; nothing may be done with such bytes.
+/// [`SnapshotError`] if the object must not be used.
 pub fn decode(bytes: &Bytes, cluster: Option<ClusterId>) -> Result<ClusterConfig, SnapshotError> {
     if bytes.len() < 12 || &bytes[..8] != MAGIC {
         return Err(SnapshotError::Foreign);
@@ -109,7 +110,10 @@ mod tests {
             let mut bad = bytes.to_vec();
             bad[at] ^= 0x10;
             assert!(decode(&bad.into(), None).is_err(), "byte {at}");
-            assert!(decode(&bytes.slice(..at), None).is_err(), "cut at {at}");
+            assert!(
+                decode(&bytes.slice(..at), None).is_err(),
+                "truncated at {at}"
+            );
         }
     }
 

@@ -1,57 +1,58 @@
-//! How a node serves its clients, in numbers that can be added, subtracted and compared.
+//! Request statistics that nodes report to the masters: failure counts and latency histograms.
 //!
-//! They count from the start of a process and only grow, so that a report that is lost
-//! costs nothing: whoever wants to know how it was lately subtracts an earlier one.
+//! The counters are cumulative since process start, so a lost report loses no data. Subtract an
+//! earlier sample to get the statistics of an interval.
 
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// Steps of [`Latencies`]: from 64 µs, doubling, to 16 s and beyond.
+/// The number of buckets in [`Latencies`]. Their bounds double from 64 µs to 16 s.
 pub const LATENCY_BUCKETS: usize = 20;
-const FIRST_STEP_MICROS: u64 = 64;
+const FIRST_BUCKET_MICROS: u64 = 64;
 
-/// How many requests took how long: step `n` counts those of up to 64 µs · 2ⁿ, the last one the rest.
+/// A latency histogram. Bucket `n` counts requests of up to 64 µs · 2ⁿ, and the last bucket counts
+/// the rest.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Latencies([u64; LATENCY_BUCKETS]);
 
 impl Latencies {
-    /// Takes counts as they are.
+    /// Creates a histogram from bucket counts.
     #[must_use]
     pub const fn new(counts: [u64; LATENCY_BUCKETS]) -> Self {
         Self(counts)
     }
 
-    /// The counts, fastest first.
+    /// Returns the bucket counts, fastest first.
     #[must_use]
     pub const fn counts(&self) -> &[u64; LATENCY_BUCKETS] {
         &self.0
     }
 
-    /// The step in which a request of this length counts.
+    /// Returns the index of the bucket for a latency.
     #[must_use]
     pub fn bucket(took: Duration) -> usize {
         let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
-        let times = micros.div_ceil(FIRST_STEP_MICROS).max(1);
-        let step = times
+        let times = micros.div_ceil(FIRST_BUCKET_MICROS).max(1);
+        let bucket = times
             .checked_next_power_of_two()
             .map_or(LATENCY_BUCKETS, |times| times.trailing_zeros() as usize);
-        step.min(LATENCY_BUCKETS - 1)
+        bucket.min(LATENCY_BUCKETS - 1)
     }
 
-    /// Longest time of a step; what is beyond the last one is told as its beginning.
-    fn longest(step: usize) -> Duration {
-        Duration::from_micros(FIRST_STEP_MICROS << step.min(LATENCY_BUCKETS - 2))
+    /// Returns a bucket's upper bound. For the last, unbounded bucket it returns the lower bound.
+    fn upper_bound(bucket: usize) -> Duration {
+        Duration::from_micros(FIRST_BUCKET_MICROS << bucket.min(LATENCY_BUCKETS - 2))
     }
 
-    /// Requests of any length.
+    /// Returns the number of requests in all buckets.
     #[must_use]
     pub fn total(&self) -> u64 {
         self.0.iter().fold(0, |sum, n| sum.saturating_add(*n))
     }
 
-    /// What came since `earlier`.
+    /// Returns the increase since `earlier`.
     #[must_use]
     pub fn since(&self, earlier: &Self) -> Self {
         Self(std::array::from_fn(|at| {
@@ -59,7 +60,7 @@ impl Latencies {
         }))
     }
 
-    /// Both together.
+    /// Returns the sum of both.
     #[must_use]
     pub fn plus(&self, other: &Self) -> Self {
         Self(std::array::from_fn(|at| {
@@ -67,42 +68,45 @@ impl Latencies {
         }))
     }
 
-    /// The time that one request of `one_of` takes, and never fewer than `least` of them: among few requests a single
-    /// one says nothing. `None` if there are not even so many.
+    /// Returns the latency bound of the slowest `1 / one_of` of the requests; `one_of = 100` gives
+    /// p99.
+    ///
+    /// The tail includes at least `least` requests, so that one outlier in a small sample does not
+    /// decide the result. Returns `None` if there are fewer requests than that.
     #[must_use]
     pub fn slowest(&self, one_of: u64, least: u64) -> Option<Duration> {
         let rank = (self.total() / one_of.max(1)).max(least).max(1);
         let mut slower = 0_u64;
-        for step in (0..LATENCY_BUCKETS).rev() {
-            slower = slower.saturating_add(self.0[step]);
+        for bucket in (0..LATENCY_BUCKETS).rev() {
+            slower = slower.saturating_add(self.0[bucket]);
             if slower >= rank {
-                return Some(Self::longest(step));
+                return Some(Self::upper_bound(bucket));
             }
         }
         None
     }
 }
 
-/// What a node answered, and what it should have answered and did not.
+/// A node's cumulative request statistics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RequestStats {
-    /// Requests refused for a reason that lies with the node or its chain, not with the request.
+    /// Requests that failed because of the node or its chain, not because of the request.
     pub failed: u64,
-    /// Linearizable reads, those that the node asks of itself among them.
+    /// Latencies of linearizable reads, including the node's own probes.
     pub reads: Latencies,
-    /// Writes, from the request to the commit.
+    /// Latencies of writes, from request to commit.
     pub writes: Latencies,
 }
 
 impl RequestStats {
-    /// Requests, answered or not.
+    /// Returns the number of requests, successful or failed.
     #[must_use]
     pub fn requests(&self) -> u64 {
-        let answered = self.reads.total().saturating_add(self.writes.total());
-        answered.saturating_add(self.failed)
+        let succeeded = self.reads.total().saturating_add(self.writes.total());
+        succeeded.saturating_add(self.failed)
     }
 
-    /// What came since `earlier`.
+    /// Returns the increase since `earlier`.
     #[must_use]
     pub fn since(&self, earlier: &Self) -> Self {
         Self {
@@ -112,7 +116,7 @@ impl RequestStats {
         }
     }
 
-    /// Both together.
+    /// Returns the sum of both.
     #[must_use]
     pub fn plus(&self, other: &Self) -> Self {
         Self {
@@ -136,15 +140,15 @@ mod tests {
     }
 
     #[test]
-    fn a_request_counts_in_the_first_step_that_is_long_enough() {
-        for (micros, step) in [(0, 0), (64, 0), (65, 1), (128, 1), (129, 2), (u64::MAX, 19)] {
+    fn latency_falls_in_the_first_bucket_that_covers_it() {
+        for (micros, bucket) in [(0, 0), (64, 0), (65, 1), (128, 1), (129, 2), (u64::MAX, 19)] {
             let took = Duration::from_micros(micros);
-            assert_eq!(Latencies::bucket(took), step, "{micros} µs");
+            assert_eq!(Latencies::bucket(took), bucket, "{micros} µs");
         }
     }
 
     #[test]
-    fn the_slowest_of_few_requests_says_nothing() {
+    fn one_outlier_does_not_decide_the_tail_latency() {
         let few = of(&[(50, 60), (1, 900_000)]);
         assert_eq!(few.slowest(100, 5), Some(Duration::from_micros(64)));
         let many = of(&[(10_000, 60), (150, 900_000)]);
@@ -154,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn what_came_since_is_a_difference_and_never_below_zero() {
+    fn differences_saturate_at_zero() {
         let (early, late) = (of(&[(3, 60)]), of(&[(5, 60), (2, 1_000)]));
         assert_eq!(late.since(&early), of(&[(2, 60), (2, 1_000)]));
         assert_eq!(early.since(&late).total(), 0);

@@ -1,16 +1,16 @@
-//! Monotonic time as an argument: pure code never reads a clock.
+//! Monotonic time as a value. Pure code receives it as an argument and never reads a clock.
 
 use std::fmt;
 use std::time::Duration;
 
-/// A reading of one machine's `CLOCK_BOOTTIME` (monotonic, counts suspend) in nanoseconds.
+/// A reading of one machine's `CLOCK_BOOTTIME` (monotonic, includes suspend), in nanoseconds.
 ///
-/// Only the process that read it may compare it; it never travels (rule R2).
+/// Readings are comparable only within the process that took them (rule R2).
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Mono(u64);
 
 impl Mono {
-    /// The clock's zero; also "never" for ends of leases and promises.
+    /// The clock's zero. As the end of a lease or promise, it means that there is none.
     pub const ZERO: Self = Self(0);
 
     /// Wraps a reading in nanoseconds.
@@ -19,40 +19,40 @@ impl Mono {
         Self(nanos)
     }
 
-    /// Wraps a reading in milliseconds, as scenarios and simulations write them.
+    /// Wraps a reading in milliseconds, as used in scenarios and simulations.
     #[must_use]
     pub const fn from_millis(millis: u64) -> Self {
         Self(millis.saturating_mul(1_000_000))
     }
 
-    /// The reading in nanoseconds.
+    /// Returns the reading in nanoseconds.
     #[must_use]
     pub const fn as_nanos(self) -> u64 {
         self.0
     }
 
-    /// The reading in whole milliseconds.
+    /// Returns the reading in whole milliseconds.
     #[must_use]
     pub const fn as_millis(self) -> u64 {
         self.0 / 1_000_000
     }
 
-    /// The reading `span` later (saturating).
+    /// Returns the reading `span` later, saturating.
     #[must_use]
     pub fn plus(self, span: Duration) -> Self {
         let nanos = u64::try_from(span.as_nanos()).unwrap_or(u64::MAX);
         Self(self.0.saturating_add(nanos))
     }
 
-    /// The next whole multiple of a span. Whoever has something to do now and then does it at such a moment, together with
-    /// the others: each time of its own would wake an idle process once more.
+    /// Returns the next multiple of `span`. Periodic tasks align their timers with it, so that an
+    /// idle process wakes once for all of them.
     #[must_use]
     pub fn next(self, span: Duration) -> Self {
         let span = u64::try_from(span.as_nanos()).unwrap_or(u64::MAX).max(1);
         Self((self.0 / span + 1).saturating_mul(span))
     }
 
-    /// The time from `earlier` to this reading; zero if it lies ahead.
+    /// Returns the time elapsed since `earlier`; zero if `earlier` is later.
     #[must_use]
     pub const fn since(self, earlier: Self) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))

@@ -1,7 +1,7 @@
-//! Watches: what becomes of keys, in the order in which it was committed, from any position on.
+//! Watch requests and change streams, as domain types.
 //!
-//! A committed record is the same on every member of its chain, so a position is good at each of them: a watch
-//! that breaks at one goes on at another, strictly after what was seen.
+//! A committed record is identical on all members of its chain, so a position is valid on each of
+//! them. An interrupted watch can resume on another member, strictly after the last position seen.
 
 use bytes::Bytes;
 
@@ -13,75 +13,77 @@ use crate::op::Row;
 #[doc(hidden)]
 pub use crate::compat::watch::*;
 
-/// A place in the changes of one shard: everything up to `seq` has been seen, this included.
+/// A position in the change stream of one shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct WatchPosition {
     /// The shard.
     pub shard: ShardId,
-    /// Its newest record that was seen.
+    /// All changes up to and including this `seq` have been seen.
     pub seq: Seq,
-    /// The history that `seq` counts in, named by the chain's newest recovery with loss of data (rule M3): after
-    /// another one the same number may be another record's. `None` is not checked.
+    /// The chain's latest recovery epoch when the position was issued (rule M3). After a later
+    /// recovery, the same `seq` may identify another record. `None` skips the check.
     pub recovered: Option<Epoch>,
 }
 
-/// Where a watch begins in a shard.
+/// The start of a watch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WatchFrom {
-    /// After these positions; a shard that is not named is watched from now on.
+    /// After these positions. A shard that is not listed is watched from now on.
     Positions(Vec<WatchPosition>),
-    /// After this `seq`, for a range that lies in one shard.
+    /// After this `seq`, for a range within one shard.
     Seq(Seq),
 }
 
-/// A watch.
+/// A request to watch a key range.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WatchCall {
-    /// Cluster and hops.
+    /// The request metadata.
     pub header: Header,
-    /// The keys.
+    /// The keys to watch.
     pub range: KeyRange,
-    /// Where it begins.
+    /// The start position.
     pub from: WatchFrom,
-    /// Whether changes are to tell what the key held before.
+    /// True to include each key's previous row in its changes.
     pub previous_wanted: bool,
-    /// Whether whoever asks can read [`KeyChange::Longer`]; programs of 0.1 cannot.
+    /// True if the client handles [`KeyChange::Longer`]. Clients of catena 0.1 do not.
     pub appends_known: bool,
 }
 
-/// What one record did to one key.
+/// One record's change to one key.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct WatchChange {
-    /// The record; it is the key's version from then on, or that of its end.
+    /// The record's position. Unless the key was removed, this is its new version.
     pub seq: Seq,
     /// The key.
     pub key: Bytes,
-    /// What became of it.
+    /// The change.
     pub now: KeyChange,
-    /// What it held before, if that is wanted and known; `Some(None)`: it did not exist.
+    /// The previous row, if it was requested and is available. `Some(None)` means that the key did
+    /// not exist.
     pub previous: Option<Option<Row>>,
 }
 
-/// What became of a key.
+/// The change to a key that a watch reports.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum KeyChange {
-    /// It has this value, whichever operation wrote it.
+    /// The key has this new value, whichever operation wrote it.
     Put(Bytes),
-    /// Its value, which is long, has more at its end; nothing more if only its time to live is new.
+    /// Bytes were appended to a large value, or only its TTL changed. Values up to the setting
+    /// `append_whole_bytes` are reported in full as [`KeyChange::Put`] instead.
     Longer {
-        /// The key's version before: that of the value which the new one begins with.
+        /// The version of the value that was extended.
         base: Seq,
-        /// What came to it.
+        /// The appended bytes. Empty if only the TTL changed.
         suffix: Bytes,
     },
-    /// Somebody deleted it.
+    /// A client deleted the key.
     Deleted,
-    /// Its time to live was over.
+    /// The key's TTL expired.
     Expired,
 }
 
 impl KeyChange {
-    /// Bytes of the value that it tells; none if the key is gone.
+    /// Returns the size of the value or suffix in bytes; 0 if the key was removed.
     #[must_use]
     pub fn value_bytes(&self) -> usize {
         match self {
@@ -91,11 +93,12 @@ impl KeyChange {
     }
 }
 
-/// Changes of one shard, in order, and how far they reach.
+/// Ordered changes of one shard, and the position after them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WatchBatch {
-    /// Everything up to here is in this batch or was in an earlier one.
+    /// All changes up to here are in this batch or an earlier one.
     pub position: WatchPosition,
-    /// By `seq`; all that one record did is in the same batch. Empty: a mark of progress.
+    /// Sorted by `seq`. The changes of one record are never split across batches. An empty list is
+    /// a progress notification.
     pub changes: Vec<WatchChange>,
 }

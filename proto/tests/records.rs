@@ -1,4 +1,4 @@
-//! Records and groups: what is encoded comes back, what is not a record is refused, and parts of groups fit together.
+//! The record encoding: round trips, splitting groups, checksums and malformed input.
 #![allow(missing_docs, reason = "a test")]
 
 use bytes::Bytes;
@@ -49,7 +49,7 @@ fn record() -> impl Strategy<Value = Record> {
             slot: SlotNo::new(slot),
             no: RequestNo::new(no),
         });
-    let longer = (any::<u64>(), 0..9_000_u32, bytes(50)).prop_map(|(base, base_bytes, suffix)| {
+    let append = (any::<u64>(), 0..9_000_u32, bytes(50)).prop_map(|(base, base_bytes, suffix)| {
         NewValue::Longer(AppendDelta {
             base: Seq::new(base),
             base_bytes,
@@ -59,7 +59,7 @@ fn record() -> impl Strategy<Value = Record> {
     let value = prop_oneof![
         Just(NewValue::Gone),
         bytes(200).prop_map(NewValue::Whole),
-        longer
+        append
     ];
     let effect =
         (bytes(40), value, prop::option::of(any::<u64>())).prop_map(|(key, value, at)| Effect {
@@ -104,7 +104,7 @@ fn group(records: &[Record]) -> Group {
 
 proptest! {
     #[test]
-    fn a_group_comes_back_as_it_was(records in prop::collection::vec(record(), 1..8)) {
+    fn groups_round_trip(records in prop::collection::vec(record(), 1..8)) {
         let decoded = group(&records).decode().expect("whole");
         let seqs: Vec<u64> = decoded.iter().map(|(seq, _)| seq.get()).collect();
         prop_assert_eq!(seqs, (10..10 + records.len() as u64).collect::<Vec<_>>());
@@ -113,7 +113,7 @@ proptest! {
     }
 
     #[test]
-    fn the_two_parts_of_a_group_are_the_whole(
+    fn prefix_and_suffix_make_up_the_group(
         records in prop::collection::vec(record(), 1..8),
         at in 8..20_u64,
     ) {
@@ -127,7 +127,7 @@ proptest! {
     }
 
     #[test]
-    fn random_bytes_are_refused_or_decoded_and_never_panic(
+    fn random_bytes_never_panic(
         records in bytes(300),
         first in any::<u64>(),
         last in any::<u64>(),
@@ -140,7 +140,7 @@ proptest! {
     }
 
     #[test]
-    fn a_checksum_binds_bytes_and_place(records in prop::collection::vec(record(), 1..4), byte in any::<prop::sample::Index>()) {
+    fn checksum_covers_bytes_shard_and_position(records in prop::collection::vec(record(), 1..4), byte in any::<prop::sample::Index>()) {
         let whole = group(&records);
         let sum = whole.checksum(ShardId::new(1));
         prop_assert_ne!(sum, whole.checksum(ShardId::new(2)));
@@ -155,7 +155,7 @@ proptest! {
 }
 
 #[test]
-fn the_largest_batch_fits_one_record_and_a_plain_put_is_as_small_as_it_was() {
+fn largest_batch_fits_one_record_and_a_plain_put_stays_compact() {
     let origin = Origin {
         epoch: Epoch::new(1),
         incarnation: Incarnation::new(1),
@@ -171,7 +171,7 @@ fn the_largest_batch_fits_one_record_and_a_plain_put_is_as_small_as_it_was() {
             effects: Effects::from_vec(effects),
             session: SessionChange::None,
         });
-        builder.take().expect("it holds a record")
+        builder.take().expect("one record")
     };
     let each = limits::BATCH_BYTES_MAX / limits::BATCH_OPS_MAX;
     let effect = Effect {
@@ -181,7 +181,7 @@ fn the_largest_batch_fits_one_record_and_a_plain_put_is_as_small_as_it_was() {
     };
     let group = encoded(vec![effect; limits::BATCH_OPS_MAX]);
     assert!(group.records.len() <= limits::RECORD_BYTES_MAX);
-    let read = group.decode().expect("it is within its limits");
+    let read = group.decode().expect("within the limits");
     assert_eq!(read[0].1.effects.len(), limits::BATCH_OPS_MAX);
 
     let put = Effect {
@@ -189,12 +189,13 @@ fn the_largest_batch_fits_one_record_and_a_plain_put_is_as_small_as_it_was() {
         value: NewValue::Whole("value".into()),
         expires: None,
     };
-    // Length, flags, ten bytes of time, two of outcome, how many effects; flags, key and value behind their lengths.
+    // Length, flags, time (10), outcome (2), effect count; then effect flags and the
+    // length-prefixed key and value.
     let parts = 1 + 1 + 10 + 2 + 1 + 1 + 4 + 6;
     assert_eq!(encoded(vec![put]).records.len(), parts);
 }
 
-/// A group of `count` records that is nothing but `records`.
+/// Returns a group that claims `count` records and contains the bytes `records`.
 fn claimed(count: u64, records: Vec<u8>) -> Group {
     Group {
         origin: ORIGIN,
@@ -205,15 +206,15 @@ fn claimed(count: u64, records: Vec<u8>) -> Group {
 }
 
 #[test]
-fn a_count_reserves_no_more_than_the_bytes_have_shown() {
+fn false_counts_do_not_cause_large_allocations() {
     const BYTES: usize = 1 << 20;
     let records = claimed(BYTES as u64, vec![0xff; BYTES]);
-    // One record: its length, then flags, time, outcome, and how many effects it says it has.
+    // One record: length, flags, time, outcome and a false effect count.
     let mut effects = vec![0x86, 0x80, 0x40, 0, 0, 6, 0x80, 0x80, 0x40];
     effects.resize(3 + 6 + BYTES, 0xff);
     let effects = claimed(1, effects);
-    for lie in [records, effects] {
-        let cost = allocation_counter::measure(|| assert!(lie.decode().is_err()));
+    for malformed in [records, effects] {
+        let cost = allocation_counter::measure(|| assert!(malformed.decode().is_err()));
         assert!(
             cost.bytes_max < BYTES as u64 / 4,
             "{} bytes",

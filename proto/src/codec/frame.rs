@@ -1,25 +1,26 @@
-//! Messages that the transport takes and gives as bytes: those which `conversion::frames` reads and writes.
+//! A pass-through gRPC codec for frames that `conversion::frames` encodes and decodes itself.
 
 use bytes::{Buf, BufMut, Bytes};
 use tonic::Status;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 
-/// Where `KvStream.Pipe` is served.
+/// The HTTP/2 path of `KvStream.Pipe`.
 pub const PIPE_PATH: &str = "/catena.v1.KvStream/Pipe";
 
-/// An encoded message on its way out. Large values stay where they are until the transport takes them.
+/// An encoded outgoing message. Large values are referenced, and copied only into the transport's
+/// buffer.
 #[derive(Debug, Default)]
 pub struct Frame {
     plain: Vec<u8>,
-    /// Each with the place in `plain` where it belongs.
+    /// Large values, each with its insertion offset in `plain`.
     large: Vec<(usize, Bytes)>,
 }
 
 impl Frame {
-    /// Up to this size a value's copy is no dearer than a reference to it.
+    /// The size up to which copying a value is no more expensive than referencing it, in bytes.
     pub const COPIED_BYTES_MAX: usize = 1 << 10;
 
-    /// An empty one, with room for so many bytes beside large values.
+    /// Creates an empty frame with capacity for `bytes`, not counting large values.
     #[must_use]
     pub fn with_capacity(bytes: usize) -> Self {
         Self {
@@ -28,7 +29,7 @@ impl Frame {
         }
     }
 
-    /// Any message.
+    /// Encodes any protobuf message.
     #[must_use]
     pub fn of(message: &impl prost::Message) -> Self {
         Self {
@@ -37,7 +38,7 @@ impl Frame {
         }
     }
 
-    /// A copy of what its receiver gets.
+    /// Returns a contiguous copy of the encoded message.
     #[must_use]
     pub fn to_bytes(&self) -> Bytes {
         let mut bytes = Vec::new();
@@ -45,20 +46,20 @@ impl Frame {
         bytes.into()
     }
 
-    /// Its bytes, in order, where they lie. Some slices may be empty.
+    /// Returns the encoded message as slices, without copying. Some slices may be empty.
     pub fn slices(&self) -> impl Iterator<Item = &[u8]> {
         let mut done = 0;
-        let pairs = self.large.iter().flat_map(move |(place, value)| {
+        let pairs = self.large.iter().flat_map(move |(offset, value)| {
             [
-                &self.plain[std::mem::replace(&mut done, *place)..*place],
+                &self.plain[std::mem::replace(&mut done, *offset)..*offset],
                 value,
             ]
         });
-        let last = self.large.last().map_or(0, |(place, _)| *place);
+        let last = self.large.last().map_or(0, |(offset, _)| *offset);
         pairs.chain([&self.plain[last..]])
     }
 
-    /// How many bytes its receiver gets.
+    /// Returns the encoded size in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.plain.len()
@@ -69,7 +70,7 @@ impl Frame {
                 .sum::<usize>()
     }
 
-    /// Makes it empty; up to so much of its room is kept for the next message.
+    /// Empties the frame and keeps up to `kept_bytes_max` of capacity for the next message.
     pub fn clear(&mut self, kept_bytes_max: usize) {
         self.plain.clear();
         self.plain.shrink_to(kept_bytes_max);
@@ -80,7 +81,7 @@ impl Frame {
         self.slices().for_each(|slice| out.put_slice(slice));
     }
 
-    /// Its end, to be added to.
+    /// Returns the buffer to append to.
     #[inline]
     pub(crate) const fn plain(&mut self) -> &mut Vec<u8> {
         &mut self.plain
@@ -96,7 +97,7 @@ impl Frame {
     }
 }
 
-/// Sends [`Frame`]s, and hands out the bytes of each message that comes.
+/// A codec that sends [`Frame`]s and returns each received message as raw bytes.
 #[derive(Clone, Copy, Debug)]
 pub struct FrameCodec;
 

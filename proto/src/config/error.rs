@@ -1,49 +1,54 @@
-//! Why a config is not taken.
+//! Errors from validating or applying a configuration.
 
 use crate::ids::{ClusterId, ConfigVersion, Epoch, ShardId};
 
-/// Why a configuration, a delta or an item was refused.
+/// The reason why a configuration, a delta or a delta item was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigError {
-    /// It names another cluster.
+    /// The configuration belongs to another cluster.
     #[error(
-        "the config is of cluster {theirs}, this is cluster {ours}: point the process at its own cluster"
+        "the config belongs to cluster {theirs}, but this is cluster {ours}: point the \
+         process at its own cluster"
     )]
     ForeignCluster {
-        /// Ours.
+        /// The cluster of this process.
         ours: ClusterId,
-        /// The one it names.
+        /// The cluster of the configuration.
         theirs: ClusterId,
     },
-    /// A delta does not start where we are: something between was missed.
+    /// The delta does not start at the current version, so an update was missed.
     #[error(
-        "the delta starts at version {base}, this process is at {ours}: ask for the delta since {ours}"
+        "the delta starts at version {base}, but this process is at {ours}: request the delta \
+         since {ours}"
     )]
     WrongBase {
-        /// Where the delta starts.
+        /// The version that the delta applies to.
         base: ConfigVersion,
-        /// Where we are.
+        /// The current version.
         ours: ConfigVersion,
     },
-    /// A chain is not well formed.
-    #[error("the config of shard {shard} is refused: {why}")]
+    /// A chain configuration is invalid.
+    #[error("invalid config for shard {shard}: {why}")]
     Chain {
         /// The shard.
         shard: ShardId,
-        /// What is wrong.
+        /// A description of the problem.
         why: String,
     },
-    /// A chain's epoch is older than, or equal to, the one held (C1).
-    #[error("the config of shard {shard} has epoch {offered}, epoch {held} is held already")]
+    /// A chain's epoch is older than the current one (rule C1).
+    #[error(
+        "stale config for shard {shard}: epoch {offered} is older than the current epoch {held}"
+    )]
     StaleEpoch {
         /// The shard.
         shard: ShardId,
         /// The epoch offered.
         offered: Epoch,
-        /// The epoch held.
+        /// The current epoch.
         held: Epoch,
     },
-    /// Equal epoch, different content: an alarm (C2).
+    /// Two configurations have the same epoch and different content. This raises an alarm (rule
+    /// C2).
     #[error(
         "two different configs of shard {shard} claim epoch {epoch} (rule C2): the replica stops; see `catena status`"
     )]
@@ -60,17 +65,17 @@ pub enum ConfigError {
         name: &'static str,
         /// Its value.
         value: u64,
-        /// Least value allowed.
+        /// The minimum value.
         min: u64,
-        /// Greatest value allowed.
+        /// The maximum value.
         max: u64,
-        /// Why the bounds are there.
+        /// The reason for the bounds.
         why: &'static str,
     },
     /// No setting has this name.
-    #[error("there is no setting `{0}`; there are: {names}", names = crate::settings::names())]
+    #[error("unknown setting `{0}`; valid settings: {names}", names = crate::settings::names())]
     NoSetting(String),
-    /// Ranges overlap, or a chain names an unknown node, or a bound is exceeded.
-    #[error("the cluster config is refused: {0}")]
+    /// The configuration is inconsistent: for example, ranges overlap or a limit is exceeded.
+    #[error("invalid cluster config: {0}")]
     Inconsistent(String),
 }

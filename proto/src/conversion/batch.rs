@@ -1,4 +1,4 @@
-//! `kv.proto`, batches: the same message by the unary call and on the pipe.
+//! Conversion of batches (`kv.proto`). Unary calls and pipes use the same message.
 
 use std::time::Duration;
 
@@ -6,22 +6,22 @@ use super::{ParseError, counted, each, key, value};
 use crate::batch::{Batch, Change, ChangeOp, Condition};
 use crate::{limits, wire};
 
-/// A time to live from the wire, where 0 is for ever.
+/// Parses a requested TTL, where 0 means none.
 pub(super) fn ttl(ms: u64) -> Option<Duration> {
     (ms > 0).then(|| Duration::from_millis(ms))
 }
 
-/// A time to live for the wire; one of less than a millisecond has been refused before.
+/// Encodes a requested TTL. TTLs below one millisecond were rejected earlier.
 fn ttl_ms(ttl: Option<Duration>) -> u64 {
     ttl.map_or(0, |ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX))
 }
 
-/// What is left of a time to live, for the wire: here nothing is no less than something.
+/// Encodes a remaining TTL. Zero is a valid remainder, distinct from no TTL.
 pub(super) fn left_ms(ttl: Option<Duration>) -> Option<u64> {
     ttl.map(|ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX))
 }
 
-/// What is left of a time to live, from the wire.
+/// Parses a remaining TTL.
 pub(super) fn left(ms: Option<u64>) -> Option<Duration> {
     ms.map(Duration::from_millis)
 }
@@ -41,12 +41,12 @@ impl TryFrom<wire::Batch> for Batch {
     type Error = ParseError;
 
     fn try_from(from: wire::Batch) -> Result<Self, ParseError> {
-        let most = limits::BATCH_OPS_MAX;
+        let max = limits::BATCH_OPS_MAX;
         let batch = Self {
-            conditions: each(counted("conditions", from.conditions, most)?)?,
-            changes: each(counted("changes", from.changes, most)?)?,
-            otherwise: each(counted("otherwise", from.otherwise, most)?)?,
-            reads: counted("reads", from.reads, most)?
+            conditions: each(counted("conditions", from.conditions, max)?)?,
+            changes: each(counted("changes", from.changes, max)?)?,
+            otherwise: each(counted("otherwise", from.otherwise, max)?)?,
+            reads: counted("reads", from.reads, max)?
                 .into_iter()
                 .map(key)
                 .collect::<Result<_, _>>()?,

@@ -1,4 +1,4 @@
-//! `chain.proto`: what nodes say to each other.
+//! Conversion of the replication messages between nodes (`chain.proto`).
 
 use bytes::{Bytes, BytesMut};
 
@@ -16,7 +16,7 @@ use crate::message::{
 use crate::record::{self, Group};
 use crate::{limits, wire};
 
-/// Who opens a stream, and to whom.
+/// The first frame of a stream between nodes, which identifies both ends.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LinkOpen {
     /// The sender's cluster.
@@ -27,13 +27,13 @@ pub struct LinkOpen {
     pub disk: DiskId,
     /// The sender's incarnation.
     pub incarnation: Incarnation,
-    /// The node that the sender means to reach.
+    /// The intended receiver.
     pub to: NodeId,
-    /// What the sender can speak.
+    /// The protocol levels that the sender supports.
     pub speaks: ProtocolRange,
-    /// Where the sender is reached now, `host:port`: gRPC and HTTP. Empty when it does not say.
+    /// The sender's current gRPC address, `host:port`; empty if not given.
     pub addr: String,
-    /// See `addr`.
+    /// The sender's current HTTP address, `host:port`; empty if not given.
     pub http: String,
 }
 
@@ -220,9 +220,9 @@ impl TryFrom<wire::ShardMessage> for Message {
     }
 }
 
-/// An alarm's evidence is a sentence or two.
+/// The maximum size of a fork alarm's evidence, which is a sentence or two.
 const EVIDENCE_BYTES_MAX: usize = 4 << 10;
-/// A log's origins: one span per change of head; more than this was never made.
+/// The maximum number of origin spans in a `Hello`. A log has one per change of head.
 const ORIGINS_MAX: usize = 1 << 20;
 
 const fn link_ref(link: LinkId) -> wire::LinkRef {
@@ -298,7 +298,7 @@ impl TryFrom<wire::Hello> for Hello {
         {
             return Err(ParseError::Invalid {
                 field: "origins",
-                why: "they are not in order".into(),
+                why: "they are not sorted".into(),
             });
         }
         Ok(Self {
@@ -375,7 +375,10 @@ fn page_in(from: wire::StatePage) -> Result<StatePage, ParseError> {
     if page_checksum(&from) != from.checksum {
         return Err(ParseError::Invalid {
             field: "checksum",
-            why: format!("page {} of the state was damaged on its way", from.page_no),
+            why: format!(
+                "chunk {} of the state transfer was corrupted in transit",
+                from.page_no
+            ),
         });
     }
     let applied_origin = from
@@ -400,9 +403,9 @@ fn page_in(from: wire::StatePage) -> Result<StatePage, ParseError> {
     })
 }
 
-/// Binds a page's rows and where they belong; fields that the receiver acts on are all in it.
+/// Returns the checksum of a state transfer chunk, which covers its position, rows and sessions.
 ///
-/// Public for tests whose pages are wrong in every other way.
+/// Public so that tests can build invalid chunks with a valid checksum.
 #[must_use]
 pub fn page_checksum(page: &wire::StatePage) -> u32 {
     let mut crc = crc32fast::Hasher::new();
@@ -530,18 +533,18 @@ mod tests {
     }
 
     #[test]
-    fn a_forward_comes_back_unchanged_and_a_damaged_one_is_refused() {
+    fn forward_round_trips_and_checksum_covers_the_shard() {
         let message = forward();
         let wire = wire::ShardMessage::from(message.clone());
         assert_eq!(Message::try_from(wire.clone()), Ok(message));
         let mut moved = wire;
-        // The same bytes under another shard do not match: the checksum binds where they belong.
+        // The checksum covers the shard ID, so the same bytes are rejected for another shard.
         moved.shard_id = 2;
         assert!(Message::try_from(moved).is_err());
     }
 
     #[test]
-    fn a_page_comes_back_unchanged_and_a_flipped_row_is_refused() {
+    fn state_chunk_round_trips_and_corrupt_row_is_rejected() {
         let page = StatePage {
             link: LINK,
             page_no: 0,

@@ -1,4 +1,4 @@
-//! `config.proto`: chains, nodes, settings, whole configurations and deltas.
+//! Conversion of chains, nodes, settings, cluster configurations and deltas (`config.proto`).
 
 use super::{ParseError, bounded, counted, each, id_bytes};
 use crate::config::{
@@ -114,7 +114,7 @@ impl TryFrom<wire::NodeInfo> for NodeInfo {
     }
 }
 
-/// `host:port`; whether the host exists is for the resolver to say.
+/// Checks that `addr` has the form `host:port`. The host is not resolved.
 pub(super) fn address(field: &'static str, addr: String) -> Result<String, ParseError> {
     let addr = bounded(field, addr, limits::ADDR_BYTES_MAX)?;
     let well_formed = addr.rsplit_once(':').is_some_and(|(host, port)| {
@@ -207,7 +207,7 @@ const fn faults(settings: &Settings) -> [u64; 3] {
     [faults.slow_ms, faults.slow_after_ms, faults.crash_ms]
 }
 
-/// Only builds for tests have such settings.
+/// Only test builds have fault injection settings.
 #[cfg(not(feature = "testing"))]
 const fn faults(_: &Settings) -> [u64; 3] {
     [0; 3]
@@ -227,9 +227,9 @@ impl TryFrom<wire::Settings> for Settings {
                 .append_whole_bytes
                 .unwrap_or(limits::APPEND_WHOLE_BYTES_DEFAULT),
             repair_bytes_per_s: match from.repair_bytes_per_s {
-                // Written before there was such a setting.
+                // Written by a release without this setting.
                 0 => limits::REPAIR_BYTES_PER_S_DEFAULT,
-                told => told,
+                rate => rate,
             },
             #[cfg(feature = "testing")]
             faults: crate::settings::InjectedFaults {
@@ -253,10 +253,10 @@ impl From<&ProtocolRange> for wire::Speaks {
     }
 }
 
-/// What the other end of a connection speaks; one that says nothing is of the first release.
+/// Parses the protocol range of the other end of a connection. An absent range means catena 0.1.
 ///
 /// # Errors
-/// A range without a level, or a name that is too long.
+/// The range is empty, or the release name is too long.
 pub fn protocol_range(from: Option<wire::Speaks>) -> Result<ProtocolRange, ParseError> {
     let Some(from) = from else {
         return Ok(ProtocolRange::first_release(String::new()));
@@ -269,7 +269,10 @@ pub fn protocol_range(from: Option<wire::Speaks>) -> Result<ProtocolRange, Parse
     if speaks.oldest > speaks.newest {
         return Err(ParseError::Invalid {
             field: "speaks",
-            why: format!("from level {} to {}", speaks.oldest, speaks.newest),
+            why: format!(
+                "empty range from level {} to {}",
+                speaks.oldest, speaks.newest
+            ),
         });
     }
     Ok(speaks)
@@ -284,7 +287,7 @@ impl From<&Candidate> for wire::Candidate {
     }
 }
 
-/// One without settings says that there is no candidate any more.
+/// Parses a candidate. A message without settings means that the rollout has ended.
 fn candidate(from: wire::Candidate) -> Result<Option<Candidate>, ParseError> {
     let Some(settings) = from.settings else {
         return Ok(None);
@@ -341,15 +344,18 @@ impl TryFrom<wire::ClusterConfig> for ClusterConfig {
         let mut nodes = SharedMap::new();
         for info in counted("nodes", from.nodes, limits::NODES_MAX)? {
             let info = NodeInfo::try_from(info)?;
-            if let Some(twin) = nodes.insert(info.node, info) {
-                return Err(twice("nodes", format!("node {}", twin.node)));
+            if let Some(duplicate) = nodes.insert(info.node, info) {
+                return Err(duplicate_error("nodes", format!("node {}", duplicate.node)));
             }
         }
         let mut chains = SharedMap::new();
         for chain in counted("chains", from.chains, limits::SHARDS_MAX)? {
             let chain = ChainConfig::try_from(chain)?;
-            if let Some(twin) = chains.insert(chain.shard, chain) {
-                return Err(twice("chains", format!("shard {}", twin.shard)));
+            if let Some(duplicate) = chains.insert(chain.shard, chain) {
+                return Err(duplicate_error(
+                    "chains",
+                    format!("shard {}", duplicate.shard),
+                ));
             }
         }
         let learners_max = limits::SHARDS_MAX * limits::CHAIN_MEMBERS_MAX;
@@ -374,10 +380,10 @@ impl TryFrom<wire::ClusterConfig> for ClusterConfig {
     }
 }
 
-fn twice(field: &'static str, what: String) -> ParseError {
+fn duplicate_error(field: &'static str, what: String) -> ParseError {
     ParseError::Invalid {
         field,
-        why: format!("{what} is in it twice"),
+        why: format!("{what} is listed twice"),
     }
 }
 
@@ -425,7 +431,10 @@ impl TryFrom<wire::DeltaItem> for DeltaItem {
                 if let Some(stray) = learners.iter().find(|l| l.shard != shard) {
                     return Err(ParseError::Invalid {
                         field: "learners",
-                        why: format!("shard {} in the set of shard {shard}", stray.shard),
+                        why: format!(
+                            "a learner of shard {} is listed under shard {shard}",
+                            stray.shard
+                        ),
                     });
                 }
                 Self::Learners(shard, learners)
@@ -449,19 +458,21 @@ impl From<&Delta> for wire::Delta {
     }
 }
 
-/// A delta whose items are judged one by one: a bad one holds back nothing else (FAULTS 27).
+/// A delta whose items were parsed independently, so that an invalid item does not block the
+/// others.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ParsedDelta {
-    /// The delta with the items that could be read.
+    /// The delta with its valid items.
     pub delta: Delta,
-    /// The others: their place among the items as sent, and what is wrong.
+    /// The invalid items: the index of each in the original delta, and its error.
     pub refused: Vec<(usize, ParseError)>,
 }
 
 impl TryFrom<wire::Delta> for ParsedDelta {
     type Error = ParseError;
 
-    /// Refuses the delta as a whole only if cluster, base or target cannot be read, or it has too many items.
+    /// Rejects the whole delta only if its cluster, base or target is invalid, or it has too many
+    /// items.
     fn try_from(from: wire::Delta) -> Result<Self, ParseError> {
         let items_max = limits::DELTA_ITEMS_MAX;
         let mut delta = Delta {
@@ -471,13 +482,13 @@ impl TryFrom<wire::Delta> for ParsedDelta {
             items: Vec::new(),
         };
         let mut refused = Vec::new();
-        for (place, item) in counted("items", from.items, items_max)?
+        for (index, item) in counted("items", from.items, items_max)?
             .into_iter()
             .enumerate()
         {
             match DeltaItem::try_from(item) {
                 Ok(item) => delta.items.push(item),
-                Err(error) => refused.push((place, error)),
+                Err(error) => refused.push((index, error)),
             }
         }
         Ok(Self { delta, refused })

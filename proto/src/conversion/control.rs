@@ -1,4 +1,4 @@
-//! `control.proto`: subscriptions, pushes and reports.
+//! Conversion of subscriptions, config pushes and node reports (`control.proto`).
 
 use std::time::Duration;
 
@@ -27,7 +27,7 @@ impl From<NodeOpen> for wire::NodeOpen {
             http: open.http,
             zone: open.zone,
             position: Some(open.position.into()),
-            // Masters of the first release know this field alone.
+            // Masters of catena 0.1 read only this field.
             version: open.speaks.program.clone(),
             speaks: Some((&open.speaks).into()),
         }
@@ -55,7 +55,7 @@ impl TryFrom<wire::NodeOpen> for NodeOpen {
                     let program = bounded("version", from.version, limits::ZONE_BYTES_MAX)?;
                     ProtocolRange::first_release(program)
                 }
-                said => protocol_range(said)?,
+                range => protocol_range(range)?,
             },
         })
     }
@@ -68,7 +68,7 @@ fn position(
     Ok(from.ok_or(ParseError::Missing(field))?.into())
 }
 
-const fn standing_to_wire(standing: ReplicaRole) -> wire::Standing {
+const fn role_to_wire(standing: ReplicaRole) -> wire::Standing {
     match standing {
         ReplicaRole::Member(Role::Head) => wire::Standing::Head,
         ReplicaRole::Member(Role::Middle) => wire::Standing::Middle,
@@ -97,7 +97,7 @@ impl From<ReplicaReport> for wire::ReplicaReport {
             shard_id: replica.shard.get(),
             epoch: replica.epoch.get(),
             joined_epoch: replica.joined_epoch.get(),
-            standing: standing_to_wire(replica.standing).into(),
+            standing: role_to_wire(replica.standing).into(),
             synced: replica.synced,
             in_sync: replica.in_sync,
             last_seq: replica.last.get(),
@@ -164,7 +164,7 @@ impl TryFrom<wire::LinkReport> for LinkReport {
     }
 }
 
-/// One more than was measured: 0 says that nothing was.
+/// Encodes a measurement in microseconds plus one, because 0 means "not measured".
 fn measured_us(span: Option<Duration>) -> u64 {
     span.map_or(0, |span| {
         u64::try_from(span.as_micros())
@@ -388,18 +388,19 @@ impl From<MasterFrame> for wire::MasterFrame {
     }
 }
 
-/// What came down a subscription.
+/// A parsed frame from the leader on a node's subscription.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Pushed {
-    /// A delta, its items judged one by one.
+    /// A delta whose items were parsed independently.
     Delta(ParsedDelta),
-    /// Read the snapshot store.
+    /// An instruction to read this version from the snapshot store.
     ReadSnapshot(ConfigPosition),
-    /// Nothing to push.
+    /// A heartbeat.
     Alive,
-    /// Nothing to push, and the node may delete these replicas.
+    /// A heartbeat with permission to delete these replicas.
     Delete(Vec<Deletion>),
-    /// Say what you hold, and take nothing older than a generation beyond this one.
+    /// A query from restored masters: the node reports its config, and accepts only generations
+    /// above this one.
     Tell(Generation),
 }
 

@@ -1,4 +1,5 @@
-//! Conditions on a key: three messages have the same ones, and each of them has its own type for them.
+//! Conversion of key conditions. Three messages have the same conditions, each with its own
+//! generated type.
 
 use super::{ParseError, value};
 use crate::ids::Seq;

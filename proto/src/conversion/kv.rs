@@ -1,4 +1,5 @@
-//! `kv.proto`, the unary calls that change no key: reads, pages, sessions, routes.
+//! Conversion of the unary calls for reads, scans, range deletions, sessions and routes
+//! (`kv.proto`).
 
 use bytes::Bytes;
 
@@ -24,10 +25,10 @@ impl From<Header> for wire::RequestHeader {
     }
 }
 
-/// Reads the cluster id of a request; absent is allowed from clients.
+/// Parses the cluster ID of a request. Clients may leave it empty.
 ///
 /// # Errors
-/// Bytes that are no cluster id.
+/// The ID is neither empty nor 16 bytes long.
 pub fn cluster_id(bytes: &[u8]) -> Result<Option<ClusterId>, ParseError> {
     if bytes.is_empty() {
         return Ok(None);
@@ -42,7 +43,7 @@ pub(super) fn header(from: Option<wire::RequestHeader>) -> Result<Header, ParseE
     if from.hops > 1 {
         return Err(ParseError::Invalid {
             field: "hops",
-            why: format!("{} hops; a request is forwarded once at most", from.hops),
+            why: format!("{} hops; a request is forwarded at most once", from.hops),
         });
     }
     Ok(Header {
@@ -128,9 +129,9 @@ impl TryFrom<wire::GetRequest> for GetCall {
 }
 
 impl From<GetResponse> for wire::GetResponse {
-    fn from(answer: GetResponse) -> Self {
-        let found = answer.row.is_some();
-        let row = answer.row.unwrap_or(Row {
+    fn from(response: GetResponse) -> Self {
+        let found = response.row.is_some();
+        let row = response.row.unwrap_or(Row {
             value: Bytes::new(),
             version: Seq::ZERO,
             ttl: None,
@@ -140,9 +141,9 @@ impl From<GetResponse> for wire::GetResponse {
             value: row.value,
             version: row.version.get(),
             ttl_ms: left_ms(row.ttl),
-            shard_id: answer.shard.get(),
-            applied_seq: answer.freshness.applied.get(),
-            lag_ms: answer.freshness.lag_ms,
+            shard_id: response.shard.get(),
+            applied_seq: response.freshness.applied.get(),
+            lag_ms: response.freshness.lag_ms,
         }
     }
 }
@@ -212,7 +213,7 @@ impl TryFrom<wire::DeleteRangeRequest> for DeleteRangeCall {
         if range == KeyRange::all() && !from.every_key {
             return Err(ParseError::Invalid {
                 field: "start_key",
-                why: "without it and `end_key` that is every key there is; set `every_key` if it is meant".into(),
+                why: "without `start_key` or `end_key` the range covers all keys; set `every_key` to confirm".into(),
             });
         }
         Ok(Self {
@@ -222,10 +223,10 @@ impl TryFrom<wire::DeleteRangeRequest> for DeleteRangeCall {
     }
 }
 
-/// Each key of the request, as a read of its own.
+/// Splits a `GetMany` request into one read per key.
 ///
 /// # Errors
-/// As for one key; or there are too many.
+/// A key or the header is invalid, or there are too many keys.
 pub fn get_calls(from: wire::GetManyRequest) -> Result<Vec<GetCall>, ParseError> {
     let header = header(from.header)?;
     let stale = from.stale.map(StaleBound::from);
@@ -240,7 +241,7 @@ pub fn get_calls(from: wire::GetManyRequest) -> Result<Vec<GetCall>, ParseError>
     calls.collect()
 }
 
-/// A bound of a range may be one byte longer than a key: "just after this key".
+/// Checks a range bound. It may be one byte longer than a key, to express "just after this key".
 pub(super) fn bound(field: &'static str, key: Bytes) -> Result<Bytes, ParseError> {
     bounded(field, key, limits::KEY_BYTES_MAX + 1)
 }

@@ -1,7 +1,7 @@
-//! The one place that knows both the wire types and ours: it parses, bounds and refuses.
+//! Conversion between wire types and domain types, with validation of all untrusted input.
 //!
-//! Bytes from outside are only ever looked at here. Nothing in it panics, and what
-//! it lets through is well formed and within `limits`.
+//! This is the only module that parses external messages. It must not panic, and every value that
+//! it returns is well formed and within `limits`.
 
 pub mod batch;
 pub mod chain;
@@ -22,47 +22,47 @@ use crate::config::ConfigError;
 use crate::ids::IdError;
 use crate::limits;
 
-/// Why a message was refused.
+/// The reason why a message is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ParseError {
-    /// A part that every such message has is missing, or of a kind that this version does not know.
-    #[error("`{0}` is missing or unknown: does the sender run a newer version?")]
+    /// A required field is missing, or has a variant that this release does not know.
+    #[error("`{0}` is missing or unknown; the sender may run a newer release")]
     Missing(&'static str),
-    /// Too many bytes.
-    #[error("`{field}` takes {bytes} bytes; at most {max} are allowed")]
+    /// A field has too many bytes.
+    #[error("`{field}` has {bytes} bytes; at most {max} are allowed")]
     TooLong {
         /// The field.
         field: &'static str,
-        /// Its length.
+        /// The field's length in bytes.
         bytes: usize,
         /// The limit.
         max: usize,
     },
-    /// Too many elements.
+    /// A repeated field has too many elements.
     #[error("`{field}` has {count} elements; at most {max} are allowed")]
     TooMany {
         /// The field.
         field: &'static str,
-        /// How many it has.
+        /// The number of elements.
         count: usize,
         /// The limit.
         max: usize,
     },
-    /// A value that makes no sense in its place.
-    #[error("`{field}` is refused: {why}")]
+    /// A field has an invalid value.
+    #[error("`{field}` is invalid: {why}")]
     Invalid {
         /// The field.
         field: &'static str,
-        /// What is wrong with it.
+        /// A description of the problem.
         why: String,
     },
-    /// An id of the wrong length.
+    /// An ID has the wrong length.
     #[error(transparent)]
     Id(#[from] IdError),
-    /// A batch that breaks a limit, or is none.
+    /// A batch is invalid.
     #[error(transparent)]
     Batch(#[from] BatchError),
-    /// A configuration that no master would make.
+    /// A configuration is invalid.
     #[error(transparent)]
     Config(#[from] ConfigError),
 }

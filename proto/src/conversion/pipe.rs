@@ -1,4 +1,4 @@
-//! `kv.proto`, the pipe: calls and answers that travel in frames.
+//! Conversion of the calls and responses on a pipe, through the generated types (`kv.proto`).
 
 use std::time::Duration;
 
@@ -53,7 +53,7 @@ impl From<Call> for wire::Request {
     }
 }
 
-/// In whole milliseconds, at least one: zero would leave the deadline to the node.
+/// Converts to whole milliseconds, at least one, because zero selects the node's default.
 fn timeout_ms(timeout: Duration) -> u32 {
     u32::try_from(timeout.as_millis())
         .unwrap_or(u32::MAX)
@@ -139,11 +139,11 @@ fn parse_write_op(op: wire::request::Op) -> Result<WriteOp, ParseError> {
     })
 }
 
-/// The answer to `id`, for a frame.
+/// Converts the response to request `id` to its wire type.
 #[must_use]
-pub fn response(id: CallId, answer: CallResponse) -> wire::Response {
+pub fn response(id: CallId, response: CallResponse) -> wire::Response {
     use wire::response::Result as Wire;
-    let result = match answer {
+    let result = match response {
         CallResponse::Row { row, freshness } => Wire::Row(wire::PipeRow {
             value: row.value,
             version: row.version.get(),
@@ -164,10 +164,10 @@ pub fn response(id: CallId, answer: CallResponse) -> wire::Response {
     }
 }
 
-/// Reads an answer from a frame.
+/// Parses the result of a response.
 ///
 /// # Errors
-/// The answer's parts break a limit, or its kind is not known. Whether the request was executed is then not known either.
+/// The result exceeds a limit or is of an unknown kind. The request may then have been executed.
 pub fn parse_response(result: Option<wire::response::Result>) -> Result<CallResponse, ParseError> {
     use wire::response::Result as Wire;
     Ok(match result.ok_or(ParseError::Missing("result"))? {

@@ -1,4 +1,4 @@
-//! Comparisons of copies and rows for repairs, on the wire.
+//! Conversion of the anti-entropy messages: replica comparison and row repair (`chain.proto`).
 
 use bytes::Bytes;
 
@@ -10,7 +10,7 @@ use crate::repair::{CompareCall, Comparison, FetchRowCall, FetchedRow, ReplicaRe
 use crate::{limits, wire};
 
 impl CompareCall {
-    /// The request, in the name of a cluster.
+    /// Converts the call to a wire request for `cluster`.
     #[must_use]
     pub fn to_wire(self, cluster: ClusterId) -> wire::CompareRequest {
         wire::CompareRequest {
@@ -29,10 +29,10 @@ impl TryFrom<wire::CompareRequest> for CompareCall {
     type Error = ParseError;
 
     fn try_from(from: wire::CompareRequest) -> Result<Self, ParseError> {
-        // One byte more: the end may be the key behind the longest one.
+        // A bound may be one byte longer than a key, to follow the longest possible key.
         let end = bounded("end_key", from.end_key, limits::KEY_BYTES_MAX + 1)?;
         Ok(Self {
-            of: copy_of(from.shard_id, from.epoch, from.as_of_seq),
+            of: replica_ref(from.shard_id, from.epoch, from.as_of_seq),
             range: KeyRange {
                 start: bounded("start_key", from.start_key, limits::KEY_BYTES_MAX + 1)?,
                 end: (!end.is_empty()).then_some(end),
@@ -43,23 +43,23 @@ impl TryFrom<wire::CompareRequest> for CompareCall {
 }
 
 impl From<Comparison> for wire::CompareResponse {
-    fn from(compared: Comparison) -> Self {
-        let row = |(key, print): (Bytes, RowDigest)| wire::RowPrint {
+    fn from(comparison: Comparison) -> Self {
+        let row = |(key, digest): (Bytes, RowDigest)| wire::RowPrint {
             key,
-            version: print.version.get(),
-            sum: print.sum,
-            damaged: print.damaged,
+            version: digest.version.get(),
+            sum: digest.sum,
+            damaged: digest.damaged,
         };
         Self {
-            applied_seq: compared.applied.get(),
-            same: compared.rows.is_none(),
-            rows: compared
+            applied_seq: comparison.applied.get(),
+            same: comparison.rows.is_none(),
+            rows: comparison
                 .rows
                 .unwrap_or_default()
                 .into_iter()
                 .map(row)
                 .collect(),
-            vouches: compared.vouches,
+            vouches: comparison.vouches,
         }
     }
 }
@@ -69,12 +69,12 @@ impl TryFrom<wire::CompareResponse> for Comparison {
 
     fn try_from(from: wire::CompareResponse) -> Result<Self, ParseError> {
         let row = |row: wire::RowPrint| {
-            let print = RowDigest {
+            let digest = RowDigest {
                 version: Seq::new(row.version),
                 sum: row.sum,
                 damaged: row.damaged,
             };
-            Ok((bounded("key", row.key, limits::KEY_BYTES_MAX)?, print))
+            Ok((bounded("key", row.key, limits::KEY_BYTES_MAX)?, digest))
         };
         let rows = counted("rows", from.rows, 2 * limits::SCAN_PAGE_ROWS_MAX)?;
         let rows = rows
@@ -90,7 +90,7 @@ impl TryFrom<wire::CompareResponse> for Comparison {
 }
 
 impl FetchRowCall {
-    /// The request, in the name of a cluster.
+    /// Converts the call to a wire request for `cluster`.
     #[must_use]
     pub fn to_wire(self, cluster: ClusterId) -> wire::FetchRowRequest {
         wire::FetchRowRequest {
@@ -108,7 +108,7 @@ impl TryFrom<wire::FetchRowRequest> for FetchRowCall {
 
     fn try_from(from: wire::FetchRowRequest) -> Result<Self, ParseError> {
         Ok(Self {
-            of: copy_of(from.shard_id, from.epoch, from.as_of_seq),
+            of: replica_ref(from.shard_id, from.epoch, from.as_of_seq),
             key: bounded("key", from.key, limits::KEY_BYTES_MAX)?,
         })
     }
@@ -134,7 +134,7 @@ impl TryFrom<wire::FetchRowResponse> for FetchedRow {
     }
 }
 
-const fn copy_of(shard: u64, epoch: u64, as_of: u64) -> ReplicaRef {
+const fn replica_ref(shard: u64, epoch: u64, as_of: u64) -> ReplicaRef {
     ReplicaRef {
         shard: ShardId::new(shard),
         epoch: Epoch::new(epoch),
@@ -148,10 +148,10 @@ mod tests {
     use crate::ids::LogTime;
     use crate::message::StateRow;
 
-    const OF: ReplicaRef = copy_of(3, 4, 5);
+    const OF: ReplicaRef = replica_ref(3, 4, 5);
 
     #[test]
-    fn comparisons_and_rows_come_back_unchanged() {
+    fn comparisons_and_rows_round_trip() {
         let cluster = ClusterId::new(7);
         for end in [None, Some(Bytes::from_static(b"z"))] {
             let start = Bytes::from_static(b"a");
@@ -165,7 +165,7 @@ mod tests {
                 Ok(call)
             );
         }
-        let print = RowDigest {
+        let digest = RowDigest {
             version: Seq::new(1),
             sum: 2,
             damaged: true,
@@ -173,17 +173,17 @@ mod tests {
         for rows in [
             None,
             Some(vec![]),
-            Some(vec![(Bytes::from_static(b"k"), print)]),
+            Some(vec![(Bytes::from_static(b"k"), digest)]),
         ] {
             let applied = Seq::new(8);
             let vouches = rows.is_none();
-            let compared = Comparison {
+            let comparison = Comparison {
                 applied,
                 rows,
                 vouches,
             };
-            let wire = wire::CompareResponse::from(compared.clone());
-            assert_eq!(Comparison::try_from(wire), Ok(compared));
+            let wire = wire::CompareResponse::from(comparison.clone());
+            assert_eq!(Comparison::try_from(wire), Ok(comparison));
         }
         let row = StateRow {
             key: Bytes::from_static(b"k"),

@@ -1,4 +1,4 @@
-//! `kv.proto`, the part on watches.
+//! Conversion of watch requests and responses (`kv.proto`).
 
 use super::kv::{bound, header};
 use super::write::{found_row, parse_found_row};
@@ -55,7 +55,7 @@ impl TryFrom<wire::WatchRequest> for WatchCall {
             Some(_) if !after.is_empty() => {
                 return Err(ParseError::Invalid {
                     field: "after_seq",
-                    why: "positions are given as well".into(),
+                    why: "it cannot be combined with `after`".into(),
                 });
             }
             Some(seq) => WatchFrom::Seq(Seq::new(seq)),

@@ -1,4 +1,4 @@
-//! `kv.proto`, the unary calls that change keys, and what they are answered.
+//! Conversion of the unary write calls and their responses (`kv.proto`).
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use crate::ids::{Seq, SessionId, ShardId};
 use crate::op::{Expect, Outcome, Row, WriteOp};
 use crate::{limits, wire};
 
-/// A change of one key, as the request of the call it travels by.
+/// A single-key write as the wire request of the matching `Kv` method.
 #[derive(Clone, Debug, PartialEq)]
 pub enum UnaryWrite {
     /// For `Kv.Put`.
@@ -140,23 +140,23 @@ impl TryFrom<wire::AppendRequest> for WriteCall {
     }
 }
 
-/// A unary write as it comes in: one that gives a time to live, or reads what was there, is a batch.
+/// A parsed unary write. A write that sets a TTL or returns the previous row becomes a batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WriteOrBatch {
-    /// A change of one key.
+    /// A plain write to one key.
     Write(WriteCall),
-    /// Several changes, or one with more to it.
+    /// A batch, or a single write with options.
     Batch(BatchCall),
 }
 
-/// What a unary write may ask for besides its change.
+/// The options of a unary write that only a batch can express.
 #[derive(Clone, Copy)]
-struct More {
+struct WriteOptions {
     ttl: Option<Duration>,
     previous_wanted: bool,
 }
 
-impl More {
+impl WriteOptions {
     fn new(ttl_ms: u64, previous_wanted: bool) -> Self {
         Self {
             ttl: ttl(ttl_ms),
@@ -164,8 +164,8 @@ impl More {
         }
     }
 
-    /// `call` with this.
-    fn add_to(self, call: WriteCall) -> Result<WriteOrBatch, ParseError> {
+    /// Applies the options to `call`, converting it to a batch if any is set.
+    fn apply_to(self, call: WriteCall) -> Result<WriteOrBatch, ParseError> {
         if self.ttl.is_none() && !self.previous_wanted {
             return Ok(WriteOrBatch::Write(call));
         }
@@ -188,7 +188,8 @@ impl More {
                 ChangeOp::Put { value, ttl }
             }
             WriteOp::Delete => {
-                // For a retry only the outcome is kept, and no row: it has to say whether the key existed.
+                // A retry gets only the stored outcome and no row, so the outcome must show whether
+                // the key existed.
                 let (key, expect) = (key.clone(), Expect::Present);
                 batch.conditions.push(Condition { key, expect });
                 ChangeOp::Delete
@@ -210,8 +211,8 @@ impl TryFrom<wire::PutRequest> for WriteOrBatch {
     type Error = ParseError;
 
     fn try_from(from: wire::PutRequest) -> Result<Self, ParseError> {
-        let more = More::new(from.ttl_ms, from.previous_wanted);
-        more.add_to(from.try_into()?)
+        let options = WriteOptions::new(from.ttl_ms, from.previous_wanted);
+        options.apply_to(from.try_into()?)
     }
 }
 
@@ -219,8 +220,8 @@ impl TryFrom<wire::CompareAndSwapRequest> for WriteOrBatch {
     type Error = ParseError;
 
     fn try_from(from: wire::CompareAndSwapRequest) -> Result<Self, ParseError> {
-        let more = More::new(from.ttl_ms, from.previous_wanted);
-        more.add_to(from.try_into()?)
+        let options = WriteOptions::new(from.ttl_ms, from.previous_wanted);
+        options.apply_to(from.try_into()?)
     }
 }
 
@@ -228,8 +229,8 @@ impl TryFrom<wire::DeleteRequest> for WriteOrBatch {
     type Error = ParseError;
 
     fn try_from(from: wire::DeleteRequest) -> Result<Self, ParseError> {
-        let more = More::new(0, from.previous_wanted);
-        more.add_to(from.try_into()?)
+        let options = WriteOptions::new(0, from.previous_wanted);
+        options.apply_to(from.try_into()?)
     }
 }
 
@@ -367,16 +368,16 @@ impl TryFrom<wire::Outcome> for Outcome {
 fn condition(number: i64) -> Result<u16, ParseError> {
     u16::try_from(number).map_err(|_| ParseError::Invalid {
         field: "outcome.number",
-        why: format!("{number} is the number of no condition"),
+        why: format!("{number} is not a valid condition index"),
     })
 }
 
 impl From<WriteResponse> for wire::WriteResponse {
-    fn from(answer: WriteResponse) -> Self {
-        let found = answer.found.map_or(Vec::new(), <[_]>::into_vec);
+    fn from(response: WriteResponse) -> Self {
+        let found = response.found.map_or(Vec::new(), <[_]>::into_vec);
         Self {
-            shard_id: answer.shard.get(),
-            outcome: Some(answer.outcome.into()),
+            shard_id: response.shard.get(),
+            outcome: Some(response.outcome.into()),
             found: found.into_iter().map(found_row).collect(),
         }
     }

@@ -1,4 +1,4 @@
-//! Outcomes as records and the results of sessions hold them.
+//! The encoding of outcomes in log records and session slots.
 
 use bytes::{Buf, BufMut};
 
@@ -7,7 +7,7 @@ use super::{RecordError, put_varint};
 use crate::ids::{Seq, SessionId};
 use crate::op::Outcome;
 
-/// Appends an outcome's encoding; also used for the results that sessions keep.
+/// Appends the encoding of `outcome` to `out`.
 pub fn encode_outcome(outcome: &Outcome, out: &mut impl BufMut) {
     match *outcome {
         Outcome::Written { version } => {
@@ -53,10 +53,10 @@ pub fn encode_outcome(outcome: &Outcome, out: &mut impl BufMut) {
     }
 }
 
-/// Reads an outcome's encoding.
+/// Decodes an outcome.
 ///
 /// # Errors
-/// An unknown kind, or bytes that end early.
+/// The kind is unknown, or the input is truncated.
 #[inline]
 pub fn decode_outcome(from: &mut impl Buf) -> Result<Outcome, RecordError> {
     Ok(match get_u8(from)? {
@@ -76,7 +76,7 @@ pub fn decode_outcome(from: &mut impl Buf) -> Result<Outcome, RecordError> {
         5 => {
             let version = Seq::new(get_varint(from)?);
             if from.remaining() < 8 {
-                return Err(RecordError::Malformed("cut short"));
+                return Err(RecordError::Malformed("truncated"));
             }
             Outcome::Incremented {
                 version,
@@ -103,14 +103,14 @@ pub fn decode_outcome(from: &mut impl Buf) -> Result<Outcome, RecordError> {
                 actual,
             }
         }
-        _ => return Err(RecordError::Malformed("of an unknown outcome")),
+        _ => return Err(RecordError::Malformed("unknown outcome")),
     })
 }
 
-/// A condition that did not hold, and its key's version.
+/// Decodes the index of a failed condition and its key's version.
 fn decode_condition(from: &mut impl Buf) -> Result<(u16, Option<Seq>), RecordError> {
     let condition = u16::try_from(get_varint(from)?)
-        .map_err(|_| RecordError::Malformed("naming an impossible condition"))?;
+        .map_err(|_| RecordError::Malformed("condition index out of range"))?;
     let actual = Seq::new(get_varint(from)?);
     Ok((condition, (actual != Seq::ZERO).then_some(actual)))
 }

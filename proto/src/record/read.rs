@@ -1,7 +1,7 @@
-//! Reading a group where it lies.
+//! Zero-copy decoding of groups.
 //!
-//! Every member reads every record, and most of them need no more than its session and its keys. So nothing is
-//! allocated, copied or counted until somebody asks for an [`Effect`].
+//! Every member reads every record, but usually needs only its session and keys. Nothing is
+//! allocated, copied or reference-counted until a caller requests an [`Effect`].
 
 use bytes::Buf;
 
@@ -9,7 +9,7 @@ use super::{
     AppendDelta, Effect, Group, NewValue, Record, RecordError, SessionChange, decode_outcome,
 };
 use super::{
-    CLOSES_SESSION, EFFECT_EXPIRES, EFFECT_LONGER, EFFECT_VALUE, HAS_REQUEST, OPENS_SESSION,
+    CLOSES_SESSION, EFFECT_APPEND, EFFECT_EXPIRES, EFFECT_VALUE, HAS_REQUEST, OPENS_SESSION,
 };
 use crate::ids::{LogTime, RequestNo, Seq, SessionId, SlotNo};
 use crate::limits;
@@ -18,47 +18,47 @@ use crate::op::{Outcome, RequestId};
 /// A [`Record`] without its effects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Header {
-    /// The replicated clock at the head when it decided.
+    /// The log time at which the head executed the request.
     pub at: LogTime,
-    /// The request that it answers, if it came in a session.
+    /// The request's ID, if it ran in a session.
     pub request: Option<RequestId>,
-    /// What the client is told.
+    /// The outcome returned to the client.
     pub outcome: Outcome,
-    /// A session that it opens or closes.
+    /// The session that the record opens or closes.
     pub session: SessionChange,
 }
 
-/// A record inside its group.
+/// A record borrowed from its group.
 #[derive(Clone, Copy, Debug)]
 pub struct RecordView<'a> {
-    /// Its position in the log.
+    /// The record's position in the log.
     pub seq: Seq,
-    /// All of it but its effects.
+    /// The record without its effects.
     pub header: Header,
     group: &'a Group,
     effects: &'a [u8],
-    /// Where the record ends in the group's bytes.
+    /// The offset of the record's end in the group's bytes.
     end: usize,
 }
 
-/// Where an effect lies in the bytes of its group.
+/// The offset of an effect in its group's bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct EffectAt(u32);
 
 impl Group {
-    /// Whether the bytes are `count()` whole records, each within its limits.
+    /// Checks that the group consists of exactly `count()` valid records within their limits.
     ///
     /// # Errors
-    /// The first thing that is wrong with them.
+    /// Returns the first problem found.
     pub fn check(&self) -> Result<(), RecordError> {
         if self.last < self.first || self.first == Seq::ZERO {
-            return Err(RecordError::Malformed("numbered backwards"));
+            return Err(RecordError::Malformed("invalid seq range"));
         }
         let (bytes, max) = (self.records.len(), limits::GROUP_BYTES_MAX);
         if bytes > max {
             return Err(RecordError::TooLarge { bytes, max });
         }
-        // A record takes at least a few bytes: a count beyond the bytes is a lie.
+        // Every record takes at least one byte, so a larger count is invalid.
         if self.count() > bytes as u64 {
             return Err(RecordError::Malformed("missing"));
         }
@@ -74,7 +74,8 @@ impl Group {
         check_end(rest)
     }
 
-    /// The records of a group that has passed [`Group::check`], in order; of any other, those that can be read.
+    /// Returns the records in order. Stops at the first malformed record if the group has not
+    /// passed [`Group::check`].
     #[inline]
     pub fn views(&self) -> impl Iterator<Item = RecordView<'_>> {
         let mut rest = &self.records[..];
@@ -108,23 +109,23 @@ impl Group {
         Ok(self.views().map(|view| (view.seq, whole(view))).collect())
     }
 
-    /// The effect at a place that [`RecordView::keys`] named for this group.
+    /// Returns the effect at an offset that [`RecordView::keys`] returned for this group.
     #[must_use]
     pub fn effect_at(&self, at: EffectAt) -> Option<Effect> {
         let found = get_effect(&mut self.records.get(at.0 as usize..)?);
         Some(found.ok()?.shared_with(self))
     }
 
-    /// Its key alone.
+    /// Returns only the key of the effect at `at`.
     #[must_use]
     pub fn key_at(&self, at: EffectAt) -> Option<&[u8]> {
-        let mut behind_flags = self.records.get(at.0 as usize + 1..)?;
-        get_bytes(&mut behind_flags, limits::KEY_BYTES_MAX).ok()
+        let mut after_flags = self.records.get(at.0 as usize + 1..)?;
+        get_bytes(&mut after_flags, limits::KEY_BYTES_MAX).ok()
     }
 }
 
 impl<'a> RecordView<'a> {
-    /// The keys that it changes, and where each one's effect lies.
+    /// Returns the changed keys, each with the offset of its effect.
     #[inline]
     pub fn keys(&self) -> impl Iterator<Item = (&'a [u8], EffectAt)> + use<'a> {
         let (mut rest, end) = (self.effects, self.end);
@@ -134,7 +135,7 @@ impl<'a> RecordView<'a> {
         })
     }
 
-    /// What it changes; keys and values share the group's memory.
+    /// Returns the effects. Keys and values share the group's memory.
     #[inline]
     pub fn effects(&self) -> impl Iterator<Item = Effect> + use<'a> {
         let (mut rest, group) = (self.effects, self.group);
@@ -153,12 +154,12 @@ impl From<&Record> for Header {
     }
 }
 
-/// An [`Effect`] inside its group.
+/// An [`Effect`] borrowed from its group.
 struct EffectView<'a> {
     key: &'a [u8],
-    /// The value, or its new end; `None` for a tombstone.
+    /// The value or the appended suffix; `None` for a tombstone.
     bytes: Option<&'a [u8]>,
-    /// Version and length of what a new end follows.
+    /// The version and length of an append's base value.
     base: Option<(Seq, u32)>,
     expires: Option<LogTime>,
 }
@@ -183,7 +184,7 @@ impl EffectView<'_> {
     }
 }
 
-/// The bytes of the next record.
+/// Returns the bytes of the next record.
 #[inline]
 pub(super) fn get_record<'a>(from: &mut &'a [u8]) -> Result<&'a [u8], RecordError> {
     get_bytes(from, usize::MAX)
@@ -193,7 +194,7 @@ pub(super) fn get_record<'a>(from: &mut &'a [u8]) -> Result<&'a [u8], RecordErro
 fn get_header(from: &mut &[u8]) -> Result<Header, RecordError> {
     let flags = get_u8(from)?;
     if flags & !(HAS_REQUEST | OPENS_SESSION | CLOSES_SESSION) != 0 {
-        return Err(RecordError::Malformed("of an unknown kind"));
+        return Err(RecordError::Malformed("unknown record flags"));
     }
     let at = LogTime::new(get_varint(from)?);
     let request = if flags & HAS_REQUEST != 0 {
@@ -201,7 +202,7 @@ fn get_header(from: &mut &[u8]) -> Result<Header, RecordError> {
             session: SessionId::new(get_varint(from)?),
             slot: SlotNo::new(
                 u16::try_from(get_varint(from)?)
-                    .map_err(|_| RecordError::Malformed("naming an impossible slot"))?,
+                    .map_err(|_| RecordError::Malformed("slot out of range"))?,
             ),
             no: RequestNo::new(get_varint(from)?),
         })
@@ -213,9 +214,7 @@ fn get_header(from: &mut &[u8]) -> Result<Header, RecordError> {
         OPENS_SESSION => SessionChange::Open,
         CLOSES_SESSION => SessionChange::Close(SessionId::new(get_varint(from)?)),
         _ => {
-            return Err(RecordError::Malformed(
-                "opening and closing a session at once",
-            ));
+            return Err(RecordError::Malformed("both opens and closes a session"));
         }
     };
     Ok(Header {
@@ -229,22 +228,26 @@ fn get_header(from: &mut &[u8]) -> Result<Header, RecordError> {
 #[inline(always)]
 fn get_effect<'a>(from: &mut &'a [u8]) -> Result<EffectView<'a>, RecordError> {
     let flags = get_u8(from)?;
-    if flags & !(EFFECT_VALUE | EFFECT_EXPIRES | EFFECT_LONGER) != 0 {
-        return Err(RecordError::Malformed("of an unknown effect"));
+    if flags & !(EFFECT_VALUE | EFFECT_EXPIRES | EFFECT_APPEND) != 0 {
+        return Err(RecordError::Malformed("unknown effect flags"));
     }
     let key = get_bytes(from, limits::KEY_BYTES_MAX)?;
-    let (bytes, base) = match flags & (EFFECT_VALUE | EFFECT_LONGER) {
+    let (bytes, base) = match flags & (EFFECT_VALUE | EFFECT_APPEND) {
         0 => (None, None),
         EFFECT_VALUE => (Some(get_bytes(from, limits::VALUE_BYTES_MAX)?), None),
-        EFFECT_LONGER => {
+        EFFECT_APPEND => {
             let (base, base_bytes) = (Seq::new(get_varint(from)?), get_varint(from)?);
             let suffix = get_bytes(from, limits::VALUE_BYTES_MAX)?;
             (
                 Some(suffix),
-                Some((base, check_longer(base_bytes, suffix)?)),
+                Some((base, check_append(base_bytes, suffix)?)),
             )
         }
-        _ => return Err(RecordError::Malformed("whole and longer at once")),
+        _ => {
+            return Err(RecordError::Malformed(
+                "effect is both a value and an append",
+            ));
+        }
     };
     let expires = match flags & EFFECT_EXPIRES {
         0 => None,
@@ -258,8 +261,8 @@ fn get_effect<'a>(from: &mut &'a [u8]) -> Result<EffectView<'a>, RecordError> {
     })
 }
 
-/// The length of a value's beginning, if the whole of it is within its limit.
-fn check_longer(base_bytes: u64, suffix: &[u8]) -> Result<u32, RecordError> {
+/// Returns the length of an append's base value, if the resulting value is within its limit.
+fn check_append(base_bytes: u64, suffix: &[u8]) -> Result<u32, RecordError> {
     let bytes = usize::try_from(base_bytes).unwrap_or(usize::MAX);
     let (bytes, max) = (bytes.saturating_add(suffix.len()), limits::VALUE_BYTES_MAX);
     match u32::try_from(base_bytes) {
@@ -271,14 +274,14 @@ fn check_longer(base_bytes: u64, suffix: &[u8]) -> Result<u32, RecordError> {
 const fn check_end(rest: &[u8]) -> Result<(), RecordError> {
     match rest {
         [] => Ok(()),
-        _ => Err(RecordError::Malformed("followed by stray bytes")),
+        _ => Err(RecordError::Malformed("trailing bytes")),
     }
 }
 
 #[inline(always)]
 pub(super) fn get_u8(from: &mut impl Buf) -> Result<u8, RecordError> {
     let byte = from.chunk().first().copied();
-    let byte = byte.ok_or(RecordError::Malformed("cut short"))?;
+    let byte = byte.ok_or(RecordError::Malformed("truncated"))?;
     from.advance(1);
     Ok(byte)
 }
@@ -289,7 +292,7 @@ pub(crate) fn get_varint(from: &mut impl Buf) -> Result<u64, RecordError> {
     loop {
         let byte = get_u8(from)?;
         if shift == 63 && byte > 1 {
-            return Err(RecordError::Malformed("numbered beyond 64 bits"));
+            return Err(RecordError::Malformed("varint exceeds 64 bits"));
         }
         n |= u64::from(byte & 0x7f) << shift;
         if byte & 0x80 == 0 {
@@ -306,5 +309,5 @@ fn get_bytes<'a>(from: &mut &'a [u8], max: usize) -> Result<&'a [u8], RecordErro
         return Err(RecordError::TooLarge { bytes, max });
     }
     from.split_off(..bytes)
-        .ok_or(RecordError::Malformed("cut short"))
+        .ok_or(RecordError::Malformed("truncated"))
 }

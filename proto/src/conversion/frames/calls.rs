@@ -1,4 +1,4 @@
-//! From a client to a node.
+//! In-place encoding and decoding of request frames, from a client to a node.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -33,32 +33,33 @@ const PUT: u8 = part_key(8);
 // `SessionRef`
 const SESSION_FIELDS: [u8; 3] = [number_key(1), number_key(2), number_key(3)];
 
-/// No less than what a call takes beside its body, in a queue or in a frame.
+/// An upper bound on the size of a call without its body, in a queue or in a frame.
 const OVERHEAD_BYTES: usize = 64;
 
-/// What a call asks for, as a [`CallBody`] that its caller keeps for another try.
+/// A borrowed [`CallBody`], so that the caller can keep the original for a retry.
 #[derive(Clone, Copy, Debug)]
 pub enum CallBodyRef<'a> {
-    /// A key's row; linearizably, unless there is a bound.
+    /// A read of one key. It is linearizable unless a bound is given.
     Get(&'a Bytes, Option<&'a StaleBound>),
-    /// Something for the head, under a session's request or at most once.
+    /// A command for the head, with a request ID if it runs in a session.
     Command(&'a Command, Option<&'a RequestId>),
 }
 
-/// The chain that a client means.
+/// The chain to which a client addresses a call.
 #[derive(Clone, Copy, Debug)]
 pub struct Route {
-    /// Its shard.
+    /// The shard.
     pub shard: ShardId,
-    /// Its epoch, as the client knows it.
+    /// The chain's epoch, as the client knows it.
     pub epoch: Epoch,
 }
 
-/// Calls that wait for a frame, encoded as far as they are known: a time-out is what is left when the frame leaves.
+/// Calls that wait to be sent. Bodies are encoded when queued; timeouts are encoded when the frame
+/// is built, because they are relative to that time.
 #[derive(Debug, Default)]
 pub struct CallQueue {
     calls: VecDeque<Queued>,
-    /// Their bodies, one behind the other, from `start` on.
+    /// The concatenated bodies, beginning at `start`.
     bodies: Vec<u8>,
     start: usize,
     bytes: usize,
@@ -69,7 +70,7 @@ struct Queued {
     id: CallId,
     route: Route,
     body_bytes: usize,
-    /// A large value, which ends the body and is not copied here.
+    /// A large value that ends the body. It is referenced, not copied.
     value: Option<Bytes>,
 }
 
@@ -103,28 +104,28 @@ impl Queued {
 }
 
 impl CallQueue {
-    /// How many wait.
+    /// Returns the number of queued calls.
     #[must_use]
     pub fn len(&self) -> usize {
         self.calls.len()
     }
 
-    /// None waits.
+    /// Returns true if no call is queued.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.calls.is_empty()
     }
 
-    /// What they take in frames, at most.
+    /// Returns an upper bound on the encoded size of the queued calls, in bytes.
     #[must_use]
     pub const fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Adds the newest call. It has to fit a frame.
-    pub fn push(&mut self, id: CallId, route: Route, ask: CallBodyRef<'_>) {
+    /// Queues a call, which must fit in one frame.
+    pub fn push(&mut self, id: CallId, route: Route, call_body: CallBodyRef<'_>) {
         let before = self.bodies.len();
-        let value = put_body(&mut self.bodies, ask);
+        let value = put_body(&mut self.bodies, call_body);
         let queued = Queued {
             id,
             route,
@@ -135,8 +136,10 @@ impl CallQueue {
         self.calls.push_back(queued);
     }
 
-    /// The oldest calls as one frame that is made `sent` after the pipe's opening. Those for which `timeout_ms` has no
-    /// time are dropped; `None` if that leaves none at all.
+    /// Removes the oldest calls and encodes them as one frame. `sent` is the time since the pipe
+    /// was opened.
+    ///
+    /// Calls for which `timeout_ms` returns `None` are dropped. Returns `None` if no call remains.
     pub fn pack(
         &mut self,
         sent: Duration,
@@ -169,9 +172,10 @@ impl CallQueue {
     }
 }
 
-/// Writes a request from its session on, but for a large value at its end, which is returned.
-fn put_body(out: &mut Vec<u8>, ask: CallBodyRef<'_>) -> Option<Bytes> {
-    match ask {
+/// Encodes the session, key and operation of a request. A large trailing value is returned instead
+/// of copied.
+fn put_body(out: &mut Vec<u8>, call_body: CallBodyRef<'_>) -> Option<Bytes> {
+    match call_body {
         CallBodyRef::Get(key, None) => {
             open_part(out, KEY, key.len());
             out.extend_from_slice(key);
@@ -199,13 +203,13 @@ fn put_body(out: &mut Vec<u8>, ask: CallBodyRef<'_>) -> Option<Bytes> {
             }
             out.extend_from_slice(value);
         }
-        _ => put_any_body(out, ask),
+        _ => put_body_generic(out, call_body),
     }
     None
 }
 
-fn put_any_body(out: &mut Vec<u8>, ask: CallBodyRef<'_>) {
-    let body = match ask {
+fn put_body_generic(out: &mut Vec<u8>, call_body: CallBodyRef<'_>) {
+    let body = match call_body {
         CallBodyRef::Get(key, stale) => CallBody::Get {
             key: key.clone(),
             stale: stale.copied(),
@@ -215,7 +219,7 @@ fn put_any_body(out: &mut Vec<u8>, ask: CallBodyRef<'_>) {
             command: command.clone(),
         },
     };
-    // Zeros are not written.
+    // Zero fields are not encoded, so this writes only the body.
     let call = Call {
         id: CallId::new(0),
         shard: ShardId::ZERO,
@@ -226,7 +230,7 @@ fn put_any_body(out: &mut Vec<u8>, ask: CallBodyRef<'_>) {
     wire::Request::from(call).encode_raw(out);
 }
 
-/// The calls of a frame that came. Their keys and values share its memory.
+/// An iterator over the calls in a received frame. Keys and values share the frame's memory.
 #[derive(Debug)]
 pub struct Calls<'a> {
     frame: &'a Bytes,
@@ -234,12 +238,12 @@ pub struct Calls<'a> {
 }
 
 impl<'a> Calls<'a> {
-    /// What a frame says beside its calls, and these.
+    /// Splits a frame into its header fields and its calls.
     ///
     /// # Errors
-    /// It is no `PipeRequest`, or has too many calls or parts; none of them was looked at.
+    /// The frame is not a `PipeRequest`, or has too many calls or parts. No call has been parsed.
     pub fn of(frame: &'a Bytes) -> Result<(wire::PipeRequest, Self), ParseError> {
-        // A part takes two bytes at least.
+        // A part takes at least two bytes.
         if frame.len() > 2 * REQUEST_PARTS_MAX {
             check_parts::<wire::PipeRequest>(frame).map_err(|why| unreadable(why.message()))?;
         }
@@ -266,9 +270,9 @@ impl Iterator for Calls<'_> {
     #[inline]
     fn next(&mut self) -> Option<FrameItem<Call>> {
         let request = self.requests.next()?;
-        Some(match usual_call(self.frame, Fields(request)) {
+        Some(match parse_fast(self.frame, Fields(request)) {
             Some(call) => Ok((call.id, Ok(call))),
-            None => any_call(self.frame.slice_ref(request)),
+            None => parse_generic(self.frame.slice_ref(request)),
         })
     }
 
@@ -280,12 +284,12 @@ impl Iterator for Calls<'_> {
 impl ExactSizeIterator for Calls<'_> {}
 
 #[inline]
-fn usual_call(frame: &Bytes, mut fields: Fields<'_>) -> Option<Call> {
+fn parse_fast(frame: &Bytes, mut fields: Fields<'_>) -> Option<Call> {
     let (id, shard) = (fields.number(ID)?, fields.number(SHARD)?);
     let epoch = fields.number(EPOCH)?;
     let timeout_ms = u32::try_from(fields.number(TIMEOUT_MS)?).ok()?;
     let request = match fields.has(SESSION) {
-        true => Some(usual_session(Fields(fields.part()?))?),
+        true => Some(parse_session_fast(Fields(fields.part()?))?),
         false => None,
     };
     let key = fields.has(KEY).then(|| fields.part())?;
@@ -314,7 +318,7 @@ fn usual_call(frame: &Bytes, mut fields: Fields<'_>) -> Option<Call> {
 }
 
 #[inline]
-fn usual_session(mut fields: Fields<'_>) -> Option<RequestId> {
+fn parse_session_fast(mut fields: Fields<'_>) -> Option<RequestId> {
     let [session, slot, no] = SESSION_FIELDS;
     let session = wire::SessionRef {
         session_id: fields.number(session)?,
@@ -325,7 +329,7 @@ fn usual_session(mut fields: Fields<'_>) -> Option<RequestId> {
     session.try_into().ok()
 }
 
-fn any_call(request: Bytes) -> FrameItem<Call> {
+fn parse_generic(request: Bytes) -> FrameItem<Call> {
     let request = wire::Request::decode(request).map_err(unreadable)?;
     Ok((CallId::new(request.id), request.try_into()))
 }

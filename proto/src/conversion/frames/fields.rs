@@ -1,4 +1,7 @@
-//! Protobuf's fields on plain slices (<https://protobuf.dev/programming-guides/encoding/>).
+//! Protobuf field encoding on byte slices (<https://protobuf.dev/programming-guides/encoding/>).
+//!
+//! Field numbers must be below 16, so that each key is one byte. A *number* is a varint field, and
+//! a *part* is a length-delimited field.
 
 use prost::Message;
 use prost::encoding::{DecodeContext, WireType, decode_key, encoded_len_varint};
@@ -6,28 +9,28 @@ use prost::encoding::{DecodeContext, WireType, decode_key, encoded_len_varint};
 use super::{ParseError, unreadable};
 use crate::record::get_varint;
 
-/// The key of a field below 16 that holds a number.
+/// Returns the key of a varint field.
 pub(super) const fn number_key(field: u8) -> u8 {
     field << 3
 }
 
-/// The key of a field below 16 that holds bytes or a message.
+/// Returns the key of a length-delimited field.
 pub(super) const fn part_key(field: u8) -> u8 {
     field << 3 | 2
 }
 
-/// The key of a field below 16 that holds four bytes.
+/// Returns the key of a fixed 32-bit field.
 pub(super) const fn fixed_key(field: u8) -> u8 {
     field << 3 | 5
 }
 
-/// What [`put_number`] writes.
+/// Returns the number of bytes that [`put_number`] writes.
 #[inline]
 pub(super) const fn number_bytes(number: u64) -> usize {
     1 + encoded_len_varint(number)
 }
 
-/// What a field takes that holds so many bytes.
+/// Returns the encoded size of a length-delimited field with a payload of `bytes`.
 #[inline]
 pub(super) const fn part_bytes(bytes: usize) -> usize {
     number_bytes(bytes as u64) + bytes
@@ -43,24 +46,24 @@ pub(super) fn put_number(out: &mut Vec<u8>, key: u8, mut number: u64) {
     out.push(number as u8);
 }
 
-/// Begins a field whose bytes follow.
+/// Writes the key and length of a field. The caller writes the payload.
 #[inline]
 pub(super) fn open_part(out: &mut Vec<u8>, key: u8, bytes: usize) {
     put_number(out, key, bytes as u64);
 }
 
-/// What is left of a message. `None` from any of these: it is not of the usual kind.
+/// The unread rest of a message. When a method returns `None`, the fast path does not apply.
 pub(super) struct Fields<'a>(pub(super) &'a [u8]);
 
 impl<'a> Fields<'a> {
-    /// Passes the next key if it is this one.
+    /// Consumes the next key and returns true if it equals `key`.
     #[inline]
     pub(super) fn has(&mut self, key: u8) -> bool {
         let rest = self.0.strip_prefix(&[key]);
         rest.map(|rest| self.0 = rest).is_some()
     }
 
-    /// A number that is next, or left out for being 0.
+    /// Reads the varint field `key` if it is next. Otherwise returns its default, 0.
     #[inline]
     pub(super) fn number(&mut self, key: u8) -> Option<u64> {
         match self.has(key) {
@@ -69,20 +72,21 @@ impl<'a> Fields<'a> {
         }
     }
 
-    /// The bytes behind a key that was passed.
+    /// Reads the payload of a length-delimited field whose key was consumed.
     #[inline]
     pub(super) fn part(&mut self) -> Option<&'a [u8]> {
         let bytes = usize::try_from(get_varint(&mut self.0).ok()?).ok()?;
         self.0.split_off(..bytes)
     }
 
-    /// Nothing follows.
+    /// Returns `Some` if the message is fully consumed.
     #[inline]
     pub(super) fn end(self) -> Option<()> {
         self.0.is_empty().then_some(())
     }
 
-    /// The next element of a frame's list. Other fields on the way go into `others`, as prost reads them.
+    /// Returns the next element of the repeated field `list`. Other fields before it are merged
+    /// into `others` by prost.
     #[inline]
     pub(super) fn element(
         &mut self,
@@ -91,14 +95,15 @@ impl<'a> Fields<'a> {
     ) -> Result<Option<&'a [u8]>, ParseError> {
         while !self.0.is_empty() {
             if self.has(list) || self.has_or_merges(list, others)? {
-                let element = self.part().ok_or_else(|| unreadable("it is cut short"));
+                let element = self.part().ok_or_else(|| unreadable("it is truncated"));
                 return element.map(Some);
             }
         }
         Ok(None)
     }
 
-    /// A key may be written in more bytes than it needs.
+    /// Returns true if the next key is an overlong encoding of `list`. Otherwise merges the field
+    /// into `others`.
     fn has_or_merges(&mut self, list: u8, others: &mut impl Message) -> Result<bool, ParseError> {
         let (field, kind) = decode_key(&mut self.0).map_err(unreadable)?;
         if field == u32::from(list >> 3) && kind == WireType::LengthDelimited {

@@ -1,4 +1,4 @@
-//! From one node to another.
+//! In-place encoding and decoding of link frames, from one node to another.
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -28,19 +28,19 @@ const COMPLETED: u8 = part_key(6);
 const RECORDS: u8 = part_key(5);
 const CHECKSUM: u8 = fixed_key(6);
 const CHECKSUM_BYTES: usize = 1 + size_of::<u32>();
-// The numbers of each message are in fields that follow each other: these are the first of them.
+// Each message has its varint fields at consecutive field numbers, starting at these.
 const FIRST: u8 = 1;
 const FIRST_OF_COMMIT: u8 = 2;
 const FIRST_OF_FORWARD: u8 = 3;
 
-/// What one node sends another at once.
+/// A batch of messages from one node to another.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LinkFrame {
-    /// In the first frame of a stream only.
+    /// The sender's identity. Only in the first frame of a stream.
     pub open: Option<Box<LinkOpen>>,
-    /// Of any shards, in order. Without any the frame says that its sender lives.
+    /// Messages of any shards, in order. A frame without messages is a heartbeat.
     pub messages: Vec<Message>,
-    /// Now and then.
+    /// A latency probe, present in some frames.
     pub pulse: Option<wire::Pulse>,
 }
 
@@ -68,7 +68,7 @@ impl TryFrom<wire::LinkFrame> for LinkFrame {
 }
 
 impl LinkFrame {
-    /// Adds its bytes to `out`, with the checksums of its groups.
+    /// Appends the encoded frame to `out`, including the checksums of its groups.
     pub fn put(mut self, out: &mut Frame) {
         for message in std::mem::take(&mut self.messages) {
             put_message(out, message);
@@ -78,18 +78,18 @@ impl LinkFrame {
         }
     }
 
-    /// The frame in these bytes. Its records share their memory.
+    /// Decodes a frame. Its records share the memory of `frame`.
     ///
     /// # Errors
-    /// [`ParseError`]: nothing of the frame counts.
+    /// [`ParseError`] if any part is invalid. The whole frame must then be discarded.
     pub fn read(frame: &Bytes) -> Result<Self, ParseError> {
         check_parts::<wire::LinkFrame>(frame).map_err(|why| unreadable(why.message()))?;
         let (mut fields, mut others) = (Fields(frame), wire::LinkFrame::default());
         let mut messages = Vec::new();
         while let Some(message) = fields.element(MESSAGES, &mut others)? {
-            messages.push(match usual_message(frame, Fields(message)) {
+            messages.push(match parse_fast(frame, Fields(message)) {
                 Some(message) => message,
-                None => any_message(frame.slice_ref(message))?,
+                None => parse_generic(frame.slice_ref(message))?,
             });
         }
         Ok(Self {
@@ -100,12 +100,12 @@ impl LinkFrame {
 }
 
 fn put_message(frame: &mut Frame, message: Message) {
-    let place = [message.shard.get(), message.epoch.get()];
+    let header = [message.shard.get(), message.epoch.get()];
     let open = |out: &mut Vec<u8>, body, link: LinkId, bytes| {
         let link = [link.incarnation.get(), link.no];
         let bytes = part_bytes(numbers_bytes(&link)) + bytes;
-        open_part(out, MESSAGES, numbers_bytes(&place) + part_bytes(bytes));
-        put_numbers(out, FIRST, &place);
+        open_part(out, MESSAGES, numbers_bytes(&header) + part_bytes(bytes));
+        put_numbers(out, FIRST, &header);
         open_part(out, body, bytes);
         open_part(out, LINK, numbers_bytes(&link));
         put_numbers(out, FIRST, &link);
@@ -208,14 +208,14 @@ fn numbers<const N: usize>(fields: &mut Fields<'_>, first: u8) -> Option<[u64; N
     Some(numbers)
 }
 
-/// A message of numbers alone, behind a key that was passed.
+/// Reads a nested message that has only varint fields, after its key was consumed.
 fn only_numbers<const N: usize>(fields: &mut Fields<'_>) -> Option<[u64; N]> {
     let mut inner = Fields(fields.part()?);
     let numbers = numbers(&mut inner, FIRST)?;
     inner.end().map(|()| numbers)
 }
 
-fn usual_message(frame: &Bytes, mut outer: Fields<'_>) -> Option<Message> {
+fn parse_fast(frame: &Bytes, mut outer: Fields<'_>) -> Option<Message> {
     let [shard, epoch] = numbers(&mut outer, FIRST)?;
     let (shard, epoch) = (ShardId::new(shard), Epoch::new(epoch));
     let is_forward = outer.has(FORWARD);
@@ -227,11 +227,11 @@ fn usual_message(frame: &Bytes, mut outer: Fields<'_>) -> Option<Message> {
     let body = if is_forward {
         let mut groups = Vec::new();
         while fields.has(GROUPS) {
-            groups.push(usual_group(frame, shard, Fields(fields.part()?))?);
+            groups.push(parse_group_fast(frame, shard, Fields(fields.part()?))?);
         }
         let [watermark, commit] = numbers(&mut fields, FIRST_OF_FORWARD)?.map(Seq::new);
-        let round = usual_round(&mut fields, ROUND)?;
-        let completed = usual_round(&mut fields, COMPLETED)?;
+        let round = parse_round_fast(&mut fields, ROUND)?;
+        let completed = parse_round_fast(&mut fields, COMPLETED)?;
         Body::Forward(Forward {
             link,
             groups,
@@ -242,7 +242,7 @@ fn usual_message(frame: &Bytes, mut outer: Fields<'_>) -> Option<Message> {
         })
     } else {
         let [commit, received, durable] = numbers(&mut fields, FIRST_OF_COMMIT)?.map(Seq::new);
-        let round = usual_round(&mut fields, ROUND)?;
+        let round = parse_round_fast(&mut fields, ROUND)?;
         Body::Commit(CommitUp {
             link,
             commit,
@@ -255,7 +255,7 @@ fn usual_message(frame: &Bytes, mut outer: Fields<'_>) -> Option<Message> {
     fields.end().map(|()| Message { shard, epoch, body })
 }
 
-fn usual_group(frame: &Bytes, shard: ShardId, mut fields: Fields<'_>) -> Option<Group> {
+fn parse_group_fast(frame: &Bytes, shard: ShardId, mut fields: Fields<'_>) -> Option<Group> {
     let [epoch, incarnation, first_seq, last_seq] = numbers(&mut fields, FIRST)?;
     let records = frame.slice_ref(fields.has(RECORDS).then(|| fields.part())??);
     let checksum = u32::from_le_bytes(fields.has(CHECKSUM).then_some(fields.0)?.try_into().ok()?);
@@ -270,8 +270,8 @@ fn usual_group(frame: &Bytes, shard: ShardId, mut fields: Fields<'_>) -> Option<
     chain::group(shard, group).ok()
 }
 
-/// The inner `None`: it is left out.
-fn usual_round(fields: &mut Fields<'_>, key: u8) -> Option<Option<Round>> {
+/// Reads an optional round. Returns `Some(None)` if it is absent.
+fn parse_round_fast(fields: &mut Fields<'_>, key: u8) -> Option<Option<Round>> {
     if !fields.has(key) {
         return Some(None);
     }
@@ -283,7 +283,7 @@ fn usual_round(fields: &mut Fields<'_>, key: u8) -> Option<Option<Round>> {
     }))
 }
 
-fn any_message(message: Bytes) -> Result<Message, ParseError> {
+fn parse_generic(message: Bytes) -> Result<Message, ParseError> {
     wire::ShardMessage::decode(message)
         .map_err(unreadable)?
         .try_into()

@@ -1,9 +1,9 @@
-//! The frames of pipes and links, from bytes to our types and back, with no wire types in between.
+//! The in-place codec for pipe and link frames, which bypasses the generated wire types.
 //!
-//! The bytes are those of `PipeRequest` and `PipeResponse` in `kv.proto`, and of `LinkFrame` in `chain.proto`. Only the
-//! usual cases are known here: linearizable gets, puts, their answers, `Forward` and `Commit`. All others, and all that is
-//! wrong, take the way through the generated types, so that there is one meaning and one set of errors
-//! (`docs/decisions/045-frames-in-place.md`).
+//! The encoding is that of `PipeRequest` and `PipeResponse` in `kv.proto`, and of `LinkFrame` in
+//! `chain.proto`. The fast path handles only linearizable gets, puts, their responses, `Forward`
+//! and `Commit`. All other messages, and all invalid ones, fall back to the generated types, so
+//! both paths have the same semantics and errors. See `docs/internals/data-path.md`.
 
 mod calls;
 mod fields;
@@ -19,7 +19,8 @@ use crate::call::CallId;
 #[doc(hidden)]
 pub use crate::compat::conversion_frames::*;
 
-/// One call or answer of a frame, or what is wrong with it. The outer error: the frame cannot be read any further.
+/// One call or response of a frame, with its ID. The inner error affects only this item; the outer
+/// error means that the rest of the frame is unreadable.
 pub type FrameItem<T> = Result<(CallId, Result<T, ParseError>), ParseError>;
 
 #[cold]

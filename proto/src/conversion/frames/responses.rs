@@ -1,4 +1,4 @@
-//! From a node to a client.
+//! In-place encoding and decoding of response frames, from a node to a client.
 
 use bytes::Bytes;
 use prost::Message;
@@ -28,15 +28,15 @@ const VERSION: u8 = number_key(2);
 
 const WRITTEN: u64 = wire::OutcomeKind::Written as u64;
 
-/// Adds the answer to `id` to a frame.
-pub fn put_response(frame: &mut Frame, id: CallId, answer: &CallResponse) {
+/// Appends the response to request `id` to a frame.
+pub fn put_response(frame: &mut Frame, id: CallId, response: &CallResponse) {
     let open = |out: &mut Vec<u8>, result, bytes| {
         open_part(out, RESPONSES, number_bytes(id.get()) + part_bytes(bytes));
         put_number(out, ID, id.get());
         open_part(out, result, bytes);
     };
     let out = frame.plain();
-    match answer {
+    match response {
         CallResponse::Row { row, freshness }
             if row.ttl.is_none() && *freshness == Freshness::default() =>
         {
@@ -60,14 +60,14 @@ pub fn put_response(frame: &mut Frame, id: CallId, answer: &CallResponse) {
             put_number(out, VERSION, version.get());
         }
         _ => {
-            let response = pipe::response(id, answer.clone());
+            let response = pipe::response(id, response.clone());
             open_part(out, RESPONSES, response.encoded_len());
             response.encode_raw(out);
         }
     }
 }
 
-/// The answers of a frame that came. Their values share its memory.
+/// An iterator over the responses in a received frame. Values share the frame's memory.
 #[derive(Debug)]
 pub struct Responses<'a> {
     frame: &'a Bytes,
@@ -75,7 +75,7 @@ pub struct Responses<'a> {
 }
 
 impl<'a> Responses<'a> {
-    /// Nothing is read before it is asked for.
+    /// Creates the iterator. Responses are parsed lazily.
     #[must_use]
     pub fn of(frame: &'a Bytes) -> Self {
         Self { frame, rest: frame }
@@ -93,20 +93,20 @@ impl Iterator for Responses<'_> {
             Err(why) => return Some(Err(why)),
         };
         self.rest = fields.0;
-        Some(match usual_answer(self.frame, Fields(response)) {
-            Some((id, answer)) => Ok((id, Ok(answer))),
-            None => any_answer(self.frame.slice_ref(response)),
+        Some(match parse_fast(self.frame, Fields(response)) {
+            Some((id, parsed)) => Ok((id, Ok(parsed))),
+            None => parse_generic(self.frame.slice_ref(response)),
         })
     }
 }
 
 #[inline]
-fn usual_answer(frame: &Bytes, mut fields: Fields<'_>) -> Option<(CallId, CallResponse)> {
+fn parse_fast(frame: &Bytes, mut fields: Fields<'_>) -> Option<(CallId, CallResponse)> {
     let id = CallId::new(fields.number(ID)?);
     let is_row = fields.has(ROW);
     let mut result = Fields((is_row || fields.has(OUTCOME)).then(|| fields.part())??);
     fields.end()?;
-    let answer = if is_row {
+    let response = if is_row {
         let value = result.has(VALUE).then(|| result.part())?;
         let value = value.filter(|value| value.len() <= VALUE_BYTES_MAX)?;
         let row = Row {
@@ -121,10 +121,10 @@ fn usual_answer(frame: &Bytes, mut fields: Fields<'_>) -> Option<(CallId, CallRe
         let version = Seq::new(result.number(VERSION)?);
         CallResponse::Outcome(Outcome::Written { version })
     };
-    result.end().map(|()| (id, answer))
+    result.end().map(|()| (id, response))
 }
 
-fn any_answer(response: Bytes) -> FrameItem<CallResponse> {
+fn parse_generic(response: Bytes) -> FrameItem<CallResponse> {
     let response = wire::Response::decode(response).map_err(unreadable)?;
     Ok((
         CallId::new(response.id),

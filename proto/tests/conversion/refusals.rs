@@ -1,4 +1,5 @@
-//! What is beyond a limit is refused at the edge and by name, and a refusal keeps its meaning on the way.
+//! Requests beyond a limit are rejected with the field's name, and errors keep their meaning on the
+//! wire.
 
 use bytes::Bytes;
 use catena_proto::call::Call;
@@ -27,8 +28,8 @@ fn refused_call(change: impl FnOnce(&mut wire::Request)) -> ParseError {
     };
     let frame = Frame::of(&frame).to_bytes();
     let (_, mut calls) = Calls::of(&frame).expect("a frame");
-    let (_, call) = calls.next().expect("a call").expect("it can be read");
-    call.expect_err("it is refused")
+    let (_, call) = calls.next().expect("a call").expect("a readable frame");
+    call.expect_err("an invalid call")
 }
 
 #[test]
@@ -37,7 +38,7 @@ fn keys_values_and_slots_beyond_their_limits_are_refused_by_name() {
     let error = refused_call(|r| r.key = long);
     assert_eq!(
         error.to_string(),
-        "`key` takes 4097 bytes; at most 4096 are allowed"
+        "`key` has 4097 bytes; at most 4096 are allowed"
     );
     refused_call(|r| r.key = Bytes::new());
     refused_call(|r| r.op = None);
@@ -68,7 +69,7 @@ fn a_frame_with_too_many_requests_is_refused_before_they_are_read() {
 }
 
 #[test]
-fn a_bad_item_of_a_delta_holds_back_nothing_else() {
+fn an_invalid_delta_item_does_not_block_the_others() {
     let good = DeltaItem::NodeForgotten(NodeId::new(4));
     let delta = Delta {
         cluster: ClusterId::new(1),
@@ -78,14 +79,14 @@ fn a_bad_item_of_a_delta_holds_back_nothing_else() {
     };
     let mut wire = wire::Delta::from(&delta);
     wire.items.insert(1, wire::DeltaItem { item: None });
-    let parsed = ParsedDelta::try_from(wire).expect("the delta itself is whole");
+    let parsed = ParsedDelta::try_from(wire).expect("the delta header is valid");
     assert_eq!(parsed.delta.items, [good.clone(), good]);
     assert_eq!(parsed.refused, [(1, ParseError::Missing("item"))]);
 }
 
 #[test]
-fn a_wrong_chain_status_sheds_the_route_before_it_outgrows_the_headers() {
-    let fat = |byte: u8| Bytes::from(vec![byte; limits::KEY_BYTES_MAX]);
+fn an_oversized_route_is_omitted_from_the_status() {
+    let longest_key = |byte: u8| Bytes::from(vec![byte; limits::KEY_BYTES_MAX]);
     let member = Member {
         node: NodeId::new(1),
         disk: DiskId::new(1),
@@ -95,14 +96,14 @@ fn a_wrong_chain_status_sheds_the_route_before_it_outgrows_the_headers() {
         shard: ShardId::new(1),
         epoch: Epoch::new(1),
         range: KeyRange {
-            start: fat(1),
-            end: Some(fat(2)),
+            start: longest_key(1),
+            end: Some(longest_key(2)),
         },
         phase: ChainPhase::Serving,
         recovered: Epoch::ZERO,
         members: vec![member],
     };
-    let refusal = Refusal::new(Reason::WrongChain, "ask node 1").route(chain, Vec::new());
+    let refusal = Refusal::new(Reason::WrongChain, "retry at node 1").route(chain, Vec::new());
     let status = refusal.to_status();
     assert!(status.details().len() <= limits::STATUS_DETAILS_BYTES_MAX);
     let parsed = Refusal::from_status(&status);
@@ -111,7 +112,7 @@ fn a_wrong_chain_status_sheds_the_route_before_it_outgrows_the_headers() {
 }
 
 #[test]
-fn a_status_without_our_details_is_definite_only_if_the_call_was_never_looked_at() {
+fn a_bare_status_is_definite_only_if_the_call_was_never_processed() {
     use tonic::Code;
     let of = |code| Refusal::from_status(&tonic::Status::new(code, "x"));
     for code in [
@@ -137,14 +138,14 @@ fn an_interrupted_write_is_never_definite() {
 }
 
 #[test]
-fn a_reason_of_a_newer_version_counts_as_internal() {
-    let mut unheard_of = wire::PipeError::from(&Refusal::new(Reason::NotReady, "x"));
-    unheard_of.reason = 999;
-    assert_eq!(Refusal::from(unheard_of).reason, Reason::Internal);
+fn an_unknown_reason_maps_to_internal() {
+    let mut unknown = wire::PipeError::from(&Refusal::new(Reason::NotReady, "x"));
+    unknown.reason = 999;
+    assert_eq!(Refusal::from(unknown).reason, Reason::Internal);
 }
 
 #[test]
-fn a_long_message_is_cut_between_two_characters() {
+fn long_messages_are_truncated_at_a_character_boundary() {
     let refusal = Refusal::new(
         Reason::Internal,
         "é".repeat(limits::REFUSAL_MESSAGE_BYTES_MAX),

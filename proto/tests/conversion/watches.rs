@@ -1,4 +1,4 @@
-//! Watches travel as they were, and a refusal keeps the place where one can go on.
+//! Watch messages round-trip, and an error keeps its resume position.
 
 use bytes::Bytes;
 use catena_proto::call::Header;
@@ -8,7 +8,8 @@ use catena_proto::ids::{Epoch, Seq, ShardId};
 use catena_proto::watch::*;
 use catena_proto::wire;
 use proptest::prelude::*;
-use prost::Message;
+
+use crate::round_trip;
 
 fn position() -> impl Strategy<Value = WatchPosition> {
     any::<(u64, u64, Option<u64>)>().prop_map(|(shard, seq, recovered)| WatchPosition {
@@ -21,13 +22,13 @@ fn position() -> impl Strategy<Value = WatchPosition> {
 fn change() -> impl Strategy<Value = WatchChange> {
     let bytes = |least| prop::collection::vec(any::<u8>(), least..9).prop_map(Bytes::from);
     let now = prop_oneof![
-        bytes(0).prop_map(KeyNow::Put),
-        (any::<u64>(), bytes(0)).prop_map(|(base, suffix)| KeyNow::Longer {
+        bytes(0).prop_map(KeyChange::Put),
+        (any::<u64>(), bytes(0)).prop_map(|(base, suffix)| KeyChange::Longer {
             base: Seq::new(base),
             suffix,
         }),
-        Just(KeyNow::Deleted),
-        Just(KeyNow::Expired),
+        Just(KeyChange::Deleted),
+        Just(KeyChange::Expired),
     ];
     (any::<u64>(), bytes(1), now).prop_map(|(seq, key, now)| WatchChange {
         seq: Seq::new(seq),
@@ -37,14 +38,9 @@ fn change() -> impl Strategy<Value = WatchChange> {
     })
 }
 
-/// Over the wire: encoded and decoded.
-fn travel<W: Message + Default>(wire: W) -> W {
-    W::decode(&wire.encode_to_vec()[..]).expect("our own encoding")
-}
-
 proptest! {
     #[test]
-    fn calls_and_batches_travel_unchanged(
+    fn calls_and_batches_round_trip(
         end in prop::option::of("[a-z]{0,4}"),
         positions in prop::collection::vec(position(), 0..4),
         seq in prop::option::of(any::<u64>()),
@@ -61,10 +57,10 @@ proptest! {
             previous_wanted: true,
             appends_known: seq.is_some(),
         };
-        let wire = travel(wire::WatchRequest::from(call.clone()));
+        let wire = round_trip(wire::WatchRequest::from(call.clone()));
         prop_assert_eq!(WatchCall::try_from(wire), Ok(call));
         let batch = WatchBatch { position, changes };
-        let wire = travel(wire::WatchResponse::from(batch.clone()));
+        let wire = round_trip(wire::WatchResponse::from(batch.clone()));
         prop_assert_eq!(WatchBatch::try_from(wire), Ok(batch));
     }
 

@@ -1,4 +1,4 @@
-//! Frames between nodes mean the same, whether they are read and written in place or by the generated types.
+//! The in-place codec for link frames is equivalent to the generated types.
 
 use bytes::Bytes;
 use catena_proto::codec::Frame;
@@ -10,7 +10,7 @@ use catena_proto::wire;
 use proptest::prelude::*;
 use prost::Message as _;
 
-/// Of each length on the wire, and zeros, which may be left out.
+/// Generates numbers of every varint length, including zeros, which the encoding may omit.
 fn numbers<const N: usize>() -> impl Strategy<Value = [u64; N]> {
     let number = (any::<u64>(), 0..80_u32).prop_map(|(bits, cut)| bits.unbounded_shr(cut));
     prop::array::uniform(number)
@@ -105,7 +105,7 @@ fn read_both_ways(bytes: Bytes) -> Option<LinkFrame> {
 
 proptest! {
     #[test]
-    fn frames_travel_unchanged_whoever_writes_and_reads_them(frame in frame()) {
+    fn frames_round_trip_between_both_codecs(frame in frame()) {
         let generated = wire::LinkFrame::from(frame.clone()).encode_to_vec();
         for bytes in [written(frame.clone()), generated.into()] {
             prop_assert_eq!(read_both_ways(bytes), Some(frame.clone()));
@@ -113,13 +113,13 @@ proptest! {
     }
 
     #[test]
-    fn both_readers_agree_on_damaged_frames(frame in frame(), bit in 0..8_u32) {
-        let whole = written(frame);
-        for at in 0..whole.len() {
-            let mut damaged = whole.to_vec();
-            damaged[at] ^= 1 << bit;
-            read_both_ways(damaged.into());
-            read_both_ways(whole.slice(..at));
+    fn both_decoders_agree_on_corrupt_frames(frame in frame(), bit in 0..8_u32) {
+        let intact = written(frame);
+        for at in 0..intact.len() {
+            let mut corrupt = intact.to_vec();
+            corrupt[at] ^= 1 << bit;
+            read_both_ways(corrupt.into());
+            read_both_ways(intact.slice(..at));
         }
     }
 
