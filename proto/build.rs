@@ -20,7 +20,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     })?;
     let mut config = tonic_prost_build::Config::new();
     config.enable_type_names();
-    // What is rare and large would make every request and answer of a pipe as large.
+    // Box large, rare variants, or they would set the size of every pipe request and response.
     for rare in [
         "Request.op.batch",
         "Request.op.cas",

@@ -1,9 +1,9 @@
-//! A tiny program: counts its own runs in a cluster.
+//! A small SDK example that counts its own runs in a cluster.
 //!
-//! Start a cluster with `catena dev`, then
-//! `CATENA_ENDPOINTS=… cargo run -p catena-client --example quickstart`.
+//! Start a cluster with `catena dev`, then run `CATENA_ENDPOINTS=… cargo run -p catena-client
+//! --example quickstart`.
 
-#![allow(clippy::print_stdout, reason = "a program that talks")]
+#![allow(clippy::print_stdout, reason = "the example prints its results")]
 
 use catena_client::{Client, Error, Expect, Options, ScanRange, Swap};
 
@@ -16,7 +16,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let runs = client.increment("quickstart/runs", 1).await?;
     println!("run {} (version {})", runs.value, runs.version);
 
-    // Only the first run ever sets this; a condition that fails is no error.
+    // Only the first run sets this key. A failed condition is not an error.
     match client
         .compare_and_swap("quickstart/first", Expect::Absent, "me")
         .await?
@@ -25,13 +25,13 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         Swap::Mismatch { actual, .. } => println!("not the first run: {actual:?}"),
     }
 
-    // A write has three outcomes, and a program says what it does about each.
+    // A write has three outcomes. Handle each of them.
     match client
         .put("quickstart/last", format!("run {}", runs.value))
         .await
     {
         Ok(written) => println!("written to shard {}", written.shard),
-        Err(Error::Failed(cause)) => println!("nothing was done, and nothing will be: {cause}"),
+        Err(Error::Failed(cause)) => println!("the write had no effect: {cause}"),
         Err(Error::Unknown(cause)) => println!("read before writing again: {cause}"),
     }
 

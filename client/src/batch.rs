@@ -1,4 +1,5 @@
-//! Batches as programs build them, and writes with a time to live, which are batches of one.
+//! The batch builder, and the operations implemented as batches: writes with a TTL and writes that
+//! return the previous value.
 
 use std::time::Duration;
 
@@ -12,10 +13,11 @@ use crate::client::{unexpected, written};
 use crate::response::{Previous, Swap, Value, Written};
 use crate::{Cause, Client, Error};
 
-/// Conditions and changes that are decided at once: if every condition holds, every change is made, or else none.
+/// An atomic transaction within one shard: if all conditions hold, all changes are applied.
 ///
-/// All keys must lie in one shard, and each is changed once at most. What it [reads](Batch::read) is of the moment before
-/// its changes.
+/// Conditions and [reads](Batch::read) see the state before the changes. All keys must be in one
+/// shard, and each key may be changed once per branch. A batch has at most 1024 conditions, changes
+/// and reads, and 8 MiB of keys and values. Run it with [`Client::batch`].
 ///
 /// ```no_run
 /// # async fn example(client: catena_client::Client) -> Result<(), catena_client::Error> {
@@ -26,61 +28,64 @@ use crate::{Cause, Client, Error};
 ///     .increment("account/alice", -30)
 ///     .increment("account/bob", 30);
 /// match client.batch(transfer).await?.done {
-///     BatchDone::Written(done) => println!("both accounts have version {}", done.version),
-///     BatchDone::Otherwise { .. } | BatchDone::Mismatch { .. } => println!("somebody was faster"),
+///     BatchOutcome::Written(done) => println!("both accounts have version {}", done.version),
+///     BatchOutcome::Otherwise { .. } | BatchOutcome::Mismatch { .. } => println!("conflict"),
 /// }
 /// # Ok(()) }
 /// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Batch {
     pub(crate) inner: batch::Batch,
-    /// Further changes are for the other case.
+    /// True if further changes go to the `otherwise` branch.
     otherwise: bool,
 }
 
-/// What a batch is answered.
+/// The result of [`Client::batch`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BatchResponse {
-    /// What was done.
+    /// The branch that was taken.
     pub done: BatchOutcome,
-    /// The rows that it read, in order. `None` if it read none, and in a rare case: an earlier try was executed and its
-    /// answer lost. What it did is known then, what it read is not.
+    /// The rows requested with [`Batch::read`], in order, with `None` for a missing key.
+    ///
+    /// The outer `None` means that the batch had no reads or, rarely, that an earlier attempt was
+    /// executed and its response was lost. The outcome is stored for retries, but the rows are not.
     pub rows: Option<Vec<Option<Value>>>,
 }
 
-/// A batch was decided.
+/// The outcome of a batch's conditions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BatchOutcome {
-    /// Every change was made; all keys that were written have this version.
+    /// All conditions held and all changes were applied. All written keys have this version.
     Written(Written),
-    /// A condition did not hold, and the changes behind [`Batch::otherwise`] were made.
+    /// A condition failed, and the changes after [`Batch::otherwise`] were applied.
     Otherwise {
-        /// The version of all keys that were written.
+        /// The new version of all written keys.
         written: Written,
-        /// The first condition that did not hold, counted from 0.
+        /// The index of the first failed condition in [`Batch::conditions`].
         condition: usize,
-        /// Its key's version; `None` when it does not exist.
+        /// The version of that condition's key, or `None` if it does not exist.
         actual: Option<Seq>,
     },
-    /// A condition did not hold; nothing was changed.
+    /// A condition failed and nothing was changed.
     Mismatch {
-        /// The first one that did not, counted from 0.
+        /// The index of the first failed condition in [`Batch::conditions`].
         condition: usize,
-        /// Its key's version; `None` when it does not exist.
+        /// The version of that condition's key, or `None` if it does not exist.
         actual: Option<Seq>,
-        /// The shard that was asked.
+        /// The shard that evaluated the batch.
         shard: ShardId,
     },
 }
 
 impl Batch {
-    /// One without conditions and changes; it needs some.
+    /// Creates an empty batch. It needs at least one condition, change or read before it can run.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// With a condition, which is one of the whole batch wherever it stands; a key may have several.
+    /// Adds a condition. It applies to the whole batch regardless of call order, and a key may have
+    /// several.
     #[must_use]
     pub fn expect(mut self, key: impl Into<Bytes>, expect: Expect) -> Self {
         let key = key.into();
@@ -88,28 +93,29 @@ impl Batch {
         self
     }
 
-    /// Tells what a key held before the changes, whether the conditions hold or not.
+    /// Reads a key as it was before the changes, whether or not the conditions hold. The row is
+    /// returned in [`BatchResponse::rows`].
     #[must_use]
     pub fn read(mut self, key: impl Into<Bytes>) -> Self {
         self.inner.reads.push(key.into());
         self
     }
 
-    /// The changes that follow are made if a condition does not hold.
+    /// Starts the else branch: the changes that follow are applied if a condition fails.
     #[must_use]
     pub fn otherwise(mut self) -> Self {
         self.otherwise = true;
         self
     }
 
-    /// Sets a key's value; the key lives for ever.
+    /// Sets a key's value and removes any TTL.
     #[must_use]
     pub fn put(self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
         let value = value.into();
         self.change(key, ChangeOp::Put { value, ttl: None })
     }
 
-    /// Sets a key's value for as long as `ttl`.
+    /// Sets a key's value and makes it expire after `ttl`.
     #[must_use]
     pub fn put_with_ttl(
         self,
@@ -121,7 +127,7 @@ impl Batch {
         self.change(key, ChangeOp::Put { value, ttl })
     }
 
-    /// Removes a key; a missing one is no error.
+    /// Deletes a key. A missing key is not an error.
     #[must_use]
     pub fn delete(self, key: impl Into<Bytes>) -> Self {
         self.change(key, ChangeOp::Delete)
@@ -140,23 +146,25 @@ impl Batch {
         self.change(key, ChangeOp::Append { suffix })
     }
 
-    /// Leaves the value and lets the key live for `ttl` from now on, or for ever; a missing key stays missing.
+    /// Sets a key's TTL, or removes it with `None`, and keeps the value. A missing key stays
+    /// missing.
     #[must_use]
     pub fn set_ttl(self, key: impl Into<Bytes>, ttl: Option<Duration>) -> Self {
         self.change(key, ChangeOp::SetTtl { ttl })
     }
 
-    /// Its conditions, as they are counted in [`BatchOutcome::Mismatch`].
+    /// Returns the conditions in the order that [`BatchOutcome::Mismatch`] indexes.
     pub fn conditions(&self) -> impl Iterator<Item = (&Bytes, &Expect)> {
         self.inner.conditions.iter().map(|c| (&c.key, &c.expect))
     }
 
-    /// Whether it reads and changes nothing, whatever its conditions.
+    /// Returns true if neither branch changes anything.
     pub fn is_read_only(&self) -> bool {
         self.inner.changes.is_empty() && self.inner.otherwise.is_empty()
     }
 
-    /// The keys to which it adds. [`Cause::NotANumber`] and [`Cause::Overflow`] are about one of them.
+    /// Returns the keys that the batch increments. [`Cause::NotANumber`] and [`Cause::Overflow`]
+    /// refer to one of them.
     pub fn counters(&self) -> impl Iterator<Item = &Bytes> {
         let changes = self.inner.changes.iter().chain(&self.inner.otherwise);
         changes
@@ -176,12 +184,11 @@ impl Batch {
 }
 
 impl Client {
-    /// Makes every change of the batch if every condition holds, or else none.
+    /// Executes a batch atomically. A failed condition is not an error; see [`BatchOutcome`].
     ///
     /// # Errors
-    /// See [`Error`]; a condition that does not hold is [`BatchOutcome::Mismatch`], no error.
-    /// [`Cause::CrossShard`](crate::Cause::CrossShard) when the keys lie in several shards, and the causes of
-    /// `increment` and `append`: nothing was changed.
+    /// See [`Error`]. Nothing is changed after [`Cause::CrossShard`], or after the causes of
+    /// [`Client::increment`] and [`Client::append`].
     pub async fn batch(&self, batch: Batch) -> Result<BatchResponse, Error> {
         let has_else = !batch.inner.otherwise.is_empty();
         let WriteResponse {
@@ -190,9 +197,9 @@ impl Client {
             found,
         } = self.shared().batch(batch.inner).await?;
         let done = match outcome {
-            // A node of 0.1 does not know of other changes, and has done nothing.
+            // A node of catena 0.1 ignores the else branch and has changed nothing.
             Outcome::ConditionFailed { .. } if has_else => {
-                let why = "batches with other changes need catena 0.2 on every node and master";
+                let why = "batches with an else branch need catena 0.2 on every node and master";
                 return Err(Error::Failed(Cause::NotReady(why.into())));
             }
             Outcome::ConditionFailed { condition, actual } => BatchOutcome::Mismatch {
@@ -222,7 +229,7 @@ impl Client {
         Ok(BatchResponse { done, rows })
     }
 
-    /// Sets a key's value, for as long as `ttl` if there is one, and tells what it held before.
+    /// Sets a key's value, with an optional TTL, and returns the previous value.
     ///
     /// # Errors
     /// See [`Error`].
@@ -234,24 +241,27 @@ impl Client {
     ) -> Result<(Written, Previous), Error> {
         let (key, value) = (key.into(), value.into());
         let batch = Batch::new().read(key.clone());
-        let answer = self.batch(batch.change(key, ChangeOp::Put { value, ttl }));
-        answer.await?.with_previous()
+        let response = self.batch(batch.change(key, ChangeOp::Put { value, ttl }));
+        response.await?.with_previous()
     }
 
-    /// Removes a key, and tells what it held. The `seq` is that of the removal, or of the look if there was no such key.
+    /// Deletes a key and returns its previous value. The version is the log position of the
+    /// operation, even if the key did not exist.
     ///
     /// # Errors
     /// See [`Error`].
     pub async fn take(&self, key: impl Into<Bytes>) -> Result<(Written, Previous), Error> {
         let key = key.into();
-        let answer = self.batch(Batch::new().read(key.clone()).delete(key));
-        answer.await?.with_previous()
+        let response = self.batch(Batch::new().read(key.clone()).delete(key));
+        response.await?.with_previous()
     }
 
-    /// Sets a key's value for as long as `ttl`. Then the key is gone: never earlier, and soon after.
+    /// Sets a key's value and makes it expire after `ttl`, which must be between 1 ms and 100
+    /// years.
     ///
-    /// Time counts while the chain has a head. A later `put` or `compare_and_swap` without a time to live ends
-    /// it; `increment` and `append` leave it.
+    /// The key never expires early, and is usually removed within a second of its deadline. Time
+    /// does not count while the chain has no head. A later `put` or `compare_and_swap` removes the
+    /// TTL; `increment` and `append` keep it.
     ///
     /// # Errors
     /// See [`Error`].
@@ -265,10 +275,11 @@ impl Client {
         self.batch(batch).await?.written()
     }
 
-    /// Sets a key's value for as long as `ttl` if `expect` holds: a lock that lets go by itself.
+    /// Sets a key's value and TTL if `expect` holds. With [`Expect::Absent`], this acquires a lock
+    /// that expires automatically.
     ///
     /// # Errors
-    /// See [`Error`]; a condition that does not hold is [`Swap::Mismatch`], no error.
+    /// See [`Error`]. A failed condition is [`Swap::Mismatch`], not an error.
     pub async fn compare_and_swap_with_ttl(
         &self,
         key: impl Into<Bytes>,
@@ -278,16 +289,17 @@ impl Client {
     ) -> Result<Swap, Error> {
         let key = key.into();
         let batch = Batch::new().expect(key.clone(), expect);
-        let answer = self.batch(batch.put_with_ttl(key, value, ttl)).await?;
-        Ok(match answer.done {
+        let response = self.batch(batch.put_with_ttl(key, value, ttl)).await?;
+        Ok(match response.done {
             BatchOutcome::Mismatch { actual, shard, .. } => Swap::Mismatch { actual, shard },
-            _ => Swap::Swapped(answer.written()?),
+            _ => Swap::Swapped(response.written()?),
         })
     }
 
-    /// Leaves a key's value and lets it live for `ttl` from now on, or for ever; `None` when there is no such key.
+    /// Sets a key's TTL, or removes it with `None`, and keeps the value. Returns `None` if the key
+    /// does not exist.
     ///
-    /// It is a write: the key has a new version afterwards.
+    /// This is a write, so the key gets a new version.
     ///
     /// # Errors
     /// See [`Error`].
@@ -298,16 +310,16 @@ impl Client {
     ) -> Result<Option<Written>, Error> {
         let key = key.into();
         let batch = Batch::new().expect(key.clone(), Expect::Present);
-        let answer = self.batch(batch.set_ttl(key, ttl)).await?;
-        Ok(match answer.done {
+        let response = self.batch(batch.set_ttl(key, ttl)).await?;
+        Ok(match response.done {
             BatchOutcome::Mismatch { .. } => None,
-            _ => Some(answer.written()?),
+            _ => Some(response.written()?),
         })
     }
 }
 
 impl BatchResponse {
-    /// Of a batch without conditions: one that failed is no answer to it.
+    /// Returns the write result of a batch whose conditions cannot have failed.
     fn written(&self) -> Result<Written, Error> {
         match self.done {
             BatchOutcome::Written(done) => Ok(done),
@@ -320,7 +332,7 @@ impl BatchResponse {
         }
     }
 
-    /// Of a batch that reads one row.
+    /// Returns the write result and the row of a batch with one read.
     fn with_previous(mut self) -> Result<(Written, Previous), Error> {
         let done = self.written()?;
         let row = self.rows.as_mut().and_then(Vec::pop);

@@ -1,4 +1,4 @@
-//! The handle that programs hold: one method per operation.
+//! The [`Client`] handle and its basic operations.
 
 use std::sync::Arc;
 
@@ -12,73 +12,77 @@ use catena_proto::wire;
 use futures::{StreamExt, TryStreamExt};
 
 use crate::batch::Batch;
-use crate::context::Shared;
-use crate::limits::READS_AT_ONCE;
+use crate::context::ClientContext;
+use crate::limits::CONCURRENT_READS_MAX;
 use crate::plan::retry::Kind;
-use crate::request::{Consistency, ScanRange, of_one_shard};
+use crate::request::{Consistency, ScanRange, at_least_spans_shards};
 use crate::response::{Counter, Deleted, Swap, Value, Written};
-use crate::routing::discovery::{self, Core};
+use crate::routing::discovery::{self, ClientInner};
 use crate::scan::Scan;
 use crate::watch::{Watch, WatchRange};
 use crate::{Cause, Error, Options};
 
-/// A connection to a cluster; cheap to clone, and made to be shared.
+/// A handle to a Catena cluster.
 ///
-/// Many tasks that share one client fill its frames; a client each would send
-/// them one by one.
+/// Clones are cheap and share connections, routes and sessions. Use one client for all tasks in a
+/// process: concurrent requests are then batched into shared frames.
 ///
 /// ```no_run
 /// # async fn example() -> Result<(), catena_client::Error> {
 /// use catena_client::{Client, Expect, Options, Swap};
 ///
 /// let client = Client::connect(["127.0.0.1:7101"], Options::default()).await?;
-/// let written = client.put("colour", "green").await?;
-/// let swap = client.compare_and_swap("colour", Expect::Version(written.version), "blue").await?;
+/// let written = client.put("color", "green").await?;
+/// let swap = client.compare_and_swap("color", Expect::Version(written.version), "blue").await?;
 /// assert!(matches!(swap, Swap::Swapped(_)));
-/// let value = client.get("colour").await?.expect("it was just written");
+/// let value = client.get("color").await?.expect("the key was just written");
 /// assert_eq!(&value.value[..], b"blue");
 /// # Ok(()) }
 /// ```
 #[derive(Clone, Debug)]
 pub struct Client {
-    core: Arc<Core>,
+    inner: Arc<ClientInner>,
 }
 
 impl Client {
-    /// Finds the cluster behind any one live endpoint (`host:port`, of nodes or masters).
+    /// Connects to a cluster. `endpoints` are the `host:port` addresses of nodes or masters, and
+    /// one live endpoint is enough.
+    ///
+    /// The client's background tasks run on the current Tokio runtime.
     ///
     /// # Errors
-    /// [`Cause::Unreachable`] when no endpoint answers in `options.connect_timeout`,
-    /// [`Cause::ForeignCluster`] when one does that belongs to another cluster than `options.cluster`,
-    /// [`Cause::Invalid`] when an endpoint is not `host:port`.
+    /// - [`Cause::Unreachable`]: no endpoint responds within [`Options::connect_timeout`].
+    /// - [`Cause::ForeignCluster`]: the endpoints do not belong to [`Options::cluster`].
+    /// - [`Cause::Invalid`]: there is no endpoint, or one is not `host:port`.
     pub async fn connect<E>(endpoints: E, options: Options) -> Result<Self, Error>
     where
         E: IntoIterator,
         E::Item: Into<String>,
     {
         let endpoints = endpoints.into_iter().map(Into::into).collect();
-        let core = Arc::new(discovery::connect(endpoints, options).await?);
-        Ok(Self { core })
+        let inner = Arc::new(discovery::connect(endpoints, options).await?);
+        Ok(Self { inner })
     }
 
-    pub(crate) fn shared(&self) -> &Shared {
-        &self.core.shared
+    pub(crate) fn shared(&self) -> &ClientContext {
+        &self.inner.shared
     }
 
-    /// Reads a key, linearizably; `None` when it does not exist.
+    /// Reads a key linearizably. Returns `None` if it does not exist.
     ///
     /// # Errors
-    /// Always [`Error::Failed`]: a read changes nothing.
+    /// Always [`Error::Failed`], because a read has no effect.
     pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<Value>, Error> {
         self.shared()
             .get(key.into(), Consistency::Linearizable)
             .await
     }
 
-    /// Reads a key with the guarantee asked for.
+    /// Reads a key at the given consistency level. Returns `None` if it does not exist.
     ///
     /// # Errors
-    /// Always [`Error::Failed`]; [`Cause::TooStale`] when a stale read's bound cannot be kept.
+    /// Always [`Error::Failed`]; [`Cause::TooStale`] if no member can meet the bound of a stale
+    /// read.
     pub async fn get_with(
         &self,
         key: impl Into<Bytes>,
@@ -87,11 +91,12 @@ impl Client {
         self.shared().get(key.into(), consistency).await
     }
 
-    /// Reads several keys, each by itself: [`Batch::read`](crate::Batch::read) tells what they held at one moment.
-    /// The answers are in the order of the keys.
+    /// Reads several keys concurrently and returns the results in the order of the keys.
+    ///
+    /// Each key is read independently. Use [`Batch::read`] to read several keys atomically.
     ///
     /// # Errors
-    /// As [`Client::get_with`], of the first key that has no answer.
+    /// As [`Client::get_with`], for the first key that fails.
     pub async fn get_many<K: Into<Bytes>>(
         &self,
         keys: impl IntoIterator<Item = K>,
@@ -100,25 +105,31 @@ impl Client {
         let keys: Vec<Bytes> = keys.into_iter().map(Into::into).collect();
         let reads = keys.iter().cloned();
         let reads = reads.map(|key| self.shared().get(key, consistency));
-        // What is asked at once shares frames.
-        let rows = futures::stream::iter(reads).buffered(READS_AT_ONCE);
+        // Concurrent reads share frames.
+        let rows = futures::stream::iter(reads).buffered(CONCURRENT_READS_MAX);
         let rows = rows.try_collect().await;
         if matches!(consistency, Consistency::AtLeast(_)) {
-            // By now every chain is known, and a version of another one may be what there was no answer to.
-            let shard = |key: &Bytes| self.shared().topology.lane(key).map(|lane| lane.shard);
+            // Checked after the reads, when all routes are known. It takes precedence over their
+            // errors, which a version of another shard may have caused.
+            let shard = |key: &Bytes| {
+                self.shared()
+                    .topology
+                    .chain_for(key)
+                    .map(|chain| chain.shard)
+            };
             if let Some(pair) = keys
                 .windows(2)
                 .find(|pair| shard(&pair[0]) != shard(&pair[1]))
             {
                 let [one, other] = [&pair[0], &pair[1]].map(|key| String::from_utf8_lossy(key));
-                let why = format!("{one:?} and {other:?} lie in different shards");
-                return Err(Error::Failed(Cause::Invalid(of_one_shard(&why))));
+                let why = format!("{one:?} and {other:?} are in different shards");
+                return Err(Error::Failed(Cause::Invalid(at_least_spans_shards(&why))));
             }
         }
         rows
     }
 
-    /// Sets a key's value.
+    /// Sets a key's value and removes any TTL.
     ///
     /// # Errors
     /// See [`Error`].
@@ -135,7 +146,7 @@ impl Client {
         written(shard, outcome)
     }
 
-    /// Removes a key; a missing one is no error.
+    /// Deletes a key. A missing key is not an error; see [`Deleted::existed`].
     ///
     /// # Errors
     /// See [`Error`].
@@ -152,10 +163,10 @@ impl Client {
         }
     }
 
-    /// Sets a key's value if `expect` holds.
+    /// Sets a key's value and removes any TTL, if `expect` holds.
     ///
     /// # Errors
-    /// See [`Error`]; a condition that does not hold is [`Swap::Mismatch`], no error.
+    /// See [`Error`]. A failed condition is [`Swap::Mismatch`], not an error.
     pub async fn compare_and_swap(
         &self,
         key: impl Into<Bytes>,
@@ -171,10 +182,11 @@ impl Client {
         }
     }
 
-    /// Adds `by` to a decimal 64-bit integer; a missing key counts as 0.
+    /// Atomically adds `by` to a value that is a signed 64-bit decimal integer. A missing key
+    /// counts as 0, and the TTL is kept.
     ///
     /// # Errors
-    /// See [`Error`]; [`Cause::NotANumber`] and [`Cause::Overflow`] change nothing.
+    /// See [`Error`]. Nothing is changed after [`Cause::NotANumber`] or [`Cause::Overflow`].
     pub async fn increment(&self, key: impl Into<Bytes>, by: i64) -> Result<Counter, Error> {
         let WriteResponse { shard, outcome, .. } = self
             .shared()
@@ -190,10 +202,10 @@ impl Client {
         }
     }
 
-    /// Appends to a key's value; a missing key counts as empty.
+    /// Atomically appends to a key's value. A missing key counts as empty, and the TTL is kept.
     ///
     /// # Errors
-    /// See [`Error`]; [`Cause::ValueTooLarge`] changes nothing.
+    /// See [`Error`]. Nothing is changed after [`Cause::ValueTooLarge`].
     pub async fn append(
         &self,
         key: impl Into<Bytes>,
@@ -207,12 +219,14 @@ impl Client {
         written(shard, outcome)
     }
 
-    /// Removes every key of a range that a scan finds, and tells how many. Each page of them goes at once; keys that are
-    /// written meanwhile may go or stay.
+    /// Deletes all keys in a range and returns their number.
+    ///
+    /// This is not atomic: it scans the range and deletes in batches, so keys that are written
+    /// concurrently may survive.
     ///
     /// # Errors
-    /// See [`Error`]. Once a key has been removed, every error is [`Error::Unknown`], because
-    /// [`Error::Failed`] promises that nothing was done. It is safe to call this again.
+    /// See [`Error`]. Once a key has been deleted, every error is [`Error::Unknown`], because
+    /// [`Error::Failed`] promises that nothing was done. Retrying is safe.
     pub async fn delete_range(&self, range: ScanRange) -> Result<u64, Error> {
         let mut deleted = 0;
         let result = self.delete_range_with_progress(range, |count| deleted = count);
@@ -234,7 +248,7 @@ impl Client {
         let mut deleted = 0;
         let mut scan = self.scan(range.keys_only());
         while let Some(rows) = scan.next_page().await? {
-            // A page is of one shard.
+            // All rows of a page are in one shard.
             for rows in rows.chunks(BATCH_OPS_MAX) {
                 let keys = rows.iter().map(|row| row.key.clone());
                 self.batch(keys.fold(Batch::new(), Batch::delete)).await?;
@@ -245,7 +259,8 @@ impl Client {
         Ok(deleted)
     }
 
-    /// Visits keys in order, over shards, a page at a time.
+    /// Returns a scan over a range of keys, in key order and across shards. Pages are fetched on
+    /// demand.
     ///
     /// ```no_run
     /// # async fn example(client: catena_client::Client) -> Result<(), catena_client::Error> {
@@ -262,10 +277,11 @@ impl Client {
         Scan::new(self.clone(), range)
     }
 
-    /// Tells what becomes of keys, in the order in which it was committed, until it is dropped: over fail-overs,
-    /// changes of chains and broken connections, nothing lost, doubled or out of order.
+    /// Streams the committed changes to a range of keys until the [`Watch`] is dropped.
     ///
-    /// When this returns the watch has found its place: whatever is acknowledged from then on will be told.
+    /// Each change is delivered exactly once, in commit order within its shard, even across
+    /// failovers and broken connections. Every write that is acknowledged after this call returns
+    /// is included.
     ///
     /// ```no_run
     /// # async fn example(client: catena_client::Client) -> Result<(), catena_client::Error> {
@@ -276,59 +292,60 @@ impl Client {
     ///     for event in watch.next().await? {
     ///         println!("{:?} {:?}", event.key, event.now);
     ///     }
-    ///     // Keep `watch.token()`: another watch goes on from there, in this process or in a later one.
+    ///     // Store `watch.token()` to resume from here, even in another process.
     /// }
     /// # }
     /// ```
     ///
     /// # Errors
-    /// Always [`Error::Failed`]. [`Cause::Compacted`] when the position is older than what is kept, [`Cause::OutOfRange`]
-    /// when there is no such position.
+    /// Always [`Error::Failed`]. [`Cause::Compacted`] if the start position is older than the
+    /// retained log, and [`Cause::OutOfRange`] if it does not exist.
     pub async fn watch(&self, range: WatchRange) -> Result<Watch, Error> {
         Watch::begin(self.clone(), range).await
     }
 
-    /// What a node says about itself; it needs no other process to answer.
+    /// Returns a node's status. Only that node has to be reachable.
     ///
     /// # Errors
-    /// [`Cause::Unreachable`] when the node is not known or does not answer.
+    /// [`Cause::Unreachable`] if the node is unknown or does not respond.
     pub async fn node_status(&self, node: NodeId) -> Result<wire::NodeStatusResponse, Error> {
         self.shared().node_status(node).await
     }
 
-    /// Learns every route of the cluster, page by page (a client otherwise learns only what it uses).
+    /// Loads the routes of all shards. Otherwise the client loads routes as it needs them.
     ///
     /// # Errors
-    /// [`Cause::Unreachable`] when no node answers.
+    /// [`Cause::Unreachable`] if no node responds.
     pub async fn learn_all_routes(&self) -> Result<(), Error> {
         let deadline = self.shared().begin(Kind::Repeatable).deadline();
         self.shared().learn_routes(&KeyRange::all(), deadline).await
     }
 
-    /// The cluster, as pinned at the first contact.
+    /// Returns the ID of the cluster that this client connected to.
     #[must_use]
     pub fn cluster(&self) -> ClusterId {
-        self.shared().topology.ground().cluster
+        self.shared().topology.env().cluster
     }
 
-    /// The chains known to this client, in the order of their ranges.
+    /// Returns the cached chain configurations, ordered by start key. Call
+    /// [`Client::learn_all_routes`] first for a complete list.
     #[must_use]
     pub fn chains(&self) -> Vec<ChainConfig> {
         self.shared()
             .topology
-            .look(|table| table.chains().cloned().collect())
+            .with_table(|table| table.chains().cloned().collect())
     }
 
-    /// The nodes known to this client.
+    /// Returns the nodes that this client knows from its routes.
     #[must_use]
     pub fn nodes(&self) -> Vec<NodeInfo> {
         self.shared()
             .topology
-            .look(|table| table.nodes().values().cloned().collect())
+            .with_table(|table| table.nodes().values().cloned().collect())
     }
 
-    /// Closes the sessions, so that their memory is given back at once. Without it they end by
-    /// themselves when they have been idle for long. Connections close with the last clone.
+    /// Closes the client's sessions, which frees their memory on the nodes immediately instead of
+    /// after ten idle minutes. Connections close when the last clone is dropped.
     pub async fn close(self) {
         self.shared().close_sessions().await;
     }
@@ -341,15 +358,15 @@ pub(crate) fn written(shard: ShardId, outcome: Outcome) -> Result<Written, Error
     }
 }
 
-/// An outcome that is an error to the caller, or that does not belong to what was asked.
+/// Converts an outcome that is an error, or that does not match the request, to an [`Error`].
 pub(crate) fn unexpected(outcome: Outcome) -> Error {
     match outcome {
         Outcome::NotANumber => Error::Failed(Cause::NotANumber),
         Outcome::Overflow => Error::Failed(Cause::Overflow),
         Outcome::ValueTooLarge => Error::Failed(Cause::ValueTooLarge),
-        // Something was done, but not what was asked: nobody may take it for a failure.
+        // Something was executed, so this must not be reported as a definite failure.
         other => Error::Unknown(Cause::Internal(format!(
-            "the node answered with the outcome of another operation: {other:?}"
+            "the node returned the outcome of a different operation: {other:?}"
         ))),
     }
 }

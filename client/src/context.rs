@@ -1,6 +1,7 @@
-//! What every clone of a client shares, and how an operation goes on after a try without an answer.
+//! The state that all clones of a client share, and the handling of failed attempts: route updates,
+//! backoff and the retry budget.
 
-#![allow(clippy::disallowed_methods, reason = "runtime: pauses between tries")]
+#![allow(clippy::disallowed_methods, reason = "runtime: retry backoff")]
 
 use std::time::Duration;
 
@@ -13,84 +14,85 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::Error;
-use crate::limits::{PAUSE_MAX, PAUSE_MIN, READ_TRY, WRITE_TRY};
+use crate::limits::{PAUSE_MAX, PAUSE_MIN, READ_ATTEMPT_TIMEOUT, WRITE_ATTEMPT_TIMEOUT};
 use crate::plan::budget::Budget;
 use crate::plan::retry::{AttemptError, Attempts, Kind, Next, RetryContext};
 use crate::routing::refresh::Refresher;
-use crate::routing::topology::{Lane, Topology};
+use crate::routing::topology::{ChainHandle, Topology};
 
-/// See the module.
+/// The state that all clones of a client share.
 #[derive(Debug)]
-pub(crate) struct Shared {
+pub(crate) struct ClientContext {
     pub(crate) topology: Topology,
     pub(crate) refresher: Refresher,
     started: Instant,
     budget: Mutex<Budget>,
 }
 
-type Pauses = <ExponentialBuilder as BackoffBuilder>::Backoff;
+type Backoff = <ExponentialBuilder as BackoffBuilder>::Backoff;
 
-/// An operation under way.
+/// The deadline and retry state of a running operation.
 #[derive(Debug)]
-pub(crate) struct Op {
+pub(crate) struct Operation {
     kind: Kind,
     began: Instant,
     timeout: Duration,
-    tries: Attempts,
-    /// Made when it is first needed: most operations never are.
-    pauses: Option<Box<Pauses>>,
+    attempts: Attempts,
+    /// The backoff sequence, created on the first retry because most operations need none.
+    backoff: Option<Box<Backoff>>,
 }
 
-/// What a try was about.
+/// The destination of an attempt.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Target<'a> {
     pub(crate) key: &'a Bytes,
-    pub(crate) lane: Option<&'a Lane>,
+    pub(crate) chain: Option<&'a ChainHandle>,
     pub(crate) node: Option<NodeId>,
 }
 
-/// How an operation goes on.
+/// The next step of an operation after a failed attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Step {
-    /// Another try.
+    /// Retry.
     Again,
-    /// Another try, under another session.
+    /// Retry in a new session.
     NewSession,
-    /// Another try, by a unary call to the same node.
+    /// Retry with a unary call.
     Unary,
 }
 
-impl Op {
-    /// The time that its next try may take until.
-    pub(crate) fn try_until(&self, now: Instant) -> Instant {
+impl Operation {
+    /// Returns the deadline of the next attempt.
+    pub(crate) fn attempt_deadline(&self, now: Instant) -> Instant {
         let deadline = self.deadline();
         match self.kind {
-            Kind::Repeatable => deadline.min(now + READ_TRY),
-            Kind::Session => deadline.min(now + WRITE_TRY),
+            Kind::Repeatable => deadline.min(now + READ_ATTEMPT_TIMEOUT),
+            Kind::Session => deadline.min(now + WRITE_ATTEMPT_TIMEOUT),
             Kind::Once => deadline,
         }
     }
 
-    /// The present moment, or for the first try that of the beginning: the clock is a tenth of what a read costs.
+    /// Returns the current time. The first attempt reuses the start time, because reading the clock
+    /// is a tenth of the cost of a read.
     pub(crate) fn now(&self) -> Instant {
-        match self.tries.count() {
+        match self.attempts.count() {
             0 => self.began,
             _ => Instant::now(),
         }
     }
 
-    /// The time by which it has ended.
+    /// Returns the operation's deadline.
     pub(crate) fn deadline(&self) -> Instant {
         self.began + self.timeout
     }
 
-    /// Tries that have ended.
-    pub(crate) const fn tries(&self) -> usize {
-        self.tries.count()
+    /// Returns the number of failed attempts.
+    pub(crate) const fn attempts(&self) -> usize {
+        self.attempts.count()
     }
 }
 
-impl Shared {
+impl ClientContext {
     pub(crate) fn new(topology: Topology, refresher: Refresher) -> Self {
         Self {
             topology,
@@ -100,67 +102,68 @@ impl Shared {
         }
     }
 
-    /// Begins an operation.
-    pub(crate) fn begin(&self, kind: Kind) -> Op {
-        self.begin_within(kind, Instant::now(), self.topology.ground().options.timeout)
+    /// Starts an operation.
+    pub(crate) fn begin(&self, kind: Kind) -> Operation {
+        self.begin_within(kind, Instant::now(), self.topology.env().options.timeout)
     }
 
-    /// Begins an operation that is part of another.
-    pub(crate) fn begin_part(&self, kind: Kind, of: &Op) -> Op {
+    /// Starts an operation that shares the deadline of `of`.
+    pub(crate) fn begin_nested(&self, kind: Kind, of: &Operation) -> Operation {
         self.begin_within(kind, of.began, of.timeout)
     }
 
-    fn begin_within(&self, kind: Kind, began: Instant, timeout: Duration) -> Op {
-        Op {
+    fn begin_within(&self, kind: Kind, began: Instant, timeout: Duration) -> Operation {
+        Operation {
             kind,
             began,
             timeout,
-            tries: Attempts::new(kind),
-            pauses: None,
+            attempts: Attempts::new(kind),
+            backoff: None,
         }
     }
 
-    /// Milliseconds since the client's start.
+    /// Returns the milliseconds since the client started.
     pub(crate) fn millis(&self, now: Instant) -> u64 {
         u64::try_from(now.saturating_duration_since(self.started).as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// What every unary request carries.
+    /// Returns the header of a unary request.
     pub(crate) fn header(&self) -> Header {
         Header {
-            cluster: Some(self.topology.ground().cluster),
+            cluster: Some(self.topology.env().cluster),
             forwarded: false,
         }
     }
 
-    /// Learns from `trouble`, then waits as long as it takes before the next try.
+    /// Handles a failed attempt: updates routes, decides the next step and waits for the backoff.
     ///
     /// # Errors
-    /// The operation gives up.
+    /// The final error, if the operation gives up.
     pub(crate) async fn recover(
         &self,
-        op: &mut Op,
-        trouble: AttemptError,
+        op: &mut Operation,
+        failure: AttemptError,
         target: Target<'_>,
     ) -> Result<Step, Error> {
-        let learned = self.learn(&trouble, target);
-        let seeds = &self.topology.ground().seeds;
+        let learned = self.learn(&failure, target);
+        let seeds = &self.topology.env().seeds;
         let pause = op
-            .pauses
-            .get_or_insert_with(|| Box::new(pauses(seeds.next())))
+            .backoff
+            .get_or_insert_with(|| Box::new(backoff(seeds.next())))
             .next()
             .unwrap_or(PAUSE_MAX);
-        let moment = RetryContext {
+        let context = RetryContext {
             elapsed: op.began.elapsed(),
             timeout: op.timeout,
             pause,
-            candidates: target.lane.map_or(1, Lane::readers),
+            candidates: target.chain.map_or(1, ChainHandle::readers),
             learned,
         };
-        let next = op.tries.decide(&trouble, &moment);
-        let give_up = |op: &Op| Err(op.tries.error(op.tries.verdict(), &trouble, &moment));
+        let next = op.attempts.decide(&failure, &context);
+        let give_up =
+            |op: &Operation| Err(op.attempts.error(op.attempts.verdict(), &failure, &context));
         let step = match next {
-            Next::GiveUp(verdict) => return Err(op.tries.error(verdict, &trouble, &moment)),
+            Next::GiveUp(verdict) => return Err(op.attempts.error(verdict, &failure, &context)),
             Next::Unary => return Ok(Step::Unary),
             Next::NewSession => Step::NewSession,
             Next::Retry { after } => {
@@ -175,7 +178,7 @@ impl Shared {
                 Step::Again
             }
         };
-        if next.takes_token(&trouble) {
+        if next.takes_token(&failure) {
             while let Err(wait) = self.take_token() {
                 if Instant::now() + wait >= op.deadline() {
                     return give_up(op);
@@ -186,11 +189,12 @@ impl Shared {
         Ok(step)
     }
 
-    /// Takes in what a refusal says about routes, and which member to leave alone.
-    fn learn(&self, trouble: &AttemptError, target: Target<'_>) -> bool {
-        let unwell = match trouble {
+    /// Updates routes and member avoidance from an error. Returns true if it carried a newer route.
+    fn learn(&self, failure: &AttemptError, target: Target<'_>) -> bool {
+        let should_avoid = match failure {
             AttemptError::Silent => true,
-            // Who refuses at once has no backlog, and would be given every turn.
+            // A member that rejects requests immediately has no backlog, and would attract all
+            // reads.
             AttemptError::Refused(refusal) => {
                 matches!(
                     refusal.reason,
@@ -199,10 +203,10 @@ impl Shared {
             }
             _ => false,
         };
-        if unwell && let (Some(lane), Some(node)) = (target.lane, target.node) {
-            lane.avoid(node, self.millis(Instant::now()));
+        if should_avoid && let (Some(chain), Some(node)) = (target.chain, target.node) {
+            chain.avoid(node, self.millis(Instant::now()));
         }
-        match trouble {
+        match failure {
             AttemptError::Refused(refusal) => refusal.chain.as_deref().is_some_and(|chain| {
                 self.topology
                     .learn(std::slice::from_ref(chain), &refusal.nodes)
@@ -211,23 +215,23 @@ impl Shared {
         }
     }
 
-    /// Waits until routes or connections have changed, for `longest` at most.
+    /// Waits until routes or connections change, for at most `longest`.
     async fn wait_for_change(&self, longest: Duration) {
         if longest.is_zero() {
             return;
         }
-        let mut changed = self.topology.ground().changed.subscribe();
-        // The sender lives as long as we do: this ends with a change or with the time.
+        let mut changed = self.topology.env().changed.subscribe();
+        // The sender outlives this call, so the wait ends with a change or the timeout.
         drop(tokio::time::timeout(longest, changed.changed()).await);
     }
 
     fn take_token(&self) -> Result<(), Duration> {
-        let asked = self.topology.asked();
-        self.budget.lock().take(self.started.elapsed(), asked)
+        let submitted = self.topology.submitted();
+        self.budget.lock().take(self.started.elapsed(), submitted)
     }
 }
 
-fn pauses(seed: u64) -> Pauses {
+fn backoff(seed: u64) -> Backoff {
     ExponentialBuilder::new()
         .with_min_delay(PAUSE_MIN)
         .with_max_delay(PAUSE_MAX)

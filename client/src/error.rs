@@ -1,109 +1,123 @@
-//! What a caller is told when an operation has no answer.
+//! The SDK's error types.
 //!
-//! An outcome is `Ok`, [`Error::Failed`] (nothing was done and nothing will be)
-//! or [`Error::Unknown`]. Nothing turns one into another; the rule that decides
-//! between them is `plan::retry`.
+//! An operation ends as `Ok`, [`Error::Failed`] or [`Error::Unknown`], and no code may convert one
+//! of these outcomes into another. `plan::retry` decides between them.
 
 use std::time::Duration;
 
 use catena_proto::ids::{Seq, ShardId};
 
-/// An operation without an answer.
+/// The error of an operation. The variant indicates whether a write may have taken effect, and the
+/// [`Cause`] describes the failure.
+///
+/// ```
+/// use catena_client::{Cause, Error};
+///
+/// fn next_step(error: &Error) -> &'static str {
+///     match error {
+///         Error::Unknown(_) => "read the key before writing again",
+///         Error::Failed(_) if error.is_retryable() => "retry later",
+///         Error::Failed(_) => "fix the request",
+///     }
+/// }
+/// assert_eq!(next_step(&Error::Failed(Cause::NotANumber)), "fix the request");
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// Nothing was done, and nothing will be: it is safe to ask again. Reads never end otherwise.
+    /// The operation had no effect and never will, so a retry is safe. Reads always fail this way.
     #[error("{0}")]
     Failed(Cause),
-    /// The write may have happened, may happen yet, or may never happen: read before asking again.
+    /// The write may have happened, may still happen, or may never happen. Read before retrying.
     #[error("it is unknown whether the write happened: {0}")]
     Unknown(Cause),
 }
 
-/// Why an operation has no answer; each message names the thing and the mend.
+/// The cause of an [`Error`]. The strings are for humans and are not stable; use the variant or
+/// [`Cause::code`] in programs.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Cause {
-    /// No node that could answer was reached.
+    /// No node that could serve the request was reachable.
     #[error("no node could be reached: {0}")]
     Unreachable(String),
-    /// No master that leads was reached, so nobody can decide a change.
-    #[error("the masters cannot be asked: {0}")]
+    /// No leader of the masters was reachable, so the cluster cannot be changed.
+    #[error("the masters are unavailable: {0}")]
     NoLeader(String),
-    /// The chain does not serve: a lease, a barrier, a debt or a blocked chain.
+    /// The chain cannot serve yet, for example during a failover or while it waits for a member.
     #[error("the chain is not ready: {0}")]
     NotReady(String),
-    /// A node, or this client's own queue, refused work that it could not have finished in time.
+    /// A node or this client's own queue is at capacity and rejected the request.
     #[error("overloaded: {0}")]
     Overloaded(String),
-    /// The deadline passed.
-    #[error("no answer within {after:?}{}", last_words(.last))]
+    /// The operation's timeout passed.
+    #[error("no response within {after:?}{}", last_error(.last))]
     TimedOut {
-        /// The operation's time-out.
+        /// The operation's timeout.
         after: Duration,
-        /// What the last try had met, if it met anything.
+        /// The error of the last attempt, if there was one.
         last: Option<String>,
     },
-    /// The connection, or the node, went away while it held the request.
+    /// The connection broke, or the node stopped, while the request was in flight.
     #[error("interrupted: {0}")]
     Interrupted(String),
-    /// The session under which an earlier try was sent is gone, and with it the memory of what that try did.
-    #[error("the session is gone, and with it the record of what an earlier try did: {0}")]
+    /// The session of an earlier attempt was closed, so that attempt's result cannot be determined.
+    #[error("the session was closed, so the result of an earlier attempt is lost: {0}")]
     SessionLost(String),
-    /// The request breaks a limit or makes no sense.
+    /// The request is malformed or exceeds a limit.
     #[error("invalid request: {0}")]
     Invalid(String),
-    /// `increment` met a value that is not a decimal 64-bit integer.
+    /// The value to increment is not a signed 64-bit decimal integer.
     #[error("the value is not a decimal 64-bit integer")]
     NotANumber,
-    /// `increment` would leave the range of 64-bit integers.
+    /// The result of an increment does not fit a signed 64-bit integer.
     #[error("the sum does not fit into 64 bits")]
     Overflow,
-    /// `append` would make the value longer than its limit.
+    /// An append would make the value larger than 4 MiB.
     #[error(
         "the value would exceed {} bytes",
         catena_proto::limits::VALUE_BYTES_MAX
     )]
     ValueTooLarge,
-    /// The keys of a batch lie in several shards: a batch is atomic inside one.
-    #[error("the keys lie in several shards: {0}")]
+    /// The keys of a batch belong to several shards. A batch is atomic only within one shard.
+    #[error("the keys are in several shards: {0}")]
     CrossShard(String),
-    /// An endpoint belongs to another cluster than the one this client met first.
+    /// An endpoint belongs to a different cluster than this client.
     #[error("foreign cluster: {0}")]
     ForeignCluster(String),
-    /// The node takes no writes: its disk is full, or its engine refuses.
+    /// The chain rejects writes because a member's disk is full or its storage engine refuses them.
     #[error("read-only: {0}")]
     ReadOnly(String),
-    /// A stale read could not keep the bound it was asked to keep.
+    /// No member could meet the bound of a stale read.
     #[error("too stale: {0}")]
     TooStale(String),
-    /// No member keeps the changes any more that a watch has to begin with.
-    #[error("changes of shard {shard} up to seq {oldest} are not kept any more")]
+    /// No member retains the changes from the watch's position.
+    #[error("changes of shard {shard} up to seq {oldest} are no longer retained")]
     Compacted {
         /// The shard.
         shard: ShardId,
-        /// The oldest position that a watch can begin after.
+        /// The oldest position after which a watch can start.
         oldest: Seq,
     },
-    /// A watch was to begin at a position that its shard has never reached, or that a recovery took back.
+    /// The shard never reached the watch's position, or a recovery discarded it.
     #[error("out of range: {0}")]
     OutOfRange(String),
-    /// The master refuses a change: a rule, or the state, forbids it.
+    /// The masters refused a change that a safety rule or the current state forbids.
     #[error("refused: {0}")]
     Refused(String),
-    /// There is no such chain, node or master.
+    /// The chain, node or master does not exist.
     #[error("{0}")]
     NoSuch(String),
-    /// The node failed in a way that it did not foresee, or its answer makes no sense.
+    /// The node had an unexpected error, or its response was invalid.
     #[error("internal: {0}")]
     Internal(String),
 }
 
-fn last_words(last: &Option<String>) -> String {
+fn last_error(last: &Option<String>) -> String {
     last.as_ref()
-        .map_or_else(String::new, |last| format!("; the last try met: {last}"))
+        .map_or_else(String::new, |last| format!("; last error: {last}"))
 }
 
 impl Error {
-    /// Why.
+    /// Returns the cause.
     #[must_use]
     pub const fn cause(&self) -> &Cause {
         match self {
@@ -111,25 +125,26 @@ impl Error {
         }
     }
 
-    /// Whether the write may have happened (exit status 6 of the CLI).
+    /// Returns true if the write may have happened (exit status 6 of the CLI).
     #[must_use]
     pub const fn is_unknown(&self) -> bool {
         matches!(self, Self::Unknown(_))
     }
 
-    /// Whether nothing was done because nobody was there to do it (exit status 5 of the CLI).
+    /// Returns true if the operation had no effect because the cluster was temporarily unable to
+    /// serve it (exit status 5 of the CLI).
     #[must_use]
     pub const fn is_unavailable(&self) -> bool {
         matches!(self, Self::Failed(cause) if cause.is_transient())
     }
 
-    /// Whether asking again later can succeed *and* cannot do the work twice.
+    /// Returns true if a later retry can succeed *and* cannot apply the operation twice.
     #[must_use]
     pub const fn is_retryable(&self) -> bool {
         self.is_unavailable()
     }
 
-    /// A stable word for scripts (`error.code` of the CLI's JSON).
+    /// Returns a stable code for scripts (`error.code` in the CLI's JSON).
     #[must_use]
     pub const fn code(&self) -> &'static str {
         match self {
@@ -138,12 +153,12 @@ impl Error {
         }
     }
 
-    /// What to do about it.
+    /// Returns a suggested next step, for humans.
     #[must_use]
     pub const fn help(&self) -> &'static str {
         match self {
             Self::Unknown(_) => {
-                "read the key to learn whether the write happened before you write again"
+                "read the key to check whether the write happened before you write again"
             }
             Self::Failed(cause) => cause.help(),
         }
@@ -151,7 +166,7 @@ impl Error {
 }
 
 impl Cause {
-    /// A stable word for scripts.
+    /// Returns a stable code for scripts.
     #[must_use]
     pub const fn code(&self) -> &'static str {
         match self {
@@ -178,7 +193,7 @@ impl Cause {
         }
     }
 
-    /// Whether the cause lies in the moment, not in the request.
+    /// Returns true if the cause is a temporary condition and not a problem with the request.
     #[must_use]
     pub const fn is_transient(&self) -> bool {
         match self {
@@ -205,40 +220,45 @@ impl Cause {
         }
     }
 
-    /// What to do about it.
+    /// Returns a suggested next step, for humans.
     #[must_use]
     pub const fn help(&self) -> &'static str {
         match self {
-            Self::Unreachable(_) => "check the endpoints, and that a node listens there",
+            Self::Unreachable(_) => "check the endpoints, and that a node is listening there",
             Self::NoLeader(_) => {
-                "start the masters that are down; `catena status` shows them, and reads and writes go on"
+                "start the masters that are down; `catena status` shows them. Reads and \
+                 writes are not affected"
             }
             Self::NotReady(_) | Self::Interrupted(_) | Self::SessionLost(_) => {
-                "try again; `catena status` shows what the chain waits for"
+                "try again; `catena status` shows what the chain is waiting for"
             }
-            Self::Overloaded(_) => "send less at once, or try again later",
-            Self::TimedOut { .. } => "try again, or allow more time",
-            Self::Invalid(_) => "mend the request; the message names the limit",
+            Self::Overloaded(_) => "reduce the number of concurrent requests, or try again later",
+            Self::TimedOut { .. } => "try again, or increase the timeout",
+            Self::Invalid(_) => "fix the request; the message names the problem",
             Self::NotANumber => "put a decimal integer first, or use another key",
-            Self::Overflow => "use a smaller step, or put the counter back",
+            Self::Overflow => "use a smaller increment, or reset the counter",
             Self::ValueTooLarge => "continue in another key",
             Self::CrossShard(_) => {
-                "`catena chain list` shows where shards begin; keep what changes together in one, or write it apart"
+                "keep keys that change together in one shard, or split the batch; \
+                 `catena chain list` shows the shard boundaries"
             }
             Self::ForeignCluster(_) => "use the endpoints of one cluster only",
             Self::ReadOnly(_) => {
-                "make room on that node's disk, or delete keys; writes then resume by themselves"
+                "free space on that node's disk, or delete keys; writes then resume automatically"
             }
             Self::TooStale(_) => "allow a larger lag, or read linearizably",
             Self::Compacted { .. } => {
-                "begin a watch without a position, then read the keys: nothing is missed in between"
+                "start a watch without a position, then read the keys; no change is missed in that order"
             }
             Self::OutOfRange(_) => {
-                "is the position of this cluster and shard? Begin a watch without one, then read the keys"
+                "check that the position belongs to this cluster and shard, or start a watch \
+                 without one and then read the keys"
             }
             Self::Refused(_) => "the message names the rule; `catena status` shows the chain",
-            Self::NoSuch(_) => "`catena chain list` and `catena node list` name those there are",
-            Self::Internal(_) => "look into the node's log",
+            Self::NoSuch(_) => {
+                "`catena chain list` and `catena node list` show the existing chains and nodes"
+            }
+            Self::Internal(_) => "check the node's log",
         }
     }
 }

@@ -1,8 +1,8 @@
-//! Reads and writes: choose a node, try, and go on until there is an answer.
+//! Execution of reads and writes: route the request, send an attempt, and retry until it completes.
 
 #![allow(
     clippy::disallowed_methods,
-    reason = "runtime: reads the clock once a try"
+    reason = "runtime: reads the clock once per attempt"
 )]
 
 use std::sync::Arc;
@@ -23,18 +23,18 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::time::Instant;
 
-use crate::context::{Op, Shared, Step, Target};
-use crate::limits::{CLOSE_TRY, PIPE_REQUEST_BYTES_MAX, REQUEST_OVERHEAD_BYTES_MAX};
+use crate::context::{ClientContext, Operation, Step, Target};
+use crate::limits::{CLOSE_TIMEOUT, PIPE_REQUEST_BYTES_MAX, REQUEST_OVERHEAD_BYTES_MAX};
 use crate::node::Node;
 use crate::pipe::Request;
 use crate::plan::retry::{AttemptError, Kind};
 use crate::request::Consistency;
 use crate::response::Value;
-use crate::routing::topology::{Lane, Topology};
-use crate::session::Name;
+use crate::routing::topology::{ChainHandle, Topology};
+use crate::session::RequestIdGuard;
 use crate::{Cause, Error};
 
-impl Shared {
+impl ClientContext {
     /// Reads a key.
     pub(crate) async fn get(
         &self,
@@ -45,61 +45,64 @@ impl Shared {
         let mut op = self.begin(Kind::Repeatable);
         let mut unary = false;
         loop {
-            // Who asked for a unary call has not failed.
-            let failed = op.tries().saturating_sub(usize::from(unary));
-            let lane = self.topology.lane(&key);
+            // A redirect to a unary call does not count as a failed attempt.
+            let failed = op.attempts().saturating_sub(usize::from(unary));
+            let chain = self.topology.chain_for(&key);
             let now = op.now();
-            let from = self.topology.ground().options.read_from;
-            let node = lane
+            let from = self.topology.env().options.read_from;
+            let node = chain
                 .as_deref()
-                .and_then(|lane| lane.reader(from, failed, self.millis(now)));
-            let (Some(lane), Some(node)) = (&lane, node) else {
-                self.lost_route(&mut op, &key, lane.as_deref()).await?;
+                .and_then(|chain| chain.reader(from, failed, self.millis(now)));
+            let (Some(chain), Some(node)) = (&chain, node) else {
+                self.handle_missing_route(&mut op, &key, chain.as_deref())
+                    .await?;
                 continue;
             };
-            let until = op.try_until(now);
-            let stale = lane.stale(consistency);
-            let tried = if unary {
+            let until = op.attempt_deadline(now);
+            let stale = chain.stale(consistency);
+            let result = if unary {
                 Box::pin(self.get_unary(node, &key, stale, until)).await
             } else {
-                let ask = CallBodyRef::Get(&key, stale.as_ref());
+                let body = CallBodyRef::Get(&key, stale.as_ref());
                 let weight = key.len() + REQUEST_OVERHEAD_BYTES_MAX;
-                self.pipe_call(lane, node, ask, weight, until).await
+                self.pipe_call(chain, node, body, weight, until).await
             };
-            let trouble = match tried {
+            let failure = match result {
                 Ok(CallResponse::Row { freshness, .. } | CallResponse::Absent { freshness })
                     if stale.is_some_and(|bound| freshness.applied < bound.seen) =>
                 {
-                    behind(freshness.applied)
+                    too_stale(freshness.applied)
                 }
                 Ok(CallResponse::Row { row, freshness }) => {
-                    Topology::welcome(lane, node.id());
-                    lane.sessions.saw(row.version.max(freshness.applied));
+                    Topology::mark_available(chain, node.id());
+                    chain.sessions.observe(row.version.max(freshness.applied));
                     return Ok(Some(Value {
-                        value: own(row.value),
+                        value: detach(row.value),
                         version: row.version,
                         ttl: row.ttl,
-                        shard: lane.shard,
+                        shard: chain.shard,
                         freshness: stale.map(|_| freshness),
                     }));
                 }
                 Ok(CallResponse::Absent { freshness }) => {
-                    Topology::welcome(lane, node.id());
-                    lane.sessions.saw(freshness.applied);
+                    Topology::mark_available(chain, node.id());
+                    chain.sessions.observe(freshness.applied);
                     return Ok(None);
                 }
                 Ok(CallResponse::Refused(refusal)) => AttemptError::Refused(Box::new(refusal)),
                 Ok(CallResponse::Outcome(_)) => {
-                    nonsense("a read was answered with a write's outcome")
+                    invalid_response("the node returned a write outcome for a read")
                 }
-                Err(trouble) => trouble,
+                Err(failure) => failure,
             };
-            let step = self.again(&mut op, trouble, &key, lane, node.id()).await?;
+            let step = self
+                .handle_failure(&mut op, failure, &key, chain, node.id())
+                .await?;
             unary = step == Step::Unary;
         }
     }
 
-    /// Changes a key.
+    /// Writes one key.
     pub(crate) fn write(
         &self,
         key: Bytes,
@@ -108,204 +111,223 @@ impl Shared {
         self.command(Command::Write { key, op })
     }
 
-    /// Changes several keys of one shard.
+    /// Executes a batch.
     pub(crate) fn batch(&self, batch: Batch) -> impl Future<Output = Result<WriteResponse, Error>> {
         self.command(Command::Batch(batch))
     }
 
-    /// Has the head of a shard do something.
+    /// Executes a command at the head of its shard.
     async fn command(&self, command: Command) -> Result<WriteResponse, Error> {
         let command = &command;
         let (key, weight) = check_command(command)?;
-        let kind = match self.topology.ground().options.sessions {
+        let kind = match self.topology.env().options.sessions {
             true => Kind::Session,
             false => Kind::Once,
         };
         let mut op = self.begin(kind);
-        let mut name: Option<Name> = None;
-        // Rows that it reads may not fit a frame either.
+        let mut request_id: Option<RequestIdGuard> = None;
+        // The rows that a batch reads may not fit in a pipe frame.
         let reads = matches!(command, Command::Batch(batch) if !batch.reads.is_empty());
         let mut unary = reads || weight > PIPE_REQUEST_BYTES_MAX;
         loop {
-            let lane = self.topology.lane(key);
-            let node = lane.as_deref().and_then(Lane::head);
-            let (Some(lane), Some(node)) = (&lane, node) else {
-                self.lost_route(&mut op, key, lane.as_deref()).await?;
+            let chain = self.topology.chain_for(key);
+            let node = chain.as_deref().and_then(ChainHandle::head);
+            let (Some(chain), Some(node)) = (&chain, node) else {
+                self.handle_missing_route(&mut op, key, chain.as_deref())
+                    .await?;
                 continue;
             };
             let mut now = op.now();
-            if kind == Kind::Session && name.is_none() {
-                name = Some(match lane.sessions.name_now() {
-                    Ok(name) => name,
+            if kind == Kind::Session && request_id.is_none() {
+                request_id = Some(match chain.sessions.try_acquire() {
+                    Ok(request_id) => request_id,
                     Err(_) => {
-                        let name = Box::pin(self.name(&op, key, lane)).await?;
+                        let request_id = Box::pin(self.request_id(&op, key, chain)).await?;
                         now = Instant::now();
-                        name
+                        request_id
                     }
                 });
             }
-            let request = name.as_ref().map(|name| name.request);
-            let until = op.try_until(now);
-            let tried = if unary {
+            let request = request_id.as_ref().map(|request_id| request_id.request);
+            let until = op.attempt_deadline(now);
+            let result = if unary {
                 Box::pin(self.write_unary(node, command.clone(), request, until)).await
             } else {
-                let ask = CallBodyRef::Command(command, request.as_ref());
-                let answer = self.pipe_call(lane, node, ask, weight, until).await;
-                answer.map(|answer| (answer, None))
+                let body = CallBodyRef::Command(command, request.as_ref());
+                let response = self.pipe_call(chain, node, body, weight, until).await;
+                response.map(|response| (response, None))
             };
-            let trouble = match tried {
+            let failure = match result {
                 Ok((CallResponse::Outcome(outcome), found)) => {
-                    lane.sessions.saw(outcome.version().unwrap_or(Seq::ZERO));
+                    chain
+                        .sessions
+                        .observe(outcome.version().unwrap_or(Seq::ZERO));
                     return Ok(WriteResponse {
-                        shard: lane.shard,
+                        shard: chain.shard,
                         outcome,
                         found,
                     });
                 }
                 Ok((CallResponse::Refused(refusal), _)) => AttemptError::Refused(Box::new(refusal)),
                 Ok((CallResponse::Row { .. } | CallResponse::Absent { .. }, _)) => {
-                    nonsense("a write was answered with a row")
+                    invalid_response("the node returned a row for a write")
                 }
-                Err(trouble) => trouble,
+                Err(failure) => failure,
             };
-            let step = self.again(&mut op, trouble, key, lane, node.id()).await?;
+            let step = self
+                .handle_failure(&mut op, failure, key, chain, node.id())
+                .await?;
             unary |= step == Step::Unary;
             if step == Step::NewSession
-                && let Some(name) = name.take()
+                && let Some(request_id) = request_id.take()
             {
-                lane.sessions.lost(name.request.session);
+                chain.sessions.lost(request_id.request.session);
             }
         }
     }
 
-    /// A name for a write, under a session that is opened if there is none.
-    async fn name(&self, op: &Op, key: &Bytes, lane: &Arc<Lane>) -> Result<Name, Error> {
+    /// Allocates a request ID for a write, opening a session first if there is none.
+    async fn request_id(
+        &self,
+        op: &Operation,
+        key: &Bytes,
+        chain: &Arc<ChainHandle>,
+    ) -> Result<RequestIdGuard, Error> {
         let named = async {
             loop {
-                if let Some(name) = lane.sessions.name().await {
-                    return Ok(name);
+                if let Some(request_id) = chain.sessions.acquire().await {
+                    return Ok(request_id);
                 }
-                Box::pin(self.open_session(op, key, lane)).await?;
+                Box::pin(self.open_session(op, key, chain)).await?;
             }
         };
         match tokio::time::timeout_at(op.deadline(), named).await {
             Ok(named) => named,
             Err(_) => Err(Error::Failed(Cause::Overloaded(format!(
-                "every slot of the session in shard {} stayed in use",
-                lane.shard
+                "all session slots of shard {} stayed in use until the timeout",
+                chain.shard
             )))),
         }
     }
 
-    /// Opens the session of a shard; one caller does, the others wait for it.
-    async fn open_session(&self, part_of: &Op, key: &Bytes, lane: &Arc<Lane>) -> Result<(), Error> {
-        let sessions = &lane.sessions;
+    /// Opens the session of a shard. Concurrent callers wait for the first one.
+    async fn open_session(
+        &self,
+        part_of: &Operation,
+        key: &Bytes,
+        chain: &Arc<ChainHandle>,
+    ) -> Result<(), Error> {
+        let sessions = &chain.sessions;
         let _one_at_a_time = sessions.opening.lock().await;
         if sessions.session().is_some() {
             return Ok(());
         }
-        // An opening whose answer is lost leaves a session that ends by itself: it may be repeated.
-        let mut op = self.begin_part(Kind::Repeatable, part_of);
+        // This is safe to repeat: a lost response only leaves a session that expires when idle.
+        let mut op = self.begin_nested(Kind::Repeatable, part_of);
         loop {
-            let lane = self.topology.lane(key);
-            let node = lane.as_deref().and_then(Lane::head);
-            let (Some(lane), Some(node)) = (&lane, node) else {
-                self.lost_route(&mut op, key, lane.as_deref()).await?;
+            let chain = self.topology.chain_for(key);
+            let node = chain.as_deref().and_then(ChainHandle::head);
+            let (Some(chain), Some(node)) = (&chain, node) else {
+                self.handle_missing_route(&mut op, key, chain.as_deref())
+                    .await?;
                 continue;
             };
-            let ask = CallBodyRef::Command(&Command::OpenSession, None);
-            let until = op.try_until(Instant::now());
-            let tried = self
-                .pipe_call(lane, node, ask, REQUEST_OVERHEAD_BYTES_MAX, until)
+            let body = CallBodyRef::Command(&Command::OpenSession, None);
+            let until = op.attempt_deadline(Instant::now());
+            let result = self
+                .pipe_call(chain, node, body, REQUEST_OVERHEAD_BYTES_MAX, until)
                 .await;
-            let trouble = match tried {
+            let failure = match result {
                 Ok(CallResponse::Outcome(Outcome::SessionOpened { session })) => {
                     sessions.opened(session);
                     return Ok(());
                 }
                 Ok(CallResponse::Refused(refusal)) => AttemptError::Refused(Box::new(refusal)),
-                Ok(_) => nonsense("the opening of a session was answered with something else"),
-                Err(trouble) => trouble,
+                Ok(_) => invalid_response(
+                    "the node returned an unexpected response to opening a session",
+                ),
+                Err(failure) => failure,
             };
-            self.again(&mut op, trouble, key, lane, node.id()).await?;
+            self.handle_failure(&mut op, failure, key, chain, node.id())
+                .await?;
         }
     }
 
-    /// Closes every session that is open, as far as its head can be reached in a moment.
+    /// Closes all open sessions, on a best-effort basis with a short timeout.
     pub(crate) async fn close_sessions(&self) {
-        let until = Instant::now() + CLOSE_TRY;
-        let lanes = self.topology.lanes();
-        let closing = lanes.iter().filter_map(|lane| {
-            let command = Command::CloseSession(lane.sessions.session()?);
-            let node = lane.head()?;
+        let until = Instant::now() + CLOSE_TIMEOUT;
+        let chains = self.topology.chains();
+        let closing = chains.iter().filter_map(|chain| {
+            let command = Command::CloseSession(chain.sessions.session()?);
+            let node = chain.head()?;
             Some(async move {
-                let ask = CallBodyRef::Command(&command, None);
-                self.pipe_call(lane, node, ask, REQUEST_OVERHEAD_BYTES_MAX, until)
+                let body = CallBodyRef::Command(&command, None);
+                self.pipe_call(chain, node, body, REQUEST_OVERHEAD_BYTES_MAX, until)
                     .await
             })
         });
-        // One that cannot be closed ends by itself.
+        // A session that cannot be closed expires when idle.
         futures::future::join_all(closing).await;
     }
 
-    /// One try on the node's pipe.
+    /// Sends one attempt on the node's pipe.
     fn pipe_call<'a>(
         &self,
-        lane: &Lane,
+        chain: &ChainHandle,
         node: &'a Node,
-        ask: CallBodyRef<'a>,
+        body: CallBodyRef<'a>,
         weight: usize,
         until: Instant,
     ) -> impl Future<Output = Result<CallResponse, AttemptError>> + use<'a> {
         let route = Route {
-            shard: lane.shard,
-            epoch: lane.epoch,
+            shard: chain.shard,
+            epoch: chain.epoch,
         };
         let request = Request {
             route,
-            ask,
+            body,
             weight,
             deadline: until,
         };
-        let pipe = node.pipe(&self.topology.ground().runtime);
-        pipe.call(request).inspect(|tried| {
-            if let Err(AttemptError::NotSent(_)) = tried {
+        let pipe = node.pipe(&self.topology.env().runtime);
+        pipe.call(request).inspect(|result| {
+            if let Err(AttemptError::NotSent(_)) = result {
                 node.want();
             }
         })
     }
 
-    /// No node is known to ask: find out.
-    fn lost_route<'a>(
+    /// Handles an attempt for which no node is known: refreshes the route and backs off.
+    fn handle_missing_route<'a>(
         &'a self,
-        op: &'a mut Op,
+        op: &'a mut Operation,
         key: &'a Bytes,
-        lane: Option<&'a Lane>,
+        chain: Option<&'a ChainHandle>,
     ) -> BoxFuture<'a, Result<Step, Error>> {
-        let trouble = AttemptError::NotSent("the chain that holds the key is not known yet".into());
+        let failure = AttemptError::NotSent("the chain that holds the key is not known yet".into());
         let node = None;
-        let target = Target { key, lane, node };
-        Box::pin(self.recover(op, trouble, target))
+        let target = Target { key, chain, node };
+        Box::pin(self.recover(op, failure, target))
     }
 
-    /// Apart and boxed, so that the usual way stays small.
-    fn again<'a>(
+    /// Handles a failed attempt. The future is boxed to keep the future of the fast path small.
+    fn handle_failure<'a>(
         &'a self,
-        op: &'a mut Op,
-        trouble: AttemptError,
+        op: &'a mut Operation,
+        failure: AttemptError,
         key: &'a Bytes,
-        lane: &'a Lane,
+        chain: &'a ChainHandle,
         node: NodeId,
     ) -> BoxFuture<'a, Result<Step, Error>> {
         let target = Target {
             key,
-            lane: Some(lane),
+            chain: Some(chain),
             node: Some(node),
         };
-        Box::pin(self.recover(op, trouble, target))
+        Box::pin(self.recover(op, failure, target))
     }
 
-    /// One try of a read whose answer does not fit the pipe.
+    /// Sends one attempt of a read whose response is too large for the pipe.
     async fn get_unary(
         &self,
         node: &Node,
@@ -319,16 +341,16 @@ impl Shared {
             stale,
         });
         let mut kv = node.kv();
-        let response = bulk(node, until, kv.get(timed(request, until))).await?;
-        let answer = GetResponse::try_from(response).map_err(garbled)?;
-        let freshness = answer.freshness;
-        Ok(match answer.row {
+        let response = unary_call(node, until, kv.get(timed(request, until))).await?;
+        let response = GetResponse::try_from(response).map_err(parse_failure)?;
+        let freshness = response.freshness;
+        Ok(match response.row {
             Some(row) => CallResponse::Row { row, freshness },
             None => CallResponse::Absent { freshness },
         })
     }
 
-    /// One try of a write that does not fit the pipe.
+    /// Sends one attempt of a write that is too large for the pipe.
     async fn write_unary(
         &self,
         node: &Node,
@@ -351,41 +373,45 @@ impl Shared {
                     request,
                     batch,
                 });
-                let response = bulk(node, until, kv.batch(timed(call, until))).await?;
+                let response = unary_call(node, until, kv.batch(timed(call, until))).await?;
                 return outcome(response);
             }
             Command::OpenSession | Command::CloseSession(_) => {
-                return Err(nonsense("sessions are opened and closed on the pipe"));
+                return Err(invalid_response(
+                    "sessions are opened and closed on the pipe",
+                ));
             }
         };
         let response = match UnaryWrite::from(call) {
-            UnaryWrite::Put(w) => bulk(node, until, kv.put(timed(w, until))).await,
-            UnaryWrite::Delete(w) => bulk(node, until, kv.delete(timed(w, until))).await,
+            UnaryWrite::Put(w) => unary_call(node, until, kv.put(timed(w, until))).await,
+            UnaryWrite::Delete(w) => unary_call(node, until, kv.delete(timed(w, until))).await,
             UnaryWrite::CompareAndSwap(w) => {
-                bulk(node, until, kv.compare_and_swap(timed(w, until))).await
+                unary_call(node, until, kv.compare_and_swap(timed(w, until))).await
             }
-            UnaryWrite::Increment(w) => bulk(node, until, kv.increment(timed(w, until))).await,
-            UnaryWrite::Append(w) => bulk(node, until, kv.append(timed(w, until))).await,
+            UnaryWrite::Increment(w) => {
+                unary_call(node, until, kv.increment(timed(w, until))).await
+            }
+            UnaryWrite::Append(w) => unary_call(node, until, kv.append(timed(w, until))).await,
         };
         outcome(response?)
     }
 }
 
 fn outcome(response: wire::WriteResponse) -> Result<(CallResponse, Found), AttemptError> {
-    let answer = WriteResponse::try_from(response).map_err(garbled)?;
-    Ok((CallResponse::Outcome(answer.outcome), answer.found))
+    let response = WriteResponse::try_from(response).map_err(parse_failure)?;
+    Ok((CallResponse::Outcome(response.outcome), response.found))
 }
 
-/// Waits for a unary call's turn and for its answer.
-async fn bulk<T>(
+/// Waits for a permit for a unary call, and then for its response.
+async fn unary_call<T>(
     node: &Node,
     until: Instant,
     call: impl Future<Output = Result<tonic::Response<T>, tonic::Status>>,
 ) -> Result<T, AttemptError> {
-    let waited = tokio::time::timeout_at(until, node.bulk_permits.acquire()).await;
+    let waited = tokio::time::timeout_at(until, node.unary_permits.acquire()).await;
     let Ok(Ok(_permit)) = waited else {
         return Err(AttemptError::NotSent(
-            "too many large requests are under way".into(),
+            "too many large requests are in flight".into(),
         ));
     };
     match tokio::time::timeout_at(until, call).await {
@@ -395,44 +421,44 @@ async fn bulk<T>(
     }
 }
 
-/// What a status of a unary call means.
+/// Converts the status of a unary call to an attempt error.
 pub(crate) fn from_status(status: &tonic::Status) -> AttemptError {
     let mut source = std::error::Error::source(status);
     while let Some(error) = source {
         if error.is::<tonic::ConnectError>() {
-            return AttemptError::NotSent(crate::pipe::root(error).into());
+            return AttemptError::NotSent(crate::pipe::root_cause(error).into());
         }
         source = error.source();
     }
     AttemptError::Refused(Box::new(Refusal::from_status(status)))
 }
 
-/// A unary request that tells the node how long its client waits.
+/// Wraps a message in a request that carries the client's deadline.
 pub(crate) fn timed<T>(message: T, until: Instant) -> tonic::Request<T> {
     let mut request = tonic::Request::new(message);
     request.set_timeout(until.saturating_duration_since(Instant::now()));
     request
 }
 
-fn garbled(error: catena_proto::conversion::ParseError) -> AttemptError {
-    nonsense(&error.to_string())
+fn parse_failure(error: catena_proto::conversion::ParseError) -> AttemptError {
+    invalid_response(&error.to_string())
 }
 
-/// A node of 0.1 does not know that a reader has seen something, and answers with what it has.
-fn behind(applied: Seq) -> AttemptError {
-    let why = format!("the node is at seq {applied}, and the reader has seen more");
+/// Returns the error for a stale read that missed `seen`. Nodes of catena 0.1 ignore that bound.
+fn too_stale(applied: Seq) -> AttemptError {
+    let why = format!("the node is at seq {applied}, behind what the client has already seen");
     AttemptError::Refused(Box::new(Refusal::new(Reason::TooStale, why)))
 }
 
-/// An answer that makes no sense: whether the request was executed is not known.
-fn nonsense(what: &str) -> AttemptError {
+/// Returns the error for an invalid response, after which the request may have been executed.
+fn invalid_response(what: &str) -> AttemptError {
     let mut refusal = Refusal::new(Reason::Internal, what);
     refusal.indefinite = true;
     AttemptError::Refused(Box::new(refusal))
 }
 
-/// A small value is copied out of its frame, which would otherwise live as long as the value does.
-fn own(value: Bytes) -> Bytes {
+/// Copies a small value out of its frame, so that the value does not keep the whole frame alive.
+fn detach(value: Bytes) -> Bytes {
     const COPIED_BYTES_MAX: usize = 4 << 10;
     if value.len() <= COPIED_BYTES_MAX {
         Bytes::copy_from_slice(&value)
@@ -441,7 +467,7 @@ fn own(value: Bytes) -> Bytes {
     }
 }
 
-/// The key by which a command finds its shard, and its bytes at most.
+/// Validates a command. Returns its routing key and an upper bound on its encoded size.
 fn check_command(command: &Command) -> Result<(&Bytes, usize), Error> {
     let invalid = |why: BatchError| Error::Failed(Cause::Invalid(why.to_string()));
     match command {
@@ -458,7 +484,8 @@ fn check_command(command: &Command) -> Result<(&Bytes, usize), Error> {
             for value in batch.values() {
                 check_value_len(value.len())?;
             }
-            // The node looks at every key: it knows the shard's range for certain.
+            // The node checks that all keys are in one shard, because only it knows the range for
+            // certain.
             let first = batch
                 .first_key()
                 .ok_or_else(|| invalid(BatchError::Empty))?;
@@ -468,7 +495,7 @@ fn check_command(command: &Command) -> Result<(&Bytes, usize), Error> {
             ))
         }
         Command::OpenSession | Command::CloseSession(_) => Err(Error::Failed(Cause::Internal(
-            "sessions have no key to be routed by".into(),
+            "a session command has no routing key".into(),
         ))),
     }
 }
@@ -483,7 +510,7 @@ fn check_key(key: &Bytes) -> Result<(), Error> {
     Ok(())
 }
 
-/// The bytes of a write besides its key.
+/// Validates a write and returns its size in bytes, without the key.
 fn check_write(write: &WriteOp) -> Result<usize, Error> {
     let parts = match write {
         WriteOp::Put { value } => [value.len(), 0],
@@ -514,15 +541,15 @@ mod tests {
     use super::*;
     use crate::Client;
 
-    /// A future is copied into the one that awaits it, once for each level: all that is rare has to be boxed.
-    const USUAL_BYTES_MAX: usize = 1280;
+    /// Each level of `await` copies the inner future, so rare paths must be boxed.
+    const FUTURE_BYTES_MAX: usize = 1280;
 
     const fn size<A, F: Future>(_: &impl FnOnce(A) -> F) -> usize {
         size_of::<F>()
     }
 
     #[test]
-    fn operations_are_cheap_to_move() {
+    fn operation_futures_stay_small() {
         let key = || Bytes::from_static(b"key");
         let sizes = [
             size(&|client: &'static Client| client.get(key())),
@@ -530,7 +557,7 @@ mod tests {
             size(&|client: &'static Client| client.increment(key(), 1)),
         ];
         assert!(
-            sizes.iter().all(|size| *size <= USUAL_BYTES_MAX),
+            sizes.iter().all(|size| *size <= FUTURE_BYTES_MAX),
             "{sizes:?}"
         );
     }

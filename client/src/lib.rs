@@ -1,6 +1,68 @@
-//! The client SDK: finds the cluster behind any live node, keeps one batched
-//! stream to each node it needs, and gives every operation one of three outcomes:
-//! `Ok`, [`Error::Failed`] or [`Error::Unknown`].
+//! The Rust client for Catena, a chain-replicated key-value store.
+//!
+//! A [`Client`] discovers the cluster from any live node, routes each request to the right replica,
+//! batches concurrent requests on one connection per node, and retries through failovers. Reads are
+//! linearizable by default, and a retried write is executed at most once. The client needs a Tokio
+//! runtime.
+//!
+//! # Example
+//!
+//! ```no_run
+//! use std::time::Duration;
+//!
+//! use catena_client::{Client, Error, Expect, Options, ScanRange, Swap};
+//!
+//! # async fn example() -> Result<(), Error> {
+//! let client = Client::connect(["127.0.0.1:7101"], Options::default()).await?;
+//!
+//! let written = client.put("user/1", "alice").await?;
+//! client.put_with_ttl("session/1", "token", Duration::from_secs(30)).await?;
+//!
+//! // Update the key only if it has not changed since.
+//! match client.compare_and_swap("user/1", Expect::Version(written.version), "bob").await? {
+//!     Swap::Swapped(written) => println!("new version: {}", written.version),
+//!     Swap::Mismatch { actual, .. } => println!("conflict with version {actual:?}"),
+//! }
+//!
+//! let mut scan = client.scan(ScanRange::prefix("user/"));
+//! while let Some(row) = scan.next().await? {
+//!     println!("{:?} = {:?}", row.key, row.value);
+//! }
+//! client.close().await;
+//! # Ok(()) }
+//! ```
+//!
+//! # Outcomes
+//!
+//! Every operation has one of three outcomes:
+//!
+//! | Result | Meaning | Next step |
+//! |---|---|---|
+//! | `Ok` | The operation completed. A failed condition is also `Ok`. | |
+//! | [`Error::Failed`] | It had no effect and never will. | Retry if [`Error::is_retryable`]. |
+//! | [`Error::Unknown`] | The write may have happened, or still may. | Read before writing again. |
+//!
+//! The client retries internally until [`Options::timeout`]. Dropping the future of a write stops
+//! the retries but does not cancel an attempt that was already sent.
+//!
+//! # Keys, values and versions
+//!
+//! Keys are 1 to 4096 bytes and values at most 4 MiB; both are arbitrary bytes. Keys are ordered
+//! bytewise and split by range into shards. A key's version is a [`Seq`], the position of its last
+//! write in the shard's log, so versions are comparable only within one shard.
+//!
+//! # Overview
+//!
+//! | Task | API |
+//! |---|---|
+//! | Read | [`Client::get`], [`Client::get_with`], [`Client::get_many`] |
+//! | Write | [`Client::put`], [`Client::delete`], [`Client::compare_and_swap`] |
+//! | Counters and appends | [`Client::increment`], [`Client::append`] |
+//! | Transactions within a shard | [`Batch`], [`Client::batch`] |
+//! | Expiry | [`Client::put_with_ttl`], [`Client::set_ttl`] |
+//! | Ranges | [`Client::scan`], [`Client::delete_range`] |
+//! | Change streams | [`Client::watch`] |
+//! | Administration | [`Masters`], [`status_at`], [`compact_at`] |
 
 mod admin;
 mod batch;

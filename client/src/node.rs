@@ -1,8 +1,8 @@
-//! A node as this client reaches it: its pipes, and a second connection for what is too big for them.
+//! The client's connections to one node: pipes, and separate channels for unary calls and watches.
 
 #![allow(
     clippy::disallowed_methods,
-    reason = "runtime: starts the task of each connection"
+    reason = "runtime: spawns a task per connection"
 )]
 
 use std::sync::Arc;
@@ -12,6 +12,7 @@ use std::time::Duration;
 use catena_proto::config::NodeInfo;
 use catena_proto::ids::{ClusterId, NodeId};
 use catena_proto::limits::{UNARY_BYTES_MAX, WATCH_CONNECTION_WINDOW_BYTES, WATCH_WINDOW_BYTES};
+use catena_proto::rng;
 use catena_proto::wire::kv_client::KvClient;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
@@ -19,12 +20,12 @@ use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinHandle;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::limits::{BULK_IN_FLIGHT_MAX, CONNECT_TRY, PROBE_EVERY, PROBE_TIMEOUT};
+use crate::limits::{CONNECT_TIMEOUT, PROBE_INTERVAL, PROBE_TIMEOUT, UNARY_IN_FLIGHT_MAX};
 use crate::pipe::{Dial, Pipe, keep_connected};
-use crate::routing::balancer::Turns;
+use crate::routing::balancer::Rotation;
 use crate::{Cause, Error, Options};
 
-/// A task that ends with its owner.
+/// A background task that is aborted on drop.
 #[derive(Debug)]
 pub(crate) struct Task(JoinHandle<()>);
 
@@ -40,9 +41,9 @@ impl Drop for Task {
     }
 }
 
-/// What every node's connections share.
+/// The configuration and runtime handles that all connections of a client share.
 #[derive(Debug)]
-pub(crate) struct Ground {
+pub(crate) struct Environment {
     pub(crate) options: Options,
     pub(crate) cluster: ClusterId,
     pub(crate) runtime: Handle,
@@ -50,7 +51,7 @@ pub(crate) struct Ground {
     pub(crate) seeds: Seeds,
 }
 
-/// Different numbers from one random one: SplitMix64, for jitter.
+/// A lock-free sequence of seeds for jitter, derived from one random seed.
 #[derive(Debug)]
 pub(crate) struct Seeds(std::sync::atomic::AtomicU64);
 
@@ -60,133 +61,135 @@ impl Seeds {
     }
 
     pub(crate) fn next(&self) -> u64 {
-        const GOLDEN: u64 = 0x9e37_79b9_7f4a_7c15;
-        let mut z = self
-            .0
-            .fetch_add(GOLDEN, Ordering::Relaxed)
-            .wrapping_add(GOLDEN);
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
+        rng::mix(self.0.fetch_add(1, Ordering::Relaxed))
     }
 }
 
-/// See the module.
+/// The connections to one node.
 #[derive(Debug)]
 pub(crate) struct Node {
     pub(crate) info: NodeInfo,
-    lines: Vec<Line>,
-    turns: Turns,
-    bulk: Channel,
-    /// For watches: one that is not read must not hold up what shares its connection.
+    connections: Vec<Connection>,
+    rotation: Rotation,
+    unary: Channel,
+    /// The channel for watches, separate so that a stalled watch cannot block other calls.
     watches: Channel,
-    /// Unary calls under way; more wait in their callers.
-    pub(crate) bulk_permits: Semaphore,
+    /// Limits concurrent unary calls.
+    pub(crate) unary_permits: Semaphore,
 }
 
-/// A pipe and the task that keeps it connected, from its first use on.
+/// A pipe and the task that keeps it connected, which starts on first use.
 #[derive(Debug)]
-struct Line {
+struct Connection {
     pipe: Arc<Pipe>,
     dial: Dial,
     task: Mutex<Option<Task>>,
 }
 
 impl Node {
-    /// Nothing is dialled before it is needed.
-    pub(crate) fn new(info: NodeInfo, ground: &Ground) -> Result<Self, Error> {
+    /// Creates the handle. Connections are established on first use.
+    pub(crate) fn new(info: NodeInfo, env: &Environment) -> Result<Self, Error> {
         let endpoint = endpoint(&info.addr)?;
-        let line = |_| Line {
-            pipe: Arc::new(Pipe::new(&ground.options)),
+        let connection = |_| Connection {
+            pipe: Arc::new(Pipe::new(&env.options)),
             dial: Dial {
                 endpoint: endpoint.clone(),
-                cluster: ground.cluster,
-                changed: Arc::clone(&ground.changed),
-                seed: ground.seeds.next(),
+                cluster: env.cluster,
+                changed: Arc::clone(&env.changed),
+                seed: env.seeds.next(),
             },
             task: Mutex::new(None),
         };
-        let lines = (0..ground.options.connections_per_node).map(line).collect();
+        let connections = (0..env.options.connections_per_node)
+            .map(connection)
+            .collect();
         Ok(Self {
             info,
-            lines,
-            turns: Turns::default(),
+            connections,
+            rotation: Rotation::default(),
             watches: endpoint
                 .clone()
                 .initial_stream_window_size(WATCH_WINDOW_BYTES)
                 .initial_connection_window_size(WATCH_CONNECTION_WINDOW_BYTES)
                 .connect_lazy(),
-            bulk: endpoint.connect_lazy(),
-            bulk_permits: Semaphore::new(BULK_IN_FLIGHT_MAX),
+            unary: endpoint.connect_lazy(),
+            unary_permits: Semaphore::new(UNARY_IN_FLIGHT_MAX),
         })
     }
 
-    /// The node's name.
+    /// Returns the node's ID.
     pub(crate) const fn id(&self) -> NodeId {
         self.info.node
     }
 
-    /// A pipe to it, connected or about to be.
+    /// Returns the pipe for the next request, and starts connecting it if necessary.
     pub(crate) fn pipe(&self, runtime: &Handle) -> &Pipe {
-        let is_gathering = |line: &Line| line.pipe.is_gathering();
-        let line = &self.lines[self.turns.next(&self.lines, is_gathering, |last| last + 1)];
-        if !line.pipe.is_started() {
-            let mut task = line.task.lock();
+        let is_batching = |connection: &Connection| connection.pipe.is_batching();
+        let connection =
+            &self.connections[self
+                .rotation
+                .next(&self.connections, is_batching, |last| last + 1)];
+        if !connection.pipe.is_started() {
+            let mut task = connection.task.lock();
             if task.is_none() {
-                let work = keep_connected(Arc::clone(&line.pipe), line.dial.clone());
+                let work = keep_connected(Arc::clone(&connection.pipe), connection.dial.clone());
                 *task = Some(Task::spawn(runtime, work));
-                line.pipe.set_started();
+                connection.pipe.set_started();
             }
         }
-        &line.pipe
+        &connection.pipe
     }
 
-    /// Whether no connection to it works, as far as is known.
+    /// Returns true if all pipes to the node are known to be broken.
     pub(crate) fn is_down(&self) -> bool {
-        self.lines.iter().all(|line| line.pipe.is_down())
-    }
-
-    /// Whether a connection to it is known to work.
-    pub(crate) fn is_up(&self) -> bool {
-        self.lines
+        self.connections
             .iter()
-            .any(|line| line.pipe.is_started() && !line.pipe.is_down())
+            .all(|connection| connection.pipe.is_down())
     }
 
-    /// Says that its connections are worth being made again.
+    /// Returns true if some pipe to the node has been started and is not known to be broken.
+    pub(crate) fn is_up(&self) -> bool {
+        self.connections
+            .iter()
+            .any(|connection| connection.pipe.is_started() && !connection.pipe.is_down())
+    }
+
+    /// Requests that broken pipes be reconnected.
     pub(crate) fn want(&self) {
-        self.lines.iter().for_each(|line| line.pipe.want());
+        self.connections
+            .iter()
+            .for_each(|connection| connection.pipe.want());
     }
 
-    /// Every pipe, for looking through them.
+    /// Returns all pipes.
     pub(crate) fn pipes(&self) -> impl Iterator<Item = &Pipe> {
-        self.lines.iter().map(|line| &*line.pipe)
+        self.connections.iter().map(|connection| &*connection.pipe)
     }
 
-    /// For unary calls.
+    /// Returns a client for unary calls.
     pub(crate) fn kv(&self) -> KvClient<Channel> {
-        kv(self.bulk.clone())
+        kv(self.unary.clone())
     }
 
-    /// For watches.
+    /// Returns a client for watches.
     pub(crate) fn watches(&self) -> KvClient<Channel> {
         kv(self.watches.clone())
     }
 
-    /// The channel of unary calls.
+    /// Returns the channel for unary calls.
     pub(crate) fn channel(&self) -> Channel {
-        self.bulk.clone()
+        self.unary.clone()
     }
 }
 
-/// A unary client with our limits.
+/// Returns a `Kv` client with Catena's message size limits.
 pub(crate) fn kv(channel: Channel) -> KvClient<Channel> {
     KvClient::new(channel)
         .max_decoding_message_size(UNARY_BYTES_MAX)
         .max_encoding_message_size(UNARY_BYTES_MAX)
 }
 
-/// How to dial `host:port`.
+/// Parses `host:port` into an endpoint with the client's transport settings.
 pub(crate) fn endpoint(addr: &str) -> Result<Endpoint, Error> {
     let bare = addr.strip_prefix("http://").unwrap_or(addr);
     let named_port = bare.rsplit_once(':').is_some_and(|(host, port)| {
@@ -197,10 +200,10 @@ pub(crate) fn endpoint(addr: &str) -> Result<Endpoint, Error> {
         .filter(|_| named_port)
         .ok_or_else(|| Error::Failed(Cause::Invalid(format!("`{addr}` is not `host:port`"))))?;
     Ok(endpoint
-        .connect_timeout(CONNECT_TRY)
+        .connect_timeout(CONNECT_TIMEOUT)
         .tcp_nodelay(true)
         .tcp_keepalive(Some(Duration::from_secs(10)))
-        .http2_keep_alive_interval(PROBE_EVERY)
+        .http2_keep_alive_interval(PROBE_INTERVAL)
         .keep_alive_timeout(PROBE_TIMEOUT)
         .initial_stream_window_size(2 << 20)
         .initial_connection_window_size(8 << 20))

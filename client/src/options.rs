@@ -1,45 +1,57 @@
-//! What a program may choose; every default has its reason.
+//! Client configuration.
 
 use std::time::Duration;
 
 use catena_proto::ids::ClusterId;
 use catena_proto::limits;
 
-/// Which members of a chain answer this client's reads.
+/// The members of a chain that serve this client's reads.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ReadFrom {
-    /// Any member: every one answers linearizably (CRAQ, DESIGN §3.3), so the load is spread.
+    /// Any member. Every member serves linearizable reads (CRAQ), so this spreads the load.
     ///
-    /// A client turns from one member to another only every so many reads, so
-    /// that frames stay full. It passes over a member that lags behind with its answers,
-    /// and leaves one that is not ready alone for a while.
+    /// The client sends runs of reads to one member to keep frames full. It prefers the member with
+    /// the fewest outstanding requests, and temporarily avoids one that is not ready.
     #[default]
     Any,
-    /// The tail: it never has to wait for a commit. Others are asked when it cannot answer.
+    /// The tail, which never has to wait for a commit. Other members are used when it is
+    /// unavailable.
     Tail,
 }
 
-/// Settings of a [`Client`](crate::Client).
+/// The configuration of a [`Client`](crate::Client).
+///
+/// ```
+/// use std::time::Duration;
+///
+/// let options = catena_client::Options {
+///     timeout: Duration::from_secs(1),
+///     ..Default::default()
+/// };
+/// ```
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// How long an operation may take in all, tries and pauses included. Default 5 s.
+    /// The total time limit of an operation, including retries and backoff. Default: 5 s.
     pub timeout: Duration,
-    /// How long the first contact may take. Default 5 s.
+    /// The time limit of [`Client::connect`](crate::Client::connect). Default: 5 s.
     pub connect_timeout: Duration,
-    /// Whether writes run under a session, so that a lost answer is asked for again and the
-    /// write is still executed once. Without one a write is sent once at most, and a lost
-    /// answer is [`Error::Unknown`](crate::Error::Unknown): for single commands. Default true.
+    /// Runs writes in sessions, which lets the client retry after a lost response without executing
+    /// the write twice. Without sessions, a lost response is
+    /// [`Error::Unknown`](crate::Error::Unknown). Default: true.
     pub sessions: bool,
-    /// Which members answer reads. Default [`ReadFrom::Any`].
+    /// The members that serve reads. Default: [`ReadFrom::Any`].
     pub read_from: ReadFrom,
-    /// Connections to each node. Default 1: frames are fuller the fewer there are.
+    /// The number of pipelined connections per node, from 1 to 64. Fewer connections batch better.
+    /// Default: 1.
     pub connections_per_node: usize,
-    /// Requests that one connection holds at once, waiting or sent; one more is
-    /// [`Cause::Overloaded`](crate::Cause::Overloaded) at once. Default 4096, at most 65536.
+    /// The maximum number of queued or sent requests per connection, from 1 to 65,536. Further
+    /// requests fail immediately with [`Cause::Overloaded`](crate::Cause::Overloaded).
+    /// Default: 4096.
     pub in_flight_max: usize,
-    /// Bytes of requests that wait for one connection to become free. Default 32 MiB.
+    /// The maximum bytes of unsent requests per connection, at least 256 KiB. Default: 32 MiB.
     pub queue_bytes_max: usize,
-    /// The cluster that the endpoints must belong to. Default: whichever answers first.
+    /// The cluster that the endpoints must belong to. Default: that of the first endpoint to
+    /// respond.
     pub cluster: Option<ClusterId>,
 }
 
@@ -59,7 +71,8 @@ impl Default for Options {
 }
 
 impl Options {
-    /// Settings for a program that writes once and leaves (the CLI's commands).
+    /// Returns options for a short-lived program that writes once, such as a CLI command. They
+    /// disable sessions, which saves opening one.
     #[must_use]
     pub fn single_command() -> Self {
         Self {
@@ -68,7 +81,7 @@ impl Options {
         }
     }
 
-    /// The settings with every number brought into its bounds.
+    /// Clamps every number to its valid range.
     pub(crate) fn bounded(mut self) -> Self {
         self.connections_per_node = self.connections_per_node.clamp(1, 64);
         self.in_flight_max = self.in_flight_max.clamp(1, 1 << 16);

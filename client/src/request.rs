@@ -4,66 +4,75 @@ use bytes::Bytes;
 use catena_proto::config::key_after;
 use catena_proto::ids::Seq;
 
-/// What a read must guarantee.
+/// The consistency level of a read. All levels return only committed data.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Consistency {
-    /// The newest acknowledged state.
+    /// The read reflects every write that was acknowledged before it began. It needs a member that
+    /// holds a lease.
     #[default]
     Linearizable,
-    /// Any committed state that is at most this old; `None` sets no bound.
+    /// The read may return old data. It needs no lease, so it also works during a failover.
     Stale {
-        /// The greatest lag allowed, in milliseconds.
+        /// The maximum staleness in milliseconds. `None` means unbounded.
         lag_ms_max: Option<u64>,
     },
-    /// Any committed state with everything in it that this client has written or read so far in the key's shard: nobody
-    /// misses his own writes, and no later read shows less than an earlier one. It needs no lease either.
+    /// Read-your-writes and monotonic reads, per client and shard. Needs no lease.
     Seen,
-    /// Any committed state of the key's shard that has come as far as this version, which a write or read in that shard
-    /// has told: in another program, say. What reads more than one shard by it is refused: versions of shards have
-    /// nothing to do with each other.
+    /// The read reflects all writes to the key's shard up to this version, which may come from
+    /// another client. Needs no lease.
+    ///
+    /// Versions of different shards are unrelated, so a read that spans shards fails with
+    /// [`Cause::Invalid`](crate::Cause::Invalid).
     AtLeast(Seq),
 }
 
-/// What a scan visits, and how.
+/// The key range and options of a scan.
+///
+/// ```
+/// use catena_client::ScanRange;
+///
+/// let last_ten = ScanRange::prefix("log/").reversed().limited(10);
+/// let next_ten = last_ten.after(b"log/0990");
+/// assert_eq!(next_ten.end.as_deref(), Some(&b"log/0990"[..]));
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ScanRange {
-    /// First key; empty is the beginning of the key space.
+    /// The first key, inclusive. Empty means the start of the key space.
     pub start: Bytes,
-    /// First key beyond; `None` is the end of the key space.
+    /// The end of the range, exclusive. `None` means the end of the key space.
     pub end: Option<Bytes>,
-    /// Most rows returned; `None` for all.
+    /// The maximum number of rows. `None` means no limit.
     pub limit: Option<u64>,
-    /// From the last key to the first.
+    /// Descending key order.
     pub reverse: bool,
-    /// What each page must guarantee.
+    /// The consistency level of each page.
     pub consistency: Consistency,
-    /// Values are left out.
+    /// True to return empty values.
     pub keys_only: bool,
-    /// All rows of a shard are of one moment, and not each page of its own. When the node that holds the moment goes away,
-    /// the next page is [`Cause::Interrupted`](crate::Cause::Interrupted), and after it the shard's rows come anew, those
-    /// that were there before too. It goes forwards, and without a limit.
+    /// True for a snapshot scan; see [`ScanRange::snapshot`].
     pub one_moment: bool,
 }
 
-/// What a read of several shards is told that names a version ([`Consistency::AtLeast`]).
-pub(crate) fn of_one_shard(why: &str) -> String {
-    format!("{why}, and a version counts in one of them; read each shard by itself")
+/// Returns the error message for a [`Consistency::AtLeast`] read that spans shards.
+pub(crate) fn at_least_spans_shards(why: &str) -> String {
+    format!("{why}, but a version is valid in only one shard; read each shard separately")
 }
 
 impl ScanRange {
-    /// Whether every key there is lies in it.
+    /// Returns true if the range covers the whole key space.
     #[must_use]
     pub fn is_everything(&self) -> bool {
         self.start.is_empty() && self.end.is_none()
     }
 
-    /// Every key.
+    /// Selects all keys.
     #[must_use]
     pub fn all() -> Self {
         Self::between(Bytes::new(), None)
     }
 
-    /// Keys from `start` (inclusive) to `end` (exclusive; `None` is the end of the key space).
+    /// Selects the keys from `start` (inclusive) to `end` (exclusive). `None` means the end of the
+    /// key space.
     #[must_use]
     pub fn between(start: impl Into<Bytes>, end: Option<Bytes>) -> Self {
         Self {
@@ -77,7 +86,7 @@ impl ScanRange {
         }
     }
 
-    /// Keys that begin with `prefix`.
+    /// Selects the keys that begin with `prefix`.
     #[must_use]
     pub fn prefix(prefix: impl Into<Bytes>) -> Self {
         let start: Bytes = prefix.into();
@@ -85,29 +94,29 @@ impl ScanRange {
         Self::between(start, end)
     }
 
-    /// From the last key to the first.
+    /// Descending key order.
     #[must_use]
     pub fn reversed(mut self) -> Self {
         self.reverse = true;
         self
     }
 
-    /// At most `rows` rows.
+    /// Limits the scan to `rows` rows.
     #[must_use]
     pub fn limited(mut self, rows: u64) -> Self {
         self.limit = Some(rows);
         self
     }
 
-    /// Without values.
+    /// Omits the values.
     #[must_use]
     pub fn keys_only(mut self) -> Self {
         self.keys_only = true;
         self
     }
 
-    /// Only rows that come behind `key`, the last one of an earlier page: above it, or below it if the range is
-    /// [`ScanRange::reversed`] already.
+    /// Starts strictly after `key` in scan order, for pagination. For a descending scan, call
+    /// [`ScanRange::reversed`] first.
     #[must_use]
     pub fn after(mut self, key: &[u8]) -> Self {
         if self.reverse {
@@ -119,14 +128,19 @@ impl ScanRange {
         self
     }
 
-    /// All rows of a shard as they were at one moment; forwards only.
+    /// Reads all rows of each shard from one point-in-time snapshot. Different shards have
+    /// different snapshots. Use it only for ascending scans without a limit.
+    ///
+    /// If the node that holds a snapshot fails, the scan returns
+    /// [`Cause::Interrupted`](crate::Cause::Interrupted). Continuing it then restarts that shard
+    /// from its first row, so discard the rows already received from the shard.
     #[must_use]
     pub fn snapshot(mut self) -> Self {
         self.one_moment = true;
         self
     }
 
-    /// With what each page must guarantee.
+    /// Sets the consistency level of each page.
     #[must_use]
     pub fn consistency(mut self, consistency: Consistency) -> Self {
         self.consistency = consistency;
@@ -134,7 +148,7 @@ impl ScanRange {
     }
 }
 
-/// The first key after every key with this prefix; `None` when there is none.
+/// Returns the smallest key above all keys with this prefix, or `None` if there is none.
 fn prefix_end(prefix: &[u8]) -> Option<Bytes> {
     let kept = prefix.iter().rposition(|byte| *byte != u8::MAX)?;
     let mut end = prefix[..=kept].to_vec();
@@ -147,7 +161,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_prefix_ends_before_the_next_key_of_its_length() {
+    fn prefix_end_increments_the_last_byte_below_0xff() {
         assert_eq!(prefix_end(b"ab"), Some(Bytes::from_static(b"ac")));
         assert_eq!(prefix_end(b"a\xff\xff"), Some(Bytes::from_static(b"b")));
         assert_eq!(prefix_end(b"\xff"), None);

@@ -1,4 +1,4 @@
-//! What a caller is told when an operation has an answer.
+//! The results of successful operations.
 
 use std::time::Duration;
 
@@ -6,33 +6,34 @@ use bytes::Bytes;
 use catena_proto::call::Freshness;
 use catena_proto::ids::{Seq, ShardId};
 
-/// A key's value, as a read returns it.
+/// A key's value and metadata, as returned by a read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Value {
     /// The value.
     pub value: Bytes,
-    /// The `seq` of the record that wrote it: the version for a `compare_and_swap`.
+    /// The key's version, for use with [`Expect::Version`](crate::Expect::Version).
     pub version: Seq,
     /// The shard that holds the key.
     pub shard: ShardId,
-    /// What is left of the key's time to live, a second too much at most; `None` is for ever. With nothing left it will be gone at any moment.
+    /// The remaining TTL, overstated by at most one second, or `None` if the key never expires.
+    /// Zero means that the key is about to be removed.
     pub ttl: Option<Duration>,
-    /// How old the answer is; of stale reads only.
+    /// The age of the result. `None` for a linearizable read.
     pub freshness: Option<Freshness>,
 }
 
-/// What a key held before a write; `None` if it did not exist.
-///
-/// [`Previous::Lost`] is rare: an earlier try did the write, and its answer never came.
+/// The value of a key before a write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Previous {
-    /// This.
+    /// The previous value, or `None` if the key did not exist.
     Known(Option<Value>),
-    /// The write was done once, as it should, and what it replaced is not known any more.
+    /// The previous value is not available. After a write, this means that an earlier attempt was
+    /// executed and its response was lost; the write still happened exactly once. For watches, see
+    /// [`WatchEvent::previous`](crate::WatchEvent::previous).
     Lost,
 }
 
-/// A key was written.
+/// The result of a successful write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Written {
     /// The key's new version.
@@ -41,32 +42,32 @@ pub struct Written {
     pub shard: ShardId,
 }
 
-/// A key is gone.
+/// The result of [`Client::delete`](crate::Client::delete).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Deleted {
-    /// The `seq` of the removal.
+    /// The log position of the deletion.
     pub version: Seq,
-    /// Whether the key had existed.
+    /// True if the key existed.
     pub existed: bool,
     /// The shard that holds the key.
     pub shard: ShardId,
 }
 
-/// A `compare_and_swap` was decided.
+/// The result of [`Client::compare_and_swap`](crate::Client::compare_and_swap).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Swap {
-    /// The condition held, and the value is set.
+    /// The condition held, and the value was set.
     Swapped(Written),
     /// The condition did not hold; nothing was changed.
     Mismatch {
-        /// The key's version; `None` when it does not exist.
+        /// The key's current version, or `None` if it does not exist.
         actual: Option<Seq>,
         /// The shard that holds the key.
         shard: ShardId,
     },
 }
 
-/// A counter was changed.
+/// The result of [`Client::increment`](crate::Client::increment).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Counter {
     /// The new value.
@@ -82,14 +83,15 @@ pub struct Counter {
 pub struct ScanRow {
     /// The key.
     pub key: Bytes,
-    /// The value. Rows of one page share their memory: copy a value to keep it for long.
+    /// The value; empty in a keys-only scan. The rows of a page share one buffer, so copy a value
+    /// that you keep for long.
     pub value: Bytes,
-    /// The `seq` of the record that wrote it.
+    /// The key's version.
     pub version: Seq,
-    /// What is left of the key's time to live; see [`Value::ttl`].
+    /// The remaining TTL; see [`Value::ttl`].
     pub ttl: Option<Duration>,
     /// The shard that holds the key.
     pub shard: ShardId,
-    /// How old its page was when it was read; of stale scans only.
+    /// The age of the row's page when it was read. `None` for a linearizable scan.
     pub freshness: Option<Freshness>,
 }

@@ -1,9 +1,6 @@
-//! Scans: page by page through one shard after the other, from wherever the last page ended.
+//! Paginated scans across shards. After a failure, a scan resumes after the last key received.
 
-#![allow(
-    clippy::disallowed_methods,
-    reason = "runtime: bounds the wait for each page"
-)]
+#![allow(clippy::disallowed_methods, reason = "runtime: timeout for each page")]
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -18,64 +15,68 @@ use futures::Stream;
 use tokio::time::Instant;
 use tonic::Streaming;
 
-use crate::context::{Op, Shared, Target};
+use crate::context::{ClientContext, Operation, Target};
 use crate::execute::from_status;
 use crate::plan::retry::{AttemptError, Kind};
-use crate::request::{ScanRange, of_one_shard};
+use crate::request::{ScanRange, at_least_spans_shards};
 use crate::response::ScanRow;
-use crate::routing::topology::Lane;
+use crate::routing::topology::ChainHandle;
 use crate::{Cause, Client, Consistency, Error};
 
-/// A scan under way. Each page is linearizable by itself; the whole is not one snapshot, unless [`ScanRange::one_moment`]
-/// asks for one of each shard. Then an error may mean that a shard's rows come again from the first one on.
+/// A running scan, from [`Client::scan`].
+///
+/// Each page is read atomically at the requested consistency level. The scan as a whole is not a
+/// snapshot unless [`ScanRange::snapshot`] is set, and then only within each shard.
+/// [`Options::timeout`](crate::Options::timeout) applies to each page.
 #[derive(Debug)]
 pub struct Scan {
     client: Client,
-    wanted: ScanRange,
-    /// What is left to visit; `None` when nothing is.
-    left: Option<KeyRange>,
-    part: Option<Part>,
+    request: ScanRange,
+    /// The keys that remain to be scanned; `None` when the scan is complete.
+    remaining: Option<KeyRange>,
+    current: Option<ShardScan>,
     rows: VecDeque<ScanRow>,
 }
 
-/// The part of a scan that lies in one shard.
+/// The open scan stream of one shard.
 #[derive(Debug)]
-struct Part {
-    lane: Arc<Lane>,
+struct ShardScan {
+    chain: Arc<ChainHandle>,
     node: NodeId,
     range: KeyRange,
     pages: Streaming<wire::ScanResponse>,
-    /// Rows of it were given out.
-    begun: bool,
-    /// It asks for what nodes of 0.1 leave out.
-    is_new: bool,
+    /// True once rows of this stream have been returned.
+    started: bool,
+    /// True if the request uses options that nodes of catena 0.1 ignore.
+    needs_0_2: bool,
 }
 
-/// What became of the wait for a page.
-enum Turned {
+/// The result of waiting for a page.
+enum PageResult {
     Page(ScanPage),
-    PartDone,
+    ShardDone,
 }
 
 impl Scan {
-    pub(crate) fn new(client: Client, wanted: ScanRange) -> Self {
+    pub(crate) fn new(client: Client, request: ScanRange) -> Self {
         let range = KeyRange {
-            start: wanted.start.clone(),
-            end: wanted.end.clone(),
+            start: request.start.clone(),
+            end: request.end.clone(),
         };
         Self {
             client,
-            left: Some(range).filter(|range| !range.is_empty() && wanted.limit != Some(0)),
-            wanted,
-            part: None,
+            remaining: Some(range).filter(|range| !range.is_empty() && request.limit != Some(0)),
+            request,
+            current: None,
             rows: VecDeque::new(),
         }
     }
 
-    /// The next page of rows, never empty; `None` at the end.
+    /// Returns the next page of rows, which is never empty, or `None` at the end.
     ///
     /// # Errors
-    /// Always [`Error::Failed`]; the scan can be continued by calling again.
+    /// Always [`Error::Failed`]. Calling again continues the scan; for a snapshot scan, see
+    /// [`ScanRange::snapshot`].
     pub async fn next_page(&mut self) -> Result<Option<Vec<ScanRow>>, Error> {
         if !self.rows.is_empty() {
             return Ok(Some(self.rows.drain(..).collect()));
@@ -83,7 +84,7 @@ impl Scan {
         Ok(self.fetch().await?.then(|| self.rows.drain(..).collect()))
     }
 
-    /// The next row; `None` at the end.
+    /// Returns the next row, or `None` at the end.
     ///
     /// # Errors
     /// As [`Scan::next_page`].
@@ -94,106 +95,111 @@ impl Scan {
         Ok(self.rows.pop_front())
     }
 
-    /// The rows as a stream; it ends after the first error.
+    /// Converts the scan to a stream of rows that ends after the first error.
     pub fn into_stream(self) -> impl Stream<Item = Result<ScanRow, Error>> {
         futures::stream::try_unfold(self, |mut scan| async move {
             Ok(scan.next().await?.map(|row| (row, scan)))
         })
     }
 
-    /// Brings a page; false at the end. Each page has the whole time-out.
+    /// Fetches the next page into `rows`. Returns false at the end. Each page has the full timeout.
     async fn fetch(&mut self) -> Result<bool, Error> {
         let client = self.client.clone();
         let shared = client.shared();
         let mut op = shared.begin(Kind::Repeatable);
-        while let Some(left) = self.left.clone() {
-            match self.turn(shared, &left, &op).await {
-                Ok(Turned::Page(page)) if page.rows.is_empty() => {}
-                Ok(Turned::Page(page)) => {
-                    if let Some(part) = &mut self.part {
-                        part.begun = true;
+        while let Some(remaining) = self.remaining.clone() {
+            match self.read_page(shared, &remaining, &op).await {
+                Ok(PageResult::Page(page)) if page.rows.is_empty() => {}
+                Ok(PageResult::Page(page)) => {
+                    if let Some(current) = &mut self.current {
+                        current.started = true;
                     }
                     self.take(page);
                     return Ok(true);
                 }
-                Ok(Turned::PartDone) => self.finish_part(&left),
-                Err(trouble) => {
-                    let part = self.part.take();
-                    if let Some(part) = part.as_ref().filter(|p| p.begun && self.wanted.one_moment)
+                Ok(PageResult::ShardDone) => self.finish_shard(&remaining),
+                Err(failure) => {
+                    let current = self.current.take();
+                    if let Some(current) = current
+                        .as_ref()
+                        .filter(|p| p.started && self.request.one_moment)
                     {
-                        self.left = Some(KeyRange {
-                            start: part.range.start.clone(),
-                            end: left.end.clone(),
+                        self.remaining = Some(KeyRange {
+                            start: current.range.start.clone(),
+                            end: remaining.end.clone(),
                         });
-                        // What breaks a limit would break it again.
-                        if !matches!(&trouble, AttemptError::Refused(why) if why.reason == Reason::Invalid)
+                        // An invalid request would fail again, so it is reported as invalid.
+                        if !matches!(&failure, AttemptError::Refused(why) if why.reason == Reason::Invalid)
                         {
-                            let shard = part.lane.shard;
+                            let shard = current.chain.shard;
                             return Err(Error::Failed(Cause::Interrupted(format!(
-                                "the moment of shard {shard} went with its node: its rows come anew"
+                                "the snapshot of shard {shard} was lost with its node: the \
+                                 scan restarts that shard"
                             ))));
                         }
                     }
-                    let lane = part.as_ref().map(|part| Arc::clone(&part.lane));
-                    let lane = lane.or_else(|| self.next_lane(shared, &left));
-                    if lane.is_none() && self.wanted.reverse {
-                        // Its last chain cannot be named by a key of it: walk there.
-                        shared.learn_routes(&left, op.deadline()).await?;
+                    let chain = current.as_ref().map(|current| Arc::clone(&current.chain));
+                    let chain = chain.or_else(|| self.next_chain(shared, &remaining));
+                    if chain.is_none() && self.request.reverse {
+                        // An exclusive end key cannot be used to request its chain, so load the
+                        // whole range.
+                        shared.learn_routes(&remaining, op.deadline()).await?;
                     }
                     let target = Target {
-                        key: &left.start,
-                        lane: lane.as_deref(),
-                        node: part.as_ref().map(|part| part.node),
+                        key: &remaining.start,
+                        chain: chain.as_deref(),
+                        node: current.as_ref().map(|current| current.node),
                     };
-                    Box::pin(shared.recover(&mut op, trouble, target)).await?;
+                    Box::pin(shared.recover(&mut op, failure, target)).await?;
                 }
             }
         }
         Ok(false)
     }
 
-    async fn turn(
+    async fn read_page(
         &mut self,
-        shared: &Shared,
-        left: &KeyRange,
-        op: &Op,
-    ) -> Result<Turned, AttemptError> {
-        let until = op.try_until(Instant::now());
+        shared: &ClientContext,
+        remaining: &KeyRange,
+        op: &Operation,
+    ) -> Result<PageResult, AttemptError> {
+        let until = op.attempt_deadline(Instant::now());
         let wait = async {
-            let part = match &mut self.part {
-                Some(part) => part,
-                none => none.insert(open(shared, &self.wanted, left, op).await?),
+            let current = match &mut self.current {
+                Some(current) => current,
+                none => none.insert(open(shared, &self.request, remaining, op).await?),
             };
-            let page = part.pages.message().await;
+            let page = current.pages.message().await;
             let Some(page) = page.map_err(|status| from_status(&status))? else {
-                return Ok(Turned::PartDone);
+                return Ok(PageResult::ShardDone);
             };
-            if !page.as_asked && part.is_new {
-                let why = "a member of catena 0.1 leaves out a part of what this scan asks for";
+            if !page.as_asked && current.needs_0_2 {
+                let why = "a member runs catena 0.1, which ignores some options of this scan";
                 let refusal = Refusal::new(Reason::NotReady, why);
                 return Err(AttemptError::Refused(Box::new(refusal)));
             }
-            let page = ScanPage::try_from(page).map_err(|error| stray(&error.to_string()))?;
-            check_order(&page, left, self.wanted.reverse)?;
+            let page =
+                ScanPage::try_from(page).map_err(|error| invalid_page(&error.to_string()))?;
+            check_order(&page, remaining, self.request.reverse)?;
             let versions = page.rows.iter().map(|row| row.row.version);
             let newest = versions.fold(page.freshness.applied, Seq::max);
-            part.lane.sessions.saw(newest);
-            Ok(Turned::Page(page))
+            current.chain.sessions.observe(newest);
+            Ok(PageResult::Page(page))
         };
         match tokio::time::timeout_at(until, wait).await {
-            Ok(turned) => turned,
+            Ok(result) => result,
             Err(_) => Err(AttemptError::Silent),
         }
     }
 
-    fn next_lane(&self, shared: &Shared, left: &KeyRange) -> Option<Arc<Lane>> {
-        next_lane(shared, left, self.wanted.reverse)
+    fn next_chain(&self, shared: &ClientContext, remaining: &KeyRange) -> Option<Arc<ChainHandle>> {
+        next_chain(shared, remaining, self.request.reverse)
     }
 
-    /// Keeps a page's rows, and goes on behind them.
+    /// Buffers a page's rows and advances the remaining range past them.
     fn take(&mut self, page: ScanPage) {
         let shard = page.shard;
-        let is_stale = self.wanted.consistency != Consistency::Linearizable;
+        let is_stale = self.request.consistency != Consistency::Linearizable;
         let freshness = is_stale.then_some(page.freshness);
         self.rows.extend(page.rows.into_iter().map(|row| ScanRow {
             key: row.key,
@@ -204,73 +210,80 @@ impl Scan {
             freshness,
         }));
         let taken = u64::try_from(self.rows.len()).unwrap_or(u64::MAX);
-        if let Some(limit) = &mut self.wanted.limit {
+        if let Some(limit) = &mut self.request.limit {
             let kept = taken.min(*limit);
             self.rows
                 .truncate(usize::try_from(kept).unwrap_or(usize::MAX));
             *limit -= kept;
             if *limit == 0 {
-                self.left = None;
-                self.part = None;
+                self.remaining = None;
+                self.current = None;
             }
         }
-        if let (Some(left), Some(last)) = (&mut self.left, self.rows.back()) {
-            if self.wanted.reverse {
-                left.end = Some(last.key.clone());
+        if let (Some(remaining), Some(last)) = (&mut self.remaining, self.rows.back()) {
+            if self.request.reverse {
+                remaining.end = Some(last.key.clone());
             } else {
-                left.start = key_after(&last.key);
+                remaining.start = key_after(&last.key);
             }
         }
-        self.left = self.left.take().filter(|left| !left.is_empty());
+        self.remaining = self
+            .remaining
+            .take()
+            .filter(|remaining| !remaining.is_empty());
     }
 
-    /// The shard has no more rows: on to the next one.
-    fn finish_part(&mut self, left: &KeyRange) {
-        let Some(part) = self.part.take() else {
+    /// Advances to the next shard after the current one is exhausted.
+    fn finish_shard(&mut self, remaining: &KeyRange) {
+        let Some(current) = self.current.take() else {
             return;
         };
-        let rest = if self.wanted.reverse {
+        let rest = if self.request.reverse {
             Some(KeyRange {
-                start: left.start.clone(),
-                end: Some(part.range.start),
+                start: remaining.start.clone(),
+                end: Some(current.range.start),
             })
         } else {
-            part.range.end.map(|start| KeyRange {
+            current.range.end.map(|start| KeyRange {
                 start,
-                end: left.end.clone(),
+                end: remaining.end.clone(),
             })
         };
-        self.left = rest.filter(|rest| !rest.is_empty());
+        self.remaining = rest.filter(|rest| !rest.is_empty());
     }
 }
 
-fn next_lane(shared: &Shared, left: &KeyRange, reverse: bool) -> Option<Arc<Lane>> {
+fn next_chain(
+    shared: &ClientContext,
+    remaining: &KeyRange,
+    reverse: bool,
+) -> Option<Arc<ChainHandle>> {
     if reverse {
-        shared.topology.lane_before(left.end.as_deref())
+        shared.topology.chain_before(remaining.end.as_deref())
     } else {
-        shared.topology.lane(&left.start)
+        shared.topology.chain_for(&remaining.start)
     }
 }
 
-/// Asks a member of the next shard for its part of what is left.
+/// Opens a scan stream on a member of the next shard.
 async fn open(
-    shared: &Shared,
-    wanted: &ScanRange,
-    left: &KeyRange,
-    op: &Op,
-) -> Result<Part, AttemptError> {
+    shared: &ClientContext,
+    request: &ScanRange,
+    remaining: &KeyRange,
+    op: &Operation,
+) -> Result<ShardScan, AttemptError> {
     let unknown =
         || AttemptError::NotSent("the chain that holds the range is not known yet".into());
-    let lane = next_lane(shared, left, wanted.reverse).ok_or_else(unknown)?;
+    let chain = next_chain(shared, remaining, request.reverse).ok_or_else(unknown)?;
     let now_ms = shared.millis(Instant::now());
-    let from = shared.topology.ground().options.read_from;
-    let node = lane
-        .reader(from, op.tries(), now_ms)
+    let from = shared.topology.env().options.read_from;
+    let node = chain
+        .reader(from, op.attempts(), now_ms)
         .ok_or_else(unknown)?
         .clone();
-    let range = meet(left, &lane.range);
-    if matches!(wanted.consistency, Consistency::AtLeast(_)) && range != *left {
-        let why = of_one_shard(&format!("the range goes on beyond shard {}", lane.shard));
+    let range = intersect(remaining, &chain.range);
+    if matches!(request.consistency, Consistency::AtLeast(_)) && range != *remaining {
+        let why = at_least_spans_shards(&format!("the range extends beyond shard {}", chain.shard));
         return Err(AttemptError::Refused(Box::new(Refusal::new(
             Reason::Invalid,
             why,
@@ -279,36 +292,36 @@ async fn open(
     let call = ScanCall {
         header: shared.header(),
         range: range.clone(),
-        limit: wanted.limit,
-        reverse: wanted.reverse,
-        stale: lane.stale(wanted.consistency),
-        keys_only: wanted.keys_only,
-        one_moment: wanted.one_moment,
+        limit: request.limit,
+        reverse: request.reverse,
+        stale: chain.stale(request.consistency),
+        keys_only: request.keys_only,
+        one_moment: request.one_moment,
     };
-    let is_new = call.one_moment || call.stale.is_some_and(|bound| bound.seen > Seq::ZERO);
+    let needs_0_2 = call.one_moment || call.stale.is_some_and(|bound| bound.seen > Seq::ZERO);
     let response = node
         .kv()
         .scan(wire::ScanRequest::from(call))
         .await
         .map_err(|status| from_status(&status));
     match response {
-        Ok(response) => Ok(Part {
+        Ok(response) => Ok(ShardScan {
             node: node.id(),
-            lane,
+            chain,
             range,
             pages: response.into_inner(),
-            begun: false,
-            is_new,
+            started: false,
+            needs_0_2,
         }),
-        Err(trouble) => {
-            lane.avoid(node.id(), now_ms);
-            Err(trouble)
+        Err(failure) => {
+            chain.avoid(node.id(), now_ms);
+            Err(failure)
         }
     }
 }
 
-/// The keys that lie in both.
-fn meet(a: &KeyRange, b: &KeyRange) -> KeyRange {
+/// Returns the intersection of two ranges, which may be empty.
+fn intersect(a: &KeyRange, b: &KeyRange) -> KeyRange {
     let end = match (&a.end, &b.end) {
         (Some(a), Some(b)) => Some(a.min(b).clone()),
         (a, b) => a.clone().or_else(|| b.clone()),
@@ -320,8 +333,9 @@ fn meet(a: &KeyRange, b: &KeyRange) -> KeyRange {
     }
 }
 
-/// A page continues where the last one ended, in order; anything else would lose or double rows unnoticed.
-fn check_order(page: &ScanPage, left: &KeyRange, reverse: bool) -> Result<(), AttemptError> {
+/// Checks that a page is sorted and within the remaining range. Otherwise rows could be silently
+/// lost or duplicated.
+fn check_order(page: &ScanPage, remaining: &KeyRange, reverse: bool) -> Result<(), AttemptError> {
     let rising = |pair: &[catena_proto::call::ScanRow]| pair[0].key < pair[1].key;
     let falling = |pair: &[catena_proto::call::ScanRow]| pair[0].key > pair[1].key;
     let ordered = match reverse {
@@ -332,15 +346,15 @@ fn check_order(page: &ScanPage, left: &KeyRange, reverse: bool) -> Result<(), At
     let inside = ends
         .into_iter()
         .flatten()
-        .all(|row| left.contains(&row.key));
+        .all(|row| remaining.contains(&row.key));
     if ordered && inside {
         Ok(())
     } else {
-        Err(stray("a page of a scan is out of order"))
+        Err(invalid_page("a scan page is out of order"))
     }
 }
 
-/// A page that makes no sense: the scan asks again from where it stands.
-fn stray(what: &str) -> AttemptError {
+/// Returns the error for an invalid page. The scan retries from its current position.
+fn invalid_page(what: &str) -> AttemptError {
     AttemptError::Refused(Box::new(Refusal::new(Reason::Interrupted, what)))
 }

@@ -1,4 +1,5 @@
-//! The session of one shard, shared by the writes under way; and how far its client has seen the shard.
+//! The per-shard session that concurrent writes share, and the newest position that the client has
+//! seen in the shard.
 
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
@@ -12,22 +13,23 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 
 use crate::plan::session::{NoRequestId, SessionPlan};
 
-/// See the module.
+/// The client's session state for one shard.
 #[derive(Debug)]
 pub(crate) struct Sessions {
     plan: Mutex<SessionPlan>,
-    /// The newest `seq` of the shard that this client was told of.
+    /// The newest `seq` of the shard in any response to this client.
     seen: AtomicU64,
-    /// One permit a name. It is fair: a writer that comes straight back does not pass those that wait.
+    /// One permit per slot. The semaphore is fair, so a writer in a tight loop cannot starve
+    /// waiters.
     slots: Semaphore,
-    /// Held by the one who opens a session; the others wait for it to do so.
+    /// Held while a session is being opened.
     pub(crate) opening: tokio::sync::Mutex<()>,
 }
 
 impl Default for Sessions {
     #[allow(
         clippy::disallowed_methods,
-        reason = "runtime: the pure plan gets its randomness here"
+        reason = "runtime: supplies randomness to the pure plan"
     )]
     fn default() -> Self {
         Self {
@@ -41,63 +43,71 @@ impl Default for Sessions {
     }
 }
 
-/// A write's name; its slot is given back when this is dropped.
+/// An allocated request ID. Dropping it releases the slot.
 #[derive(Debug)]
-pub(crate) struct Name {
+pub(crate) struct RequestIdGuard {
     sessions: Arc<Sessions>,
     pub(crate) request: RequestId,
 }
 
 impl Sessions {
-    /// A name for a write, waiting in line for a slot if all are in use; `None` without a session. Cancel-safe.
-    pub(crate) async fn name(self: &Arc<Self>) -> Option<Name> {
-        let permit = self.slots.acquire().await.expect("it is never closed");
-        self.name_for(permit).ok()
+    /// Allocates a request ID, waiting for a free slot. Returns `None` without a session.
+    /// Cancel-safe.
+    pub(crate) async fn acquire(self: &Arc<Self>) -> Option<RequestIdGuard> {
+        let permit = self
+            .slots
+            .acquire()
+            .await
+            .expect("the semaphore is never closed");
+        self.allocate(permit).ok()
     }
 
-    /// A name for a write, if there is one at once: as a rule.
-    pub(crate) fn name_now(self: &Arc<Self>) -> Result<Name, NoRequestId> {
-        self.name_for(self.slots.try_acquire().map_err(|_| NoRequestId::NoSlot)?)
+    /// Allocates a request ID without waiting. This is the fast path.
+    pub(crate) fn try_acquire(self: &Arc<Self>) -> Result<RequestIdGuard, NoRequestId> {
+        self.allocate(self.slots.try_acquire().map_err(|_| NoRequestId::NoSlot)?)
     }
 
-    fn name_for(self: &Arc<Self>, permit: SemaphorePermit<'_>) -> Result<Name, NoRequestId> {
+    fn allocate(
+        self: &Arc<Self>,
+        permit: SemaphorePermit<'_>,
+    ) -> Result<RequestIdGuard, NoRequestId> {
         let request = self.plan.lock().take()?;
-        // The name gives it back.
+        // The guard returns the permit on drop.
         permit.forget();
         let sessions = Arc::clone(self);
-        Ok(Name { sessions, request })
+        Ok(RequestIdGuard { sessions, request })
     }
 
-    /// Something of the shard was written or read at this position.
-    pub(crate) fn saw(&self, seq: Seq) {
-        // Most reads bring no news, and need not write to what all threads look at.
+    /// Records that a read or write observed the shard at `seq`.
+    pub(crate) fn observe(&self, seq: Seq) {
+        // Most reads see nothing new. Skipping the write avoids contention on the cache line.
         if seq > self.seen() {
             self.seen.fetch_max(seq.get(), Ordering::Relaxed);
         }
     }
 
-    /// How far this client has seen the shard.
+    /// Returns the newest position that this client has seen in the shard.
     pub(crate) fn seen(&self) -> Seq {
         Seq::new(self.seen.load(Ordering::Relaxed))
     }
 
-    /// The open session.
+    /// Returns the open session, if any.
     pub(crate) fn session(&self) -> Option<SessionId> {
         self.plan.lock().session()
     }
 
-    /// A session was opened.
+    /// Records that a session was opened.
     pub(crate) fn opened(&self, session: SessionId) {
         self.plan.lock().opened(session);
     }
 
-    /// A node does not know this session any more.
+    /// Records that the shard no longer knows `session`.
     pub(crate) fn lost(&self, session: SessionId) {
         self.plan.lock().lost(session);
     }
 }
 
-impl Drop for Name {
+impl Drop for RequestIdGuard {
     fn drop(&mut self) {
         self.sessions.plan.lock().release(self.request);
         self.sessions.slots.add_permits(1);
@@ -111,17 +121,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_slot_goes_to_whoever_has_waited_longest() {
+    fn slots_are_granted_in_fifo_order() {
         let sessions = Arc::new(Sessions::default());
         sessions.opened(SessionId::new(7));
-        let mut held: Vec<Name> = std::iter::from_fn(|| sessions.name_now().ok()).collect();
-        let [mut gone, mut first, mut second] = [(); 3].map(|()| Box::pin(sessions.name()));
+        let mut held: Vec<RequestIdGuard> =
+            std::iter::from_fn(|| sessions.try_acquire().ok()).collect();
+        let [mut gone, mut first, mut second] = [(); 3].map(|()| Box::pin(sessions.acquire()));
         for waiting in [&mut gone, &mut first, &mut second] {
             assert!(waiting.now_or_never().is_none());
         }
         held.pop();
         drop(gone);
-        assert!(sessions.name_now().is_err(), "who comes later waits");
+        assert!(sessions.try_acquire().is_err(), "a later caller must wait");
         assert!((&mut second).now_or_never().is_none());
         assert!(first.now_or_never().flatten().is_some());
         assert!(second.now_or_never().flatten().is_some());

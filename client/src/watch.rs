@@ -1,11 +1,12 @@
-//! Watches: what becomes of keys, over fail-overs, hand-overs and broken connections.
+//! Watches: change streams that resume across failovers and broken connections.
 //!
-//! A follower a shard asks one member after the other, each strictly after what was seen, and hands on what is new.
-//! They wait for the caller: a program that reads slowly is behind, and nothing piles up.
+//! One task per shard streams from a member, and after a failure resumes on another strictly after
+//! its cursor. The tasks apply backpressure, so a slow reader falls behind without unbounded
+//! buffering.
 
 #![allow(
     clippy::disallowed_methods,
-    reason = "runtime: bounds the wait for each message"
+    reason = "runtime: timeout for each message"
 )]
 
 use std::collections::{BTreeMap, VecDeque};
@@ -24,29 +25,29 @@ use futures::Stream;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::context::{Op, Shared, Target};
+use crate::context::{ClientContext, Operation, Target};
 use crate::execute::from_status;
 use crate::node::Task;
 use crate::plan::retry::{AttemptError, Kind};
 use crate::plan::watch::{ClusterTag, Cursor, parse_token, token};
-use crate::routing::topology::{Lane, Topology};
+use crate::routing::topology::{ChainHandle, Topology};
 use crate::{Cause, Client, Error, Previous, ScanRange, Value};
 
-/// Messages that wait for the caller, those of all shards together.
+/// The number of messages buffered for the caller, across all shards.
 const MESSAGES_MAX: usize = 4;
 
-/// Which keys are watched, and from where on.
+/// The keys and the start position of a watch. By default a watch starts from now.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WatchRange {
     range: KeyRange,
     from: WatchFrom,
-    /// The cluster that these positions are of, if they say so.
-    of: Option<ClusterTag>,
+    /// The cluster of the resume token, if it names one.
+    cluster: Option<ClusterTag>,
     previous: bool,
 }
 
 impl WatchRange {
-    /// One key, from now on.
+    /// Selects one key.
     #[must_use]
     pub fn key(key: impl Into<Bytes>) -> Self {
         let start: Bytes = key.into();
@@ -54,107 +55,112 @@ impl WatchRange {
         Self::between(start, Some(end))
     }
 
-    /// Keys that begin with `prefix`, from now on.
+    /// Selects the keys that begin with `prefix`.
     #[must_use]
     pub fn prefix(prefix: impl Into<Bytes>) -> Self {
         let ScanRange { start, end, .. } = ScanRange::prefix(prefix);
         Self::between(start, end)
     }
 
-    /// Keys from `start` (inclusive) to `end` (exclusive; `None` is the end of the key space), from now on.
+    /// Selects the keys from `start` (inclusive) to `end` (exclusive). `None` means the end of the
+    /// key space.
     #[must_use]
     pub fn between(start: impl Into<Bytes>, end: Option<Bytes>) -> Self {
         let start = start.into();
         Self {
             range: KeyRange { start, end },
             from: WatchFrom::Positions(Vec::new()),
-            of: None,
+            cluster: None,
             previous: false,
         }
     }
 
-    /// Events tell what their keys held before, as far as the node knows it: see [`WatchEvent::previous`].
+    /// Requests the previous value with each event; see [`WatchEvent::previous`].
     #[must_use]
     pub fn with_previous(mut self) -> Self {
         self.previous = true;
         self
     }
 
-    /// What came after `seq`: of the last event that was seen, or the version of a value that was read. Only for keys of
-    /// one shard.
+    /// Starts strictly after `seq`, such as the `seq` of the last event or the version of a value
+    /// that was read. The keys must be in one shard.
     #[must_use]
     pub fn after(mut self, seq: Seq) -> Self {
         self.from = WatchFrom::Seq(seq);
         self
     }
 
-    /// What came after an earlier watch's [`Watch::token`]. Shards that it does not name are watched from now on.
+    /// Starts after the position of an earlier [`Watch::token`]. The token must cover all shards of
+    /// the range, or [`Client::watch`] fails.
     ///
     /// # Errors
-    /// [`Cause::Invalid`] if the word is no token, or not a whole one.
+    /// [`Cause::Invalid`] if the token is malformed or truncated.
     pub fn resume(mut self, token: &str) -> Result<Self, Error> {
-        let (of, positions) = parse_token(token).map_err(|why| invalid(why.to_string()))?;
+        let (cluster, positions) = parse_token(token).map_err(|why| invalid(why.to_string()))?;
         self.from = WatchFrom::Positions(positions);
-        self.of = of;
+        self.cluster = cluster;
         Ok(self)
     }
 }
 
-/// What one record did to one watched key.
+/// A committed change to one watched key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WatchEvent {
     /// The shard that holds the key.
     pub shard: ShardId,
-    /// The record: the key's version from then on, or that of its end.
+    /// The log position of the change. Unless the key was removed, this is its new version.
     pub seq: Seq,
     /// The key.
     pub key: Bytes,
-    /// What became of it.
+    /// The change.
     pub now: KeyChange,
-    /// What it held before, if [`WatchRange::with_previous`] asks for that. [`Previous::Lost`] for changes from before the
-    /// watch came to the node that serves it: a position of long ago, or a fail-over.
+    /// The value before the change, if [`WatchRange::with_previous`] was set. It is
+    /// [`Previous::Lost`] for changes made before the watch reached its current node, such as after
+    /// a failover or a resume.
     pub previous: Option<Previous>,
 }
 
-/// A watch under way; see [`Client::watch`]. It ends when it is dropped.
+/// A running watch, from [`Client::watch`]. Dropping it ends the watch.
 #[derive(Debug)]
 pub struct Watch {
     messages: mpsc::Receiver<Message>,
-    /// Behind everything that was returned.
+    /// The position of each shard after all events returned so far.
     positions: BTreeMap<ShardId, WatchPosition>,
-    /// Followers whose trouble was returned: each goes on when its end is dropped.
-    halted: Vec<oneshot::Sender<()>>,
-    over: Option<Error>,
-    of: ClusterTag,
-    /// Previous values are wanted.
+    /// Shard tasks that are paused after an error. Dropping a sender resumes its task.
+    paused: Vec<oneshot::Sender<()>>,
+    fatal: Option<Error>,
+    cluster: ClusterTag,
+    /// True if previous values were requested.
     previous: bool,
-    _followers: Vec<Task>,
+    _watchers: Vec<Task>,
 }
 
-/// What followers hand on.
+/// A message from a shard task to the [`Watch`].
 #[derive(Debug)]
 enum Message {
     Batch(WatchBatch),
-    /// Nobody can go on at present; the follower waits until the caller comes again.
-    AttemptError(Error, oneshot::Sender<()>),
-    /// It cannot go on.
-    Over(Error),
+    /// No member is available. The task pauses until the caller polls again.
+    Unavailable(Error, oneshot::Sender<()>),
+    /// A permanent error.
+    Fatal(Error),
 }
 
 impl Watch {
-    /// The next events: those of a shard in the order of their `seq`, and all of one record together. An empty list is a
-    /// mark of progress, about one a second and shard: nothing is missing up to [`Watch::token`].
+    /// Waits for the next events of one shard. They are ordered by `seq`, and the changes of one
+    /// batch arrive together.
     ///
-    /// Cancel-safe: what was not returned comes with the next call.
+    /// An empty list is a progress notification, sent about once a second per shard: no change is
+    /// missing up to [`Watch::token`]. This method is cancel-safe.
     ///
     /// # Errors
-    /// Always [`Error::Failed`]. When no member can go on within the client's time-out, the next call goes on from the
-    /// same place. [`Cause::Compacted`] and [`Cause::OutOfRange`] are for good.
+    /// Always [`Error::Failed`]. If no member is available within the client's timeout, calling
+    /// again resumes from the same position. [`Cause::Compacted`] and [`Cause::OutOfRange`] are
+    /// permanent.
     pub async fn next(&mut self) -> Result<Vec<WatchEvent>, Error> {
-        if let Some(over) = &self.over {
-            return Err(over.clone());
+        if let Some(fatal) = &self.fatal {
+            return Err(fatal.clone());
         }
-        self.halted.clear();
+        self.paused.clear();
         match self.messages.recv().await {
             Some(Message::Batch(batch)) => {
                 let shard = batch.position.shard;
@@ -180,26 +186,28 @@ impl Watch {
                 };
                 Ok(batch.changes.into_iter().map(event).collect())
             }
-            Some(Message::Trouble(error, go_on)) => {
-                self.halted.push(go_on);
+            Some(Message::Unavailable(error, resume)) => {
+                self.paused.push(resume);
                 Err(error)
             }
-            Some(Message::Over(error)) => {
-                self.over = Some(error.clone());
+            Some(Message::Fatal(error)) => {
+                self.fatal = Some(error.clone());
                 Err(error)
             }
-            None => Err(gone()),
+            None => Err(runtime_gone()),
         }
     }
 
-    /// The place behind everything that was returned, for [`WatchRange::resume`]: one word, to be kept as it is.
+    /// Returns an opaque token for the position after all events returned so far. Pass it to
+    /// [`WatchRange::resume`].
     #[must_use]
     pub fn token(&self) -> String {
-        token(self.of, self.positions.values().copied())
+        token(self.cluster, self.positions.values().copied())
     }
 
-    /// The same, for whoever stops with `last`, an event that [`Watch::next`] returned just now: the place behind the
-    /// record that it is of.
+    /// Returns a token for the position after `last`, which must come from the latest call of
+    /// [`Watch::next`]. Use it when you stop partway through a list. Other events with the same
+    /// `seq` as `last` count as seen.
     #[must_use]
     pub fn token_after(&self, last: &WatchEvent) -> String {
         let positions = self.positions.values().copied();
@@ -210,10 +218,10 @@ impl Watch {
             },
             false => at,
         });
-        token(self.of, positions)
+        token(self.cluster, positions)
     }
 
-    /// The events one by one; it ends after the first error.
+    /// Converts the watch to a stream of events that ends after the first error.
     pub fn into_stream(self) -> impl Stream<Item = Result<WatchEvent, Error>> {
         let begun = (self, VecDeque::new());
         futures::stream::try_unfold(begun, |(mut watch, mut events)| async move {
@@ -224,51 +232,54 @@ impl Watch {
         })
     }
 
-    /// Begins a follower for each shard, and waits until all have found their place.
+    /// Starts a task for each shard and waits until all have a position.
     pub(crate) async fn begin(client: Client, wanted: WatchRange) -> Result<Self, Error> {
-        let of = ClusterTag::from(client.cluster());
-        if wanted.of.is_some_and(|wanted| wanted != of) {
-            let why = "the position is of another cluster".to_owned();
+        let cluster = ClusterTag::from(client.cluster());
+        if wanted.cluster.is_some_and(|wanted| wanted != cluster) {
+            let why = "the position belongs to another cluster".to_owned();
             return Err(Error::Failed(Cause::OutOfRange(why)));
         }
         let parts = parts(client.shared(), &wanted).await?;
         let (to, messages) = mpsc::channel(MESSAGES_MAX);
-        let (mut followers, mut begun) = (Vec::new(), Vec::new());
+        let (mut watchers, mut begun) = (Vec::new(), Vec::new());
         for (cursor, range) in parts {
-            let (begins, begin) = oneshot::channel();
-            let follower = Follower {
+            let (started_tx, begin) = oneshot::channel();
+            let watcher = ShardWatcher {
                 client: client.clone(),
                 cursor,
                 range,
                 previous: wanted.previous,
                 to: to.clone(),
-                begins: Some(begins),
+                started_tx: Some(started_tx),
             };
-            let runtime = &client.shared().topology.ground().runtime;
-            followers.push(Task::spawn(runtime, follower.run()));
+            let runtime = &client.shared().topology.env().runtime;
+            watchers.push(Task::spawn(runtime, watcher.run()));
             begun.push(begin);
         }
         let mut positions = BTreeMap::new();
         for begun in begun {
-            let position = begun.await.map_err(|_| gone())??;
+            let position = begun.await.map_err(|_| runtime_gone())??;
             positions.insert(position.shard, position);
         }
         Ok(Self {
             messages,
             positions,
-            halted: Vec::new(),
-            over: None,
-            of,
+            paused: Vec::new(),
+            fatal: None,
+            cluster,
             previous: wanted.previous,
-            _followers: followers,
+            _watchers: watchers,
         })
     }
 }
 
-/// The shards of a range, each with its place.
-async fn parts(shared: &Shared, wanted: &WatchRange) -> Result<Vec<(Cursor, KeyRange)>, Error> {
+/// Splits the watch by shard, with a cursor for each.
+async fn parts(
+    shared: &ClientContext,
+    wanted: &WatchRange,
+) -> Result<Vec<(Cursor, KeyRange)>, Error> {
     if wanted.range.is_empty() {
-        return Err(invalid("no key lies in the range".into()));
+        return Err(invalid("the key range is empty".into()));
     }
     let mut shards = shards(&shared.topology, &wanted.range);
     if shards.is_none() {
@@ -276,7 +287,7 @@ async fn parts(shared: &Shared, wanted: &WatchRange) -> Result<Vec<(Cursor, KeyR
         shared.learn_routes(&wanted.range, deadline).await?;
         shards = self::shards(&shared.topology, &wanted.range);
     }
-    let unknown = "not every chain of the range is known yet; ask again";
+    let unknown = "some chains of the range are not known yet; try again";
     let shards = shards.ok_or_else(|| Error::Failed(Cause::NotReady(unknown.into())))?;
     let at = |shard: ShardId| match &wanted.from {
         WatchFrom::Positions(after) => after.iter().find(|at| at.shard == shard).copied(),
@@ -288,7 +299,7 @@ async fn parts(shared: &Shared, wanted: &WatchRange) -> Result<Vec<(Cursor, KeyR
     };
     if matches!(wanted.from, WatchFrom::Seq(_)) && shards.len() > 1 {
         let why = format!(
-            "the keys lie in {} shards, and a seq is a place in one: go on from a token",
+            "the keys are in {} shards, but a seq is a position in only one: resume from a token",
             shards.len()
         );
         return Err(invalid(why));
@@ -298,7 +309,8 @@ async fn parts(shared: &Shared, wanted: &WatchRange) -> Result<Vec<(Cursor, KeyR
         && let Some((shard, _)) = shards.iter().find(|(shard, _)| at(*shard).is_none())
     {
         let why = format!(
-            "the position says nothing of shard {shard}, which has a part of the keys: watch the keys that it was told for"
+            "the token has no position for shard {shard}, which holds part of the range: \
+             watch the range that the token was issued for"
         );
         return Err(invalid(why));
     }
@@ -306,82 +318,94 @@ async fn parts(shared: &Shared, wanted: &WatchRange) -> Result<Vec<(Cursor, KeyR
     Ok(shards.into_iter().map(part).collect())
 }
 
-/// The chains that hold a range, each with its part of it; `None` while one is not known.
+/// Returns the shards of a range, each with its subrange, or `None` if a route is missing.
 fn shards(topology: &Topology, range: &KeyRange) -> Option<Vec<(ShardId, KeyRange)>> {
     let mut found = Vec::new();
     let mut next = Some(range.start.clone());
     while let Some(key) = next.filter(|key| range.contains(key)) {
-        let lane = topology.lane(&key)?;
-        found.push((lane.shard, lane.range.overlap(range)?));
-        next = lane.range.end.clone();
+        let chain = topology.chain_for(&key)?;
+        found.push((chain.shard, chain.range.overlap(range)?));
+        next = chain.range.end.clone();
     }
     Some(found)
 }
 
-/// Follows one shard for as long as its watch lives.
-struct Follower {
+/// The task that streams one shard for a watch.
+struct ShardWatcher {
     client: Client,
     cursor: Cursor,
     range: KeyRange,
     previous: bool,
     to: mpsc::Sender<Message>,
-    /// Told once, of the place where it begins.
-    begins: Option<oneshot::Sender<Result<WatchPosition, Error>>>,
+    /// Receives the start position, once.
+    started_tx: Option<oneshot::Sender<Result<WatchPosition, Error>>>,
 }
 
-/// How a try ended.
-struct Ended {
-    at: Option<(Arc<Lane>, NodeId)>,
-    /// It brought something.
-    heard: bool,
-    trouble: AttemptError,
+/// The result of one attempt to stream.
+struct AttemptEnd {
+    at: Option<(Arc<ChainHandle>, NodeId)>,
+    /// True if the attempt made progress.
+    progressed: bool,
+    failure: AttemptError,
 }
 
-impl Follower {
+impl ShardWatcher {
     async fn run(mut self) {
         let client = self.client.clone();
         let shared = client.shared();
-        // Watches stay where they are: each begins at another member.
-        let first = usize::from(shared.topology.ground().seeds.next() as u16);
+        // Watches are long-lived, so spread them by starting at a random member.
+        let first = usize::from(shared.topology.env().seeds.next() as u16);
         let mut op = shared.begin(Kind::Repeatable);
         loop {
-            let Ended { at, heard, trouble } = self.listen(shared, &op, first).await;
-            if heard {
+            let AttemptEnd {
+                at,
+                progressed,
+                failure,
+            } = self.stream_from_member(shared, &op, first).await;
+            if progressed {
                 op = shared.begin(Kind::Repeatable);
             }
-            if let (AttemptError::Refused(refusal), Some((lane, node))) = (&trouble, &at)
+            if let (AttemptError::Refused(refusal), Some((chain, node))) = (&failure, &at)
                 && refusal.reason == Reason::Compacted
             {
                 let oldest = refusal.position.map_or(Seq::ZERO, |at| at.seq);
-                if let Some(oldest) = self.cursor.mark_compacted(*node, oldest, lane.member_ids()) {
+                if let Some(oldest) = self
+                    .cursor
+                    .mark_compacted(*node, oldest, chain.member_ids())
+                {
                     let compacted = self.compacted(oldest);
                     return self.end(compacted).await;
                 }
-                // Another member may have kept more: it is asked at once.
+                // Another member may retain more. Try it immediately.
                 continue;
             }
             let target = Target {
                 key: &self.range.start,
-                lane: at.as_ref().map(|(lane, _)| &**lane),
+                chain: at.as_ref().map(|(chain, _)| &**chain),
                 node: at.as_ref().map(|(_, node)| *node),
             };
-            let Err(error) = shared.recover(&mut op, trouble, target).await else {
+            let Err(error) = shared.recover(&mut op, failure, target).await else {
                 continue;
             };
             let error = match self.cursor.oldest() {
-                // Whoever might still have had it did not answer.
+                // The members that might still retain the changes are unavailable.
                 Some(oldest) if error.is_unavailable() => self.compacted(oldest),
                 _ => error,
             };
-            if self.begins.is_some() || !error.is_unavailable() {
+            if self.started_tx.is_some() || !error.is_unavailable() {
                 return self.end(error).await;
             }
-            let (go_on, halted) = oneshot::channel();
-            if self.to.send(Message::Trouble(error, go_on)).await.is_err() {
+            let (resume, paused) = oneshot::channel();
+            if self
+                .to
+                .send(Message::Unavailable(error, resume))
+                .await
+                .is_err()
+            {
                 return;
             }
-            // Resolved by being dropped.
-            drop(halted.await);
+            // Completes when the sender is dropped.
+            drop(paused.await);
             op = shared.begin(Kind::Repeatable);
         }
     }
@@ -391,33 +415,47 @@ impl Follower {
         Error::Failed(Cause::Compacted { shard, oldest })
     }
 
-    /// The last word; whoever would hear it may have gone.
+    /// Reports the final error, if the receiver still exists.
     async fn end(mut self, error: Error) {
-        match self.begins.take() {
-            Some(begins) => drop(begins.send(Err(error))),
-            None => drop(self.to.send(Message::Over(error)).await),
+        match self.started_tx.take() {
+            Some(started_tx) => drop(started_tx.send(Err(error))),
+            None => drop(self.to.send(Message::Fatal(error)).await),
         }
     }
 
-    /// One try: a member is asked, and its messages are handed on until there is trouble.
-    async fn listen(&mut self, shared: &Shared, op: &Op, first: usize) -> Ended {
+    /// Streams from one member and forwards its messages until an error occurs.
+    async fn stream_from_member(
+        &mut self,
+        shared: &ClientContext,
+        op: &Operation,
+        first: usize,
+    ) -> AttemptEnd {
         let now = Instant::now();
-        let ended = |at, heard, trouble| Ended { at, heard, trouble };
+        let ended = |at, progressed, failure| AttemptEnd {
+            at,
+            progressed,
+            failure,
+        };
         let unknown =
             || AttemptError::NotSent("the chain that holds the keys is not known yet".into());
-        let Some(lane) = shared.topology.lane(&self.range.start) else {
+        let Some(chain) = shared.topology.chain_for(&self.range.start) else {
             return ended(None, false, unknown());
         };
-        let from = shared.topology.ground().options.read_from;
+        let from = shared.topology.env().options.read_from;
         let is_candidate = |member| self.cursor.is_candidate(member);
-        let node = lane.reader_of(from, first + op.tries(), shared.millis(now), is_candidate);
+        let node = chain.reader_of(
+            from,
+            first + op.attempts(),
+            shared.millis(now),
+            is_candidate,
+        );
         let Some(node) = node.cloned() else {
             return ended(None, false, unknown());
         };
-        let at = Some((Arc::clone(&lane), node.id()));
+        let at = Some((Arc::clone(&chain), node.id()));
         let call = WatchCall {
             header: Header {
-                // Here the client routes.
+                // Disable forwarding, because this client routes by itself.
                 forwarded: true,
                 ..shared.header()
             },
@@ -427,25 +465,25 @@ impl Follower {
             appends_known: true,
         };
         let mut kv = node.watches();
-        let asked = kv.watch(wire::WatchRequest::from(call));
-        let mut messages = match timeout_at(op.try_until(now), asked).await {
+        let pending = kv.watch(wire::WatchRequest::from(call));
+        let mut messages = match timeout_at(op.attempt_deadline(now), pending).await {
             Ok(Ok(response)) => response.into_inner(),
             Ok(Err(status)) => return ended(at, false, from_status(&status)),
             Err(_) => return ended(at, false, AttemptError::Silent),
         };
-        let mut heard = false;
+        let mut progressed = false;
         loop {
             let message = match timeout(WATCH_SILENCE_MAX, messages.message()).await {
                 Ok(Ok(Some(message))) => message,
                 Ok(Ok(None)) => {
                     return ended(
                         at,
-                        heard,
-                        AttemptError::Lost("the node has ended it".into()),
+                        progressed,
+                        AttemptError::Lost("the node closed the watch".into()),
                     );
                 }
-                Ok(Err(status)) => return ended(at, heard, from_status(&status)),
-                Err(_) => return ended(at, heard, AttemptError::Silent),
+                Ok(Err(status)) => return ended(at, progressed, from_status(&status)),
+                Err(_) => return ended(at, progressed, AttemptError::Silent),
             };
             let before = self.cursor.position();
             let taken = WatchBatch::try_from(message).map_err(|why| why.to_string());
@@ -456,23 +494,23 @@ impl Follower {
             });
             let batch = match taken {
                 Ok(batch) => batch,
-                Err(why) => return ended(at, heard, AttemptError::Lost(why.into())),
+                Err(why) => return ended(at, progressed, AttemptError::Lost(why.into())),
             };
-            // A member that always says where it is, and ends before the next change, does not count as one that goes on.
+            // A member that only repeats the position and then fails has made no progress.
             let seq = |at: Option<WatchPosition>| at.map(|at| at.seq);
-            heard |= seq(before) < seq(self.cursor.position())
+            progressed |= seq(before) < seq(self.cursor.position())
                 || now.elapsed() > WATCH_PROGRESS_INTERVAL;
-            Topology::welcome(&lane, node.id());
-            if let Some(begins) = self.begins.take() {
-                // What came with this message is still to be returned.
-                drop(begins.send(Ok(before.unwrap_or(batch.position))));
+            Topology::mark_available(&chain, node.id());
+            if let Some(started_tx) = self.started_tx.take() {
+                // The changes in this message have not been returned yet.
+                drop(started_tx.send(Ok(before.unwrap_or(batch.position))));
             }
             if self.to.send(Message::Batch(batch)).await.is_err() {
-                // The watch was dropped, and this task ends with it.
+                // The watch was dropped, so this task is about to be aborted.
                 return ended(
                     at,
-                    heard,
-                    AttemptError::Lost("nobody watches any more".into()),
+                    progressed,
+                    AttemptError::Lost("the watch was dropped".into()),
                 );
             }
         }
@@ -483,8 +521,6 @@ fn invalid(why: String) -> Error {
     Error::Failed(Cause::Invalid(why))
 }
 
-fn gone() -> Error {
-    Error::Failed(Cause::Internal(
-        "the runtime of the client has ended".into(),
-    ))
+fn runtime_gone() -> Error {
+    Error::Failed(Cause::Internal("the client's runtime has shut down".into()))
 }

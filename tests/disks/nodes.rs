@@ -118,7 +118,10 @@ fn a_full_disk_refuses_writes_and_the_node_goes_on_by_itself_when_there_is_room(
         !done
     });
     let refused = refused.expect("it was tried");
-    assert!(refused.stderr.contains("make room"), "{refused:?}");
+    assert!(
+        refused.stderr.contains("free space on that node's disk"),
+        "{refused:?}"
+    );
     contents.check(&cluster);
     disk.heal();
     wait_until("writes are taken", || cluster.run(&put).status == 0);

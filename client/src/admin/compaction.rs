@@ -1,6 +1,6 @@
 //! Compaction of one node's state, on an operator's request.
 
-#![allow(clippy::disallowed_methods, reason = "runtime: bounds its waits")]
+#![allow(clippy::disallowed_methods, reason = "runtime: timeouts")]
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use catena_proto::wire;
 use catena_proto::wire::maintenance_client::MaintenanceClient;
 use tonic::{Code, Status, Streaming};
 
-use crate::admin::{unreachable_at, words};
+use crate::admin::{status_message, unreachable_at};
 use crate::limits::COMPACTION_PROBE_TIMEOUT;
 use crate::node::endpoint;
 use crate::{Cause, Error};
@@ -115,7 +115,7 @@ impl Compaction {
 
 /// Maps a status to a cause; `disconnected` makes the one for a node that is not there.
 fn cause_of(addr: &str, status: &Status, disconnected: fn(String) -> Cause) -> Cause {
-    let why = format!("{addr}: {}", words(status));
+    let why = format!("{addr}: {}", status_message(status));
     match status.code() {
         // Transport errors have a source, and codes that would pass for the node's own.
         _ if std::error::Error::source(status).is_some() => disconnected(why),

@@ -16,20 +16,22 @@ use tokio::time::Instant;
 use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
 
-use super::{admin, unreachable_at, words};
-use crate::limits::{MASTER_TRY, PAUSE_MAX};
+use super::{admin, status_message, unreachable_at};
+use crate::limits::{MASTER_ATTEMPT_TIMEOUT, PAUSE_MAX};
 use crate::node::endpoint;
 use crate::{Cause, Error};
 
-/// The masters of a cluster, as far as somebody knows their addresses.
+/// A client for the masters of one cluster. It finds the leader for each request.
+///
+/// Each method's `timeout` covers finding the leader and waiting for its response.
 #[derive(Clone, Debug)]
 pub struct Masters {
-    /// `host:port` each; where the leader is thought to be comes first.
+    /// The `host:port` of each master, with the presumed leader first.
     addrs: Vec<String>,
     cluster: Bytes,
 }
 
-/// What the control plane saw and did, as the leader tells it.
+/// A stream of the control plane's events, from [`Masters::events`].
 #[derive(Debug)]
 pub struct Events {
     stream: Streaming<wire::ControlEvent>,
@@ -37,26 +39,28 @@ pub struct Events {
 }
 
 impl Events {
-    /// The next event; `None` after the last one that was asked for.
+    /// Returns the next event, or `None` after the last one requested.
     ///
     /// # Errors
-    /// The stream broke: ask again, after the number of the last event.
+    /// [`Cause::Unreachable`] if the stream broke. Call [`Masters::events`] again with the number
+    /// of the last event received.
     pub async fn next(&mut self) -> Result<Option<wire::ControlEvent>, Error> {
         let next = self.stream.message().await;
-        next.map_err(|status| unreachable_at(&self.addr, &words(&status)))
+        next.map_err(|status| unreachable_at(&self.addr, &status_message(&status)))
     }
 }
 
-/// How one master took a question.
-enum Taken<T> {
-    Answered(T),
-    /// It did not look at it; it may know who will.
-    Elsewhere(Option<String>, String),
-    Ended(Error),
+/// The result of sending a request to one master.
+enum MasterResult<T> {
+    Response(T),
+    /// Another master must be tried. Holds the leader's address, if known, and the reason.
+    TryNext(Option<String>, String),
+    Failed(Error),
 }
 
 impl Masters {
-    /// The masters at `addrs`, in the order in which they are to be asked, of one cluster.
+    /// Creates a client for the masters of `cluster`. `addrs` (`host:port`) are tried in order. No
+    /// connection is made yet.
     #[must_use]
     pub fn new(addrs: Vec<String>, cluster: catena_proto::ids::ClusterId) -> Self {
         Self {
@@ -65,11 +69,13 @@ impl Masters {
         }
     }
 
-    /// Changes a chain, or with `dry_run` asks what would change.
+    /// Changes the members of a chain. With `dry_run`, only returns the effects.
     ///
     /// # Errors
-    /// [`Cause::Refused`] when a rule or the state forbids it, [`Cause::NoSuch`] when there is no such chain or node,
-    /// [`Cause::NoLeader`] when no leader answers; [`Error::Unknown`] when the answer to a change is lost.
+    /// - [`Cause::Refused`]: a safety rule or the current state forbids the change.
+    /// - [`Cause::NoSuch`]: the chain or node does not exist.
+    /// - [`Cause::NoLeader`]: no leader responds within `timeout`.
+    /// - [`Error::Unknown`]: the response was lost, and the change may have been made.
     pub async fn change_chain(
         &self,
         request: wire::ChangeChainRequest,
@@ -79,15 +85,15 @@ impl Masters {
             cluster_id: self.cluster.clone(),
             ..request
         };
-        let changes = !request.dry_run;
-        self.of_leader(timeout, changes, async |mut admin| {
+        let is_change = !request.dry_run;
+        self.call_leader(timeout, is_change, async |mut admin| {
             admin.change_chain(request.clone()).await
         })
         .await
-        .map(|(answer, _)| answer.into_inner())
+        .map(|(response, _)| response.into_inner())
     }
 
-    /// Empties a node, takes that back or forgets it, or with `dry_run` asks what would change.
+    /// Drains, undrains, decommissions or forgets a node. With `dry_run`, only returns the effects.
     ///
     /// # Errors
     /// As [`Masters::change_chain`].
@@ -100,31 +106,32 @@ impl Masters {
             cluster_id: self.cluster.clone(),
             ..request
         };
-        let changes = !request.dry_run;
-        self.of_leader(timeout, changes, async |mut admin| {
+        let is_change = !request.dry_run;
+        self.call_leader(timeout, is_change, async |mut admin| {
             admin.change_node(request.clone()).await
         })
         .await
-        .map(|(answer, _)| answer.into_inner())
+        .map(|(response, _)| response.into_inner())
     }
 
-    /// What a thing (`chain/1`, `node/3`, `drain/3`) waits for, and what to do.
+    /// Explains what `target` (`chain/1`, `node/3` or `drain/3`) is waiting for, and what to do.
     ///
     /// # Errors
-    /// [`Cause::NoSuch`] when there is no such thing, [`Cause::NoLeader`] when no leader answers in `timeout`.
+    /// [`Cause::NoSuch`] if the target does not exist, and [`Cause::NoLeader`] if no leader
+    /// responds within `timeout`.
     pub async fn why(&self, thing: &str, timeout: Duration) -> Result<wire::WhyResponse, Error> {
         let request = wire::WhyRequest {
             cluster_id: self.cluster.clone(),
             thing: thing.to_owned(),
         };
-        self.of_leader(timeout, false, async |mut admin| {
+        self.call_leader(timeout, false, async |mut admin| {
             admin.why(request.clone()).await
         })
         .await
-        .map(|(answer, _)| answer.into_inner())
+        .map(|(response, _)| response.into_inner())
     }
 
-    /// Switches an automatic loop off and on.
+    /// Pauses or resumes the controller `name`: `membership`, `placement` or `rollout`.
     ///
     /// # Errors
     /// As [`Masters::change_chain`].
@@ -139,30 +146,30 @@ impl Masters {
             name: name.to_owned(),
             paused,
         };
-        // Switching twice is switching once: its loss need not be unknown, it may be asked again.
-        self.of_leader(timeout, false, async |mut admin| {
+        // The request is idempotent, so it is retried like a read.
+        self.call_leader(timeout, false, async |mut admin| {
             admin.switch_controller(request.clone()).await
         })
         .await
         .map(|_| ())
     }
 
-    /// What the cluster's settings are and were, newest version first.
+    /// Returns the current and earlier versions of the cluster settings, newest first.
     ///
     /// # Errors
-    /// [`Cause::NoLeader`] when no leader answers in `timeout`.
+    /// [`Cause::NoLeader`] if no leader responds within `timeout`.
     pub async fn settings(&self, timeout: Duration) -> Result<Vec<wire::SettingsEntry>, Error> {
         let request = wire::ListSettingsRequest {
             cluster_id: self.cluster.clone(),
         };
-        self.of_leader(timeout, false, async |mut admin| {
+        self.call_leader(timeout, false, async |mut admin| {
             admin.list_settings(request.clone()).await
         })
         .await
-        .map(|(answer, _)| answer.into_inner().versions)
+        .map(|(response, _)| response.into_inner().versions)
     }
 
-    /// Gives settings other values, or with `dry_run` asks what would change.
+    /// Starts a rollout of new setting values. With `dry_run`, only returns the effects.
     ///
     /// # Errors
     /// As [`Masters::change_chain`].
@@ -175,15 +182,15 @@ impl Masters {
             cluster_id: self.cluster.clone(),
             ..request
         };
-        let changes = !request.dry_run;
-        self.of_leader(timeout, changes, async |mut admin| {
+        let is_change = !request.dry_run;
+        self.call_leader(timeout, is_change, async |mut admin| {
             admin.change_settings(request.clone()).await
         })
         .await
-        .map(|(answer, _)| answer.into_inner())
+        .map(|(response, _)| response.into_inner())
     }
 
-    /// Adds or removes a master or lets another one lead, or with `dry_run` asks what would change.
+    /// Adds or removes a master, or transfers leadership. With `dry_run`, only returns the effects.
     ///
     /// # Errors
     /// As [`Masters::change_chain`].
@@ -196,16 +203,17 @@ impl Masters {
             cluster_id: self.cluster.clone(),
             ..request
         };
-        let changes = !request.dry_run;
-        self.of_leader(timeout, changes, async |mut admin| {
+        let is_change = !request.dry_run;
+        self.call_leader(timeout, is_change, async |mut admin| {
             admin.change_masters(request.clone()).await
         })
         .await
-        .map(|(answer, _)| answer.into_inner())
+        .map(|(response, _)| response.into_inner())
     }
 
-    /// Tells masters that were restored from a backup to go on without the nodes that they wait for, or with `dry_run`
-    /// only asks for whom. One sentence a chain.
+    /// Makes masters that were restored from a backup stop waiting for missing nodes. Returns the
+    /// nodes that they were waiting for, in one sentence per chain. With `dry_run`, changes
+    /// nothing.
     ///
     /// # Errors
     /// As [`Masters::change_chain`].
@@ -214,58 +222,60 @@ impl Masters {
             cluster_id: self.cluster.clone(),
             dry_run,
         };
-        // Said twice is said once.
-        self.of_leader(timeout, false, async |mut admin| {
+        // The request is idempotent, so it is retried like a read.
+        self.call_leader(timeout, false, async |mut admin| {
             admin.thaw_masters(request.clone()).await
         })
         .await
-        .map(|(answer, _)| answer.into_inner().waits_for)
+        .map(|(response, _)| response.into_inner().waits_for)
     }
 
-    /// The masters' whole state, as the file that they can be restored from.
+    /// Returns a backup of the masters' state, as the contents of a backup file.
     ///
     /// # Errors
-    /// [`Cause::NoLeader`] when no leader answers in `timeout`, [`Cause::Unreachable`] when it stops on the way.
+    /// [`Cause::NoLeader`] if no leader responds within `timeout`, and [`Cause::Unreachable`] if
+    /// the transfer breaks or stalls.
     pub async fn backup(&self, timeout: Duration) -> Result<Vec<u8>, Error> {
         let request = wire::BackupRequest {
             cluster_id: self.cluster.clone(),
         };
-        let asked = self.of_leader(timeout, false, async |mut admin| {
+        let pending = self.call_leader(timeout, false, async |mut admin| {
             admin.backup(request.clone()).await
         });
-        let (answer, addr) = asked.await?;
-        let mut pieces = answer.into_inner();
+        let (response, addr) = pending.await?;
+        let mut chunks = response.into_inner();
         let mut bytes = Vec::new();
         loop {
-            let next = tokio::time::timeout(timeout, pieces.message()).await;
+            let next = tokio::time::timeout(timeout, chunks.message()).await;
             match next {
-                Err(_) => return Err(unreachable_at(&addr, "it stopped in the middle")),
-                Ok(Err(status)) => return Err(unreachable_at(&addr, &words(&status))),
-                Ok(Ok(Some(piece))) => bytes.extend_from_slice(&piece.data),
+                Err(_) => return Err(unreachable_at(&addr, "the backup transfer stalled")),
+                Ok(Err(status)) => return Err(unreachable_at(&addr, &status_message(&status))),
+                Ok(Ok(Some(chunk))) => bytes.extend_from_slice(&chunk.data),
                 Ok(Ok(None)) => return Ok(bytes),
             }
         }
     }
 
-    /// The roll-out of settings that is under way, or the last one; `None` if there never was one.
+    /// Returns the current or most recent settings rollout, or `None` if there has never been one.
     ///
     /// # Errors
-    /// [`Cause::NoLeader`] when no leader answers in `timeout`.
+    /// [`Cause::NoLeader`] if no leader responds within `timeout`.
     pub async fn rollout(&self, timeout: Duration) -> Result<Option<wire::Rollout>, Error> {
         let request = wire::RolloutStatusRequest {
             cluster_id: self.cluster.clone(),
         };
-        self.of_leader(timeout, false, async |mut admin| {
+        self.call_leader(timeout, false, async |mut admin| {
             admin.rollout_status(request.clone()).await
         })
         .await
-        .map(|(answer, _)| answer.into_inner().rollout)
+        .map(|(response, _)| response.into_inner().rollout)
     }
 
-    /// Pauses, resumes or aborts it, or with `dry_run` asks what it would be then.
+    /// Pauses, resumes or aborts the current rollout and returns its new state. With `dry_run`,
+    /// changes nothing.
     ///
     /// # Errors
-    /// As [`Masters::change_chain`]; [`Cause::NoSuch`] when none is under way.
+    /// As [`Masters::change_chain`]; [`Cause::NoSuch`] if no rollout is in progress.
     pub async fn change_rollout(
         &self,
         request: wire::ChangeRolloutRequest,
@@ -275,19 +285,19 @@ impl Masters {
             cluster_id: self.cluster.clone(),
             ..request
         };
-        let changes = !request.dry_run;
-        self.of_leader(timeout, changes, async |mut admin| {
+        let is_change = !request.dry_run;
+        self.call_leader(timeout, is_change, async |mut admin| {
             admin.change_rollout(request.clone()).await
         })
         .await
-        .map(|(answer, _)| answer.into_inner().rollout)
+        .map(|(response, _)| response.into_inner().rollout)
     }
 
-    /// What the control loop saw and did after event `after_no`, the newest `limit` of it (0: all that is kept);
-    /// with `follow`, also what is to come.
+    /// Streams the newest `limit` events after event number `after_no`; a `limit` of 0 selects all
+    /// that are retained. With `follow`, the stream continues with new events.
     ///
     /// # Errors
-    /// [`Cause::NoLeader`] when no leader answers in `timeout`.
+    /// [`Cause::NoLeader`] if no leader responds within `timeout`.
     pub async fn events(
         &self,
         follow: bool,
@@ -301,33 +311,34 @@ impl Masters {
             after_no,
             limit,
         };
-        let asked = self.of_leader(timeout, false, async |mut admin| {
+        let pending = self.call_leader(timeout, false, async |mut admin| {
             admin.events(request.clone()).await
         });
-        let (answer, addr) = asked.await?;
+        let (response, addr) = pending.await?;
         Ok(Events {
-            stream: answer.into_inner(),
+            stream: response.into_inner(),
             addr,
         })
     }
 
-    /// Asks one master after the other, and whom they name, until one takes it as leader or the time is up.
-    async fn of_leader<T>(
+    /// Tries the masters in order and follows redirects, until the leader responds or `timeout`
+    /// passes. Returns the response and the leader's address.
+    async fn call_leader<T>(
         &self,
         timeout: Duration,
-        changes: bool,
-        ask: impl AsyncFn(AdminClient<Channel>) -> Result<T, Status>,
+        is_change: bool,
+        call: impl AsyncFn(AdminClient<Channel>) -> Result<T, Status>,
     ) -> Result<(T, String), Error> {
         let deadline = Instant::now() + timeout;
         if self.addrs.is_empty() {
-            let why = "nobody who answers names one; a cluster without masters changes nothing";
+            let why = "no master address is known, and a cluster without masters cannot be changed";
             return Err(Error::Failed(Cause::NoLeader(why.into())));
         }
-        let mut last = String::from("no master was asked");
+        let mut last = String::from("no master was contacted");
         loop {
             let mut next: VecDeque<String> = self.addrs.iter().cloned().collect();
-            // A hint that leads in a circle ends with the round: each master is asked once for itself, and once by hint.
-            let mut hints = self.addrs.len();
+            // Bound the redirects per round, in case they form a cycle.
+            let mut redirects_left = self.addrs.len();
             while let Some(addr) = next.pop_front() {
                 let left = deadline.saturating_duration_since(Instant::now());
                 if left.is_zero() {
@@ -336,23 +347,24 @@ impl Masters {
                         last: Some(last),
                     }));
                 }
-                match one(&addr, left, changes, &ask).await {
-                    Taken::Answered(answer) => return Ok((answer, addr)),
-                    Taken::Ended(error) => return Err(error),
-                    Taken::Elsewhere(hint, words) => {
-                        last = format!("{addr}: {words}");
-                        if let Some(hint) = hint.filter(|hint| *hint != addr && hints > 0) {
-                            hints -= 1;
+                match call_master(&addr, left, is_change, &call).await {
+                    MasterResult::Response(response) => return Ok((response, addr)),
+                    MasterResult::Failed(error) => return Err(error),
+                    MasterResult::TryNext(hint, message) => {
+                        last = format!("{addr}: {message}");
+                        if let Some(hint) = hint.filter(|hint| *hint != addr && redirects_left > 0)
+                        {
+                            redirects_left -= 1;
                             next.retain(|other| *other != hint);
                             next.push_front(hint);
                         }
                     }
                 }
             }
-            // An election takes a moment; then there is a leader to ask.
+            // An election may be in progress. Wait for it before the next round.
             if Instant::now() + PAUSE_MAX >= deadline {
                 return Err(Error::Failed(Cause::NoLeader(format!(
-                    "none answers as leader ({last})"
+                    "no master responds as leader ({last})"
                 ))));
             }
             tokio::time::sleep(PAUSE_MAX).await;
@@ -360,51 +372,61 @@ impl Masters {
     }
 }
 
-async fn one<T>(
+async fn call_master<T>(
     addr: &str,
     left: Duration,
-    changes: bool,
-    ask: &impl AsyncFn(AdminClient<Channel>) -> Result<T, Status>,
-) -> Taken<T> {
+    is_change: bool,
+    call: &impl AsyncFn(AdminClient<Channel>) -> Result<T, Status>,
+) -> MasterResult<T> {
     let endpoint = match endpoint(addr) {
         Ok(endpoint) => endpoint,
-        Err(error) => return Taken::Elsewhere(None, error.to_string()),
+        Err(error) => return MasterResult::TryNext(None, error.to_string()),
     };
-    // Before the question: a master that cannot be reached has certainly not seen it.
-    let connected = tokio::time::timeout(left.min(MASTER_TRY), endpoint.connect()).await;
+    // Connect first: a master that cannot be reached has definitely not seen the request.
+    let connected =
+        tokio::time::timeout(left.min(MASTER_ATTEMPT_TIMEOUT), endpoint.connect()).await;
     let channel = match connected {
         Ok(Ok(channel)) => channel,
-        Ok(Err(why)) => return Taken::Elsewhere(None, crate::pipe::root(&why)),
-        Err(_) => return Taken::Elsewhere(None, "it does not answer".to_owned()),
+        Ok(Err(why)) => return MasterResult::TryNext(None, crate::pipe::root_cause(&why)),
+        Err(_) => {
+            return MasterResult::TryNext(None, "the connection attempt timed out".to_owned());
+        }
     };
-    // A read goes on to the next master when this one is silent; a change is this one's until the end.
-    let patience = if changes { left } else { left.min(MASTER_TRY) };
-    let status = match tokio::time::timeout(patience, ask(admin(channel))).await {
-        Ok(Ok(answer)) => return Taken::Answered(answer),
+    // A read moves on if this master is silent. A change cannot be resent, so it waits until the
+    // deadline.
+    let wait = if is_change {
+        left
+    } else {
+        left.min(MASTER_ATTEMPT_TIMEOUT)
+    };
+    let status = match tokio::time::timeout(wait, call(admin(channel))).await {
+        Ok(Ok(response)) => return MasterResult::Response(response),
         Ok(Err(status)) => status,
-        Err(_) => Status::deadline_exceeded(format!("no answer within {patience:?}")),
+        Err(_) => Status::deadline_exceeded(format!("no response within {wait:?}")),
     };
     if let Some(hint) = redirect::leader_of(&status) {
-        return Taken::Elsewhere(hint, status.message().to_owned());
+        return MasterResult::TryNext(hint, status.message().to_owned());
     }
     let message = status.message().to_owned();
     match redirect::reason_of(&status).as_deref() {
         Some(redirect::CHANGE_REFUSED) => {
-            return Taken::Ended(Error::Failed(Cause::Refused(message)));
+            return MasterResult::Failed(Error::Failed(Cause::Refused(message)));
         }
-        Some(redirect::NO_SUCH) => return Taken::Ended(Error::Failed(Cause::NoSuch(message))),
+        Some(redirect::NO_SUCH) => {
+            return MasterResult::Failed(Error::Failed(Cause::NoSuch(message)));
+        }
         _ => {}
     }
     match status.code() {
-        // It was never looked at: a node, or a master of another age.
-        Code::Unimplemented => Taken::Elsewhere(None, words(&status)),
-        Code::InvalidArgument => Taken::Ended(Error::Failed(Cause::Invalid(message))),
-        Code::NotFound => Taken::Ended(Error::Failed(Cause::NoSuch(message))),
-        Code::FailedPrecondition => Taken::Ended(Error::Failed(Cause::Refused(message))),
-        _ if changes => Taken::Ended(Error::Unknown(Cause::Interrupted(format!(
+        // The request was not examined: the process is a node, or a master of another release.
+        Code::Unimplemented => MasterResult::TryNext(None, status_message(&status)),
+        Code::InvalidArgument => MasterResult::Failed(Error::Failed(Cause::Invalid(message))),
+        Code::NotFound => MasterResult::Failed(Error::Failed(Cause::NoSuch(message))),
+        Code::FailedPrecondition => MasterResult::Failed(Error::Failed(Cause::Refused(message))),
+        _ if is_change => MasterResult::Failed(Error::Unknown(Cause::Interrupted(format!(
             "{addr}: {}",
-            words(&status)
+            status_message(&status)
         )))),
-        _ => Taken::Elsewhere(None, words(&status)),
+        _ => MasterResult::TryNext(None, status_message(&status)),
     }
 }

@@ -18,14 +18,14 @@ fn admin(channel: Channel) -> AdminClient<Channel> {
     AdminClient::new(channel).max_decoding_message_size(CONFIG_BYTES_MAX)
 }
 
-/// What went wrong, without the layers that only say "transport error".
-pub(crate) fn words(status: &Status) -> String {
+/// Returns the root cause of a status, without the layers that only say "transport error".
+pub(crate) fn status_message(status: &Status) -> String {
     match std::error::Error::source(status) {
-        Some(source) => crate::pipe::root(source),
+        Some(source) => crate::pipe::root_cause(source),
         None => status.message().to_owned(),
     }
 }
 
-pub(crate) fn unreachable_at(addr: &str, words: &str) -> Error {
-    Error::Failed(Cause::Unreachable(format!("{addr}: {words}")))
+pub(crate) fn unreachable_at(addr: &str, message: &str) -> Error {
+    Error::Failed(Cause::Unreachable(format!("{addr}: {message}")))
 }

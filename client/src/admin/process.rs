@@ -1,6 +1,6 @@
-//! What nodes say about themselves, for operators.
+//! Status and size queries to a single node or master.
 
-#![allow(clippy::disallowed_methods, reason = "runtime: bounds its waits")]
+#![allow(clippy::disallowed_methods, reason = "runtime: timeouts")]
 
 use std::time::Duration;
 
@@ -11,13 +11,13 @@ use catena_proto::wire;
 use tonic::Code;
 use tonic::transport::Channel;
 
-use super::{admin, unreachable_at, words};
-use crate::context::Shared;
-use crate::limits::MASTER_TRY;
+use super::{admin, status_message, unreachable_at};
+use crate::context::ClientContext;
+use crate::limits::MASTER_ATTEMPT_TIMEOUT;
 use crate::node::endpoint;
 use crate::{Cause, Error};
 
-/// Who answers at an address, and what it says about itself.
+/// The status of the process at an address, as returned by [`status_at`].
 #[derive(Clone, Debug)]
 pub enum ProcessStatus {
     /// A storage node.
@@ -26,15 +26,15 @@ pub enum ProcessStatus {
     Master(Box<wire::MasterStatusResponse>),
 }
 
-/// Asks whoever listens at `addr` (`host:port`), node or master, about itself.
+/// Returns the status of the node or master at `addr` (`host:port`).
 ///
 /// # Errors
-/// [`Cause::Unreachable`] when nothing of ours answers there within `timeout`.
+/// [`Cause::Unreachable`] if no Catena process responds within `timeout`.
 pub async fn status_at(addr: &str, timeout: Duration) -> Result<ProcessStatus, Error> {
     let mut node = admin(endpoint(addr)?.connect_lazy());
     let mut master = node.clone();
-    let asked = async {
-        // Both requests at once, which saves a round trip. One of them is unimplemented.
+    let pending = async {
+        // Sending both requests at once saves a round trip. One of them is unimplemented.
         let responses = tokio::join!(
             node.node_status(wire::NodeStatusRequest::default()),
             master.master_status(wire::MasterStatusRequest::default()),
@@ -47,20 +47,21 @@ pub async fn status_at(addr: &str, timeout: Duration) -> Result<ProcessStatus, E
             (Err(status), _) => Err(status),
         }
     };
-    match tokio::time::timeout(timeout, asked).await {
-        Ok(Ok(told)) => Ok(told),
-        Ok(Err(status)) => Err(unreachable_at(addr, &words(&status))),
+    match tokio::time::timeout(timeout, pending).await {
+        Ok(Ok(status)) => Ok(status),
+        Ok(Err(status)) => Err(unreachable_at(addr, &status_message(&status))),
         Err(_) => Err(unreachable_at(
             addr,
-            &format!("no answer within {timeout:?}"),
+            &format!("no response within {timeout:?}"),
         )),
     }
 }
 
-/// How much the node at `addr` holds of these shards; it reads through them for `within` at most.
+/// Measures the replicas of `shard_ids` on the node at `addr`. The node reads them for at most
+/// `within` and marks sizes that are incomplete.
 ///
 /// # Errors
-/// [`Cause::Unreachable`] when no node answers there in time.
+/// [`Cause::Unreachable`] if the node does not respond in time.
 pub async fn replica_sizes_at(
     addr: &str,
     shard_ids: Vec<u64>,
@@ -72,62 +73,67 @@ pub async fn replica_sizes_at(
         shard_ids,
         within_ms: u32::try_from(within.as_millis()).unwrap_or(u32::MAX),
     };
-    match tokio::time::timeout(within + MASTER_TRY, admin.measure_replicas(request)).await {
-        Ok(Ok(answer)) => Ok(answer.into_inner().replicas),
-        Ok(Err(status)) => Err(unreachable_at(addr, &words(&status))),
-        Err(_) => Err(unreachable_at(addr, "it does not answer in time")),
+    match tokio::time::timeout(
+        within + MASTER_ATTEMPT_TIMEOUT,
+        admin.measure_replicas(request),
+    )
+    .await
+    {
+        Ok(Ok(response)) => Ok(response.into_inner().replicas),
+        Ok(Err(status)) => Err(unreachable_at(addr, &status_message(&status))),
+        Err(_) => Err(unreachable_at(addr, "no response in time")),
     }
 }
 
-impl Shared {
-    /// What a known node says.
+impl ClientContext {
+    /// Returns the status of a node whose address is known.
     pub(crate) async fn node_status(&self, id: NodeId) -> Result<wire::NodeStatusResponse, Error> {
-        let ground = self.topology.ground();
+        let env = self.topology.env();
         let node = self.topology.node(id).ok_or_else(|| {
             Error::Failed(Cause::Unreachable(format!(
                 "the address of node {id} is not known"
             )))
         })?;
-        let cluster = Bytes::copy_from_slice(&ground.cluster.to_bytes());
-        ask(
+        let cluster = Bytes::copy_from_slice(&env.cluster.to_bytes());
+        request_status(
             node.channel(),
             cluster,
             &node.info.addr,
-            ground.options.timeout,
+            env.options.timeout,
         )
         .await
     }
 }
 
-/// What the node at `addr` (`host:port`) says about itself, without a client and its routes.
+/// Returns the status of the node at `addr` (`host:port`), without a [`Client`](crate::Client).
 ///
 /// # Errors
-/// [`Cause::Unreachable`] when nothing answers there within `timeout`.
+/// [`Cause::Unreachable`] if no node responds within `timeout`.
 pub async fn node_status_at(
     addr: &str,
     timeout: Duration,
 ) -> Result<wire::NodeStatusResponse, Error> {
     let channel = endpoint(addr)?.connect_lazy();
-    ask(channel, Bytes::new(), addr, timeout).await
+    request_status(channel, Bytes::new(), addr, timeout).await
 }
 
-async fn ask(
+async fn request_status(
     channel: Channel,
     cluster_id: Bytes,
     addr: &str,
     timeout: Duration,
 ) -> Result<wire::NodeStatusResponse, Error> {
     let mut admin = admin(channel);
-    let asked = admin.node_status(wire::NodeStatusRequest { cluster_id });
-    let words = match tokio::time::timeout(timeout, asked).await {
+    let pending = admin.node_status(wire::NodeStatusRequest { cluster_id });
+    let message = match tokio::time::timeout(timeout, pending).await {
         Ok(Ok(response)) => return Ok(response.into_inner()),
         Ok(Err(status)) => match std::error::Error::source(&status) {
-            Some(source) => crate::pipe::root(source),
+            Some(source) => crate::pipe::root_cause(source),
             None => Refusal::from_status(&status).message,
         },
-        Err(_) => format!("no answer within {timeout:?}"),
+        Err(_) => format!("no response within {timeout:?}"),
     };
     Err(Error::Failed(Cause::Unreachable(format!(
-        "{addr}: {words}"
+        "{addr}: {message}"
     ))))
 }

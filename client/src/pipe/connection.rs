@@ -1,9 +1,6 @@
-//! Keeps a pipe connected: dials, runs both directions, and dials again after a pause.
+//! The connection task of a pipe: connects, receives responses, and reconnects with backoff.
 
-#![allow(
-    clippy::disallowed_methods,
-    reason = "runtime: waits between two dials"
-)]
+#![allow(clippy::disallowed_methods, reason = "runtime: reconnect backoff")]
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -23,100 +20,110 @@ use super::Pipe;
 use super::frames::Frames;
 use crate::limits::{RECONNECT_MAX, RECONNECT_MIN};
 
-/// Where a pipe leads, and whom it tells about its fate.
+/// The parameters for connecting a pipe.
 #[derive(Clone, Debug)]
 pub(crate) struct Dial {
     /// The node's address.
     pub(crate) endpoint: Endpoint,
     /// The cluster that the node must belong to.
     pub(crate) cluster: ClusterId,
-    /// Counted up when the connection is there, for those who wait for it.
+    /// Incremented when the connection is established, to wake requests that wait for it.
     pub(crate) changed: Arc<watch::Sender<u64>>,
-    /// For the jitter of the pauses.
+    /// The seed for backoff jitter.
     pub(crate) seed: u64,
 }
 
-/// Runs until it is aborted.
+/// Keeps the pipe connected until the task is aborted.
 pub(crate) async fn keep_connected(pipe: Arc<Pipe>, dial: Dial) {
-    let pauses = ExponentialBuilder::new()
+    let backoff = ExponentialBuilder::new()
         .with_min_delay(RECONNECT_MIN)
         .with_max_delay(RECONNECT_MAX)
         .without_max_times()
         .with_jitter()
         .with_jitter_seed(dial.seed);
-    let mut pause = pauses.build();
+    let mut delays = backoff.build();
     loop {
         pipe.wanted.store(false, Ordering::Relaxed);
         let why = match run(&pipe, &dial).await {
-            Ended::Never(why) => why,
-            Ended::After(why) => {
-                pause = pauses.build();
+            ConnectionEnd::ConnectFailed(why) => why,
+            ConnectionEnd::Disconnected(why) => {
+                delays = backoff.build();
                 why
             }
         };
         tracing::debug!(node = %dial.endpoint.uri(), why, "connection lost");
-        pipe.break_down(&why.into());
-        tokio::time::sleep(pause.next().unwrap_or(RECONNECT_MAX)).await;
-        // A node that nobody asks for any more is left alone.
+        pipe.disconnect(&why.into());
+        tokio::time::sleep(delays.next().unwrap_or(RECONNECT_MAX)).await;
+        // Reconnect only once a request needs this node again.
         while !pipe.wanted.load(Ordering::Relaxed) {
-            pipe.wanting.notified().await;
+            pipe.wakeup.notified().await;
         }
     }
 }
 
-/// Why a connection is not there.
-enum Ended {
-    /// It was never made.
-    Never(String),
-    /// It was there, and broke.
-    After(String),
+/// The reason why a connection attempt ended.
+enum ConnectionEnd {
+    /// The connection could not be established.
+    ConnectFailed(String),
+    /// The connection was established and then broke.
+    Disconnected(String),
 }
 
-async fn run(pipe: &Arc<Pipe>, dial: &Dial) -> Ended {
+async fn run(pipe: &Arc<Pipe>, dial: &Dial) -> ConnectionEnd {
     let addr = dial.endpoint.uri().authority().map_or("?", |a| a.as_str());
     let channel = match dial.endpoint.connect().await {
         Ok(channel) => channel,
-        Err(error) => return Ended::Never(format!("{addr}: {}", root(&error))),
+        Err(error) => {
+            return ConnectionEnd::ConnectFailed(format!("{addr}: {}", root_cause(&error)));
+        }
     };
     let mut client = Grpc::new(channel).max_decoding_message_size(limits::UNARY_BYTES_MAX);
     if let Err(error) = client.ready().await {
-        return Ended::Never(format!("{addr}: {}", root(&error)));
+        return ConnectionEnd::ConnectFailed(format!("{addr}: {}", root_cause(&error)));
     }
     let frames = tonic::Request::new(Frames::new(Arc::clone(pipe), dial.cluster));
     let path = PathAndQuery::from_static(PIPE_PATH);
-    let mut answers = match client.streaming(frames, path, FrameCodec).await {
+    let mut responses = match client.streaming(frames, path, FrameCodec).await {
         Ok(response) => response.into_inner(),
-        Err(status) => return Ended::Never(format!("{addr}: {}", words(&status))),
+        Err(status) => {
+            return ConnectionEnd::ConnectFailed(format!("{addr}: {}", status_message(&status)));
+        }
     };
-    // Only now has the process behind the socket shown that it lives.
+    // Only the response headers prove that the process behind the socket is alive.
     pipe.open();
     dial.changed.send_modify(|count| *count += 1);
     let mut woken: Vec<Waker> = Vec::new();
     loop {
-        match answers.message().await {
+        match responses.message().await {
             Ok(Some(frame)) => {
-                let read = pipe.flight.lock().complete(&frame, &mut woken);
+                let read = pipe.in_flight.lock().complete(&frame, &mut woken);
                 woken.drain(..).for_each(Waker::wake);
                 if let Err(why) = read {
-                    return Ended::After(format!("{addr}: {why}"));
+                    return ConnectionEnd::Disconnected(format!("{addr}: {why}"));
                 }
             }
-            Ok(None) => return Ended::After(format!("{addr}: the node closed the connection")),
-            Err(status) => return Ended::After(format!("{addr}: {}", words(&status))),
+            Ok(None) => {
+                return ConnectionEnd::Disconnected(format!(
+                    "{addr}: the node closed the connection"
+                ));
+            }
+            Err(status) => {
+                return ConnectionEnd::Disconnected(format!("{addr}: {}", status_message(&status)));
+            }
         }
     }
 }
 
-/// The message of a status, ours or the transport's, with its innermost cause.
-fn words(status: &tonic::Status) -> String {
+/// Returns the message of a Catena error, or the root cause of a transport error.
+fn status_message(status: &tonic::Status) -> String {
     match std::error::Error::source(status) {
-        Some(source) => root(source),
+        Some(source) => root_cause(source),
         None => Refusal::from_status(status).message,
     }
 }
 
-/// The innermost cause: the outer ones say "transport error".
-pub(crate) fn root(mut error: &dyn std::error::Error) -> String {
+/// Returns the innermost cause of an error. The outer ones only say "transport error".
+pub(crate) fn root_cause(mut error: &dyn std::error::Error) -> String {
     while let Some(source) = error.source() {
         error = source;
     }

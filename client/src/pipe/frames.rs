@@ -1,4 +1,4 @@
-//! The sending side of a pipe: a stream that the transport asks for frames when the socket is free.
+//! The sending side of a pipe: a stream that the transport polls for a frame whenever it can write.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -15,21 +15,21 @@ use tokio_stream::Stream;
 
 use super::Pipe;
 
-/// Frames of one connection, for as long as it lives.
+/// The outgoing frames of one connection.
 #[derive(Debug)]
 pub(super) struct Frames {
     pipe: Arc<Pipe>,
     connection: u64,
-    /// What the first frame says: which cluster is meant.
+    /// The cluster ID for the first frame; `None` once it is sent.
     opening: Option<ClusterId>,
-    /// When the first frame was made.
+    /// The time at which the pipe was opened.
     opened: Instant,
-    gathered: bool,
+    yielded: bool,
 }
 
 #[allow(
     clippy::disallowed_methods,
-    reason = "runtime: deadlines travel as what is left of them"
+    reason = "runtime: deadlines are sent as remaining time"
 )]
 fn now() -> Instant {
     Instant::now()
@@ -37,13 +37,13 @@ fn now() -> Instant {
 
 impl Frames {
     pub(super) fn new(pipe: Arc<Pipe>, cluster: ClusterId) -> Self {
-        let connection = pipe.flight.lock().connection();
+        let connection = pipe.in_flight.lock().connection();
         Self {
             pipe,
             connection,
             opening: Some(cluster),
             opened: now(),
-            gathered: false,
+            yielded: false,
         }
     }
 }
@@ -54,7 +54,8 @@ impl Stream for Frames {
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = self.get_mut();
         if let Some(cluster) = this.opening.take() {
-            // Sent at once and alone: a foreign cluster refuses before it is given any work.
+            // The first frame has no requests, so a node of another cluster rejects it before any
+            // work is sent.
             return Poll::Ready(Some(Frame::of(&wire::PipeRequest {
                 cluster_id: Bytes::copy_from_slice(&cluster.to_bytes()),
                 requests: Vec::new(),
@@ -62,18 +63,18 @@ impl Stream for Frames {
                 speaks: Some((&ProtocolRange::of_this_build(env!("CARGO_PKG_VERSION"))).into()),
             })));
         }
-        let mut flight = this.pipe.flight.lock();
-        // Tasks that are ready to run get their turn first, once: their requests share the frame.
-        if !this.gathered && flight.has_queued() {
-            drop(flight);
-            this.gathered = true;
+        let mut in_flight = this.pipe.in_flight.lock();
+        // Yield once, so that runnable tasks can add their requests to this frame.
+        if !this.yielded && in_flight.has_queued() {
+            drop(in_flight);
+            this.yielded = true;
             context.waker().wake_by_ref();
             return Poll::Pending;
         }
-        this.gathered = false;
-        this.pipe.gathering.store(false, Ordering::Relaxed);
+        this.yielded = false;
+        this.pipe.batching.store(false, Ordering::Relaxed);
         let now = now();
         let open_for = now.saturating_duration_since(this.opened);
-        flight.pack(this.connection, now, open_for, context.waker())
+        in_flight.pack(this.connection, now, open_for, context.waker())
     }
 }

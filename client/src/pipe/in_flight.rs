@@ -1,10 +1,9 @@
-//! The requests of one connection: waiting, sent, answered.
+//! The table of a connection's in-flight requests: queued, sent or completed.
 //!
-//! A request takes a cell when it is submitted and leaves it when its caller has
-//! the answer or goes away; a request's name is its cell and how often the cell
-//! was used before, so that an answer needs no search, and a late one hits
-//! nothing. One lock guards it all, held for a few instructions per request, and
-//! once per frame by the two ends of the connection.
+//! A request occupies a cell from submission until its caller takes the result or cancels. Its ID
+//! combines the cell's index and use count, so a response is matched without a search and a late
+//! response matches nothing. One lock guards the table; it is held briefly per request, and once
+//! per frame by the sender and the receiver.
 
 use std::sync::Arc;
 use std::task::{Poll, Waker};
@@ -21,32 +20,33 @@ use tokio::time::Instant;
 
 use crate::plan::retry::AttemptError;
 
-/// Bits of a request's name that name its cell; the rest count the cell's uses.
+/// The bits of a request ID that hold the cell index. The rest hold the cell's use count.
 const CELL_BITS: u32 = 16;
 
-/// Beyond so many requests a frame gains nothing, and a connection that stalls would hold up all of them.
-const GATHERED_MAX: usize = 256;
+/// Beyond this many requests, a larger frame saves nothing and a stalled connection would delay
+/// them all.
+const FRAME_REQUESTS_TARGET: usize = 256;
 
-/// Whether the connection takes requests.
+/// The state of the connection.
 #[derive(Clone, Debug)]
 enum Phase {
-    /// It is, or is about to be, there.
+    /// Connected or connecting: requests are accepted.
     Open,
-    /// It is broken, and why.
+    /// Broken, with the reason: requests are rejected.
     Down(Arc<str>),
 }
 
-/// One try of an operation.
+/// One attempt of an operation.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Request<'a> {
     pub(crate) route: Route,
-    pub(crate) ask: CallBodyRef<'a>,
-    /// Its bytes, at most.
+    pub(crate) body: CallBodyRef<'a>,
+    /// An upper bound on the encoded size, in bytes.
     pub(crate) weight: usize,
     pub(crate) deadline: Instant,
 }
 
-/// A place in a connection's flight.
+/// The handle of an in-flight request.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Ticket {
     cell: u32,
@@ -58,7 +58,7 @@ impl Ticket {
         CallId::new(((self.uses as u64) << CELL_BITS) | self.cell as u64)
     }
 
-    /// Its cell, unless that was left since.
+    /// Returns the request's cell, unless it has been vacated since.
     fn cell(self, cells: &mut [Cell]) -> Option<&mut Cell> {
         let cell = cells.get_mut(self.cell as usize);
         cell.filter(|cell| cell.uses == self.uses && !matches!(cell.state, State::Vacant))
@@ -90,11 +90,12 @@ enum State {
     Done(Result<CallResponse, AttemptError>),
 }
 
-/// See the module.
+/// The in-flight requests of one connection.
 #[derive(Debug)]
-pub(crate) struct Flight {
+pub(crate) struct InFlight {
     phase: Phase,
-    /// Counts the connections that broke: the sending side of one must not take what is meant for the next.
+    /// Counts broken connections, so that the sender of an old one cannot take requests meant for
+    /// the next.
     connection: u64,
     cells: Vec<Cell>,
     vacant: Vec<u32>,
@@ -102,12 +103,12 @@ pub(crate) struct Flight {
     writer: Option<Waker>,
     in_flight_max: usize,
     queue_bytes_max: usize,
-    asked: u64,
-    /// Cells that are waiting.
-    unanswered: usize,
+    submitted: u64,
+    /// The number of cells in the `Waiting` state.
+    outstanding: usize,
 }
 
-impl Flight {
+impl InFlight {
     pub(crate) fn new(in_flight_max: usize, queue_bytes_max: usize) -> Self {
         debug_assert!(in_flight_max <= 1 << CELL_BITS);
         Self {
@@ -119,15 +120,16 @@ impl Flight {
             writer: None,
             in_flight_max,
             queue_bytes_max,
-            asked: 0,
-            unanswered: 0,
+            submitted: 0,
+            outstanding: 0,
         }
     }
 
-    /// Takes a request, and gives it its name.
+    /// Queues a request and returns its handle.
     ///
     /// # Errors
-    /// [`AttemptError::NotSent`] when the connection is down, [`AttemptError::Full`] when it holds all it may.
+    /// [`AttemptError::NotSent`] if the connection is down, and [`AttemptError::Full`] if it is at
+    /// capacity.
     pub(crate) fn submit(
         &mut self,
         request: &Request<'_>,
@@ -137,7 +139,7 @@ impl Flight {
             return Err(AttemptError::NotSent(Arc::clone(why)));
         }
         if self.queue.bytes() + request.weight > self.queue_bytes_max {
-            let why = format!("{} bytes wait for one connection", self.queue.bytes());
+            let why = format!("{} bytes are queued on one connection", self.queue.bytes());
             return Err(AttemptError::Full(why.into()));
         }
         let state = State::Waiting {
@@ -156,30 +158,30 @@ impl Flight {
                 cell
             }
             None => {
-                let why = format!("{} requests are under way", self.in_flight_max);
+                let why = format!("{} requests are in flight", self.in_flight_max);
                 return Err(AttemptError::Full(why.into()));
             }
         };
-        let place = &mut self.cells[cell as usize];
-        place.state = state;
+        let slot = &mut self.cells[cell as usize];
+        slot.state = state;
         let ticket = Ticket {
             cell,
-            uses: place.uses,
+            uses: slot.uses,
         };
-        self.queue.push(ticket.id(), request.route, request.ask);
-        self.asked += 1;
-        self.unanswered += 1;
+        self.queue.push(ticket.id(), request.route, request.body);
+        self.submitted += 1;
+        self.outstanding += 1;
         Ok(ticket)
     }
 
-    /// The answer to a request, once; until then `waker` is called when it comes.
+    /// Takes the result of a request, or registers `waker` if it is still pending.
     pub(crate) fn poll(
         &mut self,
         ticket: Ticket,
         waker: &Waker,
     ) -> Poll<Result<CallResponse, AttemptError>> {
         let Some(cell) = ticket.cell(&mut self.cells) else {
-            // Only a caller that polls on after its answer gets here.
+            // Reached only if the caller polls again after completion.
             return Poll::Ready(Err(AttemptError::Silent));
         };
         if let State::Waiting { waker: held, .. } = &mut cell.state {
@@ -194,10 +196,10 @@ impl Flight {
         }
     }
 
-    /// The caller went away: whatever still comes for it hits nothing.
+    /// Cancels a request. A later response to it is ignored.
     pub(crate) fn cancel(&mut self, ticket: Ticket) {
         if let Some(cell) = ticket.cell(&mut self.cells) {
-            self.unanswered -= usize::from(matches!(cell.state, State::Waiting { .. }));
+            self.outstanding -= usize::from(matches!(cell.state, State::Waiting { .. }));
             cell.state = State::Vacant;
             self.vacate(ticket.cell);
         }
@@ -209,9 +211,9 @@ impl Flight {
         self.vacant.push(at);
     }
 
-    /// Packs what is queued into one frame. Requests whose callers have gone or whose time has passed stay out.
+    /// Encodes queued requests into one frame, skipping those that were canceled or have expired.
     ///
-    /// With nothing to send, `writer` is called when there is; `None` when `connection` is over.
+    /// Registers `writer` if there is nothing to send. Returns `None` if `connection` has ended.
     pub(crate) fn pack(
         &mut self,
         connection: u64,
@@ -227,7 +229,7 @@ impl Flight {
             let State::Waiting { sent, deadline, .. } = &mut cell.state else {
                 return None;
             };
-            // Without time left, `expire` tells the caller.
+            // An expired request is failed later by `expire`.
             let left = deadline.saturating_duration_since(now);
             *sent = !left.is_zero();
             sent.then(|| millis(left))
@@ -242,70 +244,72 @@ impl Flight {
         Poll::Ready(frame)
     }
 
-    /// The number of the present connection.
+    /// Returns the number of the current connection.
     pub(crate) const fn connection(&self) -> u64 {
         self.connection
     }
 
-    /// Whether something waits to be sent.
+    /// Returns true if any request is waiting to be sent.
     pub(crate) fn has_queued(&self) -> bool {
         !self.queue.is_empty()
     }
 
-    /// Whether more should join what waits, where other connections could take it.
+    /// Returns true if further requests should join the queued frame instead of using another
+    /// connection.
     pub(crate) fn frame_has_room(&self) -> bool {
-        let under_way = self.cells.len() - self.vacant.len();
-        self.queue.len() < GATHERED_MAX
+        let occupied = self.cells.len() - self.vacant.len();
+        self.queue.len() < FRAME_REQUESTS_TARGET
             && self.queue.bytes() < limits::PIPE_FRAME_BYTES_MAX / 2
-            && under_way < self.in_flight_max / 2
+            && occupied < self.in_flight_max / 2
     }
 
-    /// The one to wake after a request was submitted.
+    /// Takes the sender's waker, to be woken after a submission.
     pub(crate) const fn take_writer(&mut self) -> Option<Waker> {
         self.writer.take()
     }
 
-    /// Hands out the answers of a frame. Those that nobody waits for any more are dropped.
+    /// Completes the requests that a frame responds to. Responses to canceled requests are dropped.
     ///
     /// # Errors
-    /// The rest of the frame cannot be read.
+    /// The rest of the frame is unreadable.
     pub(crate) fn complete(
         &mut self,
         frame: &Bytes,
         woken: &mut Vec<Waker>,
     ) -> Result<(), ParseError> {
-        for answer in Responses::of(frame) {
-            let (id, answer) = answer?;
+        for response in Responses::of(frame) {
+            let (id, response) = response?;
             let Some(cell) = Ticket::of(id).cell(&mut self.cells) else {
                 continue;
             };
-            let answer = answer.map_err(|error| {
-                // What a newer node means by it is not known, nor whether it acted.
+            let response = response.map_err(|error| {
+                // The response may come from a newer node, which may have executed the request.
                 let mut refusal = Refusal::new(Reason::Internal, error.to_string());
                 refusal.indefinite = true;
                 AttemptError::Refused(Box::new(refusal))
             });
-            finish(cell, &mut self.unanswered, answer, woken);
+            finish(cell, &mut self.outstanding, response, woken);
         }
         Ok(())
     }
 
-    /// The connection is gone: what was sent is lost, what was not goes elsewhere, and new requests are refused.
-    pub(crate) fn break_down(&mut self, why: &Arc<str>, woken: &mut Vec<Waker>) {
+    /// Handles a broken connection: sent requests fail as `Lost`, queued ones as `NotSent`, and new
+    /// ones are rejected.
+    pub(crate) fn disconnect(&mut self, why: &Arc<str>, woken: &mut Vec<Waker>) {
         self.phase = Phase::Down(Arc::clone(why));
         self.connection += 1;
         self.queue = CallQueue::default();
         for cell in &mut self.cells {
             if let State::Waiting { sent, .. } = cell.state {
-                let trouble = if sent {
+                let failure = if sent {
                     AttemptError::Lost
                 } else {
                     AttemptError::NotSent
                 };
                 finish(
                     cell,
-                    &mut self.unanswered,
-                    Err(trouble(Arc::clone(why))),
+                    &mut self.outstanding,
+                    Err(failure(Arc::clone(why))),
                     woken,
                 );
             }
@@ -313,45 +317,45 @@ impl Flight {
         woken.extend(self.writer.take());
     }
 
-    /// The connection is there again.
+    /// Accepts requests again after a reconnect.
     pub(crate) fn open(&mut self) {
         self.phase = Phase::Open;
     }
 
-    /// Ends the requests whose time has passed.
+    /// Fails the requests whose deadline has passed.
     pub(crate) fn expire(&mut self, now: Instant, woken: &mut Vec<Waker>) {
-        if self.unanswered == 0 {
+        if self.outstanding == 0 {
             return;
         }
         for cell in &mut self.cells {
             if let State::Waiting { sent, deadline, .. } = cell.state
                 && deadline <= now
             {
-                let trouble = if sent {
+                let failure = if sent {
                     AttemptError::Silent
                 } else {
                     AttemptError::NotSent("the connection did not become free in time".into())
                 };
-                finish(cell, &mut self.unanswered, Err(trouble), woken);
+                finish(cell, &mut self.outstanding, Err(failure), woken);
             }
         }
     }
 
-    /// Requests whose answers have not come, and are still wanted.
-    pub(crate) const fn unanswered(&self) -> usize {
-        self.unanswered
+    /// Returns the number of requests that are waiting for a response.
+    pub(crate) const fn outstanding(&self) -> usize {
+        self.outstanding
     }
 
-    /// Requests ever taken.
-    pub(crate) const fn asked(&self) -> u64 {
-        self.asked
+    /// Returns the number of requests ever submitted.
+    pub(crate) const fn submitted(&self) -> u64 {
+        self.submitted
     }
 }
 
-/// The first result counts: a node that answers twice changes nothing.
+/// Stores a request's result. Only the first result counts, so a duplicate response is ignored.
 fn finish(
     cell: &mut Cell,
-    unanswered: &mut usize,
+    outstanding: &mut usize,
     result: Result<CallResponse, AttemptError>,
     woken: &mut Vec<Waker>,
 ) {
@@ -359,12 +363,12 @@ fn finish(
         return;
     }
     if let State::Waiting { waker, .. } = std::mem::replace(&mut cell.state, State::Done(result)) {
-        *unanswered -= 1;
+        *outstanding -= 1;
         woken.push(waker);
     }
 }
 
-/// In whole milliseconds, rounded up: zero would leave the deadline to the node.
+/// Converts to whole milliseconds, rounded up, because zero selects the node's default.
 fn millis(left: Duration) -> u32 {
     let seconds = u32::try_from(left.as_secs()).unwrap_or(u32::MAX);
     seconds
@@ -373,10 +377,7 @@ fn millis(left: Duration) -> u32 {
 }
 
 #[cfg(test)]
-#[allow(
-    clippy::disallowed_methods,
-    reason = "one reading of the clock to count from"
-)]
+#[allow(clippy::disallowed_methods, reason = "the tests need one base instant")]
 mod tests {
     use catena_proto::call::{Call, Freshness};
     use catena_proto::conversion::frames::{Calls, put_response};
@@ -385,15 +386,15 @@ mod tests {
 
     use super::*;
 
-    struct Bench {
-        flight: Flight,
+    struct Fixture {
+        in_flight: InFlight,
         start: Instant,
     }
 
-    impl Bench {
+    impl Fixture {
         fn new(in_flight_max: usize) -> Self {
             Self {
-                flight: Flight::new(in_flight_max, 1 << 20),
+                in_flight: InFlight::new(in_flight_max, 1 << 20),
                 start: Instant::now(),
             }
         }
@@ -411,22 +412,22 @@ mod tests {
                     shard: ShardId::new(1),
                     epoch: Epoch::new(1),
                 },
-                ask: CallBodyRef::Command(&command, None),
+                body: CallBodyRef::Command(&command, None),
                 weight,
                 deadline,
             };
-            self.flight.submit(&request, Waker::noop())
+            self.in_flight.submit(&request, Waker::noop())
         }
 
         fn pack(&mut self, at_ms: u64) -> Vec<Call> {
-            let connection = self.flight.connection();
+            let connection = self.in_flight.connection();
             let now = self.start + Duration::from_millis(at_ms);
             match self
-                .flight
+                .in_flight
                 .pack(connection, now, Duration::ZERO, Waker::noop())
             {
                 Poll::Ready(frame) => {
-                    let frame = frame.expect("the connection lives").to_bytes();
+                    let frame = frame.expect("the connection is open").to_bytes();
                     let (_, calls) = Calls::of(&frame).expect("a frame");
                     calls
                         .map(|call| call.expect("whole").1.expect("a call"))
@@ -436,7 +437,7 @@ mod tests {
             }
         }
 
-        fn answer(&mut self, id: CallId, version: u64) {
+        fn response(&mut self, id: CallId, version: u64) {
             let row = CallResponse::Row {
                 row: Row {
                     value: Bytes::new(),
@@ -447,122 +448,126 @@ mod tests {
             };
             let mut frame = Frame::default();
             put_response(&mut frame, id, &row);
-            self.flight
+            self.in_flight
                 .complete(&frame.to_bytes(), &mut Vec::new())
                 .expect("a frame");
         }
 
         fn result(&mut self, ticket: Ticket) -> Option<Result<u64, AttemptError>> {
-            match self.flight.poll(ticket, Waker::noop()) {
+            match self.in_flight.poll(ticket, Waker::noop()) {
                 Poll::Ready(Ok(CallResponse::Row { row, .. })) => Some(Ok(row.version.get())),
                 Poll::Ready(Ok(other)) => panic!("{other:?}"),
-                Poll::Ready(Err(trouble)) => Some(Err(trouble)),
+                Poll::Ready(Err(failure)) => Some(Err(failure)),
                 Poll::Pending => None,
             }
         }
     }
 
     #[test]
-    fn a_late_answer_does_not_reach_the_next_user_of_the_cell() {
-        let mut bench = Bench::new(1);
-        let first = bench.submit(1, 100).expect("room");
-        let sent = bench.pack(0);
-        bench.flight.cancel(first);
-        let second = bench.submit(1, 100).expect("room again");
-        bench.answer(sent[0].id, 1);
-        assert_eq!(bench.result(second), None);
-        let id = bench.pack(0)[0].id;
-        bench.answer(id, 2);
-        bench.answer(id, 3);
-        assert_eq!(bench.result(second), Some(Ok(2)));
+    fn late_response_does_not_reach_the_next_user_of_the_cell() {
+        let mut fixture = Fixture::new(1);
+        let first = fixture.submit(1, 100).expect("room");
+        let sent = fixture.pack(0);
+        fixture.in_flight.cancel(first);
+        let second = fixture.submit(1, 100).expect("the cell is free again");
+        fixture.response(sent[0].id, 1);
+        assert_eq!(fixture.result(second), None);
+        let id = fixture.pack(0)[0].id;
+        fixture.response(id, 2);
+        fixture.response(id, 3);
+        assert_eq!(fixture.result(second), Some(Ok(2)));
     }
 
     #[test]
-    fn a_break_tells_what_was_sent_from_what_was_not() {
-        let mut bench = Bench::new(8);
-        let sent = bench.submit(1, 100).expect("room");
-        assert_eq!(bench.pack(0).len(), 1);
-        let queued = bench.submit(1, 100).expect("room");
-        let old = bench.flight.connection();
+    fn disconnect_distinguishes_sent_from_queued_requests() {
+        let mut fixture = Fixture::new(8);
+        let sent = fixture.submit(1, 100).expect("room");
+        assert_eq!(fixture.pack(0).len(), 1);
+        let queued = fixture.submit(1, 100).expect("room");
+        let old = fixture.in_flight.connection();
         let why = Arc::from("reset");
-        bench.flight.break_down(&why, &mut Vec::new());
+        fixture.in_flight.disconnect(&why, &mut Vec::new());
         assert_eq!(
-            bench.result(sent),
+            fixture.result(sent),
             Some(Err(AttemptError::Lost(why.clone())))
         );
         assert_eq!(
-            bench.result(queued),
+            fixture.result(queued),
             Some(Err(AttemptError::NotSent(why.clone())))
         );
-        let refused = bench.submit(1, 100).map(drop);
+        let refused = fixture.submit(1, 100).map(drop);
         assert_eq!(refused, Err(AttemptError::NotSent(why)));
-        bench.flight.open();
-        bench.submit(1, 100).expect("it is there again");
-        let stray = bench
-            .flight
-            .pack(old, bench.start, Duration::ZERO, Waker::noop());
+        fixture.in_flight.open();
+        fixture
+            .submit(1, 100)
+            .expect("the connection is open again");
+        let stray = fixture
+            .in_flight
+            .pack(old, fixture.start, Duration::ZERO, Waker::noop());
         assert!(
             matches!(stray, Poll::Ready(None)),
-            "the old sending side ends"
+            "the old connection's sender ends"
         );
-        assert_eq!(bench.pack(0).len(), 1);
+        assert_eq!(fixture.pack(0).len(), 1);
     }
 
     #[test]
-    fn what_expired_in_the_queue_is_not_sent_and_certainly_failed() {
-        let mut bench = Bench::new(8);
-        let late = bench.submit(1, 10).expect("room");
-        let good = bench.submit(1, 100).expect("room");
-        let frame = bench.pack(10);
+    fn request_that_expires_in_the_queue_is_not_sent() {
+        let mut fixture = Fixture::new(8);
+        let late = fixture.submit(1, 10).expect("room");
+        let good = fixture.submit(1, 100).expect("room");
+        let frame = fixture.pack(10);
         assert_eq!(frame.len(), 1);
         assert_eq!(frame[0].timeout, Some(Duration::from_millis(90)));
-        let now = bench.start + Duration::from_millis(10);
-        bench.flight.expire(now, &mut Vec::new());
+        let now = fixture.start + Duration::from_millis(10);
+        fixture.in_flight.expire(now, &mut Vec::new());
         assert!(matches!(
-            bench.result(late),
+            fixture.result(late),
             Some(Err(AttemptError::NotSent(_)))
         ));
-        assert_eq!(bench.result(good), None);
-        let now = bench.start + Duration::from_millis(100);
-        bench.flight.expire(now, &mut Vec::new());
-        assert_eq!(bench.result(good), Some(Err(AttemptError::Silent)));
+        assert_eq!(fixture.result(good), None);
+        let now = fixture.start + Duration::from_millis(100);
+        fixture.in_flight.expire(now, &mut Vec::new());
+        assert_eq!(fixture.result(good), Some(Err(AttemptError::Silent)));
     }
 
     #[test]
-    fn however_a_request_ends_it_leaves_the_unanswered_once() {
-        let mut bench = Bench::new(8);
-        let tickets = [100, 100, 10, 100].map(|ms| bench.submit(1, ms).expect("room"));
-        let sent = bench.pack(0);
-        assert_eq!(bench.flight.unanswered(), 4);
-        bench.answer(sent[0].id, 1);
-        bench.answer(sent[0].id, 2);
-        bench.flight.cancel(tickets[0]);
-        assert_eq!(bench.flight.unanswered(), 3);
-        bench.flight.cancel(tickets[1]);
-        bench.answer(sent[1].id, 3);
-        assert_eq!(bench.flight.unanswered(), 2);
-        let now = bench.start + Duration::from_millis(10);
-        bench.flight.expire(now, &mut Vec::new());
-        assert_eq!(bench.flight.unanswered(), 1);
-        bench.flight.break_down(&"reset".into(), &mut Vec::new());
-        assert_eq!(bench.flight.unanswered(), 0);
+    fn outstanding_count_drops_once_per_request() {
+        let mut fixture = Fixture::new(8);
+        let tickets = [100, 100, 10, 100].map(|ms| fixture.submit(1, ms).expect("room"));
+        let sent = fixture.pack(0);
+        assert_eq!(fixture.in_flight.outstanding(), 4);
+        fixture.response(sent[0].id, 1);
+        fixture.response(sent[0].id, 2);
+        fixture.in_flight.cancel(tickets[0]);
+        assert_eq!(fixture.in_flight.outstanding(), 3);
+        fixture.in_flight.cancel(tickets[1]);
+        fixture.response(sent[1].id, 3);
+        assert_eq!(fixture.in_flight.outstanding(), 2);
+        let now = fixture.start + Duration::from_millis(10);
+        fixture.in_flight.expire(now, &mut Vec::new());
+        assert_eq!(fixture.in_flight.outstanding(), 1);
+        fixture
+            .in_flight
+            .disconnect(&"reset".into(), &mut Vec::new());
+        assert_eq!(fixture.in_flight.outstanding(), 0);
     }
 
     #[test]
-    fn a_frame_and_the_queue_keep_their_bounds() {
-        let mut bench = Bench::new(8);
+    fn frames_and_the_queue_respect_their_limits() {
+        let mut fixture = Fixture::new(8);
         let weight = 100 << 10;
         for _ in 0..8 {
-            bench.submit(weight, 100).expect("room");
+            fixture.submit(weight, 100).expect("room");
         }
-        assert!(matches!(bench.submit(1, 100), Err(AttemptError::Full(_))));
-        assert_eq!(bench.pack(0).len(), 2, "256 KiB a frame");
-        let mut bench = Bench::new(100);
+        assert!(matches!(fixture.submit(1, 100), Err(AttemptError::Full(_))));
+        assert_eq!(fixture.pack(0).len(), 2, "a frame holds 256 KiB");
+        let mut fixture = Fixture::new(100);
         for _ in 0..10 {
-            bench.submit(weight, 100).expect("room");
+            fixture.submit(weight, 100).expect("room");
         }
         assert!(matches!(
-            bench.submit(weight, 100),
+            fixture.submit(weight, 100),
             Err(AttemptError::Full(_))
         ));
     }

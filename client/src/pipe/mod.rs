@@ -1,9 +1,8 @@
-//! One connection to a node: requests and answers in batched frames.
+//! Request pipelining and batching on one connection to a node.
 //!
-//! Callers put requests into the flight and wake the sending side, which packs
-//! whatever is queued when the socket is free into one frame: no timer, and the
-//! busier the connection, the fuller its frames. The receiving side hands out a
-//! frame of answers under one lock.
+//! Callers queue requests and wake the sender, which packs everything queued into one frame
+//! whenever the socket is writable. There is no timer: the busier the connection, the larger its
+//! frames. The receiver completes a whole frame of responses under one lock.
 
 mod connection;
 mod frames;
@@ -20,41 +19,44 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-pub(crate) use connection::{Dial, keep_connected, root};
+pub(crate) use connection::{Dial, keep_connected, root_cause};
 pub(crate) use in_flight::Request;
-use in_flight::{Flight, Ticket};
+use in_flight::{InFlight, Ticket};
 
 use crate::Options;
 use crate::plan::retry::AttemptError;
 
-/// See the module.
+/// One pipelined connection to a node.
 #[derive(Debug)]
 pub(crate) struct Pipe {
-    flight: Mutex<Flight>,
-    /// A copy of the flight's phase that is read without its lock.
+    in_flight: Mutex<InFlight>,
+    /// A copy of the connection state that can be read without the lock.
     down: AtomicBool,
-    /// A frame is about to leave, and has room.
-    gathering: AtomicBool,
-    /// Somebody keeps it connected.
+    /// True if an unsent frame has capacity for more requests.
+    batching: AtomicBool,
+    /// True once the connection task has been spawned.
     started: AtomicBool,
-    /// Somebody wanted this connection since it was last tried.
+    /// True if a request has needed this pipe since the last connection attempt.
     wanted: AtomicBool,
-    wanting: Notify,
+    wakeup: Notify,
 }
 
 impl Pipe {
     pub(crate) fn new(options: &Options) -> Self {
         Self {
-            flight: Mutex::new(Flight::new(options.in_flight_max, options.queue_bytes_max)),
+            in_flight: Mutex::new(InFlight::new(
+                options.in_flight_max,
+                options.queue_bytes_max,
+            )),
             down: AtomicBool::new(false),
-            gathering: AtomicBool::new(false),
+            batching: AtomicBool::new(false),
             started: AtomicBool::new(false),
             wanted: AtomicBool::new(false),
-            wanting: Notify::new(),
+            wakeup: Notify::new(),
         }
     }
 
-    /// Sends a request; its id and time-out are set on the way.
+    /// Returns a future that sends a request and resolves to its response.
     pub(crate) const fn call<'a>(&'a self, request: Request<'a>) -> Call<'a> {
         Call {
             pipe: self,
@@ -62,67 +64,68 @@ impl Pipe {
         }
     }
 
-    /// Whether requests are refused because the connection is broken.
+    /// Returns true if the connection is broken and requests are rejected.
     pub(crate) fn is_down(&self) -> bool {
         self.down.load(Ordering::Relaxed)
     }
 
-    /// Whether another request would share a frame with others.
-    pub(crate) fn is_gathering(&self) -> bool {
-        self.gathering.load(Ordering::Relaxed) && !self.is_down()
+    /// Returns true if another request would join an unsent frame.
+    pub(crate) fn is_batching(&self) -> bool {
+        self.batching.load(Ordering::Relaxed) && !self.is_down()
     }
 
-    /// Whether somebody keeps it connected.
+    /// Returns true if the connection task has been spawned.
     pub(crate) fn is_started(&self) -> bool {
         self.started.load(Ordering::Relaxed)
     }
 
-    /// Somebody keeps it connected from now on.
+    /// Records that the connection task has been spawned.
     pub(crate) fn set_started(&self) {
         self.started.store(true, Ordering::Relaxed);
     }
 
-    /// Says that the connection is worth being made again.
+    /// Requests a reconnect if the connection is broken.
     pub(crate) fn want(&self) {
         if !self.wanted.swap(true, Ordering::Relaxed) {
-            self.wanting.notify_one();
+            self.wakeup.notify_one();
         }
     }
 
-    /// Ends the requests whose time has passed.
+    /// Fails the requests whose deadline has passed.
     pub(crate) fn expire(&self, now: Instant) {
-        self.act(|flight, woken| flight.expire(now, woken));
+        self.update(|in_flight, woken| in_flight.expire(now, woken));
     }
 
-    /// Requests whose answers have not come, and are still wanted.
-    pub(crate) fn unanswered(&self) -> usize {
-        self.flight.lock().unanswered()
+    /// Returns the number of requests that are waiting for a response.
+    pub(crate) fn outstanding(&self) -> usize {
+        self.in_flight.lock().outstanding()
     }
 
-    /// Requests ever sent this way.
-    pub(crate) fn asked(&self) -> u64 {
-        self.flight.lock().asked()
+    /// Returns the number of requests ever submitted.
+    pub(crate) fn submitted(&self) -> u64 {
+        self.in_flight.lock().submitted()
     }
 
-    fn break_down(&self, why: &Arc<str>) {
+    fn disconnect(&self, why: &Arc<str>) {
         self.down.store(true, Ordering::Relaxed);
-        self.act(|flight, woken| flight.break_down(why, woken));
+        self.update(|in_flight, woken| in_flight.disconnect(why, woken));
     }
 
     fn open(&self) {
-        self.flight.lock().open();
+        self.in_flight.lock().open();
         self.down.store(false, Ordering::Relaxed);
     }
 
-    /// Callers are woken after the lock is given back, so that they do not run into it.
-    fn act(&self, change: impl FnOnce(&mut Flight, &mut Vec<Waker>)) {
+    /// Applies `change` under the lock, and wakes callers after releasing it to avoid contention.
+    fn update(&self, change: impl FnOnce(&mut InFlight, &mut Vec<Waker>)) {
         let mut woken = Vec::new();
-        change(&mut self.flight.lock(), &mut woken);
+        change(&mut self.in_flight.lock(), &mut woken);
         woken.into_iter().for_each(Waker::wake);
     }
 }
 
-/// A request under way. Dropping it gives up waiting, not what was sent.
+/// The future of one request. Dropping it stops waiting, but does not cancel a request that was
+/// sent.
 #[derive(Debug)]
 #[must_use = "a call is sent when it is polled"]
 pub(crate) struct Call<'a> {
@@ -134,7 +137,7 @@ pub(crate) struct Call<'a> {
 enum Stage<'a> {
     New(Request<'a>),
     Waiting(Ticket),
-    Over,
+    Done,
 }
 
 impl Future for Call<'_> {
@@ -143,18 +146,18 @@ impl Future for Call<'_> {
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let this = self.get_mut();
         let waker = context.waker();
-        match std::mem::replace(&mut this.stage, Stage::Over) {
+        match std::mem::replace(&mut this.stage, Stage::Done) {
             Stage::New(request) => {
-                let mut flight = this.pipe.flight.lock();
-                let ticket = match flight.submit(&request, waker) {
+                let mut in_flight = this.pipe.in_flight.lock();
+                let ticket = match in_flight.submit(&request, waker) {
                     Ok(ticket) => ticket,
-                    Err(trouble) => return Poll::Ready(Err(trouble)),
+                    Err(failure) => return Poll::Ready(Err(failure)),
                 };
                 this.pipe
-                    .gathering
-                    .store(flight.frame_has_room(), Ordering::Relaxed);
-                let writer = flight.take_writer();
-                drop(flight);
+                    .batching
+                    .store(in_flight.frame_has_room(), Ordering::Relaxed);
+                let writer = in_flight.take_writer();
+                drop(in_flight);
                 this.stage = Stage::Waiting(ticket);
                 if let Some(writer) = writer {
                     writer.wake();
@@ -162,13 +165,13 @@ impl Future for Call<'_> {
                 Poll::Pending
             }
             Stage::Waiting(ticket) => {
-                let polled = this.pipe.flight.lock().poll(ticket, waker);
+                let polled = this.pipe.in_flight.lock().poll(ticket, waker);
                 if polled.is_pending() {
                     this.stage = Stage::Waiting(ticket);
                 }
                 polled
             }
-            Stage::Over => Poll::Ready(Err(AttemptError::Silent)),
+            Stage::Done => Poll::Ready(Err(AttemptError::Silent)),
         }
     }
 }
@@ -176,7 +179,7 @@ impl Future for Call<'_> {
 impl Drop for Call<'_> {
     fn drop(&mut self) {
         if let Stage::Waiting(ticket) = self.stage {
-            self.pipe.flight.lock().cancel(ticket);
+            self.pipe.in_flight.lock().cancel(ticket);
         }
     }
 }

@@ -1,23 +1,21 @@
-//! The retry budget: a token bucket that first tries fill and repeated tries empty.
+//! The retry budget: a token bucket that first attempts fill and retries drain.
 //!
-//! Without it a stall turns into a storm: everything that timed out is sent
-//! again, on top of what arrives anyway, and the load never falls (FAULTS 33).
-//! An empty bucket delays a repetition; it does not refuse it, so the outcome
-//! of an operation never depends on it.
+//! It prevents retry storms, in which requests that timed out are resent on top of new ones and the
+//! overload never ends. An empty bucket delays a retry instead of rejecting it.
 
 use std::time::Duration;
 
 use crate::limits;
 
-/// Thousandths of a token.
+/// One token, in the thousandths that the bucket counts.
 const TOKEN: u64 = 1000;
 
-/// How many tries may be repeated now. Starts full.
+/// A token bucket that limits the rate of retries. It starts full.
 #[derive(Debug)]
 pub struct Budget {
     saved: u64,
     refilled_at: Duration,
-    asked_before: u64,
+    submitted_before: u64,
 }
 
 impl Default for Budget {
@@ -27,23 +25,24 @@ impl Default for Budget {
 }
 
 impl Budget {
-    /// A full bucket.
+    /// Creates a full bucket.
     pub const fn new() -> Self {
         Self {
             saved: limits::RETRIES_SAVED_MAX * TOKEN,
             refilled_at: Duration::ZERO,
-            asked_before: 0,
+            submitted_before: 0,
         }
     }
 
-    /// Takes a token for one repeated try.
+    /// Takes a token for one retry.
     ///
-    /// `now` is the time since the client's start, `asked` the first tries sent since then.
+    /// `now` is the time since the client started, and `submitted` the number of attempts sent
+    /// since then.
     ///
     /// # Errors
-    /// How long to wait before asking again; never zero.
-    pub fn take(&mut self, now: Duration, asked: u64) -> Result<(), Duration> {
-        self.refill(now, asked);
+    /// Returns the time to wait before calling again, which is never zero.
+    pub fn take(&mut self, now: Duration, submitted: u64) -> Result<(), Duration> {
+        self.refill(now, submitted);
         match self.saved.checked_sub(TOKEN) {
             Some(rest) => {
                 self.saved = rest;
@@ -57,16 +56,16 @@ impl Budget {
         }
     }
 
-    fn refill(&mut self, now: Duration, asked: u64) {
+    fn refill(&mut self, now: Duration, submitted: u64) {
         let passed = now.saturating_sub(self.refilled_at);
         let millis = u64::try_from(passed.as_millis()).unwrap_or(u64::MAX);
-        // Whole milliseconds only, so that frequent calls lose nothing to rounding.
+        // Advance by whole milliseconds, so that frequent calls lose nothing to rounding.
         self.refilled_at += Duration::from_millis(millis);
         let by_time = millis.saturating_mul(limits::RETRIES_PER_SECOND);
-        let by_use = asked
-            .saturating_sub(self.asked_before)
+        let by_use = submitted
+            .saturating_sub(self.submitted_before)
             .saturating_mul(limits::RETRIES_PER_MILLE);
-        self.asked_before = self.asked_before.max(asked);
+        self.submitted_before = self.submitted_before.max(submitted);
         self.saved = self
             .saved
             .saturating_add(by_time)
@@ -82,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_full_connection_can_be_repeated_at_once_but_not_twice() {
+    fn full_bucket_covers_one_connection_of_retries() {
         let mut budget = Budget::new();
         let now = Duration::ZERO;
         for _ in 0..limits::RETRIES_SAVED_MAX {
@@ -93,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn ten_first_tries_allow_one_repetition() {
+    fn ten_first_attempts_earn_one_retry() {
         let mut budget = Budget::new();
         while budget.take(Duration::ZERO, 0).is_ok() {}
         assert!(budget.take(Duration::ZERO, 9).is_err());
@@ -103,13 +102,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn repetitions_never_exceed_their_share(steps in prop::collection::vec((0..500_u64, 0..200_u64, 0..100_u32), 1..60)) {
-            let (mut budget, mut now, mut asked, mut granted) = (Budget::new(), Duration::ZERO, 0, 0_u64);
+        fn retries_never_exceed_their_share(steps in prop::collection::vec((0..500_u64, 0..200_u64, 0..100_u32), 1..60)) {
+            let (mut budget, mut now, mut submitted, mut granted) = (Budget::new(), Duration::ZERO, 0, 0_u64);
             for (ms, more, wanted) in steps {
                 now += Duration::from_millis(ms);
-                asked += more;
+                submitted += more;
                 for _ in 0..wanted {
-                    match budget.take(now, asked) {
+                    match budget.take(now, submitted) {
                         Ok(()) => granted += 1,
                         Err(pause) => {
                             prop_assert!(!pause.is_zero());
@@ -118,7 +117,7 @@ mod tests {
                     }
                 }
             }
-            let share = asked * limits::RETRIES_PER_MILLE / 1000;
+            let share = submitted * limits::RETRIES_PER_MILLE / 1000;
             let floor = u64::try_from(now.as_millis()).expect("short") * limits::RETRIES_PER_SECOND / 1000;
             prop_assert!(granted <= limits::RETRIES_SAVED_MAX + share + floor + 1);
         }

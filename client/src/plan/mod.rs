@@ -1,11 +1,13 @@
-//! What the client decides, apart from how it is carried out: no clock, task, socket or randomness in here.
+//! The client's decision logic, as pure code without clocks, tasks, sockets or randomness.
 //!
-//! Public so that the simulation can run clients that decide as real ones do; a
-//! program uses [`crate::Client`], and this module may change with any release.
+//! This module is public so that simulated clients make the same decisions as real ones.
+//! Applications use [`crate::Client`]; this module may change in any release.
 //!
-//! `routes` knows who holds a key, `session` names requests, `retry` decides what
-//! follows a try without an answer, `budget` how often a try may be repeated, and
-//! `watch` where a watch stands.
+//! - [`routes`]: the routing table.
+//! - [`session`]: allocation of request IDs.
+//! - [`retry`]: the retry policy and the outcome of an operation.
+//! - [`budget`]: the retry rate limit.
+//! - [`watch`]: watch positions and resume tokens.
 
 pub mod budget;
 mod mutant;

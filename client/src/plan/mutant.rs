@@ -1,17 +1,17 @@
-//! Bugs that can be planted on purpose, to prove that the simulation would find them.
+//! Mutants: deliberate client bugs that prove the simulation can detect them.
 //!
-//! Only builds with the `mutants` feature can plant one; elsewhere the places for them are constantly false.
+//! They can be enabled only in builds with the `mutants` feature.
 
 catena_proto::named! {
-    /// A planted bug of the client: an outcome turned into another.
+    /// A deliberate bug in the client.
     pub enum Mutant {
-        /// §3.4: a write that may have been executed is told as failed.
+        /// A write that may have been executed is reported as failed.
         UnknownToldAsFailed = "unknown-told-as-failed",
-        /// §3.4: a write goes on under a new session though an earlier try may have been executed.
+        /// A write moves to a new session although an earlier attempt may have been executed.
         SessionReplacedAfterTry = "session-replaced-after-try",
-        /// §3.4: a write without a session is sent again after a try without an answer.
+        /// A write without a session is resent after an attempt that got no response.
         OnceSentAgain = "once-sent-again",
-        /// §3.6: a watch goes on at the last record that it has seen, and not after it.
+        /// A watch resumes at the last record that it has seen instead of after it.
         WatchResumesAtSeq = "watch-resumes-at-seq",
     }
 }

@@ -1,8 +1,7 @@
-//! What follows a try that brought no answer.
+//! The retry policy: the next step after a failed attempt, and the outcome of the operation.
 //!
-//! The rule for outcomes (DESIGN §3.4): an operation *failed* only if every one of
-//! its tries failed definitely; otherwise, when it gives up, it is *unknown*.
-//! Reads change nothing, so they always fail.
+//! An operation that gives up has *failed* only if all its attempts failed definitely; otherwise
+//! its outcome is *unknown*. Reads have no effect, so they are never unknown.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,34 +14,34 @@ use crate::{Cause, Error};
 #[doc(hidden)]
 pub use crate::compat::retry::*;
 
-/// How often an operation may be carried out.
+/// The retry safety of an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// Any number of times: a read, or the opening of a session.
+    /// Safe to execute any number of times: a read, or opening a session.
     Repeatable,
-    /// Sent any number of times, executed once: a write under a session.
+    /// Safe to resend, because nodes deduplicate it: a write in a session.
     Session,
-    /// Never sent again once it may have been executed: a write without a session.
+    /// Not safe to resend once it may have been executed: a write without a session.
     Once,
 }
 
-/// What a try met in place of an answer.
+/// The reason why one attempt failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AttemptError {
-    /// It never left this process: no route, or no connection.
+    /// The request was not sent, because there is no route or no connection.
     NotSent(Arc<str>),
-    /// It never left this process: the connection's queue is full.
+    /// The request was not sent, because the connection's queue is full.
     Full(Arc<str>),
-    /// The connection broke after it had been sent.
+    /// The connection broke after the request was sent.
     Lost(Arc<str>),
-    /// No answer in the try's time, though it had been sent.
+    /// The request was sent and timed out.
     Silent,
-    /// A node refused it.
+    /// A node returned an error.
     Refused(Box<Refusal>),
 }
 
 impl AttemptError {
-    /// Whether this try certainly did nothing and never will.
+    /// Returns true if the attempt definitely had no effect and never will.
     pub fn is_definite(&self) -> bool {
         match self {
             Self::NotSent(_) | Self::Full(_) => true,
@@ -51,87 +50,87 @@ impl AttemptError {
         }
     }
 
-    /// Whether the try reached a node, and so cost it something.
+    /// Returns true if the attempt was sent, and so may have put load on a node.
     pub const fn was_sent(&self) -> bool {
         !matches!(self, Self::NotSent(_) | Self::Full(_))
     }
 }
 
-/// What to do next.
+/// The next step after a failed attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Next {
-    /// The same again, after a pause.
+    /// Retry after a delay.
     Retry {
-        /// The pause.
+        /// The backoff delay.
         after: Duration,
     },
-    /// Choose the node anew, after a pause: another member, or whoever is head by then.
+    /// Choose a node again and retry after a delay: another member, or the current head.
     Reroute {
-        /// The pause.
+        /// The backoff delay.
         after: Duration,
     },
-    /// Open another session; the write was never executed under this one.
+    /// Open a new session. The write was never executed in the old one.
     NewSession,
-    /// Ask the same node by a unary call: the answer does not fit the pipe.
+    /// Retry with a unary call, because the response is too large for the pipe.
     Unary,
-    /// End, with this outcome.
+    /// Give up with this outcome.
     GiveUp(Verdict),
 }
 
 impl Next {
-    /// Returns whether this step is charged to the retry budget.
+    /// Returns true if this step is charged to the retry budget.
     ///
-    /// A move to a new session is free. An eviction refuses all writes of a client at once, and
-    /// they already wait for one commit together: that of the new session.
+    /// Moving to a new session is free. An eviction fails all of a client's writes at once, and
+    /// they are already throttled by waiting for the new session's commit.
     #[must_use]
-    pub const fn takes_token(self, trouble: &AttemptError) -> bool {
-        trouble.was_sent() && !matches!(self, Self::NewSession)
+    pub const fn takes_token(self, failure: &AttemptError) -> bool {
+        failure.was_sent() && !matches!(self, Self::NewSession)
     }
 }
 
 /// The outcome of an operation that gives up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// Every try failed definitely.
+    /// All attempts failed definitely.
     Failed,
-    /// A try may have been executed.
+    /// An attempt may have been executed.
     Unknown,
 }
 
-/// What is known when a try has ended.
+/// The inputs to a retry decision, other than the error.
 #[derive(Clone, Copy, Debug)]
 pub struct RetryContext {
-    /// Time since the operation began.
+    /// The time since the operation began.
     pub elapsed: Duration,
-    /// The operation's time-out.
+    /// The operation's timeout.
     pub timeout: Duration,
-    /// The pause whose turn it is.
+    /// The next backoff delay.
     pub pause: Duration,
-    /// Nodes that could answer this operation.
+    /// The number of nodes that could serve the operation.
     pub candidates: usize,
-    /// Whether the trouble taught a newer route.
+    /// True if the error carried a newer route.
     pub learned: bool,
 }
 
-/// The tries of one operation so far.
+/// The retry state of one operation.
 #[derive(Clone, Copy, Debug)]
 pub struct Attempts {
     kind: Kind,
     count: usize,
-    /// A try may have been executed.
+    /// An attempt may have been executed.
     uncertain: bool,
     #[cfg(feature = "mutants")]
     mutant: Option<Mutant>,
 }
 
 impl Attempts {
-    /// None yet.
+    /// Creates the state of an operation without attempts.
     #[must_use]
     pub const fn new(kind: Kind) -> Self {
         Self::with_mutant(kind, None)
     }
 
-    /// None yet, with a bug planted on purpose in builds with the `mutants` feature; others ignore it.
+    /// Like [`Self::new`], with a mutant. Builds without the `mutants` feature ignore it.
     #[must_use]
     pub const fn with_mutant(kind: Kind, mutant: Option<Mutant>) -> Self {
         #[cfg(not(feature = "mutants"))]
@@ -145,7 +144,7 @@ impl Attempts {
         }
     }
 
-    fn planted(&self, mutant: Mutant) -> bool {
+    fn has_mutant(&self, mutant: Mutant) -> bool {
         #[cfg(feature = "mutants")]
         return self.mutant == Some(mutant);
         #[cfg(not(feature = "mutants"))]
@@ -155,27 +154,27 @@ impl Attempts {
         }
     }
 
-    /// How many have ended.
+    /// Returns the number of failed attempts.
     pub const fn count(&self) -> usize {
         self.count
     }
 
-    /// The outcome if the operation gave up now.
+    /// Returns the outcome if the operation gave up now.
     pub fn verdict(&self) -> Verdict {
-        let told = !self.planted(Mutant::UnknownToldAsFailed);
-        if self.uncertain && self.kind != Kind::Repeatable && told {
+        let reports_unknown = !self.has_mutant(Mutant::UnknownToldAsFailed);
+        if self.uncertain && self.kind != Kind::Repeatable && reports_unknown {
             Verdict::Unknown
         } else {
             Verdict::Failed
         }
     }
 
-    /// Notes that a try has met `trouble`, and decides what follows.
-    pub fn decide(&mut self, trouble: &AttemptError, at: &RetryContext) -> Next {
+    /// Records a failed attempt and decides the next step.
+    pub fn decide(&mut self, failure: &AttemptError, at: &RetryContext) -> Next {
         self.count += 1;
         let before = self.verdict();
-        self.uncertain |= !trouble.is_definite();
-        let next = self.wish(trouble, at, before);
+        self.uncertain |= !failure.is_definite();
+        let next = self.next_step(failure, at, before);
         match next {
             Next::Retry { after } | Next::Reroute { after }
                 if at.elapsed.saturating_add(after) >= at.timeout =>
@@ -189,21 +188,21 @@ impl Attempts {
         }
     }
 
-    /// What would follow if time were no matter.
-    fn wish(&self, trouble: &AttemptError, at: &RetryContext, before: Verdict) -> Next {
-        if self.kind == Kind::Once && self.uncertain && !self.planted(Mutant::OnceSentAgain) {
+    /// Returns the next step, ignoring the deadline.
+    fn next_step(&self, failure: &AttemptError, at: &RetryContext, before: Verdict) -> Next {
+        if self.kind == Kind::Once && self.uncertain && !self.has_mutant(Mutant::OnceSentAgain) {
             return Next::GiveUp(Verdict::Unknown);
         }
-        // Each candidate is asked at once; then it takes pauses.
-        let elsewhere = Next::Reroute {
+        // Try each candidate once without delay, then back off.
+        let reroute = Next::Reroute {
             after: match self.kind {
                 Kind::Repeatable if self.count < at.candidates => Duration::ZERO,
                 _ => at.pause,
             },
         };
-        let refusal = match trouble {
+        let refusal = match failure {
             AttemptError::NotSent(_) | AttemptError::Lost(_) | AttemptError::Silent => {
-                return elsewhere;
+                return reroute;
             }
             AttemptError::Full(_) if before == Verdict::Unknown => {
                 return Next::Retry { after: at.pause };
@@ -216,29 +215,29 @@ impl Attempts {
             Reason::WrongChain if at.learned => Next::Reroute {
                 after: Duration::ZERO,
             },
-            Reason::WrongChain | Reason::Interrupted => elsewhere,
-            Reason::NotReady => match elsewhere {
+            Reason::WrongChain | Reason::Interrupted => reroute,
+            Reason::NotReady => match reroute {
                 Next::Reroute {
                     after: Duration::ZERO,
-                } => elsewhere,
+                } => reroute,
                 _ => Next::Reroute { after },
             },
-            Reason::TooStale if self.count < at.candidates => elsewhere,
+            Reason::TooStale if self.count < at.candidates => reroute,
             Reason::Overloaded | Reason::SessionsExhausted | Reason::Deadline | Reason::TooSlow => {
                 Next::Retry { after }
             }
             Reason::UnknownSession
                 if (before == Verdict::Failed && !refusal.indefinite)
-                    || self.planted(Mutant::SessionReplacedAfterTry) =>
+                    || self.has_mutant(Mutant::SessionReplacedAfterTry) =>
             {
                 Next::NewSession
             }
-            // Another client got the same session id after a recovery, and has used this slot.
+            // Another client got the same session ID after a recovery, and has used this slot.
             Reason::Superseded if before == Verdict::Failed && !refusal.indefinite => {
                 Next::NewSession
             }
             Reason::UseUnary => Next::Unary,
-            // The session keeps it from being done twice: another try can still find out what happened.
+            // The session prevents double execution, so a retry can still find out what happened.
             Reason::Internal if refusal.indefinite => Next::Retry { after },
             Reason::UnknownSession
             | Reason::TooStale
@@ -253,10 +252,10 @@ impl Attempts {
         }
     }
 
-    /// The error of an operation that gives up after `trouble`.
-    pub fn error(&self, verdict: Verdict, trouble: &AttemptError, at: &RetryContext) -> Error {
+    /// Returns the error of an operation that gives up after `failure`.
+    pub fn error(&self, verdict: Verdict, failure: &AttemptError, at: &RetryContext) -> Error {
         let late = at.elapsed.saturating_add(at.pause) >= at.timeout;
-        let cause = cause(trouble, verdict, late.then_some(at.timeout));
+        let cause = cause(failure, verdict, late.then_some(at.timeout));
         match verdict {
             Verdict::Failed => Error::Failed(cause),
             Verdict::Unknown => Error::Unknown(cause),
@@ -264,9 +263,9 @@ impl Attempts {
     }
 }
 
-/// The words for it; `late` is the time-out that ended the tries, if one did.
-fn cause(trouble: &AttemptError, verdict: Verdict, late: Option<Duration>) -> Cause {
-    let refusal = match trouble {
+/// Maps an attempt error to a cause. `late` is the timeout, if it ended the operation.
+fn cause(failure: &AttemptError, verdict: Verdict, late: Option<Duration>) -> Cause {
+    let refusal = match failure {
         AttemptError::NotSent(why) => return Cause::Unreachable(why.to_string()),
         AttemptError::Full(why) => return Cause::Overloaded(why.to_string()),
         AttemptError::Lost(why) => {
@@ -323,7 +322,7 @@ mod tests {
 
     use super::*;
 
-    const MOMENT: RetryContext = RetryContext {
+    const CONTEXT: RetryContext = RetryContext {
         elapsed: Duration::ZERO,
         timeout: Duration::from_secs(5),
         pause: Duration::from_millis(10),
@@ -342,76 +341,80 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_write_is_sent_again_only_under_a_session() {
+    fn lost_write_is_resent_only_in_a_session() {
         let lost = AttemptError::Lost("reset".into());
         let mut once = Attempts::new(Kind::Once);
-        assert_eq!(once.decide(&lost, &MOMENT), Next::GiveUp(Verdict::Unknown));
+        assert_eq!(once.decide(&lost, &CONTEXT), Next::GiveUp(Verdict::Unknown));
         let mut session = Attempts::new(Kind::Session);
-        assert_eq!(session.decide(&lost, &MOMENT), reroute(10));
+        assert_eq!(session.decide(&lost, &CONTEXT), reroute(10));
     }
 
     #[test]
-    fn an_unknown_session_is_replaced_only_if_no_earlier_try_was_sent() {
+    fn unknown_session_is_replaced_only_if_no_earlier_attempt_was_sent() {
         let gone = refused(Reason::UnknownSession);
-        let mut tries = Attempts::new(Kind::Session);
-        assert_eq!(tries.decide(&gone, &MOMENT), Next::NewSession);
-        let mut tries = Attempts::new(Kind::Session);
-        tries.decide(&AttemptError::Silent, &MOMENT);
-        let next = tries.decide(&gone, &MOMENT);
+        let mut attempts = Attempts::new(Kind::Session);
+        assert_eq!(attempts.decide(&gone, &CONTEXT), Next::NewSession);
+        let mut attempts = Attempts::new(Kind::Session);
+        attempts.decide(&AttemptError::Silent, &CONTEXT);
+        let next = attempts.decide(&gone, &CONTEXT);
         assert_eq!(next, Next::GiveUp(Verdict::Unknown));
-        let Error::Unknown(Cause::SessionLost(_)) = tries.error(Verdict::Unknown, &gone, &MOMENT)
+        let Error::Unknown(Cause::SessionLost(_)) =
+            attempts.error(Verdict::Unknown, &gone, &CONTEXT)
         else {
-            panic!("the caller must learn why");
+            panic!("expected SessionLost");
         };
     }
 
     #[test]
-    fn a_read_asks_each_member_at_once_and_then_takes_pauses() {
-        let mut tries = Attempts::new(Kind::Repeatable);
+    fn read_tries_each_member_before_backing_off() {
+        let mut attempts = Attempts::new(Kind::Repeatable);
         let not_ready = refused(Reason::NotReady);
-        assert_eq!(tries.decide(&not_ready, &MOMENT), reroute(0));
-        assert_eq!(tries.decide(&not_ready, &MOMENT), reroute(0));
-        assert_eq!(tries.decide(&not_ready, &MOMENT), reroute(10));
+        assert_eq!(attempts.decide(&not_ready, &CONTEXT), reroute(0));
+        assert_eq!(attempts.decide(&not_ready, &CONTEXT), reroute(0));
+        assert_eq!(attempts.decide(&not_ready, &CONTEXT), reroute(10));
     }
 
     #[test]
-    fn a_wrong_chain_answer_that_taught_something_costs_no_pause() {
+    fn redirect_with_a_newer_route_skips_the_backoff() {
         let wrong = refused(Reason::WrongChain);
-        let mut tries = Attempts::new(Kind::Session);
-        assert_eq!(tries.decide(&wrong, &MOMENT), reroute(10));
+        let mut attempts = Attempts::new(Kind::Session);
+        assert_eq!(attempts.decide(&wrong, &CONTEXT), reroute(10));
         let learned = RetryContext {
             learned: true,
-            ..MOMENT
+            ..CONTEXT
         };
-        assert_eq!(tries.decide(&wrong, &learned), reroute(0));
+        assert_eq!(attempts.decide(&wrong, &learned), reroute(0));
     }
 
     #[test]
-    fn a_hint_to_stay_away_is_kept_and_never_beyond_the_deadline() {
+    fn retry_delay_is_honored_within_the_deadline() {
         let hint = Refusal::new(Reason::Overloaded, "x").retry_after(Duration::from_secs(1));
         let hint = AttemptError::Refused(Box::new(hint));
-        let mut tries = Attempts::new(Kind::Session);
+        let mut attempts = Attempts::new(Kind::Session);
         let after = Duration::from_secs(1);
-        assert_eq!(tries.decide(&hint, &MOMENT), Next::Retry { after });
+        assert_eq!(attempts.decide(&hint, &CONTEXT), Next::Retry { after });
         let late = RetryContext {
             elapsed: Duration::from_secs(4),
-            ..MOMENT
+            ..CONTEXT
         };
-        assert_eq!(tries.decide(&hint, &late), Next::GiveUp(Verdict::Failed));
+        assert_eq!(attempts.decide(&hint, &late), Next::GiveUp(Verdict::Failed));
     }
 
     #[test]
-    fn a_full_queue_fails_early_unless_an_earlier_try_is_still_open() {
-        let full = AttemptError::Full("4096 requests wait".into());
-        let mut tries = Attempts::new(Kind::Session);
-        assert_eq!(tries.decide(&full, &MOMENT), Next::GiveUp(Verdict::Failed));
-        let mut tries = Attempts::new(Kind::Session);
-        tries.decide(&AttemptError::Silent, &MOMENT);
-        let after = MOMENT.pause;
-        assert_eq!(tries.decide(&full, &MOMENT), Next::Retry { after });
+    fn full_queue_fails_fast_unless_an_earlier_attempt_is_uncertain() {
+        let full = AttemptError::Full("4096 requests are in flight".into());
+        let mut attempts = Attempts::new(Kind::Session);
+        assert_eq!(
+            attempts.decide(&full, &CONTEXT),
+            Next::GiveUp(Verdict::Failed)
+        );
+        let mut attempts = Attempts::new(Kind::Session);
+        attempts.decide(&AttemptError::Silent, &CONTEXT);
+        let after = CONTEXT.pause;
+        assert_eq!(attempts.decide(&full, &CONTEXT), Next::Retry { after });
     }
 
-    fn trouble() -> impl Strategy<Value = AttemptError> {
+    fn failure() -> impl Strategy<Value = AttemptError> {
         let refusal = (
             prop::sample::select(Reason::ALL),
             any::<bool>(),
@@ -433,30 +436,30 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_outcome_turns_into_another(
+        fn outcome_is_unknown_exactly_when_a_write_may_have_been_executed(
             kind in prop::sample::select(vec![Kind::Repeatable, Kind::Session, Kind::Once]),
-            steps in prop::collection::vec((trouble(), 0..800_u64, any::<bool>()), 1..30),
+            steps in prop::collection::vec((failure(), 0..800_u64, any::<bool>()), 1..30),
         ) {
-            let mut tries = Attempts::new(kind);
+            let mut attempts = Attempts::new(kind);
             let mut elapsed = Duration::ZERO;
             let mut open = false;
-            for (trouble, ms, learned) in steps {
+            for (failure, ms, learned) in steps {
                 elapsed += Duration::from_millis(ms);
-                let at = RetryContext { elapsed, learned, ..MOMENT };
+                let at = RetryContext { elapsed, learned, ..CONTEXT };
                 let open_before = open;
-                open |= !trouble.is_definite();
-                let next = tries.decide(&trouble, &at);
+                open |= !failure.is_definite();
+                let next = attempts.decide(&failure, &at);
                 match next {
                     Next::GiveUp(verdict) => {
                         let unknown = open && kind != Kind::Repeatable;
                         prop_assert_eq!(verdict == Verdict::Unknown, unknown);
-                        let error = tries.error(verdict, &trouble, &at);
+                        let error = attempts.error(verdict, &failure, &at);
                         prop_assert_eq!(error.is_unknown(), unknown);
                         return Ok(());
                     }
                     Next::Retry { after } | Next::Reroute { after } => {
                         prop_assert!(elapsed + after < at.timeout);
-                        prop_assert!(!(kind == Kind::Once && open), "a write without a session was sent again");
+                        prop_assert!(!(kind == Kind::Once && open), "a write without a session was resent");
                         elapsed += after;
                     }
                     Next::NewSession => {

@@ -1,9 +1,8 @@
-//! Who holds a key, as far as this client was told.
+//! The client's routing table, which maps keys to chains.
 //!
-//! The table learns from pages of routes and from wrong-chain answers, which any
-//! node may give and which may be old. Only a higher epoch replaces what is
-//! known (rule C1), and nothing is ever forgotten because it could not be
-//! refreshed (FAULTS 35).
+//! The table is filled from pages of routes and from `WRONG_CHAIN` errors, which any node may send
+//! and which may be out of date. Only a higher epoch replaces a route (rule C1), and a route is
+//! never dropped because a refresh failed.
 
 use std::collections::BTreeMap;
 
@@ -11,42 +10,43 @@ use catena_proto::config::{ChainConfig, NodeInfo};
 use catena_proto::ids::{NodeId, ShardId};
 use catena_proto::limits::{NODES_MAX, SHARDS_MAX};
 
-/// A chain, and where the caller keeps what belongs to it.
+/// A chain's configuration and its index in the table.
 #[derive(Clone, Debug)]
 pub struct Route {
-    /// The newest config known.
+    /// The newest known config.
     pub chain: ChainConfig,
-    /// The shard's number in the order of first sight; it never changes.
+    /// The shard's index, assigned in order of discovery. It never changes.
     pub place: usize,
 }
 
-/// What became of an offered chain.
+/// The result of offering a chain config to the table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Learned {
-    /// It was not known, or its epoch is higher: it is the route now.
+    /// The shard was unknown or the epoch is higher: the route was updated.
     Newer,
-    /// It is known already.
+    /// The config is already known.
     Same,
     /// A higher epoch is known.
     Older,
-    /// The same epoch with other content (rule C2 makes that an alarm at the nodes): ignored.
+    /// The same epoch is known with different content, and the offer is ignored. Nodes raise an
+    /// alarm for this (rule C2).
     Conflict,
     /// The table is full.
     Full,
 }
 
-/// Chains by key, and the nodes they name.
+/// The known chains by key, and the addresses of their members.
 #[derive(Clone, Debug, Default)]
 pub struct RouteTable {
     routes: Vec<Route>,
     by_shard: BTreeMap<ShardId, usize>,
-    /// Places, ordered by their chains' start keys.
+    /// Indexes into `routes`, ordered by start key.
     by_start: Vec<usize>,
     nodes: BTreeMap<NodeId, NodeInfo>,
 }
 
 impl RouteTable {
-    /// Takes what is newer than the table; a verdict per chain.
+    /// Adds or updates the chains that are newer than the table's. Returns a result for each.
     pub fn learn<'a>(&mut self, chains: impl IntoIterator<Item = &'a ChainConfig>) -> Vec<Learned> {
         let verdicts: Vec<Learned> = chains
             .into_iter()
@@ -91,9 +91,10 @@ impl RouteTable {
         }
     }
 
-    /// Takes a node's address; true if it is news.
+    /// Adds or updates a node's address. Returns true if the table changed.
     ///
-    /// Addresses carry no version, and a node that was away may tell an old one: what works is kept.
+    /// Addresses are not versioned, and a lagging node may report an old one. The current address
+    /// is therefore kept as long as it `works`.
     pub fn learn_node(&mut self, info: &NodeInfo, works: bool) -> bool {
         match self.nodes.get(&info.node) {
             Some(held) if held == info || (works && held.addr != info.addr) => false,
@@ -105,16 +106,17 @@ impl RouteTable {
         }
     }
 
-    /// The route of the chain that holds `key`.
+    /// Returns the route of the chain that holds `key`.
     ///
-    /// While a split spreads, an old config of the lower half still covers the
-    /// upper one: of two that hold the key, the one that starts later is newer.
+    /// While a split propagates, an old config of the lower half still covers the upper half. Of
+    /// two chains that cover the key, the one that starts later is newer.
     pub fn route_for(&self, key: &[u8]) -> Option<&Route> {
         self.starting_before(|start| start <= key)
             .find(|route| route.chain.range.contains(key))
     }
 
-    /// The route of the chain that holds the last key before `end` (`None`: of the key space).
+    /// Returns the route of the chain that holds the last key before `end`. `None` means the end of
+    /// the key space.
     pub fn before(&self, end: Option<&[u8]>) -> Option<&Route> {
         self.starting_before(|start| end.is_none_or(|end| start < end))
             .find(|route| match (route.chain.range.end.as_deref(), end) {
@@ -124,7 +126,7 @@ impl RouteTable {
             })
     }
 
-    /// Routes whose start key passes, the greatest first.
+    /// Returns the routes whose start key `passes`, in descending order.
     fn starting_before(&self, passes: impl Fn(&[u8]) -> bool) -> impl Iterator<Item = &Route> {
         let end = self
             .by_start
@@ -135,17 +137,17 @@ impl RouteTable {
             .map(|place| &self.routes[*place])
     }
 
-    /// Routes by place.
+    /// Returns all routes, indexed by [`Route::place`].
     pub fn routes(&self) -> &[Route] {
         &self.routes
     }
 
-    /// Chains in the order of their ranges.
+    /// Returns the chains, ordered by start key.
     pub fn chains(&self) -> impl Iterator<Item = &ChainConfig> {
         self.by_start.iter().map(|place| &self.routes[*place].chain)
     }
 
-    /// The nodes known.
+    /// Returns the known nodes.
     pub const fn nodes(&self) -> &BTreeMap<NodeId, NodeInfo> {
         &self.nodes
     }
@@ -192,10 +194,10 @@ mod tests {
             table.learn([&old, &new, &old]),
             [Learned::Newer, Learned::Newer, Learned::Older]
         );
-        let mut twin = new.clone();
-        twin.members.clear();
+        let mut conflicting = new.clone();
+        conflicting.members.clear();
         assert_eq!(
-            table.learn([&new, &twin]),
+            table.learn([&new, &conflicting]),
             [Learned::Same, Learned::Conflict]
         );
         assert_eq!(table.routes()[0].chain, new);
@@ -228,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_that_works_is_not_given_up_for_another() {
+    fn working_address_is_not_replaced() {
         let mut table = RouteTable::default();
         let info = |addr: &str| NodeInfo {
             node: NodeId::new(1),
@@ -260,7 +262,7 @@ mod tests {
                 *seen = epoch.max(*seen);
                 for (shard, epoch) in &highest {
                     let at = usize::try_from(*shard).expect("small");
-                    let route = table.route_for(format!("{}a", bounds[at]).as_bytes()).expect("never forgotten");
+                    let route = table.route_for(format!("{}a", bounds[at]).as_bytes()).expect("routes are never dropped");
                     prop_assert_eq!(route.chain.epoch.get(), *epoch);
                 }
             }

@@ -1,8 +1,9 @@
-//! Names for writes: one session per shard, a slot for each write under way, a rising number per slot.
+//! Allocation of request IDs: one session per shard, one slot per concurrent write, and an
+//! increasing number per slot.
 //!
-//! DESIGN §3.4: a slot has one request outstanding. A slot is given back when its
-//! write has ended, whatever the outcome; should an abandoned try still
-//! arrive, the slot has seen a later number by then and refuses it.
+//! A slot has at most one request in flight and is released when its write ends, whatever the
+//! outcome. If an abandoned attempt arrives after the slot's next request, the node rejects it as
+//! superseded.
 
 use catena_proto::ids::{RequestNo, SessionId, SlotNo};
 use catena_proto::limits::SESSION_SLOTS_MAX;
@@ -11,26 +12,26 @@ use catena_proto::op::RequestId;
 #[doc(hidden)]
 pub use crate::compat::session::*;
 
-/// Why no name can be given now.
+/// The reason why no request ID is available.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NoRequestId {
-    /// There is no session: open one.
+    /// There is no session. Open one.
     NoSession,
-    /// Every slot has a write under way: wait for one to end.
+    /// All slots are in use. Wait for a write to end.
     NoSlot,
 }
 
-/// The session of one shard, and what its slots do.
+/// The session of one shard and the state of its slots.
 #[derive(Debug, Default)]
 pub struct SessionPlan {
     session: Option<SessionId>,
-    /// The last number used, by slot. It outlives the session: numbers only rise.
+    /// The last request number of each slot. It outlives the session, so numbers only increase.
     last_no: Vec<RequestNo>,
-    /// Slots that can be used; the one given back last is used first, so that few stay in use.
+    /// Released slots, reused in LIFO order so that few distinct slots are used.
     free: Vec<SlotNo>,
-    /// Slots from here on were never used under this session.
+    /// The first slot that has never been used in this session.
     fresh: u16,
-    /// The numbers of every slot start above this one.
+    /// The request numbers of every slot start above this one.
     base: RequestNo,
 }
 
@@ -51,12 +52,15 @@ impl SessionPlan {
         }
     }
 
-    /// The open session.
+    /// Returns the open session, if any.
     pub const fn session(&self) -> Option<SessionId> {
         self.session
     }
 
-    /// A name for a new write.
+    /// Allocates the ID for a new write.
+    ///
+    /// # Errors
+    /// [`NoRequestId`] if there is no session or no free slot.
     pub fn take(&mut self) -> Result<RequestId, NoRequestId> {
         let session = self.session.ok_or(NoRequestId::NoSession)?;
         let slot = match self.free.pop() {
@@ -77,14 +81,15 @@ impl SessionPlan {
         Ok(RequestId { session, slot, no })
     }
 
-    /// The write of this name has ended.
+    /// Releases the slot of a write that has ended.
     pub fn release(&mut self, request: RequestId) {
         if self.session == Some(request.session) {
             self.free.push(request.slot);
         }
     }
 
-    /// A session was opened. One that is open already stays: the newer one ends by itself, idle.
+    /// Records that a session was opened. If one is already open it is kept, and the new one
+    /// expires when idle.
     pub fn opened(&mut self, session: SessionId) {
         if self.session.is_none() {
             self.session = Some(session);
@@ -93,7 +98,7 @@ impl SessionPlan {
         }
     }
 
-    /// A node does not know this session any more.
+    /// Records that the shard no longer knows `session`.
     pub fn lost(&mut self, session: SessionId) {
         if self.session == Some(session) {
             self.session = None;
@@ -110,22 +115,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn slots_run_out_and_come_back() {
+    fn slots_are_exhausted_and_reused() {
         let mut plan = SessionPlan::default();
         assert_eq!(plan.take(), Err(NoRequestId::NoSession));
         plan.opened(SessionId::new(7));
-        let names: Vec<_> = (0..SESSION_SLOTS_MAX)
+        let ids: Vec<_> = (0..SESSION_SLOTS_MAX)
             .map(|_| plan.take().expect("a slot is free"))
             .collect();
         assert_eq!(plan.take(), Err(NoRequestId::NoSlot));
-        plan.release(names[3]);
-        let again = plan.take().expect("it was given back");
-        assert_eq!(again.slot, names[3].slot);
-        assert!(again.no > names[3].no);
+        plan.release(ids[3]);
+        let again = plan.take().expect("the slot was released");
+        assert_eq!(again.slot, ids[3].slot);
+        assert!(again.no > ids[3].no);
     }
 
     #[test]
-    fn a_name_of_a_lost_session_gives_nothing_back() {
+    fn releasing_an_id_of_a_lost_session_frees_no_slot() {
         let mut plan = SessionPlan::default();
         plan.opened(SessionId::new(7));
         let old = plan.take().expect("fresh");
@@ -142,7 +147,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_name_is_ever_given_twice_and_no_slot_is_shared(steps in prop::collection::vec(0..10_u8, 1..400)) {
+        fn ids_are_unique_and_slots_are_never_shared(steps in prop::collection::vec(0..10_u8, 1..400)) {
             let mut plan = SessionPlan::default();
             let mut next_session = 1;
             let mut held: Vec<RequestId> = Vec::new();
@@ -161,12 +166,12 @@ mod tests {
                     }
                     2..=4 if !held.is_empty() => plan.release(held.remove(usize::from(step) % held.len())),
                     _ => {
-                        if let Ok(name) = plan.take() {
-                            prop_assert!(used.insert(name));
-                            prop_assert!(held.iter().all(|h| (h.session, h.slot) != (name.session, name.slot)));
-                            let before = newest.insert((name.session, name.slot), name.no);
-                            prop_assert!(before.is_none_or(|before| before < name.no));
-                            held.push(name);
+                        if let Ok(id) = plan.take() {
+                            prop_assert!(used.insert(id));
+                            prop_assert!(held.iter().all(|h| (h.session, h.slot) != (id.session, id.slot)));
+                            let before = newest.insert((id.session, id.slot), id.no);
+                            prop_assert!(before.is_none_or(|before| before < id.no));
+                            held.push(id);
                         }
                     }
                 }

@@ -1,4 +1,4 @@
-//! Where a watch stands: what it has seen, whom it may ask to go on, and the word by which a later one goes on.
+//! The position of a watch in each shard, and the resume tokens that encode it.
 
 use std::collections::BTreeMap;
 
@@ -10,31 +10,32 @@ use super::Mutant;
 #[doc(hidden)]
 pub use crate::compat::watch::*;
 
-/// The place of a watch in one shard. Whatever nodes send, nothing gets past it twice or out of order.
+/// The position of a watch in one shard. It filters duplicates and rejects out-of-order changes,
+/// whatever nodes send.
 #[derive(Clone, Debug)]
 pub struct Cursor {
     shard: ShardId,
-    /// `None`: it has not begun, and begins with whatever is committed then.
+    /// `None` until the first message of a watch that starts from now.
     at: Option<WatchPosition>,
-    /// Members that have not kept what comes next, with the oldest position of each.
+    /// Members that no longer retain the next change, each with its oldest position.
     compacted_at: BTreeMap<NodeId, Seq>,
     #[cfg(feature = "mutants")]
     mutant: Option<Mutant>,
 }
 
-/// A message that makes no sense: the watch asks again from where it stands.
+/// The error for a watch message that is out of order. The watch resumes from its cursor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("a node sent changes out of order")]
 pub struct OutOfOrder;
 
 impl Cursor {
-    /// A watch that begins after a position, or now.
+    /// Creates a cursor that starts after `at`, or from now if `at` is `None`.
     #[must_use]
     pub const fn new(shard: ShardId, at: Option<WatchPosition>) -> Self {
         Self::with_mutant(shard, at, None)
     }
 
-    /// The same with a bug planted on purpose in builds with the `mutants` feature; others ignore it.
+    /// Like [`Self::new`], with a mutant. Builds without the `mutants` feature ignore it.
     #[must_use]
     pub const fn with_mutant(
         shard: ShardId,
@@ -61,19 +62,19 @@ impl Cursor {
         }
     }
 
-    /// Everything up to here was seen.
+    /// Returns the position up to which all changes have been seen.
     #[must_use]
     pub const fn position(&self) -> Option<WatchPosition> {
         self.at
     }
 
-    /// The shard.
+    /// Returns the shard.
     #[must_use]
     pub const fn shard(&self) -> ShardId {
         self.shard
     }
 
-    /// Where the next node is to begin.
+    /// Returns the start position for the next watch request.
     #[must_use]
     pub fn begin(&self) -> WatchFrom {
         let mut at = self.at;
@@ -85,10 +86,10 @@ impl Cursor {
         WatchFrom::Positions(at.into_iter().collect())
     }
 
-    /// Takes in a message, and gives back what is new in it.
+    /// Advances the cursor by one message and returns the changes that are new.
     ///
     /// # Errors
-    /// [`OutOfOrder`]; then nothing of it was taken in.
+    /// [`OutOfOrder`], in which case the cursor is unchanged.
     pub fn take(&mut self, batch: WatchBatch) -> Result<Vec<WatchChange>, OutOfOrder> {
         let WatchBatch {
             position,
@@ -103,7 +104,7 @@ impl Cursor {
             Some(_) if self.resumes_at_seq() => {}
             Some(at) if position.seq < at.seq => return Err(OutOfOrder),
             Some(at) => changes.retain(|change| change.seq > at.seq),
-            // Who begins now is first told where that is.
+            // A watch that starts from now must first receive its position.
             None if !changes.is_empty() => return Err(OutOfOrder),
             None => {}
         }
@@ -112,14 +113,14 @@ impl Cursor {
         Ok(changes)
     }
 
-    /// Whether a member may have what comes next.
+    /// Returns true unless `member` has reported that the next change is compacted.
     #[must_use]
     pub fn is_candidate(&self, member: NodeId) -> bool {
         !self.compacted_at.contains_key(&member)
     }
 
-    /// A member has not kept what comes next. Once every one of `members` has said so, it is gone: the oldest position
-    /// that a watch could begin after is returned.
+    /// Records that `member` no longer retains the next change. Once all `members` have reported
+    /// that, returns the oldest position after which a watch can start.
     pub fn mark_compacted(
         &mut self,
         member: NodeId,
@@ -131,23 +132,23 @@ impl Cursor {
         self.oldest().filter(|_| all)
     }
 
-    /// The oldest position among members that have not kept what comes next; `None` if nobody has said so.
+    /// Returns the oldest position among the members that reported compaction, if any did.
     #[must_use]
     pub fn oldest(&self) -> Option<Seq> {
         self.compacted_at.values().min().copied()
     }
 }
 
-/// Why a word is no token of a watch.
+/// The error for a string that is not a valid resume token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("it is no token of a watch, or not a whole one: pass on what a watch has said, as it is")]
+#[error("invalid or truncated watch token: pass the token exactly as the watch returned it")]
 pub struct BadToken;
 
-const TOKEN_BEGINS: &str = "w2";
-/// Tokens of 0.1 do not say of which cluster they are.
-const TOKEN_OF_NOBODY_BEGINS: &str = "w1";
+const TOKEN_PREFIX: &str = "w2";
+/// The prefix of tokens from catena 0.1, which do not identify their cluster.
+const LEGACY_TOKEN_PREFIX: &str = "w1";
 
-/// Which cluster a token is of: enough to tell two apart.
+/// A short hash of a cluster ID, which detects a token of another cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClusterTag(u32);
 
@@ -157,38 +158,40 @@ impl From<ClusterId> for ClusterTag {
     }
 }
 
-/// Positions as one word, to be kept and given back whole. It ends with a checksum, so that a part of it is none.
+/// Encodes positions as an opaque resume token. A trailing checksum detects truncation.
 #[must_use]
-pub fn token(of: ClusterTag, positions: impl IntoIterator<Item = WatchPosition>) -> String {
-    let mut word = format!("{TOKEN_BEGINS}_{:08x}", of.0);
+pub fn token(cluster: ClusterTag, positions: impl IntoIterator<Item = WatchPosition>) -> String {
+    let mut text = format!("{TOKEN_PREFIX}_{:08x}", cluster.0);
     for at in positions {
         let recovered = at.recovered.map_or_else(String::new, |e| e.to_string());
-        word += &format!("_{}.{}.{recovered}", at.shard, at.seq);
+        text += &format!("_{}.{}.{recovered}", at.shard, at.seq);
     }
-    let check = crc32fast::hash(word.as_bytes());
-    word + &format!("_{check:08x}")
+    let check = crc32fast::hash(text.as_bytes());
+    text + &format!("_{check:08x}")
 }
 
-/// The positions in a token, and the cluster that they are of, if it says so.
+/// Decodes a token into its cluster tag, if it has one, and its positions.
 ///
 /// # Errors
-/// [`BadToken`]
-pub fn parse_token(word: &str) -> Result<(Option<ClusterTag>, Vec<WatchPosition>), BadToken> {
-    let (said, check) = word.rsplit_once('_').ok_or(BadToken)?;
-    if check != format!("{:08x}", crc32fast::hash(said.as_bytes())) {
+/// [`BadToken`] if it is malformed or truncated.
+pub fn parse_token(text: &str) -> Result<(Option<ClusterTag>, Vec<WatchPosition>), BadToken> {
+    let (payload, check) = text.rsplit_once('_').ok_or(BadToken)?;
+    if check != format!("{:08x}", crc32fast::hash(payload.as_bytes())) {
         return Err(BadToken);
     }
-    let mut parts = said.split('_');
-    let of = match parts.next() {
-        Some(TOKEN_OF_NOBODY_BEGINS) => None,
-        Some(TOKEN_BEGINS) => {
-            let of = parts.next().and_then(|of| u32::from_str_radix(of, 16).ok());
-            Some(ClusterTag(of.ok_or(BadToken)?))
+    let mut parts = payload.split('_');
+    let cluster = match parts.next() {
+        Some(LEGACY_TOKEN_PREFIX) => None,
+        Some(TOKEN_PREFIX) => {
+            let cluster = parts
+                .next()
+                .and_then(|cluster| u32::from_str_radix(cluster, 16).ok());
+            Some(ClusterTag(cluster.ok_or(BadToken)?))
         }
         _ => return Err(BadToken),
     };
     let positions: Result<_, _> = parts.map(|part| position(part).ok_or(BadToken)).collect();
-    Ok((of, positions?))
+    Ok((cluster, positions?))
 }
 
 fn position(part: &str) -> Option<WatchPosition> {
@@ -239,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_seen_is_not_seen_again_and_disorder_is_refused() {
+    fn duplicates_are_dropped_and_out_of_order_batches_rejected() {
         let mut cursor = Cursor::new(SHARD, Some(at(4)));
         let seqs = |taken: Result<Vec<WatchChange>, OutOfOrder>| {
             taken.map(|all| all.iter().map(|c| c.seq.get()).collect::<Vec<_>>())
@@ -255,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn changes_are_gone_once_every_member_says_so() {
+    fn changes_are_compacted_only_when_all_members_report_it() {
         let mut cursor = Cursor::new(SHARD, Some(at(4)));
         let members = [1, 2].map(NodeId::new);
         assert_eq!(
@@ -267,13 +270,13 @@ mod tests {
         assert_eq!(gone, Some(Seq::new(20)));
         cursor
             .take(batch(5, &[]))
-            .expect("somebody had it after all");
+            .expect("another member still had the changes");
         assert!(cursor.is_candidate(members[0]) && cursor.oldest().is_none());
     }
 
     proptest! {
         #[test]
-        fn a_token_is_read_back_whole_or_not_at_all(
+        fn tokens_round_trip_and_truncation_is_detected(
             positions in prop::collection::vec((any::<u64>(), any::<u64>(), any::<Option<u64>>()), 0..4),
             cut in any::<prop::sample::Index>(),
         ) {
@@ -283,9 +286,9 @@ mod tests {
                 recovered: recovered.map(Epoch::new),
             };
             let positions: Vec<_> = positions.into_iter().map(position).collect();
-            let word = token(ClusterTag(7), positions.clone());
-            prop_assert_eq!(parse_token(&word), Ok((Some(ClusterTag(7)), positions)));
-            prop_assert_eq!(parse_token(&word[..cut.index(word.len())]), Err(BadToken));
+            let text = token(ClusterTag(7), positions.clone());
+            prop_assert_eq!(parse_token(&text), Ok((Some(ClusterTag(7)), positions)));
+            prop_assert_eq!(parse_token(&text[..cut.index(text.len())]), Err(BadToken));
         }
     }
 }

@@ -1,65 +1,70 @@
-//! Whose turn it is to take a request: among the members of a chain, or the connections to a node.
+//! Load balancing among the members of a chain and among the connections to a node.
+//!
+//! Requests go to one target in runs, called turns, so that they share frames.
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
 use crate::limits::{BACKLOG_STEP, STAY_MS, TURN_REQUESTS, TURN_REQUESTS_MAX};
 
-/// A place and the requests of its turn share one number: the latter are its lowest bits.
+/// The target's index and the request count of its turn share one atomic. The count is in these low
+/// bits.
 const TAKEN_BITS: u32 = 16;
 
-/// Turns change every so many requests, and rather between two frames: half a frame costs nearly as much as a whole one.
+/// Rotates among targets after a number of requests, preferably between frames, because a half-full
+/// frame costs almost as much as a full one.
 #[derive(Debug, Default)]
-pub(crate) struct Turns(AtomicU32);
+pub(crate) struct Rotation(AtomicU32);
 
-impl Turns {
-    /// The place of the one that takes the next request; 0 if there is no choice. When a turn is over, `after` is told
-    /// whose it was and says whose the next one is, counted in a circle.
+impl Rotation {
+    /// Returns the index of the target for the next request. When a turn ends, `after` maps the
+    /// current index to the next, modulo the number of targets.
     pub(crate) fn next<T>(
         &self,
-        among: &[T],
-        is_gathering: impl FnOnce(&T) -> bool,
+        targets: &[T],
+        is_batching: impl FnOnce(&T) -> bool,
         after: impl FnOnce(usize) -> usize,
     ) -> usize {
-        if among.len() <= 1 {
+        if targets.len() <= 1 {
             return 0;
         }
         let turn = self.0.load(Ordering::Relaxed);
-        let mut place = (turn >> TAKEN_BITS) as usize % among.len();
+        let mut index = (turn >> TAKEN_BITS) as usize % targets.len();
         let mut taken = turn % (1 << TAKEN_BITS);
-        if taken >= TURN_REQUESTS_MAX || (taken >= TURN_REQUESTS && !is_gathering(&among[place])) {
-            (place, taken) = (after(place) % among.len(), 0);
+        if taken >= TURN_REQUESTS_MAX || (taken >= TURN_REQUESTS && !is_batching(&targets[index])) {
+            (index, taken) = (after(index) % targets.len(), 0);
         }
-        // Two threads may count as one: it is only a matter of spreading.
-        let turn = ((place as u32) << TAKEN_BITS) | (taken + 1);
+        // A lost update between threads is harmless: it only affects the load distribution.
+        let turn = ((index as u32) << TAKEN_BITS) | (taken + 1);
         self.0.store(turn, Ordering::Relaxed);
-        place
+        index
     }
 }
 
-/// Which member of a chain has the next turn: the one with the least backlog ("least outstanding requests"). Among equals
-/// reads stay with one for a moment and then go on to the next. Figures: `docs/decisions/048-reads-follow-the-backlog.md`.
+/// Least-outstanding-requests selection of a chain member. Among equally loaded members, reads stay
+/// with one for `STAY_MS` and then move to the next.
 #[derive(Debug, Default)]
-pub(crate) struct Stay {
-    /// When the present member was chosen, in milliseconds since the client's start.
+pub(crate) struct LeastBacklog {
+    /// The time at which the current member was chosen, in milliseconds since the client started.
     since_ms: AtomicU64,
 }
 
-impl Stay {
-    /// The place of the member that follows the one at `last`. `backlog` is `None` for one that is not to be asked.
+impl LeastBacklog {
+    /// Returns the index of the member for the turn after `last`. `backlog` returns `None` for a
+    /// member to avoid.
     pub(crate) fn after<T>(
         &self,
         last: usize,
-        among: &[T],
+        targets: &[T],
         now_ms: u64,
         backlog: impl Fn(&T) -> Option<usize>,
     ) -> usize {
         let is_over = now_ms >= self.since_ms.load(Ordering::Relaxed) + STAY_MS;
         let first = last + usize::from(is_over);
-        let steps = |place: &usize| {
-            backlog(&among[*place]).map_or(usize::MAX, |requests| requests / BACKLOG_STEP)
+        let steps = |index: &usize| {
+            backlog(&targets[*index]).map_or(usize::MAX, |requests| requests / BACKLOG_STEP)
         };
-        let places = (first..first + among.len()).map(|place| place % among.len());
-        let next = places.min_by_key(steps).unwrap_or(last);
+        let indexes = (first..first + targets.len()).map(|index| index % targets.len());
+        let next = indexes.min_by_key(steps).unwrap_or(last);
         if next != last {
             self.since_ms.store(now_ms, Ordering::Relaxed);
         }
@@ -72,22 +77,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_turn_lasts_longer_while_a_frame_gathers_but_not_for_ever() {
-        let turns = Turns::default();
+    fn turn_is_extended_while_a_frame_fills_up_to_a_limit() {
+        let rotation = Rotation::default();
         let (short, long) = (TURN_REQUESTS, TURN_REQUESTS_MAX);
-        for (place, requests) in [(0, short), (1, long), (2, short), (0, short)] {
+        for (index, requests) in [(0, short), (1, long), (2, short), (0, short)] {
             for _ in 0..requests {
-                let next = turns.next(&[false, true, false], |gathers| *gathers, |last| last + 1);
-                assert_eq!(next, place);
+                let next =
+                    rotation.next(&[false, true, false], |gathers| *gathers, |last| last + 1);
+                assert_eq!(next, index);
             }
         }
     }
 
-    /// Whose turns follow that of the first member, at these moments.
+    /// Returns the members chosen at the given times, starting from member 0.
     fn chosen(backlogs: [Option<usize>; 3], at_ms: [u64; 4]) -> [usize; 4] {
-        let (stay, mut last) = (Stay::default(), 0);
+        let (least_backlog, mut last) = (LeastBacklog::default(), 0);
         at_ms.map(|now_ms| {
-            last = stay.after(last, &backlogs, now_ms, |backlog| *backlog);
+            last = least_backlog.after(last, &backlogs, now_ms, |backlog| *backlog);
             last
         })
     }
@@ -95,7 +101,7 @@ mod tests {
     const SELDOM: [u64; 4] = [100, 200, 300, 400];
 
     #[test]
-    fn members_that_keep_up_follow_each_other_after_a_stay() {
+    fn equally_loaded_members_rotate() {
         let backlogs = [Some(BACKLOG_STEP - 1), Some(0), Some(1)];
         assert_eq!(chosen(backlogs, SELDOM), [1, 2, 0, 1]);
         let often = [STAY_MS - 1, STAY_MS, 2 * STAY_MS - 1, 2 * STAY_MS];
@@ -103,14 +109,14 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_lags_is_left_at_once_and_passed_over() {
+    fn lagging_member_is_skipped_immediately() {
         let backlogs = [Some(BACKLOG_STEP), Some(0), Some(0)];
         assert_eq!(chosen(backlogs, [0; 4]), [1; 4]);
         assert_eq!(chosen(backlogs, SELDOM), [1, 2, 1, 2]);
     }
 
     #[test]
-    fn a_member_that_is_away_does_not_count_as_idle() {
+    fn unavailable_member_does_not_count_as_idle() {
         assert_eq!(chosen([Some(900), None, Some(900)], SELDOM), [2, 0, 2, 0]);
         assert_eq!(chosen([None; 3], SELDOM), [1, 2, 0, 1]);
     }

@@ -1,8 +1,8 @@
-//! The first contact, and the walk over every route.
+//! Cluster discovery: the first contact with the endpoints, and loading the routes of a range.
 
 #![allow(
     clippy::disallowed_methods,
-    reason = "runtime: draws a seed, bounds its waits"
+    reason = "runtime: random seed and timeouts"
 )]
 
 use std::sync::Arc;
@@ -17,22 +17,25 @@ use tokio::time::Instant;
 use tonic::transport::Channel;
 
 use crate::admin::{ProcessStatus, status_at};
-use crate::context::Shared;
-use crate::limits::{CONNECT_TRY, PAUSE_MAX, REFRESH_EVERY, SOURCES_MAX, SWEEP_EVERY};
-use crate::node::{Ground, Seeds, Task, endpoint};
-use crate::routing::refresh::{Refresher, ask_one, first_question};
+use crate::context::ClientContext;
+use crate::limits::{CONNECT_TIMEOUT, PAUSE_MAX, REFRESH_INTERVAL, SOURCES_MAX, SWEEP_INTERVAL};
+use crate::node::{Environment, Seeds, Task, endpoint};
+use crate::routing::refresh::{Refresher, fetch_routes, first_page_request};
 use crate::routing::topology::Topology;
 use crate::{Cause, Error, Options};
 
-/// What a client holds: the shared part, and the tasks that work for it.
+/// The state behind a `Client`: the shared context and the background tasks that serve it.
 #[derive(Debug)]
-pub(crate) struct Core {
-    pub(crate) shared: Arc<Shared>,
+pub(crate) struct ClientInner {
+    pub(crate) shared: Arc<ClientContext>,
     _tasks: [Task; 2],
 }
 
-/// Finds the cluster behind any of the endpoints.
-pub(crate) async fn connect(endpoints: Vec<String>, options: Options) -> Result<Core, Error> {
+/// Discovers the cluster from any of the endpoints and starts the background tasks.
+pub(crate) async fn connect(
+    endpoints: Vec<String>,
+    options: Options,
+) -> Result<ClientInner, Error> {
     let options = options.bounded();
     let mut sources: Vec<(String, Channel)> = Vec::new();
     for addr in endpoints {
@@ -40,7 +43,7 @@ pub(crate) async fn connect(endpoints: Vec<String>, options: Options) -> Result<
         sources.push((addr, channel));
     }
     if sources.is_empty() {
-        let why = "no endpoint was given; name any node as `host:port`";
+        let why = "no endpoint was given; specify any node as `host:port`";
         return Err(Error::Failed(Cause::Invalid(why.into())));
     }
     let page = first_page(&mut sources, &options).await?;
@@ -50,28 +53,34 @@ pub(crate) async fn connect(endpoints: Vec<String>, options: Options) -> Result<
             page.cluster
         ))));
     }
-    let seed = getrandom::u64()
-        .map_err(|error| Error::Failed(Cause::Internal(format!("no randomness: {error}"))))?;
-    let ground = Ground {
+    let seed = getrandom::u64().map_err(|error| {
+        Error::Failed(Cause::Internal(format!(
+            "cannot obtain a random seed: {error}"
+        )))
+    })?;
+    let env = Environment {
         options,
         cluster: page.cluster,
         runtime: Handle::current(),
         changed: Arc::new(watch::Sender::new(0)),
         seeds: Seeds::new(seed),
     };
-    let runtime = ground.runtime.clone();
-    let shared = Arc::new(Shared::new(Topology::new(ground), Refresher::new(sources)));
+    let runtime = env.runtime.clone();
+    let shared = Arc::new(ClientContext::new(
+        Topology::new(env),
+        Refresher::new(sources),
+    ));
     shared.topology.learn(&page.chains, &page.nodes);
     let refresh = Task::spawn(&runtime, Refresher::serve(Arc::clone(&shared)));
     let sweep = Task::spawn(&runtime, sweep(Arc::clone(&shared)));
-    Ok(Core {
+    Ok(ClientInner {
         shared,
         _tasks: [refresh, sweep],
     })
 }
 
-/// Asks every endpoint at once, again and again; the first answer counts. Masters among them serve no routes: the
-/// nodes that they name become sources too.
+/// Requests routes from all endpoints concurrently until one responds. Masters serve no routes, so
+/// the nodes that they list are added as sources.
 async fn first_page(
     sources: &mut Vec<(String, Channel)>,
     options: &Options,
@@ -80,19 +89,19 @@ async fn first_page(
         cluster: options.cluster,
         forwarded: false,
     };
-    let mut last_words = Vec::new();
+    let mut last_errors = Vec::new();
     let mut foreign = None;
-    let asked = async {
+    let pending = async {
         loop {
-            last_words.resize(sources.len(), String::from("no answer"));
+            last_errors.resize(sources.len(), String::from("no response"));
             let mut others = Vec::new();
-            let mut asked: FuturesUnordered<_> = (sources.iter().enumerate())
+            let mut pending: FuturesUnordered<_> = (sources.iter().enumerate())
                 .map(|(at, (_, channel))| async move {
-                    (at, ask_in_time(channel.clone(), header).await)
+                    (at, fetch_first_page(channel.clone(), header).await)
                 })
                 .collect();
-            while let Some((at, answer)) = asked.next().await {
-                match answer {
+            while let Some((at, response)) = pending.next().await {
+                match response {
                     Ok(page) => return page,
                     Err(refusal) if refusal.reason == Reason::ForeignCluster => {
                         foreign = Some(refusal.message);
@@ -101,13 +110,13 @@ async fn first_page(
                         if refusal.reason == Reason::Internal {
                             others.push(sources[at].0.clone());
                         }
-                        last_words[at] = refusal.message;
+                        last_errors[at] = refusal.message;
                     }
                 }
             }
-            drop(asked);
+            drop(pending);
             let known = sources.len();
-            for addr in named_by_masters(&others).await {
+            for addr in nodes_known_to_masters(&others).await {
                 let is_new = sources.iter().all(|(known, _)| *known != addr);
                 if let Ok(endpoint) = endpoint(&addr)
                     && is_new
@@ -121,23 +130,23 @@ async fn first_page(
             }
         }
     };
-    if let Ok(page) = tokio::time::timeout(options.connect_timeout, asked).await {
+    if let Ok(page) = tokio::time::timeout(options.connect_timeout, pending).await {
         return Ok(page);
     }
     if let Some(message) = foreign {
         return Err(Error::Failed(Cause::ForeignCluster(message)));
     }
-    let words: Vec<String> = (sources.iter().zip(last_words))
-        .map(|((addr, _), words)| format!("{addr}: {words}"))
+    let message: Vec<String> = (sources.iter().zip(last_errors))
+        .map(|((addr, _), message)| format!("{addr}: {message}"))
         .collect();
-    Err(Error::Failed(Cause::Unreachable(words.join("; "))))
+    Err(Error::Failed(Cause::Unreachable(message.join("; "))))
 }
 
-/// The nodes of which the masters among `others` know; whoever else is among them is passed over.
-async fn named_by_masters(others: &[String]) -> Vec<String> {
-    let asked = others.iter().map(|addr| status_at(addr, CONNECT_TRY));
-    let answers = futures::future::join_all(asked).await;
-    let masters = answers.into_iter().filter_map(|answer| match answer {
+/// Returns the node addresses known to the masters among `others`. Other processes are ignored.
+async fn nodes_known_to_masters(others: &[String]) -> Vec<String> {
+    let pending = others.iter().map(|addr| status_at(addr, CONNECT_TIMEOUT));
+    let responses = futures::future::join_all(pending).await;
+    let masters = responses.into_iter().filter_map(|response| match response {
         Ok(ProcessStatus::Master(master)) => master.config,
         _ => None,
     });
@@ -145,26 +154,31 @@ async fn named_by_masters(others: &[String]) -> Vec<String> {
     nodes.map(|node| node.addr).collect()
 }
 
-async fn ask_in_time(channel: Channel, header: Header) -> Result<RoutesPage, Refusal> {
-    match tokio::time::timeout(CONNECT_TRY, ask_one(channel, first_question(header))).await {
-        Ok(answer) => answer,
+async fn fetch_first_page(channel: Channel, header: Header) -> Result<RoutesPage, Refusal> {
+    match tokio::time::timeout(
+        CONNECT_TIMEOUT,
+        fetch_routes(channel, first_page_request(header)),
+    )
+    .await
+    {
+        Ok(response) => response,
         Err(_) => Err(Refusal::new(
             Reason::NotReady,
-            format!("no answer within {CONNECT_TRY:?}"),
+            format!("no response within {CONNECT_TIMEOUT:?}"),
         )),
     }
 }
 
-/// Looks for requests past their deadline until it is aborted.
-async fn sweep(shared: Arc<Shared>) {
+/// Periodically fails requests that are past their deadline. Runs until aborted.
+async fn sweep(shared: Arc<ClientContext>) {
     loop {
-        tokio::time::sleep(SWEEP_EVERY).await;
+        tokio::time::sleep(SWEEP_INTERVAL).await;
         shared.topology.expire(Instant::now());
     }
 }
 
-impl Shared {
-    /// Learns the route of every key of a range.
+impl ClientContext {
+    /// Loads the routes of all keys in a range.
     pub(crate) async fn learn_routes(
         &self,
         range: &KeyRange,
@@ -172,15 +186,15 @@ impl Shared {
     ) -> Result<(), Error> {
         let mut start = range.start.clone();
         while Instant::now() < deadline {
-            match self.refresher.ask(self, start.clone()).await {
+            match self.refresher.fetch(self, start.clone()).await {
                 Some(page) => match page.next.filter(|next| *next > start) {
                     Some(next) if range.end.as_ref().is_none_or(|end| next < *end) => start = next,
                     _ => return Ok(()),
                 },
-                None => tokio::time::sleep(REFRESH_EVERY).await,
+                None => tokio::time::sleep(REFRESH_INTERVAL).await,
             }
         }
-        let why = "no node answered for its routes in time";
+        let why = "no node returned its routes in time";
         Err(Error::Failed(Cause::Unreachable(why.into())))
     }
 }

@@ -1,12 +1,12 @@
-//! Asks for routes: in the background, from any node, at a bounded pace.
+//! Rate-limited background refresh of routes.
 //!
-//! Never from a master by load (DESIGN §3.6): the nodes that work are asked first,
-//! in turn, so that one with old routes is not believed for ever; the endpoints
-//! that the program gave come last.
+//! Routes come from nodes, so client load never reaches the masters. Connected nodes are tried
+//! first, round-robin so that one with old routes is not trusted forever; the application's
+//! endpoints come last.
 
 #![allow(
     clippy::disallowed_methods,
-    reason = "runtime: paces and bounds what it asks"
+    reason = "runtime: rate limit and timeouts"
 )]
 
 use std::collections::BTreeSet;
@@ -21,18 +21,18 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tonic::transport::Channel;
 
-use crate::context::Shared;
-use crate::limits::{REFRESH_CHAINS, REFRESH_EVERY, REFRESH_KEYS_MAX, REFRESH_TRY};
+use crate::context::ClientContext;
+use crate::limits::{REFRESH_CHAINS, REFRESH_INTERVAL, REFRESH_KEYS_MAX, REFRESH_TIMEOUT};
 use crate::node::kv;
 use crate::routing::topology::Topology;
 
-/// Which routes are wanted, and who can be asked besides the nodes.
+/// The keys whose routes need a refresh, and the fallback sources for routes.
 #[derive(Debug)]
 pub(crate) struct Refresher {
-    /// Addresses that the program gave.
+    /// The endpoints that the application gave.
     endpoints: Vec<(String, Channel)>,
     wanted: Mutex<BTreeSet<Bytes>>,
-    wanting: Notify,
+    wakeup: Notify,
     turn: AtomicUsize,
 }
 
@@ -41,34 +41,34 @@ impl Refresher {
         Self {
             endpoints,
             wanted: Mutex::default(),
-            wanting: Notify::new(),
+            wakeup: Notify::new(),
             turn: AtomicUsize::new(0),
         }
     }
 
-    /// Asks for the route of `key`, some time soon.
+    /// Schedules a refresh of the route of `key`.
     pub(crate) fn want(&self, key: &Bytes) {
         let mut wanted = self.wanted.lock();
         if wanted.len() < REFRESH_KEYS_MAX {
             wanted.insert(key.clone());
         }
         drop(wanted);
-        self.wanting.notify_one();
+        self.wakeup.notify_one();
     }
 
-    /// Answers what is wanted until it is aborted.
-    pub(crate) async fn serve(shared: Arc<Shared>) {
+    /// Runs scheduled refreshes until aborted.
+    pub(crate) async fn serve(shared: Arc<ClientContext>) {
         let this = &shared.refresher;
         loop {
-            this.wanting.notified().await;
+            this.wakeup.notified().await;
             while let Some(key) = this.next_wanted() {
-                if let Some(page) = this.ask(&shared, key).await {
-                    // Others that the same page answers need not be asked for.
+                if let Some(page) = this.fetch(&shared, key).await {
+                    // The page may also cover other scheduled keys.
                     this.wanted
                         .lock()
                         .retain(|key| !page.chains.iter().any(|c| c.range.contains(key)));
                 }
-                tokio::time::sleep(REFRESH_EVERY).await;
+                tokio::time::sleep(REFRESH_INTERVAL).await;
             }
         }
     }
@@ -77,25 +77,27 @@ impl Refresher {
         self.wanted.lock().pop_first()
     }
 
-    /// Asks one after the other until one answers, and learns the page.
-    pub(crate) async fn ask(&self, shared: &Shared, start: Bytes) -> Option<RoutesPage> {
+    /// Tries the sources in order until one returns a page of routes, and adds it to the topology.
+    pub(crate) async fn fetch(&self, shared: &ClientContext, start: Bytes) -> Option<RoutesPage> {
         for (name, channel) in self.sources(&shared.topology) {
             let call = RoutesCall {
                 header: shared.header(),
                 start: start.clone(),
                 chains_max: Some(REFRESH_CHAINS),
             };
-            match tokio::time::timeout(REFRESH_TRY, ask_one(channel, call)).await {
-                Ok(Ok(page)) if page.cluster == shared.topology.ground().cluster => {
+            match tokio::time::timeout(REFRESH_TIMEOUT, fetch_routes(channel, call)).await {
+                Ok(Ok(page)) if page.cluster == shared.topology.env().cluster => {
                     shared.topology.learn(&page.chains, &page.nodes);
                     return Some(page);
                 }
                 Ok(Ok(page)) => tracing::warn!(
                     source = name, theirs = %page.cluster,
-                    "it belongs to another cluster; its routes are ignored"
+                    "ignoring routes from another cluster"
                 ),
-                Ok(Err(refusal)) => tracing::debug!(source = name, %refusal, "no routes"),
-                Err(_) => tracing::debug!(source = name, "no routes in time"),
+                Ok(Err(refusal)) => {
+                    tracing::debug!(source = name, %refusal, "route request failed")
+                }
+                Err(_) => tracing::debug!(source = name, "route request timed out"),
             }
         }
         None
@@ -116,8 +118,11 @@ impl Refresher {
     }
 }
 
-/// Asks one node for a page of routes.
-pub(crate) async fn ask_one(channel: Channel, call: RoutesCall) -> Result<RoutesPage, Refusal> {
+/// Requests a page of routes from one node.
+pub(crate) async fn fetch_routes(
+    channel: Channel,
+    call: RoutesCall,
+) -> Result<RoutesPage, Refusal> {
     let response = kv(channel)
         .routes(wire::RoutesRequest::from(call))
         .await
@@ -125,8 +130,8 @@ pub(crate) async fn ask_one(channel: Channel, call: RoutesCall) -> Result<Routes
     Ok(RoutesPage::try_from(response.into_inner())?)
 }
 
-/// The question that a client begins with.
-pub(crate) fn first_question(header: Header) -> RoutesCall {
+/// Returns the request for the first page of routes.
+pub(crate) fn first_page_request(header: Header) -> RoutesCall {
     RoutesCall {
         header,
         start: Bytes::new(),

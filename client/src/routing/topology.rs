@@ -1,4 +1,5 @@
-//! Routes that lead somewhere: the pure table, and behind each chain the nodes and the session it needs.
+//! The client's view of the cluster: the routing table, with the connections and the session of
+//! each chain.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,91 +11,99 @@ use catena_proto::ids::{Epoch, NodeId, Seq, ShardId};
 use parking_lot::RwLock;
 use tokio::time::Instant;
 
-use crate::limits::AVOID;
-use crate::node::{Ground, Node};
+use crate::limits::AVOID_DURATION;
+use crate::node::{Environment, Node};
 use crate::pipe::Pipe;
 use crate::plan::routes::{Learned, RouteTable};
-use crate::routing::balancer::{Stay, Turns};
+use crate::routing::balancer::{LeastBacklog, Rotation};
 use crate::session::Sessions;
 use crate::{Consistency, ReadFrom};
 
-/// A chain at one epoch, ready to be asked.
+/// One chain at one epoch, with connections to its members.
 #[derive(Debug)]
-pub(crate) struct Lane {
+pub(crate) struct ChainHandle {
     pub(crate) shard: ShardId,
     pub(crate) epoch: Epoch,
     pub(crate) range: KeyRange,
     head: NodeId,
-    /// Head first; without those whose address is not known.
-    members: Vec<Seat>,
+    /// Head first. Members with an unknown address are omitted.
+    members: Vec<MemberState>,
     pub(crate) sessions: Arc<Sessions>,
-    turns: Turns,
-    stay: Stay,
+    rotation: Rotation,
+    least_backlog: LeastBacklog,
 }
 
-/// A member, and whether reads leave it alone.
+/// A member's connections and its avoidance state.
 #[derive(Debug)]
-struct Seat {
+struct MemberState {
     node: Arc<Node>,
-    /// Milliseconds since the client's start; 0: not avoided.
+    /// Reads avoid the member until this time, in milliseconds since the client started; 0 if not
+    /// avoided.
     avoided_until: AtomicU64,
 }
 
-impl Lane {
-    /// Who takes the writes, if its address is known.
+impl ChainHandle {
+    /// Returns the head, if its address is known.
     pub(crate) fn head(&self) -> Option<&Arc<Node>> {
         self.members
             .first()
-            .map(|seat| &seat.node)
+            .map(|member| &member.node)
             .filter(|node| node.id() == self.head)
     }
 
-    /// How many members could answer a read.
+    /// Returns the number of members that could serve a read.
     pub(crate) fn readers(&self) -> usize {
         self.members.len()
     }
 
-    /// Who is to answer a read at its `tries`-th try; each try begins with another member.
-    pub(crate) fn reader(&self, from: ReadFrom, tries: usize, now_ms: u64) -> Option<&Arc<Node>> {
-        self.reader_of(from, tries, now_ms, |_| true)
+    /// Chooses the member for a read after `attempts` failures. Each attempt starts with a
+    /// different member.
+    pub(crate) fn reader(
+        &self,
+        from: ReadFrom,
+        attempts: usize,
+        now_ms: u64,
+    ) -> Option<&Arc<Node>> {
+        self.reader_of(from, attempts, now_ms, |_| true)
     }
 
-    /// The same among those that may be asked.
+    /// Like [`Self::reader`], among the members that pass `is_candidate`.
     pub(crate) fn reader_of(
         &self,
         from: ReadFrom,
-        tries: usize,
+        attempts: usize,
         now_ms: u64,
         is_candidate: impl Fn(NodeId) -> bool,
     ) -> Option<&Arc<Node>> {
         let len = self.members.len();
         let first = match from {
-            ReadFrom::Any => self.member_in_turn(now_ms) + tries,
-            ReadFrom::Tail => len.checked_sub(1)? + tries,
+            ReadFrom::Any => self.next_member(now_ms) + attempts,
+            ReadFrom::Tail => len.checked_sub(1)? + attempts,
         };
         let order = |at: usize| {
-            let seat = self.members.get((first + at) % len.max(1));
-            seat.filter(|seat| is_candidate(seat.node.id()))
+            let member = self.members.get((first + at) % len.max(1));
+            member.filter(|member| is_candidate(member.node.id()))
         };
         (0..len)
             .filter_map(order)
-            .find(|seat| seat.serves(now_ms))
+            .find(|member| member.serves(now_ms))
             .or_else(|| (0..len).find_map(order))
-            .map(|seat| &seat.node)
+            .map(|member| &member.node)
     }
 
-    fn member_in_turn(&self, now_ms: u64) -> usize {
-        self.turns.next(&self.members, Seat::is_gathering, |last| {
-            self.stay
-                .after(last, &self.members, now_ms, |seat| seat.backlog(now_ms))
-        })
+    fn next_member(&self, now_ms: u64) -> usize {
+        self.rotation
+            .next(&self.members, MemberState::is_batching, |last| {
+                self.least_backlog
+                    .after(last, &self.members, now_ms, |member| member.backlog(now_ms))
+            })
     }
 
-    /// What a read that asks for no lease has to keep to; `None` for a linearizable one.
+    /// Returns the staleness bound for a consistency level; `None` for a linearizable read.
     pub(crate) fn stale(&self, consistency: Consistency) -> Option<StaleBound> {
         let (lag_ms_max, seen) = match consistency {
             Consistency::Linearizable => return None,
-            // Nodes take 0 for no bound at all.
+            // On the wire, 0 means unbounded.
             Consistency::Stale { lag_ms_max } => (lag_ms_max.map(|ms| ms.max(1)), Seq::ZERO),
             Consistency::Seen => (None, self.sessions.seen()),
             Consistency::AtLeast(seq) => (None, seq),
@@ -102,33 +111,34 @@ impl Lane {
         Some(StaleBound { lag_ms_max, seen })
     }
 
-    /// The members whose address is known.
+    /// Returns the members whose address is known.
     pub(crate) fn member_ids(&self) -> impl Iterator<Item = NodeId> {
-        self.members.iter().map(|seat| seat.node.id())
+        self.members.iter().map(|member| member.node.id())
     }
 
-    /// Leaves a member alone for a while: it was not ready, or silent.
+    /// Makes reads avoid a member temporarily, after it was not ready or did not respond.
     pub(crate) fn avoid(&self, node: NodeId, now_ms: u64) {
-        let until = now_ms + u64::try_from(AVOID.as_millis()).unwrap_or(u64::MAX);
-        if let Some(seat) = self.members.iter().find(|seat| seat.node.id() == node) {
-            seat.avoided_until.store(until, Ordering::Relaxed);
+        let until = now_ms + u64::try_from(AVOID_DURATION.as_millis()).unwrap_or(u64::MAX);
+        if let Some(member) = self.members.iter().find(|member| member.node.id() == node) {
+            member.avoided_until.store(until, Ordering::Relaxed);
         }
     }
 }
 
-impl Seat {
-    fn is_gathering(&self) -> bool {
-        self.node.pipes().any(Pipe::is_gathering)
+impl MemberState {
+    fn is_batching(&self) -> bool {
+        self.node.pipes().any(Pipe::is_batching)
     }
 
-    /// This client's requests that its node has not answered; `None` while it is not to be asked.
+    /// Returns this client's outstanding requests at the member, or `None` if it is down or
+    /// avoided.
     fn backlog(&self, now_ms: u64) -> Option<usize> {
         if self.node.is_down() {
             self.node.want();
             return None;
         }
         let is_candidate = self.avoided_until.load(Ordering::Relaxed) <= now_ms;
-        is_candidate.then(|| self.node.pipes().map(Pipe::unanswered).sum())
+        is_candidate.then(|| self.node.pipes().map(Pipe::outstanding).sum())
     }
 
     fn serves(&self, now_ms: u64) -> bool {
@@ -137,8 +147,9 @@ impl Seat {
             if until > now_ms {
                 return false;
             }
-            // One read tries it; the others stay away until that one is answered, or for another while.
-            let next = now_ms + u64::try_from(AVOID.as_millis()).unwrap_or(u64::MAX);
+            // One read probes the member. The others avoid it until that read succeeds or another
+            // period passes.
+            let next = now_ms + u64::try_from(AVOID_DURATION.as_millis()).unwrap_or(u64::MAX);
             let exchanged = self.avoided_until.compare_exchange(
                 until,
                 next,
@@ -154,125 +165,125 @@ impl Seat {
         true
     }
 
-    fn welcome(&self) {
+    fn mark_available(&self) {
         if self.avoided_until.load(Ordering::Relaxed) > 0 {
             self.avoided_until.store(0, Ordering::Relaxed);
         }
     }
 }
 
-/// See the module.
+/// The routing table and the connections of a client.
 #[derive(Debug)]
 pub(crate) struct Topology {
-    ground: Ground,
-    map: RwLock<Map>,
+    env: Environment,
+    map: RwLock<State>,
 }
 
 #[derive(Debug, Default)]
-struct Map {
+struct State {
     table: RouteTable,
-    /// By the place of the table's routes.
-    lanes: Vec<Arc<Lane>>,
+    /// Indexed like the table's routes.
+    chains: Vec<Arc<ChainHandle>>,
     nodes: BTreeMap<NodeId, Arc<Node>>,
 }
 
 impl Topology {
-    pub(crate) fn new(ground: Ground) -> Self {
+    pub(crate) fn new(env: Environment) -> Self {
         Self {
-            ground,
+            env,
             map: RwLock::default(),
         }
     }
 
-    pub(crate) const fn ground(&self) -> &Ground {
-        &self.ground
+    pub(crate) const fn env(&self) -> &Environment {
+        &self.env
     }
 
-    /// The chain that holds `key`.
-    pub(crate) fn lane(&self, key: &[u8]) -> Option<Arc<Lane>> {
+    /// Returns the chain that holds `key`.
+    pub(crate) fn chain_for(&self, key: &[u8]) -> Option<Arc<ChainHandle>> {
         let map = self.map.read();
         let place = map.table.route_for(key)?.place;
-        map.lanes.get(place).cloned()
+        map.chains.get(place).cloned()
     }
 
-    /// The chain that holds the last key before `end`.
-    pub(crate) fn lane_before(&self, end: Option<&[u8]>) -> Option<Arc<Lane>> {
+    /// Returns the chain that holds the last key before `end`.
+    pub(crate) fn chain_before(&self, end: Option<&[u8]>) -> Option<Arc<ChainHandle>> {
         let map = self.map.read();
         let place = map.table.before(end)?.place;
-        map.lanes.get(place).cloned()
+        map.chains.get(place).cloned()
     }
 
-    /// Takes what is news; true if a chain is.
+    /// Merges chains and node addresses into the table. Returns true if any chain was newer.
     pub(crate) fn learn(&self, chains: &[ChainConfig], nodes: &[NodeInfo]) -> bool {
         let mut map = self.map.write();
-        let moved = map.learn_nodes(nodes, &self.ground);
+        let moved = map.learn_nodes(nodes, &self.env);
         let verdicts = map.table.learn(chains);
-        let mut news = false;
+        let mut any_newer = false;
         for (chain, verdict) in chains.iter().zip(&verdicts) {
             match verdict {
-                Learned::Newer => news = true,
+                Learned::Newer => any_newer = true,
                 Learned::Conflict => tracing::warn!(
                     shard = %chain.shard, epoch = %chain.epoch,
-                    "two configs claim one epoch (rule C2); the one that was known first is kept"
+                    "two configs have the same epoch (rule C2); keeping the first"
                 ),
                 Learned::Same | Learned::Older | Learned::Full => {}
             }
         }
-        if news || !moved.is_empty() {
+        if any_newer || !moved.is_empty() {
             map.rebuild(&moved);
             drop(map);
-            self.ground.changed.send_modify(|count| *count += 1);
+            self.env.changed.send_modify(|count| *count += 1);
         }
-        news
+        any_newer
     }
 
-    /// A node by name.
+    /// Returns a node by ID.
     pub(crate) fn node(&self, id: NodeId) -> Option<Arc<Node>> {
         self.map.read().nodes.get(&id).cloned()
     }
 
-    /// Every node, those known to work first.
+    /// Returns all nodes, connected ones first.
     pub(crate) fn nodes_by_health(&self) -> Vec<Arc<Node>> {
         let mut nodes: Vec<_> = self.map.read().nodes.values().cloned().collect();
         nodes.sort_by_key(|node| (!node.is_up(), node.is_down()));
         nodes
     }
 
-    /// What the table holds.
-    pub(crate) fn look<T>(&self, at: impl FnOnce(&RouteTable) -> T) -> T {
+    /// Calls `at` with the routing table.
+    pub(crate) fn with_table<T>(&self, at: impl FnOnce(&RouteTable) -> T) -> T {
         at(&self.map.read().table)
     }
 
-    /// Tries ever sent on pipes.
-    pub(crate) fn asked(&self) -> u64 {
+    /// Returns the number of attempts ever submitted to pipes.
+    pub(crate) fn submitted(&self) -> u64 {
         let map = self.map.read();
         let pipes = map.nodes.values().flat_map(|node| node.pipes());
-        pipes.map(Pipe::asked).sum()
+        pipes.map(Pipe::submitted).sum()
     }
 
-    /// Ends the requests whose time has passed.
+    /// Fails the requests whose deadline has passed.
     pub(crate) fn expire(&self, now: Instant) {
         let map = self.map.read();
         let pipes = map.nodes.values().flat_map(|node| node.pipes());
         pipes.for_each(|pipe| pipe.expire(now));
     }
 
-    /// Every chain.
-    pub(crate) fn lanes(&self) -> Vec<Arc<Lane>> {
-        self.map.read().lanes.clone()
+    /// Returns all chains.
+    pub(crate) fn chains(&self) -> Vec<Arc<ChainHandle>> {
+        self.map.read().chains.clone()
     }
 
-    /// A member answered a read: it need not be avoided.
-    pub(crate) fn welcome(lane: &Lane, node: NodeId) {
-        if let Some(seat) = lane.members.iter().find(|seat| seat.node.id() == node) {
-            seat.welcome();
+    /// Stops avoiding a member that has served a read.
+    pub(crate) fn mark_available(chain: &ChainHandle, node: NodeId) {
+        if let Some(member) = chain.members.iter().find(|member| member.node.id() == node) {
+            member.mark_available();
         }
     }
 }
 
-impl Map {
-    /// Returns the nodes that have a new address.
-    fn learn_nodes(&mut self, nodes: &[NodeInfo], ground: &Ground) -> Vec<NodeId> {
+impl State {
+    /// Merges node addresses, and returns the nodes whose address is new.
+    fn learn_nodes(&mut self, nodes: &[NodeInfo], env: &Environment) -> Vec<NodeId> {
         let mut moved = Vec::new();
         for info in nodes {
             let held = self.nodes.get(&info.node);
@@ -283,47 +294,51 @@ impl Map {
             if held.is_some_and(|node| node.info.addr == info.addr) {
                 continue;
             }
-            match Node::new(info.clone(), ground) {
+            match Node::new(info.clone(), env) {
                 Ok(node) => {
                     self.nodes.insert(info.node, Arc::new(node));
                     moved.push(info.node);
                 }
-                Err(error) => tracing::warn!(node = %info.node, %error, "its address is no use"),
+                Err(error) => tracing::warn!(node = %info.node, %error, "invalid node address"),
             }
         }
         moved
     }
 
-    /// Makes the lanes anew whose chain, or one of whose nodes, is not what it was.
+    /// Rebuilds the handles of chains whose epoch or member addresses changed.
     fn rebuild(&mut self, moved: &[NodeId]) {
         for route in self.table.routes() {
-            let chain = &route.chain;
-            let held = self.lanes.get(route.place);
-            let stays = held.is_some_and(|lane| lane.epoch == chain.epoch)
-                && !chain.members.iter().any(|m| moved.contains(&m.node));
-            if stays {
+            let config = &route.chain;
+            let held = self.chains.get(route.place);
+            let unchanged = held.is_some_and(|chain| chain.epoch == config.epoch)
+                && !config.members.iter().any(|m| moved.contains(&m.node));
+            if unchanged {
                 continue;
             }
-            let seat = |id: &NodeId| {
-                self.nodes.get(id).map(|node| Seat {
+            let member = |id: &NodeId| {
+                self.nodes.get(id).map(|node| MemberState {
                     node: Arc::clone(node),
                     avoided_until: AtomicU64::new(0),
                 })
             };
-            let lane = Arc::new(Lane {
-                shard: chain.shard,
-                epoch: chain.epoch,
-                range: chain.range.clone(),
-                head: chain.members.first().map_or(NodeId::ZERO, |m| m.node),
-                members: chain.members.iter().filter_map(|m| seat(&m.node)).collect(),
-                sessions: held.map_or_else(Arc::default, |lane| Arc::clone(&lane.sessions)),
-                turns: Turns::default(),
-                stay: Stay::default(),
+            let chain = Arc::new(ChainHandle {
+                shard: config.shard,
+                epoch: config.epoch,
+                range: config.range.clone(),
+                head: config.members.first().map_or(NodeId::ZERO, |m| m.node),
+                members: config
+                    .members
+                    .iter()
+                    .filter_map(|m| member(&m.node))
+                    .collect(),
+                sessions: held.map_or_else(Arc::default, |chain| Arc::clone(&chain.sessions)),
+                rotation: Rotation::default(),
+                least_backlog: LeastBacklog::default(),
             });
-            match self.lanes.get_mut(route.place) {
-                Some(place) => *place = lane,
-                // Places are given in order, and each was missing only until now.
-                None => self.lanes.push(lane),
+            match self.chains.get_mut(route.place) {
+                Some(place) => *place = chain,
+                // Indexes are assigned in order, so a missing one is always the next.
+                None => self.chains.push(chain),
             }
         }
     }

@@ -1,11 +1,11 @@
-//! What a read costs this side: run by hand, in release.
+//! A manual benchmark of the client's CPU time per operation. Run it in release mode:
 //!
 //! `cargo test -p catena-client --release --test sdk cost -- --ignored --nocapture`
 
 #![allow(
     clippy::disallowed_methods,
     clippy::print_stdout,
-    reason = "measures, and says what it measured"
+    reason = "the benchmark reads the clock and prints results"
 )]
 
 use std::time::{Duration, Instant};
@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use crate::fake::Cluster;
 use catena_client::Options;
 
-/// CPU time of this process's threads whose name begins so, in seconds.
+/// Returns the CPU time of this process's threads whose name starts with `name`, in seconds.
 fn cpu(name: &str) -> f64 {
     let mut ticks = 0;
     for task in std::fs::read_dir("/proc/self/task").expect("Linux") {
@@ -21,7 +21,7 @@ fn cpu(name: &str) -> f64 {
         let Ok(stat) = std::fs::read_to_string(path) else {
             continue;
         };
-        let (head, rest) = stat.rsplit_once(')').expect("its form");
+        let (head, rest) = stat.rsplit_once(')').expect("a stat line");
         if head
             .split_once('(')
             .is_some_and(|(_, n)| n.starts_with(name))

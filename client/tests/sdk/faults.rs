@@ -1,4 +1,4 @@
-//! What a client does when nodes refuse, break, freeze or move: outcomes are never confused, and it finds its way.
+//! Retries, rerouting and outcomes when nodes refuse requests, disconnect, freeze or move.
 
 #![allow(clippy::disallowed_methods, reason = "tests of the runtime")]
 
@@ -12,39 +12,39 @@ fn refuse(reason: Reason) -> Fault {
     Fault::Refuse(Refusal::new(reason, "on purpose"))
 }
 
-fn single() -> Options {
+fn without_sessions() -> Options {
     Options::single_command()
 }
 
-fn patient() -> Options {
+fn long_timeout() -> Options {
     Options {
         timeout: Duration::from_secs(30),
         ..Options::default()
     }
 }
 
-fn hasty() -> Options {
+fn short_timeout() -> Options {
     Options {
         timeout: Duration::from_millis(300),
         ..Options::default()
     }
 }
 
-/// The next requests of node 1 meet these faults.
+/// Scripts faults for the next requests of node 1.
 fn script(cluster: &Cluster, faults: impl IntoIterator<Item = Fault>) {
     cluster.world().node(1).script.extend(faults);
 }
 
-async fn opened(cluster: &Cluster, options: Options) -> Client {
+async fn warm_client(cluster: &Cluster, options: Options) -> Client {
     let client = cluster.client(options).await;
     client.put("warm", "up").await.expect("put");
     client
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_write_whose_answer_is_lost_is_asked_for_again_and_executed_once() {
+async fn write_with_a_lost_response_is_retried_and_executed_once() {
     let cluster = Cluster::start(1, &[]);
-    let client = opened(&cluster, patient()).await;
+    let client = warm_client(&cluster, long_timeout()).await;
     for fault in [Fault::Break, Fault::Swallow, Fault::Break] {
         script(&cluster, [fault]);
         client.increment("n", 1).await.expect("increment");
@@ -54,45 +54,62 @@ async fn a_write_whose_answer_is_lost_is_asked_for_again_and_executed_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_write_without_a_session_is_sent_once_and_its_lost_answer_is_unknown() {
+async fn sessionless_write_with_a_lost_response_is_unknown() {
     let cluster = Cluster::start(1, &[]);
-    let client = opened(&cluster, single()).await;
+    let client = warm_client(&cluster, without_sessions()).await;
     let writes = cluster.world().node(1).writes;
     script(&cluster, [Fault::Break]);
-    let lost = client.increment("n", 1).await.expect_err("it is lost");
+    let lost = client
+        .increment("n", 1)
+        .await
+        .expect_err("the response is lost");
     assert!(lost.is_unknown(), "{lost}");
     assert_eq!(lost.code(), "unknown");
     assert_eq!(cluster.world().node(1).writes, writes + 1);
-    let got = client.get("n").await.expect("get").expect("it happened");
+    let got = client
+        .get("n")
+        .await
+        .expect("get")
+        .expect("the write was executed");
     assert_eq!(&got.value[..], b"1");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_write_without_a_session_goes_on_after_a_definite_refusal() {
+async fn sessionless_write_is_retried_after_a_definite_error() {
     let cluster = Cluster::start(1, &[]);
-    let client = opened(&cluster, single()).await;
+    let client = warm_client(&cluster, without_sessions()).await;
     script(
         &cluster,
         [refuse(Reason::NotReady), refuse(Reason::Overloaded)],
     );
-    assert_eq!(client.increment("n", 1).await.expect("in the end").value, 1);
+    assert_eq!(
+        client
+            .increment("n", 1)
+            .await
+            .expect("a retry succeeds")
+            .value,
+        1
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_unknown_session_is_replaced_when_nothing_can_have_happened() {
+async fn unknown_session_is_replaced_if_no_attempt_was_executed() {
     let cluster = Cluster::start(1, &[]);
-    let client = opened(&cluster, patient()).await;
+    let client = warm_client(&cluster, long_timeout()).await;
     cluster.world().sessions.clear();
     assert_eq!(client.increment("n", 1).await.expect("increment").value, 1);
     assert_eq!(cluster.world().sessions.len(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_unknown_session_after_an_open_try_is_unknown() {
+async fn unknown_session_after_a_lost_response_is_unknown() {
     let cluster = Cluster::start(1, &[]);
-    let client = opened(&cluster, patient()).await;
+    let client = warm_client(&cluster, long_timeout()).await;
     script(&cluster, [Fault::Break, refuse(Reason::UnknownSession)]);
-    let error = client.increment("n", 1).await.expect_err("nobody knows");
+    let error = client
+        .increment("n", 1)
+        .await
+        .expect_err("the outcome is unknown");
     assert!(
         matches!(error, Error::Unknown(Cause::SessionLost(_))),
         "{error}"
@@ -100,23 +117,23 @@ async fn an_unknown_session_after_an_open_try_is_unknown() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_deadline_ends_a_read_as_failed_and_a_sent_write_as_unknown() {
+async fn timeout_fails_a_read_and_makes_a_sent_write_unknown() {
     let cluster = Cluster::start(1, &[]);
-    let client = opened(&cluster, hasty()).await;
-    cluster.world().node(1).habit = Some(Fault::Ignore);
+    let client = warm_client(&cluster, short_timeout()).await;
+    cluster.world().node(1).default_fault = Some(Fault::Ignore);
     let began = Instant::now();
-    let read = client.get("n").await.expect_err("no answer");
+    let read = client.get("n").await.expect_err("no response");
     assert!(
         matches!(read, Error::Failed(Cause::TimedOut { .. })),
         "{read}"
     );
     assert!(began.elapsed() >= Duration::from_millis(290));
-    let write = client.put("n", "1").await.expect_err("no answer");
+    let write = client.put("n", "1").await.expect_err("no response");
     assert!(
         matches!(write, Error::Unknown(Cause::TimedOut { .. })),
         "{write}"
     );
-    cluster.world().node(1).habit = Some(refuse(Reason::NotReady));
+    cluster.world().node(1).default_fault = Some(refuse(Reason::NotReady));
     let write = client.put("n", "1").await.expect_err("not ready");
     assert!(
         matches!(write, Error::Failed(Cause::NotReady(_))),
@@ -126,44 +143,44 @@ async fn the_deadline_ends_a_read_as_failed_and_a_sent_write_as_unknown() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_write_that_never_left_is_failed() {
+async fn unsent_write_fails_definitely() {
     let mut cluster = Cluster::start(1, &[]);
-    let client = cluster.client(hasty()).await;
+    let client = cluster.client(short_timeout()).await;
     cluster.kill(1);
-    let error = client.put("n", "1").await.expect_err("nobody is there");
+    let error = client.put("n", "1").await.expect_err("no node is running");
     assert!(matches!(error, Error::Failed(_)), "{error:?}");
     assert!(error.is_unavailable());
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_wrong_chain_answer_teaches_the_route_and_an_old_one_is_not_believed() {
+async fn wrong_chain_updates_the_route_unless_it_is_older() {
     let cluster = Cluster::start(3, &[]);
-    let client = opened(&cluster, patient()).await;
+    let client = warm_client(&cluster, long_timeout()).await;
     let old = cluster.world().chains.clone();
     cluster.world().reconfigure(1, &[2, 3]);
     client.put("a", "1").await.expect("node 2 is the head now");
     assert_eq!(client.chains()[0].epoch.get(), 2);
-    // Node 2 falls behind: what it says about routes is older than what the client knows.
+    // Node 2 falls behind, and returns a route that is older than the client's.
     cluster.world().node(2).old_chains = Some(old);
-    let hasty_answer = tokio::time::timeout(Duration::from_millis(300), client.put("a", "2"));
-    assert!(hasty_answer.await.is_err(), "nobody takes the write");
+    let stuck_write = tokio::time::timeout(Duration::from_millis(300), client.put("a", "2"));
+    assert!(stuck_write.await.is_err(), "no node accepts the write");
     assert_eq!(client.chains()[0].epoch.get(), 2, "the route was kept");
     cluster.world().node(2).old_chains = None;
     client.put("a", "3").await.expect("put");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn reads_do_not_notice_a_dead_or_unready_member() {
+async fn reads_avoid_a_dead_or_unready_member() {
     let mut cluster = Cluster::start(3, &[]);
-    let client = opened(&cluster, patient()).await;
-    eventually("the last member has had its turn", async || {
+    let client = warm_client(&cluster, long_timeout()).await;
+    eventually("the last member has served reads", async || {
         let read = client.get_many(["warm"; 128], Consistency::Linearizable);
         read.await.expect("gets");
         cluster.world().node(3).reads > 0
     })
     .await;
     cluster.world().node(2).reads = 0;
-    cluster.world().node(2).habit = Some(refuse(Reason::NotReady));
+    cluster.world().node(2).default_fault = Some(refuse(Reason::NotReady));
     cluster.kill(3);
     let began = Instant::now();
     for _ in 0..600 {
@@ -176,10 +193,10 @@ async fn reads_do_not_notice_a_dead_or_unready_member() {
     let refused = cluster.world().node(2).reads;
     assert!(
         refused < 128,
-        "an unready member is left alone: {refused} reads"
+        "an unready member is avoided: {refused} reads"
     );
-    cluster.world().node(2).habit = None;
-    eventually("it is asked again once it is ready", async || {
+    cluster.world().node(2).default_fault = None;
+    eventually("the member is used again once it is ready", async || {
         for _ in 0..64 {
             client.get("warm").await.expect("get");
         }
@@ -189,11 +206,11 @@ async fn reads_do_not_notice_a_dead_or_unready_member() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_answer_from_before_what_the_reader_has_seen_counts_at_no_member() {
+async fn response_older_than_the_requested_version_is_rejected() {
     let cluster = Cluster::start(3, &[]);
-    let client = cluster.client(patient()).await;
+    let client = cluster.client(long_timeout()).await;
     let put = client.put("k", "v").await.expect("put");
-    // These nodes answer whatever the bound is, as those of 0.1 do.
+    // The fake nodes ignore the bound, like nodes of catena 0.1.
     let later = Consistency::AtLeast(put.version.next());
     let read = client.get_with("k", later).await;
     let is_stale = matches!(read, Err(Error::Failed(Cause::TooStale(_))));
@@ -205,10 +222,10 @@ async fn an_answer_from_before_what_the_reader_has_seen_counts_at_no_member() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_frozen_member_stalls_a_read_for_one_try_only() {
+async fn frozen_member_stalls_only_one_attempt() {
     let cluster = Cluster::start(2, &[]);
-    let client = opened(&cluster, patient()).await;
-    cluster.world().node(1).habit = Some(Fault::Ignore);
+    let client = warm_client(&cluster, long_timeout()).await;
+    cluster.world().node(1).default_fault = Some(Fault::Ignore);
     let began = Instant::now();
     for _ in 0..200 {
         client.get("warm").await.expect("get");
@@ -217,7 +234,7 @@ async fn a_frozen_member_stalls_a_read_for_one_try_only() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn reads_pass_over_a_member_for_as_long_as_it_has_a_backlog() {
+async fn reads_skip_a_member_while_it_has_a_backlog() {
     const STUCK: usize = 64;
     const FIRST_TURN: usize = 128;
     let cluster = Cluster::start(2, &[]);
@@ -226,7 +243,7 @@ async fn reads_pass_over_a_member_for_as_long_as_it_has_a_backlog() {
     let client = cluster
         .client(Options {
             timeout,
-            ..single()
+            ..without_sessions()
         })
         .await;
     script(&cluster, vec![Fault::Ignore; STUCK]);
@@ -245,7 +262,7 @@ async fn reads_pass_over_a_member_for_as_long_as_it_has_a_backlog() {
         cluster.world().node(1).reads
     };
     let before = at_head_after_reads().await;
-    assert!(before < 2 * FIRST_TURN, "the head answered {before}");
+    assert!(before < 2 * FIRST_TURN, "the head served {before} reads");
     stuck.shutdown().await;
     eventually("the head is read again", async || {
         at_head_after_reads().await > before
@@ -254,16 +271,16 @@ async fn reads_pass_over_a_member_for_as_long_as_it_has_a_backlog() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_that_refuses_reads_at_once_does_not_keep_its_turn() {
+async fn member_that_fails_fast_does_not_attract_reads() {
     for reason in [Reason::Overloaded, Reason::WrongChain] {
         let cluster = Cluster::start(2, &[]);
-        let client = opened(&cluster, patient()).await;
-        cluster.world().node(1).habit = Some(refuse(reason));
+        let client = warm_client(&cluster, long_timeout()).await;
+        cluster.world().node(1).default_fault = Some(refuse(reason));
         let began = Instant::now();
         for _ in 0..30 {
             client.get("warm").await.expect("get");
         }
-        // It is tried every 200 ms, however slow the machine is.
+        // The member is probed every 200 ms, so the bound scales with the elapsed time.
         let tries_max = 2 + began.elapsed().as_millis() as usize / 100;
         let refused = cluster.world().node(1).reads;
         assert!(refused <= tries_max, "{reason:?}: {refused} reads");
@@ -271,9 +288,9 @@ async fn a_member_that_refuses_reads_at_once_does_not_keep_its_turn() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn writes_follow_a_fail_over_by_themselves() {
+async fn writes_follow_a_failover() {
     let mut cluster = Cluster::start(3, &[]);
-    let client = opened(&cluster, patient()).await;
+    let client = warm_client(&cluster, long_timeout()).await;
     cluster.kill(1);
     let write = tokio::spawn({
         let client = client.clone();
@@ -281,9 +298,9 @@ async fn writes_follow_a_fail_over_by_themselves() {
     });
     let others = |cluster: &Cluster| -> usize {
         let mut world = cluster.world();
-        (2..=3).map(|n| world.node(n).route_questions).sum()
+        (2..=3).map(|n| world.node(n).route_requests).sum()
     };
-    eventually("the others are asked for routes", async || {
+    eventually("the other nodes receive route requests", async || {
         others(&cluster) > 0
     })
     .await;
@@ -293,9 +310,9 @@ async fn writes_follow_a_fail_over_by_themselves() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_restarted_node_is_found_again() {
+async fn client_reconnects_to_a_restarted_node() {
     let mut cluster = Cluster::start(1, &[]);
-    let client = opened(&cluster, patient()).await;
+    let client = warm_client(&cluster, long_timeout()).await;
     for round in 1..=3 {
         cluster.kill(1);
         let write = tokio::spawn({
@@ -311,7 +328,7 @@ async fn a_restarted_node_is_found_again() {
 #[tokio::test(flavor = "multi_thread")]
 async fn nothing_is_counted_twice_while_connections_break() {
     let cluster = Cluster::start(1, &[]);
-    let client = opened(&cluster, patient()).await;
+    let client = warm_client(&cluster, long_timeout()).await;
     let tasks: Vec<_> = (0..16)
         .map(|_| {
             let client = client.clone();
@@ -323,7 +340,7 @@ async fn nothing_is_counted_twice_while_connections_break() {
         })
         .collect();
     while !tasks.iter().all(|task| task.is_finished()) {
-        // One at a time, and with room between them: else no frame would ever get through.
+        // One fault at a time, with pauses, or no frame would ever get through.
         if cluster.world().node(1).script.is_empty() {
             script(&cluster, [Fault::Break]);
         }
@@ -338,38 +355,38 @@ async fn nothing_is_counted_twice_while_connections_break() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_connection_cannot_hold_is_refused_at_once() {
+async fn full_connection_rejects_requests_immediately() {
     let cluster = Cluster::start(1, &[]);
     let options = Options {
         in_flight_max: 8,
-        ..patient()
+        ..long_timeout()
     };
-    let client = opened(&cluster, options).await;
-    cluster.world().node(1).habit = Some(Fault::Ignore);
+    let client = warm_client(&cluster, options).await;
+    cluster.world().node(1).default_fault = Some(Fault::Ignore);
     let reads: Vec<_> = (0..8)
         .map(|_| {
             let client = client.clone();
             tokio::spawn(async move { client.get("n").await })
         })
         .collect();
-    eventually("eight are under way", async || {
+    eventually("eight requests are in flight", async || {
         cluster.world().node(1).reads == 8
     })
     .await;
     let began = Instant::now();
-    let ninth = client.get("n").await.expect_err("it is full");
+    let ninth = client.get("n").await.expect_err("the connection is full");
     assert!(
         matches!(ninth, Error::Failed(Cause::Overloaded(_))),
         "{ninth}"
     );
     assert!(began.elapsed() < Duration::from_millis(500));
-    // Callers that go away make room.
+    // Canceled requests free their capacity.
     for read in reads {
         read.abort();
         drop(read.await);
     }
-    cluster.world().node(1).habit = None;
-    client.get("n").await.expect("there is room");
+    cluster.world().node(1).default_fault = None;
+    client.get("n").await.expect("capacity is available");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -422,16 +439,16 @@ async fn a_foreign_cluster_is_refused_at_first_contact_and_later() {
         matches!(error, Error::Failed(Cause::ForeignCluster(_))),
         "{error}"
     );
-    let client = cluster.client(hasty()).await;
+    let client = cluster.client(short_timeout()).await;
     cluster.world().cluster = other;
     let error = client.get("a").await.expect_err("foreign now");
     assert!(matches!(error, Error::Failed(_)), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_scan_goes_on_behind_its_last_row_when_a_page_is_lost() {
+async fn scan_resumes_after_its_last_row_when_a_page_is_lost() {
     let cluster = Cluster::start(2, &[]);
-    let client = opened(&cluster, patient()).await;
+    let client = warm_client(&cluster, long_timeout()).await;
     for n in 0..100 {
         client.put(format!("k{n:03}"), "v").await.expect("put");
     }
@@ -449,9 +466,9 @@ async fn a_scan_goes_on_behind_its_last_row_when_a_page_is_lost() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_scan_of_one_moment_is_not_taken_from_nodes_that_know_of_none() {
+async fn snapshot_scan_fails_on_nodes_that_ignore_the_option() {
     let cluster = Cluster::start(2, &[]);
-    let client = opened(&cluster, hasty()).await;
+    let client = warm_client(&cluster, short_timeout()).await;
     cluster.world().is_old = true;
     let row = client.scan(ScanRange::all().snapshot()).next().await;
     let is_refused = matches!(row, Err(Error::Failed(Cause::NotReady(_))));

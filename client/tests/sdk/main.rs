@@ -1,4 +1,5 @@
-//! The SDK against a fake cluster. One binary: each would compile and link the whole transport again.
+//! Tests of the SDK against a fake cluster. They share one binary to avoid linking the transport
+//! repeatedly.
 #![allow(missing_docs, reason = "a test")]
 
 mod cost;

@@ -1,4 +1,5 @@
-//! Every operation, over two shards, and what travels where.
+//! Every operation on a healthy cluster, including routing, batching and the fallback to unary
+//! calls.
 
 #![allow(clippy::disallowed_methods, reason = "tests of the runtime")]
 
@@ -10,7 +11,7 @@ use catena_client::{
 };
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_operation_answers_as_the_contract_says() {
+async fn single_key_operations_return_the_documented_results() {
     let cluster = Cluster::start(3, &["m"]);
     let client = cluster.client(Options::default()).await;
     assert_eq!(client.get("a").await, Ok(None));
@@ -50,7 +51,7 @@ async fn every_operation_answers_as_the_contract_says() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_batch_is_decided_as_one_and_stays_inside_a_shard() {
+async fn batches_are_atomic_and_limited_to_one_shard() {
     let cluster = Cluster::start(2, &["m"]);
     let client = cluster.client(Options::default()).await;
     client.put("a", "5").await.expect("put");
@@ -58,8 +59,8 @@ async fn a_batch_is_decided_as_one_and_stays_inside_a_shard() {
         .expect("a", Expect::Value("5".into()))
         .increment("a", -2)
         .increment("b", 2);
-    let answer = client.batch(transfer.clone()).await.expect("batch");
-    let BatchOutcome::Written(done) = answer.done else {
+    let response = client.batch(transfer.clone()).await.expect("batch");
+    let BatchOutcome::Written(done) = response.done else {
         panic!("the condition holds");
     };
     for (key, value) in [("a", "3"), ("b", "2")] {
@@ -75,21 +76,21 @@ async fn a_batch_is_decided_as_one_and_stays_inside_a_shard() {
         actual: Some(done.version),
         shard: done.shard,
     };
-    assert_eq!(again.map(|answer| answer.done), Ok(mismatch));
+    assert_eq!(again.map(|response| response.done), Ok(mismatch));
     let across = client.batch(Batch::new().put("a", "1").put("z", "1")).await;
     assert!(matches!(across, Err(Error::Failed(Cause::CrossShard(_)))));
 
-    // Too large for the pipe: the unary call, under the same session.
+    // Too large for the pipe, so it uses a unary call in the same session.
     let large = vec![b'x'; 1 << 20];
     let done = client.batch(Batch::new().put("a", large.clone()).delete("b"));
     let done = done.await.expect("batch").done;
     assert!(matches!(done, BatchOutcome::Written(_)));
     assert_eq!(client.get("b").await, Ok(None));
 
-    // What it reads is what was there before.
+    // Reads return the state before the write.
     let (_, previous) = client.replace("a", "2", None).await.expect("replace");
     let Previous::Known(Some(previous)) = previous else {
-        panic!("it held something: {previous:?}");
+        panic!("expected a previous value: {previous:?}");
     };
     assert_eq!(previous.value, large);
     let (_, previous) = client.take("b").await.expect("take");
@@ -179,9 +180,9 @@ async fn requests_of_many_tasks_share_frames() {
     assert!(node.frames * 4 < node.reads, "{} frames", node.frames);
 }
 
-/// Reads stay with a member for 2 ms. After this the next turn is another's, however fast the machine is.
+/// Sleeps past the 2 ms for which reads stay with a member, so that the next turn goes to another.
 #[allow(clippy::disallowed_methods, reason = "time itself is the condition")]
-async fn outlast_a_stay() {
+async fn wait_for_rotation() {
     tokio::time::sleep(std::time::Duration::from_millis(3)).await;
 }
 
@@ -189,15 +190,15 @@ async fn outlast_a_stay() {
 async fn reads_are_spread_over_members_or_go_to_the_tail() {
     let cluster = Cluster::start(3, &[]);
     let any = cluster.client(Options::default()).await;
-    for asked in 0..600 {
-        if asked % 64 == 0 {
-            outlast_a_stay().await;
+    for sent in 0..600 {
+        if sent % 64 == 0 {
+            wait_for_rotation().await;
         }
         any.get("k").await.expect("get");
     }
     for node in 1..=3 {
         let reads = cluster.world().node(node).reads;
-        assert!(reads >= 128, "node {node} answered {reads}");
+        assert!(reads >= 128, "node {node} served {reads} reads");
     }
     let before = cluster.world().node(3).reads;
     let options = Options {
@@ -212,7 +213,7 @@ async fn reads_are_spread_over_members_or_go_to_the_tail() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_too_big_for_the_pipe_goes_by_a_unary_call() {
+async fn large_values_use_unary_calls() {
     let cluster = Cluster::start(2, &[]);
     let client = cluster.client(Options::default()).await;
     let big = Bytes::from(vec![7; 1 << 20]);
@@ -229,7 +230,7 @@ async fn what_is_too_big_for_the_pipe_goes_by_a_unary_call() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn more_writers_than_slots_wait_for_their_turn() {
+async fn writers_wait_for_a_free_session_slot() {
     let cluster = Cluster::start(1, &[]);
     let client = cluster.client(Options::default()).await;
     let writes: Vec<_> = (0..1500)
@@ -252,7 +253,7 @@ async fn more_writers_than_slots_wait_for_their_turn() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nodes_tell_their_status_by_name_and_by_address() {
+async fn node_status_is_available_by_id_and_by_address() {
     let cluster = Cluster::start(2, &[]);
     let client = cluster.client(Options::default()).await;
     let status = client.node_status(NodeId::new(2)).await.expect("it is up");
@@ -260,8 +261,8 @@ async fn nodes_tell_their_status_by_name_and_by_address() {
     let timeout = std::time::Duration::from_secs(5);
     let status = node_status_at(&cluster.addr(1), timeout).await.expect("up");
     assert_eq!(status.node_id, 1);
-    let nobody = client.node_status(NodeId::new(9)).await;
-    assert!(matches!(nobody, Err(Error::Failed(Cause::Unreachable(_)))));
+    let unknown = client.node_status(NodeId::new(9)).await;
+    assert!(matches!(unknown, Err(Error::Failed(Cause::Unreachable(_)))));
     assert_eq!(client.nodes().len(), 2);
     assert_ne!(client.put("k", "v").await.expect("put").version, Seq::ZERO);
 }
@@ -271,7 +272,7 @@ async fn reads_that_fit_a_frame_are_not_split_among_members() {
     let cluster = Cluster::start(3, &[]);
     let client = cluster.client(Options::default()).await;
     for expected in [[200, 0, 0], [200, 200, 0], [200, 200, 200]] {
-        outlast_a_stay().await;
+        wait_for_rotation().await;
         let read = client.get_many(["k"; 200], catena_client::Consistency::Linearizable);
         read.await.expect("gets");
         assert_eq!(

@@ -1,4 +1,5 @@
-//! Watches while nodes break, forget and come back: nothing lost, doubled or out of order, and the end said outright.
+//! Watches under node failures and log compaction: no change is lost, duplicated or reordered, and
+//! permanent errors are reported.
 
 #![allow(clippy::disallowed_methods, reason = "tests of the runtime")]
 
@@ -8,8 +9,8 @@ use crate::fake::{Cluster, Fault};
 use catena_client::{Cause, Client, Error, KeyChange, Options, Seq, Watch, WatchEvent, WatchRange};
 use catena_proto::errors::{Reason, Refusal};
 
-fn start(cuts: &[&'static str]) -> Cluster {
-    let cluster = Cluster::start(3, cuts);
+fn start(split_keys: &[&'static str]) -> Cluster {
+    let cluster = Cluster::start(3, split_keys);
     cluster.world().log = Some(Vec::new());
     cluster
 }
@@ -18,11 +19,11 @@ async fn client(cluster: &Cluster) -> Client {
     cluster.client(Options::default()).await
 }
 
-/// The next `count` events; marks of progress are passed over.
+/// Returns at least `count` events, skipping progress notifications.
 async fn events(watch: &mut Watch, count: usize) -> Vec<WatchEvent> {
     let mut events = Vec::new();
     while events.len() < count {
-        events.extend(watch.next().await.expect("it goes on"));
+        events.extend(watch.next().await.expect("the watch continues"));
     }
     events
 }
@@ -38,10 +39,13 @@ fn values(events: &[WatchEvent]) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_watch_that_breaks_again_and_again_tells_everything_once_and_in_order() {
+async fn watch_delivers_each_change_once_and_in_order_across_failures() {
     let mut cluster = start(&[]);
     let client = client(&cluster).await;
-    let mut watch = client.watch(WatchRange::key("n")).await.expect("it begins");
+    let mut watch = client
+        .watch(WatchRange::key("n"))
+        .await
+        .expect("the watch starts");
     let mut seen = Vec::new();
     for round in 0..30_u64 {
         let node = round % 3 + 1;
@@ -67,13 +71,13 @@ async fn a_watch_that_breaks_again_and_again_tells_everything_once_and_in_order(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_call_that_is_given_up_loses_nothing() {
+async fn next_is_cancel_safe() {
     let cluster = start(&[]);
     let client = client(&cluster).await;
     let mut watch = client
         .watch(WatchRange::prefix("k"))
         .await
-        .expect("it begins");
+        .expect("the watch starts");
     let writes = tokio::spawn(async move {
         for n in 0..100 {
             client.put("k", n.to_string()).await.expect("put");
@@ -82,20 +86,20 @@ async fn a_call_that_is_given_up_loses_nothing() {
     let mut seen = Vec::new();
     while seen.len() < 100 {
         if let Ok(next) = tokio::time::timeout(Duration::from_micros(50), watch.next()).await {
-            seen.extend(next.expect("it goes on"));
+            seen.extend(next.expect("the watch continues"));
         }
     }
-    writes.await.expect("it wrote");
+    writes.await.expect("the writer finishes");
     let wanted: Vec<String> = (0..100).map(|n| n.to_string()).collect();
     assert_eq!(values(&seen), wanted);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_token_goes_on_in_every_shard_where_the_first_watch_stopped() {
+async fn token_resumes_every_shard() {
     let cluster = start(&["m"]);
     let client = client(&cluster).await;
     let all = || WatchRange::between("", None);
-    let mut watch = client.watch(all()).await.expect("it begins");
+    let mut watch = client.watch(all()).await.expect("the watch starts");
     client.put("a", "1").await.expect("put");
     client.put("z", "2").await.expect("put");
     events(&mut watch, 2).await;
@@ -106,12 +110,12 @@ async fn a_token_goes_on_in_every_shard_where_the_first_watch_stopped() {
     let mut watch = client
         .watch(all().resume(&token).expect("a token"))
         .await
-        .expect("it goes on");
+        .expect("the watch continues");
     let mut seen = values(&events(&mut watch, 2).await);
     seen.sort();
     assert_eq!(seen, ["3", "deleted"]);
-    let cut = all().resume(&token[..token.len() - 1]);
-    assert!(matches!(cut, Err(Error::Failed(Cause::Invalid(_)))));
+    let truncated = all().resume(&token[..token.len() - 1]);
+    assert!(matches!(truncated, Err(Error::Failed(Cause::Invalid(_)))));
     let one_seq_for_two = client.watch(all().after(Seq::new(1))).await;
     assert!(matches!(
         one_seq_for_two,
@@ -120,7 +124,7 @@ async fn a_token_goes_on_in_every_shard_where_the_first_watch_stopped() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_one_member_has_not_kept_is_asked_of_the_others_and_gone_only_if_nobody_has() {
+async fn watch_is_compacted_only_if_no_member_retains_the_change() {
     let cluster = start(&[]);
     let client = client(&cluster).await;
     let first = client.put("k", "1").await.expect("put").version;
@@ -134,30 +138,33 @@ async fn what_one_member_has_not_kept_is_asked_of_the_others_and_gone_only_if_no
         assert_eq!(values(&events(&mut watch, 1).await), ["2"]);
     }
     cluster.world().node(3).compacted = now.next();
-    let gone = client.watch(range()).await.expect_err("nobody has it");
+    let gone = client
+        .watch(range())
+        .await
+        .expect_err("no member retains the change");
     let Error::Failed(Cause::Compacted { oldest, .. }) = gone else {
-        panic!("it says so: {gone}");
+        panic!("expected Compacted: {gone}");
     };
     assert_eq!(oldest, now);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn when_nobody_answers_it_says_so_and_the_next_call_goes_on() {
+async fn watch_reports_unavailability_and_then_resumes() {
     let mut cluster = start(&[]);
-    let hasty = Options {
+    let short_timeout = Options {
         timeout: Duration::from_millis(300),
         ..Options::default()
     };
-    let watcher = cluster.client(hasty).await;
+    let watcher = cluster.client(short_timeout).await;
     let writer = client(&cluster).await;
     let mut watch = watcher
         .watch(WatchRange::key("k"))
         .await
-        .expect("it begins");
+        .expect("the watch starts");
     writer.put("k", "1").await.expect("put");
     assert_eq!(values(&events(&mut watch, 1).await), ["1"]);
     (1..=3).for_each(|node| cluster.kill(node));
-    let silent = watch.next().await.expect_err("nobody is there");
+    let silent = watch.next().await.expect_err("no node is running");
     assert!(silent.is_unavailable(), "{silent}");
     tokio::task::block_in_place(|| (1..=3).for_each(|node| cluster.restart(node)));
     writer.put("k", "2").await.expect("put");

@@ -63,7 +63,7 @@ pub enum ConfigError {
     Setting {
         /// The setting.
         name: &'static str,
-        /// Its value.
+        /// The rejected value.
         value: u64,
         /// The minimum value.
         min: u64,

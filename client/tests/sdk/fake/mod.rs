@@ -1,13 +1,13 @@
-//! A cluster in this process that speaks the protocol over loopback and misbehaves on demand.
+//! An in-process fake cluster that serves the gRPC API on loopback, with scripted faults.
 //!
-//! Its nodes share one state, so there is nothing to replicate; each has a runtime
-//! of its own, and stopping one is as abrupt as the death of a process.
+//! All nodes share one state, so nothing is replicated. Each node has its own runtime, and stopping
+//! it is as abrupt as killing a process.
 
 #![allow(
     dead_code,
     unused_imports,
     unreachable_pub,
-    reason = "each test uses its part"
+    reason = "each test uses only some helpers"
 )]
 #![allow(clippy::disallowed_methods, reason = "a fake of the runtime")]
 
@@ -23,15 +23,16 @@ use catena_proto::ids::*;
 
 pub use world::{Fault, World};
 
-/// See the module.
+/// A running fake cluster.
 pub struct Cluster {
     pub world: Arc<Mutex<World>>,
     nodes: Vec<Option<tokio::runtime::Runtime>>,
 }
 
 impl Cluster {
-    /// Nodes 1..=n; a chain of all of them, node 1 first, for each range that the cuts make.
-    pub fn start(nodes: usize, cuts: &[&'static str]) -> Self {
+    /// Starts nodes `1..=nodes`, with the key space split at `split_keys`. Every chain has all
+    /// nodes, with node 1 as head.
+    pub fn start(nodes: usize, split_keys: &[&'static str]) -> Self {
         let listeners: Vec<_> = (0..nodes)
             .map(|_| std::net::TcpListener::bind("127.0.0.1:0").expect("loopback"))
             .collect();
@@ -45,7 +46,7 @@ impl Cluster {
             })
             .collect();
         let mut starts = vec![""];
-        starts.extend(cuts);
+        starts.extend(split_keys);
         let chains = starts.iter().enumerate().map(|(at, start)| ChainConfig {
             shard: ShardId::new(at as u64 + 1),
             epoch: Epoch::new(1),
@@ -71,7 +72,7 @@ impl Cluster {
     }
 
     pub fn world(&self) -> std::sync::MutexGuard<'_, World> {
-        self.world.lock().expect("no test panics with it")
+        self.world.lock().expect("the lock is not poisoned")
     }
 
     pub fn addr(&self, node: u64) -> String {
@@ -87,17 +88,17 @@ impl Cluster {
     pub async fn client(&self, options: Options) -> Client {
         Client::connect(self.endpoints(), options)
             .await
-            .expect("the cluster is there")
+            .expect("the cluster is running")
     }
 
-    /// The process is killed: its connections break, its port refuses.
+    /// Kills a node: its connections break and its port refuses new ones.
     pub fn kill(&mut self, node: u64) {
         if let Some(runtime) = self.nodes[node as usize - 1].take() {
             runtime.shutdown_background();
         }
     }
 
-    /// It is started again on its old address.
+    /// Restarts a node on its old address.
     pub fn restart(&mut self, node: u64) {
         let addr = self.addr(node);
         let listener = wait_for(|| std::net::TcpListener::bind(&addr).ok());
@@ -133,15 +134,15 @@ fn serve(
     runtime
 }
 
-/// Polls from outside any runtime until there is something.
-fn wait_for<T>(mut look: impl FnMut() -> Option<T>) -> T {
+/// Polls until `poll` returns a value. It blocks the calling thread.
+fn wait_for<T>(mut poll: impl FnMut() -> Option<T>) -> T {
     for _ in 0..2000 {
-        if let Some(found) = look() {
+        if let Some(found) = poll() {
             return found;
         }
         std::thread::sleep(std::time::Duration::from_millis(5));
     }
-    panic!("it did not come within ten seconds");
+    panic!("timed out after ten seconds");
 }
 
 /// Polls until a condition holds.
@@ -152,5 +153,5 @@ pub async fn eventually(what: &str, mut holds: impl AsyncFnMut() -> bool) {
         }
         tokio::time::sleep(std::time::Duration::from_millis(5)).await;
     }
-    panic!("{what}: not within ten seconds");
+    panic!("{what}: timed out after ten seconds");
 }

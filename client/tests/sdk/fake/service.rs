@@ -1,4 +1,4 @@
-//! The fake's wire: `KvStream.Pipe`, the unary calls and the status of one node.
+//! The gRPC services of one fake node: `KvStream`, `Kv` and `Admin`.
 
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -37,8 +37,8 @@ pub async fn serve(world: Arc<Mutex<World>>, id: NodeId, listener: std::net::Tcp
         .max_encoding_message_size(limits::UNARY_BYTES_MAX);
     let stream = KvStreamServer::new(node.clone())
         .max_decoding_message_size(limits::PIPE_FRAME_BYTES_MAX + 1024);
-    // `serve_with_incoming` leaves the sockets as they are: without this, Nagle and delayed
-    // acknowledgements hold answers back for 40 ms.
+    // `serve_with_incoming` does not set `TCP_NODELAY`. Without it, Nagle's algorithm and delayed
+    // acknowledgments hold responses back for 40 ms.
     let incoming = TcpListenerStream::new(listener)
         .map(|socket| socket.and_then(|socket| socket.set_nodelay(true).map(|()| socket)));
     tonic::transport::Server::builder()
@@ -47,28 +47,28 @@ pub async fn serve(world: Arc<Mutex<World>>, id: NodeId, listener: std::net::Tcp
         .add_service(AdminServer::new(node))
         .serve_with_incoming(incoming)
         .await
-        .expect("it is killed, it does not fail");
+        .expect("the server runs until it is killed");
 }
 
 type Boxed<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 impl Node {
     fn world(&self) -> MutexGuard<'_, World> {
-        self.world.lock().expect("no test panics with it")
+        self.world.lock().expect("the lock is not poisoned")
     }
 
     fn check_cluster(&self, theirs: &[u8]) -> Result<(), Status> {
         let ours = self.world().cluster;
         match cluster_id(theirs).map_err(Refusal::from)? {
             Some(theirs) if theirs != ours => {
-                let words = format!("this is cluster {ours}");
-                Err(Refusal::new(Reason::ForeignCluster, words).to_status())
+                let message = format!("this is cluster {ours}");
+                Err(Refusal::new(Reason::ForeignCluster, message).to_status())
             }
             _ => Ok(()),
         }
     }
 
-    /// All of a frame's answers; `None` breaks the connection.
+    /// Returns the responses to a frame, or `None` to break the connection.
     fn frame(&self, frame: wire::PipeRequest) -> Option<Vec<wire::Response>> {
         let mut world = self.world();
         let state = world.nodes.entry(self.id).or_default();
@@ -77,9 +77,9 @@ impl Node {
         let mut responses = Vec::with_capacity(frame.requests.len());
         for request in frame.requests {
             let id = CallId::new(request.id);
-            let call = Call::try_from(request).expect("the SDK sends what can be read");
+            let call = Call::try_from(request).expect("the SDK sends valid requests");
             match world.call(self.id, &call) {
-                Reply::Answer(answer) => responses.push(pipe::response(id, answer)),
+                Reply::Respond(response) => responses.push(pipe::response(id, response)),
                 Reply::Nothing => {}
                 Reply::Break => return None,
             }
@@ -116,14 +116,14 @@ impl Node {
             }
             _ => None,
         };
-        let answer = |outcome| WriteAnswer {
+        let response = |outcome| WriteResponse {
             shard,
             outcome,
             found,
         };
         match world.command(request, command) {
-            Answer::Outcome(outcome) => Ok(Response::new(answer(outcome).into())),
-            Answer::Refused(refusal) => Err(refusal.to_status()),
+            CallResponse::Outcome(outcome) => Ok(Response::new(response(outcome).into())),
+            CallResponse::Refused(refusal) => Err(refusal.to_status()),
             _ => Err(Status::internal("no outcome")),
         }
     }
@@ -141,8 +141,8 @@ impl KvStream for Node {
         let first = frames.message().await?.unwrap_or_default();
         self.check_cluster(&first.cluster_id)?;
         let node = self.clone();
-        let answers = frames.filter_map(move |frame| {
-            let answer = match frame {
+        let stream = frames.filter_map(move |frame| {
+            let response = match frame {
                 Ok(frame) => match node.frame(frame) {
                     Some(responses) if responses.is_empty() => None,
                     Some(responses) => Some(Ok(wire::PipeResponse { responses })),
@@ -150,9 +150,9 @@ impl KvStream for Node {
                 },
                 Err(status) => Some(Err(status)),
             };
-            std::future::ready(answer)
+            std::future::ready(response)
         });
-        Ok(Response::new(Box::pin(answers)))
+        Ok(Response::new(Box::pin(stream)))
     }
 }
 
@@ -167,12 +167,12 @@ impl Kv for Node {
         let call = GetCall::try_from(request.into_inner()).map_err(Refusal::from)?;
         let mut world = self.world();
         world.nodes.entry(self.id).or_default().unary += 1;
-        let answer = GetAnswer {
+        let response = GetResponse {
             shard: ShardId::new(1),
             row: world.data.get(&call.key).cloned(),
             freshness: Freshness::default(),
         };
-        Ok(Response::new(answer.into()))
+        Ok(Response::new(response.into()))
     }
 
     async fn put(
@@ -300,14 +300,14 @@ impl Kv for Node {
 
     type WatchStream = Boxed<wire::WatchResponse>;
 
-    /// Its next fault refuses the watch, or breaks it once it has told something.
+    /// A scripted `Refuse` rejects the watch. Any other fault breaks it after the next changes.
     async fn watch(
         &self,
         request: Request<wire::WatchRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
         let call = WatchCall::try_from(request.into_inner()).map_err(Refusal::from)?;
         let WatchFrom::Positions(after) = &call.from else {
-            return Err(Status::invalid_argument("the SDK has positions"));
+            return Err(Status::invalid_argument("the SDK sends positions"));
         };
         let mut world = self.world();
         let seq = world.seq;
@@ -332,7 +332,7 @@ impl Kv for Node {
                 seq: state.compacted,
                 ..at
             };
-            let refusal = Refusal::new(Reason::Compacted, "not kept").position(oldest);
+            let refusal = Refusal::new(Reason::Compacted, "not retained").position(oldest);
             return Err(refusal.to_status());
         }
         drop(world);
@@ -349,8 +349,8 @@ impl Kv for Node {
                     at.seq = if first { at.seq } else { world.seq };
                     changes
                 };
-                let told = !changes.is_empty();
-                if told || first {
+                let has_changes = !changes.is_empty();
+                if has_changes || first {
                     let batch = WatchBatch {
                         position: at,
                         changes,
@@ -360,7 +360,7 @@ impl Kv for Node {
                     }
                 }
                 first = false;
-                if told
+                if has_changes
                     && node
                         .world()
                         .node(node.id.get())
@@ -381,14 +381,18 @@ impl Kv for Node {
         &self,
         _: Request<wire::OpenSessionRequest>,
     ) -> Result<Response<wire::OpenSessionResponse>, Status> {
-        Err(Status::unimplemented("by the pipe only"))
+        Err(Status::unimplemented(
+            "the SDK manages sessions on its pipe",
+        ))
     }
 
     async fn close_session(
         &self,
         _: Request<wire::CloseSessionRequest>,
     ) -> Result<Response<wire::CloseSessionResponse>, Status> {
-        Err(Status::unimplemented("by the pipe only"))
+        Err(Status::unimplemented(
+            "the SDK manages sessions on its pipe",
+        ))
     }
 
     async fn routes(
@@ -400,8 +404,8 @@ impl Kv for Node {
             self.check_cluster(&theirs.to_bytes())?;
         }
         let mut world = self.world();
-        world.nodes.entry(self.id).or_default().route_questions += 1;
-        // One chain a page: paging is always exercised.
+        world.nodes.entry(self.id).or_default().route_requests += 1;
+        // One chain per page, so that pagination is always exercised.
         let chains = world.chains_of(self.id);
         let chain = (chains.iter())
             .find(|c| c.range.contains(&call.start))

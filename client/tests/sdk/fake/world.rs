@@ -1,4 +1,4 @@
-//! The state that the fake's nodes share, and what each of them was told to do wrong.
+//! The state that all fake nodes share, and the faults scripted for each.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -11,40 +11,40 @@ use catena_proto::ids::*;
 use catena_proto::op::*;
 use catena_proto::watch::{KeyChange, WatchChange};
 
-/// What a node does to the next request, or to each.
+/// A fault that a node applies to a request.
 #[derive(Clone, Debug)]
 pub enum Fault {
-    /// Refuses it.
+    /// Returns this error.
     Refuse(Refusal),
-    /// Never answers, and does nothing.
+    /// Neither executes the request nor responds.
     Ignore,
-    /// Executes it and never answers.
+    /// Executes the request and never responds.
     Swallow,
-    /// Executes it and breaks the connection.
+    /// Executes the request and breaks the connection.
     Break,
 }
 
-/// What a node does, and what it has seen.
+/// The scripted faults and request counters of one node.
 #[derive(Debug, Default)]
 pub struct NodeState {
-    /// For the next requests, one each.
+    /// Faults for the next requests, one each.
     pub script: VecDeque<Fault>,
-    /// For every request, once the script is over.
-    pub habit: Option<Fault>,
-    /// The chains as this node knows them, if it is behind.
+    /// The fault for every request once `script` is empty.
+    pub default_fault: Option<Fault>,
+    /// Outdated chain configs that this node uses instead of the current ones.
     pub old_chains: Option<Vec<ChainConfig>>,
     pub frames: usize,
     pub reads: usize,
     pub writes: usize,
     pub unary: usize,
-    pub route_questions: usize,
+    pub route_requests: usize,
     pub frame_requests_max: usize,
     pub watches: usize,
-    /// Changes up to here are not kept by this node.
+    /// This node does not retain changes up to here.
     pub compacted: Seq,
 }
 
-/// See the module.
+/// The data, sessions and topology of the fake cluster.
 #[derive(Debug)]
 pub struct World {
     pub cluster: ClusterId,
@@ -54,18 +54,18 @@ pub struct World {
     pub seq: Seq,
     pub sessions: BTreeMap<SessionId, BTreeMap<SlotNo, (RequestNo, Outcome)>>,
     pub nodes: BTreeMap<NodeId, NodeState>,
-    /// Answers that exceed this many bytes do not fit the pipe.
+    /// Values larger than this many bytes are refused on the pipe with `USE_UNARY`.
     pub pipe_value_max: usize,
     pub scan_page_rows: usize,
-    /// Nodes do not know what came with 0.2.
+    /// True if nodes behave like catena 0.1.
     pub is_old: bool,
-    /// What watches are told, once a test wants to know.
+    /// The change log for watches. It is recorded only if a test sets it to `Some`.
     pub log: Option<Vec<WatchChange>>,
 }
 
-/// What becomes of a request.
+/// A node's reaction to a request.
 pub enum Reply {
-    Answer(Answer),
+    Respond(CallResponse),
     Nothing,
     Break,
 }
@@ -97,7 +97,7 @@ impl World {
         self.nodes.entry(NodeId::new(node)).or_default()
     }
 
-    /// A new epoch of a shard, with these members, head first.
+    /// Starts a new epoch of a shard with these members, head first.
     pub fn reconfigure(&mut self, shard: u64, members: &[u64]) {
         let chain = &mut self.chains[shard as usize - 1];
         chain.epoch = chain.epoch.next();
@@ -115,16 +115,19 @@ impl World {
         old.unwrap_or(&self.chains)
     }
 
-    /// Answers a request on the pipe of `node`.
+    /// Handles a request on the pipe of `node`.
     pub fn call(&mut self, node: NodeId, call: &Call) -> Reply {
         let state = self.nodes.entry(node).or_default();
         match &call.body {
             CallBody::Get { .. } => state.reads += 1,
             CallBody::Command { .. } => state.writes += 1,
         }
-        let fault = state.script.pop_front().or_else(|| state.habit.clone());
+        let fault = state
+            .script
+            .pop_front()
+            .or_else(|| state.default_fault.clone());
         match fault {
-            Some(Fault::Refuse(refusal)) => return Reply::Answer(Answer::Refused(refusal)),
+            Some(Fault::Refuse(refusal)) => return Reply::Respond(CallResponse::Refused(refusal)),
             Some(Fault::Ignore) => return Reply::Nothing,
             Some(Fault::Swallow) => {
                 self.execute(node, call);
@@ -136,10 +139,10 @@ impl World {
             }
             None => {}
         }
-        Reply::Answer(self.execute(node, call))
+        Reply::Respond(self.execute(node, call))
     }
 
-    fn execute(&mut self, node: NodeId, call: &Call) -> Answer {
+    fn execute(&mut self, node: NodeId, call: &Call) -> CallResponse {
         let key = match &call.body {
             CallBody::Get { key, .. }
             | CallBody::Command {
@@ -157,7 +160,7 @@ impl World {
             None => c.shard == call.shard,
         });
         let Some(chain) = held.cloned() else {
-            return Answer::Refused(Refusal::new(Reason::WrongChain, "no such shard"));
+            return CallResponse::Refused(Refusal::new(Reason::WrongChain, "no such shard"));
         };
         let reads = matches!(call.body, CallBody::Get { .. });
         let serves = match reads {
@@ -166,14 +169,14 @@ impl World {
         };
         let newer = call.epoch.is_some_and(|epoch| epoch > chain.epoch);
         if !serves || chain.shard != call.shard || newer {
-            return Answer::Refused(self.wrong_chain(chain));
+            return CallResponse::Refused(self.wrong_chain(chain));
         }
         match &call.body {
             CallBody::Command {
                 command: Command::Batch(batch),
                 ..
             } if !batch.keys().all(|key| chain.range.contains(key)) => {
-                Answer::Refused(Refusal::new(Reason::CrossShard, "keys of two shards"))
+                CallResponse::Refused(Refusal::new(Reason::CrossShard, "keys of two shards"))
             }
             CallBody::Get { key, .. } => self.read(key),
             CallBody::Command { request, command } => self.command(*request, command),
@@ -181,37 +184,40 @@ impl World {
     }
 
     pub fn wrong_chain(&self, chain: ChainConfig) -> Refusal {
-        Refusal::new(Reason::WrongChain, "ask the members of this chain")
+        Refusal::new(Reason::WrongChain, "retry at a member of this chain")
             .route(chain, self.infos.clone())
     }
 
-    fn read(&self, key: &Bytes) -> Answer {
+    fn read(&self, key: &Bytes) -> CallResponse {
         let freshness = Freshness {
             applied: self.seq,
             lag_ms: 7,
         };
         match self.data.get(key) {
             Some(row) if row.value.len() > self.pipe_value_max => {
-                Answer::Refused(Refusal::new(Reason::UseUnary, "too large for the pipe"))
+                CallResponse::Refused(Refusal::new(Reason::UseUnary, "too large for the pipe"))
             }
-            Some(row) => Answer::Row {
+            Some(row) => CallResponse::Row {
                 row: row.clone(),
                 freshness,
             },
-            None => Answer::Absent { freshness },
+            None => CallResponse::Absent { freshness },
         }
     }
 
-    pub fn command(&mut self, request: Option<RequestId>, command: &Command) -> Answer {
+    pub fn command(&mut self, request: Option<RequestId>, command: &Command) -> CallResponse {
         if let Some(request) = request {
             let Some(slots) = self.sessions.get(&request.session) else {
                 let refusal = Refusal::new(Reason::UnknownSession, "no such session");
-                return Answer::Refused(refusal);
+                return CallResponse::Refused(refusal);
             };
             match slots.get(&request.slot) {
-                Some((no, outcome)) if *no == request.no => return Answer::Outcome(*outcome),
+                Some((no, outcome)) if *no == request.no => return CallResponse::Outcome(*outcome),
                 Some((no, _)) if *no > request.no => {
-                    return Answer::Refused(Refusal::new(Reason::Superseded, "a later one came"));
+                    return CallResponse::Refused(Refusal::new(
+                        Reason::Superseded,
+                        "the slot has a later request",
+                    ));
                 }
                 _ => {}
             }
@@ -232,18 +238,18 @@ impl World {
             Command::Batch(batch) => self.batch(batch),
         };
         if let Some(before) = before {
-            self.note(&before);
+            self.log_changes(&before);
         }
         if let Some(request) = request
             && let Some(slots) = self.sessions.get_mut(&request.session)
         {
             slots.insert(request.slot, (request.no, outcome));
         }
-        Answer::Outcome(outcome)
+        CallResponse::Outcome(outcome)
     }
 
-    /// Notes what a command changed.
-    fn note(&mut self, before: &BTreeMap<Bytes, Row>) {
+    /// Appends the changes of a command to the log.
+    fn log_changes(&mut self, before: &BTreeMap<Bytes, Row>) {
         let seq = self.seq;
         let change = |key: &Bytes, now| WatchChange {
             seq,
