@@ -1,345 +1,152 @@
-//! A sorted map of which many versions live at once.
+//! A persistent sorted map, whose versions share their unchanged parts.
 //!
-//! The cluster's state is looked at by many while it changes: whoever looks holds a
-//! version of its own. With an ordinary map each change would copy all of it first.
-//! Here a copy is a pointer, and a change copies the way to what it changes:
-//! `O(log n)` entries, however many others are looking.
+//! Many readers hold their own version of the cluster state while it changes. With a `BTreeMap`,
+//! each change would copy the whole map. Here a clone is `O(1)` and a change is `O(log n)`.
 //!
-//! It is a balanced (AVL) tree with shared subtrees. The crates that have one
-//! (`imbl`, `rpds`) are under the MPL, which `deny.toml` keeps out.
+//! The tree is `rpds`'s red-black tree. This wrapper gives it the methods and the serde form of a
+//! `BTreeMap`, and keeps `rpds` out of the public API.
 
-use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::fmt;
-use std::ops::Index;
-use std::sync::Arc;
+use std::ops::{Bound, Index};
 
+use rpds::RedBlackTreeMapSync;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// A map from `K` to `V`, in order of keys. Cloning it costs nothing.
-#[derive(Clone)]
+/// A sorted map from `K` to `V` that is cloned in constant time.
 pub struct SharedMap<K, V> {
-    root: Link<K, V>,
+    /// `None` until the first insert, because `rpds` has no `const` constructor.
+    tree: Option<RedBlackTreeMapSync<K, V>>,
+    /// The size of `tree`, which `rpds` does not expose in a `const fn`.
     len: usize,
 }
 
-type Link<K, V> = Option<Arc<Node<K, V>>>;
-
-#[derive(Clone)]
-struct Node<K, V> {
-    key: K,
-    value: V,
-    /// Of the longest way down, this node included; that of its two subtrees differs by one at most.
-    height: u8,
-    left: Link<K, V>,
-    right: Link<K, V>,
-}
-
 impl<K, V> SharedMap<K, V> {
-    /// An empty map.
+    /// Creates an empty map.
     #[must_use]
     pub const fn new() -> Self {
-        Self { root: None, len: 0 }
+        Self { tree: None, len: 0 }
     }
 
-    /// How many entries it has.
+    /// Returns the number of entries.
     #[must_use]
     pub const fn len(&self) -> usize {
         self.len
     }
 
-    /// Whether it has none.
+    /// Returns true if the map has no entries.
     #[must_use]
     pub const fn is_empty(&self) -> bool {
         self.len == 0
     }
 
-    /// Forgets all entries.
+    /// Removes all entries.
     pub fn clear(&mut self) {
         *self = Self::new();
-    }
-
-    /// The entry with the least key.
-    #[must_use]
-    pub fn first(&self) -> Option<(&K, &V)> {
-        let mut node = self.root.as_deref()?;
-        while let Some(less) = node.left.as_deref() {
-            node = less;
-        }
-        Some((&node.key, &node.value))
-    }
-
-    /// The entry with the greatest key.
-    #[must_use]
-    pub fn last(&self) -> Option<(&K, &V)> {
-        let mut node = self.root.as_deref()?;
-        while let Some(greater) = node.right.as_deref() {
-            node = greater;
-        }
-        Some((&node.key, &node.value))
     }
 }
 
 impl<K: Ord, V> SharedMap<K, V> {
-    /// What is kept under `key`.
+    /// Returns the entry with the smallest key.
     #[must_use]
-    pub fn get(&self, key: &K) -> Option<&V> {
-        self.node(key).map(|node| &node.value)
+    pub fn first(&self) -> Option<(&K, &V)> {
+        self.tree.as_ref()?.first()
     }
 
-    /// Whether something is kept under `key`.
+    /// Returns the entry with the largest key.
     #[must_use]
+    pub fn last(&self) -> Option<(&K, &V)> {
+        self.tree.as_ref()?.last()
+    }
+
+    /// Returns the value of `key`.
+    pub fn get(&self, key: &K) -> Option<&V> {
+        self.tree.as_ref()?.get(key)
+    }
+
+    /// Returns true if the map has an entry for `key`.
     pub fn contains_key(&self, key: &K) -> bool {
         self.get(key).is_some()
     }
 
-    /// Entries that this version does not share with an earlier one: what the changes between them copied.
+    /// Returns the number of entries that this version does not share with `earlier`.
+    ///
+    /// This is a diagnostic that visits every entry.
     #[must_use]
     pub fn copied_since(&self, earlier: &Self) -> usize {
-        copied(&self.root, earlier)
+        let is_shared = |key, value| earlier.get(key).is_some_and(|old| std::ptr::eq(old, value));
+        self.iter()
+            .filter(|&(key, value)| !is_shared(key, value))
+            .count()
     }
 
-    fn node(&self, key: &K) -> Option<&Node<K, V>> {
-        let mut node = self.root.as_deref()?;
-        loop {
-            node = match key.cmp(&node.key) {
-                Ordering::Equal => return Some(node),
-                Ordering::Less => node.left.as_deref()?,
-                Ordering::Greater => node.right.as_deref()?,
-            };
-        }
-    }
-
-    /// All entries, in order.
+    /// Returns all entries in key order.
     #[must_use]
     pub fn iter(&self) -> Iter<'_, K, V> {
-        let mut iter = Iter::empty();
-        iter.descend_left(self.root.as_deref());
-        iter.descend_right(self.root.as_deref());
-        iter
+        Iter(self.tree.as_ref().map(RedBlackTreeMapSync::iter))
     }
 
-    /// Entries with keys above `key`, in order.
+    /// Returns the entries with keys above `key`, in key order.
     pub fn after(&self, key: &K) -> impl Iterator<Item = (&K, &V)> {
-        let mut iter = Iter::empty();
-        let mut node = self.root.as_deref();
-        while let Some(here) = node {
-            node = match key < &here.key {
-                true => {
-                    iter.front.push(here);
-                    here.left.as_deref()
-                }
-                false => here.right.as_deref(),
-            };
-        }
-        iter
+        let above = (Bound::Excluded(key), Bound::Unbounded);
+        self.tree
+            .iter()
+            .flat_map(move |tree| tree.range::<K, _>(above))
     }
 
-    /// All keys, in order.
+    /// Returns all keys in order.
     pub fn keys(&self) -> impl DoubleEndedIterator<Item = &K> {
         self.iter().map(|(key, _)| key)
     }
 
-    /// All values, in the order of their keys.
+    /// Returns all values in key order.
     pub fn values(&self) -> impl DoubleEndedIterator<Item = &V> {
         self.iter().map(|(_, value)| value)
     }
 }
 
 impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
-    /// Keeps `value` under `key`; what was there before.
+    /// Sets the value of `key` and returns the previous one.
     pub fn insert(&mut self, key: K, value: V) -> Option<V> {
-        let before = insert(&mut self.root, key, value);
-        self.len += usize::from(before.is_none());
-        before
+        let tree = self.tree.get_or_insert_with(RedBlackTreeMapSync::new_sync);
+        let previous = tree.get(&key).cloned();
+        tree.insert_mut(key, value);
+        self.len = tree.size();
+        previous
     }
 
-    /// What is kept under `key`, to be changed.
+    /// Returns the value of `key` for modification, copying it first if it is shared.
     pub fn get_mut(&mut self, key: &K) -> Option<&mut V> {
-        // Looked for first: nothing is copied for a key that is not there.
+        // Look first, so that a missing key copies no tree nodes.
         self.get(key)?;
-        let mut node = Arc::make_mut(self.root.as_mut()?);
-        loop {
-            let next = match key.cmp(&node.key) {
-                Ordering::Equal => return Some(&mut node.value),
-                Ordering::Less => &mut node.left,
-                Ordering::Greater => &mut node.right,
-            };
-            node = Arc::make_mut(next.as_mut()?);
-        }
+        self.tree.as_mut()?.get_mut(key)
     }
 
-    /// Takes out the entry with the least key.
+    /// Removes and returns the entry with the smallest key.
     pub fn pop_first(&mut self) -> Option<(K, V)> {
-        let first = take_first(&mut self.root)?;
-        self.len -= 1;
-        Some(first)
+        let key = self.first()?.0.clone();
+        let value = self.remove(&key)?;
+        Some((key, value))
     }
 
-    /// Takes out what is kept under `key`.
+    /// Removes `key` and returns its value.
     pub fn remove(&mut self, key: &K) -> Option<V> {
-        self.get(key)?;
-        self.len -= 1;
-        remove(&mut self.root, key)
+        let tree = self.tree.as_mut()?;
+        let value = tree.get(key)?.clone();
+        tree.remove_mut(key);
+        self.len = tree.size();
+        Some(value)
     }
 }
 
-fn insert<K: Ord + Clone, V: Clone>(link: &mut Link<K, V>, key: K, value: V) -> Option<V> {
-    let Some(node) = link else {
-        *link = Some(Arc::new(Node {
-            key,
-            value,
-            height: 1,
-            left: None,
-            right: None,
-        }));
-        return None;
-    };
-    let node = Arc::make_mut(node);
-    let before = match key.cmp(&node.key) {
-        Ordering::Equal => return Some(std::mem::replace(&mut node.value, value)),
-        Ordering::Less => insert(&mut node.left, key, value),
-        Ordering::Greater => insert(&mut node.right, key, value),
-    };
-    node.balance();
-    before
-}
+type TreeIter<'a, K, V> = <&'a RedBlackTreeMapSync<K, V> as IntoIterator>::IntoIter;
 
-fn remove<K: Ord + Clone, V: Clone>(link: &mut Link<K, V>, key: &K) -> Option<V> {
-    let node = Arc::make_mut(link.as_mut()?);
-    let gone = match key.cmp(&node.key) {
-        Ordering::Less => remove(&mut node.left, key),
-        Ordering::Greater => remove(&mut node.right, key),
-        // The next greater one takes its place; without one, what is below it does.
-        Ordering::Equal => match take_first(&mut node.right) {
-            Some((next, value)) => {
-                node.key = next;
-                Some(std::mem::replace(&mut node.value, value))
-            }
-            None => {
-                let (value, below) = (node.value.clone(), node.left.take());
-                *link = below;
-                return Some(value);
-            }
-        },
-    };
-    node.balance();
-    gone
-}
+/// An iterator over the entries of a [`SharedMap`], in key order.
+pub struct Iter<'a, K: Ord, V>(Option<TreeIter<'a, K, V>>);
 
-fn take_first<K: Ord + Clone, V: Clone>(link: &mut Link<K, V>) -> Option<(K, V)> {
-    let node = Arc::make_mut(link.as_mut()?);
-    if let Some(first) = take_first(&mut node.left) {
-        node.balance();
-        return Some(first);
-    }
-    let first = (node.key.clone(), node.value.clone());
-    let below = node.right.take();
-    *link = below;
-    Some(first)
-}
-
-/// What is below a shared entry is shared too.
-fn copied<K: Ord, V>(link: &Link<K, V>, earlier: &SharedMap<K, V>) -> usize {
-    let Some(node) = link.as_deref() else {
-        return 0;
-    };
-    match earlier.node(&node.key) {
-        Some(held) if std::ptr::eq(held, node) => 0,
-        _ => 1 + copied(&node.left, earlier) + copied(&node.right, earlier),
-    }
-}
-
-fn height<K, V>(link: &Link<K, V>) -> u8 {
-    link.as_ref().map_or(0, |node| node.height)
-}
-
-impl<K: Clone, V: Clone> Node<K, V> {
-    fn measure(&mut self) {
-        self.height = 1 + height(&self.left).max(height(&self.right));
-    }
-
-    /// After one entry came or went below.
-    fn balance(&mut self) {
-        let (left, right) = (height(&self.left), height(&self.right));
-        if left > right + 1 {
-            if let Some(child) = &mut self.left
-                && height(&child.left) < height(&child.right)
-            {
-                Arc::make_mut(child).rotate_left();
-            }
-            self.rotate_right();
-        } else if right > left + 1 {
-            if let Some(child) = &mut self.right
-                && height(&child.right) < height(&child.left)
-            {
-                Arc::make_mut(child).rotate_right();
-            }
-            self.rotate_left();
-        } else {
-            self.measure();
-        }
-    }
-
-    /// The left child takes this place, and this node the one to its right.
-    fn rotate_right(&mut self) {
-        let Some(mut link) = self.left.take() else {
-            return;
-        };
-        let child = Arc::make_mut(&mut link);
-        self.left = child.right.take();
-        self.measure();
-        std::mem::swap(self, child);
-        self.right = Some(link);
-        self.measure();
-    }
-
-    /// The same the other way round.
-    fn rotate_left(&mut self) {
-        let Some(mut link) = self.right.take() else {
-            return;
-        };
-        let child = Arc::make_mut(&mut link);
-        self.right = child.left.take();
-        self.measure();
-        std::mem::swap(self, child);
-        self.left = Some(link);
-        self.measure();
-    }
-}
-
-/// Entries of a [`SharedMap`], in order, from both ends.
-pub struct Iter<'a, K, V> {
-    /// The next one, and below it those that come after all that is above it.
-    front: Vec<&'a Node<K, V>>,
-    back: Vec<&'a Node<K, V>>,
-    /// The last ones that were given out, where the two ends meet.
-    front_at: Option<&'a K>,
-    back_at: Option<&'a K>,
-}
-
-impl<'a, K, V> Iter<'a, K, V> {
-    const fn empty() -> Self {
-        Self {
-            front: Vec::new(),
-            back: Vec::new(),
-            front_at: None,
-            back_at: None,
-        }
-    }
-
-    fn descend_left(&mut self, mut node: Option<&'a Node<K, V>>) {
-        while let Some(here) = node {
-            self.front.push(here);
-            node = here.left.as_deref();
-        }
-    }
-
-    fn descend_right(&mut self, mut node: Option<&'a Node<K, V>>) {
-        while let Some(here) = node {
-            self.back.push(here);
-            node = here.right.as_deref();
-        }
+impl<K: Ord, V> fmt::Debug for Iter<'_, K, V> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Iter").finish_non_exhaustive()
     }
 }
 
@@ -347,27 +154,22 @@ impl<'a, K: Ord, V> Iterator for Iter<'a, K, V> {
     type Item = (&'a K, &'a V);
 
     fn next(&mut self) -> Option<Self::Item> {
-        let node = self.front.pop()?;
-        if self.back_at.is_some_and(|back| &node.key >= back) {
-            self.front.clear();
-            return None;
-        }
-        self.descend_left(node.right.as_deref());
-        self.front_at = Some(&node.key);
-        Some((&node.key, &node.value))
+        self.0.as_mut()?.next()
     }
 }
 
 impl<K: Ord, V> DoubleEndedIterator for Iter<'_, K, V> {
     fn next_back(&mut self) -> Option<Self::Item> {
-        let node = self.back.pop()?;
-        if self.front_at.is_some_and(|front| &node.key <= front) {
-            self.back.clear();
-            return None;
+        self.0.as_mut()?.next_back()
+    }
+}
+
+impl<K: Ord, V> Clone for SharedMap<K, V> {
+    fn clone(&self) -> Self {
+        Self {
+            tree: self.tree.clone(),
+            len: self.len,
         }
-        self.descend_right(node.left.as_deref());
-        self.back_at = Some(&node.key);
-        Some((&node.key, &node.value))
     }
 }
 
@@ -377,13 +179,10 @@ impl<K, V> Default for SharedMap<K, V> {
     }
 }
 
-impl<K: Ord + PartialEq, V: PartialEq> PartialEq for SharedMap<K, V> {
+impl<K: Ord, V: PartialEq> PartialEq for SharedMap<K, V> {
     fn eq(&self, other: &Self) -> bool {
-        let same = match (&self.root, &other.root) {
-            (Some(a), Some(b)) => Arc::ptr_eq(a, b),
-            _ => false,
-        };
-        same || (self.len == other.len && self.iter().eq(other.iter()))
+        let same_root = matches!((&self.tree, &other.tree), (Some(a), Some(b)) if a.ptr_eq(b));
+        same_root || (self.len == other.len && self.iter().eq(other.iter()))
     }
 }
 

@@ -139,6 +139,7 @@ pub(crate) const PURE_CRATES: &[&str] = &[
     "catena_wal",
     "crc32fast",
     "foldhash",
+    "rpds",
     "serde",
     "serde_json",
     "smallvec",

@@ -1,44 +1,34 @@
-//! The map against the ordinary one, and what a change copies.
+//! `SharedMap` behaves like a `BTreeMap`, and its versions share unchanged entries.
 
 use proptest::prelude::*;
 
 use super::*;
 
-/// The height, if heights are right and differ by one at most.
-fn judged(link: &Link<u16, u16>) -> u8 {
-    let Some(node) = link else { return 0 };
-    let (left, right) = (judged(&node.left), judged(&node.right));
-    assert!(left.abs_diff(right) <= 1, "unbalanced at {}", node.key);
-    assert_eq!(node.height, 1 + left.max(right));
-    node.height
-}
-
 proptest! {
     #[test]
-    fn it_is_the_ordinary_map(steps in prop::collection::vec((any::<bool>(), 0_u16..64, any::<u16>()), 0..300)) {
-        let (mut map, mut twin) = (SharedMap::new(), BTreeMap::new());
+    fn every_version_matches_a_btree_map(steps in prop::collection::vec((any::<bool>(), 0_u16..64, any::<u16>()), 0..300)) {
+        let (mut map, mut model) = (SharedMap::new(), BTreeMap::new());
         let mut versions = Vec::new();
         for (adds, key, value) in steps {
-            versions.push((map.clone(), twin.clone()));
+            versions.push((map.clone(), model.clone()));
             match adds {
-                true => prop_assert_eq!(map.insert(key, value), twin.insert(key, value)),
-                false => prop_assert_eq!(map.remove(&key), twin.remove(&key)),
+                true => prop_assert_eq!(map.insert(key, value), model.insert(key, value)),
+                false => prop_assert_eq!(map.remove(&key), model.remove(&key)),
             }
-            judged(&map.root);
             if let Some(held) = map.get_mut(&(key / 2)) {
                 *held = value;
-                twin.insert(key / 2, value);
+                model.insert(key / 2, value);
             }
         }
-        versions.push((map, twin));
-        for (map, twin) in versions {
-            prop_assert_eq!(map.len(), twin.len());
-            prop_assert!(map.iter().eq(twin.iter()));
-            prop_assert!(map.iter().rev().eq(twin.iter().rev()));
-            prop_assert!(map.after(&30).eq(twin.range(31..)));
-            prop_assert_eq!(map.first(), twin.first_key_value());
-            prop_assert_eq!(map.last(), twin.last_key_value());
-            prop_assert!(twin.iter().all(|(key, value)| map.get(key) == Some(value)));
+        versions.push((map, model));
+        for (map, model) in versions {
+            prop_assert_eq!(map.len(), model.len());
+            prop_assert!(map.iter().eq(model.iter()));
+            prop_assert!(map.iter().rev().eq(model.iter().rev()));
+            prop_assert!(map.after(&30).eq(model.range(31..)));
+            prop_assert_eq!(map.first(), model.first_key_value());
+            prop_assert_eq!(map.last(), model.last_key_value());
+            prop_assert!(model.iter().all(|(key, value)| map.get(key) == Some(value)));
         }
     }
 }
@@ -54,21 +44,24 @@ fn the_two_ends_meet_in_the_middle() {
 }
 
 #[test]
-fn a_change_copies_the_way_to_it_and_nothing_else() {
+fn a_change_copies_only_the_changed_entry() {
     for entries in [100_u16, 10_000] {
         let before: SharedMap<u16, u16> = (0..entries).map(|n| (n, n)).collect();
-        let way = usize::from(judged(&before.root));
         let mut after = before.clone();
         assert_eq!(after.copied_since(&before), 0);
-        *after.get_mut(&(entries / 3)).expect("it is there") = 7;
+        *after.get_mut(&(entries / 3)).expect("the key exists") = 7;
         after.insert(entries / 3, 8);
-        assert!(after.copied_since(&before) <= way);
-        assert_eq!(before[&(entries / 3)], entries / 3, "others see no change");
+        assert_eq!(after.copied_since(&before), 1);
+        assert_eq!(
+            before[&(entries / 3)],
+            entries / 3,
+            "the old version is unchanged"
+        );
     }
 }
 
 #[test]
-fn it_reads_and_writes_as_a_map() {
+fn serde_and_debug_forms_are_those_of_a_map() {
     let map: SharedMap<u16, u16> = [(2, 5), (1, 4)].into_iter().collect();
     let json = serde_json::to_string(&map).expect("JSON");
     assert_eq!(json, r#"{"1":4,"2":5}"#);
