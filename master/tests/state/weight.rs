@@ -40,7 +40,7 @@ fn one_change_and_one_chain_weigh_the_same_in_a_cluster_a_hundred_times_as_large
     same(|weight| weight.node_bytes);
     same(|weight| weight.change_log_bytes);
     same(|weight| weight.change_push_bytes);
-    // The way to one entry of a balanced tree: twice as long for the square of the entries.
+    // A change copies only the entries that it touches, not the whole state.
     assert!(
         large.change_entries <= 2 * small.change_entries,
         "{} entries are copied, then {}",
