@@ -3,7 +3,10 @@
 
 pub mod check;
 mod compat;
-pub mod crowd;
 pub mod live;
 pub mod model;
+pub mod scale;
 pub mod sim;
+
+#[doc(hidden)]
+pub use crate::compat::harness::crowd;

@@ -27,7 +27,7 @@ fn disk_with_old_state(kind: EngineKind) -> Option<DiskImage> {
         .arg(node.path().join("state"))
         .arg(dir.path());
     assert!(copy.status().expect("cp runs").success());
-    disk.settle();
+    disk.sync_all();
     Some(disk.image())
 }
 

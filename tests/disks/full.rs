@@ -3,7 +3,7 @@
 use std::io::Write;
 use std::path::Path;
 
-use catena_jepsen::live::disks::{SmallDisk, damage};
+use catena_jepsen::live::disks::{SmallDisk, corruption};
 
 use crate::can_mount;
 use crate::harness::contents::Contents;
@@ -20,9 +20,9 @@ fn on_small_disks(cluster: &mut Cluster, ids: &[u64]) -> Vec<SmallDisk> {
         cluster.kill(*id);
         let dir = cluster.node(*id).dir.clone();
         let kept = tempfile::tempdir().expect("a temporary directory");
-        damage::copy(&dir, kept.path()).expect("copied");
+        corruption::copy(&dir, kept.path()).expect("copied");
         let disk = SmallDisk::mount(&dir, DISK_BYTES).expect("mounted");
-        damage::copy(kept.path(), &dir).expect("copied back");
+        corruption::copy(kept.path(), &dir).expect("copied back");
         cluster.restart(*id);
         disk
     };

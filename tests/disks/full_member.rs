@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use catena_jepsen::live::disks::{SmallDisk, damage};
+use catena_jepsen::live::disks::{SmallDisk, corruption};
 use serde_json::Value;
 
 use crate::can_mount;
@@ -20,9 +20,9 @@ fn on_a_small_disk(cluster: &mut Cluster, id: u64) -> SmallDisk {
     cluster.kill(id);
     let dir = cluster.node(id).dir.clone();
     let kept = tempfile::tempdir().expect("a temporary directory");
-    damage::copy(&dir, kept.path()).expect("copied");
+    corruption::copy(&dir, kept.path()).expect("copied");
     let disk = SmallDisk::mount(&dir, DISK_BYTES).expect("mounted");
-    damage::copy(kept.path(), &dir).expect("copied back");
+    corruption::copy(kept.path(), &dir).expect("copied back");
     cluster.restart(id);
     cluster.wait_healthy();
     disk

@@ -22,7 +22,7 @@ fn daemons_start_serve_and_stop_while_the_snapshot_store_hangs() {
     std::fs::remove_dir_all(cluster.node(1).dir.join("config")).expect("the node's configs");
     cluster.restart_master_among(1, &store, &[]);
     cluster.restart_changed(1, &store);
-    wait_until("calls hang", || disk.waiting() > 0);
+    wait_until("calls hang", || disk.blocked_calls() > 0);
     cluster.wait_logged(1, "the first config has to come from a master");
     cluster.wait_healthy();
     cluster.wait_control_plane();

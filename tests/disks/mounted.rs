@@ -66,7 +66,7 @@ fn programs_find_an_ordinary_file_system() {
     }
     assert_eq!(fs::read_dir(at("many")).expect("read").count(), 3000);
     fs::remove_dir_all(at("many")).expect("removed");
-    assert_eq!(disk.waiting(), 0);
+    assert_eq!(disk.blocked_calls(), 0);
 }
 
 #[test]
@@ -112,7 +112,7 @@ fn a_disk_that_lies_and_a_full_one() {
     let (dir, disk) = a_disk(3);
     let path = dir.path().join("f");
     fs::write(&path, [1; 9000]).expect("written");
-    disk.settle();
+    disk.sync_all();
     disk.set(DiskFault::Lies);
     let file = OpenOptions::new().write(true).open(&path).expect("opened");
     file.write_all_at(&[2; 9000], 0).expect("written");
@@ -150,12 +150,12 @@ fn a_process_whose_disk_hangs_can_be_killed_and_others_are_let_through_after_it(
         command.spawn().expect("a shell")
     };
     let mut killed = writer("g");
-    wait_until("it waits for the disk", || disk.waiting() == 1);
+    wait_until("it waits for the disk", || disk.blocked_calls() == 1);
     killed.kill().expect("killed");
-    disk.abandon();
+    disk.fail_blocked_calls();
     assert!(!killed.wait().expect("it ends").success());
     let mut patient = writer("h");
-    wait_until("it waits for the disk", || disk.waiting() == 1);
+    wait_until("it waits for the disk", || disk.blocked_calls() == 1);
     disk.heal();
     assert!(patient.wait().expect("it ends").success());
     assert_eq!(fs::read(dir.path().join("h")).expect("read"), b"more\n");
@@ -180,7 +180,7 @@ fn a_real_disk_is_slow_for_one_process() {
         .stderr(Stdio::null())
         .spawn()
         .expect("a shell");
-    slow.slow(writer.id()).expect("it is there");
+    slow.add_process(writer.id()).expect("it is there");
     let began = Instant::now();
     let mut go = writer.stdin.take().expect("a pipe");
     go.write_all(b"go\n").expect("told");

@@ -1,6 +1,6 @@
 //! `catena serve node` on a disk that fails.
 
-use catena_jepsen::live::disks::{DiskFault, FaultyDisk, damage};
+use catena_jepsen::live::disks::{DiskFault, FaultyDisk, corruption};
 
 use crate::can_mount;
 use crate::harness::contents::Contents;
@@ -15,10 +15,10 @@ pub(crate) fn on_a_faulty_disk(cluster: &mut Cluster, id: u64, seed: u64) -> Fau
     cluster.kill(id);
     let dir = cluster.node(id).dir.clone();
     let kept = tempfile::tempdir().expect("a temporary folder");
-    damage::copy(&dir, kept.path()).expect("copied");
+    corruption::copy(&dir, kept.path()).expect("copied");
     let disk = FaultyDisk::mount(&dir, seed).expect("mounted");
-    damage::copy(kept.path(), &dir).expect("copied back");
-    disk.settle();
+    corruption::copy(kept.path(), &dir).expect("copied back");
+    disk.sync_all();
     cluster.restart(id);
     cluster.wait_healthy();
     disk

@@ -47,6 +47,7 @@
 //! behind it says that it was synced, looks torn when it is damaged: see [`Log::mark`].
 
 mod append;
+mod compat;
 mod disk;
 mod entry;
 mod error;

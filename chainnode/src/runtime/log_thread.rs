@@ -265,7 +265,7 @@ pub(crate) fn keep_spare(shared: &Shared, folder: PathBuf, options: LogOptions) 
     let (Ok(reserving), Ok(filling)) = (RealDisk::open(&folder), RealDisk::open(&folder)) else {
         return;
     };
-    let (mut reserving, mut filling) = (reserving, filling.that_fills());
+    let (mut reserving, mut filling) = (reserving, filling.with_zero_fill());
     // When the latest one was there.
     let mut ready_at: Option<Mono> = None;
     while !shared.stopping.load(Ordering::SeqCst) {

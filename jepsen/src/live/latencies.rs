@@ -1,68 +1,47 @@
-//! Latencies in a few hundred bytes, which can be added up: eight steps for each doubling, so 6 % off at most.
+//! A latency histogram that allocates on first use, because most time slots of a run may be empty.
 
-/// Steps for each doubling.
-const STEPS: usize = 8;
-/// Doublings from a microsecond: the last step is for everything beyond a minute.
-const DOUBLINGS: usize = 26;
+use hdrhistogram::Histogram;
 
-/// How many operations took how long.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Latencies {
-    /// Empty until something was counted: most slots of some charts stay so.
-    counts: Vec<u32>,
-    total: u64,
-}
+/// Precision of recorded values: two significant digits, or 1 %.
+const SIGNIFICANT_DIGITS: u8 = 2;
+/// Largest recorded latency in microseconds: one hour. Longer ones are clamped to it.
+const LATENCY_US_MAX: u64 = 3_600_000_000;
+
+/// A mergeable histogram of latencies in microseconds.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Latencies(Option<Histogram<u32>>);
+
+// The counts are integers, so equality is reflexive.
+impl Eq for Latencies {}
 
 impl Latencies {
-    /// Nothing yet.
+    /// Creates an empty histogram.
     #[must_use]
     pub const fn new() -> Self {
-        Self {
-            counts: Vec::new(),
-            total: 0,
-        }
+        Self(None)
     }
 
-    /// Counts one.
+    /// Records one latency.
     pub fn add(&mut self, micros: u64) {
-        self.counts.resize(STEPS * DOUBLINGS, 0);
-        let step = ((micros.max(1) as f64).log2() * STEPS as f64) as usize;
-        let last = self.counts.len() - 1;
-        if let Some(count) = self.counts.get_mut(step.min(last)) {
-            *count = count.saturating_add(1);
-            self.total += 1;
+        let histogram = self.0.get_or_insert_with(|| {
+            Histogram::new_with_max(LATENCY_US_MAX, SIGNIFICANT_DIGITS).expect("valid bounds")
+        });
+        histogram.saturating_record(micros);
+    }
+
+    /// Adds all samples of `other`.
+    pub fn merge(&mut self, other: &Self) {
+        match (&mut self.0, &other.0) {
+            (Some(sum), Some(other)) => sum.add(other).expect("equal bounds"),
+            (None, _) => self.clone_from(other),
+            (_, None) => {}
         }
     }
 
-    /// Counts all of the others too.
-    pub fn merge(&mut self, others: &Self) {
-        if self.counts.is_empty() {
-            self.clone_from(others);
-            return;
-        }
-        for (count, other) in self.counts.iter_mut().zip(&others.counts) {
-            *count = count.saturating_add(*other);
-        }
-        self.total += others.total;
-    }
-
-    /// The latency that this share (0 to 1) of all did not exceed, in microseconds; `None` without any.
+    /// Returns the latency at `quantile` (0 to 1) in microseconds, or `None` without samples.
     #[must_use]
-    pub fn at(&self, share: f64) -> Option<f64> {
-        let wanted = (self.total as f64 * share).ceil().max(1.0) as u64;
-        let mut passed = 0;
-        let step = self.counts.iter().position(|count| {
-            passed += u64::from(*count);
-            passed >= wanted
-        })?;
-        // The middle of the step.
-        Some(2_f64.powf((step as f64 + 0.5) / STEPS as f64))
-    }
-}
-
-impl Default for Latencies {
-    fn default() -> Self {
-        Self::new()
+    pub fn quantile(&self, quantile: f64) -> Option<f64> {
+        Some(self.0.as_ref()?.value_at_quantile(quantile) as f64)
     }
 }
 
@@ -71,19 +50,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn quantiles_are_close_also_of_sums() {
-        let (mut some, mut others) = (Latencies::new(), Latencies::new());
-        assert_eq!(some.at(0.5), None);
-        (1..=500).for_each(|ms| some.add(ms * 1_000));
-        (501..=1_000).for_each(|ms| others.add(ms * 1_000));
+    fn quantiles_are_accurate_after_a_merge() {
+        let (mut low, mut high) = (Latencies::new(), Latencies::new());
+        assert_eq!(low.quantile(0.5), None);
+        (1..=500).for_each(|ms| low.add(ms * 1_000));
+        (501..=1_000).for_each(|ms| high.add(ms * 1_000));
         let mut all = Latencies::new();
-        all.merge(&some);
-        all.merge(&others);
-        for share in [0.01, 0.5, 0.99, 1.0] {
-            let told = all.at(share).expect("there are some") / 1e6;
-            assert!((told / share - 1.0).abs() < 0.07, "{share}: {told}");
+        all.merge(&low);
+        all.merge(&high);
+        for quantile in [0.01, 0.5, 0.99, 1.0] {
+            let seconds = all.quantile(quantile).expect("has samples") / 1e6;
+            assert!(
+                (seconds / quantile - 1.0).abs() < 0.02,
+                "{quantile}: {seconds}"
+            );
         }
         all.add(u64::MAX);
-        assert!(all.at(1.0).expect("there are some") > 6e7);
+        assert!(all.quantile(1.0).expect("has samples") > 6e7);
+        low.merge(&all);
+        assert_eq!(low.quantile(1.0), all.quantile(1.0));
     }
 }

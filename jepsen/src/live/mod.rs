@@ -2,7 +2,7 @@
 //!
 //! | room | knows |
 //! |---|---|
-//! | `lab` | hosts: namespaces, links between them, processes, clocks; and that nothing of it stays behind |
+//! | `testbed` | hosts: namespaces, links between them, processes, clocks; and that nothing of it stays behind |
 //! | `disks` | folders that fail as disks do |
 //! | `nemesis` | which faults there are, when each comes, and how it is done |
 //! | `absent` | parts of the control plane that are gone for a whole run |
@@ -13,16 +13,19 @@
 //! | `proof` | the verdict on what clients saw |
 //! | `summary`, `report` | the result as text, JSON, and a page with pictures |
 
-pub mod absent;
 pub mod ageing;
 pub mod disks;
-pub mod lab;
 pub mod latencies;
 pub mod load;
 pub mod nemesis;
+pub mod outage;
 mod probe;
-pub mod proof;
 pub mod report;
 pub mod run;
 pub mod summary;
+pub mod testbed;
 pub mod timeline;
+pub mod verify;
+
+#[doc(hidden)]
+pub use crate::compat::harness::{absent, lab, proof};

@@ -12,8 +12,8 @@ use catena_client::{ProcessStatus, status_at};
 use catena_proto::wire::{MasterStatusResponse, NodeStatusResponse};
 use tokio::task::JoinSet;
 
-use super::lab::Member;
-use super::timeline::{Share, Sight, Timeline};
+use super::testbed::Member;
+use super::timeline::{Availability, MemberState, Timeline};
 
 /// Pause between two looks.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
@@ -32,7 +32,7 @@ pub(super) async fn watch(members: &[(Member, String)], timeline: &Timeline) -> 
     let all: Vec<Member> = members.iter().map(|(member, _)| *member).collect();
     loop {
         let look = look(members).await;
-        timeline.sighted(look.sights(&all), look.roles());
+        timeline.record_probe(look.sights(&all), look.roles());
         tokio::time::sleep(LOOK_EVERY).await;
     }
 }
@@ -59,26 +59,30 @@ pub(super) async fn look(members: &[(Member, String)]) -> Look {
 }
 
 impl Look {
-    fn sights(&self, members: &[Member]) -> Vec<(Member, Sight)> {
+    fn sights(&self, members: &[Member]) -> Vec<(Member, MemberState)> {
         let sight = |member: &Member| {
             let serves = if let Some(node) = self.nodes.get(member) {
                 if node.replicas.is_empty() {
-                    return (*member, Sight::Spare);
+                    return (*member, MemberState::Spare);
                 }
                 node.replicas.iter().all(|replica| replica.serving_reads)
             } else if let Some(master) = self.masters.get(member) {
                 master.leader_id != 0
             } else {
-                return (*member, Sight::Silent);
+                return (*member, MemberState::Silent);
             };
-            let sight = if serves { Sight::Serves } else { Sight::Waits };
+            let sight = if serves {
+                MemberState::Serves
+            } else {
+                MemberState::Waits
+            };
             (*member, sight)
         };
         members.iter().map(sight).collect()
     }
 
     /// For each role, how many there should be and how many there are: of heads and tails one for each shard.
-    fn roles(&self) -> [(&'static str, Share); 4] {
+    fn roles(&self) -> [(&'static str, Availability); 4] {
         let mut shards: BTreeMap<u64, [bool; 3]> = BTreeMap::new();
         for replica in self.nodes.values().flat_map(|node| &node.replicas) {
             let Some(chain) = &replica.chain else {
@@ -89,12 +93,12 @@ impl Look {
             filled[1] |= replica.serving_reads && ["tail", "solo"].contains(&&*replica.role);
             filled[2] |= replica.serving_reads;
         }
-        let share = |at: usize| Share {
+        let share = |at: usize| Availability {
             looked: shards.len().max(1) as u64,
             served: shards.values().filter(|filled| filled[at]).count() as u64,
         };
         let leads = |master: &MasterStatusResponse| master.role == "leader";
-        let leader = Share {
+        let leader = Availability {
             looked: 1,
             served: u64::from(self.masters.values().any(|master| leads(master))),
         };

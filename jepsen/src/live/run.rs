@@ -18,16 +18,19 @@ use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
-use super::lab::{Death, LabError, Member};
 use super::load::Workload;
-use super::load::chapter::{Chapter, Contents};
 use super::load::ledger::Ledger;
-use super::nemesis::{self, Kind, Phase, Shape, Told, Tools};
+use super::load::segment::{Segment, SegmentSpec};
+use super::nemesis::{self, FaultContext, FaultEvent, Kind, Phase, Topology};
 use super::probe;
-use super::proof::{self, Standings};
-use super::summary::{Ending, Fault, Summary};
+use super::summary::{FaultRecord, FinalCheck, Summary};
+use super::testbed::{Member, TestbedError, UnexpectedExit};
 use super::timeline::Timeline;
+use super::verify::{self, WorkloadResults};
 use crate::check::report::Verdict;
+
+#[doc(hidden)]
+pub use crate::compat::harness::run::*;
 
 /// How long a chapter lasts. Its history is some ten megabytes, and takes a second or two to check.
 const CHAPTER: Duration = Duration::from_secs(180);
@@ -78,22 +81,22 @@ pub enum RunError {
     },
     /// The lab did not do what it was told.
     #[error(transparent)]
-    Lab(#[from] LabError),
+    Lab(#[from] TestbedError),
 }
 
 /// Something that a user who waits may want to know.
 #[derive(Clone, Debug)]
-pub enum News {
+pub enum Progress {
     /// A fault began or ended.
-    Fault(Told),
+    Fault(FaultEvent),
     /// The run has come to this part.
     Part(String),
 }
 
 struct Run<'a> {
-    tools: &'a Tools<'a>,
+    tools: &'a FaultContext<'a>,
     plan: &'a Plan,
-    tell: &'a (dyn Fn(News) + Sync),
+    tell: &'a (dyn Fn(Progress) + Sync),
     began: Instant,
     members: Vec<(Member, String)>,
     timeline: Arc<Timeline>,
@@ -101,10 +104,10 @@ struct Run<'a> {
     /// Checks of chapters that have ended.
     checks: JoinSet<Result<Checked, RunError>>,
     chapters: u64,
-    standings: Standings,
+    standings: WorkloadResults,
     good: Vec<PathBuf>,
     bad: Vec<PathBuf>,
-    faults: BTreeMap<usize, Fault>,
+    faults: BTreeMap<usize, FaultRecord>,
     /// What the cluster did not do that it must after a fault.
     findings: Vec<String>,
     /// Whether somebody asked to stop.
@@ -114,18 +117,18 @@ struct Run<'a> {
 /// A chapter's verdicts.
 struct Checked {
     history: PathBuf,
-    standings: Standings,
+    standings: WorkloadResults,
 }
 
-/// Runs a cluster that serves through load and faults; `asked_to_stop` ends that part early.
+/// Runs a cluster that serves through load and faults; `stop_requested` ends that part early.
 ///
 /// # Errors
 /// The harness itself failed. Whatever the cluster does wrong is part of the summary.
 pub async fn run(
-    tools: &Tools<'_>,
+    tools: &FaultContext<'_>,
     plan: &Plan,
-    asked_to_stop: impl Future<Output = ()>,
-    tell: &(dyn Fn(News) + Sync),
+    stop_requested: impl Future<Output = ()>,
+    tell: &(dyn Fn(Progress) + Sync),
 ) -> Result<Summary, RunError> {
     let began = Instant::now();
     let members: Vec<_> = tools
@@ -144,7 +147,7 @@ pub async fn run(
         ledger: Arc::default(),
         checks: JoinSet::new(),
         chapters: 0,
-        standings: Standings::new(),
+        standings: WorkloadResults::new(),
         good: Vec::new(),
         bad: Vec::new(),
         faults: BTreeMap::new(),
@@ -152,7 +155,7 @@ pub async fn run(
         is_cut_short: false,
     };
     tokio::select! {
-        summary = run.through(asked_to_stop) => summary,
+        summary = run.through(stop_requested) => summary,
         never = probe::watch(&members, &timeline) => never,
     }
 }
@@ -160,10 +163,10 @@ pub async fn run(
 impl Run<'_> {
     async fn through(
         mut self,
-        asked_to_stop: impl Future<Output = ()>,
+        stop_requested: impl Future<Output = ()>,
     ) -> Result<Summary, RunError> {
         let mut chapter = self.next_chapter()?;
-        self.under_faults(&mut chapter, asked_to_stop).await?;
+        self.under_faults(&mut chapter, stop_requested).await?;
         let faults_until = self.began.elapsed();
 
         self.part("healed; waiting until the cluster is whole");
@@ -175,14 +178,14 @@ impl Run<'_> {
         while let Some(checked) = self.checks.join_next().await {
             self.file(checked)?;
         }
-        endings.push(self.deaths());
+        endings.push(self.unexpected_exits());
         Ok(Summary {
             seed: self.plan.seed,
             length: self.began.elapsed(),
             faults_until,
             is_cut_short: self.is_cut_short,
             members: self.members.iter().map(|(member, _)| *member).collect(),
-            record: self.timeline.record(),
+            record: self.timeline.snapshot(),
             faults: self.faults.into_values().collect(),
             standings: self.standings,
             endings,
@@ -192,14 +195,14 @@ impl Run<'_> {
     }
 
     fn part(&self, words: &str) {
-        (self.tell)(News::Part(words.to_owned()));
+        (self.tell)(Progress::Part(words.to_owned()));
     }
 
     /// Load and faults, until the plan is done or somebody asks to stop.
     async fn under_faults(
         &mut self,
-        chapter: &mut Chapter,
-        asked_to_stop: impl Future<Output = ()>,
+        chapter: &mut Segment,
+        stop_requested: impl Future<Output = ()>,
     ) -> Result<(), RunError> {
         let shape = self.shape();
         let planned = nemesis::plan(self.plan.seed, &self.plan.kinds, &shape, self.plan.length);
@@ -214,7 +217,7 @@ impl Run<'_> {
         let faults = async {
             // Whoever listens has ended with the run.
             let tell = |news| drop(tell.send(news));
-            let all = nemesis::carry_out(&planned, tools, stop(), tell);
+            let all = nemesis::execute(&planned, tools, stop(), tell);
             let time = async {
                 tokio::select! {
                     () = tokio::time::sleep(length) => {}
@@ -223,13 +226,13 @@ impl Run<'_> {
             };
             tokio::join!(all, time);
         };
-        let (mut faults, mut asked_to_stop) =
-            (std::pin::pin!(faults), std::pin::pin!(asked_to_stop));
+        let (mut faults, mut stop_requested) =
+            (std::pin::pin!(faults), std::pin::pin!(stop_requested));
         let mut turn = std::pin::pin!(tokio::time::sleep(CHAPTER));
         loop {
             tokio::select! {
                 () = &mut faults => break,
-                () = &mut asked_to_stop, if !self.is_cut_short => {
+                () = &mut stop_requested, if !self.is_cut_short => {
                     self.is_cut_short = true;
                     hurry.send_replace(true);
                 }
@@ -264,12 +267,12 @@ impl Run<'_> {
         }
     }
 
-    fn shape(&self) -> Shape {
+    fn shape(&self) -> Topology {
         let ids = |of: fn(Member) -> Option<u64>| {
             let members = self.members.iter();
             members.filter_map(|(member, _)| of(*member)).collect()
         };
-        Shape {
+        Topology {
             nodes: ids(|member| match member {
                 Member::Node(id) => Some(id),
                 Member::Master(_) => None,
@@ -283,13 +286,13 @@ impl Run<'_> {
     }
 
     /// Takes note of a fault.
-    fn hear(&mut self, chapter: &Chapter, told: Told) {
+    fn hear(&mut self, chapter: &Segment, told: FaultEvent) {
         let now = self.began.elapsed();
         let (kind, text) = (told.kind.to_string(), told.text.clone());
         match &told.phase {
             Phase::Begins => {
                 chapter.note(&format!("fault {kind} begins: {text}"));
-                let fault = Fault {
+                let fault = FaultRecord {
                     kind,
                     text,
                     from: now,
@@ -310,7 +313,7 @@ impl Run<'_> {
             }
             Phase::LeftOut(why) => {
                 chapter.note(&format!("fault {kind} was left out: {why}"));
-                let fault = self.faults.entry(told.number).or_insert(Fault {
+                let fault = self.faults.entry(told.number).or_insert(FaultRecord {
                     kind,
                     text,
                     from: now,
@@ -321,11 +324,11 @@ impl Run<'_> {
                 fault.trouble = Some(why.clone());
             }
         }
-        (self.tell)(News::Fault(told));
+        (self.tell)(Progress::Fault(told));
     }
 
     /// Starts new clients on new keys; the history before is put aside.
-    fn next_chapter(&mut self) -> Result<Chapter, RunError> {
+    fn next_chapter(&mut self) -> Result<Segment, RunError> {
         let history = &self.plan.history;
         if self.chapters > 0 {
             let aside = aside(history, self.chapters);
@@ -339,7 +342,7 @@ impl Run<'_> {
                 Member::Node(_) => Some(addr.clone()),
                 Member::Master(_) => None,
             });
-        let contents = Contents {
+        let contents = SegmentSpec {
             number: self.chapters,
             workloads: self.plan.workloads.clone(),
             clients: self.plan.clients,
@@ -348,7 +351,7 @@ impl Run<'_> {
             history: history.clone(),
             began: self.began,
         };
-        let chapter = Chapter::begin(&contents, Arc::clone(&self.timeline))
+        let chapter = Segment::begin(&contents, Arc::clone(&self.timeline))
             .map_err(|why| failed(history, why))?;
         chapter.note(&format!(
             "seed {}, chapter {}; {} and their clients",
@@ -360,7 +363,7 @@ impl Run<'_> {
     }
 
     /// Ends a chapter and checks it, beside the one that has begun.
-    fn check(&mut self, chapter: Chapter) {
+    fn check(&mut self, chapter: Segment) {
         let history = aside(&self.plan.history, self.chapters - 1);
         let workloads = self.plan.workloads.clone();
         let ledger = Arc::clone(&self.ledger);
@@ -404,8 +407,8 @@ impl Run<'_> {
         Ok(())
     }
 
-    fn after_faults(&self) -> Ending {
-        Ending {
+    fn after_faults(&self) -> FinalCheck {
+        FinalCheck {
             promise: "the cluster got over each fault",
             is_kept: self.findings.is_empty(),
             detail: match self.findings.as_slice() {
@@ -415,7 +418,7 @@ impl Run<'_> {
         }
     }
 
-    async fn until_whole(&self) -> Ending {
+    async fn until_whole(&self) -> FinalCheck {
         let healed = Instant::now();
         let mut obstacle = None;
         while healed.elapsed() < self.patience(WHOLE_WITHIN) {
@@ -427,7 +430,7 @@ impl Run<'_> {
             tokio::time::sleep(LOOK_EVERY).await;
         }
         let after = healed.elapsed().as_secs_f64();
-        Ending {
+        FinalCheck {
             promise: "every chain is whole and serves",
             is_kept: obstacle.is_none(),
             detail: match obstacle {
@@ -438,7 +441,7 @@ impl Run<'_> {
     }
 
     /// A new client writes and reads, once for each workload's range.
-    async fn new_writes(&self) -> Ending {
+    async fn new_writes(&self) -> FinalCheck {
         let written = async {
             let client = self.client().await?;
             for workload in &self.plan.workloads {
@@ -454,7 +457,7 @@ impl Run<'_> {
             Ok::<_, catena_client::Error>(None)
         };
         let wrong = written.await.unwrap_or_else(|why| Some(why.to_string()));
-        Ending {
+        FinalCheck {
             promise: "a new client's writes are served",
             is_kept: wrong.is_none(),
             detail: wrong.unwrap_or_else(|| "written and read back".into()),
@@ -462,9 +465,9 @@ impl Run<'_> {
     }
 
     /// Ends the last chapter, then looks for everything that any chapter left behind.
-    async fn read_back(&mut self, chapter: Chapter) -> Result<Ending, RunError> {
+    async fn read_back(&mut self, chapter: Segment) -> Result<FinalCheck, RunError> {
         let promise = "every acknowledged write is there";
-        let lost = |detail| Ending {
+        let lost = |detail| FinalCheck {
             promise,
             is_kept: false,
             detail,
@@ -491,21 +494,21 @@ impl Run<'_> {
             Err(why) => return Ok(lost(format!("the last scan failed: {why}"))),
         };
         let ledger = self.ledger.lock();
-        let wrongs = ledger.wrongs(&found);
+        let violations = ledger.violations(&found);
         let mut detail = format!("{} keys read back, and scanned", ledger.keys());
-        if ledger.forgotten() > 0 {
-            detail += &format!("; {} older ones were read back only", ledger.forgotten());
+        if ledger.evicted() > 0 {
+            detail += &format!("; {} older ones were read back only", ledger.evicted());
         }
-        if let Some(first) = wrongs.first() {
+        if let Some(first) = violations.first() {
             detail = format!(
                 "{} of {} keys changed: {first}",
-                wrongs.len(),
+                violations.len(),
                 ledger.keys()
             );
         }
-        Ok(Ending {
+        Ok(FinalCheck {
             promise,
-            is_kept: wrongs.is_empty(),
+            is_kept: violations.is_empty(),
             detail,
         })
     }
@@ -534,20 +537,21 @@ impl Run<'_> {
     }
 
     /// No process may end by itself, but for one: a node whose disk failed has to.
-    fn deaths(&self) -> Ending {
-        let deaths = self.tools.lab.deaths();
+    fn unexpected_exits(&self) -> FinalCheck {
+        let unexpected_exits = self.tools.lab.unexpected_exits();
         let has_disk_faults = self
             .plan
             .kinds
             .iter()
             .any(|kind| kind.name().starts_with("disk-"));
-        let is_right = |death: &&Death| {
+        let is_right = |death: &&UnexpectedExit| {
             let is_node = matches!(death.member, Member::Node(_));
             has_disk_faults && is_node && death.status.code() == Some(DISK_FAILED)
         };
-        let (right, wrong): (Vec<&Death>, Vec<&Death>) = deaths.iter().partition(is_right);
-        let words = |death: &&Death| {
-            let Death {
+        let (right, wrong): (Vec<&UnexpectedExit>, Vec<&UnexpectedExit>) =
+            unexpected_exits.iter().partition(is_right);
+        let words = |death: &&UnexpectedExit| {
+            let UnexpectedExit {
                 member,
                 status,
                 last_words,
@@ -555,7 +559,7 @@ impl Run<'_> {
             } = death;
             format!("{member} ended: {status}\n{last_words}")
         };
-        Ending {
+        FinalCheck {
             promise: "no process ended that should not",
             is_kept: wrong.is_empty(),
             detail: match (wrong.as_slice(), right.len()) {
@@ -569,7 +573,8 @@ impl Run<'_> {
 
 async fn judge(history: PathBuf, workloads: Vec<Workload>) -> Result<Checked, RunError> {
     let path = history.clone();
-    let judged = tokio::task::spawn_blocking(move || proof::judge(&path, &workloads)).await;
+    let judged =
+        tokio::task::spawn_blocking(move || verify::check_history(&path, &workloads)).await;
     match judged.map_err(io::Error::other).flatten() {
         Ok(standings) => Ok(Checked { history, standings }),
         Err(why) => Err(failed(&history, why)),

@@ -4,14 +4,17 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use super::lab::Member;
-use super::proof::Standings;
-use super::timeline::Record;
+use super::testbed::Member;
+use super::timeline::TimeSeries;
+use super::verify::WorkloadResults;
 use crate::check::report::Verdict;
+
+#[doc(hidden)]
+pub use crate::compat::harness::summary::*;
 
 /// A fault that was carried out.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Fault {
+pub struct FaultRecord {
     /// Its name on the command line.
     pub kind: String,
     /// What it did, to whom.
@@ -26,7 +29,7 @@ pub struct Fault {
 
 /// Something that has to hold once everything is healed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Ending {
+pub struct FinalCheck {
     /// What was promised.
     pub promise: &'static str,
     /// Whether it holds.
@@ -49,13 +52,13 @@ pub struct Summary {
     /// Every process of the cluster.
     pub members: Vec<Member>,
     /// Operations and sightings over time.
-    pub record: Record,
+    pub record: TimeSeries,
     /// In the order in which they began.
-    pub faults: Vec<Fault>,
+    pub faults: Vec<FaultRecord>,
     /// A verdict for each workload.
-    pub standings: Standings,
+    pub standings: WorkloadResults,
     /// What was looked at after the healing.
-    pub endings: Vec<Ending>,
+    pub endings: Vec<FinalCheck>,
     /// How many histories were written.
     pub chapters: u64,
     /// Those that are not linearizable, or undecided; they are kept.
@@ -78,7 +81,7 @@ impl Summary {
 
     /// The verdict in one word.
     #[must_use]
-    pub fn word(&self) -> &'static str {
+    pub fn result_name(&self) -> &'static str {
         match self.verdict() {
             Verdict::Linearizable => "good",
             Verdict::NotLinearizable => "bad",
@@ -107,12 +110,12 @@ impl Summary {
         };
         let mut text = format!(
             "{}: seed {}, {:.0} s{early}\n\n",
-            self.word(),
+            self.result_name(),
             self.seed,
             self.length.as_secs_f64()
         );
         for (name, side) in [("reads", &reads), ("writes", &writes)] {
-            let ms = |share| side.latencies.at(share).unwrap_or(0.0) / 1e3;
+            let ms = |share| side.latencies.quantile(share).unwrap_or(0.0) / 1e3;
             text += &format!(
                 "  {name:<9} {} ok, {} failed, {} unknown; p50 {:.1} ms, p99 {:.1} ms\n",
                 side.ok,
@@ -160,11 +163,11 @@ impl Summary {
     #[must_use]
     pub fn to_json(&self) -> Value {
         let [reads, writes] = self.record.totals();
-        let side = |side: &super::timeline::Side| {
+        let side = |side: &super::timeline::OpStats| {
             json!({
                 "ok": side.ok, "failed": side.failed, "unknown": side.unknown,
-                "p50_us": side.latencies.at(0.5).map(f64::round),
-                "p99_us": side.latencies.at(0.99).map(f64::round),
+                "p50_us": side.latencies.quantile(0.5).map(f64::round),
+                "p99_us": side.latencies.quantile(0.99).map(f64::round),
             })
         };
         let standings = self.standings.iter().map(|(workload, standing)| {
@@ -180,7 +183,7 @@ impl Summary {
         let roles = self.record.roles.iter();
         let roles = roles.map(|(role, share)| json!({ "role": role, "percent": share.percent() }));
         json!({
-            "result": self.word(),
+            "result": self.result_name(),
             "seed": self.seed,
             "seconds": self.length.as_secs_f64().round(),
             "stopped_early": self.is_cut_short,

@@ -10,8 +10,11 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use super::lab::Member;
 use super::latencies::Latencies;
+use super::testbed::Member;
+
+#[doc(hidden)]
+pub use crate::compat::harness::timeline::*;
 
 /// Most slots: about as many as a chart can show.
 const SLOTS_MAX: usize = 480;
@@ -20,7 +23,7 @@ const SLOT_FIRST: Duration = Duration::from_millis(500);
 
 /// How an operation ended, as far as a chart cares.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Done {
+pub enum OpOutcome {
     /// Answered.
     Ok,
     /// Definitely not done.
@@ -31,7 +34,7 @@ pub enum Done {
 
 /// What a look at a member showed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Sight {
+pub enum MemberState {
     /// It does its part: all its replicas serve; it leads, or follows a leader.
     Serves,
     /// It answers, and has nothing to do: a spare.
@@ -44,7 +47,7 @@ pub enum Sight {
 
 /// Reads, or writes, in a slot.
 #[derive(Clone, Debug, Default)]
-pub struct Side {
+pub struct OpStats {
     /// Answered.
     pub ok: u64,
     /// Definitely not done.
@@ -59,23 +62,23 @@ pub struct Side {
 #[derive(Clone, Debug, Default)]
 pub struct Slot {
     /// Gets and scans.
-    pub reads: Side,
+    pub reads: OpStats,
     /// Everything else.
-    pub writes: Side,
-    /// How often each member was seen in each state, in the order of [`Sight`].
+    pub writes: OpStats,
+    /// How often each member was seen in each state, in the order of [`MemberState`].
     pub members: BTreeMap<Member, [u32; 4]>,
 }
 
 /// How often a role was looked for, and how often somebody filled it and served.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Share {
+pub struct Availability {
     /// Looks.
     pub looked: u64,
     /// Looks that found it filled.
     pub served: u64,
 }
 
-impl Share {
+impl Availability {
     /// Of 100; `None` without a look.
     #[must_use]
     pub fn percent(self) -> Option<f64> {
@@ -85,27 +88,27 @@ impl Share {
 
 /// The run so far.
 #[derive(Clone, Debug)]
-pub struct Record {
+pub struct TimeSeries {
     /// How long a slot lasts.
     pub slot: Duration,
     /// From the start of the run on.
     pub slots: Vec<Slot>,
     /// Availability of each role.
-    pub roles: BTreeMap<&'static str, Share>,
+    pub roles: BTreeMap<&'static str, Availability>,
 }
 
 /// See the module.
 #[derive(Debug)]
 pub struct Timeline {
     began: Instant,
-    record: Mutex<Record>,
+    record: Mutex<TimeSeries>,
 }
 
 impl Timeline {
     /// Begins now.
     #[must_use]
     pub fn new(began: Instant) -> Self {
-        let record = Record {
+        let record = TimeSeries {
             slot: SLOT_FIRST,
             slots: Vec::new(),
             roles: BTreeMap::new(),
@@ -117,7 +120,7 @@ impl Timeline {
     }
 
     /// Counts an operation that ended now.
-    pub fn operation(&self, is_read: bool, done: Done, took: Duration) {
+    pub fn record_operation(&self, is_read: bool, done: OpOutcome, took: Duration) {
         let at = self.began.elapsed();
         let mut record = self.record.lock();
         let slot = record.slot_at(at);
@@ -127,21 +130,21 @@ impl Timeline {
             &mut slot.writes
         };
         match done {
-            Done::Ok => {
+            OpOutcome::Ok => {
                 side.ok += 1;
                 side.latencies
                     .add(u64::try_from(took.as_micros()).unwrap_or(u64::MAX));
             }
-            Done::Failed => side.failed += 1,
-            Done::Unknown => side.unknown += 1,
+            OpOutcome::Failed => side.failed += 1,
+            OpOutcome::Unknown => side.unknown += 1,
         }
     }
 
     /// Counts a look at every member, and at who fills which role.
-    pub fn sighted(
+    pub fn record_probe(
         &self,
-        members: impl IntoIterator<Item = (Member, Sight)>,
-        roles: impl IntoIterator<Item = (&'static str, Share)>,
+        members: impl IntoIterator<Item = (Member, MemberState)>,
+        roles: impl IntoIterator<Item = (&'static str, Availability)>,
     ) {
         let at = self.began.elapsed();
         let mut record = self.record.lock();
@@ -158,12 +161,12 @@ impl Timeline {
 
     /// What there is so far.
     #[must_use]
-    pub fn record(&self) -> Record {
+    pub fn snapshot(&self) -> TimeSeries {
         self.record.lock().clone()
     }
 }
 
-impl Record {
+impl TimeSeries {
     fn slot_at(&mut self, at: Duration) -> &mut Slot {
         let index = |slot: Duration| usize::try_from(at.as_nanos() / slot.as_nanos().max(1));
         while index(self.slot).unwrap_or(usize::MAX) >= SLOTS_MAX {
@@ -190,7 +193,7 @@ impl Record {
 
     /// Everything that was answered, failed, and is unknown: of reads, then of writes.
     #[must_use]
-    pub fn totals(&self) -> [Side; 2] {
+    pub fn totals(&self) -> [OpStats; 2] {
         let mut all = Slot::default();
         for slot in &self.slots {
             all.reads.merge(&slot.reads);
@@ -213,7 +216,7 @@ impl Slot {
     }
 }
 
-impl Side {
+impl OpStats {
     fn merge(&mut self, other: &Self) {
         self.ok += other.ok;
         self.failed += other.failed;
@@ -228,7 +231,7 @@ mod tests {
 
     #[test]
     fn a_long_run_keeps_few_slots_and_loses_no_operation() {
-        let mut record = Timeline::new(Instant::now()).record();
+        let mut record = Timeline::new(Instant::now()).snapshot();
         for second in 0..36_000 {
             let slot = record.slot_at(Duration::from_secs(second));
             slot.reads.ok += 1;
@@ -238,6 +241,6 @@ mod tests {
         assert!(record.slot * SLOTS_MAX as u32 >= Duration::from_secs(36_000));
         let [reads, writes] = record.totals();
         assert_eq!((reads.ok, writes.ok), (36_000, 0));
-        assert!(reads.latencies.at(0.5).is_some_and(|us| us < 1_100.0));
+        assert!(reads.latencies.quantile(0.5).is_some_and(|us| us < 1_100.0));
     }
 }

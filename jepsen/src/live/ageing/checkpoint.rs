@@ -15,8 +15,8 @@ use super::verdict::{
     Checkpoint, LOG_BYTES_MAX, LOG_SETTLE_TIME_MAX, SETTLE_TIME_MAX, Usage, millis, state_bytes_max,
 };
 use super::{Abort, Cluster, usage};
-use crate::live::lab::Member;
 use crate::live::probe;
+use crate::live::testbed::Member;
 
 /// The time that chains have to become complete. A node that was excluded repeatedly rejoins after
 /// a backoff of up to 160 s.
@@ -136,7 +136,7 @@ async fn settle(
 /// Reads one node's own replica of a chain.
 async fn scan(cluster: &Cluster<'_>, node: Member, chain: &Chain) -> Result<Rows, Status> {
     let late = |_| Status::deadline_exceeded(format!("{node} does not respond"));
-    let url = format!("http://{}", cluster.lab.address(node).grpc);
+    let url = format!("http://{}", cluster.testbed.address(node).grpc);
     let request = wire::ScanRequest {
         // A request that has been forwarded once is not forwarded to another member.
         header: Some(wire::RequestHeader {

@@ -10,6 +10,7 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use catena_proto::rng::Rng;
 use futures::future::try_join_all;
 
 use super::load::{SHARDS, Writer};
@@ -17,8 +18,7 @@ use super::model::Ttl;
 use super::store::{RETRY_PAUSE, Store, Via};
 use super::verdict::{Measurement, millis};
 use super::{Abort, Cluster, Phase, Plan, checkpoint};
-use crate::live::lab::Member;
-use crate::sim::dice::Dice;
+use crate::live::testbed::Member;
 
 /// The name of the file that another program leaves in a data directory.
 const FOREIGN_FILE: &str = "foreign-file";
@@ -34,7 +34,7 @@ pub(super) async fn run(
     cluster: &Cluster<'_>,
     store: &Store<'_>,
     plan: &Plan,
-    dice: &mut Dice,
+    rng: &mut Rng,
     phase: Phase,
 ) -> Result<Measurement, Abort> {
     let is_foreign = matches!(phase, Phase::ForeignFillsOne | Phase::ForeignFillsAll);
@@ -42,13 +42,13 @@ pub(super) async fn run(
     let victims = if is_one {
         let chains = checkpoint::complete_chains(cluster, plan.replicas).await?;
         let first = chains.iter().find(|chain| chain.start.is_empty());
-        Vec::from_iter(first.and_then(|chain| dice.pick(&chain.members)))
+        Vec::from_iter(first.and_then(|chain| rng.pick(&chain.members)))
     } else {
         cluster.nodes()
     };
     resize_disks(cluster, &victims, plan.disk_bytes)?;
 
-    let mut writers = Writer::all(store, plan, dice, &SHARDS[..1], "full");
+    let mut writers = Writer::all(store, plan, rng, &SHARDS[..1], "full");
     let mut foreign_files = Vec::new();
     if is_foreign {
         // Something to delete while the disk is full.

@@ -6,13 +6,13 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use catena_client::ScanRange;
+use catena_proto::rng::Rng;
 use futures::future::try_join_all;
 
 use super::model::{Change, Ttl};
 use super::store::{RETRY_PAUSE, SHORT_TTL, Store, Via, retry};
 use super::verdict::{Measurement, SETTLE_TIME_MAX, drained_scan_us_max, millis};
 use super::{Abort, Plan, probes};
-use crate::sim::dice::Dice;
 
 /// The key prefix of each shard.
 pub(super) const SHARDS: [&str; 2] = ["a", "z"];
@@ -33,7 +33,7 @@ const SCAN_SAMPLES: usize = 21;
 pub(super) struct Writer<'a> {
     store: &'a Store<'a>,
     pub(super) prefix: String,
-    dice: Dice,
+    rng: Rng,
     /// The number of the next new key.
     next_key: u64,
     began: Instant,
@@ -44,14 +44,14 @@ impl<'a> Writer<'a> {
     pub(super) fn all(
         store: &'a Store<'a>,
         plan: &Plan,
-        dice: &mut Dice,
+        rng: &mut Rng,
         shards: &[&str],
         name: &str,
     ) -> Vec<Self> {
         let writer = |(number, shard)| Self {
             store,
             prefix: format!("{shard}/{name}/{number:03}/"),
-            dice: Dice::new(dice.next()),
+            rng: Rng::new(rng.next_u64()),
             next_key: 0,
             began: Instant::now(),
         };
@@ -79,7 +79,7 @@ impl<'a> Writer<'a> {
     /// Returns puts of new keys and the size of their values: from 1 KiB to 5 MiB in all, with
     /// values from 1 KiB to 256 KiB.
     pub(super) fn bulk(&mut self) -> (Vec<Change>, u64) {
-        let (count, len) = match self.dice.below(16) {
+        let (count, len) = match self.rng.below(16) {
             0 => (160, 32 << 10),
             1..=2 => (1, 1 << 10),
             3..=5 => (2, 256 << 10),
@@ -113,7 +113,7 @@ impl<'a> Writer<'a> {
     async fn queue(mut self, first_key: u64, items: u64) -> Result<(), Abort> {
         self.next_key = first_key;
         while self.next_key - first_key < items && self.has_time() {
-            let len = 16 + self.dice.index(200);
+            let len = 16 + self.rng.index(200);
             let puts = self.append(BATCH_KEYS, len, Ttl::None);
             self.store.write(Via::Load, &puts).await?;
             if self.next_key - first_key > QUEUE_DEPTH as u64 {
@@ -130,8 +130,8 @@ impl<'a> Writer<'a> {
     async fn churn(mut self, keys: u64) -> Result<(), Abort> {
         let mut changed = 0;
         while changed < 4 * keys && self.has_time() {
-            let count = [1, 1, 10, BATCH_KEYS][self.dice.index(4)];
-            let numbers: BTreeSet<u64> = (0..count).map(|_| self.dice.below(keys)).collect();
+            let count = [1, 1, 10, BATCH_KEYS][self.rng.index(4)];
+            let numbers: BTreeSet<u64> = (0..count).map(|_| self.rng.below(keys)).collect();
             let changes: Vec<_> = numbers.into_iter().map(|n| self.any_change(n)).collect();
             self.store.write(Via::Load, &changes).await?;
             changed += changes.len() as u64;
@@ -145,13 +145,13 @@ impl<'a> Writer<'a> {
     }
 
     fn any_change(&mut self, number: u64) -> Change {
-        let len_max = if self.dice.one_in(32) {
+        let len_max = if self.rng.one_in(32) {
             16 << 10
         } else {
             1 << 10
         };
-        let len = 16 + self.dice.index(len_max);
-        match self.dice.below(8) {
+        let len = 16 + self.rng.index(len_max);
+        match self.rng.below(8) {
             0..=1 => Change::delete(self.put(number, len, Ttl::None).key),
             2..=3 => self.put(number, len, Ttl::Short),
             4 => self.put(number, len, Ttl::Long),
@@ -164,12 +164,12 @@ impl<'a> Writer<'a> {
 pub(super) async fn queue(
     store: &Store<'_>,
     plan: &Plan,
-    dice: &mut Dice,
+    rng: &mut Rng,
     cycle: u64,
 ) -> Result<Measurement, Abort> {
     let items = plan.disk_bytes / DISK_BYTES_PER_ITEM / plan.writers;
     let first_key = cycle * (items + BATCH_KEYS as u64);
-    let writers = Writer::all(store, plan, dice, &SHARDS, "queue").into_iter();
+    let writers = Writer::all(store, plan, rng, &SHARDS, "queue").into_iter();
     try_join_all(writers.map(|writer| writer.queue(first_key, items))).await?;
     Ok(Measurement::None)
 }
@@ -209,10 +209,10 @@ async fn compare_scans(store: &Store<'_>) -> Result<(u64, u64), Abort> {
 pub(super) async fn churn(
     store: &Store<'_>,
     plan: &Plan,
-    dice: &mut Dice,
+    rng: &mut Rng,
 ) -> Result<Measurement, Abort> {
     let keys = plan.disk_bytes / DISK_BYTES_PER_KEY / plan.writers;
-    let writers = Writer::all(store, plan, dice, &SHARDS, "churn").into_iter();
+    let writers = Writer::all(store, plan, rng, &SHARDS, "churn").into_iter();
     try_join_all(writers.map(|writer| writer.churn(keys))).await?;
 
     tokio::time::sleep(SHORT_TTL).await;
@@ -240,9 +240,9 @@ pub(super) async fn churn(
 pub(super) async fn fill_delete(
     store: &Store<'_>,
     plan: &Plan,
-    dice: &mut Dice,
+    rng: &mut Rng,
 ) -> Result<Measurement, Abort> {
-    let writers = Writer::all(store, plan, dice, &SHARDS, "fill").into_iter();
+    let writers = Writer::all(store, plan, rng, &SHARDS, "fill").into_iter();
     let runs = writers.map(async |mut writer| {
         store.delete_prefix(&writer.prefix, |_| false).await?;
         writer.fill(plan.disk_bytes / 4 / plan.writers).await?;

@@ -39,7 +39,7 @@ pub use self::run::run;
 pub use self::summary::Summary;
 pub use self::verdict::{LOG_RETAINED_BYTES, Outcome};
 use super::disks::SmallDisk;
-use super::lab::{Lab, Member};
+use super::testbed::{Member, Testbed};
 
 catena_proto::named! {
     /// One kind of load.
@@ -93,7 +93,7 @@ pub struct Plan {
 #[derive(Debug)]
 pub struct Cluster<'a> {
     /// The cluster's processes.
-    pub lab: &'a Lab,
+    pub testbed: &'a Testbed,
     /// The data directory of each node.
     pub directories: BTreeMap<Member, PathBuf>,
     /// The file system under each data directory; empty if this machine cannot mount any.
@@ -103,8 +103,8 @@ pub struct Cluster<'a> {
 impl Cluster<'_> {
     /// Every process with its gRPC address.
     fn members(&self) -> Vec<(Member, String)> {
-        let addressed = |member| (member, self.lab.address(member).grpc.to_string());
-        self.lab.members().map(addressed).collect()
+        let addressed = |member| (member, self.testbed.address(member).grpc.to_string());
+        self.testbed.members().map(addressed).collect()
     }
 
     fn nodes(&self) -> Vec<Member> {

@@ -8,8 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
 use bytes::Bytes;
-
-use crate::sim::dice::Dice;
+use catena_proto::rng::Rng;
 
 /// Bytes that a row counts besides its key and value, as in the bound on disk use.
 const ROW_OVERHEAD_BYTES: u64 = 32;
@@ -26,11 +25,11 @@ pub(super) struct Value {
 
 impl Value {
     pub(super) fn to_bytes(self) -> Bytes {
-        let mut dice = Dice::new(self.stamp);
+        let mut rng = Rng::new(self.stamp);
         let mut bytes = Vec::with_capacity(self.len + STAMP_BYTES);
         bytes.extend_from_slice(&self.stamp.to_le_bytes());
         while bytes.len() < self.len {
-            bytes.extend_from_slice(&dice.next().to_le_bytes());
+            bytes.extend_from_slice(&rng.next_u64().to_le_bytes());
         }
         bytes.truncate(self.len);
         bytes.into()

@@ -39,7 +39,7 @@ impl Histograms {
 
     pub(super) fn percentiles(&self) -> ProbeLatencies {
         let of = |histogram: &Latencies| {
-            let at = |share| histogram.at(share).unwrap_or(0.0) as u64;
+            let at = |share| histogram.quantile(share).unwrap_or(0.0) as u64;
             Latency {
                 p50_us: at(0.5),
                 p99_us: at(0.99),

@@ -3,24 +3,25 @@
 use std::cell::{Cell, RefCell};
 use std::time::{Duration, Instant};
 
+use catena_proto::rng::Rng;
+
 use super::probes::{self, Histograms};
 use super::store::Store;
 use super::summary::{Summary, mib};
 use super::verdict::{Measurement, Observations, PhaseRecord, millis};
 use super::{Abort, Cluster, Phase, Plan, checkpoint, full_disk, load, usage};
-use crate::live::lab::Member;
-use crate::sim::dice::Dice;
+use crate::live::testbed::Member;
 
 /// The interval at which disk and memory use are sampled and exits are noticed.
 const SAMPLE_EVERY: Duration = Duration::from_millis(250);
 /// The time that a node has to shut down cleanly before it is killed.
 const SHUTDOWN_TIME_MAX: Duration = Duration::from_secs(30);
 
-/// Runs the plan. `asked_to_stop` ends it early, and `progress` gets a line for each step.
+/// Runs the plan. `stop_requested` ends it early, and `progress` gets a line for each step.
 pub async fn run(
     cluster: &Cluster<'_>,
     plan: &Plan,
-    asked_to_stop: impl Future<Output = ()>,
+    stop_requested: impl Future<Output = ()>,
     progress: &dyn Fn(&str),
 ) -> Summary {
     let began = Instant::now();
@@ -37,7 +38,7 @@ pub async fn run(
             store: &store,
             progress,
             began,
-            dice: Dice::new(plan.seed),
+            rng: Rng::new(plan.seed),
             histograms: Histograms::default(),
         };
         run.cycles().await?;
@@ -46,7 +47,7 @@ pub async fn run(
     let ended = tokio::select! {
         ended = Box::pin(work) => ended,
         ended = sample_until_exit(cluster, &observations) => ended,
-        () = asked_to_stop => Err(Abort::Harness("the run was stopped".into())),
+        () = stop_requested => Err(Abort::Harness("the run was stopped".into())),
     };
     let mut observations = observations.into_inner();
     match ended {
@@ -54,7 +55,7 @@ pub async fn run(
         Err(Abort::Stalled(why)) => observations.stall = Some(why),
         Err(Abort::Harness(why)) => observations.interruption = Some(why),
     }
-    for death in cluster.lab.deaths() {
+    for death in cluster.testbed.unexpected_exits() {
         let mut lines = death.last_words.lines();
         let last_line = lines.rfind(|line| !line.starts_with("help:"));
         let last_line = last_line.unwrap_or_default();
@@ -67,7 +68,7 @@ pub async fn run(
 /// Starts every node, and waits until chains of at least `replicas` members serve.
 async fn start_nodes(cluster: &Cluster<'_>, replicas: usize) -> Result<(), Abort> {
     for node in cluster.nodes() {
-        let started = cluster.lab.start_again(node).await;
+        let started = cluster.testbed.ensure_running(node).await;
         started.map_err(|why| Abort::Harness(why.to_string()))?;
     }
     checkpoint::complete_chains(cluster, replicas)
@@ -80,7 +81,7 @@ async fn sample_until_exit(
     cluster: &Cluster<'_>,
     observations: &RefCell<Observations>,
 ) -> Result<(), Abort> {
-    while cluster.lab.deaths().is_empty() {
+    while cluster.testbed.unexpected_exits().is_empty() {
         let usage = usage::largest(cluster).await?;
         let peak = observations.borrow().peak.max(usage);
         observations.borrow_mut().peak = peak;
@@ -95,7 +96,7 @@ struct Run<'a> {
     store: &'a Store<'a>,
     progress: &'a dyn Fn(&str),
     began: Instant,
-    dice: Dice,
+    rng: Rng,
     /// Of all phases so far.
     histograms: Histograms,
 }
@@ -129,14 +130,14 @@ impl Run<'_> {
         cycle: u64,
         name: String,
     ) -> Result<PhaseRecord, Abort> {
-        let (store, plan, dice) = (self.store, self.plan, &mut self.dice);
+        let (store, plan, rng) = (self.store, self.plan, &mut self.rng);
         let (began, done) = (Instant::now(), Cell::new(false));
         let load = async {
             let measurement: Result<Measurement, Abort> = match phase {
-                Phase::Queue => load::queue(store, plan, dice, cycle).await,
-                Phase::Churn => load::churn(store, plan, dice).await,
-                Phase::FillDelete => load::fill_delete(store, plan, dice).await,
-                _ => full_disk::run(self.cluster, store, plan, dice, phase).await,
+                Phase::Queue => load::queue(store, plan, rng, cycle).await,
+                Phase::Churn => load::churn(store, plan, rng).await,
+                Phase::FillDelete => load::fill_delete(store, plan, rng).await,
+                _ => full_disk::run(self.cluster, store, plan, rng, phase).await,
             };
             done.set(true);
             measurement
@@ -178,18 +179,18 @@ impl Run<'_> {
     /// Restarts all nodes after a kill and after a clean shutdown. The masters go first, so that no
     /// member is replaced and each replica has only what its own disk kept.
     async fn restarts(&self) -> Result<(), Abort> {
-        let (lab, nodes) = (self.cluster.lab, self.cluster.nodes());
-        let masters = lab.members().filter(|m| matches!(m, Member::Master(_)));
-        lab.retire(&masters.collect::<Vec<_>>()).await;
+        let (testbed, nodes) = (self.cluster.testbed, self.cluster.nodes());
+        let masters = testbed.members().filter(|m| matches!(m, Member::Master(_)));
+        testbed.retire(&masters.collect::<Vec<_>>()).await;
 
         self.report("killing all nodes");
-        lab.kill_all(&nodes).await;
+        testbed.kill_all(&nodes).await;
         self.start_and_check("a kill of all nodes").await?;
 
         self.report("shutting down all nodes");
         let leaving = nodes
             .iter()
-            .map(|n| lab.ask_to_leave(*n, SHUTDOWN_TIME_MAX));
+            .map(|n| testbed.terminate(*n, SHUTDOWN_TIME_MAX));
         futures::future::join_all(leaving).await;
         self.start_and_check("a shutdown of all nodes").await
     }

@@ -75,7 +75,7 @@ impl<'a> Store<'a> {
     ) -> Result<Self, Abort> {
         let connect = async || {
             let nodes = cluster.nodes().into_iter();
-            let endpoints = nodes.map(|node| cluster.lab.address(node).grpc.to_string());
+            let endpoints = nodes.map(|node| cluster.testbed.address(node).grpc.to_string());
             let options = Options {
                 timeout: ATTEMPT_TIMEOUT,
                 ..Options::default()

@@ -19,7 +19,7 @@ impl Usage {
 /// Returns the largest use of any node. Memory is the peak since the node's start.
 pub(super) async fn largest(cluster: &Cluster<'_>) -> Result<Usage, Abort> {
     let nodes = cluster.directories.iter();
-    let nodes = nodes.map(|(node, directory)| (cluster.lab.pid(*node), directory.clone()));
+    let nodes = nodes.map(|(node, directory)| (cluster.testbed.pid(*node), directory.clone()));
     let nodes: Vec<_> = nodes.collect();
     let measured = tokio::task::spawn_blocking(move || {
         let usages = nodes.into_iter().map(|(pid, directory)| Usage {

@@ -10,7 +10,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::sim::dice::Dice;
+use catena_proto::rng::Rng;
 
 /// What a disk writes at once.
 pub(super) const SECTOR_BYTES: usize = 512;
@@ -204,11 +204,11 @@ impl Contents {
     }
 
     /// The power is cut. Of each sector that was not saved, `keeps` is asked whether it had reached the disk.
-    pub(super) fn cut_power(&mut self, dice: &mut Dice, keeps: &mut dyn FnMut(&mut Dice) -> bool) {
+    pub(super) fn cut_power(&mut self, rng: &mut Rng, keeps: &mut dyn FnMut(&mut Rng) -> bool) {
         let mut len = self.saved_len;
         let mut whole_from = u64::MAX;
         if let Some(cut_to) = self.cut_to {
-            if keeps(dice) {
+            if keeps(rng) {
                 len = cut_to;
                 self.free_on_disk(cut_to);
             } else {
@@ -218,17 +218,17 @@ impl Contents {
         }
         if self.len > len && whole_from == u64::MAX {
             // A file grows as its blocks arrive.
-            len = match dice.below(3) {
+            len = match rng.below(3) {
                 0 => len,
                 1 => self.len,
-                _ => len + dice.below(self.len - len),
+                _ => len + rng.below(self.len - len),
             };
         }
         for (no, unsaved) in std::mem::take(&mut self.unsaved) {
             let now = self.blocks.entry(no).or_default();
             for sector in 0..8 {
                 let bit = 1 << sector;
-                let reached = unsaved.dirty & bit != 0 && no < whole_from && keeps(dice);
+                let reached = unsaved.dirty & bit != 0 && no < whole_from && keeps(rng);
                 if (unsaved.dirty | unsaved.lost) & bit != 0 && !reached {
                     copy_sector(
                         sector,
@@ -260,7 +260,7 @@ mod tests {
 
     fn cut(file: &Contents, seed: u64, keeps: bool) -> Vec<u8> {
         let mut file = file.clone();
-        file.cut_power(&mut Dice::new(seed), &mut |_| keeps);
+        file.cut_power(&mut Rng::new(seed), &mut |_| keeps);
         file.read(0, usize::MAX >> 1)
     }
 
@@ -272,7 +272,7 @@ mod tests {
         let mut torn = 0;
         for seed in 0..50 {
             let mut copy = file.clone();
-            copy.cut_power(&mut Dice::new(seed), &mut |dice| dice.one_in(2));
+            copy.cut_power(&mut Rng::new(seed), &mut |rng| rng.one_in(2));
             let left = copy.read(0, 5000);
             assert_eq!(left.len(), 3000);
             assert!(left[..100].iter().chain(&left[2100..]).all(|b| *b == 1));

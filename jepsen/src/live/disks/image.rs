@@ -3,9 +3,10 @@
 use std::io;
 use std::path::Path;
 
+use catena_proto::rng::Rng;
+
 use super::FaultyDisk;
 use super::tree::Tree;
-use crate::sim::dice::Dice;
 
 /// A disk at one moment: its durable contents and its unsynced changes. It has no capacity limit.
 #[derive(Clone, Debug)]
@@ -24,7 +25,7 @@ impl DiskImage {
     /// # Errors
     /// The mount fails.
     pub fn mount_after_kill(self, dir: &Path, seed: u64) -> io::Result<FaultyDisk> {
-        FaultyDisk::mount_tree(dir, self.0, Dice::new(seed))
+        FaultyDisk::mount_tree(dir, self.0, Rng::new(seed))
     }
 
     /// Mounts what a power cut leaves. The seed decides which unsynced changes survive.
@@ -32,16 +33,16 @@ impl DiskImage {
     /// # Errors
     /// The mount fails.
     pub fn mount_after_cut(mut self, dir: &Path, seed: u64) -> io::Result<FaultyDisk> {
-        let mut dice = Dice::new(seed);
-        self.0.cut_power(&mut dice);
-        FaultyDisk::mount_tree(dir, self.0, dice)
+        let mut rng = Rng::new(seed);
+        self.0.cut_power(&mut rng);
+        FaultyDisk::mount_tree(dir, self.0, rng)
     }
 }
 
 /// Reservoir sampling of one image from a sequence of moments whose length is not known.
 #[derive(Debug)]
 pub(super) struct Sampler {
-    dice: Dice,
+    rng: Rng,
     offered: u64,
     image: Option<DiskImage>,
 }
@@ -49,7 +50,7 @@ pub(super) struct Sampler {
 impl Sampler {
     pub(super) const fn new(seed: u64) -> Self {
         Self {
-            dice: Dice::new(seed),
+            rng: Rng::new(seed),
             offered: 0,
             image: None,
         }
@@ -57,7 +58,7 @@ impl Sampler {
 
     pub(super) fn offer(&mut self, tree: &Tree) {
         self.offered += 1;
-        if self.dice.one_in(self.offered) {
+        if self.rng.one_in(self.offered) {
             self.image = Some(DiskImage::of(tree));
         }
     }

@@ -11,14 +11,14 @@
 //! | `slow` | real disks that are slow for some processes |
 //! | `damage` | what happens to folders of stopped nodes |
 
-mod calls;
 mod contents;
-pub mod damage;
-mod gate;
+pub mod corruption;
+mod fuse;
 mod image;
+mod injector;
+mod mount_guard;
 mod slow;
 mod small;
-mod sweeper;
 mod tree;
 
 use std::fmt;
@@ -27,36 +27,39 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use catena_proto::rng::Rng;
 use fuser::{BackgroundSession, Config, MountOption, Session};
 use parking_lot::Mutex;
 
-use self::calls::Calls;
-use self::gate::Gate;
-pub use self::gate::{DiskFault, DiskFaultError, ROOM_LEFT_BYTES};
+use self::fuse::FuseAdapter;
 pub use self::image::DiskImage;
 use self::image::Sampler;
+use self::injector::Injector;
+pub use self::injector::{DiskFault, DiskFaultError, ROOM_LEFT_BYTES};
+use self::mount_guard::MountGuard;
 pub use self::slow::SlowDisk;
 pub use self::small::SmallDisk;
-use self::sweeper::Sweeper;
 use self::tree::Tree;
-use crate::sim::dice::Dice;
+
+#[doc(hidden)]
+pub use crate::compat::harness::damage;
 
 /// A disk in memory, mounted on a folder, that fails when it is told to. It goes with this handle, and with the process.
 ///
 /// Whoever works on the folder waits when the disk hangs: never touch it from the thread that has to heal it.
 pub struct FaultyDisk {
-    folder: PathBuf,
-    gate: Arc<Gate>,
-    dice: Mutex<Dice>,
+    dir: PathBuf,
+    gate: Arc<Injector>,
+    rng: Mutex<Rng>,
     /// Dropped before the sweeper: it unmounts.
     session: Option<BackgroundSession>,
-    _sweeper: Sweeper,
+    _guard: MountGuard,
 }
 
 impl fmt::Debug for FaultyDisk {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("FaultyDisk")
-            .field("folder", &self.folder)
+            .field("folder", &self.dir)
             .finish_non_exhaustive()
     }
 }
@@ -85,33 +88,33 @@ impl FaultyDisk {
     ///
     /// # Errors
     /// The system refuses: see [`FaultyDisk::available`].
-    pub fn mount(folder: &Path, seed: u64) -> io::Result<Self> {
-        Self::mount_tree(folder, Tree::new(), Dice::new(seed))
+    pub fn mount(dir: &Path, seed: u64) -> io::Result<Self> {
+        Self::mount_tree(dir, Tree::new(), Rng::new(seed))
     }
 
-    fn mount_tree(folder: &Path, tree: Tree, dice: Dice) -> io::Result<Self> {
-        let gate = Gate::new(tree);
-        let sweeper = Sweeper::watch(folder)?;
+    fn mount_tree(dir: &Path, tree: Tree, rng: Rng) -> io::Result<Self> {
+        let gate = Injector::new(tree);
+        let sweeper = MountGuard::watch(dir)?;
         let mut config = Config::default();
         config.mount_options = vec![
             MountOption::FSName("catena-faulty".into()),
             MountOption::DefaultPermissions,
             MountOption::NoAtime,
         ];
-        let session = Session::new(Calls(Arc::clone(&gate)), folder, &config)?;
+        let session = Session::new(FuseAdapter(Arc::clone(&gate)), dir, &config)?;
         Ok(Self {
-            folder: folder.to_owned(),
+            dir: dir.to_owned(),
             gate,
-            dice: Mutex::new(dice),
+            rng: Mutex::new(rng),
             session: Some(session.spawn()?),
-            _sweeper: sweeper,
+            _guard: sweeper,
         })
     }
 
     /// Where it is mounted.
     #[must_use]
-    pub fn folder(&self) -> &Path {
-        &self.folder
+    pub fn mount_point(&self) -> &Path {
+        &self.dir
     }
 
     /// From now on the disk has this fault, and no other. Calls that wait and need not any more go on.
@@ -125,18 +128,18 @@ impl FaultyDisk {
     }
 
     /// All that was written so far is on the disk, as after `sync`.
-    pub fn settle(&self) {
+    pub fn sync_all(&self) {
         self.gate.with(|disk| disk.tree.save_all());
     }
 
     /// How many calls wait for the disk.
     #[must_use]
-    pub fn waiting(&self) -> usize {
+    pub fn blocked_calls(&self) -> usize {
         self.gate.waiting()
     }
 
     /// Lets the calls fail that wait: a process that was killed meanwhile can end then, and not before.
-    pub fn abandon(&self) {
+    pub fn fail_blocked_calls(&self) {
         self.gate.abandon();
     }
 
@@ -145,8 +148,8 @@ impl FaultyDisk {
     /// stays closed for good. Kill the processes first: they should not see it.
     pub fn cut_power(&self) {
         self.gate.power(false);
-        let dice = &mut self.dice.lock();
-        self.gate.with(|disk| disk.tree.cut_power(dice));
+        let rng = &mut self.rng.lock();
+        self.gate.with(|disk| disk.tree.cut_power(rng));
     }
 
     /// The power is back. Faults are as they were.
@@ -158,8 +161,8 @@ impl FaultyDisk {
     ///
     /// # Errors
     /// The system refuses.
-    pub fn copy_after_cut(&self, folder: &Path, seed: u64) -> io::Result<Self> {
-        self.image().mount_after_cut(folder, seed)
+    pub fn copy_after_cut(&self, dir: &Path, seed: u64) -> io::Result<Self> {
+        self.image().mount_after_cut(dir, seed)
     }
 
     /// Lets the kernel cache names and attributes, which saves most calls. The cache would hide a

@@ -33,8 +33,8 @@ fn mounted() -> io::Result<PathBuf> {
 }
 
 /// The whole disk under a folder, as `major:minor`: a partition cannot be throttled.
-fn disk_under(folder: &Path) -> io::Result<String> {
-    let device = stat(folder)?.st_dev;
+fn disk_under(dir: &Path) -> io::Result<String> {
+    let device = stat(dir)?.st_dev;
     let number = format!("{}:{}", major(device), minor(device));
     let block = PathBuf::from("/sys/dev/block").join(&number);
     match fs::read_to_string(block.join("partition")) {
@@ -42,18 +42,18 @@ fn disk_under(folder: &Path) -> io::Result<String> {
         Err(_) if block.exists() => Ok(number),
         Err(_) => Err(io::Error::other(format!(
             "{} is on no disk that can be throttled",
-            folder.display()
+            dir.display()
         ))),
     }
 }
 
 impl SlowDisk {
-    /// Makes a group that reads and writes the disk under `folder` with so many bytes a second.
+    /// Makes a group that reads and writes the disk under `dir` with so many bytes a second.
     ///
     /// # Errors
     /// The kernel has no such throttle, the folder is on no disk, or this is not root.
-    pub fn new(folder: &Path, bytes_per_s: u64) -> io::Result<Self> {
-        let disk = disk_under(folder)?;
+    pub fn new(dir: &Path, bytes_per_s: u64) -> io::Result<Self> {
+        let disk = disk_under(dir)?;
         let mounted = mounted()?;
         for old in fs::read_dir(&mounted)?.flatten() {
             if old.file_name().to_string_lossy().starts_with(PREFIX) {
@@ -77,7 +77,7 @@ impl SlowDisk {
     ///
     /// # Errors
     /// The process is gone.
-    pub fn slow(&self, pid: u32) -> io::Result<()> {
+    pub fn add_process(&self, pid: u32) -> io::Result<()> {
         fs::write(self.group.join("cgroup.procs"), pid.to_string())
     }
 

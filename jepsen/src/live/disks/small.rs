@@ -6,13 +6,13 @@ use std::path::{Path, PathBuf};
 
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 
-use super::sweeper::Sweeper;
+use super::mount_guard::MountGuard;
 
 /// A small file system on a folder; it goes with this handle, and with the process.
 #[derive(Debug)]
 pub struct SmallDisk {
-    folder: PathBuf,
-    _sweeper: Sweeper,
+    dir: PathBuf,
+    _guard: MountGuard,
 }
 
 impl SmallDisk {
@@ -20,13 +20,13 @@ impl SmallDisk {
     ///
     /// # Errors
     /// Only root may mount.
-    pub fn mount(folder: &Path, bytes: u64) -> io::Result<Self> {
-        let sweeper = Sweeper::watch(folder)?;
+    pub fn mount(dir: &Path, bytes: u64) -> io::Result<Self> {
+        let sweeper = MountGuard::watch(dir)?;
         let size = CString::new(format!("size={bytes}")).map_err(io::Error::other)?;
-        mount("catena-small", folder, "tmpfs", MountFlags::NOATIME, &*size)?;
+        mount("catena-small", dir, "tmpfs", MountFlags::NOATIME, &*size)?;
         Ok(Self {
-            folder: folder.to_owned(),
-            _sweeper: sweeper,
+            dir: dir.to_owned(),
+            _guard: sweeper,
         })
     }
 
@@ -36,7 +36,7 @@ impl SmallDisk {
     /// The kernel refuses a size below what is stored.
     pub fn resize(&self, bytes: u64) -> io::Result<()> {
         let size = CString::new(format!("size={bytes}")).map_err(io::Error::other)?;
-        rustix::mount::mount_remount(&self.folder, MountFlags::NOATIME, &*size)?;
+        rustix::mount::mount_remount(&self.dir, MountFlags::NOATIME, &*size)?;
         Ok(())
     }
 }
@@ -44,6 +44,6 @@ impl SmallDisk {
 impl Drop for SmallDisk {
     fn drop(&mut self) {
         // Processes that still use it keep it for themselves.
-        let _ = unmount(&self.folder, UnmountFlags::DETACH);
+        let _ = unmount(&self.dir, UnmountFlags::DETACH);
     }
 }

@@ -10,8 +10,9 @@ use std::ffi::{OsStr, OsString};
 use std::path::PathBuf;
 use std::time::SystemTime;
 
+use catena_proto::rng::Rng;
+
 use super::contents::Contents;
-use crate::sim::dice::Dice;
 
 /// A file or folder, whatever its names.
 pub(super) type Ino = u64;
@@ -73,17 +74,17 @@ pub(super) struct Tree {
 }
 
 fn apply(names: &mut BTreeMap<Ino, Names>, change: Change) {
-    for (folder, name, ino) in change {
-        let folder = names.entry(folder).or_default();
+    for (dir, name, ino) in change {
+        let dir = names.entry(dir).or_default();
         match ino {
-            Some(ino) => folder.insert(name, ino),
-            None => folder.remove(&name),
+            Some(ino) => dir.insert(name, ino),
+            None => dir.remove(&name),
         };
     }
 }
 
 fn touches(change: &Change, folders: &BTreeSet<Ino>) -> bool {
-    change.iter().any(|(folder, ..)| folders.contains(folder))
+    change.iter().any(|(dir, ..)| folders.contains(dir))
 }
 
 impl Tree {
@@ -120,8 +121,8 @@ impl Tree {
         }
     }
 
-    pub(super) fn find(&self, folder: Ino, name: &OsStr) -> Result<Ino, Refused> {
-        let names = self.names.get(&folder).ok_or(Refused::NotAFolder)?;
+    pub(super) fn find(&self, dir: Ino, name: &OsStr) -> Result<Ino, Refused> {
+        let names = self.names.get(&dir).ok_or(Refused::NotAFolder)?;
         names.get(name).copied().ok_or(Refused::NotFound)
     }
 
@@ -131,8 +132,8 @@ impl Tree {
     }
 
     /// Makes something new with a name.
-    pub(super) fn make(&mut self, folder: Ino, name: &OsStr, node: Node) -> Result<Ino, Refused> {
-        match self.find(folder, name) {
+    pub(super) fn make(&mut self, dir: Ino, name: &OsStr, node: Node) -> Result<Ino, Refused> {
+        match self.find(dir, name) {
             Err(Refused::NotFound) => {}
             Ok(_) => return Err(Refused::Exists),
             Err(why) => return Err(why),
@@ -144,15 +145,15 @@ impl Tree {
             self.saved.insert(ino, Names::new());
         }
         self.nodes.insert(ino, node);
-        self.change(vec![(folder, name.to_owned(), Some(ino))]);
+        self.change(vec![(dir, name.to_owned(), Some(ino))]);
         Ok(ino)
     }
 
     /// Gives a file one more name.
-    pub(super) fn link(&mut self, ino: Ino, folder: Ino, name: &OsStr) -> Result<(), Refused> {
+    pub(super) fn link(&mut self, ino: Ino, dir: Ino, name: &OsStr) -> Result<(), Refused> {
         self.file(ino)?;
-        match self.find(folder, name) {
-            Err(Refused::NotFound) => self.change(vec![(folder, name.to_owned(), Some(ino))]),
+        match self.find(dir, name) {
+            Err(Refused::NotFound) => self.change(vec![(dir, name.to_owned(), Some(ino))]),
             Ok(_) => return Err(Refused::Exists),
             Err(why) => return Err(why),
         }
@@ -160,20 +161,15 @@ impl Tree {
     }
 
     /// Takes a name away: of a folder that is empty, or of anything else.
-    pub(super) fn remove(
-        &mut self,
-        folder: Ino,
-        name: &OsStr,
-        a_folder: bool,
-    ) -> Result<(), Refused> {
-        let ino = self.find(folder, name)?;
+    pub(super) fn remove(&mut self, dir: Ino, name: &OsStr, a_folder: bool) -> Result<(), Refused> {
+        let ino = self.find(dir, name)?;
         match (self.names.get(&ino), a_folder) {
             (Some(names), true) if !names.is_empty() => return Err(Refused::NotEmpty),
             (Some(_), false) => return Err(Refused::IsAFolder),
             (None, true) => return Err(Refused::NotAFolder),
             _ => {}
         }
-        self.change(vec![(folder, name.to_owned(), None)]);
+        self.change(vec![(dir, name.to_owned(), None)]);
         self.tidy();
         Ok(())
     }
@@ -278,12 +274,12 @@ impl Tree {
     }
 
     /// Saves the names of a folder, and what they hang on: a file that was moved in from another folder has left that one.
-    pub(super) fn save_names(&mut self, folder: Ino) {
-        let mut folders = BTreeSet::from([folder]);
+    pub(super) fn save_names(&mut self, dir: Ino) {
+        let mut folders = BTreeSet::from([dir]);
         let (mut saved, mut left) = (Vec::new(), Vec::new());
         for change in std::mem::take(&mut self.unsaved).into_iter().rev() {
             if touches(&change, &folders) {
-                folders.extend(change.iter().map(|(folder, ..)| *folder));
+                folders.extend(change.iter().map(|(dir, ..)| *dir));
                 saved.push(change);
             } else {
                 left.push(change);
@@ -326,16 +322,16 @@ impl Tree {
     }
 
     /// The power is cut: what was not saved is gone, or not, as the dice fall.
-    pub(super) fn cut_power(&mut self, dice: &mut Dice) {
+    pub(super) fn cut_power(&mut self, rng: &mut Rng) {
         // From "nothing had reached the disk" to "all of it had".
-        let share = [0, 1, 8, 15, 16][dice.index(5)];
-        let mut keeps = move |dice: &mut Dice| dice.below(16) < share;
-        let one_order = dice.one_in(2);
+        let share = [0, 1, 8, 15, 16][rng.index(5)];
+        let mut keeps = move |rng: &mut Rng| rng.below(16) < share;
+        let one_order = rng.one_in(2);
         let mut behind = BTreeSet::new();
         for change in std::mem::take(&mut self.unsaved) {
             let blocked = touches(&change, &behind) || (one_order && !behind.is_empty());
-            if blocked || !keeps(dice) {
-                behind.extend(change.iter().map(|(folder, ..)| *folder));
+            if blocked || !keeps(rng) {
+                behind.extend(change.iter().map(|(dir, ..)| *dir));
             } else {
                 apply(&mut self.saved, change);
             }
@@ -354,7 +350,7 @@ impl Tree {
         self.nodes.retain(|ino, _| reached.contains(ino));
         for node in self.nodes.values_mut() {
             if let Kind::File(contents) = &mut node.kind {
-                contents.cut_power(dice, &mut keeps);
+                contents.cut_power(rng, &mut keeps);
             }
         }
     }
@@ -391,7 +387,7 @@ mod tests {
         };
         let cut = |seed| {
             let mut tree = tree.clone();
-            tree.cut_power(&mut Dice::new(seed));
+            tree.cut_power(&mut Rng::new(seed));
             names(&tree)
         };
         (0..200).map(cut).collect()
@@ -442,7 +438,7 @@ mod tests {
         tree.save_names(ROOT);
         assert!(tree.node(ino).is_ok() && tree.is_open(handle));
         let mut cut = tree.clone();
-        cut.cut_power(&mut Dice::new(1));
+        cut.cut_power(&mut Rng::new(1));
         assert!(cut.node(ino).is_err() && !cut.is_open(handle));
         tree.close(handle);
         assert!(tree.node(ino).is_err());

@@ -14,8 +14,8 @@ pub(super) const USES_MAX: u32 = 150;
 /// Appends and reads until the chapter ends.
 pub(super) async fn run(mut worker: Worker, keys: Arc<Keys>) {
     while worker.goes_on().await {
-        let key = keys.draw(&mut worker.dice);
-        let op = if worker.dice.below(10) < 4 {
+        let key = keys.draw(&mut worker.rng);
+        let op = if worker.rng.below(10) < 4 {
             Op::Get
         } else {
             let mut item = worker.fresh_value().to_vec();

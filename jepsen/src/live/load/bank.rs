@@ -17,7 +17,7 @@ use super::worker::{Worker, condition};
 use crate::check::history::BatchOutcome;
 use crate::check::json_batch::{batch_end_line, batch_invoke_line};
 use crate::check::operation::{Expect, Op, Outcome, Response};
-use crate::live::timeline::Done;
+use crate::live::timeline::OpOutcome;
 
 /// Banks that are open at a time.
 pub(super) const SLOTS: u32 = 2;
@@ -40,13 +40,13 @@ fn account_of(bank: &Bytes, account: &str) -> Bytes {
 /// Moves money and looks at all accounts until the chapter ends.
 pub(super) async fn run(mut worker: Worker, banks: Arc<Keys>) {
     while worker.goes_on().await {
-        let bank = banks.draw(&mut worker.dice);
-        if worker.dice.one_in(4) {
+        let bank = banks.draw(&mut worker.rng);
+        if worker.rng.one_in(4) {
             let range = ScanRange::prefix([&bank[..], b"/"].concat());
             let began = Instant::now();
             let done = scan(&mut worker, range).await;
             let took = began.elapsed();
-            worker.circle().timeline.operation(true, done, took);
+            worker.circle().timeline.record_operation(true, done, took);
         } else {
             transfer(&mut worker, &bank).await;
         }
@@ -55,17 +55,17 @@ pub(super) async fn run(mut worker: Worker, banks: Arc<Keys>) {
 
 /// Moves an amount from one account to another, or opens the bank.
 async fn transfer(worker: &mut Worker, bank: &Bytes) {
-    let from = worker.dice.index(ACCOUNTS.len());
-    let to = (from + 1 + worker.dice.index(ACCOUNTS.len() - 1)) % ACCOUNTS.len();
+    let from = worker.rng.index(ACCOUNTS.len());
+    let to = (from + 1 + worker.rng.index(ACCOUNTS.len() - 1)) % ACCOUNTS.len();
     let [from, to] = [from, to].map(|at| account_of(bank, ACCOUNTS[at]));
-    let by = 1 + i64::try_from(worker.dice.below(20)).unwrap_or(0);
+    let by = 1 + i64::try_from(worker.rng.below(20)).unwrap_or(0);
     let read = worker.ask(from.clone(), Op::Get).await;
     let Outcome::Ok(Response::Read { value, version }) = read else {
         return;
     };
     let held = value.and_then(|value| std::str::from_utf8(&value).ok()?.parse::<i64>().ok());
     let changes = match (held, version) {
-        (Some(held), Some(version)) if worker.dice.one_in(2) => vec![
+        (Some(held), Some(version)) if worker.rng.one_in(2) => vec![
             (from, put(Expect::Version(version), held - by)),
             (to, Op::Incr { by }),
         ],
@@ -122,15 +122,17 @@ async fn batch(worker: &mut Worker, changes: &[(Bytes, Op)]) {
     let line = batch_end_line(worker.process, end, why.as_deref(), now);
     circle.recorder.line(&line);
     let done = match end {
-        BatchOutcome::Written(_) | BatchOutcome::Mismatch(..) => Done::Ok,
-        BatchOutcome::Failed => Done::Failed,
+        BatchOutcome::Written(_) | BatchOutcome::Mismatch(..) => OpOutcome::Ok,
+        BatchOutcome::Failed => OpOutcome::Failed,
         BatchOutcome::Unknown => {
             let keys = changes.iter().map(|(key, _)| key.clone());
             circle.uncertain.lock().extend(keys);
-            Done::Unknown
+            OpOutcome::Unknown
         }
     };
-    circle.timeline.operation(false, done, began.elapsed());
+    circle
+        .timeline
+        .record_operation(false, done, began.elapsed());
 }
 
 /// The changes as the SDK takes them.

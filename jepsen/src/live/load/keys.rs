@@ -6,9 +6,8 @@
 //! fresh one takes its place.
 
 use bytes::Bytes;
+use catena_proto::rng::Rng;
 use parking_lot::Mutex;
-
-use crate::sim::dice::Dice;
 
 /// The keys of one workload in one chapter.
 #[derive(Debug)]
@@ -39,10 +38,10 @@ impl Keys {
     }
 
     /// One of the keys in use.
-    pub(super) fn draw(&self, dice: &mut Dice) -> Bytes {
+    pub(super) fn draw(&self, rng: &mut Rng) -> Bytes {
         let mut state = self.state.lock();
         let State { slots, made } = &mut *state;
-        let at = dice.index(slots.len());
+        let at = rng.index(slots.len());
         let Some((number, uses)) = slots.get_mut(at) else {
             return self.key(0);
         };
@@ -80,10 +79,10 @@ mod tests {
     #[test]
     fn a_key_is_retired_when_it_was_used_often_enough() {
         let keys = Keys::new("k/".into(), 3, 10);
-        let mut dice = Dice::new(1);
+        let mut rng = Rng::new(1);
         let mut uses: BTreeMap<Bytes, u32> = BTreeMap::new();
         for _ in 0..500 {
-            *uses.entry(keys.draw(&mut dice)).or_default() += 1;
+            *uses.entry(keys.draw(&mut rng)).or_default() += 1;
         }
         assert!(uses.values().all(|uses| *uses <= 10), "{uses:?}");
         let all = keys.all();

@@ -17,7 +17,7 @@ const KEYS_MAX: usize = 1_000_000;
 #[derive(Debug, Default)]
 pub struct Ledger {
     held: BTreeMap<Bytes, Held>,
-    forgotten: u64,
+    evicted: u64,
 }
 
 /// What a key held when its chapter ended.
@@ -43,7 +43,7 @@ impl Ledger {
             let oldest = self.held.values().map(|held| held.chapter).min();
             let before = self.held.len();
             self.held.retain(|_, held| Some(held.chapter) != oldest);
-            self.forgotten += (before - self.held.len()) as u64;
+            self.evicted += (before - self.held.len()) as u64;
         }
     }
 
@@ -55,13 +55,13 @@ impl Ledger {
 
     /// How many it had to forget.
     #[must_use]
-    pub const fn forgotten(&self) -> u64 {
-        self.forgotten
+    pub const fn evicted(&self) -> u64 {
+        self.evicted
     }
 
     /// What is wrong with the keys and versions found, in words.
     #[must_use]
-    pub fn wrongs(&self, found: &BTreeMap<Bytes, Seq>) -> Vec<String> {
+    pub fn violations(&self, found: &BTreeMap<Bytes, Seq>) -> Vec<String> {
         let wrong = |(key, held): (&Bytes, &Held)| {
             let now = found.get(key).copied();
             let is_right = if held.is_certain {
@@ -108,14 +108,14 @@ mod tests {
                 |(key, version): &(&'static str, u64)| (Bytes::from(*key), Seq::new(*version));
             pairs.iter().map(pair).collect()
         };
-        assert!(ledger.wrongs(&found(&good)).is_empty());
+        assert!(ledger.violations(&found(&good)).is_empty());
         for bad in [
             vec![("late", 9)],
             vec![("kept", 6), ("late", 9)],
             vec![("kept", 5), ("late", 6)],
             vec![("kept", 5), ("late", 9), ("gone", 3)],
         ] {
-            assert_eq!(ledger.wrongs(&found(&bad)).len(), 1, "{bad:?}");
+            assert_eq!(ledger.violations(&found(&bad)).len(), 1, "{bad:?}");
         }
     }
 }

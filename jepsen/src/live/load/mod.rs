@@ -15,19 +15,22 @@
 
 mod append;
 mod bank;
-pub mod chapter;
 mod counter;
 mod keys;
 pub mod ledger;
 mod recorder;
 mod register;
 mod scan;
+pub mod segment;
 mod ttl;
 mod watch;
 mod worker;
 
 use std::fmt;
 use std::str::FromStr;
+
+#[doc(hidden)]
+pub use crate::compat::harness::chapter;
 
 /// What a group of clients does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

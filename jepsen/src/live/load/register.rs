@@ -21,8 +21,8 @@ type Seen = Option<(Bytes, Option<Bytes>, Option<Seq>)>;
 pub(super) async fn run(mut worker: Worker, keys: Arc<Keys>) {
     let mut seen: Seen = None;
     while worker.goes_on().await {
-        let key = keys.draw(&mut worker.dice);
-        let op = match worker.dice.below(20) {
+        let key = keys.draw(&mut worker.rng);
+        let op = match worker.rng.below(20) {
             0..9 => Op::Get,
             9..15 => Op::Put {
                 value: worker.fresh_value(),
@@ -42,7 +42,7 @@ pub(super) async fn run(mut worker: Worker, keys: Arc<Keys>) {
 /// Mostly a condition that held a moment ago, so that swaps succeed and fail in turn.
 fn condition(worker: &mut Worker, key: &Bytes, seen: &Seen) -> Expect {
     match seen {
-        Some((of, Some(value), Some(version))) if of == key => match worker.dice.one_in(2) {
+        Some((of, Some(value), Some(version))) if of == key => match worker.rng.one_in(2) {
             true => Expect::Value(value.clone()),
             false => Expect::Version(*version),
         },

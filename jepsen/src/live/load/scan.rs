@@ -11,7 +11,7 @@ use super::worker::Worker;
 use crate::check::json_scan::{scan_end_line, scan_invoke_line};
 use crate::check::operation::Op;
 use crate::check::scan::{Row, Scan};
-use crate::live::timeline::Done;
+use crate::live::timeline::OpOutcome;
 
 /// Keys that are there at a time.
 pub(super) const SLOTS: u32 = 8;
@@ -25,14 +25,14 @@ pub(super) const USES_MAX: u32 = 400;
 )]
 pub(super) async fn run(mut worker: Worker, keys: Arc<Keys>) {
     while worker.goes_on().await {
-        match worker.dice.below(10) {
+        match worker.rng.below(10) {
             0..6 => {
-                let key = keys.draw(&mut worker.dice);
+                let key = keys.draw(&mut worker.rng);
                 let value = worker.fresh_value();
                 worker.ask(key, Op::Put { value }).await;
             }
             6..8 => {
-                let key = keys.draw(&mut worker.dice);
+                let key = keys.draw(&mut worker.rng);
                 worker.ask(key, Op::Delete).await;
             }
             _ => {
@@ -40,7 +40,7 @@ pub(super) async fn run(mut worker: Worker, keys: Arc<Keys>) {
                 let began = Instant::now();
                 let done = scan(&mut worker, range).await;
                 let took = began.elapsed();
-                worker.circle().timeline.operation(true, done, took);
+                worker.circle().timeline.record_operation(true, done, took);
             }
         }
     }
@@ -49,22 +49,22 @@ pub(super) async fn run(mut worker: Worker, keys: Arc<Keys>) {
 /// All of the chapter's keys, or those from one of them on; from either end; sometimes the first few only.
 fn range(worker: &mut Worker, keys: &Keys) -> ScanRange {
     let mut range = ScanRange::prefix(keys.prefix().to_owned());
-    if worker.dice.one_in(3) {
-        range.start = keys.draw(&mut worker.dice);
+    if worker.rng.one_in(3) {
+        range.start = keys.draw(&mut worker.rng);
     }
-    if worker.dice.one_in(4) {
-        range = range.limited(1 + worker.dice.below(4));
+    if worker.rng.one_in(4) {
+        range = range.limited(1 + worker.rng.below(4));
     }
-    if worker.dice.one_in(3) {
+    if worker.rng.one_in(3) {
         range = range.reversed();
     }
     range
 }
 
 /// Scans a range and records it.
-pub(super) async fn scan(worker: &mut Worker, range: ScanRange) -> Done {
+pub(super) async fn scan(worker: &mut Worker, range: ScanRange) -> OpOutcome {
     let Some(client) = worker.client().await else {
-        return Done::Failed;
+        return OpOutcome::Failed;
     };
     let asked = Scan {
         from: range.start.clone(),
@@ -77,8 +77,8 @@ pub(super) async fn scan(worker: &mut Worker, range: ScanRange) -> Done {
     recorder.line(&call);
     let read = read(&client, range).await;
     let (done, pages) = match read {
-        Ok(pages) => (Done::Ok, Some(pages)),
-        Err(_) => (Done::Failed, None),
+        Ok(pages) => (OpOutcome::Ok, Some(pages)),
+        Err(_) => (OpOutcome::Failed, None),
     };
     let end = scan_end_line(worker.process, pages.as_deref(), Some(recorder.now_ns()));
     recorder.line(&end);

@@ -18,11 +18,11 @@ pub(super) const USES_MAX: u32 = 200;
 /// Writes for a while or for ever, deletes and reads until the chapter ends.
 pub(super) async fn run(mut worker: Worker, keys: Arc<Keys>) {
     while worker.goes_on().await {
-        let key = keys.draw(&mut worker.dice);
-        match worker.dice.below(20) {
+        let key = keys.draw(&mut worker.rng);
+        match worker.rng.below(20) {
             0..5 => {
                 let value = worker.fresh_value();
-                let ttl = Duration::from_millis(200 + worker.dice.below(2_000));
+                let ttl = Duration::from_millis(200 + worker.rng.below(2_000));
                 worker.ask_for(key, Op::Put { value }, Some(ttl)).await;
             }
             5 => {

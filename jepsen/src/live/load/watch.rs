@@ -27,8 +27,8 @@ pub(super) fn last_key(keys: &Keys) -> Bytes {
 /// Writes and deletes until the chapter ends.
 pub(super) async fn run(mut worker: Worker, keys: Arc<Keys>) {
     while worker.goes_on().await {
-        let key = keys.draw(&mut worker.dice);
-        let op = match worker.dice.one_in(4) {
+        let key = keys.draw(&mut worker.rng);
+        let op = match worker.rng.one_in(4) {
             true => Op::Delete,
             false => Op::Put {
                 value: worker.fresh_value(),
@@ -69,7 +69,7 @@ pub(super) async fn follow(mut worker: Worker, keys: Arc<Keys>) {
             to: start,
             changes: Vec::new(),
         });
-        for _ in 0..worker.dice.below(MESSAGES_MAX) {
+        for _ in 0..worker.rng.below(MESSAGES_MAX) {
             let Ok(events) = watch.next().await else {
                 break;
             };
@@ -91,7 +91,7 @@ pub(super) async fn follow(mut worker: Worker, keys: Arc<Keys>) {
                 return;
             }
         }
-        if worker.dice.one_in(3) {
+        if worker.rng.one_in(3) {
             worker.forget();
         }
     }

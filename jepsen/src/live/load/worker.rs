@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use catena_client::{Client, Error, Expect as SdkExpect, Options, ReadFrom, Swap, Written};
+use catena_proto::rng::Rng;
 use parking_lot::Mutex;
 
 use super::recorder::Recorder;
@@ -19,8 +20,7 @@ use crate::check::json_lines::{end_line, invoke_line};
 use crate::check::json_watch::watch_line;
 use crate::check::operation::{Expect, Op, Outcome, Process, Response};
 use crate::check::watch::WatchRecord;
-use crate::live::timeline::{Done, Timeline};
-use crate::sim::dice::Dice;
+use crate::live::timeline::{OpOutcome, Timeline};
 
 /// What an operation may take in all. Short, so that a fault leaves operations of unknown outcome behind.
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(3);
@@ -45,7 +45,7 @@ pub(super) struct Circle {
 #[derive(Debug)]
 pub(super) struct Worker {
     pub(super) process: Process,
-    pub(super) dice: Dice,
+    pub(super) rng: Rng,
     circle: Arc<Circle>,
     /// `None` until the cluster is found.
     client: Option<Client>,
@@ -57,7 +57,7 @@ impl Worker {
     pub(super) fn new(circle: Arc<Circle>, process: u64, seed: u64) -> Self {
         Self {
             process: Process::new(process),
-            dice: Dice::new(seed),
+            rng: Rng::new(seed),
             circle,
             client: None,
             writes: 0,
@@ -67,7 +67,7 @@ impl Worker {
     /// Pauses, and says whether to go on.
     pub(super) async fn goes_on(&mut self) -> bool {
         self.pause().await;
-        if self.dice.one_in(FORGETS_ONE_IN) {
+        if self.rng.one_in(FORGETS_ONE_IN) {
             self.client = None;
         }
         !self.circle.stop.load(Ordering::Relaxed)
@@ -75,7 +75,7 @@ impl Worker {
 
     /// Lets a moment pass.
     pub(super) async fn pause(&mut self) {
-        let pause = Duration::from_millis(self.dice.below(PAUSE_MS_MAX));
+        let pause = Duration::from_millis(self.rng.below(PAUSE_MS_MAX));
         tokio::time::sleep(pause).await;
     }
 
@@ -98,7 +98,7 @@ impl Worker {
             let waited = began.elapsed();
             circle
                 .timeline
-                .operation(op.is_read(), Done::Failed, waited);
+                .record_operation(op.is_read(), OpOutcome::Failed, waited);
             return Outcome::Failed;
         };
         let now = Some(circle.recorder.now_ns());
@@ -115,16 +115,16 @@ impl Worker {
         );
         circle.recorder.line(&end);
         let done = match outcome {
-            Outcome::Ok(_) => Done::Ok,
-            Outcome::Failed => Done::Failed,
+            Outcome::Ok(_) => OpOutcome::Ok,
+            Outcome::Failed => OpOutcome::Failed,
             Outcome::Unknown => {
                 circle.uncertain.lock().insert(key);
-                Done::Unknown
+                OpOutcome::Unknown
             }
         };
         circle
             .timeline
-            .operation(op.is_read(), done, began.elapsed());
+            .record_operation(op.is_read(), done, began.elapsed());
         outcome
     }
 
@@ -134,7 +134,7 @@ impl Worker {
             let options = Options {
                 timeout: OPERATION_TIMEOUT,
                 connect_timeout: OPERATION_TIMEOUT,
-                read_from: match self.dice.one_in(3) {
+                read_from: match self.rng.one_in(3) {
                     true => ReadFrom::Tail,
                     false => ReadFrom::Any,
                 },

@@ -13,11 +13,11 @@ use std::time::Duration;
 
 use futures::future::join;
 
-use super::carry_out::{Tools, start, words};
-use super::outlook::Outlook;
+use super::chain_health::ChainHealth;
+use super::executor::{FaultContext, start, words};
 use super::{Fault, Kind};
-use crate::live::disks::{DiskFault, FaultyDisk, damage};
-use crate::live::lab::Member;
+use crate::live::disks::{DiskFault, FaultyDisk, corruption};
+use crate::live::testbed::Member;
 
 /// How long each call to a slow disk takes: a busy one, a dying one.
 const SLOW_MS: [u64; 3] = [2, 20, 200];
@@ -36,7 +36,7 @@ pub(super) enum UnderWay {
 }
 
 /// Everything stops at once; what was not synced is lost, wholly or in part.
-pub(super) async fn cut_power(tools: &Tools<'_>, victims: &[Member]) {
+pub(super) async fn cut_power(tools: &FaultContext<'_>, victims: &[Member]) {
     // SIGKILL goes out first; a process in a call to its disk ends only once that call fails.
     let cut = async {
         let disks = tools.disks.iter();
@@ -47,11 +47,11 @@ pub(super) async fn cut_power(tools: &Tools<'_>, victims: &[Member]) {
 }
 
 /// The disks answer again.
-pub(super) fn restore_power(tools: &Tools<'_>) {
+pub(super) fn restore_power(tools: &FaultContext<'_>) {
     tools.disks.values().for_each(FaultyDisk::restore_power);
 }
 
-pub(super) async fn begin(tools: &Tools<'_>, fault: &Fault) -> Result<UnderWay, String> {
+pub(super) async fn begin(tools: &FaultContext<'_>, fault: &Fault) -> Result<UnderWay, String> {
     let victim = fault.victims.first().ok_or("there is no victim")?;
     let dir = tools.dirs.get(victim).ok_or("its folder is not known")?;
     let disk = || tools.disks.get(victim).ok_or("its disk is a real one");
@@ -75,7 +75,7 @@ pub(super) async fn begin(tools: &Tools<'_>, fault: &Fault) -> Result<UnderWay, 
             tools.lab.kill(*victim).await;
             let aside = dir.with_extension("old");
             let (from, to) = (dir.clone(), aside.clone());
-            let copied = aside_from_us(move || damage::copy(&from, &to)).await;
+            let copied = aside_from_us(move || corruption::copy(&from, &to)).await;
             start(tools.lab, &[*victim]).await?;
             copied?;
             return Ok(UnderWay::Old(aside));
@@ -85,8 +85,8 @@ pub(super) async fn begin(tools: &Tools<'_>, fault: &Fault) -> Result<UnderWay, 
             tools.lab.kill(*victim).await;
             let (dir, flip) = (dir.clone(), fault.kind == Kind::BitFlip);
             let damage = move || match flip {
-                true => damage::flip_bit(&dir, seed).map(|_| ()),
-                false => damage::empty(&dir),
+                true => corruption::flip_bit(&dir, seed).map(|_| ()),
+                false => corruption::empty(&dir),
             };
             // Whether or not it worked, the node has to come back.
             let damaged = aside_from_us(damage).await;
@@ -100,7 +100,7 @@ pub(super) async fn begin(tools: &Tools<'_>, fault: &Fault) -> Result<UnderWay, 
 }
 
 pub(super) async fn end(
-    tools: &Tools<'_>,
+    tools: &FaultContext<'_>,
     fault: &Fault,
     under_way: UnderWay,
 ) -> Result<(), String> {
@@ -133,7 +133,7 @@ pub(super) async fn end(
             }
             let moved = aside_from_us(move || {
                 if put_back {
-                    damage::copy(&aside, &dir)?;
+                    corruption::copy(&aside, &dir)?;
                 }
                 std::fs::remove_dir_all(&aside)
             });
@@ -153,11 +153,11 @@ async fn aside_from_us(
 }
 
 /// Whether the cluster can spare what this node has.
-async fn may_be_lost(tools: &Tools<'_>, victim: Member) -> Result<(), String> {
+async fn may_be_lost(tools: &FaultContext<'_>, victim: Member) -> Result<(), String> {
     let Member::Node(node) = victim else {
         return Err("a master's disk is left alone".into());
     };
-    match Outlook::new(tools.lab).await.needs(node) {
+    match ChainHealth::new(tools.lab).await.needs(node) {
         Some(why) => Err(format!("{victim} is needed: {why}")),
         None => Ok(()),
     }

@@ -4,13 +4,14 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::time::Duration;
 
+use catena_proto::rng::Rng;
+
 use super::Kind;
-use crate::live::lab::{Delay, Link, Member, Peer, Trouble};
-use crate::sim::dice::Dice;
+use crate::live::testbed::{Delay, Link, Member, NetFault, Peer};
 
 /// Who there is to be hurt.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Shape {
+pub struct Topology {
     /// The nodes' ids.
     pub nodes: Vec<u64>,
     /// The masters' ids.
@@ -19,7 +20,7 @@ pub struct Shape {
     pub replicas: usize,
 }
 
-impl Shape {
+impl Topology {
     fn masters(&self) -> impl Iterator<Item = Member> + '_ {
         self.masters.iter().copied().map(Member::Master)
     }
@@ -38,7 +39,7 @@ pub struct Fault {
     /// Whom it happens to, in the order in which it does.
     pub victims: Vec<Member>,
     /// What is wrong with the network, if that is the fault.
-    pub(super) troubles: Vec<Trouble>,
+    pub(super) troubles: Vec<NetFault>,
     /// How far the clock jumps, in seconds.
     pub(super) ahead_s: i64,
     /// For choices that can only be made when it happens.
@@ -56,18 +57,18 @@ const JUMPS_S: [i64; 6] = [1, 300, 7_200, -7_200, 86_400, -86_400 * 400];
 
 impl Fault {
     /// Draws one of that kind; `None` when there is nobody whom it could happen to.
-    pub(super) fn draw(kind: Kind, shape: &Shape, dice: &mut Dice) -> Option<Self> {
+    pub(super) fn draw(kind: Kind, shape: &Topology, rng: &mut Rng) -> Option<Self> {
         let mut fault = Self {
             kind,
             victims: Vec::new(),
             troubles: Vec::new(),
             ahead_s: 0,
-            seed: dice.below(u64::MAX),
+            seed: rng.below(u64::MAX),
         };
         // Nodes carry the data, so most of what hits one process hits a node.
-        let node = dice.pick(&shape.nodes).map(Member::Node)?;
-        let master = dice.pick(&shape.masters).map(Member::Master);
-        let anybody = master.filter(|_| dice.one_in(4)).unwrap_or(node);
+        let node = rng.pick(&shape.nodes).map(Member::Node)?;
+        let master = rng.pick(&shape.masters).map(Member::Master);
+        let anybody = master.filter(|_| rng.one_in(4)).unwrap_or(node);
         match kind {
             Kind::Kill | Kind::Stop | Kind::Clock => fault.victims.push(anybody),
             Kind::MastersDead => fault.victims.extend(shape.masters()),
@@ -75,19 +76,19 @@ impl Fault {
             Kind::RollingRestart => {
                 let mut nodes = shape.nodes.clone();
                 while !nodes.is_empty() {
-                    let next = nodes.swap_remove(dice.index(nodes.len()));
+                    let next = nodes.swap_remove(rng.index(nodes.len()));
                     fault.victims.push(Member::Node(next));
                 }
             }
             Kind::StoreGone => {}
             Kind::Partition => {
-                let links = links(anybody, shape, dice);
+                let links = links(anybody, shape, rng);
                 let both = links.iter().flat_map(|peer| Link::both(anybody, *peer));
-                fault.troubles = both.map(Trouble::Cut).collect();
+                fault.troubles = both.map(NetFault::Cut).collect();
                 fault.victims.push(anybody);
             }
             Kind::OneWay => {
-                let outwards = dice.one_in(2);
+                let outwards = rng.one_in(2);
                 let link = |peer: &Peer| {
                     if outwards {
                         Link::new(anybody, *peer)
@@ -95,27 +96,27 @@ impl Fault {
                         Link::new(*peer, anybody)
                     }
                 };
-                let links = links(anybody, shape, dice);
-                fault.troubles = links.iter().map(|peer| Trouble::Cut(link(peer))).collect();
+                let links = links(anybody, shape, rng);
+                fault.troubles = links.iter().map(|peer| NetFault::Cut(link(peer))).collect();
                 fault.victims.push(anybody);
             }
             Kind::Loss => {
-                let percent = dice.pick(&LOSS_PERCENT)?;
-                let links = Link::both(anybody, one_peer(anybody, shape, dice)?);
-                fault.troubles = links.map(|link| Trouble::Loss(link, percent)).to_vec();
+                let percent = rng.pick(&LOSS_PERCENT)?;
+                let links = Link::both(anybody, one_peer(anybody, shape, rng)?);
+                fault.troubles = links.map(|link| NetFault::Loss(link, percent)).to_vec();
                 fault.victims.push(anybody);
             }
             Kind::Delay => {
-                let by = Duration::from_millis(dice.pick(&DELAY_MS)?);
+                let by = Duration::from_millis(rng.pick(&DELAY_MS)?);
                 let jitter = by / 2;
-                let links = Link::both(anybody, one_peer(anybody, shape, dice)?);
-                let late = |link| Trouble::Late(link, Delay { by, jitter });
+                let links = Link::both(anybody, one_peer(anybody, shape, rng)?);
+                let late = |link| NetFault::Late(link, Delay { by, jitter });
                 fault.troubles = links.map(late).to_vec();
                 fault.victims.push(anybody);
             }
             Kind::Bandwidth => {
-                let rate = dice.pick(&NARROW_BYTES)?;
-                fault.troubles.push(Trouble::Narrow(node, rate));
+                let rate = rng.pick(&NARROW_BYTES)?;
+                fault.troubles.push(NetFault::Narrow(node, rate));
                 fault.victims.push(node);
             }
             Kind::Churn
@@ -129,7 +130,7 @@ impl Fault {
             | Kind::OldDisk => fault.victims.push(node),
         }
         if kind == Kind::Clock {
-            fault.ahead_s = dice.pick(&JUMPS_S)?;
+            fault.ahead_s = rng.pick(&JUMPS_S)?;
         }
         let nobody = fault.victims.is_empty() && kind != Kind::StoreGone;
         (!nobody).then_some(fault)
@@ -145,11 +146,11 @@ impl Fault {
 }
 
 /// Whom a partition cuts a process off from: everybody, all but the clients, the masters, or one other.
-fn links(victim: Member, shape: &Shape, dice: &mut Dice) -> Vec<Peer> {
+fn links(victim: Member, shape: &Topology, rng: &mut Rng) -> Vec<Peer> {
     let mut fellows = shape.members();
     fellows.retain(|member| *member != victim);
     let fellows: Vec<Peer> = fellows.into_iter().map(Peer::Member).collect();
-    match dice.below(4) {
+    match rng.below(4) {
         0 => fellows.into_iter().chain([Peer::Clients]).collect(),
         1 => fellows,
         2 if !shape.masters.is_empty() => shape
@@ -157,15 +158,15 @@ fn links(victim: Member, shape: &Shape, dice: &mut Dice) -> Vec<Peer> {
             .filter(|master| *master != victim)
             .map(Peer::Member)
             .collect(),
-        _ => dice.pick(&fellows).into_iter().collect(),
+        _ => rng.pick(&fellows).into_iter().collect(),
     }
 }
 
-fn one_peer(victim: Member, shape: &Shape, dice: &mut Dice) -> Option<Peer> {
+fn one_peer(victim: Member, shape: &Topology, rng: &mut Rng) -> Option<Peer> {
     let mut peers: Vec<Peer> = shape.members().into_iter().map(Peer::Member).collect();
     peers.push(Peer::Clients);
     peers.retain(|peer| *peer != Peer::Member(victim));
-    dice.pick(&peers)
+    rng.pick(&peers)
 }
 
 impl fmt::Display for Fault {
@@ -181,10 +182,10 @@ impl fmt::Display for Fault {
         let mut shown = BTreeSet::new();
         for trouble in &self.troubles {
             let (link, how) = match trouble {
-                Trouble::Cut(link) => (link, String::new()),
-                Trouble::Loss(link, percent) => (link, format!(" {percent} %")),
-                Trouble::Late(link, delay) => (link, format!(" {} ms", delay.by.as_millis())),
-                Trouble::Narrow(_, rate) => {
+                NetFault::Cut(link) => (link, String::new()),
+                NetFault::Loss(link, percent) => (link, format!(" {percent} %")),
+                NetFault::Late(link, delay) => (link, format!(" {} ms", delay.by.as_millis())),
+                NetFault::Narrow(_, rate) => {
                     write!(f, ", {rate} bytes/s")?;
                     continue;
                 }
@@ -196,8 +197,8 @@ impl fmt::Display for Fault {
             }
             shown.insert(*link);
             let both = self.troubles.iter().any(|other| match other {
-                Trouble::Cut(l) | Trouble::Loss(l, _) | Trouble::Late(l, _) => *l == back,
-                Trouble::Narrow(..) => false,
+                NetFault::Cut(l) | NetFault::Loss(l, _) | NetFault::Late(l, _) => *l == back,
+                NetFault::Narrow(..) => false,
             });
             let arrow = if both { "<->" } else { "->" };
             write!(f, ", {} {arrow} {}{how}", link.from, link.to)?;

@@ -9,7 +9,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use super::super::disks::FaultyDisk;
-use super::super::lab::{Ground, clock_library};
+use crate::live::testbed::{Sandbox, clock_library};
 
 /// What a kind of fault needs of the machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -84,10 +84,13 @@ kinds! {
 impl Kind {
     /// Why this machine cannot do it; `None` if it can.
     #[must_use]
-    pub fn missing(self, ground: &Ground) -> Option<String> {
+    pub fn unsupported_reason(self, sandbox: &Sandbox) -> Option<String> {
         let need = self.need();
-        if matches!(need, Need::Hosts | Need::Relay | Need::Clocks) && !ground.is_apart() {
-            return Some(format!("no network namespaces: {}", ground.why()));
+        if matches!(need, Need::Hosts | Need::Relay | Need::Clocks) && !sandbox.is_isolated() {
+            return Some(format!(
+                "no network namespaces: {}",
+                sandbox.fallback_reason()
+            ));
         }
         match need {
             Need::Relay if !std::path::Path::new("/dev/net/tun").exists() => {

@@ -7,9 +7,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::{Fault, Kind, Shape};
-use crate::live::lab::Member;
-use crate::sim::dice::Dice;
+use catena_proto::rng::Rng;
+
+use super::{Fault, Kind, Topology};
+use crate::live::testbed::Member;
 
 /// Nothing happens at first: clients find their way, and the report has something to compare with.
 const QUIET_START: Duration = Duration::from_secs(2);
@@ -87,8 +88,8 @@ const fn lasts_ms(kind: Kind) -> (u64, u64) {
 ///
 /// Every kind comes once before any comes twice.
 #[must_use]
-pub fn plan(seed: u64, kinds: &[Kind], shape: &Shape, length: Duration) -> Vec<Planned> {
-    let mut dice = Dice::new(seed);
+pub fn plan(seed: u64, kinds: &[Kind], shape: &Topology, length: Duration) -> Vec<Planned> {
+    let mut rng = Rng::new(seed);
     let mut planned: Vec<Planned> = Vec::new();
     let mut bag: Vec<Kind> = Vec::new();
     let mut at = QUIET_START;
@@ -98,14 +99,14 @@ pub fn plan(seed: u64, kinds: &[Kind], shape: &Shape, length: Duration) -> Vec<P
         if bag.is_empty() {
             bag = kinds.to_vec();
         }
-        let kind = bag.swap_remove(dice.index(bag.len()));
-        let Some(fault) = Fault::draw(kind, shape, &mut dice) else {
+        let kind = bag.swap_remove(rng.index(bag.len()));
+        let Some(fault) = Fault::draw(kind, shape, &mut rng) else {
             without_place += 1;
             continue;
         };
         let (least, most) = lasts_ms(kind);
         // In a short run no fault takes all the time.
-        let lasts = Duration::from_millis(least + dice.below(most - least)).min(length / 4);
+        let lasts = Duration::from_millis(least + rng.below(most - least)).min(length / 4);
         let mut next = Planned { at, lasts, fault };
         while let Some(end) = in_its_way(&next, &planned, shape) {
             next.at = end;
@@ -115,7 +116,7 @@ pub fn plan(seed: u64, kinds: &[Kind], shape: &Shape, length: Duration) -> Vec<P
             continue;
         }
         without_place = 0;
-        at = next.at + Duration::from_millis(dice.below(PAUSE_MS_MAX));
+        at = next.at + Duration::from_millis(rng.below(PAUSE_MS_MAX));
         planned.push(next);
     }
     planned.sort_by_key(|planned| planned.at);
@@ -123,7 +124,7 @@ pub fn plan(seed: u64, kinds: &[Kind], shape: &Shape, length: Duration) -> Vec<P
 }
 
 /// The end of one that has to be over first.
-fn in_its_way(next: &Planned, planned: &[Planned], shape: &Shape) -> Option<Duration> {
+fn in_its_way(next: &Planned, planned: &[Planned], shape: &Topology) -> Option<Duration> {
     let clash = planned.iter().find(|other| !next.goes_with(other));
     if let Some(other) = clash {
         return Some(other.end() + RECOVERY);
@@ -150,8 +151,8 @@ fn in_its_way(next: &Planned, planned: &[Planned], shape: &Shape) -> Option<Dura
 mod tests {
     use super::*;
 
-    fn shape() -> Shape {
-        Shape {
+    fn shape() -> Topology {
+        Topology {
             nodes: vec![1, 2, 3, 4],
             masters: vec![1, 2, 3],
             replicas: 3,
@@ -206,7 +207,7 @@ mod tests {
         for seed in 0..100 {
             assert!(plan(seed, &kinds, &shape(), length).len() >= 2, "{seed}");
         }
-        let nobody = Shape {
+        let nobody = Topology {
             masters: Vec::new(),
             ..shape()
         };

@@ -3,7 +3,7 @@
 use std::fmt::Write;
 use std::time::Duration;
 
-use crate::live::summary::{Fault, Summary};
+use crate::live::summary::{FaultRecord, Summary};
 
 /// Width of a picture, in its own units.
 pub(super) const WIDTH: f64 = 1000.0;
@@ -70,7 +70,7 @@ impl Canvas {
     }
 
     /// The faults, as bands from `top` to `bottom` behind everything that is drawn later.
-    pub(super) fn bands(&mut self, faults: &[Fault], top: f64, bottom: f64) {
+    pub(super) fn bands(&mut self, faults: &[FaultRecord], top: f64, bottom: f64) {
         for fault in faults.iter().filter(|fault| fault.trouble.is_none()) {
             let to = fault.to.unwrap_or(self.span);
             self.bar((fault.from, to), (top, bottom - top), "band", &fault.text);

@@ -4,16 +4,16 @@ use std::fmt::Write;
 
 use super::canvas::{Canvas, LEFT, RIGHT};
 use crate::live::summary::Summary;
-use crate::live::timeline::{Side, Slot};
+use crate::live::timeline::{OpStats, Slot};
 
 const TOP: f64 = 12.0;
 const BOTTOM: f64 = 172.0;
 const HEIGHT: f64 = 196.0;
 
 /// Reads or writes: which half of a slot.
-type Half = fn(&Slot) -> &Side;
+type Half = fn(&Slot) -> &OpStats;
 /// One line of a chart: a class, and a value for each slot.
-type Line = (&'static str, Half, fn(&Side) -> Option<f64>);
+type Line = (&'static str, Half, fn(&OpStats) -> Option<f64>);
 
 /// Operations answered each second.
 pub(super) fn throughput(summary: &Summary) -> String {
@@ -74,10 +74,14 @@ pub(super) fn latency(summary: &Summary) -> String {
         grid(&mut canvas, y(us), name);
     }
     let lines: [Line; 4] = [
-        ("reads faint", SIDES[0].1, |side| side.latencies.at(0.99)),
-        ("writes faint", SIDES[1].1, |side| side.latencies.at(0.99)),
-        ("reads", SIDES[0].1, |side| side.latencies.at(0.5)),
-        ("writes", SIDES[1].1, |side| side.latencies.at(0.5)),
+        ("reads faint", SIDES[0].1, |side| {
+            side.latencies.quantile(0.99)
+        }),
+        ("writes faint", SIDES[1].1, |side| {
+            side.latencies.quantile(0.99)
+        }),
+        ("reads", SIDES[0].1, |side| side.latencies.quantile(0.5)),
+        ("writes", SIDES[1].1, |side| side.latencies.quantile(0.5)),
     ];
     for (class, side, value) in lines {
         let slots = summary.record.slots.iter();

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::canvas::{Canvas, LEFT, clock};
-use crate::live::lab::Member;
-use crate::live::summary::{Fault, Summary};
+use crate::live::summary::{FaultRecord, Summary};
+use crate::live::testbed::Member;
 use crate::live::timeline::Slot;
 
 /// Height of a lane, with the gap below it.
@@ -14,7 +14,7 @@ const LANE: f64 = 20.0;
 const BAR: f64 = 13.0;
 const TOP: f64 = 6.0;
 
-/// How a state looks, and what it is called; in the order of `Sight`.
+/// How a state looks, and what it is called; in the order of `MemberState`.
 pub(super) const STATES: [(&str, &str); 4] = [
     ("serves", "serves"),
     ("spare", "spare"),
@@ -65,7 +65,7 @@ fn spans(summary: &Summary, member: Member) -> Vec<(Duration, Duration, usize)> 
 
 /// A lane for each kind of fault.
 pub(super) fn faults(summary: &Summary) -> String {
-    let mut kinds: BTreeMap<&str, Vec<&Fault>> = BTreeMap::new();
+    let mut kinds: BTreeMap<&str, Vec<&FaultRecord>> = BTreeMap::new();
     for fault in summary
         .faults
         .iter()

@@ -5,9 +5,9 @@ use std::time::Duration;
 use super::canvas::{clock, escape};
 use super::{charts, lanes};
 use crate::check::report::Verdict;
-use crate::live::lab::Member;
 use crate::live::summary::Summary;
-use crate::live::timeline::Side;
+use crate::live::testbed::Member;
+use crate::live::timeline::OpStats;
 
 /// Faults that are listed one by one; a run of hours has thousands, and the lanes show them all.
 const LISTED_MAX: usize = 500;
@@ -41,7 +41,7 @@ pub fn page(summary: &Summary, command: &str) -> String {
         "<!doctype html>\n<html lang=\"en\">\n<head>\n<meta charset=\"utf-8\">\n\
          <meta name=\"viewport\" content=\"width=device-width, initial-scale=1\">\n\
          <title>Catena under faults: {}</title>\n<style>\n{}</style>\n</head>\n<body>\n<main>\n{}\n</main>\n</body>\n</html>\n",
-        summary.word(),
+        summary.result_name(),
         include_str!("style.css"),
         parts.join("\n")
     )
@@ -77,9 +77,9 @@ fn head(summary: &Summary, command: &str) -> String {
 fn figures(summary: &Summary) -> String {
     let [reads, writes] = summary.record.totals();
     let faults: u64 = summary.fault_counts().values().sum();
-    let median = |side: &Side| {
+    let median = |side: &OpStats| {
         side.latencies
-            .at(0.5)
+            .quantile(0.5)
             .map_or_else(|| "–".into(), milliseconds)
     };
     let figure = |value: String, name: &str| {
@@ -242,30 +242,30 @@ mod tests {
     use std::time::Instant;
 
     use super::*;
-    use crate::live::proof::Standings;
-    use crate::live::summary::Ending;
-    use crate::live::timeline::{Done, Timeline};
+    use crate::live::summary::FinalCheck;
+    use crate::live::timeline::{OpOutcome, Timeline};
+    use crate::live::verify::WorkloadResults;
 
     #[test]
     fn a_broken_promise_is_the_first_thing_to_read_and_nothing_seen_becomes_markup() {
         let timeline = Timeline::new(Instant::now());
-        timeline.operation(true, Done::Ok, Duration::from_millis(1));
+        timeline.record_operation(true, OpOutcome::Ok, Duration::from_millis(1));
         let mut summary = Summary {
             seed: 7,
             length: Duration::from_secs(60),
             faults_until: Duration::from_secs(50),
             is_cut_short: false,
             members: vec![Member::Master(1), Member::Node(1)],
-            record: timeline.record(),
+            record: timeline.snapshot(),
             faults: Vec::new(),
-            standings: Standings::new(),
+            standings: WorkloadResults::new(),
             endings: Vec::new(),
             chapters: 1,
             bad_histories: Vec::new(),
         };
         // Nothing was judged: that is no pass.
         assert!(page(&summary, "x").contains("Not everything could be decided"));
-        summary.endings.push(Ending {
+        summary.endings.push(FinalCheck {
             promise: "every acknowledged write is there",
             is_kept: false,
             detail: "<script>".into(),

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use catena_chainnode::engine::EngineKind;
 use catena_jepsen::live::ageing::{self, Cluster, LOG_RETAINED_BYTES, Outcome, Phase, Plan};
 use catena_jepsen::live::disks::SmallDisk;
-use catena_jepsen::live::lab::{Ground, Lab, Member};
+use catena_jepsen::live::testbed::{Member, Sandbox, Testbed};
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 
 use super::LiveArgs;
@@ -94,7 +94,7 @@ pub(super) fn check_flags(args: &LiveArgs) -> Result<(), Failure> {
 /// Runs the workload; the verdict is the exit status.
 pub(super) async fn run(
     args: &LiveArgs,
-    ground: &Ground,
+    sandbox: &Sandbox,
     seed: u64,
     output: &mut Output,
 ) -> Result<ExitCode, Failure> {
@@ -111,7 +111,7 @@ pub(super) async fn run(
     let layout = Layout::open(args.dir.as_deref())?;
     let nodes = 1..=u64::from(args.nodes);
     let directories = nodes.map(|id| (Member::Node(id), layout.node_dir(id)));
-    let lab = Lab::new(ground, &super::members(args)).await;
+    let lab = Testbed::new(sandbox, &super::members(args)).await;
     let lab = lab.map_err(|why| super::in_lab(&why))?;
     let mut cluster = Cluster {
         lab: &lab,
@@ -131,7 +131,7 @@ pub(super) async fn run(
     super::start(args, seed, &layout, &description, &lab, budget).await?;
 
     let progress = |line: &str| note(&format!("{line}\n"));
-    let summary = ageing::run(&cluster, &plan, ground.asked_to_stop(), &progress).await;
+    let summary = ageing::run(&cluster, &plan, sandbox.stop_requested(), &progress).await;
     lab.kill_all(&super::members(args)).await;
     if output.is_json() {
         output.json(&summary)?;

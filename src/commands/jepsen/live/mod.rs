@@ -9,14 +9,14 @@ use std::time::Duration;
 
 use catena_chainnode::engine::EngineKind;
 use catena_jepsen::check::report::Verdict;
-use catena_jepsen::live::absent::Absent;
 use catena_jepsen::live::disks::FaultyDisk;
-use catena_jepsen::live::lab::{self, Ground, Lab, Launch, Member};
 use catena_jepsen::live::load::Workload;
-use catena_jepsen::live::nemesis::{Kind, Phase, Tools};
+use catena_jepsen::live::nemesis::{FaultContext, Kind, Phase};
+use catena_jepsen::live::outage::Outage;
 use catena_jepsen::live::report;
-use catena_jepsen::live::run::{self, News, Plan};
+use catena_jepsen::live::run::{self, Plan, Progress};
 use catena_jepsen::live::summary::Summary;
+use catena_jepsen::live::testbed::{self, Launch, Member, Sandbox, Testbed};
 
 use crate::cli::exit::Failure;
 use crate::cli::output::{Output, note};
@@ -64,7 +64,7 @@ pub(crate) struct LiveArgs {
     faults: Option<Kinds>,
     /// Parts of the control plane that are gone for the whole run: masters, store, or both
     #[arg(long, value_name = "LIST", value_delimiter = ',')]
-    without: Vec<Absent>,
+    without: Vec<Outage>,
     /// List the faults, what each does, and whether this machine can do it
     #[arg(long)]
     list_faults: bool,
@@ -158,18 +158,22 @@ fn kinds(list: &str) -> Result<Kinds, String> {
 pub(crate) fn run(args: LiveArgs, output: &mut Output) -> Result<ExitCode, Failure> {
     ageing::check_flags(&args)?;
     // From here on this process may be the second one, inside namespaces that end with it.
-    match lab::enter().map_err(|why| in_lab(&why))? {
-        lab::Entered::Outside(status) => Ok(ExitCode::from(status)),
-        lab::Entered::Inside(ground) if args.list_faults => list_faults(&ground, output),
-        lab::Entered::Inside(ground) => {
-            crate::cli::runtime::run_multi_threaded(live(args, ground, output))
+    match testbed::enter().map_err(|why| in_lab(&why))? {
+        testbed::Entered::Outside(status) => Ok(ExitCode::from(status)),
+        testbed::Entered::Inside(sandbox) if args.list_faults => list_faults(&sandbox, output),
+        testbed::Entered::Inside(sandbox) => {
+            crate::cli::runtime::run_multi_threaded(live(args, sandbox, output))
         }
     }
 }
 
-fn list_faults(ground: &Ground, output: &mut Output) -> Result<ExitCode, Failure> {
+fn list_faults(sandbox: &Sandbox, output: &mut Output) -> Result<ExitCode, Failure> {
     for kind in Kind::ALL {
-        let (name, does, missing) = (kind.name(), kind.describe(), kind.missing(ground));
+        let (name, does, missing) = (
+            kind.name(),
+            kind.describe(),
+            kind.unsupported_reason(sandbox),
+        );
         if output.is_json() {
             let line = serde_json::json!({ "fault": name, "does": does, "missing": missing });
             output.json(&line)?;
@@ -182,9 +186,12 @@ fn list_faults(ground: &Ground, output: &mut Output) -> Result<ExitCode, Failure
     Ok(ExitCode::SUCCESS)
 }
 
-async fn live(args: LiveArgs, ground: Ground, output: &mut Output) -> Result<ExitCode, Failure> {
-    if !ground.is_apart() {
-        note(&format!("everything runs on loopback: {}\n", ground.why()));
+async fn live(args: LiveArgs, sandbox: Sandbox, output: &mut Output) -> Result<ExitCode, Failure> {
+    if !sandbox.is_isolated() {
+        note(&format!(
+            "everything runs on loopback: {}\n",
+            sandbox.fallback_reason()
+        ));
     }
     let seed = match args.seed {
         Some(seed) => seed,
@@ -192,12 +199,12 @@ async fn live(args: LiveArgs, ground: Ground, output: &mut Output) -> Result<Exi
         None => randomness::number()? % 1_000_000,
     };
     if args.is_ageing() {
-        return ageing::run(&args, &ground, seed, output).await;
+        return ageing::run(&args, &sandbox, seed, output).await;
     }
     let layout = Layout::open(args.dir.as_deref())?;
     let members = members(&args);
-    let kinds = possible(&args, &ground)?;
-    let lab = Lab::new(&ground, &members).await;
+    let kinds = possible(&args, &sandbox)?;
+    let lab = Testbed::new(&sandbox, &members).await;
     let mut lab = lab.map_err(|why| in_lab(&why))?;
     if kinds.contains(&Kind::Clock) {
         lab = lab.with_clocks().map_err(|why| in_lab(&why))?;
@@ -205,10 +212,10 @@ async fn live(args: LiveArgs, ground: Ground, output: &mut Output) -> Result<Exi
     let disks = disks(&args, &kinds, &layout, seed)?;
     let cluster = cluster(&args, &lab)?;
     start(&args, seed, &layout, &cluster, &lab, None).await?;
-    let tools = Tools {
+    let tools = FaultContext {
         lab: &lab,
         cluster: cluster.cluster_id,
-        store: (!args.without.contains(&Absent::Store)).then(|| layout.store_dir()),
+        store: (!args.without.contains(&Outage::Store)).then(|| layout.store_dir()),
         disks,
         dirs: members
             .iter()
@@ -224,7 +231,7 @@ async fn live(args: LiveArgs, ground: Ground, output: &mut Output) -> Result<Exi
         replicas: args.replicas(),
         history: args.history.clone().unwrap_or_else(|| HISTORY.into()),
     };
-    let summary = run::run(&tools, &plan, ground.asked_to_stop(), &tell).await;
+    let summary = run::run(&tools, &plan, sandbox.stop_requested(), &tell).await;
     let summary = summary.map_err(|why| {
         Failure::local(
             "the live run",
@@ -293,7 +300,7 @@ fn disks(
 }
 
 /// The cluster as `catena dev` would describe it, at the lab's addresses.
-fn cluster(args: &LiveArgs, lab: &Lab) -> Result<ClusterFile, Failure> {
+fn cluster(args: &LiveArgs, lab: &Testbed) -> Result<ClusterFile, Failure> {
     let entry = |member: Member, id: u64| {
         let addresses = lab.address(member);
         NodeEntry {
@@ -328,7 +335,7 @@ async fn start(
     seed: u64,
     layout: &Layout,
     cluster: &ClusterFile,
-    lab: &Lab,
+    lab: &Testbed,
     memory_budget: Option<u64>,
 ) -> Result<(), Failure> {
     store::make(layout)?;
@@ -338,10 +345,10 @@ async fn start(
     ));
     tokio::select! {
         served = bring_up(layout, cluster, lab, memory_budget) => served?,
-        () = lab.ground().asked_to_stop() => return Err(stopped()),
+        () = lab.sandbox().stop_requested() => return Err(stopped()),
     }
     for absent in &args.without {
-        let gone = absent.take_away(lab, &layout.store_dir()).await;
+        let gone = absent.apply(lab, &layout.store_dir()).await;
         gone.map_err(|why| cannot_write(&layout.store_dir(), &why))?;
         note(&format!("gone for the whole run: {absent}\n"));
     }
@@ -352,7 +359,7 @@ async fn start(
 async fn bring_up(
     layout: &Layout,
     cluster: &ClusterFile,
-    lab: &Lab,
+    lab: &Testbed,
     memory_budget: Option<u64>,
 ) -> Result<(), Failure> {
     for (member, launch) in launches(layout, cluster, memory_budget)? {
@@ -361,8 +368,8 @@ async fn bring_up(
     }
     let serving = tokio::time::timeout(BRING_UP_TIMEOUT, bring_up::under_masters(cluster));
     if serving.await.is_err() {
-        let deaths = lab.deaths();
-        let death = deaths.first().map(|death| {
+        let unexpected_exits = lab.unexpected_exits();
+        let death = unexpected_exits.first().map(|death| {
             format!(
                 "{} ended: {}\n{}",
                 death.member, death.status, death.last_words
@@ -380,7 +387,7 @@ async fn bring_up(
         ..cluster.clone()
     };
     for (member, launch) in launches(layout, &made, memory_budget)? {
-        lab.name_again(member, launch);
+        lab.set_launch(member, launch);
     }
     Ok(())
 }
@@ -407,12 +414,15 @@ pub(super) fn launches(
 }
 
 /// The faults that can be had on this machine, with this cluster; the others are named.
-fn possible(args: &LiveArgs, ground: &Ground) -> Result<Vec<Kind>, Failure> {
+fn possible(args: &LiveArgs, sandbox: &Sandbox) -> Result<Vec<Kind>, Failure> {
     let mut possible = Vec::new();
     let mut last = None;
     for kind in args.faults.as_ref().map_or(Kind::ALL, |kinds| &kinds.0) {
-        let ruled_out = args.without.iter().find_map(|it| it.rules_out(*kind));
-        match ruled_out.map(String::from).or_else(|| kind.missing(ground)) {
+        let ruled_out = args.without.iter().find_map(|it| it.conflict_with(*kind));
+        match ruled_out
+            .map(String::from)
+            .or_else(|| kind.unsupported_reason(sandbox))
+        {
             None => possible.push(*kind),
             Some(why) => {
                 note(&format!("left out: {kind}: {why}\n"));
@@ -431,10 +441,10 @@ fn possible(args: &LiveArgs, ground: &Ground) -> Result<Vec<Kind>, Failure> {
 }
 
 /// Progress, on stderr.
-fn tell(news: News) {
+fn tell(news: Progress) {
     match news {
-        News::Part(words) => note(&format!("{words}\n")),
-        News::Fault(told) => match told.phase {
+        Progress::Part(words) => note(&format!("{words}\n")),
+        Progress::Fault(told) => match told.phase {
             Phase::Begins => note(&format!("  {}\n", told.text)),
             Phase::Ends => {}
             Phase::LeftOut(why) => note(&format!("  left out: {}: {why}\n", told.text)),
@@ -471,7 +481,7 @@ fn cannot_write(path: &Path, why: &std::io::Error) -> Failure {
     )
 }
 
-pub(super) fn in_lab(why: &lab::LabError) -> Failure {
+pub(super) fn in_lab(why: &testbed::TestbedError) -> Failure {
     Failure::local(
         "making hosts for the cluster's processes",
         why,

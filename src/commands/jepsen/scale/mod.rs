@@ -6,8 +6,8 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use catena_client::{Error, Masters, ProcessStatus, status_at};
-use catena_jepsen::crowd::Crowd;
-use catena_jepsen::live::lab::{self, Ground, Lab, Member};
+use catena_jepsen::live::testbed::{self, Member, Sandbox, Testbed};
+use catena_jepsen::scale::FakeFleet;
 use catena_master::backup::Backup;
 use catena_master::size::{StateSize, measure};
 use catena_master::state::bootstrap::even_split_keys;
@@ -63,22 +63,22 @@ pub(crate) struct CrowdArgs {
 
 /// Runs it; the exit status says whether everybody had everything in the end.
 pub(crate) fn run(args: &CrowdArgs, output: &mut Output) -> Result<ExitCode, Failure> {
-    match lab::enter().map_err(|why| in_lab(&why))? {
-        lab::Entered::Outside(status) => Ok(ExitCode::from(status)),
-        lab::Entered::Inside(ground) => {
-            crate::cli::runtime::run_multi_threaded(crowd(args, &ground, output))
+    match testbed::enter().map_err(|why| in_lab(&why))? {
+        testbed::Entered::Outside(status) => Ok(ExitCode::from(status)),
+        testbed::Entered::Inside(sandbox) => {
+            crate::cli::runtime::run_multi_threaded(crowd(args, &sandbox, output))
         }
     }
 }
 
 async fn crowd(
     args: &CrowdArgs,
-    ground: &Ground,
+    sandbox: &Sandbox,
     output: &mut Output,
 ) -> Result<ExitCode, Failure> {
     let layout = Layout::open(None)?;
     let members: Vec<Member> = (1..=u64::from(args.masters)).map(Member::Master).collect();
-    let lab = Lab::new(ground, &members).await;
+    let lab = Testbed::new(sandbox, &members).await;
     let lab = lab.map_err(|why| in_lab(&why))?;
     let cluster = cluster(args, &lab)?;
     store::make(&layout)?;
@@ -94,8 +94,8 @@ async fn crowd(
         addrs: addrs.clone(),
     };
     let ended = tokio::select! {
-        parts = run.parts(|| Crowd::start(cluster.cluster_id, u64::from(args.nodes), addrs, layout.store_dir())) => parts,
-        () = ground.asked_to_stop() => Err(failed("it was stopped")),
+        parts = run.parts(|| FakeFleet::start(cluster.cluster_id, u64::from(args.nodes), addrs, layout.store_dir())) => parts,
+        () = sandbox.stop_requested() => Err(failed("it was stopped")),
     };
     for member in members {
         lab.kill(member).await;
@@ -106,7 +106,7 @@ async fn crowd(
     Ok(ExitCode::SUCCESS)
 }
 
-fn cluster(args: &CrowdArgs, lab: &Lab) -> Result<ClusterFile, Failure> {
+fn cluster(args: &CrowdArgs, lab: &Testbed) -> Result<ClusterFile, Failure> {
     let master = |id: u64| {
         let addresses = lab.address(Member::Master(id));
         NodeEntry {
@@ -135,7 +135,7 @@ fn cluster(args: &CrowdArgs, lab: &Lab) -> Result<ClusterFile, Failure> {
 
 struct Run<'a> {
     args: &'a CrowdArgs,
-    lab: &'a Lab,
+    lab: &'a Testbed,
     masters: Masters,
     addrs: Vec<String>,
 }
@@ -143,7 +143,7 @@ struct Run<'a> {
 impl Run<'_> {
     async fn parts(
         &self,
-        start: impl FnOnce() -> Crowd,
+        start: impl FnOnce() -> FakeFleet,
     ) -> Result<(Vec<Part>, StateSize), Failure> {
         self.leader().await?;
         let mut parts = Vec::new();
@@ -159,7 +159,7 @@ impl Run<'_> {
 
         note("every node loses its connection\n");
         let watch = Watch::start(self.lab);
-        crowd.hang_up();
+        crowd.disconnect_all();
         tokio::time::sleep(Duration::from_secs(self.args.seconds)).await;
         self.settled(&crowd).await?;
         parts.push(watch.stop("reconnect", self.lab, &crowd));
@@ -209,7 +209,7 @@ impl Run<'_> {
                 note(&format!("  {done} of {} chains changed\n", chains.len()));
             }
         }
-        let restarted = self.lab.start_again(leader).await;
+        let restarted = self.lab.ensure_running(leader).await;
         restarted.map_err(|why| in_lab(&why))
     }
 
@@ -263,7 +263,7 @@ impl Run<'_> {
     }
 
     /// Waits until every chain serves, and every node has the leader's newest config.
-    async fn settled(&self, crowd: &Crowd) -> Result<(), Failure> {
+    async fn settled(&self, crowd: &FakeFleet) -> Result<(), Failure> {
         let began = Instant::now();
         let mut told = began;
         loop {

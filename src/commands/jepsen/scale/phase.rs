@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use catena_jepsen::crowd::{Crowd, Traffic};
-use catena_jepsen::live::lab::Lab;
+use catena_jepsen::live::testbed::Testbed;
+use catena_jepsen::scale::{FakeFleet, Traffic};
 use catena_master::size::StateSize;
 use serde::Serialize;
 
@@ -42,7 +42,7 @@ pub(super) struct Watch {
 }
 
 impl Watch {
-    pub(super) fn start(lab: &Lab) -> Self {
+    pub(super) fn start(lab: &Testbed) -> Self {
         let masters = pids(lab).into_iter();
         Self {
             began: Instant::now(),
@@ -50,7 +50,7 @@ impl Watch {
         }
     }
 
-    pub(super) fn stop(self, part: &'static str, lab: &Lab, crowd: &Crowd) -> Part {
+    pub(super) fn stop(self, part: &'static str, lab: &Testbed, crowd: &FakeFleet) -> Part {
         let used = |(pid, before): &(u32, Reading)| Reading::now(&[*pid]).since(before).servers;
         let used: Vec<Duration> = self.masters.iter().filter_map(used).collect();
         let pids = pids(lab);
@@ -83,7 +83,7 @@ impl Watch {
     }
 }
 
-fn pids(lab: &Lab) -> Vec<u32> {
+fn pids(lab: &Testbed) -> Vec<u32> {
     lab.members().filter_map(|member| lab.pid(member)).collect()
 }
 

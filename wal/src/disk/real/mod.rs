@@ -68,7 +68,7 @@ impl RealDisk {
     /// there later has no metadata to write, which is half of its cost. It takes its time: all at once, 32 MiB keep other
     /// syncs of the disk waiting for a tenth of a second.
     #[must_use]
-    pub fn that_fills(self) -> Self {
+    pub fn with_zero_fill(self) -> Self {
         Self {
             fills: true,
             ..self

@@ -17,10 +17,10 @@ use futures::future::join_all;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::outlook::Outlook;
+use super::chain_health::ChainHealth;
 use super::{Fault, Kind, Planned, disk};
 use crate::live::disks::FaultyDisk;
-use crate::live::lab::{Hindrance, Lab, Member};
+use crate::live::testbed::{Member, NetFaultHandle, Testbed};
 
 /// How long a node may take to leave when it is asked to.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -34,9 +34,9 @@ const LOOK_EVERY: Duration = Duration::from_millis(100);
 
 /// What faults are carried out with.
 #[derive(Debug)]
-pub struct Tools<'a> {
+pub struct FaultContext<'a> {
     /// Hosts and processes.
-    pub lab: &'a Lab,
+    pub lab: &'a Testbed,
     /// The cluster's name, for operators' commands.
     pub cluster: ClusterId,
     /// The snapshot store's folder.
@@ -62,7 +62,7 @@ pub enum Phase {
 
 /// What is told of a fault.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Told {
+pub struct FaultEvent {
     /// The fault's place in the plan.
     pub number: usize,
     /// Its kind.
@@ -76,17 +76,17 @@ pub struct Told {
 /// Carries a plan out, from now on. When `stop` is ready, whatever is under way is ended at once.
 ///
 /// Returns when everything is healed and every process runs again.
-pub async fn carry_out(
+pub async fn execute(
     planned: &[Planned],
-    tools: &Tools<'_>,
+    tools: &FaultContext<'_>,
     stop: impl Future<Output = ()>,
-    told: impl Fn(Told),
+    told: impl Fn(FaultEvent),
 ) {
     let (hurry, hurried) = watch::channel(false);
     let (began, told) = (Instant::now(), &told);
     let all = planned.iter().enumerate().map(|(number, planned)| {
         let tell = move |phase| {
-            told(Told {
+            told(FaultEvent {
                 number,
                 kind: planned.fault.kind,
                 phase,
@@ -99,7 +99,7 @@ pub async fn carry_out(
             hurried: hurried.clone(),
             tell,
         };
-        run.carry_out(began + planned.at, planned.lasts)
+        run.execute(began + planned.at, planned.lasts)
     });
     let mut all = std::pin::pin!(join_all(all));
     tokio::select! {
@@ -113,15 +113,15 @@ pub async fn carry_out(
 }
 
 /// Ends what may be left of any fault. Nothing should be; but a run must not go on with half a fault in force.
-async fn heal(tools: &Tools<'_>) {
+async fn heal(tools: &FaultContext<'_>) {
     // A tool that refuses now has been told of already, by the fault that it could not end.
-    let _ = tools.lab.mend_all().await;
+    let _ = tools.lab.heal_all().await;
     for disk in tools.disks.values() {
         disk.heal();
     }
     for member in tools.lab.members() {
         tools.lab.resume(member);
-        let _ = tools.lab.start_again(member).await;
+        let _ = tools.lab.ensure_running(member).await;
     }
 }
 
@@ -130,7 +130,7 @@ async fn heal(tools: &Tools<'_>) {
 enum UnderWay {
     #[default]
     Nothing,
-    Hindered(Hindrance),
+    Hindered(NetFaultHandle),
     /// The store lies there meanwhile.
     StoreMoved(PathBuf),
     /// The victim left the chains of these shards.
@@ -140,14 +140,14 @@ enum UnderWay {
 
 /// One fault on its way.
 struct Run<'a, T> {
-    tools: &'a Tools<'a>,
+    tools: &'a FaultContext<'a>,
     fault: &'a Fault,
     hurried: watch::Receiver<bool>,
     tell: T,
 }
 
 impl<T: Fn(Phase)> Run<'_, T> {
-    async fn carry_out(mut self, at: Instant, lasts: Duration) {
+    async fn execute(mut self, at: Instant, lasts: Duration) {
         self.pause_until(at).await;
         if *self.hurried.borrow() {
             return;
@@ -176,16 +176,16 @@ impl<T: Fn(Phase)> Run<'_, T> {
     }
 
     async fn begin(&mut self, until: Instant) -> Result<UnderWay, String> {
-        let (lab, victims) = (self.tools.lab, &self.fault.victims);
+        let (testbed, victims) = (self.tools.lab, &self.fault.victims);
         match self.fault.kind {
-            Kind::Kill | Kind::MastersDead => lab.kill_all(victims).await,
+            Kind::Kill | Kind::MastersDead => testbed.kill_all(victims).await,
             Kind::PowerCut => disk::cut_power(self.tools, victims).await,
-            Kind::Stop => victims.iter().for_each(|victim| lab.stop(*victim)),
+            Kind::Stop => victims.iter().for_each(|victim| testbed.stop(*victim)),
             Kind::RollingRestart => self.restart_each(until).await,
             Kind::Churn => return self.remove().await.map(UnderWay::Removed),
             Kind::StoreGone => return self.move_store().map(UnderWay::StoreMoved),
             Kind::Partition | Kind::OneWay | Kind::Loss | Kind::Delay | Kind::Bandwidth => {
-                let hindered = lab.hinder(self.fault.troubles.clone()).await;
+                let hindered = testbed.inject(self.fault.troubles.clone()).await;
                 return hindered.map(UnderWay::Hindered).map_err(words);
             }
             Kind::Clock => self.set_clocks(self.fault.ahead_s)?,
@@ -205,21 +205,21 @@ impl<T: Fn(Phase)> Run<'_, T> {
     }
 
     async fn end(&mut self, under_way: UnderWay) -> Result<(), String> {
-        let (lab, victims) = (self.tools.lab, &self.fault.victims);
+        let (testbed, victims) = (self.tools.lab, &self.fault.victims);
         match under_way {
-            UnderWay::Hindered(hindrance) => return lab.mend(hindrance).await.map_err(words),
+            UnderWay::Hindered(hindrance) => return testbed.heal(hindrance).await.map_err(words),
             UnderWay::StoreMoved(aside) => return self.bring_store_back(&aside),
             UnderWay::Removed(shards) => return self.bring_back(shards).await,
             UnderWay::Disk(begun) => return disk::end(self.tools, self.fault, begun).await,
             UnderWay::Nothing => {}
         }
         match self.fault.kind {
-            Kind::Stop => victims.iter().for_each(|victim| lab.resume(*victim)),
+            Kind::Stop => victims.iter().for_each(|victim| testbed.resume(*victim)),
             Kind::Clock => self.set_clocks(0)?,
             Kind::PowerCut => self.come_back_without_masters().await?,
             _ => {}
         }
-        start(lab, victims).await
+        start(testbed, victims).await
     }
 
     fn set_clocks(&self, ahead_s: i64) -> Result<(), String> {
@@ -236,10 +236,10 @@ impl<T: Fn(Phase)> Run<'_, T> {
             .iter()
             .partition(|m| matches!(m, Member::Node(_)));
         start(self.tools.lab, &nodes).await?;
-        if !self.until(Outlook::all_serve).await {
-            let outlook = Outlook::new(self.tools.lab).await;
+        if !self.until(ChainHealth::all_serve).await {
+            let chain_health = ChainHealth::new(self.tools.lab).await;
             (self.tell)(Phase::Finding(format!(
-                "{PATIENCE:?} after all nodes had their power back, not every chain serves without masters: {outlook:?}"
+                "{PATIENCE:?} after all nodes had their power back, not every chain serves without masters: {chain_health:?}"
             )));
         }
         Ok(())
@@ -247,10 +247,10 @@ impl<T: Fn(Phase)> Run<'_, T> {
 
     /// Looks at the cluster until it looks right; `false` if it does not in time. Nobody waits for it when the run is
     /// to end.
-    async fn until(&self, right: impl Fn(&Outlook) -> bool) -> bool {
+    async fn until(&self, right: impl Fn(&ChainHealth) -> bool) -> bool {
         let deadline = Instant::now() + PATIENCE;
         while Instant::now() < deadline {
-            if *self.hurried.borrow() || right(&Outlook::new(self.tools.lab).await) {
+            if *self.hurried.borrow() || right(&ChainHealth::new(self.tools.lab).await) {
                 return true;
             }
             tokio::time::sleep(LOOK_EVERY).await;
@@ -260,22 +260,22 @@ impl<T: Fn(Phase)> Run<'_, T> {
 
     /// One after the other, each when all chains serve again, as an operator upgrades a cluster.
     async fn restart_each(&self, until: Instant) {
-        let before = Outlook::new(self.tools.lab).await;
+        let before = ChainHealth::new(self.tools.lab).await;
         for victim in &self.fault.victims {
             if Instant::now() > until || *self.hurried.borrow() {
                 return;
             }
-            let left = self.tools.lab.ask_to_leave(*victim, LEAVE_TIMEOUT).await;
+            let left = self.tools.lab.terminate(*victim, LEAVE_TIMEOUT).await;
             if !left.is_some_and(|status| status.success()) {
                 (self.tell)(Phase::Finding(format!(
                     "{victim} was asked to leave and did not within {LEAVE_TIMEOUT:?}: {left:?}"
                 )));
             }
             // The end starts whoever does not run.
-            let _ = self.tools.lab.start_again(*victim).await;
-            let whole = |now: &Outlook| now.all_serve() && now.is_as_long_as(&before);
+            let _ = self.tools.lab.ensure_running(*victim).await;
+            let whole = |now: &ChainHealth| now.all_serve() && now.is_as_long_as(&before);
             if !self.until(whole).await {
-                let now = Outlook::new(self.tools.lab).await;
+                let now = ChainHealth::new(self.tools.lab).await;
                 (self.tell)(Phase::Finding(format!(
                     "{PATIENCE:?} after {victim} was restarted, not every chain is whole again: {now:?}"
                 )));
@@ -306,8 +306,8 @@ impl<T: Fn(Phase)> Run<'_, T> {
         let Some(Member::Node(node)) = self.fault.victims.first() else {
             return Err("only nodes are in chains".into());
         };
-        let outlook = Outlook::new(self.tools.lab).await;
-        let chains = outlook.chains.iter();
+        let chain_health = ChainHealth::new(self.tools.lab).await;
+        let chains = chain_health.chains.iter();
         let chains = chains.filter(|chain| chain.members.len() > 1 && chain.members.contains(node));
         let (mut removed, mut refused) = (Vec::new(), String::from("it is in no chain"));
         for chain in chains {
@@ -330,7 +330,7 @@ impl<T: Fn(Phase)> Run<'_, T> {
             let deadline = Instant::now() + PATIENCE;
             while let Err(why) = self.change(shard, Change::AddNodeId(*node)).await {
                 // An answer may have been lost, and the control loop may have been quicker.
-                if Outlook::new(self.tools.lab).await.has(shard, *node) {
+                if ChainHealth::new(self.tools.lab).await.has(shard, *node) {
                     break;
                 }
                 if Instant::now() > deadline || *self.hurried.borrow() {
@@ -358,9 +358,9 @@ impl<T: Fn(Phase)> Run<'_, T> {
 }
 
 /// Starts all that do not run, and says which did not start.
-pub(super) async fn start(lab: &Lab, members: &[Member]) -> Result<(), String> {
+pub(super) async fn start(testbed: &Testbed, members: &[Member]) -> Result<(), String> {
     for member in members {
-        let started = lab.start_again(*member).await;
+        let started = testbed.ensure_running(*member).await;
         started.map_err(|why| format!("{member} was not started again: {why}"))?;
     }
     Ok(())

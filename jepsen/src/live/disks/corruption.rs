@@ -9,7 +9,7 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use crate::sim::dice::Dice;
+use catena_proto::rng::Rng;
 
 /// A bit that was flipped.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,8 +23,8 @@ pub struct Flipped {
 }
 
 /// Files that count as written when a bit is chosen: those with anything but zeros in them.
-fn written(folder: &Path, found: &mut Vec<(PathBuf, u64)>) -> io::Result<()> {
-    let mut entries: Vec<_> = fs::read_dir(folder)?.collect::<Result<_, _>>()?;
+fn written(dir: &Path, found: &mut Vec<(PathBuf, u64)>) -> io::Result<()> {
+    let mut entries: Vec<_> = fs::read_dir(dir)?.collect::<Result<_, _>>()?;
     entries.sort_by_key(fs::DirEntry::file_name);
     for entry in entries {
         let path = entry.path();
@@ -41,15 +41,15 @@ fn written(folder: &Path, found: &mut Vec<(PathBuf, u64)>) -> io::Result<()> {
 ///
 /// # Errors
 /// The folder cannot be read or written.
-pub fn flip_bit(folder: &Path, seed: u64) -> io::Result<Option<Flipped>> {
+pub fn flip_bit(dir: &Path, seed: u64) -> io::Result<Option<Flipped>> {
     let mut files = Vec::new();
-    written(folder, &mut files)?;
-    let mut dice = Dice::new(seed);
-    let which = dice.index(files.len());
+    written(dir, &mut files)?;
+    let mut rng = Rng::new(seed);
+    let which = rng.index(files.len());
     let Some((file, len)) = files.into_iter().nth(which) else {
         return Ok(None);
     };
-    let (byte, bit) = (dice.below(len), dice.below(8) as u8);
+    let (byte, bit) = (rng.below(len), rng.below(8) as u8);
     let open = fs::File::options().read(true).write(true).open(&file)?;
     let mut read = [0];
     open.read_exact_at(&mut read, byte)?;
@@ -62,8 +62,8 @@ pub fn flip_bit(folder: &Path, seed: u64) -> io::Result<Option<Flipped>> {
 ///
 /// # Errors
 /// Something cannot be removed.
-pub fn empty(folder: &Path) -> io::Result<()> {
-    for entry in fs::read_dir(folder)? {
+pub fn empty(dir: &Path) -> io::Result<()> {
+    for entry in fs::read_dir(dir)? {
         let entry = entry?;
         if entry.file_type()?.is_dir() {
             fs::remove_dir_all(entry.path())?;
@@ -117,12 +117,12 @@ mod tests {
     fn folders_are_flipped_emptied_copied_and_swapped() {
         let dir = tempfile::tempdir().expect("a folder");
         let (one, other) = (dir.path().join("1"), dir.path().join("2"));
-        for (folder, text) in [(&one, "one"), (&other, "two")] {
-            fs::create_dir_all(folder.join("in")).expect("a folder");
-            fs::write(folder.join("in/f"), text).expect("a file");
-            fs::write(folder.join("zeros"), [0; 99]).expect("a file");
+        for (dir, text) in [(&one, "one"), (&other, "two")] {
+            fs::create_dir_all(dir.join("in")).expect("a folder");
+            fs::write(dir.join("in/f"), text).expect("a file");
+            fs::write(dir.join("zeros"), [0; 99]).expect("a file");
         }
-        let text = |folder: &Path| fs::read(folder.join("in/f")).expect("a file");
+        let text = |dir: &Path| fs::read(dir.join("in/f")).expect("a file");
         swap(&one, &other).expect("swapped");
         assert_eq!((text(&one), text(&other)), (b"two".into(), b"one".into()));
         let flipped = flip_bit(&one, 3).expect("flipped").expect("a bit");

@@ -28,7 +28,7 @@ const LAST_TTL: Duration = Duration::from_millis(500);
 
 /// What a chapter consists of.
 #[derive(Clone, Debug)]
-pub struct Contents {
+pub struct SegmentSpec {
     /// Its number, from 1: it is part of its keys' names.
     pub number: u64,
     /// What its clients do.
@@ -47,7 +47,7 @@ pub struct Contents {
 
 /// A chapter whose clients are at work.
 #[derive(Debug)]
-pub struct Chapter {
+pub struct Segment {
     number: u64,
     circle: Arc<Circle>,
     keys: Vec<(Workload, Arc<Keys>)>,
@@ -58,12 +58,12 @@ pub struct Chapter {
     closing: Worker,
 }
 
-impl Chapter {
+impl Segment {
     /// Starts the clients.
     ///
     /// # Errors
     /// The history cannot be written.
-    pub fn begin(contents: &Contents, timeline: Arc<Timeline>) -> io::Result<Self> {
+    pub fn begin(contents: &SegmentSpec, timeline: Arc<Timeline>) -> io::Result<Self> {
         let circle = Arc::new(Circle {
             endpoints: contents.endpoints.clone(),
             recorder: Recorder::create(&contents.history, contents.began)?,

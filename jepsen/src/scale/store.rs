@@ -13,7 +13,7 @@ use tokio::sync::Mutex;
 #[derive(Debug)]
 pub(super) struct Store {
     cluster: ClusterId,
-    folder: PathBuf,
+    dir: PathBuf,
     newest: Mutex<Option<Read>>,
 }
 
@@ -25,10 +25,10 @@ pub(super) struct Read {
 }
 
 impl Store {
-    pub(super) fn new(cluster: ClusterId, folder: PathBuf) -> Self {
+    pub(super) fn new(cluster: ClusterId, dir: PathBuf) -> Self {
         Self {
             cluster,
-            folder,
+            dir,
             newest: Mutex::new(None),
         }
     }
@@ -37,7 +37,7 @@ impl Store {
     pub(super) async fn after(&self, held: ConfigPosition) -> Option<Read> {
         let mut newest = self.newest.lock().await;
         let known = newest.as_ref().map(|read| read.config.position);
-        let (position, path) = newest_object(&self.folder).await?;
+        let (position, path) = newest_object(&self.dir).await?;
         if known.is_none_or(|known| known < position) {
             let bytes = Bytes::from(tokio::fs::read(path).await.ok()?);
             let config = snapshot::decode(&bytes, Some(self.cluster)).ok()?;
@@ -50,8 +50,8 @@ impl Store {
     }
 }
 
-async fn newest_object(folder: &Path) -> Option<(ConfigPosition, PathBuf)> {
-    let mut entries = tokio::fs::read_dir(folder).await.ok()?;
+async fn newest_object(dir: &Path) -> Option<(ConfigPosition, PathBuf)> {
+    let mut entries = tokio::fs::read_dir(dir).await.ok()?;
     let mut newest = None;
     while let Ok(Some(entry)) = entries.next_entry().await {
         let position = entry.file_name().to_str().and_then(snapshot::position);

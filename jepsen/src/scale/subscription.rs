@@ -16,7 +16,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 
-use super::light::Light;
+use super::fake_node::FakeNode;
 use super::{Shared, Standing};
 
 /// As a storage node reports.
@@ -37,7 +37,7 @@ enum Ended {
 }
 
 /// Subscribes again and again.
-pub(super) async fn run(mut light: Light, shared: Arc<Shared>) {
+pub(super) async fn run(mut light: FakeNode, shared: Arc<Shared>) {
     let mut masters = Masters::new(shared.masters.clone());
     read_store(&mut light, &shared).await;
     let began = Instant::now();
@@ -55,14 +55,14 @@ pub(super) async fn run(mut light: Light, shared: Arc<Shared>) {
     }
 }
 
-async fn read_store(light: &mut Light, shared: &Shared) {
+async fn read_store(light: &mut FakeNode, shared: &Shared) {
     if let Some(read) = shared.store.after(light.held()).await {
         light.adopt(&read.config);
         shared.meter.store(read.bytes);
     }
 }
 
-async fn subscribe(light: &mut Light, addr: &str, shared: &Shared, began: Instant) -> Ended {
+async fn subscribe(light: &mut FakeNode, addr: &str, shared: &Shared, began: Instant) -> Ended {
     let Ok(endpoint) = Endpoint::from_shared(format!("http://{addr}")) else {
         return Ended::Lost;
     };
@@ -100,7 +100,7 @@ async fn subscribe(light: &mut Light, addr: &str, shared: &Shared, began: Instan
                 report_at = Instant::now() + REPORT_EVERY;
                 continue;
             }
-            () = shared.hang_up.notified() => return Ended::Lost,
+            () = shared.disconnect_all.notified() => return Ended::Lost,
         };
         let frame = match frame {
             Ok(Ok(Some(frame))) => frame,
@@ -125,7 +125,7 @@ async fn subscribe(light: &mut Light, addr: &str, shared: &Shared, began: Instan
     }
 }
 
-fn note(light: &Light, standing: Option<&Standing>) {
+fn note(light: &FakeNode, standing: Option<&Standing>) {
     let Some(standing) = standing else { return };
     let version = light.held().version.get();
     standing.version.store(version, Ordering::Relaxed);

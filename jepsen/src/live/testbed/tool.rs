@@ -5,12 +5,12 @@ use std::process::Stdio;
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 
-use super::LabError;
+use super::TestbedError;
 
 /// Runs a tool with `input` as its stdin; anything but success is an error.
-pub(super) async fn run(words: &[&str], input: &str) -> Result<(), LabError> {
+pub(super) async fn run(words: &[&str], input: &str) -> Result<(), TestbedError> {
     let what = words.join(" ");
-    let failed = |why: std::io::Error| LabError::Tool {
+    let failed = |why: std::io::Error| TestbedError::Tool {
         what: what.clone(),
         why: why.to_string(),
     };
@@ -33,5 +33,5 @@ pub(super) async fn run(words: &[&str], input: &str) -> Result<(), LabError> {
     }
     let why = String::from_utf8_lossy(&output.stderr).trim().to_owned();
     let why = format!("{why} ({})", output.status);
-    Err(LabError::Tool { what, why })
+    Err(TestbedError::Tool { what, why })
 }

@@ -47,7 +47,7 @@ pub struct Delay {
 
 /// One thing that is wrong.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Trouble {
+pub enum NetFault {
     /// Nothing arrives.
     Cut(Link),
     /// So many of 100 packets are lost, each by chance.
@@ -60,24 +60,24 @@ pub enum Trouble {
 
 /// Names what was begun together and ends together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct TroubleId(u64);
+pub(super) struct NetFaultId(u64);
 
 /// Everything that is wrong at the moment. Two faults may hit the same link; each ends by itself.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Troubles {
+pub(super) struct NetFaults {
     next: u64,
-    begun: BTreeMap<TroubleId, Vec<Trouble>>,
+    begun: BTreeMap<NetFaultId, Vec<NetFault>>,
 }
 
-impl Troubles {
-    pub(super) fn begin(&mut self, troubles: Vec<Trouble>) -> TroubleId {
-        let id = TroubleId(self.next);
+impl NetFaults {
+    pub(super) fn begin(&mut self, troubles: Vec<NetFault>) -> NetFaultId {
+        let id = NetFaultId(self.next);
         self.next += 1;
         self.begun.insert(id, troubles);
         id
     }
 
-    pub(super) fn end(&mut self, id: TroubleId) {
+    pub(super) fn end(&mut self, id: NetFaultId) {
         self.begun.remove(&id);
     }
 
@@ -85,14 +85,14 @@ impl Troubles {
         self.begun.clear();
     }
 
-    fn all(&self) -> impl Iterator<Item = &Trouble> {
+    fn all(&self) -> impl Iterator<Item = &NetFault> {
         self.begun.values().flatten()
     }
 
     /// How late packets are, by link; the latest delay counts where there are several.
     pub(super) fn delays(&self) -> BTreeMap<Link, Delay> {
         let late = self.all().filter_map(|trouble| match trouble {
-            Trouble::Late(link, delay) => Some((*link, *delay)),
+            NetFault::Late(link, delay) => Some((*link, *delay)),
             _ => None,
         });
         late.collect()
@@ -102,7 +102,7 @@ impl Troubles {
     pub(super) fn rates(&self) -> BTreeMap<Member, u32> {
         let mut rates = BTreeMap::new();
         for trouble in self.all() {
-            if let Trouble::Narrow(member, rate) = trouble {
+            if let NetFault::Narrow(member, rate) = trouble {
                 let narrowest = rates.entry(*member).or_insert(*rate);
                 *narrowest = (*narrowest).min(*rate);
             }
@@ -121,11 +121,11 @@ impl Troubles {
             .flat_map(|rank| self.all().map(move |trouble| (rank, trouble)))
         {
             let (link, verdict) = match (rank, trouble) {
-                (0, Trouble::Cut(link)) => (link, "drop".to_owned()),
-                (1, Trouble::Loss(link, percent)) => {
+                (0, NetFault::Cut(link)) => (link, "drop".to_owned()),
+                (1, NetFault::Loss(link, percent)) => {
                     (link, format!("numgen random mod 100 < {percent} drop"))
                 }
-                (2, Trouble::Late(link, _)) => (link, format!("meta mark set {}", relay::MARK)),
+                (2, NetFault::Late(link, _)) => (link, format!("meta mark set {}", relay::MARK)),
                 _ => continue,
             };
             let (from, to) = (address(link.from), address(link.to));
@@ -162,7 +162,7 @@ mod tests {
         }
     }
 
-    fn rules(troubles: &Troubles) -> Vec<String> {
+    fn rules(troubles: &NetFaults) -> Vec<String> {
         let table = troubles.table(address);
         let rules = table.lines().filter(|line| line.contains("ip saddr"));
         rules.map(|line| line.trim().to_owned()).collect()
@@ -171,9 +171,9 @@ mod tests {
     #[test]
     fn each_fault_ends_by_itself_where_two_hit_the_same_link() {
         let link = Link::new(Member::Node(1), Member::Node(2));
-        let mut troubles = Troubles::default();
-        let one = troubles.begin(vec![Trouble::Cut(link)]);
-        let two = troubles.begin(vec![Trouble::Cut(link), Trouble::Loss(link, 30)]);
+        let mut troubles = NetFaults::default();
+        let one = troubles.begin(vec![NetFault::Cut(link)]);
+        let two = troubles.begin(vec![NetFault::Cut(link), NetFault::Loss(link, 30)]);
         assert_eq!(rules(&troubles).len(), 3);
         troubles.end(one);
         assert_eq!(
@@ -194,8 +194,8 @@ mod tests {
             by: Duration::from_millis(5),
             jitter: Duration::ZERO,
         };
-        let mut troubles = Troubles::default();
-        let _ = troubles.begin(vec![Trouble::Late(link, delay), Trouble::Cut(link)]);
+        let mut troubles = NetFaults::default();
+        let _ = troubles.begin(vec![NetFault::Late(link, delay), NetFault::Cut(link)]);
         let rules = rules(&troubles);
         assert!(rules[0].ends_with("drop"), "{rules:?}");
         assert!(rules[1].contains("mark"), "{rules:?}");
@@ -204,8 +204,8 @@ mod tests {
 
     #[test]
     fn the_narrowest_of_two_rates_counts() {
-        let mut troubles = Troubles::default();
-        let narrow = |rate| vec![Trouble::Narrow(Member::Node(1), rate)];
+        let mut troubles = NetFaults::default();
+        let narrow = |rate| vec![NetFault::Narrow(Member::Node(1), rate)];
         let (_, small, _) = (
             troubles.begin(narrow(500)),
             troubles.begin(narrow(100)),

@@ -10,10 +10,10 @@ use std::fmt::Write;
 use std::net::{IpAddr, Ipv4Addr};
 
 use super::member::{Addresses, CLIENTS, Member, Peer};
+use super::net_faults::{NetFault, NetFaultId, NetFaults};
 use super::relay::{self, Relay};
 use super::tool::run;
-use super::trouble::{Trouble, TroubleId, Troubles};
-use super::{Delay, LabError, Link};
+use super::{Delay, Link, TestbedError};
 
 /// What the router needs of its kernel. Nothing here checks where a packet claims to come from: late packets
 /// enter a second time, through the relay's interface, with their old senders.
@@ -32,7 +32,7 @@ const QUEUE_MS: u32 = 400;
 #[derive(Debug)]
 pub(super) struct Hosts {
     addresses: BTreeMap<Member, Ipv4Addr>,
-    troubles: Troubles,
+    troubles: NetFaults,
     /// Rates that are in force.
     rates: BTreeMap<Member, u32>,
     /// Made when the first packet shall be late.
@@ -55,10 +55,11 @@ pub(super) fn prefix(member: Member) -> [String; 3] {
 
 impl Hosts {
     /// Makes them, in the namespaces that the harness is in.
-    pub(super) async fn make(of: &BTreeMap<Member, Addresses>) -> Result<Self, LabError> {
+    pub(super) async fn make(of: &BTreeMap<Member, Addresses>) -> Result<Self, TestbedError> {
         for (key, value) in SYSCTLS {
             let path = format!("/proc/sys/net/ipv4/{key}");
-            std::fs::write(&path, value).map_err(LabError::system(format!("writing {path}")))?;
+            std::fs::write(&path, value)
+                .map_err(TestbedError::system(format!("writing {path}")))?;
         }
         let ip = |addresses: &Addresses| match addresses.grpc.ip() {
             IpAddr::V4(ip) => ip,
@@ -90,7 +91,7 @@ impl Hosts {
         }
         let hosts = Self {
             addresses,
-            troubles: Troubles::default(),
+            troubles: NetFaults::default(),
             rates: BTreeMap::new(),
             relay: None,
         };
@@ -109,7 +110,10 @@ impl Hosts {
         }
     }
 
-    pub(super) async fn begin(&mut self, troubles: Vec<Trouble>) -> Result<TroubleId, LabError> {
+    pub(super) async fn begin(
+        &mut self,
+        troubles: Vec<NetFault>,
+    ) -> Result<NetFaultId, TestbedError> {
         let id = self.troubles.begin(troubles);
         let put = self.put_in_force().await;
         if put.is_err() {
@@ -118,17 +122,17 @@ impl Hosts {
         put.map(|()| id)
     }
 
-    pub(super) async fn end(&mut self, id: TroubleId) -> Result<(), LabError> {
+    pub(super) async fn end(&mut self, id: NetFaultId) -> Result<(), TestbedError> {
         self.troubles.end(id);
         self.put_in_force().await
     }
 
-    pub(super) async fn end_all(&mut self) -> Result<(), LabError> {
+    pub(super) async fn end_all(&mut self) -> Result<(), TestbedError> {
         self.troubles.end_all();
         self.put_in_force().await
     }
 
-    async fn put_in_force(&mut self) -> Result<(), LabError> {
+    async fn put_in_force(&mut self) -> Result<(), TestbedError> {
         let delays = self.troubles.delays();
         if !delays.is_empty() && self.relay.is_none() {
             self.relay = Some(Relay::start().await?);
@@ -144,13 +148,13 @@ impl Hosts {
         self.write_rates().await
     }
 
-    async fn write_table(&self) -> Result<(), LabError> {
+    async fn write_table(&self) -> Result<(), TestbedError> {
         let table = self.troubles.table(|peer| self.address(peer));
         run(&["nft", "-f", "-"], &table).await
     }
 
     /// A narrow host has a bottleneck at each end of its cable, which queues as a slow line does.
-    async fn write_rates(&mut self) -> Result<(), LabError> {
+    async fn write_rates(&mut self) -> Result<(), TestbedError> {
         let rates = self.troubles.rates();
         let mut members: Vec<Member> = self.rates.keys().chain(rates.keys()).copied().collect();
         members.sort_unstable();
@@ -180,7 +184,7 @@ impl Hosts {
 }
 
 /// Sends marked packets to the relay, before it is asked whether they are for this very machine.
-pub(super) async fn route_to_relay() -> Result<(), LabError> {
+pub(super) async fn route_to_relay() -> Result<(), TestbedError> {
     let (mark, interface) = (relay::MARK, relay::INTERFACE);
     // A table and three places in the order of rules, chosen by us: there are no others in this namespace.
     let routes = format!(

@@ -11,7 +11,7 @@
 
 use std::path::{Path, PathBuf};
 
-use super::LabError;
+use super::TestbedError;
 use super::member::Member;
 
 /// The library for programs with threads.
@@ -29,34 +29,34 @@ const FOLDERS: [&str; 5] = [
 #[derive(Debug)]
 pub(super) struct Clocks {
     library: PathBuf,
-    folder: tempfile::TempDir,
+    dir: tempfile::TempDir,
 }
 
 /// The library, if there is one.
 pub(crate) fn library() -> Option<PathBuf> {
-    let paths = FOLDERS.iter().map(|folder| Path::new(folder).join(LIBRARY));
+    let paths = FOLDERS.iter().map(|dir| Path::new(dir).join(LIBRARY));
     paths.into_iter().find(|path| path.exists())
 }
 
 impl Clocks {
-    pub(super) fn new() -> Result<Self, LabError> {
-        let library = library().ok_or_else(|| LabError::Tool {
+    pub(super) fn new() -> Result<Self, TestbedError> {
+        let library = library().ok_or_else(|| TestbedError::Tool {
             what: LIBRARY.into(),
             why: "it is in none of its usual folders; Debian's package `faketime` has it".into(),
         })?;
         // In the harness's own `/run`, which goes away with it.
-        let folder = tempfile::tempdir_in("/run");
-        let folder = folder.map_err(LabError::system("making a folder for offsets"))?;
-        Ok(Self { library, folder })
+        let dir = tempfile::tempdir_in("/run");
+        let dir = dir.map_err(TestbedError::system("making a folder for offsets"))?;
+        Ok(Self { library, dir })
     }
 
     fn file(&self, member: Member) -> PathBuf {
         let name = member.to_string().replace(' ', "-");
-        self.folder.path().join(name)
+        self.dir.path().join(name)
     }
 
     /// What gives a command such a clock; right at first.
-    pub(super) fn prefix(&self, member: Member) -> Result<Vec<String>, LabError> {
+    pub(super) fn prefix(&self, member: Member) -> Result<Vec<String>, TestbedError> {
         if !self.file(member).exists() {
             self.set(member, 0)?;
         }
@@ -70,12 +70,14 @@ impl Clocks {
         ])
     }
 
-    pub(super) fn set(&self, member: Member, ahead_s: i64) -> Result<(), LabError> {
+    pub(super) fn set(&self, member: Member, ahead_s: i64) -> Result<(), TestbedError> {
         let path = self.file(member);
         let beside = path.with_extension("new");
         // Renamed into place: half an offset would be another one.
         let written = std::fs::write(&beside, format!("{ahead_s:+}\n"))
             .and_then(|()| std::fs::rename(&beside, &path));
-        written.map_err(LabError::system(format!("setting the clock of {member}")))
+        written.map_err(TestbedError::system(format!(
+            "setting the clock of {member}"
+        )))
     }
 }

@@ -10,7 +10,7 @@ use catena_client::node_status_at;
 use catena_proto::wire;
 use futures::future::join_all;
 
-use crate::live::lab::{Lab, Member};
+use crate::live::testbed::{Member, Testbed};
 
 /// How long one node's answer is waited for.
 const ASK_TIMEOUT: Duration = Duration::from_secs(1);
@@ -28,16 +28,16 @@ pub(super) struct Chain {
 
 /// What the nodes say at the moment.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Outlook {
+pub(super) struct ChainHealth {
     pub(super) chains: Vec<Chain>,
 }
 
-impl Outlook {
+impl ChainHealth {
     /// Asks every node that runs.
-    pub(super) async fn new(lab: &Lab) -> Self {
-        let nodes = lab.members().filter(|m| matches!(m, Member::Node(_)));
+    pub(super) async fn new(testbed: &Testbed) -> Self {
+        let nodes = testbed.members().filter(|m| matches!(m, Member::Node(_)));
         let answers = join_all(nodes.map(async |node| {
-            let addr = lab.address(node).grpc.to_string();
+            let addr = testbed.address(node).grpc.to_string();
             node_status_at(&addr, ASK_TIMEOUT).await.ok()
         }));
         let answers: Vec<_> = answers.await.into_iter().flatten().collect();
@@ -153,18 +153,18 @@ mod tests {
 
     #[test]
     fn a_node_is_spared_unless_two_others_have_everything() {
-        let whole = Outlook::of(&[1, 2, 3].map(|node| answer(node, 4, true)));
+        let whole = ChainHealth::of(&[1, 2, 3].map(|node| answer(node, 4, true)));
         assert!(whole.all_serve());
         assert_eq!(whole.needs(1), None);
         assert!(whole.is_as_long_as(&whole) && whole.has(1, 3) && !whole.has(1, 4));
-        assert!(!Outlook::default().is_as_long_as(&whole));
+        assert!(!ChainHealth::default().is_as_long_as(&whole));
         for poor in [answer(3, 4, false), answer(3, 3, true)] {
-            let outlook = Outlook::of(&[answer(1, 4, true), answer(2, 4, true), poor]);
-            assert!(!outlook.all_serve());
-            assert!(outlook.needs(1).is_some());
-            assert_eq!(outlook.needs(3), None);
+            let chain_health = ChainHealth::of(&[answer(1, 4, true), answer(2, 4, true), poor]);
+            assert!(!chain_health.all_serve());
+            assert!(chain_health.needs(1).is_some());
+            assert_eq!(chain_health.needs(3), None);
         }
-        assert!(Outlook::of(&[]).needs(1).is_some());
-        assert!(!Outlook::of(&[]).all_serve());
+        assert!(ChainHealth::of(&[]).needs(1).is_some());
+        assert!(!ChainHealth::of(&[]).all_serve());
     }
 }

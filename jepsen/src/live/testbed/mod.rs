@@ -12,7 +12,7 @@
 //!
 //! | file | knows |
 //! |---|---|
-//! | `ground` | whether there are namespaces, how the harness gets into them, when it shall stop |
+//! | `sandbox` | whether there are namespaces, how the harness gets into them, when it shall stop |
 //! | `member` | who is who, and at which address |
 //! | `hosts` | namespaces, interfaces, routes |
 //! | `trouble` | what is wrong with the links, and the table that makes it so (pure) |
@@ -26,13 +26,13 @@
 )]
 
 mod clock;
-mod ground;
 mod hosts;
 mod member;
+mod net_faults;
 mod process;
 mod relay;
+mod sandbox;
 mod tool;
-mod trouble;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitStatus;
@@ -43,17 +43,17 @@ use rustix::process::Signal;
 
 use clock::Clocks;
 pub(crate) use clock::library as clock_library;
-pub use ground::{Entered, Ground, enter, enter_with};
 use hosts::Hosts;
 pub use member::{Addresses, Member, Peer};
+use net_faults::NetFaultId;
+pub use net_faults::{Delay, Link, NetFault};
 use process::Process;
-pub use process::{Death, Launch};
-use trouble::TroubleId;
-pub use trouble::{Delay, Link, Trouble};
+pub use process::{Launch, UnexpectedExit};
+pub use sandbox::{Entered, Sandbox, enter, enter_with};
 
 /// Why something in the lab did not work.
 #[derive(Debug, thiserror::Error)]
-pub enum LabError {
+pub enum TestbedError {
     /// A tool of the system refused.
     #[error("{what}: {why}")]
     Tool {
@@ -83,7 +83,7 @@ pub enum LabError {
     Nobody(Member),
 }
 
-impl LabError {
+impl TestbedError {
     fn system(what: impl Into<String>) -> impl FnOnce(std::io::Error) -> Self {
         let what = what.into();
         move |why| Self::System { what, why }
@@ -93,12 +93,12 @@ impl LabError {
 /// Something wrong with the network, until it is mended.
 #[derive(Debug)]
 #[must_use = "only `Lab::mend` ends it"]
-pub struct Hindrance(TroubleId);
+pub struct NetFaultHandle(NetFaultId);
 
 /// The hosts of a cluster's processes, and the processes.
 #[derive(Debug)]
-pub struct Lab {
-    ground: Ground,
+pub struct Testbed {
+    sandbox: Sandbox,
     addresses: BTreeMap<Member, Addresses>,
     /// `None` on loopback.
     hosts: Option<tokio::sync::Mutex<Hosts>>,
@@ -107,41 +107,41 @@ pub struct Lab {
     processes: Mutex<BTreeMap<Member, Process>>,
     /// Those that are gone for good.
     retired: Mutex<BTreeSet<Member>>,
-    deaths: process::Deaths,
+    unexpected_exits: process::UnexpectedExits,
 }
 
-impl Lab {
+impl Testbed {
     /// Makes a host for each member. Nothing runs on them yet.
     ///
     /// # Errors
     /// The system refused a namespace, an interface or a rule.
-    pub async fn new(ground: &Ground, members: &[Member]) -> Result<Self, LabError> {
-        let addresses = member::addresses(members, ground.is_apart());
-        let hosts = if ground.is_apart() {
+    pub async fn new(sandbox: &Sandbox, members: &[Member]) -> Result<Self, TestbedError> {
+        let addresses = member::addresses(members, sandbox.is_isolated());
+        let hosts = if sandbox.is_isolated() {
             let hosts = Hosts::make(&addresses).await?;
             Some(tokio::sync::Mutex::new(hosts))
         } else {
             None
         };
         Ok(Self {
-            ground: ground.clone(),
+            sandbox: sandbox.clone(),
             addresses,
             hosts,
             clocks: None,
             spawner: process::Spawner::start()?,
             processes: Mutex::default(),
             retired: Mutex::default(),
-            deaths: process::Deaths::default(),
+            unexpected_exits: process::UnexpectedExits::default(),
         })
     }
 
-    /// Lets [`Lab::set_clock`] change the wall clocks of all processes that are started from now on.
+    /// Lets [`Testbed::set_clock`] change the wall clocks of all processes that are started from now on.
     ///
     /// Not by itself: it puts a library between each process and its clock.
     ///
     /// # Errors
     /// There is no such library here, or there are no namespaces to keep its traces in.
-    pub fn with_clocks(mut self) -> Result<Self, LabError> {
+    pub fn with_clocks(mut self) -> Result<Self, TestbedError> {
         self.needs_apart("changing clocks")?;
         self.clocks = Some(Clocks::new()?);
         Ok(self)
@@ -149,8 +149,8 @@ impl Lab {
 
     /// What the lab stands on.
     #[must_use]
-    pub const fn ground(&self) -> &Ground {
-        &self.ground
+    pub const fn sandbox(&self) -> &Sandbox {
+        &self.sandbox
     }
 
     /// Everybody there is a host for, in order, but for those that are gone for good.
@@ -169,7 +169,7 @@ impl Lab {
     /// Where a member listens; the same for the lab's whole life.
     ///
     /// # Panics
-    /// When the member was not announced to [`Lab::new`].
+    /// When the member was not announced to [`Testbed::new`].
     #[must_use]
     pub fn address(&self, member: Member) -> Addresses {
         self.addresses[&member]
@@ -179,9 +179,9 @@ impl Lab {
     ///
     /// # Errors
     /// There is no host for it, or the system started nothing.
-    pub async fn start(&self, member: Member, launch: Launch) -> Result<(), LabError> {
+    pub async fn start(&self, member: Member, launch: Launch) -> Result<(), TestbedError> {
         if !self.addresses.contains_key(&member) {
-            return Err(LabError::Nobody(member));
+            return Err(TestbedError::Nobody(member));
         }
         self.kill(member).await;
         let mut words = Vec::new();
@@ -192,9 +192,9 @@ impl Lab {
             words.extend(clocks.prefix(member)?);
         }
         words.extend(launch.cmd.iter().cloned());
-        let bound = !self.ground.is_apart();
+        let bound = !self.sandbox.is_isolated();
         let child = self.spawner.spawn(words, &launch.log, bound).await?;
-        let process = Process::attend(member, child, launch, self.deaths.clone());
+        let process = Process::attend(member, child, launch, self.unexpected_exits.clone());
         self.processes.lock().insert(member, process);
         Ok(())
     }
@@ -203,18 +203,18 @@ impl Lab {
     ///
     /// # Errors
     /// It was never started, or the system started nothing.
-    pub async fn start_again(&self, member: Member) -> Result<(), LabError> {
+    pub async fn ensure_running(&self, member: Member) -> Result<(), TestbedError> {
         if self.pid(member).is_some() {
             return Ok(());
         }
         let launch = self.with(member, |process| process.launch().clone());
-        self.start(member, launch.ok_or(LabError::Nobody(member))?)
+        self.start(member, launch.ok_or(TestbedError::Nobody(member))?)
             .await
     }
 
     /// Changes how a member is started the next time; the process that runs is left alone.
-    pub fn name_again(&self, member: Member, launch: Launch) {
-        self.with(member, |process| process.name_again(launch));
+    pub fn set_launch(&self, member: Member, launch: Launch) {
+        self.with(member, |process| process.set_launch(launch));
     }
 
     /// SIGKILL; returns when the process is gone.
@@ -233,7 +233,7 @@ impl Lab {
     }
 
     /// SIGTERM, and SIGKILL for one that has not left after `patience`. Says how it ended, if it ran.
-    pub async fn ask_to_leave(&self, member: Member, patience: Duration) -> Option<ExitStatus> {
+    pub async fn terminate(&self, member: Member, patience: Duration) -> Option<ExitStatus> {
         let ended = self.end(member, Signal::TERM);
         if let Ok(status) = tokio::time::timeout(patience, ended).await {
             return status;
@@ -258,7 +258,7 @@ impl Lab {
     }
 
     /// Waits until a member's process has ended by itself; says how, if there was one.
-    pub async fn ended(&self, member: Member) -> Option<ExitStatus> {
+    pub async fn wait_for_exit(&self, member: Member) -> Option<ExitStatus> {
         let ended = self.with(member, |process| process.ended())?;
         ended.await
     }
@@ -267,25 +267,25 @@ impl Lab {
     ///
     /// A fault may be the reason (a failed disk ends a node with status 4); a panic never is a good one.
     #[must_use]
-    pub fn deaths(&self) -> Vec<Death> {
-        self.deaths.lock().clone()
+    pub fn unexpected_exits(&self) -> Vec<UnexpectedExit> {
+        self.unexpected_exits.lock().clone()
     }
 
     /// Makes the network worse, all of it at once.
     ///
     /// # Errors
     /// There are no namespaces, or a tool refused.
-    pub async fn hinder(&self, troubles: Vec<Trouble>) -> Result<Hindrance, LabError> {
+    pub async fn inject(&self, troubles: Vec<NetFault>) -> Result<NetFaultHandle, TestbedError> {
         self.needs_apart("a fault of the network")?;
         let hosts = self.hosts.as_ref().ok_or_else(|| self.not_apart(""))?;
-        hosts.lock().await.begin(troubles).await.map(Hindrance)
+        hosts.lock().await.begin(troubles).await.map(NetFaultHandle)
     }
 
-    /// Ends what [`Lab::hinder`] began; what others began stays.
+    /// Ends what [`Testbed::inject`] began; what others began stays.
     ///
     /// # Errors
     /// A tool refused.
-    pub async fn mend(&self, hindrance: Hindrance) -> Result<(), LabError> {
+    pub async fn heal(&self, hindrance: NetFaultHandle) -> Result<(), TestbedError> {
         match &self.hosts {
             Some(hosts) => hosts.lock().await.end(hindrance.0).await,
             None => Ok(()),
@@ -296,7 +296,7 @@ impl Lab {
     ///
     /// # Errors
     /// A tool refused.
-    pub async fn mend_all(&self) -> Result<(), LabError> {
+    pub async fn heal_all(&self) -> Result<(), TestbedError> {
         match &self.hosts {
             Some(hosts) => hosts.lock().await.end_all().await,
             None => Ok(()),
@@ -308,8 +308,8 @@ impl Lab {
     /// The process may see it up to a second later.
     ///
     /// # Errors
-    /// [`Lab::with_clocks`] was not called, or the offset could not be written.
-    pub fn set_clock(&self, member: Member, ahead_s: i64) -> Result<(), LabError> {
+    /// [`Testbed::with_clocks`] was not called, or the offset could not be written.
+    pub fn set_clock(&self, member: Member, ahead_s: i64) -> Result<(), TestbedError> {
         let clocks = self.clocks.as_ref();
         clocks
             .ok_or_else(|| self.not_apart("changing clocks"))?
@@ -325,16 +325,16 @@ impl Lab {
         self.processes.lock().get_mut(&member).map(act)
     }
 
-    fn needs_apart(&self, what: &'static str) -> Result<(), LabError> {
-        if self.ground.is_apart() {
+    fn needs_apart(&self, what: &'static str) -> Result<(), TestbedError> {
+        if self.sandbox.is_isolated() {
             Ok(())
         } else {
             Err(self.not_apart(what))
         }
     }
 
-    fn not_apart(&self, what: &'static str) -> LabError {
-        let why = self.ground.why().to_owned();
-        LabError::NotApart { what, why }
+    fn not_apart(&self, what: &'static str) -> TestbedError {
+        let why = self.sandbox.fallback_reason().to_owned();
+        TestbedError::NotApart { what, why }
     }
 }

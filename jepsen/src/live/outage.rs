@@ -7,12 +7,12 @@
 
 use std::path::Path;
 
-use super::lab::{Lab, Member};
 use super::nemesis::Kind;
+use super::testbed::{Member, Testbed};
 
 catena_proto::named! {
     /// What is gone before the first request, and stays away.
-    pub enum Absent {
+    pub enum Outage {
         /// Every master is killed, and none is started again.
         Masters = "masters",
         /// The snapshot store's folder is gone, and no new one can be made.
@@ -20,17 +20,17 @@ catena_proto::named! {
     }
 }
 
-impl Absent {
+impl Outage {
     /// Takes it away from a cluster that serves.
     ///
     /// # Errors
     /// The store's folder cannot be removed.
-    pub async fn take_away(self, lab: &Lab, store: &Path) -> std::io::Result<()> {
+    pub async fn apply(self, testbed: &Testbed, store: &Path) -> std::io::Result<()> {
         match self {
             Self::Masters => {
-                let masters = lab.members().filter(|m| matches!(m, Member::Master(_)));
+                let masters = testbed.members().filter(|m| matches!(m, Member::Master(_)));
                 let masters: Vec<Member> = masters.collect();
-                lab.retire(&masters).await;
+                testbed.retire(&masters).await;
                 Ok(())
             }
             Self::Store => {
@@ -43,7 +43,7 @@ impl Absent {
 
     /// Why a fault cannot be had without this; `None` if it can.
     #[must_use]
-    pub const fn rules_out(self, kind: Kind) -> Option<&'static str> {
+    pub const fn conflict_with(self, kind: Kind) -> Option<&'static str> {
         match (self, kind) {
             (Self::Masters, Kind::MastersDead | Kind::Churn) => Some("there are no masters"),
             (Self::Masters, Kind::Emptied | Kind::OldDisk | Kind::BitFlip | Kind::DiskLies) => {

@@ -14,13 +14,13 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use catena_proto::rng::Rng;
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tokio_tun::Tun;
 
-use super::{Delay, LabError, hosts};
-use crate::sim::dice::Dice;
+use super::{Delay, TestbedError, hosts};
 
 /// The relay's interface.
 pub(super) const INTERFACE: &str = "late";
@@ -48,12 +48,12 @@ impl Drop for Relay {
 }
 
 impl Relay {
-    pub(super) async fn start() -> Result<Self, LabError> {
+    pub(super) async fn start() -> Result<Self, TestbedError> {
         let built = Tun::builder().name(INTERFACE).up().build();
         let tun = built
             .map_err(std::io::Error::other)
             .and_then(|mut queues| queues.pop().ok_or_else(|| std::io::ErrorKind::Other.into()))
-            .map_err(LabError::system("making a TUN interface"))?;
+            .map_err(TestbedError::system("making a TUN interface"))?;
         hosts::route_to_relay().await?;
         let delays = Arc::<Mutex<BTreeMap<Ends, Delay>>>::default();
         let task = tokio::spawn(carry(tun, delays.clone()));
@@ -112,7 +112,7 @@ struct Held {
     /// When the last packet of each link goes on: none overtakes it.
     last: BTreeMap<Ends, Instant>,
     count: u64,
-    dice: Dice,
+    rng: Rng,
 }
 
 impl Default for Held {
@@ -121,7 +121,7 @@ impl Default for Held {
             heap: BinaryHeap::new(),
             last: BTreeMap::new(),
             count: 0,
-            dice: Dice::new(0),
+            rng: Rng::new(0),
         }
     }
 }
@@ -134,7 +134,7 @@ impl Held {
         }
         let late = delay.map_or(Duration::ZERO, |delay| {
             let jitter = u64::try_from(delay.jitter.as_micros()).unwrap_or(u64::MAX);
-            delay.by + Duration::from_micros(self.dice.below(jitter.saturating_add(1)))
+            delay.by + Duration::from_micros(self.rng.below(jitter.saturating_add(1)))
         });
         let last = self.last.entry(ends).or_insert(now);
         *last = (*last).max(now + late);

@@ -19,7 +19,7 @@ use catena_proto::stats::RequestStats;
 
 /// One light node.
 #[derive(Debug)]
-pub(super) struct Light {
+pub(super) struct FakeNode {
     cluster: ClusterId,
     node: NodeId,
     disk: DiskId,
@@ -33,7 +33,7 @@ pub(super) struct Light {
     reports: u64,
 }
 
-impl Light {
+impl FakeNode {
     pub(super) const fn new(cluster: ClusterId, node: NodeId, disk: DiskId, zone: String) -> Self {
         Self {
             cluster,
@@ -230,7 +230,7 @@ mod tests {
 
     #[test]
     fn it_reports_the_chains_that_name_it_and_misses_nothing() {
-        let mut light = Light::new(
+        let mut light = FakeNode::new(
             ClusterId::new(1),
             NodeId::new(2),
             DiskId::new(2),

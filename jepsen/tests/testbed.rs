@@ -17,8 +17,8 @@ use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant, SystemTime};
 
-use catena_jepsen::live::lab::{
-    Delay, Entered, Ground, Lab, Launch, Link, Member, Peer, Trouble, enter_with,
+use catena_jepsen::live::testbed::{
+    Delay, Entered, Launch, Link, Member, NetFault, Peer, Sandbox, Testbed, enter_with,
 };
 use rustix::process::{Pid, Signal, kill_process};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
@@ -31,17 +31,17 @@ const ONE: Member = Member::Node(1);
 const TWO: Member = Member::Node(2);
 
 /// Runs `body` inside, with hosts for two nodes. `name` is the calling test's own.
-fn inside(name: &str, body: impl AsyncFnOnce(Lab)) {
+fn inside(name: &str, body: impl AsyncFnOnce(Testbed)) {
     let again = [name, "--exact", "--include-ignored", "--nocapture"].map(Into::into);
     match enter_with(again, Stdio::null()).expect("entered") {
         Entered::Outside(status) => {
             assert_eq!(status, DONE, "see above what went wrong inside");
         }
-        Entered::Inside(ground) if ground.is_apart() => {
-            on_runtime(async { body(lab(&ground).await).await });
+        Entered::Inside(sandbox) if sandbox.is_isolated() => {
+            on_runtime(async { body(testbed(&sandbox).await).await });
             std::process::exit(DONE.into());
         }
-        Entered::Inside(ground) => require::skip("namespaces", ground.why()),
+        Entered::Inside(sandbox) => require::skip("namespaces", sandbox.fallback_reason()),
     }
 }
 
@@ -53,8 +53,8 @@ fn on_runtime(body: impl Future<Output = ()>) {
     runtime.expect("a runtime").block_on(body);
 }
 
-async fn lab(ground: &Ground) -> Lab {
-    Lab::new(ground, &[ONE, TWO]).await.expect("hosts")
+async fn testbed(sandbox: &Sandbox) -> Testbed {
+    Testbed::new(sandbox, &[ONE, TWO]).await.expect("hosts")
 }
 
 /// Makes a socket on a member's host; it stays there, whoever uses it.
@@ -83,10 +83,10 @@ struct End {
 }
 
 impl End {
-    fn at(lab: &Lab, peer: Peer) -> Self {
+    fn at(testbed: &Testbed, peer: Peer) -> Self {
         let addr = match peer {
             Peer::Clients => "10.77.0.1:7401".parse().expect("an address"),
-            Peer::Member(member) => lab.address(member).grpc,
+            Peer::Member(member) => testbed.address(member).grpc,
         };
         let bind = || UdpSocket::bind(addr).expect("bound");
         let socket = match peer {
@@ -118,17 +118,17 @@ impl End {
 
 #[test]
 fn a_one_way_cut_cuts_one_way_and_ends() {
-    inside("a_one_way_cut_cuts_one_way_and_ends", async |lab| {
+    inside("a_one_way_cut_cuts_one_way_and_ends", async |testbed| {
         let peers = [Peer::Clients, ONE.into(), TWO.into()];
-        let ends = peers.map(|peer| End::at(&lab, peer));
+        let ends = peers.map(|peer| End::at(&testbed, peer));
         for (from, a) in ends.iter().enumerate() {
             for (to, b) in ends.iter().enumerate().filter(|(to, _)| *to != from) {
-                let cut = Trouble::Cut(Link::new(peers[from], peers[to]));
-                let cut = lab.hinder(vec![cut]).await.expect("cut");
+                let cut = NetFault::Cut(Link::new(peers[from], peers[to]));
+                let cut = testbed.inject(vec![cut]).await.expect("cut");
                 a.send(b, b"lost");
                 b.send(a, b"the other way");
                 assert_eq!(a.receive(), b"the other way");
-                lab.mend(cut).await.expect("mended");
+                testbed.heal(cut).await.expect("mended");
                 a.send(b, b"after");
                 assert_eq!(b.receive(), b"after", "{} -> {}", peers[from], peers[to]);
             }
@@ -138,14 +138,14 @@ fn a_one_way_cut_cuts_one_way_and_ends() {
 
 #[test]
 fn two_cuts_of_one_link_end_each_by_itself() {
-    inside("two_cuts_of_one_link_end_each_by_itself", async |lab| {
-        let (a, b) = (End::at(&lab, ONE.into()), End::at(&lab, TWO.into()));
-        let cut = || vec![Trouble::Cut(Link::new(ONE, TWO))];
-        let first = lab.hinder(cut()).await.expect("cut");
-        let second = lab.hinder(cut()).await.expect("cut");
-        lab.mend(first).await.expect("mended");
+    inside("two_cuts_of_one_link_end_each_by_itself", async |testbed| {
+        let (a, b) = (End::at(&testbed, ONE.into()), End::at(&testbed, TWO.into()));
+        let cut = || vec![NetFault::Cut(Link::new(ONE, TWO))];
+        let first = testbed.inject(cut()).await.expect("cut");
+        let second = testbed.inject(cut()).await.expect("cut");
+        testbed.heal(first).await.expect("mended");
         a.send(&b, b"lost");
-        lab.mend(second).await.expect("mended");
+        testbed.heal(second).await.expect("mended");
         a.send(&b, b"after");
         assert_eq!(b.receive(), b"after");
     });
@@ -153,36 +153,40 @@ fn two_cuts_of_one_link_end_each_by_itself() {
 
 #[test]
 fn a_cut_is_silence_to_a_client_and_no_error() {
-    inside("a_cut_is_silence_to_a_client_and_no_error", async |lab| {
-        let addr = lab.address(ONE).grpc;
-        let _listener = on_host(ONE, || TcpListener::bind(addr).expect("bound"));
-        let cut = Link::both(Peer::Clients, ONE).map(Trouble::Cut);
-        let cut = lab.hinder(cut.to_vec()).await.expect("cut");
-        let connecting = std::thread::spawn(move || TcpStream::connect_timeout(&addr, PATIENCE));
-        // The kernel tells of the first packet that was not answered.
-        while !std::fs::read_to_string("/proc/net/tcp")
-            .expect("sockets")
-            .lines()
-            .any(|line| line.split_whitespace().nth(3) == Some("02"))
-        {
-            assert!(!connecting.is_finished(), "it did not wait");
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-        lab.mend(cut).await.expect("mended");
-        connecting.join().expect("joined").expect("connected");
-    });
+    inside(
+        "a_cut_is_silence_to_a_client_and_no_error",
+        async |testbed| {
+            let addr = testbed.address(ONE).grpc;
+            let _listener = on_host(ONE, || TcpListener::bind(addr).expect("bound"));
+            let cut = Link::both(Peer::Clients, ONE).map(NetFault::Cut);
+            let cut = testbed.inject(cut.to_vec()).await.expect("cut");
+            let connecting =
+                std::thread::spawn(move || TcpStream::connect_timeout(&addr, PATIENCE));
+            // The kernel tells of the first packet that was not answered.
+            while !std::fs::read_to_string("/proc/net/tcp")
+                .expect("sockets")
+                .lines()
+                .any(|line| line.split_whitespace().nth(3) == Some("02"))
+            {
+                assert!(!connecting.is_finished(), "it did not wait");
+                tokio::time::sleep(Duration::from_millis(5)).await;
+            }
+            testbed.heal(cut).await.expect("mended");
+            connecting.join().expect("joined").expect("connected");
+        },
+    );
 }
 
 #[test]
 fn loss_loses_some() {
-    inside("loss_loses_some", async |lab| {
-        let (a, b) = (End::at(&lab, ONE.into()), End::at(&lab, TWO.into()));
-        let loss = Trouble::Loss(Link::new(ONE, TWO), 50);
-        let loss = lab.hinder(vec![loss]).await.expect("lossy");
+    inside("loss_loses_some", async |testbed| {
+        let (a, b) = (End::at(&testbed, ONE.into()), End::at(&testbed, TWO.into()));
+        let loss = NetFault::Loss(Link::new(ONE, TWO), 50);
+        let loss = testbed.inject(vec![loss]).await.expect("lossy");
         for _ in 0..100 {
             a.send(&b, b"maybe");
         }
-        lab.mend(loss).await.expect("mended");
+        testbed.heal(loss).await.expect("mended");
         a.send(&b, b"last");
         // Out of these bounds once in 10^15 runs.
         let arrived = b.count_until(b"last");
@@ -194,25 +198,25 @@ fn loss_loses_some() {
 fn a_late_packet_comes_after_those_that_were_sent_later() {
     inside(
         "a_late_packet_comes_after_those_that_were_sent_later",
-        async |lab| {
+        async |testbed| {
             let by = Duration::from_millis(300);
             let delay = Delay {
                 by,
                 jitter: Duration::from_millis(20),
             };
             let peers = [Peer::Clients, ONE.into(), TWO.into()];
-            let ends = peers.map(|peer| End::at(&lab, peer));
+            let ends = peers.map(|peer| End::at(&testbed, peer));
             // From a host to a host, from a host to the clients, and from them to a host.
             for (from, to, other) in [(1, 2, 0), (1, 0, 2), (0, 1, 2)] {
-                let late = Trouble::Late(Link::new(peers[from], peers[to]), delay);
-                let late = lab.hinder(vec![late]).await.expect("late");
+                let late = NetFault::Late(Link::new(peers[from], peers[to]), delay);
+                let late = testbed.inject(vec![late]).await.expect("late");
                 let sent = Instant::now();
                 ends[from].send(&ends[to], b"late");
                 ends[other].send(&ends[to], b"in time");
                 assert_eq!(ends[to].receive(), b"in time");
                 assert_eq!(ends[to].receive(), b"late");
                 assert!(sent.elapsed() >= by, "after {:?}", sent.elapsed());
-                lab.mend(late).await.expect("mended");
+                testbed.heal(late).await.expect("mended");
                 // A crowded machine is late as well, but not each time.
                 let soon = || {
                     let sent = Instant::now();
@@ -229,11 +233,11 @@ fn a_late_packet_comes_after_those_that_were_sent_later() {
 fn a_narrow_host_gets_less_through_and_then_all_again() {
     inside(
         "a_narrow_host_gets_less_through_and_then_all_again",
-        async |lab| {
-            let (a, b) = (End::at(&lab, ONE.into()), End::at(&lab, TWO.into()));
-            let flood = async |lab: &Lab, narrow: Option<Member>| {
-                let narrow = narrow.map(|member| Trouble::Narrow(member, 10_000));
-                let narrow = lab.hinder(narrow.into_iter().collect()).await;
+        async |testbed| {
+            let (a, b) = (End::at(&testbed, ONE.into()), End::at(&testbed, TWO.into()));
+            let flood = async |testbed: &Testbed, narrow: Option<Member>| {
+                let narrow = narrow.map(|member| NetFault::Narrow(member, 10_000));
+                let narrow = testbed.inject(narrow.into_iter().collect()).await;
                 b.socket.set_nonblocking(true).expect("set");
                 let mut arrived = 0;
                 for _ in 0..500 {
@@ -241,16 +245,19 @@ fn a_narrow_host_gets_less_through_and_then_all_again() {
                     arrived += usize::from(b.socket.recv_from(&mut [0; 2000]).is_ok());
                 }
                 b.socket.set_nonblocking(false).expect("set");
-                lab.mend(narrow.expect("hindered")).await.expect("mended");
+                testbed
+                    .heal(narrow.expect("hindered"))
+                    .await
+                    .expect("mended");
                 a.send(&b, b"last");
                 arrived + b.count_until(b"last")
             };
             // Either end of the way may be the narrow one.
             for narrow in [ONE, TWO] {
-                let arrived = flood(&lab, Some(narrow)).await;
+                let arrived = flood(&testbed, Some(narrow)).await;
                 assert!((1..=250).contains(&arrived), "{arrived} of 500 arrived");
             }
-            assert_eq!(flood(&lab, None).await, 500);
+            assert_eq!(flood(&testbed, None).await, 500);
         },
     );
 }
@@ -280,43 +287,55 @@ fn state(pid: u32) -> Option<char> {
 
 #[test]
 fn processes_stop_go_on_die_and_come_back() {
-    inside("processes_stop_go_on_die_and_come_back", async |lab| {
+    inside("processes_stop_go_on_die_and_come_back", async |testbed| {
         let dir = tempfile::tempdir().expect("a folder");
         let log = dir.path().join("log");
         let launch = chatter(&log, "echo here");
-        lab.start(ONE, launch).await.expect("started");
-        let pid = lab.pid(ONE).expect("it runs");
+        testbed.start(ONE, launch).await.expect("started");
+        let pid = testbed.pid(ONE).expect("it runs");
         let length = || std::fs::metadata(&log).map_or(0, |file| file.len());
         wait_until("it speaks", || length() > 0).await;
-        lab.stop(ONE);
+        testbed.stop(ONE);
         wait_until("it is stopped", || state(pid) == Some('T')).await;
-        assert_eq!(lab.pid(ONE), Some(pid));
-        lab.resume(ONE);
+        assert_eq!(testbed.pid(ONE), Some(pid));
+        testbed.resume(ONE);
         let before = length();
         wait_until("it speaks again", || length() > before).await;
-        lab.stop(ONE);
-        lab.kill(ONE).await;
-        assert_eq!((lab.pid(ONE), state(pid)), (None, None));
-        lab.start_again(ONE).await.expect("started again");
-        assert_ne!(lab.pid(ONE), Some(pid));
-        let left = lab.ask_to_leave(ONE, PATIENCE).await;
+        testbed.stop(ONE);
+        testbed.kill(ONE).await;
+        assert_eq!((testbed.pid(ONE), state(pid)), (None, None));
+        testbed.ensure_running(ONE).await.expect("started again");
+        assert_ne!(testbed.pid(ONE), Some(pid));
+        let left = testbed.terminate(ONE, PATIENCE).await;
         assert!(left.is_some_and(|status| !status.success()), "{left:?}");
-        lab.start_again(ONE).await.expect("started again");
+        testbed.ensure_running(ONE).await.expect("started again");
         let other = chatter(&dir.path().join("other"), "echo here");
-        lab.start(TWO, other).await.expect("started");
-        lab.kill_all(&[ONE, TWO]).await;
-        assert_eq!((lab.pid(ONE), lab.pid(TWO)), (None, None));
-        assert_eq!(lab.deaths().len(), 0, "{:?}", lab.deaths());
+        testbed.start(TWO, other).await.expect("started");
+        testbed.kill_all(&[ONE, TWO]).await;
+        assert_eq!((testbed.pid(ONE), testbed.pid(TWO)), (None, None));
+        assert_eq!(
+            testbed.unexpected_exits().len(),
+            0,
+            "{:?}",
+            testbed.unexpected_exits()
+        );
 
         let cmd = ["sh", "-c", "echo the disk is gone; exit 4"];
         let cmd = cmd.map(String::from).to_vec();
         let launch = Launch { cmd, log };
-        lab.start(TWO, launch).await.expect("started");
-        let status = lab.ended(TWO).await.expect("it ended");
-        let deaths = lab.deaths();
-        assert_eq!((deaths.len(), status.code()), (1, Some(4)));
-        assert_eq!((deaths[0].member, deaths[0].status), (TWO, status));
-        assert!(deaths[0].last_words.ends_with("the disk is gone\n"));
+        testbed.start(TWO, launch).await.expect("started");
+        let status = testbed.wait_for_exit(TWO).await.expect("it ended");
+        let unexpected_exits = testbed.unexpected_exits();
+        assert_eq!((unexpected_exits.len(), status.code()), (1, Some(4)));
+        assert_eq!(
+            (unexpected_exits[0].member, unexpected_exits[0].status),
+            (TWO, status)
+        );
+        assert!(
+            unexpected_exits[0]
+                .last_words
+                .ends_with("the disk is gone\n")
+        );
     });
 }
 
@@ -350,9 +369,9 @@ fn tell_the_clocks() {
 fn a_wall_clock_jumps_both_ways_and_the_others_do_not() {
     inside(
         "a_wall_clock_jumps_both_ways_and_the_others_do_not",
-        async |lab| {
-            let lab = match lab.with_clocks() {
-                Ok(lab) => lab,
+        async |testbed| {
+            let testbed = match testbed.with_clocks() {
+                Ok(testbed) => testbed,
                 Err(why) => return require::skip("faketime", &why.to_string()),
             };
             let dir = tempfile::tempdir().expect("a folder");
@@ -365,7 +384,7 @@ fn a_wall_clock_jumps_both_ways_and_the_others_do_not() {
                 cmd: cmd.collect(),
                 log: log.clone(),
             };
-            lab.start(ONE, launch).await.expect("started");
+            testbed.start(ONE, launch).await.expect("started");
             // How far each of its clocks is from ours, by its last word.
             let ahead = || {
                 let text = std::fs::read_to_string(&log).ok()?;
@@ -377,7 +396,7 @@ fn a_wall_clock_jumps_both_ways_and_the_others_do_not() {
                 <[i64; 3]>::try_from(ahead.collect::<Vec<_>>()).ok()
             };
             for offset in [0, 7_200, -86_400, 0] {
-                lab.set_clock(ONE, offset).expect("set");
+                testbed.set_clock(ONE, offset).expect("set");
                 let near = |ahead: i64, offset: i64| (ahead - offset).abs() < 600;
                 wait_until("its wall clock jumps", || {
                     ahead().is_some_and(|[wall, ..]| near(wall, offset))
@@ -397,22 +416,22 @@ fn a_lab_with_work() {
     let again = [name, "--exact", "--include-ignored", "--nocapture"].map(Into::into);
     match enter_with(again, Stdio::inherit()).expect("entered") {
         Entered::Outside(_) => {}
-        Entered::Inside(ground) => on_runtime(async {
-            let lab = lab(&ground).await;
+        Entered::Inside(sandbox) => on_runtime(async {
+            let testbed = testbed(&sandbox).await;
             let marker = std::env::var("CATENA_TEST_MARKER").expect("a marker");
             for member in [ONE, TWO] {
                 let launch = Launch {
                     cmd: vec!["sleep".into(), marker.clone()],
                     log: "/dev/null".into(),
                 };
-                lab.start(member, launch).await.expect("started");
+                testbed.start(member, launch).await.expect("started");
             }
-            println!("\nready, apart: {}", ground.is_apart());
+            println!("\nready, apart: {}", sandbox.is_isolated());
             if std::env::var_os("CATENA_TEST_HANGS").is_some() {
                 // Nobody here hears that the outside is gone: the kernel has to see to it.
                 std::future::pending::<()>().await;
             }
-            ground.asked_to_stop().await;
+            sandbox.stop_requested().await;
         }),
     }
 }
@@ -420,13 +439,13 @@ fn a_lab_with_work() {
 /// Processes with that word in their command lines or environments.
 fn processes_with(word: &str) -> Vec<String> {
     let folders = std::fs::read_dir("/proc").expect("/proc").flatten();
-    let has = |folder: &std::path::Path| {
+    let has = |dir: &std::path::Path| {
         ["cmdline", "environ"].iter().any(|file| {
-            let text = std::fs::read(folder.join(file)).unwrap_or_default();
+            let text = std::fs::read(dir.join(file)).unwrap_or_default();
             String::from_utf8_lossy(&text).contains(word)
         })
     };
-    let found = folders.map(|folder| folder.path());
+    let found = folders.map(|dir| dir.path());
     let found = found.filter(|path| has(path));
     found.map(|path| path.display().to_string()).collect()
 }

@@ -20,7 +20,7 @@ use tokio::process::{Child, Command};
 use tokio::sync::{oneshot, watch};
 use tokio::task::AbortHandle;
 
-use super::LabError;
+use super::TestbedError;
 use super::member::Member;
 
 /// How much of a dead process's last words is kept, in bytes.
@@ -37,7 +37,7 @@ pub struct Launch {
 
 /// A process that ended without having been told to, or not as it was told.
 #[derive(Clone, Debug)]
-pub struct Death {
+pub struct UnexpectedExit {
     /// When that was seen.
     pub at: Instant,
     /// Whose process it was.
@@ -49,7 +49,7 @@ pub struct Death {
 }
 
 /// The deaths of all processes of a lab.
-pub(super) type Deaths = Arc<Mutex<Vec<Death>>>;
+pub(super) type UnexpectedExits = Arc<Mutex<Vec<UnexpectedExit>>>;
 
 /// A process that was started.
 #[derive(Debug)]
@@ -72,7 +72,12 @@ impl Drop for Process {
 }
 
 impl Process {
-    pub(super) fn attend(member: Member, child: Child, launch: Launch, deaths: Deaths) -> Self {
+    pub(super) fn attend(
+        member: Member,
+        child: Child,
+        launch: Launch,
+        unexpected_exits: UnexpectedExits,
+    ) -> Self {
         let pid = child.id().unwrap_or(0);
         let handle = pid_of(pid).and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());
         let (tell, ended) = watch::channel(None);
@@ -83,7 +88,7 @@ impl Process {
             // A child that cannot be waited for is as good as dead.
             let status = child.wait().await.unwrap_or_default();
             if !is_expected(*ask.lock(), status) {
-                deaths.lock().push(Death {
+                unexpected_exits.lock().push(UnexpectedExit {
                     at: Instant::now(),
                     member,
                     status,
@@ -106,7 +111,7 @@ impl Process {
         &self.launch
     }
 
-    pub(super) fn name_again(&mut self, launch: Launch) {
+    pub(super) fn set_launch(&mut self, launch: Launch) {
         self.launch = launch;
     }
 
@@ -173,7 +178,7 @@ pub(super) struct Spawner(std::sync::mpsc::Sender<Order>);
 type Order = (Command, oneshot::Sender<std::io::Result<Child>>);
 
 impl Spawner {
-    pub(super) fn start() -> Result<Self, LabError> {
+    pub(super) fn start() -> Result<Self, TestbedError> {
         let (orders, todo) = std::sync::mpsc::channel::<Order>();
         let runtime = tokio::runtime::Handle::current();
         let thread = std::thread::Builder::new().name("spawner".into());
@@ -184,7 +189,7 @@ impl Spawner {
                 let _ = answer.send(command.spawn());
             }
         });
-        spawned.map_err(LabError::system("starting a thread"))?;
+        spawned.map_err(TestbedError::system("starting a thread"))?;
         Ok(Self(orders))
     }
 
@@ -194,7 +199,7 @@ impl Spawner {
         mut words: Vec<String>,
         log: &Path,
         bound: bool,
-    ) -> Result<Child, LabError> {
+    ) -> Result<Child, TestbedError> {
         let what = format!("starting {}", words.join(" "));
         if bound {
             words.splice(0..0, binding());
@@ -223,7 +228,7 @@ impl Spawner {
             self.0.send((prepare()?, answer)).map_err(|_| gone())?;
             spawned.await.map_err(|_| gone())?
         };
-        spawned.await.map_err(LabError::system(what))
+        spawned.await.map_err(TestbedError::system(what))
     }
 }
 

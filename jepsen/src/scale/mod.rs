@@ -16,7 +16,7 @@
     reason = "runtime: connections, clocks and tasks of many nodes"
 )]
 
-mod light;
+mod fake_node;
 mod store;
 mod subscription;
 mod traffic;
@@ -29,7 +29,7 @@ use catena_proto::ids::{ClusterId, ConfigVersion, DiskId, NodeId};
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 
-use light::Light;
+use fake_node::FakeNode;
 use store::Store;
 use traffic::Meter;
 pub use traffic::Traffic;
@@ -45,7 +45,7 @@ struct Shared {
     meter: Meter,
     standing: Vec<Standing>,
     /// Everybody hangs up and comes back.
-    hang_up: Notify,
+    disconnect_all: Notify,
 }
 
 /// Where one node stands, for whoever waits for all of them.
@@ -58,13 +58,13 @@ struct Standing {
 
 /// Light nodes, for as long as this lives.
 #[derive(Debug)]
-pub struct Crowd {
+pub struct FakeFleet {
     shared: Arc<Shared>,
     /// Dropping it ends them.
     _nodes: JoinSet<()>,
 }
 
-impl Crowd {
+impl FakeFleet {
     /// Starts `nodes` nodes at once: they look for the leader among `masters` (`host:port`), and read bulk state from
     /// the snapshot store in the folder `store`.
     #[must_use]
@@ -74,13 +74,13 @@ impl Crowd {
             store: Store::new(cluster, store),
             meter: Meter::default(),
             standing: (0..nodes).map(|_| Standing::default()).collect(),
-            hang_up: Notify::new(),
+            disconnect_all: Notify::new(),
         });
         let mut running = JoinSet::new();
         for id in 1..=nodes {
             let zone = format!("zone-{}", id % ZONES);
             let disk = DiskId::new(u128::from(id));
-            let light = Light::new(cluster, NodeId::new(id), disk, zone);
+            let light = FakeNode::new(cluster, NodeId::new(id), disk, zone);
             running.spawn(subscription::run(light, Arc::clone(&shared)));
         }
         Self {
@@ -110,8 +110,8 @@ impl Crowd {
     }
 
     /// Ends every subscription at once, as a network that breaks and is back does.
-    pub fn hang_up(&self) {
-        self.shared.hang_up.notify_waiters();
+    pub fn disconnect_all(&self) {
+        self.shared.disconnect_all.notify_waiters();
     }
 
     /// What went over the subscriptions since this was asked last.

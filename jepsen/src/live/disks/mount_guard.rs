@@ -25,16 +25,16 @@ umount -f -l "$2""#;
 
 /// Whoever cleans up after us.
 #[derive(Debug)]
-pub(super) struct Sweeper(Child);
+pub(super) struct MountGuard(Child);
 
-impl Sweeper {
+impl MountGuard {
     /// Watches over what is, or will be, mounted on this folder.
-    pub(super) fn watch(folder: &Path) -> io::Result<Self> {
+    pub(super) fn watch(dir: &Path) -> io::Result<Self> {
         let mut command = Command::new("sh");
         command
             .args(["-c", SCRIPT, "sh"])
             .arg(std::process::id().to_string())
-            .arg(folder)
+            .arg(dir)
             .current_dir("/")
             .stdin(Stdio::null())
             .stdout(Stdio::null())
@@ -44,7 +44,7 @@ impl Sweeper {
     }
 }
 
-impl Drop for Sweeper {
+impl Drop for MountGuard {
     fn drop(&mut self) {
         // The mount is gone already: there is nothing left to watch over.
         let _ = self.0.kill();

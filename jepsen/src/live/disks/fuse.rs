@@ -16,7 +16,7 @@ use fuser::{
 };
 
 use super::contents::{BLOCK_BYTES, Contents};
-use super::gate::{Call, Disk, DiskFault, Failed, Gate};
+use super::injector::{Call, Disk, DiskFault, Failed, Injector};
 use super::tree::{Ino, Kind, Node, ROOT, Refused, Tree};
 
 /// Blocks of a disk that has room for everything: 1 TiB.
@@ -25,7 +25,7 @@ const BLOCKS_MANY: u64 = 1 << 28;
 const KEEP_SIZE: i32 = 1;
 
 /// A disk, as the kernel calls it.
-pub(super) struct Calls(pub(super) Arc<Gate>);
+pub(super) struct FuseAdapter(pub(super) Arc<Injector>);
 
 impl From<Failed> for Errno {
     fn from(why: Failed) -> Self {
@@ -131,18 +131,18 @@ fn sync(disk: &mut Disk, ino: Ino) -> Result<(), Failed> {
 }
 
 /// Names that a failed sync did not save stay as they were: a later one saves them, as a journal would.
-fn sync_names(disk: &mut Disk, folder: Ino) -> Result<(), Failed> {
+fn sync_names(disk: &mut Disk, dir: Ino) -> Result<(), Failed> {
     match disk.fault {
         DiskFault::SyncFails | DiskFault::WriteFails => return Err(Failed::Io),
         DiskFault::Lies => {}
-        _ => disk.tree.save_names(folder),
+        _ => disk.tree.save_names(dir),
     }
     Ok(())
 }
 
 fn make(
     disk: &mut Disk,
-    folder: Ino,
+    dir: Ino,
     name: &OsStr,
     kind: Kind,
     mode: u32,
@@ -153,7 +153,7 @@ fn make(
         mode: (mode & 0o7777) as u16,
         changed: now(),
     };
-    let ino = disk.tree.make(folder, name, node)?;
+    let ino = disk.tree.make(dir, name, node)?;
     attributes(&disk.tree, ino)
 }
 
@@ -171,13 +171,13 @@ fn answer_entry(reply: ReplyEntry, ttl: Duration, done: Result<FileAttr, Failed>
     }
 }
 
-impl Filesystem for Calls {
-    fn lookup(&self, _: &Request, folder: INodeNo, name: &OsStr, reply: ReplyEntry) {
+impl Filesystem for FuseAdapter {
+    fn lookup(&self, _: &Request, dir: INodeNo, name: &OsStr, reply: ReplyEntry) {
         let ttl = self.0.cache_ttl();
         let name = name.to_owned();
         self.0.call(Call::Read, move |disk| {
             let found = disk.and_then(|disk| {
-                let ino = disk.tree.find(folder.0, &name)?;
+                let ino = disk.tree.find(dir.0, &name)?;
                 attributes(&disk.tree, ino)
             });
             answer_entry(reply, ttl, found);
@@ -257,7 +257,7 @@ impl Filesystem for Calls {
     fn mkdir(
         &self,
         _: &Request,
-        folder: INodeNo,
+        dir: INodeNo,
         name: &OsStr,
         mode: u32,
         umask: u32,
@@ -267,7 +267,7 @@ impl Filesystem for Calls {
         let ttl = self.0.cache_ttl();
         let name = name.to_owned();
         self.0.call(Call::Write, move |disk| {
-            let make = |disk| make(disk, folder.0, &name, Kind::Folder, mode & !umask);
+            let make = |disk| make(disk, dir.0, &name, Kind::Folder, mode & !umask);
             answer_entry(reply, ttl, disk.and_then(make));
         });
     }
@@ -275,7 +275,7 @@ impl Filesystem for Calls {
     fn symlink(
         &self,
         _: &Request,
-        folder: INodeNo,
+        dir: INodeNo,
         name: &OsStr,
         target: &Path,
         _: Owner,
@@ -284,36 +284,36 @@ impl Filesystem for Calls {
         let ttl = self.0.cache_ttl();
         let (name, kind) = (name.to_owned(), Kind::Link(target.to_owned()));
         self.0.call(Call::Write, move |disk| {
-            let make = |disk| make(disk, folder.0, &name, kind, 0o777);
+            let make = |disk| make(disk, dir.0, &name, kind, 0o777);
             answer_entry(reply, ttl, disk.and_then(make));
         });
     }
 
-    fn link(&self, _: &Request, ino: INodeNo, folder: INodeNo, name: &OsStr, reply: ReplyEntry) {
+    fn link(&self, _: &Request, ino: INodeNo, dir: INodeNo, name: &OsStr, reply: ReplyEntry) {
         let ttl = self.0.cache_ttl();
         let name = name.to_owned();
         self.0.call(Call::Write, move |disk| {
             let done = disk.and_then(|disk| {
                 writes(disk)?;
-                disk.tree.link(ino.0, folder.0, &name)?;
+                disk.tree.link(ino.0, dir.0, &name)?;
                 attributes(&disk.tree, ino.0)
             });
             answer_entry(reply, ttl, done);
         });
     }
 
-    fn unlink(&self, _: &Request, folder: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        self.remove(folder, name, false, reply);
+    fn unlink(&self, _: &Request, dir: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        self.remove(dir, name, false, reply);
     }
 
-    fn rmdir(&self, _: &Request, folder: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        self.remove(folder, name, true, reply);
+    fn rmdir(&self, _: &Request, dir: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        self.remove(dir, name, true, reply);
     }
 
     fn rename(
         &self,
         _: &Request,
-        folder: INodeNo,
+        dir: INodeNo,
         name: &OsStr,
         new_folder: INodeNo,
         new_name: &OsStr,
@@ -329,7 +329,7 @@ impl Filesystem for Calls {
         self.0.call(Call::Write, move |disk| {
             let done = disk.and_then(|disk| {
                 writes(disk)?;
-                let (from, to) = ((folder.0, &*name), (new_folder.0, &*new_name));
+                let (from, to) = ((dir.0, &*name), (new_folder.0, &*new_name));
                 Ok(disk.tree.rename(from, to, replace)?)
             });
             answer(reply, done);
@@ -348,7 +348,7 @@ impl Filesystem for Calls {
     fn create(
         &self,
         _: &Request,
-        folder: INodeNo,
+        dir: INodeNo,
         name: &OsStr,
         mode: u32,
         umask: u32,
@@ -362,7 +362,7 @@ impl Filesystem for Calls {
         self.0.call(Call::Write, move |disk| {
             let done = disk.and_then(|disk| {
                 let kind = Kind::File(Contents::default());
-                let made = make(disk, folder.0, &name, kind, mode & !umask)?;
+                let made = make(disk, dir.0, &name, kind, mode & !umask)?;
                 Ok((made, disk.tree.open(made.ino.0)?))
             });
             match done {
@@ -560,13 +560,13 @@ impl Filesystem for Calls {
     }
 }
 
-impl Calls {
-    fn remove(&self, folder: INodeNo, name: &OsStr, a_folder: bool, reply: ReplyEmpty) {
+impl FuseAdapter {
+    fn remove(&self, dir: INodeNo, name: &OsStr, a_folder: bool, reply: ReplyEmpty) {
         let name = name.to_owned();
         self.0.call(Call::Write, move |disk| {
             let done = disk.and_then(|disk| {
                 writes(disk)?;
-                Ok(disk.tree.remove(folder.0, &name, a_folder)?)
+                Ok(disk.tree.remove(dir.0, &name, a_folder)?)
             });
             answer(reply, done);
         });

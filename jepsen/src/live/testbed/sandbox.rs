@@ -22,7 +22,7 @@ use rustix::mount::{MountFlags, mount};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 
-use super::LabError;
+use super::TestbedError;
 
 /// Tells the harness that it is inside already.
 const INSIDE: &str = "CATENA_LAB_INSIDE";
@@ -51,32 +51,32 @@ pub enum Entered {
     /// Outside. The run took place inside and ended with this status; there is nothing more to do.
     Outside(u8),
     /// Inside, or on loopback where there is no inside. Run.
-    Inside(Ground),
+    Inside(Sandbox),
 }
 
 /// What the lab stands on.
 #[derive(Clone, Debug)]
-pub struct Ground {
+pub struct Sandbox {
     /// Why there are no namespaces, if there are none.
     why: Option<String>,
     outside_gone: watch::Receiver<bool>,
 }
 
-impl Ground {
+impl Sandbox {
     /// Whether hosts are namespaces of their own, which all faults need that are not a process's.
     #[must_use]
-    pub const fn is_apart(&self) -> bool {
+    pub const fn is_isolated(&self) -> bool {
         self.why.is_none()
     }
 
     /// Why there are no namespaces; empty if there are.
     #[must_use]
-    pub fn why(&self) -> &str {
+    pub fn fallback_reason(&self) -> &str {
         self.why.as_deref().unwrap_or_default()
     }
 
     /// Returns when the run shall end early: at Ctrl-C, at SIGTERM, or when the outer process is gone.
-    pub async fn asked_to_stop(&self) {
+    pub async fn stop_requested(&self) {
         let any = async {
             let kinds = [
                 SignalKind::interrupt(),
@@ -112,7 +112,7 @@ impl Ground {
 ///
 /// # Errors
 /// The system refused a process, or the inside its mounts.
-pub fn enter() -> Result<Entered, LabError> {
+pub fn enter() -> Result<Entered, TestbedError> {
     enter_with(std::env::args_os().skip(1), Stdio::inherit())
 }
 
@@ -123,7 +123,7 @@ pub fn enter() -> Result<Entered, LabError> {
 pub fn enter_with(
     arguments: impl IntoIterator<Item = OsString>,
     stdout: Stdio,
-) -> Result<Entered, LabError> {
+) -> Result<Entered, TestbedError> {
     if std::env::var_os(INSIDE).is_some() {
         return inside().map(Entered::Inside);
     }
@@ -137,7 +137,7 @@ pub fn enter_with(
         }
     }
     let (_, outside_gone) = watch::channel(false);
-    Ok(Entered::Inside(Ground {
+    Ok(Entered::Inside(Sandbox {
         why: Some(why),
         outside_gone,
     }))
@@ -171,9 +171,9 @@ fn outside(
     user: &[&str],
     arguments: impl IntoIterator<Item = OsString>,
     stdout: Stdio,
-) -> Result<u8, LabError> {
+) -> Result<u8, TestbedError> {
     let what = "starting the harness in namespaces of its own";
-    let program = std::env::current_exe().map_err(LabError::system(what))?;
+    let program = std::env::current_exe().map_err(TestbedError::system(what))?;
     let mut command = unshare(user);
     command
         .arg(program)
@@ -185,39 +185,39 @@ fn outside(
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
-        .map_err(LabError::system(what))?;
+        .map_err(TestbedError::system(what))?;
     runtime.block_on(async {
         let (_, outside_gone) = watch::channel(false);
-        let signals = Ground {
+        let signals = Sandbox {
             why: None,
             outside_gone,
         };
         let mut command = tokio::process::Command::from(command);
         // Ctrl-C goes to us alone, and reaches the inside as a closed lifeline.
         command.process_group(0).kill_on_drop(true);
-        let mut child = command.spawn().map_err(LabError::system(what))?;
+        let mut child = command.spawn().map_err(TestbedError::system(what))?;
         let lifeline = child.stdin.take();
         tokio::select! {
             status = child.wait() => return ended(status),
-            () = signals.asked_to_stop() => drop(lifeline),
+            () = signals.stop_requested() => drop(lifeline),
         }
         tokio::select! {
             status = child.wait() => return ended(status),
             // Whoever asks twice does not want to wait.
-            () = signals.asked_to_stop() => {}
+            () = signals.stop_requested() => {}
             () = tokio::time::sleep(STOP_TIMEOUT) => {}
         }
         let killed = child.kill().await;
-        killed.map_err(LabError::system("ending the harness inside"))?;
+        killed.map_err(TestbedError::system("ending the harness inside"))?;
         Ok(STOPPED)
     })
 }
 
-fn ended(status: std::io::Result<std::process::ExitStatus>) -> Result<u8, LabError> {
-    let status = status.map_err(LabError::system("waiting for the harness inside"))?;
+fn ended(status: std::io::Result<std::process::ExitStatus>) -> Result<u8, TestbedError> {
+    let status = status.map_err(TestbedError::system("waiting for the harness inside"))?;
     match status.code().map(u8::try_from) {
         Some(Ok(code)) => Ok(code),
-        _ => Err(LabError::Tool {
+        _ => Err(TestbedError::Tool {
             what: "the harness inside its namespaces".into(),
             why: format!("it ended: {status}"),
         }),
@@ -225,11 +225,11 @@ fn ended(status: std::io::Result<std::process::ExitStatus>) -> Result<u8, LabErr
 }
 
 /// Makes private what a lab writes into the file system, and holds on to the lifeline.
-fn inside() -> Result<Ground, LabError> {
-    for folder in ["/run", "/dev/shm"] {
-        let mounted = mount("tmpfs", folder, "tmpfs", MountFlags::empty(), None);
+fn inside() -> Result<Sandbox, TestbedError> {
+    for dir in ["/run", "/dev/shm"] {
+        let mounted = mount("tmpfs", dir, "tmpfs", MountFlags::empty(), None);
         let mounted = mounted.map_err(std::io::Error::from);
-        mounted.map_err(LabError::system(format!("mounting a private {folder}")))?;
+        mounted.map_err(TestbedError::system(format!("mounting a private {dir}")))?;
     }
     let (gone, outside_gone) = watch::channel(false);
     let thread = std::thread::Builder::new().name("lifeline".into());
@@ -238,8 +238,8 @@ fn inside() -> Result<Ground, LabError> {
         let _ = std::io::stdin().lock().read_to_end(&mut Vec::new());
         gone.send_replace(true);
     });
-    listening.map_err(LabError::system("starting a thread"))?;
-    Ok(Ground {
+    listening.map_err(TestbedError::system("starting a thread"))?;
+    Ok(Sandbox {
         why: None,
         outside_gone,
     })

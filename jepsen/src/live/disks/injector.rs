@@ -131,7 +131,7 @@ struct State {
 }
 
 /// The way to a disk.
-pub(super) struct Gate(Mutex<State>);
+pub(super) struct Injector(Mutex<State>);
 
 impl DiskFault {
     fn holds(self, call: Call) -> bool {
@@ -143,7 +143,7 @@ impl DiskFault {
     }
 }
 
-impl Gate {
+impl Injector {
     pub(super) fn new(tree: Tree) -> Arc<Self> {
         Arc::new(Self(Mutex::new(State {
             disk: Disk {

@@ -21,7 +21,7 @@ const TEXTS_MAX: usize = 8;
 
 /// The verdict on a workload so far.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Standing {
+pub struct WorkloadResult {
     /// The worst verdict of all chapters.
     pub verdict: Verdict,
     /// Operations that were looked at, scans included.
@@ -33,7 +33,7 @@ pub struct Standing {
 }
 
 /// The verdicts of a run.
-pub type Standings = BTreeMap<Workload, Standing>;
+pub type WorkloadResults = BTreeMap<Workload, WorkloadResult>;
 
 impl Workload {
     /// What its history is held to.
@@ -52,7 +52,7 @@ impl Workload {
 ///
 /// # Errors
 /// The file cannot be read, or is no history: both mean that the harness itself is broken.
-pub fn judge(history: &Path, workloads: &[Workload]) -> io::Result<Standings> {
+pub fn check_history(history: &Path, workloads: &[Workload]) -> io::Result<WorkloadResults> {
     let text = std::fs::read_to_string(history)?;
     let whole = parse::parse(&text, None).map_err(io::Error::other)?;
     drop(text);
@@ -63,10 +63,10 @@ pub fn judge(history: &Path, workloads: &[Workload]) -> io::Result<Standings> {
         },
         ..Options::default()
     };
-    let mut standings = Standings::new();
+    let mut standings = WorkloadResults::new();
     for workload in workloads {
         let part = whole.with_prefix(format!("{workload}/").as_bytes());
-        let mut standing = Standing {
+        let mut standing = WorkloadResult {
             verdict: Verdict::Linearizable,
             operations: (part.operations().len() + part.scans().len()) as u64,
             keys: part.by_key().len() as u64,
@@ -83,7 +83,7 @@ pub fn judge(history: &Path, workloads: &[Workload]) -> io::Result<Standings> {
     Ok(standings)
 }
 
-impl Standing {
+impl WorkloadResult {
     fn hear(&mut self, judged: &CheckResult) {
         self.verdict = worse(self.verdict, judged.verdict());
         if judged.verdict() != Verdict::Linearizable {
@@ -131,13 +131,13 @@ mod tests {
     fn each_workload_has_its_own_verdict_and_a_bad_chapter_outweighs_good_ones() {
         let dir = tempfile::tempdir().expect("a folder");
         let workloads = [Workload::Register, Workload::Counter];
-        let judge = |second| {
+        let check_history = |second| {
             let path = dir.path().join("history");
             std::fs::write(&path, history(second)).expect("written");
-            super::judge(&path, &workloads).expect("a history")
+            super::check_history(&path, &workloads).expect("a history")
         };
-        let (mut good, bad) = (judge(2), judge(1));
-        let verdict = |standings: &Standings, of: Workload| standings[&of].verdict;
+        let (mut good, bad) = (check_history(2), check_history(1));
+        let verdict = |standings: &WorkloadResults, of: Workload| standings[&of].verdict;
         assert_eq!(verdict(&good, Workload::Counter), Verdict::Linearizable);
         assert_eq!(verdict(&bad, Workload::Counter), Verdict::NotLinearizable);
         assert_eq!(verdict(&bad, Workload::Register), Verdict::Linearizable);
