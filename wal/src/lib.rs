@@ -56,11 +56,11 @@ mod index;
 mod log;
 mod read;
 mod recover;
+mod replay;
 mod scan;
 mod segment;
 mod spare;
 mod trim;
-mod verdict;
 
 pub use self::disk::{Disk, DiskError, Fault, RealDisk, SECTOR_BYTES, SimDisk};
 pub use self::entry::{ENTRY_BYTES_MAX, Entry, StoredGroup};

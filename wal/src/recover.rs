@@ -11,10 +11,10 @@ use crate::entry::Draft;
 use crate::error::LogError;
 use crate::frame::{Kind, Position};
 use crate::log::{Log, LogOptions, SpaceLimit};
+use crate::replay::Doubt;
 use crate::scan::{self, Scanned};
 use crate::segment::{self, Found, SEGMENT_HEADER_BYTES, Segment};
 use crate::spare;
-use crate::verdict::Doubt;
 
 /// What an opened log holds.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

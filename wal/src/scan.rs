@@ -19,8 +19,8 @@ use crate::error::LogError;
 use crate::frame::{self, ALIGN, HEADER_BYTES, Header, Kind, Position};
 use crate::log::LogOptions;
 use crate::recover::Tail;
+use crate::replay::Verdict;
 use crate::segment::{self, FIRST_OFFSET, Found, Segment};
-use crate::verdict::Verdict;
 
 /// What a scan found.
 #[derive(Debug, Default)]

@@ -3,7 +3,7 @@
 use catena_proto::ids::{LogGeneration, Seq};
 use catena_wal::{Fault, Log, LogError, LogOptions, ReadError, SimDisk};
 
-use crate::kit::{A, B, OPTIONS, SEGMENT, cut, group, meta, open, origin, put, read, reset};
+use crate::fixtures::{A, B, OPTIONS, SEGMENT, cut, group, meta, open, origin, put, read, reset};
 
 #[test]
 fn cuts_and_resets_are_honoured_by_reads_and_recovery() {

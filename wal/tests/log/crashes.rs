@@ -3,7 +3,7 @@
 use catena_proto::ids::Seq;
 use catena_wal::{SimDisk, Tail};
 
-use crate::kit::{A, B, Dice, group, meta, open, put, read, segments};
+use crate::fixtures::{A, B, Dice, group, meta, open, put, read, segments};
 
 #[test]
 fn what_was_synced_comes_back_after_a_crash_and_the_rest_does_not() {

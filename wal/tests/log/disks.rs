@@ -3,7 +3,7 @@
 use catena_proto::ids::Seq;
 use catena_wal::{Disk, DiskError, Fault, Log, RealDisk, SimDisk, Tail, make_spare};
 
-use crate::kit::{A, OPTIONS, SEGMENT, group};
+use crate::fixtures::{A, OPTIONS, SEGMENT, group};
 
 fn bytes(disk: &impl Disk, file: &str, len: usize) -> Vec<u8> {
     let mut bytes = vec![0; len];

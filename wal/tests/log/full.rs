@@ -3,7 +3,7 @@
 use catena_proto::ids::Seq;
 use catena_wal::{Disk, Fault, Log, LogError, SimDisk, SpaceLimit};
 
-use crate::kit::{A, B, Dice, OPTIONS, SEGMENT, cut, group, meta, open, put, read, segments};
+use crate::fixtures::{A, B, Dice, OPTIONS, SEGMENT, cut, group, meta, open, put, read, segments};
 
 fn small_disk(segments: u64) -> SimDisk {
     let mut disk = SimDisk::default();

@@ -2,10 +2,10 @@
 #![allow(missing_docs, reason = "a test")]
 
 mod appending;
+mod corruption;
 mod crashes;
-mod damage;
 mod disks;
+mod fixtures;
 mod full;
-mod kit;
 mod properties;
 mod trimming;

@@ -8,7 +8,7 @@ use catena_proto::ids::{LogGeneration, Seq, ShardId};
 use catena_wal::{Entry, Fault, Log, Recovered, SimDisk, Tail};
 use proptest::prelude::*;
 
-use crate::kit::{Dice, FIRST, cut, group, offset, open, put, read, reset, segments};
+use crate::fixtures::{Dice, FIRST, cut, group, offset, open, put, read, reset, segments};
 
 const SHARDS: u64 = 3;
 
@@ -258,7 +258,7 @@ fn harm() -> impl Strategy<Value = Harm> {
 fn place(log: &mut Log<SimDisk>, place: u64) -> (String, u64) {
     let files = segments(log.disk_mut());
     let written = offset(log);
-    let whole = u64::from(crate::kit::SEGMENT);
+    let whole = u64::from(crate::fixtures::SEGMENT);
     let all = (files.len() as u64 - 1) * whole + written;
     let at = place % all;
     (files[(at / whole) as usize].clone(), at % whole)

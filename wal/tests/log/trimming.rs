@@ -3,7 +3,7 @@
 use catena_proto::ids::{LogGeneration, Seq, ShardId};
 use catena_wal::{Fault, Log, ReadError, SimDisk};
 
-use crate::kit::{A, B, cut, group, meta, open, put, read, segments};
+use crate::fixtures::{A, B, cut, group, meta, open, put, read, segments};
 
 /// Fills segments with records of A, which need not be kept.
 fn age(log: &mut Log<SimDisk>) {
@@ -141,7 +141,7 @@ fn a_lukewarm_shard_with_a_few_records_in_many_segments_pins_nothing() {
     }
     let moved = trim(&mut log, 3);
     assert_eq!(log.usage().pinned_by, None);
-    assert!(log.usage().total_bytes <= 6 * u64::from(crate::kit::SEGMENT));
+    assert!(log.usage().total_bytes <= 6 * u64::from(crate::fixtures::SEGMENT));
     let start = log.range(B).expect("there").0;
     assert!(start <= Seq::new(3));
     assert!(start == Seq::ZERO || moved.contains(&(B, start)));

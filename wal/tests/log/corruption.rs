@@ -3,7 +3,7 @@
 use catena_proto::ids::{LogGeneration, Seq};
 use catena_wal::{Fault, SimDisk, Tail};
 
-use crate::kit::{
+use crate::fixtures::{
     A, B, FIRST, HEADER, SEGMENT, cut, group, meta, newest, offset, open, put, read, reset,
     segments,
 };
