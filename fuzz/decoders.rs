@@ -1,8 +1,9 @@
-//! What reads bytes from outside: each function here takes any bytes, and may refuse them, but not panic.
+//! Fuzz targets for every decoder of external input. Each accepts arbitrary bytes, which it may
+//! reject, but must not panic.
 //!
-//! Both sides run this very code: `cargo fuzz` for as long as one likes, and `tests/decoders.rs` for a moment in every
-//! test run, on the corpus and on what becomes of it when it is damaged. Whatever is accepted has to survive its way
-//! out and in again: a decoder that takes two things for one, or one for two, is found as well.
+//! `cargo fuzz` runs them open-ended, and `tests/decoders.rs` runs them briefly in every test run,
+//! on the corpus and on mutations of it. Accepted values must also survive an encode and decode
+//! round trip, which finds decoders that merge distinct values or split equal ones.
 
 use bytes::Bytes;
 use catena_chainnode::replica::Meta;
@@ -29,13 +30,13 @@ use catena_wal::{Disk, Entry, Log, LogOptions, SimDisk};
 use prost::Message;
 
 #[path = "../src/config/schema.rs"]
-#[allow(dead_code, reason = "what becomes of the values is the binary's part")]
+#[allow(dead_code, reason = "only the binary uses the parsed values")]
 mod files;
 
-/// Takes any bytes.
+/// A fuzz target.
 pub type Decoder = fn(&[u8]);
 
-/// Every decoder, by the name of its target and of its folder in the corpus.
+/// All targets, each with its name, which is also that of its corpus directory.
 pub const ALL: &[(&str, Decoder)] = &[
     ("link_frame", link_frame),
     ("pipe_frame", pipe_frame),
@@ -52,20 +53,20 @@ pub const ALL: &[(&str, Decoder)] = &[
     ("files", files),
 ];
 
-/// What is accepted comes back as it was.
-fn comes_back<T, W>(told: T)
+/// Asserts that an accepted value survives a round trip through its wire type.
+fn assert_round_trip<T, W>(value: T)
 where
     T: Clone + PartialEq + std::fmt::Debug + TryFrom<W>,
     <T as TryFrom<W>>::Error: std::fmt::Debug,
     W: From<T> + Message + Default,
 {
-    let bytes = W::from(told.clone()).encode_to_vec();
+    let bytes = W::from(value.clone()).encode_to_vec();
     let again = W::decode(&bytes[..]).expect("it was just encoded");
-    assert_eq!(T::try_from(again).expect("it was accepted before"), told);
+    assert_eq!(T::try_from(again).expect("it was accepted before"), value);
 }
 
-/// Makes a message's checksums right, or nothing would get past them.
-fn sign(message: &mut wire::ShardMessage) {
+/// Corrects a message's checksums, or no fuzzed input would get past them.
+fn fix_checksums(message: &mut wire::ShardMessage) {
     let shard = ShardId::new(message.shard_id);
     match &mut message.body {
         Some(wire::shard_message::Body::Forward(forward)) => {
@@ -74,13 +75,13 @@ fn sign(message: &mut wire::ShardMessage) {
                     epoch: Epoch::new(group.epoch),
                     incarnation: Incarnation::new(group.incarnation),
                 };
-                let said = Group {
+                let payload = Group {
                     origin,
                     first: Seq::new(group.first_seq),
                     last: Seq::new(group.last_seq),
                     records: group.records.clone(),
                 };
-                group.checksum = said.checksum(shard);
+                group.checksum = payload.checksum(shard);
             }
         }
         Some(wire::shard_message::Body::StatePage(page)) => page.checksum = page_checksum(page),
@@ -88,7 +89,7 @@ fn sign(message: &mut wire::ShardMessage) {
     }
 }
 
-/// What is read in place is what the generated types make of the same bytes.
+/// Decodes a frame in place, and asserts that the generated decoder agrees.
 fn read_link_frame(data: &[u8]) -> Option<LinkFrame> {
     let read = LinkFrame::read(&Bytes::copy_from_slice(data)).ok();
     let generated = wire::LinkFrame::decode(data).ok();
@@ -96,17 +97,17 @@ fn read_link_frame(data: &[u8]) -> Option<LinkFrame> {
     read
 }
 
-/// Between nodes.
+/// Fuzzes the frames between nodes.
 pub fn link_frame(data: &[u8]) {
     read_link_frame(data);
     let Ok(frame) = wire::LinkFrame::decode(data) else {
         return;
     };
     if let Some(Ok(open)) = frame.open.map(LinkOpen::try_from) {
-        comes_back::<LinkOpen, wire::LinkOpen>(open);
+        assert_round_trip::<LinkOpen, wire::LinkOpen>(open);
     }
     for mut message in frame.messages {
-        sign(&mut message);
+        fix_checksums(&mut message);
         let Ok(message) = ChainMessage::try_from(message) else {
             continue;
         };
@@ -115,7 +116,7 @@ pub fn link_frame(data: &[u8]) {
                 let _ = group.decode();
             }
         }
-        comes_back::<ChainMessage, wire::ShardMessage>(message.clone());
+        assert_round_trip::<ChainMessage, wire::ShardMessage>(message.clone());
         let (mut alone, mut written) = (LinkFrame::default(), Frame::default());
         alone.messages.push(message);
         alone.clone().put(&mut written);
@@ -123,7 +124,8 @@ pub fn link_frame(data: &[u8]) {
     }
 }
 
-/// Between the SDK and a node, both ways. What is read in place is what the generated types make of the same bytes.
+/// Fuzzes the frames between the SDK and a node, in both directions. The in-place decoder must
+/// agree with the generated one.
 pub fn pipe_frame(data: &[u8]) {
     let frame = Bytes::copy_from_slice(data);
     pipe_calls(&frame);
@@ -146,7 +148,7 @@ fn pipe_calls(frame: &Bytes) {
         .flat_map(|(_, calls)| calls)
         .flat_map(|(_, call)| call)
     {
-        comes_back::<Call, wire::Request>(call);
+        assert_round_trip::<Call, wire::Request>(call);
     }
 }
 
@@ -154,7 +156,7 @@ fn pipe_answers(frame: &Bytes) {
     let read = |frame: &Bytes| Responses::of(frame).collect::<Result<Vec<_>, _>>().ok();
     let generated = wire::PipeResponse::decode(&frame[..]).ok().map(|frame| {
         let answer =
-            |told: wire::Response| (CallId::new(told.id), pipe::parse_response(told.result));
+            |value: wire::Response| (CallId::new(value.id), pipe::parse_response(value.result));
         frame.responses.into_iter().map(answer).collect::<Vec<_>>()
     });
     assert_eq!(read(frame), generated);
@@ -166,7 +168,7 @@ fn pipe_answers(frame: &Bytes) {
     }
 }
 
-/// Calls of any language.
+/// Fuzzes the messages of the unary gRPC API.
 pub fn unary(data: &[u8]) {
     fn read<T, W>(data: &[u8])
     where
@@ -174,8 +176,8 @@ pub fn unary(data: &[u8]) {
         <T as TryFrom<W>>::Error: std::fmt::Debug,
         W: From<T> + Message + Default,
     {
-        if let Ok(Ok(told)) = W::decode(data).map(T::try_from) {
-            comes_back::<T, W>(told);
+        if let Ok(Ok(value)) = W::decode(data).map(T::try_from) {
+            assert_round_trip::<T, W>(value);
         }
     }
     fn write<W>(data: &[u8])
@@ -200,14 +202,14 @@ pub fn unary(data: &[u8]) {
     let _ = wire::RoutesResponse::decode(data).map(RoutesPage::try_from);
 }
 
-/// What a scan is answered with.
+/// Fuzzes scan responses.
 pub fn scan_page(data: &[u8]) {
     if let Ok(Ok(page)) = wire::ScanResponse::decode(data).map(ScanPage::try_from) {
-        comes_back::<ScanPage, wire::ScanResponse>(page);
+        assert_round_trip::<ScanPage, wire::ScanResponse>(page);
     }
 }
 
-/// Records, as logs and links carry them. The first byte says how many there should be.
+/// Fuzzes record groups as logs and links carry them. The first byte sets the expected count.
 pub fn records(data: &[u8]) {
     let _ = decode_outcome(&mut Bytes::copy_from_slice(data));
     let Some((count, records)) = data.split_first() else {
@@ -227,7 +229,7 @@ pub fn records(data: &[u8]) {
         return;
     };
     assert_eq!(decoded.len() as u64, group.count());
-    // Cut anywhere, the parts hold the same records.
+    // Splitting the group at any seq preserves its records.
     for (seq, _) in &decoded {
         let parts = [group.prefix_to(*seq), group.suffix_after(*seq)];
         let parts = parts.into_iter().flat_map(|part| part.expect("whole"));
@@ -236,7 +238,7 @@ pub fn records(data: &[u8]) {
     }
 }
 
-/// A config on a disk or in the snapshot store; its checksum is made right, or nothing would get past it.
+/// Fuzzes config snapshots, from disk or the snapshot store, with a corrected checksum.
 pub fn config(data: &[u8]) {
     let _ = snapshot::decode(&Bytes::copy_from_slice(data), None);
     let mut whole = snapshot::encode(&ClusterConfig::empty(catena_proto::ids::ClusterId::new(1)));
@@ -249,7 +251,7 @@ pub fn config(data: &[u8]) {
     }
 }
 
-/// What masters push.
+/// Fuzzes the config deltas that masters push.
 pub fn delta(data: &[u8]) {
     let Ok(Ok(parsed)) = wire::Delta::decode(data).map(ParsedDelta::try_from) else {
         return;
@@ -258,24 +260,24 @@ pub fn delta(data: &[u8]) {
     assert_eq!((again.delta, again.refused.len()), (parsed.delta, 0));
 }
 
-/// What nodes tell masters.
+/// Fuzzes the frames that nodes send to masters.
 pub fn report(data: &[u8]) {
     if let Ok(Ok(frame)) = wire::NodeFrame::decode(data).map(NodeFrame::try_from) {
-        comes_back::<NodeFrame, wire::NodeFrame>(frame);
+        assert_round_trip::<NodeFrame, wire::NodeFrame>(frame);
     }
 }
 
-/// What is asked of a watch, and what it tells.
+/// Fuzzes watch requests and responses.
 pub fn watch(data: &[u8]) {
     if let Ok(Ok(call)) = wire::WatchRequest::decode(data).map(WatchCall::try_from) {
-        comes_back::<WatchCall, wire::WatchRequest>(call);
+        assert_round_trip::<WatchCall, wire::WatchRequest>(call);
     }
     if let Ok(Ok(batch)) = wire::WatchResponse::decode(data).map(WatchBatch::try_from) {
-        comes_back::<WatchBatch, wire::WatchResponse>(batch);
+        assert_round_trip::<WatchBatch, wire::WatchResponse>(batch);
     }
 }
 
-/// Where a watch goes on. Its checksum is made right as well.
+/// Fuzzes watch resume tokens, with a corrected checksum.
 pub fn watch_token(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else {
         return;
@@ -288,15 +290,15 @@ pub fn watch_token(data: &[u8]) {
     }
 }
 
-/// A log of which some bytes are others now: five bytes each say where and what. It opens, or is refused, and gives
-/// back nothing that was not written.
+/// Fuzzes log recovery. Each five bytes of input overwrite one byte of a valid log: file, offset
+/// and value. The log may fail to open, but must never return data that was not written.
 pub fn log(data: &[u8]) {
     const SHARD: ShardId = ShardId::new(3);
     let options = LogOptions {
         segment_bytes: 4096,
         ..LogOptions::new(7)
     };
-    let said = |seq: u64| Bytes::from(format!("record {seq} ").repeat(9));
+    let payload = |seq: u64| Bytes::from(format!("record {seq} ").repeat(9));
     let (mut log, _) = Log::open(SimDisk::default(), options).expect("an empty disk");
     for seq in 1..=40 {
         let origin = Origin {
@@ -308,14 +310,14 @@ pub fn log(data: &[u8]) {
             origin,
             first: Seq::new(seq),
             last: Seq::new(seq),
-            records: said(seq),
+            records: payload(seq),
         }];
         if seq % 16 == 0 {
             let blob = Bytes::from_static(b"metadata");
             entries.push(Entry::Meta { shard: SHARD, blob });
         }
-        log.append(&entries).expect("there is room");
-        log.sync().expect("it works");
+        log.append(&entries).expect("the disk has space");
+        log.sync().expect("the fsync succeeds");
     }
     let mut disk = log.into_disk();
     let files = disk.list().expect("files");
@@ -331,29 +333,29 @@ pub fn log(data: &[u8]) {
         return;
     };
     let mut next = shard.start.next();
-    // A failed read is damage that is found late; it is told, and not made up for.
+    // A failed read is corruption detected late, which is acceptable. Wrong data is not.
     while next <= shard.end
         && let Ok(groups) = log.read(SHARD, Seq::new(next.get() - 1), 1000)
     {
         assert!(
             !groups.is_empty(),
-            "{next:?} of {shard:?} is neither there nor missed"
+            "{next:?} of {shard:?} is neither returned nor reported corrupt"
         );
         for group in groups {
-            assert_eq!((group.first, &group.records), (next, &said(next.get())));
+            assert_eq!((group.first, &group.records), (next, &payload(next.get())));
             next = next.next();
         }
     }
 }
 
-/// A replica's own metadata, as its log has it.
+/// Fuzzes a replica's metadata as stored in the log.
 pub fn metadata(data: &[u8]) {
     if let Ok(meta) = Meta::decode(Bytes::copy_from_slice(data)) {
         assert_eq!(Meta::decode(meta.encode()), Ok(meta));
     }
 }
 
-/// What people write: start-up configs, and settings, of which none gets lost on the way.
+/// Fuzzes startup configs and settings files. Accepted settings must survive a round trip.
 pub fn files(data: &[u8]) {
     let Ok(text) = catena_input::text::read(data, catena_input::limits::CONFIG) else {
         return;

@@ -128,10 +128,7 @@ struct PanicGuard(&'static str);
 impl Drop for PanicGuard {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            tracing::error!(
-                task = self.0,
-                "an essential task panicked; the process ends"
-            );
+            tracing::error!(task = self.0, "an essential task panicked; exiting");
             PANICKED.send_modify(|first| *first = first.or(Some(self.0)));
         }
     }

@@ -1,7 +1,7 @@
 #![no_main]
 
 #[path = "../decoders.rs"]
-#[allow(dead_code, reason = "each target takes one of them")]
+#[allow(dead_code, reason = "each target uses one decoder")]
 mod decoders;
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| decoders::watch_token(data));

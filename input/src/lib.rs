@@ -1,8 +1,9 @@
-//! Reads what people write: text files, and the values in files, flags and variables.
+//! Parsers for user input: text files, and the values in files, flags and environment variables.
 //!
-//! Each kind of input has one reader here, so a form that works in one place works in all. An
-//! ordinary form gives the same result as the clean one. An ambiguous form is refused with a
-//! message that names the cause. `docs/INPUT.md` lists the forms and the limits.
+//! Each kind of input has one reader here, so a form that works in one place works in all. Common
+//! variants of a form give the same result as the canonical one. An ambiguous form is refused with
+//! a message that names the cause. `docs/reference/input-formats.md` lists the forms and the
+//! limits.
 
 #![allow(
     clippy::disallowed_methods,

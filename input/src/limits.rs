@@ -1,4 +1,4 @@
-//! The size limit of each kind of input. `docs/INPUT.md` has the same table.
+//! The size limit of each kind of input. `docs/reference/input-formats.md` has the same table.
 
 /// Bounds of one kind of input, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

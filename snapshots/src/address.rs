@@ -1,4 +1,4 @@
-//! From an address such as `s3://bucket/prefix`, and variables, to a store.
+//! Builds an object store from an address such as `s3://bucket/prefix` and environment variables.
 
 use std::str::FromStr;
 use std::sync::Arc;
@@ -16,46 +16,49 @@ use url::Url;
 use crate::error::with_causes;
 use crate::isolation::Threads;
 
-/// Where snapshots are.
+/// The storage behind a snapshot store.
 #[derive(Clone)]
-pub(crate) enum Place {
-    /// A bucket. Each request finds out whether it is there.
+pub(crate) enum Backend {
+    /// A cloud bucket. Its existence is checked by each request.
     Bucket(Arc<dyn ObjectStore>),
-    /// A folder, which is looked for each time: it may be away when a process starts, and come back.
-    Folder(Arc<std::path::Path>, Threads),
+    /// A local directory. It is opened for each operation, because it may be missing at startup and
+    /// appear later.
+    Directory(Arc<std::path::Path>, Threads),
 }
 
-impl Place {
-    /// The place at an address; in words, why it cannot be one.
-    pub(crate) fn find(address: &str, variables: &[(String, String)]) -> Result<Self, String> {
+impl Backend {
+    /// Parses an address. The error is a message that explains why it is invalid.
+    pub(crate) fn parse(address: &str, variables: &[(String, String)]) -> Result<Self, String> {
         let url = Url::parse(address).map_err(|why| why.to_string())?;
-        // Buckets are reached by TLS, and a process has one provider of its ciphers. If there is one, it will do.
+        // Buckets need TLS, and a process has one crypto provider. An error means that one is
+        // already installed, which is fine.
         let _ = rustls::crypto::ring::default_provider().install_default();
         let bucket = match url.scheme() {
             "file" => {
                 let path = url.to_file_path();
-                let path = path.map_err(|()| "a folder is named by an absolute path".to_owned())?;
-                return Ok(Self::Folder(path.into(), Threads::new()));
+                let path =
+                    path.map_err(|()| "a directory must be given as an absolute path".to_owned())?;
+                return Ok(Self::Directory(path.into(), Threads::new()));
             }
             "s3" => {
                 let builder = AmazonS3Builder::new().with_url(address);
                 let builder = configured(builder, "AWS_", variables, |b, k, v| b.with_config(k, v));
-                below(&url, builder.with_retry(retries()).build())
+                with_prefix(&url, builder.with_retry(retries()).build())
             }
             "az" => {
                 let builder = MicrosoftAzureBuilder::new().with_url(address);
                 let builder =
                     configured(builder, "AZURE_", variables, |b, k, v| b.with_config(k, v));
-                below(&url, builder.with_retry(retries()).build())
+                with_prefix(&url, builder.with_retry(retries()).build())
             }
             "gs" => {
                 let builder = GoogleCloudStorageBuilder::new().with_url(address);
                 let builder =
                     configured(builder, "GOOGLE_", variables, |b, k, v| b.with_config(k, v));
-                below(&url, builder.with_retry(retries()).build())
+                with_prefix(&url, builder.with_retry(retries()).build())
             }
             scheme => Err(format!(
-                "the scheme `{scheme}` is not known: name it as file:///…, s3://…, az://… or gs://…"
+                "unknown scheme `{scheme}`: use file:///…, s3://…, az://… or gs://…"
             )),
         };
         bucket.map(Self::Bucket)
@@ -72,7 +75,7 @@ impl Place {
     {
         match self {
             Self::Bucket(store) => operation(Arc::clone(store)).await,
-            Self::Folder(path, threads) => {
+            Self::Directory(path, threads) => {
                 let path = Arc::clone(path);
                 let done = threads.run(async move { operation(open_directory(&path)?).await });
                 done.await.map_err(directory_error)?
@@ -89,13 +92,13 @@ fn open_directory(path: &std::path::Path) -> object_store::Result<Arc<dyn Object
 
 fn directory_error(why: std::io::Error) -> object_store::Error {
     object_store::Error::Generic {
-        store: "the folder",
+        store: "the directory",
         source: Box::new(why),
     }
 }
 
-/// Gives a builder the variables of its cloud, under their usual names. Others are nobody's business here: the same
-/// keys without a prefix would be `TOKEN` or `TIMEOUT`, which any program may have for itself.
+/// Passes the variables with the cloud's `prefix` to a builder. Unprefixed ones are ignored: names
+/// such as `TOKEN` or `TIMEOUT` may be meant for another program.
 fn configured<B, K: FromStr>(
     builder: B,
     prefix: &str,
@@ -113,8 +116,8 @@ fn configured<B, K: FromStr>(
     })
 }
 
-/// The part of a bucket that an address names.
-fn below(
+/// Restricts a bucket to the path prefix in `url`.
+fn with_prefix(
     url: &Url,
     bucket: object_store::Result<impl ObjectStore>,
 ) -> Result<Arc<dyn ObjectStore>, String> {
@@ -123,8 +126,8 @@ fn below(
     Ok(Arc::new(PrefixStore::new(bucket, prefix)))
 }
 
-/// A request is tried again for a blink of the network, and not for an outage: whoever asked comes back soon anyway,
-/// and hears the store's own words this way and not only that it was slow.
+/// Returns a retry policy that covers a brief network failure, but not an outage. Callers retry
+/// soon anyway, and this way they get the store's own error instead of a timeout.
 fn retries() -> RetryConfig {
     RetryConfig {
         backoff: BackoffConfig {
@@ -147,34 +150,34 @@ mod tests {
     }
 
     #[test]
-    fn an_address_that_leads_nowhere_is_refused_with_the_mend() {
-        for (address, mend) in [
+    fn an_invalid_address_is_refused_with_a_hint() {
+        for (address, hint) in [
             ("ftp://x/y", "file:///"),
             ("nonsense", "relative URL"),
             ("file://host/folder", "absolute path"),
             ("az://container/prefix", "Account"),
         ] {
-            let refused = Place::find(address, &[]).err().expect("refused");
-            assert!(refused.contains(mend), "{address}: {refused}");
+            let refused = Backend::parse(address, &[]).err().expect("refused");
+            assert!(refused.contains(hint), "{address}: {refused}");
         }
     }
 
     #[test]
-    fn a_bucket_takes_the_variables_of_its_cloud_and_no_others() {
+    fn a_bucket_reads_only_the_variables_of_its_cloud() {
         for (address, name) in [
             ("s3://bucket/catena", "AWS_ALLOW_HTTP"),
             ("gs://bucket/catena", "GOOGLE_ALLOW_HTTP"),
         ] {
-            assert!(Place::find(address, &variables(&[(name, "true")])).is_ok());
-            let refused = Place::find(address, &variables(&[(name, "perhaps")]));
-            assert!(refused.is_err(), "{name} was not looked at");
+            assert!(Backend::parse(address, &variables(&[(name, "true")])).is_ok());
+            let refused = Backend::parse(address, &variables(&[(name, "perhaps")]));
+            assert!(refused.is_err(), "{name} was ignored");
             let others = [
                 ("ALLOW_HTTP", "perhaps"),
                 ("TIMEOUT", "often"),
                 ("AWS", "x"),
             ];
             assert!(
-                Place::find(address, &variables(&others)).is_ok(),
+                Backend::parse(address, &variables(&others)).is_ok(),
                 "{address}"
             );
         }

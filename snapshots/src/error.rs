@@ -1,37 +1,38 @@
-//! Why the snapshot store did not do what it was asked for.
+//! Errors of the snapshot store.
 
 use std::error::Error;
 use std::time::Duration;
 
-/// Why a store cannot be used. Nothing of this keeps a node from serving.
+/// A failure to use the snapshot store. None of them stops a node from serving.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
-    /// The address leads nowhere, or the variables beside it make no sense: mend them and start again.
-    #[error("snapshot_store {url:?} is refused: {why}")]
+    /// The address or its environment variables are invalid. Fix them and restart.
+    #[error("invalid snapshot_store {url:?}: {why}")]
     Url {
         /// The address.
         url: String,
-        /// What is wrong with it, and what would be right.
+        /// The problem and the expected form.
         why: String,
     },
-    /// It cannot be reached, or refuses: ask again later.
-    #[error("the snapshot store cannot be used: {}", with_causes(.0))]
+    /// The store is unreachable or rejected the request. Retry later.
+    #[error("the snapshot store is unavailable: {}", with_causes(.0))]
     Unreachable(#[from] object_store::Error),
-    /// It did not answer in time: ask again later.
-    #[error("the snapshot store did not answer within {0:?}")]
+    /// The operation timed out. Retry later.
+    #[error("the snapshot store did not respond within {0:?}")]
     Slow(Duration),
 }
 
-/// An error's words and those of what is behind it: that a connection was refused is said by the last of them.
+/// Formats an error with its chain of sources. Details such as "connection refused" appear only in
+/// the innermost one.
 pub(crate) fn with_causes(error: &dyn Error) -> String {
-    let mut words = error.to_string();
+    let mut message = error.to_string();
     let mut cause = error.source();
     while let Some(next) = cause {
-        let said = next.to_string();
-        if !words.contains(&said) {
-            words = format!("{words}: {said}");
+        let text = next.to_string();
+        if !message.contains(&text) {
+            message = format!("{message}: {text}");
         }
         cause = next.source();
     }
-    words
+    message
 }

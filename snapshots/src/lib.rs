@@ -1,18 +1,18 @@
-//! The snapshot store: the whole cluster state in a folder or a bucket (DESIGN §4.2).
+//! The snapshot store: full copies of the cluster config in a directory or a bucket.
 //!
-//! The leader of the masters writes it and nodes boot from it; neither plane knows the
-//! other, so what both know is here. What an object holds is [`catena_proto::snapshot`]'s.
+//! The master leader writes snapshots, and nodes boot from them. The code lives in its own crate
+//! because neither plane may depend on the other. [`catena_proto::snapshot`] defines the format.
 //!
 //! ```text
-//! leader ──write──▶ snapshot-GENERATION-VERSION  (created if absent, thinned) ──newest──▶ nodes
+//! leader ──write──▶ snapshot-GENERATION-VERSION  (created if absent, pruned) ──newest──▶ nodes
 //! ```
 //!
-//! Nobody waits for the store: each call ends within a bound, and whoever made it asks
-//! again at a pace of its own. A store that is away harms nothing but first boots.
+//! Every call has a timeout, and callers retry on their own schedule. An outage of the store
+//! affects only nodes that boot for the first time.
 
 #![allow(
     clippy::disallowed_methods,
-    reason = "runtime: it talks to folders and buckets, and bounds how long that takes"
+    reason = "runtime: accesses directories and buckets, with timeouts"
 )]
 
 mod address;
@@ -30,35 +30,37 @@ use futures::StreamExt;
 use object_store::path::Path;
 use object_store::{Error, ObjectStore, ObjectStoreExt, PutMode, PutOptions};
 
-use self::address::Place;
+use self::address::Backend;
 
 pub use self::error::StoreError;
 
-/// Longest look at the store: one that is slow is as good as one that is down.
-const READ_WITHIN: Duration = Duration::from_secs(10);
-/// A write that takes longer has failed: the next one is due soon after (DESIGN §4.5).
-const WRITE_WITHIN: Duration = Duration::from_secs(8);
-/// Snapshots that are tried, newest first, before a reader gives up for this time.
-const TRIED_MAX: usize = 8;
-/// So many snapshots stay: the newest, and some to fall back to when it is damaged.
-const KEPT: usize = 20;
-/// Old snapshots that one write removes at most.
-const REMOVED_AT_ONCE: usize = 100;
-/// A bucket is paid by the request, and a fleet that waits for its first config asks all at once.
-const POLL_BUCKET_EVERY: Duration = Duration::from_secs(1);
+/// Timeout of a read. A slower store is treated as unavailable.
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout of a write. The next write is due soon afterwards.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(8);
+/// Maximum number of snapshots that one read tries, newest first.
+const READ_CANDIDATES_MAX: usize = 8;
+/// Number of snapshots to retain: the newest, and fallbacks in case it is corrupt.
+const RETAINED: usize = 20;
+/// Maximum number of old snapshots that one write deletes.
+const PRUNE_BATCH_MAX: usize = 100;
+/// Minimum polling interval for a bucket. Requests are billed, and all nodes that wait for their
+/// first config poll at once.
+const BUCKET_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A working store responds well within these times. They are below the time after which the
 /// masters remove a node that stays behind.
 const HEAD_START_DIRECTORY: Duration = Duration::from_secs(1);
 const HEAD_START_BUCKET: Duration = Duration::from_secs(3);
 
-/// A folder or a bucket with the snapshots of one cluster. What else is in it, and below it, is left alone.
+/// A directory or bucket with the snapshots of one cluster. Other objects and subdirectories in it
+/// are ignored.
 #[derive(Clone)]
 pub struct SnapshotStore {
-    place: Place,
+    backend: Backend,
     address: Arc<str>,
 }
 
-/// Only the address: stores hold credentials.
+/// Shows only the address, because the backend holds credentials.
 impl std::fmt::Debug for SnapshotStore {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_tuple("SnapshotStore").field(&self.address).finish()
@@ -66,57 +68,61 @@ impl std::fmt::Debug for SnapshotStore {
 }
 
 impl SnapshotStore {
-    /// Opens the store at `file:///folder`, `s3://bucket/prefix`, `az://container/prefix` or `gs://bucket/prefix`.
-    /// Neither a folder nor a bucket is asked yet: whoever needs it may start while it is away (FAULTS 25). A folder is
-    /// made when it is first used; how to reach a bucket is in this process's `AWS_…`, `AZURE_…` or `GOOGLE_…` variables.
+    /// Opens the store at `file:///directory`, `s3://bucket/prefix`, `az://container/prefix` or
+    /// `gs://bucket/prefix`.
+    ///
+    /// The store is not accessed yet, so a process can start during an outage. A directory is
+    /// created on first use. Bucket credentials and endpoints come from the `AWS_…`, `AZURE_…` or
+    /// `GOOGLE_…` environment variables.
     ///
     /// # Errors
     /// [`StoreError::Url`].
     pub fn open(address: &str) -> Result<Self, StoreError> {
-        // A variable that is no text is none of ours.
+        // Variables that are not UTF-8 cannot be meant for the store.
         let variables = std::env::vars_os().filter_map(|(name, value)| {
             Some((name.into_string().ok()?, value.into_string().ok()?))
         });
         Self::open_with(address, &variables.collect::<Vec<_>>())
     }
 
-    /// The same with these variables, and none of the process's own.
+    /// Like [`Self::open`], but reads `variables` instead of the environment.
     ///
     /// # Errors
     /// [`StoreError::Url`].
     pub fn open_with(address: &str, variables: &[(String, String)]) -> Result<Self, StoreError> {
-        let place = Place::find(address, variables).map_err(|why| StoreError::Url {
+        let backend = Backend::parse(address, variables).map_err(|why| StoreError::Url {
             url: address.to_owned(),
             why,
         })?;
         Ok(Self {
-            place,
+            backend,
             address: address.into(),
         })
     }
 
-    /// How often it may be looked at, at most: a folder costs nothing.
+    /// Returns the minimum interval between polls: zero for a directory, which is free to read.
     #[must_use]
     pub const fn poll_every_min(&self) -> Duration {
-        match self.place {
-            Place::Bucket(_) => POLL_BUCKET_EVERY,
-            Place::Folder(..) => Duration::ZERO,
+        match self.backend {
+            Backend::Bucket(_) => BUCKET_POLL_INTERVAL,
+            Backend::Directory(..) => Duration::ZERO,
         }
     }
 
     /// Returns how long a reader that can also ask a master waits for this store first.
     #[must_use]
     pub const fn head_start(&self) -> Duration {
-        match self.place {
-            Place::Bucket(_) => HEAD_START_BUCKET,
-            Place::Folder(..) => HEAD_START_DIRECTORY,
+        match self.backend {
+            Backend::Bucket(_) => HEAD_START_BUCKET,
+            Backend::Directory(..) => HEAD_START_DIRECTORY,
         }
     }
 
-    /// The newest snapshot after `known` that is whole and of this cluster. Bad ones are passed over, and said.
+    /// Returns the newest intact snapshot of `cluster` that is newer than `known`. Invalid
+    /// snapshots are logged and skipped.
     ///
     /// # Errors
-    /// [`StoreError::Unreachable`] and [`StoreError::Slow`], the latter after ten seconds.
+    /// [`StoreError::Unreachable`], or [`StoreError::Slow`] after ten seconds.
     pub async fn newest(
         &self,
         cluster: ClusterId,
@@ -124,27 +130,27 @@ impl SnapshotStore {
     ) -> Result<Option<ClusterConfig>, StoreError> {
         let read =
             move |store: Arc<dyn ObjectStore>| async move { read(&*store, cluster, known).await };
-        match tokio::time::timeout(READ_WITHIN, self.place.run(read)).await {
+        match tokio::time::timeout(READ_TIMEOUT, self.backend.run(read)).await {
             Ok(found) => Ok(found?),
-            Err(_) => Err(StoreError::Slow(READ_WITHIN)),
+            Err(_) => Err(StoreError::Slow(READ_TIMEOUT)),
         }
     }
 
-    /// Writes the state, unless its object is there and whole; then removes what is too old. Of two writers of one
-    /// position the first has written it, and both succeed.
+    /// Writes a snapshot unless an intact one exists for its position, then prunes old ones. If two
+    /// writers race on one position, the first one's object stays and both succeed.
     ///
     /// # Errors
-    /// [`StoreError::Unreachable`] and [`StoreError::Slow`], the latter after eight seconds. The state may have been
-    /// written all the same; writing it again does no harm.
+    /// [`StoreError::Unreachable`], or [`StoreError::Slow`] after eight seconds. The snapshot may
+    /// have been written nevertheless; retrying is safe.
     pub async fn write(&self, config: &ClusterConfig) -> Result<(), StoreError> {
         let config = config.clone();
-        let written = self.place.run(move |store| async move {
+        let written = self.backend.run(move |store| async move {
             put(&*store, &config).await?;
-            thin(&*store, config.position).await
+            prune(&*store, config.position).await
         });
-        match tokio::time::timeout(WRITE_WITHIN, written).await {
+        match tokio::time::timeout(WRITE_TIMEOUT, written).await {
             Ok(done) => Ok(done?),
-            Err(_) => Err(StoreError::Slow(WRITE_WITHIN)),
+            Err(_) => Err(StoreError::Slow(WRITE_TIMEOUT)),
         }
     }
 }
@@ -154,20 +160,20 @@ async fn read(
     cluster: ClusterId,
     known: ConfigPosition,
 ) -> Result<Option<ClusterConfig>, Error> {
-    let mut missed = None;
+    let mut last_error = None;
     let newer = snapshots(store).await?.into_iter();
     let newer = newer.take_while(|(position, _)| *position > known);
-    for (position, path) in newer.take(TRIED_MAX) {
+    for (position, path) in newer.take(READ_CANDIDATES_MAX) {
         match fetch(store, cluster, position, &path).await {
             Ok(Ok(config)) => return Ok(Some(config)),
             Ok(Err(why)) => {
-                tracing::warn!(object = %path, why, "a snapshot is passed over");
+                tracing::warn!(object = %path, why, "skipping an invalid snapshot");
             }
-            // One that was thinned out meanwhile, or cannot be read, says nothing about the others.
-            Err(why) => missed = Some(why),
+            // This snapshot was pruned meanwhile or is unreadable; older ones may still work.
+            Err(why) => last_error = Some(why),
         }
     }
-    missed.map_or(Ok(None), Err)
+    last_error.map_or(Ok(None), Err)
 }
 
 async fn put(store: &dyn ObjectStore, config: &ClusterConfig) -> Result<(), Error> {
@@ -179,25 +185,26 @@ async fn put(store: &dyn ObjectStore, config: &ClusterConfig) -> Result<(), Erro
         Err(Error::AlreadyExists { .. }) => {}
         written => return written.map(drop),
     }
-    // It was written before: by us, by the leader before us, or it is something else under this name.
-    let there = fetch(store, config.cluster, config.position, &path).await?;
-    if let Err(why) = there {
-        tracing::warn!(object = %path, why, "a snapshot was damaged in the store: it is written again");
+    // The object exists: this or an earlier leader wrote it, or it is corrupt.
+    let existing = fetch(store, config.cluster, config.position, &path).await?;
+    if let Err(why) = existing {
+        tracing::warn!(object = %path, why, "a snapshot in the store is corrupt; rewriting it");
         store.put(&path, bytes.into()).await?;
     }
     Ok(())
 }
 
-/// Removes all but the newest snapshots up to `newest`; those above it are not ours to judge.
-async fn thin(store: &dyn ObjectStore, newest: ConfigPosition) -> Result<(), Error> {
+/// Deletes old snapshots at or below `newest`, keeping [`RETAINED`]. Newer ones belong to another
+/// writer and are left alone.
+async fn prune(store: &dyn ObjectStore, newest: ConfigPosition) -> Result<(), Error> {
     let ours = snapshots(store).await?.into_iter();
     let ours = ours.filter(|(position, _)| *position <= newest);
-    let old = ours.skip(KEPT).take(REMOVED_AT_ONCE);
+    let old = ours.skip(RETAINED).take(PRUNE_BATCH_MAX);
     let old: Vec<_> = old.map(|(_, path)| Ok(path)).collect();
     let mut removed = store.delete_stream(futures::stream::iter(old).boxed());
     while let Some(one) = removed.next().await {
         match one {
-            // Another leader was faster.
+            // Another leader deleted it first.
             Ok(_) | Err(Error::NotFound { .. }) => {}
             Err(why) => return Err(why),
         }
@@ -205,7 +212,7 @@ async fn thin(store: &dyn ObjectStore, newest: ConfigPosition) -> Result<(), Err
     Ok(())
 }
 
-/// What is named as a snapshot, newest first. Objects deeper down belong to others.
+/// Lists the objects with snapshot names, newest first. Subdirectories are not searched.
 async fn snapshots(store: &dyn ObjectStore) -> Result<Vec<(ConfigPosition, Path)>, Error> {
     let objects = store.list_with_delimiter(None).await?.objects;
     let named = objects.into_iter().filter_map(|object| {
@@ -217,7 +224,8 @@ async fn snapshots(store: &dyn ObjectStore) -> Result<Vec<(ConfigPosition, Path)
     Ok(snapshots)
 }
 
-/// What an object holds, or in words why it must not be used. Never reads more than a state may have.
+/// Reads and validates a snapshot. The inner error explains why it must not be used. Objects above
+/// the size limit of a config are not downloaded.
 async fn fetch(
     store: &dyn ObjectStore,
     cluster: ClusterId,
@@ -227,12 +235,14 @@ async fn fetch(
     let object = store.get(path).await?;
     let size = object.meta.size;
     if size > limits::CONFIG_BYTES_MAX as u64 {
-        return Ok(Err(format!("{size} bytes are more than any state has")));
+        return Ok(Err(format!(
+            "its size of {size} bytes exceeds the limit of a config"
+        )));
     }
     let bytes = object.bytes().await?;
     Ok(match snapshot::decode(&bytes, Some(cluster)) {
         Ok(config) if config.position == position => Ok(config),
-        Ok(_) => Err("its name and its contents differ".to_owned()),
+        Ok(_) => Err("its name does not match its contents".to_owned()),
         Err(why) => Err(why.to_string()),
     })
 }

@@ -29,7 +29,7 @@ const RETRY_AFTER: Duration = Duration::from_millis(50);
 /// Time limit for receiving a unary request, whose first part counts against the shared bound.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The callers of a service.
+/// The kind of callers of a service, which selects the limits that apply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Callers {
     /// Clients with unary requests: refused in the overflow pool; calls and bytes are bounded.
@@ -105,7 +105,7 @@ where
         let counts = self.callers == Callers::Clients;
         let request = if counts {
             let call = Arc::clone(&call);
-            request.map(|body| Body::new(Counted::new(body, call)))
+            request.map(|body| Body::new(RequestBody::new(body, call)))
         } else {
             request
         };
@@ -113,7 +113,7 @@ where
         async move {
             let response = response.await?;
             // A response stream is a call for as long as it lasts.
-            Ok(response.map(|body| Body::new(Held { body, _call: call })))
+            Ok(response.map(|body| Body::new(ResponseBody { body, _call: call })))
         }
         .boxed()
         .right_future()
@@ -148,13 +148,16 @@ impl Admission {
         let name = &self.name;
         if let Some(connection) = connection.filter(|_| !callers.is_peer()) {
             if connection.is_overflow && callers != Callers::Operators {
-                let why =
-                    format!("{name} has as many connections as it may: ask another, or come again");
+                let why = format!(
+                    "{name} has reached its connection limit: use another node, or retry later"
+                );
                 return Err(self.overloaded(why, OVERFLOW_IDLE_MAX));
             }
             let calls = connection.activity.calls();
             if calls >= limits::CALLS_PER_CONNECTION_MAX {
-                let why = format!("{calls} calls are under way on this connection: come again");
+                let why = format!(
+                    "this connection has {calls} calls in flight, which is the limit: retry later"
+                );
                 return Err(self.overloaded(why, RETRY_AFTER));
             }
         }
@@ -163,7 +166,7 @@ impl Admission {
         {
             self.subscriptions.fetch_sub(1, Ordering::Relaxed);
             let why = format!(
-                "{name} has connections for {calls_max} nodes: raise its limit of open files"
+                "{name} has reached its limit of {calls_max} node connections: raise its open-file limit"
             );
             return Err(self.overloaded(why, OVERFLOW_IDLE_MAX));
         }
@@ -203,7 +206,7 @@ impl Call {
         if before + bytes <= limits::CALLS_BYTES_MAX {
             return Ok(());
         }
-        let why = format!("the requests that wait hold {before} bytes: come again");
+        let why = format!("pending requests already hold {before} bytes: retry later");
         Err(self.admission.overloaded(why, RETRY_AFTER))
     }
 }
@@ -221,15 +224,15 @@ impl Drop for Call {
     }
 }
 
-/// A request's body, counted as it comes.
-struct Counted {
+/// A request body whose bytes are counted as they arrive.
+struct RequestBody {
     body: Body,
     call: Arc<Call>,
     /// Set when the body first has to be waited for.
     deadline: Option<Pin<Box<Sleep>>>,
 }
 
-impl Counted {
+impl RequestBody {
     const fn new(body: Body, call: Arc<Call>) -> Self {
         Self {
             body,
@@ -239,7 +242,7 @@ impl Counted {
     }
 }
 
-impl http_body::Body for Counted {
+impl http_body::Body for RequestBody {
     type Data = Bytes;
     type Error = Status;
 
@@ -262,7 +265,9 @@ impl http_body::Body for Counted {
                     .deadline
                     .get_or_insert_with(|| Box::pin(tokio::time::sleep(REQUEST_TIMEOUT)));
                 if deadline.as_mut().poll(context).is_ready() {
-                    let why = format!("the request did not come whole within {REQUEST_TIMEOUT:?}");
+                    let why = format!(
+                        "the request was not received completely within {REQUEST_TIMEOUT:?}"
+                    );
                     let refusal = Refusal::new(Reason::Deadline, why);
                     return Poll::Ready(Some(Err(refusal.to_status())));
                 }
@@ -280,13 +285,13 @@ impl http_body::Body for Counted {
     }
 }
 
-/// A response body; its call ends with it.
-struct Held {
+/// A response body that keeps its call in flight until it is dropped.
+struct ResponseBody {
     body: Body,
     _call: Arc<Call>,
 }
 
-impl http_body::Body for Held {
+impl http_body::Body for ResponseBody {
     type Data = Bytes;
     type Error = Status;
 

@@ -8,7 +8,7 @@
 
 #![allow(
     clippy::disallowed_methods,
-    reason = "runtime: sockets and their timers are here"
+    reason = "runtime: owns sockets and their timers"
 )]
 
 mod admission;

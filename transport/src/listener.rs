@@ -116,7 +116,7 @@ async fn accept(listener: &TcpListener) -> (TcpStream, SocketAddr) {
             }
             Err(why) => {
                 if logged != Some(why.kind()) {
-                    tracing::warn!(%why, "a connection could not be accepted; trying again");
+                    tracing::warn!(%why, "cannot accept a connection; retrying");
                     logged = Some(why.kind());
                 }
                 tokio::time::sleep(ACCEPT_RETRY).await;

@@ -1,7 +1,7 @@
-//! A bounded set of connections. A full pool makes room by closing its least useful connection.
+//! A bounded set of connections. A full pool evicts its least useful connection.
 //!
-//! A new connection has not said yet whether it is a peer, a node or an operator, so it cannot be
-//! refused, and waiting for a free permit would let idle clients lock everybody out.
+//! A new connection has not yet identified itself as a peer, a node or an operator, so it cannot be
+//! refused. Waiting for a free permit instead would let idle clients lock out all other callers.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Appending and syncing: one write per segment, one sync for everybody.
+//! Appends and fsync: one write per segment, and one fsync for all shards (group commit).
 
 use catena_proto::ids::{LogGeneration, ShardId};
 
@@ -11,62 +11,67 @@ use crate::log::Log;
 use crate::segment::{self, FIRST_OFFSET, Segment};
 use crate::spare;
 
-/// The encode buffer is kept up to this size; a rare larger batch gives its memory back.
-const BUFFER_KEPT_BYTES: usize = 4 << 20;
+/// The encode buffer shrinks back to this capacity after a rare larger batch.
+const BUFFER_RETAINED_BYTES: usize = 4 << 20;
 
 impl<D: Disk> Log<D> {
-    /// Writes entries, in order. They are durable after the next [`Log::sync`].
+    /// Writes entries in order. They are durable after the next [`Log::sync`].
     ///
-    /// A disk without room still takes cuts, resets and metadata by themselves, into a reserve that records leave.
+    /// On a full disk, a batch of only truncations, resets and metadata can still succeed: it uses
+    /// the reserve at the end of the segment, which records may not use.
     ///
     /// # Errors
-    /// [`LogError::Full`] and [`LogError::Entry`]: nothing was written. [`LogError::Broken`]: stop the process.
+    /// [`LogError::Full`] and [`LogError::Entry`]: nothing was written. [`LogError::Broken`]: stop
+    /// the process.
     pub fn append(&mut self, entries: &[Entry]) -> Result<(), LogError> {
         self.refuse_if_broken()?;
         self.check(entries)?;
         self.put(entries.iter().map(Draft::of))
     }
 
-    /// Makes everything that was appended durable; one call serves every shard.
+    /// Makes everything appended so far durable, for all shards.
     ///
     /// # Errors
-    /// [`LogError::Broken`]: stop the process, never sync again (fsyncgate).
+    /// [`LogError::Broken`]: stop the process. A failed fsync must never be retried (fsyncgate).
     pub fn sync(&mut self) -> Result<(), LogError> {
         self.refuse_if_broken()?;
         for i in 0..self.dirty.len() {
             let done = self.disk.sync(&segment::name(self.dirty[i]));
-            self.must(done)?;
+            self.break_on_error(done)?;
         }
         self.dirty.clear();
         self.synced = self.next;
         if !std::mem::take(&mut self.fresh) {
-            // Marks alone are not worth another mark.
-            self.said = self.synced;
+            // Only marks were synced; that does not need another mark.
+            self.marked = self.synced;
         }
         Ok(())
     }
 
-    /// Says on the disk what is durable, if no frame does yet: from then on damage to the last synced batch is
-    /// told from a torn end. For an idle log; a busy one says it with every frame. It costs no sync, since it
-    /// matters only once it has reached the disk. A log that is opened says so of what it found.
+    /// Writes a `Mark` frame with the durable position, unless a frame already records it. From
+    /// then on, recovery can distinguish corruption in the last synced batch from a torn write.
+    ///
+    /// Call it when the log is idle: in a busy log every frame carries that position, and
+    /// [`Log::open`] marks what it recovered. The mark is not synced, because it is only an aid
+    /// once it has reached the disk.
     ///
     /// # Errors
     /// [`LogError::Broken`]: stop the process.
     pub fn mark(&mut self) -> Result<(), LogError> {
         self.refuse_if_broken()?;
         let mark = Draft::bare(ShardId::ZERO, Kind::Mark);
-        if self.said >= self.synced || !self.fits(&mark) {
+        if self.marked >= self.synced || !self.fits(&mark) {
             return Ok(());
         }
         self.put(std::iter::once(mark))
     }
 
-    /// Writes frames that were checked: all of them, or (`Full`) none.
+    /// Writes validated frames: all of them, or none with [`LogError::Full`].
     pub(crate) fn put<'a>(
         &mut self,
         drafts: impl Iterator<Item = Draft<'a>> + Clone,
     ) -> Result<(), LogError> {
-        self.make_room(drafts.clone())?;
+        self.preallocate(drafts.clone())?;
         self.buffer.clear();
         let mut start = self.next;
         for draft in drafts {
@@ -87,8 +92,8 @@ impl<D: Disk> Log<D> {
         end <= segment::limit(written, draft.kind.is_bulk())
     }
 
-    /// Refuses what would make the log unreadable. It allocates nothing: each shard's index notes where this
-    /// append will bring its end.
+    /// Rejects entries that would make the log unreadable. To avoid allocating, it tracks each
+    /// shard's end within this append in `ShardIndex::pending_end`.
     fn check(&mut self, entries: &[Entry]) -> Result<(), LogError> {
         self.appends += 1;
         let bytes_max = self.options.payload_bytes_max();
@@ -97,10 +102,12 @@ impl<D: Disk> Log<D> {
             let refuse = |why: String| Err(LogError::Entry { shard, why });
             let bytes = draft.payload.len();
             if bytes > bytes_max {
-                return refuse(format!("it has {bytes} bytes, at most {bytes_max} fit"));
+                return refuse(format!(
+                    "its size of {bytes} bytes exceeds the limit of {bytes_max}"
+                ));
             }
             let index = self.index.entry(shard).or_default();
-            let end = match index.planned {
+            let end = match index.pending_end {
                 (append, end) if append == self.appends => end,
                 _ => index.end(),
             };
@@ -115,13 +122,13 @@ impl<D: Disk> Log<D> {
                 Kind::Reset { base, .. } => base,
                 Kind::Meta | Kind::Loss { .. } | Kind::End | Kind::Mark | Kind::Settled => end,
             };
-            index.planned = (self.appends, end);
+            index.pending_end = (self.appends, end);
         }
         Ok(())
     }
 
-    /// Makes sure that every segment that will be needed is ready before anything is written.
-    fn make_room<'a>(&mut self, drafts: impl Iterator<Item = Draft<'a>>) -> Result<(), LogError> {
+    /// Preallocates every segment that the frames will need, before anything is written.
+    fn preallocate<'a>(&mut self, drafts: impl Iterator<Item = Draft<'a>>) -> Result<(), LogError> {
         let mut written = self.segments.back().map_or(0, |s| s.bytes);
         let mut offset = self.next.offset as usize;
         let (mut needed, mut bytes) = (0, 0);
@@ -140,12 +147,12 @@ impl<D: Disk> Log<D> {
         }
         match self.ensure_spares(needed) {
             Err(DiskError::Full { .. }) => {
-                self.pressed = true;
+                self.disk_full = true;
                 Err(LogError::Full { bytes })
             }
             done => {
-                self.must(done)?;
-                self.pressed = false;
+                self.break_on_error(done)?;
+                self.disk_full = false;
                 Ok(())
             }
         }
@@ -155,12 +162,12 @@ impl<D: Disk> Log<D> {
     fn encode(&mut self, draft: &Draft<'_>) {
         let at = self.next;
         let (log_id, payload) = (self.options.log_id, draft.payload);
-        let (kind, generation, no) = note(&mut self.index, draft, at);
+        let (kind, generation, frame_no) = index_draft(&mut self.index, draft, at);
         let header = Header {
             shard: draft.shard,
             kind,
             generation,
-            no,
+            frame_no,
             payload_bytes: payload.len() as u32,
             payload_crc: frame::payload_crc(log_id, at, payload),
             synced_to: self.synced,
@@ -168,11 +175,11 @@ impl<D: Disk> Log<D> {
         self.buffer.extend_from_slice(&header.encode(log_id, at));
         frame::put_payload(&mut self.buffer, payload);
         self.next.offset += draft.frame_bytes() as u32;
-        self.said = self.synced;
+        self.marked = self.synced;
         self.fresh |= kind != Kind::Mark;
     }
 
-    /// One write for all frames of a segment.
+    /// Writes the buffered frames, which all belong to one segment, with a single call.
     fn flush_buffer(&mut self, start: Position) -> Result<(), LogError> {
         if self.buffer.is_empty() {
             return Ok(());
@@ -181,22 +188,22 @@ impl<D: Disk> Log<D> {
         let done = self
             .disk
             .append_at(&name, u64::from(start.offset), &self.buffer);
-        self.must(done)?;
+        self.break_on_error(done)?;
         self.buffer.clear();
-        self.buffer.shrink_to(BUFFER_KEPT_BYTES);
+        self.buffer.shrink_to(BUFFER_RETAINED_BYTES);
         if self.dirty.last() != Some(&start.segment) {
             self.dirty.push(start.segment);
         }
         Ok(())
     }
 
-    /// Goes on in a new segment. Its name and header are durable before any frame is written into it: a frame
-    /// never lies in a file that a crash could give back as a spare.
+    /// Rolls over to a new segment. Its name and header are made durable before any frame is
+    /// written, so a crash can never turn a file with frames back into a spare.
     pub(crate) fn next_segment(&mut self, number: u32) -> Result<(), LogError> {
         let bytes = self.options.segment_bytes;
         let ready =
             spare::ensure(&mut self.disk, 1, bytes).and_then(|()| spare::ready(&self.disk, bytes));
-        let ready = self.must(ready)?;
+        let ready = self.break_on_error(ready)?;
         let spare = ready.first().map_or("", String::as_str);
         let name = segment::name(number);
         let header = segment::header(self.options.log_id, number);
@@ -206,7 +213,7 @@ impl<D: Disk> Log<D> {
             .and_then(|()| self.disk.write_at(&name, 0, &header))
             .and_then(|()| self.disk.sync(&name))
             .and_then(|()| self.disk.sync_folder());
-        self.must(done)?;
+        self.break_on_error(done)?;
         self.segments.push_back(Segment { number, bytes });
         self.next = Position {
             segment: number,
@@ -216,18 +223,22 @@ impl<D: Disk> Log<D> {
     }
 }
 
-/// Takes a draft into the index; the frame's kind as it is to be written, its generation and its number.
-fn note(index: &mut Index, draft: &Draft<'_>, at: Position) -> (Kind, LogGeneration, u32) {
-    if draft.kind.is_of_no_shard() {
+/// Adds a draft to the index. Returns the kind to write, the shard's generation and the frame
+/// number.
+fn index_draft(index: &mut Index, draft: &Draft<'_>, at: Position) -> (Kind, LogGeneration, u32) {
+    if draft.kind.is_internal() {
         return (draft.kind, LogGeneration::ZERO, 0);
     }
     let shard = index.entry(draft.shard).or_default();
-    let kind = shard.normal(draft.kind);
-    shard.no = shard.no.wrapping_add(1);
-    shard.take(kind, draft.generation, at, draft.frame_bytes());
+    let kind = shard.normalize(draft.kind);
+    shard.frame_no = shard.frame_no.wrapping_add(1);
+    shard.apply(kind, draft.generation, at, draft.frame_bytes());
     if kind == Kind::Meta {
         shard.meta = Some(draft.payload.clone());
     }
-    debug_assert!(shard.end() >= shard.start, "a log ends behind its start");
-    (kind, shard.generation, shard.no)
+    debug_assert!(
+        shard.end() >= shard.start,
+        "a shard's end must not precede its start"
+    );
+    (kind, shard.generation, shard.frame_no)
 }

@@ -1,81 +1,82 @@
-//! What is appended, and what is read back.
+//! The entries that callers append, and the record groups that reads return.
 
 use bytes::Bytes;
 use catena_proto::ids::{LogGeneration, Origin, Seq, ShardId};
 
 use crate::frame::{self, Kind};
 
-/// Largest payload of a frame, in bytes: a group of the largest size that replicas accept.
+/// Maximum payload of a frame, in bytes: the largest record group that replicas accept.
 pub const ENTRY_BYTES_MAX: usize = catena_proto::limits::GROUP_BYTES_MAX;
 
-/// Something to append. The order of entries is the order of recovery.
+/// An entry to append. Recovery replays entries in append order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Entry {
-    /// A contiguous batch of records; the log does not look inside.
+    /// A contiguous batch of records, which is opaque to the log.
     Group {
         /// The shard.
         shard: ShardId,
-        /// Who made them.
+        /// The epoch and incarnation of the head that created the records.
         origin: Origin,
-        /// The first one's position: the one after the shard's end.
+        /// The seq of the first record. It must directly follow the shard's end.
         first: Seq,
-        /// The last one's position.
+        /// The seq of the last record.
         last: Seq,
-        /// The records, at most [`ENTRY_BYTES_MAX`].
+        /// The encoded records, at most [`ENTRY_BYTES_MAX`] bytes.
         records: Bytes,
     },
-    /// Everything of the shard after `after` is void; groups go on behind it.
+    /// Truncates the shard's log: records after `after` are discarded, and the next group continues
+    /// from there.
     Cut {
         /// The shard.
         shard: ShardId,
-        /// The last position kept.
+        /// The last seq that is kept.
         after: Seq,
-        /// The replica's log generation from here on (rule L3).
+        /// The replica's log generation from now on (rule L3).
         generation: LogGeneration,
     },
-    /// The shard's log starts anew behind `base`.
+    /// Discards all records of the shard and restarts its log after `base`.
     Reset {
         /// The shard.
         shard: ShardId,
-        /// The next record is the one after it.
+        /// The seq that precedes the next record.
         base: Seq,
         /// The origin of the record at `base`.
         origin: Origin,
-        /// The replica's log generation from here on.
+        /// The replica's log generation from now on.
         generation: LogGeneration,
     },
-    /// The shard's metadata; the newest one counts and is never trimmed away.
+    /// The shard's metadata. The newest entry wins and survives trimming.
     Meta {
         /// The shard.
         shard: ShardId,
-        /// The metadata, at most [`ENTRY_BYTES_MAX`]; it should be small.
+        /// The encoded metadata. It should be small, and must not exceed [`ENTRY_BYTES_MAX`].
         blob: Bytes,
     },
 }
 
-/// Records read back.
+/// A group of records read from the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoredGroup {
-    /// Who made them.
+    /// The epoch and incarnation of the head that created the records.
     pub origin: Origin,
-    /// The first one's position.
+    /// The seq of the first record.
     pub first: Seq,
-    /// The last one's position.
+    /// The seq of the last record.
     pub last: Seq,
-    /// Records after this position were cut; the caller slices them off.
+    /// The last valid seq. Later records of the group were truncated; the caller must drop them.
     pub valid_to: Seq,
-    /// The records.
+    /// The encoded records.
     pub records: Bytes,
 }
 
-static NOTHING: Bytes = Bytes::new();
+static EMPTY_PAYLOAD: Bytes = Bytes::new();
 
-/// A frame to be written: an entry, or something of the log's own.
+/// A frame that is about to be written: an [`Entry`] or one of the log's internal frames.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Draft<'a> {
     pub(crate) shard: ShardId,
     pub(crate) kind: Kind,
-    /// The shard's log generation becomes at least this.
+    /// The shard's log generation is raised to at least this value.
     pub(crate) generation: LogGeneration,
     pub(crate) payload: &'a Bytes,
 }
@@ -125,13 +126,13 @@ impl Draft<'_> {
         }
     }
 
-    /// A frame without a payload.
+    /// Creates a draft without a payload.
     pub(crate) const fn bare(shard: ShardId, kind: Kind) -> Self {
         Self {
             shard,
             kind,
             generation: LogGeneration::ZERO,
-            payload: &NOTHING,
+            payload: &EMPTY_PAYLOAD,
         }
     }
 
@@ -141,7 +142,7 @@ impl Draft<'_> {
 }
 
 impl<'a> Draft<'a> {
-    /// A frame that leaves the generation as it is.
+    /// Creates a draft with a payload that leaves the generation unchanged.
     pub(crate) const fn with(shard: ShardId, kind: Kind, payload: &'a Bytes) -> Self {
         Self {
             shard,

@@ -1,59 +1,62 @@
-//! Why the log, or a read of it, failed; and what has to be done about it.
+//! Errors of the log, each with the reaction that it requires.
 
 use catena_proto::ids::{Seq, ShardId};
 
 use crate::disk::DiskError;
 
-/// Why the log could not do its work.
+/// A failure to open, append to, sync or trim the log.
 #[derive(Debug, thiserror::Error)]
 pub enum LogError {
-    /// No room for another segment. Nothing of this append was written; what is stored is safe, and reads go on.
-    #[error("the log has no room for {bytes} more bytes: free space on the disk")]
+    /// The disk has no space for another segment. Nothing of this append was written. Stored data
+    /// is safe, and reads still work.
+    #[error("cannot append {bytes} bytes to the log: the disk is full; free some space")]
     Full {
-        /// Bytes that were to be appended.
+        /// The size of the rejected append.
         bytes: u64,
     },
-    /// A write or a sync failed: what the disk holds is not known, and the process must stop (status 4).
-    #[error("the log's disk failed, the node stops: {0}")]
+    /// A write or fsync failed. The disk's contents are unknown, and the process must exit with
+    /// status 4.
+    #[error("the log's disk failed, so the node must stop: {0}")]
     Broken(#[source] DiskError),
-    /// It broke before and refuses everything since.
-    #[error("the log's disk failed before; the node must be restarted")]
+    /// An earlier write or fsync failed; the log refuses all further operations.
+    #[error("the log's disk failed earlier; restart the node")]
     AlreadyBroken,
-    /// An entry is too large, or does not follow the shard's end. Nothing of this append was written.
-    #[error("an entry of shard {shard} is refused: {why}")]
+    /// An entry is too large or does not follow the shard's end. Nothing of this append was
+    /// written.
+    #[error("invalid log entry for shard {shard}: {why}")]
     Entry {
         /// The shard.
         shard: ShardId,
-        /// What is wrong with it.
+        /// The reason for the rejection.
         why: String,
     },
-    /// The folder cannot be used at all.
-    #[error("the log in this folder cannot be opened: {0}")]
+    /// The directory cannot be used as this log.
+    #[error("cannot open the log: {0}")]
     Open(String),
 }
 
-/// Why records could not be read.
+/// A failure to read records.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ReadError {
-    /// They were trimmed: the reader needs a copy of the state.
-    #[error("the log of shard {shard} begins after {start}")]
+    /// The records were trimmed. The reader needs a state transfer.
+    #[error("the log of shard {shard} is trimmed up to {start}")]
     Trimmed {
         /// The shard.
         shard: ShardId,
-        /// Records after this position are held.
+        /// The log holds the records after this seq.
         start: Seq,
     },
-    /// They fail their checksum, or cannot be read: the replica has to be repaired from a fellow.
-    #[error("the log of shard {shard} is damaged at {at}: {why}")]
+    /// The records are corrupt or unreadable. The replica must be repaired from a peer.
+    #[error("the log of shard {shard} is corrupt at {at}: {why}")]
     Damaged {
         /// The shard.
         shard: ShardId,
         /// The first record that cannot be read.
         at: Seq,
-        /// What was found.
+        /// A description of the corruption.
         why: String,
     },
-    /// The log broke: what it holds is not known.
-    #[error("the log's disk failed before; the node must be restarted")]
+    /// An earlier write or fsync failed, so the log's contents are unknown.
+    #[error("the log's disk failed earlier; restart the node")]
     Broken,
 }

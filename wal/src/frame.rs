@@ -1,32 +1,30 @@
-//! One frame of a segment: what it says, and where it belongs.
+//! The on-disk frame format.
 //!
-//! The header has a checksum of its own, so that a frame's shard and length can
-//! be trusted while its payload is damaged. Both checksums are bound to the
-//! log's id and to the frame's own position: a misplaced frame, or one that was
-//! left behind by an earlier life of the file, never validates.
+//! The header has its own checksum, so a frame's shard and length can be trusted even if its
+//! payload is corrupt. Both checksums cover the log id and the frame's position. A misdirected
+//! frame, or one left over from an earlier use of the file, therefore never validates.
 //!
-//! Two fields exist for recovery only. `synced_to` says what was durable when
-//! the frame was written: it tells a torn batch from damage. `no` counts the
-//! shard's frames without gaps: it proves that a hole held nothing of the shard.
-//! (Positions of records do not prove it: a hole may have held a cut, and as
-//! many records again.)
+//! Two fields exist only for recovery. `synced_to` is the durable position at the time of writing,
+//! which distinguishes a torn batch from corruption. `frame_no` numbers the frames of a shard
+//! without gaps, which can prove that an unreadable region (a hole) held none of them. Record seqs
+//! cannot prove that: the hole may have held a truncation followed by as many new records.
 
 use catena_proto::ids::{Epoch, Incarnation, LogGeneration, Origin, Seq, ShardId};
 
-/// Bytes of a header.
+/// Size of a frame header.
 pub(crate) const HEADER_BYTES: usize = 88;
-/// Frames are aligned, so that a search for valid ones behind damage is short.
+/// Frame alignment. It shortens the search for the next valid frame after corruption.
 pub(crate) const ALIGN: usize = 8;
-/// What a frame takes beside its payload, at most.
+/// Maximum size of a frame beyond its payload.
 pub(crate) const OVERHEAD_BYTES: usize = HEADER_BYTES + ALIGN;
-/// The last byte of each header and of each payload. A segment is zeros before it is written, so where this is zero
-/// the write did not come so far.
-const FULL_STOP: u8 = 0xA5;
-/// The unit that a disk writes at once.
+/// The last byte of every header and payload. Segments start out as zeros, so a zero in its place
+/// shows that the write did not get that far.
+const TERMINATOR: u8 = 0xA5;
+/// The unit that a disk writes atomically.
 const SECTOR_BYTES: usize = 512;
 const MAGIC: u32 = 0x4341_5446;
 
-/// A byte position in the log: segment, then offset.
+/// A byte position in the log, ordered by segment and then by offset.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Position {
     pub(crate) segment: u32,
@@ -46,7 +44,7 @@ impl Position {
     }
 }
 
-/// What a frame is.
+/// The type of a frame, with its type-specific header fields.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
     /// Records `first..=last` of one origin.
@@ -55,10 +53,11 @@ pub(crate) enum Kind {
         first: Seq,
         last: Seq,
     },
-    /// Records after `after` are void.
+    /// A truncation: records after `after` are discarded.
     Cut { after: Seq },
-    /// The shard's log starts anew behind `base`. A trim that copies a log forward says how many frames of the copy
-    /// follow: without all of them it counts for nothing, since what it copies is still where it was.
+    /// The shard's log restarts after `base`. When a trim copies a log forward, `copied` is the
+    /// number of frames that follow. An incomplete copy is ignored, because the originals still
+    /// exist.
     Reset {
         base: Seq,
         origin: Origin,
@@ -66,55 +65,61 @@ pub(crate) enum Kind {
     },
     /// The shard's metadata.
     Meta,
-    /// The segment goes on in the next one.
+    /// The end of a segment; the log continues in the next one.
     End,
-    /// Only says what is durable: after it, damage to an idle log's last batch is told from a torn end.
+    /// Records only the durable position, so that corruption in the last batch of an idle log can
+    /// be distinguished from a torn write.
     Mark,
-    /// Recovery met holes and judged whom they concern: what is first met behind them is whole, unless a `Loss`
-    /// follows. (What proved it may be trimmed away later.)
+    /// Recovery has attributed all earlier holes. A shard whose first frame comes after them is
+    /// intact unless a `Loss` follows. This outlives the frames that proved it, which may be
+    /// trimmed.
     Settled,
-    /// Recovery found the shard damaged: its log ends at `end`, whatever lies before this frame. Its last sound
-    /// record is in the frame at `held_to`: what lies behind that is void, also when a trim has taken the proof.
+    /// Recovery found the shard corrupt: its log ends at `end`, regardless of earlier frames. The
+    /// last intact record is in the frame at `intact_to`. Later frames stay discarded even after a
+    /// trim has removed the evidence.
     Loss {
         end: Seq,
         origin: Origin,
-        held_to: Position,
+        intact_to: Position,
     },
 }
 
 impl Kind {
-    /// Records, which may take a whole segment; all other kinds are small, and may use a segment's reserve.
+    /// Returns true for records, which may fill a segment. All other kinds are small and may use
+    /// the segment's reserve.
     pub(crate) const fn is_bulk(&self) -> bool {
         matches!(self, Self::Group { .. })
     }
 
-    /// The frame is of the log itself, and of no shard.
-    pub(crate) const fn is_of_no_shard(&self) -> bool {
+    /// Returns true for the log's own frames, which belong to no shard.
+    pub(crate) const fn is_internal(&self) -> bool {
         matches!(self, Self::End | Self::Mark | Self::Settled)
     }
 }
 
-/// A frame's header, as read or to be written.
+/// A decoded frame header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Header {
     pub(crate) shard: ShardId,
     pub(crate) kind: Kind,
-    /// The shard's log generation behind this frame: whatever is trimmed, what stays still tells it.
+    /// The shard's log generation after this frame. Every frame carries it, so it survives any
+    /// trim.
     pub(crate) generation: LogGeneration,
-    /// The number of this frame among those of its shard: each has the next one (it wraps).
-    pub(crate) no: u32,
+    /// The frame's number within its shard. Numbers are consecutive and wrap around.
+    pub(crate) frame_no: u32,
     pub(crate) payload_bytes: u32,
     pub(crate) payload_crc: u32,
-    /// Everything before this position was durable when the frame was written; never behind the frame itself.
+    /// Everything before this position was durable when the frame was written. It never exceeds the
+    /// frame's own position.
     pub(crate) synced_to: Position,
 }
 
-/// The room a frame with this payload takes.
+/// Returns the size on disk of a frame with a payload of this length, including padding.
 pub(crate) const fn frame_bytes(payload: usize) -> usize {
     written_bytes(payload).next_multiple_of(ALIGN)
 }
 
-/// Up to and with the last full stop.
+/// Returns the size of a frame up to and including its last terminator.
 const fn written_bytes(payload: usize) -> usize {
     match payload {
         0 => HEADER_BYTES,
@@ -122,19 +127,20 @@ const fn written_bytes(payload: usize) -> usize {
     }
 }
 
-/// Adds a payload to what is written behind its header.
+/// Appends a payload, its terminator and padding to a buffer that ends with the header.
 pub(crate) fn put_payload(buffer: &mut Vec<u8>, payload: &[u8]) {
     if !payload.is_empty() {
         buffer.extend_from_slice(payload);
-        buffer.push(FULL_STOP);
+        buffer.push(TERMINATOR);
     }
     buffer.resize(buffer.len().next_multiple_of(ALIGN), 0);
 }
 
-/// Whether everything of a bad frame did reach the disk: then it is damaged, and not torn. A torn write leaves
-/// sectors as they were, which is zeros. `header` is what could be read of it.
+/// Returns true if all of an invalid frame reached the disk, which means that it is corrupt and not
+/// torn. A torn write leaves some sectors as zeros. `header` is the frame's header, if that is
+/// valid.
 ///
-/// A value with a whole sector of zeros in it looks torn either way.
+/// A payload that contains a whole sector of zeros always looks torn.
 pub(crate) fn was_written(bytes: &[u8], at: Position, header: Option<&Header>) -> bool {
     let payload = header.map_or(0, |header| header.payload_bytes as usize);
     let from = at.offset as usize;
@@ -147,7 +153,7 @@ pub(crate) fn was_written(bytes: &[u8], at: Position, header: Option<&Header>) -
     *stop != 0 && sectors.all(|sector| sector.iter().any(|byte| *byte != 0))
 }
 
-/// Checksum of a payload, bound to log and position.
+/// Returns the checksum of a payload, which also covers the log id and the position.
 pub(crate) fn payload_crc(log_id: u128, at: Position, payload: &[u8]) -> u32 {
     let mut crc = crc32fast::Hasher::new();
     crc.update(&log_id.to_le_bytes());
@@ -177,8 +183,8 @@ impl Header {
             Kind::Loss {
                 end,
                 origin,
-                held_to,
-            } => (7, Some(origin), end.get(), held_to.raw()),
+                intact_to,
+            } => (7, Some(origin), end.get(), intact_to.raw()),
             Kind::Settled => (8, None, 0, 0),
         };
         let (a, b) = origin.map_or((0, 0), |o| (o.epoch.get(), o.incarnation.get()));
@@ -187,7 +193,7 @@ impl Header {
         out[8] = kind;
         out[12..16].copy_from_slice(&self.payload_bytes.to_le_bytes());
         out[16..20].copy_from_slice(&self.payload_crc.to_le_bytes());
-        out[20..24].copy_from_slice(&self.no.to_le_bytes());
+        out[20..24].copy_from_slice(&self.frame_no.to_le_bytes());
         let words = [
             self.synced_to.raw(),
             at.raw(),
@@ -201,14 +207,15 @@ impl Header {
         for (i, word) in words.into_iter().enumerate() {
             out[24 + i * 8..32 + i * 8].copy_from_slice(&word.to_le_bytes());
         }
-        // The highest byte of the generation, which counts cuts and never gets there.
-        out[HEADER_BYTES - 1] = FULL_STOP;
+        // Overwrites the top byte of the generation, which counts truncations and never gets that
+        // high.
+        out[HEADER_BYTES - 1] = TERMINATOR;
         let crc = header_crc(log_id, &out);
         out[4..8].copy_from_slice(&crc.to_le_bytes());
         out
     }
 
-    /// Reads the header of the frame at `at`; `None` if there is no valid one.
+    /// Decodes the header of the frame at `at`. Returns `None` if it is invalid.
     pub(crate) fn decode(log_id: u128, at: Position, bytes: &[u8]) -> Option<Self> {
         let bytes: &[u8; HEADER_BYTES] = bytes.get(..HEADER_BYTES)?.try_into().ok()?;
         let u32_at =
@@ -244,7 +251,7 @@ impl Header {
             7 => Kind::Loss {
                 end: seq,
                 origin,
-                held_to: Position::from_raw(word(6)),
+                intact_to: Position::from_raw(word(6)),
             },
             8 => Kind::Settled,
             _ => return None,
@@ -253,14 +260,14 @@ impl Header {
             shard: ShardId::new(word(2)),
             kind,
             generation: LogGeneration::new(word(7) & (u64::MAX >> 8)),
-            no: u32_at(20),
+            frame_no: u32_at(20),
             payload_bytes: u32_at(12),
             payload_crc: u32_at(16),
             synced_to: Position::from_raw(word(0)),
         })
     }
 
-    /// The room that the whole frame takes.
+    /// Returns the size of the whole frame on disk.
     pub(crate) const fn frame_bytes(&self) -> usize {
         frame_bytes(self.payload_bytes as usize)
     }
@@ -274,14 +281,15 @@ fn header_crc(log_id: u128, header: &[u8; HEADER_BYTES]) -> u32 {
     crc.finalize()
 }
 
-/// Whether a header was written for this very place, and is damaged; anything else is no frame of ours.
+/// Returns true if the invalid bytes at `at` are a corrupt header that was written for this
+/// position, as opposed to foreign data.
 pub(crate) fn was_header(bytes: &[u8], at: Position) -> bool {
     let here = bytes.get(at.offset as usize..).unwrap_or_default();
-    let place = here.get(32..40) == Some(&at.raw().to_le_bytes()[..]);
-    (looks_like_header(here) || place) && was_written(bytes, at, None)
+    let has_position = here.get(32..40) == Some(&at.raw().to_le_bytes()[..]);
+    (looks_like_header(here) || has_position) && was_written(bytes, at, None)
 }
 
-/// Whether a header may begin here at all: cheap, for searching.
+/// Returns true if `bytes` starts with the magic number: a cheap filter for searches.
 pub(crate) fn looks_like_header(bytes: &[u8]) -> bool {
     bytes.get(..4) == Some(&MAGIC.to_le_bytes()[..])
 }
@@ -320,7 +328,7 @@ mod tests {
             Kind::Loss {
                 end: seq,
                 origin,
-                held_to: AT,
+                intact_to: AT,
             },
         ]
     }
@@ -330,7 +338,7 @@ mod tests {
             shard: ShardId::new(11),
             kind,
             generation: LogGeneration::new(9),
-            no: 12,
+            frame_no: 12,
             payload_bytes: 13,
             payload_crc: 14,
             synced_to: Position {
@@ -341,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn every_kind_survives_encoding() {
+    fn every_kind_round_trips() {
         for kind in kinds() {
             let header = header(kind);
             assert_eq!(Header::decode(1, AT, &header.encode(1, AT)), Some(header));
@@ -349,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn a_header_is_refused_elsewhere_in_another_log_and_with_any_bit_flipped() {
+    fn a_header_is_invalid_at_another_position_in_another_log_or_with_a_bit_flipped() {
         let bytes = header(kinds()[0]).encode(1, AT);
         let elsewhere = Position { segment: 4, ..AT };
         assert_eq!(Header::decode(1, elsewhere, &bytes), None);
@@ -363,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn a_payload_belongs_to_its_log_and_place() {
+    fn a_payload_checksum_covers_the_log_id_and_position() {
         let here = payload_crc(1, AT, b"records");
         assert_ne!(here, payload_crc(2, AT, b"records"));
         assert_ne!(

@@ -1,4 +1,5 @@
-//! Where a shard's records lie: one extent per stretch of a segment, not one entry per group.
+//! The in-memory index that locates each shard's records. It is sparse: one extent per region of a
+//! segment, not one entry per group.
 
 use std::collections::BTreeMap;
 
@@ -8,23 +9,23 @@ use catena_proto::record::ORIGIN_NONE;
 
 use crate::frame::{Kind, Position};
 
-/// A stretch is closed at this length: a read walks at most this far to find where it begins.
-const STRETCH_BYTES: u32 = 1 << 20;
+/// Maximum span of an extent. It bounds how far a read scans to find its first record.
+const EXTENT_BYTES_MAX: u32 = 1 << 20;
 
-/// A contiguous stretch of a shard's records inside one segment.
+/// A run of consecutive records of one shard within one segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Extent {
     pub(crate) segment: u32,
-    /// Where its first group's frame begins.
+    /// Offset of the first group's frame.
     pub(crate) from: u32,
-    /// Where its last group's frame begins.
+    /// Offset of the last group's frame.
     pub(crate) to: u32,
     pub(crate) first: Seq,
-    /// Records after this one were cut.
+    /// The last valid seq. Later records in the extent's frames were truncated.
     pub(crate) last: Seq,
-    /// Bytes of its frames.
+    /// Total size of the extent's frames.
     pub(crate) bytes: u64,
-    /// A cut or a hole ended it: what follows is another stretch.
+    /// True if a truncation or a hole ended the extent, so the next group starts a new one.
     sealed: bool,
 }
 
@@ -44,46 +45,48 @@ impl Extent {
     }
 }
 
-/// What the log knows of a shard.
+/// The index of one shard.
 ///
-/// Invariants: `extents` are contiguous from `start` on, in order of position; `spans` begin at or before the
-/// first record held; a frame of the newest generation, and of the newest metadata, lies in the named segments.
+/// Invariants: `extents` are contiguous from `start` and ordered by position; `spans` begin at or
+/// before the first retained record; `anchor_segment` and `meta_segment` hold a frame with the
+/// newest generation and the newest metadata.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ShardIndex {
-    /// A record, cut or reset has said where the shard's log begins.
+    /// True once a record, truncation or reset has established `start`.
     pub(crate) anchored: bool,
-    /// Records after this position are held.
+    /// The log holds the records after this seq.
     pub(crate) start: Seq,
     pub(crate) extents: Vec<Extent>,
-    /// Who made the records, in order: (origin, first seq).
+    /// The origins of the records, in order, each with its first seq.
     pub(crate) spans: Vec<(Origin, Seq)>,
     pub(crate) generation: LogGeneration,
     pub(crate) meta: Option<Bytes>,
     /// The number of the shard's newest frame.
-    pub(crate) no: u32,
+    pub(crate) frame_no: u32,
     /// The segment of the newest metadata.
     pub(crate) meta_segment: Option<u32>,
-    /// The segment of the newest cut, reset or loss.
+    /// The segment of the newest `Cut`, `Reset` or `Loss`.
     pub(crate) anchor_segment: Option<u32>,
-    /// Damage was found and the replica was told, but has not written its metadata since.
-    pub(crate) damaged: bool,
-    /// Where the append numbered so will have brought the end: while it is checked.
-    pub(crate) planned: (u64, Seq),
+    /// True if corruption was reported to the replica, and it has not written its metadata since.
+    pub(crate) corrupt: bool,
+    /// Scratch space for validation: the number of an append, and the shard's end within it.
+    pub(crate) pending_end: (u64, Seq),
 }
 
 impl ShardIndex {
-    /// The last record's position.
+    /// Returns the seq of the last record.
     pub(crate) fn end(&self) -> Seq {
         self.extents.last().map_or(self.start, |e| e.last)
     }
 
-    /// Nothing was ever said of the shard.
+    /// Returns true if the log has no records, position or metadata for the shard.
     pub(crate) const fn is_blank(&self) -> bool {
         !self.anchored && self.meta.is_none()
     }
 
-    /// The frame as it is to be written: a cut never reaches beyond the end.
-    pub(crate) fn normal(&self, kind: Kind) -> Kind {
+    /// Adjusts a frame before it is written: a truncation is clamped to the shard's end, and a
+    /// `Loss` describes the current index.
+    pub(crate) fn normalize(&self, kind: Kind) -> Kind {
         match kind {
             Kind::Cut { after } => Kind::Cut {
                 after: after.min(self.end()),
@@ -93,15 +96,15 @@ impl ShardIndex {
         }
     }
 
-    /// Takes in a frame; `bytes` is its whole length. Metadata itself is for the caller to keep.
-    pub(crate) fn take(
+    /// Applies a frame of `bytes` total length. The caller stores the payload of a `Meta` frame.
+    pub(crate) fn apply(
         &mut self,
         kind: Kind,
         generation: LogGeneration,
         at: Position,
         bytes: usize,
     ) {
-        self.raise(generation);
+        self.raise_generation(generation);
         match kind {
             Kind::Group {
                 origin,
@@ -118,33 +121,34 @@ impl ShardIndex {
             }
             Kind::Meta => {
                 self.meta_segment = Some(at.segment);
-                self.damaged = false;
+                self.corrupt = false;
             }
             Kind::Loss {
                 end,
                 origin,
-                held_to,
+                intact_to,
             } => {
-                if self.holds_to(held_to) && self.end() >= end {
+                if self.truncate_to_frame(intact_to) && self.end() >= end {
                     self.cut(end);
                 } else {
-                    // What was sound was trimmed, or there was nothing.
+                    // The intact records were trimmed, or there were none.
                     self.reset(end, origin);
                 }
                 self.anchor_segment = Some(at.segment);
-                self.damaged = true;
+                self.corrupt = true;
             }
             Kind::End | Kind::Mark | Kind::Settled => {}
         }
     }
 
-    pub(crate) fn raise(&mut self, generation: LogGeneration) {
+    pub(crate) fn raise_generation(&mut self, generation: LogGeneration) {
         self.generation = self.generation.max(generation);
     }
 
     fn group(&mut self, at: Position, bytes: usize, origin: Origin, (first, last): (Seq, Seq)) {
         if !self.anchored {
-            // What came before was trimmed; the state's applied position tells if too much is gone.
+            // Earlier records were trimmed. The engine's applied position reveals whether too many
+            // are gone.
             self.start = first.prev();
             self.anchored = true;
         }
@@ -152,7 +156,7 @@ impl ShardIndex {
             self.spans.push((origin, first));
         }
         let grows = |e: &&mut Extent| {
-            !e.sealed && e.segment == at.segment && at.offset - e.from < STRETCH_BYTES
+            !e.sealed && e.segment == at.segment && at.offset - e.from < EXTENT_BYTES_MAX
         };
         match self.extents.last_mut().filter(grows) {
             Some(extent) => {
@@ -182,33 +186,33 @@ impl ShardIndex {
         let keep = self.spans.partition_point(|(_, first)| *first <= after);
         self.spans.truncate(keep);
         if !self.anchored || after < self.start {
-            // Everything held was void, or was trimmed: the log is empty behind `after`.
+            // All retained records are discarded: the log is empty and starts after `after`.
             self.start = after;
             self.anchored = true;
         }
     }
 
-    /// The frame that writes down what is held, as all that is sound.
+    /// Returns a `Loss` frame that declares the indexed records to be the only intact ones.
     pub(crate) fn loss(&self) -> Kind {
         let end = self.end();
         Kind::Loss {
             end,
             origin: self.origin_at(end).unwrap_or(ORIGIN_NONE),
-            held_to: self
+            intact_to: self
                 .extents
                 .last()
                 .map_or_else(Position::default, Extent::last_at),
         }
     }
 
-    /// Drops what lies behind the frame at `at`; whether that frame's records are held.
-    pub(crate) fn holds_to(&mut self, at: Position) -> bool {
-        let sound = self.extents.partition_point(|e| e.first_at() <= at);
-        self.extents.truncate(sound);
+    /// Drops the extents that start after `at`. Returns true if the frame at `at` is still indexed.
+    pub(crate) fn truncate_to_frame(&mut self, at: Position) -> bool {
+        let intact = self.extents.partition_point(|e| e.first_at() <= at);
+        self.extents.truncate(intact);
         self.extents.last().is_some_and(|e| e.last_at() >= at)
     }
 
-    /// Forgets every record, and where the log stands.
+    /// Forgets all records and the start position.
     pub(crate) fn forget_records(&mut self) {
         self.extents.clear();
         self.spans.clear();
@@ -219,8 +223,8 @@ impl ShardIndex {
     fn reset(&mut self, base: Seq, origin: Origin) {
         self.extents.clear();
         self.spans.clear();
-        // A copy forward may not know who made the record at `base`; then nothing is said of it. Before the first record
-        // there is none, whatever an older log says.
+        // A copy-forward may not know the origin of the record at `base`; then no span is added.
+        // Seq zero has no origin, whatever an older log claims.
         if base == Seq::ZERO {
             self.spans.push((ORIGIN_NONE, base));
         } else if origin != ORIGIN_NONE {
@@ -230,14 +234,14 @@ impl ShardIndex {
         self.anchored = true;
     }
 
-    /// What follows is another stretch.
+    /// Closes the last extent, so that the next group starts a new one.
     pub(crate) fn seal(&mut self) {
         if let Some(last) = self.extents.last_mut() {
             last.sealed = true;
         }
     }
 
-    /// Forgets the extents of the oldest segment; whether there were any.
+    /// Drops the extents in the oldest segment. Returns true if there were any.
     pub(crate) fn drop_segment(&mut self, segment: u32) -> bool {
         let gone = self.extents.partition_point(|e| e.segment <= segment);
         let Some(last) = gone.checked_sub(1).and_then(|i| self.extents.get(i)) else {
@@ -253,14 +257,14 @@ impl ShardIndex {
         true
     }
 
-    /// Who made the record at a position that is held, or the one at `start`, if that is known.
+    /// Returns the origin of a retained record, or of the record at `start` if it is known.
     pub(crate) fn origin_at(&self, seq: Seq) -> Option<Origin> {
-        let behind = self.spans.partition_point(|(_, first)| *first <= seq);
-        Some(self.spans.get(behind.checked_sub(1)?)?.0)
+        let next = self.spans.partition_point(|(_, first)| *first <= seq);
+        Some(self.spans.get(next.checked_sub(1)?)?.0)
     }
 }
 
-/// Every shard.
+/// The indexes of all shards.
 pub(crate) type Index = BTreeMap<ShardId, ShardIndex>;
 
 #[cfg(test)]
@@ -291,25 +295,25 @@ mod tests {
     }
 
     #[test]
-    fn a_stretch_is_closed_at_its_length_and_at_its_segments_end() {
+    fn an_extent_closes_at_its_size_limit_and_at_the_end_of_a_segment() {
         let mut index = ShardIndex::default();
-        index.take(group(1, 1, 1), G, at(1, 64), 100);
-        index.take(group(2, 2, 1), G, at(1, 164), 100);
+        index.apply(group(1, 1, 1), G, at(1, 64), 100);
+        index.apply(group(2, 2, 1), G, at(1, 164), 100);
         assert_eq!(index.extents.len(), 1);
-        index.take(group(3, 3, 1), G, at(1, 64 + STRETCH_BYTES), 100);
-        index.take(group(4, 4, 1), G, at(2, 64), 100);
+        index.apply(group(3, 3, 1), G, at(1, 64 + EXTENT_BYTES_MAX), 100);
+        index.apply(group(4, 4, 1), G, at(2, 64), 100);
         assert_eq!(index.extents.len(), 3);
         assert_eq!((index.start, index.end()), (Seq::ZERO, Seq::new(4)));
     }
 
     #[test]
-    fn a_cut_below_what_was_trimmed_moves_the_start_back() {
+    fn truncating_below_the_trim_point_moves_the_start_back() {
         let mut index = ShardIndex::default();
-        index.take(group(8, 10, 1), G, at(2, 64), 100);
+        index.apply(group(8, 10, 1), G, at(2, 64), 100);
         assert_eq!(index.start, Seq::new(7));
         let generation = LogGeneration::new(3);
         let cut = Kind::Cut { after: Seq::new(5) };
-        index.take(cut, generation, at(2, 164), 80);
+        index.apply(cut, generation, at(2, 164), 80);
         assert_eq!((index.start, index.end()), (Seq::new(5), Seq::new(5)));
         assert_eq!(index.generation, generation);
         assert!(index.spans.is_empty());
@@ -318,9 +322,9 @@ mod tests {
     #[test]
     fn dropping_a_segment_keeps_the_origin_of_the_record_at_the_start() {
         let mut index = ShardIndex::default();
-        index.take(group(1, 2, 1), G, at(1, 64), 100);
-        index.take(group(3, 4, 2), G, at(1, 164), 100);
-        index.take(group(5, 6, 3), G, at(2, 64), 100);
+        index.apply(group(1, 2, 1), G, at(1, 64), 100);
+        index.apply(group(3, 4, 2), G, at(1, 164), 100);
+        index.apply(group(5, 6, 3), G, at(2, 64), 100);
         assert!(index.drop_segment(1));
         assert!(!index.drop_segment(1));
         assert_eq!(index.start, Seq::new(4));
@@ -333,9 +337,9 @@ mod tests {
     }
 
     #[test]
-    fn nobody_made_what_comes_before_the_records_that_are_held() {
+    fn seqs_before_the_retained_records_have_no_origin() {
         let mut index = ShardIndex::default();
-        index.take(group(8, 10, 1), G, at(2, 64), 100);
+        index.apply(group(8, 10, 1), G, at(2, 64), 100);
         assert_eq!(index.origin_at(Seq::new(7)), None);
         assert_eq!(index.origin_at(Seq::new(8)), Some(origin(1)));
     }

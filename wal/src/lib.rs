@@ -1,50 +1,52 @@
-//! One segmented, checksummed log for all the shards of a node, with group commit.
+//! The write-ahead log: one segmented, checksummed log for all shards of a node, with group commit.
 //!
-//! # Why it exists
-//! Durability is the log's (DESIGN §3.1): the state is written lazily, and a
-//! write counts once it is in the log of every member. One write and one sync
-//! serve every shard of the node; that is what makes the rest fast.
+//! # Purpose
+//! The log alone provides durability. The storage engine is written lazily, and a write is
+//! committed once it is in the log of every member of its chain. One write and one fsync serve all
+//! shards of a node.
 //!
-//! # What it promises
-//! - After [`Log::sync`] everything appended before survives any crash.
-//! - After a crash [`Log::open`] returns, shard by shard, a prefix of what was
-//!   appended that contains everything synced, with cuts honoured; and it is
-//!   durable by then (rule L5).
-//! - A torn end is told from damage (FAULTS 12). Damage is never cut off, never
-//!   returned as data, and blamed on no shard that is provably whole (FAULTS 13).
-//! - A full disk is met when a segment is made, never inside a write (FAULTS 14):
-//!   then nothing of the append was written, reads go on, and cuts and metadata
-//!   still find a reserve.
-//! - A failed write or sync breaks the log for good; nothing is tried twice
-//!   (FAULTS 11).
-//! - [`Log::trim`] frees what nobody needs, and no cold shard pins anything. On a
-//!   full disk it reuses the oldest segment, so two segments are enough to go on forever.
+//! # Guarantees
+//! - After [`Log::sync`], everything appended before it survives any crash.
+//! - After a crash, [`Log::open`] returns for each shard a prefix of what was appended, with
+//!   truncations applied. The prefix includes everything synced, and is durable on return (rule
+//!   L5).
+//! - A torn write is distinguished from corruption. Corruption is never truncated away, never
+//!   returned as data, and never attributed to a shard that is provably intact.
+//! - A full disk is detected when a segment is allocated, never in the middle of a write. Nothing
+//!   of that append is written, reads still work, and truncations and metadata can use a reserve.
+//! - A failed write or fsync breaks the log permanently; neither is retried.
+//! - [`Log::trim`] frees segments that are no longer needed, and a cold shard does not pin them. On
+//!   a full disk it recycles the oldest segment, so two segments suffice indefinitely.
 //!
-//! # What it may not do
-//! It is plain, synchronous logic over a [`Disk`]: one thread owns it. There is
-//! no clock, task, lock or randomness in here, so that [`SimDisk`] and one seed
-//! replay any history; a disk that hangs (FAULTS 15) holds up its thread, and it
-//! is for others to notice. It does not know what records mean.
+//! # Constraints
+//! The crate is synchronous logic over a [`Disk`], owned by one thread. It uses no clock, task,
+//! lock or randomness, so [`SimDisk`] and a seed can replay any history. A hung disk blocks that
+//! thread; detecting this is the caller's job. Records are opaque to the log.
 //!
-//! # On the disk
+//! # Format
 //! ```text
 //! segment-0000000007   header | frame | frame | … | End | reserve, zeros
-//! segment-0000000008   header | frame | frame | zeros                        <- written
+//! segment-0000000008   header | frame | frame | zeros                        <- active
 //! spare                zeros                                                 <- the next one
 //! ```
-//! Segments are made whole: filled with zeros and synced under another name. Frames
-//! are groups of records, cuts, resets and metadata of shards; `End` (the
-//! segment goes on in the next), `Mark` (so much is durable), `Loss` and `Settled`
-//! (what recovery judged) are the log's own. A frame's checksums bind its shard, origin and
-//! positions, and the place in the log where it lies: a frame in the wrong place
-//! does not validate. What decides between torn and damaged is in `scan`; whom
-//! damage concerns, in `verdict`; what must not go with an old segment, in `trim`.
+//! Segments are preallocated: filled with zeros and synced under another name. Frames hold the
+//! record groups, truncations (`Cut`), resets and metadata of shards. The log adds frames of its
+//! own: `End` (continued in the next segment), `Mark` (the durable position), and `Loss` and
+//! `Settled` (the results of recovery). A frame's checksums cover its shard, origin, seqs and
+//! position in the log, so a misdirected frame does not validate.
 //!
-//! # What it cannot tell
-//! A disk that was rolled back as a whole looks like a shorter log; so does one
-//! that lost the last segments entirely. The state's applied position, kept
-//! elsewhere, is the witness against that. The last synced batch, as long as nothing
-//! behind it says that it was synced, looks torn when it is damaged: see [`Log::mark`].
+//! | module | job |
+//! |---|---|
+//! | `append`, `read` | group commit; reads of records |
+//! | `recover`, `scan`, `replay` | startup; torn write or corruption; which shards are affected |
+//! | `trim`, `spare` | freeing old segments; preallocating new ones |
+//! | `frame`, `segment`, `index` | the formats; the location of each shard's records |
+//!
+//! # Limits of detection
+//! A disk that was rolled back as a whole, or that lost its last segments entirely, looks like a
+//! shorter log. The engine's applied position, which is stored elsewhere, is the check against
+//! that. Corruption in the last synced batch can look like a torn write until a later frame records
+//! that the batch was synced: see [`Log::mark`].
 
 mod append;
 mod compat;

@@ -1,4 +1,4 @@
-//! The log itself: its layout, its state in memory, and its figures.
+//! The [`Log`] type: its options, in-memory state and space accounting.
 
 use std::collections::VecDeque;
 
@@ -12,35 +12,36 @@ use crate::index::Index;
 use crate::segment::{self, FIRST_OFFSET, SEGMENT_HEADER_BYTES, Segment};
 use crate::spare;
 
-/// Smallest segment of a node, in bytes: one largest entry, the reserve, and what surrounds them.
+/// Minimum segment size for a node, in bytes: the largest entry, the reserve, and their headers.
 pub const SEGMENT_BYTES_MIN: u32 =
     (ENTRY_BYTES_MAX + 2 * OVERHEAD_BYTES + SEGMENT_HEADER_BYTES + (64 << 10))
         .next_multiple_of(4096) as u32;
 
-/// How a log is laid out.
+/// The identity, segment size and retention of a log.
 #[derive(Clone, Copy, Debug)]
 pub struct LogOptions {
-    /// Names the log (the disk id): segments of another one are refused.
+    /// The log's identity (the disk id). Segments of another log are refused.
     pub log_id: u128,
-    /// Length of a new segment; at least [`SEGMENT_BYTES_MIN`], so that every entry fits (4 KiB in tests).
+    /// Size of a new segment. It must be at least [`SEGMENT_BYTES_MIN`] for every entry to fit;
+    /// tests go down to 4 KiB.
     pub segment_bytes: u32,
-    /// What is kept for followers before the oldest segments go.
+    /// Bytes of log retained for followers before the oldest segments are trimmed.
     pub retained_bytes: u64,
 }
 
 impl LogOptions {
-    /// The usual layout of a log with this id.
+    /// Returns the default options for the log with this id.
     #[must_use]
     pub const fn new(log_id: u128) -> Self {
         Self {
             log_id,
-            // Two of the largest entries fit, and making the next one takes well under a second.
+            // Two of the largest entries fit, and preallocation takes well under a second.
             segment_bytes: 32 << 20,
             retained_bytes: catena_proto::limits::LOG_RETAINED_BYTES_DEFAULT,
         }
     }
 
-    /// Largest payload that an entry may have.
+    /// Returns the maximum payload size of an entry.
     pub(crate) const fn payload_bytes_max(&self) -> usize {
         let room = segment::limit(self.segment_bytes, true) - SEGMENT_HEADER_BYTES - OVERHEAD_BYTES;
         if room < ENTRY_BYTES_MAX {
@@ -74,73 +75,75 @@ impl SpaceLimit {
     };
 }
 
-/// Figures for metrics and admission.
+/// The log's space usage, for metrics and admission control.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
-    /// Bytes of all segments.
+    /// Total size of all segments.
     pub total_bytes: u64,
-    /// Bytes left in the segment that is written now.
+    /// Bytes left for records in the active segment.
     pub segment_left_bytes: u64,
-    /// Bytes that can be appended without asking the disk for more, about.
+    /// Approximate bytes that can be appended without allocating more disk space.
     pub room_bytes: u64,
-    /// A next segment is ready.
+    /// True if a preallocated next segment is ready.
     pub spare: bool,
-    /// The last trim was held up by this shard: its records in the oldest segment are still needed, or damaged.
+    /// The shard that blocked the last trim: its records in the oldest segment are still needed, or
+    /// are corrupt.
     pub pinned_by: Option<ShardId>,
 }
 
-/// The log of one node. One thread owns it.
+/// The write-ahead log of one node, owned by one thread.
 #[derive(Debug)]
 pub struct Log<D> {
     pub(crate) disk: D,
     pub(crate) options: LogOptions,
     pub(crate) index: Index,
-    /// Oldest first; the last one is written. Never empty once the log is open.
+    /// Oldest first; the last one is the active segment. Never empty once the log is open.
     pub(crate) segments: VecDeque<Segment>,
-    /// Where the next frame goes.
+    /// The position of the next frame.
     pub(crate) next: Position,
-    /// Everything before this is durable: `said <= synced <= next`.
+    /// Everything before this position is durable. Invariant: `marked <= synced <= next`.
     pub(crate) synced: Position,
-    /// What the newest frame says is durable.
-    pub(crate) said: Position,
-    /// Something else than a mark was written since the last sync.
+    /// The durable position recorded by the newest frame.
+    pub(crate) marked: Position,
+    /// True if a frame other than a mark was written since the last sync.
     pub(crate) fresh: bool,
     /// Segments written since the last sync.
     pub(crate) dirty: Vec<u32>,
     pub(crate) buffer: Vec<u8>,
-    /// Counts appends, for their check.
+    /// Number of appends so far; see `ShardIndex::pending_end`.
     pub(crate) appends: u64,
     pub(crate) broken: bool,
-    /// The disk had no room for a segment: trimming goes below what is to be retained.
-    pub(crate) pressed: bool,
+    /// True if the disk had no space for a segment. Trimming then ignores the retention.
+    pub(crate) disk_full: bool,
     pub(crate) limit: SpaceLimit,
     pub(crate) pinned_by: Option<ShardId>,
 }
 
 impl<D: Disk> Log<D> {
-    /// The disk, for a simulation that crashes it.
+    /// Consumes the log and returns its disk, so that a simulation can crash it.
     pub fn into_disk(self) -> D {
         self.disk
     }
 
-    /// The disk, to look at.
+    /// Returns the disk.
     pub const fn disk(&self) -> &D {
         &self.disk
     }
 
-    /// The disk, for faults and figures.
+    /// Returns the disk mutably, for fault injection and counters.
     pub const fn disk_mut(&mut self) -> &mut D {
         &mut self.disk
     }
 
-    /// The position the shard's log starts after, and that of its last record; `None` if nothing was ever said of it.
+    /// Returns the seq after which the shard's log starts and the seq of its last record, or `None`
+    /// for an unknown shard.
     #[must_use]
     pub fn range(&self, shard: ShardId) -> Option<(Seq, Seq)> {
         let index = self.index.get(&shard).filter(|s| !s.is_blank())?;
         Some((index.start, index.end()))
     }
 
-    /// Figures for metrics and admission; it looks at the folder.
+    /// Returns the current space usage. Lists the directory to count spares.
     #[must_use]
     pub fn usage(&self) -> Usage {
         let spares = spare::ready(&self.disk, self.options.segment_bytes).map_or(0, |s| s.len());
@@ -179,7 +182,7 @@ impl<D: Disk> Log<D> {
         self.segments.iter().map(|s| u64::from(s.bytes)).sum()
     }
 
-    /// The segment with this number, if it is there.
+    /// Returns the segment with this number, if it exists.
     pub(crate) fn segment(&self, number: u32) -> Option<Segment> {
         let found = self
             .segments
@@ -188,8 +191,12 @@ impl<D: Disk> Log<D> {
         self.segments.get(found).copied()
     }
 
-    /// After a failure that leaves it unknown what the disk holds, nothing more is tried (fsyncgate).
-    pub(crate) fn must<T>(&mut self, result: Result<T, DiskError>) -> Result<T, LogError> {
+    /// Marks the log as broken if `result` is an error: the disk's contents are then unknown, and
+    /// nothing may be retried (fsyncgate).
+    pub(crate) fn break_on_error<T>(
+        &mut self,
+        result: Result<T, DiskError>,
+    ) -> Result<T, LogError> {
         result.map_err(|error| {
             self.broken = true;
             LogError::Broken(error)

@@ -1,4 +1,4 @@
-//! Reading records back, for followers and for recovery.
+//! Reads of records, for followers and for recovery.
 
 use catena_proto::ids::{Seq, ShardId};
 
@@ -10,15 +10,16 @@ use crate::index::Extent;
 use crate::log::Log;
 use crate::segment::{self, Segment};
 
-/// Read at once while frames of many shards are walked over.
+/// Read-ahead size while skipping over the frames of other shards.
 const WINDOW_BYTES: usize = 64 << 10;
 
 impl<D: Disk> Log<D> {
-    /// Reads records after `after`, in order: groups of about `bytes_max` bytes together, at least one if there
-    /// is any. The first group may begin at or before `after`; no group holds what was cut beyond `valid_to`.
+    /// Reads the records after `after` in order: groups totaling about `bytes_max` bytes, and at
+    /// least one if any exists. The first group may begin at or before `after`. Records beyond a
+    /// group's `valid_to` were truncated.
     ///
     /// # Errors
-    /// [`ReadError`]; what could be read before damage is left out, so that it is asked for again by itself.
+    /// [`ReadError`]. Groups read before the corruption are not returned; request them separately.
     pub fn read(
         &self,
         shard: ShardId,
@@ -49,7 +50,7 @@ impl<D: Disk> Log<D> {
         for extent in &index.extents[from..] {
             let segment = self
                 .segment(extent.segment)
-                .ok_or_else(|| read.damaged("its segment is gone"))?;
+                .ok_or_else(|| read.corruption_error("its segment is missing"))?;
             if read.extent(&self.disk, segment, extent)? {
                 break;
             }
@@ -68,7 +69,7 @@ struct Read {
 }
 
 impl Read {
-    /// Walks one stretch; whether enough was read.
+    /// Reads one extent. Returns true once `bytes_max` is reached.
     fn extent<D: Disk>(
         &mut self,
         disk: &D,
@@ -84,9 +85,9 @@ impl Read {
             };
             let raw = window
                 .bytes(offset, HEADER_BYTES)
-                .map_err(|e| self.damaged(&e.to_string()))?;
+                .map_err(|e| self.corruption_error(&e.to_string()))?;
             let header = Header::decode(self.log_id, at, raw)
-                .ok_or_else(|| self.damaged("a frame's header is not valid"))?;
+                .ok_or_else(|| self.corruption_error("invalid frame header"))?;
             offset = offset.saturating_add(header.frame_bytes() as u32);
             let Kind::Group {
                 origin,
@@ -96,16 +97,16 @@ impl Read {
             else {
                 continue;
             };
-            // Groups behind the extent's last record are void.
+            // Groups after the extent's last record were truncated.
             if header.shard != self.shard || last <= self.after || first > extent.last {
                 continue;
             }
             let payload = at.offset.saturating_add(HEADER_BYTES as u32);
             let records = window
                 .bytes(payload, header.payload_bytes as usize)
-                .map_err(|e| self.damaged(&e.to_string()))?;
+                .map_err(|e| self.corruption_error(&e.to_string()))?;
             if frame::payload_crc(self.log_id, at, records) != header.payload_crc {
-                return Err(self.damaged("a frame does not match its checksum"));
+                return Err(self.corruption_error("frame checksum mismatch"));
             }
             self.bytes += records.len();
             self.groups.push(StoredGroup {
@@ -122,7 +123,7 @@ impl Read {
         Ok(false)
     }
 
-    fn damaged(&self, why: &str) -> ReadError {
+    fn corruption_error(&self, why: &str) -> ReadError {
         let read = self.groups.last().map_or(self.after, |g| g.valid_to);
         ReadError::Damaged {
             shard: self.shard,
@@ -132,13 +133,13 @@ impl Read {
     }
 }
 
-/// A piece of a segment in memory.
+/// A read-ahead buffer over one segment.
 struct Window<'a, D> {
     disk: &'a D,
     file: String,
     segment: Segment,
     from: u32,
-    held: Vec<u8>,
+    buffer: Vec<u8>,
 }
 
 impl<'a, D: Disk> Window<'a, D> {
@@ -148,25 +149,25 @@ impl<'a, D: Disk> Window<'a, D> {
             file: segment::name(segment.number),
             segment,
             from: 0,
-            held: Vec::new(),
+            buffer: Vec::new(),
         }
     }
 
-    /// Bytes of the segment; more are read along if they are not held yet.
+    /// Returns a range of the segment, refilling the buffer if it does not cover the range.
     fn bytes(&mut self, offset: u32, len: usize) -> Result<&[u8], DiskError> {
         let inside = offset
             .checked_sub(self.from)
             .map(|skip| skip as usize)
-            .filter(|skip| skip + len <= self.held.len());
+            .filter(|skip| skip + len <= self.buffer.len());
         if let Some(skip) = inside {
-            return Ok(&self.held[skip..skip + len]);
+            return Ok(&self.buffer[skip..skip + len]);
         }
         let left = self.segment.bytes.saturating_sub(offset) as usize;
-        // Beyond the end the disk itself refuses.
-        self.held.resize(WINDOW_BYTES.min(left).max(len), 0);
+        // A range past the end of the segment makes the disk return an error.
+        self.buffer.resize(WINDOW_BYTES.min(left).max(len), 0);
         self.from = offset;
         self.disk
-            .read_at(&self.file, u64::from(offset), &mut self.held)?;
-        Ok(&self.held[..len])
+            .read_at(&self.file, u64::from(offset), &mut self.buffer)?;
+        Ok(&self.buffer[..len])
     }
 }

@@ -1,4 +1,4 @@
-//! Opening a log: scan it, cut what is torn, write down what is damaged, sync everything.
+//! Crash recovery: scans the log, truncates a torn tail, records corruption, and syncs everything.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, VecDeque};
@@ -11,67 +11,70 @@ use crate::entry::Draft;
 use crate::error::LogError;
 use crate::frame::{Kind, Position};
 use crate::log::{Log, LogOptions, SpaceLimit};
-use crate::replay::Doubt;
-use crate::scan::{self, Scanned};
-use crate::segment::{self, Found, SEGMENT_HEADER_BYTES, Segment};
+use crate::replay::SuspectedLoss;
+use crate::scan::{self, ScanResult};
+use crate::segment::{self, HeaderStatus, SEGMENT_HEADER_BYTES, Segment};
 use crate::spare;
 
-/// What an opened log holds.
+/// The result of recovering a log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Recovered {
-    /// By shard.
+    /// The recovered state of each shard.
     pub shards: BTreeMap<ShardId, RecoveredShard>,
-    /// How the log ended.
+    /// The condition of the log's end.
     pub tail: Tail,
-    /// Something durable was unreadable and named no shard. Whom it may concern is marked above; but a shard of
-    /// which nothing else is left is not there at all. Said at one start only.
+    /// A description of durable data that is unreadable and names no shard. Shards that it may
+    /// affect have [`RecoveredShard::damage`] set, but a shard with no other frames is missing from
+    /// `shards` entirely. Reported by one recovery only.
     pub hole: Option<String>,
 }
 
-/// How a log ended.
+/// The condition of a log's end at recovery.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Tail {
-    /// Nothing was under way.
+    /// No write was in flight.
     #[default]
     Clean,
-    /// A batch that was never synced, and so never counted, was cut off.
+    /// A partly written batch was truncated. It had never been synced, so it was never
+    /// acknowledged.
     Torn {
-        /// The segment.
+        /// The number of the truncated segment.
         segment: u32,
-        /// Where the cut is, in bytes.
+        /// The byte offset of the truncation.
         offset: u32,
     },
 }
 
-/// What is held of a shard.
+/// The recovered state of one shard.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RecoveredShard {
-    /// Records after this position are readable.
+    /// The seq after which records are readable.
     pub start: Seq,
-    /// Up to this one.
+    /// The seq of the last readable record.
     pub end: Seq,
     /// The newest log generation.
     pub generation: LogGeneration,
-    /// The newest metadata; if there is damage, perhaps not the newest that was written.
+    /// The newest readable metadata. After corruption, a newer one may have been lost.
     pub meta: Option<Bytes>,
-    /// Who made the records, in order: (origin, first seq).
+    /// The origins of the records, in order, each with its first seq.
     pub spans: Vec<(Origin, Seq)>,
-    /// Something durable is lost; what is readable ends before it. The replica must count as unsynced, and say so
-    /// in its metadata: this stays until a `Meta` follows.
+    /// Describes corruption that lost durable data; the readable records end before it. The replica
+    /// must treat itself as unsynced and record that in its metadata. Every recovery reports the
+    /// corruption until an [`Entry::Meta`](crate::Entry::Meta) follows.
     pub damage: Option<String>,
 }
 
 impl<D: Disk> Log<D> {
-    /// Opens a log, or makes an empty one. Everything that is found is durable when this returns (rule L5): the
-    /// page cache is not the disk.
+    /// Opens a log, or creates an empty one. Everything recovered is durable on return (rule L5),
+    /// including data that was only in the page cache.
     ///
     /// # Errors
     /// [`LogError::Open`] for segments of another log or format, before anything is changed;
-    /// [`LogError::Broken`]; [`LogError::Full`] if not even the first segment finds room.
+    /// [`LogError::Broken`]; [`LogError::Full`] if there is no space for the first segment.
     pub fn open(mut disk: D, options: LogOptions) -> Result<(Self, Recovered), LogError> {
         if options.segment_bytes < segment::BYTES_MIN {
             return Err(LogError::Open(format!(
-                "segments of {} bytes are too small, at least {} are wanted",
+                "the segment size of {} bytes is below the minimum of {}",
                 options.segment_bytes,
                 segment::BYTES_MIN
             )));
@@ -79,7 +82,7 @@ impl<D: Disk> Log<D> {
         let mut segments = list(&disk)?;
         let blank = blank(&disk, &options, &segments)?;
         let newest = segments.last().map_or(0, |s| s.number);
-        // A last segment whose header never became durable was never written to.
+        // A last segment whose header never became durable cannot contain frames.
         while let Some(last) = segments
             .last()
             .copied()
@@ -94,32 +97,32 @@ impl<D: Disk> Log<D> {
         let mut log = Self {
             disk,
             options,
-            index: scanned.verdict.index.clone(),
+            index: scanned.replay.index.clone(),
             segments: VecDeque::from(segments),
             next: scanned.end,
             synced: scanned.end,
-            said: Position::default(),
+            marked: Position::default(),
             fresh: false,
             dirty: Vec::new(),
             buffer: Vec::new(),
             appends: 0,
             broken: false,
-            pressed: false,
+            disk_full: false,
             limit: SpaceLimit::NONE,
             pinned_by: None,
         };
-        log.settle(&scanned, newest)?;
-        log.write_down(&scanned)?;
+        log.repair_and_sync(&scanned, newest)?;
+        log.record_losses(&scanned)?;
         let recovered = Recovered {
-            shards: log.shards(&scanned.verdict.doubts),
+            shards: log.shards(&scanned.replay.suspects),
             tail: scanned.tail,
             hole: scanned.hole,
         };
         Ok((log, recovered))
     }
 
-    /// Cuts off what is torn, and syncs everything.
-    fn settle(&mut self, scanned: &Scanned, newest: u32) -> Result<(), LogError> {
+    /// Truncates the torn tail, repairs segment headers, and syncs everything.
+    fn repair_and_sync(&mut self, scanned: &ScanResult, newest: u32) -> Result<(), LogError> {
         while self
             .segments
             .back()
@@ -127,7 +130,7 @@ impl<D: Disk> Log<D> {
         {
             if let Some(torn) = self.segments.pop_back() {
                 let gone = self.disk.remove(&segment::name(torn.number));
-                self.must(gone)?;
+                self.break_on_error(gone)?;
             }
         }
         if let Some(to) = scanned.torn_to {
@@ -136,24 +139,24 @@ impl<D: Disk> Log<D> {
             let wiped = self
                 .disk
                 .write_at(&name, u64::from(self.next.offset), &zeros);
-            self.must(wiped)?;
+            self.break_on_error(wiped)?;
         }
-        self.write_again(scanned.said)?;
-        for number in &scanned.headless {
+        self.rewrite_from(scanned.marked)?;
+        for number in &scanned.missing_headers {
             if self.segment(*number).is_some() {
                 let header = segment::header(self.options.log_id, *number);
                 let done = self.disk.write_at(&segment::name(*number), 0, &header);
-                self.must(done)?;
+                self.break_on_error(done)?;
             }
         }
-        let tidied = spare::tidy(&mut self.disk, self.options.segment_bytes);
-        self.must(tidied)?;
+        let removed = spare::remove_stale(&mut self.disk, self.options.segment_bytes);
+        self.break_on_error(removed)?;
         for i in 0..self.segments.len() {
             let done = self.disk.sync(&segment::name(self.segments[i].number));
-            self.must(done)?;
+            self.break_on_error(done)?;
         }
         let done = self.disk.sync_folder();
-        self.must(done)?;
+        self.break_on_error(done)?;
         if self.segments.is_empty() {
             self.next_segment(newest.saturating_add(1))
                 .map_err(|error| match error {
@@ -165,15 +168,16 @@ impl<D: Disk> Log<D> {
         }
         self.synced = self.next;
         if scanned.end == Position::default() {
-            // An empty log has nothing to say.
-            self.said = self.synced;
+            // An empty log needs no mark.
+            self.marked = self.synced;
         }
         Ok(())
     }
 
-    /// What no frame calls durable may have been read from the page cache alone: a sync failed, the process ended, and
-    /// the system holds those pages for clean. Then a sync proves nothing (fsyncgate), unless they are written again.
-    fn write_again(&mut self, from: Position) -> Result<(), LogError> {
+    /// Rewrites everything from `from` onward, which no frame records as durable. That data may
+    /// exist only in the page cache: after a failed fsync and a restart, the kernel considers those
+    /// pages clean. A new fsync writes them only if they are dirtied again (fsyncgate).
+    fn rewrite_from(&mut self, from: Position) -> Result<(), LogError> {
         for i in 0..self.segments.len() {
             let segment = self.segments[i];
             let begin = match segment.number.cmp(&from.segment) {
@@ -192,29 +196,32 @@ impl<D: Disk> Log<D> {
                 .disk
                 .read_at(&name, u64::from(begin), &mut bytes)
                 .and_then(|()| self.disk.write_at(&name, u64::from(begin), &bytes));
-            self.must(done)?;
+            self.break_on_error(done)?;
         }
         Ok(())
     }
 
-    /// Notes what is lost, so that every later start ends these shards where this one did; and that what was found
-    /// is durable.
-    fn write_down(&mut self, scanned: &Scanned) -> Result<(), LogError> {
+    /// Appends `Settled` and `Loss` frames, so that later recoveries end the affected shards at the
+    /// same point, then marks the recovered log as durable.
+    fn record_losses(&mut self, scanned: &ScanResult) -> Result<(), LogError> {
         let settled = scanned.hole.as_ref();
         let settled = settled.map(|_| (ShardId::ZERO, Kind::Settled));
-        let doubts = scanned.verdict.doubts.iter();
-        let losses = doubts
-            .filter(|(_, doubt): &(_, &Doubt)| !doubt.is_written_down())
+        let suspects = scanned.replay.suspects.iter();
+        let losses = suspects
+            .filter(|(_, suspect): &(_, &SuspectedLoss)| !suspect.is_recorded())
             .filter_map(|(shard, _)| Some((*shard, self.index.get(shard)?.loss())));
-        let words: Vec<(ShardId, Kind)> = settled.into_iter().chain(losses).collect();
-        if !words.is_empty() {
-            self.put(words.iter().map(|&(shard, kind)| Draft::bare(shard, kind)))?;
+        let frames: Vec<(ShardId, Kind)> = settled.into_iter().chain(losses).collect();
+        if !frames.is_empty() {
+            self.put(frames.iter().map(|&(shard, kind)| Draft::bare(shard, kind)))?;
             self.sync()?;
         }
         self.mark()
     }
 
-    fn shards(&self, doubts: &BTreeMap<ShardId, Doubt>) -> BTreeMap<ShardId, RecoveredShard> {
+    fn shards(
+        &self,
+        suspects: &BTreeMap<ShardId, SuspectedLoss>,
+    ) -> BTreeMap<ShardId, RecoveredShard> {
         let shard = |(shard, index): (&ShardId, &crate::index::ShardIndex)| {
             let recovered = RecoveredShard {
                 start: index.start,
@@ -222,7 +229,7 @@ impl<D: Disk> Log<D> {
                 generation: index.generation,
                 meta: index.meta.clone(),
                 spans: index.spans.clone(),
-                damage: doubts.get(shard).map(|doubt| doubt.what.clone()),
+                damage: suspects.get(shard).map(|suspect| suspect.what.clone()),
             };
             (*shard, recovered)
         };
@@ -230,7 +237,7 @@ impl<D: Disk> Log<D> {
     }
 }
 
-/// The segments in the folder, oldest first. What is too short to be one counts as missing.
+/// Lists the segments, oldest first. A file that is too short to be a segment counts as missing.
 fn list<D: Disk>(disk: &D) -> Result<Vec<Segment>, LogError> {
     let mut segments = Vec::new();
     for (name, bytes) in disk.list().map_err(LogError::Broken)? {
@@ -239,7 +246,7 @@ fn list<D: Disk>(disk: &D) -> Result<Vec<Segment>, LogError> {
         };
         let bytes = u32::try_from(bytes).map_err(|_| {
             LogError::Open(format!(
-                "{name} has {bytes} bytes, no segment is that long: take the file away"
+                "{name} has {bytes} bytes, too many for a segment: move the file out of the directory"
             ))
         })?;
         if bytes >= segment::BYTES_MIN {
@@ -250,7 +257,7 @@ fn list<D: Disk>(disk: &D) -> Result<Vec<Segment>, LogError> {
     Ok(segments)
 }
 
-/// The segments without a header of ours.
+/// Returns the segments without a valid header. Fails on a segment of another log or format.
 fn blank<D: Disk>(
     disk: &D,
     options: &LogOptions,
@@ -263,17 +270,18 @@ fn blank<D: Disk>(
         disk.read_at(&name, 0, &mut bytes)
             .map_err(LogError::Broken)?;
         match segment::read_header(&bytes, options.log_id, segment.number) {
-            Found::Ours => {}
-            Found::Blank => blank.push(segment.number),
-            Found::Format(found) => {
+            HeaderStatus::Ours => {}
+            HeaderStatus::Blank => blank.push(segment.number),
+            HeaderStatus::Format(found) => {
                 return Err(LogError::Open(format!(
-                    "{name} has format {found}, this build reads {}: use the build that wrote it",
+                    "{name} has format {found}, but this build reads format {}: use the build \
+                     that wrote it",
                     segment::FORMAT
                 )));
             }
-            Found::Foreign(found) => {
+            HeaderStatus::Foreign(found) => {
                 return Err(LogError::Open(format!(
-                    "{name} belongs to log {found:032x}, this is {:032x}: the folder is another disk's",
+                    "{name} belongs to log {found:032x}, not {:032x}: the directory is from another disk",
                     options.log_id
                 )));
             }

@@ -1,19 +1,17 @@
-//! Which shards a hole in the log concerns.
+//! Replays frames into the index and attributes corruption to shards.
 //!
-//! A hole is a stretch that was durable once and is unreadable now. If a frame's
-//! header can still be trusted, it names the shard and what is lost. If not,
-//! every shard may have lost something, until its next frame proves by its
-//! number that nothing of it was in the hole.
+//! A hole is a region that was durable and is now unreadable. If the frame's header is intact, it
+//! names the shard and what was lost. Otherwise every shard is suspect until the number of its next
+//! frame proves that none of its frames were in the hole.
 //!
-//! A shard that is met first behind a hole may have begun in it. It may also have
-//! been judged whole by an earlier start, when what proved it was not trimmed yet;
-//! then a `Settled` follows.
+//! A shard whose first frame comes after a hole may have begun inside it. An earlier recovery may
+//! also have found it intact, using frames that have been trimmed since; a `Settled` frame then
+//! follows.
 //!
-//! What is readable of a shard that lost records ends before the loss, whatever
-//! follows: a cut may be among what was lost. Recovery writes that down (`Loss`)
-//! before anybody appends again, so that later starts read the log as this one
-//! did. It is reported at each start until the replica has written its metadata,
-//! in which it says that it is not whole any more.
+//! The readable log of a shard that lost records ends before the loss, whatever follows, because a
+//! truncation may be among the lost frames. Recovery records this in a `Loss` frame before any
+//! other append, so later recoveries reach the same result. Each of them reports the loss until the
+//! replica has written metadata that marks it as unsynced.
 
 use std::collections::BTreeMap;
 
@@ -23,31 +21,31 @@ use catena_proto::ids::ShardId;
 use crate::frame::{Header, Kind, Position};
 use crate::index::Index;
 
-/// Whether something is lost.
+/// The certainty that data was lost, in increasing order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Lost {
     No,
-    /// A later frame may prove that it is not.
+    /// A later frame may prove that nothing was lost.
     Maybe,
-    /// It was met first behind a hole: only an earlier start's verdict can tell.
-    Unsure,
-    /// It is, and the replica was told at an earlier start.
-    Told,
+    /// The shard first appears after a hole. Only the result of an earlier recovery can clear it.
+    Unproven,
+    /// Lost, and already reported by an earlier recovery.
+    Reported,
     Yes,
 }
 
-/// What is in doubt about a shard.
+/// The possible or certain loss of a shard's records and metadata.
 #[derive(Clone, Debug)]
-pub(crate) struct Doubt {
+pub(crate) struct SuspectedLoss {
     pub(crate) what: String,
     records: Lost,
     meta: Lost,
 }
 
-impl Doubt {
-    /// The log itself says so already, and where the shard ends.
-    pub(crate) fn is_written_down(&self) -> bool {
-        self.records == Lost::No && self.meta == Lost::Told
+impl SuspectedLoss {
+    /// Returns true if a `Loss` frame already records this loss and the shard's end.
+    pub(crate) fn is_recorded(&self) -> bool {
+        self.records == Lost::No && self.meta == Lost::Reported
     }
 
     fn clear(&mut self, what: Lost) {
@@ -59,20 +57,20 @@ impl Doubt {
     }
 }
 
-/// The shards as the frames so far tell them.
+/// The state of all shards after the frames replayed so far.
 #[derive(Debug, Default)]
-pub(crate) struct Verdict {
+pub(crate) struct Replay {
     pub(crate) index: Index,
-    pub(crate) doubts: BTreeMap<ShardId, Doubt>,
-    /// The oldest segment there is: what lay before it was trimmed, and is not lost.
+    pub(crate) suspects: BTreeMap<ShardId, SuspectedLoss>,
+    /// The oldest existing segment. Earlier data was trimmed, not lost.
     oldest: u32,
-    /// The latest hole that names nobody: shards that are met later may have begun in it.
+    /// The latest hole that names no shard. Shards that first appear later may have begun in it.
     hole: Option<String>,
-    /// Where a copy of a shard's log begins, and how many of its frames are still to come.
+    /// The start of a copy-forward in progress, and the number of its frames still expected.
     copy: Option<(Position, u32)>,
 }
 
-impl Verdict {
+impl Replay {
     pub(crate) fn new(oldest: u32) -> Self {
         Self {
             oldest,
@@ -80,13 +78,13 @@ impl Verdict {
         }
     }
 
-    /// Where a copy begins that never became whole, and so was never synced: the log ends before it.
+    /// Returns the start of an incomplete copy-forward. It was never synced, so the log ends there.
     pub(crate) fn unfinished_copy(&self) -> Option<Position> {
         self.copy.map(|(at, _)| at)
     }
 
-    /// A whole frame.
-    pub(crate) fn take(&mut self, header: &Header, payload: &[u8], at: Position) {
+    /// Replays an intact frame.
+    pub(crate) fn apply(&mut self, header: &Header, payload: &[u8], at: Position) {
         self.copy = match (header.kind, self.copy) {
             (Kind::Reset { copied, .. }, _) if copied > 0 => Some((at, copied)),
             (_, Some((at, left))) if left > 1 => Some((at, left - 1)),
@@ -95,129 +93,143 @@ impl Verdict {
         if header.kind == Kind::Settled {
             self.settle();
         }
-        if header.kind.is_of_no_shard() {
+        if header.kind.is_internal() {
             return;
         }
-        self.count(header);
+        self.check_frame_no(header);
         let shard = header.shard;
         let index = self.index.entry(shard).or_default();
-        let records = self.doubts.get(&shard).map_or(Lost::No, |d| d.records);
+        let records = self.suspects.get(&shard).map_or(Lost::No, |d| d.records);
         let (generation, bytes) = (header.generation, header.frame_bytes());
         let before = index.generation;
-        index.raise(generation);
-        if let Kind::Loss { end, held_to, .. } = header.kind
-            && held_to.segment >= self.oldest
-            && !(index.holds_to(held_to) && index.end() >= end)
+        index.raise_generation(generation);
+        if let Kind::Loss { end, intact_to, .. } = header.kind
+            && intact_to.segment >= self.oldest
+            && !(index.truncate_to_frame(intact_to) && index.end() >= end)
         {
-            // Records that were found sound then are not trimmed, and not held: they are lost since.
-            self.doubt(shard, "records before known damage", Lost::Yes, Lost::Yes);
+            // An earlier recovery found these records intact. They are neither trimmed nor present,
+            // so they have been lost since.
+            self.suspect(
+                shard,
+                "records before earlier corruption are missing",
+                Lost::Yes,
+                Lost::Yes,
+            );
             return;
         }
         match header.kind {
-            // Behind a loss nothing counts.
+            // Records after a loss are ignored.
             Kind::Group { .. } if records == Lost::Yes => {}
             Kind::Group { first, last, .. }
                 if index.anchored && (first != index.end().next() || generation != before) =>
             {
                 let what = format!("records {first}..={last} do not follow {}", index.end());
-                self.doubt(shard, &what, Lost::Yes, Lost::Yes);
+                self.suspect(shard, &what, Lost::Yes, Lost::Yes);
             }
-            // The record it refers to may be lost.
+            // The record that the truncation refers to may be lost.
             Kind::Cut { after }
                 if records == Lost::Yes && (!index.anchored || after > index.end()) => {}
-            kind => index.take(kind, generation, at, bytes),
+            kind => index.apply(kind, generation, at, bytes),
         }
         match header.kind {
-            Kind::Reset { .. } => self.clear(shard, |doubt| doubt.records = Lost::No),
+            Kind::Reset { .. } => self.clear(shard, |suspect| suspect.records = Lost::No),
             Kind::Meta => {
                 if let Some(index) = self.index.get_mut(&shard) {
                     index.meta = Some(Bytes::copy_from_slice(payload));
                 }
-                self.clear(shard, |doubt| doubt.meta = Lost::No);
+                self.clear(shard, |suspect| suspect.meta = Lost::No);
             }
             Kind::Loss { .. } => {
-                self.doubt(shard, "damage found before", Lost::No, Lost::Told);
-                self.clear(shard, |doubt| {
-                    doubt.records = Lost::No;
-                    doubt.meta = Lost::Told;
+                self.suspect(
+                    shard,
+                    "corruption found by an earlier recovery",
+                    Lost::No,
+                    Lost::Reported,
+                );
+                self.clear(shard, |suspect| {
+                    suspect.records = Lost::No;
+                    suspect.meta = Lost::Reported;
                 });
             }
             _ => {}
         }
     }
 
-    /// A frame whose header is whole and whose payload is not.
-    pub(crate) fn take_damaged(&mut self, header: &Header, what: &str) {
-        // It was durable, and all of a copy with it.
+    /// Replays a frame with a valid header and a corrupt payload.
+    pub(crate) fn apply_corrupt(&mut self, header: &Header, what: &str) {
+        // The frame was durable, so any copy-forward that it belongs to was complete.
         self.copy = None;
         self.seal();
-        self.count(header);
+        self.check_frame_no(header);
         if let Some(index) = self.index.get_mut(&header.shard) {
-            index.raise(header.generation);
+            index.raise_generation(header.generation);
         }
         match header.kind {
-            Kind::Meta => self.doubt(header.shard, what, Lost::No, Lost::Yes),
-            _ => self.doubt(header.shard, what, Lost::Yes, Lost::No),
+            Kind::Meta => self.suspect(header.shard, what, Lost::No, Lost::Yes),
+            _ => self.suspect(header.shard, what, Lost::Yes, Lost::No),
         }
     }
 
-    /// A stretch of which nothing is known.
+    /// Records an unreadable region, which makes every known shard suspect.
     pub(crate) fn hole(&mut self, what: String) {
         self.copy = None;
         self.seal();
         let shards: Vec<ShardId> = self.index.keys().copied().collect();
         for shard in shards {
-            self.doubt(shard, &what, Lost::Maybe, Lost::Maybe);
+            self.suspect(shard, &what, Lost::Maybe, Lost::Maybe);
         }
         self.hole = Some(what);
     }
 
-    /// A stretch is read frame by frame, so none reaches across a hole.
+    /// Closes all extents. Reads walk an extent frame by frame, so none may span a hole.
     fn seal(&mut self) {
         for index in self.index.values_mut() {
             index.seal();
         }
     }
 
-    /// The numbers of a shard's frames have no gaps: one is a loss, and none is the proof that there was none.
-    fn count(&mut self, header: &Header) {
+    /// Checks the shard's frame numbers: a gap proves a loss, and no gap disproves one.
+    fn check_frame_no(&mut self, header: &Header) {
         let shard = header.shard;
-        let before = self.index.get(&shard).map(|index| index.no);
-        self.index.entry(shard).or_default().no = header.no;
+        let before = self.index.get(&shard).map(|index| index.frame_no);
+        self.index.entry(shard).or_default().frame_no = header.frame_no;
         match before {
-            Some(no) if header.no == no.wrapping_add(1) => {
-                self.clear(shard, |doubt| doubt.clear(Lost::Maybe));
+            Some(frame_no) if header.frame_no == frame_no.wrapping_add(1) => {
+                self.clear(shard, |suspect| suspect.clear(Lost::Maybe));
             }
-            Some(no) => {
+            Some(frame_no) => {
                 let what = self.hole.clone().unwrap_or_else(|| {
-                    format!("frames are missing between its {no}th and {}th", header.no)
+                    format!(
+                        "the shard's frames between numbers {frame_no} and {} are missing",
+                        header.frame_no
+                    )
                 });
-                self.doubt(shard, &what, Lost::Yes, Lost::Yes);
+                self.suspect(shard, &what, Lost::Yes, Lost::Yes);
             }
-            // What came before the first one was trimmed; or it lay in a hole.
+            // Earlier frames of the shard were trimmed, or lay in a hole.
             None => {
-                if let Some(what) = self.hole.clone().filter(|_| header.no != 1) {
-                    self.doubt(shard, &what, Lost::Unsure, Lost::Unsure);
+                if let Some(what) = self.hole.clone().filter(|_| header.frame_no != 1) {
+                    self.suspect(shard, &what, Lost::Unproven, Lost::Unproven);
                 }
             }
         }
     }
 
-    /// An earlier start has judged the holes so far.
+    /// Applies a `Settled` frame: an earlier recovery has attributed all holes so far.
     fn settle(&mut self) {
         self.hole = None;
-        let shards: Vec<ShardId> = self.doubts.keys().copied().collect();
+        let shards: Vec<ShardId> = self.suspects.keys().copied().collect();
         for shard in shards {
-            self.clear(shard, |doubt| doubt.clear(Lost::Unsure));
+            self.clear(shard, |suspect| suspect.clear(Lost::Unproven));
         }
     }
 
-    /// Nothing more comes: what no frame has proven to be whole is not. The latest hole that no earlier start has
-    /// judged.
+    /// Ends the replay. Shards that no frame has proven intact count as corrupt. Returns the latest
+    /// hole that no earlier recovery has attributed.
     pub(crate) fn close(&mut self) -> Option<String> {
-        for (shard, doubt) in &self.doubts {
+        for (shard, suspect) in &self.suspects {
             if let Some(index) = self.index.get_mut(shard)
-                && doubt.records == Lost::Unsure
+                && suspect.records == Lost::Unproven
             {
                 index.forget_records();
             }
@@ -225,21 +237,21 @@ impl Verdict {
         self.hole.clone()
     }
 
-    fn doubt(&mut self, shard: ShardId, what: &str, records: Lost, meta: Lost) {
-        let doubt = self.doubts.entry(shard).or_insert_with(|| Doubt {
+    fn suspect(&mut self, shard: ShardId, what: &str, records: Lost, meta: Lost) {
+        let suspect = self.suspects.entry(shard).or_insert_with(|| SuspectedLoss {
             what: what.to_owned(),
             records: Lost::No,
             meta: Lost::No,
         });
-        doubt.records = doubt.records.max(records);
-        doubt.meta = doubt.meta.max(meta);
+        suspect.records = suspect.records.max(records);
+        suspect.meta = suspect.meta.max(meta);
     }
 
-    fn clear(&mut self, shard: ShardId, change: impl FnOnce(&mut Doubt)) {
-        if let Some(doubt) = self.doubts.get_mut(&shard) {
-            change(doubt);
-            if doubt.records == Lost::No && doubt.meta == Lost::No {
-                self.doubts.remove(&shard);
+    fn clear(&mut self, shard: ShardId, change: impl FnOnce(&mut SuspectedLoss)) {
+        if let Some(suspect) = self.suspects.get_mut(&shard) {
+            change(suspect);
+            if suspect.records == Lost::No && suspect.meta == Lost::No {
+                self.suspects.remove(&shard);
             }
         }
     }

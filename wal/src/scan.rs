@@ -1,59 +1,62 @@
-//! Reading a log after a crash: what is whole, what is torn, what is damaged.
+//! Scans a log after a crash and classifies each frame as intact, torn or corrupt.
 //!
-//! Frames of one batch may reach the disk in any order before their sync, so a
-//! bad frame with valid ones behind it is not yet damage. Each frame says up to
-//! where the log was durable when it was written (`synced_to`). A bad frame at or
-//! behind the largest such position among the frames that follow, in this segment
-//! or a later one, belongs to a batch that was never synced, and so never
-//! counted: the log is cut there. One before it was durable once: that is damage,
-//! and it is not cut (raft-engine#219 cut it, and lost data).
+//! The frames of one batch can reach the disk in any order before their fsync, so an invalid frame
+//! followed by valid ones is not necessarily corruption. Each frame records the durable position at
+//! the time it was written (`synced_to`). Take the highest such position among the later frames, in
+//! any segment:
 //!
-//! Of the last synced batch nothing behind it speaks, until the next one does, or a
-//! mark ([`crate::Log::mark`]), or the next start. There a bad frame all of whose
-//! sectors were written is damage too: what tears a write leaves some of them as
-//! they were. No scan can tell a sector that became zeros, or a whole batch that
-//! vanished; the state's applied position is a second witness then, and the fellows.
+//! - An invalid frame at or after it belongs to a batch that was never synced, and so never
+//!   acknowledged. The log is truncated there.
+//! - An invalid frame before it was once durable. That is corruption, and it is not truncated
+//!   (raft-engine#219 truncated it and lost data).
+//!
+//! Nothing records the last synced batch as durable until the next batch, a mark
+//! ([`crate::Log::mark`]) or the next startup. In that batch, an invalid frame whose sectors were
+//! all written also counts as corrupt, because a torn write leaves some sectors as zeros. No scan
+//! can detect a sector that was zeroed there, or a batch that vanished entirely. The engine's
+//! applied position and the replica's peers cover those cases.
 
 use crate::disk::Disk;
 use crate::error::LogError;
 use crate::frame::{self, ALIGN, HEADER_BYTES, Header, Kind, Position};
 use crate::log::LogOptions;
 use crate::recover::Tail;
-use crate::replay::Verdict;
-use crate::segment::{self, FIRST_OFFSET, Found, Segment};
+use crate::replay::Replay;
+use crate::segment::{self, FIRST_OFFSET, HeaderStatus, Segment};
 
-/// What a scan found.
+/// The result of a scan.
 #[derive(Debug, Default)]
-pub(crate) struct Scanned {
-    pub(crate) verdict: Verdict,
-    /// Where the log goes on; the default if there is no segment.
+pub(crate) struct ScanResult {
+    pub(crate) replay: Replay,
+    /// The position for the next append; the default if there is no segment.
     pub(crate) end: Position,
-    /// The largest position that a frame calls durable.
-    pub(crate) said: Position,
+    /// The highest durable position recorded by any frame.
+    pub(crate) marked: Position,
     pub(crate) tail: Tail,
-    /// From `end` to this offset lies what nobody can read, and it has to be wiped.
+    /// The end offset of unreadable bytes after `end`, which must be zeroed.
     pub(crate) torn_to: Option<u32>,
-    /// The latest hole that no earlier start has judged.
+    /// The latest hole that no earlier recovery has attributed.
     pub(crate) hole: Option<String>,
-    /// Segments whose header has to be written again: their frames prove whose they are.
-    pub(crate) headless: Vec<u32>,
+    /// Segments whose header must be rewritten. Their frames prove that they belong to this log.
+    pub(crate) missing_headers: Vec<u32>,
 }
 
-/// A frame, as far as it can be read.
-enum Read<'a> {
-    Whole(Header, &'a [u8]),
-    /// The header can be trusted, the payload not.
-    Damaged(Header),
-    Nothing,
+/// The result of parsing one frame.
+enum Parsed<'a> {
+    Intact(Header, &'a [u8]),
+    /// The header is valid, but the payload is not.
+    CorruptPayload(Header),
+    Invalid,
 }
 
-impl Read<'_> {
-    /// Damaged beyond doubt, whether or not anything behind it calls it durable.
-    fn is_rotten(&self, bytes: &[u8], at: Position) -> bool {
+impl Parsed<'_> {
+    /// Returns true if the frame is certainly corrupt, whether or not a later frame records it as
+    /// durable.
+    fn is_certainly_corrupt(&self, bytes: &[u8], at: Position) -> bool {
         match self {
-            Self::Whole(..) => false,
-            Self::Damaged(header) => frame::was_written(bytes, at, Some(header)),
-            Self::Nothing => frame::was_header(bytes, at),
+            Self::Intact(..) => false,
+            Self::CorruptPayload(header) => frame::was_written(bytes, at, Some(header)),
+            Self::Invalid => frame::was_header(bytes, at),
         }
     }
 }
@@ -62,17 +65,17 @@ struct Scan<'a, D> {
     disk: &'a D,
     log_id: u128,
     segments: &'a [Segment],
-    found: Scanned,
-    /// The largest position that any frame behind the first bad one calls durable; looked for once, since a frame
-    /// never speaks of what lies behind itself.
+    found: ScanResult,
+    /// The highest durable position recorded after the first invalid frame. Computed once, because
+    /// `synced_to` never exceeds a frame's own position.
     durable: Option<Position>,
-    /// The log ends here, whatever follows.
+    /// If set, the log is truncated at this position regardless of what follows.
     limit: Option<Position>,
     /// Reused for every segment.
     buffer: Vec<u8>,
 }
 
-/// Reads every segment.
+/// Scans all segments.
 ///
 /// # Errors
 /// [`LogError::Broken`] if the disk cannot be read.
@@ -80,10 +83,10 @@ pub(crate) fn scan<D: Disk>(
     disk: &D,
     options: &LogOptions,
     segments: &[Segment],
-) -> Result<Scanned, LogError> {
+) -> Result<ScanResult, LogError> {
     let found = scan_to(disk, options, segments, None)?;
-    match found.verdict.unfinished_copy() {
-        // What it was to replace is read as if it had never begun.
+    match found.replay.unfinished_copy() {
+        // Scan again without the incomplete copy, so that the original frames apply.
         Some(limit) => scan_to(disk, options, segments, Some(limit)),
         None => Ok(found),
     }
@@ -94,14 +97,14 @@ fn scan_to<D: Disk>(
     options: &LogOptions,
     segments: &[Segment],
     limit: Option<Position>,
-) -> Result<Scanned, LogError> {
+) -> Result<ScanResult, LogError> {
     let mut scan = Scan {
         disk,
         log_id: options.log_id,
         segments,
-        found: Scanned {
-            verdict: Verdict::new(segments.first().map_or(0, |s| s.number)),
-            ..Scanned::default()
+        found: ScanResult {
+            replay: Replay::new(segments.first().map_or(0, |s| s.number)),
+            ..ScanResult::default()
         },
         durable: None,
         limit,
@@ -112,11 +115,11 @@ fn scan_to<D: Disk>(
             break;
         }
     }
-    scan.found.hole = scan.found.verdict.close();
+    scan.found.hole = scan.found.replay.close();
     Ok(scan.found)
 }
 
-/// Whether a segment holds no frame of this log.
+/// Returns true if a segment contains no frame of this log.
 pub(crate) fn is_empty<D: Disk>(
     disk: &D,
     log_id: u128,
@@ -135,7 +138,7 @@ const fn first(segment: Segment) -> Position {
 }
 
 impl<D: Disk> Scan<'_, D> {
-    /// Walks one segment; whether the log ends in it.
+    /// Scans one segment. Returns true if the log ends in it.
     fn segment(&mut self, i: usize) -> Result<bool, LogError> {
         let mut bytes = std::mem::take(&mut self.buffer);
         read_all(self.disk, self.segments[i], &mut bytes)?;
@@ -149,11 +152,11 @@ impl<D: Disk> Scan<'_, D> {
         if let Some(before) = i.checked_sub(1).map(|before| self.segments[before].number)
             && before.checked_add(1) != Some(segment.number)
         {
-            let what = format!("no segment follows segment {before} of the log");
-            self.found.verdict.hole(what);
+            let what = format!("the log segment after segment {before} is missing");
+            self.found.replay.hole(what);
         }
-        if segment::read_header(bytes, self.log_id, segment.number) != Found::Ours {
-            self.found.headless.push(segment.number);
+        if segment::read_header(bytes, self.log_id, segment.number) != HeaderStatus::Ours {
+            self.found.missing_headers.push(segment.number);
         }
         let mut at = first(segment);
         loop {
@@ -164,35 +167,37 @@ impl<D: Disk> Scan<'_, D> {
             }
             let frame = read(bytes, self.log_id, at);
             match frame {
-                Read::Whole(header, _) if header.kind == Kind::End => return Ok(false),
-                Read::Whole(header, payload) => {
-                    self.found.said = self.found.said.max(header.synced_to);
-                    self.found.verdict.take(&header, payload, at);
-                    at.offset = behind(at, &header);
+                Parsed::Intact(header, _) if header.kind == Kind::End => return Ok(false),
+                Parsed::Intact(header, payload) => {
+                    self.found.marked = self.found.marked.max(header.synced_to);
+                    self.found.replay.apply(&header, payload, at);
+                    at.offset = offset_after(at, &header);
                 }
-                _ if !frame.is_rotten(bytes, at) && self.durable_behind(bytes, at, i)? <= at => {
+                _ if !frame.is_certainly_corrupt(bytes, at)
+                    && self.durable_after(bytes, at, i)? <= at =>
+                {
                     self.torn(bytes, at, i);
                     return Ok(true);
                 }
-                Read::Damaged(header) => {
+                Parsed::CorruptPayload(header) => {
                     let what = format!(
-                        "the frame at byte {} of segment {} does not match its checksum",
+                        "checksum mismatch in the frame at byte {} of segment {}",
                         at.offset, at.segment
                     );
-                    self.found.verdict.take_damaged(&header, &what);
-                    at.offset = behind(at, &header);
+                    self.found.replay.apply_corrupt(&header, &what);
+                    at.offset = offset_after(at, &header);
                 }
-                Read::Nothing => {
+                Parsed::Invalid => {
                     let what = format!(
                         "segment {} of the log is unreadable at byte {}",
                         at.segment, at.offset
                     );
-                    self.found.verdict.hole(what);
+                    self.found.replay.hole(what);
                     match next_header(bytes, self.log_id, at) {
                         Some((later, _)) => at = later,
                         None => {
                             if i + 1 == self.segments.len() {
-                                self.found.torn_to = end_of_rubbish(bytes, at);
+                                self.found.torn_to = end_of_garbage(bytes, at);
                             }
                             return Ok(false);
                         }
@@ -202,8 +207,8 @@ impl<D: Disk> Scan<'_, D> {
         }
     }
 
-    /// The largest position that a frame behind a bad one calls durable.
-    fn durable_behind(
+    /// Returns the highest durable position recorded by any frame after `at`.
+    fn durable_after(
         &mut self,
         bytes: &[u8],
         at: Position,
@@ -212,19 +217,20 @@ impl<D: Disk> Scan<'_, D> {
         if let Some(durable) = self.durable {
             return Ok(durable);
         }
-        let mut durable = newest_word(bytes, self.log_id, at);
+        let mut durable = max_synced_to(bytes, self.log_id, at);
         let mut bytes = Vec::new();
         for segment in &self.segments[i + 1..] {
             read_all(self.disk, *segment, &mut bytes)?;
-            durable = durable.max(newest_word(&bytes, self.log_id, first(*segment)));
+            durable = durable.max(max_synced_to(&bytes, self.log_id, first(*segment)));
         }
         self.durable = Some(durable);
         Ok(durable)
     }
 
-    /// The log ends here. What a torn batch left behind it is to be wiped, so that it can never be read again.
+    /// Ends the log at `at`. The remains of a torn batch are to be zeroed, so that they can never
+    /// be read again.
     fn torn(&mut self, bytes: &[u8], at: Position, i: usize) {
-        self.found.torn_to = end_of_rubbish(bytes, at);
+        self.found.torn_to = end_of_garbage(bytes, at);
         if self.found.torn_to.is_some() || i + 1 < self.segments.len() {
             self.found.tail = Tail::Torn {
                 segment: at.segment,
@@ -234,14 +240,14 @@ impl<D: Disk> Scan<'_, D> {
     }
 }
 
-/// Where a segment is zeros again, if it is not so from `at` on.
-fn end_of_rubbish(bytes: &[u8], at: Position) -> Option<u32> {
+/// Returns the offset after the last nonzero byte, or `None` if there are only zeros from `at` on.
+fn end_of_garbage(bytes: &[u8], at: Position) -> Option<u32> {
     let rest = bytes.get(at.offset as usize..)?;
     let last = rest.iter().rposition(|byte| *byte != 0)?;
     Some(at.offset + last as u32 + 1)
 }
 
-const fn behind(at: Position, header: &Header) -> u32 {
+const fn offset_after(at: Position, header: &Header) -> u32 {
     at.offset.saturating_add(header.frame_bytes() as u32)
 }
 
@@ -251,26 +257,26 @@ fn read_all<D: Disk>(disk: &D, segment: Segment, bytes: &mut Vec<u8>) -> Result<
         .map_err(LogError::Broken)
 }
 
-/// The valid header at a position, of a frame that lies inside the segment.
+/// Returns the header at `at`, if it is valid and its frame fits in the segment.
 fn header_at(bytes: &[u8], log_id: u128, at: Position) -> Option<Header> {
     let rest = bytes.get(at.offset as usize..)?;
     Header::decode(log_id, at, rest).filter(|header| header.frame_bytes() <= rest.len())
 }
 
-fn read(bytes: &[u8], log_id: u128, at: Position) -> Read<'_> {
+fn read(bytes: &[u8], log_id: u128, at: Position) -> Parsed<'_> {
     let Some(header) = header_at(bytes, log_id, at) else {
-        return Read::Nothing;
+        return Parsed::Invalid;
     };
     let from = at.offset as usize + HEADER_BYTES;
     let payload = &bytes[from..from + header.payload_bytes as usize];
     if frame::payload_crc(log_id, at, payload) == header.payload_crc {
-        Read::Whole(header, payload)
+        Parsed::Intact(header, payload)
     } else {
-        Read::Damaged(header)
+        Parsed::CorruptPayload(header)
     }
 }
 
-/// The next valid header at or behind a position of this segment.
+/// Returns the first valid header at or after `from` in this segment.
 fn next_header(bytes: &[u8], log_id: u128, from: Position) -> Option<(Position, Header)> {
     (from.offset as usize..bytes.len())
         .step_by(ALIGN)
@@ -284,12 +290,12 @@ fn next_header(bytes: &[u8], log_id: u128, from: Position) -> Option<(Position, 
         })
 }
 
-/// The largest position that a frame of this segment, at or behind `from`, calls durable.
-fn newest_word(bytes: &[u8], log_id: u128, mut from: Position) -> Position {
+/// Returns the highest durable position recorded by a frame at or after `from` in this segment.
+fn max_synced_to(bytes: &[u8], log_id: u128, mut from: Position) -> Position {
     let mut newest = Position::default();
     while let Some((at, header)) = next_header(bytes, log_id, from) {
         newest = newest.max(header.synced_to);
-        from.offset = behind(at, &header);
+        from.offset = offset_after(at, &header);
     }
     newest
 }

@@ -1,33 +1,33 @@
-//! Segment files: their names, their headers, and the room in them.
+//! Segment files: names, headers and usable space.
 
 use crate::frame::HEADER_BYTES;
 
-/// Bytes before the first frame of a segment.
+/// Size of a segment header.
 pub(crate) const SEGMENT_HEADER_BYTES: usize = 64;
-/// Where the first frame of a segment lies.
+/// Offset of a segment's first frame.
 pub(crate) const FIRST_OFFSET: u32 = SEGMENT_HEADER_BYTES as u32;
-/// Smallest segment that makes sense at all; a node's are far larger.
+/// Minimum size of any segment. Nodes use far larger ones.
 pub(crate) const BYTES_MIN: u32 = 4096;
-/// Largest room at a segment's end that records leave to cuts and metadata.
+/// Maximum size of the reserve for truncations and metadata at the end of a segment.
 const RESERVE_BYTES_MAX: u32 = 64 << 10;
 const MAGIC: &[u8; 8] = b"CATENALG";
-/// The version of segments and frames; another one is refused.
+/// The format version of segments and frames. Other versions are refused.
 pub(crate) const FORMAT: u32 = 3;
 
 /// One file of the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Segment {
     pub(crate) number: u32,
-    /// Its length; segments of other lengths stay readable when the setting changes.
+    /// The file's length. It can differ from the configured size if that has changed.
     pub(crate) bytes: u32,
 }
 
-/// What a segment's header says.
+/// The result of checking a segment header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Found {
+pub(crate) enum HeaderStatus {
     /// A segment of this log.
     Ours,
-    /// No header: nothing was ever written here, or it is damaged.
+    /// No valid header: it was never written, or is corrupt.
     Blank,
     /// Another format version.
     Format(u32),
@@ -39,15 +39,17 @@ pub(crate) fn name(number: u32) -> String {
     format!("segment-{number:010}")
 }
 
-/// The number of a segment's file; `None` for a file that is no segment.
+/// Parses the number from a segment's file name. Returns `None` for any other file.
 pub(crate) fn number(file: &str) -> Option<u32> {
     let number = file.strip_prefix("segment-")?.parse().ok()?;
     (name(number) == file).then_some(number)
 }
 
-/// Where a frame must end in a segment: records leave the reserve free, and every frame leaves room for an `End`.
+/// Returns the offset by which a frame must end. Every frame leaves space for an `End`, and records
+/// (`bulk`) also leave the reserve free.
 ///
-/// The reserve is what a node can still say when its disk is full: that it accepted an epoch, or cut its log.
+/// The reserve lets a node with a full disk still record that it accepted an epoch or truncated its
+/// log.
 pub(crate) const fn limit(segment_bytes: u32, bulk: bool) -> usize {
     let end = segment_bytes as usize - HEADER_BYTES;
     if bulk {
@@ -57,7 +59,7 @@ pub(crate) const fn limit(segment_bytes: u32, bulk: bool) -> usize {
     }
 }
 
-/// The room that records leave free at a segment's end.
+/// Returns the size of the reserve at the end of a segment, which records may not use.
 pub(crate) const fn reserve(segment_bytes: u32) -> u32 {
     let part = segment_bytes / 16;
     if part < RESERVE_BYTES_MAX {
@@ -78,27 +80,27 @@ pub(crate) fn header(log_id: u128, number: u32) -> [u8; SEGMENT_HEADER_BYTES] {
     out
 }
 
-pub(crate) fn read_header(bytes: &[u8], log_id: u128, number: u32) -> Found {
+pub(crate) fn read_header(bytes: &[u8], log_id: u128, number: u32) -> HeaderStatus {
     if bytes.get(..SEGMENT_HEADER_BYTES) == Some(&header(log_id, number)[..]) {
-        return Found::Ours;
+        return HeaderStatus::Ours;
     }
     let field = |from: usize| -> Option<[u8; 4]> { bytes.get(from..from + 4)?.try_into().ok() };
-    let whole = bytes.len() >= 36
+    let is_valid = bytes.len() >= 36
         && &bytes[..8] == MAGIC
         && field(32).map(u32::from_le_bytes) == Some(crc32fast::hash(&bytes[..32]));
-    if !whole {
-        return Found::Blank;
+    if !is_valid {
+        return HeaderStatus::Blank;
     }
     let version = field(8).map_or(0, u32::from_le_bytes);
     if version != FORMAT {
-        return Found::Format(version);
+        return HeaderStatus::Format(version);
     }
     let mut id = [0; 16];
     id.copy_from_slice(&bytes[16..32]);
     match u128::from_le_bytes(id) {
-        // Ours by name, but of another number: a misplaced file. Its frames do not validate either.
-        found if found == log_id => Found::Blank,
-        found => Found::Foreign(found),
+        // The right log but the wrong number: a misplaced file. Its frames do not validate either.
+        found if found == log_id => HeaderStatus::Blank,
+        found => HeaderStatus::Foreign(found),
     }
 }
 
@@ -107,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_is_read_back_and_nothing_else_is_a_segment() {
+    fn only_canonical_names_parse_as_segments() {
         assert_eq!(number(&name(7)), Some(7));
         for file in ["segment-7", "segment-+000000007", "spare", "segment-"] {
             assert_eq!(number(file), None, "{file}");
@@ -115,17 +117,21 @@ mod tests {
     }
 
     #[test]
-    fn a_header_tells_ours_from_foreign_other_formats_and_rubbish() {
+    fn a_header_distinguishes_other_logs_other_formats_and_garbage() {
         let ours = header(1, 2);
-        assert_eq!(read_header(&ours, 1, 2), Found::Ours);
-        assert_eq!(read_header(&ours, 9, 2), Found::Foreign(1));
-        assert_eq!(read_header(&ours, 1, 3), Found::Blank);
-        assert_eq!(read_header(&ours[..20], 1, 2), Found::Blank);
+        assert_eq!(read_header(&ours, 1, 2), HeaderStatus::Ours);
+        assert_eq!(read_header(&ours, 9, 2), HeaderStatus::Foreign(1));
+        assert_eq!(read_header(&ours, 1, 3), HeaderStatus::Blank);
+        assert_eq!(read_header(&ours[..20], 1, 2), HeaderStatus::Blank);
         let mut newer = ours;
         newer[8] = 77;
-        assert_eq!(read_header(&newer, 1, 2), Found::Blank, "a flipped bit");
+        assert_eq!(
+            read_header(&newer, 1, 2),
+            HeaderStatus::Blank,
+            "a flipped bit"
+        );
         let crc = crc32fast::hash(&newer[..32]);
         newer[32..36].copy_from_slice(&crc.to_le_bytes());
-        assert_eq!(read_header(&newer, 1, 2), Found::Format(77));
+        assert_eq!(read_header(&newer, 1, 2), HeaderStatus::Format(77));
     }
 }

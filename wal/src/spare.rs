@@ -1,39 +1,43 @@
-//! Files that are ready to become the next segment: where a full disk is met.
+//! Segment preallocation. Spares are files ready to become the next segment, so a full disk is
+//! detected here and not during a write.
 //!
-//! `spare` is made ahead of time by whoever likes; `spare-1` and on by an append
-//! that needs several at once. A file gets such a name only when it is whole:
-//! filled with zeros, and synced.
+//! Any thread may create `spare` ahead of time. An append that needs several segments at once
+//! creates `spare-1` and up. A file gets such a name only once it is zeroed and synced.
 
 use crate::disk::{Disk, DiskError};
 
 const SPARE: &str = "spare";
-/// Under this name the log itself makes a spare when nobody else has.
+/// The temporary name under which the log prepares a spare itself.
 const WORKING: &str = "spare.own";
-/// More segments than an append may ask for at once: 32 MiB each, more than replicas may have pending.
+/// Maximum number of spares. At 32 MiB each, it exceeds what replicas may have pending in one
+/// append.
 const READY_MAX: usize = 64;
-/// Zeros written at a time into a segment that is reused.
+/// Size of each write when a recycled segment is zeroed.
 const ZEROS_BYTES: usize = 1 << 20;
 
-/// Prepares the file that becomes the next segment, so that no append waits for it; false if there is one. A background
-/// thread may call this with a disk of its own, and a `working_name` of its own that begins with `spare.`.
+/// Preallocates the next segment, so that no append has to wait for it. Returns false if a spare
+/// already exists.
+///
+/// A background thread may call this with its own `disk` and its own `working_name`, which must
+/// begin with `spare.`.
 ///
 /// # Errors
-/// [`DiskError::Full`] if there is no room: the node should refuse writes early.
+/// [`DiskError::Full`] if there is no space: the node should start refusing writes.
 pub fn make_spare(
     disk: &mut impl Disk,
     working_name: &str,
     segment_bytes: u32,
 ) -> Result<bool, DiskError> {
-    let is_there = disk
+    let exists = disk
         .list()?
         .contains(&(SPARE.to_owned(), segment_bytes.into()));
-    if !is_there {
+    if !exists {
         make(disk, working_name, SPARE, segment_bytes)?;
     }
-    Ok(!is_there)
+    Ok(!exists)
 }
 
-/// The files that are ready, in the order of their use.
+/// Returns the names of the ready spares, in order of use.
 pub(crate) fn ready(disk: &impl Disk, segment_bytes: u32) -> Result<Vec<String>, DiskError> {
     let listed = disk.list()?;
     Ok((0..READY_MAX)
@@ -46,7 +50,7 @@ pub(crate) fn ready(disk: &impl Disk, segment_bytes: u32) -> Result<Vec<String>,
         .collect())
 }
 
-/// Makes sure that as many are ready.
+/// Creates spares until `count` are ready.
 pub(crate) fn ensure(
     disk: &mut impl Disk,
     count: usize,
@@ -84,8 +88,8 @@ pub(crate) fn recycle(
     }
 }
 
-/// Removes what an interrupted start or another setting left behind.
-pub(crate) fn tidy(disk: &mut impl Disk, segment_bytes: u32) -> Result<(), DiskError> {
+/// Removes temporary files of an interrupted run, and spares of another segment size.
+pub(crate) fn remove_stale(disk: &mut impl Disk, segment_bytes: u32) -> Result<(), DiskError> {
     let found = ready(disk, segment_bytes)?;
     for (name, _) in disk.list()? {
         let ours = name == SPARE || name.starts_with("spare.") || name.starts_with("spare-");

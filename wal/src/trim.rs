@@ -1,9 +1,9 @@
-//! Letting the oldest segments go, and carrying forward what must not go with them.
+//! Log trimming: frees the oldest segments after copying forward what is still needed.
 //!
-//! A segment may go when no shard needs its records. What a later recovery could
-//! not know without it is appended again first: the newest metadata, the
-//! position of a shard that has no records left, a log generation, and the whole
-//! remaining log of a cold shard, which would pin the segment for ever.
+//! A segment can be freed when no shard needs its records. Anything that recovery could not
+//! reconstruct without it is appended again first: the newest metadata, the position of a shard
+//! with no records left, and log generations. So is the whole remaining log of a cold shard, which
+//! would otherwise pin the segment forever.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +20,7 @@ use crate::log::Log;
 use crate::segment::{self, reserve};
 use crate::spare;
 
-/// A shard that needs at most this much of its log is copied forward when it holds up a trim.
+/// Maximum bytes of records copied forward to free one segment.
 const COPY_BYTES_MAX: u64 = 1 << 20;
 
 /// A frame to be appended again.
@@ -31,9 +31,11 @@ struct Copied {
 }
 
 impl<D: Disk> Log<D> {
-    /// Frees the oldest segments while the log is longer than it is to retain, or while the disk has no room for
-    /// another one; `floor` says up to where a shard's records are needed neither for recovery nor for a follower.
-    /// Returns the shards whose log now starts later, with their new start. To be called every second or so.
+    /// Frees the oldest segments while the log exceeds its retention or the disk has no space for
+    /// another segment. Call it about once a second.
+    ///
+    /// `floor` gives, for each shard, the seq up to which neither recovery nor a follower needs its
+    /// records. Returns the shards whose start has advanced, with the new start.
     ///
     /// # Errors
     /// [`LogError`], as for append and sync.
@@ -42,23 +44,24 @@ impl<D: Disk> Log<D> {
         floor: impl Fn(ShardId) -> Seq,
     ) -> Result<Vec<(ShardId, Seq)>, LogError> {
         self.refuse_if_broken()?;
-        self.look_for_room()?;
+        self.check_space()?;
         self.pinned_by = None;
         let mut moved = BTreeMap::new();
         let retained_bytes = self.options.retained_bytes.min(self.limit.retained_bytes);
         while self.segments.len() > 1
-            && (self.pressed || self.total_bytes() > retained_bytes)
+            && (self.disk_full || self.total_bytes() > retained_bytes)
             && self.free_oldest(&floor, &mut moved)?
         {
-            if self.pressed {
+            if self.disk_full {
                 self.try_spare()?;
             }
         }
         Ok(moved.into_iter().collect())
     }
 
-    /// Lets one shard's log begin later, at the end of a group, without waiting for segments to go: as a trim copies
-    /// a cold shard forward. For simulations that trim where a script says. Returns the log's start.
+    /// Advances the start of one shard's log to a group boundary without freeing segments, by
+    /// copying the rest forward as a trim does for a cold shard. Returns the new start. Meant for
+    /// scripted simulations.
     ///
     /// # Errors
     /// [`LogError`], as for append and sync.
@@ -69,7 +72,7 @@ impl<D: Disk> Log<D> {
         };
         let mut copies = Vec::new();
         if floor > index.start && self.copy_log(shard, index, floor, &mut copies).is_none() {
-            // Nothing is left behind the floor.
+            // No records remain above the floor.
             copies.clear();
             copy_position(shard, index, u32::MAX, &mut copies);
         }
@@ -81,11 +84,12 @@ impl<D: Disk> Log<D> {
         Ok(self.index.get(&shard).map_or(Seq::ZERO, |s| s.start))
     }
 
-    /// Near a segment's end it has to be known whether there is room for the next one.
-    fn look_for_room(&mut self) -> Result<(), LogError> {
+    /// Checks whether the next segment can be allocated, if the active one is nearly full or space
+    /// is short.
+    fn check_space(&mut self) -> Result<(), LogError> {
         let written = self.segments.back().map_or(0, |s| s.bytes);
         let nearly_full = written.saturating_sub(self.next.offset) < 2 * reserve(written);
-        if self.pressed || nearly_full || !self.limit.may_grow {
+        if self.disk_full || nearly_full || !self.limit.may_grow {
             self.try_spare()?;
         }
         Ok(())
@@ -94,17 +98,17 @@ impl<D: Disk> Log<D> {
     fn try_spare(&mut self) -> Result<(), LogError> {
         match self.ensure_spares(1) {
             Err(DiskError::Full { .. }) => {
-                self.pressed = true;
+                self.disk_full = true;
                 Ok(())
             }
             done => {
-                self.pressed = false;
-                self.must(done)
+                self.disk_full = false;
+                self.break_on_error(done)
             }
         }
     }
 
-    /// Whether the oldest segment could go.
+    /// Tries to free the oldest segment. Returns true on success.
     fn free_oldest(
         &mut self,
         floor: &impl Fn(ShardId) -> Seq,
@@ -137,7 +141,7 @@ impl<D: Disk> Log<D> {
                 done => done?,
             }
             moved.extend(start_later);
-            // Durable before what they replace goes.
+            // The copies must be durable before the originals are removed.
             self.sync()?;
         }
         for (shard, index) in &mut self.index {
@@ -148,17 +152,18 @@ impl<D: Disk> Log<D> {
         self.segments.pop_front();
         let name = segment::name(oldest.number);
         // Another program could take the space of a removed file before the log gets it back.
-        let gone = match self.pressed && oldest.bytes == self.options.segment_bytes {
+        let gone = match self.disk_full && oldest.bytes == self.options.segment_bytes {
             true => spare::recycle(&mut self.disk, &name, oldest.bytes),
             false => self.disk.remove(&name),
         };
-        self.must(gone)?;
+        self.break_on_error(gone)?;
         let done = self.disk.sync_folder();
-        self.must(done)?;
+        self.break_on_error(done)?;
         Ok(true)
     }
 
-    /// What has to be appended again before a segment may go; the shard that pins it if it may not.
+    /// Returns the frames to append again before a segment can be freed, or else the shard that
+    /// pins it.
     fn copies_for(
         &self,
         segment: u32,
@@ -175,7 +180,7 @@ impl<D: Disk> Log<D> {
             if cold {
                 let needed = index.extents.iter().filter(|e| e.last > floor);
                 copied_bytes += needed.map(|e| e.bytes).sum::<u64>();
-                // Copying more than half of what is freed would chase its own tail.
+                // Copying more than half of the freed space would make too little progress.
                 if copied_bytes > COPY_BYTES_MAX.min(u64::from(segment_bytes) / 2) {
                     return Err(*shard);
                 }
@@ -189,8 +194,8 @@ impl<D: Disk> Log<D> {
         Ok(copies)
     }
 
-    /// The whole log of the shard above the floor, as it would be after a fresh start; `None` if it cannot be read
-    /// (the next start says why) or does not fit.
+    /// Copies the shard's log above the floor, preceded by a `Reset`. Returns `None` if it is
+    /// unreadable (the next recovery reports why) or does not fit.
     fn copy_log(
         &self,
         shard: ShardId,
@@ -234,12 +239,12 @@ impl<D: Disk> Log<D> {
     }
 }
 
-/// Where a shard's log stands, if nothing that stays says so.
+/// Copies the shard's position, unless a retained frame records it.
 fn copy_position(shard: ShardId, index: &ShardIndex, segment: u32, copies: &mut Vec<Copied>) {
     let stays = |at: Option<u32>| at.is_some_and(|at| at > segment);
     let records_stay = index.extents.last().is_some_and(|e| e.segment > segment);
-    let says_something = index.end() > Seq::ZERO || index.generation > LogGeneration::ZERO;
-    if index.anchored && says_something && !records_stay && !stays(index.anchor_segment) {
+    let is_nontrivial = index.end() > Seq::ZERO || index.generation > LogGeneration::ZERO;
+    if index.anchored && is_nontrivial && !records_stay && !stays(index.anchor_segment) {
         let base = index.end();
         let origin = index.origin_at(base).unwrap_or(ORIGIN_NONE);
         copies.push(Copied {
@@ -254,14 +259,14 @@ fn copy_position(shard: ShardId, index: &ShardIndex, segment: u32, copies: &mut 
     }
 }
 
-/// The newest metadata; and that damage was found which the replica has not answered yet.
+/// Copies the newest metadata, and any corruption that the replica has not acknowledged yet.
 fn copy_state(shard: ShardId, index: &ShardIndex, segment: u32, copies: &mut Vec<Copied>) {
     let meta = index
         .meta
         .clone()
         .filter(|_| index.meta_segment == Some(segment));
     let anchored_here = index.anchor_segment == Some(segment);
-    let goes = meta.is_some() || anchored_here;
+    let is_affected = meta.is_some() || anchored_here;
     if let Some(payload) = meta {
         copies.push(Copied {
             shard,
@@ -269,7 +274,7 @@ fn copy_state(shard: ShardId, index: &ShardIndex, segment: u32, copies: &mut Vec
             payload,
         });
     }
-    if index.damaged && goes {
+    if index.corrupt && is_affected {
         copies.push(Copied {
             shard,
             kind: index.loss(),

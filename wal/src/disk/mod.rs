@@ -1,8 +1,8 @@
-//! A folder of files: the smallest thing that a real and a faulty disk can both be.
+//! The file system interface of the log: a flat directory of files, real or simulated.
 //!
-//! It is positioned, synchronous and without a cache of its own. What is written
-//! is durable after `sync` of its file, and a file has its name for good after
-//! `sync_folder`; nothing else may be relied on.
+//! Calls are positional and synchronous, and the interface adds no cache. Written data is durable
+//! after `sync` of its file, and names are durable after `sync_folder`. Callers may rely on nothing
+//! else.
 
 mod real;
 mod sim;
@@ -10,56 +10,58 @@ mod sim;
 pub use self::real::RealDisk;
 pub use self::sim::{Fault, SECTOR_BYTES, SimDisk};
 
-/// Why a disk did not do what it was asked.
+/// A failed disk operation.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DiskError {
-    /// There is no room; nothing was changed.
-    #[error("no room on the disk to {op} {file}: free space; what is stored is safe")]
+    /// The disk is full. Nothing was changed.
+    #[error("cannot {op} {file}: the disk is full; free some space (stored data is safe)")]
     Full {
-        /// What was tried.
+        /// The operation, as a verb.
         op: &'static str,
-        /// The file.
+        /// The file name.
         file: String,
     },
-    /// Anything else. What the file holds now is not known.
-    #[error("the disk failed to {op} {file}: {why}")]
+    /// Any other failure. The file's contents are now unknown.
+    #[error("cannot {op} {file}: {why}")]
     Failed {
-        /// What was tried.
+        /// The operation, as a verb.
         op: &'static str,
-        /// The file.
+        /// The file name.
         file: String,
-        /// The system's own words.
+        /// The operating system's error message.
         why: String,
     },
 }
 
-/// A folder. Positions are bytes from a file's beginning; only one thread uses it.
+/// A directory of files, used by one thread. Offsets are in bytes from the start of a file.
 pub trait Disk {
-    /// Names and lengths of the files in the folder, by name.
+    /// Returns the name and length of each file, sorted by name.
     ///
     /// # Errors
     /// [`DiskError::Failed`].
     fn list(&self) -> Result<Vec<(String, u64)>, DiskError>;
 
-    /// Creates a file of `len` bytes of zeros with real blocks behind it, so that no later write can meet a full disk.
+    /// Creates a file of `len` zero bytes and allocates its blocks, so that later writes cannot
+    /// fail for lack of space.
     ///
     /// # Errors
-    /// [`DiskError::Full`] if there is no room; then the file is not there.
+    /// [`DiskError::Full`] if there is no space; the file then does not exist.
     fn create(&mut self, file: &str, len: u64) -> Result<(), DiskError>;
 
     /// Reads exactly `buf.len()` bytes.
     ///
     /// # Errors
-    /// [`DiskError::Failed`], also beyond the file's end.
+    /// [`DiskError::Failed`], including for a read past the end of the file.
     fn read_at(&self, file: &str, at: u64, buf: &mut [u8]) -> Result<(), DiskError>;
 
-    /// Writes inside a file. Not durable before [`Disk::sync`].
+    /// Overwrites bytes within a file. They are not durable until [`Disk::sync`].
     ///
     /// # Errors
-    /// [`DiskError::Failed`]: what is there now is not known.
+    /// [`DiskError::Failed`]: the contents of the range are now unknown.
     fn write_at(&mut self, file: &str, at: u64, bytes: &[u8]) -> Result<(), DiskError>;
 
-    /// As [`Disk::write_at`], where nothing from `at` on is needed: what follows the bytes may become zeros.
+    /// Like [`Disk::write_at`], but may also zero the bytes that follow. The caller must need
+    /// nothing from `at` onward.
     ///
     /// # Errors
     /// As [`Disk::write_at`].
@@ -67,13 +69,13 @@ pub trait Disk {
         self.write_at(file, at, bytes)
     }
 
-    /// Makes a file's bytes durable.
+    /// Makes a file's contents durable (fsync).
     ///
     /// # Errors
-    /// [`DiskError::Failed`]: it must never be tried again (fsyncgate); the process stops.
+    /// [`DiskError::Failed`]: it must never be retried (fsyncgate), and the process must stop.
     fn sync(&mut self, file: &str) -> Result<(), DiskError>;
 
-    /// Makes creations, removals and renames durable.
+    /// Makes creations, removals and renames durable (fsync of the directory).
     ///
     /// # Errors
     /// [`DiskError::Failed`].

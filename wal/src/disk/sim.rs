@@ -1,55 +1,56 @@
-//! A disk in memory that fails as real ones do: torn, lost, misplaced, flipped, full, failing, hanging.
+//! A simulated in-memory disk with fault injection: torn, lost and misdirected writes, bit flips, a
+//! full disk, I/O errors and hangs.
 //!
-//! It decides nothing by itself: what a crash takes is asked of the caller, so
-//! that one seed gives one history. A clone is a snapshot, for the disk that is
-//! rolled back behind a node's back.
+//! It has no randomness of its own. The caller decides what survives a crash, so one seed yields
+//! one history. A clone is a snapshot, which tests use to roll a disk back without the node's
+//! knowledge.
 //!
-//! Two things are modelled on purpose. A failed sync leaves the page cache
-//! looking written and clean, so a second try succeeds and proves nothing
-//! (fsyncgate). And names are durable apart from contents: a crash before the
-//! folder's sync takes back the latest creations, renames and removals.
+//! Two behaviors are modeled on purpose. A failed fsync leaves the pages clean in the page cache,
+//! so a retry succeeds without writing them (fsyncgate). And names become durable separately from
+//! contents: a crash before the directory's fsync can undo the latest creations, renames and
+//! removals.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Disk, DiskError};
 
-/// The unit that a real disk writes at once.
+/// The unit that a real disk writes atomically, in bytes.
 pub const SECTOR_BYTES: u64 = 512;
 
-/// A fault that strikes at the next chance, once.
+/// A one-shot fault that affects the next matching operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// The next write fails, half done.
+    /// The next write fails after writing half of its bytes.
     Write,
-    /// The next sync fails; what it was to make durable is forgotten.
+    /// The next fsync fails, and its dirty sectors are marked clean without being written.
     Sync,
     /// The next read fails.
     Read,
-    /// The next write is acknowledged and never happens.
+    /// The next write reports success but is not performed.
     LostWrite,
-    /// The next write lands this many bytes away from where it was meant.
+    /// The next write is misdirected by this many bytes.
     Misplace(i64),
 }
 
-/// A file, whatever its name.
+/// The contents of a file, independent of its name.
 #[derive(Clone, Debug, Default)]
 struct SimFile {
-    now: Vec<u8>,
+    cached: Vec<u8>,
     durable: Vec<u8>,
     /// Sectors written since they were last made durable.
     dirty: BTreeSet<u64>,
 }
 
 impl SimFile {
-    fn keep(&mut self, sector: u64) {
+    fn persist(&mut self, sector: u64) {
         let from = (sector * SECTOR_BYTES) as usize;
-        let to = (from + SECTOR_BYTES as usize).min(self.now.len());
-        self.durable[from..to].copy_from_slice(&self.now[from..to]);
+        let to = (from + SECTOR_BYTES as usize).min(self.cached.len());
+        self.durable[from..to].copy_from_slice(&self.cached[from..to]);
     }
 }
 
-/// A change of the folder that is not durable yet.
+/// A directory change that is not durable yet.
 #[derive(Clone, Debug)]
 enum NameChange {
     Create(String, u64),
@@ -59,7 +60,7 @@ enum NameChange {
 
 type Names = BTreeMap<String, u64>;
 
-/// A folder in memory; a clone is an older copy of the disk.
+/// An in-memory [`Disk`] with fault injection. A clone is a snapshot of the disk.
 #[derive(Clone, Debug, Default)]
 pub struct SimDisk {
     files: BTreeMap<u64, SimFile>,
@@ -70,14 +71,14 @@ pub struct SimDisk {
     capacity: Option<u64>,
     fault: Cell<Option<Fault>>,
     hung: bool,
-    /// Writes that were done, for tests that count them.
+    /// Number of successful writes, for tests.
     pub writes: u64,
-    /// Syncs of files that were done, for tests that count them.
+    /// Number of successful file syncs, for tests.
     pub syncs: u64,
 }
 
 impl SimDisk {
-    /// Bytes that all files together may have.
+    /// Limits the total size of all files, in bytes; `None` removes the limit.
     pub const fn set_capacity(&mut self, bytes: Option<u64>) {
         self.capacity = bytes;
     }
@@ -87,25 +88,25 @@ impl SimDisk {
         self.fault.set(Some(fault));
     }
 
-    /// Takes back a fault that did not strike.
+    /// Disarms a fault that has not fired.
     pub fn disarm(&mut self) {
         self.fault.set(None);
     }
 
-    /// The disk hangs, or goes on. Calls cannot wait in here: whoever plays the log's thread asks
-    /// [`SimDisk::is_hung`] first, and lets it stand still (FAULTS 15).
+    /// Marks the disk as hung or as responsive. Calls never block here: the code that simulates the
+    /// log thread must check [`SimDisk::is_hung`] and stall that thread itself.
     pub const fn set_hung(&mut self, hung: bool) {
         self.hung = hung;
     }
 
-    /// Whether the disk hangs.
+    /// Returns true if the disk is marked as hung.
     #[must_use]
     pub const fn is_hung(&self) -> bool {
         self.hung
     }
 
-    /// Power is lost. Of each sector that was not synced, `keeps` decides whether it made it; of the changes of
-    /// names, which a journal keeps in order, up to which one.
+    /// Simulates a power cut. `keeps` decides for each unsynced sector whether it survives.
+    /// Directory changes survive in order, as in a journal, until `keeps` first returns false.
     pub fn crash(&mut self, mut keeps: impl FnMut() -> bool) {
         for change in std::mem::take(&mut self.changes) {
             if !keeps() {
@@ -119,18 +120,18 @@ impl SimDisk {
         self.files.retain(|id, _| named.contains(id));
         for file in self.files.values_mut() {
             file.dirty.clear();
-            file.now.clone_from(&file.durable);
+            file.cached.clone_from(&file.durable);
         }
         self.fault.set(None);
         self.hung = false;
     }
 
-    /// The system writes some of what is dirty by itself, in no order.
+    /// Simulates kernel writeback: the dirty sectors for which `keeps` returns true become durable.
     pub fn write_back(&mut self, mut keeps: impl FnMut() -> bool) {
         for file in self.files.values_mut() {
             for sector in std::mem::take(&mut file.dirty) {
                 if keeps() {
-                    file.keep(sector);
+                    file.persist(sector);
                 } else {
                     file.dirty.insert(sector);
                 }
@@ -138,25 +139,25 @@ impl SimDisk {
         }
     }
 
-    /// Flips one bit of a file, on the disk and in the cache.
+    /// Flips one bit of a file, both on the disk and in the cache.
     pub fn flip(&mut self, file: &str, at: u64, bit: u8) {
-        self.damage(file, at, 1, |byte| *byte ^= 1 << (bit % 8));
+        self.corrupt(file, at, 1, |byte| *byte ^= 1 << (bit % 8));
     }
 
-    /// Makes a stretch of a file zeros, on the disk and in the cache, as a sector that was given up.
+    /// Zeroes a range of a file, both on the disk and in the cache, like a remapped bad sector.
     pub fn wipe(&mut self, file: &str, at: u64, len: u64) {
-        self.damage(file, at, len, |byte| *byte = 0);
+        self.corrupt(file, at, len, |byte| *byte = 0);
     }
 
-    fn damage(&mut self, file: &str, at: u64, len: u64, mut harm: impl FnMut(&mut u8)) {
+    fn corrupt(&mut self, file: &str, at: u64, len: u64, mut mutate: impl FnMut(&mut u8)) {
         let Some(found) = self.names.get(file).and_then(|id| self.files.get_mut(id)) else {
             return;
         };
-        for bytes in [&mut found.now, &mut found.durable] {
+        for bytes in [&mut found.cached, &mut found.durable] {
             let end = bytes.len();
             let from = (at as usize).min(end);
             let to = (at.saturating_add(len) as usize).min(end);
-            bytes[from..to].iter_mut().for_each(&mut harm);
+            bytes[from..to].iter_mut().for_each(&mut mutate);
         }
     }
 
@@ -179,12 +180,12 @@ impl SimDisk {
         self.changes.push(change);
     }
 
-    fn strikes(&self, fault: Fault) -> bool {
-        let now = self.fault.get() == Some(fault);
-        if now {
+    fn take_fault(&self, fault: Fault) -> bool {
+        let cached = self.fault.get() == Some(fault);
+        if cached {
             self.fault.set(None);
         }
-        now
+        cached
     }
 }
 
@@ -216,7 +217,7 @@ const EIO: &str = "input/output error";
 
 impl Disk for SimDisk {
     fn list(&self) -> Result<Vec<(String, u64)>, DiskError> {
-        let length = |id| self.files.get(id).map_or(0, |f| f.now.len() as u64);
+        let length = |id| self.files.get(id).map_or(0, |f| f.cached.len() as u64);
         Ok(self
             .names
             .iter()
@@ -230,7 +231,7 @@ impl Disk for SimDisk {
             .iter()
             .filter(|(name, _)| *name != file)
             .filter_map(|(_, id)| self.files.get(id))
-            .map(|f| f.now.len() as u64)
+            .map(|f| f.cached.len() as u64)
             .sum();
         if self.capacity.is_some_and(|capacity| used + len > capacity) {
             return Err(DiskError::Full {
@@ -240,7 +241,7 @@ impl Disk for SimDisk {
         }
         let zeros = vec![0; len as usize];
         let made = SimFile {
-            now: zeros.clone(),
+            cached: zeros.clone(),
             durable: zeros,
             dirty: BTreeSet::new(),
         };
@@ -251,21 +252,25 @@ impl Disk for SimDisk {
     }
 
     fn read_at(&self, file: &str, at: u64, buf: &mut [u8]) -> Result<(), DiskError> {
-        if self.strikes(Fault::Read) {
+        if self.take_fault(Fault::Read) {
             return Err(failed("read", file, EIO));
         }
         let found = self.file("read", file)?;
         let from = at as usize;
-        let bytes = found.now.get(from..from.saturating_add(buf.len()));
-        buf.copy_from_slice(bytes.ok_or_else(|| failed("read", file, "beyond its end"))?);
+        let bytes = found.cached.get(from..from.saturating_add(buf.len()));
+        buf.copy_from_slice(
+            bytes.ok_or_else(|| {
+                failed("read", file, "the range extends past the end of the file")
+            })?,
+        );
         Ok(())
     }
 
     fn write_at(&mut self, file: &str, at: u64, bytes: &[u8]) -> Result<(), DiskError> {
-        if self.strikes(Fault::LostWrite) {
+        if self.take_fault(Fault::LostWrite) {
             return Ok(());
         }
-        let fails = self.strikes(Fault::Write);
+        let fails = self.take_fault(Fault::Write);
         let done = if fails {
             &bytes[..bytes.len() / 2]
         } else {
@@ -280,8 +285,12 @@ impl Disk for SimDisk {
         };
         let found = self.file_mut("write", file)?;
         let from = at as usize;
-        let Some(target) = found.now.get_mut(from..from.saturating_add(done.len())) else {
-            return Err(failed("write", file, "beyond its end"));
+        let Some(target) = found.cached.get_mut(from..from.saturating_add(done.len())) else {
+            return Err(failed(
+                "write",
+                file,
+                "the range extends past the end of the file",
+            ));
         };
         target.copy_from_slice(done);
         if let Some(last) = (at + done.len() as u64).checked_sub(1)
@@ -297,14 +306,14 @@ impl Disk for SimDisk {
     }
 
     fn sync(&mut self, file: &str) -> Result<(), DiskError> {
-        let fails = self.strikes(Fault::Sync);
+        let fails = self.take_fault(Fault::Sync);
         let found = self.file_mut("sync", file)?;
         let dirty = std::mem::take(&mut found.dirty);
         if fails {
             return Err(failed("sync", file, EIO));
         }
         for sector in dirty {
-            found.keep(sector);
+            found.persist(sector);
         }
         self.syncs += 1;
         Ok(())

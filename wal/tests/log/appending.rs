@@ -1,4 +1,4 @@
-//! What is accepted, how it is written, and how it is read.
+//! Validation of entries, appends and reads.
 
 use catena_proto::ids::{LogGeneration, Seq};
 use catena_wal::{Fault, Log, LogError, LogOptions, ReadError, SimDisk};
@@ -6,7 +6,7 @@ use catena_wal::{Fault, Log, LogError, LogOptions, ReadError, SimDisk};
 use crate::fixtures::{A, B, OPTIONS, SEGMENT, cut, group, meta, open, origin, put, read, reset};
 
 #[test]
-fn cuts_and_resets_are_honoured_by_reads_and_recovery() {
+fn reads_and_recovery_apply_truncations_and_resets() {
     let (mut log, _) = open(SimDisk::default());
     put(
         &mut log,
@@ -31,7 +31,7 @@ fn cuts_and_resets_are_honoured_by_reads_and_recovery() {
 }
 
 #[test]
-fn a_generation_never_goes_back() {
+fn a_generation_never_decreases() {
     let (mut log, _) = open(SimDisk::default());
     put(
         &mut log,
@@ -51,7 +51,7 @@ fn an_entry_that_does_not_follow_is_refused_and_nothing_is_written() {
     assert!(matches!(too_large, Err(LogError::Entry { .. })));
     let backwards = log.append(&[group(A, 1, 0, 1, 10)]);
     assert!(matches!(backwards, Err(LogError::Entry { .. })));
-    assert_eq!(log.range(A), None, "nothing was ever said of it");
+    assert_eq!(log.range(A), None, "the shard is still unknown");
     log.append(&[group(A, 1, 1, 2, 10)]).expect("appended");
     assert_eq!(read(&log, A), [(1, 1, 2)]);
 }
@@ -69,7 +69,7 @@ fn a_batch_is_one_write_and_one_sync_for_all_shards() {
 }
 
 #[test]
-fn reads_are_bounded_and_start_where_they_are_asked_to() {
+fn reads_are_bounded_and_start_at_the_requested_seq() {
     let (mut log, _) = open(SimDisk::default());
     for i in 0..20 {
         put(&mut log, &[group(A, 3 * i + 1, 3 * i + 3, i as u8, 900)]);
@@ -85,7 +85,7 @@ fn reads_are_bounded_and_start_where_they_are_asked_to() {
 }
 
 #[test]
-fn a_failed_write_or_sync_breaks_the_log_for_good() {
+fn a_failed_write_or_sync_breaks_the_log_permanently() {
     for fault in [Fault::Sync, Fault::Write] {
         let (mut log, _) = open(SimDisk::default());
         put(&mut log, &[group(A, 1, 1, 1, 10)]);
@@ -103,8 +103,8 @@ fn a_failed_write_or_sync_breaks_the_log_for_good() {
             Err(LogError::AlreadyBroken)
         ));
         assert_eq!(log.read(A, Seq::ZERO, 1), Err(ReadError::Broken));
-        assert_eq!(log.disk_mut().syncs, syncs, "a sync is never tried again");
-        // What was synced before is there after the restart.
+        assert_eq!(log.disk_mut().syncs, syncs, "fsync is never retried");
+        // Data synced earlier survives the restart.
         let mut disk = log.into_disk();
         disk.crash(|| false);
         assert_eq!(read(&open(disk).0, A), [(1, 1, 1)]);
@@ -112,22 +112,26 @@ fn a_failed_write_or_sync_breaks_the_log_for_good() {
 }
 
 #[test]
-fn what_a_start_finds_in_the_page_cache_after_a_failed_sync_is_durable_all_the_same() {
+fn recovery_persists_records_left_in_the_page_cache_by_a_failed_sync() {
     let (mut log, _) = open(SimDisk::default());
     put(&mut log, &[group(A, 1, 1, 1, 10)]);
     log.disk_mut().inject(Fault::Sync);
     log.append(&[group(A, 2, 2, 1, 600)]).expect("appended");
-    log.sync().expect_err("it fails");
-    // The process ends; the system keeps pages that it holds for clean.
+    log.sync().expect_err("the fsync fails");
+    // The process restarts; the kernel keeps the pages and considers them clean.
     let (log, _) = open(log.into_disk());
     let found = read(&log, A);
     let mut disk = log.into_disk();
     disk.crash(|| false);
-    assert_eq!(read(&open(disk).0, A), found, "it was called durable");
+    assert_eq!(
+        read(&open(disk).0, A),
+        found,
+        "recovered records must be durable"
+    );
 }
 
 #[test]
-fn a_read_that_fails_is_said_and_breaks_nothing() {
+fn a_failed_read_is_reported_and_does_not_break_the_log() {
     let (mut log, _) = open(SimDisk::default());
     put(&mut log, &[group(A, 1, 1, 1, 10)]);
     log.disk_mut().inject(Fault::Read);

@@ -1,4 +1,4 @@
-//! Damage in what was durable: it is said, it is blamed on the right shards, and it stays said.
+//! Corruption of durable data is reported, attributed to the right shards, and remembered.
 
 use catena_proto::ids::{LogGeneration, Seq};
 use catena_wal::{Fault, SimDisk, Tail};
@@ -9,7 +9,7 @@ use crate::fixtures::{
 };
 
 #[test]
-fn damaged_records_are_not_cut_off_and_name_their_shard() {
+fn corrupt_records_are_attributed_to_their_shard_and_not_truncated() {
     let (mut log, _) = open(SimDisk::default());
     for i in 1..=3 {
         put(&mut log, &[group(A, i, i, 1, 100), group(B, i, i, 2, 100)]);
@@ -24,14 +24,14 @@ fn damaged_records_are_not_cut_off_and_name_their_shard() {
     assert_eq!(
         recovered.shards[&A].end,
         Seq::new(1),
-        "what is readable ends before the damage"
+        "the readable log ends before the corruption"
     );
     assert_eq!(recovered.shards[&B].damage, None);
     assert_eq!(read(&log, B).len(), 3);
 }
 
 #[test]
-fn an_unreadable_header_puts_in_doubt_whoever_cannot_be_proven_whole() {
+fn a_corrupt_header_affects_every_shard_not_proven_intact() {
     let (mut log, _) = open(SimDisk::default());
     put(
         &mut log,
@@ -54,9 +54,10 @@ fn an_unreadable_header_puts_in_doubt_whoever_cannot_be_proven_whole() {
     assert_eq!(recovered.shards[&A].end, Seq::new(1));
     assert_eq!(
         recovered.shards[&B].damage, None,
-        "its next frame has the next number: nothing of it was in the hole"
+        "B's frame numbers have no gap, so none of its frames were in the hole"
     );
-    // The replica repairs: it cuts, and writes its metadata anew. Then the hole matters no more.
+    // The replica repairs itself: it truncates and rewrites its metadata. Only then is the hole
+    // cleared.
     put(&mut log, &[cut(A, 1, 1)]);
     let (mut log, recovered) = open(log.into_disk());
     assert!(
@@ -70,21 +71,24 @@ fn an_unreadable_header_puts_in_doubt_whoever_cannot_be_proven_whole() {
 }
 
 #[test]
-fn a_lost_cut_is_damage_although_the_records_behind_it_continue() {
+fn a_lost_truncation_is_corruption_even_if_seqs_are_contiguous() {
     let (mut log, _) = open(SimDisk::default());
     put(&mut log, &[group(A, 1, 10, 1, 100), group(B, 1, 1, 9, 10)]);
     let at = offset(&log);
     put(&mut log, &[cut(A, 5, 1), group(A, 6, 10, 2, 100)]);
-    let behind = offset(&log);
+    let hole_end = offset(&log);
     put(&mut log, &[group(A, 11, 11, 3, 100), group(B, 2, 2, 9, 10)]);
     let mut disk = log.into_disk();
     let file = newest(&disk);
-    disk.wipe(&file, at, behind - at);
+    disk.wipe(&file, at, hole_end - at);
     let (mut log, recovered) = open(disk);
     assert!(recovered.shards[&A].damage.is_some());
     assert_eq!(recovered.shards[&B].damage, None);
-    assert!(read(&log, A).iter().all(|g| g.2 == 1), "nothing is mixed");
-    // Whatever the replica does next, a later start reads what this one did.
+    assert!(
+        read(&log, A).iter().all(|g| g.2 == 1),
+        "only records from before the hole are returned"
+    );
+    // Whatever the replica appends next, a later recovery reaches the same result.
     put(
         &mut log,
         &[cut(A, 3, 2), meta(A, "u"), group(A, 4, 4, 7, 10)],
@@ -96,19 +100,19 @@ fn a_lost_cut_is_damage_although_the_records_behind_it_continue() {
 }
 
 #[test]
-fn a_cut_from_before_the_damage_was_known_does_not_make_it_good() {
+fn a_truncation_written_before_detection_does_not_clear_corruption() {
     let (mut log, _) = open(SimDisk::default());
     put(&mut log, &[group(A, 1, 10, 1, 100)]);
     let at = offset(&log);
     put(&mut log, &[cut(A, 5, 1), group(A, 6, 10, 2, 100)]);
-    let behind = offset(&log);
+    let hole_end = offset(&log);
     put(
         &mut log,
         &[cut(A, 8, 2), meta(A, "m"), group(A, 9, 9, 3, 100)],
     );
     let mut disk = log.into_disk();
     let file = newest(&disk);
-    disk.wipe(&file, at, behind - at);
+    disk.wipe(&file, at, hole_end - at);
     let (log, recovered) = open(disk);
     assert!(recovered.shards[&A].damage.is_some());
     assert!(read(&log, A).iter().all(|g| g.2 == 1));
@@ -116,7 +120,7 @@ fn a_cut_from_before_the_damage_was_known_does_not_make_it_good() {
 }
 
 #[test]
-fn a_reset_behind_damage_makes_the_records_good_and_metadata_itself() {
+fn a_later_reset_and_metadata_clear_corruption() {
     let (mut log, _) = open(SimDisk::default());
     put(&mut log, &[group(A, 1, 1, 1, 100), group(A, 2, 2, 1, 100)]);
     put(
@@ -132,7 +136,7 @@ fn a_reset_behind_damage_makes_the_records_good_and_metadata_itself() {
 }
 
 #[test]
-fn damaged_metadata_is_damage_and_leaves_the_records() {
+fn corrupt_metadata_is_reported_and_keeps_the_records() {
     let (mut log, _) = open(SimDisk::default());
     put(&mut log, &[meta(A, "old"), group(A, 1, 1, 1, 100)]);
     let at = offset(&log);
@@ -148,7 +152,7 @@ fn damaged_metadata_is_damage_and_leaves_the_records() {
 }
 
 #[test]
-fn a_damaged_segment_header_loses_nothing_and_is_mended() {
+fn a_corrupt_segment_header_is_repaired_without_loss() {
     for (number, byte) in [(1, 3), (2, 9), (3, 20)] {
         let (mut log, _) = open(SimDisk::default());
         for i in 1..=20 {
@@ -167,7 +171,7 @@ fn a_damaged_segment_header_loses_nothing_and_is_mended() {
 }
 
 #[test]
-fn a_missing_segment_is_damage() {
+fn a_missing_segment_is_corruption() {
     let (mut log, _) = open(SimDisk::default());
     for i in 1..=20 {
         put(&mut log, &[group(A, i, i, 1, 900)]);
@@ -181,7 +185,7 @@ fn a_missing_segment_is_damage() {
 }
 
 #[test]
-fn a_flipped_bit_in_the_last_synced_batch_is_damage_and_no_torn_end() {
+fn a_bit_flip_in_the_last_synced_batch_is_corruption_not_a_torn_tail() {
     let (mut log, _) = open(SimDisk::default());
     put(&mut log, &[group(A, 1, 1, 1, 100)]);
     let at = offset(&log);
@@ -195,7 +199,7 @@ fn a_flipped_bit_in_the_last_synced_batch_is_damage_and_no_torn_end() {
         let found = &recovered.shards[&A];
         assert!(found.damage.is_some(), "byte {}: {found:?}", byte - at);
         assert_eq!((found.end, recovered.tail), (Seq::new(1), Tail::Clean));
-        // It goes on from there.
+        // The log stays usable.
         put(&mut log, &[cut(A, 1, 1), meta(A, "unsynced")]);
         put(&mut log, &[group(A, 2, 2, 3, 10)]);
         let (log, recovered) = open(log.into_disk());
@@ -205,7 +209,7 @@ fn a_flipped_bit_in_the_last_synced_batch_is_damage_and_no_torn_end() {
 }
 
 #[test]
-fn a_lost_sector_of_the_last_batch_is_told_from_a_torn_end_once_that_is_said() {
+fn a_mark_distinguishes_a_lost_sector_from_a_torn_tail() {
     let (mut log, _) = open(SimDisk::default());
     put(&mut log, &[group(A, 1, 1, 1, 100)]);
     let at = offset(&log);
@@ -221,14 +225,14 @@ fn a_lost_sector_of_the_last_batch_is_told_from_a_torn_end_once_that_is_said() {
     let disk = log.into_disk();
     let file = newest(&disk);
     let lose = |disk: &mut SimDisk| disk.wipe(&file, (at + HEADER).next_multiple_of(512), 512);
-    for (mut disk, told) in [(unmarked, false), (disk.clone(), true)] {
+    for (mut disk, is_reported) in [(unmarked, false), (disk.clone(), true)] {
         lose(&mut disk);
         let (_, recovered) = open(disk);
         assert_eq!(recovered.shards[&A].end, Seq::new(1));
-        assert_eq!(recovered.shards[&A].damage.is_some(), told);
-        assert_eq!(recovered.tail == Tail::Clean, told);
+        assert_eq!(recovered.shards[&A].damage.is_some(), is_reported);
+        assert_eq!(recovered.tail == Tail::Clean, is_reported);
     }
-    // A start says so as well.
+    // Recovery also writes a mark.
     let (log, _) = open(disk);
     let mut disk = log.into_disk();
     lose(&mut disk);
@@ -236,7 +240,7 @@ fn a_lost_sector_of_the_last_batch_is_told_from_a_torn_end_once_that_is_said() {
 }
 
 #[test]
-fn writes_that_never_happen_or_land_elsewhere_are_damage() {
+fn lost_and_misdirected_writes_are_corruption() {
     for fault in [Fault::LostWrite, Fault::Misplace(-150)] {
         let (mut log, _) = open(SimDisk::default());
         put(&mut log, &[group(B, 1, 1, 1, 100), group(A, 1, 1, 1, 100)]);
@@ -247,13 +251,13 @@ fn writes_that_never_happen_or_land_elsewhere_are_damage() {
         let (log, recovered) = open(log.into_disk());
         assert!(recovered.shards[&A].damage.is_some(), "{fault:?}");
         assert_eq!(recovered.shards[&B].damage, None, "{fault:?}");
-        let held = read(&log, A);
-        assert!(held.len() < 3 && held.iter().all(|g| g.0 == u64::from(g.2)));
+        let records = read(&log, A);
+        assert!(records.len() < 3 && records.iter().all(|g| g.0 == u64::from(g.2)));
     }
 }
 
 #[test]
-fn damage_stays_said_when_its_segment_is_trimmed() {
+fn corruption_is_still_reported_after_its_segment_is_trimmed() {
     let (mut log, _) = open(SimDisk::default());
     put(
         &mut log,
@@ -283,7 +287,7 @@ fn damage_stays_said_when_its_segment_is_trimmed() {
 }
 
 #[test]
-fn damage_that_appears_while_it_runs_is_found_by_the_read() {
+fn a_read_detects_corruption_that_appears_after_open() {
     let (mut log, _) = open(SimDisk::default());
     for i in 1..=3 {
         put(&mut log, &[group(A, i, i, 1, 100)]);
@@ -295,11 +299,14 @@ fn damage_that_appears_while_it_runs_is_found_by_the_read() {
         matches!(found, Err(catena_wal::ReadError::Damaged { at, .. }) if at == Seq::new(2)),
         "{found:?}"
     );
-    assert_eq!(log.read(A, Seq::ZERO, 1).expect("the whole part").len(), 1);
+    assert_eq!(
+        log.read(A, Seq::ZERO, 1).expect("the intact prefix").len(),
+        1
+    );
 }
 
 #[test]
-fn rubbish_in_the_folder_never_panics() {
+fn garbage_in_segments_never_panics() {
     for seed in 1..40_u64 {
         let (mut log, _) = open(SimDisk::default());
         for i in 1..=20 {
@@ -318,7 +325,7 @@ fn rubbish_in_the_folder_never_panics() {
 }
 
 #[test]
-fn a_shard_that_was_proven_whole_stays_whole_when_the_proof_is_trimmed() {
+fn a_shard_proven_intact_stays_intact_when_the_proof_is_trimmed() {
     let (mut log, _) = open(SimDisk::default());
     put(&mut log, &[group(B, 1, 1, 1, 100), group(A, 1, 1, 1, 100)]);
     for i in 2..=9 {
@@ -340,7 +347,7 @@ fn a_shard_that_was_proven_whole_stays_whole_when_the_proof_is_trimmed() {
     log.trim(|shard| Seq::new(if shard == A { 9 } else { 1 }))
         .expect("trimmed");
     let left = segments(log.disk_mut());
-    assert_eq!(left[0], file, "only what proved it went");
+    assert_eq!(left[0], file, "only the segment with the proof was trimmed");
     let (log, recovered) = open(log.into_disk());
     assert!(recovered.shards.values().all(|s| s.damage.is_none()));
     assert_eq!(read(&log, B), [(2, 2, 2)]);
@@ -348,7 +355,7 @@ fn a_shard_that_was_proven_whole_stays_whole_when_the_proof_is_trimmed() {
 }
 
 #[test]
-fn what_was_found_void_stays_void_when_the_proof_is_trimmed() {
+fn discarded_records_stay_discarded_when_the_proof_is_trimmed() {
     let (mut log, _) = open(SimDisk::default());
     put(&mut log, &[meta(A, "m"), group(A, 1, 5, 1, 100)]);
     for i in 1..=7 {
@@ -356,7 +363,8 @@ fn what_was_found_void_stays_void_when_the_proof_is_trimmed() {
     }
     let (file, at) = (newest(log.disk_mut()), offset(&log));
     put(&mut log, &[cut(A, 2, 1)]);
-    // In the next segment; without the cut it would look like a continuation of what was trimmed.
+    // This lands in the next segment. Without the truncation it would seem to continue the trimmed
+    // records.
     put(&mut log, &[group(A, 3, 5, 2, 900)]);
     let mut disk = log.into_disk();
     assert_eq!(segments(&disk).len(), 2);
@@ -371,7 +379,10 @@ fn what_was_found_void_stays_void_when_the_proof_is_trimmed() {
     log.trim(|shard| Seq::new(if shard == A { 5 } else { 7 }))
         .expect("trimmed");
     let left = segments(log.disk_mut());
-    assert_eq!(left[0], "segment-0000000002", "only the proof went");
+    assert_eq!(
+        left[0], "segment-0000000002",
+        "only the segment with the proof was trimmed"
+    );
     let range = log.range(A);
     let (log, recovered) = open(log.into_disk());
     assert_eq!(recovered.shards[&A].damage, None);
@@ -380,7 +391,7 @@ fn what_was_found_void_stays_void_when_the_proof_is_trimmed() {
 }
 
 #[test]
-fn rubbish_behind_the_last_frame_is_no_damage() {
+fn garbage_after_the_last_frame_is_not_corruption() {
     let (mut log, _) = open(SimDisk::default());
     put(&mut log, &[group(A, 1, 1, 1, 100)]);
     let at = offset(&log);

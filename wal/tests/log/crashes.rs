@@ -1,12 +1,13 @@
-//! Power cuts: what was synced comes back, what was not may, a torn end is cut.
+//! Power cuts: synced data survives, unsynced data may, and a torn tail is truncated.
 
 use catena_proto::ids::Seq;
+use catena_proto::rng::Rng;
 use catena_wal::{SimDisk, Tail};
 
-use crate::fixtures::{A, B, Dice, group, meta, open, put, read, segments};
+use crate::fixtures::{A, B, group, meta, open, put, read, segments};
 
 #[test]
-fn what_was_synced_comes_back_after_a_crash_and_the_rest_does_not() {
+fn a_crash_keeps_synced_entries_and_drops_unsynced_ones() {
     let (mut log, _) = open(SimDisk::default());
     put(
         &mut log,
@@ -23,10 +24,10 @@ fn what_was_synced_comes_back_after_a_crash_and_the_rest_does_not() {
 }
 
 #[test]
-fn a_torn_batch_with_a_hole_in_it_is_cut_and_is_no_damage() {
+fn a_torn_batch_with_a_gap_is_truncated_and_is_not_corruption() {
     let (mut log, _) = open(SimDisk::default());
     put(&mut log, &[group(A, 1, 1, 1, 10)]);
-    // Two frames of one unsynced batch; the first one's sectors are lost, the second one's are not.
+    // Two frames of one unsynced batch: the first loses its sectors, the second does not.
     log.append(&[group(A, 2, 2, 2, 1500), group(B, 1, 1, 3, 600)])
         .expect("appended");
     let mut disk = log.into_disk();
@@ -43,7 +44,7 @@ fn a_torn_batch_with_a_hole_in_it_is_cut_and_is_no_damage() {
     );
     assert!(recovered.shards.values().all(|s| s.damage.is_none()));
     assert_eq!(read(&log, A), [(1, 1, 1)]);
-    // What was left behind the cut never comes back, whatever is written in front of it.
+    // Data beyond the truncation never reappears, whatever is written before it.
     put(&mut log, &[group(A, 2, 2, 4, 1500)]);
     let (log, recovered) = open(log.into_disk());
     assert_eq!(recovered.tail, Tail::Clean);
@@ -52,17 +53,17 @@ fn a_torn_batch_with_a_hole_in_it_is_cut_and_is_no_damage() {
 }
 
 #[test]
-fn a_torn_batch_that_reaches_into_the_next_segment_is_cut_in_the_first() {
+fn a_torn_batch_that_spans_segments_is_truncated_in_the_first() {
     let (mut log, _) = open(SimDisk::default());
     put(&mut log, &[group(A, 1, 1, 1, 10)]);
     let batch: Vec<_> = (2..=20).map(|i| group(A, i, i, 2, 900)).collect();
     log.append(&batch).expect("appended");
     let mut disk = log.into_disk();
-    // Names are durable; of the first segment nothing more is, of the later ones everything.
-    let mut asked = 0;
+    // The names survive, the first segment loses its unsynced data, and later segments keep theirs.
+    let mut calls = 0;
     disk.crash(|| {
-        asked += 1;
-        asked > 16
+        calls += 1;
+        calls > 16
     });
     assert_eq!(segments(&disk).len(), 3);
     let (mut log, recovered) = open(disk);
@@ -77,14 +78,14 @@ fn a_torn_batch_that_reaches_into_the_next_segment_is_cut_in_the_first() {
 }
 
 #[test]
-fn a_segment_whose_name_was_lost_is_made_again() {
+fn a_segment_whose_name_was_lost_is_recreated() {
     let (mut log, _) = open(SimDisk::default());
     for i in 1..=7 {
         put(&mut log, &[group(A, i, i, 1, 900)]);
     }
     let one = log.disk_mut().clone();
     put(&mut log, &[group(A, 8, 8, 1, 900)]);
-    // As if the name of the new segment had not reached the disk: only the first one is there, with its `End`.
+    // Simulate the loss of the new segment's name: only the first segment remains, with its `End`.
     let mut disk = log.into_disk();
     assert_eq!((segments(&one).len(), segments(&disk).len()), (1, 2));
     catena_wal::Disk::remove(&mut disk, "segment-0000000002").expect("removed");
@@ -99,7 +100,7 @@ fn a_segment_whose_name_was_lost_is_made_again() {
 }
 
 #[test]
-fn everything_found_is_durable_before_it_is_announced() {
+fn everything_recovered_is_durable_when_open_returns() {
     for seed in 0..50 {
         let (mut log, _) = open(SimDisk::default());
         put(&mut log, &[group(A, 1, 1, 1, 600)]);
@@ -107,13 +108,13 @@ fn everything_found_is_durable_before_it_is_announced() {
             log.append(&[group(A, i, i, 1, 600)]).expect("appended");
         }
         let mut disk = log.into_disk();
-        // The process dies, the system lives: the page cache holds it all, the disk some of it.
-        let mut dice = Dice::new(seed);
-        disk.write_back(|| dice.coin());
+        // The process dies, but not the machine: all data is in the page cache, some of it on disk.
+        let mut rng = Rng::new(seed);
+        disk.write_back(|| rng.one_in(2));
         let (log, recovered) = open(disk);
         assert_eq!(recovered.shards[&A].end, Seq::new(6));
         let mut disk = log.into_disk();
-        disk.crash(|| dice.coin());
+        disk.crash(|| rng.one_in(2));
         let (log, recovered) = open(disk);
         assert_eq!(recovered.shards[&A].damage, None);
         assert_eq!(read(&log, A).len(), 6);
@@ -121,13 +122,13 @@ fn everything_found_is_durable_before_it_is_announced() {
 }
 
 #[test]
-fn starting_again_and_again_after_crashes_loses_nothing() {
+fn repeated_crashes_and_recoveries_lose_nothing() {
     let (mut log, _) = open(SimDisk::default());
     put(&mut log, &[group(A, 1, 1, 1, 600), meta(A, "m")]);
-    let mut dice = Dice::new(5);
+    let mut rng = Rng::new(5);
     for _ in 0..200 {
         let mut disk = log.into_disk();
-        disk.crash(|| dice.coin());
+        disk.crash(|| rng.one_in(2));
         let (reopened, recovered) = open(disk);
         assert_eq!(recovered.shards[&A].damage, None);
         assert_eq!(recovered.shards[&A].meta.as_deref(), Some(&b"m"[..]));

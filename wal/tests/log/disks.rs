@@ -1,4 +1,4 @@
-//! The two disks: the faulty one fails as it says, the real one keeps what was synced.
+//! The two disks: `SimDisk` fails as documented, and `RealDisk` keeps synced data.
 
 use catena_proto::ids::Seq;
 use catena_wal::{Disk, DiskError, Fault, Log, RealDisk, SimDisk, Tail, make_spare};
@@ -19,10 +19,10 @@ fn a_crash_tears_unsynced_writes_at_sectors_and_keeps_synced_ones() {
     disk.write_at("f", 0, &[1; 512]).expect("written");
     disk.sync("f").expect("synced");
     disk.write_at("f", 0, &[2; 2048]).expect("written");
-    let mut turn = false;
+    let mut keep = false;
     disk.crash(|| {
-        turn = !turn;
-        turn
+        keep = !keep;
+        keep
     });
     let found = bytes(&disk, "f", 2048);
     let sectors: Vec<u8> = found.chunks(512).map(|s| s[0]).collect();
@@ -37,24 +37,24 @@ fn a_failed_sync_leaves_the_cache_clean_and_the_disk_old() {
     disk.write_at("f", 0, &[7; 512]).expect("written");
     disk.inject(Fault::Sync);
     assert!(disk.sync("f").is_err());
-    disk.sync("f").expect("a second try proves nothing");
+    disk.sync("f").expect("a retry succeeds without writing");
     assert_eq!(bytes(&disk, "f", 1), [7]);
     disk.crash(|| true);
     assert_eq!(bytes(&disk, "f", 1), [0]);
 }
 
 #[test]
-fn names_are_durable_with_the_folder_and_in_order() {
+fn directory_changes_become_durable_in_order() {
     let mut disk = SimDisk::default();
     disk.create("a", 512).expect("created");
     disk.sync_folder().expect("synced");
     disk.rename("a", "b").expect("renamed");
     disk.create("c", 512).expect("created");
     let older = disk.clone();
-    let mut asked = 0;
+    let mut calls = 0;
     disk.crash(|| {
-        asked += 1;
-        asked == 1
+        calls += 1;
+        calls == 1
     });
     assert_eq!(disk.list().expect("listed"), [("b".to_owned(), 512)]);
     let mut disk = older;
@@ -63,7 +63,7 @@ fn names_are_durable_with_the_folder_and_in_order() {
 }
 
 #[test]
-fn it_is_full_only_when_a_file_is_made() {
+fn only_file_creation_hits_the_capacity() {
     let mut disk = SimDisk::default();
     disk.set_capacity(Some(1000));
     disk.create("f", 600).expect("created");
@@ -74,7 +74,7 @@ fn it_is_full_only_when_a_file_is_made() {
 }
 
 #[test]
-fn a_hung_disk_says_so_until_it_is_let_go_or_restarted() {
+fn a_crash_clears_the_hung_flag() {
     let mut disk = SimDisk::default();
     disk.set_hung(true);
     assert!(disk.is_hung());
@@ -83,31 +83,31 @@ fn a_hung_disk_says_so_until_it_is_let_go_or_restarted() {
 }
 
 #[test]
-fn a_real_folder_keeps_what_was_synced() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let folder = folder.path().join("deep").join("log");
+fn a_real_directory_keeps_synced_records() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let dir = dir.path().join("deep").join("log");
     for round in 0..3_u64 {
-        let disk = RealDisk::open(&folder).expect("opened");
+        let disk = RealDisk::open(&dir).expect("opened");
         let (mut log, recovered) = Log::open(disk, OPTIONS).expect("opened");
         assert_eq!(recovered.tail, Tail::Clean);
-        let held = recovered.shards.get(&A).map_or(0, |s| s.end.get());
-        assert_eq!(held, round * 20);
+        let end = recovered.shards.get(&A).map_or(0, |s| s.end.get());
+        assert_eq!(end, round * 20);
         for i in 1..=20 {
-            log.append(&[group(A, held + i, held + i, 1, 700)])
+            log.append(&[group(A, end + i, end + i, 1, 700)])
                 .expect("appended");
         }
         log.sync().expect("synced");
         let groups = log.read(A, Seq::ZERO, usize::MAX).expect("read");
-        assert_eq!(groups.len() as u64, held + 20);
+        assert_eq!(groups.len() as u64, end + 20);
         log.trim(|_| Seq::ZERO).expect("ticked");
     }
 }
 
 #[test]
-fn a_real_torn_file_is_cut_and_a_flipped_one_is_damage() {
-    let folder = tempfile::tempdir().expect("a folder");
+fn a_real_torn_file_is_truncated_and_a_flipped_one_is_corrupt() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let make = || {
-        let disk = RealDisk::open(folder.path()).expect("opened");
+        let disk = RealDisk::open(dir.path()).expect("opened");
         Log::open(disk, OPTIONS).expect("opened")
     };
     let (mut log, _) = make();
@@ -116,7 +116,7 @@ fn a_real_torn_file_is_cut_and_a_flipped_one_is_damage() {
         log.sync().expect("synced");
     }
     drop(log);
-    let mut other = RealDisk::open(folder.path()).expect("opened");
+    let mut other = RealDisk::open(dir.path()).expect("opened");
     let mut write = |at, bytes: &[u8]| {
         other
             .write_at("segment-0000000001", at, bytes)
@@ -136,11 +136,11 @@ fn a_real_torn_file_is_cut_and_a_flipped_one_is_damage() {
 }
 
 #[test]
-fn a_spare_made_by_somebody_else_becomes_the_next_segment() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let disk = RealDisk::open(folder.path()).expect("opened");
+fn a_spare_from_another_handle_becomes_the_next_segment() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let disk = RealDisk::open(dir.path()).expect("opened");
     let (mut log, _) = Log::open(disk, OPTIONS).expect("opened");
-    let mut other = RealDisk::open(folder.path()).expect("opened");
+    let mut other = RealDisk::open(dir.path()).expect("opened");
     make_spare(&mut other, "spare.new", SEGMENT).expect("made");
     assert!(log.usage().spare);
     for i in 1..=10 {
@@ -149,27 +149,27 @@ fn a_spare_made_by_somebody_else_becomes_the_next_segment() {
     log.sync().expect("synced");
     assert!(!log.usage().spare);
     make_spare(&mut other, "spare.new", SEGMENT).expect("made");
-    // A half-made one is tidied away by the next start.
+    // The next recovery removes a partial spare.
     other.create("spare.new", 100).expect("created");
     drop(log);
     let (log, recovered) = Log::open(other, OPTIONS).expect("opened");
     assert_eq!(recovered.shards[&A].end, Seq::new(10));
     assert!(log.usage().spare);
-    let left = RealDisk::open(folder.path()).expect("opened");
+    let left = RealDisk::open(dir.path()).expect("opened");
     let names = left.list().expect("listed");
     assert!(names.iter().all(|(name, _)| name != "spare.new"));
 }
 
 #[test]
-fn appends_to_a_real_file_keep_what_lies_before_them() {
-    // The second length is no multiple of a block: that file is written through the page cache.
+fn appends_to_a_real_file_preserve_earlier_bytes() {
+    // The second length is not a multiple of the block size, so that file uses the page cache.
     for len in [3 << 20, (3 << 20) + 1] {
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        let mut disk = RealDisk::open(folder.path()).expect("opened");
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let mut disk = RealDisk::open(dir.path()).expect("opened");
         disk.create("f", len as u64).expect("created");
         let (mut expected, mut end) = (vec![0; len], 0);
         for (no, more) in (1..).zip([1, 4095, 4096, 5000, 7, (2 << 20) + 3, 9, 100]) {
-            // No block looks like its neighbour.
+            // Adjacent blocks get different contents.
             (end..end + more).for_each(|at| expected[at] = no + (at % 241) as u8);
             disk.append_at("f", end as u64, &expected[end..end + more])
                 .expect("appended");

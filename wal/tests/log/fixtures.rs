@@ -1,4 +1,4 @@
-//! What all tests of the log use.
+//! Options, entry builders and accessors shared by the log's tests.
 
 use bytes::Bytes;
 use catena_proto::ids::{Epoch, Incarnation, LogGeneration, Origin, Seq, ShardId};
@@ -12,7 +12,7 @@ pub(crate) const OPTIONS: LogOptions = LogOptions {
 };
 pub(crate) const A: ShardId = ShardId::new(1);
 pub(crate) const B: ShardId = ShardId::new(2);
-/// Bytes before the first frame, and of a frame's header.
+/// Sizes of the segment header and of a frame header.
 pub(crate) const FIRST: u64 = 64;
 pub(crate) const HEADER: u64 = 88;
 
@@ -56,7 +56,7 @@ pub(crate) fn reset(shard: ShardId, base: u64, generation: u64) -> Entry {
 }
 
 pub(crate) fn open(disk: SimDisk) -> (Log<SimDisk>, Recovered) {
-    Log::open(disk, OPTIONS).expect("it opens")
+    Log::open(disk, OPTIONS).expect("the log opens")
 }
 
 /// Appends and syncs.
@@ -65,7 +65,7 @@ pub(crate) fn put(log: &mut Log<SimDisk>, entries: &[Entry]) {
     log.sync().expect("synced");
 }
 
-/// What is held of a shard: (first, last that is valid, fill).
+/// Returns a shard's groups as (first seq, last valid seq, fill byte).
 pub(crate) fn read(log: &Log<SimDisk>, shard: ShardId) -> Vec<(u64, u64, u8)> {
     let start = log.range(shard).map_or(Seq::ZERO, |(start, _)| start);
     let groups = log.read(shard, start, usize::MAX).expect("readable");
@@ -81,36 +81,20 @@ pub(crate) fn read(log: &Log<SimDisk>, shard: ShardId) -> Vec<(u64, u64, u8)> {
         .collect()
 }
 
-/// The segment files, oldest first.
+/// Returns the segment files, oldest first.
 pub(crate) fn segments(disk: &SimDisk) -> Vec<String> {
     let listed = disk.list().expect("listed");
     let names = listed.into_iter().map(|(name, _)| name);
     names.filter(|name| name.starts_with("segment")).collect()
 }
 
-/// The segment file that is written now.
+/// Returns the active segment's file.
 pub(crate) fn newest(disk: &SimDisk) -> String {
     segments(disk).pop().expect("one")
 }
 
-/// Where a segment's next frame goes.
+/// Returns the offset of the next frame in the active segment.
 pub(crate) fn offset(log: &Log<SimDisk>) -> u64 {
     let limit = u64::from(SEGMENT) - HEADER - u64::from(SEGMENT) / 16;
     limit - log.usage().segment_left_bytes
-}
-
-/// A small generator: a seed gives a sequence.
-pub(crate) struct Dice(u64);
-
-impl Dice {
-    pub(crate) const fn new(seed: u64) -> Self {
-        Self(seed | 1)
-    }
-
-    pub(crate) fn coin(&mut self) -> bool {
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        (self.0 >> 20) & 1 == 0
-    }
 }

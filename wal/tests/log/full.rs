@@ -1,9 +1,10 @@
-//! A full disk: nothing is half done, reads go on, small things still fit, trimming makes room (FAULTS 14).
+//! A full disk: appends are atomic, reads work, small entries still fit, and trimming frees space.
 
 use catena_proto::ids::Seq;
+use catena_proto::rng::Rng;
 use catena_wal::{Disk, Fault, Log, LogError, SimDisk, SpaceLimit};
 
-use crate::fixtures::{A, B, Dice, OPTIONS, SEGMENT, cut, group, meta, open, put, read, segments};
+use crate::fixtures::{A, B, OPTIONS, SEGMENT, cut, group, meta, open, put, read, segments};
 
 fn small_disk(segments: u64) -> SimDisk {
     let mut disk = SimDisk::default();
@@ -11,7 +12,7 @@ fn small_disk(segments: u64) -> SimDisk {
     disk
 }
 
-/// Appends until the disk is full; the first position that was refused.
+/// Appends until the disk is full. Returns the first seq that was refused.
 fn fill(log: &mut Log<SimDisk>) -> u64 {
     let mut next = log.range(A).map_or(1, |(_, end)| end.get() + 1);
     loop {
@@ -24,7 +25,7 @@ fn fill(log: &mut Log<SimDisk>) -> u64 {
 }
 
 #[test]
-fn a_full_disk_is_met_before_anything_is_written_and_reads_go_on() {
+fn a_full_disk_is_detected_before_writing_and_reads_still_work() {
     let (mut log, _) = open(small_disk(2));
     let next = fill(&mut log);
     log.sync().expect("synced");
@@ -32,16 +33,16 @@ fn a_full_disk_is_met_before_anything_is_written_and_reads_go_on() {
     let writes = log.disk_mut().writes;
     assert_eq!(fill(&mut log), next);
     assert_eq!(log.disk_mut().writes, writes);
-    // A restart on the full disk finds everything.
+    // A restart on the full disk recovers everything.
     let (mut log, recovered) = open(log.into_disk());
     assert_eq!(recovered.shards[&A].end, Seq::new(next - 1));
-    // Room again: it goes on where it was.
+    // With space available again, appends resume.
     log.disk_mut().set_capacity(None);
     put(&mut log, &[group(A, next, next, 1, 1000)]);
 }
 
 #[test]
-fn a_batch_that_needs_several_segments_is_written_whole_or_not_at_all() {
+fn a_batch_that_spans_segments_is_written_entirely_or_not_at_all() {
     let (mut log, _) = open(small_disk(3));
     let batch: Vec<_> = (1..=30).map(|i| group(A, i, i, 1, 900)).collect();
     let full = log.append(&batch);
@@ -54,7 +55,7 @@ fn a_batch_that_needs_several_segments_is_written_whole_or_not_at_all() {
 }
 
 #[test]
-fn metadata_and_cuts_still_fit_when_records_do_not() {
+fn metadata_and_truncations_still_fit_when_records_do_not() {
     let (mut log, _) = open(small_disk(1));
     let next = fill(&mut log);
     put(
@@ -70,7 +71,7 @@ fn metadata_and_cuts_still_fit_when_records_do_not() {
 }
 
 #[test]
-fn a_trim_makes_room_on_a_full_disk_below_what_is_to_be_retained() {
+fn a_trim_ignores_the_retention_on_a_full_disk() {
     let (mut log, _) = open(small_disk(3));
     let next = fill(&mut log);
     log.sync().expect("synced");
@@ -87,14 +88,14 @@ fn a_trim_makes_room_on_a_full_disk_below_what_is_to_be_retained() {
 }
 
 #[test]
-fn no_room_for_the_first_segment_is_full_and_not_broken() {
+fn no_space_for_the_first_segment_is_full_and_not_broken() {
     let opened = Log::open(small_disk(0), OPTIONS);
     assert!(matches!(opened, Err(LogError::Full { .. })));
 }
 
 /// Found by the simulation (seed 700419).
 #[test]
-fn a_trim_that_finds_no_room_for_what_it_must_copy_claims_nothing() {
+fn a_trim_without_space_for_its_copies_reports_no_progress() {
     let (mut log, _) = open(small_disk(3));
     let cold: Vec<_> = (1..=3).map(|i| group(B, i, i, 1, 1000)).collect();
     put(&mut log, &cold);
@@ -122,7 +123,7 @@ fn two_segments_are_enough_on_a_disk_that_grants_no_space() {
         log.sync().expect("synced");
         log.trim(|_| Seq::new(next - 1)).expect("trimmed");
         let before = std::mem::replace(&mut next, fill(&mut log));
-        assert!(next > before, "the trim made no room");
+        assert!(next > before, "the trim freed no space");
     }
     log.sync().expect("synced");
     let (_, recovered) = open(log.into_disk());
@@ -142,9 +143,9 @@ fn a_power_cut_while_a_segment_is_reused_loses_nothing() {
         }
         let trimmed = log.trim(|_| Seq::new(next - 1));
         assert_eq!(trimmed.is_err(), fault.is_some(), "seed {seed}");
-        let mut dice = Dice::new(seed * 7919);
+        let mut rng = Rng::new(seed * 7919);
         let mut disk = log.into_disk();
-        disk.crash(|| dice.coin());
+        disk.crash(|| rng.one_in(2));
         let (_, recovered) = open(disk);
         assert_eq!(recovered.shards[&A].end, Seq::new(next - 1), "seed {seed}");
         assert_eq!(recovered.shards[&A].damage, None, "seed {seed}");

@@ -1,4 +1,5 @@
-//! The log over a faulty disk: what was synced survives, what is damaged is said, nothing is made up.
+//! Tests of the log on a faulty disk: synced data survives, corruption is reported, and reads
+//! return only what was written.
 #![allow(missing_docs, reason = "a test")]
 
 mod appending;

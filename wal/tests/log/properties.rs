@@ -1,14 +1,15 @@
-//! Properties over random histories: crashes lose only what was not synced; damage is never silent, never
-//! returned as data, and can be repaired from.
+//! Property tests over random histories. A crash loses only unsynced data. Corruption is never
+//! silent, is never returned as data, and can be repaired.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use catena_proto::ids::{LogGeneration, Seq, ShardId};
+use catena_proto::rng::Rng;
 use catena_wal::{Entry, Fault, Log, Recovered, SimDisk, Tail};
 use proptest::prelude::*;
 
-use crate::fixtures::{Dice, FIRST, cut, group, offset, open, put, read, reset, segments};
+use crate::fixtures::{FIRST, cut, group, offset, open, put, read, reset, segments};
 
 const SHARDS: u64 = 3;
 
@@ -16,9 +17,9 @@ const SHARDS: u64 = 3;
 enum Change {
     /// Shard, count of records, bytes.
     Append(u64, u64, usize),
-    /// Shard, how far back.
+    /// Shard, number of records to drop.
     Cut(u64, u64),
-    /// Shard, how far ahead.
+    /// Shard, number of seqs to skip.
     Reset(u64, u64),
     Meta(u64, u8),
 }
@@ -27,13 +28,13 @@ enum Change {
 enum Step {
     Batch(Vec<Change>),
     Sync,
-    /// The system writes some of what is dirty.
+    /// The kernel writes back some dirty sectors.
     WriteBack(u64),
     /// Power is lost.
     Crash(u64),
-    /// The process dies; the page cache lives.
+    /// The process restarts; the page cache survives.
     Restart,
-    /// Up to how many percent of each shard's log is not needed.
+    /// The percentage of each shard's log that is no longer needed.
     Trim(u64),
 }
 
@@ -61,7 +62,7 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// A shard as it should be.
+/// The expected state of a shard.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Shard {
     /// (first, last, fill).
@@ -69,15 +70,15 @@ struct Shard {
     meta: Option<u8>,
     generation: u64,
     end: u64,
-    /// A trim may have taken records up to here.
-    may_start: u64,
+    /// A trim may have removed records up to this seq.
+    start_max: u64,
 }
 
 /// All shards, and every group that was ever appended.
 #[derive(Clone, Debug, Default)]
 struct Model {
     shards: BTreeMap<u64, Shard>,
-    ever: BTreeSet<(u64, u64, u64, u8)>,
+    appended: BTreeSet<(u64, u64, u64, u8)>,
     fill: u8,
 }
 
@@ -89,7 +90,7 @@ impl Model {
         }
     }
 
-    /// Applies a change; the entry that says so.
+    /// Applies a change to the model and returns the matching entry.
     fn change(&mut self, change: &Change, log: &Log<SimDisk>) -> Entry {
         let (Change::Append(no, ..)
         | Change::Cut(no, ..)
@@ -103,7 +104,7 @@ impl Model {
                 let (first, last) = (shard.end + 1, shard.end + count);
                 shard.groups.push((first, last, self.fill));
                 shard.end = last;
-                self.ever.insert((*no, first, last, self.fill));
+                self.appended.insert((*no, first, last, self.fill));
                 group(id, first, last, self.fill, *len)
             }
             Change::Cut(_, back) => {
@@ -116,7 +117,7 @@ impl Model {
             Change::Reset(_, ahead) => {
                 shard.generation += 1;
                 shard.end += ahead;
-                shard.may_start = shard.end;
+                shard.start_max = shard.end;
                 shard.groups.clear();
                 reset(id, shard.end, shard.generation)
             }
@@ -136,42 +137,50 @@ impl Shard {
             last.1 = last.1.min(after);
         }
         self.end = after;
-        self.may_start = self.may_start.min(after);
+        self.start_max = self.start_max.min(after);
     }
 }
 
-/// Whether a shard of the log is what the model says.
-fn shard_is(log: &Log<SimDisk>, recovered: Option<&Recovered>, no: u64, shard: &Shard) -> bool {
+/// Returns true if a shard of the log matches the model.
+fn shard_matches(
+    log: &Log<SimDisk>,
+    recovered: Option<&Recovered>,
+    no: u64,
+    shard: &Shard,
+) -> bool {
     let id = ShardId::new(no);
     let Some((start, end)) = log.range(id) else {
         return *shard == Shard::default();
     };
-    let held: Vec<_> = shard
+    let retained: Vec<_> = shard
         .groups
         .iter()
         .copied()
         .filter(|g| g.1 > start.get())
         .collect();
-    let told = recovered.is_none_or(|recovered| {
+    let recovery_matches = recovered.is_none_or(|recovered| {
         let found = recovered.shards.get(&id).cloned().unwrap_or_default();
         found.meta.map(|b| b[0]) == shard.meta
             && found.generation == LogGeneration::new(shard.generation)
             && (found.start, found.end) == (start, end)
     });
-    told && end.get() == shard.end && start.get() <= shard.may_start && read(log, id) == held
+    recovery_matches
+        && end.get() == shard.end
+        && start.get() <= shard.start_max
+        && read(log, id) == retained
 }
 
-fn is(log: &Log<SimDisk>, recovered: Option<&Recovered>, model: &Model) -> bool {
+fn matches_model(log: &Log<SimDisk>, recovered: Option<&Recovered>, model: &Model) -> bool {
     model
         .shards
         .iter()
-        .all(|(no, shard)| shard_is(log, recovered, *no, shard))
+        .all(|(no, shard)| shard_matches(log, recovered, *no, shard))
 }
 
-/// Trims; the model notes what may be gone.
+/// Trims the log and records in the model what may be gone.
 fn trim(log: &mut Log<SimDisk>, model: &mut Model, percent: u64) {
     for shard in model.shards.values_mut() {
-        shard.may_start = shard.may_start.max(shard.end * percent / 100);
+        shard.start_max = shard.start_max.max(shard.end * percent / 100);
     }
     let floor = |id: ShardId| Seq::new(model.shards[&id.get()].end * percent / 100);
     log.trim(floor).expect("trimmed");
@@ -180,13 +189,13 @@ fn trim(log: &mut Log<SimDisk>, model: &mut Model, percent: u64) {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 400, ..ProptestConfig::default() })]
 
-    /// Whatever was appended, synced, cut, reset, trimmed and lost: after a crash the log is as it was at some
-    /// moment between the last sync and the crash, no shard is called damaged, and it goes on.
+    /// After any history and a crash, the log equals its state at some point between the last sync
+    /// and the crash, no shard is reported corrupt, and the log stays usable.
     #[test]
-    fn recovery_is_a_prefix_with_all_that_was_synced(steps in prop::collection::vec(step(), 1..50)) {
+    fn recovery_yields_a_prefix_that_includes_everything_synced(steps in prop::collection::vec(step(), 1..50)) {
         let (mut log, _) = open(SimDisk::default());
         let mut now = Model::new();
-        // Every state since the last sync, entry by entry: one of them must come back.
+        // The state after each entry since the last sync. Recovery must yield one of them.
         let mut possible = vec![now.clone()];
         for step in steps {
             match step {
@@ -203,8 +212,8 @@ proptest! {
                     possible = vec![now.clone()];
                 }
                 Step::WriteBack(seed) => {
-                    let mut dice = Dice::new(seed);
-                    log.disk_mut().write_back(|| dice.coin());
+                    let mut rng = Rng::new(seed);
+                    log.disk_mut().write_back(|| rng.one_in(2));
                 }
                 Step::Trim(percent) => {
                     log.sync().expect("synced");
@@ -216,63 +225,64 @@ proptest! {
                     log = reopened;
                     prop_assert!(recovered.shards.values().all(|s| s.damage.is_none()), "{:?}", recovered);
                     prop_assert_eq!(recovered.tail, Tail::Clean);
-                    prop_assert!(is(&log, Some(&recovered), &now), "{:?} is not {:?}", recovered, now);
+                    prop_assert!(matches_model(&log, Some(&recovered), &now), "{:?} is not {:?}", recovered, now);
                     possible = vec![now.clone()];
                 }
                 Step::Crash(seed) => {
-                    let mut dice = Dice::new(seed);
+                    let mut rng = Rng::new(seed);
                     let mut disk = log.into_disk();
-                    disk.crash(|| dice.coin());
+                    disk.crash(|| rng.one_in(2));
                     let (reopened, recovered) = open(disk);
                     log = reopened;
                     prop_assert!(recovered.shards.values().all(|s| s.damage.is_none()), "{:?}", recovered);
-                    let back = possible.iter().rev().find(|m| is(&log, Some(&recovered), m)).cloned();
-                    prop_assert!(back.is_some(), "no moment since the last sync looks like {:?}", recovered);
+                    let back = possible.iter().rev().find(|m| matches_model(&log, Some(&recovered), m)).cloned();
+                    prop_assert!(back.is_some(), "no state since the last sync matches {:?}", recovered);
                     now = back.expect("just checked");
                     possible = vec![now.clone()];
                 }
             }
-            prop_assert!(is(&log, None, &now));
+            prop_assert!(matches_model(&log, None, &now));
         }
     }
 }
 
 #[derive(Clone, Debug)]
-enum Harm {
-    Flip { place: u64, bit: u8 },
-    Wipe { place: u64, len: u64 },
+enum Corruption {
+    Flip { location: u64, bit: u8 },
+    Wipe { location: u64, len: u64 },
     LostWrite { batch: usize },
     Misplace { batch: usize, by: i64 },
 }
 
-fn harm() -> impl Strategy<Value = Harm> {
+fn corruption() -> impl Strategy<Value = Corruption> {
     prop_oneof![
-        4 => (any::<u64>(), 0..8_u8).prop_map(|(place, bit)| Harm::Flip { place, bit }),
-        2 => (any::<u64>(), 1..1500_u64).prop_map(|(place, len)| Harm::Wipe { place, len }),
-        1 => (0..20_usize).prop_map(|batch| Harm::LostWrite { batch }),
-        1 => (0..20_usize, -3000..-1_i64).prop_map(|(batch, by)| Harm::Misplace { batch, by }),
+        4 => (any::<u64>(), 0..8_u8).prop_map(|(location, bit)| Corruption::Flip { location, bit }),
+        2 => (any::<u64>(), 1..1500_u64).prop_map(|(location, len)| Corruption::Wipe { location, len }),
+        1 => (0..20_usize).prop_map(|batch| Corruption::LostWrite { batch }),
+        1 => (0..20_usize, -3000..-1_i64).prop_map(|(batch, by)| Corruption::Misplace { batch, by }),
     ]
 }
 
-/// Where the harm strikes, as (file, offset): anywhere in what was written.
-fn place(log: &mut Log<SimDisk>, place: u64) -> (String, u64) {
+/// Maps a random number to a (file, offset) within the written part of the log.
+fn location(log: &mut Log<SimDisk>, location: u64) -> (String, u64) {
     let files = segments(log.disk_mut());
     let written = offset(log);
-    let whole = u64::from(crate::fixtures::SEGMENT);
-    let all = (files.len() as u64 - 1) * whole + written;
-    let at = place % all;
-    (files[(at / whole) as usize].clone(), at % whole)
+    let complete = u64::from(crate::fixtures::SEGMENT);
+    let all = (files.len() as u64 - 1) * complete + written;
+    let at = location % all;
+    (files[(at / complete) as usize].clone(), at % complete)
 }
 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 600, ..ProptestConfig::default() })]
 
-    /// One thing goes wrong in what was synced. A shard that is not called damaged is whole; of one that is,
-    /// nothing is made up; and once the replicas have answered, the log is sound for ever, also when it is trimmed.
+    /// One fault hits synced data. A shard that is not reported corrupt is intact, and a corrupt
+    /// one returns only what was written. Once the replicas have repaired themselves, the log stays
+    /// healthy, including across trims.
     #[test]
-    fn damage_is_never_silent_and_can_be_repaired_from(
+    fn corruption_is_never_silent_and_can_be_repaired(
         batches in prop::collection::vec(batch(), 2..20),
-        harm in harm(),
+        corruption in corruption(),
         more in prop::collection::vec(batch(), 1..20),
     ) {
         let (mut log, _) = open(SimDisk::default());
@@ -284,58 +294,58 @@ proptest! {
             let files = segments(log.disk_mut());
             last_at = (files.last().expect("one").clone(), offset(&log));
             let entries: Vec<Entry> = changes.iter().map(|c| now.change(c, &log)).collect();
-            match harm {
-                Harm::LostWrite { batch } if batch == i => log.disk_mut().inject(Fault::LostWrite),
-                Harm::Misplace { batch, by } if batch == i => log.disk_mut().inject(Fault::Misplace(by)),
+            match corruption {
+                Corruption::LostWrite { batch } if batch == i => log.disk_mut().inject(Fault::LostWrite),
+                Corruption::Misplace { batch, by } if batch == i => log.disk_mut().inject(Fault::Misplace(by)),
                 _ => {}
             }
             if log.append(&entries).is_err() {
-                // A misplaced write beyond the file's end is a failed one: the process stops.
+                // A misdirected write outside the file fails, and the process would stop.
                 return Ok(());
             }
             put(&mut log, &[]);
         }
-        // The log is idle: what is durable is said. A flipped bit is found without.
-        if !matches!(harm, Harm::Flip { .. }) {
+        // An idle log is marked. A bit flip must be detected even without the mark.
+        if !matches!(corruption, Corruption::Flip { .. }) {
             log.mark().expect("marked");
         }
         let mut hit_the_end = false;
-        match harm {
-            Harm::Flip { place: p, bit } => {
-                let (file, at) = place(&mut log, p);
+        match corruption {
+            Corruption::Flip { location: p, bit } => {
+                let (file, at) = location(&mut log, p);
                 log.disk_mut().flip(&file, at, bit);
             }
-            Harm::Wipe { place: p, len } => {
-                let (file, at) = place(&mut log, p);
+            Corruption::Wipe { location: p, len } => {
+                let (file, at) = location(&mut log, p);
                 log.disk_mut().wipe(&file, at, len);
-                // What reaches to the end takes the witness along.
+                // A wipe that reaches the last batch may also destroy the mark.
                 hit_the_end = (file, at + len) >= last_at;
             }
-            Harm::LostWrite { .. } | Harm::Misplace { .. } => {}
+            Corruption::LostWrite { .. } | Corruption::Misplace { .. } => {}
         }
         let (reopened, recovered) = open(log.into_disk());
         log = reopened;
         for (no, shard) in &now.shards {
             let id = ShardId::new(*no);
             let Some(found) = recovered.shards.get(&id).cloned() else {
-                // All of it was lost at once: no frame is left that names it.
+                // Every frame of the shard was lost, so nothing names it.
                 let blank = *shard == Shard::default();
                 prop_assert!(blank || recovered.hole.is_some() || recovered.tail != Tail::Clean || hit_the_end);
                 continue;
             };
             for (first, valid, fill) in read(&log, id) {
-                let real = now.ever.range((*no, first, 0, 0)..(*no, first + 1, 0, 0));
+                let real = now.appended.range((*no, first, 0, 0)..(*no, first + 1, 0, 0));
                 let real = real.copied().any(|(_, _, last, f)| valid <= last && f == fill);
                 prop_assert!(real, "{first}..={valid} of {no} was never appended");
             }
-            let whole = shard_is(&log, Some(&recovered), *no, shard);
-            let older = shard_is(&log, Some(&recovered), *no, &before_last.shards[no]);
+            let complete = shard_matches(&log, Some(&recovered), *no, shard);
+            let older = shard_matches(&log, Some(&recovered), *no, &before_last.shards[no]);
             prop_assert!(
-                found.damage.is_some() || whole || older && recovered.tail != Tail::Clean || hit_the_end,
-                "shard {no} is called whole: {found:?}, and should be {shard:?}"
+                found.damage.is_some() || complete || older && recovered.tail != Tail::Clean || hit_the_end,
+                "shard {no} is reported intact: {found:?}, but should be {shard:?}"
             );
         }
-        // The replicas answer, as the real ones do: they cut, and say in their metadata that they are unsynced.
+        // Repair as replicas do: truncate, and write metadata that marks the shard as unsynced.
         for no in 0..SHARDS {
             let id = ShardId::new(no);
             let found = recovered.shards.get(&id).cloned().unwrap_or_default();
@@ -345,7 +355,7 @@ proptest! {
                 meta: found.meta.map(|b| b[0]),
                 generation: found.generation.get(),
                 end: found.end.get(),
-                may_start: found.start.get(),
+                start_max: found.start.get(),
             };
             if found.damage.is_some() {
                 shard.generation += 1;
@@ -360,11 +370,11 @@ proptest! {
             if i % 4 == 3 {
                 trim(&mut log, &mut now, 90);
             }
-            prop_assert!(is(&log, None, &now));
+            prop_assert!(matches_model(&log, None, &now));
             let (reopened, recovered) = open(log.into_disk());
             log = reopened;
             prop_assert!(recovered.shards.values().all(|s| s.damage.is_none()), "{:?}", recovered);
-            prop_assert!(is(&log, Some(&recovered), &now), "{:?} is not {:?}", recovered, now);
+            prop_assert!(matches_model(&log, Some(&recovered), &now), "{:?} is not {:?}", recovered, now);
         }
     }
 }

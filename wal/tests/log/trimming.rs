@@ -1,11 +1,11 @@
-//! What may go, and what must not go with it.
+//! Trimming frees old segments and copies forward what is still needed.
 
 use catena_proto::ids::{LogGeneration, Seq, ShardId};
 use catena_wal::{Fault, Log, ReadError, SimDisk};
 
 use crate::fixtures::{A, B, cut, group, meta, open, put, read, segments};
 
-/// Fills segments with records of A, which need not be kept.
+/// Fills several segments with records of A that can be trimmed.
 fn age(log: &mut Log<SimDisk>) {
     let from = log.range(A).map_or(0, |(_, end)| end.get());
     for i in from + 1..=from + 60 {
@@ -31,7 +31,7 @@ fn trimming_keeps_what_is_above_the_floor_and_copies_a_cold_shard_forward() {
     put(&mut log, &[meta(B, "cold"), group(B, 1, 1, 9, 10)]);
     age(&mut log);
     let before = log.usage().total_bytes;
-    // A hot shard that still needs its records holds everything.
+    // A hot shard that still needs its records pins every segment.
     assert_eq!(log.trim(|_| Seq::ZERO).expect("trimmed"), []);
     assert_eq!(log.usage().pinned_by, Some(A));
     let moved = log
@@ -51,7 +51,8 @@ fn trimming_keeps_what_is_above_the_floor_and_copies_a_cold_shard_forward() {
         assert!(matches!(gone, Err(ReadError::Trimmed { .. })));
         let (reopened, recovered) = open(log.into_disk());
         assert_eq!(recovered.shards[&B].meta.as_deref(), Some(&b"cold"[..]));
-        // Its maker is the record's, and not of the position before it: fellows would take that for a fork (L2).
+        // The span starts at the record, not at the seq before it. Peers would take the latter for
+        // a fork (L2).
         let newest = recovered.shards[&B].spans.last();
         assert_eq!(newest.map(|(_, first)| *first), Some(Seq::new(1)));
         assert!(
@@ -63,7 +64,7 @@ fn trimming_keeps_what_is_above_the_floor_and_copies_a_cold_shard_forward() {
 }
 
 #[test]
-fn a_shard_whose_records_all_went_keeps_its_position_generation_and_metadata() {
+fn a_fully_trimmed_shard_keeps_its_position_generation_and_metadata() {
     let (mut log, _) = open(SimDisk::default());
     put(
         &mut log,
@@ -84,7 +85,7 @@ fn a_shard_whose_records_all_went_keeps_its_position_generation_and_metadata() {
 }
 
 #[test]
-fn metadata_older_than_the_newest_cut_is_carried_forward() {
+fn metadata_older_than_the_newest_truncation_is_copied_forward() {
     let (mut log, _) = open(SimDisk::default());
     put(&mut log, &[meta(B, "b"), group(B, 1, 1, 9, 10)]);
     for i in 1..=20 {
@@ -98,7 +99,7 @@ fn metadata_older_than_the_newest_cut_is_carried_forward() {
 }
 
 #[test]
-fn a_generation_without_metadata_is_carried_forward() {
+fn a_generation_without_metadata_is_copied_forward() {
     let (mut log, _) = open(SimDisk::default());
     put(&mut log, &[group(B, 1, 9, 9, 10), cut(B, 5, 4)]);
     let mut end = 5;
@@ -114,7 +115,7 @@ fn a_generation_without_metadata_is_carried_forward() {
 }
 
 #[test]
-fn a_cold_shard_with_a_cut_inside_a_group_pins_nothing() {
+fn a_cold_shard_truncated_inside_a_group_pins_nothing() {
     let (mut log, _) = open(SimDisk::default());
     put(
         &mut log,
@@ -151,7 +152,7 @@ fn a_lukewarm_shard_with_a_few_records_in_many_segments_pins_nothing() {
 }
 
 #[test]
-fn a_cut_below_records_of_a_later_segment_survives_the_trim_of_the_first() {
+fn a_truncation_into_an_earlier_segment_survives_its_trim() {
     let (mut log, _) = open(SimDisk::default());
     for i in 1..=9 {
         put(&mut log, &[group(A, i, i, 1, 900)]);
@@ -168,7 +169,7 @@ fn a_cut_below_records_of_a_later_segment_survives_the_trim_of_the_first() {
 }
 
 #[test]
-fn a_copy_that_a_crash_cut_short_counts_for_nothing() {
+fn an_incomplete_copy_forward_is_ignored() {
     for seed in 0..60 {
         let (mut log, _) = open(SimDisk::default());
         let cold = [
@@ -181,16 +182,17 @@ fn a_copy_that_a_crash_cut_short_counts_for_nothing() {
         put(&mut log, &cold);
         age(&mut log);
         let before = read(&log, B);
-        // It is half written when the process ends; or when power is lost, and some of it made it.
+        // The copy is half written when the process exits. For other seeds, power is also lost and
+        // only part of it survives.
         log.disk_mut().inject(Fault::Write);
         log.trim(|shard| if shard == A { Seq::new(60) } else { Seq::ZERO })
             .expect_err("the disk fails");
         let mut disk = log.into_disk();
         if seed > 0 {
-            let mut asked = 0;
+            let mut calls = 0;
             disk.crash(|| {
-                asked += 1;
-                asked % (seed + 1) != 0
+                calls += 1;
+                calls % (seed + 1) != 0
             });
         }
         let (log, recovered) = open(disk);
@@ -207,12 +209,12 @@ fn a_crash_anywhere_in_a_trim_loses_nothing() {
         let (mut log, _) = open(SimDisk::default());
         put(&mut log, &[meta(B, "b"), group(B, 1, 1, 9, 10)]);
         age(&mut log);
-        let mut asked = 0;
+        let mut calls = 0;
         trim(&mut log, 0);
         let mut disk = log.into_disk();
         disk.crash(|| {
-            asked += 1;
-            asked % (seed + 1) == 0
+            calls += 1;
+            calls % (seed + 1) == 0
         });
         let (log, recovered) = open(disk);
         assert_eq!(recovered.shards[&B].meta.as_deref(), Some(&b"b"[..]));

@@ -1,7 +1,7 @@
-//! A folder of the operating system.
+//! [`Disk`] on a directory of the real file system.
 #![allow(
     clippy::disallowed_methods,
-    reason = "this is the one place of the log that touches real files"
+    reason = "the only module of the log that accesses real files"
 )]
 
 mod direct;
@@ -20,57 +20,59 @@ use rustix::io::Errno;
 use self::direct::Appender;
 use super::{Disk, DiskError};
 
-/// Zeros written at a time when a file is filled.
+/// Size of each write when a file is filled with zeros.
 const FILL_BYTES: usize = 256 << 10;
-/// Who fills a file without hurry rests so many times as long as the disk was busy with each part.
-const RESTS: u32 = 3;
-/// But not longer than this: a process that ends waits for the file.
-const REST_MAX: Duration = Duration::from_millis(12);
+/// A background fill pauses after each chunk, for this multiple of the time that the chunk took.
+const FILL_PAUSE_FACTOR: u32 = 3;
+/// Upper bound on that pause, because a process that is shutting down waits for the fill.
+const FILL_PAUSE_MAX: Duration = Duration::from_millis(12);
 
-/// A real folder; it keeps its files open.
+/// A directory on the real file system. Files are kept open.
 #[derive(Debug)]
 pub struct RealDisk {
-    folder: PathBuf,
-    fills: bool,
-    /// Appends go past the page cache, until the file system refuses one.
+    dir: PathBuf,
+    zero_fill: bool,
+    /// True while appends use direct I/O; cleared when the file system rejects it.
     is_direct: bool,
-    /// The file that was appended to, while nothing else was changed.
+    /// The direct writer of the file last appended to. Any other change drops it.
     appender: Option<(String, Appender)>,
     open: RefCell<BTreeMap<String, File>>,
 }
 
 impl RealDisk {
-    /// Opens a folder, and creates it durably if it is not there.
+    /// Opens a directory, creating it durably if it does not exist.
     ///
     /// # Errors
-    /// The folder cannot be made or read.
-    pub fn open(folder: &Path) -> Result<Self, DiskError> {
-        let create = |e: io::Error| failed("create", "the folder", &e);
-        if !folder.is_dir() {
-            std::fs::create_dir_all(folder).map_err(create)?;
-            // A folder that a power cut takes back would take the log with it.
-            if let Some(parent) = folder.parent().filter(|p| !p.as_os_str().is_empty()) {
+    /// The directory cannot be created or read.
+    pub fn open(dir: &Path) -> Result<Self, DiskError> {
+        let create = |e: io::Error| failed("create", "the directory", &e);
+        if !dir.is_dir() {
+            std::fs::create_dir_all(dir).map_err(create)?;
+            // Sync the parent, or a power cut could drop the directory and the log in it.
+            if let Some(parent) = dir.parent().filter(|p| !p.as_os_str().is_empty()) {
                 File::open(parent)
                     .and_then(|f| f.sync_all())
                     .map_err(create)?;
             }
         }
         Ok(Self {
-            folder: folder.to_owned(),
-            fills: false,
+            dir: dir.to_owned(),
+            zero_fill: false,
             is_direct: true,
             appender: None,
             open: RefCell::default(),
         })
     }
 
-    /// For a background thread: new files are filled with zeros, and not only given their room. A sync of what is written
-    /// there later has no metadata to write, which is half of its cost. It takes its time: all at once, 32 MiB keep other
-    /// syncs of the disk waiting for a tenth of a second.
+    /// Makes [`Disk::create`] write zeros instead of only allocating blocks. Later fsyncs of the
+    /// file then have no metadata to write, which halves their cost.
+    ///
+    /// Meant for a background thread. The fill is throttled: writing 32 MiB at once would delay
+    /// other fsyncs on the disk by 100 ms.
     #[must_use]
     pub fn with_zero_fill(self) -> Self {
         Self {
-            fills: true,
+            zero_fill: true,
             ..self
         }
     }
@@ -78,50 +80,53 @@ impl RealDisk {
     fn append(&mut self, file: &str, at: u64, bytes: &[u8]) -> io::Result<()> {
         if self.is_direct {
             match self.append_directly(file, at, bytes) {
-                // It was refused before it reached the disk: no failed write is tried again here.
+                // The write was rejected before it reached the disk, so this is not a retry of a
+                // failed write.
                 Err(why) if why.kind() == io::ErrorKind::InvalidInput => self.is_direct = false,
                 done => return done,
             }
         }
-        self.opened(file, |f| f.write_all_at(bytes, at))
+        self.with_handle(file, |f| f.write_all_at(bytes, at))
     }
 
     fn append_directly(&mut self, file: &str, at: u64, bytes: &[u8]) -> io::Result<()> {
         let (name, mut appender) = match self.appender.take() {
             Some((name, appender)) if name == file && appender.end() == at => (name, appender),
-            _ => (
-                file.to_owned(),
-                Appender::open(&self.folder.join(file), at)?,
-            ),
+            _ => (file.to_owned(), Appender::open(&self.dir.join(file), at)?),
         };
         appender.append(bytes)?;
         self.appender = Some((name, appender));
         Ok(())
     }
 
-    fn make(&mut self, file: &str, len: u64) -> io::Result<()> {
-        let handle = File::create(self.folder.join(file))?;
+    fn allocate(&mut self, file: &str, len: u64) -> io::Result<()> {
+        let handle = File::create(self.dir.join(file))?;
         let is_reserved = match fallocate(&handle, FallocateFlags::empty(), 0, len) {
-            // Not every file system can; the zeros below meet a full disk as well, only later.
+            // Not every file system supports `fallocate`. Writing zeros below also detects a full
+            // disk, only later.
             Err(Errno::OPNOTSUPP | Errno::NOSYS) => handle.set_len(len).map(|()| false)?,
             done => done.map(|()| true)?,
         };
-        let mut at = if is_reserved && !self.fills { len } else { 0 };
+        let mut at = if is_reserved && !self.zero_fill {
+            len
+        } else {
+            0
+        };
         let zeros = vec![0; FILL_BYTES];
         while at < len {
             let part = usize::try_from(len - at).map_or(FILL_BYTES, |n| n.min(FILL_BYTES));
             let began = Instant::now();
             self.append(file, at, &zeros[..part])?;
             at += part as u64;
-            if self.fills {
+            if self.zero_fill {
                 handle.sync_data()?;
-                std::thread::sleep((began.elapsed() * RESTS).min(REST_MAX));
+                std::thread::sleep((began.elapsed() * FILL_PAUSE_FACTOR).min(FILL_PAUSE_MAX));
             }
         }
         handle.sync_all()
     }
 
-    /// The name is about to be another file's, or none's.
+    /// Drops the cached handles of a name that is about to be replaced or removed.
     fn close(&mut self, file: &str) {
         self.appender.take_if(|(name, _)| name == file);
         self.open.get_mut().remove(file);
@@ -133,16 +138,21 @@ impl RealDisk {
         file: &str,
         act: impl FnOnce(&File) -> io::Result<T>,
     ) -> Result<T, DiskError> {
-        self.opened(file, act).map_err(|e| failed(op, file, &e))
+        self.with_handle(file, act)
+            .map_err(|e| failed(op, file, &e))
     }
 
-    fn opened<T>(&self, file: &str, act: impl FnOnce(&File) -> io::Result<T>) -> io::Result<T> {
+    fn with_handle<T>(
+        &self,
+        file: &str,
+        act: impl FnOnce(&File) -> io::Result<T>,
+    ) -> io::Result<T> {
         let mut open = self.open.borrow_mut();
         if !open.contains_key(file) {
             let handle = OpenOptions::new()
                 .read(true)
                 .write(true)
-                .open(self.folder.join(file))?;
+                .open(self.dir.join(file))?;
             open.insert(file.to_owned(), handle);
         }
         act(&open[file])
@@ -163,12 +173,12 @@ fn failed(op: &'static str, file: &str, error: &io::Error) -> DiskError {
 
 impl Disk for RealDisk {
     fn list(&self) -> Result<Vec<(String, u64)>, DiskError> {
-        let read = |e: &io::Error| failed("list", "the folder", e);
+        let read = |e: &io::Error| failed("list", "the directory", e);
         let mut files = Vec::new();
-        for entry in std::fs::read_dir(&self.folder).map_err(|e| read(&e))? {
+        for entry in std::fs::read_dir(&self.dir).map_err(|e| read(&e))? {
             let entry = entry.map_err(|e| read(&e))?;
             let meta = match entry.metadata() {
-                // Another thread renamed a spare just now: it will be seen under its new name.
+                // Another thread has just renamed a spare; a later listing shows its new name.
                 Err(gone) if gone.kind() == io::ErrorKind::NotFound => continue,
                 meta => meta.map_err(|e| read(&e))?,
             };
@@ -182,11 +192,11 @@ impl Disk for RealDisk {
 
     fn create(&mut self, file: &str, len: u64) -> Result<(), DiskError> {
         self.close(file);
-        let made = self.make(file, len);
+        let made = self.allocate(file, len);
         self.close(file);
         made.map_err(|error| {
-            // Half a file is no file.
-            let _ = std::fs::remove_file(self.folder.join(file));
+            // Do not leave a partial file behind.
+            let _ = std::fs::remove_file(self.dir.join(file));
             failed("create", file, &error)
         })
     }
@@ -210,15 +220,16 @@ impl Disk for RealDisk {
     }
 
     fn sync_folder(&mut self) -> Result<(), DiskError> {
-        File::open(&self.folder)
+        File::open(&self.dir)
             .and_then(|f| f.sync_all())
-            .map_err(|e| failed("sync", "the folder", &e))
+            .map_err(|e| failed("sync", "the directory", &e))
     }
 
     fn rename(&mut self, from: &str, to: &str) -> Result<(), DiskError> {
-        std::fs::rename(self.folder.join(from), self.folder.join(to))
+        std::fs::rename(self.dir.join(from), self.dir.join(to))
             .map_err(|e| failed("rename", from, &e))?;
-        // Opened anew by name: somebody else may have put another file under the old one meanwhile.
+        // Reopen by name next time: another thread may have put a different file under the old
+        // name.
         self.close(from);
         self.close(to);
         Ok(())
@@ -226,6 +237,6 @@ impl Disk for RealDisk {
 
     fn remove(&mut self, file: &str) -> Result<(), DiskError> {
         self.close(file);
-        std::fs::remove_file(self.folder.join(file)).map_err(|e| failed("remove", file, &e))
+        std::fs::remove_file(self.dir.join(file)).map_err(|e| failed("remove", file, &e))
     }
 }
