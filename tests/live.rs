@@ -85,7 +85,7 @@ fn a_run_through_kills_and_partitions_is_linearizable_and_a_doubled_write_would_
     }
     assert!(summary["faults"]["kill"].as_u64().is_some(), "{summary:#}");
     let page = std::fs::read_to_string(&report).expect("the report is there");
-    assert!(page.contains("Every promise was kept") && page.ends_with("</html>\n"));
+    assert!(page.contains("All checks passed") && page.ends_with("</html>\n"));
 
     let check = |history: &str| catena(&["jepsen", "check", "--model", "catena", history]);
     assert_eq!(check(&history).0, 0);

@@ -1,17 +1,18 @@
-//! Real processes under real faults, and clients that write down what they saw (`catena jepsen live`).
+//! The live harness: real processes under real faults, with clients that record a history
+//! (`catena jepsen live`).
 //!
-//! | room | knows |
+//! | module | job |
 //! |---|---|
-//! | `testbed` | hosts: namespaces, links between them, processes, clocks; and that nothing of it stays behind |
-//! | `disks` | folders that fail as disks do |
-//! | `nemesis` | which faults there are, when each comes, and how it is done |
-//! | `absent` | parts of the control plane that are gone for a whole run |
-//! | `load` | what clients do, and the history of it |
-//! | `ageing` | a run of its own kind: deletes, expiry and full disks, with bounds on resources |
-//! | `run` | one run from its first request to the last check |
-//! | `probe`, `timeline`, `latencies` | who serves when; what was answered, and how fast, in bounded memory |
-//! | `proof` | the verdict on what clients saw |
-//! | `summary`, `report` | the result as text, JSON, and a page with pictures |
+//! | `testbed` | hosts in namespaces, network faults, processes and clocks, with guaranteed cleanup |
+//! | `disks` | disk fault injection |
+//! | `nemesis` | the kinds of faults, their schedule and their execution |
+//! | `outage` | control-plane outages that last for a whole run |
+//! | `load` | client workloads and their histories |
+//! | `ageing` | a separate kind of run: deletes, expiry and full disks, with bounds on resources |
+//! | `run` | drives a run, and checks the cluster after all faults are healed |
+//! | `probe`, `timeline`, `latencies` | availability, throughput and latency over time, in bounded memory |
+//! | `verify` | checks the histories |
+//! | `summary`, `report` | the result as text, JSON and an HTML page with charts |
 
 pub mod ageing;
 pub mod disks;

@@ -1,8 +1,9 @@
-//! Parts of the control plane that a cluster does without for a whole run: nobody may notice (DESIGN §1).
+//! Control-plane outages that last for a whole run. They test static stability: clients must not
+//! notice them.
 
 #![allow(
     clippy::disallowed_methods,
-    reason = "runtime: takes the snapshot store's folder away"
+    reason = "runtime: removes the snapshot store's directory"
 )]
 
 use std::path::Path;
@@ -11,20 +12,20 @@ use super::nemesis::Kind;
 use super::testbed::{Member, Testbed};
 
 catena_proto::named! {
-    /// What is gone before the first request, and stays away.
+    /// A component that is removed before the first request and never comes back.
     pub enum Outage {
-        /// Every master is killed, and none is started again.
+        /// All masters are killed and not restarted.
         Masters = "masters",
-        /// The snapshot store's folder is gone, and no new one can be made.
+        /// The snapshot store's directory is removed and cannot be recreated.
         Store = "store",
     }
 }
 
 impl Outage {
-    /// Takes it away from a cluster that serves.
+    /// Removes the component from a serving cluster.
     ///
     /// # Errors
-    /// The store's folder cannot be removed.
+    /// The store's directory cannot be removed.
     pub async fn apply(self, testbed: &Testbed, store: &Path) -> std::io::Result<()> {
         match self {
             Self::Masters => {
@@ -35,19 +36,19 @@ impl Outage {
             }
             Self::Store => {
                 std::fs::remove_dir_all(store)?;
-                // A file in its place, so that nobody makes a new one.
+                // A file in its place keeps the directory from being recreated.
                 std::fs::write(store, "gone")
             }
         }
     }
 
-    /// Why a fault cannot be had without this; `None` if it can.
+    /// Returns the reason why `kind` cannot be injected during this outage, or `None` if it can.
     #[must_use]
     pub const fn conflict_with(self, kind: Kind) -> Option<&'static str> {
         match (self, kind) {
             (Self::Masters, Kind::MastersDead | Kind::Churn) => Some("there are no masters"),
             (Self::Masters, Kind::Emptied | Kind::OldDisk | Kind::BitFlip | Kind::DiskLies) => {
-                Some("only masters let a node back into a chain that has lost its data")
+                Some("a node that lost its data cannot rejoin a chain without masters")
             }
             (Self::Store, Kind::StoreGone) => Some("there is no store"),
             _ => None,

@@ -1,8 +1,8 @@
-//! Asks every process about itself, again and again, as a client could: who serves, and which role is filled.
+//! Polls the status of every process, as a client could, to measure availability.
 
 #![allow(
     clippy::disallowed_methods,
-    reason = "runtime: asks at a pace, each with a time-out"
+    reason = "runtime: polls at an interval, with timeouts"
 )]
 
 use std::collections::BTreeMap;
@@ -15,52 +15,52 @@ use tokio::task::JoinSet;
 use super::testbed::Member;
 use super::timeline::{Availability, MemberState, Timeline};
 
-/// Pause between two looks.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// How long an answer is waited for: whoever takes longer is of no use to a client either.
-const ASK_TIMEOUT: Duration = Duration::from_millis(800);
+/// Interval between polls.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Timeout of a status request. A slower process is of no use to a client either.
+const STATUS_TIMEOUT: Duration = Duration::from_millis(800);
 
-/// What every member said, at about the same time; who is missing said nothing.
+/// The status of all members at about the same time. Members that did not respond are absent.
 #[derive(Debug, Default)]
-pub(super) struct Look {
+pub(super) struct ClusterStatus {
     pub(super) nodes: BTreeMap<Member, Box<NodeStatusResponse>>,
     pub(super) masters: BTreeMap<Member, Box<MasterStatusResponse>>,
 }
 
-/// Looks until it is dropped.
+/// Polls and records the results in `timeline`, until the future is dropped.
 pub(super) async fn watch(members: &[(Member, String)], timeline: &Timeline) -> ! {
     let all: Vec<Member> = members.iter().map(|(member, _)| *member).collect();
     loop {
-        let look = look(members).await;
-        timeline.record_probe(look.sights(&all), look.roles());
-        tokio::time::sleep(LOOK_EVERY).await;
+        let cluster = poll(members).await;
+        timeline.record_probe(cluster.member_states(&all), cluster.roles());
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Asks everybody once.
-pub(super) async fn look(members: &[(Member, String)]) -> Look {
-    let mut asked = JoinSet::new();
+/// Requests every member's status once.
+pub(super) async fn poll(members: &[(Member, String)]) -> ClusterStatus {
+    let mut requests = JoinSet::new();
     for (member, addr) in members.iter().cloned() {
-        asked.spawn(async move { (member, status_at(&addr, ASK_TIMEOUT).await) });
+        requests.spawn(async move { (member, status_at(&addr, STATUS_TIMEOUT).await) });
     }
-    let mut look = Look::default();
-    while let Some(answer) = asked.join_next().await {
-        match answer {
+    let mut cluster = ClusterStatus::default();
+    while let Some(response) = requests.join_next().await {
+        match response {
             Ok((member, Ok(ProcessStatus::Node(status)))) => {
-                drop(look.nodes.insert(member, status))
+                drop(cluster.nodes.insert(member, status))
             }
             Ok((member, Ok(ProcessStatus::Master(status)))) => {
-                drop(look.masters.insert(member, status))
+                drop(cluster.masters.insert(member, status))
             }
             Ok((_, Err(_))) | Err(_) => {}
         }
     }
-    look
+    cluster
 }
 
-impl Look {
-    fn sights(&self, members: &[Member]) -> Vec<(Member, MemberState)> {
-        let sight = |member: &Member| {
+impl ClusterStatus {
+    fn member_states(&self, members: &[Member]) -> Vec<(Member, MemberState)> {
+        let state = |member: &Member| {
             let serves = if let Some(node) = self.nodes.get(member) {
                 if node.replicas.is_empty() {
                     return (*member, MemberState::Spare);
@@ -71,17 +71,18 @@ impl Look {
             } else {
                 return (*member, MemberState::Silent);
             };
-            let sight = if serves {
+            let state = if serves {
                 MemberState::Serves
             } else {
                 MemberState::Waits
             };
-            (*member, sight)
+            (*member, state)
         };
-        members.iter().map(sight).collect()
+        members.iter().map(state).collect()
     }
 
-    /// For each role, how many there should be and how many there are: of heads and tails one for each shard.
+    /// Returns, for each role, how many should be filled and how many are. Each shard needs one
+    /// head and one tail.
     fn roles(&self) -> [(&'static str, Availability); 4] {
         let mut shards: BTreeMap<u64, [bool; 3]> = BTreeMap::new();
         for replica in self.nodes.values().flat_map(|node| &node.replicas) {
@@ -110,11 +111,16 @@ impl Look {
         ]
     }
 
-    /// What keeps the cluster from being whole; `None` when every chain has all its members in sync and serving.
-    pub(super) fn obstacle(&self, members: &[(Member, String)], replicas: usize) -> Option<String> {
+    /// Returns the first problem found, or `None` if every chain has all its members in sync and
+    /// serving.
+    pub(super) fn first_problem(
+        &self,
+        members: &[(Member, String)],
+        replicas: usize,
+    ) -> Option<String> {
         for (member, _) in members {
             if !self.nodes.contains_key(member) && !self.masters.contains_key(member) {
-                return Some(format!("{member} does not answer"));
+                return Some(format!("{member} does not respond"));
             }
         }
         let has_masters = !self.masters.is_empty();
@@ -137,8 +143,10 @@ impl Look {
                 let node = self.nodes.get(&Member::Node(id));
                 let mut replicas = node.iter().flat_map(|node| &node.replicas);
                 let replica = replicas.find(|replica| {
-                    let held = replica.chain.as_ref();
-                    held.is_some_and(|held| held.shard_id == shard && held.epoch == chain.epoch)
+                    let config = replica.chain.as_ref();
+                    config.is_some_and(|config| {
+                        config.shard_id == shard && config.epoch == chain.epoch
+                    })
                 });
                 match replica {
                     Some(replica) if replica.serving_reads => {}

@@ -1,4 +1,4 @@
-//! What came of a run, for people and for programs; [`super::report`] draws it.
+//! The result of a live run, as text and JSON. [`super::report`] renders it as HTML.
 
 use std::time::Duration;
 
@@ -12,65 +12,66 @@ use crate::check::report::Verdict;
 #[doc(hidden)]
 pub use crate::compat::harness::summary::*;
 
-/// A fault that was carried out.
+/// A fault as it was executed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FaultRecord {
-    /// Its name on the command line.
+    /// The kind's name, as in `--faults`.
     pub kind: String,
-    /// What it did, to whom.
+    /// A description of the fault and its victims.
     pub text: String,
-    /// When it began, from the start of the run.
+    /// The start time, relative to the start of the run.
     pub from: Duration,
-    /// When it was healed.
+    /// The time at which the fault was healed.
     pub to: Option<Duration>,
-    /// Why it could not be carried out, if it could not.
+    /// The reason why the fault was skipped, if it was.
     pub trouble: Option<String>,
 }
 
-/// Something that has to hold once everything is healed.
+/// The result of a check that runs after all faults are healed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FinalCheck {
-    /// What was promised.
+    /// The guarantee that was checked. It identifies the check in the JSON output.
     pub promise: &'static str,
-    /// Whether it holds.
+    /// True if the check passed.
     pub is_kept: bool,
-    /// What was seen.
+    /// A description of what was observed.
     pub detail: String,
 }
 
-/// A whole run.
+/// The result of a run.
 #[derive(Clone, Debug)]
 pub struct Summary {
-    /// The seed that repeats its choices.
+    /// The seed that repeats the run's random choices.
     pub seed: u64,
-    /// How long it took, checks included.
+    /// The total duration, including checks.
     pub length: Duration,
-    /// When the last fault was healed.
+    /// The time at which the last fault was healed.
     pub faults_until: Duration,
-    /// Whether somebody asked it to stop early.
+    /// True if the run was stopped early on request.
     pub is_cut_short: bool,
     /// Every process of the cluster.
     pub members: Vec<Member>,
-    /// Operations and sightings over time.
+    /// Operations and member states over time.
     pub record: TimeSeries,
-    /// In the order in which they began.
+    /// The faults, in order of their start.
     pub faults: Vec<FaultRecord>,
-    /// A verdict for each workload.
+    /// The check result of each workload.
     pub standings: WorkloadResults,
-    /// What was looked at after the healing.
+    /// The checks that ran after all faults were healed.
     pub endings: Vec<FinalCheck>,
-    /// How many histories were written.
+    /// Number of history segments.
     pub chapters: u64,
-    /// Those that are not linearizable, or undecided; they are kept.
+    /// The history files that are not linearizable or are undecided. They are not deleted.
     pub bad_histories: Vec<std::path::PathBuf>,
 }
 
 impl Summary {
-    /// The worst of everything: `Linearizable` only if every promise was kept.
+    /// Returns the overall verdict: `Linearizable` only if every history and every final check
+    /// passed.
     #[must_use]
     pub fn verdict(&self) -> Verdict {
         let of = |verdict| self.standings.values().any(|it| it.verdict == verdict);
-        if of(Verdict::NotLinearizable) || self.endings.iter().any(|ending| !ending.is_kept) {
+        if of(Verdict::NotLinearizable) || self.endings.iter().any(|check| !check.is_kept) {
             Verdict::NotLinearizable
         } else if of(Verdict::Undecided) || self.standings.is_empty() {
             Verdict::Undecided
@@ -79,7 +80,7 @@ impl Summary {
         }
     }
 
-    /// The verdict in one word.
+    /// Returns the verdict as `good`, `bad` or `undecided`.
     #[must_use]
     pub fn result_name(&self) -> &'static str {
         match self.verdict() {
@@ -89,7 +90,7 @@ impl Summary {
         }
     }
 
-    /// How many faults were carried out, by kind.
+    /// Returns the number of executed faults of each kind.
     #[must_use]
     pub fn fault_counts(&self) -> std::collections::BTreeMap<&str, u64> {
         let mut counts = std::collections::BTreeMap::new();
@@ -99,7 +100,7 @@ impl Summary {
         counts
     }
 
-    /// Some lines for a terminal: the verdict first, and last whatever is wrong.
+    /// Formats the summary for a terminal: the verdict first, and any violations last.
     #[must_use]
     pub fn to_text(&self) -> String {
         let [reads, writes] = self.record.totals();
@@ -114,13 +115,13 @@ impl Summary {
             self.seed,
             self.length.as_secs_f64()
         );
-        for (name, side) in [("reads", &reads), ("writes", &writes)] {
-            let ms = |share| side.latencies.quantile(share).unwrap_or(0.0) / 1e3;
+        for (name, stats) in [("reads", &reads), ("writes", &writes)] {
+            let ms = |share| stats.latencies.quantile(share).unwrap_or(0.0) / 1e3;
             text += &format!(
                 "  {name:<9} {} ok, {} failed, {} unknown; p50 {:.1} ms, p99 {:.1} ms\n",
-                side.ok,
-                side.failed,
-                side.unknown,
+                stats.ok,
+                stats.failed,
+                stats.unknown,
                 ms(0.5),
                 ms(0.99)
             );
@@ -136,49 +137,49 @@ impl Summary {
             counts.join(", ")
         };
         text += &format!("  faults    {counts}\n\n");
-        for (workload, standing) in &self.standings {
+        for (workload, result) in &self.standings {
             text += &format!(
                 "  {:<9} {}: {} operations on {} keys\n",
                 workload.name(),
-                standing.verdict.name(),
-                standing.operations,
-                standing.keys
+                result.verdict.name(),
+                result.operations,
+                result.keys
             );
         }
-        for ending in &self.endings {
-            let kept = if ending.is_kept { "kept  " } else { "BROKEN" };
-            text += &format!("  {kept}    {}: {}\n", ending.promise, ending.detail);
+        for check in &self.endings {
+            let mark = if check.is_kept { "ok    " } else { "FAILED" };
+            text += &format!("  {mark}    {}: {}\n", check.promise, check.detail);
         }
-        for shown in self.standings.values().flat_map(|standing| &standing.texts) {
+        for shown in self.standings.values().flat_map(|result| &result.texts) {
             text += "\n";
             text += shown;
         }
         for path in &self.bad_histories {
-            text += &format!("\nkept: {}\n", path.display());
+            text += &format!("\nhistory kept: {}\n", path.display());
         }
         text
     }
 
-    /// The same as one JSON object.
+    /// Returns the summary as one JSON object.
     #[must_use]
     pub fn to_json(&self) -> Value {
         let [reads, writes] = self.record.totals();
-        let side = |side: &super::timeline::OpStats| {
+        let stats = |stats: &super::timeline::OpStats| {
             json!({
-                "ok": side.ok, "failed": side.failed, "unknown": side.unknown,
-                "p50_us": side.latencies.quantile(0.5).map(f64::round),
-                "p99_us": side.latencies.quantile(0.99).map(f64::round),
+                "ok": stats.ok, "failed": stats.failed, "unknown": stats.unknown,
+                "p50_us": stats.latencies.quantile(0.5).map(f64::round),
+                "p99_us": stats.latencies.quantile(0.99).map(f64::round),
             })
         };
-        let standings = self.standings.iter().map(|(workload, standing)| {
+        let standings = self.standings.iter().map(|(workload, result)| {
             let verdict = json!({
-                "workload": workload.name(), "verdict": standing.verdict.name(),
-                "operations": standing.operations, "keys": standing.keys, "violations": standing.texts,
+                "workload": workload.name(), "verdict": result.verdict.name(),
+                "operations": result.operations, "keys": result.keys, "violations": result.texts,
             });
             verdict
         });
-        let endings = self.endings.iter().map(|ending| {
-            json!({ "promise": ending.promise, "kept": ending.is_kept, "detail": ending.detail })
+        let endings = self.endings.iter().map(|check| {
+            json!({ "promise": check.promise, "kept": check.is_kept, "detail": check.detail })
         });
         let roles = self.record.roles.iter();
         let roles = roles.map(|(role, share)| json!({ "role": role, "percent": share.percent() }));
@@ -187,8 +188,8 @@ impl Summary {
             "seed": self.seed,
             "seconds": self.length.as_secs_f64().round(),
             "stopped_early": self.is_cut_short,
-            "reads": side(&reads),
-            "writes": side(&writes),
+            "reads": stats(&reads),
+            "writes": stats(&writes),
             "faults": self.fault_counts(),
             "verdicts": standings.collect::<Vec<_>>(),
             "endings": endings.collect::<Vec<_>>(),

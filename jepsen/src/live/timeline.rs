@@ -1,7 +1,7 @@
-//! The run over time, in a bounded number of slots: what was answered and how fast, and who served.
+//! A time series of a run in bounded memory: operation counts, latencies and member states.
 //!
-//! A run of any length keeps `SLOTS_MAX` slots: when they are full, each two
-//! become one and a slot lasts twice as long. So everything in a slot can be added.
+//! A run of any length has at most `SLOTS_MAX` time slots. When they are used up, adjacent pairs
+//! are merged and the slot duration doubles, so everything in a slot must be additive.
 
 #![allow(clippy::disallowed_methods, reason = "runtime: reads the clock")]
 
@@ -16,88 +16,88 @@ use super::testbed::Member;
 #[doc(hidden)]
 pub use crate::compat::harness::timeline::*;
 
-/// Most slots: about as many as a chart can show.
+/// Maximum number of slots: about as many as a chart can show.
 const SLOTS_MAX: usize = 480;
-/// How long a slot lasts at first.
-const SLOT_FIRST: Duration = Duration::from_millis(500);
+/// The initial duration of a slot.
+const INITIAL_SLOT: Duration = Duration::from_millis(500);
 
-/// How an operation ended, as far as a chart cares.
+/// The outcome of an operation, without its result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OpOutcome {
-    /// Answered.
+    /// Succeeded.
     Ok,
-    /// Definitely not done.
+    /// Failed without effect.
     Failed,
-    /// Perhaps done.
+    /// May or may not have taken effect.
     Unknown,
 }
 
-/// What a look at a member showed.
+/// The state of a member, as seen by a probe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum MemberState {
-    /// It does its part: all its replicas serve; it leads, or follows a leader.
+    /// A node whose replicas all serve, or a master that knows a leader.
     Serves,
-    /// It answers, and has nothing to do: a spare.
+    /// A node that responds and has no replicas.
     Spare,
-    /// It answers, and does not do its part.
+    /// The member responds but is not serving.
     Waits,
-    /// It does not answer.
+    /// The member does not respond.
     Silent,
 }
 
-/// Reads, or writes, in a slot.
+/// Counts and latencies of the reads, or of the writes, in a slot.
 #[derive(Clone, Debug, Default)]
 pub struct OpStats {
-    /// Answered.
+    /// Succeeded.
     pub ok: u64,
-    /// Definitely not done.
+    /// Failed without effect.
     pub failed: u64,
-    /// Perhaps done.
+    /// May or may not have taken effect.
     pub unknown: u64,
-    /// Latencies of what was answered.
+    /// Latencies of the successful operations.
     pub latencies: Latencies,
 }
 
-/// A stretch of time.
+/// The statistics of one time slot.
 #[derive(Clone, Debug, Default)]
 pub struct Slot {
     /// Gets and scans.
     pub reads: OpStats,
-    /// Everything else.
+    /// All other operations.
     pub writes: OpStats,
-    /// How often each member was seen in each state, in the order of [`MemberState`].
+    /// The number of probes that saw each member in each state, in the order of [`MemberState`].
     pub members: BTreeMap<Member, [u32; 4]>,
 }
 
-/// How often a role was looked for, and how often somebody filled it and served.
+/// The availability of a role, such as the head of a chain.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Availability {
-    /// Looks.
+    /// Number of times that the role was probed.
     pub looked: u64,
-    /// Looks that found it filled.
+    /// Number of those probes that found it filled and serving.
     pub served: u64,
 }
 
 impl Availability {
-    /// Of 100; `None` without a look.
+    /// Returns the availability in percent, or `None` without probes.
     #[must_use]
     pub fn percent(self) -> Option<f64> {
         (self.looked > 0).then(|| self.served as f64 * 100.0 / self.looked as f64)
     }
 }
 
-/// The run so far.
+/// The statistics of a run over time.
 #[derive(Clone, Debug)]
 pub struct TimeSeries {
-    /// How long a slot lasts.
+    /// The duration of each slot.
     pub slot: Duration,
-    /// From the start of the run on.
+    /// The slots, from the start of the run.
     pub slots: Vec<Slot>,
     /// Availability of each role.
     pub roles: BTreeMap<&'static str, Availability>,
 }
 
-/// See the module.
+/// A thread-safe recorder of a [`TimeSeries`].
 #[derive(Debug)]
 pub struct Timeline {
     began: Instant,
@@ -105,11 +105,11 @@ pub struct Timeline {
 }
 
 impl Timeline {
-    /// Begins now.
+    /// Creates an empty timeline that starts at `began`.
     #[must_use]
     pub fn new(began: Instant) -> Self {
         let record = TimeSeries {
-            slot: SLOT_FIRST,
+            slot: INITIAL_SLOT,
             slots: Vec::new(),
             roles: BTreeMap::new(),
         };
@@ -119,28 +119,29 @@ impl Timeline {
         }
     }
 
-    /// Counts an operation that ended now.
-    pub fn record_operation(&self, is_read: bool, done: OpOutcome, took: Duration) {
+    /// Records an operation that has just completed.
+    pub fn record_operation(&self, is_read: bool, outcome: OpOutcome, latency: Duration) {
         let at = self.began.elapsed();
         let mut record = self.record.lock();
         let slot = record.slot_at(at);
-        let side = if is_read {
+        let stats = if is_read {
             &mut slot.reads
         } else {
             &mut slot.writes
         };
-        match done {
+        match outcome {
             OpOutcome::Ok => {
-                side.ok += 1;
-                side.latencies
-                    .add(u64::try_from(took.as_micros()).unwrap_or(u64::MAX));
+                stats.ok += 1;
+                stats
+                    .latencies
+                    .add(u64::try_from(latency.as_micros()).unwrap_or(u64::MAX));
             }
-            OpOutcome::Failed => side.failed += 1,
-            OpOutcome::Unknown => side.unknown += 1,
+            OpOutcome::Failed => stats.failed += 1,
+            OpOutcome::Unknown => stats.unknown += 1,
         }
     }
 
-    /// Counts a look at every member, and at who fills which role.
+    /// Records one probe of the members' states and the roles' availability.
     pub fn record_probe(
         &self,
         members: impl IntoIterator<Item = (Member, MemberState)>,
@@ -154,12 +155,12 @@ impl Timeline {
             sum.served += share.served;
         }
         let slot = record.slot_at(at);
-        for (member, sight) in members {
-            slot.members.entry(member).or_default()[sight as usize] += 1;
+        for (member, state) in members {
+            slot.members.entry(member).or_default()[state as usize] += 1;
         }
     }
 
-    /// What there is so far.
+    /// Returns a copy of the time series.
     #[must_use]
     pub fn snapshot(&self) -> TimeSeries {
         self.record.lock().clone()
@@ -179,7 +180,7 @@ impl TimeSeries {
         &mut self.slots[index]
     }
 
-    /// Makes each two slots one.
+    /// Merges adjacent pairs of slots.
     fn halve(&mut self) {
         self.slot *= 2;
         let mut old = std::mem::take(&mut self.slots).into_iter();
@@ -191,7 +192,7 @@ impl TimeSeries {
         }
     }
 
-    /// Everything that was answered, failed, and is unknown: of reads, then of writes.
+    /// Returns the totals over all slots: of reads, then of writes.
     #[must_use]
     pub fn totals(&self) -> [OpStats; 2] {
         let mut all = Slot::default();
@@ -207,10 +208,10 @@ impl Slot {
     fn merge(&mut self, other: Self) {
         self.reads.merge(&other.reads);
         self.writes.merge(&other.writes);
-        for (member, sights) in other.members {
+        for (member, states) in other.members {
             let sums = self.members.entry(member).or_default();
-            for (sum, sight) in sums.iter_mut().zip(sights) {
-                *sum += sight;
+            for (sum, state) in sums.iter_mut().zip(states) {
+                *sum += state;
             }
         }
     }

@@ -1,6 +1,7 @@
-//! Holds what clients saw to what the store promises: a verdict for each workload, over all chapters of a run.
+//! Checks recorded histories against the store's guarantees, and accumulates a verdict per workload
+//! over all segments.
 
-#![allow(clippy::disallowed_methods, reason = "runtime: reads the history back")]
+#![allow(clippy::disallowed_methods, reason = "runtime: reads the history file")]
 
 use std::collections::BTreeMap;
 use std::io;
@@ -12,31 +13,31 @@ use crate::check::report::Verdict;
 use crate::check::specification::{CheckResult, Specification};
 use crate::check::{Limits, Options, parse};
 
-/// Memory that one search may use: it runs beside the cluster that it judges.
+/// Memory limit of one search, which shares the machine with the cluster under test.
 const SEARCH_BYTES_MAX: usize = 512 << 20;
-/// Steps of one search, some seconds: a run makes histories that need a hundredth.
+/// Step limit of one search, a few seconds' worth. Typical histories need a hundredth of it.
 const STEPS_MAX: u64 = 100_000_000;
-/// Most violations whose text is kept.
+/// Maximum number of violation reports that are kept.
 const TEXTS_MAX: usize = 8;
 
-/// The verdict on a workload so far.
+/// The accumulated check result of one workload.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WorkloadResult {
-    /// The worst verdict of all chapters.
+    /// The worst verdict of all segments.
     pub verdict: Verdict,
-    /// Operations that were looked at, scans included.
+    /// Number of operations checked, including scans.
     pub operations: u64,
-    /// Keys that were looked at.
+    /// Number of keys checked.
     pub keys: u64,
-    /// What is wrong, as `catena jepsen check` prints it.
+    /// The violations, as `catena jepsen check` prints them.
     pub texts: Vec<String>,
 }
 
-/// The verdicts of a run.
+/// The results of all workloads of a run.
 pub type WorkloadResults = BTreeMap<Workload, WorkloadResult>;
 
 impl Workload {
-    /// What its history is held to.
+    /// Returns the specifications that the workload's history must satisfy.
     const fn specifications(self) -> &'static [Specification] {
         const KEYS: Specification = Specification::Keys(Model::Catena);
         match self {
@@ -48,13 +49,13 @@ impl Workload {
     }
 }
 
-/// Checks the history of one chapter.
+/// Checks the history of one segment.
 ///
 /// # Errors
-/// The file cannot be read, or is no history: both mean that the harness itself is broken.
+/// The file cannot be read or parsed. Either indicates a failure of the harness itself.
 pub fn check_history(history: &Path, workloads: &[Workload]) -> io::Result<WorkloadResults> {
     let text = std::fs::read_to_string(history)?;
-    let whole = parse::parse(&text, None).map_err(io::Error::other)?;
+    let parsed = parse::parse(&text, None).map_err(io::Error::other)?;
     drop(text);
     let options = Options {
         limits: Limits {
@@ -63,10 +64,10 @@ pub fn check_history(history: &Path, workloads: &[Workload]) -> io::Result<Workl
         },
         ..Options::default()
     };
-    let mut standings = WorkloadResults::new();
+    let mut results = WorkloadResults::new();
     for workload in workloads {
-        let part = whole.with_prefix(format!("{workload}/").as_bytes());
-        let mut standing = WorkloadResult {
+        let part = parsed.with_prefix(format!("{workload}/").as_bytes());
+        let mut result = WorkloadResult {
             verdict: Verdict::Linearizable,
             operations: (part.operations().len() + part.scans().len()) as u64,
             keys: part.by_key().len() as u64,
@@ -76,22 +77,22 @@ pub fn check_history(history: &Path, workloads: &[Workload]) -> io::Result<Workl
             let judged = specification
                 .check(&part, &options)
                 .map_err(io::Error::other)?;
-            standing.hear(&judged);
+            result.add_judgement(&judged);
         }
-        standings.insert(*workload, standing);
+        results.insert(*workload, result);
     }
-    Ok(standings)
+    Ok(results)
 }
 
 impl WorkloadResult {
-    fn hear(&mut self, judged: &CheckResult) {
+    fn add_judgement(&mut self, judged: &CheckResult) {
         self.verdict = worse(self.verdict, judged.verdict());
         if judged.verdict() != Verdict::Linearizable {
             self.texts.push(judged.to_text());
         }
     }
 
-    /// Adds another chapter's.
+    /// Adds the result of another segment.
     pub fn merge(&mut self, other: Self) {
         self.verdict = worse(self.verdict, other.verdict);
         self.operations += other.operations;
@@ -101,7 +102,7 @@ impl WorkloadResult {
     }
 }
 
-/// A violation outweighs everything; what is undecided is no pass.
+/// Returns the worse verdict. A violation is worst, and undecided is not a pass.
 const fn worse(a: Verdict, b: Verdict) -> Verdict {
     match (a, b) {
         (Verdict::NotLinearizable, _) | (_, Verdict::NotLinearizable) => Verdict::NotLinearizable,
@@ -114,7 +115,8 @@ const fn worse(a: Verdict, b: Verdict) -> Verdict {
 mod tests {
     use super::*;
 
-    /// A counter that two clients raise, and what the second one was told.
+    /// Returns a history in which two clients increment a counter, and the second one gets
+    /// `second`.
     fn history(second: u64) -> String {
         format!(
             r#"{{"type":"invoke","process":0,"op":"incr","key":"counter/1","by":1}}
@@ -128,8 +130,8 @@ mod tests {
     }
 
     #[test]
-    fn each_workload_has_its_own_verdict_and_a_bad_chapter_outweighs_good_ones() {
-        let dir = tempfile::tempdir().expect("a folder");
+    fn each_workload_has_its_own_verdict_and_one_bad_segment_fails_it() {
+        let dir = tempfile::tempdir().expect("a directory");
         let workloads = [Workload::Register, Workload::Counter];
         let check_history = |second| {
             let path = dir.path().join("history");
@@ -137,11 +139,13 @@ mod tests {
             super::check_history(&path, &workloads).expect("a history")
         };
         let (mut good, bad) = (check_history(2), check_history(1));
-        let verdict = |standings: &WorkloadResults, of: Workload| standings[&of].verdict;
+        let verdict = |results: &WorkloadResults, of: Workload| results[&of].verdict;
         assert_eq!(verdict(&good, Workload::Counter), Verdict::Linearizable);
         assert_eq!(verdict(&bad, Workload::Counter), Verdict::NotLinearizable);
         assert_eq!(verdict(&bad, Workload::Register), Verdict::Linearizable);
-        let sum = good.get_mut(&Workload::Counter).expect("it was judged");
+        let sum = good
+            .get_mut(&Workload::Counter)
+            .expect("the workload was checked");
         sum.merge(bad[&Workload::Counter].clone());
         assert_eq!((sum.verdict, sum.operations), (Verdict::NotLinearizable, 4));
         assert!(

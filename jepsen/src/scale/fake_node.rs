@@ -1,4 +1,5 @@
-//! A node without data: it takes configs and says so as a storage node does, and its replicas are in sync at once.
+//! A fake storage node without data or I/O. It applies configs and reports like a real node, and
+//! its replicas are always in sync.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,17 +18,17 @@ use catena_proto::report::{
 };
 use catena_proto::stats::RequestStats;
 
-/// One light node.
+/// The config state of one fake node.
 #[derive(Debug)]
 pub(super) struct FakeNode {
     cluster: ClusterId,
     node: NodeId,
     disk: DiskId,
     zone: String,
-    held: ConfigPosition,
-    /// Where its config came from.
+    position: ConfigPosition,
+    /// The source of the current config, as named in reports.
     source: &'static str,
-    /// The chains that it is a member of.
+    /// The chains that include this node.
     chains: BTreeMap<ShardId, ChainConfig>,
     settings: SettingsVersion,
     reports: u64,
@@ -40,7 +41,7 @@ impl FakeNode {
             node,
             disk,
             zone,
-            held: ConfigPosition {
+            position: ConfigPosition {
                 generation: catena_proto::ids::Generation::ZERO,
                 version: catena_proto::ids::ConfigVersion::ZERO,
             },
@@ -55,11 +56,11 @@ impl FakeNode {
         self.node
     }
 
-    pub(super) const fn held(&self) -> ConfigPosition {
-        self.held
+    pub(super) const fn position(&self) -> ConfigPosition {
+        self.position
     }
 
-    /// Chains that it heads and that serve.
+    /// Returns the number of serving chains that this node heads.
     pub(super) fn heads(&self) -> usize {
         let is_head = |chain: &&ChainConfig| {
             let role = chain.role(self.node);
@@ -68,48 +69,48 @@ impl FakeNode {
         self.chains.values().filter(is_head).count()
     }
 
-    /// The first frame of a subscription.
+    /// Returns the first frame of a subscription.
     pub(super) fn open(&self) -> NodeOpen {
         NodeOpen {
             cluster: self.cluster,
             node: self.node,
             disk: self.disk,
             incarnation: Incarnation::new(1),
-            // Nobody connects to it: nodes without data have nothing to say to each other.
+            // Never dialed: fake nodes do not connect to each other.
             addr: format!("light-{}:1", self.node),
             http: String::new(),
             zone: self.zone.clone(),
-            position: self.held,
+            position: self.position,
             speaks: ProtocolRange::of_this_build(env!("CARGO_PKG_VERSION")),
         }
     }
 
-    /// Takes a whole config from the store, if it is newer.
-    pub(super) fn adopt(&mut self, config: &ClusterConfig) {
-        if config.position > self.held {
+    /// Applies a full config from the snapshot store, if it is newer.
+    pub(super) fn apply_snapshot(&mut self, config: &ClusterConfig) {
+        if config.position > self.position {
             self.chains.clear();
             for chain in config.chains.values() {
-                self.take_chain(chain);
+                self.apply_chain(chain);
             }
             self.settings = config.settings.version;
-            self.held = config.position;
+            self.position = config.position;
             self.source = "snapshot";
         }
     }
 
-    /// Takes a push; `None` if it does not start where this node is.
-    pub(super) fn take(&mut self, pushed: &ParsedDelta) -> Option<PushOutcome> {
-        if pushed.delta.base != self.held {
+    /// Applies a pushed delta. Returns `None` if its base is not the node's position.
+    pub(super) fn apply_delta(&mut self, pushed: &ParsedDelta) -> Option<PushOutcome> {
+        if pushed.delta.base != self.position {
             return None;
         }
         for item in &pushed.delta.items {
             match item {
-                DeltaItem::Chain(chain) => self.take_chain(chain),
+                DeltaItem::Chain(chain) => self.apply_chain(chain),
                 DeltaItem::Settings(settings) => self.settings = settings.version,
                 _ => {}
             }
         }
-        self.held = pushed.delta.to;
+        self.position = pushed.delta.to;
         self.source = "push";
         let refused = pushed.refused.iter().map(|(index, why)| ItemRefused {
             index: *index,
@@ -121,7 +122,7 @@ impl FakeNode {
         })
     }
 
-    fn take_chain(&mut self, chain: &ChainConfig) {
+    fn apply_chain(&mut self, chain: &ChainConfig) {
         if chain.member(self.node, self.disk).is_some() {
             self.chains.insert(chain.shard, chain.clone());
         } else {
@@ -129,29 +130,29 @@ impl FakeNode {
         }
     }
 
-    /// The next report.
+    /// Builds the next report.
     pub(super) fn report(&mut self, uptime: Duration) -> Report {
         self.reports += 1;
         let members = self.chains.values().flat_map(|chain| &chain.members);
-        let mut fellows: BTreeSet<NodeId> = members.map(|member| member.node).collect();
-        fellows.remove(&self.node);
-        let alive = |fellow| LinkReport {
-            fellow,
+        let mut peers: BTreeSet<NodeId> = members.map(|member| member.node).collect();
+        peers.remove(&self.node);
+        let alive = |peer| LinkReport {
+            fellow: peer,
             alive: true,
             silent: Some(Duration::ZERO),
             pace: PeerLatency::default(),
         };
         Report {
             no: self.reports,
-            acked: self.held,
-            effective: self.held,
+            acked: self.position,
+            effective: self.position,
             config_source: self.source.to_owned(),
             replicas: self
                 .chains
                 .values()
                 .map(|chain| self.replica(chain))
                 .collect(),
-            links: fellows.into_iter().map(alive).collect(),
+            links: peers.into_iter().map(alive).collect(),
             read_only: false,
             uptime,
             alarms: Vec::new(),
@@ -229,23 +230,27 @@ mod tests {
     }
 
     #[test]
-    fn it_reports_the_chains_that_name_it_and_misses_nothing() {
-        let mut light = FakeNode::new(
+    fn a_node_reports_its_chains_and_refuses_a_delta_after_a_gap() {
+        let mut node = FakeNode::new(
             ClusterId::new(1),
             NodeId::new(2),
             DiskId::new(2),
             String::new(),
         );
-        light.held = at(1);
-        assert_eq!(light.take(&push(2, 3, chain(4, &[1, 2]))), None, "a gap");
-        let outcome = light.take(&push(1, 3, chain(4, &[2, 1])));
+        node.position = at(1);
+        assert_eq!(
+            node.apply_delta(&push(2, 3, chain(4, &[1, 2]))),
+            None,
+            "a gap"
+        );
+        let outcome = node.apply_delta(&push(1, 3, chain(4, &[2, 1])));
         assert_eq!(outcome.map(|outcome| outcome.to), Some(at(3)));
-        let report = light.report(Duration::ZERO);
+        let report = node.report(Duration::ZERO);
         assert_eq!(report.effective, at(3));
         assert_eq!(report.replicas[0].epoch, Epoch::new(4));
         assert_eq!(report.links[0].fellow, NodeId::new(1));
-        assert_eq!(light.heads(), 1);
-        light.take(&push(3, 4, chain(5, &[1])));
-        assert_eq!(light.report(Duration::ZERO).replicas, []);
+        assert_eq!(node.heads(), 1);
+        node.apply_delta(&push(3, 4, chain(5, &[1])));
+        assert_eq!(node.report(Duration::ZERO).replicas, []);
     }
 }

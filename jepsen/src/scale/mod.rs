@@ -1,19 +1,19 @@
-//! Many nodes against real masters: what the control plane costs at scale (FAULTS 26, `catena jepsen crowd`).
+//! The scale test: measures the cost of the control plane with many nodes (`catena jepsen crowd`).
 //!
-//! The masters are the production's, each a process. The nodes are light: each has a connection and a subscription of
-//! its own, boots from the snapshot store, takes pushes and reports as a storage node does, and holds no data, so that
-//! a thousand of them fit into one process.
+//! The masters are real processes. The nodes are fake: each has its own connection and
+//! subscription, boots from the snapshot store, applies pushes and reports like a storage node.
+//! They hold no data, so a thousand fit in one process.
 //!
-//! | file | knows |
+//! | module | job |
 //! |---|---|
-//! | `light` | what a node makes of configs, and what it says (pure) |
-//! | `subscription` | its connection: opened, lost, opened again |
-//! | `store` | the snapshot store, read once for all |
-//! | `traffic` | messages and bytes, second by second |
+//! | `fake_node` | applies configs and builds reports (pure) |
+//! | `subscription` | one node's connection to the leader, with reconnects |
+//! | `store` | the snapshot store, parsed once for all nodes |
+//! | `traffic` | message and byte counters |
 
 #![allow(
     clippy::disallowed_methods,
-    reason = "runtime: connections, clocks and tasks of many nodes"
+    reason = "runtime: runs the connections, timers and tasks of many nodes"
 )]
 
 mod fake_node;
@@ -34,54 +34,54 @@ use store::Store;
 use traffic::Meter;
 pub use traffic::Traffic;
 
-/// Zones that the nodes are spread over, as a cluster of this size would be.
+/// Number of zones that the nodes are spread over, as in a real cluster of this size.
 const ZONES: u64 = 3;
 
-/// What all light nodes share.
+/// State shared by all fake nodes.
 #[derive(Debug)]
 struct Shared {
     masters: Vec<String>,
     store: Store,
     meter: Meter,
-    standing: Vec<Standing>,
-    /// Everybody hangs up and comes back.
+    progress: Vec<NodeProgress>,
+    /// Makes every node disconnect and reconnect.
     disconnect_all: Notify,
 }
 
-/// Where one node stands, for whoever waits for all of them.
+/// The progress of one node, published for callers that wait for the whole fleet.
 #[derive(Debug, Default)]
-struct Standing {
+struct NodeProgress {
     version: AtomicU64,
-    /// Chains that it heads and that serve.
+    /// Number of serving chains that the node heads.
     heads: AtomicU64,
 }
 
-/// Light nodes, for as long as this lives.
+/// A fleet of fake nodes, which run until it is dropped.
 #[derive(Debug)]
 pub struct FakeFleet {
     shared: Arc<Shared>,
-    /// Dropping it ends them.
+    /// Dropping the set aborts the nodes' tasks.
     _nodes: JoinSet<()>,
 }
 
 impl FakeFleet {
-    /// Starts `nodes` nodes at once: they look for the leader among `masters` (`host:port`), and read bulk state from
-    /// the snapshot store in the folder `store`.
+    /// Starts `nodes` fake nodes at once. They look for the leader among `masters` (`host:port`)
+    /// and read full configs from the snapshot store in the directory `store`.
     #[must_use]
     pub fn start(cluster: ClusterId, nodes: u64, masters: Vec<String>, store: PathBuf) -> Self {
         let shared = Arc::new(Shared {
             masters,
             store: Store::new(cluster, store),
             meter: Meter::default(),
-            standing: (0..nodes).map(|_| Standing::default()).collect(),
+            progress: (0..nodes).map(|_| NodeProgress::default()).collect(),
             disconnect_all: Notify::new(),
         });
         let mut running = JoinSet::new();
         for id in 1..=nodes {
             let zone = format!("zone-{}", id % ZONES);
             let disk = DiskId::new(u128::from(id));
-            let light = FakeNode::new(cluster, NodeId::new(id), disk, zone);
-            running.spawn(subscription::run(light, Arc::clone(&shared)));
+            let node = FakeNode::new(cluster, NodeId::new(id), disk, zone);
+            running.spawn(subscription::run(node, Arc::clone(&shared)));
         }
         Self {
             shared,
@@ -89,32 +89,32 @@ impl FakeFleet {
         }
     }
 
-    /// The oldest and the newest version that any node holds.
+    /// Returns the lowest and the highest config version among the nodes.
     #[must_use]
     pub fn versions(&self) -> (ConfigVersion, ConfigVersion) {
-        let standing = self.shared.standing.iter();
-        let versions = standing.map(|node| node.version.load(Ordering::Relaxed));
-        let (least, most) = versions.fold((u64::MAX, 0), |(least, most), version| {
-            (least.min(version), most.max(version))
+        let progress = self.shared.progress.iter();
+        let versions = progress.map(|node| node.version.load(Ordering::Relaxed));
+        let (lowest, highest) = versions.fold((u64::MAX, 0), |(lowest, highest), version| {
+            (lowest.min(version), highest.max(version))
         });
-        (ConfigVersion::new(least), ConfigVersion::new(most))
+        (ConfigVersion::new(lowest), ConfigVersion::new(highest))
     }
 
-    /// Chains whose head knows that they serve.
+    /// Returns the number of chains whose head knows that they are serving.
     #[must_use]
     pub fn serving(&self) -> u64 {
-        let standing = self.shared.standing.iter();
-        standing
+        let progress = self.shared.progress.iter();
+        progress
             .map(|node| node.heads.load(Ordering::Relaxed))
             .sum()
     }
 
-    /// Ends every subscription at once, as a network that breaks and is back does.
+    /// Drops every subscription at once, like a brief network outage.
     pub fn disconnect_all(&self) {
         self.shared.disconnect_all.notify_waiters();
     }
 
-    /// What went over the subscriptions since this was asked last.
+    /// Returns the traffic since the previous call.
     #[must_use]
     pub fn traffic(&self) -> Traffic {
         self.shared.meter.take()

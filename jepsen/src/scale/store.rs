@@ -1,4 +1,4 @@
-//! The snapshot store as light nodes read it: what one of them has parsed, the others need not.
+//! A cached reader of the snapshot store, so that fake nodes parse each snapshot only once.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -9,17 +9,17 @@ use catena_proto::ids::ClusterId;
 use catena_proto::snapshot;
 use tokio::sync::Mutex;
 
-/// A folder with snapshots.
+/// A snapshot directory, with the newest snapshot read from it.
 #[derive(Debug)]
 pub(super) struct Store {
     cluster: ClusterId,
     dir: PathBuf,
-    newest: Mutex<Option<Read>>,
+    newest: Mutex<Option<Snapshot>>,
 }
 
-/// A snapshot, with its length.
+/// A parsed snapshot and its encoded size.
 #[derive(Clone, Debug)]
-pub(super) struct Read {
+pub(super) struct Snapshot {
     pub(super) config: Arc<ClusterConfig>,
     pub(super) bytes: usize,
 }
@@ -33,20 +33,22 @@ impl Store {
         }
     }
 
-    /// The newest whole snapshot after `held`, if there is one.
-    pub(super) async fn after(&self, held: ConfigPosition) -> Option<Read> {
+    /// Returns the newest snapshot if it is intact and newer than `known_to`.
+    pub(super) async fn after(&self, known_to: ConfigPosition) -> Option<Snapshot> {
         let mut newest = self.newest.lock().await;
-        let known = newest.as_ref().map(|read| read.config.position);
+        let known = newest.as_ref().map(|cached| cached.config.position);
         let (position, path) = newest_object(&self.dir).await?;
         if known.is_none_or(|known| known < position) {
             let bytes = Bytes::from(tokio::fs::read(path).await.ok()?);
             let config = snapshot::decode(&bytes, Some(self.cluster)).ok()?;
-            *newest = Some(Read {
+            *newest = Some(Snapshot {
                 config: Arc::new(config),
                 bytes: bytes.len(),
             });
         }
-        newest.clone().filter(|read| read.config.position > held)
+        newest
+            .clone()
+            .filter(|cached| cached.config.position > known_to)
     }
 }
 

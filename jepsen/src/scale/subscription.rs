@@ -1,4 +1,4 @@
-//! One light node's subscription: it looks for the leader, takes pushes, reports, and comes back when it is lost.
+//! The subscription of one fake node: finds the leader, applies pushes, reports, and reconnects.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -17,36 +17,36 @@ use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 
 use super::fake_node::FakeNode;
-use super::{Shared, Standing};
+use super::{NodeProgress, Shared};
 
-/// As a storage node reports.
-const REPORT_EVERY: Duration = Duration::from_secs(1);
-/// A master that does not answer for this long is left for another one.
-const SILENCE: Duration = Duration::from_secs(5);
-/// Frames that wait for the master.
+/// The report interval of a real storage node.
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+/// After this long without a response, the node tries another master.
+const MASTER_TIMEOUT: Duration = Duration::from_secs(5);
+/// Capacity of the queue of frames to the master.
 const FRAMES_MAX: usize = 8;
 
-/// Why a subscription is over.
+/// The reason why a subscription ended.
 enum Ended {
-    /// Another master leads; its address, if it is known.
+    /// Another master is the leader; its address, if known.
     NotLeader(Option<String>),
-    /// The masters keep no way to here: the store has one.
+    /// The masters have no delta from the node's position, so it must read a snapshot.
     ReadSnapshot,
-    /// Anything else.
+    /// The connection failed or was closed.
     Lost,
 }
 
-/// Subscribes again and again.
-pub(super) async fn run(mut light: FakeNode, shared: Arc<Shared>) {
+/// Runs the node, resubscribing whenever its subscription ends.
+pub(super) async fn run(mut node: FakeNode, shared: Arc<Shared>) {
     let mut masters = Masters::new(shared.masters.clone());
-    read_store(&mut light, &shared).await;
+    read_store(&mut node, &shared).await;
     let began = Instant::now();
     while let Some(addr) = masters.next() {
-        let pause = match subscribe(&mut light, &addr, &shared, began).await {
+        let pause = match subscribe(&mut node, &addr, &shared, began).await {
             Ended::NotLeader(Some(leader)) => masters.follow(leader),
             Ended::ReadSnapshot => {
                 masters.was_of_use();
-                read_store(&mut light, &shared).await;
+                read_store(&mut node, &shared).await;
                 masters.again(addr)
             }
             Ended::NotLeader(None) | Ended::Lost => masters.pause(),
@@ -55,49 +55,52 @@ pub(super) async fn run(mut light: FakeNode, shared: Arc<Shared>) {
     }
 }
 
-async fn read_store(light: &mut FakeNode, shared: &Shared) {
-    if let Some(read) = shared.store.after(light.held()).await {
-        light.adopt(&read.config);
+async fn read_store(node: &mut FakeNode, shared: &Shared) {
+    if let Some(read) = shared.store.after(node.position()).await {
+        node.apply_snapshot(&read.config);
         shared.meter.store(read.bytes);
     }
 }
 
-async fn subscribe(light: &mut FakeNode, addr: &str, shared: &Shared, began: Instant) -> Ended {
+async fn subscribe(node: &mut FakeNode, addr: &str, shared: &Shared, began: Instant) -> Ended {
     let Ok(endpoint) = Endpoint::from_shared(format!("http://{addr}")) else {
         return Ended::Lost;
     };
-    let Ok(Ok(channel)) = timeout(SILENCE, endpoint.connect()).await else {
+    let Ok(Ok(channel)) = timeout(MASTER_TIMEOUT, endpoint.connect()).await else {
         return Ended::Lost;
     };
     let mut client: ControlClient<Channel> =
         ControlClient::new(channel).max_decoding_message_size(limits::CONFIG_BYTES_MAX);
     let (frames, waiting) = mpsc::channel(FRAMES_MAX);
-    let say = |frame: NodeFrame| {
+    let send = |frame: NodeFrame| {
         let frame = wire::NodeFrame::from(frame);
         let bytes = frame.encoded_len();
         if frames.try_send(frame).is_ok() {
             shared.meter.up(bytes);
         }
     };
-    say(NodeFrame::Open(light.open()));
-    say(NodeFrame::Report(Box::new(light.report(began.elapsed()))));
-    let opening = timeout(SILENCE, client.subscribe(ReceiverStream::new(waiting)));
+    send(NodeFrame::Open(node.open()));
+    send(NodeFrame::Report(Box::new(node.report(began.elapsed()))));
+    let opening = timeout(
+        MASTER_TIMEOUT,
+        client.subscribe(ReceiverStream::new(waiting)),
+    );
     let mut down = match opening.await {
         Ok(Ok(down)) => down.into_inner(),
         Ok(Err(status)) => return ended_by(&status),
         Err(_) => return Ended::Lost,
     };
     shared.meter.opened();
-    let standing = usize::try_from(light.node().get() - 1).unwrap_or(usize::MAX);
-    let standing = shared.standing.get(standing);
-    let mut report_at = Instant::now() + REPORT_EVERY;
+    let progress = usize::try_from(node.node().get() - 1).unwrap_or(usize::MAX);
+    let progress = shared.progress.get(progress);
+    let mut report_at = Instant::now() + REPORT_INTERVAL;
     loop {
-        note(light, standing);
+        publish(node, progress);
         let frame = tokio::select! {
-            frame = timeout(SILENCE, down.message()) => frame,
+            frame = timeout(MASTER_TIMEOUT, down.message()) => frame,
             () = tokio::time::sleep_until(report_at) => {
-                say(NodeFrame::Report(Box::new(light.report(began.elapsed()))));
-                report_at = Instant::now() + REPORT_EVERY;
+                send(NodeFrame::Report(Box::new(node.report(began.elapsed()))));
+                report_at = Instant::now() + REPORT_INTERVAL;
                 continue;
             }
             () = shared.disconnect_all.notified() => return Ended::Lost,
@@ -110,27 +113,27 @@ async fn subscribe(light: &mut FakeNode, addr: &str, shared: &Shared, began: Ins
         shared.meter.down(frame.encoded_len());
         match Pushed::try_from(frame) {
             Ok(Pushed::Delta(pushed)) => {
-                let Some(outcome) = light.take(&pushed) else {
+                let Some(outcome) = node.apply_delta(&pushed) else {
                     return Ended::Lost;
                 };
-                say(NodeFrame::Outcome(outcome));
-                say(NodeFrame::Report(Box::new(light.report(began.elapsed()))));
-                report_at = Instant::now() + REPORT_EVERY;
+                send(NodeFrame::Outcome(outcome));
+                send(NodeFrame::Report(Box::new(node.report(began.elapsed()))));
+                report_at = Instant::now() + REPORT_INTERVAL;
             }
             Ok(Pushed::ReadSnapshot(_)) => return Ended::ReadSnapshot,
-            // Masters that were restored are no part of this.
+            // The scale test does not cover restored masters.
             Ok(Pushed::Alive | Pushed::Delete(_) | Pushed::Tell(_)) => {}
             Err(_) => return Ended::Lost,
         }
     }
 }
 
-fn note(light: &FakeNode, standing: Option<&Standing>) {
-    let Some(standing) = standing else { return };
-    let version = light.held().version.get();
-    standing.version.store(version, Ordering::Relaxed);
-    let heads = u64::try_from(light.heads()).unwrap_or(0);
-    standing.heads.store(heads, Ordering::Relaxed);
+fn publish(node: &FakeNode, progress: Option<&NodeProgress>) {
+    let Some(progress) = progress else { return };
+    let version = node.position().version.get();
+    progress.version.store(version, Ordering::Relaxed);
+    let heads = u64::try_from(node.heads()).unwrap_or(0);
+    progress.heads.store(heads, Ordering::Relaxed);
 }
 
 fn ended_by(status: &Status) -> Ended {

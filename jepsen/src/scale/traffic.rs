@@ -1,38 +1,39 @@
-//! Messages and bytes between light nodes and masters, second by second.
+//! Counters of the messages and bytes between fake nodes and masters, with per-second peaks.
 
 use std::time::Instant;
 
 use parking_lot::Mutex;
 
-/// What went over all subscriptions in some time. Bytes are those of encoded messages, without HTTP/2's own.
+/// The traffic of all subscriptions in one period. Bytes are encoded message sizes, without HTTP/2
+/// framing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Traffic {
-    /// Messages of the leader.
+    /// Messages from the leader to nodes.
     pub down: u64,
-    /// Their bytes.
+    /// Total size of those messages.
     pub down_bytes: u64,
-    /// Messages of nodes.
+    /// Messages from nodes to the leader.
     pub up: u64,
-    /// Their bytes.
+    /// Total size of those messages.
     pub up_bytes: u64,
-    /// Most messages of the leader in one second.
+    /// The most messages from the leader in one second.
     pub down_peak: u64,
-    /// Most bytes of the leader in one second.
+    /// The most bytes from the leader in one second.
     pub down_bytes_peak: u64,
-    /// Subscriptions that were opened.
+    /// Number of subscriptions opened.
     pub opened: u64,
-    /// Bytes that were read from the snapshot store, which cost the masters nothing.
+    /// Bytes read from the snapshot store, which put no load on the masters.
     pub store_bytes: u64,
 }
 
-/// Counts what all nodes send and get.
+/// Counts the traffic of all nodes.
 #[derive(Debug)]
-pub(super) struct Meter(Mutex<Counting>);
+pub(super) struct Meter(Mutex<Counters>);
 
 #[derive(Debug)]
-struct Counting {
+struct Counters {
     sum: Traffic,
-    /// The second that is counted now, from the beginning.
+    /// The second being counted, since `began`.
     second: u64,
     down: u64,
     down_bytes: u64,
@@ -41,7 +42,7 @@ struct Counting {
 
 impl Default for Meter {
     fn default() -> Self {
-        Self(Mutex::new(Counting {
+        Self(Mutex::new(Counters {
             sum: Traffic::default(),
             second: 0,
             down: 0,
@@ -51,7 +52,7 @@ impl Default for Meter {
     }
 }
 
-impl Counting {
+impl Counters {
     fn close_second(&mut self) {
         self.sum.down_peak = self.sum.down_peak.max(self.down);
         self.sum.down_bytes_peak = self.sum.down_bytes_peak.max(self.down_bytes);
@@ -61,22 +62,22 @@ impl Counting {
 
 impl Meter {
     pub(super) fn down(&self, bytes: usize) {
-        let mut counting = self.0.lock();
-        let second = counting.began.elapsed().as_secs();
-        if second != counting.second {
-            counting.close_second();
-            counting.second = second;
+        let mut counters = self.0.lock();
+        let second = counters.began.elapsed().as_secs();
+        if second != counters.second {
+            counters.close_second();
+            counters.second = second;
         }
-        counting.down += 1;
-        counting.down_bytes += bytes as u64;
-        counting.sum.down += 1;
-        counting.sum.down_bytes += bytes as u64;
+        counters.down += 1;
+        counters.down_bytes += bytes as u64;
+        counters.sum.down += 1;
+        counters.sum.down_bytes += bytes as u64;
     }
 
     pub(super) fn up(&self, bytes: usize) {
-        let mut counting = self.0.lock();
-        counting.sum.up += 1;
-        counting.sum.up_bytes += bytes as u64;
+        let mut counters = self.0.lock();
+        counters.sum.up += 1;
+        counters.sum.up_bytes += bytes as u64;
     }
 
     pub(super) fn opened(&self) {
@@ -87,11 +88,11 @@ impl Meter {
         self.0.lock().sum.store_bytes += bytes as u64;
     }
 
-    /// The sums since the last call.
+    /// Returns the totals since the previous call, and resets them.
     pub(super) fn take(&self) -> Traffic {
-        let mut counting = self.0.lock();
-        counting.close_second();
-        std::mem::take(&mut counting.sum)
+        let mut counters = self.0.lock();
+        counters.close_second();
+        std::mem::take(&mut counters.sum)
     }
 }
 
@@ -100,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sums_begin_anew_when_they_are_taken() {
+    fn taking_the_totals_resets_them() {
         let meter = Meter::default();
         meter.down(10);
         meter.down(20);

@@ -35,22 +35,25 @@ pub(super) async fn complete_chains(
     cluster: &Cluster<'_>,
     replicas: usize,
 ) -> Result<Vec<Chain>, Abort> {
-    let look = async || chains_now(cluster, replicas).await;
-    retry_for(COMPLETE_WITHIN, "waiting for complete chains", look).await
+    let attempt = async || chains_now(cluster, replicas).await;
+    retry_for(COMPLETE_WITHIN, "waiting for complete chains", attempt).await
 }
 
 async fn chains_now(cluster: &Cluster<'_>, replicas: usize) -> Result<Vec<Chain>, String> {
     let members = cluster.members();
-    let look = probe::look(&members).await;
-    if let Some(obstacle) = look.obstacle(&members, replicas) {
-        return Err(obstacle);
+    let status = probe::poll(&members).await;
+    if let Some(problem) = status.first_problem(&members, replicas) {
+        return Err(problem);
     }
-    let mut all = look.nodes.values().flat_map(|node| &node.replicas);
-    if !look.masters.is_empty() && all.any(|replica| replica.role == ReplicaRole::Learner.as_str())
+    let mut all = status.nodes.values().flat_map(|node| &node.replicas);
+    if !status.masters.is_empty() && all.any(|replica| replica.role == ReplicaRole::Learner.as_str())
     {
         return Err("a learner is catching up".into());
     }
-    let configs = look.nodes.values().filter_map(|node| node.config.as_ref());
+    let configs = status
+        .nodes
+        .values()
+        .filter_map(|node| node.config.as_ref());
     if configs.clone().any(|config| config.chains.is_empty()) {
         return Err("a node has no config yet".into());
     }

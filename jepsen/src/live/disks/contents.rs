@@ -1,51 +1,51 @@
-//! A file's bytes, and what a power cut may take of them.
+//! A model of one file's contents under power cuts.
 //!
-//! A file has two pictures: what readers see now, and what is on the disk. They
-//! differ in the sectors that were written and not saved yet. A cut settles each
-//! of these for itself, so a write that spans several comes back torn.
+//! A file has two versions: the one that readers see, and the one on disk. They differ in the
+//! sectors that were written but not synced. A power cut decides the fate of each such sector
+//! independently, so a write that spans several can be torn.
 //!
-//! A sync that failed leaves a third kind (fsyncgate): sectors that look written
-//! and clean, so that no later sync saves them, and that a cut always takes.
+//! A failed fsync leaves a third kind of sector (fsyncgate): it looks written and clean, so no
+//! later fsync persists it, and a power cut always loses it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use catena_proto::rng::Rng;
 
-/// What a disk writes at once.
+/// The unit that a disk writes atomically.
 pub(super) const SECTOR_BYTES: usize = 512;
-/// What is kept, and accounted for, at once.
+/// The unit of allocation and space accounting.
 pub(super) const BLOCK_BYTES: usize = 4096;
-/// A bit for each sector of a block.
+/// A mask with one bit for each sector of a block.
 const ALL_SECTORS: u8 = u8::MAX;
 
-/// Shared between a disk and the copies of it that are made to be cut.
+/// The bytes of a block, shared copy-on-write between a disk and its images.
 type Block = Arc<[u8; BLOCK_BYTES]>;
 
-/// A block that differs from its picture on the disk.
+/// A block that differs from its version on disk.
 #[derive(Clone, Debug, Default)]
-struct Unsaved {
-    /// The block on the disk; `None` is zeros.
+struct DirtyBlock {
+    /// The version on disk; `None` means zeros.
     on_disk: Option<Block>,
-    /// Sectors that the next sync saves.
+    /// Sectors that the next fsync persists.
     dirty: u8,
-    /// Sectors that a failed sync gave up.
+    /// Sectors that a failed fsync marked clean without writing them.
     lost: u8,
 }
 
-/// The bytes of one file.
+/// The contents of one file.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Contents {
     len: u64,
-    /// Blocks with room on the disk; `None` is zeros. The others are holes.
+    /// The allocated blocks; `None` means zeros. Absent blocks are holes.
     blocks: BTreeMap<u64, Option<Block>>,
-    saved_len: u64,
-    /// The shortest that the file was cut to since it was saved, if that is shorter than it was then.
-    cut_to: Option<u64>,
-    unsaved: BTreeMap<u64, Unsaved>,
+    synced_len: u64,
+    /// The shortest length since the last fsync, if the file was truncated below `synced_len`.
+    truncated_to: Option<u64>,
+    unsynced: BTreeMap<u64, DirtyBlock>,
 }
 
-/// Block, first byte in it and number of bytes, for each block of a range.
+/// Splits a byte range into (block number, offset in the block, length).
 fn pieces(at: u64, len: usize) -> impl Iterator<Item = (u64, usize, usize)> {
     let end = at + len as u64;
     let mut at = at;
@@ -59,7 +59,7 @@ fn pieces(at: u64, len: usize) -> impl Iterator<Item = (u64, usize, usize)> {
     })
 }
 
-/// The sectors that these bytes of a block touch.
+/// Returns the sectors that a byte range within a block touches.
 fn sectors(from: usize, part: usize) -> impl Iterator<Item = usize> {
     from / SECTOR_BYTES..=(from + part - 1) / SECTOR_BYTES
 }
@@ -82,12 +82,12 @@ impl Contents {
         self.len
     }
 
-    /// Blocks that the file takes from the disk.
+    /// Returns the number of allocated blocks.
     pub(super) fn allocated(&self) -> u64 {
         self.blocks.len() as u64
     }
 
-    /// Blocks of a range that have no room on the disk yet.
+    /// Returns the number of unallocated blocks in a range.
     pub(super) fn missing(&self, at: u64, len: usize) -> u64 {
         pieces(at, len)
             .filter(|(block, ..)| !self.blocks.contains_key(block))
@@ -113,16 +113,16 @@ impl Contents {
             rest = after;
             let block = self.blocks.entry(no).or_default();
             if block.is_none() && piece.iter().all(|byte| *byte == 0) {
-                // Zeros on zeros: nothing that a cut could take.
+                // Zeros over zeros: a power cut has nothing to lose.
                 continue;
             }
-            let unsaved = self.unsaved.entry(no).or_insert_with(|| Unsaved {
+            let unsynced = self.unsynced.entry(no).or_insert_with(|| DirtyBlock {
                 on_disk: block.clone(),
-                ..Unsaved::default()
+                ..DirtyBlock::default()
             });
             for sector in sectors(from, part) {
-                unsaved.dirty |= 1 << sector;
-                unsaved.lost &= !(1 << sector);
+                unsynced.dirty |= 1 << sector;
+                unsynced.lost &= !(1 << sector);
             }
             let block = Arc::make_mut(block.get_or_insert_with(zeros));
             block[from..from + part].copy_from_slice(piece);
@@ -130,7 +130,7 @@ impl Contents {
         self.len = self.len.max(at + bytes.len() as u64);
     }
 
-    /// Gives the range room on the disk, filled with zeros where it had none.
+    /// Allocates the missing blocks of a range, filled with zeros.
     pub(super) fn allocate(&mut self, at: u64, len: u64, keep_len: bool) {
         let end = at.saturating_add(len);
         for block in at / BLOCK_BYTES as u64..end.div_ceil(BLOCK_BYTES as u64) {
@@ -145,94 +145,94 @@ impl Contents {
         if len < self.len {
             let tail = (len % BLOCK_BYTES as u64) as usize;
             if tail > 0 && self.blocks.contains_key(&(len / BLOCK_BYTES as u64)) {
-                // What lay behind the new end must not come back when the file grows again.
+                // Bytes past the new end must not reappear when the file grows again.
                 self.write(len, &vec![0; BLOCK_BYTES - tail]);
             }
             for (no, block) in self.blocks.split_off(&len.div_ceil(BLOCK_BYTES as u64)) {
-                let unsaved = self.unsaved.entry(no).or_insert_with(|| Unsaved {
+                let unsynced = self.unsynced.entry(no).or_insert_with(|| DirtyBlock {
                     on_disk: block,
-                    ..Unsaved::default()
+                    ..DirtyBlock::default()
                 });
-                unsaved.dirty = ALL_SECTORS;
-                unsaved.lost = 0;
+                unsynced.dirty = ALL_SECTORS;
+                unsynced.lost = 0;
             }
-            if len < self.cut_to.unwrap_or(self.saved_len) {
-                self.cut_to = Some(len);
+            if len < self.truncated_to.unwrap_or(self.synced_len) {
+                self.truncated_to = Some(len);
             }
         }
         self.len = len;
     }
 
-    /// A sync that did its work.
-    pub(super) fn save(&mut self) {
+    /// Applies a successful fsync.
+    pub(super) fn sync(&mut self) {
         let blocks = &self.blocks;
-        self.unsaved.retain(|no, unsaved| {
-            if unsaved.lost == 0 {
+        self.unsynced.retain(|no, unsynced| {
+            if unsynced.lost == 0 {
                 return false;
             }
             let now = blocks.get(no).and_then(Option::as_ref);
-            for sector in (0..8).filter(|sector| unsaved.dirty & (1 << sector) != 0) {
-                copy_sector(sector, now, unsaved.on_disk.get_or_insert_with(zeros));
+            for sector in (0..8).filter(|sector| unsynced.dirty & (1 << sector) != 0) {
+                copy_sector(sector, now, unsynced.on_disk.get_or_insert_with(zeros));
             }
-            unsaved.dirty = 0;
+            unsynced.dirty = 0;
             true
         });
-        self.saved_len = self.len;
-        self.cut_to = None;
+        self.synced_len = self.len;
+        self.truncated_to = None;
     }
 
-    /// A sync that failed: what it was to save looks saved from now on, and is not.
-    pub(super) fn give_up(&mut self) {
-        for unsaved in self.unsaved.values_mut() {
-            unsaved.lost |= unsaved.dirty;
-            unsaved.dirty = 0;
+    /// Applies a failed fsync: the dirty sectors look clean from now on, but are not on disk.
+    pub(super) fn fail_sync(&mut self) {
+        for unsynced in self.unsynced.values_mut() {
+            unsynced.lost |= unsynced.dirty;
+            unsynced.dirty = 0;
         }
     }
 
-    /// The disk has heard that the file was cut to `len`: what lay behind is no more.
-    fn free_on_disk(&mut self, len: u64) {
+    /// Applies a truncation to `len` to the version on disk.
+    fn truncate_on_disk(&mut self, len: u64) {
         let (last, tail) = (
             len / BLOCK_BYTES as u64,
             (len % BLOCK_BYTES as u64) as usize,
         );
-        for (no, unsaved) in self.unsaved.range_mut(last..) {
-            match &mut unsaved.on_disk {
+        for (no, unsynced) in self.unsynced.range_mut(last..) {
+            match &mut unsynced.on_disk {
                 Some(on_disk) if *no == last => Arc::make_mut(on_disk)[tail..].fill(0),
                 on_disk => *on_disk = None,
             }
         }
     }
 
-    /// The power is cut. Of each sector that was not saved, `keeps` is asked whether it had reached the disk.
+    /// Simulates a power cut. `keeps` decides for each unsynced sector whether it reached the disk.
     pub(super) fn cut_power(&mut self, rng: &mut Rng, keeps: &mut dyn FnMut(&mut Rng) -> bool) {
-        let mut len = self.saved_len;
-        let mut whole_from = u64::MAX;
-        if let Some(cut_to) = self.cut_to {
+        let mut len = self.synced_len;
+        let mut lost_from = u64::MAX;
+        if let Some(truncated_to) = self.truncated_to {
             if keeps(rng) {
-                len = cut_to;
-                self.free_on_disk(cut_to);
+                len = truncated_to;
+                self.truncate_on_disk(truncated_to);
             } else {
-                // A shortening that the disk never heard of: all that came after it is gone as well.
-                whole_from = cut_to / BLOCK_BYTES as u64;
+                // The truncation never reached the disk, so later writes beyond it are lost too.
+                lost_from = truncated_to / BLOCK_BYTES as u64;
             }
         }
-        if self.len > len && whole_from == u64::MAX {
-            // A file grows as its blocks arrive.
+        if self.len > len && lost_from == u64::MAX {
+            // The length grows as blocks reach the disk, so it can end up anywhere in between.
             len = match rng.below(3) {
                 0 => len,
                 1 => self.len,
                 _ => len + rng.below(self.len - len),
             };
         }
-        for (no, unsaved) in std::mem::take(&mut self.unsaved) {
+        for (no, unsynced) in std::mem::take(&mut self.unsynced) {
             let now = self.blocks.entry(no).or_default();
             for sector in 0..8 {
                 let bit = 1 << sector;
-                let reached = unsaved.dirty & bit != 0 && no < whole_from && keeps(rng);
-                if (unsaved.dirty | unsaved.lost) & bit != 0 && !reached {
+                let reached = unsynced.dirty & bit != 0 && no < lost_from && keeps(rng);
+                if (unsynced.dirty | unsynced.lost) & bit != 0 && !reached {
                     copy_sector(
                         sector,
-                        unsaved.on_disk.as_ref(),
+                        unsynced.on_disk.as_ref(),
                         now.get_or_insert_with(zeros),
                     );
                 }
@@ -240,8 +240,8 @@ impl Contents {
         }
         self.len = u64::MAX;
         self.set_len(len);
-        self.save();
-        self.unsaved.clear();
+        self.sync();
+        self.unsynced.clear();
     }
 }
 
@@ -254,7 +254,7 @@ mod tests {
     fn file(bytes: &[u8]) -> Contents {
         let mut file = Contents::default();
         file.write(0, bytes);
-        file.save();
+        file.sync();
         file
     }
 
@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_saved_stays_and_what_was_not_is_torn_at_sectors() {
+    fn synced_data_survives_and_unsynced_data_tears_at_sectors() {
         let mut file = file(&[1; 3000]);
         file.write(100, &[2; 2000]);
         assert_eq!(cut(&file, 1, false), [1; 3000]);
@@ -280,37 +280,37 @@ mod tests {
                 assert!(sector.len() >= 52, "less than a sector: {}", sector.len());
             }
             torn += usize::from(left[100..2100].contains(&1) && left.contains(&2));
-            // After the cut, what is there is on the disk.
+            // Everything that survived the cut is durable.
             assert_eq!(cut(&copy, seed, false), left);
         }
         assert!(torn > 30, "{torn} of 50 were torn");
     }
 
     #[test]
-    fn a_failed_sync_is_never_made_good() {
+    fn a_later_sync_does_not_persist_what_a_failed_one_lost() {
         let mut file = file(&[1; 1024]);
         file.write(0, &[2; 1024]);
-        file.give_up();
-        file.save();
+        file.fail_sync();
+        file.sync();
         assert_eq!(file.read(0, 1024), [2; 1024], "readers see no difference");
         assert_eq!(cut(&file, 1, true), [1; 1024]);
-        // Written again and saved, it is there.
+        // A rewritten and synced sector is durable.
         file.write(0, &[3; 512]);
-        file.save();
+        file.sync();
         assert_eq!(cut(&file, 1, true), [[3; 512], [1; 512]].concat());
     }
 
     #[test]
-    fn lengths_come_back_with_their_bytes() {
+    fn a_power_cut_keeps_length_and_contents_consistent() {
         let mut file = file(&[1; 9000]);
         file.set_len(10);
         file.set_len(9000);
         assert_eq!(file.read(0, 9000)[10..], [0; 8990]);
-        assert_eq!(cut(&file, 1, false), [1; 9000], "it was never shortened");
+        assert_eq!(cut(&file, 1, false), [1; 9000], "the truncation was lost");
         let shortened = cut(&file, 1, true);
         assert!(shortened.len() >= 10 && shortened[..10] == [1; 10]);
         assert!(shortened[10..].iter().all(|b| *b == 0));
-        // Growing is by any part, and what was not written is zeros.
+        // A file may grow by any part of an extension, and unwritten bytes are zeros.
         let mut grown = Contents::default();
         grown.write(SECTOR * 3, &[7; 512]);
         for seed in 0..20 {
@@ -321,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn zeros_take_room_and_holes_do_not() {
+    fn zeros_use_space_and_holes_do_not() {
         let mut file = Contents::default();
         file.set_len(1 << 30);
         assert_eq!((file.len(), file.allocated()), (1 << 30, 0));

@@ -1,7 +1,8 @@
-//! What happens to the folders of stopped nodes: flipped bits, emptied, copied back and swapped folders (FAULTS 6, 13).
+//! Corrupts the data directories of stopped nodes: flips a bit, empties one, restores an old copy,
+//! or swaps two.
 #![allow(
     clippy::disallowed_methods,
-    reason = "runtime: it damages folders of real processes"
+    reason = "runtime: modifies the data directories of real processes"
 )]
 
 use std::fs;
@@ -11,18 +12,18 @@ use std::path::{Path, PathBuf};
 
 use catena_proto::rng::Rng;
 
-/// A bit that was flipped.
+/// The location of a flipped bit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Flipped {
-    /// In which file.
+    /// The file.
     pub file: PathBuf,
-    /// In which byte.
+    /// The byte offset in the file.
     pub byte: u64,
-    /// Which one of its eight.
+    /// The bit within the byte, from 0 to 7.
     pub bit: u8,
 }
 
-/// Files that count as written when a bit is chosen: those with anything but zeros in them.
+/// Collects the files that contain a nonzero byte, each with its length up to the last such byte.
 fn written(dir: &Path, found: &mut Vec<(PathBuf, u64)>) -> io::Result<()> {
     let mut entries: Vec<_> = fs::read_dir(dir)?.collect::<Result<_, _>>()?;
     entries.sort_by_key(fs::DirEntry::file_name);
@@ -37,10 +38,11 @@ fn written(dir: &Path, found: &mut Vec<(PathBuf, u64)>) -> io::Result<()> {
     Ok(())
 }
 
-/// Flips one bit of what is written in a folder, drawn from the seed; `None` if there is nothing.
+/// Flips one bit, chosen by `seed`, in the written part of a file under `dir`. Returns `None` if no
+/// file has data.
 ///
 /// # Errors
-/// The folder cannot be read or written.
+/// The directory cannot be read or written.
 pub fn flip_bit(dir: &Path, seed: u64) -> io::Result<Option<Flipped>> {
     let mut files = Vec::new();
     written(dir, &mut files)?;
@@ -58,10 +60,11 @@ pub fn flip_bit(dir: &Path, seed: u64) -> io::Result<Option<Flipped>> {
     Ok(Some(Flipped { file, byte, bit }))
 }
 
-/// Removes all that is in a folder, and leaves the folder: it may be a mount.
+/// Removes the contents of a directory. The directory itself stays, because it may be a mount
+/// point.
 ///
 /// # Errors
-/// Something cannot be removed.
+/// An entry cannot be removed.
 pub fn empty(dir: &Path) -> io::Result<()> {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
@@ -74,10 +77,10 @@ pub fn empty(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Makes a folder's contents those of another one, as when an older copy is put back.
+/// Replaces the contents of `to` with those of `from`, as when an old copy is restored.
 ///
 /// # Errors
-/// Something cannot be read or written.
+/// A file cannot be read or written.
 pub fn copy(from: &Path, to: &Path) -> io::Result<()> {
     fs::create_dir_all(to)?;
     empty(to)?;
@@ -87,21 +90,21 @@ pub fn copy(from: &Path, to: &Path) -> io::Result<()> {
 fn copy_into(from: &Path, to: &Path) -> io::Result<()> {
     for entry in fs::read_dir(from)? {
         let entry = entry?;
-        let place = to.join(entry.file_name());
+        let target = to.join(entry.file_name());
         if entry.file_type()?.is_dir() {
-            fs::create_dir(&place)?;
-            copy_into(&entry.path(), &place)?;
+            fs::create_dir(&target)?;
+            copy_into(&entry.path(), &target)?;
         } else {
-            fs::copy(entry.path(), &place)?;
+            fs::copy(entry.path(), &target)?;
         }
     }
     Ok(())
 }
 
-/// Exchanges the contents of two folders, as when disks are put back into the wrong machines.
+/// Exchanges the contents of two directories, as when disks are put into the wrong machines.
 ///
 /// # Errors
-/// Something cannot be read or written.
+/// A file cannot be read or written.
 pub fn swap(one: &Path, other: &Path) -> io::Result<()> {
     let between = tempfile::tempdir()?;
     copy(one, between.path())?;
@@ -114,11 +117,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn folders_are_flipped_emptied_copied_and_swapped() {
-        let dir = tempfile::tempdir().expect("a folder");
+    fn directories_are_flipped_emptied_copied_and_swapped() {
+        let dir = tempfile::tempdir().expect("a directory");
         let (one, other) = (dir.path().join("1"), dir.path().join("2"));
         for (dir, text) in [(&one, "one"), (&other, "two")] {
-            fs::create_dir_all(dir.join("in")).expect("a folder");
+            fs::create_dir_all(dir.join("in")).expect("a directory");
             fs::write(dir.join("in/f"), text).expect("a file");
             fs::write(dir.join("zeros"), [0; 99]).expect("a file");
         }
@@ -136,7 +139,7 @@ mod tests {
         copy(&other, &one).expect("copied");
         assert_eq!(text(&one), b"one");
         empty(&one).expect("emptied");
-        assert_eq!(fs::read_dir(&one).expect("a folder").count(), 0);
-        assert_eq!(flip_bit(&one, 1).expect("looked at"), None);
+        assert_eq!(fs::read_dir(&one).expect("a directory").count(), 0);
+        assert_eq!(flip_bit(&one, 1).expect("scanned"), None);
     }
 }

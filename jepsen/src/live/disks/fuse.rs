@@ -1,7 +1,9 @@
-//! The kernel's calls (FUSE), translated for the model behind the gate.
+//! The FUSE adapter: translates the kernel's calls into operations on the disk model, through the
+//! fault injector.
 //!
-//! By default nothing is cached by name or attribute, so that a cut shows at once; pages are,
-//! because mapped files need them, and each opening drops them. Locks are the kernel's own.
+//! By default the kernel caches no names or attributes, so a power cut is visible at once. It does
+//! cache pages, which memory-mapped files need; each `open` drops them. File locks are left to the
+//! kernel.
 
 use std::ffi::OsStr;
 use std::path::Path;
@@ -16,34 +18,34 @@ use fuser::{
 };
 
 use super::contents::{BLOCK_BYTES, Contents};
-use super::injector::{Call, Disk, DiskFault, Failed, Injector};
-use super::tree::{Ino, Kind, Node, ROOT, Refused, Tree};
+use super::injector::{Call, CallError, Disk, DiskFault, Injector};
+use super::tree::{FsError, Ino, Kind, Node, ROOT, Tree};
 
-/// Blocks of a disk that has room for everything: 1 TiB.
-const BLOCKS_MANY: u64 = 1 << 28;
-/// The mode of `fallocate` that leaves the length alone; the only one but 0 that is known.
+/// Number of blocks reported by a disk without a capacity limit: 1 TiB.
+const UNLIMITED_BLOCKS: u64 = 1 << 28;
+/// `FALLOC_FL_KEEP_SIZE`, the only supported mode of `fallocate` other than 0.
 const KEEP_SIZE: i32 = 1;
 
-/// A disk, as the kernel calls it.
+/// The FUSE file system of one faulty disk.
 pub(super) struct FuseAdapter(pub(super) Arc<Injector>);
 
-impl From<Failed> for Errno {
-    fn from(why: Failed) -> Self {
+impl From<CallError> for Errno {
+    fn from(why: CallError) -> Self {
         match why {
-            Failed::Io | Failed::Refused(Refused::Stale) => Self::EIO,
-            Failed::Refused(Refused::NotFound) => Self::ENOENT,
-            Failed::Refused(Refused::Exists) => Self::EEXIST,
-            Failed::Refused(Refused::NotEmpty) => Self::ENOTEMPTY,
-            Failed::Refused(Refused::NotAFolder) => Self::ENOTDIR,
-            Failed::Refused(Refused::IsAFolder) => Self::EISDIR,
-            Failed::Refused(Refused::Full) => Self::ENOSPC,
+            CallError::Io | CallError::Fs(FsError::Stale) => Self::EIO,
+            CallError::Fs(FsError::NotFound) => Self::ENOENT,
+            CallError::Fs(FsError::Exists) => Self::EEXIST,
+            CallError::Fs(FsError::NotEmpty) => Self::ENOTEMPTY,
+            CallError::Fs(FsError::NotADirectory) => Self::ENOTDIR,
+            CallError::Fs(FsError::IsADirectory) => Self::EISDIR,
+            CallError::Fs(FsError::Full) => Self::ENOSPC,
         }
     }
 }
 
 #[allow(
     clippy::disallowed_methods,
-    reason = "files have times, and nothing is decided by them"
+    reason = "file timestamps are reported, and affect no decision"
 )]
 fn now() -> SystemTime {
     SystemTime::now()
@@ -52,16 +54,16 @@ fn now() -> SystemTime {
 const fn kind(node: &Node) -> FileType {
     match node.kind {
         Kind::File(_) => FileType::RegularFile,
-        Kind::Folder => FileType::Directory,
+        Kind::Directory => FileType::Directory,
         Kind::Link(_) => FileType::Symlink,
     }
 }
 
-fn attributes(tree: &Tree, ino: Ino) -> Result<FileAttr, Failed> {
+fn attributes(tree: &Tree, ino: Ino) -> Result<FileAttr, CallError> {
     let node = tree.node(ino)?;
     let (size, blocks) = match &node.kind {
         Kind::File(contents) => (contents.len(), contents.allocated()),
-        Kind::Folder => (0, 0),
+        Kind::Directory => (0, 0),
         Kind::Link(target) => (target.as_os_str().len() as u64, 0),
     };
     Ok(FileAttr {
@@ -74,7 +76,7 @@ fn attributes(tree: &Tree, ino: Ino) -> Result<FileAttr, Failed> {
         crtime: node.changed,
         kind: kind(node),
         perm: node.mode,
-        nlink: if matches!(node.kind, Kind::Folder) {
+        nlink: if matches!(node.kind, Kind::Directory) {
             2
         } else {
             1
@@ -87,55 +89,59 @@ fn attributes(tree: &Tree, ino: Ino) -> Result<FileAttr, Failed> {
     })
 }
 
-/// The disk, if the handle is not from before a power cut.
-fn with_handle(disk: Result<&mut Disk, Failed>, handle: FileHandle) -> Result<&mut Disk, Failed> {
+/// Returns the disk, unless `handle` predates a power cut.
+fn with_handle(
+    disk: Result<&mut Disk, CallError>,
+    handle: FileHandle,
+) -> Result<&mut Disk, CallError> {
     let disk = disk?;
     if disk.tree.is_open(handle.0) {
         Ok(disk)
     } else {
-        Err(Refused::Stale.into())
+        Err(FsError::Stale.into())
     }
 }
 
-fn writes(disk: &Disk) -> Result<(), Failed> {
+fn check_writable(disk: &Disk) -> Result<(), CallError> {
     match disk.fault {
-        DiskFault::WriteFails => Err(Failed::Io),
+        DiskFault::WriteFails => Err(CallError::Io),
         _ => Ok(()),
     }
 }
 
-fn write(disk: &mut Disk, ino: Ino, at: u64, bytes: &[u8]) -> Result<u32, Failed> {
-    disk.tree.room(ino, at, bytes.len() as u64)?;
+fn write(disk: &mut Disk, ino: Ino, at: u64, bytes: &[u8]) -> Result<u32, CallError> {
+    disk.tree.check_space(ino, at, bytes.len() as u64)?;
     disk.tree.node_mut(ino)?.changed = now();
     let file = disk.tree.file(ino)?;
     if disk.fault == DiskFault::WriteFails {
         file.write(at, &bytes[..bytes.len() / 2]);
-        return Err(Failed::Io);
+        return Err(CallError::Io);
     }
     file.write(at, bytes);
     Ok(u32::try_from(bytes.len()).unwrap_or(u32::MAX))
 }
 
-fn sync(disk: &mut Disk, ino: Ino) -> Result<(), Failed> {
+fn sync(disk: &mut Disk, ino: Ino) -> Result<(), CallError> {
     match disk.fault {
         DiskFault::SyncFails | DiskFault::WriteFails => {
-            disk.tree.file(ino)?.give_up();
-            Err(Failed::Io)
+            disk.tree.file(ino)?.fail_sync();
+            Err(CallError::Io)
         }
         DiskFault::Lies => Ok(()),
         _ => {
-            disk.tree.file(ino)?.save();
+            disk.tree.file(ino)?.sync();
             Ok(())
         }
     }
 }
 
-/// Names that a failed sync did not save stay as they were: a later one saves them, as a journal would.
-fn sync_names(disk: &mut Disk, dir: Ino) -> Result<(), Failed> {
+/// Syncs a directory. After a failed sync the changes stay pending and a later sync persists them,
+/// as in a journal.
+fn sync_names(disk: &mut Disk, dir: Ino) -> Result<(), CallError> {
     match disk.fault {
-        DiskFault::SyncFails | DiskFault::WriteFails => return Err(Failed::Io),
+        DiskFault::SyncFails | DiskFault::WriteFails => return Err(CallError::Io),
         DiskFault::Lies => {}
-        _ => disk.tree.save_names(dir),
+        _ => disk.tree.sync_dir(dir),
     }
     Ok(())
 }
@@ -146,8 +152,8 @@ fn make(
     name: &OsStr,
     kind: Kind,
     mode: u32,
-) -> Result<FileAttr, Failed> {
-    writes(disk)?;
+) -> Result<FileAttr, CallError> {
+    check_writable(disk)?;
     let node = Node {
         kind,
         mode: (mode & 0o7777) as u16,
@@ -157,14 +163,14 @@ fn make(
     attributes(&disk.tree, ino)
 }
 
-fn answer(reply: ReplyEmpty, done: Result<(), Failed>) {
+fn reply_empty(reply: ReplyEmpty, done: Result<(), CallError>) {
     match done {
         Ok(()) => reply.ok(),
         Err(why) => reply.error(why.into()),
     }
 }
 
-fn answer_entry(reply: ReplyEntry, ttl: Duration, done: Result<FileAttr, Failed>) {
+fn reply_entry(reply: ReplyEntry, ttl: Duration, done: Result<FileAttr, CallError>) {
     match done {
         Ok(found) => reply.entry(&ttl, &found, Generation(0)),
         Err(why) => reply.error(why.into()),
@@ -180,13 +186,13 @@ impl Filesystem for FuseAdapter {
                 let ino = disk.tree.find(dir.0, &name)?;
                 attributes(&disk.tree, ino)
             });
-            answer_entry(reply, ttl, found);
+            reply_entry(reply, ttl, found);
         });
     }
 
     fn getattr(&self, _: &Request, ino: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
         let ttl = self.0.cache_ttl();
-        // The root is always there: whoever asks only whether something is mounted never waits.
+        // The root always exists, so a check whether the disk is mounted never blocks.
         let call = if ino.0 == ROOT {
             self.0.with(|disk| attributes(&disk.tree, ROOT))
         } else {
@@ -225,7 +231,7 @@ impl Filesystem for FuseAdapter {
         let ttl = self.0.cache_ttl();
         self.0.call(Call::Write, move |disk| {
             let done = disk.and_then(|disk| {
-                writes(disk)?;
+                check_writable(disk)?;
                 let node = disk.tree.node_mut(ino.0)?;
                 node.changed = now();
                 if let Some(mode) = mode {
@@ -267,8 +273,8 @@ impl Filesystem for FuseAdapter {
         let ttl = self.0.cache_ttl();
         let name = name.to_owned();
         self.0.call(Call::Write, move |disk| {
-            let make = |disk| make(disk, dir.0, &name, Kind::Folder, mode & !umask);
-            answer_entry(reply, ttl, disk.and_then(make));
+            let make = |disk| make(disk, dir.0, &name, Kind::Directory, mode & !umask);
+            reply_entry(reply, ttl, disk.and_then(make));
         });
     }
 
@@ -285,7 +291,7 @@ impl Filesystem for FuseAdapter {
         let (name, kind) = (name.to_owned(), Kind::Link(target.to_owned()));
         self.0.call(Call::Write, move |disk| {
             let make = |disk| make(disk, dir.0, &name, kind, 0o777);
-            answer_entry(reply, ttl, disk.and_then(make));
+            reply_entry(reply, ttl, disk.and_then(make));
         });
     }
 
@@ -294,11 +300,11 @@ impl Filesystem for FuseAdapter {
         let name = name.to_owned();
         self.0.call(Call::Write, move |disk| {
             let done = disk.and_then(|disk| {
-                writes(disk)?;
+                check_writable(disk)?;
                 disk.tree.link(ino.0, dir.0, &name)?;
                 attributes(&disk.tree, ino.0)
             });
-            answer_entry(reply, ttl, done);
+            reply_entry(reply, ttl, done);
         });
     }
 
@@ -315,7 +321,7 @@ impl Filesystem for FuseAdapter {
         _: &Request,
         dir: INodeNo,
         name: &OsStr,
-        new_folder: INodeNo,
+        new_dir: INodeNo,
         new_name: &OsStr,
         flags: RenameFlags,
         _: Option<Owner>,
@@ -328,11 +334,11 @@ impl Filesystem for FuseAdapter {
         let (name, new_name) = (name.to_owned(), new_name.to_owned());
         self.0.call(Call::Write, move |disk| {
             let done = disk.and_then(|disk| {
-                writes(disk)?;
-                let (from, to) = ((dir.0, &*name), (new_folder.0, &*new_name));
+                check_writable(disk)?;
+                let (from, to) = ((dir.0, &*name), (new_dir.0, &*new_name));
                 Ok(disk.tree.rename(from, to, replace)?)
             });
-            answer(reply, done);
+            reply_empty(reply, done);
         });
     }
 
@@ -432,19 +438,19 @@ impl Filesystem for FuseAdapter {
         }
         self.0.call(Call::Write, move |disk| {
             let done = with_handle(disk, handle).and_then(|disk| {
-                writes(disk)?;
-                disk.tree.room(ino.0, at, len)?;
+                check_writable(disk)?;
+                disk.tree.check_space(ino.0, at, len)?;
                 disk.tree.file(ino.0)?.allocate(at, len, mode == KEEP_SIZE);
                 Ok(())
             });
-            answer(reply, done);
+            reply_empty(reply, done);
         });
     }
 
     fn fsync(&self, _: &Request, ino: INodeNo, handle: FileHandle, _: bool, reply: ReplyEmpty) {
         self.0.call(Call::Sync, move |disk| {
             let done = with_handle(disk, handle).and_then(|disk| sync(disk, ino.0));
-            answer(reply, done);
+            reply_empty(reply, done);
         });
     }
 
@@ -458,14 +464,14 @@ impl Filesystem for FuseAdapter {
         _: bool,
         reply: ReplyEmpty,
     ) {
-        // Closing never waits for the disk.
+        // Closing never blocks on the disk.
         self.0.with(|disk| disk.tree.close(handle.0));
         reply.ok();
     }
 
     fn opendir(&self, _: &Request, ino: INodeNo, _: OpenFlags, reply: ReplyOpen) {
         self.0.call(Call::Read, move |disk| {
-            match disk.and_then(|disk| Ok(disk.tree.open_folder(ino.0)?)) {
+            match disk.and_then(|disk| Ok(disk.tree.open_dir(ino.0)?)) {
                 Ok(handle) => reply.opened(FileHandle(handle), FopenFlags::empty()),
                 Err(why) => reply.error(why.into()),
             }
@@ -494,7 +500,7 @@ impl Filesystem for FuseAdapter {
                 .zip(all)
                 .skip(usize::try_from(from).unwrap_or(usize::MAX))
             {
-                // One that was removed meanwhile has no kind any more.
+                // An entry that was removed meanwhile no longer has a type.
                 let kind = disk.tree.node(ino).map_or(FileType::RegularFile, kind);
                 if reply.add(INodeNo(ino), at, kind, name) {
                     break;
@@ -519,13 +525,13 @@ impl Filesystem for FuseAdapter {
     fn fsyncdir(&self, _: &Request, ino: INodeNo, handle: FileHandle, _: bool, reply: ReplyEmpty) {
         self.0.call(Call::Sync, move |disk| {
             let done = with_handle(disk, handle).and_then(|disk| sync_names(disk, ino.0));
-            answer(reply, done);
+            reply_empty(reply, done);
         });
     }
 
     fn statfs(&self, _: &Request, _: INodeNo, reply: ReplyStatfs) {
         let (used, capacity) = self.0.with(|disk| disk.tree.usage());
-        let all = capacity.unwrap_or(BLOCKS_MANY).max(used);
+        let all = capacity.unwrap_or(UNLIMITED_BLOCKS).max(used);
         let block = BLOCK_BYTES as u32;
         reply.statfs(all, all - used, all - used, 0, 0, block, 255, block);
     }
@@ -534,7 +540,7 @@ impl Filesystem for FuseAdapter {
         reply.ok();
     }
 
-    // What the kernel can do without: it asks once.
+    // Optional calls: after one ENOSYS the kernel stops sending them.
     fn statx(
         &self,
         _: &Request,
@@ -561,14 +567,14 @@ impl Filesystem for FuseAdapter {
 }
 
 impl FuseAdapter {
-    fn remove(&self, dir: INodeNo, name: &OsStr, a_folder: bool, reply: ReplyEmpty) {
+    fn remove(&self, dir: INodeNo, name: &OsStr, is_dir: bool, reply: ReplyEmpty) {
         let name = name.to_owned();
         self.0.call(Call::Write, move |disk| {
             let done = disk.and_then(|disk| {
-                writes(disk)?;
-                Ok(disk.tree.remove(dir.0, &name, a_folder)?)
+                check_writable(disk)?;
+                Ok(disk.tree.remove(dir.0, &name, is_dir)?)
             });
-            answer(reply, done);
+            reply_empty(reply, done);
         });
     }
 }

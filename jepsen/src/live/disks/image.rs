@@ -1,4 +1,4 @@
-//! Copies of a faulty disk at one moment, from which a test continues as after a crash.
+//! Point-in-time images of a faulty disk, from which a test continues as after a crash.
 
 use std::io;
 use std::path::Path;
@@ -8,7 +8,8 @@ use catena_proto::rng::Rng;
 use super::FaultyDisk;
 use super::tree::Tree;
 
-/// A disk at one moment: its durable contents and its unsynced changes. It has no capacity limit.
+/// A point-in-time copy of a disk: its durable contents and its unsynced changes. It has no
+/// capacity limit.
 #[derive(Clone, Debug)]
 pub struct DiskImage(Tree);
 

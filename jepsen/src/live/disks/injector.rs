@@ -1,8 +1,9 @@
-//! Where every call to a faulty disk waits, fails or passes.
+//! The fault injector of a faulty disk: every call passes through it, and is run, delayed, blocked
+//! or failed.
 //!
-//! A call that has to wait is put aside with its answer, so that no thread hangs
-//! but the caller's; whoever kills that caller can let its calls fail, without
-//! which the kernel would not let it end.
+//! A blocked call is queued together with its reply, so only the calling process hangs. After
+//! killing that process, fail its queued calls: the kernel does not let it exit before they
+//! complete.
 
 use std::fmt;
 use std::str::FromStr;
@@ -13,38 +14,38 @@ use parking_lot::Mutex;
 
 use super::contents::BLOCK_BYTES;
 use super::image::Sampler;
-use super::tree::{Refused, Tree};
+use super::tree::{FsError, Tree};
 
-/// What is wrong with a disk.
+/// A fault of a [`FaultyDisk`](super::FaultyDisk).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum DiskFault {
-    /// Nothing.
+    /// The disk is healthy.
     #[default]
     None,
-    /// Each sync fails, and what it was to save is never saved: a later sync succeeds without it (fsyncgate).
+    /// Every fsync fails and drops its dirty data. A later fsync succeeds without it (fsyncgate).
     SyncFails,
-    /// Each write fails, half done.
+    /// Every write fails after writing half of its bytes.
     WriteFails,
-    /// Nothing is answered.
+    /// Every call blocks.
     Hangs,
-    /// Reads go on, writes and syncs are not answered.
+    /// Writes and fsyncs block; reads work.
     WritesHang,
-    /// Each sync says that it was done, and was not.
+    /// Every fsync reports success without persisting anything.
     Lies,
-    /// There is room for a little more ([`ROOM_LEFT_BYTES`]), as on a disk that others have filled.
+    /// Only [`ROOM_LEFT_BYTES`] are free, as if another program had filled the disk.
     Full,
-    /// Each sync takes this much longer.
+    /// Every fsync is delayed by this duration.
     Slow(Duration),
 }
 
-/// What [`DiskFault::Full`] leaves free.
+/// Free space under [`DiskFault::Full`].
 pub const ROOM_LEFT_BYTES: u64 = 4 << 20;
 
-/// What [`DiskFault::Slow`] means when only its name is given: a hundred times the usual.
+/// The delay of a [`DiskFault::Slow`] that is parsed from its name: a hundred times a normal fsync.
 const SLOW_DEFAULT: Duration = Duration::from_millis(20);
 
 impl DiskFault {
-    /// All of them, to choose from.
+    /// All faults, except `None`.
     pub const ALL: [Self; 7] = [
         Self::SyncFails,
         Self::WriteFails,
@@ -71,10 +72,10 @@ impl fmt::Display for DiskFault {
     }
 }
 
-/// The name is none of a fault's.
+/// An unknown disk fault name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "`{0}` is no fault of a disk: there are sync-fails, write-fails, hangs, writes-hang, lies, full, slow"
+    "unknown disk fault `{0}`: expected sync-fails, write-fails, hangs, writes-hang, lies, full or slow"
 )]
 pub struct DiskFaultError(String);
 
@@ -88,7 +89,7 @@ impl FromStr for DiskFault {
     }
 }
 
-/// What a call does, as far as faults tell calls apart.
+/// The class of a call, which determines the faults that affect it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Call {
     Read,
@@ -96,25 +97,25 @@ pub(super) enum Call {
     Sync,
 }
 
-/// Why a call fails.
+/// The failure of a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Failed {
-    /// The disk has a fault, has no power, or the call was abandoned.
+pub(super) enum CallError {
+    /// An injected fault, a power cut, or a blocked call that was failed.
     Io,
-    /// The disk is well, and refuses.
-    Refused(Refused),
+    /// An ordinary file system error.
+    Fs(FsError),
 }
 
-impl From<Refused> for Failed {
-    fn from(why: Refused) -> Self {
-        Self::Refused(why)
+impl From<FsError> for CallError {
+    fn from(why: FsError) -> Self {
+        Self::Fs(why)
     }
 }
 
-/// A call with its answer.
-type Job = Box<dyn FnOnce(Result<&mut Disk, Failed>) + Send>;
+/// A call, including the code that sends its reply.
+type Job = Box<dyn FnOnce(Result<&mut Disk, CallError>) + Send>;
 
-/// What calls work on.
+/// The state that calls operate on.
 #[derive(Debug)]
 pub(super) struct Disk {
     pub(super) tree: Tree,
@@ -127,14 +128,14 @@ struct State {
     has_power: bool,
     /// Time for which the kernel may cache names and attributes.
     cache_ttl: Duration,
-    waiting: Vec<(Call, Job)>,
+    blocked: Vec<(Call, Job)>,
 }
 
-/// The way to a disk.
+/// Guards a disk, and applies its current fault to each call.
 pub(super) struct Injector(Mutex<State>);
 
 impl DiskFault {
-    fn holds(self, call: Call) -> bool {
+    fn blocks(self, call: Call) -> bool {
         match self {
             Self::Hangs => true,
             Self::WritesHang => call != Call::Read,
@@ -153,19 +154,19 @@ impl Injector {
             },
             has_power: true,
             cache_ttl: Duration::ZERO,
-            waiting: Vec::new(),
+            blocked: Vec::new(),
         })))
     }
 
-    /// Does the call now, later or never.
+    /// Runs, delays, blocks or fails a call, depending on the current fault.
     #[allow(
         clippy::disallowed_methods,
-        reason = "a slow call waits on a thread of its own, so that the others pass it"
+        reason = "a slow call sleeps on its own thread, so that other calls can overtake it"
     )]
     pub(super) fn call(
         self: &Arc<Self>,
         call: Call,
-        job: impl FnOnce(Result<&mut Disk, Failed>) + Send + 'static,
+        job: impl FnOnce(Result<&mut Disk, CallError>) + Send + 'static,
     ) {
         let mut state = self.0.lock();
         let Disk { tree, sampler, .. } = &mut state.disk;
@@ -176,19 +177,19 @@ impl Injector {
         }
         if !state.has_power {
             drop(state);
-            job(Err(Failed::Io));
-        } else if state.disk.fault.holds(call) {
-            state.waiting.push((call, Box::new(job)));
+            job(Err(CallError::Io));
+        } else if state.disk.fault.blocks(call) {
+            state.blocked.push((call, Box::new(job)));
         } else if let (DiskFault::Slow(by), Call::Sync) = (state.disk.fault, call) {
             drop(state);
-            let gate = Arc::clone(self);
+            let injector = Arc::clone(self);
             std::thread::spawn(move || {
                 std::thread::sleep(by);
-                let mut state = gate.0.lock();
+                let mut state = injector.0.lock();
                 if state.has_power {
                     job(Ok(&mut state.disk));
                 } else {
-                    job(Err(Failed::Io));
+                    job(Err(CallError::Io));
                 }
             });
         } else {
@@ -196,18 +197,18 @@ impl Injector {
         }
     }
 
-    /// Changes the fault. Calls that it does not hold go on, in their order.
+    /// Sets the fault. Blocked calls that it no longer blocks run in their original order.
     pub(super) fn set(&self, fault: DiskFault) {
         let mut state = self.0.lock();
-        let State { disk, waiting, .. } = &mut *state;
+        let State { disk, blocked, .. } = &mut *state;
         disk.fault = fault;
         let used = disk.tree.usage().0;
         let full = fault == DiskFault::Full;
         let capacity = used + ROOM_LEFT_BYTES / BLOCK_BYTES as u64;
         disk.tree.set_capacity(full.then_some(capacity));
-        for (call, job) in std::mem::take(waiting) {
-            if fault.holds(call) {
-                waiting.push((call, job));
+        for (call, job) in std::mem::take(blocked) {
+            if fault.blocks(call) {
+                blocked.push((call, job));
             } else {
                 job(Ok(disk));
             }
@@ -222,28 +223,28 @@ impl Injector {
         self.0.lock().cache_ttl = ttl;
     }
 
-    /// Calls that wait.
-    pub(super) fn waiting(&self) -> usize {
-        self.0.lock().waiting.len()
+    /// Returns the number of blocked calls.
+    pub(super) fn blocked(&self) -> usize {
+        self.0.lock().blocked.len()
     }
 
-    /// Lets the calls fail that wait.
-    pub(super) fn abandon(&self) {
-        let waiting = std::mem::take(&mut self.0.lock().waiting);
-        for (_, job) in waiting {
-            job(Err(Failed::Io));
+    /// Fails all blocked calls.
+    pub(super) fn fail_blocked(&self) {
+        let blocked = std::mem::take(&mut self.0.lock().blocked);
+        for (_, job) in blocked {
+            job(Err(CallError::Io));
         }
     }
 
-    /// Switches the power off or on; without it every call fails.
+    /// Switches the power on or off. Without power, every call fails.
     pub(super) fn power(&self, on: bool) {
         self.0.lock().has_power = on;
         if !on {
-            self.abandon();
+            self.fail_blocked();
         }
     }
 
-    /// Does something to the disk itself, whatever its faults.
+    /// Runs `act` on the disk, bypassing its faults.
     pub(super) fn with<T>(&self, act: impl FnOnce(&mut Disk) -> T) -> T {
         act(&mut self.0.lock().disk)
     }

@@ -1,15 +1,16 @@
-//! Folders that fail as disks do: full, hanging, failing, lying, slow, damaged.
+//! Disk fault injection for real processes: directories that are full, slow or corrupt, that hang
+//! or fail, or that lie about fsync.
 //!
-//! | file | knows |
+//! | module | job |
 //! |---|---|
-//! | `contents`, `tree` | what a power cut leaves of bytes and of names |
-//! | `gate` | the faults, and which calls wait, fail or pass |
-//! | `image` | copies of a disk at one moment, also in the middle of an operation |
-//! | `calls` | the kernel's calls (FUSE) |
-//! | `sweeper` | that no mount outlives its maker |
-//! | `small` | disks that are soon full |
-//! | `slow` | real disks that are slow for some processes |
-//! | `damage` | what happens to folders of stopped nodes |
+//! | `contents`, `tree` | models of file contents and directories under power cuts |
+//! | `injector` | the faults, and their effect on each call |
+//! | `image` | point-in-time copies of a disk, including in the middle of an operation |
+//! | `fuse` | the adapter for the kernel's calls |
+//! | `mount_guard` | unmounts a disk even if the harness is killed |
+//! | `small` | small file systems that fill quickly |
+//! | `slow` | throttles a real disk for some processes |
+//! | `corruption` | corrupts the data directories of stopped nodes |
 
 mod contents;
 pub mod corruption;
@@ -44,14 +45,16 @@ use self::tree::Tree;
 #[doc(hidden)]
 pub use crate::compat::harness::damage;
 
-/// A disk in memory, mounted on a folder, that fails when it is told to. It goes with this handle, and with the process.
+/// An in-memory FUSE file system with fault injection. It is unmounted when this handle is dropped
+/// or the process ends.
 ///
-/// Whoever works on the folder waits when the disk hangs: never touch it from the thread that has to heal it.
+/// Any access to the directory blocks while the disk hangs, so never access it from the thread that
+/// must heal it.
 pub struct FaultyDisk {
     dir: PathBuf,
-    gate: Arc<Injector>,
+    injector: Arc<Injector>,
     rng: Mutex<Rng>,
-    /// Dropped before the sweeper: it unmounts.
+    /// Unmounts on drop, which must happen before the guard is dropped.
     session: Option<BackgroundSession>,
     _guard: MountGuard,
 }
@@ -59,23 +62,23 @@ pub struct FaultyDisk {
 impl fmt::Debug for FaultyDisk {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("FaultyDisk")
-            .field("folder", &self.dir)
+            .field("dir", &self.dir)
             .finish_non_exhaustive()
     }
 }
 
 impl FaultyDisk {
-    /// Whether this machine can mount one; if not, what it lacks.
+    /// Checks that this machine can mount a faulty disk.
     ///
     /// # Errors
-    /// What is missing, in words.
+    /// A description of what is missing.
     #[allow(
         clippy::disallowed_methods,
-        reason = "runtime: it looks at what the machine has"
+        reason = "runtime: checks the machine's capabilities"
     )]
     pub fn available() -> Result<(), String> {
         if !rustix::process::geteuid().is_root() {
-            return Err("only root may mount".into());
+            return Err("mounting requires root".into());
         }
         let device = std::fs::File::options()
             .read(true)
@@ -84,83 +87,86 @@ impl FaultyDisk {
         device.map(drop).map_err(|why| format!("/dev/fuse: {why}"))
     }
 
-    /// Mounts an empty disk on a folder. What its power cuts take is drawn from the seed.
+    /// Mounts an empty disk on `dir`. `seed` determines what its power cuts lose.
     ///
     /// # Errors
-    /// The system refuses: see [`FaultyDisk::available`].
+    /// The mount fails: see [`FaultyDisk::available`].
     pub fn mount(dir: &Path, seed: u64) -> io::Result<Self> {
         Self::mount_tree(dir, Tree::new(), Rng::new(seed))
     }
 
     fn mount_tree(dir: &Path, tree: Tree, rng: Rng) -> io::Result<Self> {
-        let gate = Injector::new(tree);
-        let sweeper = MountGuard::watch(dir)?;
+        let injector = Injector::new(tree);
+        let guard = MountGuard::watch(dir)?;
         let mut config = Config::default();
         config.mount_options = vec![
             MountOption::FSName("catena-faulty".into()),
             MountOption::DefaultPermissions,
             MountOption::NoAtime,
         ];
-        let session = Session::new(FuseAdapter(Arc::clone(&gate)), dir, &config)?;
+        let session = Session::new(FuseAdapter(Arc::clone(&injector)), dir, &config)?;
         Ok(Self {
             dir: dir.to_owned(),
-            gate,
+            injector,
             rng: Mutex::new(rng),
             session: Some(session.spawn()?),
-            _guard: sweeper,
+            _guard: guard,
         })
     }
 
-    /// Where it is mounted.
+    /// Returns the directory on which the disk is mounted.
     #[must_use]
     pub fn mount_point(&self) -> &Path {
         &self.dir
     }
 
-    /// From now on the disk has this fault, and no other. Calls that wait and need not any more go on.
+    /// Replaces the current fault. Calls that it no longer blocks resume.
     pub fn set(&self, fault: DiskFault) {
-        self.gate.set(fault);
+        self.injector.set(fault);
     }
 
-    /// The disk is well again. What a failed sync lost stays lost.
+    /// Clears the fault. Data lost by a failed fsync stays lost.
     pub fn heal(&self) {
-        self.gate.set(DiskFault::None);
+        self.injector.set(DiskFault::None);
     }
 
-    /// All that was written so far is on the disk, as after `sync`.
+    /// Makes everything written durable, like `sync`.
     pub fn sync_all(&self) {
-        self.gate.with(|disk| disk.tree.save_all());
+        self.injector.with(|disk| disk.tree.sync_all());
     }
 
-    /// How many calls wait for the disk.
+    /// Returns the number of calls that are blocked on the disk.
     #[must_use]
     pub fn blocked_calls(&self) -> usize {
-        self.gate.waiting()
+        self.injector.blocked()
     }
 
-    /// Lets the calls fail that wait: a process that was killed meanwhile can end then, and not before.
+    /// Fails the blocked calls. A process that was killed during such a call can exit only after
+    /// this.
     pub fn fail_blocked_calls(&self) {
-        self.gate.abandon();
+        self.injector.fail_blocked();
     }
 
-    /// The power is cut: what was not synced is gone, or a part of it, as the seed says; torn at sectors, and of the
-    /// names in each folder the latest first. Until [`FaultyDisk::restore_power`] every call fails, and what was open
-    /// stays closed for good. Kill the processes first: they should not see it.
+    /// Cuts the power. The seed determines which unsynced changes are lost: file data by sector,
+    /// and in each directory the latest changes first.
+    ///
+    /// Every call fails until [`FaultyDisk::restore_power`], and open handles stay invalid
+    /// permanently. Kill the processes first, so that they do not see these errors.
     pub fn cut_power(&self) {
-        self.gate.power(false);
+        self.injector.power(false);
         let rng = &mut self.rng.lock();
-        self.gate.with(|disk| disk.tree.cut_power(rng));
+        self.injector.with(|disk| disk.tree.cut_power(rng));
     }
 
-    /// The power is back. Faults are as they were.
+    /// Restores the power. The current fault stays in effect.
     pub fn restore_power(&self) {
-        self.gate.power(true);
+        self.injector.power(true);
     }
 
-    /// What this disk would hold if its power were cut now, mounted on another folder. This one goes on.
+    /// Mounts on `dir` what this disk would hold after a power cut now. This disk is not affected.
     ///
     /// # Errors
-    /// The system refuses.
+    /// The mount fails.
     pub fn copy_after_cut(&self, dir: &Path, seed: u64) -> io::Result<Self> {
         self.image().mount_after_cut(dir, seed)
     }
@@ -168,33 +174,33 @@ impl FaultyDisk {
     /// Lets the kernel cache names and attributes, which saves most calls. The cache would hide a
     /// [`FaultyDisk::cut_power`] from then on: take a [`DiskImage`] instead.
     pub fn allow_caching(&self) {
-        self.gate.set_cache_ttl(Duration::from_secs(3600));
+        self.injector.set_cache_ttl(Duration::from_secs(3600));
     }
 
     /// Returns a copy of the disk as it is now.
     #[must_use]
     pub fn image(&self) -> DiskImage {
-        self.gate.with(|disk| DiskImage::of(&disk.tree))
+        self.injector.with(|disk| DiskImage::of(&disk.tree))
     }
 
     /// Starts to sample the moments before each write and sync, for [`FaultyDisk::take_sample`].
     pub fn start_sampling(&self, seed: u64) {
         let sampler = Sampler::new(seed);
-        self.gate.with(|disk| disk.sampler = Some(sampler));
+        self.injector.with(|disk| disk.sampler = Some(sampler));
     }
 
     /// Ends the sampling and returns the disk as it was before one of the writes and syncs since
     /// its start, each with equal probability. Returns `None` if there was none.
     #[must_use]
     pub fn take_sample(&self) -> Option<DiskImage> {
-        self.gate.with(|disk| disk.sampler.take())?.into_image()
+        self.injector.with(|disk| disk.sampler.take())?.into_image()
     }
 }
 
 impl Drop for FaultyDisk {
     fn drop(&mut self) {
-        // Nobody waits for a disk that is no more, or it could not be unmounted.
-        self.gate.power(false);
+        // Fail the blocked calls first, or the disk could not be unmounted.
+        self.injector.power(false);
         drop(self.session.take());
     }
 }

@@ -1,13 +1,12 @@
-//! A mount that is taken away also when its maker is killed.
+//! Unmounts a file system even if the process that mounted it is killed.
 //!
-//! A small shell looks once a second whether this process lives, and unmounts
-//! when it does not. A pipe that ends with the process would not do: one that
-//! is killed while it waits for a disk of its own cannot end, and keeps its pipes,
-//! until the disk's connection is cut; that is what the forced unmount does. The shell is in a
-//! process group of its own, so that Ctrl-C does not end it first.
+//! A small shell checks once a second whether this process is alive, and unmounts when it is not.
+//! Watching a pipe would not work: a process that is killed while blocked on its own FUSE disk
+//! cannot exit, and keeps its pipes open, until a forced unmount aborts the FUSE connection. The
+//! shell has its own process group, so that Ctrl-C does not kill it first.
 #![allow(
     clippy::disallowed_methods,
-    reason = "runtime: it starts the process that outlives this one"
+    reason = "runtime: starts a process that outlives this one"
 )]
 
 use std::io;
@@ -15,7 +14,8 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-/// The state of a process follows its name, which may hold anything; `Z` is one that was killed and cannot end.
+/// In `/proc/PID/stat` the state follows the name, which may contain any character. `Z` is a killed
+/// process that cannot finish exiting.
 const SCRIPT: &str = r#"trap "" HUP INT TERM
 while read -r stat <"/proc/$1/stat"; do
     case "${stat##*) }" in [ZX]*) break ;; esac
@@ -23,12 +23,12 @@ while read -r stat <"/proc/$1/stat"; do
 done
 umount -f -l "$2""#;
 
-/// Whoever cleans up after us.
+/// The watchdog process of one mount.
 #[derive(Debug)]
 pub(super) struct MountGuard(Child);
 
 impl MountGuard {
-    /// Watches over what is, or will be, mounted on this folder.
+    /// Starts a watchdog for the current or future mount on `dir`.
     pub(super) fn watch(dir: &Path) -> io::Result<Self> {
         let mut command = Command::new("sh");
         command
@@ -46,7 +46,7 @@ impl MountGuard {
 
 impl Drop for MountGuard {
     fn drop(&mut self) {
-        // The mount is gone already: there is nothing left to watch over.
+        // The file system is already unmounted.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }

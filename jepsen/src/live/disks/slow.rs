@@ -1,9 +1,9 @@
-//! A real disk that is slow for some processes: the kernel's own throttle (`blkio`, control groups v1).
+//! Throttles a real disk for selected processes, using the `blkio` controller of cgroups v1.
 //!
-//! Unlike [`super::DiskFault::Slow`] it works where the node's folder already lies, and on every byte.
+//! Unlike [`super::DiskFault::Slow`], it needs no special mount and slows every read and write.
 #![allow(
     clippy::disallowed_methods,
-    reason = "runtime: control groups are folders and files of the kernel"
+    reason = "runtime: cgroups are controlled through files"
 )]
 
 use std::fs;
@@ -12,27 +12,27 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{major, minor, stat};
 
-/// How the groups of harnesses begin; what is left of one that was killed is removed by the next.
+/// Name prefix of the harness's cgroups. Each run removes those left behind by a killed one.
 const PREFIX: &str = "catena-slow-";
 
-/// A control group whose processes read and write one disk slowly.
+/// A cgroup that limits the bandwidth of its processes on one disk.
 #[derive(Debug)]
 pub struct SlowDisk {
     group: PathBuf,
 }
 
-/// Where `blkio` is mounted.
+/// Returns the mount point of `blkio`.
 fn mounted() -> io::Result<PathBuf> {
     let mounts = fs::read_to_string("/proc/self/mounts")?;
     let mut mounts = mounts.lines().map(|line| line.split(' '));
-    let found = mounts.find_map(|mut words| {
-        let (place, kind, options) = (words.nth(1)?, words.next()?, words.next()?);
-        (kind == "cgroup" && options.split(',').any(|o| o == "blkio")).then(|| place.into())
+    let found = mounts.find_map(|mut fields| {
+        let (path, kind, options) = (fields.nth(1)?, fields.next()?, fields.next()?);
+        (kind == "cgroup" && options.split(',').any(|o| o == "blkio")).then(|| path.into())
     });
     found.ok_or_else(|| io::Error::other("control groups v1 with `blkio` are not mounted"))
 }
 
-/// The whole disk under a folder, as `major:minor`: a partition cannot be throttled.
+/// Returns the whole disk that holds `dir`, as `major:minor`. Partitions cannot be throttled.
 fn disk_under(dir: &Path) -> io::Result<String> {
     let device = stat(dir)?.st_dev;
     let number = format!("{}:{}", major(device), minor(device));
@@ -41,23 +41,24 @@ fn disk_under(dir: &Path) -> io::Result<String> {
         Ok(_) => Ok(fs::read_to_string(block.join("../dev"))?.trim().to_owned()),
         Err(_) if block.exists() => Ok(number),
         Err(_) => Err(io::Error::other(format!(
-            "{} is on no disk that can be throttled",
+            "{} is not on a disk that can be throttled",
             dir.display()
         ))),
     }
 }
 
 impl SlowDisk {
-    /// Makes a group that reads and writes the disk under `dir` with so many bytes a second.
+    /// Creates a cgroup that limits reads and writes on the disk that holds `dir` to `bytes_per_s`
+    /// each.
     ///
     /// # Errors
-    /// The kernel has no such throttle, the folder is on no disk, or this is not root.
+    /// The kernel lacks the controller, `dir` is not on a disk, or the caller is not root.
     pub fn new(dir: &Path, bytes_per_s: u64) -> io::Result<Self> {
         let disk = disk_under(dir)?;
         let mounted = mounted()?;
         for old in fs::read_dir(&mounted)?.flatten() {
             if old.file_name().to_string_lossy().starts_with(PREFIX) {
-                // One that is in use stays: it has processes.
+                // This fails for a cgroup that still has processes, which is intended.
                 let _ = fs::remove_dir(old.path());
             }
         }
@@ -66,17 +67,17 @@ impl SlowDisk {
             group: mounted.join(name),
         };
         fs::create_dir(&made.group)?;
-        for way in ["read", "write"] {
-            let file = format!("blkio.throttle.{way}_bps_device");
+        for direction in ["read", "write"] {
+            let file = format!("blkio.throttle.{direction}_bps_device");
             fs::write(made.group.join(file), format!("{disk} {bytes_per_s}"))?;
         }
         Ok(made)
     }
 
-    /// From now on the disk is slow for this process.
+    /// Moves a process into the cgroup.
     ///
     /// # Errors
-    /// The process is gone.
+    /// The process does not exist.
     pub fn add_process(&self, pid: u32) -> io::Result<()> {
         fs::write(self.group.join("cgroup.procs"), pid.to_string())
     }
@@ -84,7 +85,7 @@ impl SlowDisk {
     fn free(&self) -> io::Result<()> {
         let all = self.group.join("../cgroup.procs");
         for pid in fs::read_to_string(self.group.join("cgroup.procs"))?.lines() {
-            // One that has ended meanwhile is free.
+            // The process may have exited meanwhile.
             let _ = fs::write(&all, pid);
         }
         fs::remove_dir(&self.group)
@@ -93,7 +94,7 @@ impl SlowDisk {
 
 impl Drop for SlowDisk {
     fn drop(&mut self) {
-        // What cannot be removed now is removed by the next one.
+        // On failure, the next run removes the cgroup.
         let _ = self.free();
     }
 }

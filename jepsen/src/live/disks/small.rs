@@ -1,4 +1,4 @@
-//! A disk that is soon full: a file system in memory, of the kernel's own.
+//! A size-limited tmpfs, for tests that fill a disk.
 
 use std::ffi::CString;
 use std::io;
@@ -8,7 +8,7 @@ use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 
 use super::mount_guard::MountGuard;
 
-/// A small file system on a folder; it goes with this handle, and with the process.
+/// A small file system. It is unmounted when this handle is dropped or the process ends.
 #[derive(Debug)]
 pub struct SmallDisk {
     dir: PathBuf,
@@ -16,24 +16,24 @@ pub struct SmallDisk {
 }
 
 impl SmallDisk {
-    /// Mounts an empty file system of this size on a folder.
+    /// Mounts an empty file system of `bytes` on `dir`.
     ///
     /// # Errors
-    /// Only root may mount.
+    /// Mounting requires root.
     pub fn mount(dir: &Path, bytes: u64) -> io::Result<Self> {
-        let sweeper = MountGuard::watch(dir)?;
+        let guard = MountGuard::watch(dir)?;
         let size = CString::new(format!("size={bytes}")).map_err(io::Error::other)?;
         mount("catena-small", dir, "tmpfs", MountFlags::NOATIME, &*size)?;
         Ok(Self {
             dir: dir.to_owned(),
-            _guard: sweeper,
+            _guard: guard,
         })
     }
 
-    /// Changes the size; what is stored stays, also when that is more.
+    /// Changes the size, keeping the stored files.
     ///
     /// # Errors
-    /// The kernel refuses a size below what is stored.
+    /// The kernel refuses a size below the space in use.
     pub fn resize(&self, bytes: u64) -> io::Result<()> {
         let size = CString::new(format!("size={bytes}")).map_err(io::Error::other)?;
         rustix::mount::mount_remount(&self.dir, MountFlags::NOATIME, &*size)?;
@@ -43,7 +43,7 @@ impl SmallDisk {
 
 impl Drop for SmallDisk {
     fn drop(&mut self) {
-        // Processes that still use it keep it for themselves.
+        // A lazy unmount: processes that still use the file system keep it until they exit.
         let _ = unmount(&self.dir, UnmountFlags::DETACH);
     }
 }

@@ -1,9 +1,9 @@
-//! The files and folders of a disk that can lose its power.
+//! A model of a disk's inodes and directories under power cuts.
 //!
-//! A name is on the disk once its folder was saved, and not with its file. What
-//! was not saved is a list of changes, each whole (a rename is one); a cut lets
-//! through what it likes of them, but of each folder in order. Half of the cuts
-//! keep one order for all folders, as the journals of ext4 and XFS do.
+//! A name becomes durable when its directory is synced, not when its file is. Unsynced changes form
+//! a list, and each is atomic (a rename is one change). A power cut keeps a random subset that is a
+//! prefix within each directory. Half of all cuts keep a prefix across all directories, as the
+//! journals of ext4 and XFS do.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
@@ -14,20 +14,20 @@ use catena_proto::rng::Rng;
 
 use super::contents::Contents;
 
-/// A file or folder, whatever its names.
+/// An inode number.
 pub(super) type Ino = u64;
-/// The folder that is mounted.
+/// The inode of the root directory.
 pub(super) const ROOT: Ino = 1;
 
-/// What is behind a name.
+/// The type of an inode, with its contents.
 #[derive(Clone, Debug)]
 pub(super) enum Kind {
     File(Contents),
-    Folder,
+    Directory,
     Link(PathBuf),
 }
 
-/// A file or folder.
+/// An inode.
 #[derive(Clone, Debug)]
 pub(super) struct Node {
     pub(super) kind: Kind,
@@ -35,41 +35,41 @@ pub(super) struct Node {
     pub(super) changed: SystemTime,
 }
 
-/// Why something cannot be done.
+/// An ordinary file system error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Refused {
+pub(super) enum FsError {
     NotFound,
     Exists,
     NotEmpty,
-    NotAFolder,
-    IsAFolder,
+    NotADirectory,
+    IsADirectory,
     Full,
-    /// It was open before a power cut, or is no more.
+    /// The handle predates a power cut, or the inode no longer exists.
     Stale,
 }
 
 type Names = BTreeMap<OsString, Ino>;
-/// One change of names, which happens whole.
+/// One atomic change of directory entries: (directory, name, new inode or `None` to remove).
 type Change = Vec<(Ino, OsString, Option<Ino>)>;
 
-/// Something that a process has open.
+/// An open file or directory.
 #[derive(Clone, Debug)]
 enum Handle {
     File(Ino),
-    /// A folder as it was when its reading began, so that removing while reading skips nothing.
-    Folder(Vec<(OsString, Ino)>),
+    /// A directory's entries when it was opened, so that removals during a listing skip nothing.
+    Directory(Vec<(OsString, Ino)>),
 }
 
-/// All of a disk.
+/// The complete state of a disk.
 #[derive(Clone, Debug)]
 pub(super) struct Tree {
     nodes: BTreeMap<Ino, Node>,
     made: u64,
     names: BTreeMap<Ino, Names>,
-    saved: BTreeMap<Ino, Names>,
-    unsaved: Vec<Change>,
+    synced: BTreeMap<Ino, Names>,
+    unsynced: Vec<Change>,
     handles: BTreeMap<u64, Handle>,
-    /// Blocks that all files together may have.
+    /// The limit on the blocks of all files together.
     capacity: Option<u64>,
 }
 
@@ -83,14 +83,14 @@ fn apply(names: &mut BTreeMap<Ino, Names>, change: Change) {
     }
 }
 
-fn touches(change: &Change, folders: &BTreeSet<Ino>) -> bool {
-    change.iter().any(|(dir, ..)| folders.contains(dir))
+fn touches(change: &Change, dirs: &BTreeSet<Ino>) -> bool {
+    change.iter().any(|(dir, ..)| dirs.contains(dir))
 }
 
 impl Tree {
     pub(super) fn new() -> Self {
         let root = Node {
-            kind: Kind::Folder,
+            kind: Kind::Directory,
             mode: 0o755,
             changed: SystemTime::UNIX_EPOCH,
         };
@@ -99,78 +99,78 @@ impl Tree {
             nodes: BTreeMap::from([(ROOT, root)]),
             made: ROOT,
             names: names.clone(),
-            saved: names,
-            unsaved: Vec::new(),
+            synced: names,
+            unsynced: Vec::new(),
             handles: BTreeMap::new(),
             capacity: None,
         }
     }
 
-    pub(super) fn node(&self, ino: Ino) -> Result<&Node, Refused> {
-        self.nodes.get(&ino).ok_or(Refused::Stale)
+    pub(super) fn node(&self, ino: Ino) -> Result<&Node, FsError> {
+        self.nodes.get(&ino).ok_or(FsError::Stale)
     }
 
-    pub(super) fn node_mut(&mut self, ino: Ino) -> Result<&mut Node, Refused> {
-        self.nodes.get_mut(&ino).ok_or(Refused::Stale)
+    pub(super) fn node_mut(&mut self, ino: Ino) -> Result<&mut Node, FsError> {
+        self.nodes.get_mut(&ino).ok_or(FsError::Stale)
     }
 
-    pub(super) fn file(&mut self, ino: Ino) -> Result<&mut Contents, Refused> {
+    pub(super) fn file(&mut self, ino: Ino) -> Result<&mut Contents, FsError> {
         match &mut self.node_mut(ino)?.kind {
             Kind::File(contents) => Ok(contents),
-            Kind::Folder | Kind::Link(_) => Err(Refused::IsAFolder),
+            Kind::Directory | Kind::Link(_) => Err(FsError::IsADirectory),
         }
     }
 
-    pub(super) fn find(&self, dir: Ino, name: &OsStr) -> Result<Ino, Refused> {
-        let names = self.names.get(&dir).ok_or(Refused::NotAFolder)?;
-        names.get(name).copied().ok_or(Refused::NotFound)
+    pub(super) fn find(&self, dir: Ino, name: &OsStr) -> Result<Ino, FsError> {
+        let names = self.names.get(&dir).ok_or(FsError::NotADirectory)?;
+        names.get(name).copied().ok_or(FsError::NotFound)
     }
 
     fn change(&mut self, change: Change) {
         apply(&mut self.names, change.clone());
-        self.unsaved.push(change);
+        self.unsynced.push(change);
     }
 
-    /// Makes something new with a name.
-    pub(super) fn make(&mut self, dir: Ino, name: &OsStr, node: Node) -> Result<Ino, Refused> {
+    /// Creates an inode and links it under `name`.
+    pub(super) fn make(&mut self, dir: Ino, name: &OsStr, node: Node) -> Result<Ino, FsError> {
         match self.find(dir, name) {
-            Err(Refused::NotFound) => {}
-            Ok(_) => return Err(Refused::Exists),
+            Err(FsError::NotFound) => {}
+            Ok(_) => return Err(FsError::Exists),
             Err(why) => return Err(why),
         }
         self.made += 1;
         let ino = self.made;
-        if matches!(node.kind, Kind::Folder) {
+        if matches!(node.kind, Kind::Directory) {
             self.names.insert(ino, Names::new());
-            self.saved.insert(ino, Names::new());
+            self.synced.insert(ino, Names::new());
         }
         self.nodes.insert(ino, node);
         self.change(vec![(dir, name.to_owned(), Some(ino))]);
         Ok(ino)
     }
 
-    /// Gives a file one more name.
-    pub(super) fn link(&mut self, ino: Ino, dir: Ino, name: &OsStr) -> Result<(), Refused> {
+    /// Adds a hard link to a file.
+    pub(super) fn link(&mut self, ino: Ino, dir: Ino, name: &OsStr) -> Result<(), FsError> {
         self.file(ino)?;
         match self.find(dir, name) {
-            Err(Refused::NotFound) => self.change(vec![(dir, name.to_owned(), Some(ino))]),
-            Ok(_) => return Err(Refused::Exists),
+            Err(FsError::NotFound) => self.change(vec![(dir, name.to_owned(), Some(ino))]),
+            Ok(_) => return Err(FsError::Exists),
             Err(why) => return Err(why),
         }
         Ok(())
     }
 
-    /// Takes a name away: of a folder that is empty, or of anything else.
-    pub(super) fn remove(&mut self, dir: Ino, name: &OsStr, a_folder: bool) -> Result<(), Refused> {
+    /// Removes an entry: an empty directory if `is_dir`, or else any other type.
+    pub(super) fn remove(&mut self, dir: Ino, name: &OsStr, is_dir: bool) -> Result<(), FsError> {
         let ino = self.find(dir, name)?;
-        match (self.names.get(&ino), a_folder) {
-            (Some(names), true) if !names.is_empty() => return Err(Refused::NotEmpty),
-            (Some(_), false) => return Err(Refused::IsAFolder),
-            (None, true) => return Err(Refused::NotAFolder),
+        match (self.names.get(&ino), is_dir) {
+            (Some(names), true) if !names.is_empty() => return Err(FsError::NotEmpty),
+            (Some(_), false) => return Err(FsError::IsADirectory),
+            (None, true) => return Err(FsError::NotADirectory),
             _ => {}
         }
         self.change(vec![(dir, name.to_owned(), None)]);
-        self.tidy();
+        self.drop_unreachable();
         Ok(())
     }
 
@@ -179,17 +179,17 @@ impl Tree {
         from: (Ino, &OsStr),
         to: (Ino, &OsStr),
         replace: bool,
-    ) -> Result<(), Refused> {
+    ) -> Result<(), FsError> {
         let ino = self.find(from.0, from.1)?;
         match self.find(to.0, to.1) {
-            Err(Refused::NotFound) => {}
+            Err(FsError::NotFound) => {}
             Err(why) => return Err(why),
-            Ok(_) if !replace => return Err(Refused::Exists),
+            Ok(_) if !replace => return Err(FsError::Exists),
             Ok(old) if old == ino => return Ok(()),
             Ok(old) => match (self.names.get(&ino), self.names.get(&old)) {
-                (Some(_), None) => return Err(Refused::NotAFolder),
-                (None, Some(_)) => return Err(Refused::IsAFolder),
-                (_, Some(names)) if !names.is_empty() => return Err(Refused::NotEmpty),
+                (Some(_), None) => return Err(FsError::NotADirectory),
+                (None, Some(_)) => return Err(FsError::IsADirectory),
+                (_, Some(names)) if !names.is_empty() => return Err(FsError::NotEmpty),
                 _ => {}
             },
         }
@@ -197,22 +197,22 @@ impl Tree {
             (from.0, from.1.to_owned(), None),
             (to.0, to.1.to_owned(), Some(ino)),
         ]);
-        self.tidy();
+        self.drop_unreachable();
         Ok(())
     }
 
-    /// Opens a file: what has no name any more lives on until it is closed.
-    pub(super) fn open(&mut self, ino: Ino) -> Result<u64, Refused> {
+    /// Opens a file. It outlives its last name until it is closed.
+    pub(super) fn open(&mut self, ino: Ino) -> Result<u64, FsError> {
         self.node(ino)?;
         Ok(self.handle(Handle::File(ino)))
     }
 
-    /// Opens a folder to be read.
-    pub(super) fn open_folder(&mut self, ino: Ino) -> Result<u64, Refused> {
-        let names = self.names.get(&ino).ok_or(Refused::NotAFolder)?;
+    /// Opens a directory for listing.
+    pub(super) fn open_dir(&mut self, ino: Ino) -> Result<u64, FsError> {
+        let names = self.names.get(&ino).ok_or(FsError::NotADirectory)?;
         let names = names.iter().map(|(name, ino)| (name.clone(), *ino));
         let names = names.collect();
-        Ok(self.handle(Handle::Folder(names)))
+        Ok(self.handle(Handle::Directory(names)))
     }
 
     fn handle(&mut self, handle: Handle) -> u64 {
@@ -221,11 +221,11 @@ impl Tree {
         self.made
     }
 
-    /// The names that an open folder had.
-    pub(super) fn listed(&self, handle: u64) -> Result<&[(OsString, Ino)], Refused> {
+    /// Returns the entries that a directory had when it was opened.
+    pub(super) fn listed(&self, handle: u64) -> Result<&[(OsString, Ino)], FsError> {
         match self.handles.get(&handle) {
-            Some(Handle::Folder(names)) => Ok(names),
-            _ => Err(Refused::Stale),
+            Some(Handle::Directory(names)) => Ok(names),
+            _ => Err(FsError::Stale),
         }
     }
 
@@ -235,16 +235,16 @@ impl Tree {
 
     pub(super) fn close(&mut self, handle: u64) {
         self.handles.remove(&handle);
-        self.tidy();
+        self.drop_unreachable();
     }
 
-    /// Closes every file, as the end of all processes does.
+    /// Closes every handle, as the exit of all processes does.
     pub(super) fn close_all(&mut self) {
         self.handles.clear();
-        self.tidy();
+        self.drop_unreachable();
     }
 
-    /// Blocks in use, and all that there are.
+    /// Returns the blocks in use and the capacity.
     pub(super) fn usage(&self) -> (u64, Option<u64>) {
         let used = self.nodes.values().map(|node| match &node.kind {
             Kind::File(contents) => contents.allocated(),
@@ -253,13 +253,13 @@ impl Tree {
         (used.sum(), self.capacity)
     }
 
-    /// Says how many blocks there are; `None` is enough for everything.
+    /// Sets the capacity in blocks; `None` is unlimited.
     pub(super) const fn set_capacity(&mut self, blocks: Option<u64>) {
         self.capacity = blocks;
     }
 
-    /// Whether a file may get what a write needs.
-    pub(super) fn room(&mut self, ino: Ino, at: u64, len: u64) -> Result<(), Refused> {
+    /// Checks that there is space for a write of this range.
+    pub(super) fn check_space(&mut self, ino: Ino, at: u64, len: u64) -> Result<(), FsError> {
         let (used, capacity) = match self.capacity {
             Some(_) => self.usage(),
             None => return Ok(()),
@@ -268,75 +268,76 @@ impl Tree {
             .file(ino)?
             .missing(at, usize::try_from(len).unwrap_or(usize::MAX));
         if missing > 0 && capacity.is_some_and(|capacity| used + missing > capacity) {
-            return Err(Refused::Full);
+            return Err(FsError::Full);
         }
         Ok(())
     }
 
-    /// Saves the names of a folder, and what they hang on: a file that was moved in from another folder has left that one.
-    pub(super) fn save_names(&mut self, dir: Ino) {
-        let mut folders = BTreeSet::from([dir]);
-        let (mut saved, mut left) = (Vec::new(), Vec::new());
-        for change in std::mem::take(&mut self.unsaved).into_iter().rev() {
-            if touches(&change, &folders) {
-                folders.extend(change.iter().map(|(dir, ..)| *dir));
-                saved.push(change);
+    /// Makes a directory's entries durable, along with the changes that they depend on: a file
+    /// moved in from another directory has also left that one.
+    pub(super) fn sync_dir(&mut self, dir: Ino) {
+        let mut dirs = BTreeSet::from([dir]);
+        let (mut synced, mut left) = (Vec::new(), Vec::new());
+        for change in std::mem::take(&mut self.unsynced).into_iter().rev() {
+            if touches(&change, &dirs) {
+                dirs.extend(change.iter().map(|(dir, ..)| *dir));
+                synced.push(change);
             } else {
                 left.push(change);
             }
         }
         left.reverse();
-        self.unsaved = left;
-        for change in saved.into_iter().rev() {
-            apply(&mut self.saved, change);
+        self.unsynced = left;
+        for change in synced.into_iter().rev() {
+            apply(&mut self.synced, change);
         }
-        self.tidy();
+        self.drop_unreachable();
     }
 
-    /// Saves everything.
-    pub(super) fn save_all(&mut self) {
-        self.unsaved.clear();
-        self.saved.clone_from(&self.names);
+    /// Makes everything durable.
+    pub(super) fn sync_all(&mut self) {
+        self.unsynced.clear();
+        self.synced.clone_from(&self.names);
         for node in self.nodes.values_mut() {
             if let Kind::File(contents) = &mut node.kind {
-                contents.save();
+                contents.sync();
             }
         }
-        self.tidy();
+        self.drop_unreachable();
     }
 
-    /// Forgets what nobody can reach, now or after a cut.
-    fn tidy(&mut self) {
-        let named = self.names.values().chain(self.saved.values());
+    /// Drops the inodes that are unreachable, both now and after any power cut.
+    fn drop_unreachable(&mut self) {
+        let named = self.names.values().chain(self.synced.values());
         let mut reached: BTreeSet<Ino> = named.flat_map(BTreeMap::values).copied().collect();
-        let changed = self.unsaved.iter().flatten();
+        let changed = self.unsynced.iter().flatten();
         reached.extend(changed.filter_map(|(.., ino)| *ino));
         reached.extend(self.handles.values().filter_map(|handle| match handle {
             Handle::File(ino) => Some(*ino),
-            Handle::Folder(_) => None,
+            Handle::Directory(_) => None,
         }));
         reached.insert(ROOT);
         self.nodes.retain(|ino, _| reached.contains(ino));
         self.names.retain(|ino, _| reached.contains(ino));
-        self.saved.retain(|ino, _| reached.contains(ino));
+        self.synced.retain(|ino, _| reached.contains(ino));
     }
 
-    /// The power is cut: what was not saved is gone, or not, as the dice fall.
+    /// Simulates a power cut: `rng` decides which unsynced changes survive.
     pub(super) fn cut_power(&mut self, rng: &mut Rng) {
-        // From "nothing had reached the disk" to "all of it had".
+        // The survival probability in sixteenths, from nothing to everything.
         let share = [0, 1, 8, 15, 16][rng.index(5)];
         let mut keeps = move |rng: &mut Rng| rng.below(16) < share;
         let one_order = rng.one_in(2);
-        let mut behind = BTreeSet::new();
-        for change in std::mem::take(&mut self.unsaved) {
-            let blocked = touches(&change, &behind) || (one_order && !behind.is_empty());
+        let mut stopped = BTreeSet::new();
+        for change in std::mem::take(&mut self.unsynced) {
+            let blocked = touches(&change, &stopped) || (one_order && !stopped.is_empty());
             if blocked || !keeps(rng) {
-                behind.extend(change.iter().map(|(dir, ..)| *dir));
+                stopped.extend(change.iter().map(|(dir, ..)| *dir));
             } else {
-                apply(&mut self.saved, change);
+                apply(&mut self.synced, change);
             }
         }
-        self.names = self.saved.clone();
+        self.names = self.synced.clone();
         self.handles.clear();
         let mut reached = BTreeSet::new();
         let mut left = vec![ROOT];
@@ -346,7 +347,7 @@ impl Tree {
             }
         }
         self.names.retain(|ino, _| reached.contains(ino));
-        self.saved.clone_from(&self.names);
+        self.synced.clone_from(&self.names);
         self.nodes.retain(|ino, _| reached.contains(ino));
         for node in self.nodes.values_mut() {
             if let Kind::File(contents) = &mut node.kind {
@@ -368,9 +369,9 @@ mod tests {
         }
     }
 
-    fn a_folder() -> Node {
+    fn a_directory() -> Node {
         Node {
-            kind: Kind::Folder,
+            kind: Kind::Directory,
             ..a_file()
         }
     }
@@ -379,7 +380,7 @@ mod tests {
         OsStr::new(text)
     }
 
-    /// What the root holds after each of many cuts.
+    /// Returns the distinct listings of the root after many random power cuts.
     fn after_cuts(tree: &Tree) -> BTreeSet<Vec<String>> {
         let names = |tree: &Tree| {
             let names = tree.names[&ROOT].keys();
@@ -399,43 +400,43 @@ mod tests {
     }
 
     #[test]
-    fn names_are_lost_from_the_end_until_their_folder_is_saved() {
+    fn unsynced_directory_changes_are_lost_from_the_end() {
         let mut tree = Tree::new();
         tree.make(ROOT, name("a"), a_file()).expect("made");
         assert_eq!(after_cuts(&tree), sets(&[&[], &["a"]]));
-        tree.save_names(ROOT);
+        tree.sync_dir(ROOT);
         tree.make(ROOT, name("b"), a_file()).expect("made");
         tree.rename((ROOT, name("a")), (ROOT, name("c")), true)
             .expect("renamed");
         tree.remove(ROOT, name("b"), false).expect("removed");
         let any = sets(&[&["a"], &["a", "b"], &["b", "c"], &["c"]]);
         assert_eq!(after_cuts(&tree), any);
-        tree.save_names(ROOT);
+        tree.sync_dir(ROOT);
         assert_eq!(after_cuts(&tree), sets(&[&["c"]]));
     }
 
     #[test]
-    fn a_folder_that_was_not_saved_takes_its_files_along() {
+    fn an_unsynced_directory_is_lost_with_its_files() {
         let mut tree = Tree::new();
-        let inner = tree.make(ROOT, name("d"), a_folder()).expect("made");
+        let inner = tree.make(ROOT, name("d"), a_directory()).expect("made");
         tree.make(inner, name("f"), a_file()).expect("made");
-        tree.save_names(inner);
+        tree.sync_dir(inner);
         assert_eq!(after_cuts(&tree), sets(&[&[], &["d"]]));
-        // Moved out and saved there: its old name is gone with it.
+        // Syncing the target directory of a move also removes the old name.
         tree.rename((inner, name("f")), (ROOT, name("f")), true)
             .expect("renamed");
-        tree.save_names(ROOT);
+        tree.sync_dir(ROOT);
         assert_eq!(after_cuts(&tree), sets(&[&["d", "f"]]));
-        assert_eq!(tree.saved[&inner].len(), 0);
+        assert_eq!(tree.synced[&inner].len(), 0);
     }
 
     #[test]
-    fn an_open_file_outlives_its_name_and_not_the_power() {
+    fn an_open_file_outlives_its_name_but_not_a_power_cut() {
         let mut tree = Tree::new();
         let ino = tree.make(ROOT, name("a"), a_file()).expect("made");
         let handle = tree.open(ino).expect("opened");
         tree.remove(ROOT, name("a"), false).expect("removed");
-        tree.save_names(ROOT);
+        tree.sync_dir(ROOT);
         assert!(tree.node(ino).is_ok() && tree.is_open(handle));
         let mut cut = tree.clone();
         cut.cut_power(&mut Rng::new(1));
@@ -445,16 +446,16 @@ mod tests {
     }
 
     #[test]
-    fn a_full_disk_refuses_what_needs_room_and_nothing_else() {
+    fn a_full_disk_refuses_only_writes_that_allocate() {
         let mut tree = Tree::new();
         let ino = tree.make(ROOT, name("a"), a_file()).expect("made");
         tree.file(ino).expect("a file").allocate(0, 8192, false);
         tree.set_capacity(Some(2));
-        assert_eq!(tree.room(ino, 0, 8192), Ok(()));
-        assert_eq!(tree.room(ino, 8192, 1), Err(Refused::Full));
+        assert_eq!(tree.check_space(ino, 0, 8192), Ok(()));
+        assert_eq!(tree.check_space(ino, 8192, 1), Err(FsError::Full));
         tree.remove(ROOT, name("a"), false).expect("removed");
-        tree.save_names(ROOT);
+        tree.sync_dir(ROOT);
         let ino = tree.make(ROOT, name("b"), a_file()).expect("made");
-        assert_eq!(tree.room(ino, 0, 8192), Ok(()));
+        assert_eq!(tree.check_space(ino, 0, 8192), Ok(()));
     }
 }

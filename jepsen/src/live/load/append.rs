@@ -1,4 +1,5 @@
-//! Lists: each append adds an item that nobody else appends, so a list tells its own history.
+//! The append workload. Each append adds a unique item, so a list's value reveals the order of its
+//! writes.
 
 use std::sync::Arc;
 
@@ -6,14 +7,15 @@ use super::keys::Keys;
 use super::worker::Worker;
 use crate::check::operation::Op;
 
-/// Clients meet on so many lists.
-pub(super) const SLOTS: u32 = 2;
-/// Requests for a list before it is retired: each read returns, and records, all of it.
+/// Number of lists in use at a time.
+pub(super) const ACTIVE_KEYS: u32 = 2;
+/// Requests per list before it is retired. Low, because each read returns and records the whole
+/// list.
 pub(super) const USES_MAX: u32 = 150;
 
-/// Appends and reads until the chapter ends.
+/// Appends and reads until the segment ends.
 pub(super) async fn run(mut worker: Worker, keys: Arc<Keys>) {
-    while worker.goes_on().await {
+    while worker.should_continue().await {
         let key = keys.draw(&mut worker.rng);
         let op = if worker.rng.below(10) < 4 {
             Op::Get
@@ -22,6 +24,6 @@ pub(super) async fn run(mut worker: Worker, keys: Arc<Keys>) {
             item.push(b',');
             Op::Append { value: item.into() }
         };
-        worker.ask(key, op).await;
+        worker.invoke(key, op).await;
     }
 }

@@ -1,8 +1,9 @@
-//! Money between the accounts of a bank: each transfer is a batch, and no consistent read may show another total.
+//! The bank workload. Each transfer between accounts is an atomic batch, so every consistent read
+//! must show the same total.
 
 #![allow(
     clippy::disallowed_methods,
-    reason = "runtime: measures how long a batch takes"
+    reason = "runtime: measures the latency of batches"
 )]
 
 use std::sync::Arc;
@@ -19,16 +20,16 @@ use crate::check::json_batch::{batch_end_line, batch_invoke_line};
 use crate::check::operation::{Expect, Op, Outcome, Response};
 use crate::live::timeline::OpOutcome;
 
-/// Banks that are open at a time.
-pub(super) const SLOTS: u32 = 2;
-/// Transfers before a bank is closed.
+/// Number of banks in use at a time.
+pub(super) const ACTIVE_KEYS: u32 = 2;
+/// Requests per bank before it is retired.
 pub(super) const USES_MAX: u32 = 250;
-/// Accounts of each bank.
+/// The accounts of each bank.
 const ACCOUNTS: [&str; 4] = ["a", "b", "c", "d"];
-/// What is in each of them at first.
-const FIRST: &str = "100";
+/// The initial balance of each account.
+const INITIAL_BALANCE: &str = "100";
 
-/// The accounts of a bank.
+/// Returns the keys of a bank's accounts.
 pub(super) fn accounts(bank: &Bytes) -> impl Iterator<Item = Bytes> + '_ {
     ACCOUNTS.iter().map(|account| account_of(bank, account))
 }
@@ -37,42 +38,42 @@ fn account_of(bank: &Bytes, account: &str) -> Bytes {
     [bank, &b"/"[..], account.as_bytes()].concat().into()
 }
 
-/// Moves money and looks at all accounts until the chapter ends.
+/// Transfers money and scans all accounts until the segment ends.
 pub(super) async fn run(mut worker: Worker, banks: Arc<Keys>) {
-    while worker.goes_on().await {
+    while worker.should_continue().await {
         let bank = banks.draw(&mut worker.rng);
         if worker.rng.one_in(4) {
             let range = ScanRange::prefix([&bank[..], b"/"].concat());
             let began = Instant::now();
             let done = scan(&mut worker, range).await;
             let took = began.elapsed();
-            worker.circle().timeline.record_operation(true, done, took);
+            worker.shared().timeline.record_operation(true, done, took);
         } else {
             transfer(&mut worker, &bank).await;
         }
     }
 }
 
-/// Moves an amount from one account to another, or opens the bank.
+/// Transfers an amount between two accounts, or creates the accounts if they do not exist.
 async fn transfer(worker: &mut Worker, bank: &Bytes) {
     let from = worker.rng.index(ACCOUNTS.len());
     let to = (from + 1 + worker.rng.index(ACCOUNTS.len() - 1)) % ACCOUNTS.len();
     let [from, to] = [from, to].map(|at| account_of(bank, ACCOUNTS[at]));
     let by = 1 + i64::try_from(worker.rng.below(20)).unwrap_or(0);
-    let read = worker.ask(from.clone(), Op::Get).await;
+    let read = worker.invoke(from.clone(), Op::Get).await;
     let Outcome::Ok(Response::Read { value, version }) = read else {
         return;
     };
-    let held = value.and_then(|value| std::str::from_utf8(&value).ok()?.parse::<i64>().ok());
-    let changes = match (held, version) {
-        (Some(held), Some(version)) if worker.rng.one_in(2) => vec![
-            (from, put(Expect::Version(version), held - by)),
+    let balance = value.and_then(|value| std::str::from_utf8(&value).ok()?.parse::<i64>().ok());
+    let changes = match (balance, version) {
+        (Some(balance), Some(version)) if worker.rng.one_in(2) => vec![
+            (from, put(Expect::Version(version), balance - by)),
             (to, Op::Incr { by }),
         ],
         (Some(_), _) => vec![(from, Op::Incr { by: -by }), (to, Op::Incr { by })],
         (None, _) => {
             let open = |account| {
-                let value = FIRST.into();
+                let value = INITIAL_BALANCE.into();
                 let expect = Expect::Absent;
                 (account, Op::Cas { expect, value })
             };
@@ -82,8 +83,8 @@ async fn transfer(worker: &mut Worker, bank: &Bytes) {
     batch(worker, &changes).await;
 }
 
-fn put(expect: Expect, held: i64) -> Op {
-    let value = held.to_string().into();
+fn put(expect: Expect, balance: i64) -> Op {
+    let value = balance.to_string().into();
     Op::Cas { expect, value }
 }
 
@@ -91,19 +92,19 @@ async fn batch(worker: &mut Worker, changes: &[(Bytes, Op)]) {
     let Some(client) = worker.client().await else {
         return;
     };
-    let circle = worker.circle();
-    let call = batch_invoke_line(worker.process, changes, Some(circle.recorder.now_ns()));
-    circle.recorder.line(&call);
+    let shared = worker.shared();
+    let call = batch_invoke_line(worker.process, changes, Some(shared.recorder.now_ns()));
+    shared.recorder.line(&call);
     let began = Instant::now();
-    let answer = client.batch(asked(changes)).await;
-    let (end, why) = match answer.map(|answer| answer.done) {
+    let response = client.batch(to_batch(changes)).await;
+    let (end, why) = match response.map(|response| response.done) {
         Ok(BatchOutcome::Written(done) | BatchOutcome::Otherwise { written: done, .. }) => {
             (BatchOutcome::Written(Some(done.version)), None)
         }
         Ok(BatchOutcome::Mismatch {
             condition, actual, ..
         }) => {
-            // Conditions are counted without the changes that have none.
+            // The condition's index counts only the conditional changes.
             let conditional = |(_, (_, op)): &(usize, &(Bytes, Op))| matches!(op, Op::Cas { .. });
             let which = changes
                 .iter()
@@ -118,31 +119,31 @@ async fn batch(worker: &mut Worker, changes: &[(Bytes, Op)]) {
         Err(Error::Failed(why)) => (BatchOutcome::Failed, Some(why.to_string())),
         Err(Error::Unknown(why)) => (BatchOutcome::Unknown, Some(why.to_string())),
     };
-    let now = Some(circle.recorder.now_ns());
+    let now = Some(shared.recorder.now_ns());
     let line = batch_end_line(worker.process, end, why.as_deref(), now);
-    circle.recorder.line(&line);
+    shared.recorder.line(&line);
     let done = match end {
         BatchOutcome::Written(_) | BatchOutcome::Mismatch(..) => OpOutcome::Ok,
         BatchOutcome::Failed => OpOutcome::Failed,
         BatchOutcome::Unknown => {
             let keys = changes.iter().map(|(key, _)| key.clone());
-            circle.uncertain.lock().extend(keys);
+            shared.uncertain.lock().extend(keys);
             OpOutcome::Unknown
         }
     };
-    circle
+    shared
         .timeline
         .record_operation(false, done, began.elapsed());
 }
 
-/// The changes as the SDK takes them.
-fn asked(changes: &[(Bytes, Op)]) -> Batch {
+/// Converts the changes to an SDK batch.
+fn to_batch(changes: &[(Bytes, Op)]) -> Batch {
     let add = |batch: Batch, (key, op): &(Bytes, Op)| match op {
         Op::Cas { expect, value } => batch
             .expect(key.clone(), condition(expect))
             .put(key.clone(), value.clone()),
         Op::Incr { by } => batch.increment(key.clone(), *by),
-        // No transfer has others.
+        // Transfers use no other operations.
         _ => batch,
     };
     changes.iter().fold(Batch::new(), add)

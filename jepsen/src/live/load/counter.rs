@@ -1,4 +1,5 @@
-//! Counters: an increment that is lost, or done twice by a retry, shows in every later sum.
+//! The counter workload. An increment that is lost, or duplicated by a retry, shows in every later
+//! value.
 
 use std::sync::Arc;
 
@@ -6,14 +7,14 @@ use super::keys::Keys;
 use super::worker::Worker;
 use crate::check::operation::Op;
 
-/// Clients meet on so many counters.
-pub(super) const SLOTS: u32 = 2;
-/// Requests for a counter before it is retired.
+/// Number of counters in use at a time.
+pub(super) const ACTIVE_KEYS: u32 = 2;
+/// Requests per counter before it is retired.
 pub(super) const USES_MAX: u32 = 300;
 
-/// Increments and reads until the chapter ends.
+/// Increments and reads until the segment ends.
 pub(super) async fn run(mut worker: Worker, keys: Arc<Keys>) {
-    while worker.goes_on().await {
+    while worker.should_continue().await {
         let key = keys.draw(&mut worker.rng);
         let op = match worker.rng.below(10) {
             0..3 => Op::Get,
@@ -22,6 +23,6 @@ pub(super) async fn run(mut worker: Worker, keys: Arc<Keys>) {
                 by: 1 + i64::try_from(worker.rng.below(3)).unwrap_or(0),
             },
         };
-        worker.ask(key, op).await;
+        worker.invoke(key, op).await;
     }
 }

@@ -1,15 +1,14 @@
-//! Which keys are in use.
+//! Key rotation for workloads.
 //!
-//! Clients meet on a few keys, since only what is contended can go wrong; and no key
-//! is used for long, since the search for a linearization costs more the longer a
-//! key's history is. A key that has been asked for often enough is retired, and a
-//! fresh one takes its place.
+//! Clients share a few keys, because bugs show under contention. No key is used for long, because
+//! the cost of the linearizability search grows with a key's history. After a fixed number of uses,
+//! a key is retired and replaced with a new one.
 
 use bytes::Bytes;
 use catena_proto::rng::Rng;
 use parking_lot::Mutex;
 
-/// The keys of one workload in one chapter.
+/// The keys of one workload in one segment.
 #[derive(Debug)]
 pub(super) struct Keys {
     prefix: String,
@@ -19,28 +18,28 @@ pub(super) struct Keys {
 
 #[derive(Debug)]
 struct State {
-    /// For each key in use, its number and how often it was drawn.
+    /// The number and use count of each active key.
     slots: Vec<(u32, u32)>,
-    made: u32,
+    created: u32,
 }
 
 impl Keys {
-    /// `slots` keys at a time, each drawn `uses_max` times.
+    /// Creates a set of `slots` active keys, each of which is retired after `uses_max` draws.
     pub(super) fn new(prefix: String, slots: u32, uses_max: u32) -> Self {
         Self {
             prefix,
             uses_max,
             state: Mutex::new(State {
                 slots: (0..slots).map(|number| (number, 0)).collect(),
-                made: slots,
+                created: slots,
             }),
         }
     }
 
-    /// One of the keys in use.
+    /// Returns a random active key.
     pub(super) fn draw(&self, rng: &mut Rng) -> Bytes {
         let mut state = self.state.lock();
-        let State { slots, made } = &mut *state;
+        let State { slots, created } = &mut *state;
         let at = rng.index(slots.len());
         let Some((number, uses)) = slots.get_mut(at) else {
             return self.key(0);
@@ -48,19 +47,19 @@ impl Keys {
         let key = self.key(*number);
         *uses += 1;
         if *uses >= self.uses_max {
-            (*number, *uses) = (*made, 0);
-            *made += 1;
+            (*number, *uses) = (*created, 0);
+            *created += 1;
         }
         key
     }
 
-    /// Every key that was ever in use.
+    /// Returns all keys, active and retired.
     pub(super) fn all(&self) -> Vec<Bytes> {
-        let made = self.state.lock().made;
-        (0..made).map(|number| self.key(number)).collect()
+        let created = self.state.lock().created;
+        (0..created).map(|number| self.key(number)).collect()
     }
 
-    /// What all its keys begin with.
+    /// Returns the common prefix of the keys.
     pub(super) fn prefix(&self) -> &str {
         &self.prefix
     }
@@ -77,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_is_retired_when_it_was_used_often_enough() {
+    fn a_key_is_retired_at_its_use_limit() {
         let keys = Keys::new("k/".into(), 3, 10);
         let mut rng = Rng::new(1);
         let mut uses: BTreeMap<Bytes, u32> = BTreeMap::new();

@@ -1,7 +1,7 @@
-//! What keys of ended chapters must hold until the end of the run.
+//! The expected versions of the keys of finished segments, checked at the end of the run.
 //!
-//! A chapter ends with a read of each of its keys, which is part of its history. From then on nobody
-//! writes them, so nothing but a late write of unknown outcome may change them.
+//! A segment ends by reading each of its keys, as part of its history. No client writes them
+//! afterwards, so only a delayed write with an unknown outcome may change them.
 
 use std::collections::BTreeMap;
 
@@ -10,80 +10,85 @@ use catena_proto::ids::Seq;
 
 use crate::check::operation::DisplayBytes;
 
-/// Most keys that are remembered: some 100 MiB. The oldest chapters' go first.
+/// Maximum number of keys tracked, about 100 MiB. The oldest segment's keys are evicted first.
 const KEYS_MAX: usize = 1_000_000;
 
-/// See the module.
+/// The final version of each key of the finished segments.
 #[derive(Debug, Default)]
 pub struct Ledger {
-    held: BTreeMap<Bytes, Held>,
+    expected: BTreeMap<Bytes, FinalState>,
     evicted: u64,
 }
 
-/// What a key held when its chapter ended.
+/// The state of a key at the end of its segment.
 #[derive(Clone, Copy, Debug)]
-struct Held {
-    chapter: u64,
-    /// `None`: there was no such key.
+struct FinalState {
+    segment: u64,
+    /// `None` if the key did not exist.
     version: Option<Seq>,
-    /// No write of unknown outcome is left that could still change it.
+    /// True if no write with an unknown outcome can still change the key.
     is_certain: bool,
 }
 
 impl Ledger {
-    /// Remembers a key.
-    pub(super) fn add(&mut self, chapter: u64, key: Bytes, version: Option<Seq>, is_certain: bool) {
-        let held = Held {
-            chapter,
+    /// Records the final state of a key.
+    pub(super) fn add(&mut self, segment: u64, key: Bytes, version: Option<Seq>, is_certain: bool) {
+        let expected = FinalState {
+            segment,
             version,
             is_certain,
         };
-        self.held.insert(key, held);
-        if self.held.len() > KEYS_MAX {
-            let oldest = self.held.values().map(|held| held.chapter).min();
-            let before = self.held.len();
-            self.held.retain(|_, held| Some(held.chapter) != oldest);
-            self.evicted += (before - self.held.len()) as u64;
+        self.expected.insert(key, expected);
+        if self.expected.len() > KEYS_MAX {
+            let oldest = self
+                .expected
+                .values()
+                .map(|expected| expected.segment)
+                .min();
+            let before = self.expected.len();
+            self.expected
+                .retain(|_, expected| Some(expected.segment) != oldest);
+            self.evicted += (before - self.expected.len()) as u64;
         }
     }
 
-    /// How many keys it remembers.
+    /// Returns the number of keys tracked.
     #[must_use]
     pub fn keys(&self) -> usize {
-        self.held.len()
+        self.expected.len()
     }
 
-    /// How many it had to forget.
+    /// Returns the number of keys evicted to bound memory.
     #[must_use]
     pub const fn evicted(&self) -> u64 {
         self.evicted
     }
 
-    /// What is wrong with the keys and versions found, in words.
+    /// Describes each tracked key whose version in `found` is not permitted.
     #[must_use]
     pub fn violations(&self, found: &BTreeMap<Bytes, Seq>) -> Vec<String> {
-        let wrong = |(key, held): (&Bytes, &Held)| {
+        let violation = |(key, expected): (&Bytes, &FinalState)| {
             let now = found.get(key).copied();
-            let is_right = if held.is_certain {
-                now == held.version
+            let is_right = if expected.is_certain {
+                now == expected.version
             } else {
-                now.is_none() || now >= held.version
+                now.is_none() || now >= expected.version
             };
-            let words = |version: Option<Seq>| {
+            let describe = |version: Option<Seq>| {
                 version.map_or_else(
                     || "absent".to_owned(),
                     |version| format!("at version {version}"),
                 )
             };
             (!is_right).then(|| {
-                let (was, is) = (words(held.version), words(now));
+                let (was, is) = (describe(expected.version), describe(now));
                 format!(
-                    "{} was {was}, and is {is}, though nobody wrote it since",
+                    "{} was {was} and is now {is}, although no client has written it since",
                     DisplayBytes(key)
                 )
             })
         };
-        self.held.iter().filter_map(wrong).collect()
+        self.expected.iter().filter_map(violation).collect()
     }
 }
 
@@ -92,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lost_a_changed_and_a_risen_key_are_found() {
+    fn lost_changed_and_resurrected_keys_are_violations() {
         let seq = |n| Some(Seq::new(n));
         let mut ledger = Ledger::default();
         for (key, version, is_certain) in [

@@ -1,17 +1,17 @@
-//! What clients do during a run, and the history that they write.
+//! The client workloads of a run, and the histories that they record.
 //!
-//! A run is one [`chapter`] after the other. A chapter has its own keys and its own history file; it ends with a
-//! read of everything that it wrote, and can then be checked and forgotten: so a run of many hours needs no
-//! more memory and files than one of minutes.
+//! A run is a sequence of [`segment`]s. Each has its own keys and history file, and ends by reading
+//! everything that it wrote. It can then be checked and discarded, so a run of hours needs no more
+//! memory or disk space than one of minutes.
 //!
-//! | file | knows |
+//! | module | job |
 //! |---|---|
-//! | `chapter` | the clients of some minutes, started and ended together |
-//! | `worker` | one client: asks, writes down what it asked and was told |
-//! | `keys` | which keys are in use; busy ones are retired, so that each has a history that can be searched |
-//! | `recorder` | the history file, in the order of events |
+//! | `segment` | starts and stops the clients of one segment |
+//! | `worker` | one client, which records each request and its outcome |
+//! | `keys` | rotates keys, so that each has a history short enough to check |
+//! | `recorder` | writes the history file in event order |
 //! | `register`, `counter`, `append`, `scan`, `bank`, `ttl`, `watch` | the workloads |
-//! | `ledger` | what retired keys must hold until the end of the run |
+//! | `ledger` | the versions that retired keys must keep until the end of the run |
 
 mod append;
 mod bank;
@@ -30,29 +30,29 @@ use std::fmt;
 use std::str::FromStr;
 
 #[doc(hidden)]
-pub use crate::compat::harness::chapter;
+pub use crate::compat::harness::segment;
 
-/// What a group of clients does.
+/// A kind of client workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Workload {
-    /// Reads, writes, deletes, and compares-and-swaps by version, value and absence.
+    /// Reads, writes, deletes, and compare-and-swap by version, value and absence.
     Register,
-    /// Increments, of which none may be lost or done twice.
+    /// Increments, none of which may be lost or duplicated.
     Counter,
     /// Appends of unique items to lists.
     Append,
-    /// Scans of a few keys that others write and delete.
+    /// Scans of a few keys that other clients write and delete.
     Scan,
     /// Transfers between accounts, each an atomic batch.
     Bank,
-    /// Values that live for some seconds.
+    /// Values with TTLs of up to a few seconds.
     Ttl,
-    /// Writes and deletes that others watch.
+    /// Writes and deletes that another client watches.
     Watch,
 }
 
 impl Workload {
-    /// All of them.
+    /// All workloads.
     pub const ALL: [Self; 7] = [
         Self::Register,
         Self::Counter,
@@ -63,7 +63,7 @@ impl Workload {
         Self::Watch,
     ];
 
-    /// The name on the command line, and the beginning of its keys.
+    /// Returns the name for `--workload`, which is also the prefix of the workload's keys.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -92,7 +92,7 @@ impl FromStr for Workload {
             return Ok(found);
         }
         let all = Self::ALL.map(Self::name).join(", ");
-        Err(format!("`{name}` is no workload: it wants some of {all}"))
+        Err(format!("unknown workload `{name}`: expected any of {all}"))
     }
 }
 
@@ -101,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_workload_has_the_name_it_is_parsed_from() {
+    fn workload_names_round_trip() {
         for workload in Workload::ALL {
             assert_eq!(workload.name().parse(), Ok(workload));
         }

@@ -1,8 +1,8 @@
-//! The history file: one writer for all clients, so that the order of its lines is the order of events.
+//! Writes the history file. All clients share one writer, so that line order is event order.
 
 #![allow(
     clippy::disallowed_methods,
-    reason = "runtime: writes the history, stamps its lines"
+    reason = "runtime: writes the history and timestamps its lines"
 )]
 
 use std::fs::File;
@@ -13,10 +13,10 @@ use std::time::Instant;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
-/// Writes down what clients ask and are told.
+/// Records the requests of clients and their outcomes.
 #[derive(Debug)]
 pub(super) struct Recorder {
-    /// The start of the run: times in the file count from here.
+    /// The start of the run, from which timestamps count.
     began: Instant,
     lines: Mutex<Lines>,
 }
@@ -24,12 +24,12 @@ pub(super) struct Recorder {
 #[derive(Debug)]
 struct Lines {
     file: BufWriter<File>,
-    /// The first thing that went wrong. A history with a hole proves nothing, so the run must hear of it.
+    /// The first write error. A history with a gap proves nothing, so the run must fail.
     broken: Option<io::Error>,
 }
 
 impl Recorder {
-    /// Begins a file; one that was there is replaced.
+    /// Creates the file, replacing an existing one.
     pub(super) fn create(path: &Path, began: Instant) -> io::Result<Self> {
         let lines = Lines {
             file: BufWriter::with_capacity(1 << 16, File::create(path)?),
@@ -41,12 +41,13 @@ impl Recorder {
         })
     }
 
-    /// Nanoseconds since the start of the run.
+    /// Returns the nanoseconds since the start of the run.
     pub(super) fn now_ns(&self) -> u64 {
         u64::try_from(self.began.elapsed().as_nanos()).unwrap_or(u64::MAX)
     }
 
-    /// Adds an event. A call has to be written before the request leaves, an end after its answer came.
+    /// Appends an event. Record an invocation before sending the request, and a completion after
+    /// receiving the response.
     pub(super) fn line(&self, line: &str) {
         let mut lines = self.lines.lock();
         if lines.broken.is_none()
@@ -56,14 +57,14 @@ impl Recorder {
         }
     }
 
-    /// Adds a line for people.
+    /// Appends a human-readable note.
     pub(super) fn note(&self, text: &str) {
         let mut note = json!({ "type": "note", "text": text });
         note["time"] = Value::from(self.now_ns());
         self.line(&note.to_string());
     }
 
-    /// Ends the file.
+    /// Flushes the file, or returns the first write error.
     pub(super) fn finish(&self) -> io::Result<()> {
         let mut lines = self.lines.lock();
         match lines.broken.take() {

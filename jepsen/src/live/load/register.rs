@@ -1,4 +1,4 @@
-//! Registers: everything that one key can do, on few keys, by many.
+//! The register workload: all single-key operations, by many clients on few keys.
 
 use std::sync::Arc;
 
@@ -9,18 +9,18 @@ use super::keys::Keys;
 use super::worker::Worker;
 use crate::check::operation::{Expect, Op, Outcome, Response};
 
-/// Clients meet on so many keys.
-pub(super) const SLOTS: u32 = 3;
-/// Requests for a key before it is retired.
+/// Number of keys in use at a time.
+pub(super) const ACTIVE_KEYS: u32 = 3;
+/// Requests per key before it is retired.
 pub(super) const USES_MAX: u32 = 300;
 
-/// What a client last saw of a key, for its next condition.
+/// The key, value and version of a client's last read, for its next condition.
 type Seen = Option<(Bytes, Option<Bytes>, Option<Seq>)>;
 
-/// Reads, writes, swaps and deletes until the chapter ends.
+/// Reads, writes, swaps and deletes until the segment ends.
 pub(super) async fn run(mut worker: Worker, keys: Arc<Keys>) {
     let mut seen: Seen = None;
-    while worker.goes_on().await {
+    while worker.should_continue().await {
         let key = keys.draw(&mut worker.rng);
         let op = match worker.rng.below(20) {
             0..9 => Op::Get,
@@ -33,13 +33,13 @@ pub(super) async fn run(mut worker: Worker, keys: Arc<Keys>) {
                 value: worker.fresh_value(),
             },
         };
-        if let Outcome::Ok(Response::Read { value, version }) = worker.ask(key.clone(), op).await {
+        if let Outcome::Ok(Response::Read { value, version }) = worker.invoke(key.clone(), op).await {
             seen = Some((key, value, version));
         }
     }
 }
 
-/// Mostly a condition that held a moment ago, so that swaps succeed and fail in turn.
+/// Returns a condition that was recently true if possible, so that swaps both succeed and fail.
 fn condition(worker: &mut Worker, key: &Bytes, seen: &Seen) -> Expect {
     match seen {
         Some((of, Some(value), Some(version))) if of == key => match worker.rng.one_in(2) {

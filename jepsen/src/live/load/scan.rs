@@ -1,4 +1,5 @@
-//! Scans of a few keys that others write and delete: a page has to be one moment of its shard.
+//! The scan workload: scans of a few keys that other clients write and delete. Each page must be a
+//! snapshot of its shard.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -13,40 +14,41 @@ use crate::check::operation::Op;
 use crate::check::scan::{Row, Scan};
 use crate::live::timeline::OpOutcome;
 
-/// Keys that are there at a time.
-pub(super) const SLOTS: u32 = 8;
-/// Requests for a key before it is retired; old keys stay in the scanned range.
+/// Number of keys in use at a time.
+pub(super) const ACTIVE_KEYS: u32 = 8;
+/// Requests per key before it is retired. Retired keys stay in the scanned range.
 pub(super) const USES_MAX: u32 = 400;
 
-/// Writes and deletes until the chapter ends, and scans in between.
+/// Writes, deletes and scans until the segment ends.
 #[allow(
     clippy::disallowed_methods,
-    reason = "runtime: measures how long a scan takes"
+    reason = "runtime: measures the latency of scans"
 )]
 pub(super) async fn run(mut worker: Worker, keys: Arc<Keys>) {
-    while worker.goes_on().await {
+    while worker.should_continue().await {
         match worker.rng.below(10) {
             0..6 => {
                 let key = keys.draw(&mut worker.rng);
                 let value = worker.fresh_value();
-                worker.ask(key, Op::Put { value }).await;
+                worker.invoke(key, Op::Put { value }).await;
             }
             6..8 => {
                 let key = keys.draw(&mut worker.rng);
-                worker.ask(key, Op::Delete).await;
+                worker.invoke(key, Op::Delete).await;
             }
             _ => {
                 let range = range(&mut worker, &keys);
                 let began = Instant::now();
                 let done = scan(&mut worker, range).await;
                 let took = began.elapsed();
-                worker.circle().timeline.record_operation(true, done, took);
+                worker.shared().timeline.record_operation(true, done, took);
             }
         }
     }
 }
 
-/// All of the chapter's keys, or those from one of them on; from either end; sometimes the first few only.
+/// Returns a random range over the segment's keys: optionally with a later start, a limit, or
+/// reversed.
 fn range(worker: &mut Worker, keys: &Keys) -> ScanRange {
     let mut range = ScanRange::prefix(keys.prefix().to_owned());
     if worker.rng.one_in(3) {
@@ -61,19 +63,19 @@ fn range(worker: &mut Worker, keys: &Keys) -> ScanRange {
     range
 }
 
-/// Scans a range and records it.
+/// Scans a range and records the result.
 pub(super) async fn scan(worker: &mut Worker, range: ScanRange) -> OpOutcome {
     let Some(client) = worker.client().await else {
         return OpOutcome::Failed;
     };
-    let asked = Scan {
+    let request = Scan {
         from: range.start.clone(),
         to: range.end.clone(),
         limit: range.limit,
         reverse: range.reverse,
     };
-    let recorder = &worker.circle().recorder;
-    let call = scan_invoke_line(worker.process, &asked, Some(recorder.now_ns()));
+    let recorder = &worker.shared().recorder;
+    let call = scan_invoke_line(worker.process, &request, Some(recorder.now_ns()));
     recorder.line(&call);
     let read = read(&client, range).await;
     let (done, pages) = match read {
@@ -91,7 +93,7 @@ async fn read(client: &Client, range: ScanRange) -> Result<Vec<Vec<Row>>, Error>
     while let Some(page) = scan.next_page().await? {
         let row = |row: catena_client::ScanRow| Row {
             key: row.key,
-            // Out of the page that it shares.
+            // Copy the value, or it would keep the whole page in memory.
             value: Bytes::copy_from_slice(&row.value),
             version: Some(row.version),
         };

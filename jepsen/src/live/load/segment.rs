@@ -1,4 +1,4 @@
-//! The clients of some minutes: started together, ended together, their history in one file.
+//! A history segment: a few minutes of load, with its own clients, keys and history file.
 
 #![allow(
     clippy::disallowed_methods,
@@ -18,80 +18,80 @@ use tokio::task::JoinSet;
 use super::keys::Keys;
 use super::ledger::Ledger;
 use super::recorder::Recorder;
-use super::worker::{Circle, Worker};
+use super::worker::{SharedState, Worker};
 use super::{Workload, append, bank, counter, register, scan, ttl, watch};
 use crate::check::operation::{Op, Outcome, Response};
 use crate::live::timeline::Timeline;
 
-/// How long the last values live that have a time to live.
+/// The TTL of the final values in the TTL workload.
 const LAST_TTL: Duration = Duration::from_millis(500);
 
-/// What a chapter consists of.
+/// The parameters of a segment.
 #[derive(Clone, Debug)]
 pub struct SegmentSpec {
-    /// Its number, from 1: it is part of its keys' names.
+    /// The segment's number, from 1. It is part of the segment's keys.
     pub number: u64,
-    /// What its clients do.
+    /// The workloads to run.
     pub workloads: Vec<Workload>,
-    /// Clients for each workload.
+    /// Number of clients per workload.
     pub clients: u64,
-    /// Decides what they ask for.
+    /// The seed of the clients' requests.
     pub seed: u64,
-    /// Any nodes of the cluster.
+    /// The addresses of any nodes of the cluster.
     pub endpoints: Vec<String>,
-    /// The history file.
+    /// The path of the history file.
     pub history: PathBuf,
-    /// The start of the run.
+    /// The start of the run, from which history timestamps count.
     pub began: Instant,
 }
 
-/// A chapter whose clients are at work.
+/// A running segment.
 #[derive(Debug)]
 pub struct Segment {
     number: u64,
-    circle: Arc<Circle>,
+    shared: Arc<SharedState>,
     keys: Vec<(Workload, Arc<Keys>)>,
     clients: JoinSet<()>,
-    /// They end when all is written.
+    /// The watchers, which end after the final write.
     watchers: JoinSet<()>,
-    /// Reads everything at the end.
-    closing: Worker,
+    /// The client for the final writes and reads.
+    finalizer: Worker,
 }
 
 impl Segment {
-    /// Starts the clients.
+    /// Starts the segment's clients.
     ///
     /// # Errors
-    /// The history cannot be written.
-    pub fn begin(contents: &SegmentSpec, timeline: Arc<Timeline>) -> io::Result<Self> {
-        let circle = Arc::new(Circle {
-            endpoints: contents.endpoints.clone(),
-            recorder: Recorder::create(&contents.history, contents.began)?,
+    /// The history file cannot be created.
+    pub fn begin(spec: &SegmentSpec, timeline: Arc<Timeline>) -> io::Result<Self> {
+        let shared = Arc::new(SharedState {
+            endpoints: spec.endpoints.clone(),
+            recorder: Recorder::create(&spec.history, spec.began)?,
             timeline,
             uncertain: Mutex::default(),
             stop: AtomicBool::new(false),
         });
-        let seed = contents.seed ^ contents.number.rotate_left(32);
+        let seed = spec.seed ^ spec.number.rotate_left(32);
         let (mut clients, mut watchers) = (JoinSet::new(), JoinSet::new());
         let mut processes = 0..;
         let mut worker = || {
             let process = processes.next().unwrap_or(0);
-            Worker::new(Arc::clone(&circle), process, seed.wrapping_add(process))
+            Worker::new(Arc::clone(&shared), process, seed.wrapping_add(process))
         };
         let mut all_keys = Vec::new();
-        for workload in &contents.workloads {
+        for workload in &spec.workloads {
             let (slots, uses_max) = match workload {
-                Workload::Register => (register::SLOTS, register::USES_MAX),
-                Workload::Counter => (counter::SLOTS, counter::USES_MAX),
-                Workload::Append => (append::SLOTS, append::USES_MAX),
-                Workload::Scan => (scan::SLOTS, scan::USES_MAX),
-                Workload::Bank => (bank::SLOTS, bank::USES_MAX),
-                Workload::Ttl => (ttl::SLOTS, ttl::USES_MAX),
-                Workload::Watch => (watch::SLOTS, watch::USES_MAX),
+                Workload::Register => (register::ACTIVE_KEYS, register::USES_MAX),
+                Workload::Counter => (counter::ACTIVE_KEYS, counter::USES_MAX),
+                Workload::Append => (append::ACTIVE_KEYS, append::USES_MAX),
+                Workload::Scan => (scan::ACTIVE_KEYS, scan::USES_MAX),
+                Workload::Bank => (bank::ACTIVE_KEYS, bank::USES_MAX),
+                Workload::Ttl => (ttl::ACTIVE_KEYS, ttl::USES_MAX),
+                Workload::Watch => (watch::ACTIVE_KEYS, watch::USES_MAX),
             };
-            let prefix = format!("{workload}/{:05}/", contents.number);
+            let prefix = format!("{workload}/{:05}/", spec.number);
             let keys = Arc::new(Keys::new(prefix, slots, uses_max));
-            for _ in 0..contents.clients {
+            for _ in 0..spec.clients {
                 let (worker, keys) = (worker(), Arc::clone(&keys));
                 match workload {
                     Workload::Register => clients.spawn(register::run(worker, keys)),
@@ -109,28 +109,28 @@ impl Segment {
             all_keys.push((*workload, keys));
         }
         Ok(Self {
-            number: contents.number,
+            number: spec.number,
             keys: all_keys,
             clients,
             watchers,
-            closing: worker(),
-            circle,
+            finalizer: worker(),
+            shared,
         })
     }
 
-    /// Writes a line for people into the history.
+    /// Adds a human-readable note to the history.
     pub fn note(&self, text: &str) {
-        self.circle.recorder.note(text);
+        self.shared.recorder.note(text);
     }
 
-    /// Ends the clients, reads each key once more, and ends the history.
+    /// Stops the clients, reads each key a final time, and closes the history.
     ///
-    /// It returns only when every key was read: whoever calls says how long that may take.
+    /// It retries until every key has been read, so the caller should apply a timeout.
     ///
     /// # Errors
     /// The history could not be written.
     pub async fn end(mut self, ledger: &Mutex<Ledger>) -> io::Result<()> {
-        self.circle.stop.store(true, Ordering::Relaxed);
+        self.shared.stop.store(true, Ordering::Relaxed);
         while let Some(ended) = self.clients.join_next().await {
             ended.map_err(io::Error::other)?;
         }
@@ -167,33 +167,34 @@ impl Segment {
                 }
             }
         }
-        self.circle.recorder.finish()
+        self.shared.recorder.finish()
     }
 
-    /// Writes a last value, perhaps for a while only.
+    /// Writes a final value, optionally with a TTL, retrying until it succeeds.
     async fn write_last(&mut self, key: &Bytes, ttl: Option<Duration>) {
         loop {
-            let value = self.closing.fresh_value();
+            let value = self.finalizer.fresh_value();
             let put = Op::Put { value };
-            let outcome = self.closing.ask_for(key.clone(), put, ttl).await;
+            let outcome = self.finalizer.invoke_with_ttl(key.clone(), put, ttl).await;
             if matches!(outcome, Outcome::Ok(_)) {
                 return;
             }
         }
     }
 
-    /// Reads a key until there is an answer; or until it is gone, if it has to go.
-    async fn read_last(&mut self, key: Bytes, ledger: &Mutex<Ledger>, must_go: bool) {
+    /// Reads a key until the read succeeds or, with `must_expire`, until the key is gone. Records
+    /// the result in the ledger.
+    async fn read_last(&mut self, key: Bytes, ledger: &Mutex<Ledger>, must_expire: bool) {
         let version = loop {
-            let outcome = self.closing.ask(key.clone(), Op::Get).await;
+            let outcome = self.finalizer.invoke(key.clone(), Op::Get).await;
             match outcome {
-                Outcome::Ok(Response::Read { version, .. }) if version.is_none() || !must_go => {
+                Outcome::Ok(Response::Read { version, .. }) if version.is_none() || !must_expire => {
                     break version;
                 }
-                _ => self.closing.pause().await,
+                _ => self.finalizer.pause().await,
             }
         };
-        let is_certain = !self.circle.uncertain.lock().contains(&key);
+        let is_certain = !self.shared.uncertain.lock().contains(&key);
         ledger.lock().add(self.number, key, version, is_certain);
     }
 }

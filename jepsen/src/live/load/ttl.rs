@@ -1,7 +1,7 @@
-//! Values that live for some seconds: never gone early, and gone in the end.
+//! The TTL workload: values must never expire early, and must expire eventually.
 //!
-//! That they are not gone early is for the checker, which knows when each of them may go. That they go at
-//! all is seen at the end of a chapter, which waits for it.
+//! The checker verifies the former from each value's earliest expiry time. The end of a segment
+//! verifies the latter by waiting for its keys to disappear.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,27 +10,29 @@ use super::keys::Keys;
 use super::worker::Worker;
 use crate::check::operation::Op;
 
-/// Clients meet on so many keys.
-pub(super) const SLOTS: u32 = 8;
-/// Requests for a key before it is retired.
+/// Number of keys in use at a time.
+pub(super) const ACTIVE_KEYS: u32 = 8;
+/// Requests per key before it is retired.
 pub(super) const USES_MAX: u32 = 200;
 
-/// Writes for a while or for ever, deletes and reads until the chapter ends.
+/// Writes with and without TTLs, deletes and reads until the segment ends.
 pub(super) async fn run(mut worker: Worker, keys: Arc<Keys>) {
-    while worker.goes_on().await {
+    while worker.should_continue().await {
         let key = keys.draw(&mut worker.rng);
         match worker.rng.below(20) {
             0..5 => {
                 let value = worker.fresh_value();
                 let ttl = Duration::from_millis(200 + worker.rng.below(2_000));
-                worker.ask_for(key, Op::Put { value }, Some(ttl)).await;
+                worker
+                    .invoke_with_ttl(key, Op::Put { value }, Some(ttl))
+                    .await;
             }
             5 => {
                 let value = worker.fresh_value();
-                worker.ask(key, Op::Put { value }).await;
+                worker.invoke(key, Op::Put { value }).await;
             }
-            6 => drop(worker.ask(key, Op::Delete).await),
-            _ => drop(worker.ask(key, Op::Get).await),
+            6 => drop(worker.invoke(key, Op::Delete).await),
+            _ => drop(worker.invoke(key, Op::Get).await),
         }
     }
 }

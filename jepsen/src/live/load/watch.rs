@@ -1,4 +1,4 @@
-//! Keys that some write and others watch: nothing is lost, doubled or out of order, whatever breaks in between.
+//! The watch workload: a watcher must see every change exactly once and in order, despite faults.
 
 use std::sync::Arc;
 
@@ -12,21 +12,21 @@ use super::worker::Worker;
 use crate::check::operation::Op;
 use crate::check::watch::WatchRecord;
 
-/// Keys that are there at a time.
-pub(super) const SLOTS: u32 = 8;
-/// Requests for a key before it is retired.
+/// Number of keys in use at a time.
+pub(super) const ACTIVE_KEYS: u32 = 8;
+/// Requests per key before it is retired.
 pub(super) const USES_MAX: u32 = 300;
-/// After so many messages at most a watch is dropped, and another one goes on from its token.
+/// Maximum number of messages before a watch is dropped and resumed from its token.
 const MESSAGES_MAX: u64 = 400;
 
-/// The key whose first value ends the watches.
+/// Returns the sentinel key whose first write ends the watch.
 pub(super) fn last_key(keys: &Keys) -> Bytes {
     format!("{}last", keys.prefix()).into()
 }
 
-/// Writes and deletes until the chapter ends.
+/// Writes and deletes until the segment ends.
 pub(super) async fn run(mut worker: Worker, keys: Arc<Keys>) {
-    while worker.goes_on().await {
+    while worker.should_continue().await {
         let key = keys.draw(&mut worker.rng);
         let op = match worker.rng.one_in(4) {
             true => Op::Delete,
@@ -34,14 +34,14 @@ pub(super) async fn run(mut worker: Worker, keys: Arc<Keys>) {
                 value: worker.fresh_value(),
             },
         };
-        worker.ask(key, op).await;
+        worker.invoke(key, op).await;
     }
 }
 
-/// Watches all of them, and writes down what it is told, until it has seen the last key.
+/// Watches the workload's keys and records the changes, until the sentinel key appears.
 pub(super) async fn follow(mut worker: Worker, keys: Arc<Keys>) {
     let last = last_key(&keys);
-    let mut told: Option<WatchRecord> = None;
+    let mut pending: Option<WatchRecord> = None;
     let mut token = None;
     loop {
         let Some(client) = worker.client().await else {
@@ -52,17 +52,18 @@ pub(super) async fn follow(mut worker: Worker, keys: Arc<Keys>) {
             Ok(watch) => watch,
             Err(error) => {
                 if !error.is_unavailable() {
-                    // The place is kept nowhere any more: what was told up to there counts, and a new watch begins.
+                    // The resume position is no longer retained. Record the changes up to it, and
+                    // start a new watch.
                     token = None;
-                    worker.watched(told.take());
+                    worker.watched(pending.take());
                 }
-                worker.forget();
+                worker.disconnect();
                 worker.pause().await;
                 continue;
             }
         };
-        let start = place(&watch);
-        let watched = told.get_or_insert_with(|| WatchRecord {
+        let start = position(&watch);
+        let watched = pending.get_or_insert_with(|| WatchRecord {
             process: worker.process,
             prefix: keys.prefix().to_owned().into(),
             after: start,
@@ -73,7 +74,7 @@ pub(super) async fn follow(mut worker: Worker, keys: Arc<Keys>) {
             let Ok(events) = watch.next().await else {
                 break;
             };
-            watched.to = place(&watch);
+            watched.to = position(&watch);
             token = Some(watch.token());
             let change = |event: catena_client::WatchEvent| WatchChange {
                 seq: event.seq,
@@ -87,12 +88,12 @@ pub(super) async fn follow(mut worker: Worker, keys: Arc<Keys>) {
                 .last()
                 .is_some_and(|change| change.key == last)
             {
-                worker.watched(told);
+                worker.watched(pending);
                 return;
             }
         }
         if worker.rng.one_in(3) {
-            worker.forget();
+            worker.disconnect();
         }
     }
 }
@@ -106,8 +107,8 @@ async fn begin(client: &Client, keys: &Keys, token: Option<&str>) -> Result<Watc
     client.watch(range).await
 }
 
-/// How far a watch is. The keys of a workload lie in one shard.
-fn place(watch: &Watch) -> Seq {
+/// Returns the seq that a watch has reached. All keys of a workload are in one shard.
+fn position(watch: &Watch) -> Seq {
     let positions = parse_token(&watch.token()).map_or_else(|_| Vec::new(), |(_, at)| at);
     positions.first().map_or(Seq::ZERO, |at| at.seq)
 }

@@ -1,8 +1,8 @@
-//! One client: it asks, and writes down what it asked and what it was told.
+//! One client of a workload, which records each request and its outcome in the history.
 
 #![allow(
     clippy::disallowed_methods,
-    reason = "runtime: pauses between requests, measures them"
+    reason = "runtime: pauses between requests and measures their latency"
 )]
 
 use std::collections::BTreeSet;
@@ -22,113 +22,120 @@ use crate::check::operation::{Expect, Op, Outcome, Process, Response};
 use crate::check::watch::WatchRecord;
 use crate::live::timeline::{OpOutcome, Timeline};
 
-/// What an operation may take in all. Short, so that a fault leaves operations of unknown outcome behind.
+/// Total timeout of an operation. It is short so that faults produce operations with unknown
+/// outcomes.
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(3);
-/// Longest pause between two operations: some hundred a second for each client leave the machine to the cluster.
+/// Maximum pause between operations. About a hundred operations a second per client leave enough
+/// CPU for the cluster.
 const PAUSE_MS_MAX: u64 = 16;
-/// Once in so many operations a client forgets the cluster, and has to find it anew behind its endpoints.
-const FORGETS_ONE_IN: u64 = 400;
+/// A client reconnects about once in this many operations, which exercises cluster discovery.
+const RECONNECT_ONE_IN: u64 = 400;
 
-/// What the clients of a chapter share.
+/// State shared by the clients of a segment.
 #[derive(Debug)]
-pub(super) struct Circle {
-    /// Any nodes of the cluster.
+pub(super) struct SharedState {
+    /// The addresses of any nodes of the cluster.
     pub(super) endpoints: Vec<String>,
     pub(super) recorder: Recorder,
     pub(super) timeline: Arc<Timeline>,
-    /// Keys that a write of unknown outcome may change at any later time.
+    /// Keys that a write with an unknown outcome may change at any later time.
     pub(super) uncertain: Mutex<BTreeSet<Bytes>>,
     pub(super) stop: AtomicBool,
 }
 
-/// A client with one operation in flight.
+/// A client with at most one operation in flight.
 #[derive(Debug)]
 pub(super) struct Worker {
     pub(super) process: Process,
     pub(super) rng: Rng,
-    circle: Arc<Circle>,
-    /// `None` until the cluster is found.
+    shared: Arc<SharedState>,
+    /// `None` until connected.
     client: Option<Client>,
-    /// Writes so far: each gets a value of its own.
+    /// Number of values generated, which makes each one unique.
     writes: u64,
 }
 
 impl Worker {
-    pub(super) fn new(circle: Arc<Circle>, process: u64, seed: u64) -> Self {
+    pub(super) fn new(shared: Arc<SharedState>, process: u64, seed: u64) -> Self {
         Self {
             process: Process::new(process),
             rng: Rng::new(seed),
-            circle,
+            shared,
             client: None,
             writes: 0,
         }
     }
 
-    /// Pauses, and says whether to go on.
-    pub(super) async fn goes_on(&mut self) -> bool {
+    /// Pauses before the next operation. Returns false once the segment is stopping.
+    pub(super) async fn should_continue(&mut self) -> bool {
         self.pause().await;
-        if self.rng.one_in(FORGETS_ONE_IN) {
+        if self.rng.one_in(RECONNECT_ONE_IN) {
             self.client = None;
         }
-        !self.circle.stop.load(Ordering::Relaxed)
+        !self.shared.stop.load(Ordering::Relaxed)
     }
 
-    /// Lets a moment pass.
+    /// Sleeps for a short random time.
     pub(super) async fn pause(&mut self) {
         let pause = Duration::from_millis(self.rng.below(PAUSE_MS_MAX));
         tokio::time::sleep(pause).await;
     }
 
-    /// A value that nobody else writes: then what was read tells which write it came from.
+    /// Returns a unique value, so that a read identifies the write that it observed.
     pub(super) fn fresh_value(&mut self) -> Bytes {
         self.writes += 1;
         format!("{}.{}", self.process.get(), self.writes).into()
     }
 
-    /// Asks for one key.
-    pub(super) async fn ask(&mut self, key: Bytes, op: Op) -> Outcome {
-        self.ask_for(key, op, None).await
+    /// Performs and records an operation on one key.
+    pub(super) async fn invoke(&mut self, key: Bytes, op: Op) -> Outcome {
+        self.invoke_with_ttl(key, op, None).await
     }
 
-    /// The same; a `put` may write for some time only.
-    pub(super) async fn ask_for(&mut self, key: Bytes, op: Op, ttl: Option<Duration>) -> Outcome {
-        let circle = Arc::clone(&self.circle);
+    /// Like [`Self::invoke`], with an optional TTL for a put.
+    pub(super) async fn invoke_with_ttl(
+        &mut self,
+        key: Bytes,
+        op: Op,
+        ttl: Option<Duration>,
+    ) -> Outcome {
+        let shared = Arc::clone(&self.shared);
         let began = Instant::now();
         let Some(client) = self.client().await else {
             let waited = began.elapsed();
-            circle
+            shared
                 .timeline
                 .record_operation(op.is_read(), OpOutcome::Failed, waited);
             return Outcome::Failed;
         };
-        let now = Some(circle.recorder.now_ns());
+        let now = Some(shared.recorder.now_ns());
         let ttl_ms = ttl.and_then(|ttl| u64::try_from(ttl.as_millis()).ok());
         let call = invoke_line(self.process, &key, &op, ttl_ms, now);
-        circle.recorder.line(&call);
+        shared.recorder.line(&call);
         let began = Instant::now();
         let (outcome, why) = send(&client, &key, &op, ttl).await;
         let end = end_line(
             self.process,
             &outcome,
             why.as_deref(),
-            Some(circle.recorder.now_ns()),
+            Some(shared.recorder.now_ns()),
         );
-        circle.recorder.line(&end);
+        shared.recorder.line(&end);
         let done = match outcome {
             Outcome::Ok(_) => OpOutcome::Ok,
             Outcome::Failed => OpOutcome::Failed,
             Outcome::Unknown => {
-                circle.uncertain.lock().insert(key);
+                shared.uncertain.lock().insert(key);
                 OpOutcome::Unknown
             }
         };
-        circle
+        shared
             .timeline
             .record_operation(op.is_read(), done, began.elapsed());
         outcome
     }
 
-    /// The client, which first has to find the cluster; `None` while it does not.
+    /// Returns the SDK client, connecting first if necessary, or `None` if that fails.
     pub(super) async fn client(&mut self) -> Option<Client> {
         if self.client.is_none() {
             let options = Options {
@@ -140,31 +147,32 @@ impl Worker {
                 },
                 ..Options::default()
             };
-            let found = Client::connect(self.circle.endpoints.clone(), options).await;
+            let found = Client::connect(self.shared.endpoints.clone(), options).await;
             self.client = found.ok();
         }
         self.client.clone()
     }
 
-    /// The next client has to find the cluster anew.
-    pub(super) fn forget(&mut self) {
+    /// Drops the connection, so that the next operation rediscovers the cluster.
+    pub(super) fn disconnect(&mut self) {
         self.client = None;
     }
 
-    /// Writes down what a watch told.
-    pub(super) fn watched(&self, told: Option<WatchRecord>) {
-        let recorder = &self.circle.recorder;
-        if let Some(told) = told {
-            recorder.line(&watch_line(&told, Some(recorder.now_ns())));
+    /// Records the changes that a watch delivered.
+    pub(super) fn watched(&self, watched: Option<WatchRecord>) {
+        let recorder = &self.shared.recorder;
+        if let Some(watched) = watched {
+            recorder.line(&watch_line(&watched, Some(recorder.now_ns())));
         }
     }
 
-    pub(super) fn circle(&self) -> &Circle {
-        &self.circle
+    pub(super) fn shared(&self) -> &SharedState {
+        &self.shared
     }
 }
 
-/// Sends a request, and says its outcome in the words of a history, with the reason when there is no answer.
+/// Sends a request. Returns its outcome for the history, and the error message if it did not
+/// succeed.
 async fn send(
     client: &Client,
     key: &Bytes,
@@ -172,7 +180,7 @@ async fn send(
     ttl: Option<Duration>,
 ) -> (Outcome, Option<String>) {
     let key = key.clone();
-    let answered = match op {
+    let result = match op {
         Op::Get => client.get(key).await.map(|read| {
             let (value, version) = read.map(|read| (read.value, read.version)).unzip();
             Response::Read { value, version }
@@ -204,10 +212,10 @@ async fn send(
                 Swap::Mismatch { actual, .. } => Response::Mismatch { version: actual },
             })
         }
-        // It happens by itself, and no workload asks for it.
+        // Expiry happens in the cluster; no workload requests it.
         Op::Expire { .. } => return (Outcome::Failed, None),
     };
-    match answered {
+    match result {
         Ok(answer) => (Outcome::Ok(answer), None),
         Err(Error::Failed(why)) => (Outcome::Failed, Some(why.to_string())),
         Err(Error::Unknown(why)) => (Outcome::Unknown, Some(why.to_string())),
@@ -220,7 +228,7 @@ fn written(done: Written) -> Response {
     }
 }
 
-/// A condition as the SDK takes it.
+/// Converts a condition to the SDK's type.
 pub(super) fn condition(expect: &Expect) -> SdkExpect {
     match expect {
         Expect::Absent => SdkExpect::Absent,

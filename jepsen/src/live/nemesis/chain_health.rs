@@ -1,7 +1,8 @@
-//! Whether every chain could do without a node just now.
+//! The current health of all chains, as the nodes report it.
 //!
-//! A store of three copies survives the loss of one disk, and may lose data with the last one. A fault that destroys
-//! data looks here first: else it would prove nothing but its own carelessness.
+//! Three replicas survive the loss of one disk, but losing the last in-sync one loses data. A
+//! destructive fault checks here first; otherwise it would cause a loss that is not the store's
+//! fault.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -12,63 +13,63 @@ use futures::future::join_all;
 
 use crate::live::testbed::{Member, Testbed};
 
-/// How long one node's answer is waited for.
-const ASK_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout of a status request to one node.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A chain of the newest config that any node holds.
+/// A chain in the newest config that any node has.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Chain {
-    /// Its shard.
+    /// The shard id.
     pub(super) shard: u64,
-    /// Its members, from head to tail.
+    /// The members' node ids, from head to tail.
     pub(super) members: Vec<u64>,
-    /// Those that are in sync and serve in the chain's newest epoch.
+    /// The members that are in sync and serving in the chain's newest epoch.
     pub(super) serving: BTreeSet<u64>,
 }
 
-/// What the nodes say at the moment.
+/// The chains at one point in time.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct ChainHealth {
     pub(super) chains: Vec<Chain>,
 }
 
 impl ChainHealth {
-    /// Asks every node that runs.
+    /// Queries every running node.
     pub(super) async fn new(testbed: &Testbed) -> Self {
         let nodes = testbed.members().filter(|m| matches!(m, Member::Node(_)));
-        let answers = join_all(nodes.map(async |node| {
+        let statuses = join_all(nodes.map(async |node| {
             let addr = testbed.address(node).grpc.to_string();
-            node_status_at(&addr, ASK_TIMEOUT).await.ok()
+            node_status_at(&addr, STATUS_TIMEOUT).await.ok()
         }));
-        let answers: Vec<_> = answers.await.into_iter().flatten().collect();
-        Self::of(&answers)
+        let statuses: Vec<_> = statuses.await.into_iter().flatten().collect();
+        Self::of(&statuses)
     }
 
-    fn of(answers: &[wire::NodeStatusResponse]) -> Self {
+    fn of(statuses: &[wire::NodeStatusResponse]) -> Self {
         let position =
             |c: &wire::ClusterConfig| c.position.map_or((0, 0), |p| (p.generation, p.version));
-        let held = answers.iter().filter_map(|answer| answer.config.as_ref());
-        let Some(newest) = held.max_by_key(|config| position(config)) else {
+        let configs = statuses.iter().filter_map(|status| status.config.as_ref());
+        let Some(newest) = configs.max_by_key(|config| position(config)) else {
             return Self::default();
         };
         let chain = |chain: &wire::ChainConfig| {
-            let serves = |answer: &&wire::NodeStatusResponse| {
-                answer.replicas.iter().any(|replica| {
-                    let there = replica.chain.as_ref();
+            let serves = |status: &&wire::NodeStatusResponse| {
+                status.replicas.iter().any(|replica| {
+                    let reported = replica.chain.as_ref();
                     replica.serving_reads
                         && replica.in_sync
-                        && there.is_some_and(|there| {
-                            there.shard_id == chain.shard_id && there.epoch >= chain.epoch
+                        && reported.is_some_and(|reported| {
+                            reported.shard_id == chain.shard_id && reported.epoch >= chain.epoch
                         })
                 })
             };
             Chain {
                 shard: chain.shard_id,
                 members: chain.members.iter().map(|member| member.node_id).collect(),
-                serving: answers
+                serving: statuses
                     .iter()
                     .filter(serves)
-                    .map(|answer| answer.node_id)
+                    .map(|status| status.node_id)
                     .collect(),
             }
         };
@@ -77,7 +78,7 @@ impl ChainHealth {
         }
     }
 
-    /// Whether every chain serves with all its members.
+    /// Returns true if all members of every chain are serving.
     pub(super) fn all_serve(&self) -> bool {
         !self.chains.is_empty()
             && self.chains.iter().all(|chain| {
@@ -86,30 +87,34 @@ impl ChainHealth {
             })
     }
 
-    /// Whether no chain has fewer members than it had then.
-    pub(super) fn is_as_long_as(&self, then: &Self) -> bool {
-        then.chains.iter().all(|then| {
-            let mut now = self.chains.iter().filter(|now| now.shard == then.shard);
-            now.any(|now| now.members.len() >= then.members.len())
+    /// Returns true if no chain has fewer members than in `before`.
+    pub(super) fn is_as_long_as(&self, before: &Self) -> bool {
+        before.chains.iter().all(|before| {
+            let mut now = self.chains.iter().filter(|now| now.shard == before.shard);
+            now.any(|now| now.members.len() >= before.members.len())
         })
     }
 
-    /// Whether a node is a member of a shard's chain.
+    /// Returns true if `node` is a member of the shard's chain.
     pub(super) fn has(&self, shard: u64, node: u64) -> bool {
         let mut chains = self.chains.iter().filter(|chain| chain.shard == shard);
         chains.any(|chain| chain.members.contains(&node))
     }
 
-    /// Why the data of `node` must not be destroyed now: a chain has fewer than two others that have all of it. With
-    /// two, one may be taken out in this very moment.
+    /// Returns the reason why the data of `node` must not be destroyed now: a chain has fewer than
+    /// two other in-sync members. Two are required because one may be in the process of being
+    /// removed.
     pub(super) fn needs(&self, node: u64) -> Option<String> {
         if self.chains.is_empty() {
-            return Some("no node says which chains there are".into());
+            return Some("no node reports any chain".into());
         }
         self.chains.iter().find_map(|chain| {
             let others = chain.members.iter().filter(|other| **other != node);
             let others = others.filter(|other| chain.serving.contains(other)).count();
-            let why = format!("shard {} has only {others} others in sync", chain.shard);
+            let why = format!(
+                "shard {} has only {others} other members in sync",
+                chain.shard
+            );
             (others < 2).then_some(why)
         })
     }
@@ -119,7 +124,7 @@ impl ChainHealth {
 mod tests {
     use super::*;
 
-    fn answer(node_id: u64, epoch: u64, in_sync: bool) -> wire::NodeStatusResponse {
+    fn status(node_id: u64, epoch: u64, in_sync: bool) -> wire::NodeStatusResponse {
         let member = |node_id| wire::Member {
             node_id,
             ..Default::default()
@@ -152,14 +157,14 @@ mod tests {
     }
 
     #[test]
-    fn a_node_is_spared_unless_two_others_have_everything() {
-        let whole = ChainHealth::of(&[1, 2, 3].map(|node| answer(node, 4, true)));
-        assert!(whole.all_serve());
-        assert_eq!(whole.needs(1), None);
-        assert!(whole.is_as_long_as(&whole) && whole.has(1, 3) && !whole.has(1, 4));
-        assert!(!ChainHealth::default().is_as_long_as(&whole));
-        for poor in [answer(3, 4, false), answer(3, 3, true)] {
-            let chain_health = ChainHealth::of(&[answer(1, 4, true), answer(2, 4, true), poor]);
+    fn a_node_is_needed_unless_two_others_are_in_sync() {
+        let healthy = ChainHealth::of(&[1, 2, 3].map(|node| status(node, 4, true)));
+        assert!(healthy.all_serve());
+        assert_eq!(healthy.needs(1), None);
+        assert!(healthy.is_as_long_as(&healthy) && healthy.has(1, 3) && !healthy.has(1, 4));
+        assert!(!ChainHealth::default().is_as_long_as(&healthy));
+        for lagging in [status(3, 4, false), status(3, 3, true)] {
+            let chain_health = ChainHealth::of(&[status(1, 4, true), status(2, 4, true), lagging]);
             assert!(!chain_health.all_serve());
             assert!(chain_health.needs(1).is_some());
             assert_eq!(chain_health.needs(3), None);

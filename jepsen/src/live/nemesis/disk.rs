@@ -1,11 +1,12 @@
-//! Faults of a node's disk and folder.
+//! Executes faults on a node's disk and data directory.
 //!
-//! Each hits one node, and those that destroy data only while its chains can do without it. The mounts of faulty disks
-//! are never touched from here while they are faulty: whoever heals must not wait for what he heals.
+//! Each fault hits one node. Those that destroy data run only while the node's chains can tolerate
+//! the loss. This module never accesses a mount while it is faulty: the code that heals a disk must
+//! not block on it.
 
 #![allow(
     clippy::disallowed_methods,
-    reason = "runtime: copies and removes folders"
+    reason = "runtime: copies and removes directories"
 )]
 
 use std::path::PathBuf;
@@ -14,47 +15,56 @@ use std::time::Duration;
 use futures::future::join;
 
 use super::chain_health::ChainHealth;
-use super::executor::{FaultContext, start, words};
+use super::executor::{FaultContext, error_text, start};
 use super::{Fault, Kind};
 use crate::live::disks::{DiskFault, FaultyDisk, corruption};
 use crate::live::testbed::Member;
 
-/// How long each call to a slow disk takes: a busy one, a dying one.
+/// The fsync delays of a slow disk in milliseconds, from a busy disk to a dying one.
 const SLOW_MS: [u64; 3] = [2, 20, 200];
 
-/// What a disk fault has to remember until its end.
+/// The state needed to end an active disk fault.
 #[derive(Debug)]
-pub(super) enum UnderWay {
-    /// Heal, and start the node if it ended.
+pub(super) enum Active {
+    /// Heal the disk, and restart the node if it exited.
     Faulty,
-    /// The same, but its power is cut first, and what it lied about is lost.
+    /// Like `Faulty`, but cut the power first, which loses the data of the fake fsyncs.
     Lying,
-    /// The node is down; start it.
+    /// The node is down; restart it.
     Down,
-    /// The folder as it was, to be put in the place of the newer one.
+    /// An old copy of the data directory, which is to replace the current one.
     Old(PathBuf),
 }
 
-/// Everything stops at once; what was not synced is lost, wholly or in part.
-pub(super) async fn cut_power(tools: &FaultContext<'_>, victims: &[Member]) {
-    // SIGKILL goes out first; a process in a call to its disk ends only once that call fails.
+/// Kills the victims at once and cuts the power of their disks, which loses some or all unsynced
+/// data.
+pub(super) async fn cut_power(context: &FaultContext<'_>, victims: &[Member]) {
+    // SIGKILL goes first. A process blocked on its disk exits only once the cut fails that call.
     let cut = async {
-        let disks = tools.disks.iter();
+        let disks = context.disks.iter();
         let disks = disks.filter(|(member, _)| victims.contains(member));
         disks.for_each(|(_, disk)| disk.cut_power());
     };
-    join(tools.lab.kill_all(victims), cut).await;
+    join(context.lab.kill_all(victims), cut).await;
 }
 
-/// The disks answer again.
-pub(super) fn restore_power(tools: &FaultContext<'_>) {
-    tools.disks.values().for_each(FaultyDisk::restore_power);
+/// Restores the power of all disks.
+pub(super) fn restore_power(context: &FaultContext<'_>) {
+    context.disks.values().for_each(FaultyDisk::restore_power);
 }
 
-pub(super) async fn begin(tools: &FaultContext<'_>, fault: &Fault) -> Result<UnderWay, String> {
+pub(super) async fn begin(context: &FaultContext<'_>, fault: &Fault) -> Result<Active, String> {
     let victim = fault.victims.first().ok_or("there is no victim")?;
-    let dir = tools.dirs.get(victim).ok_or("its folder is not known")?;
-    let disk = || tools.disks.get(victim).ok_or("its disk is a real one");
+    let dir = context
+        .dirs
+        .get(victim)
+        .ok_or("the victim's data directory is unknown")?;
+    let disk = || {
+        context
+            .disks
+            .get(victim)
+            .ok_or("the victim has no faulty disk")
+    };
     let seed = fault.seed;
     let set = |fault| disk().map(|disk| disk.set(fault));
     match fault.kind {
@@ -69,96 +79,99 @@ pub(super) async fn begin(tools: &FaultContext<'_>, fault: &Fault) -> Result<Und
         Kind::DiskFails => set(DiskFault::WriteFails)?,
         Kind::DiskLies => {
             set(DiskFault::Lies)?;
-            return Ok(UnderWay::Lying);
+            return Ok(Active::Lying);
         }
         Kind::OldDisk => {
-            tools.lab.kill(*victim).await;
-            let aside = dir.with_extension("old");
-            let (from, to) = (dir.clone(), aside.clone());
-            let copied = aside_from_us(move || corruption::copy(&from, &to)).await;
-            start(tools.lab, &[*victim]).await?;
+            context.lab.kill(*victim).await;
+            let old_copy = dir.with_extension("old");
+            let (from, to) = (dir.clone(), old_copy.clone());
+            let copied = run_blocking(move || corruption::copy(&from, &to)).await;
+            start(context.lab, &[*victim]).await?;
             copied?;
-            return Ok(UnderWay::Old(aside));
+            return Ok(Active::Old(old_copy));
         }
         _ => {
-            may_be_lost(tools, *victim).await?;
-            tools.lab.kill(*victim).await;
+            check_loss_is_safe(context, *victim).await?;
+            context.lab.kill(*victim).await;
             let (dir, flip) = (dir.clone(), fault.kind == Kind::BitFlip);
-            let damage = move || match flip {
+            let corrupt = move || match flip {
                 true => corruption::flip_bit(&dir, seed).map(|_| ()),
                 false => corruption::empty(&dir),
             };
-            // Whether or not it worked, the node has to come back.
-            let damaged = aside_from_us(damage).await;
-            if damaged.is_err() {
-                start(tools.lab, &[*victim]).await?;
+            // Restart the node even if the corruption failed.
+            let corrupted = run_blocking(corrupt).await;
+            if corrupted.is_err() {
+                start(context.lab, &[*victim]).await?;
             }
-            return damaged.map(|()| UnderWay::Down);
+            return corrupted.map(|()| Active::Down);
         }
     }
-    Ok(UnderWay::Faulty)
+    Ok(Active::Faulty)
 }
 
 pub(super) async fn end(
-    tools: &FaultContext<'_>,
+    context: &FaultContext<'_>,
     fault: &Fault,
-    under_way: UnderWay,
+    active: Active,
 ) -> Result<(), String> {
     let victim = *fault.victims.first().ok_or("there is no victim")?;
     let heal = || {
-        tools
+        context
             .disks
             .get(&victim)
             .into_iter()
             .for_each(FaultyDisk::heal)
     };
     let mut done = Ok(());
-    match under_way {
-        UnderWay::Faulty => heal(),
-        UnderWay::Down => {}
-        UnderWay::Lying => {
-            done = may_be_lost(tools, victim).await;
+    match active {
+        Active::Faulty => heal(),
+        Active::Down => {}
+        Active::Lying => {
+            done = check_loss_is_safe(context, victim).await;
             if done.is_ok() {
-                cut_power(tools, &[victim]).await;
-                restore_power(tools);
+                cut_power(context, &[victim]).await;
+                restore_power(context);
             }
             heal();
         }
-        UnderWay::Old(aside) => {
-            done = may_be_lost(tools, victim).await;
-            let dir = tools.dirs.get(&victim).ok_or("its folder is not known")?;
+        Active::Old(old_copy) => {
+            done = check_loss_is_safe(context, victim).await;
+            let dir = context
+                .dirs
+                .get(&victim)
+                .ok_or("the victim's data directory is unknown")?;
             let (dir, put_back) = (dir.clone(), done.is_ok());
             if put_back {
-                tools.lab.kill(victim).await;
+                context.lab.kill(victim).await;
             }
-            let moved = aside_from_us(move || {
+            let moved = run_blocking(move || {
                 if put_back {
-                    corruption::copy(&aside, &dir)?;
+                    corruption::copy(&old_copy, &dir)?;
                 }
-                std::fs::remove_dir_all(&aside)
+                std::fs::remove_dir_all(&old_copy)
             });
             done = done.and(moved.await);
         }
     }
-    start(tools.lab, &[victim]).await?;
+    start(context.lab, &[victim]).await?;
     done
 }
 
-/// Copies and the like take long, and the other faults have their own times to keep.
-async fn aside_from_us(
+/// Runs slow file operations on a blocking thread, so that other faults keep their schedule.
+async fn run_blocking(
     work: impl FnOnce() -> std::io::Result<()> + Send + 'static,
 ) -> Result<(), String> {
     let done = tokio::task::spawn_blocking(work).await;
-    done.map_err(words)?.map_err(words)
+    done.map_err(error_text)?.map_err(error_text)
 }
 
-/// Whether the cluster can spare what this node has.
-async fn may_be_lost(tools: &FaultContext<'_>, victim: Member) -> Result<(), String> {
+/// Checks that the cluster can tolerate the loss of this node's data.
+async fn check_loss_is_safe(context: &FaultContext<'_>, victim: Member) -> Result<(), String> {
     let Member::Node(node) = victim else {
-        return Err("a master's disk is left alone".into());
+        return Err("disk faults do not apply to masters".into());
     };
-    match ChainHealth::new(tools.lab).await.needs(node) {
-        Some(why) => Err(format!("{victim} is needed: {why}")),
+    match ChainHealth::new(context.lab).await.needs(node) {
+        Some(why) => Err(format!("the data of {victim} is still needed: {why}")),
         None => Ok(()),
     }
 }

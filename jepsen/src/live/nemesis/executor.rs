@@ -1,8 +1,9 @@
-//! Begins and ends what was planned, each fault by itself, and leaves everything healed.
+//! Executes a fault schedule. Each fault starts and ends independently, and everything is healed at
+//! the end.
 
 #![allow(
     clippy::disallowed_methods,
-    reason = "runtime: waits for the time of a fault, moves folders"
+    reason = "runtime: waits for scheduled times and moves directories"
 )]
 
 use std::collections::BTreeMap;
@@ -22,82 +23,82 @@ use super::{Fault, Kind, Planned, disk};
 use crate::live::disks::FaultyDisk;
 use crate::live::testbed::{Member, NetFaultHandle, Testbed};
 
-/// How long a node may take to leave when it is asked to.
-const LEAVE_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long one answer of the masters is waited for.
+/// Time that a node has for a graceful shutdown.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(20);
+/// Timeout of one request to the masters.
 const MASTERS_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long anything may take that has to happen by itself. Long: the machine may be crowded, and only a cluster that
-/// is stuck needs all of it.
-const PATIENCE: Duration = Duration::from_secs(60);
-/// Pause between two looks at the cluster.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+/// Time that the cluster has to recover on its own. It is generous because the machine may be busy;
+/// only a stuck cluster uses all of it.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
+/// Interval between polls of the cluster.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// What faults are carried out with.
+/// The cluster resources that faults act on.
 #[derive(Debug)]
 pub struct FaultContext<'a> {
-    /// Hosts and processes.
+    /// The testbed with the hosts and processes.
     pub lab: &'a Testbed,
-    /// The cluster's name, for operators' commands.
+    /// The cluster id, for admin requests.
     pub cluster: ClusterId,
-    /// The snapshot store's folder.
+    /// The snapshot store's directory, if there is one.
     pub store: Option<PathBuf>,
-    /// The folder of each process.
+    /// The data directory of each process.
     pub dirs: BTreeMap<Member, PathBuf>,
-    /// Those of these folders that are faulty disks.
+    /// The faulty disks mounted on some of those directories.
     pub disks: BTreeMap<Member, FaultyDisk>,
 }
 
-/// What happened to a fault.
+/// A step in the life of a fault.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Phase {
-    /// It begins.
+    /// The fault starts.
     Begins,
-    /// It is over, and so is its repair.
+    /// The fault has ended and has been healed.
     Ends,
-    /// It was left out, or only a part of it was done, for this reason.
+    /// The fault was skipped, entirely or in part, for this reason.
     LeftOut(String),
-    /// The cluster did not do what it must after such a fault.
+    /// The cluster did not recover from the fault as required.
     Finding(String),
 }
 
-/// What is told of a fault.
+/// A progress event of one fault.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FaultEvent {
-    /// The fault's place in the plan.
+    /// The fault's index in the schedule.
     pub number: usize,
-    /// Its kind.
+    /// The kind of fault.
     pub kind: Kind,
-    /// What happened.
+    /// The step that the fault has reached.
     pub phase: Phase,
-    /// The fault in words.
+    /// A description of the fault.
     pub text: String,
 }
 
-/// Carries a plan out, from now on. When `stop` is ready, whatever is under way is ended at once.
+/// Executes a schedule, starting now. When `stop` resolves, active faults end at once.
 ///
-/// Returns when everything is healed and every process runs again.
+/// Returns after all faults are healed and every process is running again.
 pub async fn execute(
     planned: &[Planned],
-    tools: &FaultContext<'_>,
+    context: &FaultContext<'_>,
     stop: impl Future<Output = ()>,
-    told: impl Fn(FaultEvent),
+    on_event: impl Fn(FaultEvent),
 ) {
-    let (hurry, hurried) = watch::channel(false);
-    let (began, told) = (Instant::now(), &told);
+    let (stop_sender, stopping) = watch::channel(false);
+    let (began, on_event) = (Instant::now(), &on_event);
     let all = planned.iter().enumerate().map(|(number, planned)| {
-        let tell = move |phase| {
-            told(FaultEvent {
+        let report = move |phase| {
+            on_event(FaultEvent {
                 number,
                 kind: planned.fault.kind,
                 phase,
                 text: planned.fault.to_string(),
             });
         };
-        let run = Run {
-            tools,
+        let run = Execution {
+            context,
             fault: &planned.fault,
-            hurried: hurried.clone(),
-            tell,
+            stopping: stopping.clone(),
+            report,
         };
         run.execute(began + planned.at, planned.lasts)
     });
@@ -105,88 +106,89 @@ pub async fn execute(
     tokio::select! {
         _ = &mut all => {}
         () = stop => {
-            hurry.send_replace(true);
+            stop_sender.send_replace(true);
             all.await;
         }
     }
-    heal(tools).await;
+    heal(context).await;
 }
 
-/// Ends what may be left of any fault. Nothing should be; but a run must not go on with half a fault in force.
-async fn heal(tools: &FaultContext<'_>) {
-    // A tool that refuses now has been told of already, by the fault that it could not end.
-    let _ = tools.lab.heal_all().await;
-    for disk in tools.disks.values() {
+/// Clears any leftovers of faults. There should be none, but the run must not continue with a fault
+/// half active.
+async fn heal(context: &FaultContext<'_>) {
+    // The fault that could not be healed has already reported the error.
+    let _ = context.lab.heal_all().await;
+    for disk in context.disks.values() {
         disk.heal();
     }
-    for member in tools.lab.members() {
-        tools.lab.resume(member);
-        let _ = tools.lab.ensure_running(member).await;
+    for member in context.lab.members() {
+        context.lab.resume(member);
+        let _ = context.lab.ensure_running(member).await;
     }
 }
 
-/// What has to be ended, and what that takes.
+/// The state needed to end an active fault.
 #[derive(Debug, Default)]
-enum UnderWay {
+enum Active {
     #[default]
     Nothing,
-    Hindered(NetFaultHandle),
-    /// The store lies there meanwhile.
+    Network(NetFaultHandle),
+    /// The temporary location of the snapshot store.
     StoreMoved(PathBuf),
-    /// The victim left the chains of these shards.
+    /// The shards from whose chains the victim was removed.
     Removed(Vec<u64>),
-    Disk(disk::UnderWay),
+    Disk(disk::Active),
 }
 
-/// One fault on its way.
-struct Run<'a, T> {
-    tools: &'a FaultContext<'a>,
+/// The execution of one fault.
+struct Execution<'a, T> {
+    context: &'a FaultContext<'a>,
     fault: &'a Fault,
-    hurried: watch::Receiver<bool>,
-    tell: T,
+    stopping: watch::Receiver<bool>,
+    report: T,
 }
 
-impl<T: Fn(Phase)> Run<'_, T> {
+impl<T: Fn(Phase)> Execution<'_, T> {
     async fn execute(mut self, at: Instant, lasts: Duration) {
         self.pause_until(at).await;
-        if *self.hurried.borrow() {
+        if *self.stopping.borrow() {
             return;
         }
-        (self.tell)(Phase::Begins);
+        (self.report)(Phase::Begins);
         let until = Instant::now() + lasts;
         match self.begin(until).await {
-            Ok(under_way) => {
+            Ok(active) => {
                 self.pause_until(until).await;
-                if let Err(why) = self.end(under_way).await {
-                    (self.tell)(Phase::LeftOut(why));
+                if let Err(why) = self.end(active).await {
+                    (self.report)(Phase::LeftOut(why));
                 }
             }
-            Err(why) => (self.tell)(Phase::LeftOut(why)),
+            Err(why) => (self.report)(Phase::LeftOut(why)),
         }
-        (self.tell)(Phase::Ends);
+        (self.report)(Phase::Ends);
     }
 
-    /// Returns at that time, or at once when the run is to end.
+    /// Sleeps until `at`, or until the run is stopping.
     async fn pause_until(&mut self, at: Instant) {
         tokio::select! {
             () = tokio::time::sleep_until(at) => {}
-            // The sender lives as long as all faults do.
-            _ = self.hurried.wait_for(|hurried| *hurried) => {}
+            // The sender outlives all faults.
+            _ = self.stopping.wait_for(|stopping| *stopping) => {}
         }
     }
 
-    async fn begin(&mut self, until: Instant) -> Result<UnderWay, String> {
-        let (testbed, victims) = (self.tools.lab, &self.fault.victims);
+    async fn begin(&mut self, until: Instant) -> Result<Active, String> {
+        let (testbed, victims) = (self.context.lab, &self.fault.victims);
         match self.fault.kind {
             Kind::Kill | Kind::MastersDead => testbed.kill_all(victims).await,
-            Kind::PowerCut => disk::cut_power(self.tools, victims).await,
+            Kind::PowerCut => disk::cut_power(self.context, victims).await,
             Kind::Stop => victims.iter().for_each(|victim| testbed.stop(*victim)),
             Kind::RollingRestart => self.restart_each(until).await,
-            Kind::Churn => return self.remove().await.map(UnderWay::Removed),
-            Kind::StoreGone => return self.move_store().map(UnderWay::StoreMoved),
+            Kind::Churn => return self.remove().await.map(Active::Removed),
+            Kind::StoreGone => return self.move_store().map(Active::StoreMoved),
             Kind::Partition | Kind::OneWay | Kind::Loss | Kind::Delay | Kind::Bandwidth => {
-                let hindered = testbed.inject(self.fault.troubles.clone()).await;
-                return hindered.map(UnderWay::Hindered).map_err(words);
+                let injected = testbed.inject(self.fault.net_faults.clone()).await;
+                return injected.map(Active::Network).map_err(error_text);
             }
             Kind::Clock => self.set_clocks(self.fault.ahead_s)?,
             Kind::DiskFull
@@ -197,26 +199,26 @@ impl<T: Fn(Phase)> Run<'_, T> {
             | Kind::BitFlip
             | Kind::Emptied
             | Kind::OldDisk => {
-                let begun = disk::begin(self.tools, self.fault).await;
-                return begun.map(UnderWay::Disk);
+                let begun = disk::begin(self.context, self.fault).await;
+                return begun.map(Active::Disk);
             }
         }
-        Ok(UnderWay::Nothing)
+        Ok(Active::Nothing)
     }
 
-    async fn end(&mut self, under_way: UnderWay) -> Result<(), String> {
-        let (testbed, victims) = (self.tools.lab, &self.fault.victims);
-        match under_way {
-            UnderWay::Hindered(hindrance) => return testbed.heal(hindrance).await.map_err(words),
-            UnderWay::StoreMoved(aside) => return self.bring_store_back(&aside),
-            UnderWay::Removed(shards) => return self.bring_back(shards).await,
-            UnderWay::Disk(begun) => return disk::end(self.tools, self.fault, begun).await,
-            UnderWay::Nothing => {}
+    async fn end(&mut self, active: Active) -> Result<(), String> {
+        let (testbed, victims) = (self.context.lab, &self.fault.victims);
+        match active {
+            Active::Network(handle) => return testbed.heal(handle).await.map_err(error_text),
+            Active::StoreMoved(moved_to) => return self.restore_store(&moved_to),
+            Active::Removed(shards) => return self.add_back(shards).await,
+            Active::Disk(begun) => return disk::end(self.context, self.fault, begun).await,
+            Active::Nothing => {}
         }
         match self.fault.kind {
             Kind::Stop => victims.iter().for_each(|victim| testbed.resume(*victim)),
             Kind::Clock => self.set_clocks(0)?,
-            Kind::PowerCut => self.come_back_without_masters().await?,
+            Kind::PowerCut => self.restart_without_masters().await?,
             _ => {}
         }
         start(testbed, victims).await
@@ -224,60 +226,67 @@ impl<T: Fn(Phase)> Run<'_, T> {
 
     fn set_clocks(&self, ahead_s: i64) -> Result<(), String> {
         let mut victims = self.fault.victims.iter();
-        victims.try_for_each(|victim| self.tools.lab.set_clock(*victim, ahead_s).map_err(words))
+        victims.try_for_each(|victim| {
+            self.context
+                .lab
+                .set_clock(*victim, ahead_s)
+                .map_err(error_text)
+        })
     }
 
-    /// The nodes alone have to serve again, from what is on their own disks (FAULTS 9).
-    async fn come_back_without_masters(&self) -> Result<(), String> {
-        disk::restore_power(self.tools);
+    /// Restarts only the nodes, which must serve again from their own disks, without masters.
+    async fn restart_without_masters(&self) -> Result<(), String> {
+        disk::restore_power(self.context);
         let (nodes, _): (Vec<Member>, Vec<Member>) = self
             .fault
             .victims
             .iter()
             .partition(|m| matches!(m, Member::Node(_)));
-        start(self.tools.lab, &nodes).await?;
+        start(self.context.lab, &nodes).await?;
         if !self.until(ChainHealth::all_serve).await {
-            let chain_health = ChainHealth::new(self.tools.lab).await;
-            (self.tell)(Phase::Finding(format!(
-                "{PATIENCE:?} after all nodes had their power back, not every chain serves without masters: {chain_health:?}"
+            let chain_health = ChainHealth::new(self.context.lab).await;
+            (self.report)(Phase::Finding(format!(
+                "not every chain serves without masters {RECOVERY_TIMEOUT:?} after power returned to \
+                 all nodes: {chain_health:?}"
             )));
         }
         Ok(())
     }
 
-    /// Looks at the cluster until it looks right; `false` if it does not in time. Nobody waits for it when the run is
-    /// to end.
-    async fn until(&self, right: impl Fn(&ChainHealth) -> bool) -> bool {
-        let deadline = Instant::now() + PATIENCE;
+    /// Polls the cluster until `condition` holds. Returns false on timeout, and true at once if the
+    /// run is stopping.
+    async fn until(&self, condition: impl Fn(&ChainHealth) -> bool) -> bool {
+        let deadline = Instant::now() + RECOVERY_TIMEOUT;
         while Instant::now() < deadline {
-            if *self.hurried.borrow() || right(&ChainHealth::new(self.tools.lab).await) {
+            if *self.stopping.borrow() || condition(&ChainHealth::new(self.context.lab).await) {
                 return true;
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         false
     }
 
-    /// One after the other, each when all chains serve again, as an operator upgrades a cluster.
+    /// Restarts the nodes one at a time, waiting for all chains to recover in between, as in an
+    /// upgrade.
     async fn restart_each(&self, until: Instant) {
-        let before = ChainHealth::new(self.tools.lab).await;
+        let before = ChainHealth::new(self.context.lab).await;
         for victim in &self.fault.victims {
-            if Instant::now() > until || *self.hurried.borrow() {
+            if Instant::now() > until || *self.stopping.borrow() {
                 return;
             }
-            let left = self.tools.lab.terminate(*victim, LEAVE_TIMEOUT).await;
-            if !left.is_some_and(|status| status.success()) {
-                (self.tell)(Phase::Finding(format!(
-                    "{victim} was asked to leave and did not within {LEAVE_TIMEOUT:?}: {left:?}"
+            let exit = self.context.lab.terminate(*victim, SHUTDOWN_TIMEOUT).await;
+            if !exit.is_some_and(|status| status.success()) {
+                (self.report)(Phase::Finding(format!(
+                    "{victim} did not shut down cleanly within {SHUTDOWN_TIMEOUT:?}: {exit:?}"
                 )));
             }
-            // The end starts whoever does not run.
-            let _ = self.tools.lab.ensure_running(*victim).await;
-            let whole = |now: &ChainHealth| now.all_serve() && now.is_as_long_as(&before);
-            if !self.until(whole).await {
-                let now = ChainHealth::new(self.tools.lab).await;
-                (self.tell)(Phase::Finding(format!(
-                    "{PATIENCE:?} after {victim} was restarted, not every chain is whole again: {now:?}"
+            // If this fails, the end of the fault tries again.
+            let _ = self.context.lab.ensure_running(*victim).await;
+            let recovered = |now: &ChainHealth| now.all_serve() && now.is_as_long_as(&before);
+            if !self.until(recovered).await {
+                let now = ChainHealth::new(self.context.lab).await;
+                (self.report)(Phase::Finding(format!(
+                    "not every chain has recovered {RECOVERY_TIMEOUT:?} after {victim} was restarted: {now:?}"
                 )));
                 return;
             }
@@ -285,10 +294,10 @@ impl<T: Fn(Phase)> Run<'_, T> {
     }
 
     fn masters(&self) -> Masters {
-        let members = self.tools.lab.members();
+        let members = self.context.lab.members();
         let masters = members.filter(|m| matches!(m, Member::Master(_)));
-        let addrs = masters.map(|m| self.tools.lab.address(m).grpc.to_string());
-        Masters::new(addrs.collect(), self.tools.cluster)
+        let addrs = masters.map(|m| self.context.lab.address(m).grpc.to_string());
+        Masters::new(addrs.collect(), self.context.cluster)
     }
 
     async fn change(&self, shard_id: u64, change: Change) -> Result<(), String> {
@@ -298,18 +307,19 @@ impl<T: Fn(Phase)> Run<'_, T> {
             ..Default::default()
         };
         let changed = self.masters().change_chain(request, MASTERS_TIMEOUT).await;
-        changed.map(|_| ()).map_err(words)
+        changed.map(|_| ()).map_err(error_text)
     }
 
-    /// Takes the victim out of all its chains; those that refuse keep it.
+    /// Removes the victim from its chains, except where the masters refuse. Returns the affected
+    /// shards.
     async fn remove(&self) -> Result<Vec<u64>, String> {
         let Some(Member::Node(node)) = self.fault.victims.first() else {
             return Err("only nodes are in chains".into());
         };
-        let chain_health = ChainHealth::new(self.tools.lab).await;
+        let chain_health = ChainHealth::new(self.context.lab).await;
         let chains = chain_health.chains.iter();
         let chains = chains.filter(|chain| chain.members.len() > 1 && chain.members.contains(node));
-        let (mut removed, mut refused) = (Vec::new(), String::from("it is in no chain"));
+        let (mut removed, mut refused) = (Vec::new(), String::from("the node is in no chain"));
         for chain in chains {
             match self.change(chain.shard, Change::RemoveNodeId(*node)).await {
                 Ok(()) => removed.push(chain.shard),
@@ -322,50 +332,51 @@ impl<T: Fn(Phase)> Run<'_, T> {
         Ok(removed)
     }
 
-    async fn bring_back(&self, shards: Vec<u64>) -> Result<(), String> {
+    async fn add_back(&self, shards: Vec<u64>) -> Result<(), String> {
         let Some(Member::Node(node)) = self.fault.victims.first() else {
             return Ok(());
         };
         for shard in shards {
-            let deadline = Instant::now() + PATIENCE;
+            let deadline = Instant::now() + RECOVERY_TIMEOUT;
             while let Err(why) = self.change(shard, Change::AddNodeId(*node)).await {
-                // An answer may have been lost, and the control loop may have been quicker.
-                if ChainHealth::new(self.tools.lab).await.has(shard, *node) {
+                // The response may have been lost, or the control loop may have added the node
+                // first.
+                if ChainHealth::new(self.context.lab).await.has(shard, *node) {
                     break;
                 }
-                if Instant::now() > deadline || *self.hurried.borrow() {
-                    return Err(format!("node {node} was not added again: {why}"));
+                if Instant::now() > deadline || *self.stopping.borrow() {
+                    return Err(format!("cannot add node {node} back: {why}"));
                 }
-                tokio::time::sleep(LOOK_EVERY).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         }
         Ok(())
     }
 
-    /// Puts a file where the store's folder was, so that nobody can make a new one.
+    /// Moves the store away and puts a file in its place, so that it cannot be recreated.
     fn move_store(&self) -> Result<PathBuf, String> {
-        let store = self.tools.store.as_deref().ok_or("there is no store")?;
-        let aside = store.with_extension("gone");
-        let moved = std::fs::rename(store, &aside).and_then(|()| std::fs::write(store, "gone"));
-        moved.map_err(words).map(|()| aside)
+        let store = self.context.store.as_deref().ok_or("there is no store")?;
+        let moved_to = store.with_extension("gone");
+        let moved = std::fs::rename(store, &moved_to).and_then(|()| std::fs::write(store, "gone"));
+        moved.map_err(error_text).map(|()| moved_to)
     }
 
-    fn bring_store_back(&self, aside: &Path) -> Result<(), String> {
-        let store = self.tools.store.as_deref().ok_or("there is no store")?;
-        let moved = std::fs::remove_file(store).and_then(|()| std::fs::rename(aside, store));
-        moved.map_err(words)
+    fn restore_store(&self, moved_to: &Path) -> Result<(), String> {
+        let store = self.context.store.as_deref().ok_or("there is no store")?;
+        let moved = std::fs::remove_file(store).and_then(|()| std::fs::rename(moved_to, store));
+        moved.map_err(error_text)
     }
 }
 
-/// Starts all that do not run, and says which did not start.
+/// Starts the members that are not running. Fails on the first that cannot be started.
 pub(super) async fn start(testbed: &Testbed, members: &[Member]) -> Result<(), String> {
     for member in members {
         let started = testbed.ensure_running(*member).await;
-        started.map_err(|why| format!("{member} was not started again: {why}"))?;
+        started.map_err(|why| format!("cannot restart {member}: {why}"))?;
     }
     Ok(())
 }
 
-pub(super) fn words(why: impl std::fmt::Display) -> String {
+pub(super) fn error_text(why: impl std::fmt::Display) -> String {
     why.to_string()
 }

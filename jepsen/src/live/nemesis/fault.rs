@@ -1,4 +1,4 @@
-//! One fault: its kind, its victims, how bad it is. Drawn from a seed; pure.
+//! One fault, with its kind, victims and severity, drawn from a seed. Pure.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -9,14 +9,14 @@ use catena_proto::rng::Rng;
 use super::Kind;
 use crate::live::testbed::{Delay, Link, Member, NetFault, Peer};
 
-/// Who there is to be hurt.
+/// The processes that faults can target.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Topology {
     /// The nodes' ids.
     pub nodes: Vec<u64>,
     /// The masters' ids.
     pub masters: Vec<u64>,
-    /// Members of each chain.
+    /// Number of members in each chain.
     pub replicas: usize,
 }
 
@@ -31,50 +31,52 @@ impl Topology {
     }
 }
 
-/// One fault.
+/// A fault with all its parameters.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Fault {
-    /// What happens.
+    /// The kind of fault.
     pub kind: Kind,
-    /// Whom it happens to, in the order in which it does.
+    /// The affected processes, in the order in which they are hit.
     pub victims: Vec<Member>,
-    /// What is wrong with the network, if that is the fault.
-    pub(super) troubles: Vec<NetFault>,
-    /// How far the clock jumps, in seconds.
+    /// The network faults to inject, if any.
+    pub(super) net_faults: Vec<NetFault>,
+    /// The clock jump in seconds.
     pub(super) ahead_s: i64,
-    /// For choices that can only be made when it happens.
+    /// The seed for choices that are made during execution.
     pub(super) seed: u64,
 }
 
-/// Loss in percent: from what a bad line has to what nearly is a cut.
+/// Packet loss in percent, from a bad link to nearly a partition.
 const LOSS_PERCENT: [u8; 4] = [2, 10, 30, 60];
-/// Delays in milliseconds: another room, another region, another continent, longer than leases and link silence.
+/// Delays in milliseconds: the same site, another region, another continent, and longer than the
+/// lease and link timeouts.
 const DELAY_MS: [u64; 4] = [5, 50, 150, 700];
-/// What gets through to a narrow host, in bytes a second.
-const NARROW_BYTES: [u32; 3] = [20_000, 200_000, 2_000_000];
-/// Jumps of a wall clock, in seconds: a leap, a bad time server, a wrong zone, a day, an empty battery.
+/// Bandwidth limits in bytes per second.
+const BANDWIDTH_BYTES_PER_S: [u32; 3] = [20_000, 200_000, 2_000_000];
+/// Wall-clock jumps in seconds: a leap second, a bad time server, a wrong time zone, a day, a dead
+/// clock battery.
 const JUMPS_S: [i64; 6] = [1, 300, 7_200, -7_200, 86_400, -86_400 * 400];
 
 impl Fault {
-    /// Draws one of that kind; `None` when there is nobody whom it could happen to.
-    pub(super) fn draw(kind: Kind, shape: &Topology, rng: &mut Rng) -> Option<Self> {
+    /// Draws a fault of this kind. Returns `None` if the topology has no possible victim.
+    pub(super) fn draw(kind: Kind, topology: &Topology, rng: &mut Rng) -> Option<Self> {
         let mut fault = Self {
             kind,
             victims: Vec::new(),
-            troubles: Vec::new(),
+            net_faults: Vec::new(),
             ahead_s: 0,
             seed: rng.below(u64::MAX),
         };
-        // Nodes carry the data, so most of what hits one process hits a node.
-        let node = rng.pick(&shape.nodes).map(Member::Node)?;
-        let master = rng.pick(&shape.masters).map(Member::Master);
-        let anybody = master.filter(|_| rng.one_in(4)).unwrap_or(node);
+        // Nodes hold the data, so most single-process faults target a node.
+        let node = rng.pick(&topology.nodes).map(Member::Node)?;
+        let master = rng.pick(&topology.masters).map(Member::Master);
+        let victim = master.filter(|_| rng.one_in(4)).unwrap_or(node);
         match kind {
-            Kind::Kill | Kind::Stop | Kind::Clock => fault.victims.push(anybody),
-            Kind::MastersDead => fault.victims.extend(shape.masters()),
-            Kind::PowerCut => fault.victims = shape.members(),
+            Kind::Kill | Kind::Stop | Kind::Clock => fault.victims.push(victim),
+            Kind::MastersDead => fault.victims.extend(topology.masters()),
+            Kind::PowerCut => fault.victims = topology.members(),
             Kind::RollingRestart => {
-                let mut nodes = shape.nodes.clone();
+                let mut nodes = topology.nodes.clone();
                 while !nodes.is_empty() {
                     let next = nodes.swap_remove(rng.index(nodes.len()));
                     fault.victims.push(Member::Node(next));
@@ -82,41 +84,41 @@ impl Fault {
             }
             Kind::StoreGone => {}
             Kind::Partition => {
-                let links = links(anybody, shape, rng);
-                let both = links.iter().flat_map(|peer| Link::both(anybody, *peer));
-                fault.troubles = both.map(NetFault::Cut).collect();
-                fault.victims.push(anybody);
+                let links = links(victim, topology, rng);
+                let both = links.iter().flat_map(|peer| Link::both(victim, *peer));
+                fault.net_faults = both.map(NetFault::Cut).collect();
+                fault.victims.push(victim);
             }
             Kind::OneWay => {
                 let outwards = rng.one_in(2);
                 let link = |peer: &Peer| {
                     if outwards {
-                        Link::new(anybody, *peer)
+                        Link::new(victim, *peer)
                     } else {
-                        Link::new(*peer, anybody)
+                        Link::new(*peer, victim)
                     }
                 };
-                let links = links(anybody, shape, rng);
-                fault.troubles = links.iter().map(|peer| NetFault::Cut(link(peer))).collect();
-                fault.victims.push(anybody);
+                let links = links(victim, topology, rng);
+                fault.net_faults = links.iter().map(|peer| NetFault::Cut(link(peer))).collect();
+                fault.victims.push(victim);
             }
             Kind::Loss => {
                 let percent = rng.pick(&LOSS_PERCENT)?;
-                let links = Link::both(anybody, one_peer(anybody, shape, rng)?);
-                fault.troubles = links.map(|link| NetFault::Loss(link, percent)).to_vec();
-                fault.victims.push(anybody);
+                let links = Link::both(victim, one_peer(victim, topology, rng)?);
+                fault.net_faults = links.map(|link| NetFault::Loss(link, percent)).to_vec();
+                fault.victims.push(victim);
             }
             Kind::Delay => {
                 let by = Duration::from_millis(rng.pick(&DELAY_MS)?);
                 let jitter = by / 2;
-                let links = Link::both(anybody, one_peer(anybody, shape, rng)?);
+                let links = Link::both(victim, one_peer(victim, topology, rng)?);
                 let late = |link| NetFault::Late(link, Delay { by, jitter });
-                fault.troubles = links.map(late).to_vec();
-                fault.victims.push(anybody);
+                fault.net_faults = links.map(late).to_vec();
+                fault.victims.push(victim);
             }
             Kind::Bandwidth => {
-                let rate = rng.pick(&NARROW_BYTES)?;
-                fault.troubles.push(NetFault::Narrow(node, rate));
+                let rate = rng.pick(&BANDWIDTH_BYTES_PER_S)?;
+                fault.net_faults.push(NetFault::Narrow(node, rate));
                 fault.victims.push(node);
             }
             Kind::Churn
@@ -132,12 +134,12 @@ impl Fault {
         if kind == Kind::Clock {
             fault.ahead_s = rng.pick(&JUMPS_S)?;
         }
-        let nobody = fault.victims.is_empty() && kind != Kind::StoreGone;
-        (!nobody).then_some(fault)
+        let has_no_victim = fault.victims.is_empty() && kind != Kind::StoreGone;
+        (!has_no_victim).then_some(fault)
     }
 
-    /// Those that serve badly or not at all while it lasts.
-    pub(super) fn hurt(&self) -> BTreeSet<Member> {
+    /// Returns the members that are degraded or down while the fault lasts.
+    pub(super) fn impaired(&self) -> BTreeSet<Member> {
         match self.kind {
             Kind::StoreGone | Kind::Clock | Kind::Loss | Kind::Delay => BTreeSet::new(),
             _ => self.victims.iter().copied().collect(),
@@ -145,25 +147,26 @@ impl Fault {
     }
 }
 
-/// Whom a partition cuts a process off from: everybody, all but the clients, the masters, or one other.
-fn links(victim: Member, shape: &Topology, rng: &mut Rng) -> Vec<Peer> {
-    let mut fellows = shape.members();
-    fellows.retain(|member| *member != victim);
-    let fellows: Vec<Peer> = fellows.into_iter().map(Peer::Member).collect();
+/// Draws the peers that a partition separates the victim from: all, all but the clients, the
+/// masters, or one member.
+fn links(victim: Member, topology: &Topology, rng: &mut Rng) -> Vec<Peer> {
+    let mut others = topology.members();
+    others.retain(|member| *member != victim);
+    let others: Vec<Peer> = others.into_iter().map(Peer::Member).collect();
     match rng.below(4) {
-        0 => fellows.into_iter().chain([Peer::Clients]).collect(),
-        1 => fellows,
-        2 if !shape.masters.is_empty() => shape
+        0 => others.into_iter().chain([Peer::Clients]).collect(),
+        1 => others,
+        2 if !topology.masters.is_empty() => topology
             .masters()
             .filter(|master| *master != victim)
             .map(Peer::Member)
             .collect(),
-        _ => rng.pick(&fellows).into_iter().collect(),
+        _ => rng.pick(&others).into_iter().collect(),
     }
 }
 
-fn one_peer(victim: Member, shape: &Topology, rng: &mut Rng) -> Option<Peer> {
-    let mut peers: Vec<Peer> = shape.members().into_iter().map(Peer::Member).collect();
+fn one_peer(victim: Member, topology: &Topology, rng: &mut Rng) -> Option<Peer> {
+    let mut peers: Vec<Peer> = topology.members().into_iter().map(Peer::Member).collect();
     peers.push(Peer::Clients);
     peers.retain(|peer| *peer != Peer::Member(victim));
     rng.pick(&peers)
@@ -180,8 +183,8 @@ impl fmt::Display for Fault {
             write!(f, " by {:+} s", self.ahead_s)?;
         }
         let mut shown = BTreeSet::new();
-        for trouble in &self.troubles {
-            let (link, how) = match trouble {
+        for net_fault in &self.net_faults {
+            let (link, how) = match net_fault {
                 NetFault::Cut(link) => (link, String::new()),
                 NetFault::Loss(link, percent) => (link, format!(" {percent} %")),
                 NetFault::Late(link, delay) => (link, format!(" {} ms", delay.by.as_millis())),
@@ -190,13 +193,13 @@ impl fmt::Display for Fault {
                     continue;
                 }
             };
-            // Both ways are told as one.
+            // Show both directions as one link.
             let back = Link::new(link.to, link.from);
             if shown.contains(&back) {
                 continue;
             }
             shown.insert(*link);
-            let both = self.troubles.iter().any(|other| match other {
+            let both = self.net_faults.iter().any(|other| match other {
                 NetFault::Cut(l) | NetFault::Loss(l, _) | NetFault::Late(l, _) => *l == back,
                 NetFault::Narrow(..) => false,
             });

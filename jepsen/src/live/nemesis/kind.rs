@@ -1,8 +1,8 @@
-//! The kinds of faults: the names that `--faults` takes.
+//! The kinds of faults, with their names for `--faults` and their requirements.
 
 #![allow(
     clippy::disallowed_methods,
-    reason = "runtime: looks what the machine has"
+    reason = "runtime: checks the machine's capabilities"
 )]
 
 use std::fmt;
@@ -11,95 +11,99 @@ use std::str::FromStr;
 use super::super::disks::FaultyDisk;
 use crate::live::testbed::{Sandbox, clock_library};
 
-/// What a kind of fault needs of the machine.
+/// The machine capability that a kind of fault requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Need {
-    /// Nothing that a process cannot do to its children.
+enum Requirement {
+    /// Only control over child processes.
     Nothing,
     /// Network namespaces.
     Hosts,
-    /// Those, and a TUN interface.
+    /// Network namespaces and a TUN interface.
     Relay,
-    /// Those, and libfaketime.
+    /// Network namespaces and libfaketime.
     Clocks,
-    /// A file system of ours.
+    /// FUSE mounts.
     Disks,
 }
 
 macro_rules! kinds {
-    ($($kind:ident $name:literal $need:ident $words:literal)*) => {
+    ($($kind:ident $name:literal $requirement:ident $description:literal)*) => {
         /// A kind of fault.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub enum Kind {
-            $(#[doc = $words] $kind,)*
+            $(#[doc = $description] $kind,)*
         }
 
         impl Kind {
-            /// All of them, in the order in which they are explained.
+            /// All kinds, in the order in which they are listed to users.
             pub const ALL: &[Self] = &[$(Self::$kind),*];
 
-            /// Its name, as `--faults` takes it.
+            /// Returns the name for `--faults`.
             #[must_use]
             pub const fn name(self) -> &'static str {
                 match self { $(Self::$kind => $name),* }
             }
 
-            /// What happens, in a line.
+            /// Returns a one-line description.
             #[must_use]
             pub const fn describe(self) -> &'static str {
-                match self { $(Self::$kind => $words),* }
+                match self { $(Self::$kind => $description),* }
             }
 
-            const fn need(self) -> Need {
-                match self { $(Self::$kind => Need::$need),* }
+            const fn requirement(self) -> Requirement {
+                match self { $(Self::$kind => Requirement::$requirement),* }
             }
         }
     };
 }
 
 kinds! {
-    Kill "kill" Nothing "a process is killed (SIGKILL), and started again later"
-    Stop "stop" Nothing "a process is stopped with all that it has in hand (SIGSTOP), and goes on later (SIGCONT)"
-    MastersDead "masters-dead" Nothing "every master is killed; the cluster has to serve without"
-    PowerCut "power-cut" Nothing "every process is killed at once; the nodes come back first, the masters later"
-    RollingRestart "rolling-restart" Nothing "one node after the other is asked to leave and started again"
-    Churn "churn" Nothing "an operator takes a node out of its chains and brings it back"
-    StoreGone "store-gone" Nothing "the snapshot store cannot be reached"
-    Partition "partition" Hosts "a process and some or all of its fellows do not reach each other"
-    OneWay "one-way" Hosts "what a process sends does not arrive, and what it is sent does; or the other way round"
-    Loss "loss" Hosts "packets between two processes are lost by chance"
-    Delay "delay" Relay "packets between two processes come late, some later than others"
-    Bandwidth "bandwidth" Hosts "little gets through to and from a process"
-    Clock "clock" Clocks "a process's wall clock jumps by minutes to days, either way"
+    Kill "kill" Nothing "a process is killed (SIGKILL) and restarted later"
+    Stop "stop" Nothing "a process is paused (SIGSTOP) and resumed later (SIGCONT)"
+    MastersDead "masters-dead" Nothing "all masters are killed; the cluster must keep serving"
+    PowerCut "power-cut" Nothing "all processes are killed at once; the nodes restart before the masters"
+    RollingRestart "rolling-restart" Nothing "the nodes are shut down gracefully and restarted, one at a time"
+    Churn "churn" Nothing "an operator removes a node from its chains and adds it back"
+    StoreGone "store-gone" Nothing "the snapshot store is unreachable"
+    Partition "partition" Hosts "a process is partitioned from some or all of its peers"
+    OneWay "one-way" Hosts "a process is partitioned in one direction only"
+    Loss "loss" Hosts "packets between two processes are dropped at random"
+    Delay "delay" Relay "packets between two processes are delayed, with jitter"
+    Bandwidth "bandwidth" Hosts "a node's bandwidth is limited in both directions"
+    Clock "clock" Clocks "a process's wall clock jumps forward or backward, by a second up to a year"
     DiskFull "disk-full" Disks "a node's disk is full"
-    DiskSlow "disk-slow" Disks "each call to a node's disk takes long"
-    DiskHangs "disk-hangs" Disks "a node's disk does not answer, and does not fail either"
-    DiskFails "disk-fails" Disks "a node's disk refuses writes or syncs; the node has to end, and is started again"
-    DiskLies "disk-lies" Disks "a node's disk says that it synced and did not, and then its power is cut"
-    BitFlip "bit-flip" Nothing "a bit flips in a file of a node that is down"
-    Emptied "emptied" Nothing "a node comes back with an empty folder"
-    OldDisk "old-disk" Nothing "a node comes back with its folder as it was some time ago"
+    DiskSlow "disk-slow" Disks "every fsync on a node's disk is slow"
+    DiskHangs "disk-hangs" Disks "a node's disk hangs without returning errors"
+    DiskFails "disk-fails" Disks "a node's disk fails writes or fsyncs; the node must exit, and is restarted"
+    DiskLies "disk-lies" Disks "a node's disk acknowledges fsyncs without persisting, then loses power"
+    BitFlip "bit-flip" Nothing "a bit is flipped in a file of a stopped node"
+    Emptied "emptied" Nothing "a node restarts with an empty data directory"
+    OldDisk "old-disk" Nothing "a node restarts with an old copy of its data directory"
 }
 
 impl Kind {
-    /// Why this machine cannot do it; `None` if it can.
+    /// Returns the reason why this machine cannot inject the fault, or `None` if it can.
     #[must_use]
     pub fn unsupported_reason(self, sandbox: &Sandbox) -> Option<String> {
-        let need = self.need();
-        if matches!(need, Need::Hosts | Need::Relay | Need::Clocks) && !sandbox.is_isolated() {
+        let requirement = self.requirement();
+        if matches!(
+            requirement,
+            Requirement::Hosts | Requirement::Relay | Requirement::Clocks
+        ) && !sandbox.is_isolated()
+        {
             return Some(format!(
                 "no network namespaces: {}",
                 sandbox.fallback_reason()
             ));
         }
-        match need {
-            Need::Relay if !std::path::Path::new("/dev/net/tun").exists() => {
+        match requirement {
+            Requirement::Relay if !std::path::Path::new("/dev/net/tun").exists() => {
                 Some("no /dev/net/tun".into())
             }
-            Need::Clocks if clock_library().is_none() => {
+            Requirement::Clocks if clock_library().is_none() => {
                 Some("no libfaketime (Debian's package `faketime`)".into())
             }
-            Need::Disks => FaultyDisk::available().err(),
+            Requirement::Disks => FaultyDisk::available().err(),
             _ => None,
         }
     }
@@ -119,7 +123,7 @@ impl FromStr for Kind {
         found.copied().ok_or_else(|| {
             let names: Vec<&str> = Self::ALL.iter().map(|kind| kind.name()).collect();
             format!(
-                "no fault is called {name:?}; there are: {}",
+                "unknown fault {name:?}: expected any of {}",
                 names.join(", ")
             )
         })

@@ -1,13 +1,13 @@
-//! What goes wrong during a run: which faults there are, when each begins and ends, and how it is done.
+//! The nemesis: schedules and injects the faults of a run.
 //!
-//! | file | knows |
+//! | module | job |
 //! |---|---|
-//! | `kind` | the names for `--faults`, and what each kind needs of the machine |
-//! | `fault` | one fault with its victims, drawn from a seed (pure) |
-//! | `plan` | which faults come when, so that the cluster has a chance (pure) |
-//! | `execute` | begins and ends what was planned |
-//! | `disk` | the part of that which touches disks and folders |
-//! | `chain_health` | whether every chain could do without a node just now |
+//! | `kind` | the names for `--faults`, and what each kind requires of the machine |
+//! | `fault` | draws one fault and its victims from a seed (pure) |
+//! | `plan` | schedules faults so that the cluster can survive them (pure) |
+//! | `executor` | starts and heals the scheduled faults |
+//! | `disk` | the executor's disk and data directory faults |
+//! | `chain_health` | checks whether every chain can tolerate the loss of a node |
 
 mod chain_health;
 mod disk;

@@ -1,8 +1,8 @@
-//! Which fault comes when. Pure: the same seed, the same plan.
+//! Schedules faults. Pure: the same seed yields the same schedule.
 //!
-//! Faults overlap, since that is where bugs are; but a cluster in which half of everything is broken all the time shows
-//! nothing. So at most a minority of a chain's members is hurt at any time, what takes all of them has the stage for
-//! itself, and after each fault its victims get some time to recover.
+//! Faults overlap, because that is where bugs hide, but a cluster that is always half broken shows
+//! nothing. So at most a minority of a chain's members is impaired at a time, a fault that hits all
+//! of them runs alone, and victims get time to recover after each fault.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -12,21 +12,21 @@ use catena_proto::rng::Rng;
 use super::{Fault, Kind, Topology};
 use crate::live::testbed::Member;
 
-/// Nothing happens at first: clients find their way, and the report has something to compare with.
+/// A fault-free start, in which clients connect and the report gets a baseline.
 const QUIET_START: Duration = Duration::from_secs(2);
-/// What a victim needs to be a member again: to be found missing, to follow, to be appended.
+/// Time that a victim needs to be detected as failed, catch up as a learner and rejoin its chains.
 const RECOVERY: Duration = Duration::from_secs(4);
-/// Longest pause between two begins.
+/// Maximum pause between the starts of two faults.
 const PAUSE_MS_MAX: u64 = 3_000;
 
-/// A fault with its time.
+/// A scheduled fault.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Planned {
-    /// When it begins, from the start of the run.
+    /// The start time, relative to the start of the run.
     pub at: Duration,
-    /// How long it lasts.
+    /// The duration.
     pub lasts: Duration,
-    /// What happens.
+    /// The fault.
     pub fault: Fault,
 }
 
@@ -35,23 +35,24 @@ impl Planned {
         self.at + self.lasts
     }
 
-    /// Whether both may be under way at once. Both have taken their places on the time line.
-    fn goes_with(&self, other: &Self) -> bool {
+    /// Returns true if the two faults can both run at their scheduled times.
+    fn is_compatible_with(&self, other: &Self) -> bool {
         let apart = |one: &Self, next: &Self| next.at >= one.end() + RECOVERY;
         if apart(self, other) || apart(other, self) {
             return true;
         }
-        let (mine, theirs) = (self.fault.hurt(), other.fault.hurt());
+        let (mine, theirs) = (self.fault.impaired(), other.fault.impaired());
         let disturbs =
-            |one: &Self, other: &BTreeSet<Member>| one.needs_the_stage() && !other.is_empty();
+            |one: &Self, other: &BTreeSet<Member>| one.is_exclusive() && !other.is_empty();
         self.fault.kind != other.fault.kind
             && mine.is_disjoint(&theirs)
             && !disturbs(self, &theirs)
             && !disturbs(other, &mine)
     }
 
-    /// Whether it is bad, or delicate, enough without another victim.
-    fn needs_the_stage(&self) -> bool {
+    /// Returns true if the fault is too severe or too delicate to overlap with one that impairs a
+    /// member.
+    fn is_exclusive(&self) -> bool {
         !matches!(
             self.fault.kind,
             Kind::Kill
@@ -70,10 +71,11 @@ impl Planned {
     }
 }
 
-/// How long a fault of that kind lasts, in milliseconds: from what nobody should notice to what the masters act on.
+/// Returns the range of a fault's duration in milliseconds: from unnoticeable to long enough for
+/// the masters to react.
 const fn lasts_ms(kind: Kind) -> (u64, u64) {
     match kind {
-        // All nodes, one after the other, each waited for.
+        // Long enough to restart every node and wait for each.
         Kind::RollingRestart => (15_000, 30_000),
         Kind::MastersDead => (5_000, 20_000),
         Kind::PowerCut => (500, 4_000),
@@ -84,38 +86,39 @@ const fn lasts_ms(kind: Kind) -> (u64, u64) {
     }
 }
 
-/// Plans the faults of a run of that length. Each has ended, and its victims had time, before the run's end.
+/// Schedules the faults for a run of `length`. Every fault ends, and its victims have time to
+/// recover, before the run ends.
 ///
-/// Every kind comes once before any comes twice.
+/// Each kind is drawn once before any is drawn again.
 #[must_use]
-pub fn plan(seed: u64, kinds: &[Kind], shape: &Topology, length: Duration) -> Vec<Planned> {
+pub fn plan(seed: u64, kinds: &[Kind], topology: &Topology, length: Duration) -> Vec<Planned> {
     let mut rng = Rng::new(seed);
     let mut planned: Vec<Planned> = Vec::new();
     let mut bag: Vec<Kind> = Vec::new();
     let mut at = QUIET_START;
-    // Kinds in a row that found no place: when none of them does, the run is full.
-    let mut without_place = 0;
-    while without_place < kinds.len() {
+    // Consecutive kinds that did not fit. The schedule is full when none fits.
+    let mut misses = 0;
+    while misses < kinds.len() {
         if bag.is_empty() {
             bag = kinds.to_vec();
         }
         let kind = bag.swap_remove(rng.index(bag.len()));
-        let Some(fault) = Fault::draw(kind, shape, &mut rng) else {
-            without_place += 1;
+        let Some(fault) = Fault::draw(kind, topology, &mut rng) else {
+            misses += 1;
             continue;
         };
-        let (least, most) = lasts_ms(kind);
-        // In a short run no fault takes all the time.
-        let lasts = Duration::from_millis(least + rng.below(most - least)).min(length / 4);
+        let (min_ms, max_ms) = lasts_ms(kind);
+        // In a short run, no single fault may take most of the time.
+        let lasts = Duration::from_millis(min_ms + rng.below(max_ms - min_ms)).min(length / 4);
         let mut next = Planned { at, lasts, fault };
-        while let Some(end) = in_its_way(&next, &planned, shape) {
+        while let Some(end) = blocked_until(&next, &planned, topology) {
             next.at = end;
         }
         if next.end() + RECOVERY > length {
-            without_place += 1;
+            misses += 1;
             continue;
         }
-        without_place = 0;
+        misses = 0;
         at = next.at + Duration::from_millis(rng.below(PAUSE_MS_MAX));
         planned.push(next);
     }
@@ -123,35 +126,38 @@ pub fn plan(seed: u64, kinds: &[Kind], shape: &Topology, length: Duration) -> Ve
     planned
 }
 
-/// The end of one that has to be over first.
-fn in_its_way(next: &Planned, planned: &[Planned], shape: &Topology) -> Option<Duration> {
-    let clash = planned.iter().find(|other| !next.goes_with(other));
+/// Returns the time until which `next` must be postponed, or `None` if nothing conflicts with it.
+fn blocked_until(next: &Planned, planned: &[Planned], topology: &Topology) -> Option<Duration> {
+    let clash = planned.iter().find(|other| !next.is_compatible_with(other));
     if let Some(other) = clash {
         return Some(other.end() + RECOVERY);
     }
-    let beside: Vec<&Planned> = planned
+    let overlapping: Vec<&Planned> = planned
         .iter()
         .filter(|other| other.at < next.end() + RECOVERY && next.at < other.end() + RECOVERY)
         .collect();
-    let hurt = |planned: &Planned| {
-        let hurt = planned.fault.hurt();
-        hurt.iter().filter(|m| matches!(m, Member::Node(_))).count()
+    let impaired = |planned: &Planned| {
+        let impaired = planned.fault.impaired();
+        impaired
+            .iter()
+            .filter(|m| matches!(m, Member::Node(_)))
+            .count()
     };
-    // What takes everybody down is alone already.
-    let others: usize = beside.iter().map(|other| hurt(other)).sum();
-    let spare = (shape.replicas.saturating_sub(1) / 2).max(1);
-    if hurt(next) == 0 || others == 0 || others + hurt(next) <= spare {
+    // Faults that hit every node already run alone.
+    let others: usize = overlapping.iter().map(|other| impaired(other)).sum();
+    let spare = (topology.replicas.saturating_sub(1) / 2).max(1);
+    if impaired(next) == 0 || others == 0 || others + impaired(next) <= spare {
         return None;
     }
-    let hurting = beside.iter().filter(|other| hurt(other) > 0);
-    hurting.map(|other| other.end() + RECOVERY).min()
+    let impairing = overlapping.iter().filter(|other| impaired(other) > 0);
+    impairing.map(|other| other.end() + RECOVERY).min()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn shape() -> Topology {
+    fn topology() -> Topology {
         Topology {
             nodes: vec![1, 2, 3, 4],
             masters: vec![1, 2, 3],
@@ -162,38 +168,37 @@ mod tests {
     const MINUTES: Duration = Duration::from_secs(300);
 
     #[test]
-    fn the_same_seed_plans_the_same() {
-        let text = |seed| format!("{:?}", plan(seed, Kind::ALL, &shape(), MINUTES));
+    fn the_same_seed_yields_the_same_schedule() {
+        let text = |seed| format!("{:?}", plan(seed, Kind::ALL, &topology(), MINUTES));
         assert_eq!(text(7), text(7));
         assert_ne!(text(7), text(8));
     }
 
     #[test]
-    fn everything_has_ended_in_time_and_every_kind_had_its_turn() {
+    fn every_fault_ends_in_time_and_every_kind_is_scheduled() {
         for seed in 0..200 {
-            let planned = plan(seed, Kind::ALL, &shape(), 2 * MINUTES);
+            let planned = plan(seed, Kind::ALL, &topology(), 2 * MINUTES);
             for one in &planned {
                 assert!(one.at >= QUIET_START && one.end() + RECOVERY <= 2 * MINUTES);
             }
             for kind in Kind::ALL {
-                let came = planned.iter().any(|one| one.fault.kind == *kind);
-                assert!(came, "seed {seed}: {kind} never came");
+                let is_scheduled = planned.iter().any(|one| one.fault.kind == *kind);
+                assert!(is_scheduled, "seed {seed}: {kind} was never scheduled");
             }
         }
     }
 
     #[test]
-    fn a_chain_is_never_hurt_beyond_a_minority_but_by_a_fault_that_means_to() {
+    fn only_cluster_wide_faults_impair_more_than_a_minority() {
         for seed in 0..200 {
-            let planned = plan(seed, Kind::ALL, &shape(), MINUTES);
+            let planned = plan(seed, Kind::ALL, &topology(), MINUTES);
             let all_at_once =
                 |one: &&Planned| !matches!(one.fault.kind, Kind::PowerCut | Kind::RollingRestart);
-            // Somebody's begin is when most are hurt.
+            // The number of impaired members peaks at the start of some fault.
             for moment in &planned {
-                let under_way = planned.iter().filter(all_at_once);
-                let under_way =
-                    under_way.filter(|one| one.at <= moment.at && moment.at < one.end());
-                let nodes: BTreeSet<Member> = under_way.flat_map(|one| one.fault.hurt()).collect();
+                let active = planned.iter().filter(all_at_once);
+                let active = active.filter(|one| one.at <= moment.at && moment.at < one.end());
+                let nodes: BTreeSet<Member> = active.flat_map(|one| one.fault.impaired()).collect();
                 let nodes = nodes.iter().filter(|m| matches!(m, Member::Node(_)));
                 assert!(nodes.count() <= 1, "seed {seed} at {:?}", moment.at);
             }
@@ -201,18 +206,18 @@ mod tests {
     }
 
     #[test]
-    fn a_short_run_has_faults_too_and_one_without_masters_has_others() {
+    fn short_runs_and_runs_without_masters_get_faults() {
         let length = Duration::from_secs(20);
         let kinds = [Kind::Kill, Kind::Stop, Kind::Partition];
         for seed in 0..100 {
-            assert!(plan(seed, &kinds, &shape(), length).len() >= 2, "{seed}");
+            assert!(plan(seed, &kinds, &topology(), length).len() >= 2, "{seed}");
         }
-        let nobody = Topology {
+        let no_masters = Topology {
             masters: Vec::new(),
-            ..shape()
+            ..topology()
         };
-        assert_eq!(plan(1, &[Kind::MastersDead], &nobody, MINUTES), []);
-        assert!(!plan(1, Kind::ALL, &nobody, MINUTES).is_empty());
-        assert_eq!(plan(1, &[], &shape(), MINUTES), []);
+        assert_eq!(plan(1, &[Kind::MastersDead], &no_masters, MINUTES), []);
+        assert!(!plan(1, Kind::ALL, &no_masters, MINUTES).is_empty());
+        assert_eq!(plan(1, &[], &topology(), MINUTES), []);
     }
 }

@@ -1,28 +1,29 @@
-//! What all pictures share: a time axis from left to right, faults as bands behind it, text that cannot break the page.
+//! The SVG canvas that all charts share: a horizontal time axis, faults as background bands, and
+//! escaped text.
 
 use std::fmt::Write;
 use std::time::Duration;
 
 use crate::live::summary::{FaultRecord, Summary};
 
-/// Width of a picture, in its own units.
+/// Width of a chart in SVG units.
 pub(super) const WIDTH: f64 = 1000.0;
-/// Where the time axis begins: names and scales stand left of it.
+/// The x coordinate at which the time axis starts. Labels are to its left.
 pub(super) const LEFT: f64 = 92.0;
-/// Where it ends.
+/// The x coordinate at which the time axis ends.
 pub(super) const RIGHT: f64 = 988.0;
 
-/// A picture that is being drawn.
+/// A chart under construction.
 #[derive(Debug)]
 pub(super) struct Canvas {
     svg: String,
-    /// What the time axis spans.
+    /// The duration that the time axis covers.
     span: Duration,
     height: f64,
 }
 
 impl Canvas {
-    /// An empty picture over the whole run.
+    /// Creates an empty chart that spans the whole run.
     pub(super) fn new(summary: &Summary, height: f64) -> Self {
         Self {
             svg: String::new(),
@@ -31,18 +32,18 @@ impl Canvas {
         }
     }
 
-    /// Where a moment is.
+    /// Returns the x coordinate of a time.
     pub(super) fn x(&self, at: Duration) -> f64 {
         let share = at.as_secs_f64() / self.span.as_secs_f64();
         LEFT + share.min(1.0) * (RIGHT - LEFT)
     }
 
-    /// Adds marks. `svg` must have been made of numbers and of what [`escape`] returned.
+    /// Appends raw SVG. It must contain only markup, numbers and the output of [`escape`].
     pub(super) fn add(&mut self, svg: &str) {
         self.svg.push_str(svg);
     }
 
-    /// A text; `class` says how it looks.
+    /// Draws text with the CSS class `class`.
     pub(super) fn text(&mut self, x: f64, y: f64, class: &str, text: &str) {
         let text = escape(text);
         // Writing to a string cannot fail, here and below.
@@ -52,7 +53,7 @@ impl Canvas {
         );
     }
 
-    /// A rectangle from one moment to another, with a text for whoever points at it.
+    /// Draws a rectangle over a time range, with `title` as its tooltip.
     pub(super) fn bar(
         &mut self,
         (from, to): (Duration, Duration),
@@ -69,7 +70,7 @@ impl Canvas {
         );
     }
 
-    /// The faults, as bands from `top` to `bottom` behind everything that is drawn later.
+    /// Draws the faults as bands from `top` to `bottom`, behind everything drawn later.
     pub(super) fn bands(&mut self, faults: &[FaultRecord], top: f64, bottom: f64) {
         for fault in faults.iter().filter(|fault| fault.trouble.is_none()) {
             let to = fault.to.unwrap_or(self.span);
@@ -77,7 +78,7 @@ impl Canvas {
         }
     }
 
-    /// The time axis, with its figures below `y`.
+    /// Draws the time axis at `y`, with its labels below.
     pub(super) fn time_axis(&mut self, y: f64) {
         let step = time_step(self.span);
         let mut at = Duration::ZERO;
@@ -93,7 +94,7 @@ impl Canvas {
         );
     }
 
-    /// The picture; `label` tells what it shows to those who cannot see it.
+    /// Returns the SVG element. `label` is its description for screen readers.
     pub(super) fn finish(self, label: &str) -> String {
         let (height, label) = (self.height, escape(label));
         format!(
@@ -103,7 +104,7 @@ impl Canvas {
     }
 }
 
-/// A step of time that leaves between five and twelve figures on the axis.
+/// Returns a round tick interval that yields at most twelve intervals on the axis.
 fn time_step(span: Duration) -> Duration {
     const STEPS: [u64; 14] = [
         1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 1_800, 3_600, 7_200, 14_400,
@@ -113,7 +114,7 @@ fn time_step(span: Duration) -> Duration {
     Duration::from_secs(step.unwrap_or(86_400))
 }
 
-/// A moment of the run as a person reads it.
+/// Formats a time since the start of the run.
 pub(super) fn clock(at: Duration) -> String {
     let seconds = at.as_secs();
     let (hours, minutes) = (seconds / 3_600, seconds / 60 % 60);
@@ -124,7 +125,7 @@ pub(super) fn clock(at: Duration) -> String {
     }
 }
 
-/// Text as it stands between tags or in an attribute.
+/// Escapes text for use in an HTML element or attribute.
 pub(super) fn escape(text: &str) -> String {
     let mut escaped = String::with_capacity(text.len());
     for char in text.chars() {
@@ -133,7 +134,7 @@ pub(super) fn escape(text: &str) -> String {
             '<' => escaped.push_str("&lt;"),
             '>' => escaped.push_str("&gt;"),
             '"' => escaped.push_str("&quot;"),
-            // Not allowed in a page, whatever stands around them.
+            // HTML does not allow control characters, even escaped.
             char if char.is_control() && char != '\n' => escaped.push('\u{fffd}'),
             char => escaped.push(char),
         }
@@ -146,7 +147,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn text_cannot_end_its_tag_and_times_are_short() {
+    fn text_is_escaped_and_times_are_short() {
         assert_eq!(
             escape("<a b=\"&\">\u{1b}"),
             "&lt;a b=&quot;&amp;&quot;&gt;\u{fffd}"
@@ -156,11 +157,11 @@ mod tests {
     }
 
     #[test]
-    fn an_axis_has_a_few_figures_whatever_the_length() {
+    fn an_axis_has_few_ticks_for_any_length() {
         for seconds in [10, 30, 61, 600, 4_000, 36_000, 100_000] {
             let span = Duration::from_secs(seconds);
-            let figures = span.as_secs_f64() / time_step(span).as_secs_f64();
-            assert!((3.0..=12.0).contains(&figures), "{seconds}: {figures}");
+            let ticks = span.as_secs_f64() / time_step(span).as_secs_f64();
+            assert!((3.0..=12.0).contains(&ticks), "{seconds}: {ticks}");
         }
     }
 }

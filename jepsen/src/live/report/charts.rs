@@ -1,4 +1,4 @@
-//! Throughput and latency over time, with the faults behind them.
+//! Charts of throughput and latency over time, with the faults in the background.
 
 use std::fmt::Write;
 
@@ -10,21 +10,21 @@ const TOP: f64 = 12.0;
 const BOTTOM: f64 = 172.0;
 const HEIGHT: f64 = 196.0;
 
-/// Reads or writes: which half of a slot.
-type Half = fn(&Slot) -> &OpStats;
-/// One line of a chart: a class, and a value for each slot.
-type Line = (&'static str, Half, fn(&OpStats) -> Option<f64>);
+/// Selects the reads or the writes of a slot.
+type Selector = fn(&Slot) -> &OpStats;
+/// One line of a chart: its CSS class, and the functions that yield its value for a slot.
+type Line = (&'static str, Selector, fn(&OpStats) -> Option<f64>);
 
-/// Operations answered each second.
+/// Draws the successful operations per second.
 pub(super) fn throughput(summary: &Summary) -> String {
     let slot_s = summary.record.slot.as_secs_f64();
     let slots = &summary.record.slots;
     let rate = |count: u64| count as f64 / slot_s;
-    let most = slots
+    let max_value = slots
         .iter()
         .map(|slot| rate(slot.reads.ok.max(slot.writes.ok)))
         .fold(1.0, f64::max);
-    let (step, top) = round_up(most);
+    let (step, top) = round_up(max_value);
     let mut canvas = Canvas::new(summary, HEIGHT);
     canvas.bands(&summary.faults, TOP, BOTTOM);
     let y = |value: f64| BOTTOM - (value / top).min(1.0) * (BOTTOM - TOP);
@@ -33,11 +33,11 @@ pub(super) fn throughput(summary: &Summary) -> String {
         grid(&mut canvas, y(at), &short(at));
         at += step;
     }
-    for (class, side) in SIDES {
+    for (class, side) in SERIES {
         let points = slots.iter().map(|slot| Some(y(rate(side(slot).ok))));
         line(&mut canvas, summary, class, points);
     }
-    // What got no answer, as ticks at the foot: few, and each matters.
+    // Failed and unknown operations are rare and each matters, so they get ticks on the axis.
     for (index, slot) in slots.iter().enumerate() {
         let failed = slot.reads.failed + slot.writes.failed;
         let unknown = slot.reads.unknown + slot.writes.unknown;
@@ -53,10 +53,10 @@ pub(super) fn throughput(summary: &Summary) -> String {
         }
     }
     canvas.time_axis(BOTTOM);
-    canvas.finish("Operations answered each second, reads and writes")
+    canvas.finish("Successful reads and writes per second")
 }
 
-/// Latencies on a scale where each step is ten times the one before.
+/// Draws the latencies on a logarithmic scale.
 pub(super) fn latency(summary: &Summary) -> String {
     // From 100 µs to 10 s.
     const DECADES: [(f64, &str); 6] = [
@@ -74,14 +74,14 @@ pub(super) fn latency(summary: &Summary) -> String {
         grid(&mut canvas, y(us), name);
     }
     let lines: [Line; 4] = [
-        ("reads faint", SIDES[0].1, |side| {
+        ("reads faint", SERIES[0].1, |side| {
             side.latencies.quantile(0.99)
         }),
-        ("writes faint", SIDES[1].1, |side| {
+        ("writes faint", SERIES[1].1, |side| {
             side.latencies.quantile(0.99)
         }),
-        ("reads", SIDES[0].1, |side| side.latencies.quantile(0.5)),
-        ("writes", SIDES[1].1, |side| side.latencies.quantile(0.5)),
+        ("reads", SERIES[0].1, |side| side.latencies.quantile(0.5)),
+        ("writes", SERIES[1].1, |side| side.latencies.quantile(0.5)),
     ];
     for (class, side, value) in lines {
         let slots = summary.record.slots.iter();
@@ -89,10 +89,10 @@ pub(super) fn latency(summary: &Summary) -> String {
         line(&mut canvas, summary, class, points);
     }
     canvas.time_axis(BOTTOM);
-    canvas.finish("Latency of reads and writes: median, and the slowest of a hundred")
+    canvas.finish("Latency of reads and writes: median and 99th percentile")
 }
 
-const SIDES: [(&str, Half); 2] = [
+const SERIES: [(&str, Selector); 2] = [
     ("reads", |slot| &slot.reads),
     ("writes", |slot| &slot.writes),
 ];
@@ -104,7 +104,7 @@ fn grid(canvas: &mut Canvas, y: f64, name: &str) {
     canvas.text(LEFT - 8.0, y + 4.0, "tick end", name);
 }
 
-/// A line through the middle of each slot; it is interrupted where there is no value.
+/// Draws a line through the middle of each slot, with gaps where there is no value.
 fn line(
     canvas: &mut Canvas,
     summary: &Summary,
@@ -127,15 +127,15 @@ fn line(
     canvas.add(&format!(r#"<path d="{path}" class="line {class}"/>"#));
 }
 
-/// A round step, and the first multiple of it that is not below `most`.
-fn round_up(most: f64) -> (f64, f64) {
-    let decade = 10_f64.powf(most.log10().floor());
+/// Returns a round step, and its lowest multiple that is at least `max_value`.
+fn round_up(max_value: f64) -> (f64, f64) {
+    let decade = 10_f64.powf(max_value.log10().floor());
     let steps = [0.2, 0.5, 1.0, 2.5].map(|part| part * decade);
     let step = steps
         .into_iter()
-        .find(|step| most / step <= 5.0)
+        .find(|step| max_value / step <= 5.0)
         .unwrap_or(decade * 5.0);
-    (step, (most / step).ceil() * step)
+    (step, (max_value / step).ceil() * step)
 }
 
 fn short(value: f64) -> String {
@@ -151,11 +151,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_scale_ends_just_above_the_most_and_has_few_steps() {
-        for most in [1.0, 7.0, 99.0, 100.0, 1_234.0, 98_765.0] {
-            let (step, top) = round_up(most);
-            assert!(top >= most && top <= most * 2.0, "{most}: {top}");
-            assert!((1.0..=6.0).contains(&(top / step)), "{most}: {step}");
+    fn a_scale_ends_just_above_the_maximum_and_has_few_steps() {
+        for max_value in [1.0, 7.0, 99.0, 100.0, 1_234.0, 98_765.0] {
+            let (step, top) = round_up(max_value);
+            assert!(
+                top >= max_value && top <= max_value * 2.0,
+                "{max_value}: {top}"
+            );
+            assert!((1.0..=6.0).contains(&(top / step)), "{max_value}: {step}");
         }
     }
 }

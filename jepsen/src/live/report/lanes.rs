@@ -1,4 +1,4 @@
-//! Who served when, and below it the faults: what was done to whom, and what came of it, one above the other.
+//! Swimlane charts on a common time axis: the state of each process, and the faults.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,21 +8,21 @@ use crate::live::summary::{FaultRecord, Summary};
 use crate::live::testbed::Member;
 use crate::live::timeline::Slot;
 
-/// Height of a lane, with the gap below it.
+/// Height of a lane, including the gap below it.
 const LANE: f64 = 20.0;
-/// Height of what is drawn in it.
+/// Height of a bar within a lane.
 const BAR: f64 = 13.0;
 const TOP: f64 = 6.0;
 
-/// How a state looks, and what it is called; in the order of `MemberState`.
+/// The CSS class and label of each state, in the order of `MemberState`.
 pub(super) const STATES: [(&str, &str); 4] = [
     ("serves", "serves"),
     ("spare", "spare"),
-    ("waits", "answers, does not serve"),
-    ("silent", "no answer"),
+    ("waits", "up, not serving"),
+    ("silent", "no response"),
 ];
 
-/// A lane for each process.
+/// Draws one lane for each process.
 pub(super) fn members(summary: &Summary) -> String {
     let bottom = TOP + LANE * summary.members.len() as f64;
     let mut canvas = Canvas::new(summary, bottom + 26.0);
@@ -31,16 +31,16 @@ pub(super) fn members(summary: &Summary) -> String {
         let y = TOP + LANE * at as f64 + (LANE - BAR) / 2.0;
         canvas.text(LEFT - 8.0, y + BAR - 2.0, "name end", &member.to_string());
         for (from, to, state) in spans(summary, *member) {
-            let (class, words) = STATES[state];
-            let title = format!("{member}: {words}, {} to {}", clock(from), clock(to));
+            let (class, label) = STATES[state];
+            let title = format!("{member}: {label}, {} to {}", clock(from), clock(to));
             canvas.bar((from, to), (y, BAR), class, &title);
         }
     }
     canvas.time_axis(bottom + 2.0);
-    canvas.finish("Which process served when")
+    canvas.finish("State of each process over time")
 }
 
-/// Stretches of one state; of all states seen in a slot the worst counts.
+/// Returns a member's periods of constant state. Within a slot, the worst state counts.
 fn spans(summary: &Summary, member: Member) -> Vec<(Duration, Duration, usize)> {
     let worst = |slot: &Slot| {
         slot.members
@@ -52,7 +52,7 @@ fn spans(summary: &Summary, member: Member) -> Vec<(Duration, Duration, usize)> 
     for (index, slot) in summary.record.slots.iter().enumerate() {
         let from = summary.record.slot * u32::try_from(index).unwrap_or(u32::MAX);
         let to = from + summary.record.slot;
-        // Looks are rarer than slots at first: what was seen last still holds.
+        // Early slots are shorter than the probe interval, so carry the last state forward.
         let state = worst(slot).or(spans.last().map(|last| last.2));
         match (spans.last_mut(), state) {
             (Some(last), Some(state)) if last.2 == state => last.1 = to,
@@ -63,7 +63,7 @@ fn spans(summary: &Summary, member: Member) -> Vec<(Duration, Duration, usize)> 
     spans
 }
 
-/// A lane for each kind of fault.
+/// Draws one lane for each kind of fault.
 pub(super) fn faults(summary: &Summary) -> String {
     let mut kinds: BTreeMap<&str, Vec<&FaultRecord>> = BTreeMap::new();
     for fault in summary
@@ -85,5 +85,5 @@ pub(super) fn faults(summary: &Summary) -> String {
         }
     }
     canvas.time_axis(bottom + 2.0);
-    canvas.finish("The faults, by kind")
+    canvas.finish("Faults by kind")
 }

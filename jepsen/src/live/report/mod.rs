@@ -1,11 +1,11 @@
-//! A run as one HTML page: nothing in it comes from elsewhere, and it needs no script.
+//! Renders a run as one self-contained HTML page without scripts.
 //!
-//! | file | draws |
+//! | module | draws |
 //! |---|---|
-//! | `canvas` | the common time axis, and marks on it |
+//! | `canvas` | the shared time axis and basic shapes |
 //! | `charts` | throughput and latency |
-//! | `lanes` | who served when, and the faults |
-//! | `page` | verdicts, tables, and everything around the charts |
+//! | `lanes` | the state of each process, and the faults |
+//! | `page` | verdicts, tables and the page layout |
 
 mod canvas;
 mod charts;

@@ -1,4 +1,4 @@
-//! The page around the pictures: the verdict first, then what it rests on.
+//! The layout of the report: the verdict first, then the evidence.
 
 use std::time::Duration;
 
@@ -9,32 +9,34 @@ use crate::live::summary::Summary;
 use crate::live::testbed::Member;
 use crate::live::timeline::OpStats;
 
-/// Faults that are listed one by one; a run of hours has thousands, and the lanes show them all.
+/// Maximum number of faults in the table. A run of hours has thousands, and the lanes show them
+/// all.
 const LISTED_MAX: usize = 500;
 
-/// The whole page; `command` repeats the run.
+/// Renders the report. `command` is the command line that repeats the run.
 #[must_use]
 pub fn page(summary: &Summary, command: &str) -> String {
     let parts = [
         head(summary, command),
-        figures(summary),
+        key_numbers(summary),
         verdicts(summary),
         format!(
-            "<section><h2>Operations answered</h2>{}{}</section>",
+            "<section><h2>Throughput</h2>{}{}</section>",
             legend(&[
                 ("thin", "--reads", "reads"),
                 ("thin", "--writes", "writes"),
-                ("", "--bad", "some got no answer"),
-                ("", "--band", "a fault")
+                ("", "--bad", "failed or unknown"),
+                ("", "--band", "fault")
             ]),
             charts::throughput(summary)
         ),
         format!(
-            "<section><h2>Latency <span class=\"soft\">median, and faint the slowest of a hundred</span></h2>{}{}</section>",
+            "<section><h2>Latency <span class=\"soft\">median (solid) and 99th percentile \
+             (faint)</span></h2>{}{}</section>",
             legend(&[("thin", "--reads", "reads"), ("thin", "--writes", "writes")]),
             charts::latency(summary)
         ),
-        served(summary),
+        availability(summary),
         faults(summary),
     ];
     format!(
@@ -56,9 +58,9 @@ fn head(summary: &Summary, command: &str) -> String {
         "master",
     );
     let (word, title) = match summary.verdict() {
-        Verdict::Linearizable => ("good", "Every promise was kept"),
-        Verdict::NotLinearizable => ("bad", "A promise was broken"),
-        Verdict::Undecided => ("undecided", "Not everything could be decided"),
+        Verdict::Linearizable => ("good", "All checks passed"),
+        Verdict::NotLinearizable => ("bad", "A check failed"),
+        Verdict::Undecided => ("undecided", "Some checks were inconclusive"),
     };
     let early = if summary.is_cut_short {
         ", stopped early"
@@ -74,7 +76,7 @@ fn head(summary: &Summary, command: &str) -> String {
     )
 }
 
-fn figures(summary: &Summary) -> String {
+fn key_numbers(summary: &Summary) -> String {
     let [reads, writes] = summary.record.totals();
     let faults: u64 = summary.fault_counts().values().sum();
     let median = |side: &OpStats| {
@@ -86,14 +88,14 @@ fn figures(summary: &Summary) -> String {
         format!("<div class=\"figure\"><b>{value}</b><span>{name}</span></div>")
     };
     let figures = [
-        figure(grouped(reads.ok + writes.ok), "operations answered"),
+        figure(grouped(reads.ok + writes.ok), "operations succeeded"),
         figure(
             grouped(reads.failed + writes.failed),
-            "failed: nothing was done",
+            "failed without effect",
         ),
         figure(
             grouped(reads.unknown + writes.unknown),
-            "of unknown outcome",
+            "with unknown outcome",
         ),
         figure(
             format!("{} / {}", median(&reads), median(&writes)),
@@ -106,48 +108,45 @@ fn figures(summary: &Summary) -> String {
 
 fn verdicts(summary: &Summary) -> String {
     let mut rows = String::new();
-    for (workload, standing) in &summary.standings {
-        let class = match standing.verdict {
+    for (workload, result) in &summary.standings {
+        let class = match result.verdict {
             Verdict::Linearizable => "good-word",
             Verdict::NotLinearizable => "bad-word",
             Verdict::Undecided => "undecided-word",
         };
-        let (operations, keys) = (grouped(standing.operations), grouped(standing.keys));
+        let (operations, keys) = (grouped(result.operations), grouped(result.keys));
         rows += &format!(
             "<tr><td>{workload}</td><td class=\"{class}\">{}</td><td>{operations} operations on {keys} keys</td></tr>",
-            standing.verdict.name()
+            result.verdict.name()
         );
     }
-    for ending in &summary.endings {
-        let (class, word) = if ending.is_kept {
-            ("good-word", "kept")
+    for check in &summary.endings {
+        let (class, word) = if check.is_kept {
+            ("good-word", "passed")
         } else {
-            ("bad-word", "broken")
+            ("bad-word", "failed")
         };
         rows += &format!(
             "<tr><td>{}</td><td class=\"{class}\">{word}</td><td>{}</td></tr>",
-            escape(ending.promise),
-            escape(&ending.detail).replace('\n', "<br>")
+            escape(check.promise),
+            escape(&check.detail).replace('\n', "<br>")
         );
     }
-    let texts = summary
-        .standings
-        .values()
-        .flat_map(|standing| &standing.texts);
+    let texts = summary.standings.values().flat_map(|result| &result.texts);
     let texts: String = texts
         .map(|text| format!("<pre>{}</pre>", escape(text)))
         .collect();
     format!(
-        "<section><h2>Verdicts</h2><table><tr><th>what</th><th>verdict</th><th>seen</th></tr>{rows}</table>{texts}</section>"
+        "<section><h2>Verdicts</h2><table><tr><th>check</th><th>verdict</th><th>observed</th></tr>{rows}</table>{texts}</section>"
     )
 }
 
-fn served(summary: &Summary) -> String {
-    let colours = ["--serves", "--spare", "--waits", "--silent"];
-    let states: Vec<_> = colours
+fn availability(summary: &Summary) -> String {
+    let colors = ["--serves", "--spare", "--waits", "--silent"];
+    let states: Vec<_> = colors
         .into_iter()
         .zip(lanes::STATES)
-        .map(|(colour, (_, words))| ("", colour, words))
+        .map(|(color, (_, label))| ("", color, label))
         .collect();
     let mut rows = String::new();
     for (role, share) in &summary.record.roles {
@@ -157,7 +156,8 @@ fn served(summary: &Summary) -> String {
         rows += &format!("<tr><td>{role}</td><td class=\"number\">{percent}</td></tr>");
     }
     format!(
-        "<section><h2>Who served</h2>{}{}<table><tr><th>available</th><th class=\"number\">of the time</th></tr>{rows}</table></section>",
+        "<section><h2>Availability</h2>{}{}<table><tr><th>role</th><th \
+         class=\"number\">available</th></tr>{rows}</table></section>",
         legend(&states),
         lanes::members(summary)
     )
@@ -173,12 +173,10 @@ fn faults(summary: &Summary) -> String {
             .to
             .map_or(Duration::ZERO, |to| to.saturating_sub(fault.from))
             .as_secs_f64();
-        let trouble = fault.trouble.as_ref().map(|why| {
-            format!(
-                " <span class=\"bad-word\">not possible: {}</span>",
-                escape(why)
-            )
-        });
+        let trouble = fault
+            .trouble
+            .as_ref()
+            .map(|why| format!(" <span class=\"bad-word\">skipped: {}</span>", escape(why)));
         rows += &format!(
             "<tr><td class=\"number\">{}</td><td class=\"number\">{lasted:.1} s</td><td>{}</td><td>{}{}</td></tr>",
             clock(fault.from),
@@ -192,24 +190,25 @@ fn faults(summary: &Summary) -> String {
         rows += &format!("<tr><td></td><td></td><td></td><td class=\"soft\">{more} more</td></tr>");
     }
     format!(
-        "<section><h2>Faults</h2>{}<details><summary>All {} in the order of time</summary>\
-         <table><tr><th class=\"number\">at</th><th class=\"number\">for</th><th>kind</th><th>what happened</th></tr>{rows}</table></details></section>",
+        "<section><h2>Faults</h2>{}<details><summary>All {} in chronological \
+         order</summary><table><tr><th class=\"number\">start</th><th \
+         class=\"number\">duration</th><th>kind</th><th>description</th></tr>{rows}</table></details></section>",
         lanes::faults(summary),
         summary.faults.len()
     )
 }
 
 fn legend(entries: &[(&str, &str, &str)]) -> String {
-    let entry = |(class, colour, words): &(&str, &str, &str)| {
-        format!("<span><i class=\"{class}\" style=\"background:var({colour})\"></i>{words}</span>")
+    let entry = |(class, color, label): &(&str, &str, &str)| {
+        format!("<span><i class=\"{class}\" style=\"background:var({color})\"></i>{label}</span>")
     };
     let entries: String = entries.iter().map(entry).collect();
     format!("<div class=\"legend\">{entries}</div>")
 }
 
-fn counted(number: usize, thing: &str) -> String {
+fn counted(number: usize, noun: &str) -> String {
     let end = if number == 1 { "" } else { "s" };
-    format!("{number} {thing}{end}")
+    format!("{number} {noun}{end}")
 }
 
 fn milliseconds(us: f64) -> String {
@@ -220,7 +219,7 @@ fn milliseconds(us: f64) -> String {
     }
 }
 
-/// A number with a thin gap between its thousands.
+/// Formats a number with a narrow space between groups of thousands.
 fn grouped(number: u64) -> String {
     let digits = number.to_string();
     let mut grouped = String::new();
@@ -236,7 +235,7 @@ fn grouped(number: u64) -> String {
 #[cfg(test)]
 #[allow(
     clippy::disallowed_methods,
-    reason = "a time line begins at some moment"
+    reason = "a timeline needs a start instant"
 )]
 mod tests {
     use std::time::Instant;
@@ -247,7 +246,7 @@ mod tests {
     use crate::live::verify::WorkloadResults;
 
     #[test]
-    fn a_broken_promise_is_the_first_thing_to_read_and_nothing_seen_becomes_markup() {
+    fn a_failed_check_is_the_headline_and_its_detail_is_escaped() {
         let timeline = Timeline::new(Instant::now());
         timeline.record_operation(true, OpOutcome::Ok, Duration::from_millis(1));
         let mut summary = Summary {
@@ -263,15 +262,15 @@ mod tests {
             chapters: 1,
             bad_histories: Vec::new(),
         };
-        // Nothing was judged: that is no pass.
-        assert!(page(&summary, "x").contains("Not everything could be decided"));
+        // Nothing was checked, which is not a pass.
+        assert!(page(&summary, "x").contains("Some checks were inconclusive"));
         summary.endings.push(FinalCheck {
             promise: "every acknowledged write is there",
             is_kept: false,
             detail: "<script>".into(),
         });
         let page = page(&summary, "catena jepsen live");
-        assert!(page.contains("A promise was broken") && !page.contains("<script"));
+        assert!(page.contains("A check failed") && !page.contains("<script"));
     }
 
     #[test]

@@ -1,12 +1,13 @@
-//! Wall clocks that are wrong.
+//! Wall-clock skew, using libfaketime.
 //!
-//! libfaketime sits between a process and its libc. It reads the offset from a file, so a clock can jump while its
-//! process runs. It leaves monotonic clocks alone, because they do not jump on a real machine either; and
-//! `CLOCK_BOOTTIME`, which leases live by (rule R2), is read by a system call that no library sees.
+//! libfaketime is preloaded between a process and libc. It reads the offset from a file, so a clock
+//! can jump while the process runs. Monotonic clocks are left alone, because they do not jump on a
+//! real machine either. `CLOCK_BOOTTIME`, which leases depend on (rule R2), is read by a direct
+//! system call that the library cannot intercept.
 
 #![allow(
     clippy::disallowed_methods,
-    reason = "runtime: finds the library, writes the offsets"
+    reason = "runtime: finds the library and writes the offset files"
 )]
 
 use std::path::{Path, PathBuf};
@@ -14,10 +15,10 @@ use std::path::{Path, PathBuf};
 use super::TestbedError;
 use super::member::Member;
 
-/// The library for programs with threads.
+/// The thread-safe build of the library.
 const LIBRARY: &str = "libfaketimeMT.so.1";
-/// Where distributions keep it.
-const FOLDERS: [&str; 5] = [
+/// The directories in which distributions install it.
+const LIBRARY_DIRS: [&str; 5] = [
     "/usr/lib/x86_64-linux-gnu/faketime",
     "/usr/lib/aarch64-linux-gnu/faketime",
     "/usr/lib64/faketime",
@@ -25,16 +26,16 @@ const FOLDERS: [&str; 5] = [
     "/usr/local/lib/faketime",
 ];
 
-/// Offsets of wall clocks, one file each.
+/// The wall-clock offsets, one file per member.
 #[derive(Debug)]
 pub(super) struct Clocks {
     library: PathBuf,
     dir: tempfile::TempDir,
 }
 
-/// The library, if there is one.
+/// Returns the path of the library, if it is installed.
 pub(crate) fn library() -> Option<PathBuf> {
-    let paths = FOLDERS.iter().map(|dir| Path::new(dir).join(LIBRARY));
+    let paths = LIBRARY_DIRS.iter().map(|dir| Path::new(dir).join(LIBRARY));
     paths.into_iter().find(|path| path.exists())
 }
 
@@ -42,11 +43,13 @@ impl Clocks {
     pub(super) fn new() -> Result<Self, TestbedError> {
         let library = library().ok_or_else(|| TestbedError::Tool {
             what: LIBRARY.into(),
-            why: "it is in none of its usual folders; Debian's package `faketime` has it".into(),
+            why: "not found in the usual directories; install the Debian package `faketime`".into(),
         })?;
-        // In the harness's own `/run`, which goes away with it.
+        // `/run` is private to the sandbox and disappears with it.
         let dir = tempfile::tempdir_in("/run");
-        let dir = dir.map_err(TestbedError::system("making a folder for offsets"))?;
+        let dir = dir.map_err(TestbedError::system(
+            "creating a directory for clock offsets",
+        ))?;
         Ok(Self { library, dir })
     }
 
@@ -55,7 +58,7 @@ impl Clocks {
         self.dir.path().join(name)
     }
 
-    /// What gives a command such a clock; right at first.
+    /// Returns the command prefix that gives a process an adjustable clock, initially correct.
     pub(super) fn prefix(&self, member: Member) -> Result<Vec<String>, TestbedError> {
         if !self.file(member).exists() {
             self.set(member, 0)?;
@@ -64,7 +67,7 @@ impl Clocks {
             "env".into(),
             format!("LD_PRELOAD={}", self.library.display()),
             format!("FAKETIME_TIMESTAMP_FILE={}", self.file(member).display()),
-            // Seconds until a new offset is seen.
+            // A new offset takes effect within this many seconds.
             "FAKETIME_CACHE_DURATION=1".into(),
             "FAKETIME_DONT_FAKE_MONOTONIC=1".into(),
         ])
@@ -72,10 +75,10 @@ impl Clocks {
 
     pub(super) fn set(&self, member: Member, ahead_s: i64) -> Result<(), TestbedError> {
         let path = self.file(member);
-        let beside = path.with_extension("new");
-        // Renamed into place: half an offset would be another one.
-        let written = std::fs::write(&beside, format!("{ahead_s:+}\n"))
-            .and_then(|()| std::fs::rename(&beside, &path));
+        let temporary = path.with_extension("new");
+        // Write and rename, because a partly written offset would parse as another value.
+        let written = std::fs::write(&temporary, format!("{ahead_s:+}\n"))
+            .and_then(|()| std::fs::rename(&temporary, &path));
         written.map_err(TestbedError::system(format!(
             "setting the clock of {member}"
         )))

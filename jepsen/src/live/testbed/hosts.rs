@@ -2,7 +2,7 @@
 
 #![allow(
     clippy::disallowed_methods,
-    reason = "runtime: switches the kernel's forwarding on"
+    reason = "runtime: enables IP forwarding in the kernel"
 )]
 
 use std::collections::BTreeMap;
@@ -15,31 +15,31 @@ use super::relay::{self, Relay};
 use super::tool::run;
 use super::{Delay, Link, TestbedError};
 
-/// What the router needs of its kernel. Nothing here checks where a packet claims to come from: late packets
-/// enter a second time, through the relay's interface, with their old senders.
+/// Kernel settings for the router. Source address checks are off, because delayed packets re-enter
+/// through the relay's interface with their original senders.
 const SYSCTLS: [(&str, &str); 4] = [
     ("ip_forward", "1"),
     ("conf/all/rp_filter", "0"),
     ("conf/default/rp_filter", "0"),
     ("conf/all/accept_local", "1"),
 ];
-/// Bytes that a narrow host may send at once: a frame of the largest size that the kernel hands over whole.
+/// Burst size of a rate-limited host: the largest frame that the kernel passes on unsegmented.
 const BURST_BYTES: u32 = 64 << 10;
-/// How long a narrow host's packets queue before they are dropped, in milliseconds.
+/// Time that a rate-limited host's packets may queue before they are dropped, in milliseconds.
 const QUEUE_MS: u32 = 400;
 
-/// The hosts, and what is wrong between them.
+/// The hosts and the active network faults between them.
 #[derive(Debug)]
 pub(super) struct Hosts {
     addresses: BTreeMap<Member, Ipv4Addr>,
-    troubles: NetFaults,
-    /// Rates that are in force.
+    faults: NetFaults,
+    /// The rate limits currently configured, in bytes per second.
     rates: BTreeMap<Member, u32>,
-    /// Made when the first packet shall be late.
+    /// Started with the first delay fault.
     relay: Option<Relay>,
 }
 
-/// The host's name as a namespace, and the name of the router's end of its cable.
+/// Returns the name of the member's namespace, which also names the router's end of its veth pair.
 fn name(member: Member) -> String {
     match member {
         Member::Master(id) => format!("master{id}"),
@@ -47,15 +47,16 @@ fn name(member: Member) -> String {
     }
 }
 
-/// What makes a command run on the member's host. It replaces itself by the command, so the pid is the command's own.
+/// Returns the command prefix that runs a process on the member's host. `nsenter` execs the
+/// command, so the pid is the command's own.
 pub(super) fn prefix(member: Member) -> [String; 3] {
     let namespace = format!("--net=/run/netns/{}", name(member));
     ["nsenter".into(), namespace, "--".into()]
 }
 
 impl Hosts {
-    /// Makes them, in the namespaces that the harness is in.
-    pub(super) async fn make(of: &BTreeMap<Member, Addresses>) -> Result<Self, TestbedError> {
+    /// Creates the hosts inside the harness's namespaces.
+    pub(super) async fn create(of: &BTreeMap<Member, Addresses>) -> Result<Self, TestbedError> {
         for (key, value) in SYSCTLS {
             let path = format!("/proc/sys/net/ipv4/{key}");
             std::fs::write(&path, value)
@@ -91,7 +92,7 @@ impl Hosts {
         }
         let hosts = Self {
             addresses,
-            troubles: NetFaults::default(),
+            faults: NetFaults::default(),
             rates: BTreeMap::new(),
             relay: None,
         };
@@ -102,7 +103,7 @@ impl Hosts {
     fn address(&self, peer: Peer) -> Ipv4Addr {
         match peer {
             Peer::Clients => CLIENTS,
-            // A host that is not there has no packets either.
+            // An unknown host gets an address that no packet has.
             Peer::Member(member) => {
                 let address = self.addresses.get(&member);
                 address.copied().unwrap_or(Ipv4Addr::UNSPECIFIED)
@@ -112,28 +113,28 @@ impl Hosts {
 
     pub(super) async fn begin(
         &mut self,
-        troubles: Vec<NetFault>,
+        faults: Vec<NetFault>,
     ) -> Result<NetFaultId, TestbedError> {
-        let id = self.troubles.begin(troubles);
-        let put = self.put_in_force().await;
-        if put.is_err() {
-            self.troubles.end(id);
+        let id = self.faults.begin(faults);
+        let applied = self.apply().await;
+        if applied.is_err() {
+            self.faults.end(id);
         }
-        put.map(|()| id)
+        applied.map(|()| id)
     }
 
     pub(super) async fn end(&mut self, id: NetFaultId) -> Result<(), TestbedError> {
-        self.troubles.end(id);
-        self.put_in_force().await
+        self.faults.end(id);
+        self.apply().await
     }
 
     pub(super) async fn end_all(&mut self) -> Result<(), TestbedError> {
-        self.troubles.end_all();
-        self.put_in_force().await
+        self.faults.end_all();
+        self.apply().await
     }
 
-    async fn put_in_force(&mut self) -> Result<(), TestbedError> {
-        let delays = self.troubles.delays();
+    async fn apply(&mut self) -> Result<(), TestbedError> {
+        let delays = self.faults.delays();
         if !delays.is_empty() && self.relay.is_none() {
             self.relay = Some(Relay::start().await?);
         }
@@ -149,13 +150,14 @@ impl Hosts {
     }
 
     async fn write_table(&self) -> Result<(), TestbedError> {
-        let table = self.troubles.table(|peer| self.address(peer));
+        let table = self.faults.table(|peer| self.address(peer));
         run(&["nft", "-f", "-"], &table).await
     }
 
-    /// A narrow host has a bottleneck at each end of its cable, which queues as a slow line does.
+    /// Applies the rate limits. A limited host gets a token bucket at each end of its veth pair,
+    /// which queues like a slow link.
     async fn write_rates(&mut self) -> Result<(), TestbedError> {
-        let rates = self.troubles.rates();
+        let rates = self.faults.rates();
         let mut members: Vec<Member> = self.rates.keys().chain(rates.keys()).copied().collect();
         members.sort_unstable();
         members.dedup();
@@ -166,7 +168,7 @@ impl Hosts {
             }
             let name = name(member);
             let change = |device: &str| match new {
-                // `tc` calls bytes a second `bps`.
+                // In `tc`, `bps` means bytes per second.
                 Some(rate) => format!(
                     "qdisc replace dev {device} root tbf rate {rate}bps burst {BURST_BYTES} latency {QUEUE_MS}ms\n"
                 ),
@@ -183,10 +185,10 @@ impl Hosts {
     }
 }
 
-/// Sends marked packets to the relay, before it is asked whether they are for this very machine.
+/// Routes marked packets to the relay, ahead of the lookup of local addresses.
 pub(super) async fn route_to_relay() -> Result<(), TestbedError> {
     let (mark, interface) = (relay::MARK, relay::INTERFACE);
-    // A table and three places in the order of rules, chosen by us: there are no others in this namespace.
+    // The table number and rule priorities are arbitrary: this namespace has no others.
     let routes = format!(
         "route add default dev {interface} table 77\n\
          rule add pref 10 fwmark {mark} lookup 77\n\

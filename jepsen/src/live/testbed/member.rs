@@ -1,4 +1,4 @@
-//! Who takes part, and where each one is.
+//! The members of a test cluster and their addresses.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -27,7 +27,7 @@ impl FromStr for Member {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let wrong = || format!("{text:?} is no `master N` or `node N`");
+        let wrong = || format!("invalid member {text:?}: expected `master N` or `node N`");
         let (role, id) = text.split_once([' ', '-']).ok_or_else(wrong)?;
         let id = id.parse().map_err(|_| wrong())?;
         match role {
@@ -41,7 +41,7 @@ impl FromStr for Member {
 /// One end of a link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Peer {
-    /// The clients, which live in the harness itself.
+    /// The clients, which run in the harness process.
     Clients,
     /// A process of the cluster.
     Member(Member),
@@ -62,28 +62,28 @@ impl fmt::Display for Peer {
     }
 }
 
-/// Where a member listens.
+/// The listen addresses of a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Addresses {
-    /// For gRPC.
+    /// The gRPC address.
     pub grpc: SocketAddr,
-    /// For `/metrics` and its like.
+    /// The HTTP address, for `/metrics` and the other endpoints.
     pub http: SocketAddr,
 }
 
 /// The clients' address, and every host's gateway.
 pub(super) const CLIENTS: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 1);
-/// The port for gRPC, below the range that the kernel takes ports for outgoing connections from.
+/// The gRPC port. It is below the kernel's range of ephemeral ports.
 const GRPC: u16 = 7401;
-/// The port for HTTP.
+/// The HTTP port.
 const HTTP: u16 = 7402;
 
-/// An address for each member: on its own host, or else on loopback.
-pub(super) fn addresses(members: &[Member], apart: bool) -> BTreeMap<Member, Addresses> {
-    let network: u32 = if apart {
+/// Assigns each member an address: on its own host if `isolated`, or else on loopback.
+pub(super) fn addresses(members: &[Member], isolated: bool) -> BTreeMap<Member, Addresses> {
+    let network: u32 = if isolated {
         Ipv4Addr::new(10, 77, 1, 0).into()
     } else {
-        // All of 127.0.0.0/8 is loopback: a part for each harness, so that two of them do not meet.
+        // All of 127.0.0.0/8 is loopback. Each harness takes a subnet by pid, to avoid collisions.
         let pid = std::process::id() & 0x7fff;
         u32::from(Ipv4Addr::new(127, 128, 0, 0)) | pid << 8
     };
@@ -107,14 +107,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn everybody_has_an_address_of_its_own_and_one_name() {
+    fn members_have_distinct_addresses_and_names_that_parse() {
         let members = [Member::Node(2), Member::Master(1), Member::Node(1)];
-        for apart in [true, false] {
-            let addresses = addresses(&members, apart);
+        for isolated in [true, false] {
+            let addresses = addresses(&members, isolated);
             let ips: std::collections::BTreeSet<_> =
                 addresses.values().map(|a| a.grpc.ip()).collect();
             assert_eq!(ips.len(), 3);
-            assert!(ips.iter().all(|ip| ip.is_loopback() != apart));
+            assert!(ips.iter().all(|ip| ip.is_loopback() != isolated));
         }
         for member in members {
             assert_eq!(member.to_string().parse(), Ok(member));

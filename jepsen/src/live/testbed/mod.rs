@@ -1,28 +1,31 @@
-//! Hosts for processes, and the links between them.
+//! The testbed: a host for each process of a cluster, and a network with fault injection between
+//! them.
 //!
-//! Where the machine allows it, each process lives in a network namespace of its own, and the harness is the
-//! router between them: every packet passes one table there, so that a fault of the network is a rule. All of it lies
-//! inside namespaces that end with the harness, however it ends; the kernel cleans up, and no code of ours has to.
+//! Where the machine allows it, each process runs in its own network namespace and the harness
+//! routes between them. Every packet passes through one nftables table, so a network fault is a
+//! rule. Everything lives in namespaces that end with the harness, however it exits, so the kernel
+//! does all cleanup.
 //!
 //! ```text
-//!  harness = router and clients, 10.77.0.1        one `nft` table: cut, lose, mark for the relay
-//!    |  veth            |  veth         \  relay  packets that are late, held by the harness (`relay.rs`)
+//!  harness = router and clients, 10.77.0.1        one `nft` table: drop, or mark for the relay
+//!    |  veth            |  veth         \  relay  holds delayed packets (`relay.rs`)
 //!  master 1, 10.77.1.1  node 1, 10.77.1.4  …      one process each
 //! ```
 //!
-//! | file | knows |
+//! | module | job |
 //! |---|---|
-//! | `sandbox` | whether there are namespaces, how the harness gets into them, when it shall stop |
-//! | `member` | who is who, and at which address |
+//! | `sandbox` | enters the namespaces or falls back to loopback; stop requests |
+//! | `member` | member names and addresses |
 //! | `hosts` | namespaces, interfaces, routes |
-//! | `trouble` | what is wrong with the links, and the table that makes it so (pure) |
-//! | `relay` | packets that come late |
-//! | `process` | one process: started, killed, stopped, started again |
-//! | `clock` | wall clocks that are wrong |
+//! | `net_faults` | the active network faults and their nftables rules (pure) |
+//! | `relay` | packet delays |
+//! | `process` | starts, signals and reaps one process |
+//! | `clock` | wall-clock skew |
+//! | `tool` | runs `ip`, `nft` and `tc` |
 
 #![allow(
     clippy::disallowed_methods,
-    reason = "runtime: bounds how long it waits for a process to leave"
+    reason = "runtime: limits the wait for a process to exit"
 )]
 
 mod clock;
@@ -51,35 +54,35 @@ use process::Process;
 pub use process::{Launch, UnexpectedExit};
 pub use sandbox::{Entered, Sandbox, enter, enter_with};
 
-/// Why something in the lab did not work.
+/// A failure of the testbed itself.
 #[derive(Debug, thiserror::Error)]
 pub enum TestbedError {
-    /// A tool of the system refused.
+    /// An external tool failed.
     #[error("{what}: {why}")]
     Tool {
         /// The command.
         what: String,
-        /// What it said.
+        /// The error.
         why: String,
     },
-    /// The operating system refused.
+    /// A system call failed.
     #[error("{what}: {why}")]
     System {
-        /// What was tried.
+        /// The operation.
         what: String,
-        /// What it said.
+        /// The error.
         why: std::io::Error,
     },
-    /// The harness runs on loopback, where nothing can happen to a link.
-    #[error("{what} needs network namespaces, and there are none: {why}")]
+    /// The operation needs network namespaces, but the harness runs on loopback.
+    #[error("{what} needs network namespaces, which are unavailable: {why}")]
     NotApart {
-        /// What was asked for.
+        /// The requested operation.
         what: &'static str,
-        /// Why there are none.
+        /// The reason why namespaces are unavailable.
         why: String,
     },
-    /// Nobody of that name was announced to the lab, or it was never started.
-    #[error("{0} is not there")]
+    /// The member is not part of the testbed, or was never started.
+    #[error("{0} is unknown to the testbed or was never started")]
     Nobody(Member),
 }
 
@@ -90,12 +93,12 @@ impl TestbedError {
     }
 }
 
-/// Something wrong with the network, until it is mended.
+/// A handle to injected network faults, which last until they are healed.
 #[derive(Debug)]
-#[must_use = "only `Lab::mend` ends it"]
+#[must_use = "the faults last until `Testbed::heal`"]
 pub struct NetFaultHandle(NetFaultId);
 
-/// The hosts of a cluster's processes, and the processes.
+/// The hosts and processes of a test cluster.
 #[derive(Debug)]
 pub struct Testbed {
     sandbox: Sandbox,
@@ -105,20 +108,20 @@ pub struct Testbed {
     clocks: Option<Clocks>,
     spawner: process::Spawner,
     processes: Mutex<BTreeMap<Member, Process>>,
-    /// Those that are gone for good.
+    /// Members that were removed permanently.
     retired: Mutex<BTreeSet<Member>>,
     unexpected_exits: process::UnexpectedExits,
 }
 
 impl Testbed {
-    /// Makes a host for each member. Nothing runs on them yet.
+    /// Creates a host for each member, without starting any process.
     ///
     /// # Errors
-    /// The system refused a namespace, an interface or a rule.
+    /// A namespace, interface or rule cannot be created.
     pub async fn new(sandbox: &Sandbox, members: &[Member]) -> Result<Self, TestbedError> {
         let addresses = member::addresses(members, sandbox.is_isolated());
         let hosts = if sandbox.is_isolated() {
-            let hosts = Hosts::make(&addresses).await?;
+            let hosts = Hosts::create(&addresses).await?;
             Some(tokio::sync::Mutex::new(hosts))
         } else {
             None
@@ -135,74 +138,74 @@ impl Testbed {
         })
     }
 
-    /// Lets [`Testbed::set_clock`] change the wall clocks of all processes that are started from now on.
+    /// Enables [`Testbed::set_clock`] for processes started from now on.
     ///
-    /// Not by itself: it puts a library between each process and its clock.
+    /// This is opt-in, because it preloads a library into each process.
     ///
     /// # Errors
-    /// There is no such library here, or there are no namespaces to keep its traces in.
+    /// libfaketime is not installed, or there are no namespaces to contain its files.
     pub fn with_clocks(mut self) -> Result<Self, TestbedError> {
-        self.needs_apart("changing clocks")?;
+        self.require_isolation("changing clocks")?;
         self.clocks = Some(Clocks::new()?);
         Ok(self)
     }
 
-    /// What the lab stands on.
+    /// Returns the sandbox that the testbed runs in.
     #[must_use]
     pub const fn sandbox(&self) -> &Sandbox {
         &self.sandbox
     }
 
-    /// Everybody there is a host for, in order, but for those that are gone for good.
+    /// Returns the members in order, except retired ones.
     pub fn members(&self) -> impl Iterator<Item = Member> + '_ {
         let retired = self.retired.lock().clone();
         let members = self.addresses.keys().copied();
         members.filter(move |member| !retired.contains(member))
     }
 
-    /// Kills members, and counts them no more.
+    /// Kills members and removes them from [`Self::members`] permanently.
     pub async fn retire(&self, members: &[Member]) {
         self.retired.lock().extend(members);
         self.kill_all(members).await;
     }
 
-    /// Where a member listens; the same for the lab's whole life.
+    /// Returns a member's listen addresses, which never change.
     ///
     /// # Panics
-    /// When the member was not announced to [`Testbed::new`].
+    /// If the member was not passed to [`Testbed::new`].
     #[must_use]
     pub fn address(&self, member: Member) -> Addresses {
         self.addresses[&member]
     }
 
-    /// Starts a member's process on its host. One that runs already is killed first.
+    /// Starts a member's process on its host, killing a running one first.
     ///
     /// # Errors
-    /// There is no host for it, or the system started nothing.
+    /// The member has no host, or the process cannot be spawned.
     pub async fn start(&self, member: Member, launch: Launch) -> Result<(), TestbedError> {
         if !self.addresses.contains_key(&member) {
             return Err(TestbedError::Nobody(member));
         }
         self.kill(member).await;
-        let mut words = Vec::new();
+        let mut argv = Vec::new();
         if self.hosts.is_some() {
-            words.extend(hosts::prefix(member));
+            argv.extend(hosts::prefix(member));
         }
         if let Some(clocks) = &self.clocks {
-            words.extend(clocks.prefix(member)?);
+            argv.extend(clocks.prefix(member)?);
         }
-        words.extend(launch.cmd.iter().cloned());
+        argv.extend(launch.cmd.iter().cloned());
         let bound = !self.sandbox.is_isolated();
-        let child = self.spawner.spawn(words, &launch.log, bound).await?;
-        let process = Process::attend(member, child, launch, self.unexpected_exits.clone());
+        let child = self.spawner.spawn(argv, &launch.log, bound).await?;
+        let process = Process::supervise(member, child, launch, self.unexpected_exits.clone());
         self.processes.lock().insert(member, process);
         Ok(())
     }
 
-    /// Starts a member's process as it was started last. One that runs already is left alone.
+    /// Restarts a member's process with its latest [`Launch`], unless it is running.
     ///
     /// # Errors
-    /// It was never started, or the system started nothing.
+    /// The member was never started, or the process cannot be spawned.
     pub async fn ensure_running(&self, member: Member) -> Result<(), TestbedError> {
         if self.pid(member).is_some() {
             return Ok(());
@@ -212,19 +215,19 @@ impl Testbed {
             .await
     }
 
-    /// Changes how a member is started the next time; the process that runs is left alone.
+    /// Sets the command for the member's next start. A running process is not affected.
     pub fn set_launch(&self, member: Member, launch: Launch) {
         self.with(member, |process| process.set_launch(launch));
     }
 
-    /// SIGKILL; returns when the process is gone.
+    /// Sends SIGKILL and waits for the process to exit.
     pub async fn kill(&self, member: Member) {
         self.end(member, Signal::KILL).await;
     }
 
-    /// Kills several at once, as a power cut does: none outlives another by more than a few system calls.
+    /// Kills several processes within a few system calls of each other, like a power cut.
     pub async fn kill_all(&self, members: &[Member]) {
-        // Each has its signal before anybody is waited for.
+        // Send all signals before waiting for any process.
         let end = |member: &Member| self.with(*member, |process| process.end(Signal::KILL));
         let ends: Vec<_> = members.iter().filter_map(end).collect();
         for ended in ends {
@@ -232,70 +235,72 @@ impl Testbed {
         }
     }
 
-    /// SIGTERM, and SIGKILL for one that has not left after `patience`. Says how it ended, if it ran.
-    pub async fn terminate(&self, member: Member, patience: Duration) -> Option<ExitStatus> {
+    /// Sends SIGTERM, then SIGKILL if the process has not exited after `grace`. Returns its exit
+    /// status, or `None` if it was never started.
+    pub async fn terminate(&self, member: Member, grace: Duration) -> Option<ExitStatus> {
         let ended = self.end(member, Signal::TERM);
-        if let Ok(status) = tokio::time::timeout(patience, ended).await {
+        if let Ok(status) = tokio::time::timeout(grace, ended).await {
             return status;
         }
         self.end(member, Signal::KILL).await
     }
 
-    /// SIGSTOP: it holds everything it has and does nothing.
+    /// Pauses a process with SIGSTOP. It keeps its locks and connections.
     pub fn stop(&self, member: Member) {
         self.with(member, |process| process.signal(Signal::STOP));
     }
 
-    /// SIGCONT: it goes on, and does not know that it was stopped.
+    /// Resumes a paused process with SIGCONT.
     pub fn resume(&self, member: Member) {
         self.with(member, |process| process.signal(Signal::CONT));
     }
 
-    /// The process id of a member that runs, or is stopped.
+    /// Returns the pid of a running or paused member.
     #[must_use]
     pub fn pid(&self, member: Member) -> Option<u32> {
         self.with(member, |process| process.pid()).flatten()
     }
 
-    /// Waits until a member's process has ended by itself; says how, if there was one.
+    /// Waits for a member's process to exit. Returns its status, or `None` if it was never started.
     pub async fn wait_for_exit(&self, member: Member) -> Option<ExitStatus> {
         let ended = self.with(member, |process| process.ended())?;
         ended.await
     }
 
-    /// Every process that ended without having been told to, in the order of their ends.
+    /// Returns every exit that the testbed did not request, in order.
     ///
-    /// A fault may be the reason (a failed disk ends a node with status 4); a panic never is a good one.
+    /// A fault can justify one (a node exits with status 4 when its disk fails). Nothing justifies
+    /// a panic.
     #[must_use]
     pub fn unexpected_exits(&self) -> Vec<UnexpectedExit> {
         self.unexpected_exits.lock().clone()
     }
 
-    /// Makes the network worse, all of it at once.
+    /// Injects network faults, all at once.
     ///
     /// # Errors
-    /// There are no namespaces, or a tool refused.
-    pub async fn inject(&self, troubles: Vec<NetFault>) -> Result<NetFaultHandle, TestbedError> {
-        self.needs_apart("a fault of the network")?;
-        let hosts = self.hosts.as_ref().ok_or_else(|| self.not_apart(""))?;
-        hosts.lock().await.begin(troubles).await.map(NetFaultHandle)
+    /// There are no namespaces, or a tool failed.
+    pub async fn inject(&self, faults: Vec<NetFault>) -> Result<NetFaultHandle, TestbedError> {
+        self.require_isolation("a network fault")?;
+        let hosts = self.hosts.as_ref().ok_or_else(|| self.not_isolated(""))?;
+        hosts.lock().await.begin(faults).await.map(NetFaultHandle)
     }
 
-    /// Ends what [`Testbed::inject`] began; what others began stays.
+    /// Ends the faults of one [`Testbed::inject`] call. Other faults stay in effect.
     ///
     /// # Errors
-    /// A tool refused.
-    pub async fn heal(&self, hindrance: NetFaultHandle) -> Result<(), TestbedError> {
+    /// A tool failed.
+    pub async fn heal(&self, handle: NetFaultHandle) -> Result<(), TestbedError> {
         match &self.hosts {
-            Some(hosts) => hosts.lock().await.end(hindrance.0).await,
+            Some(hosts) => hosts.lock().await.end(handle.0).await,
             None => Ok(()),
         }
     }
 
-    /// Ends everything that is wrong with the network.
+    /// Ends all network faults.
     ///
     /// # Errors
-    /// A tool refused.
+    /// A tool failed.
     pub async fn heal_all(&self) -> Result<(), TestbedError> {
         match &self.hosts {
             Some(hosts) => hosts.lock().await.end_all().await,
@@ -303,16 +308,17 @@ impl Testbed {
         }
     }
 
-    /// Puts a member's wall clock ahead of ours by so many seconds, or behind. Monotonic clocks stay right.
+    /// Sets a member's wall clock `ahead_s` seconds ahead of the harness's, or behind if negative.
+    /// Monotonic clocks are not affected.
     ///
-    /// The process may see it up to a second later.
+    /// The change can take a second to reach the process.
     ///
     /// # Errors
-    /// [`Testbed::with_clocks`] was not called, or the offset could not be written.
+    /// [`Testbed::with_clocks`] was not called, or the offset cannot be written.
     pub fn set_clock(&self, member: Member, ahead_s: i64) -> Result<(), TestbedError> {
         let clocks = self.clocks.as_ref();
         clocks
-            .ok_or_else(|| self.not_apart("changing clocks"))?
+            .ok_or_else(|| self.not_isolated("changing clocks"))?
             .set(member, ahead_s)
     }
 
@@ -325,15 +331,15 @@ impl Testbed {
         self.processes.lock().get_mut(&member).map(act)
     }
 
-    fn needs_apart(&self, what: &'static str) -> Result<(), TestbedError> {
+    fn require_isolation(&self, what: &'static str) -> Result<(), TestbedError> {
         if self.sandbox.is_isolated() {
             Ok(())
         } else {
-            Err(self.not_apart(what))
+            Err(self.not_isolated(what))
         }
     }
 
-    fn not_apart(&self, what: &'static str) -> TestbedError {
+    fn not_isolated(&self, what: &'static str) -> TestbedError {
         let why = self.sandbox.fallback_reason().to_owned();
         TestbedError::NotApart { what, why }
     }

@@ -1,7 +1,7 @@
-//! What is wrong with the network, and the packet filter's table that makes it so.
+//! Network faults and the nftables rules that implement them. Pure.
 //!
-//! The whole table is written anew with each change, in one transaction of the kernel: there is no moment at which
-//! half of a partition is in force, and nothing of an ended fault can be left behind. Pure.
+//! Each change rewrites the whole table in one kernel transaction. A partition is therefore never
+//! half applied, and a healed fault leaves no rule behind.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -11,24 +11,24 @@ use std::time::Duration;
 use super::member::{Member, Peer};
 use super::relay;
 
-/// The way from one peer to another one; the way back is another link.
+/// A directed link between two peers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Link {
-    /// Who sends.
+    /// The sender.
     pub from: Peer,
-    /// Who receives.
+    /// The receiver.
     pub to: Peer,
 }
 
 impl Link {
-    /// The link from `from` to `to`.
+    /// Creates the link from `from` to `to`.
     #[must_use]
     pub fn new(from: impl Into<Peer>, to: impl Into<Peer>) -> Self {
         let (from, to) = (from.into(), to.into());
         Self { from, to }
     }
 
-    /// Both ways between two peers.
+    /// Returns the links in both directions between two peers.
     #[must_use]
     pub fn both(one: impl Into<Peer>, other: impl Into<Peer>) -> [Self; 2] {
         let (one, other) = (one.into(), other.into());
@@ -36,91 +36,93 @@ impl Link {
     }
 }
 
-/// How late packets come.
+/// A packet delay.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Delay {
-    /// At least this much.
+    /// The minimum delay.
     pub by: Duration,
-    /// And up to this much more, drawn for each packet; they stay in order.
+    /// The maximum additional delay, drawn for each packet. Packets stay in order.
     pub jitter: Duration,
 }
 
-/// One thing that is wrong.
+/// One network fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NetFault {
-    /// Nothing arrives.
+    /// All packets on the link are dropped.
     Cut(Link),
-    /// So many of 100 packets are lost, each by chance.
+    /// This percentage of the link's packets is dropped at random.
     Loss(Link, u8),
-    /// Packets come late.
+    /// The link's packets are delayed.
     Late(Link, Delay),
-    /// What one host sends, and what it receives, each gets through at so many bytes a second only.
+    /// The host's bandwidth is limited to this many bytes per second in each direction.
     Narrow(Member, u32),
 }
 
-/// Names what was begun together and ends together.
+/// Identifies faults that were injected together and are healed together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct NetFaultId(u64);
 
-/// Everything that is wrong at the moment. Two faults may hit the same link; each ends by itself.
+/// The active faults. Several may affect the same link, and each ends independently.
 #[derive(Clone, Debug, Default)]
 pub(super) struct NetFaults {
     next: u64,
-    begun: BTreeMap<NetFaultId, Vec<NetFault>>,
+    active: BTreeMap<NetFaultId, Vec<NetFault>>,
 }
 
 impl NetFaults {
-    pub(super) fn begin(&mut self, troubles: Vec<NetFault>) -> NetFaultId {
+    pub(super) fn begin(&mut self, faults: Vec<NetFault>) -> NetFaultId {
         let id = NetFaultId(self.next);
         self.next += 1;
-        self.begun.insert(id, troubles);
+        self.active.insert(id, faults);
         id
     }
 
     pub(super) fn end(&mut self, id: NetFaultId) {
-        self.begun.remove(&id);
+        self.active.remove(&id);
     }
 
     pub(super) fn end_all(&mut self) {
-        self.begun.clear();
+        self.active.clear();
     }
 
     fn all(&self) -> impl Iterator<Item = &NetFault> {
-        self.begun.values().flatten()
+        self.active.values().flatten()
     }
 
-    /// How late packets are, by link; the latest delay counts where there are several.
+    /// Returns the delay of each link. If a link has several, the newest applies.
     pub(super) fn delays(&self) -> BTreeMap<Link, Delay> {
-        let late = self.all().filter_map(|trouble| match trouble {
+        let late = self.all().filter_map(|fault| match fault {
             NetFault::Late(link, delay) => Some((*link, *delay)),
             _ => None,
         });
         late.collect()
     }
 
-    /// How many bytes a second each narrow host sends and receives; the narrowest counts.
+    /// Returns each limited host's rate in bytes per second. If a host has several, the lowest
+    /// applies.
     pub(super) fn rates(&self) -> BTreeMap<Member, u32> {
         let mut rates = BTreeMap::new();
-        for trouble in self.all() {
-            if let NetFault::Narrow(member, rate) = trouble {
-                let narrowest = rates.entry(*member).or_insert(*rate);
-                *narrowest = (*narrowest).min(*rate);
+        for fault in self.all() {
+            if let NetFault::Narrow(member, rate) = fault {
+                let lowest = rates.entry(*member).or_insert(*rate);
+                *lowest = (*lowest).min(*rate);
             }
         }
         rates
     }
 
-    /// The packet filter's table, as `nft -f` reads it.
+    /// Returns the nftables table as input for `nft -f`.
     ///
-    /// Each packet passes `links` once: coming from a host in `prerouting`, coming from the clients in `output`.
+    /// Each packet passes the chain `links` once: in `prerouting` if it comes from a host, or in
+    /// `output` if it comes from the clients.
     pub(super) fn table(&self, address: impl Fn(Peer) -> Ipv4Addr) -> String {
         let mut rules = String::new();
-        // Lost is lost, whatever else would have happened to the packet: drops come first, marks last.
-        for (rank, trouble) in [0, 1, 2]
+        // A drop overrides a delay, so drop rules come first and marks last.
+        for (rank, fault) in [0, 1, 2]
             .iter()
-            .flat_map(|rank| self.all().map(move |trouble| (rank, trouble)))
+            .flat_map(|rank| self.all().map(move |fault| (rank, fault)))
         {
-            let (link, verdict) = match (rank, trouble) {
+            let (link, verdict) = match (rank, fault) {
                 (0, NetFault::Cut(link)) => (link, "drop".to_owned()),
                 (1, NetFault::Loss(link, percent)) => {
                     (link, format!("numgen random mod 100 < {percent} drop"))
@@ -132,7 +134,7 @@ impl NetFaults {
             // Writing to a `String` cannot fail.
             let _ = writeln!(rules, "    ip saddr {from} ip daddr {to} {verdict}");
         }
-        // Added before it is deleted, since only a table that is there can be deleted.
+        // Add the table before deleting it, because deleting a missing table is an error.
         format!(
             "add table ip lab\n\
              delete table ip lab\n\
@@ -162,57 +164,57 @@ mod tests {
         }
     }
 
-    fn rules(troubles: &NetFaults) -> Vec<String> {
-        let table = troubles.table(address);
+    fn rules(faults: &NetFaults) -> Vec<String> {
+        let table = faults.table(address);
         let rules = table.lines().filter(|line| line.contains("ip saddr"));
         rules.map(|line| line.trim().to_owned()).collect()
     }
 
     #[test]
-    fn each_fault_ends_by_itself_where_two_hit_the_same_link() {
+    fn two_faults_on_one_link_end_independently() {
         let link = Link::new(Member::Node(1), Member::Node(2));
-        let mut troubles = NetFaults::default();
-        let one = troubles.begin(vec![NetFault::Cut(link)]);
-        let two = troubles.begin(vec![NetFault::Cut(link), NetFault::Loss(link, 30)]);
-        assert_eq!(rules(&troubles).len(), 3);
-        troubles.end(one);
+        let mut faults = NetFaults::default();
+        let one = faults.begin(vec![NetFault::Cut(link)]);
+        let two = faults.begin(vec![NetFault::Cut(link), NetFault::Loss(link, 30)]);
+        assert_eq!(rules(&faults).len(), 3);
+        faults.end(one);
         assert_eq!(
-            rules(&troubles),
+            rules(&faults),
             [
                 "ip saddr 10.0.2.1 ip daddr 10.0.2.2 drop",
                 "ip saddr 10.0.2.1 ip daddr 10.0.2.2 numgen random mod 100 < 30 drop"
             ]
         );
-        troubles.end(two);
-        assert_eq!(rules(&troubles), Vec::<String>::new());
+        faults.end(two);
+        assert_eq!(rules(&faults), Vec::<String>::new());
     }
 
     #[test]
-    fn what_is_lost_is_not_late_as_well() {
+    fn drops_take_precedence_over_delays() {
         let link = Link::new(Peer::Clients, Member::Master(1));
         let delay = Delay {
             by: Duration::from_millis(5),
             jitter: Duration::ZERO,
         };
-        let mut troubles = NetFaults::default();
-        let _ = troubles.begin(vec![NetFault::Late(link, delay), NetFault::Cut(link)]);
-        let rules = rules(&troubles);
+        let mut faults = NetFaults::default();
+        let _ = faults.begin(vec![NetFault::Late(link, delay), NetFault::Cut(link)]);
+        let rules = rules(&faults);
         assert!(rules[0].ends_with("drop"), "{rules:?}");
         assert!(rules[1].contains("mark"), "{rules:?}");
-        assert_eq!(troubles.delays(), BTreeMap::from([(link, delay)]));
+        assert_eq!(faults.delays(), BTreeMap::from([(link, delay)]));
     }
 
     #[test]
-    fn the_narrowest_of_two_rates_counts() {
-        let mut troubles = NetFaults::default();
+    fn the_lowest_rate_limit_applies() {
+        let mut faults = NetFaults::default();
         let narrow = |rate| vec![NetFault::Narrow(Member::Node(1), rate)];
         let (_, small, _) = (
-            troubles.begin(narrow(500)),
-            troubles.begin(narrow(100)),
-            troubles.begin(narrow(300)),
+            faults.begin(narrow(500)),
+            faults.begin(narrow(100)),
+            faults.begin(narrow(300)),
         );
-        assert_eq!(troubles.rates(), BTreeMap::from([(Member::Node(1), 100)]));
-        troubles.end(small);
-        assert_eq!(troubles.rates(), BTreeMap::from([(Member::Node(1), 300)]));
+        assert_eq!(faults.rates(), BTreeMap::from([(Member::Node(1), 100)]));
+        faults.end(small);
+        assert_eq!(faults.rates(), BTreeMap::from([(Member::Node(1), 300)]));
     }
 }

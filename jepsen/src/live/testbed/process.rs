@@ -1,8 +1,8 @@
-//! One process: started, signalled, waited for.
+//! Spawns, signals and reaps the process of one member.
 
 #![allow(
     clippy::disallowed_methods,
-    reason = "runtime: starts processes and a thread, reads their logs"
+    reason = "runtime: starts processes and a thread, and reads their logs"
 )]
 
 use std::fs::File;
@@ -23,56 +23,56 @@ use tokio::task::AbortHandle;
 use super::TestbedError;
 use super::member::Member;
 
-/// How much of a dead process's last words is kept, in bytes.
-const LAST_WORDS_BYTES_MAX: u64 = 2_000;
+/// Bytes kept from the end of the log of a process that exited unexpectedly.
+const LOG_TAIL_BYTES_MAX: u64 = 2_000;
 
-/// How a process is started.
+/// The command and log file of a process.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Launch {
-    /// Its command line.
+    /// The program and its arguments.
     pub cmd: Vec<String>,
-    /// What it says goes to the end of this file.
+    /// The file to which stdout and stderr are appended.
     pub log: PathBuf,
 }
 
-/// A process that ended without having been told to, or not as it was told.
+/// A process exit that was not requested, or whose status does not match the request.
 #[derive(Clone, Debug)]
 pub struct UnexpectedExit {
-    /// When that was seen.
+    /// The time at which the exit was observed.
     pub at: Instant,
-    /// Whose process it was.
+    /// The member whose process exited.
     pub member: Member,
-    /// How it ended.
+    /// The exit status.
     pub status: ExitStatus,
-    /// The last lines of its log.
+    /// The last lines of the process's log.
     pub last_words: String,
 }
 
-/// The deaths of all processes of a lab.
+/// The unexpected exits of all processes in a testbed.
 pub(super) type UnexpectedExits = Arc<Mutex<Vec<UnexpectedExit>>>;
 
-/// A process that was started.
+/// A spawned process.
 #[derive(Debug)]
 pub(super) struct Process {
     launch: Launch,
     pid: u32,
-    /// Names the process itself, so that no signal can reach a later one with the same number.
+    /// A pidfd, so that a signal can never reach another process that reuses the pid.
     handle: Option<OwnedFd>,
     ended: watch::Receiver<Option<ExitStatus>>,
-    /// The last signal that was meant to end it.
-    told: Arc<Mutex<Option<Signal>>>,
-    attendant: AbortHandle,
+    /// The last signal sent to terminate the process.
+    sent_signal: Arc<Mutex<Option<Signal>>>,
+    supervisor: AbortHandle,
 }
 
 impl Drop for Process {
     fn drop(&mut self) {
-        // The attendant owns the child, which is killed when it is dropped.
-        self.attendant.abort();
+        // The supervisor task owns the child, which is killed on drop.
+        self.supervisor.abort();
     }
 }
 
 impl Process {
-    pub(super) fn attend(
+    pub(super) fn supervise(
         member: Member,
         child: Child,
         launch: Launch,
@@ -80,30 +80,30 @@ impl Process {
     ) -> Self {
         let pid = child.id().unwrap_or(0);
         let handle = pid_of(pid).and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());
-        let (tell, ended) = watch::channel(None);
-        let told = Arc::<Mutex<Option<Signal>>>::default();
-        let (log, ask) = (launch.log.clone(), told.clone());
-        let attendant = tokio::spawn(async move {
+        let (exit_sender, ended) = watch::channel(None);
+        let sent_signal = Arc::<Mutex<Option<Signal>>>::default();
+        let (log, requested) = (launch.log.clone(), sent_signal.clone());
+        let supervisor = tokio::spawn(async move {
             let mut child = child;
-            // A child that cannot be waited for is as good as dead.
+            // A child that cannot be waited for counts as exited.
             let status = child.wait().await.unwrap_or_default();
-            if !is_expected(*ask.lock(), status) {
+            if !is_expected(*requested.lock(), status) {
                 unexpected_exits.lock().push(UnexpectedExit {
                     at: Instant::now(),
                     member,
                     status,
-                    last_words: last_words(&log).unwrap_or_default(),
+                    last_words: log_tail(&log).unwrap_or_default(),
                 });
             }
-            tell.send_replace(Some(status));
+            exit_sender.send_replace(Some(status));
         });
         Self {
             launch,
             pid,
             handle,
             ended,
-            told,
-            attendant: attendant.abort_handle(),
+            sent_signal,
+            supervisor: supervisor.abort_handle(),
         }
     }
 
@@ -121,15 +121,15 @@ impl Process {
 
     pub(super) fn signal(&self, signal: Signal) {
         if let Some(handle) = &self.handle {
-            // It may have ended meanwhile; then there is nobody left to tell.
+            // The process may have exited meanwhile.
             let _ = pidfd_send_signal(handle, signal);
         }
     }
 
-    /// Sends a signal that is meant to end it, and waits for that.
+    /// Sends a terminating signal at once, and returns a future for the exit status.
     pub(super) fn end(&self, signal: Signal) -> impl Future<Output = Option<ExitStatus>> + use<> {
         if self.pid().is_some() {
-            *self.told.lock() = Some(signal);
+            *self.sent_signal.lock() = Some(signal);
             self.signal(signal);
         }
         self.ended()
@@ -148,96 +148,97 @@ fn pid_of(pid: u32) -> Option<Pid> {
     Pid::from_raw(i32::try_from(pid).ok()?)
 }
 
-/// Whether a process did what it was told.
-fn is_expected(told: Option<Signal>, status: ExitStatus) -> bool {
+/// Returns true if `status` is consistent with the signal that was sent.
+fn is_expected(sent_signal: Option<Signal>, status: ExitStatus) -> bool {
     let by = |signal: Signal| status.signal() == Some(signal.as_raw());
-    match told {
+    match sent_signal {
         Some(Signal::KILL) => by(Signal::KILL),
-        // It leaves by itself, or it had not come to listen yet.
+        // It exited cleanly, or had not installed its signal handler yet.
         Some(signal) => status.success() || by(signal),
         None => false,
     }
 }
 
-fn last_words(log: &Path) -> std::io::Result<String> {
+fn log_tail(log: &Path) -> std::io::Result<String> {
     let mut file = File::open(log)?;
     let length = file.metadata()?.len();
-    file.seek(SeekFrom::Start(length.saturating_sub(LAST_WORDS_BYTES_MAX)))?;
+    file.seek(SeekFrom::Start(length.saturating_sub(LOG_TAIL_BYTES_MAX)))?;
     let mut tail = Vec::new();
     file.read_to_end(&mut tail)?;
     Ok(String::from_utf8_lossy(&tail).into_owned())
 }
 
-/// The thread that starts all processes.
+/// The thread that spawns all processes.
 ///
-/// On loopback the kernel kills them when the *thread* that started them ends, so it has to be one that lives as long
-/// as the lab does; a worker of the runtime may not.
+/// On loopback, the kernel kills a process when the *thread* that spawned it ends. That thread must
+/// therefore live as long as the testbed, which a runtime worker may not.
 #[derive(Debug)]
-pub(super) struct Spawner(std::sync::mpsc::Sender<Order>);
+pub(super) struct Spawner(std::sync::mpsc::Sender<SpawnRequest>);
 
-type Order = (Command, oneshot::Sender<std::io::Result<Child>>);
+type SpawnRequest = (Command, oneshot::Sender<std::io::Result<Child>>);
 
 impl Spawner {
     pub(super) fn start() -> Result<Self, TestbedError> {
-        let (orders, todo) = std::sync::mpsc::channel::<Order>();
+        let (requests, receiver) = std::sync::mpsc::channel::<SpawnRequest>();
         let runtime = tokio::runtime::Handle::current();
         let thread = std::thread::Builder::new().name("spawner".into());
         let spawned = thread.spawn(move || {
             let _inside = runtime.enter();
-            while let Ok((mut command, answer)) = todo.recv() {
-                // Whoever asked may have gone; then the child goes, too.
-                let _ = answer.send(command.spawn());
+            while let Ok((mut command, reply)) = receiver.recv() {
+                // If the caller is gone, the child is dropped and thereby killed.
+                let _ = reply.send(command.spawn());
             }
         });
         spawned.map_err(TestbedError::system("starting a thread"))?;
-        Ok(Self(orders))
+        Ok(Self(requests))
     }
 
-    /// Starts a command. `bound`: it ends with this thread, for want of a namespace that ends.
+    /// Spawns a command. With `bound`, the process dies with this thread; that replaces the PID
+    /// namespace on loopback.
     pub(super) async fn spawn(
         &self,
-        mut words: Vec<String>,
+        mut argv: Vec<String>,
         log: &Path,
         bound: bool,
     ) -> Result<Child, TestbedError> {
-        let what = format!("starting {}", words.join(" "));
+        let what = format!("starting {}", argv.join(" "));
         if bound {
-            words.splice(0..0, binding());
+            argv.splice(0..0, die_with_parent());
         }
         let prepare = || -> std::io::Result<Command> {
             let log = File::options().create(true).append(true).open(log)?;
             let second = log.try_clone()?;
-            let (program, arguments) = words
-                .split_first()
-                .ok_or(std::io::ErrorKind::InvalidInput)?;
+            let (program, arguments) =
+                argv.split_first().ok_or(std::io::ErrorKind::InvalidInput)?;
             let mut command = Command::new(program);
             command
                 .args(arguments)
                 .stdin(Stdio::null())
                 .stdout(log)
                 .stderr(second)
-                // Ctrl-C goes to us alone; we tell them in our own order.
+                // Ctrl-C reaches only the harness, which stops the processes in its own order.
                 .process_group(0)
                 .kill_on_drop(true);
             Ok(command)
         };
         let spawned = async {
-            let (answer, spawned) = oneshot::channel();
-            // Neither fails while the thread lives.
+            let (reply, spawned) = oneshot::channel();
+            // Neither channel fails while the thread is alive.
             let gone = || std::io::Error::from(std::io::ErrorKind::BrokenPipe);
-            self.0.send((prepare()?, answer)).map_err(|_| gone())?;
+            self.0.send((prepare()?, reply)).map_err(|_| gone())?;
             spawned.await.map_err(|_| gone())?
         };
         spawned.await.map_err(TestbedError::system(what))
     }
 }
 
-/// Asks for SIGKILL on the parent's death, then looks whether the parent is still there: it may have died before.
-fn binding() -> Vec<String> {
+/// Returns a command prefix that requests SIGKILL on the parent's death, then checks that the
+/// parent has not died already.
+fn die_with_parent() -> Vec<String> {
     let parent = std::process::id();
     let script = format!("[ \"$PPID\" = {parent} ] && exec \"$@\"");
-    let words = ["setpriv", "--pdeathsig", "KILL", "sh", "-c", &script, "sh"];
-    words.map(String::from).to_vec()
+    let argv = ["setpriv", "--pdeathsig", "KILL", "sh", "-c", &script, "sh"];
+    argv.map(String::from).to_vec()
 }
 
 #[cfg(test)]
@@ -245,13 +246,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_an_end_that_was_asked_for_is_expected() {
+    fn only_a_requested_exit_is_expected() {
         let exit = |code: i32| ExitStatus::from_raw(code << 8);
         let by = |signal: Signal| ExitStatus::from_raw(signal.as_raw());
         assert!(is_expected(Some(Signal::KILL), by(Signal::KILL)));
         assert!(is_expected(Some(Signal::TERM), exit(0)));
         assert!(is_expected(Some(Signal::TERM), by(Signal::TERM)));
-        // It had failed before the signal came, or while it left.
+        // The process failed before the signal arrived, or during shutdown.
         assert!(!is_expected(Some(Signal::KILL), exit(101)));
         assert!(!is_expected(Some(Signal::TERM), exit(101)));
         assert!(!is_expected(None, exit(0)));

@@ -1,11 +1,12 @@
-//! Packets that come late.
+//! Delays packets in user space.
 //!
-//! Not every kernel has `netem`. So packets that shall be late are marked by the table, and their route leads into a
-//! TUN interface, at whose other end we are: we hold them and write them back, and the kernel takes them on their way.
+//! Not every kernel has `netem`. Instead, the nftables table marks the packets to delay, and they
+//! are routed into a TUN interface. The harness reads them there, holds them, and writes them back
+//! for the kernel to deliver.
 
 #![allow(
     clippy::disallowed_methods,
-    reason = "runtime: holds packets until their time has come"
+    reason = "runtime: holds packets until they are due"
 )]
 
 use std::cmp::Reverse;
@@ -22,22 +23,22 @@ use tokio_tun::Tun;
 
 use super::{Delay, TestbedError, hosts};
 
-/// The relay's interface.
+/// The name of the relay's TUN interface.
 pub(super) const INTERFACE: &str = "late";
-/// The mark of packets that go through it.
+/// The firewall mark of packets to delay.
 pub(super) const MARK: u32 = 77;
-/// Largest packet: the interface's MTU, which is that of the hosts' cables.
+/// Maximum packet size: the MTU of this interface and of the hosts' veth pairs.
 const PACKET_BYTES_MAX: usize = 1500;
-/// Most packets that are held; more are lost, as in a queue of the network. 100 MB.
+/// Maximum number of queued packets, about 100 MB. Further ones are dropped, as by a router.
 const PACKETS_MAX: usize = 64 << 10;
 
-/// Sender and receiver of a packet.
-type Ends = (Ipv4Addr, Ipv4Addr);
+/// The source and destination of a packet.
+type Flow = (Ipv4Addr, Ipv4Addr);
 
-/// A task that holds packets.
+/// The task that delays packets.
 #[derive(Debug)]
 pub(super) struct Relay {
-    delays: Arc<Mutex<BTreeMap<Ends, Delay>>>,
+    delays: Arc<Mutex<BTreeMap<Flow, Delay>>>,
     task: JoinHandle<()>,
 }
 
@@ -53,24 +54,24 @@ impl Relay {
         let tun = built
             .map_err(std::io::Error::other)
             .and_then(|mut queues| queues.pop().ok_or_else(|| std::io::ErrorKind::Other.into()))
-            .map_err(TestbedError::system("making a TUN interface"))?;
+            .map_err(TestbedError::system("creating a TUN interface"))?;
         hosts::route_to_relay().await?;
-        let delays = Arc::<Mutex<BTreeMap<Ends, Delay>>>::default();
-        let task = tokio::spawn(carry(tun, delays.clone()));
+        let delays = Arc::<Mutex<BTreeMap<Flow, Delay>>>::default();
+        let task = tokio::spawn(run_relay(tun, delays.clone()));
         Ok(Self { delays, task })
     }
 
-    /// How late packets are from now on. Those that are held already keep their time.
-    pub(super) fn set(&self, delays: BTreeMap<Ends, Delay>) {
+    /// Sets the delays for new packets. Queued packets keep their due times.
+    pub(super) fn set(&self, delays: BTreeMap<Flow, Delay>) {
         *self.delays.lock() = delays;
     }
 }
 
-async fn carry(tun: Tun, delays: Arc<Mutex<BTreeMap<Ends, Delay>>>) {
-    let mut held = Held::default();
+async fn run_relay(tun: Tun, delays: Arc<Mutex<BTreeMap<Flow, Delay>>>) {
+    let mut queue = DelayQueue::default();
     let mut packet = [0; PACKET_BYTES_MAX];
     loop {
-        let due = held.due();
+        let due = queue.due();
         let wait = async {
             match due {
                 Some(due) => tokio::time::sleep_until(due).await,
@@ -79,24 +80,24 @@ async fn carry(tun: Tun, delays: Arc<Mutex<BTreeMap<Ends, Delay>>>) {
         };
         tokio::select! {
             read = tun.recv(&mut packet) => {
-                // The interface is gone when the lab is.
+                // The interface disappears with the testbed.
                 let Ok(length) = read else { return };
                 let packet = &packet[..length];
-                let Some(ends) = ends(packet) else { continue };
-                let delay = delays.lock().get(&ends).copied();
-                held.hold(Instant::now(), ends, delay, packet);
+                let Some(flow) = flow(packet) else { continue };
+                let delay = delays.lock().get(&flow).copied();
+                queue.push(Instant::now(), flow, delay, packet);
             }
             () = wait => {}
         }
-        while let Some(packet) = held.take(Instant::now()) {
-            // A packet that the kernel does not take is a packet lost.
+        while let Some(packet) = queue.pop_due(Instant::now()) {
+            // A failed send counts as packet loss.
             let _ = tun.send(&packet).await;
         }
     }
 }
 
-/// Sender and receiver, from an IPv4 header.
-fn ends(packet: &[u8]) -> Option<Ends> {
+/// Parses the source and destination from an IPv4 header.
+fn flow(packet: &[u8]) -> Option<Flow> {
     let address = |at: usize| {
         let bytes: [u8; 4] = packet.get(at..at + 4)?.try_into().ok()?;
         Some(Ipv4Addr::from(bytes))
@@ -105,17 +106,17 @@ fn ends(packet: &[u8]) -> Option<Ends> {
     Some((address(12)?, address(16)?))
 }
 
-/// Packets, each with the time at which it goes on.
+/// Packets ordered by due time.
 #[derive(Debug)]
-struct Held {
+struct DelayQueue {
     heap: BinaryHeap<Reverse<(Instant, u64, Vec<u8>)>>,
-    /// When the last packet of each link goes on: none overtakes it.
-    last: BTreeMap<Ends, Instant>,
+    /// The due time of each link's last packet. Later packets never overtake it.
+    last: BTreeMap<Flow, Instant>,
     count: u64,
     rng: Rng,
 }
 
-impl Default for Held {
+impl Default for DelayQueue {
     fn default() -> Self {
         Self {
             heap: BinaryHeap::new(),
@@ -126,9 +127,10 @@ impl Default for Held {
     }
 }
 
-impl Held {
-    /// Takes a packet. Without a delay, which ended meanwhile, it goes on behind those before it.
-    fn hold(&mut self, now: Instant, ends: Ends, delay: Option<Delay>, packet: &[u8]) {
+impl DelayQueue {
+    /// Queues a packet. If its delay has ended meanwhile, it still follows the link's earlier
+    /// packets.
+    fn push(&mut self, now: Instant, flow: Flow, delay: Option<Delay>, packet: &[u8]) {
         if self.heap.len() >= PACKETS_MAX {
             return;
         }
@@ -136,7 +138,7 @@ impl Held {
             let jitter = u64::try_from(delay.jitter.as_micros()).unwrap_or(u64::MAX);
             delay.by + Duration::from_micros(self.rng.below(jitter.saturating_add(1)))
         });
-        let last = self.last.entry(ends).or_insert(now);
+        let last = self.last.entry(flow).or_insert(now);
         *last = (*last).max(now + late);
         self.count += 1;
         self.heap
@@ -147,7 +149,7 @@ impl Held {
         self.heap.peek().map(|Reverse((due, ..))| *due)
     }
 
-    fn take(&mut self, now: Instant) -> Option<Vec<u8>> {
+    fn pop_due(&mut self, now: Instant) -> Option<Vec<u8>> {
         if self.due()? > now {
             return None;
         }
@@ -160,7 +162,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn packets_of_one_link_stay_in_order_and_are_late_by_what_was_asked() {
+    fn packets_of_one_link_are_delayed_and_stay_in_order() {
         let start = Instant::now();
         let ms = Duration::from_millis;
         let delay = Some(Delay {
@@ -169,16 +171,16 @@ mod tests {
         });
         let one = (Ipv4Addr::new(1, 0, 0, 1), Ipv4Addr::new(1, 0, 0, 2));
         let back = (one.1, one.0);
-        let mut held = Held::default();
+        let mut queue = DelayQueue::default();
         for n in 0..100 {
-            held.hold(start + ms(n.into()), one, delay, &[n]);
+            queue.push(start + ms(n.into()), one, delay, &[n]);
         }
-        held.hold(start, back, None, &[200]);
-        assert_eq!(held.take(start), Some(vec![200]));
-        assert_eq!(held.take(start + ms(49)), None);
+        queue.push(start, back, None, &[200]);
+        assert_eq!(queue.pop_due(start), Some(vec![200]));
+        assert_eq!(queue.pop_due(start + ms(49)), None);
         let mut seen = Vec::new();
-        while let Some(due) = held.due() {
-            let packet = held.take(due).expect("it is due");
+        while let Some(due) = queue.due() {
+            let packet = queue.pop_due(due).expect("it is due");
             let sent = start + ms(packet[0].into());
             assert!(due >= sent + ms(50), "{packet:?}");
             seen.extend(packet);
@@ -187,14 +189,14 @@ mod tests {
     }
 
     #[test]
-    fn only_ipv4_has_ends() {
+    fn only_ipv4_packets_have_a_flow() {
         let mut packet = [0; 20];
-        assert_eq!(ends(&packet), None);
+        assert_eq!(flow(&packet), None);
         packet[0] = 0x45;
         packet[12..20].copy_from_slice(&[1, 2, 3, 4, 5, 6, 7, 8]);
         let expected = (Ipv4Addr::new(1, 2, 3, 4), Ipv4Addr::new(5, 6, 7, 8));
-        assert_eq!(ends(&packet), Some(expected));
-        assert_eq!(ends(&packet[..19]), None);
-        assert_eq!(ends(&[]), None);
+        assert_eq!(flow(&packet), Some(expected));
+        assert_eq!(flow(&packet[..19]), None);
+        assert_eq!(flow(&[]), None);
     }
 }

@@ -1,16 +1,17 @@
-//! What the lab stands on: namespaces that end with the harness, or loopback.
+//! The sandbox of the testbed: Linux namespaces that end with the harness, or loopback as a
+//! fallback.
 //!
-//! The harness starts itself again inside new mount, network and process-id namespaces. There it is process 1, so
-//! when it ends, the kernel ends every process in there, and with the last of them go interfaces, rules and mounts.
-//! The chain that makes this hold for SIGKILL as well, each link tied to the one before by the kernel:
+//! The harness re-executes itself in new mount, network and PID namespaces, where it is PID 1. When
+//! it exits, the kernel kills every process in them, which also removes their interfaces, rules and
+//! mounts. This holds for SIGKILL too, because the kernel ties each process to its parent:
 //!
 //! ```text
-//! harness outside  <-  unshare (killed when its parent ends)  <-  harness inside (the same), process 1
+//! outer harness  <-  unshare (killed with its parent)  <-  inner harness (likewise), PID 1
 //! ```
 
 #![allow(
     clippy::disallowed_methods,
-    reason = "runtime: starts itself again, listens for signals"
+    reason = "runtime: re-executes this program and handles signals"
 )]
 
 use std::ffi::OsString;
@@ -24,13 +25,14 @@ use tokio::sync::watch;
 
 use super::TestbedError;
 
-/// Tells the harness that it is inside already.
-const INSIDE: &str = "CATENA_LAB_INSIDE";
-/// How long a run that was asked to stop may take to end by itself: it heals, checks and writes its report.
+/// The environment variable that marks the inner harness.
+const INSIDE_VARIABLE: &str = "CATENA_LAB_INSIDE";
+/// Time that a run has after a stop request to heal the cluster, run its checks and write its
+/// report.
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
-/// Exit status of a run that had to be ended, as shells give it to one that Ctrl-C ended.
+/// Exit status of a run that had to be killed: the one that shells use for Ctrl-C.
 const STOPPED: u8 = 130;
-/// What `unshare` shall make new. The child's end is tied to its own.
+/// Arguments of `unshare`: the namespaces to create, and that its child dies with it.
 const NAMESPACES: [&str; 6] = [
     "--mount",
     "--net",
@@ -39,43 +41,45 @@ const NAMESPACES: [&str; 6] = [
     "--kill-child",
     "--mount-proc",
 ];
-/// Tried before anything is started: whether the tools are there, and whether the kernel lets them.
-const TRIAL: &str = "\
+/// A preflight script that checks that the tools exist and that the kernel permits them.
+const PREFLIGHT: &str = "\
 for tool in nsenter ip tc nft; do command -v $tool >/dev/null || { echo no $tool >&2; exit 1; }; done
 mount -t tmpfs tmpfs /run && ip link set lo up && \
 nft 'add table ip lab; add chain ip lab c; add rule ip lab c numgen random mod 100 < 1 drop'";
 
-/// On which side of the wall this process is.
+/// The result of [`enter`]: the side of the sandbox that this process is on.
 #[derive(Debug)]
 pub enum Entered {
-    /// Outside. The run took place inside and ended with this status; there is nothing more to do.
+    /// The outer process. The run took place inside and ended with this exit status.
     Outside(u8),
-    /// Inside, or on loopback where there is no inside. Run.
+    /// The inner process, or the only one if the sandbox fell back to loopback. It performs the
+    /// run.
     Inside(Sandbox),
 }
 
-/// What the lab stands on.
+/// The environment that a testbed runs in: private namespaces, or loopback.
 #[derive(Clone, Debug)]
 pub struct Sandbox {
-    /// Why there are no namespaces, if there are none.
+    /// The reason why namespaces are unavailable, if they are.
     why: Option<String>,
     outside_gone: watch::Receiver<bool>,
 }
 
 impl Sandbox {
-    /// Whether hosts are namespaces of their own, which all faults need that are not a process's.
+    /// Returns true if each host has its own namespace, which network and clock faults require.
     #[must_use]
     pub const fn is_isolated(&self) -> bool {
         self.why.is_none()
     }
 
-    /// Why there are no namespaces; empty if there are.
+    /// Returns the reason why namespaces are unavailable, or an empty string if they are in use.
     #[must_use]
     pub fn fallback_reason(&self) -> &str {
         self.why.as_deref().unwrap_or_default()
     }
 
-    /// Returns when the run shall end early: at Ctrl-C, at SIGTERM, or when the outer process is gone.
+    /// Resolves when the run should end early: on SIGINT, SIGTERM or SIGHUP, or when the outer
+    /// process is gone.
     pub async fn stop_requested(&self) {
         let any = async {
             let kinds = [
@@ -85,12 +89,12 @@ impl Sandbox {
             ];
             let Ok(mut signals) = kinds.map(signal).into_iter().collect::<Result<Vec<_>, _>>()
             else {
-                // Without a handler the signal itself ends us.
+                // Without a handler, the signal terminates the process anyway.
                 return std::future::pending().await;
             };
             std::future::poll_fn(|context| {
                 let mut polled = signals.iter_mut().map(|s| s.poll_recv(context).is_ready());
-                if polled.any(|came| came) {
+                if polled.any(|received| received) {
                     std::task::Poll::Ready(())
                 } else {
                     std::task::Poll::Pending
@@ -106,17 +110,18 @@ impl Sandbox {
     }
 }
 
-/// Enters the lab: starts this very command line again inside, or says that this is the inside.
+/// Enters the sandbox. In the outer process, runs the same command line inside and waits for it. In
+/// the inner process, returns the sandbox.
 ///
-/// To be called before anything else, and from no runtime: what was done before is done again inside.
+/// Call it first, and outside any async runtime: everything before the call runs again inside.
 ///
 /// # Errors
-/// The system refused a process, or the inside its mounts.
+/// The inner process cannot be started, or cannot create its mounts.
 pub fn enter() -> Result<Entered, TestbedError> {
     enter_with(std::env::args_os().skip(1), Stdio::inherit())
 }
 
-/// As [`enter`], with other arguments for the inner process, and another place for what it writes to stdout.
+/// Like [`enter`], but with explicit arguments and stdout for the inner process.
 ///
 /// # Errors
 /// As [`enter`].
@@ -124,11 +129,11 @@ pub fn enter_with(
     arguments: impl IntoIterator<Item = OsString>,
     stdout: Stdio,
 ) -> Result<Entered, TestbedError> {
-    if std::env::var_os(INSIDE).is_some() {
+    if std::env::var_os(INSIDE_VARIABLE).is_some() {
         return inside().map(Entered::Inside);
     }
     let mut why = String::new();
-    // A user namespace makes an ordinary user root of what is inside.
+    // A user namespace makes an unprivileged user root inside the sandbox.
     for user in [&[][..], &["--user", "--map-root-user"][..]] {
         match try_namespaces(user) {
             Ok(()) => return outside(user, arguments, stdout).map(Entered::Outside),
@@ -154,34 +159,34 @@ fn unshare(user: &[&str]) -> Command {
 
 fn try_namespaces(user: &[&str]) -> Result<(), String> {
     let output = unshare(user)
-        .args(["sh", "-c", TRIAL])
+        .args(["sh", "-c", PREFLIGHT])
         .stdin(Stdio::null())
         .output();
     let output = output.map_err(|why| format!("setpriv: {why}"))?;
     if output.status.success() {
         return Ok(());
     }
-    let said = String::from_utf8_lossy(&output.stderr);
-    Err(said.trim().replace('\n', "; "))
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    Err(stderr.trim().replace('\n', "; "))
 }
 
-/// Runs the inner harness to its end. Its stdin is our lifeline: it is closed when we want it to stop, and when we
-/// are gone.
+/// Runs the inner harness to completion. Its stdin is a lifeline, which closes when this process
+/// requests a stop or dies.
 fn outside(
     user: &[&str],
     arguments: impl IntoIterator<Item = OsString>,
     stdout: Stdio,
 ) -> Result<u8, TestbedError> {
-    let what = "starting the harness in namespaces of its own";
+    let what = "starting the harness in its own namespaces";
     let program = std::env::current_exe().map_err(TestbedError::system(what))?;
     let mut command = unshare(user);
     command
         .arg(program)
         .args(arguments)
-        .env(INSIDE, "1")
+        .env(INSIDE_VARIABLE, "1")
         .stdin(Stdio::piped())
         .stdout(stdout);
-    // Of one thread: the kernel ties the child to the thread that starts it.
+    // Single-threaded, because the kernel ties the child to the thread that spawns it.
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
@@ -193,7 +198,7 @@ fn outside(
             outside_gone,
         };
         let mut command = tokio::process::Command::from(command);
-        // Ctrl-C goes to us alone, and reaches the inside as a closed lifeline.
+        // Ctrl-C reaches only this process, which forwards it by closing the lifeline.
         command.process_group(0).kill_on_drop(true);
         let mut child = command.spawn().map_err(TestbedError::system(what))?;
         let lifeline = child.stdin.take();
@@ -203,28 +208,28 @@ fn outside(
         }
         tokio::select! {
             status = child.wait() => return ended(status),
-            // Whoever asks twice does not want to wait.
+            // A second signal means: do not wait.
             () = signals.stop_requested() => {}
             () = tokio::time::sleep(STOP_TIMEOUT) => {}
         }
         let killed = child.kill().await;
-        killed.map_err(TestbedError::system("ending the harness inside"))?;
+        killed.map_err(TestbedError::system("killing the inner harness"))?;
         Ok(STOPPED)
     })
 }
 
 fn ended(status: std::io::Result<std::process::ExitStatus>) -> Result<u8, TestbedError> {
-    let status = status.map_err(TestbedError::system("waiting for the harness inside"))?;
+    let status = status.map_err(TestbedError::system("waiting for the inner harness"))?;
     match status.code().map(u8::try_from) {
         Some(Ok(code)) => Ok(code),
         _ => Err(TestbedError::Tool {
-            what: "the harness inside its namespaces".into(),
-            why: format!("it ended: {status}"),
+            what: "the inner harness".into(),
+            why: format!("terminated with {status}"),
         }),
     }
 }
 
-/// Makes private what a lab writes into the file system, and holds on to the lifeline.
+/// Mounts private copies of the directories that the testbed writes to, and watches the lifeline.
 fn inside() -> Result<Sandbox, TestbedError> {
     for dir in ["/run", "/dev/shm"] {
         let mounted = mount("tmpfs", dir, "tmpfs", MountFlags::empty(), None);
@@ -234,7 +239,7 @@ fn inside() -> Result<Sandbox, TestbedError> {
     let (gone, outside_gone) = watch::channel(false);
     let thread = std::thread::Builder::new().name("lifeline".into());
     let listening = thread.spawn(move || {
-        // Nothing is ever sent; it ends when the outside closes it, or ends.
+        // No data is ever sent; the read ends when the outer process closes the pipe or dies.
         let _ = std::io::stdin().lock().read_to_end(&mut Vec::new());
         gone.send_replace(true);
     });

@@ -1,4 +1,4 @@
-//! The system's own tools: `ip`, `nft`, `tc`. What they refuse becomes an error that names the command.
+//! Runs the system tools `ip`, `nft` and `tc`. A failure becomes an error that names the command.
 
 use std::process::Stdio;
 
@@ -7,14 +7,14 @@ use tokio::process::Command;
 
 use super::TestbedError;
 
-/// Runs a tool with `input` as its stdin; anything but success is an error.
-pub(super) async fn run(words: &[&str], input: &str) -> Result<(), TestbedError> {
-    let what = words.join(" ");
+/// Runs a command with `input` as its stdin, and fails unless it exits successfully.
+pub(super) async fn run(argv: &[&str], input: &str) -> Result<(), TestbedError> {
+    let what = argv.join(" ");
     let failed = |why: std::io::Error| TestbedError::Tool {
         what: what.clone(),
         why: why.to_string(),
     };
-    let (program, arguments) = words.split_first().unwrap_or((&"", &[]));
+    let (program, arguments) = argv.split_first().unwrap_or((&"", &[]));
     let mut child = Command::new(program)
         .args(arguments)
         .stdin(Stdio::piped())
@@ -24,7 +24,7 @@ pub(super) async fn run(words: &[&str], input: &str) -> Result<(), TestbedError>
         .spawn()
         .map_err(failed)?;
     if let Some(mut stdin) = child.stdin.take() {
-        // One that ended without reading says below why.
+        // If the tool exits without reading, its stderr below explains why.
         let _ = stdin.write_all(input.as_bytes()).await;
     }
     let output = child.wait_with_output().await.map_err(failed)?;
