@@ -165,7 +165,7 @@ impl Connection {
         self.slot.activity.begin_call(true);
     }
 
-    /// Returns whether the connection has to close, and otherwise arranges a wakeup for when it has.
+    /// Returns true if the connection must close. Otherwise registers a wakeup for when it must.
     fn must_close(&mut self, context: &mut Context<'_>) -> bool {
         let activity = &self.slot.activity;
         activity.waker.register(context.waker());

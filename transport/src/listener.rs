@@ -110,7 +110,8 @@ async fn accept(listener: &TcpListener) -> (TcpStream, SocketAddr) {
     loop {
         match listener.accept().await {
             Ok((stream, from)) => {
-                // Nagle's algorithm with delayed ACKs costs 40 ms a frame. A failure only costs that.
+                // Nagle's algorithm with delayed ACKs adds 40 ms per frame. A failure here only
+                // costs latency.
                 let _ = stream.set_nodelay(true);
                 return (stream, from);
             }

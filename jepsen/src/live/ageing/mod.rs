@@ -4,13 +4,13 @@
 //! goes idle, its disk use must settle, and every replica is compared with a model. Two restarts of
 //! all nodes, each with a checkpoint, end the run.
 //!
-//! | file | job |
+//! | module | job |
 //! |---|---|
 //! | `model` | the contents that replicas may have (pure) |
 //! | `verdict` | the bounds, and the checks of a run's observations against them (pure) |
 //! | `store` | a client that retries, and records each outcome in the model |
 //! | `load`, `full_disk` | the phases |
-//! | `probes` | small requests beside the load, for latency |
+//! | `probes` | small requests alongside the load, for latency |
 //! | `usage` | disk and memory use of the nodes |
 //! | `checkpoint` | the checks of an idle cluster |
 //! | `run`, `summary` | the order of a run; its result as text and JSON |

@@ -1,8 +1,8 @@
-//! The contents that a replica may have after the writes so far.
+//! A model of the contents that a replica may have after the recorded writes.
 //!
-//! Each key has one writer, so its last acknowledged write is known. A write with an unknown outcome
-//! may take effect at any later time, also after later writes, so it stays a candidate for the rest
-//! of the run. Values are derived from a stamp, so the model does not store them.
+//! Each key has one writer, so its last acknowledged write is known. A write with an unknown
+//! outcome may take effect at any later time, even after later writes, so it stays a candidate for
+//! the rest of the run. Values are derived from a stamp, so the model does not store them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;

@@ -1,4 +1,5 @@
-//! Small requests beside the load, which show what an unrelated client experiences.
+//! Small requests that run alongside the load and measure the latency that an unrelated client
+//! sees.
 
 use std::cell::Cell;
 use std::time::{Duration, Instant};

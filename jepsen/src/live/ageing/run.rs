@@ -1,4 +1,4 @@
-//! The order of a run: phases and checkpoints in cycles, then restarts.
+//! Drives an ageing run: cycles of phases and checkpoints, then restarts.
 
 use std::cell::{Cell, RefCell};
 use std::time::{Duration, Instant};
@@ -97,7 +97,7 @@ struct Run<'a> {
     progress: &'a dyn Fn(&str),
     began: Instant,
     rng: Rng,
-    /// Of all phases so far.
+    /// The probe latencies of all completed phases.
     histograms: Histograms,
 }
 
@@ -123,7 +123,7 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Runs one phase with probes beside it.
+    /// Runs one phase, with probes alongside it.
     async fn phase(
         &mut self,
         phase: Phase,

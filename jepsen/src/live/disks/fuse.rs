@@ -137,7 +137,7 @@ fn sync(disk: &mut Disk, ino: Ino) -> Result<(), CallError> {
 
 /// Syncs a directory. After a failed sync the changes stay pending and a later sync persists them,
 /// as in a journal.
-fn sync_names(disk: &mut Disk, dir: Ino) -> Result<(), CallError> {
+fn sync_dir(disk: &mut Disk, dir: Ino) -> Result<(), CallError> {
     match disk.fault {
         DiskFault::SyncFails | DiskFault::WriteFails => return Err(CallError::Io),
         DiskFault::Lies => {}
@@ -524,7 +524,7 @@ impl Filesystem for FuseAdapter {
 
     fn fsyncdir(&self, _: &Request, ino: INodeNo, handle: FileHandle, _: bool, reply: ReplyEmpty) {
         self.0.call(Call::Sync, move |disk| {
-            let done = with_handle(disk, handle).and_then(|disk| sync_names(disk, ino.0));
+            let done = with_handle(disk, handle).and_then(|disk| sync_dir(disk, ino.0));
             reply_empty(reply, done);
         });
     }

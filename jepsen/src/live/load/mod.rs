@@ -30,7 +30,7 @@ use std::fmt;
 use std::str::FromStr;
 
 #[doc(hidden)]
-pub use crate::compat::harness::segment;
+pub use crate::compat::harness::chapter;
 
 /// A kind of client workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
