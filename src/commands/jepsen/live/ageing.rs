@@ -114,7 +114,7 @@ pub(super) async fn run(
     let lab = Testbed::new(sandbox, &super::members(args)).await;
     let lab = lab.map_err(|why| super::in_lab(&why))?;
     let mut cluster = Cluster {
-        lab: &lab,
+        testbed: &lab,
         directories: directories.collect(),
         disks: BTreeMap::new(),
     };
