@@ -46,7 +46,8 @@ async fn chains_now(cluster: &Cluster<'_>, replicas: usize) -> Result<Vec<Chain>
         return Err(problem);
     }
     let mut all = status.nodes.values().flat_map(|node| &node.replicas);
-    if !status.masters.is_empty() && all.any(|replica| replica.role == ReplicaRole::Learner.as_str())
+    if !status.masters.is_empty()
+        && all.any(|replica| replica.role == ReplicaRole::Learner.as_str())
     {
         return Err("a learner is catching up".into());
     }

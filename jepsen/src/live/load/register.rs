@@ -33,7 +33,8 @@ pub(super) async fn run(mut worker: Worker, keys: Arc<Keys>) {
                 value: worker.fresh_value(),
             },
         };
-        if let Outcome::Ok(Response::Read { value, version }) = worker.invoke(key.clone(), op).await {
+        if let Outcome::Ok(Response::Read { value, version }) = worker.invoke(key.clone(), op).await
+        {
             seen = Some((key, value, version));
         }
     }

@@ -188,7 +188,9 @@ impl Segment {
         let version = loop {
             let outcome = self.finalizer.invoke(key.clone(), Op::Get).await;
             match outcome {
-                Outcome::Ok(Response::Read { version, .. }) if version.is_none() || !must_expire => {
+                Outcome::Ok(Response::Read { version, .. })
+                    if version.is_none() || !must_expire =>
+                {
                     break version;
                 }
                 _ => self.finalizer.pause().await,
