@@ -28,7 +28,7 @@ struct Durable {
 }
 
 impl Durable {
-    const fn told(self) -> Input {
+    const fn into_input(self) -> Input {
         let Self {
             generation,
             durable,
@@ -140,28 +140,28 @@ impl<D: Disk> NodeLog<D> {
     }
 
     /// What a replica starts with, from what the log and the engine hold of it. Of a shard that the log does not know
-    /// they may hold something all the same: then the log has lost it. `kept` is a copy of its metadata, of the newest epoch that was ever durable: what the log
+    /// they may hold something all the same: then the log has lost it. `epoch_copy` is a copy of its metadata, of the newest epoch that was ever durable: what the log
     /// lost with its newest metadata is never taken back (C1).
     pub fn recovered(
         &self,
         found: &LogContents,
         shard: ShardId,
-        kept: Option<Meta>,
+        epoch_copy: Option<Meta>,
         state: StateProgress,
         sessions: Vec<SessionState>,
     ) -> Recovered {
         let nothing = RecoveredShard::default();
         let found = found.shards.get(&shard).unwrap_or(&nothing);
-        let mut damage = found.damage.clone();
+        let mut corruption = found.damage.clone();
         let meta = found.meta.clone().map(Meta::decode);
         let meta = meta.and_then(|read| {
-            read.map_err(|why| damage.get_or_insert(why.to_string()))
+            read.map_err(|why| corruption.get_or_insert(why.to_string()))
                 .ok()
         });
         let epoch = |meta: &Option<Meta>| meta.as_ref().map(|m| m.chain.epoch);
-        let meta = if epoch(&kept) > epoch(&meta) {
-            damage.get_or_insert_with(|| "the newest metadata is lost".to_owned());
-            kept
+        let meta = if epoch(&epoch_copy) > epoch(&meta) {
+            corruption.get_or_insert_with(|| "the newest metadata is lost".to_owned());
+            epoch_copy
         } else {
             meta
         };
@@ -169,7 +169,7 @@ impl<D: Disk> NodeLog<D> {
         let groups = match self.log.read(shard, from, usize::MAX) {
             Ok(groups) => groups.into_iter().filter_map(group).collect(),
             Err(why) => {
-                damage.get_or_insert(why.to_string());
+                corruption.get_or_insert(why.to_string());
                 Vec::new()
             }
         };
@@ -187,14 +187,14 @@ impl<D: Disk> NodeLog<D> {
             origins: found.spans.iter().map(span).collect(),
             groups,
             generation: found.generation,
-            damage,
+            damage: corruption,
         }
     }
 
     /// Puts together what is appended next, in order.
-    pub fn batch(&self, asked: impl IntoIterator<Item = (ShardId, Persist)>) -> Batch {
+    pub fn batch(&self, requests: impl IntoIterator<Item = (ShardId, Persist)>) -> Batch {
         let mut batch = Batch::default();
-        for (shard, persist) in asked {
+        for (shard, persist) in requests {
             let known = self.durable.get(&shard).copied().unwrap_or_default();
             let durable = batch.touched.entry(shard).or_insert(known);
             if let Persist::Meta { meta, .. } = &persist {
@@ -213,7 +213,7 @@ impl<D: Disk> NodeLog<D> {
         self.log.append(&batch.entries)
     }
 
-    /// Writes all of `asked`, or a prefix if the disk has no room for all; returns what it wrote.
+    /// Writes all of `requests`, or a prefix if the disk has no room for all; returns what it wrote.
     ///
     /// A backlog can be larger than the room that a full disk will ever have at once. Its prefix
     /// can commit, be flushed and be trimmed, which makes room for the rest. A prefix ends before
@@ -221,11 +221,11 @@ impl<D: Disk> NodeLog<D> {
     ///
     /// # Errors
     /// As [`Log::append`]; [`LogError::Full`] if not even the shortest prefix fits.
-    pub fn append_prefix(&mut self, asked: &[(ShardId, Persist)]) -> Result<Batch, LogError> {
-        let is_group = |at: &usize| matches!(asked[*at].1, Persist::Append(_));
-        let mut end = asked.len();
+    pub fn append_prefix(&mut self, requests: &[(ShardId, Persist)]) -> Result<Batch, LogError> {
+        let is_group = |at: &usize| matches!(requests[*at].1, Persist::Append(_));
+        let mut end = requests.len();
         loop {
-            let batch = self.batch(asked[..end].iter().cloned());
+            let batch = self.batch(requests[..end].iter().cloned());
             match self.append(&batch) {
                 Err(full @ LogError::Full { .. }) => {
                     let half = (1..=end / 2).rfind(is_group);
@@ -247,9 +247,13 @@ impl<D: Disk> NodeLog<D> {
     /// As [`Log::sync`]: stop the process.
     pub fn sync(&mut self, batch: Batch) -> Result<Vec<(ShardId, Input)>, LogError> {
         self.log.sync()?;
-        let told = batch.touched.iter().map(|(s, d)| (*s, d.told())).collect();
+        let inputs = batch
+            .touched
+            .iter()
+            .map(|(s, d)| (*s, d.into_input()))
+            .collect();
         self.durable.extend(batch.touched);
-        Ok(told)
+        Ok(inputs)
     }
 
     /// Groups after a position, without what was cut, for whoever is behind: about `bytes_max` bytes, but one at least.
@@ -276,8 +280,8 @@ impl<D: Disk> NodeLog<D> {
     ) -> Result<Vec<(ShardId, Input)>, LogError> {
         let floor = |shard| floors.get(&shard).copied().unwrap_or(Seq::ZERO);
         let moved = self.log.trim(floor)?;
-        let told = |(shard, start)| (shard, Input::LogTrimmed { start });
-        Ok(moved.into_iter().map(told).collect())
+        let inputs = |(shard, start)| (shard, Input::LogTrimmed { start });
+        Ok(moved.into_iter().map(inputs).collect())
     }
 
     /// The disk, once no process has the log open: for a simulation that crashes it.
@@ -427,9 +431,9 @@ mod tests {
             let batch = appended.expect("a prefix fits");
             backlog.drain(..batch.len());
             logged = Seq::new(100 - backlog.len() as u64);
-            let told = log.sync(batch).expect("synced");
-            let [(_, Input::Persisted { durable, .. })] = told[..] else {
-                panic!("one completion is expected: {told:?}");
+            let inputs = log.sync(batch).expect("synced");
+            let [(_, Input::Persisted { durable, .. })] = inputs[..] else {
+                panic!("one completion is expected: {inputs:?}");
             };
             assert_eq!(durable, logged);
         }
@@ -444,7 +448,7 @@ mod tests {
             applied: Seq::new(3),
             ..StateProgress::default()
         };
-        let kept = Meta {
+        let epoch_copy = Meta {
             chain: ChainConfig {
                 shard,
                 epoch: Epoch::new(4),
@@ -458,9 +462,15 @@ mod tests {
             fenced: None,
             descends: Epoch::ZERO,
         };
-        let replica = log.recovered(&found, shard, Some(kept.clone()), state.clone(), Vec::new());
+        let replica = log.recovered(
+            &found,
+            shard,
+            Some(epoch_copy.clone()),
+            state.clone(),
+            Vec::new(),
+        );
         assert!(replica.damage.is_some());
-        assert_eq!((replica.meta, replica.state), (Some(kept), state));
+        assert_eq!((replica.meta, replica.state), (Some(epoch_copy), state));
         let new = log.recovered(&found, shard, None, StateProgress::default(), Vec::new());
         assert!(new.damage.is_none() && new.meta.is_none());
     }

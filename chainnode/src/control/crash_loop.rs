@@ -46,8 +46,8 @@ pub struct CrashLoopGuard {
 }
 
 impl CrashLoopGuard {
-    /// A process starts; `told` is what its config says.
-    pub fn start(&mut self, now: Mono, boot: &str, told: &Settings) {
+    /// A process starts; `configured` is what its config says.
+    pub fn start(&mut self, now: Mono, boot: &str, configured: &Settings) {
         // The machine went down, and the process with it: that is nobody's crash.
         let same_boot = self.boot == boot;
         if !same_boot {
@@ -70,25 +70,25 @@ impl CrashLoopGuard {
             self.refused = Some(Refused { version, why });
             self.crashes_ms.clear();
         }
-        self.adopt(now, told);
+        self.adopt(now, configured);
     }
 
     /// The node is told to act by these settings. True if it did not do so before, and does now.
-    pub fn adopt(&mut self, now: Mono, told: &Settings) -> bool {
+    pub fn adopt(&mut self, now: Mono, configured: &Settings) -> bool {
         let refused = self.refused.as_ref().map(|refused| refused.version);
-        if refused == Some(told.version) || self.in_force() == Some(told) {
+        if refused == Some(configured.version) || self.in_force() == Some(configured) {
             return false;
         }
         self.refused = None;
         self.since_ms = now.as_millis();
         self.crashes_ms.clear();
         // Without masters settings have no version, and there is nothing to go back to.
-        let first =
-            |good: &Settings| good.version == SettingsVersion::ZERO || good.same_values(told);
-        if self.good.as_ref().is_none_or(first) {
-            (self.good, self.trial) = (Some(told.clone()), None);
+        let has_no_fallback =
+            |good: &Settings| good.version == SettingsVersion::ZERO || good.same_values(configured);
+        if self.good.as_ref().is_none_or(has_no_fallback) {
+            (self.good, self.trial) = (Some(configured.clone()), None);
         } else {
-            self.trial = Some(told.clone());
+            self.trial = Some(configured.clone());
         }
         true
     }
@@ -126,18 +126,18 @@ impl CrashLoopGuard {
     /// What the master is told.
     #[must_use]
     pub fn report(&self, now: Mono) -> SettingsReport {
-        let lately = self.crashes_ms.iter().filter(|at| is_recent(**at, now));
+        let recent = self.crashes_ms.iter().filter(|at| is_recent(**at, now));
         SettingsReport {
             version: self.in_force().map_or(SettingsVersion::ZERO, |s| s.version),
-            crashes: u32::try_from(lately.count()).unwrap_or(u32::MAX),
+            crashes: u32::try_from(recent.count()).unwrap_or(u32::MAX),
             refused: self.refused.as_ref().map(|r| (r.version, r.why.clone())),
         }
     }
 
     fn forget_old(&mut self, now: Mono) {
         self.crashes_ms.retain(|at| is_recent(*at, now));
-        let beyond = self.crashes_ms.len().saturating_sub(CRASHES_MAX);
-        self.crashes_ms.drain(..beyond);
+        let excess = self.crashes_ms.len().saturating_sub(CRASHES_MAX);
+        self.crashes_ms.drain(..excess);
     }
 }
 
@@ -161,96 +161,87 @@ mod tests {
         Mono::from_millis(seconds * 1_000)
     }
 
-    fn version(probation: &CrashLoopGuard) -> u64 {
-        probation.in_force().map_or(0, |s| s.version.get())
+    fn version(guard: &CrashLoopGuard) -> u64 {
+        guard.in_force().map_or(0, |s| s.version.get())
     }
 
     /// A node with settings 1, which are good, that has just taken settings 2.
-    fn on_probation() -> CrashLoopGuard {
-        let mut probation = CrashLoopGuard::default();
-        probation.start(at(0), "a", &settings(1, 500));
-        assert!(probation.adopt(at(10), &settings(2, 600)));
-        assert_eq!(version(&probation), 2);
-        probation
+    fn guard_on_trial() -> CrashLoopGuard {
+        let mut guard = CrashLoopGuard::default();
+        guard.start(at(0), "a", &settings(1, 500));
+        assert!(guard.adopt(at(10), &settings(2, 600)));
+        assert_eq!(version(&guard), 2);
+        guard
     }
 
     #[test]
     fn the_third_crash_soon_after_settings_were_taken_makes_the_node_start_without_them() {
-        let mut probation = on_probation();
+        let mut guard = guard_on_trial();
         for (second, expected) in [(20, 2), (100, 2), (250, 1)] {
-            assert_eq!(probation.report(at(second)).refused, None);
-            probation.start(at(second), "a", &settings(2, 600));
-            assert_eq!(version(&probation), expected, "at {second} s");
+            assert_eq!(guard.report(at(second)).refused, None);
+            guard.start(at(second), "a", &settings(2, 600));
+            assert_eq!(version(&guard), expected, "at {second} s");
         }
-        let report = probation.report(at(251));
+        let report = guard.report(at(251));
         let (refused, why) = report.refused.expect("it does without them");
         assert!(refused.get() == 2 && why.contains("3 times"), "{why}");
         // It goes on so, also after a restart, until it is told of others.
-        probation.stop();
-        probation.start(at(300), "a", &settings(2, 600));
-        assert_eq!(
-            (version(&probation), probation.report(at(300)).crashes),
-            (1, 0)
-        );
-        assert!(probation.adopt(at(310), &settings(3, 500)));
-        assert_eq!(
-            (version(&probation), probation.report(at(310)).refused),
-            (3, None)
-        );
+        guard.stop();
+        guard.start(at(300), "a", &settings(2, 600));
+        assert_eq!((version(&guard), guard.report(at(300)).crashes), (1, 0));
+        assert!(guard.adopt(at(310), &settings(3, 500)));
+        assert_eq!((version(&guard), guard.report(at(310)).refused), (3, None));
         assert!(
-            !probation.is_soaked(at(10_000)),
+            !guard.is_soaked(at(10_000)),
             "the old values need no probation"
         );
     }
 
     #[test]
     fn crashes_far_apart_clean_stops_and_power_cuts_are_no_loop() {
-        let mut probation = on_probation();
+        let mut guard = guard_on_trial();
         for second in [100, 300, 500, 700, 900] {
-            probation.start(at(second), "a", &settings(2, 600));
-            assert_eq!(version(&probation), 2);
+            guard.start(at(second), "a", &settings(2, 600));
+            assert_eq!(version(&guard), 2);
         }
-        let mut probation = on_probation();
+        let mut guard = guard_on_trial();
         for second in [20, 21, 22, 23] {
-            probation.stop();
-            probation.start(at(second), "a", &settings(2, 600));
+            guard.stop();
+            guard.start(at(second), "a", &settings(2, 600));
         }
         for (second, boot) in [(5, "b"), (6, "c"), (7, "d"), (8, "e")] {
-            probation.start(at(second), boot, &settings(2, 600));
+            guard.start(at(second), boot, &settings(2, 600));
         }
-        assert_eq!(
-            (version(&probation), probation.report(at(9)).crashes),
-            (2, 0)
-        );
+        assert_eq!((version(&guard), guard.report(at(9)).crashes), (2, 0));
     }
 
     #[test]
     fn settings_are_good_after_a_soak_and_then_no_crash_takes_them_back() {
-        let mut probation = on_probation();
-        assert!(!probation.is_soaked(at(10 + 599)));
-        assert!(probation.is_soaked(at(10 + 600)));
-        probation.mark_good();
+        let mut guard = guard_on_trial();
+        assert!(!guard.is_soaked(at(10 + 599)));
+        assert!(guard.is_soaked(at(10 + 600)));
+        guard.mark_good();
         for second in [700, 701, 702, 703] {
-            probation.start(at(second), "a", &settings(2, 600));
+            guard.start(at(second), "a", &settings(2, 600));
         }
-        assert_eq!(version(&probation), 2);
+        assert_eq!(version(&guard), 2);
         // The next ones fall back to these.
-        probation.adopt(at(800), &settings(3, 700));
+        guard.adopt(at(800), &settings(3, 700));
         for second in [801, 802, 803] {
-            probation.start(at(second), "a", &settings(3, 700));
+            guard.start(at(second), "a", &settings(3, 700));
         }
-        assert_eq!(version(&probation), 2);
+        assert_eq!(version(&guard), 2);
     }
 
     #[test]
     fn the_first_settings_have_nothing_before_them() {
-        let mut probation = CrashLoopGuard::default();
-        probation.start(at(0), "a", &settings(0, 500));
-        probation.adopt(at(1), &settings(1, 800));
+        let mut guard = CrashLoopGuard::default();
+        guard.start(at(0), "a", &settings(0, 500));
+        guard.adopt(at(1), &settings(1, 800));
         for second in [2, 3, 4, 5] {
-            probation.start(at(second), "a", &settings(1, 800));
+            guard.start(at(second), "a", &settings(1, 800));
         }
-        assert_eq!(version(&probation), 1);
-        assert_eq!(probation.report(at(6)).refused, None);
+        assert_eq!(version(&guard), 1);
+        assert_eq!(guard.report(at(6)).refused, None);
     }
 }

@@ -35,11 +35,11 @@ pub(crate) struct IdentityInUse {
 pub(crate) struct IdentityHolder {
     process: Process,
     /// The time of the holder's last accepted frame.
-    heard: Mono,
+    last_frame_at: Mono,
     /// The number of the newest stream. Frames of older streams are refused.
     stream: u64,
     is_open: bool,
-    /// The time of the first refusal since `heard`.
+    /// The time of the first refusal since `last_frame_at`.
     challenged: Option<Mono>,
 }
 
@@ -52,7 +52,7 @@ impl IdentityHolder {
                 incarnation: Incarnation::ZERO,
                 addr,
             },
-            heard: started,
+            last_frame_at: started,
             stream: 0,
             is_open: false,
             challenged: None,
@@ -69,7 +69,7 @@ impl IdentityHolder {
         }
         *self = Self {
             process,
-            heard: now,
+            last_frame_at: now,
             stream: self.stream + 1,
             is_open: true,
             challenged: None,
@@ -83,7 +83,7 @@ impl IdentityHolder {
         if process == held || process.disk != held.disk {
             return true;
         }
-        let is_lease_over = now.since(self.heard) >= limits::stretched(LEASE_MAX);
+        let is_lease_over = now.since(self.last_frame_at) >= limits::stretched(LEASE_MAX);
         if process.addr == held.addr && process.incarnation > held.incarnation {
             // A restart: two processes cannot listen on one address.
             return !self.is_open || is_lease_over;
@@ -95,7 +95,7 @@ impl IdentityHolder {
     /// Records a frame on `stream`. Returns false if the frame must be dropped.
     pub(crate) fn on_frame(&mut self, now: Mono, stream: u64) -> bool {
         if stream == self.stream {
-            (self.heard, self.challenged) = (self.heard.max(now), None);
+            (self.last_frame_at, self.challenged) = (self.last_frame_at.max(now), None);
         }
         stream == self.stream
     }
@@ -162,37 +162,38 @@ mod tests {
         holder: IdentityHolder,
         now: Mono,
         streams: [Option<u64>; 3],
-        heard: [Option<Mono>; 3],
+        last_frame_at: [Option<Mono>; 3],
     }
 
     impl World {
-        fn open(&mut self, who: usize) -> bool {
-            let process = [process(5, "a"), process(9, "b"), process(2, "c")][who].clone();
+        fn open(&mut self, index: usize) -> bool {
+            let process = [process(5, "a"), process(9, "b"), process(2, "c")][index].clone();
             let admitted = self.holder.open(self.now, process).ok();
             if admitted.is_some() {
-                self.streams[who] = admitted;
-                self.accept(who);
+                self.streams[index] = admitted;
+                self.accept(index);
             }
             admitted.is_some()
         }
 
-        fn accept(&mut self, who: usize) {
-            for (other, heard) in self.heard.iter().enumerate() {
-                let is_over = |heard| self.now.since(heard) >= limits::stretched(LEASE_MAX);
+        fn accept(&mut self, index: usize) {
+            for (other, last_frame_at) in self.last_frame_at.iter().enumerate() {
+                let is_over =
+                    |last_frame_at| self.now.since(last_frame_at) >= limits::stretched(LEASE_MAX);
                 assert!(
-                    other == who || heard.is_none_or(is_over),
-                    "C6: process {who} is heard within a lease of process {other}"
+                    other == index || last_frame_at.is_none_or(is_over),
+                    "C6: process {index} is heard within a lease of process {other}"
                 );
             }
-            self.heard[who] = Some(self.now);
+            self.last_frame_at[index] = Some(self.now);
         }
 
         fn explore(&self, depth: usize) {
-            for who in 0..3 {
+            for index in 0..3 {
                 let mut alone = self.clone();
-                alone.open(who);
+                alone.open(index);
                 alone.now = alone.now.plus(limits::stretched(LEASE_MAX));
-                assert!(alone.open(who), "the survivor {who} is locked out");
+                assert!(alone.open(index), "the survivor {index} is locked out");
             }
             let Some(depth) = depth.checked_sub(1) else {
                 return;
@@ -205,19 +206,19 @@ mod tests {
             for span in [CHALLENGE_GRACE, LEASE_MAX] {
                 then(&|world| world.now = world.now.plus(span));
             }
-            for who in 0..3 {
-                then(&|world| _ = world.open(who));
-                let Some(stream) = self.streams[who] else {
+            for index in 0..3 {
+                then(&|world| _ = world.open(index));
+                let Some(stream) = self.streams[index] else {
                     continue;
                 };
                 then(&|world| {
                     if world.holder.on_frame(world.now, stream) {
-                        world.accept(who);
+                        world.accept(index);
                     }
                 });
                 then(&|world| {
                     world.holder.close(stream);
-                    world.streams[who] = None;
+                    world.streams[index] = None;
                 });
             }
         }
@@ -230,7 +231,7 @@ mod tests {
             now: at(0),
             streams: [None; 3],
             // Before this node started, it heard the process at the configured address.
-            heard: [Some(at(0)), None, None],
+            last_frame_at: [Some(at(0)), None, None],
         };
         world.explore(7);
     }

@@ -19,11 +19,11 @@ pub const FENCE_DURATION: Duration = catena_proto::limits::RESTORE_FENCE_DURATIO
 /// Whether a node has told restored masters what it holds, and waits for what they make of it. It outlives a restart.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RestoreFence {
-    given: Option<Given>,
+    engaged: Option<Engaged>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Given {
+struct Engaged {
     /// The masters that asked go on in a generation beyond this one.
     beyond: Generation,
     until: Mono,
@@ -33,36 +33,36 @@ impl RestoreFence {
     /// It tells what it holds. Whoever asked last is the one that counts; masters of the first release ask for no promise.
     pub fn engage(&mut self, now: Mono, beyond: Generation) {
         let until = now.plus(FENCE_DURATION);
-        self.given = (beyond > Generation::new(0)).then_some(Given { beyond, until });
+        self.engaged = (beyond > Generation::new(0)).then_some(Engaged { beyond, until });
     }
 
     /// The masters that asked are heard.
     pub fn renew(&mut self, now: Mono) {
-        if let Some(given) = self.binding(now) {
-            self.given = Some(Given {
+        if let Some(engaged) = self.active(now) {
+            self.engaged = Some(Engaged {
                 until: now.plus(FENCE_DURATION),
-                ..given
+                ..engaged
             });
         }
     }
 
     /// After a start, with what was kept on disk: nobody knows how long ago the masters were heard.
     pub fn resume(&mut self, now: Mono) {
-        if let Some(given) = self.given {
-            self.engage(now, given.beyond);
+        if let Some(engaged) = self.engaged {
+            self.engage(now, engaged.beyond);
         }
     }
 
     /// A config was taken; true if that ends it: it is one of theirs, or they are silent.
     pub fn on_config_accepted(&mut self, now: Mono, position: ConfigPosition) -> bool {
-        self.admits(now, position) && self.given.take().is_some()
+        self.admits(now, position) && self.engaged.take().is_some()
     }
 
     /// Whether a cluster's config may be taken, from whatever source.
     #[must_use]
     pub fn admits(&self, now: Mono, offered: ConfigPosition) -> bool {
-        let given = self.binding(now);
-        given.is_none_or(|given| offered.generation > given.beyond)
+        let engaged = self.active(now);
+        engaged.is_none_or(|engaged| offered.generation > engaged.beyond)
     }
 
     /// Whether a fellow's word on a chain's config counts (C3); else it is as good as lost. Members of the config that
@@ -70,11 +70,11 @@ impl RestoreFence {
     #[must_use]
     pub fn admits_peer_config(&self, now: Mono, from: NodeId, held: Option<&ChainConfig>) -> bool {
         let is_member = |chain: &ChainConfig| chain.position(from).is_some();
-        self.binding(now).is_none() || held.is_some_and(is_member)
+        self.active(now).is_none() || held.is_some_and(is_member)
     }
 
-    fn binding(&self, now: Mono) -> Option<Given> {
-        self.given.filter(|given| now < given.until)
+    fn active(&self, now: Mono) -> Option<Engaged> {
+        self.engaged.filter(|engaged| now < engaged.until)
     }
 }
 
@@ -109,45 +109,39 @@ mod tests {
 
     #[test]
     fn whoever_told_takes_nothing_of_the_masters_before() {
-        let (now, mut testimony) = (Mono::from_millis(1), RestoreFence::default());
-        assert!(testimony.admits(now, position(1)));
-        testimony.engage(now, Generation::new(50));
-        assert!(
-            !testimony.admits(now, position(50)),
-            "of an earlier restore"
-        );
-        assert!(testimony.admits(now, position(51)));
+        let (now, mut fence) = (Mono::from_millis(1), RestoreFence::default());
+        assert!(fence.admits(now, position(1)));
+        fence.engage(now, Generation::new(50));
+        assert!(!fence.admits(now, position(50)), "of an earlier restore");
+        assert!(fence.admits(now, position(51)));
         let (one, two) = (NodeId::new(1), NodeId::new(2));
-        assert!(testimony.admits_peer_config(now, one, Some(&chain_of(1))));
-        assert!(!testimony.admits_peer_config(now, two, Some(&chain_of(1))));
-        assert!(!testimony.admits_peer_config(now, two, None));
-        testimony.on_config_accepted(now, position(50));
-        assert!(!testimony.admits_peer_config(now, two, None));
-        testimony.on_config_accepted(now, position(51));
-        assert!(testimony.admits_peer_config(now, two, None));
+        assert!(fence.admits_peer_config(now, one, Some(&chain_of(1))));
+        assert!(!fence.admits_peer_config(now, two, Some(&chain_of(1))));
+        assert!(!fence.admits_peer_config(now, two, None));
+        fence.on_config_accepted(now, position(50));
+        assert!(!fence.admits_peer_config(now, two, None));
+        fence.on_config_accepted(now, position(51));
+        assert!(fence.admits_peer_config(now, two, None));
     }
 
     #[test]
     fn it_ends_when_those_who_asked_are_silent() {
-        let mut testimony = RestoreFence::default();
+        let mut fence = RestoreFence::default();
         let begin = Mono::from_millis(1);
-        testimony.engage(begin, Generation::new(50));
+        fence.engage(begin, Generation::new(50));
         let later = begin.plus(FENCE_DURATION / 2);
-        testimony.renew(later);
-        assert!(!testimony.admits(begin.plus(FENCE_DURATION), position(2)));
+        fence.renew(later);
+        assert!(!fence.admits(begin.plus(FENCE_DURATION), position(2)));
         let end = later.plus(FENCE_DURATION);
-        assert!(testimony.admits(end, position(2)));
-        testimony.renew(end);
-        assert!(
-            testimony.admits(end, position(2)),
-            "what is over stays over"
-        );
+        assert!(fence.admits(end, position(2)));
+        fence.renew(end);
+        assert!(fence.admits(end, position(2)), "what is over stays over");
     }
 
     #[test]
     fn masters_of_the_first_release_ask_for_no_promise() {
-        let mut testimony = RestoreFence::default();
-        testimony.engage(Mono::ZERO, Generation::new(0));
-        assert!(testimony.admits(Mono::ZERO, position(0)));
+        let mut fence = RestoreFence::default();
+        fence.engage(Mono::ZERO, Generation::new(0));
+        assert!(fence.admits(Mono::ZERO, position(0)));
     }
 }

@@ -15,16 +15,16 @@ use super::{Engine, EngineError, ExpiryPosition, ExpirySearch};
 
 /// Debt per live entry at which a pass starts. A put adds 1, so a pass follows two overwrites
 /// per entry.
-const PASS_DEBT_PER_ENTRY: u64 = 2;
+const PASS_WEIGHT_PER_ENTRY: u64 = 2;
 /// Debt of a delete: a pass starts before half of the entries have lost their rows.
-const DELETE_DEBT: u64 = 2 * PASS_DEBT_PER_ENTRY;
+const DELETE_WEIGHT: u64 = 2 * PASS_WEIGHT_PER_ENTRY;
 
 /// The debt that an applied effect adds. The first cursor collects after an expiration.
 pub(crate) fn garbage_weight(effect: &Effect) -> u64 {
     match effect.value.is_gone() {
         false => 1,
         true if effect.is_expiration() => 0,
-        true => DELETE_DEBT,
+        true => DELETE_WEIGHT,
     }
 }
 
@@ -38,7 +38,7 @@ pub(crate) struct IndexGc {
     /// Live entries that the last pass has met, less the entries removed by the first cursor.
     live: u64,
     /// Writes since the last pass began, weighted by [`garbage_weight`].
-    debt: u64,
+    garbage: u64,
 }
 
 impl Default for IndexGc {
@@ -47,7 +47,7 @@ impl Default for IndexGc {
             expired_to: ExpiryPosition::default(),
             pass: Some(ExpiryPosition::default()),
             live: 0,
-            debt: 0,
+            garbage: 0,
         }
     }
 }
@@ -62,8 +62,8 @@ pub(crate) struct Collected {
 }
 
 impl IndexGc {
-    pub(crate) const fn add_garbage(&mut self, debt: u64) {
-        self.debt = self.debt.saturating_add(debt);
+    pub(crate) const fn add_garbage(&mut self, garbage: u64) {
+        self.garbage = self.garbage.saturating_add(garbage);
     }
 
     /// Moves each cursor by one bounded search. Blocks.
@@ -94,7 +94,7 @@ impl IndexGc {
         let mut removed = expired.removed;
 
         if self.pass.is_none() && self.needs_pass() {
-            (self.pass, self.live, self.debt) = (Some(ExpiryPosition::default()), 0, 0);
+            (self.pass, self.live, self.garbage) = (Some(ExpiryPosition::default()), 0, 0);
         }
         if let Some(start) = self.pass.clone() {
             let found = search(
@@ -110,6 +110,6 @@ impl IndexGc {
     }
 
     const fn needs_pass(&self) -> bool {
-        self.debt > self.live.saturating_mul(PASS_DEBT_PER_ENTRY)
+        self.garbage > self.live.saturating_mul(PASS_WEIGHT_PER_ENTRY)
     }
 }

@@ -56,11 +56,11 @@ impl<'a> Entry<'a> {
     #[inline]
     fn order(self, other: Entry<'_>) -> Ordering {
         let by_prefix = self.slot.prefix.cmp(&other.slot.prefix);
-        by_prefix.then_with(|| self.order_behind_prefix(other.key()))
+        by_prefix.then_with(|| self.order_after_prefix(other.key()))
     }
 
     /// Of two keys with the same prefix, one that ends inside it is the other one's beginning.
-    fn order_behind_prefix(self, other: &[u8]) -> Ordering {
+    fn order_after_prefix(self, other: &[u8]) -> Ordering {
         let key = self.key();
         match key.len().min(other.len()) {
             ..=PREFIX_BYTES => key.len().cmp(&other.len()),
@@ -147,7 +147,7 @@ impl Run {
         let prefix = Prefix::of(key);
         self.slots.binary_search_by(|slot| {
             let by_prefix = slot.prefix.cmp(&prefix);
-            by_prefix.then_with(|| self.entry(slot).order_behind_prefix(key))
+            by_prefix.then_with(|| self.entry(slot).order_after_prefix(key))
         })
     }
 
@@ -186,14 +186,17 @@ fn sorted(slots: &[Slot], order: impl Fn(&Slot, &Slot) -> Ordering) -> Vec<Slot>
         .iter()
         .map(|slot| slot.prefix.shared_bits(slots[0].prefix));
     let shared = shared.min().unwrap_or(0);
-    let places = slots.len().next_power_of_two() as u64 - 1;
-    let number = |(place, slot): (u64, &Slot)| slot.prefix.bits_from(shared) & !places | place;
+    let index_mask = slots.len().next_power_of_two() as u64 - 1;
+    let number = |(index, slot): (u64, &Slot)| slot.prefix.bits_from(shared) & !index_mask | index;
     let mut numbers: Vec<u64> = (0..).zip(slots).map(number).collect();
     numbers.sort_unstable();
     let mut sorted = Vec::with_capacity(slots.len());
-    for alike in numbers.chunk_by(|one, other| one ^ other <= places) {
+    for tied in numbers.chunk_by(|one, other| one ^ other <= index_mask) {
         let start = sorted.len();
-        sorted.extend(alike.iter().map(|number| slots[(number & places) as usize]));
+        sorted.extend(
+            tied.iter()
+                .map(|number| slots[(number & index_mask) as usize]),
+        );
         sorted[start..].sort_unstable_by(&order);
     }
     sorted
@@ -276,7 +279,7 @@ impl<'a> Iterator for Within<'a> {
 
 /// The changes of both spaces.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Recent {
+pub(super) struct Memtable {
     rows: Runs,
     meta: Runs,
     /// Memory that the changes hold, those of the same key together, since they may share it.
@@ -286,7 +289,7 @@ pub(super) struct Recent {
     key_bytes: usize,
 }
 
-impl Recent {
+impl Memtable {
     /// Those of one space.
     pub(super) const fn space(&self, space: Space) -> &Runs {
         match space {
@@ -337,22 +340,22 @@ mod tests {
     type Model = BTreeMap<u8, Option<u8>>;
 
     fn made_of(commits: &[Vec<(u8, Option<u8>)>]) -> (Runs, Model) {
-        let (mut recent, mut model) = (Recent::default(), Model::new());
+        let (mut memtable, mut model) = (Memtable::default(), Model::new());
         for commit in commits {
             let mut changes = ChangeList::default();
             for (key, value) in commit {
                 changes.raw(Space::Rows, &[*key], value.map(bytes).as_deref());
             }
-            recent.add(changes);
+            memtable.add(changes);
             model.extend(commit.iter().copied());
         }
-        (recent.rows, model)
+        (memtable.rows, model)
     }
 
-    fn remove(recent: &mut Recent, key: &[u8]) {
+    fn remove(memtable: &mut Memtable, key: &[u8]) {
         let mut changes = ChangeList::default();
         changes.raw(Space::Rows, key, None);
-        recent.add(changes);
+        memtable.add(changes);
     }
 
     proptest! {
@@ -362,14 +365,14 @@ mod tests {
         ) {
             let key = |end: &Vec<u8>| [&[7; PREFIX_BYTES - 2][..], end].concat();
             let mut keys: Vec<Vec<u8>> = ends.iter().map(key).collect();
-            let mut recent = Recent::default();
-            keys.iter().for_each(|key| remove(&mut recent, key));
+            let mut memtable = Memtable::default();
+            keys.iter().for_each(|key| remove(&mut memtable, key));
             keys.sort();
             keys.dedup();
-            let found = recent.rows.within(Span { start: &[], end: None }, false);
+            let found = memtable.rows.within(Span { start: &[], end: None }, false);
             prop_assert_eq!(&found.map(Entry::key).collect::<Vec<_>>(), &keys);
             for key in &keys {
-                prop_assert_eq!(recent.rows.get(key).map(Entry::key), Some(&key[..]));
+                prop_assert_eq!(memtable.rows.get(key).map(Entry::key), Some(&key[..]));
             }
         }
 
@@ -384,9 +387,9 @@ mod tests {
                 changes.raw(Space::Rows, &key, Some(&[no]));
                 model.insert(key, Some(bytes(no)));
             }
-            let mut recent = Recent::default();
-            recent.add(changes);
-            let found = recent.rows.within(Span { start: &[], end: None }, false);
+            let mut memtable = Memtable::default();
+            memtable.add(changes);
+            let found = memtable.rows.within(Span { start: &[], end: None }, false);
             let found: Vec<_> = found.map(|entry| (entry.key().to_vec(), entry.copied())).collect();
             prop_assert_eq!(found, Vec::from_iter(model));
         }
@@ -417,10 +420,14 @@ mod tests {
 
     #[test]
     fn there_are_few_runs_whatever_the_commits() {
-        let mut recent = Recent::default();
+        let mut memtable = Memtable::default();
         for no in 0..1_000_u32 {
-            remove(&mut recent, &no.wrapping_mul(0x9e37_79b9).to_be_bytes());
-            assert!(recent.rows.0.len() <= 10, "{} runs", recent.rows.0.len());
+            remove(&mut memtable, &no.wrapping_mul(0x9e37_79b9).to_be_bytes());
+            assert!(
+                memtable.rows.0.len() <= 10,
+                "{} runs",
+                memtable.rows.0.len()
+            );
         }
     }
 }

@@ -23,10 +23,10 @@ const TAG_FORMAT: u8 = 0;
 const TAG_PROGRESS: u8 = 1;
 const TAG_SESSION: u8 = 2;
 const TAG_WIPE: u8 = 3;
-const TAG_DUE: u8 = 4;
+const TAG_EXPIRY: u8 = 4;
 
 /// Where a store counts how often it has handed rows over as tables; of that store's own format.
-pub(super) const HAND_OVER: &[u8] = &[5];
+pub(super) const INGESTION_COUNTER: &[u8] = &[5];
 
 /// A key of the second space.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -119,30 +119,30 @@ pub(super) fn wipes_prefix() -> Vec<u8> {
 }
 
 /// The prefix of a shard's index of expiring rows; times follow in order, and each time's keys.
-pub(super) fn due_prefix(shard: ShardId) -> Vec<u8> {
-    let mut key = vec![TAG_DUE];
+pub(super) fn expiry_prefix(shard: ShardId) -> Vec<u8> {
+    let mut key = vec![TAG_EXPIRY];
     key.put_u64(shard.get());
     key
 }
 
 /// The place of a row in the index.
-pub(super) fn due_key(shard: ShardId, expires: LogTime, key: &[u8]) -> Vec<u8> {
-    let mut place = Vec::with_capacity(DUE_KEY_AT + key.len());
-    place.put_u8(TAG_DUE);
-    place.put_u64(shard.get());
-    place.put_u64(expires.get());
-    place.put_slice(key);
-    place
+pub(super) fn expiry_key(shard: ShardId, expires: LogTime, key: &[u8]) -> Vec<u8> {
+    let mut index_key = Vec::with_capacity(EXPIRY_ROW_KEY_OFFSET + key.len());
+    index_key.put_u8(TAG_EXPIRY);
+    index_key.put_u64(shard.get());
+    index_key.put_u64(expires.get());
+    index_key.put_slice(key);
+    index_key
 }
 
 /// Where the row's own key begins in its place.
-const DUE_KEY_AT: usize = 1 + 8 + 8;
+const EXPIRY_ROW_KEY_OFFSET: usize = 1 + 8 + 8;
 
 /// Reads a place back: the time, and the row's key.
-pub(super) fn decode_due(place: &Bytes) -> Option<(LogTime, Bytes)> {
-    let mut from = place.get(1 + 8..)?;
+pub(super) fn decode_expiry_key(index_key: &Bytes) -> Option<(LogTime, Bytes)> {
+    let mut from = index_key.get(1 + 8..)?;
     let expires = LogTime::new(from.try_get_u64().ok()?);
-    Some((expires, place.slice(DUE_KEY_AT..)))
+    Some((expires, index_key.slice(EXPIRY_ROW_KEY_OFFSET..)))
 }
 
 /// Appends an entry with its checksum.
@@ -152,7 +152,7 @@ pub(super) fn put_entry(buf: &mut BytesMut, key: &[u8], payload: &[u8]) {
 }
 
 /// The error for the entry under `key`.
-pub(super) fn damaged(key: &[u8]) -> EngineError {
+pub(super) fn corrupt(key: &[u8]) -> EngineError {
     let key = match MetaKey::decode(key) {
         Some(MetaKey::Format) => "the engine's format".to_owned(),
         Some(MetaKey::Progress(shard)) => format!("the progress of shard {shard}"),
@@ -161,7 +161,7 @@ pub(super) fn damaged(key: &[u8]) -> EngineError {
             format!("slot {} of session {session} of shard {shard}", slot.get())
         }
         Some(MetaKey::Wipe(shard)) => format!("the unfinished wipe of shard {shard}"),
-        None if key.first() == Some(&TAG_DUE) => "the index of expiring rows".to_owned(),
+        None if key.first() == Some(&TAG_EXPIRY) => "the index of expiring rows".to_owned(),
         None => format!("the engine's own key \"{}\"", key.escape_ascii()),
     };
     EngineError::Damaged { key, row: None }
@@ -174,7 +174,7 @@ pub(super) fn damaged(key: &[u8]) -> EngineError {
 pub(super) fn payload(key: &[u8], raw: &Bytes) -> Result<Bytes, EngineError> {
     match raw.split_first_chunk::<4>() {
         Some((crc, rest)) if u32::from_le_bytes(*crc) == checksum(key, rest) => Ok(raw.slice(4..)),
-        _ => Err(damaged(key)),
+        _ => Err(corrupt(key)),
     }
 }
 
@@ -474,10 +474,10 @@ mod tests {
 
     #[test]
     fn the_index_is_in_the_order_of_time_and_gives_the_key_back() {
-        let place = |ms, key: &[u8]| due_key(ShardId::new(2), LogTime::new(ms), key);
-        assert!(place(255, b"z") < place(256, b"a"));
-        assert!(place(256, b"a").starts_with(&due_prefix(ShardId::new(2))));
-        let back = decode_due(&place(256, b"key").into());
+        let index_key = |ms, key: &[u8]| expiry_key(ShardId::new(2), LogTime::new(ms), key);
+        assert!(index_key(255, b"z") < index_key(256, b"a"));
+        assert!(index_key(256, b"a").starts_with(&expiry_prefix(ShardId::new(2))));
+        let back = decode_expiry_key(&index_key(256, b"key").into());
         assert_eq!(back, Some((LogTime::new(256), Bytes::from_static(b"key"))));
     }
 
@@ -521,7 +521,7 @@ mod tests {
             let _ = payload(b"k", &raw);
             let _ = decode_progress(raw.clone());
             let _ = decode_used(&raw);
-            let _ = decode_due(&raw);
+            let _ = decode_expiry_key(&raw);
             let _ = decode_slot(SessionId::new(1), SlotNo::new(1), &raw);
             let _ = decode_wipe(raw);
         }

@@ -444,7 +444,7 @@ pub trait Engine: Send + Sync {
     ///
     /// # Errors
     /// [`EngineError`].
-    fn mend(&self, shard: ShardId, mend: &RowRepair) -> Result<RepairOutcome, EngineError>;
+    fn mend(&self, shard: ShardId, repair: &RowRepair) -> Result<RepairOutcome, EngineError>;
 
     /// Flips a bit of what is stored under a key, for tests; false if there is nothing.
     ///

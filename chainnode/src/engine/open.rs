@@ -15,7 +15,7 @@ use super::lsm::LsmStore;
 use super::memory::MemoryStore;
 use super::row_cache::RowCache;
 use super::sled::{self, SledStore};
-use super::store_engine::Tables;
+use super::store_engine::StoreEngine;
 use super::{EngineError, SharedEngine, legacy_fjall};
 
 /// Default of [`EngineOptions::cache_bytes`]: a read that finds its block here costs half of one that asks the
@@ -238,8 +238,8 @@ pub(crate) fn needs_migration(kind: EngineKind, dir: &Path) -> bool {
 }
 
 /// Makes all that is in a folder durable, and its names.
-fn sync_all(folder: &Path) -> io::Result<()> {
-    for entry in std::fs::read_dir(folder)? {
+fn sync_all(dir: &Path) -> io::Result<()> {
+    for entry in std::fs::read_dir(dir)? {
         let entry = entry?;
         if entry.file_type()?.is_dir() {
             sync_all(&entry.path())?;
@@ -247,7 +247,7 @@ fn sync_all(folder: &Path) -> io::Result<()> {
             sync(&entry.path())?;
         }
     }
-    sync(folder)
+    sync(dir)
 }
 
 /// Makes a file durable, or a folder's names.
@@ -263,7 +263,7 @@ pub(super) fn sync(path: &Path) -> io::Result<()> {
 
 /// Whether an error is the system's or the disk's. The others say that files are missing, too short or in the way: a
 /// power cut leaves such files, and trying again would meet them again.
-pub(super) fn is_of_the_disk(error: &io::Error) -> bool {
+pub(super) fn is_disk_error(error: &io::Error) -> bool {
     use io::ErrorKind::{
         AlreadyExists, DirectoryNotEmpty, InvalidData, InvalidInput, IsADirectory, NotADirectory,
         NotFound, UnexpectedEof,
@@ -289,9 +289,13 @@ fn open_in(
     without_panic(kind, || -> Result<SharedEngine, EngineError> {
         let cache = || Some(RowCache::new(options.row_cache_bytes));
         Ok(match kind {
-            EngineKind::Fjall => Arc::new(Tables::open(LsmStore::open(dir, options)?, cache())?),
-            EngineKind::Sled => Arc::new(Tables::open(SledStore::open(dir, options)?, cache())?),
-            EngineKind::Memory => Arc::new(Tables::open(MemoryStore::default(), None)?),
+            EngineKind::Fjall => {
+                Arc::new(StoreEngine::open(LsmStore::open(dir, options)?, cache())?)
+            }
+            EngineKind::Sled => {
+                Arc::new(StoreEngine::open(SledStore::open(dir, options)?, cache())?)
+            }
+            EngineKind::Memory => Arc::new(StoreEngine::open(MemoryStore::default(), None)?),
         })
     })
 }
@@ -303,11 +307,11 @@ fn without_panic<T>(
     open: impl FnOnce() -> Result<T, EngineError>,
 ) -> Result<T, EngineError> {
     catch_unwind(AssertUnwindSafe(open)).unwrap_or_else(|panic| {
-        let said = panic.downcast_ref::<String>().map(String::as_str);
-        let said = said.or_else(|| panic.downcast_ref::<&str>().copied());
+        let message = panic.downcast_ref::<String>().map(String::as_str);
+        let message = message.or_else(|| panic.downcast_ref::<&str>().copied());
         Err(EngineError::Unusable {
             engine: kind.as_str(),
-            why: said.unwrap_or("its library panicked").to_owned(),
+            why: message.unwrap_or("its library panicked").to_owned(),
         })
     })
 }

@@ -3,7 +3,7 @@
 //! A store's own cache spares the disk. This one spares the search through its tables, the checksum and the decoding,
 //! which are most of what a read costs.
 //!
-//! One rule keeps it honest: whoever changes rows in the store calls [`RowCache::renew`] or [`RowCache::forget`] after
+//! One rule keeps it honest: whoever changes rows in the store calls [`RowCache::update`] or [`RowCache::invalidate`] after
 //! the commit and before anybody is told of it. A row that is just being read then does not enter, since its bucket has
 //! counted a change.
 //!
@@ -34,7 +34,7 @@ const RING_UNITS_MAX: usize = 1 << 30;
 /// Lengths of key and value, kind, version and expiry.
 const HEAD_BYTES: usize = 2 + 2 + 1 + 8 + 8;
 const ABSENT: u8 = 0;
-const LASTS: u8 = 1;
+const NO_TTL: u8 = 1;
 const EXPIRES: u8 = 2;
 /// Rows that are fetched from memory side by side, and for which readers wait: some microseconds.
 const ROWS_AT_ONCE: usize = 32;
@@ -97,7 +97,7 @@ impl RowCache {
 
     /// Rows were changed in the store, to these. What is written is often read soon; it takes free room, and no place of
     /// what was read.
-    pub(super) fn renew(&self, changes: &[RowChange]) {
+    pub(super) fn update(&self, changes: &[RowChange]) {
         for changes in changes.chunks(ROWS_AT_ONCE) {
             let hashes = self.fetch(changes.iter().map(|change| &change.key[..]));
             let mut ring = self.ring.write();
@@ -111,7 +111,7 @@ impl RowCache {
     }
 
     /// A row was changed in the store.
-    pub(super) fn forget(&self, key: &[u8]) {
+    pub(super) fn invalidate(&self, key: &[u8]) {
         let (hash, mut ring) = (self.hash(key), self.ring.write());
         ring.bucket_mut(hash).changes += 1;
         ring.remove(hash);
@@ -240,13 +240,13 @@ impl Ring {
         }
         let units = bytes.div_ceil(UNIT_BYTES) as u16;
         let held = self.find(hash).filter(|slot| slot.units >= units);
-        let slot = held.unwrap_or_else(|| self.allot(hash, units));
+        let slot = held.unwrap_or_else(|| self.allocate(hash, units));
         let range = self.range(slot);
         encode(&mut self.bytes[range], key, row);
     }
 
     /// New room at the ring's end, under a free slot of the bucket or else its oldest one.
-    fn allot(&mut self, hash: Hash, units: u16) -> Slot {
+    fn allocate(&mut self, hash: Hash, units: u16) -> Slot {
         self.remove(hash);
         if self.end > u32::MAX - 2 * u32::from(u16::MAX) {
             // Once in 64 GiB of new rows the cache begins anew.
@@ -277,7 +277,7 @@ fn encode(mut into: &mut [u8], key: &[u8], row: Option<&StoredRow>) {
     let value = row.map_or(&[][..], |row| &row.value);
     let (kind, expires) = match row.map(|row| row.expires) {
         None => (ABSENT, LogTime::ZERO),
-        Some(None) => (LASTS, LogTime::ZERO),
+        Some(None) => (NO_TTL, LogTime::ZERO),
         Some(Some(at)) => (EXPIRES, at),
     };
     into.put_u16_le(key.len() as u16);
@@ -324,12 +324,12 @@ mod tests {
 
     fn write(cache: &RowCache, key: &[u8], row: Option<StoredRow>) {
         let (key, seq) = (Bytes::copy_from_slice(key), Seq::ZERO);
-        cache.renew(&[RowChange { key, row, seq }]);
+        cache.update(&[RowChange { key, row, seq }]);
     }
 
     fn holds(cache: &RowCache, key: &[u8]) -> bool {
         cache
-            .get(key, || Err(super::super::rows::damaged(key)))
+            .get(key, || Err(super::super::rows::corrupt(key)))
             .is_ok()
     }
 
@@ -386,17 +386,17 @@ mod tests {
         let cache = RowCache::new(1 << 20);
         assert_eq!(read(&cache, row(1)), row(1));
         assert_eq!(read(&cache, row(2)), row(1));
-        cache.forget(b"key");
+        cache.invalidate(b"key");
         assert_eq!(read(&cache, None), None);
         assert_eq!(read(&cache, row(3)), None);
-        cache.forget(b"key");
+        cache.invalidate(b"key");
         assert_eq!(read(&cache, row(3)), row(3));
     }
 
     #[test]
     fn a_row_that_changes_while_it_is_read_does_not_stay() {
         let cache = RowCache::new(1 << 20);
-        read_while(&cache, b"key", row(1), || cache.forget(b"key"));
+        read_while(&cache, b"key", row(1), || cache.invalidate(b"key"));
         assert_eq!(read(&cache, row(2)), row(2));
     }
 
@@ -409,7 +409,7 @@ mod tests {
         assert_eq!(read(&cache, row(9)), row(1));
         renew(None);
         assert_eq!(read(&cache, row(9)), None);
-        cache.forget(&key);
+        cache.invalidate(&key);
         read_while(&cache, &key, row(2), || renew(row(3)));
         assert_eq!(read(&cache, row(9)), row(3));
     }
@@ -439,7 +439,7 @@ mod tests {
     #[test]
     fn a_failed_read_leaves_nothing() {
         let cache = RowCache::new(1 << 20);
-        let failed = cache.get(b"key", || Err(super::super::rows::damaged(b"key")));
+        let failed = cache.get(b"key", || Err(super::super::rows::corrupt(b"key")));
         assert!(failed.is_err());
         assert_eq!(read(&cache, row(2)), row(2));
     }

@@ -27,7 +27,7 @@ pub(super) fn checksum(key: &[u8], rest: &[u8]) -> u32 {
 }
 
 /// The error for what is stored under `key`.
-pub(super) fn damaged(key: &[u8]) -> EngineError {
+pub(super) fn corrupt(key: &[u8]) -> EngineError {
     let shown = &key[..key.len().min(KEY_SHOWN_BYTES_MAX)];
     let cut = if shown.len() < key.len() { "…" } else { "" };
     EngineError::Damaged {
@@ -56,7 +56,7 @@ pub(super) fn put_row(buf: &mut BytesMut, key: &[u8], row: &StoredRow) {
 }
 
 /// The short form of what is stored under `key`. That of a whole row is the same whatever engine and format keep it.
-pub(super) fn print(key: &[u8], raw: &Bytes) -> RowDigest {
+pub(super) fn digest_raw(key: &[u8], raw: &Bytes) -> RowDigest {
     match parse(key, raw) {
         Some(row) => row_digest(&row),
         None => RowDigest {
@@ -98,7 +98,7 @@ pub fn digest(rows: &[(Bytes, RowDigest)]) -> u64 {
 /// # Errors
 /// [`EngineError::Damaged`].
 pub(super) fn read_row(key: &[u8], raw: &Bytes) -> Result<StoredRow, EngineError> {
-    parse(key, raw).ok_or_else(|| damaged(key))
+    parse(key, raw).ok_or_else(|| corrupt(key))
 }
 
 fn parse(key: &[u8], raw: &Bytes) -> Option<StoredRow> {

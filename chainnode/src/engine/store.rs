@@ -26,10 +26,10 @@ pub(super) enum Space {
 
 impl Space {
     /// What lies at or behind `key` is damaged: it can be repaired from a fellow.
-    pub(super) fn damaged(self, key: &[u8]) -> EngineError {
+    pub(super) fn corrupt(self, key: &[u8]) -> EngineError {
         match self {
-            Self::Rows => rows::damaged(key),
-            Self::Meta => meta::damaged(key),
+            Self::Rows => rows::corrupt(key),
+            Self::Meta => meta::corrupt(key),
         }
     }
 }

@@ -37,35 +37,35 @@ pub enum Verdict {
     Tie,
 }
 
-/// Judges a key by what its copies hold: `mine`, and the other members' that answered, of `members` in all.
+/// Judges a key by what its copies hold: `local`, and the other members' that answered, of `members` in all.
 ///
 /// The checksum decides; if it cannot, the majority of the members whose copy is whole.
 #[must_use]
-pub fn resolve(mine: KeyDigest, others: &[KeyDigest], members: usize) -> Verdict {
-    let is_damaged = |held: &KeyDigest| held.is_some_and(|print| print.damaged);
-    let all = std::iter::once(&mine).chain(others);
+pub fn resolve(local: KeyDigest, others: &[KeyDigest], members: usize) -> Verdict {
+    let is_corrupt = |digest: &KeyDigest| digest.is_some_and(|print| print.damaged);
+    let all = std::iter::once(&local).chain(others);
     let mut votes: BTreeMap<KeyDigest, usize> = BTreeMap::new();
-    let mut damaged = 0;
-    for held in all {
-        if is_damaged(held) {
-            damaged += 1;
+    let mut corrupt = 0;
+    for digest in all {
+        if is_corrupt(digest) {
+            corrupt += 1;
         } else {
-            *votes.entry(*held).or_default() += 1;
+            *votes.entry(*digest).or_default() += 1;
         }
     }
-    let taken = |held: KeyDigest| {
-        if held == mine {
+    let taken = |digest: KeyDigest| {
+        if digest == local {
             Verdict::Keep
         } else {
-            Verdict::Take(held)
+            Verdict::Take(digest)
         }
     };
-    let whole = members.saturating_sub(damaged);
+    let intact = members.saturating_sub(corrupt);
     let most = votes.iter().max_by_key(|(_, count)| **count);
     match most {
-        Some((held, count)) if 2 * count > whole => taken(*held),
+        Some((digest, count)) if 2 * count > intact => taken(*digest),
         // Damage here is plain, and nobody contradicts: who is away need not be waited for.
-        Some((held, _)) if votes.len() == 1 && is_damaged(&mine) => taken(*held),
+        Some((digest, _)) if votes.len() == 1 && is_corrupt(&local) => taken(*digest),
         _ if others.len() + 1 < members || votes.is_empty() => Verdict::Wait,
         _ => Verdict::Tie,
     }
@@ -74,25 +74,25 @@ pub fn resolve(mine: KeyDigest, others: &[KeyDigest], members: usize) -> Verdict
 /// The keys on which two copies of a range differ, with what each has. Both lists are in key order.
 #[must_use]
 pub fn differences(
-    mine: &[(Bytes, RowDigest)],
-    theirs: &[(Bytes, RowDigest)],
+    local: &[(Bytes, RowDigest)],
+    remote: &[(Bytes, RowDigest)],
 ) -> Vec<(Bytes, KeyDigest, KeyDigest)> {
-    let (mut mine, mut theirs) = (mine.iter().peekable(), theirs.iter().peekable());
+    let (mut local, mut remote) = (local.iter().peekable(), remote.iter().peekable());
     let mut found = Vec::new();
     loop {
-        let order = match (mine.peek(), theirs.peek()) {
+        let order = match (local.peek(), remote.peek()) {
             (None, None) => return found,
             (Some(_), None) => Ordering::Less,
             (None, Some(_)) => Ordering::Greater,
             (Some((a, _)), Some((b, _))) => a.cmp(b),
         };
-        let here = if order.is_le() { mine.next() } else { None };
-        let there = if order.is_ge() { theirs.next() } else { None };
-        let (held, other) = (here.map(|(_, p)| *p), there.map(|(_, p)| *p));
+        let here = if order.is_le() { local.next() } else { None };
+        let there = if order.is_ge() { remote.next() } else { None };
+        let (digest, other) = (here.map(|(_, p)| *p), there.map(|(_, p)| *p));
         if let Some((key, _)) = here.or(there)
-            && held != other
+            && digest != other
         {
-            found.push((key.clone(), held, other));
+            found.push((key.clone(), digest, other));
         }
     }
 }
@@ -122,7 +122,7 @@ mod tests {
     #[test]
     fn the_checksum_decides_then_the_majority_and_a_tie_copies_nothing() {
         let (a, b, c) = (row(1), row(2), row(3));
-        for (mine, others, members, verdict) in [
+        for (local, others, members, verdict) in [
             // Damage is mended by whoever has the row; who is away is not waited for.
             (bad(9), vec![a], 3, Verdict::Take(a)),
             (bad(9), vec![a, a], 3, Verdict::Take(a)),
@@ -146,9 +146,9 @@ mod tests {
             (a, vec![b, b, a], 4, Verdict::Tie),
         ] {
             assert_eq!(
-                resolve(mine, &others, members),
+                resolve(local, &others, members),
                 verdict,
-                "{mine:?} {others:?}"
+                "{local:?} {others:?}"
             );
         }
     }
@@ -159,18 +159,18 @@ mod tests {
         fn no_two_members_take_what_the_other_gives_up(
             copies in proptest::collection::vec(0..4_u64, 2..6)
         ) {
-            let held = |n: &u64| match n { 0 => None, 3 => bad(3), n => row(*n) };
-            let copies: Vec<KeyDigest> = copies.iter().map(held).collect();
+            let digest = |n: &u64| match n { 0 => None, 3 => bad(3), n => row(*n) };
+            let copies: Vec<KeyDigest> = copies.iter().map(digest).collect();
             let mut taken = Vec::new();
             for at in 0..copies.len() {
                 let mut others = copies.clone();
-                let mine = others.remove(at);
-                match resolve(mine, &others, copies.len()) {
+                let local = others.remove(at);
+                match resolve(local, &others, copies.len()) {
                     Verdict::Take(other) => {
                         prop_assert!(others.contains(&other) && !other.is_some_and(|p| p.damaged));
                         taken.push(other);
                     }
-                    Verdict::Keep => prop_assert!(!mine.is_some_and(|p| p.damaged)),
+                    Verdict::Keep => prop_assert!(!local.is_some_and(|p| p.damaged)),
                     Verdict::Wait | Verdict::Tie => {}
                 }
             }
@@ -180,19 +180,19 @@ mod tests {
 
         #[test]
         fn differences_are_those_of_two_maps(
-            mine in proptest::collection::btree_map(0..12_u8, 0..3_u64, 0..12),
-            theirs in proptest::collection::btree_map(0..12_u8, 0..3_u64, 0..12),
+            local in proptest::collection::btree_map(0..12_u8, 0..3_u64, 0..12),
+            remote in proptest::collection::btree_map(0..12_u8, 0..3_u64, 0..12),
         ) {
             let list = |map: &BTreeMap<u8, u64>| -> Vec<(Bytes, RowDigest)> {
                 let pair = |(key, sum): (&u8, &u64)| Some((Bytes::from(vec![*key]), row(*sum)?));
                 map.iter().filter_map(pair).collect()
             };
-            let found = differences(&list(&mine), &list(&theirs));
+            let found = differences(&list(&local), &list(&remote));
             let expected: Vec<_> = (0..12_u8)
-                .filter(|key| mine.get(key) != theirs.get(key))
+                .filter(|key| local.get(key) != remote.get(key))
                 .map(|key| {
-                    let held = |map: &BTreeMap<u8, u64>| map.get(&key).and_then(|sum| row(*sum));
-                    (Bytes::from(vec![key]), held(&mine), held(&theirs))
+                    let digest = |map: &BTreeMap<u8, u64>| map.get(&key).and_then(|sum| row(*sum));
+                    (Bytes::from(vec![key]), digest(&local), digest(&remote))
                 })
                 .collect();
             prop_assert_eq!(found, expected);

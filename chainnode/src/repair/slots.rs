@@ -11,9 +11,9 @@ use catena_proto::ids::ShardId;
 use catena_proto::time::Mono;
 
 /// Copies under way at once: their pages share one budget, and more of them would only all be late.
-const AT_ONCE: usize = 4;
+const TRANSFERS_MAX: usize = 4;
 /// Who asks for no page for so long has stopped, and makes room.
-const GONE_AFTER: Duration = Duration::from_secs(5);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The copies of one node.
 #[derive(Clone, Debug, Default)]
@@ -28,10 +28,10 @@ impl TransferSlots {
     /// A replica wants a page: whether it is its turn.
     pub fn try_acquire(&mut self, shard: ShardId, now: Mono) -> bool {
         self.active
-            .retain(|_, asked| now.since(*asked) < GONE_AFTER);
+            .retain(|_, requested| now.since(*requested) < IDLE_TIMEOUT);
         self.waiting
-            .retain(|_, asked| now.since(*asked) < GONE_AFTER);
-        if self.active.contains_key(&shard) || self.active.len() < AT_ONCE {
+            .retain(|_, requested| now.since(*requested) < IDLE_TIMEOUT);
+        if self.active.contains_key(&shard) || self.active.len() < TRANSFERS_MAX {
             self.waiting.remove(&shard);
             self.active.insert(shard, now);
             return true;
@@ -58,20 +58,23 @@ mod tests {
 
     #[test]
     fn some_copy_and_the_others_wait_until_one_is_done_or_gone() {
-        let mut turns = TransferSlots::default();
+        let mut slots = TransferSlots::default();
         let at = |s: u64| Mono::from_nanos(s * 1_000_000_000);
-        let asked: Vec<bool> = (0..10)
-            .map(|n| turns.try_acquire(ShardId::new(n), at(1)))
+        let results: Vec<bool> = (0..10)
+            .map(|n| slots.try_acquire(ShardId::new(n), at(1)))
             .collect();
-        assert_eq!(asked.iter().filter(|turn| **turn).count(), AT_ONCE);
-        assert_eq!(turns.waiting(), 10 - AT_ONCE);
-        assert!(turns.try_acquire(ShardId::new(0), at(2)), "it goes on");
-        assert!(!turns.try_acquire(ShardId::new(9), at(2)));
-        turns.release(ShardId::new(0));
-        assert!(turns.try_acquire(ShardId::new(9), at(2)));
-        assert!(!turns.try_acquire(ShardId::new(8), at(3)));
+        assert_eq!(
+            results.iter().filter(|granted| **granted).count(),
+            TRANSFERS_MAX
+        );
+        assert_eq!(slots.waiting(), 10 - TRANSFERS_MAX);
+        assert!(slots.try_acquire(ShardId::new(0), at(2)), "it goes on");
+        assert!(!slots.try_acquire(ShardId::new(9), at(2)));
+        slots.release(ShardId::new(0));
+        assert!(slots.try_acquire(ShardId::new(9), at(2)));
+        assert!(!slots.try_acquire(ShardId::new(8), at(3)));
         assert!(
-            turns.try_acquire(ShardId::new(8), at(7)),
+            slots.try_acquire(ShardId::new(8), at(7)),
             "1, 2 and 3 have stopped"
         );
     }

@@ -5,7 +5,7 @@
 //! So copies are held to a multiple of what clients write. Then they cost no more than a
 //! part of what the writes themselves cost, whatever the machine is. Where four nodes
 //! shared two cores and a disk, which is the worst case, puts were at 71 to 90 %
-//! (`docs/decisions/036-copies-beside-writes.md`).
+//! (`docs/decisions/036-copies-throttle-writes.md`).
 //!
 //! It cannot be less than what is written: who follows a chain more slowly never
 //! catches up.
@@ -19,21 +19,21 @@ use catena_proto::time::Mono;
 use super::RateLimiter;
 
 /// A row, or a record, costs as much as so many bytes.
-const ROW_COSTS: u64 = 512;
+const ROW_COST_BYTES: u64 = 512;
 /// So many times what is written to the shards that are copied...
-const TIMES_WRITTEN: u64 = 2;
+const WRITE_RATE_FACTOR: u64 = 2;
 /// ...or this part of all that is written here, if that is more: shards that nobody writes to are copied as well...
-const PART_OF_ALL: u64 = 2;
+const TOTAL_RATE_DIVISOR: u64 = 2;
 /// ...or this much a second: a few clients do not need all of a node.
-const LEAST: u64 = 8 << 20;
+const COST_PER_S_MIN: u64 = 8 << 20;
 /// Writes that follow each other as closely as this keep a node busy...
 const BUSY_GAP: Duration = Duration::from_millis(10);
 /// ...and it counts as busy for so long after them.
 const BUSY_FOR: Duration = Duration::from_millis(200);
 /// What is written is counted over this time.
-const COUNTED_FOR: Duration = Duration::from_secs(1);
+const RATE_WINDOW: Duration = Duration::from_secs(1);
 /// A shard of which nothing was copied for so long is not copied any more.
-const COPIED_WITHIN: Duration = Duration::from_secs(5);
+const TRANSFER_IDLE_AFTER: Duration = Duration::from_secs(5);
 
 /// Rows, or records, and their bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -54,7 +54,7 @@ impl Volume {
         }
     }
 
-    const fn and(self, other: Self) -> Self {
+    const fn plus(self, other: Self) -> Self {
         Self {
             rows: self.rows.saturating_add(other.rows),
             bytes: self.bytes.saturating_add(other.bytes),
@@ -63,7 +63,7 @@ impl Volume {
 
     const fn cost(self) -> u64 {
         self.rows
-            .saturating_mul(ROW_COSTS)
+            .saturating_mul(ROW_COST_BYTES)
             .saturating_add(self.bytes)
     }
 }
@@ -77,10 +77,10 @@ struct Rate {
 }
 
 impl Rate {
-    fn add(&mut self, now: Mono, amount: Volume) {
-        self.counted = self.counted.and(amount);
+    fn add(&mut self, now: Mono, volume: Volume) {
+        self.counted = self.counted.plus(volume);
         let span = now.since(self.since);
-        if span >= COUNTED_FOR {
+        if span >= RATE_WINDOW {
             let ms = u64::try_from(span.as_millis()).unwrap_or(u64::MAX);
             let per_second = |count: u64| count.saturating_mul(1000) / ms;
             self.per_second = Volume {
@@ -93,7 +93,7 @@ impl Rate {
 
     /// The latest count, unless it is long ago.
     fn per_second(&self, now: Mono) -> Volume {
-        if now.since(self.since) < 2 * COUNTED_FOR {
+        if now.since(self.since) < 2 * RATE_WINDOW {
             self.per_second
         } else {
             Volume::default()
@@ -103,7 +103,7 @@ impl Rate {
 
 /// A shard that is copied.
 #[derive(Clone, Copy, Debug)]
-struct Copied {
+struct ShardTransfer {
     last: Mono,
     written: Rate,
 }
@@ -114,18 +114,18 @@ pub struct TransferThrottle {
     last: Mono,
     busy_until: Mono,
     written: Rate,
-    copied: BTreeMap<ShardId, Copied>,
-    pace: RateLimiter,
+    transfers: BTreeMap<ShardId, ShardTransfer>,
+    limiter: RateLimiter,
 }
 
 impl TransferThrottle {
     /// Records were logged.
     pub fn record_writes(&mut self, now: Mono, groups: impl Iterator<Item = (ShardId, Volume)>) {
         let mut all = Volume::default();
-        for (shard, amount) in groups {
-            all = all.and(amount);
-            if let Some(copied) = self.copied.get_mut(&shard) {
-                copied.written.add(now, amount);
+        for (shard, volume) in groups {
+            all = all.plus(volume);
+            if let Some(copied) = self.transfers.get_mut(&shard) {
+                copied.written.add(now, volume);
             }
         }
         if all == Volume::default() {
@@ -139,10 +139,10 @@ impl TransferThrottle {
     }
 
     /// So much of a shard was read for a copy: whoever comes next waits for it.
-    pub fn record_transfer(&mut self, now: Mono, shard: ShardId, amount: Volume) {
-        self.copied
-            .retain(|_, copied| now.since(copied.last) < COPIED_WITHIN);
-        let copied = self.copied.entry(shard).or_insert(Copied {
+    pub fn record_transfer(&mut self, now: Mono, shard: ShardId, volume: Volume) {
+        self.transfers
+            .retain(|_, copied| now.since(copied.last) < TRANSFER_IDLE_AFTER);
+        let copied = self.transfers.entry(shard).or_insert(ShardTransfer {
             last: now,
             written: Rate {
                 since: now,
@@ -151,38 +151,38 @@ impl TransferThrottle {
         });
         copied.last = now;
         if now < self.busy_until {
-            self.pace.take(now, amount.cost(), self.rate(now));
+            self.limiter.take(now, volume.cost(), self.rate(now));
         }
     }
 
     /// How long a copy has to wait before it goes on.
     #[must_use]
     pub fn wait(&self, now: Mono) -> Duration {
-        self.pace.wait(now)
+        self.limiter.wait(now)
     }
 
     /// Bytes a second that copies need at least, or they would never be whole.
     #[must_use]
     pub fn min_bytes_per_s(&self, now: Mono) -> u64 {
-        self.written_to_copied(now)
+        self.written_to_transferred_shards(now)
             .bytes
-            .saturating_mul(TIMES_WRITTEN)
+            .saturating_mul(WRITE_RATE_FACTOR)
     }
 
-    fn written_to_copied(&self, now: Mono) -> Volume {
-        let copied = self.copied.values();
+    fn written_to_transferred_shards(&self, now: Mono) -> Volume {
+        let copied = self.transfers.values();
         let written = copied.map(|copied| copied.written.per_second(now));
-        written.fold(Volume::default(), Volume::and)
+        written.fold(Volume::default(), Volume::plus)
     }
 
     /// What copies may cost a second while clients write.
     fn rate(&self, now: Mono) -> u64 {
         let enough = self
-            .written_to_copied(now)
+            .written_to_transferred_shards(now)
             .cost()
-            .saturating_mul(TIMES_WRITTEN);
-        let beside_others = self.written.per_second(now).cost() / PART_OF_ALL;
-        enough.max(beside_others).max(LEAST)
+            .saturating_mul(WRITE_RATE_FACTOR);
+        let share_of_total = self.written.per_second(now).cost() / TOTAL_RATE_DIVISOR;
+        enough.max(share_of_total).max(COST_PER_S_MIN)
     }
 }
 
@@ -201,14 +201,14 @@ mod tests {
     /// Rows that are copied a second of a shard, in pages of so many, while so many a second are written to each.
     fn copied(page: u64, written: &[(ShardId, u64)]) -> u64 {
         const SECONDS: u64 = 20;
-        let (mut beside, mut now, mut copied) =
+        let (mut throttle, mut now, mut copied) =
             (TransferThrottle::default(), Mono::from_millis(1), 0);
         for _ in 0..SECONDS * 200 {
             now = now.plus(TICK);
             let groups = written.iter().filter(|(_, rate)| *rate > 0);
-            beside.record_writes(now, groups.map(|(shard, rate)| (*shard, rows(rate / 200))));
-            if beside.wait(now).is_zero() {
-                beside.record_transfer(now, ONE, rows(page));
+            throttle.record_writes(now, groups.map(|(shard, rate)| (*shard, rows(rate / 200))));
+            if throttle.wait(now).is_zero() {
+                throttle.record_transfer(now, ONE, rows(page));
                 copied += page;
             }
         }
@@ -234,26 +234,29 @@ mod tests {
 
     #[test]
     fn few_writes_leave_copies_a_least_pace_and_none_do_not_hold_them_up() {
-        let least = LEAST / ROW_COSTS;
+        let minimum = COST_PER_S_MIN / ROW_COST_BYTES;
         let few = copied(1_000, &[(ONE, 200)]);
-        assert!((least * 9 / 10..=least * 12 / 10).contains(&few), "{few}");
+        assert!(
+            (minimum * 9 / 10..=minimum * 12 / 10).contains(&few),
+            "{few}"
+        );
         assert_eq!(copied(1_000, &[]), 200_000, "a page a tick");
     }
 
     #[test]
     fn what_is_needed_counts_bytes_and_ends_with_the_writes() {
-        let (mut beside, mut now) = (TransferThrottle::default(), Mono::from_millis(1));
-        beside.record_transfer(now, ONE, Volume::default());
+        let (mut throttle, mut now) = (TransferThrottle::default(), Mono::from_millis(1));
+        throttle.record_transfer(now, ONE, Volume::default());
         let written = Volume {
             rows: 1,
             bytes: 1000,
         };
         for _ in 0..500 {
             now = now.plus(TICK);
-            beside.record_writes(now, [(ONE, written)].into_iter());
+            throttle.record_writes(now, [(ONE, written)].into_iter());
         }
-        assert_eq!(beside.min_bytes_per_s(now), 2 * 200 * 1000);
-        assert_eq!(beside.min_bytes_per_s(now.plus(2 * COUNTED_FOR)), 0);
+        assert_eq!(throttle.min_bytes_per_s(now), 2 * 200 * 1000);
+        assert_eq!(throttle.min_bytes_per_s(now.plus(2 * RATE_WINDOW)), 0);
     }
 
     #[test]
@@ -267,6 +270,6 @@ mod tests {
             rows: 1000,
             bytes: 100,
         };
-        assert!(small.cost() > 1000 * ROW_COSTS);
+        assert!(small.cost() > 1000 * ROW_COST_BYTES);
     }
 }

@@ -8,10 +8,10 @@ use super::{Apply, Event, Mutant, Outputs, Replica};
 
 impl Replica {
     /// Draws every conclusion that the last input allows. Idempotent.
-    pub(super) fn settle(&mut self, now: Mono, out: &mut Outputs) {
-        self.settle_deletion(out);
-        self.settle_debts(now, out);
-        self.settle_in_sync(out);
+    pub(super) fn advance(&mut self, now: Mono, out: &mut Outputs) {
+        self.advance_deletion(out);
+        self.advance_lease_waits(now, out);
+        self.advance_in_sync(out);
         self.advance_commit();
         self.open_links(now, out);
         self.flush_down(out);
@@ -19,14 +19,15 @@ impl Replica {
         self.reply_committed(out);
         self.apply_committed(out);
         self.continue_expiry(now, out);
-        self.note_freshness(now);
+        self.update_freshness(now);
         self.arm_round(now, out);
         self.arm_retry(now, out);
     }
 
     /// S2: in sync once durable up to the barrier, the predecessor being in sync; not in debt (R3); durable before it counts (S1).
-    fn settle_in_sync(&mut self, out: &mut Outputs) {
-        if self.in_sync || !self.debts.none() || self.is_fenced() || !self.serving_phase() {
+    fn advance_in_sync(&mut self, out: &mut Outputs) {
+        if self.in_sync || !self.lease_waits.is_empty() || self.is_fenced() || !self.serving_phase()
+        {
             return;
         }
         let Some(member) = self.membership() else {
@@ -40,26 +41,26 @@ impl Replica {
             }
             (_, Some(barrier)) => {
                 // Only a predecessor that is in sync makes a link; a scan has to be over.
-                let whole = self.up.as_ref().is_some_and(|up| up.scan.is_none())
+                let is_complete = self.up.as_ref().is_some_and(|up| up.transfer.is_none())
                     && self.state.scan.is_none()
-                    && !self.scan_needed;
-                let reached = if self.planted(Mutant::InSyncOnReceipt) {
+                    && !self.transfer_needed;
+                let reached = if self.has_mutant(Mutant::InSyncOnReceipt) {
                     self.log.last()
                 } else {
                     self.log.durable()
                 };
                 // What a scan brought is in the state only: it must have survived a flush to count as durable.
-                let whole = whole && self.flushed >= self.log.start();
-                whole && (reached >= barrier || self.planted(Mutant::NoBarrier))
+                let is_complete = is_complete && self.flushed >= self.log.start();
+                is_complete && (reached >= barrier || self.has_mutant(Mutant::NoBarrier))
             }
         };
         if !barrier_met {
             return;
         }
         if !self.is_synced() {
-            let stint = (member.disk, member.joined_epoch);
-            self.change_meta(out, |meta| meta.synced_for = Some(stint));
-            if !self.planted(Mutant::InSyncOnReceipt) {
+            let period = (member.disk, member.joined_epoch);
+            self.change_meta(out, |meta| meta.synced_for = Some(period));
+            if !self.has_mutant(Mutant::InSyncOnReceipt) {
                 return;
             }
         }
@@ -74,13 +75,13 @@ impl Replica {
     /// The tail commits up to min(own durable, watermark); a follower knows what its peer told it.
     fn advance_commit(&mut self) {
         let durable = self.log.durable();
-        if let Some(up) = self.up.as_ref().filter(|up| up.scan.is_none()) {
+        if let Some(up) = self.up.as_ref().filter(|up| up.transfer.is_none()) {
             self.commit = self.commit.max(up.known_commit.min(durable));
         }
-        if !self.in_sync || !self.debts.none() {
+        if !self.in_sync || !self.lease_waits.is_empty() {
             return;
         }
-        let own = if self.planted(Mutant::CommitWithoutOwnSync) {
+        let own = if self.has_mutant(Mutant::CommitWithoutOwnSync) {
             self.log.last()
         } else {
             durable
@@ -98,7 +99,7 @@ impl Replica {
     }
 
     /// Nothing is acknowledged without this member while it has a lease; solo, nothing is without it at all.
-    fn note_freshness(&mut self, now: Mono) {
+    fn update_freshness(&mut self, now: Mono) {
         let view = self.read_view();
         let until = if view.solo { now } else { view.lease_until };
         if view.barrier_passed && until > Mono::ZERO {
@@ -112,7 +113,7 @@ impl Replica {
             return;
         }
         self.sessions.commit(self.commit);
-        if self.state.scan.is_some() || self.scan_needed {
+        if self.state.scan.is_some() || self.transfer_needed {
             return;
         }
         // Everything above `applying` is in memory: only what is applied is released.

@@ -16,7 +16,7 @@ pub struct AppendDeltas {
     /// What they begin with; `None`: the engine has it.
     start: Option<(Seq, Bytes)>,
     /// Each with its record's `seq`, the oldest first; never empty.
-    ends: VecDeque<(Seq, AppendDelta)>,
+    deltas: VecDeque<(Seq, AppendDelta)>,
     /// When the key expires.
     expires: Option<LogTime>,
     /// The replicated clock at the read.
@@ -33,22 +33,22 @@ pub struct MissingBase {
 
 impl AppendDeltas {
     /// The newest piece of a key that expires at `expires`.
-    pub(super) fn new(seq: Seq, end: AppendDelta, expires: Option<LogTime>, now: LogTime) -> Self {
+    pub(super) fn new(seq: Seq, delta: AppendDelta, expires: Option<LogTime>, now: LogTime) -> Self {
         Self {
             start: None,
-            ends: VecDeque::from([(seq, end)]),
+            deltas: VecDeque::from([(seq, delta)]),
             expires,
             now,
         }
     }
 
     /// Adds the piece before.
-    pub(super) fn follows(&mut self, seq: Seq, end: AppendDelta) {
-        self.ends.push_front((seq, end));
+    pub(super) fn prepend(&mut self, seq: Seq, delta: AppendDelta) {
+        self.deltas.push_front((seq, delta));
     }
 
     /// Adds the whole value before.
-    pub(super) fn begins(&mut self, seq: Seq, value: Bytes) {
+    pub(super) fn set_base(&mut self, seq: Seq, value: Bytes) {
         self.start = Some((seq, value));
     }
 
@@ -64,7 +64,7 @@ impl AppendDeltas {
     /// # Errors
     /// [`MissingBase`]: nobody may be told what is there.
     pub fn resolve(self, row: Option<Row>) -> Result<Option<Row>, MissingBase> {
-        let newest = self.ends.back().map_or(Seq::ZERO, |(seq, _)| *seq);
+        let newest = self.deltas.back().map_or(Seq::ZERO, |(seq, _)| *seq);
         let (mut version, mut value) = match (self.start, row) {
             (Some(start), _) => start,
             // Deleted, or written anew, since: the engine has come further than this look at the log.
@@ -72,9 +72,9 @@ impl AppendDeltas {
             (None, Some(row)) if row.version > newest => return Ok(Some(row)),
             (None, Some(row)) => (row.version, row.value),
         };
-        for (seq, end) in self.ends {
+        for (seq, delta) in self.deltas {
             if seq > version {
-                value = end.apply_to(value, version).ok_or(MissingBase { seq })?;
+                value = delta.apply_to(value, version).ok_or(MissingBase { seq })?;
                 version = seq;
             }
         }
@@ -95,13 +95,13 @@ impl AppendDeltas {
 /// [`MissingBase`].
 pub fn apply_delta(
     seq: Seq,
-    end: &AppendDelta,
+    delta: &AppendDelta,
     row: Option<(Bytes, Seq)>,
     merging: bool,
 ) -> Result<Option<Bytes>, MissingBase> {
     match row {
         Some((_, version)) if merging && version >= seq => Ok(None),
-        Some((value, version)) if version == end.base => end
+        Some((value, version)) if version == delta.base => delta
             .apply_to(value, version)
             .map(Some)
             .ok_or(MissingBase { seq }),
@@ -138,53 +138,53 @@ mod tests {
     }
 
     /// `ab` at 3 became `abc` at 5 and `abcd` at 6.
-    fn pieces() -> AppendDeltas {
-        let mut pieces = AppendDeltas::new(seq(6), longer(5, 3, "d"), None, NOW);
-        pieces.follows(seq(5), longer(3, 2, "c"));
-        pieces
+    fn deltas() -> AppendDeltas {
+        let mut deltas = AppendDeltas::new(seq(6), longer(5, 3, "d"), None, NOW);
+        deltas.prepend(seq(5), longer(3, 2, "c"));
+        deltas
     }
 
     #[test]
     fn a_value_is_put_together_from_wherever_the_engine_is() {
-        for (there, version) in [("ab", 3), ("abc", 5), ("abcd", 6)] {
-            let read = pieces().resolve(Some(row(there, version)));
-            assert_eq!(read, Ok(Some(row("abcd", 6))), "{there}");
+        for (stored, version) in [("ab", 3), ("abc", 5), ("abcd", 6)] {
+            let read = deltas().resolve(Some(row(stored, version)));
+            assert_eq!(read, Ok(Some(row("abcd", 6))), "{stored}");
         }
         // The engine has gone on.
         assert_eq!(
-            pieces().resolve(Some(row("new", 7))),
+            deltas().resolve(Some(row("new", 7))),
             Ok(Some(row("new", 7)))
         );
-        assert_eq!(pieces().resolve(None), Ok(None));
+        assert_eq!(deltas().resolve(None), Ok(None));
     }
 
     #[test]
     fn a_beginning_in_the_log_is_enough() {
-        let mut pieces = pieces();
-        assert!(pieces.needs_row());
-        pieces.begins(seq(3), "ab".into());
-        assert!(!pieces.needs_row());
-        assert_eq!(pieces.resolve(None), Ok(Some(row("abcd", 6))));
+        let mut deltas = deltas();
+        assert!(deltas.needs_row());
+        deltas.set_base(seq(3), "ab".into());
+        assert!(!deltas.needs_row());
+        assert_eq!(deltas.resolve(None), Ok(Some(row("abcd", 6))));
     }
 
     #[test]
     fn a_wrong_beginning_is_never_told() {
         assert_eq!(
-            pieces().resolve(Some(row("ab", 4))),
+            deltas().resolve(Some(row("ab", 4))),
             Err(MissingBase { seq: seq(5) })
         );
         assert_eq!(
-            pieces().resolve(Some(row("a", 3))),
+            deltas().resolve(Some(row("a", 3))),
             Err(MissingBase { seq: seq(5) })
         );
     }
 
     #[test]
     fn after_a_copy_newer_rows_stay_and_records_that_found_nothing_wait_for_later_ones() {
-        let end = longer(3, 2, "c");
-        let apply = |there: Option<(&'static str, u64)>, merging| {
-            let there = there.map(|(value, version)| (Bytes::from(value), seq(version)));
-            apply_delta(seq(5), &end, there, merging).map(|value| value.map(|v| v.len()))
+        let delta = longer(3, 2, "c");
+        let apply = |stored: Option<(&'static str, u64)>, merging| {
+            let stored = stored.map(|(value, version)| (Bytes::from(value), seq(version)));
+            apply_delta(seq(5), &delta, stored, merging).map(|value| value.map(|v| v.len()))
         };
         assert_eq!(apply(Some(("ab", 3)), false), Ok(Some(3)));
         assert_eq!(apply(Some(("ab", 3)), true), Ok(Some(3)));

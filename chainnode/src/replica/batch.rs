@@ -8,48 +8,48 @@ use catena_proto::op::{Found, Outcome, Row};
 use catena_proto::record::{Effect, Effects, NewValue};
 
 use super::Refusal;
-use super::decide::{Changed, Present, holds, joined, sum};
+use super::decide::{Changed, CurrentRow, append_value, condition_holds, increment};
 
 /// Where and when a batch is decided.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Place {
+pub(super) struct RecordContext {
     /// The record's log time: times to live begin here.
     pub(super) at: LogTime,
     /// The record's position.
     pub(super) seq: Seq,
     /// Values up to this length are logged whole.
-    pub(super) whole_max: usize,
+    pub(super) full_value_max: usize,
 }
 
 /// What becomes of a batch.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Decided {
+pub(super) struct BatchDecision {
     pub(super) outcome: Outcome,
     pub(super) effects: Effects,
     pub(super) found: Found,
 }
 
-/// Decides `batch`. `present` says what there is of a key.
+/// Decides `batch`. `current` says what there is of a key.
 ///
 /// # Errors
-/// Those of `present`; [`Refusal::ReadsTooLarge`]; [`Refusal::ReadAgain`].
+/// Those of `current`; [`Refusal::ReadsTooLarge`]; [`Refusal::ReadAgain`].
 pub(super) fn decide_batch<'a>(
     batch: &Batch,
-    place: Place,
-    present: impl Fn(&Bytes) -> Result<Option<Present<'a>>, Refusal>,
-) -> Result<Decided, Refusal> {
-    let found = read(&batch.reads, place.at, &present)?;
+    context: RecordContext,
+    current: impl Fn(&Bytes) -> Result<Option<CurrentRow<'a>>, Refusal>,
+) -> Result<BatchDecision, Refusal> {
+    let found = read(&batch.reads, context.at, &current)?;
     let mut failed = None;
     for (number, condition) in batch.conditions.iter().enumerate() {
-        let row = present(&condition.key)?;
-        if !holds(&condition.expect, row.as_ref())? {
+        let row = current(&condition.key)?;
+        if !condition_holds(&condition.expect, row.as_ref())? {
             // The edge lets no more than `BATCH_OPS_MAX` in.
             let number = u16::try_from(number).unwrap_or(u16::MAX);
             failed = Some((number, row.map(|row| row.version)));
             break;
         }
     }
-    let version = place.seq;
+    let version = context.seq;
     let (outcome, changes) = match failed {
         None => (Outcome::Written { version }, &batch.changes),
         Some((condition, actual)) if batch.otherwise.is_empty() => (
@@ -65,11 +65,11 @@ pub(super) fn decide_batch<'a>(
             (otherwise, &batch.otherwise)
         }
     };
-    let (outcome, effects) = match change_all(changes, place, present)? {
+    let (outcome, effects) = match change_all(changes, context, current)? {
         Ok(effects) => (outcome, effects),
         Err(why) => (why, Effects::new()),
     };
-    Ok(Decided {
+    Ok(BatchDecision {
         outcome,
         effects,
         found,
@@ -80,7 +80,7 @@ pub(super) fn decide_batch<'a>(
 fn read<'a>(
     keys: &[Bytes],
     at: LogTime,
-    present: impl Fn(&Bytes) -> Result<Option<Present<'a>>, Refusal>,
+    current: impl Fn(&Bytes) -> Result<Option<CurrentRow<'a>>, Refusal>,
 ) -> Result<Found, Refusal> {
     if keys.is_empty() {
         return Ok(None);
@@ -88,14 +88,14 @@ fn read<'a>(
     let mut bytes = 0;
     let mut rows = Vec::with_capacity(keys.len());
     for key in keys {
-        let found = present(key)?;
-        bytes += found.as_ref().map_or(0, Present::bytes);
+        let found = current(key)?;
+        bytes += found.as_ref().map_or(0, CurrentRow::bytes);
         if bytes > limits::BATCH_BYTES_MAX {
             return Err(Refusal::ReadsTooLarge);
         }
         let row = found.map(|found| {
             Ok(Row {
-                value: found.whole()?.into_owned(),
+                value: found.full_value()?.into_owned(),
                 version: found.version,
                 ttl: found.expires.map(|end| end.since(at)),
             })
@@ -108,17 +108,17 @@ fn read<'a>(
 /// The effects of all changes, or why there are none at all.
 fn change_all<'a>(
     changes: &[Change],
-    place: Place,
-    present: impl Fn(&Bytes) -> Result<Option<Present<'a>>, Refusal>,
+    context: RecordContext,
+    current: impl Fn(&Bytes) -> Result<Option<CurrentRow<'a>>, Refusal>,
 ) -> Result<Changed<Effects>, Refusal> {
     let mut effects = Effects::with_capacity(changes.len());
     let mut bytes = 0;
     for change in changes {
         let found = match change.op.needs_prior() {
-            true => present(&change.key)?,
+            true => current(&change.key)?,
             false => None,
         };
-        match effect(change, found.as_ref(), place)? {
+        match effect(change, found.as_ref(), context)? {
             Ok(Some(effect)) => {
                 bytes += effect.key.len() + effect.value.logged_bytes();
                 effects.push(effect);
@@ -137,8 +137,10 @@ fn change_all<'a>(
 /// The effect of one change, if it has one; or why the batch cannot be.
 fn effect(
     change: &Change,
-    found: Option<&Present<'_>>,
-    Place { at, whole_max, .. }: Place,
+    found: Option<&CurrentRow<'_>>,
+    RecordContext {
+        at, full_value_max, ..
+    }: RecordContext,
 ) -> Result<Changed<Option<Effect>>, Refusal> {
     let kept = found.and_then(|p| p.expires);
     let until = |ttl: Option<std::time::Duration>| {
@@ -147,15 +149,18 @@ fn effect(
     let (value, expires) = match &change.op {
         ChangeOp::Put { value, ttl } => (Ok(NewValue::Whole(value.clone())), until(*ttl)),
         ChangeOp::Incr { by } => {
-            let sum = sum(*by, found)?;
+            let sum = increment(*by, found)?;
             let text = sum.map(|sum| NewValue::Whole(sum.to_string().into()));
             (text, kept)
         }
-        ChangeOp::Append { suffix } => (joined(suffix, found, whole_max)?, kept),
+        ChangeOp::Append { suffix } => (append_value(suffix, found, full_value_max)?, kept),
         ChangeOp::Delete | ChangeOp::SetTtl { .. } if found.is_none() => return Ok(Ok(None)),
         ChangeOp::Delete => (Ok(NewValue::Gone), None),
         // The value stays: nothing comes to it.
-        ChangeOp::SetTtl { ttl } => (joined(&Bytes::new(), found, whole_max)?, until(*ttl)),
+        ChangeOp::SetTtl { ttl } => (
+            append_value(&Bytes::new(), found, full_value_max)?,
+            until(*ttl),
+        ),
     };
     Ok(value.map(|value| {
         Some(Effect {
@@ -175,7 +180,7 @@ mod tests {
     use catena_proto::op::Expect;
     use proptest::prelude::*;
 
-    use super::super::decide::Held;
+    use super::super::decide::ValueRef;
     use super::*;
 
     type State = BTreeMap<Bytes, (Bytes, Seq, Option<LogTime>)>;
@@ -183,20 +188,20 @@ mod tests {
     const AT: LogTime = LogTime::new(1000);
     const SEQ: Seq = Seq::new(50);
 
-    fn decided(batch: &Batch, state: &State) -> Result<Decided, Refusal> {
-        let present = |key: &Bytes| {
-            Ok(state.get(key).map(|(value, version, expires)| Present {
-                value: Held::Whole(std::borrow::Cow::Borrowed(value)),
+    fn decided(batch: &Batch, state: &State) -> Result<BatchDecision, Refusal> {
+        let current = |key: &Bytes| {
+            Ok(state.get(key).map(|(value, version, expires)| CurrentRow {
+                value: ValueRef::Full(std::borrow::Cow::Borrowed(value)),
                 version: *version,
                 expires: *expires,
             }))
         };
-        let place = Place {
+        let context = RecordContext {
             at: AT,
             seq: SEQ,
-            whole_max: limits::VALUE_BYTES_MAX,
+            full_value_max: limits::VALUE_BYTES_MAX,
         };
-        decide_batch(batch, place, present)
+        decide_batch(batch, context, current)
     }
 
     fn run(batch: &Batch, state: &State) -> (Outcome, Vec<Effect>) {

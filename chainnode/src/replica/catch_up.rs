@@ -7,12 +7,12 @@ use catena_proto::ids::Seq;
 use catena_proto::time::Mono;
 
 /// How long a copy goes on before the time that is left is told.
-const TOLD_AFTER: Duration = Duration::from_secs(1);
+const ESTIMATE_AFTER: Duration = Duration::from_secs(1);
 
 /// What a replica has copied, and what it is copying.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct CatchUp {
-    run: Option<Run>,
+    run: Option<Attempt>,
     copied: CatchUpBytes,
 }
 
@@ -27,18 +27,18 @@ pub struct CatchUpBytes {
 
 /// From the handshake that finds something missing until it is there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Run {
+struct Attempt {
     began: Mono,
     bytes: u64,
     /// The part of it that goes on now: a copy of the state, or the log behind it.
-    part: Part,
+    phase: Phase,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Part {
+enum Phase {
     /// Of so many bytes, as the source says; 0 if it does not know.
     State {
-        all: u64,
+        total: u64,
     },
     Log {
         began: Mono,
@@ -62,44 +62,48 @@ pub struct CatchUpProgress {
 
 impl CatchUp {
     /// A handshake: records after `after` up to `until` are missing, or the whole state.
-    pub(super) fn begin(&mut self, now: Mono, after: Seq, until: Seq, is_scan: bool) {
-        if !is_scan && after >= until {
+    pub(super) fn begin(&mut self, now: Mono, after: Seq, until: Seq, is_transfer: bool) {
+        if !is_transfer && after >= until {
             self.run = None;
             return;
         }
         // A link that broke and came back goes on with what was begun.
         let (began, bytes) = self.run.map_or((now, 0), |run| (run.began, run.bytes));
-        let part = match (is_scan, self.run.map(|run| run.part)) {
-            (true, Some(Part::State { all })) => Part::State { all },
-            (true, _) => Part::State { all: 0 },
-            (false, _) => Part::Log {
+        let phase = match (is_transfer, self.run.map(|run| run.phase)) {
+            (true, Some(Phase::State { total })) => Phase::State { total },
+            (true, _) => Phase::State { total: 0 },
+            (false, _) => Phase::Log {
                 began: now,
                 after,
                 until,
             },
         };
-        self.run = Some(Run { began, bytes, part });
+        self.run = Some(Attempt {
+            began,
+            bytes,
+            phase,
+        });
     }
 
     /// Records came, up to `last`.
-    pub(super) fn records(&mut self, bytes: usize, last: Seq) {
+    pub(super) fn on_records(&mut self, bytes: usize, last: Seq) {
         let Some(run) = &mut self.run else { return };
         run.bytes += bytes as u64;
         self.copied.log_bytes += bytes as u64;
-        if matches!(run.part, Part::Log { until, .. } if last >= until) {
+        if matches!(run.phase, Phase::Log { until, .. } if last >= until) {
             self.run = None;
         }
     }
 
     /// A page of the state came, of so many bytes in all.
-    pub(super) fn page(&mut self, bytes: usize, of: u64) {
+    pub(super) fn on_chunk(&mut self, bytes: usize, of: u64) {
         self.copied.state_bytes += bytes as u64;
         let Some(run) = &mut self.run else { return };
         run.bytes += bytes as u64;
-        if let Part::State { all } = &mut run.part
+        if let Phase::State { total } = &mut run.phase
             && of > 0
         {
-            *all = of;
+            *total = of;
         }
     }
 
@@ -112,16 +116,16 @@ impl CatchUp {
         let run = self.run?;
         let spent = |since: Mono| now.since(since).max(Duration::from_millis(1)).as_millis();
         let per_s = u128::from(run.bytes) * 1000 / spent(run.began);
-        let all = match run.part {
-            Part::State { all } if all >= run.bytes => Some(all),
+        let total = match run.phase {
+            Phase::State { total } if total >= run.bytes => Some(total),
             _ => None,
         };
-        let left_ms = match (run.part, all) {
-            (Part::State { .. }, Some(all)) if per_s > 0 => {
-                Some(u128::from(all - run.bytes) * 1000 / per_s)
+        let left_ms = match (run.phase, total) {
+            (Phase::State { .. }, Some(total)) if per_s > 0 => {
+                Some(u128::from(total - run.bytes) * 1000 / per_s)
             }
             (
-                Part::Log {
+                Phase::Log {
                     began,
                     after,
                     until,
@@ -137,13 +141,13 @@ impl CatchUp {
             _ => None,
         };
         // A first moment says nothing about the rest.
-        let left_ms = left_ms.filter(|_| now.since(run.began) >= TOLD_AFTER);
-        let whole = |n: u128| u64::try_from(n).unwrap_or(u64::MAX);
+        let left_ms = left_ms.filter(|_| now.since(run.began) >= ESTIMATE_AFTER);
+        let saturate = |n: u128| u64::try_from(n).unwrap_or(u64::MAX);
         Some(CatchUpProgress {
             bytes: run.bytes,
-            bytes_all: all,
-            bytes_per_s: whole(per_s),
-            left: left_ms.map(|ms| Duration::from_millis(whole(ms))),
+            bytes_all: total,
+            bytes_per_s: saturate(per_s),
+            left: left_ms.map(|ms| Duration::from_millis(saturate(ms))),
         })
     }
 }
@@ -160,10 +164,10 @@ mod tests {
     fn a_copy_and_the_log_behind_it_are_one_run_with_a_pace_and_an_end() {
         let mut run = CatchUp::default();
         run.begin(at(0), Seq::ZERO, Seq::new(100), true);
-        run.page(1000, 0);
+        run.on_chunk(1000, 0);
         let unknown = run.progress(at(1), Seq::ZERO).expect("it runs");
         assert_eq!((unknown.bytes_all, unknown.left), (None, None));
-        run.page(1000, 10_000);
+        run.on_chunk(1000, 10_000);
         let known = run.progress(at(2), Seq::ZERO).expect("it runs");
         assert_eq!((known.bytes, known.bytes_per_s), (2000, 1000));
         assert_eq!(known.left, Some(Duration::from_secs(8)));
@@ -172,13 +176,13 @@ mod tests {
         run.begin(at(3), Seq::ZERO, Seq::new(100), true);
         assert_eq!(run.progress(at(3), Seq::ZERO).map(|p| p.bytes), Some(2000));
         run.begin(at(10), Seq::new(100), Seq::new(200), false);
-        run.records(500, Seq::new(150));
+        run.on_records(500, Seq::new(150));
         let log = run.progress(at(11), Seq::new(150)).expect("it runs");
         assert_eq!((log.bytes, log.left), (2500, Some(Duration::from_secs(1))));
-        run.records(500, Seq::new(200));
+        run.on_records(500, Seq::new(200));
         assert_eq!(run.progress(at(12), Seq::new(200)), None);
         // What comes from then on was not missed.
-        run.records(500, Seq::new(201));
+        run.on_records(500, Seq::new(201));
         let copied = CatchUpBytes {
             log_bytes: 1000,
             state_bytes: 2000,

@@ -15,19 +15,19 @@ use super::read::KeyState;
 
 /// A key as the next record finds it.
 #[derive(Clone, Debug)]
-pub(super) struct Present<'a> {
-    pub(super) value: Held<'a>,
+pub(super) struct CurrentRow<'a> {
+    pub(super) value: ValueRef<'a>,
     pub(super) version: Seq,
     pub(super) expires: Option<LogTime>,
 }
 
 /// A value as the head has it.
 #[derive(Clone, Debug)]
-pub(super) enum Held<'a> {
+pub(super) enum ValueRef<'a> {
     /// Whole.
-    Whole(Cow<'a, Bytes>),
+    Full(Cow<'a, Bytes>),
     /// So long that nothing is asked of it but its length.
-    Long(usize),
+    LengthOnly(usize),
     /// In pieces, which are put together only for those who need all of it.
     Deltas {
         /// Its length.
@@ -41,12 +41,12 @@ pub(super) enum Held<'a> {
     },
 }
 
-impl Present<'_> {
+impl CurrentRow<'_> {
     /// The length of its value.
     pub(super) fn bytes(&self) -> usize {
         match &self.value {
-            Held::Whole(value) => value.len(),
-            Held::Long(bytes) | Held::Deltas { bytes, .. } => *bytes,
+            ValueRef::Full(value) => value.len(),
+            ValueRef::LengthOnly(bytes) | ValueRef::Deltas { bytes, .. } => *bytes,
         }
     }
 
@@ -54,15 +54,15 @@ impl Present<'_> {
     ///
     /// # Errors
     /// The request brought no row that the pieces follow: it has to come again with one.
-    pub(super) fn whole(&self) -> Result<Cow<'_, Bytes>, Refusal> {
+    pub(super) fn full_value(&self) -> Result<Cow<'_, Bytes>, Refusal> {
         match &self.value {
-            Held::Whole(value) => Ok(Cow::Borrowed(value)),
+            ValueRef::Full(value) => Ok(Cow::Borrowed(value)),
             // The setting has changed since the row was read.
-            Held::Long(_) => Err(Refusal::ReadAgain),
-            Held::Deltas {
+            ValueRef::LengthOnly(_) => Err(Refusal::ReadAgain),
+            ValueRef::Deltas {
                 overlay, key, row, ..
             } => {
-                let KeyState::Pieces(pieces) = overlay.committed(key, self.version, LogTime::ZERO)
+                let KeyState::Pieces(deltas) = overlay.committed(key, self.version, LogTime::ZERO)
                 else {
                     return Err(Refusal::ReadAgain);
                 };
@@ -73,7 +73,7 @@ impl Present<'_> {
                         ttl: None,
                     })
                 });
-                let whole = pieces.resolve(row).ok().flatten();
+                let whole = deltas.resolve(row).ok().flatten();
                 // The engine's row may be from before a piece was applied, or after a later record: neither will do.
                 let whole = whole.filter(|row| row.version == self.version);
                 whole
@@ -89,35 +89,35 @@ pub(super) type Decision = (Outcome, Option<NewValue>);
 /// What becomes of one key, or the outcome that says why nothing does.
 pub(super) type Changed<T> = Result<T, Outcome>;
 
-/// Decides `op` for the record that will be at `seq`. Values up to `whole_max` bytes are logged whole.
+/// Decides `op` for the record that will be at `seq`. Values up to `full_value_max` bytes are logged whole.
 ///
 /// # Errors
 /// [`Refusal::ReadAgain`].
 pub(super) fn decide(
     op: &WriteOp,
-    present: Option<&Present<'_>>,
+    current: Option<&CurrentRow<'_>>,
     seq: Seq,
-    whole_max: usize,
+    full_value_max: usize,
 ) -> Result<Decision, Refusal> {
     let written = Outcome::Written { version: seq };
     Ok(match op {
         WriteOp::Put { value } => (written, Some(NewValue::Whole(value.clone()))),
         WriteOp::Delete => {
-            let existed = present.is_some();
+            let existed = current.is_some();
             let deleted = Outcome::Deleted {
                 version: seq,
                 existed,
             };
             (deleted, existed.then_some(NewValue::Gone))
         }
-        WriteOp::Cas { expect, value } => match holds(expect, present)? {
+        WriteOp::Cas { expect, value } => match condition_holds(expect, current)? {
             true => (written, Some(NewValue::Whole(value.clone()))),
             false => {
-                let actual = present.map(|p| p.version);
+                let actual = current.map(|p| p.version);
                 (Outcome::CasFailed { actual }, None)
             }
         },
-        WriteOp::Incr { by } => match sum(*by, present)? {
+        WriteOp::Incr { by } => match increment(*by, current)? {
             Ok(value) => {
                 let version = seq;
                 let text = Bytes::from(value.to_string());
@@ -126,7 +126,7 @@ pub(super) fn decide(
             }
             Err(why) => (why, None),
         },
-        WriteOp::Append { suffix } => match joined(suffix, present, whole_max)? {
+        WriteOp::Append { suffix } => match append_value(suffix, current, full_value_max)? {
             Ok(value) => (written, Some(value)),
             Err(why) => (why, None),
         },
@@ -134,9 +134,9 @@ pub(super) fn decide(
 }
 
 /// When the key's time is up after `op`: what adds to a value leaves its time, what replaces the value ends it.
-pub(super) fn expires_after(op: &WriteOp, present: Option<&Present<'_>>) -> Option<LogTime> {
+pub(super) fn expires_after(op: &WriteOp, current: Option<&CurrentRow<'_>>) -> Option<LogTime> {
     match op {
-        WriteOp::Incr { .. } | WriteOp::Append { .. } => present.and_then(|p| p.expires),
+        WriteOp::Incr { .. } | WriteOp::Append { .. } => current.and_then(|p| p.expires),
         WriteOp::Put { .. } | WriteOp::Cas { .. } | WriteOp::Delete => None,
     }
 }
@@ -145,11 +145,14 @@ pub(super) fn expires_after(op: &WriteOp, present: Option<&Present<'_>>) -> Opti
 ///
 /// # Errors
 /// [`Refusal::ReadAgain`].
-pub(super) fn holds(expect: &Expect, present: Option<&Present<'_>>) -> Result<bool, Refusal> {
-    Ok(match (expect, present) {
+pub(super) fn condition_holds(
+    expect: &Expect,
+    current: Option<&CurrentRow<'_>>,
+) -> Result<bool, Refusal> {
+    Ok(match (expect, current) {
         (Expect::Absent, None) | (Expect::Present, Some(_)) => true,
         (Expect::Version(version), Some(p)) => p.version == *version,
-        (Expect::Value(old), Some(p)) => p.bytes() == old.len() && *p.whole()? == *old,
+        (Expect::Value(old), Some(p)) => p.bytes() == old.len() && *p.full_value()? == *old,
         _ => false,
     })
 }
@@ -158,11 +161,14 @@ pub(super) fn holds(expect: &Expect, present: Option<&Present<'_>>) -> Result<bo
 ///
 /// # Errors
 /// [`Refusal::ReadAgain`].
-pub(super) fn sum(by: i64, present: Option<&Present<'_>>) -> Result<Changed<i64>, Refusal> {
-    let old = match present {
+pub(super) fn increment(
+    by: i64,
+    current: Option<&CurrentRow<'_>>,
+) -> Result<Changed<i64>, Refusal> {
+    let old = match current {
         None => Some(0),
         Some(p) if p.bytes() > DIGITS_MAX => None,
-        Some(p) => parse_number(&p.whole()?),
+        Some(p) => parse_number(&p.full_value()?),
     };
     let sum = old.ok_or(Outcome::NotANumber);
     Ok(sum.and_then(|old| old.checked_add(by).ok_or(Outcome::Overflow)))
@@ -172,19 +178,19 @@ pub(super) fn sum(by: i64, present: Option<&Present<'_>>) -> Result<Changed<i64>
 ///
 /// # Errors
 /// [`Refusal::ReadAgain`].
-pub(super) fn joined(
+pub(super) fn append_value(
     suffix: &Bytes,
-    present: Option<&Present<'_>>,
-    whole_max: usize,
+    current: Option<&CurrentRow<'_>>,
+    full_value_max: usize,
 ) -> Result<Changed<NewValue>, Refusal> {
-    let Some(old) = present else {
+    let Some(old) = current else {
         return Ok(Ok(NewValue::Whole(suffix.clone())));
     };
     let bytes = old.bytes() + suffix.len();
     if bytes > limits::VALUE_BYTES_MAX {
         return Ok(Err(Outcome::ValueTooLarge));
     }
-    if bytes > whole_max {
+    if bytes > full_value_max {
         return Ok(Ok(NewValue::Longer(AppendDelta {
             base: old.version,
             // Shorter than `VALUE_BYTES_MAX`.
@@ -192,7 +198,7 @@ pub(super) fn joined(
             suffix: suffix.clone(),
         })));
     }
-    let old = old.whole()?;
+    let old = old.full_value()?;
     if suffix.is_empty() {
         return Ok(Ok(NewValue::Whole(old.into_owned())));
     }
@@ -223,14 +229,14 @@ mod tests {
 
     const SEQ: Seq = Seq::new(9);
 
-    fn run(op: WriteOp, present: Option<&'static str>) -> Decision {
-        let value = present.map(Bytes::from_static_str);
-        let present = value.as_ref().map(|value| Present {
-            value: Held::Whole(Cow::Borrowed(value)),
+    fn run(op: WriteOp, current: Option<&'static str>) -> Decision {
+        let value = current.map(Bytes::from_static_str);
+        let current = value.as_ref().map(|value| CurrentRow {
+            value: ValueRef::Full(Cow::Borrowed(value)),
             version: Seq::new(4),
             expires: None,
         });
-        decide(&op, present.as_ref(), SEQ, 3).expect("values are whole")
+        decide(&op, current.as_ref(), SEQ, 3).expect("values are whole")
     }
 
     trait FromStaticStr {
@@ -354,8 +360,8 @@ mod tests {
                 };
                 PrereadRow::new(row, usize::MAX)
             });
-            let present = Present {
-                value: Held::Deltas {
+            let current = CurrentRow {
+                value: ValueRef::Deltas {
                     bytes: 2,
                     overlay: &overlay,
                     key: "k".into(),
@@ -364,7 +370,7 @@ mod tests {
                 version,
                 expires: None,
             };
-            decide(&WriteOp::Incr { by: 1 }, Some(&present), SEQ, 3).map(|(_, value)| value)
+            decide(&WriteOp::Incr { by: 1 }, Some(&current), SEQ, 3).map(|(_, value)| value)
         };
         let counted = Some(NewValue::Whole("13".into()));
         assert_eq!(run(Some(("1", 4))), Ok(counted.clone()));

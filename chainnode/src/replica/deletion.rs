@@ -22,7 +22,7 @@ use super::{Apply, Event, Mutant, Outputs, Recovered, Replica, StateProgress};
 const DELETED: Epoch = Epoch::new(u64::MAX);
 
 /// The number of the empty page that makes the engine flush a wipe. No state transfer reaches it.
-pub(super) const FLUSH_PAGE_NO: u64 = u64::MAX;
+pub(super) const FLUSH_CHUNK_NO: u64 = u64::MAX;
 
 /// Progress of a deletion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,7 +44,7 @@ impl Replica {
             return;
         };
         let is_current = (chain.epoch, self.epoch()) == (epoch, epoch)
-            || self.planted(Mutant::DeletionOfAnyEpoch);
+            || self.has_mutant(Mutant::DeletionOfAnyEpoch);
         let is_outside = chain.position(self.id.node).is_none() && !self.learn;
         if !is_current || !is_outside || self.is_fenced() || self.deletion != Deletion::None {
             return;
@@ -55,7 +55,7 @@ impl Replica {
 
     fn record_deletion(&mut self, out: &mut Outputs) {
         self.up = None;
-        self.scan_needed = true;
+        self.transfer_needed = true;
         self.deletion = Deletion::Recorded;
         self.change_meta(out, |meta| {
             meta.synced_for = None;
@@ -64,7 +64,7 @@ impl Replica {
     }
 
     /// Takes the next step of a deletion, once the metadata is durable.
-    pub(super) fn settle_deletion(&mut self, out: &mut Outputs) {
+    pub(super) fn advance_deletion(&mut self, out: &mut Outputs) {
         if !self.meta_in_flight.is_empty() {
             return;
         }
@@ -79,7 +79,7 @@ impl Replica {
                     rows: Vec::new(),
                     sessions: None,
                     progress: Box::default(),
-                    page_no: FLUSH_PAGE_NO,
+                    page_no: FLUSH_CHUNK_NO,
                 });
             }
             _ => {}
@@ -105,7 +105,7 @@ impl Replica {
         if let Some(mut meta) = self.meta.clone().filter(|_| self.must_start_empty()) {
             self.deletion = Deletion::None;
             self.barrier = Some(Seq::ZERO);
-            self.obey_decree(&mut meta, out);
+            self.apply_recovery(&mut meta, out);
             self.persist_meta(meta, out);
         }
     }

@@ -6,12 +6,12 @@ use std::time::Duration;
 use catena_proto::config::Role;
 use catena_proto::ids::{DiskId, LinkId, NodeId, Seq};
 use catena_proto::limits;
-use catena_proto::message::{Body, CommitUp, Forward, Hello, PullPage, Round, StatePage, Welcome};
+use catena_proto::message::{Body, CommitUp, Forward, Hello, Round, Welcome};
 use catena_proto::record::Group;
 use catena_proto::time::Mono;
 
 use super::io::Activity;
-use super::{ChunkRead, Event, LogRead, Mutant, Outputs, Replica, Timer, log};
+use super::{Event, LogRead, Mutant, Outputs, Replica, Timer, log};
 
 /// Learners that one replica feeds at a time; more wait for their turn.
 const LEARNERS_MAX: usize = 4;
@@ -21,14 +21,14 @@ const LEARNERS_MAX: usize = 4;
 pub(super) struct DownLink {
     pub(super) peer: NodeId,
     disk: DiskId,
-    link: LinkId,
+    pub(super) link: LinkId,
     pub(super) learner: bool,
     /// The follower has welcomed us: the log is cut and records may flow.
     live: bool,
     /// What the follower wished at its first Welcome: where to go on, and whether it scans.
     welcomed: (Seq, bool),
     /// The follower pulls the state first; records wait.
-    scanning: bool,
+    pub(super) transferring: bool,
     /// The end that our Hello named.
     hello_last: Seq,
     hello_at: Option<Mono>,
@@ -56,7 +56,7 @@ impl Replica {
     /// Opens the link to the successor as soon as that is allowed (S1, R3).
     pub(super) fn open_links(&mut self, now: Mono, out: &mut Outputs) {
         let is_last = matches!(self.role(), Some(Role::Tail | Role::Solo));
-        if is_last || !self.may_hand_over() || self.down.iter().any(|d| !d.learner) {
+        if is_last || !self.may_replicate() || self.down.iter().any(|d| !d.learner) {
             return;
         }
         let successor = self
@@ -67,20 +67,20 @@ impl Replica {
         if let Some(member) = successor {
             let link = self.make_link(member.node, member.disk, false);
             self.down.insert(0, link);
-            self.say_hello(now, member.node, out);
+            self.send_hello(now, member.node, out);
         }
     }
 
     /// Whether this member and `successor` are in sync and hold the two ends of one live link.
     #[cfg(any(test, feature = "sim"))]
-    pub(crate) fn feeds(&self, successor: &Self) -> bool {
+    pub(crate) fn replicates_to(&self, successor: &Self) -> bool {
         let down = self.down.first().filter(|d| d.live && !d.learner);
         let ends = down.zip(successor.up.as_ref());
         self.in_sync && successor.in_sync && ends.is_some_and(|(down, up)| down.link == up.link)
     }
 
-    fn may_hand_over(&self) -> bool {
-        let unsynced = self.planted(Mutant::UnsyncedSource) && self.debts.none();
+    fn may_replicate(&self) -> bool {
+        let unsynced = self.has_mutant(Mutant::UnsyncedSource) && self.lease_waits.is_empty();
         (self.in_sync || unsynced)
             && self.role().is_some()
             && self.serving_phase()
@@ -100,7 +100,7 @@ impl Replica {
             learner,
             live: false,
             welcomed: (Seq::ZERO, false),
-            scanning: false,
+            transferring: false,
             hello_last: Seq::ZERO,
             hello_at: None,
             sent: Seq::ZERO,
@@ -119,9 +119,9 @@ impl Replica {
         self.down.iter().position(|d| d.peer == peer)
     }
 
-    fn say_hello(&mut self, now: Mono, to: NodeId, out: &mut Outputs) {
+    fn send_hello(&mut self, now: Mono, to: NodeId, out: &mut Outputs) {
         let Some(at) = self.find_down(to) else { return };
-        let uncommitted = !self.down[at].learner || self.planted(Mutant::LearnerUncommitted);
+        let uncommitted = !self.down[at].learner || self.has_mutant(Mutant::LearnerUncommitted);
         let last = if uncommitted {
             self.log.last()
         } else {
@@ -153,9 +153,9 @@ impl Replica {
     }
 
     /// The fellow has just reached our epoch: an unanswered Hello is worth repeating at once.
-    pub(super) fn greet_again(&mut self, now: Mono, to: NodeId, out: &mut Outputs) {
+    pub(super) fn resend_hello(&mut self, now: Mono, to: NodeId, out: &mut Outputs) {
         if self.find_down(to).is_some_and(|at| !self.down[at].live) {
-            self.say_hello(now, to, out);
+            self.send_hello(now, to, out);
         }
     }
 
@@ -170,14 +170,14 @@ impl Replica {
             return;
         };
         let base = self.log.sendable_after();
-        let any_disk = self.planted(Mutant::DiskIdIgnored);
+        let any_disk = self.has_mutant(Mutant::DiskIdIgnored);
         let down = &mut self.down[at];
         if down.link != welcome.link {
             return;
         }
-        let wish = (welcome.resume_after, welcome.scan_wanted);
+        let requested = (welcome.resume_after, welcome.scan_wanted);
         if down.live {
-            if down.welcomed != wish {
+            if down.welcomed != requested {
                 // Our Hello came twice, and the follower followed somebody else in between: a new link (L3).
                 let link = down.link;
                 self.on_link_lost(from);
@@ -194,15 +194,15 @@ impl Replica {
             return;
         }
         down.live = true;
-        down.welcomed = wish;
-        down.scanning = welcome.scan_wanted;
+        down.welcomed = requested;
+        down.transferring = welcome.scan_wanted;
         down.sent = welcome.resume_after;
         let learner = down.learner;
         if !welcome.scan_wanted {
             if learner {
-                self.pins.begin(now, from, welcome.resume_after);
+                self.log_pins.begin(now, from, welcome.resume_after);
             } else {
-                self.pins.release(from);
+                self.log_pins.release(from);
             }
         }
         out.events.push(Event::LinkUp { to: from, learner });
@@ -224,7 +224,7 @@ impl Replica {
         let lease_ms = self.lease.length_ms(configured_ms, renewal);
         let round = self.lease.start(now, self.id.incarnation, lease_ms);
         self.promise(now, round);
-        if self.planted(Mutant::LeaseBeforeCompletion) {
+        if self.has_mutant(Mutant::LeaseBeforeCompletion) {
             self.lease.complete(round);
         }
         self.forward_round(round);
@@ -271,8 +271,8 @@ impl Replica {
             }
         }
         if down.learner {
-            if !down.scanning {
-                self.pins.begin(now, from, down.durable);
+            if !down.transferring {
+                self.log_pins.begin(now, from, down.durable);
             }
             return;
         }
@@ -309,68 +309,13 @@ impl Replica {
             .iter()
             .filter(|d| d.learner && d.peer != from)
             .count();
-        if !self.may_hand_over() || is_member || learners >= LEARNERS_MAX {
+        if !self.may_replicate() || is_member || learners >= LEARNERS_MAX {
             return;
         }
         self.down.retain(|d| d.peer != from);
         let link = self.make_link(from, disk, true);
         self.down.push(link);
-        self.say_hello(now, from, out);
-    }
-
-    pub(super) fn on_pull_page(
-        &mut self,
-        now: Mono,
-        from: NodeId,
-        pull: PullPage,
-        out: &mut Outputs,
-    ) {
-        let known = self
-            .down
-            .iter()
-            .any(|d| d.peer == from && d.link == pull.link && d.scanning);
-        if !known {
-            return self.send(from, Body::Unlink { link: pull.link }, out);
-        }
-        self.pins.hear(now, from, self.state.applied);
-        // M4: rows that are newer than the position that the page would name lead its reader astray. It asks again.
-        if self.state.merge_until > self.state.applied {
-            return;
-        }
-        let PullPage {
-            link,
-            page_no,
-            after,
-        } = pull;
-        out.page_reads.push(ChunkRead {
-            to: from,
-            link,
-            page_no,
-            after,
-        });
-    }
-
-    pub(super) fn on_page_read(
-        &mut self,
-        now: Mono,
-        to: NodeId,
-        page: Box<StatePage>,
-        out: &mut Outputs,
-    ) {
-        let known = self
-            .down
-            .iter()
-            .any(|d| d.peer == to && d.link == page.link && d.scanning);
-        if !known {
-            return;
-        }
-        // M4: the log from the first page's position on is what makes the copy whole.
-        if page.page_no == 0 {
-            self.pins.begin(now, to, page.applied);
-        } else {
-            self.pins.hear(now, to, page.applied);
-        }
-        self.send(to, Body::StatePage(page), out);
+        self.send_hello(now, from, out);
     }
 
     /// The other end gives the link up: the successor is greeted anew, a learner asks again.
@@ -435,7 +380,7 @@ impl Replica {
 
     /// How far this follower may be sent records: a learner gets what is committed (L4).
     fn send_limit(&self, at: usize) -> Seq {
-        if self.down[at].learner && !self.planted(Mutant::LearnerUncommitted) {
+        if self.down[at].learner && !self.has_mutant(Mutant::LearnerUncommitted) {
             self.commit
         } else {
             self.log.last()
@@ -452,7 +397,7 @@ impl Replica {
             loop {
                 let down = &self.down[at];
                 let window = limits::FORWARD_WINDOW_BYTES_MAX.saturating_sub(down.in_flight_bytes);
-                if down.scanning || down.reading || down.sent >= limit || window == 0 {
+                if down.transferring || down.reading || down.sent >= limit || window == 0 {
                     break;
                 }
                 let bytes_max = window.min(limits::LINK_FRAME_BYTES_TARGET);
@@ -474,11 +419,11 @@ impl Replica {
             }
             let watermark = self.watermark_down();
             let down = &self.down[at];
-            let news = down.round.is_some()
+            let has_update = down.round.is_some()
                 || (!down.learner && watermark > down.sent_watermark)
                 || (!down.learner && self.lease.completed() != down.sent_completed)
                 || (down.learner && self.commit > down.sent_commit && down.sent >= self.commit);
-            if news {
+            if has_update {
                 self.forward(at, Vec::new(), out);
             }
         }
@@ -512,7 +457,7 @@ impl Replica {
 
     /// Everybody from the head to here is durable up to this position.
     fn watermark_down(&self) -> Seq {
-        let own = if self.planted(Mutant::WatermarkWithoutOwnSync) {
+        let own = if self.has_mutant(Mutant::WatermarkWithoutOwnSync) {
             self.log.last()
         } else {
             self.log.durable()
@@ -526,7 +471,7 @@ impl Replica {
 
     /// What was not answered is said again: announcements, Hellos, Follow, pulls, and what may be lost.
     pub(super) fn on_retry_timer(&mut self, now: Mono, out: &mut Outputs) {
-        if now < self.announce_until || !self.debts.none() {
+        if now < self.announce_until || !self.lease_waits.is_empty() {
             self.announce(out);
         }
         for peer in self
@@ -536,26 +481,26 @@ impl Replica {
             .map(|d| d.peer)
             .collect::<Vec<_>>()
         {
-            self.say_hello(now, peer, out);
+            self.send_hello(now, peer, out);
         }
-        self.pull_again(now, out);
-        self.knock(now);
+        self.retry_chunk_request(now, out);
+        self.send_keepalive(now);
         self.follow(now, out);
-        self.pins.expire(now);
+        self.log_pins.expire(now);
     }
 
     /// Keeps the retry timer running while there is something to say again.
     pub(super) fn arm_retry(&mut self, now: Mono, out: &mut Outputs) {
-        let announcing = !self.unheard.is_empty() && now < self.announce_until;
-        let scanning = self.up.as_ref().is_some_and(|up| up.scan.is_some());
+        let announcing = !self.unconfirmed_peers.is_empty() && now < self.announce_until;
+        let transferring = self.up.as_ref().is_some_and(|up| up.transfer.is_some());
         let following = self.up.as_ref().is_some_and(|up| up.learner);
         let seeking = self.learn && self.role().is_none() && self.up.is_none();
         if announcing
-            || scanning
+            || transferring
             || following
             || seeking
-            || !self.debts.none()
-            || !self.pins.is_empty()
+            || !self.lease_waits.is_empty()
+            || !self.log_pins.is_empty()
             || self.down.iter().any(|d| !d.live)
         {
             let at = now.plus(limits::RETRY_INTERVAL);

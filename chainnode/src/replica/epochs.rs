@@ -31,7 +31,7 @@ impl Replica {
         // What was asked to be persisted counts as held: a second offer meets it.
         let held = self.meta.as_ref().map(|m| &m.chain);
         let verdict = match accept_chain(held, &chain) {
-            Err(ConfigError::StaleEpoch { .. }) if self.planted(Mutant::OlderConfigAccepted) => {
+            Err(ConfigError::StaleEpoch { .. }) if self.has_mutant(Mutant::OlderConfigAccepted) => {
                 Ok(Acceptance::Newer)
             }
             verdict => verdict,
@@ -50,10 +50,10 @@ impl Replica {
                         fenced: None,
                     },
                 };
-                self.obey_decree(&mut meta, out);
-                self.give_up_void_data(&mut meta);
+                self.apply_recovery(&mut meta, out);
+                self.invalidate_superseded_data(&mut meta);
                 self.persist_meta(meta, out);
-                if self.planted(Mutant::ConfigBeforePersist) {
+                if self.has_mutant(Mutant::ConfigBeforePersist) {
                     self.enter_persisted_epoch(now, out);
                 }
             }
@@ -69,12 +69,12 @@ impl Replica {
     /// M3: an operator chose whose data counts. The chosen member is in sync by decree, once, with what it has; it is
     /// persisted with the very config, so no later start can take a loss of its own for one that was accepted.
     /// Whoever missed it, or was not chosen, has data of a history that is over: it is copied anew.
-    /// A chosen member without a complete state starts empty instead: see `settle_deletion`.
-    pub(super) fn obey_decree(&mut self, meta: &mut Meta, out: &mut Outputs) {
+    /// A chosen member without a complete state starts empty instead: see `advance_deletion`.
+    pub(super) fn apply_recovery(&mut self, meta: &mut Meta, out: &mut Outputs) {
         if let Some(member) = self.chosen_in(&meta.chain)
             && self.has_complete_state()
         {
-            self.scan_needed = false;
+            self.transfer_needed = false;
             meta.synced_for = Some((member.disk, member.joined_epoch));
             meta.descends = meta.chain.recovered;
             if let Some(evidence) = meta.fenced.take() {
@@ -97,23 +97,23 @@ impl Replica {
         self.deletion == Deletion::None
             && state.scan.is_none()
             && state.merge_until <= self.log.last()
-            && !(self.scan_needed && lacks_origin)
+            && !(self.transfer_needed && lacks_origin)
     }
 
     /// M3: a copy is whole: from here on log and state descend from the recovery of the epoch in force.
-    pub(super) fn take_descent(&mut self, out: &mut Outputs) {
+    pub(super) fn adopt_recovery(&mut self, out: &mut Outputs) {
         if let Some(recovered) = self.chain.as_ref().map(|c| c.recovered) {
             self.change_meta(out, |meta| meta.descends = recovered);
         }
     }
 
     /// M3: log and state from before a recovery in which another member was chosen count for nothing.
-    pub(super) fn give_up_void_data(&mut self, meta: &mut Meta) {
+    pub(super) fn invalidate_superseded_data(&mut self, meta: &mut Meta) {
         if meta.descends != meta.chain.recovered {
             meta.synced_for = None;
             // Its evidence is about data that nobody asks for any more.
             meta.fenced = None;
-            self.scan_needed = true;
+            self.transfer_needed = true;
         }
     }
 
@@ -121,7 +121,7 @@ impl Replica {
         self.meta_no = MetaNo(self.meta_no.0 + 1);
         self.meta_in_flight.push_back((self.meta_no, meta.clone()));
         self.meta = Some(meta.clone());
-        if self.planted(Mutant::ConfigBeforePersist) {
+        if self.has_mutant(Mutant::ConfigBeforePersist) {
             self.meta_durable = Some(meta.clone());
         }
         out.persist.push(Persist::Meta {
@@ -146,7 +146,8 @@ impl Replica {
             return;
         };
         let newer = durable.chain.epoch > self.epoch()
-            || (self.planted(Mutant::OlderConfigAccepted) && durable.chain.epoch != self.epoch());
+            || (self.has_mutant(Mutant::OlderConfigAccepted)
+                && durable.chain.epoch != self.epoch());
         if newer {
             let chain = durable.chain.clone();
             self.enter_epoch(now, chain, out);
@@ -156,18 +157,18 @@ impl Replica {
     fn enter_epoch(&mut self, now: Mono, chain: ChainConfig, out: &mut Outputs) {
         let was_head = self.is_head();
         let epoch = chain.epoch;
-        self.go_into_debt(now, &chain);
+        self.start_lease_waits(now, &chain);
         let descends = self.meta.as_ref().map(|m| m.descends);
         // A scan that began while the config was being persisted copied a history that is over (M3).
-        self.scan_needed |= descends.is_some_and(|descends| descends != chain.recovered);
+        self.transfer_needed |= descends.is_some_and(|descends| descends != chain.recovered);
         let old = self.chain.replace(chain);
-        self.seat = self.find_seat();
-        let fellows = |c: &ChainConfig| c.members.iter().map(|m| m.node).collect::<Vec<_>>();
-        self.unheard = old.as_ref().map(fellows).unwrap_or_default();
+        self.own_entry = self.find_own_entry();
+        let peers = |c: &ChainConfig| c.members.iter().map(|m| m.node).collect::<Vec<_>>();
+        self.unconfirmed_peers = old.as_ref().map(peers).unwrap_or_default();
         if let Some(chain) = &self.chain {
-            self.unheard.extend(fellows(chain));
+            self.unconfirmed_peers.extend(peers(chain));
         }
-        self.unheard.extend(self.debts.fellows());
+        self.unconfirmed_peers.extend(self.lease_waits.peers());
         if was_head && !self.is_head() {
             self.interrupt_waiters(out);
         }
@@ -180,20 +181,20 @@ impl Replica {
     }
 
     /// R3: what was promised in older epochs and still runs is owed to every fellow of theirs.
-    fn go_into_debt(&mut self, now: Mono, chain: &ChainConfig) {
+    fn start_lease_waits(&mut self, now: Mono, chain: &ChainConfig) {
         let me = self.id.node;
-        if self.planted(Mutant::DebtForgottenAtSecondChange) {
+        if self.has_mutant(Mutant::DebtForgottenAtSecondChange) {
             let before = self.epoch();
-            self.debts.clear();
+            self.lease_waits.clear();
             self.promises.retain(|p| p.epoch == before);
         }
         self.promises.retain(|p| p.until > now);
-        let removed_only = self.planted(Mutant::DebtToRemovedOnly);
-        if !self.planted(Mutant::NoDebt) {
+        let removed_only = self.has_mutant(Mutant::DebtToRemovedOnly);
+        if !self.has_mutant(Mutant::NoDebt) {
             for promise in self.promises.iter().filter(|p| p.epoch < chain.epoch) {
-                for fellow in promise.fellows.iter().filter(|f| **f != me) {
-                    if !removed_only || chain.position(*fellow).is_none() {
-                        self.debts.add(*fellow, promise.until);
+                for peer in promise.peers.iter().filter(|f| **f != me) {
+                    if !removed_only || chain.position(*peer).is_none() {
+                        self.lease_waits.add(*peer, promise.until);
                     }
                 }
             }
@@ -204,17 +205,17 @@ impl Replica {
             let unsure_until = self.started.plus(limits::LEASE_MAX);
             if let Some(start) = &self.chain_at_start
                 && now < unsure_until
-                && !self.planted(Mutant::DebtForgottenByRestart)
+                && !self.has_mutant(Mutant::DebtForgottenByRestart)
             {
-                for fellow in start.members.iter().map(|m| m.node).filter(|f| *f != me) {
-                    self.debts.add(fellow, unsure_until);
+                for peer in start.members.iter().map(|m| m.node).filter(|f| *f != me) {
+                    self.lease_waits.add(peer, unsure_until);
                 }
             }
         }
         // Whoever announced this epoch or a newer one already serves no older one.
-        for (fellow, epoch) in &self.announced {
+        for (peer, epoch) in &self.announced {
             if *epoch >= chain.epoch {
-                self.debts.paid_by(*fellow);
+                self.lease_waits.clear_peer(*peer);
             }
         }
     }
@@ -234,23 +235,24 @@ impl Replica {
         if self.is_head() {
             // S2: head and solo: the own log's end on entry.
             self.barrier = Some(self.log.last());
-            self.note_use(now, out);
+            self.record_activity(now, out);
         }
         let started_here = self.chain_at_start.as_ref().map(|c| c.epoch) == Some(chain.epoch);
         let paid = self.meta.as_ref().is_some_and(|m| m.paid == chain.epoch);
-        if started_here && !paid && !self.planted(Mutant::DebtForgottenByRestart) {
+        if started_here && !paid && !self.has_mutant(Mutant::DebtForgottenByRestart) {
             // R4: not sure which debts were left; they are over within L_max.
-            self.debts.add_blanket(self.started.plus(limits::LEASE_MAX));
+            self.lease_waits
+                .add_unknown_peers(self.started.plus(limits::LEASE_MAX));
         }
         if chain.phase == ChainPhase::Creating {
             self.create(&chain, out);
         }
-        if self.unheard.is_empty() {
-            self.unheard = chain.members.iter().map(|m| m.node).collect();
+        if self.unconfirmed_peers.is_empty() {
+            self.unconfirmed_peers = chain.members.iter().map(|m| m.node).collect();
         }
-        self.unheard.sort();
-        self.unheard.dedup();
-        self.unheard.retain(|n| *n != self.id.node);
+        self.unconfirmed_peers.sort();
+        self.unconfirmed_peers.dedup();
+        self.unconfirmed_peers.retain(|n| *n != self.id.node);
         self.announce_until = now.plus(limits::LEASE_MAX);
         self.announce(out);
     }
@@ -258,7 +260,7 @@ impl Replica {
     /// C4: only in a creating epoch may a replica be in sync and empty.
     fn create(&mut self, chain: &ChainConfig, out: &mut Outputs) {
         let empty = self.log.last() == Seq::ZERO && self.commit == Seq::ZERO;
-        let Some(member) = self.membership().filter(|_| empty && !self.scan_needed) else {
+        let Some(member) = self.membership().filter(|_| empty && !self.transfer_needed) else {
             return;
         };
         self.change_meta(out, |meta| {
@@ -272,9 +274,9 @@ impl Replica {
 
     /// Tells every fellow that has not been heard at our epoch that we have persisted it (C5).
     pub(super) fn announce(&mut self, out: &mut Outputs) {
-        for fellow in self.unheard.clone() {
-            let reply_wanted = self.debts.fellows().any(|f| f == fellow);
-            self.send(fellow, Body::Announce { reply_wanted }, out);
+        for peer in self.unconfirmed_peers.clone() {
+            let reply_wanted = self.lease_waits.peers().any(|f| f == peer);
+            self.send(peer, Body::Announce { reply_wanted }, out);
         }
     }
 
@@ -291,16 +293,22 @@ impl Replica {
     }
 
     /// A fellow is known to have persisted `epoch` (C5).
-    pub(super) fn note_epoch(&mut self, now: Mono, from: NodeId, epoch: Epoch, out: &mut Outputs) {
+    pub(super) fn record_peer_epoch(
+        &mut self,
+        now: Mono,
+        from: NodeId,
+        epoch: Epoch,
+        out: &mut Outputs,
+    ) {
         let known = self.announced.entry(from).or_insert(Epoch::ZERO);
         if epoch <= *known {
             return;
         }
         *known = epoch;
         if epoch >= self.epoch() {
-            self.debts.paid_by(from);
-            self.unheard.retain(|n| *n != from);
-            self.greet_again(now, from, out);
+            self.lease_waits.clear_peer(from);
+            self.unconfirmed_peers.retain(|n| *n != from);
+            self.resend_hello(now, from, out);
         }
     }
 
@@ -339,10 +347,10 @@ impl Replica {
         match self.promises.last_mut().filter(|p| p.epoch == chain.epoch) {
             Some(promise) => promise.until = promise.until.max(until),
             None => {
-                let fellows = chain.members.iter().map(|m| m.node).collect();
+                let peers = chain.members.iter().map(|m| m.node).collect();
                 self.promises.push(Promise {
                     epoch: chain.epoch,
-                    fellows,
+                    peers,
                     until,
                 });
             }
@@ -350,10 +358,10 @@ impl Replica {
     }
 
     /// R3: debts that ran out are gone; once none is left, that is persisted.
-    pub(super) fn settle_debts(&mut self, now: Mono, out: &mut Outputs) {
-        self.debts.expire(now);
-        if !self.debts.none() {
-            if let Some(at) = self.debts.next_end() {
+    pub(super) fn advance_lease_waits(&mut self, now: Mono, out: &mut Outputs) {
+        self.lease_waits.expire(now);
+        if !self.lease_waits.is_empty() {
+            if let Some(at) = self.lease_waits.next_end() {
                 self.arm(super::Timer::Debt, at, out);
             }
             return;

@@ -50,12 +50,12 @@ impl Replica {
     }
 
     /// Evicts the longest idle sessions until one more can be opened.
-    pub(super) fn make_room_for_session(&mut self, batch: &mut Batch) -> Result<(), Refusal> {
+    pub(super) fn evict_for_session(&mut self, batch: &mut Batch) -> Result<(), Refusal> {
         let (shard, max, now) = (self.id.shard, self.session_limits.sessions_max, batch.at);
         while self.sessions.len() >= max {
-            let had_its_turn =
+            let is_past_grace =
                 |s: &Candidate| s.has_slots || s.used.plus_ms(FIRST_WRITE_GRACE_MS) <= now;
-            if !self.evict(batch, had_its_turn) {
+            if !self.evict(batch, is_past_grace) {
                 return Err(Refusal::SessionsExhausted { shard, max });
             }
         }
@@ -63,13 +63,13 @@ impl Replica {
     }
 
     /// Evicts the longest idle other sessions until the result of `request` has a slot.
-    pub(super) fn make_room_for_result(
+    pub(super) fn evict_for_result(
         &mut self,
         batch: &mut Batch,
         request: RequestId,
     ) -> Result<(), Refusal> {
         let (shard, max) = (self.id.shard, self.session_limits.slots_max);
-        while self.sessions.lacks_room_for(request, max) {
+        while self.sessions.lacks_slot_for(request, max) {
             if !self.evict(batch, |s| s.has_slots && s.id != request.session) {
                 return Err(Refusal::SlotsExhausted { shard, max });
             }

@@ -58,13 +58,13 @@ impl Expiry {
 impl Replica {
     /// Once a lease round, at the head: searches for keys that are due, whatever the
     /// backpressure, and keeps log time moving while keys wait.
-    pub(super) fn look_for_due(&mut self, now: Mono, out: &mut Outputs) {
+    pub(super) fn poll_expiry(&mut self, now: Mono, out: &mut Outputs) {
         self.renew_expiry(now);
         self.expiry.is_paused = false;
         let has_waiting_keys = self.expiry.schedule.has_waiting_keys();
         self.search_expiry_index(now, out);
-        let rested = self.clock.at(now).since(self.clock.newest()).as_millis();
-        if has_waiting_keys && rested >= u128::from(limits::LOG_TIME_TICK_MS) {
+        let idle_ms = self.clock.at(now).since(self.clock.newest()).as_millis();
+        if has_waiting_keys && idle_ms >= u128::from(limits::LOG_TIME_TICK_MS) {
             self.log_expirations(now, Effects::new(), out);
         }
     }
@@ -88,8 +88,8 @@ impl Replica {
             && expiry.epoch == self.epoch()
             && expiry.bytes_after(self.commit) < UNCOMMITTED_BYTES_MAX
             && expiry.bytes_after(self.state.applied)
-                < UNAPPLIED_BYTES_MAX.min(self.room.pending / 4)
-            && self.cannot_write().is_none()
+                < UNAPPLIED_BYTES_MAX.min(self.memory.pending / 4)
+            && self.write_refusal().is_none()
         {
             self.search_expiry_index(now, out);
         }
@@ -120,7 +120,7 @@ impl Replica {
             return;
         }
         // The overlay must have every record that the search did not see.
-        let can_remove = self.overlay_covers(due.as_of) && self.cannot_write().is_none();
+        let can_remove = self.overlay_covers(due.as_of) && self.write_refusal().is_none();
         if due.failed || !(can_remove || due.keys.is_empty()) {
             self.expiry.is_paused = true;
             return self.expiry.schedule.abandon();
@@ -128,8 +128,8 @@ impl Replica {
         self.expiry
             .schedule
             .finish(due.rest.map(|rest| *rest), due.next);
-        let any_deadline = self.planted(Mutant::ExpireIgnoresVersion);
-        let dies = |(key, _, expires): (Bytes, Seq, LogTime)| {
+        let any_deadline = self.has_mutant(Mutant::ExpireIgnoresVersion);
+        let expiration = |(key, _, expires): (Bytes, Seq, LogTime)| {
             // An increment or append since the search keeps the deadline, and does not save the key.
             let written = self.overlay.newest(&key);
             let is_due = written
@@ -140,7 +140,7 @@ impl Replica {
                 expires: Some(expires),
             })
         };
-        let effects: Effects = due.keys.into_iter().filter_map(dies).collect();
+        let effects: Effects = due.keys.into_iter().filter_map(expiration).collect();
         if !effects.is_empty() {
             let bytes: usize = effects
                 .iter()

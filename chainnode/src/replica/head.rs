@@ -11,10 +11,10 @@ use catena_proto::op::{Command, Found, Outcome, RequestId, WriteOp};
 use catena_proto::record::{Effect, Effects, Group, GroupBuilder, NewValue, Record, SessionChange};
 use catena_proto::time::Mono;
 
-use super::batch::{Place, decide_batch};
-use super::decide::{Held, Present, decide, expires_after};
+use super::batch::{RecordContext, decide_batch};
+use super::decide::{CurrentRow, ValueRef, decide, expires_after};
 use super::io::Activity;
-use super::sessions::Seen;
+use super::sessions::RequestStatus;
 use super::{
     Mutant, Outputs, Persist, PrereadRows, Refusal, Replica, Reply, ReplyTo, Request, Timer,
 };
@@ -47,7 +47,7 @@ impl LogClock {
     }
 
     /// A record was added; time goes on from its own.
-    pub(super) fn saw(&mut self, at: LogTime) {
+    pub(super) fn observe(&mut self, at: LogTime) {
         self.newest = self.newest.max(at);
     }
 
@@ -79,10 +79,10 @@ impl LogClock {
 }
 
 impl Replica {
-    /// All requests of the inbox: decided in order, appended as one group, forwarded at once by `settle`.
+    /// All requests of the inbox: decided in order, appended as one group, forwarded at once by `advance`.
     pub(super) fn on_requests(&mut self, now: Mono, requests: Vec<Request>, out: &mut Outputs) {
-        self.note_use(now, out);
-        if let Some(refusal) = self.cannot_write() {
+        self.record_activity(now, out);
+        if let Some(refusal) = self.write_refusal() {
             let refused = |r: &Request| Reply::refused(r.reply_to, refusal.clone());
             out.replies.extend(requests.iter().map(refused));
             return;
@@ -90,7 +90,7 @@ impl Replica {
         self.renew_expiry(now);
         let at = self.clock.tick(now);
         let mut batch = self.batch(at);
-        let bytes: usize = requests.iter().map(usual_record_bytes).sum();
+        let bytes: usize = requests.iter().map(estimated_record_bytes).sum();
         batch.builder.reserve(bytes.min(limits::GROUP_BYTES_TARGET));
         self.overlay.reserve(requests.len());
         for request in requests {
@@ -105,7 +105,7 @@ impl Replica {
     }
 
     /// Why no write can be taken at present, if so.
-    pub(super) fn cannot_write(&self) -> Option<Refusal> {
+    pub(super) fn write_refusal(&self) -> Option<Refusal> {
         let shard = self.id.shard;
         let not_ready = |why| Some(Refusal::NotReady { shard, why });
         if self.is_fenced() {
@@ -126,10 +126,10 @@ impl Replica {
         }
         if self
             .log
-            .exceeds(self.commit, self.last(), self.room.pending)
+            .exceeds(self.commit, self.last(), self.memory.pending)
             || self
                 .log
-                .exceeds(self.state.applied, self.last(), 2 * self.room.pending)
+                .exceeds(self.state.applied, self.last(), 2 * self.memory.pending)
             || self.waiters.len() > limits::PENDING_RECORDS_MAX
         {
             return Some(Refusal::Overloaded { shard });
@@ -163,16 +163,16 @@ impl Replica {
             return Err(Refusal::DeadlinePassed);
         }
         if let Some(id) = request.id
-            && self.answer_retry(id, request.reply_to, out)?
+            && self.reply_to_retry(id, request.reply_to, out)?
         {
             return Ok(None);
         }
         self.check_space(&request.command)?;
         if let Some(id) = request.id {
-            self.make_room_for_result(batch, id)?;
+            self.evict_for_result(batch, id)?;
         }
         if matches!(request.command, Command::OpenSession) {
-            self.make_room_for_session(batch)?;
+            self.evict_for_session(batch)?;
         }
         let seq = batch.next;
         let mut found = None;
@@ -188,7 +188,7 @@ impl Replica {
             }
             Command::Batch(changes) => {
                 self.check_shard_of(&changes)?;
-                if !changes.reads.is_empty() && self.found_bytes > self.room.pending {
+                if !changes.reads.is_empty() && self.found_bytes > self.memory.pending {
                     // What was read waits for the commit too, and is no part of the log.
                     let shard = self.id.shard;
                     return Err(Refusal::Overloaded { shard });
@@ -199,18 +199,18 @@ impl Replica {
                     return Err(Refusal::NotReady { shard, why });
                 }
                 let prior = request.prior.as_ref();
-                let present = |key: &Bytes| self.present(key, prior);
-                let from = match self.planted(Mutant::TtlByUptime) {
+                let current = |key: &Bytes| self.current(key, prior);
+                let from = match self.has_mutant(Mutant::TtlByUptime) {
                     true => LogTime::new(now.as_millis()),
                     false => batch.at,
                 };
-                let place = Place {
+                let context = RecordContext {
                     at: from,
                     seq,
-                    whole_max: self.whole_max(),
+                    full_value_max: self.full_value_max(),
                 };
-                let mut decided = decide_batch(&changes, place, present)?;
-                if self.planted(Mutant::BatchLeavesOneOut) {
+                let mut decided = decide_batch(&changes, context, current)?;
+                if self.has_mutant(Mutant::BatchLeavesOneOut) {
                     decided.effects.pop();
                 }
                 found = decided.found;
@@ -244,23 +244,25 @@ impl Replica {
     }
 
     /// Exactly once: true if the request was executed before and its answer is given or will be.
-    fn answer_retry(
+    fn reply_to_retry(
         &mut self,
         id: RequestId,
         to: ReplyTo,
         out: &mut Outputs,
     ) -> Result<bool, Refusal> {
-        match self.sessions.look_up(id) {
-            Seen::New => Ok(false),
-            Seen::Done(_) if self.planted(Mutant::RetryWithoutDedupe) => Ok(false),
-            Seen::Superseded => Err(Refusal::Superseded),
-            Seen::UnknownSession if self.planted(Mutant::EvictedSessionWrites) => Ok(false),
-            Seen::UnknownSession => Err(Refusal::UnknownSession),
-            Seen::Done(done) if self.may_answer(done.seq) => {
+        match self.sessions.lookup(id) {
+            RequestStatus::New => Ok(false),
+            RequestStatus::Done(_) if self.has_mutant(Mutant::RetryWithoutDedupe) => Ok(false),
+            RequestStatus::Superseded => Err(Refusal::Superseded),
+            RequestStatus::UnknownSession if self.has_mutant(Mutant::EvictedSessionWrites) => {
+                Ok(false)
+            }
+            RequestStatus::UnknownSession => Err(Refusal::UnknownSession),
+            RequestStatus::Done(done) if self.may_reply(done.seq) => {
                 out.replies.push(Reply::done(to, done.outcome, None));
                 Ok(true)
             }
-            Seen::Done(done) => {
+            RequestStatus::Done(done) => {
                 self.wait_for(to, (done.seq, done.outcome, None));
                 Ok(true)
             }
@@ -268,7 +270,7 @@ impl Replica {
     }
 
     /// The longest value that is logged whole after an append; release 0.1 cannot put pieces together.
-    pub(crate) fn whole_max(&self) -> usize {
+    pub(crate) fn full_value_max(&self) -> usize {
         match self.level() >= Level::RELEASE_0_2 {
             true => self.settings.whole_bytes,
             false => usize::MAX,
@@ -284,12 +286,12 @@ impl Replica {
         prior: Option<&PrereadRows>,
         seq: Seq,
     ) -> Result<Record, Refusal> {
-        let present = match op.needs_prior() {
-            true => self.present(&key, prior)?,
+        let current = match op.needs_prior() {
+            true => self.current(&key, prior)?,
             false => None,
         };
-        let (outcome, change) = decide(op, present.as_ref(), seq, self.whole_max())?;
-        let expires = expires_after(op, present.as_ref());
+        let (outcome, change) = decide(op, current.as_ref(), seq, self.full_value_max())?;
+        let expires = expires_after(op, current.as_ref());
         let effects = change
             .map(|value| Effect {
                 key,
@@ -308,33 +310,33 @@ impl Replica {
     }
 
     /// A key as the next record finds it: its newest effect in the log, or else the row that the request brought along.
-    fn present<'a>(
+    fn current<'a>(
         &'a self,
         key: &Bytes,
         prior: Option<&'a PrereadRows>,
-    ) -> Result<Option<Present<'a>>, Refusal> {
+    ) -> Result<Option<CurrentRow<'a>>, Refusal> {
         // The engine's row counts only if it is at least as new as what the overlay forgot.
         let prior = prior.filter(|p| p.as_of >= self.overlay.floor());
         if let Some(entry) = self.overlay.newest(key) {
             let value = match entry.value {
                 NewValue::Gone => return Ok(None),
-                NewValue::Whole(value) => Held::Whole(Cow::Owned(value)),
-                NewValue::Longer(end) => Held::Deltas {
+                NewValue::Whole(value) => ValueRef::Full(Cow::Owned(value)),
+                NewValue::Longer(end) => ValueRef::Deltas {
                     bytes: end.bytes(),
                     overlay: &self.overlay,
                     key: key.clone(),
                     row: prior.and_then(|prior| prior.row(key)),
                 },
             };
-            return Ok(Some(Present {
+            return Ok(Some(CurrentRow {
                 value,
                 version: entry.seq,
                 expires: entry.expires,
             }));
         }
         let row = prior.ok_or(Refusal::ReadAgain)?.row(key);
-        Ok(row.map(|row| Present {
-            value: row.held(),
+        Ok(row.map(|row| CurrentRow {
+            value: row.value_ref(),
             version: row.version,
             expires: row.expires,
         }))
@@ -397,15 +399,15 @@ impl Replica {
 
     /// Is the record at `seq` committed, and may that be said (S2)? Not in debt (R3): a former member that does not know of
     /// the commit may still have a lease, and say that it is up to date.
-    fn may_answer(&self, seq: Seq) -> bool {
+    fn may_reply(&self, seq: Seq) -> bool {
         let passed = self.in_sync && self.barrier.is_some_and(|b| b <= self.commit);
         let committed = passed && seq <= self.commit;
-        committed || self.planted(Mutant::AckBeforeSync)
+        committed || self.has_mutant(Mutant::AckBeforeSync)
     }
 
     /// Answers whoever waited for what is committed by now.
     pub(super) fn reply_committed(&mut self, out: &mut Outputs) {
-        while self.waiters.front().is_some_and(|w| self.may_answer(w.seq)) {
+        while self.waiters.front().is_some_and(|w| self.may_reply(w.seq)) {
             if let Some(waiter) = self.waiters.pop_front() {
                 let Waiter {
                     to, outcome, found, ..
@@ -430,15 +432,15 @@ impl Replica {
             return;
         }
         self.start_round(now);
-        if self.cannot_write().is_none() {
+        if self.write_refusal().is_none() {
             self.close_idle_sessions(now, out);
-            self.look_for_due(now, out);
+            self.poll_expiry(now, out);
         }
     }
 
     /// Rounds of all shards fall on the same moments, so that a link's frames carry them together (R1).
     pub(super) fn arm_round(&mut self, now: Mono, out: &mut Outputs) {
-        if self.makes_rounds() && self.armed[Timer::Round as usize].is_none() {
+        if self.starts_rounds() && self.armed[Timer::Round as usize].is_none() {
             let activity = self.activity(now);
             if activity == Activity::Busy {
                 self.used_at = now;
@@ -449,7 +451,7 @@ impl Replica {
         }
     }
 
-    fn makes_rounds(&self) -> bool {
+    fn starts_rounds(&self) -> bool {
         self.is_head() && self.serving_phase() && !self.is_fenced()
     }
 
@@ -463,10 +465,10 @@ impl Replica {
 
     /// Somebody uses the chain, or it has changed: it is idle no more, and its next round has to come as soon as the leases
     /// from now on ask for.
-    pub(super) fn note_use(&mut self, now: Mono, out: &mut Outputs) {
+    pub(super) fn record_activity(&mut self, now: Mono, out: &mut Outputs) {
         let was_idle = now.since(self.used_at) >= IDLE_AFTER;
         self.used_at = now;
-        if was_idle && self.makes_rounds() {
+        if was_idle && self.starts_rounds() {
             let at = now.next(self.settings.round_every(Activity::Quiet));
             self.arm(Timer::Round, at, out);
         }
@@ -482,7 +484,7 @@ pub(super) struct Batch {
 }
 
 /// What the record of a request takes, as far as that is known before it is decided.
-fn usual_record_bytes(request: &Request) -> usize {
+fn estimated_record_bytes(request: &Request) -> usize {
     const HEADER_BYTES: usize = 32;
     match &request.command {
         Command::Write {
@@ -551,17 +553,18 @@ mod tests {
         let refused = world.submit(1, None, read());
         let write = world.submit(1, None, put("short".into()));
         let replies = |world: &mut World| std::mem::take(&mut world.replies);
-        let told = replies(&mut world);
-        let [.., (last, Err(Refusal::Overloaded { .. }))] = told[..] else {
-            panic!("one too many is refused at once: {told:?}");
+        let responses = replies(&mut world);
+        let [.., (last, Err(Refusal::Overloaded { .. }))] = responses[..] else {
+            panic!("one too many is refused at once: {responses:?}");
         };
         assert_eq!(last, refused);
         play(&mut world, "restart 2");
         play(&mut world, "run 1000");
         let again = world.submit(1, None, read());
         play(&mut world, "run 100");
-        let told = replies(&mut world).into_iter();
-        let done = told.filter(|(_, told)| matches!(told, Ok(Outcome::Written { .. })));
+        let responses = replies(&mut world).into_iter();
+        let done =
+            responses.filter(|(_, responses)| matches!(responses, Ok(Outcome::Written { .. })));
         let done: Vec<u64> = done.map(|(number, _)| number).collect();
         assert_eq!(done, [waits, write, again]);
     }

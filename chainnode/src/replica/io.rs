@@ -520,7 +520,7 @@ mod tests {
     #[test]
     fn the_less_a_chain_has_to_do_the_fewer_rounds_it_makes_as_far_as_its_leases_allow() {
         use Activity::{Busy, Idle, Quiet};
-        let paces = |lease_ms, round_ms| {
+        let intervals = |lease_ms, round_ms| {
             let settings = ReplicaSettings {
                 lease_ms,
                 round_ms,
@@ -531,10 +531,13 @@ mod tests {
                 (settings.lease_ms(activity), every)
             })
         };
-        assert_eq!(paces(500, 100), [(500, 100), (500, 200), (2000, 800)]);
-        assert_eq!(paces(499, 100), [(499, 100), (499, 100), (1996, 400)]);
+        assert_eq!(intervals(500, 100), [(500, 100), (500, 200), (2000, 800)]);
+        assert_eq!(intervals(499, 100), [(499, 100), (499, 100), (1996, 400)]);
         // L_max is a constant of the protocol.
-        assert_eq!(paces(1500, 100), [(1500, 100), (1500, 200), (1500, 200)]);
-        assert!(paces(500, 0)[0].1 > 0, "a timer that never rests");
+        assert_eq!(
+            intervals(1500, 100),
+            [(1500, 100), (1500, 200), (1500, 200)]
+        );
+        assert!(intervals(500, 0)[0].1 > 0, "a timer that never rests");
     }
 }

@@ -10,10 +10,10 @@ use std::hash::BuildHasher;
 use foldhash::fast::FixedState;
 
 /// So many buckets are never given back.
-const BUCKETS_KEPT: usize = 1 << 10;
+const BUCKETS_RETAINED: usize = 1 << 10;
 
 /// Entries go into their buckets so many at a time, so that the waits for memory overlap.
-const CHAINED_TOGETHER: usize = 16;
+const CHAIN_BATCH_ENTRIES: usize = 16;
 
 /// See the module. It keeps hashes and no keys: whoever asks has to compare those.
 #[derive(Clone, Debug)]
@@ -22,7 +22,7 @@ pub(super) struct KeyIndex<T> {
     /// The number of the oldest entry; smaller ones, and so 0, name none.
     first: u32,
     /// So many of the newest entries are in no bucket yet: each search looks at them.
-    loose: usize,
+    unchained: usize,
     /// A power of two of them, and no fewer than entries.
     buckets: Vec<Bucket>,
 }
@@ -48,7 +48,7 @@ impl<T> Default for KeyIndex<T> {
         Self {
             links: VecDeque::new(),
             first: 1,
-            loose: 0,
+            unchained: 0,
             buckets: vec![Bucket::default()],
         }
     }
@@ -70,26 +70,26 @@ impl<T> KeyIndex<T> {
             earlier: 0,
             other: 0,
         });
-        self.loose += 1;
-        if self.loose == CHAINED_TOGETHER {
+        self.unchained += 1;
+        if self.unchained == CHAIN_BATCH_ENTRIES {
             self.chain();
         }
     }
 
-    /// Drops the oldest entries, for which `goes` holds.
-    pub(super) fn drop_oldest(&mut self, goes: impl Fn(&T) -> bool) {
-        let count = self.links.partition_point(|link| goes(&link.entry));
+    /// Drops the oldest entries, for which `should_drop` holds.
+    pub(super) fn drop_oldest(&mut self, should_drop: impl Fn(&T) -> bool) {
+        let count = self.links.partition_point(|link| should_drop(&link.entry));
         self.chain();
         self.links.drain(..count);
         self.first += count as u32;
-        if self.buckets.len() > BUCKETS_KEPT.max(32 * self.len()) {
+        if self.buckets.len() > BUCKETS_RETAINED.max(32 * self.len()) {
             self.rebuild();
         }
     }
 
-    /// Keeps the oldest entries, for which `stays` holds. It takes as long as adding them did.
-    pub(super) fn keep_oldest(&mut self, stays: impl Fn(&T) -> bool) {
-        let count = self.links.partition_point(|link| stays(&link.entry));
+    /// Keeps the oldest entries, for which `should_keep` holds. It takes as long as adding them did.
+    pub(super) fn keep_oldest(&mut self, should_keep: impl Fn(&T) -> bool) {
+        let count = self.links.partition_point(|link| should_keep(&link.entry));
         self.links.truncate(count);
         self.rebuild();
     }
@@ -98,10 +98,10 @@ impl<T> KeyIndex<T> {
     pub(super) fn candidates(&self, key: &[u8]) -> impl Iterator<Item = &T> + use<'_, T> {
         let hash = hash(key);
         let mut next = self.buckets[self.bucket_of(hash)].newest;
-        let loose = self.links.iter().rev().take(self.loose);
+        let unchained = self.links.iter().rev().take(self.unchained);
         let chained = std::iter::from_fn(move || {
             loop {
-                let link = self.numbered(next)?;
+                let link = self.link_at(next)?;
                 if link.hash == hash {
                     next = link.earlier;
                     return Some(link);
@@ -109,7 +109,9 @@ impl<T> KeyIndex<T> {
                 next = link.other;
             }
         });
-        let all = loose.filter(move |link| link.hash == hash).chain(chained);
+        let all = unchained
+            .filter(move |link| link.hash == hash)
+            .chain(chained);
         all.map(|link| &link.entry)
     }
 
@@ -124,7 +126,7 @@ impl<T> KeyIndex<T> {
         links.map(|link| &mut link.entry)
     }
 
-    fn numbered(&self, number: u32) -> Option<&Link<T>> {
+    fn link_at(&self, number: u32) -> Option<&Link<T>> {
         self.links.get(number.checked_sub(self.first)? as usize)
     }
 
@@ -134,16 +136,16 @@ impl<T> KeyIndex<T> {
 
     /// Puts the loose entries into their buckets.
     fn chain(&mut self) {
-        let loose = self.len() - std::mem::take(&mut self.loose)..self.len();
-        for link in self.links.range(loose.clone()) {
+        let unchained = self.len() - std::mem::take(&mut self.unchained)..self.len();
+        for link in self.links.range(unchained.clone()) {
             std::hint::black_box(self.buckets[self.bucket_of(link.hash)].newest);
         }
-        for at in loose {
+        for at in unchained {
             let (hash, newest) = (self.links[at].hash, self.first + at as u32);
             let bucket = self.bucket_of(hash);
             let before = std::mem::replace(&mut self.buckets[bucket], Bucket { newest, hash });
             let other = match before.hash == hash {
-                true => self.numbered(before.newest).map_or(0, |link| link.other),
+                true => self.link_at(before.newest).map_or(0, |link| link.other),
                 false => before.newest,
             };
             let link = &mut self.links[at];
@@ -153,10 +155,10 @@ impl<T> KeyIndex<T> {
 
     /// Numbers the entries anew, with room for more.
     fn rebuild(&mut self) {
-        let room = (self.len() + 1).next_power_of_two();
-        self.links.shrink_to(room);
-        self.buckets = vec![Bucket::default(); room];
-        (self.first, self.loose) = (1, self.len());
+        let capacity = (self.len() + 1).next_power_of_two();
+        self.links.shrink_to(capacity);
+        self.buckets = vec![Bucket::default(); capacity];
+        (self.first, self.unchained) = (1, self.len());
         self.chain();
     }
 }

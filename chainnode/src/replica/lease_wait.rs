@@ -11,62 +11,63 @@ use catena_proto::time::Mono;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Promise {
     pub(super) epoch: Epoch,
-    pub(super) fellows: Vec<NodeId>,
+    pub(super) peers: Vec<NodeId>,
     pub(super) until: Mono,
 }
 
 /// What is owed, to whom, until when.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Debts {
-    owed: Vec<(NodeId, Mono)>,
+pub(super) struct LeaseWaits {
+    waits: Vec<(NodeId, Mono)>,
     /// Owed to members that a restart forgot (R4): only time pays it.
-    blanket: Mono,
+    unknown_peers_until: Mono,
 }
 
-impl Debts {
+impl LeaseWaits {
     pub(super) fn add(&mut self, to: NodeId, until: Mono) {
-        match self.owed.iter_mut().find(|(node, _)| *node == to) {
+        match self.waits.iter_mut().find(|(node, _)| *node == to) {
             Some((_, old)) => *old = (*old).max(until),
-            None => self.owed.push((to, until)),
+            None => self.waits.push((to, until)),
         }
     }
 
-    pub(super) fn add_blanket(&mut self, until: Mono) {
-        self.blanket = self.blanket.max(until);
+    pub(super) fn add_unknown_peers(&mut self, until: Mono) {
+        self.unknown_peers_until = self.unknown_peers_until.max(until);
     }
 
     /// The fellow announced an epoch at least as new as ours: it serves no older one.
-    pub(super) fn paid_by(&mut self, fellow: NodeId) {
-        self.owed.retain(|(node, _)| *node != fellow);
+    pub(super) fn clear_peer(&mut self, peer: NodeId) {
+        self.waits.retain(|(node, _)| *node != peer);
     }
 
     /// Drops what has run out.
     pub(super) fn expire(&mut self, now: Mono) {
-        self.owed.retain(|(_, until)| *until > now);
-        if self.blanket <= now {
-            self.blanket = Mono::ZERO;
+        self.waits.retain(|(_, until)| *until > now);
+        if self.unknown_peers_until <= now {
+            self.unknown_peers_until = Mono::ZERO;
         }
     }
 
     pub(super) fn clear(&mut self) {
-        self.owed.clear();
+        self.waits.clear();
     }
 
-    pub(super) const fn none(&self) -> bool {
-        self.owed.is_empty() && self.blanket.as_nanos() == 0
+    pub(super) const fn is_empty(&self) -> bool {
+        self.waits.is_empty() && self.unknown_peers_until.as_nanos() == 0
     }
 
-    pub(super) fn fellows(&self) -> impl Iterator<Item = NodeId> {
-        self.owed.iter().map(|(node, _)| *node)
+    pub(super) fn peers(&self) -> impl Iterator<Item = NodeId> {
+        self.waits.iter().map(|(node, _)| *node)
     }
 
     /// When the next debt runs out.
     pub(super) fn next_end(&self) -> Option<Mono> {
-        let blanket = (self.blanket != Mono::ZERO).then_some(self.blanket);
-        self.owed
+        let unknown_peers_until =
+            (self.unknown_peers_until != Mono::ZERO).then_some(self.unknown_peers_until);
+        self.waits
             .iter()
             .map(|(_, until)| *until)
-            .chain(blanket)
+            .chain(unknown_peers_until)
             .min()
     }
 }
@@ -77,19 +78,19 @@ mod tests {
 
     #[test]
     fn debts_are_paid_by_announcement_or_time_and_a_blanket_by_time_only() {
-        let mut debts = Debts::default();
-        debts.add(NodeId::new(1), Mono::from_millis(10));
-        debts.add(NodeId::new(1), Mono::from_millis(5));
-        debts.add(NodeId::new(2), Mono::from_millis(20));
-        debts.expire(Mono::from_millis(9));
-        assert_eq!(debts.next_end(), Some(Mono::from_millis(10)));
-        debts.paid_by(NodeId::new(1));
-        debts.expire(Mono::from_millis(20));
-        assert!(debts.none());
-        debts.add_blanket(Mono::from_millis(30));
-        debts.paid_by(NodeId::new(1));
-        assert!(!debts.none());
-        debts.expire(Mono::from_millis(30));
-        assert!(debts.none());
+        let mut lease_waits = LeaseWaits::default();
+        lease_waits.add(NodeId::new(1), Mono::from_millis(10));
+        lease_waits.add(NodeId::new(1), Mono::from_millis(5));
+        lease_waits.add(NodeId::new(2), Mono::from_millis(20));
+        lease_waits.expire(Mono::from_millis(9));
+        assert_eq!(lease_waits.next_end(), Some(Mono::from_millis(10)));
+        lease_waits.clear_peer(NodeId::new(1));
+        lease_waits.expire(Mono::from_millis(20));
+        assert!(lease_waits.is_empty());
+        lease_waits.add_unknown_peers(Mono::from_millis(30));
+        lease_waits.clear_peer(NodeId::new(1));
+        assert!(!lease_waits.is_empty());
+        lease_waits.expire(Mono::from_millis(30));
+        assert!(lease_waits.is_empty());
     }
 }

@@ -72,7 +72,7 @@ impl Origins {
         }
     }
 
-    fn cut(&mut self, after: Seq) {
+    fn truncate(&mut self, after: Seq) {
         self.spans.retain(|s| s.first <= after);
     }
 
@@ -148,7 +148,7 @@ impl Origins {
 }
 
 #[derive(Clone, Debug)]
-struct Kept {
+struct CachedGroup {
     /// The weight of all groups up to and including this one.
     weight: u64,
     group: Group,
@@ -161,7 +161,7 @@ pub(super) struct LogWindow {
     start: Seq,
     pub(super) origins: Origins,
     /// Newest groups, contiguous, up to `last`; each with the weight of all groups up to it.
-    groups: VecDeque<Kept>,
+    groups: VecDeque<CachedGroup>,
     /// The weight of all groups that were ever in the window up to its front.
     released: u64,
     last: Seq,
@@ -195,7 +195,7 @@ impl LogWindow {
 
     fn keep(&mut self, group: Group) {
         let weight = self.weight() + group.weight() as u64;
-        self.groups.push_back(Kept { weight, group });
+        self.groups.push_back(CachedGroup { weight, group });
     }
 
     /// The weight of all groups that were ever in the window, up to its end.
@@ -272,7 +272,7 @@ impl LogWindow {
     }
 
     /// Drops everything after `after` (rule L2) and raises the generation (rule L3).
-    pub(super) fn cut(&mut self, after: Seq) {
+    pub(super) fn truncate(&mut self, after: Seq) {
         while self.groups.back().is_some_and(|k| k.group.last > after) {
             let cut = self
                 .groups
@@ -283,7 +283,7 @@ impl LogWindow {
                 self.keep(kept);
             }
         }
-        self.origins.cut(after);
+        self.origins.truncate(after);
         self.last = self.last.min(after);
         self.durable = self.durable.min(after);
         self.generation = self.generation.next();
@@ -348,7 +348,7 @@ impl LogWindow {
         }
         let mut bytes = 0;
         let mut found = Vec::with_capacity(1);
-        for Kept { group, .. } in self.groups.range(from..) {
+        for CachedGroup { group, .. } in self.groups.range(from..) {
             if group.first > to || (bytes > 0 && bytes + group.weight() > bytes_max) {
                 break;
             }
@@ -436,10 +436,10 @@ mod tests {
             at in 0..100_u64,
         ) {
             let window = window(&groups);
-            let asked = Seq::new(at);
-            let after = window.groups.iter().filter(|k| k.group.last > asked);
+            let position = Seq::new(at);
+            let after = window.groups.iter().filter(|k| k.group.last > position);
             let bytes: usize = after.map(|k| k.group.weight()).sum();
-            prop_assert_eq!(window.bytes_after(asked), bytes);
+            prop_assert_eq!(window.bytes_after(position), bytes);
         }
 
         #[test]

@@ -10,7 +10,7 @@ use catena_proto::ids::{NodeId, Seq};
 use catena_proto::time::Mono;
 
 /// A learner that is not heard any more holds the log this long.
-const PIN_FOR: Duration = Duration::from_secs(60);
+const PIN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Everything after `at` is kept.
 #[derive(Clone, Copy, Debug)]
@@ -21,18 +21,18 @@ struct Pin {
 
 /// One for each learner.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Pins(BTreeMap<NodeId, Pin>);
+pub(super) struct LogPins(BTreeMap<NodeId, Pin>);
 
-impl Pins {
+impl LogPins {
     /// The learner goes on from here, wherever it was before.
     pub(super) fn begin(&mut self, now: Mono, learner: NodeId, at: Seq) {
-        let until = now.plus(PIN_FOR);
+        let until = now.plus(PIN_TIMEOUT);
         self.0.insert(learner, Pin { at, until });
     }
 
     /// The learner is heard; it goes on from here if nothing is kept for it yet.
-    pub(super) fn hear(&mut self, now: Mono, learner: NodeId, at: Seq) {
-        let until = now.plus(PIN_FOR);
+    pub(super) fn renew(&mut self, now: Mono, learner: NodeId, at: Seq) {
+        let until = now.plus(PIN_TIMEOUT);
         self.0.entry(learner).or_insert(Pin { at, until }).until = until;
     }
 

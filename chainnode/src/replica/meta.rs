@@ -78,12 +78,12 @@ impl Meta {
     /// Bytes that are cut short, followed by others, or of an unknown format.
     pub fn decode(mut from: Bytes) -> Result<Self, MetaError> {
         let from = &mut from;
-        if from.try_get_u8().map_err(|_| CUT)? != FORMAT {
+        if from.try_get_u8().map_err(|_| TRUNCATED)? != FORMAT {
             return Err(MetaError("of an unknown format"));
         }
         let shard = ShardId::new(get_u64(from)?);
         let epoch = Epoch::new(get_u64(from)?);
-        let phase = match from.try_get_u8().map_err(|_| CUT)? {
+        let phase = match from.try_get_u8().map_err(|_| TRUNCATED)? {
             1 => ChainPhase::Creating,
             2 => ChainPhase::Serving,
             _ => return Err(MetaError("of an unknown phase")),
@@ -95,7 +95,7 @@ impl Meta {
         } else {
             None
         };
-        let count = from.try_get_u32_le().map_err(|_| CUT)? as usize;
+        let count = from.try_get_u32_le().map_err(|_| TRUNCATED)? as usize;
         if count > limits::CHAIN_MEMBERS_MAX {
             return Err(MetaError("naming too many members"));
         }
@@ -103,12 +103,12 @@ impl Meta {
         for _ in 0..count {
             members.push(Member {
                 node: NodeId::new(get_u64(from)?),
-                disk: DiskId::new(from.try_get_u128_le().map_err(|_| CUT)?),
+                disk: DiskId::new(from.try_get_u128_le().map_err(|_| TRUNCATED)?),
                 joined_epoch: Epoch::new(get_u64(from)?),
             });
         }
         let synced_for = if get_bool(from)? {
-            let disk = DiskId::new(from.try_get_u128_le().map_err(|_| CUT)?);
+            let disk = DiskId::new(from.try_get_u128_le().map_err(|_| TRUNCATED)?);
             Some((disk, Epoch::new(get_u64(from)?)))
         } else {
             None
@@ -145,7 +145,7 @@ impl Meta {
     }
 }
 
-const CUT: MetaError = MetaError("cut short");
+const TRUNCATED: MetaError = MetaError("cut short");
 
 fn put_bytes(out: &mut BytesMut, bytes: &[u8]) {
     out.put_u32_le(bytes.len() as u32);
@@ -153,11 +153,11 @@ fn put_bytes(out: &mut BytesMut, bytes: &[u8]) {
 }
 
 fn get_u64(from: &mut Bytes) -> Result<u64, MetaError> {
-    from.try_get_u64_le().map_err(|_| CUT)
+    from.try_get_u64_le().map_err(|_| TRUNCATED)
 }
 
 fn get_bool(from: &mut Bytes) -> Result<bool, MetaError> {
-    match from.try_get_u8().map_err(|_| CUT)? {
+    match from.try_get_u8().map_err(|_| TRUNCATED)? {
         0 => Ok(false),
         1 => Ok(true),
         _ => Err(MetaError("of an unknown flag")),
@@ -165,9 +165,9 @@ fn get_bool(from: &mut Bytes) -> Result<bool, MetaError> {
 }
 
 fn get_bytes(from: &mut Bytes, max: usize) -> Result<Bytes, MetaError> {
-    let len = from.try_get_u32_le().map_err(|_| CUT)? as usize;
+    let len = from.try_get_u32_le().map_err(|_| TRUNCATED)? as usize;
     if len > max || len > from.len() {
-        return Err(CUT);
+        return Err(TRUNCATED);
     }
     Ok(from.split_to(len))
 }

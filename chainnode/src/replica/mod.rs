@@ -22,7 +22,7 @@
 //! | `recover` | a start, and cutting the log (L5) |
 //! | `deletion` | a removed replica deletes its log and state (M5) |
 //! | `read`, `page` | the read path (DESIGN §3.3) |
-//! | `pieces` | long values that the log holds in pieces (DESIGN §3.1) |
+//! | `deltas` | long values that the log holds in pieces (DESIGN §3.1) |
 //! | `watch` | what a watch is given, and when (DESIGN §3.6) |
 //! | `meta` | what is remembered over a restart |
 //! | `catch_up` | how far a replica has come that was away, for people |
@@ -38,6 +38,7 @@ mod epochs;
 mod eviction;
 mod expiry;
 mod head;
+mod invariants;
 mod io;
 mod key_index;
 mod lease;
@@ -54,6 +55,7 @@ mod refusal;
 mod scan_page;
 mod sessions;
 mod shortage;
+mod state_transfer;
 mod status;
 mod uplink;
 mod watch;
@@ -75,9 +77,9 @@ pub(crate) use self::eviction::SessionLimits;
 use self::expiry::Expiry;
 use self::head::{LogClock, Waiter};
 use self::lease::Lease;
-use self::lease_wait::{Debts, Promise};
+use self::lease_wait::{LeaseWaits, Promise};
 use self::log::LogWindow;
-use self::log_pins::Pins;
+use self::log_pins::LogPins;
 use self::overlay::Overlay;
 use self::sessions::Sessions;
 use self::shortage::Shortages;
@@ -112,14 +114,14 @@ pub struct Replica {
     id: Identity,
     settings: ReplicaSettings,
     /// Bytes of records that may wait for their commit.
-    room: MemoryBudget,
+    memory: MemoryBudget,
     level: Level,
     started: Mono,
 
     /// The config in force; `None` on a disk that has not accepted any.
     chain: Option<ChainConfig>,
     /// Our entry and role in it, if we are a member: every step asks several times.
-    seat: Option<(Member, Role)>,
+    own_entry: Option<(Member, Role)>,
     /// The config in force when the process started: what may have been promised and forgotten (R4).
     chain_at_start: Option<ChainConfig>,
     /// The metadata as last asked to persist; `None` before the first config.
@@ -139,7 +141,7 @@ pub struct Replica {
     applying: Seq,
     state: StateProgress,
     /// The state is worthless: only a scan can replace it.
-    scan_needed: bool,
+    transfer_needed: bool,
     deletion: Deletion,
     flushed: Seq,
     overlay: Overlay,
@@ -154,7 +156,7 @@ pub struct Replica {
     catch_up: CatchUp,
     down: Vec<DownLink>,
     links_made: u64,
-    pins: Pins,
+    log_pins: LogPins,
 
     lease: Lease,
     /// Up to this moment the replica had everything that was acknowledged; `None` if it never knew since its start.
@@ -164,11 +166,11 @@ pub struct Replica {
     last_at_round: Seq,
     /// When somebody last wrote or read here, as far as the head has noticed.
     used_at: Mono,
-    debts: Debts,
+    lease_waits: LeaseWaits,
     /// The newest epoch that each fellow is known to have persisted (C5).
     announced: BTreeMap<NodeId, Epoch>,
     /// Fellows that are told our epoch again until they answer or the time is over.
-    unheard: Vec<NodeId>,
+    unconfirmed_peers: Vec<NodeId>,
     announce_until: Mono,
     refused: BTreeMap<NodeId, (Epoch, Mono)>,
 
@@ -203,7 +205,7 @@ impl Replica {
             }
             Input::Applied { applied, flushed } => self.on_applied(applied, flushed),
             Input::PageApplied {
-                page_no: deletion::FLUSH_PAGE_NO,
+                page_no: deletion::FLUSH_CHUNK_NO,
             } => self.on_wipe_flushed(out),
             Input::PageApplied { page_no } => self.on_page_applied(now, page_no, out),
             Input::LogRead { link, groups } => self.on_log_read(link, groups, out),
@@ -213,12 +215,12 @@ impl Replica {
             Input::ReadOnly(full) => self.shortages.disk_full = full,
             Input::LogFull(full) => self.shortages.log_full = full,
             Input::Settings(settings) => self.settings = settings,
-            Input::Room(room) => self.room = room,
+            Input::Room(budget) => self.memory = budget,
             Input::Level(level) => self.level = level,
-            Input::Asked => self.note_use(now, out),
+            Input::Asked => self.record_activity(now, out),
             Input::Timer(timer) => self.on_timer(now, timer, out),
         }
-        self.settle(now, out);
+        self.advance(now, out);
         if cfg!(debug_assertions) {
             self.check_invariants();
         }
@@ -227,7 +229,7 @@ impl Replica {
     fn on_message(&mut self, now: Mono, from: NodeId, message: Message, out: &mut Outputs) {
         let Message { epoch, body, .. } = message;
         // A message's epoch is one that its sender has persisted: as good as an announcement (C5).
-        self.note_epoch(now, from, epoch, out);
+        self.record_peer_epoch(now, from, epoch, out);
         if let Body::Refuse(chain) = body {
             return self.on_refuse(now, from, *chain, out);
         }
@@ -263,8 +265,11 @@ impl Replica {
         meta: MetaNo,
         out: &mut Outputs,
     ) {
-        self.log
-            .persisted(generation, durable, self.planted(Mutant::StaleGeneration));
+        self.log.persisted(
+            generation,
+            durable,
+            self.has_mutant(Mutant::StaleGeneration),
+        );
         while self
             .meta_in_flight
             .front()
@@ -281,7 +286,7 @@ impl Replica {
         self.state.applied = self.state.applied.max(applied.min(self.commit));
         self.state.applied_origin = self.log.origins.at(self.state.applied);
         self.flushed = self.flushed.max(flushed.min(self.state.applied));
-        self.log.release(self.state.applied, self.room.kept);
+        self.log.release(self.state.applied, self.memory.kept);
     }
 
     fn on_timer(&mut self, now: Mono, timer: Timer, out: &mut Outputs) {
@@ -317,9 +322,9 @@ impl Replica {
     }
 
     /// Our place in the config in force (rule C4).
-    fn find_seat(&self) -> Option<(Member, Role)> {
+    fn find_own_entry(&self) -> Option<(Member, Role)> {
         let chain = self.chain.as_ref()?;
-        let member = match self.planted(Mutant::DiskIdIgnored) {
+        let member = match self.has_mutant(Mutant::DiskIdIgnored) {
             true => chain.members.iter().find(|m| m.node == self.id.node),
             false => chain.member(self.id.node, self.id.disk),
         };
@@ -328,12 +333,12 @@ impl Replica {
 
     /// Our member entry, if we are a member.
     fn membership(&self) -> Option<Member> {
-        self.seat.map(|(member, _)| member)
+        self.own_entry.map(|(member, _)| member)
     }
 
     /// Our role, if we are a member.
     fn role(&self) -> Option<Role> {
-        self.seat.map(|(_, role)| role)
+        self.own_entry.map(|(_, role)| role)
     }
 
     fn is_head(&self) -> bool {
@@ -355,7 +360,7 @@ impl Replica {
     /// S1: synced for the present stint, and that is durable.
     fn is_synced(&self) -> bool {
         let synced = self.meta_durable.as_ref().and_then(|m| m.synced_for);
-        if self.planted(Mutant::DiskIdIgnored) {
+        if self.has_mutant(Mutant::DiskIdIgnored) {
             return self.membership().map(|m| m.joined_epoch) == synced.map(|(_, joined)| joined);
         }
         self.membership()
@@ -371,7 +376,7 @@ impl Replica {
 
     /// Whether a bug was planted; constantly false in ordinary builds.
     #[inline]
-    fn planted(&self, mutant: Mutant) -> bool {
+    fn has_mutant(&self, mutant: Mutant) -> bool {
         #[cfg(feature = "mutants")]
         return self.mutant == Some(mutant);
         #[cfg(not(feature = "mutants"))]
@@ -396,77 +401,11 @@ impl Replica {
         !self.waiters.is_empty()
     }
 
-    /// What must hold between steps, by rule.
-    ///
-    /// # Panics
-    /// When it does not: the process must not go on.
-    pub fn check_invariants(&self) {
-        #[cfg(feature = "mutants")]
-        if self.mutant.is_some() {
-            // A planted bug shall be found by what it does, not by an assertion next to it.
-            return;
-        }
-        assert_eq!(
-            self.seat,
-            self.find_seat(),
-            "C4: the config in force says who is a member"
-        );
-        assert!(
-            self.state.applied <= self.commit,
-            "only what is committed is applied"
-        );
-        assert!(
-            self.applying <= self.commit,
-            "only what is committed is handed to the engine"
-        );
-        assert!(
-            self.commit <= self.log.durable(),
-            "the commit point is durable here"
-        );
-        assert!(
-            self.log.durable() <= self.log.last(),
-            "durable is a prefix of the log"
-        );
-        assert!(
-            self.flushed <= self.state.applied,
-            "flushed is a prefix of applied"
-        );
-        assert!(
-            self.deletion == Deletion::None || (self.scan_needed && !self.in_sync),
-            "M5: a deleted replica returns only by a state transfer or a recovery"
-        );
-        if self.in_sync {
-            assert!(self.debts.none(), "R3: nobody in debt is in sync");
-            assert!(
-                self.is_synced(),
-                "S1: in sync implies synced for this stint"
-            );
-            assert!(
-                self.barrier.is_some_and(|b| b <= self.log.durable()),
-                "S2: durable to the barrier"
-            );
-            assert!(
-                self.flushed >= self.log.start(),
-                "S2: what the log does not hold survives in the state"
-            );
-            assert!(
-                !self.is_fenced(),
-                "C2, L2: a fenced replica is never in sync"
-            );
-        }
-        if self.down.iter().any(|d| !d.learner) {
-            assert!(
-                self.in_sync,
-                "S1, R3: only who is in sync and owes nothing hands over"
-            );
-        }
-    }
-
     /// What a reader must know; take it anew for [`ReadView::verify`].
     #[must_use]
     pub fn read_view(&self) -> ReadView {
         let barrier =
-            self.planted(Mutant::NoBarrier) || self.barrier.is_some_and(|b| b <= self.commit);
+            self.has_mutant(Mutant::NoBarrier) || self.barrier.is_some_and(|b| b <= self.commit);
         ReadView {
             epoch: self.epoch(),
             incarnation: self.id.incarnation,
@@ -478,11 +417,11 @@ impl Replica {
             log_time: self.clock.newest(),
             whole: self.is_synced()
                 && !self.is_fenced()
-                && !self.scan_needed
+                && !self.transfer_needed
                 && self.state.scan.is_none()
                 // Rows of a copy may be newer than what is known to be committed, until the log has come that far.
                 && self.state.merge_until <= self.commit,
-            fresh_until: match self.planted(Mutant::AgeFromStart) {
+            fresh_until: match self.has_mutant(Mutant::AgeFromStart) {
                 true => self.fresh_until.or(Some(self.started)),
                 false => self.fresh_until,
             },
@@ -496,7 +435,7 @@ impl Replica {
             .overlay
             .key_state(key, self.commit, self.clock.newest())
         {
-            KeyState::WaitFor(_) if self.planted(Mutant::ReadIgnoresPending) => {
+            KeyState::WaitFor(_) if self.has_mutant(Mutant::ReadIgnoresPending) => {
                 self.committed_state(key)
             }
             found => found,
@@ -513,7 +452,7 @@ impl Replica {
     /// The newest record beyond the commit point that touches `range`: a scan waits for it.
     #[must_use]
     pub fn range_wait(&self, range: &KeyRange) -> Option<Seq> {
-        if self.planted(Mutant::ScanIgnoresPending) {
+        if self.has_mutant(Mutant::ScanIgnoresPending) {
             return None;
         }
         self.overlay.range_wait(range, self.commit)
@@ -560,7 +499,10 @@ impl Replica {
     /// can copy the state anew.
     #[must_use]
     pub fn log_floor(&self) -> Seq {
-        let pinned = self.pins.oldest().filter(|_| self.own_shortage().is_none());
+        let pinned = self
+            .log_pins
+            .oldest()
+            .filter(|_| self.own_shortage().is_none());
         let floor = self.commit.min(self.flushed);
         pinned.map_or(floor, |p| floor.min(p))
     }

@@ -1,7 +1,7 @@
 //! Bugs that can be planted on purpose, to prove that simulation and scenarios would find them.
 //!
 //! Only builds with the `mutants` feature can plant one; elsewhere
-//! [`super::Replica::planted`] is constantly false and the compiler drops the branch.
+//! [`super::Replica::has_mutant`] is constantly false and the compiler drops the branch.
 
 /// Whether this build has the places where bugs can be planted.
 pub const MUTANTS: bool = cfg!(feature = "mutants");

@@ -33,13 +33,13 @@ pub(super) struct Entry {
 
 /// Where an effect of the record at `seq` is.
 #[derive(Clone, Copy, Debug)]
-struct Place {
+struct EffectRef {
     seq: Seq,
-    lies: Lies,
+    location: Location,
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Lies {
+enum Location {
     /// Among what the head decides in this step.
     Decided(u32),
     /// In the group of its record.
@@ -50,7 +50,7 @@ enum Lies {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Overlay {
     /// In `seq` order.
-    places: KeyIndex<Place>,
+    index: KeyIndex<EffectRef>,
     groups: VecDeque<Group>,
     /// The newest effects, whose groups the head has not closed yet; empty between steps.
     decided: Vec<Effect>,
@@ -72,12 +72,12 @@ impl Overlay {
     }
 
     /// Adds the effects of a checked group, the newest so far; `each` sees its records on the way.
-    pub(super) fn take_in(&mut self, group: Group, mut each: impl FnMut(&RecordView<'_>)) {
+    pub(super) fn push_group(&mut self, group: Group, mut each: impl FnMut(&RecordView<'_>)) {
         for record in group.views() {
             each(&record);
             for (key, at) in record.keys() {
-                let (seq, lies) = (record.seq, Lies::Logged(at));
-                self.places.push(key, Place { seq, lies });
+                let (seq, location) = (record.seq, Location::Logged(at));
+                self.index.push(key, EffectRef { seq, location });
             }
         }
         self.groups.push_back(group);
@@ -90,30 +90,30 @@ impl Overlay {
 
     /// Adds an effect that the head has just decided; [`Overlay::logged`] follows in the same step.
     pub(super) fn add(&mut self, seq: Seq, effect: Effect) {
-        let lies = Lies::Decided(self.decided.len() as u32);
-        self.places.push(&effect.key, Place { seq, lies });
+        let location = Location::Decided(self.decided.len() as u32);
+        self.index.push(&effect.key, EffectRef { seq, location });
         self.decided.push(effect);
     }
 
     /// All that was decided is in these groups: the clients' frames that it came in need not be kept.
     pub(super) fn logged(&mut self, groups: &[Group]) {
-        let mut places = self.places.newest_mut(self.decided.len());
+        let mut index = self.index.newest_mut(self.decided.len());
         for group in groups {
             for record in group.views() {
-                for ((_, at), place) in record.keys().zip(&mut places) {
-                    debug_assert_eq!(place.seq, record.seq);
-                    place.lies = Lies::Logged(at);
+                for ((_, at), effect_ref) in record.keys().zip(&mut index) {
+                    debug_assert_eq!(effect_ref.seq, record.seq);
+                    effect_ref.location = Location::Logged(at);
                 }
             }
             self.groups.push_back(group.clone());
         }
-        assert!(places.next().is_none(), "what is decided is logged");
+        assert!(index.next().is_none(), "what is decided is logged");
         self.decided = Vec::new();
     }
 
     /// Drops what is at or below `floor`: it is applied, and readers of the engine know.
     pub(super) fn drop_to(&mut self, floor: Seq) {
-        self.places.drop_oldest(|place| place.seq <= floor);
+        self.index.drop_oldest(|effect_ref| effect_ref.seq <= floor);
         while self
             .groups
             .pop_front_if(|group| group.last <= floor)
@@ -123,8 +123,8 @@ impl Overlay {
     }
 
     /// Drops what is above `after`: the log was cut there (rule L2).
-    pub(super) fn cut(&mut self, after: Seq) {
-        self.places.keep_oldest(|place| place.seq <= after);
+    pub(super) fn truncate(&mut self, after: Seq) {
+        self.index.keep_oldest(|effect_ref| effect_ref.seq <= after);
         while let Some(group) = self.groups.pop_back_if(|group| group.last > after) {
             self.groups.extend(group.prefix_to(after).expect(CHECKED));
         }
@@ -132,26 +132,26 @@ impl Overlay {
 
     /// The newest effect on a key, committed or not: what the head decides by.
     pub(super) fn newest(&self, key: &[u8]) -> Option<Entry> {
-        self.back_from(key, Seq::new(u64::MAX)).next()
+        self.entries_newest_first(key, Seq::new(u64::MAX)).next()
     }
 
     /// What a read of `key` has to do, given the commit point.
     pub(super) fn key_state(&self, key: &[u8], commit: Seq, now: LogTime) -> KeyState {
-        let mut places = self.places.candidates(key);
-        match places.find(|place| self.key_of(place) == key) {
+        let mut index = self.index.candidates(key);
+        match index.find(|effect_ref| self.key_of(effect_ref) == key) {
             None => KeyState::InEngine,
-            Some(place) if place.seq > commit => KeyState::WaitFor(place.seq),
+            Some(effect_ref) if effect_ref.seq > commit => KeyState::WaitFor(effect_ref.seq),
             Some(_) => self.committed(key, commit, now),
         }
     }
 
     /// The newest committed effect on a key, whatever is pending, as a read finds it at a log time.
     pub(super) fn committed(&self, key: &[u8], commit: Seq, now: LogTime) -> KeyState {
-        let mut entries = self.back_from(key, commit);
+        let mut entries = self.entries_newest_first(key, commit);
         let Some(newest) = entries.next() else {
             return KeyState::InEngine;
         };
-        let mut pieces = match newest.value {
+        let mut deltas = match newest.value {
             NewValue::Gone => return KeyState::Committed(None),
             NewValue::Whole(value) => {
                 return KeyState::Committed(Some(Row {
@@ -164,27 +164,27 @@ impl Overlay {
         };
         for entry in entries {
             match entry.value {
-                NewValue::Longer(end) => pieces.follows(entry.seq, end),
+                NewValue::Longer(end) => deltas.prepend(entry.seq, end),
                 NewValue::Whole(value) => {
-                    pieces.begins(entry.seq, value);
+                    deltas.set_base(entry.seq, value);
                     break;
                 }
                 // Nothing follows a tombstone; whoever puts the pieces together finds out.
                 NewValue::Gone => break,
             }
         }
-        KeyState::Pieces(pieces)
+        KeyState::Pieces(deltas)
     }
 
     /// The newest record above `commit` that touches the range: what a scan waits for.
     pub(super) fn range_wait(&self, range: &KeyRange, commit: Seq) -> Option<Seq> {
         // Only what is pending matters; it is at the back of the queue.
-        self.places
+        self.index
             .iter()
             .rev()
-            .take_while(|place| place.seq > commit)
-            .find(|place| range.contains(self.key_of(place)))
-            .map(|place| place.seq)
+            .take_while(|effect_ref| effect_ref.seq > commit)
+            .find(|effect_ref| range.contains(self.key_of(effect_ref)))
+            .map(|effect_ref| effect_ref.seq)
     }
 
     /// What is committed of each key of the range that is here, in key order.
@@ -194,14 +194,20 @@ impl Overlay {
         commit: Seq,
         now: LogTime,
     ) -> Vec<(Bytes, KeyState)> {
-        let committed = self.places.iter().take_while(|place| place.seq <= commit);
+        let committed = self
+            .index
+            .iter()
+            .take_while(|effect_ref| effect_ref.seq <= commit);
         // Places and groups are in the same order: nothing is searched for.
         let mut groups = self.groups.iter().peekable();
-        let keys = committed.map(|place| {
-            while groups.next_if(|group| group.last < place.seq).is_some() {}
-            match (place.lies, groups.peek()) {
-                (Lies::Logged(at), Some(group)) => group.key_at(at).expect(CHECKED),
-                _ => self.key_of(place),
+        let keys = committed.map(|effect_ref| {
+            while groups
+                .next_if(|group| group.last < effect_ref.seq)
+                .is_some()
+            {}
+            match (effect_ref.location, groups.peek()) {
+                (Location::Logged(at), Some(group)) => group.key_at(at).expect(CHECKED),
+                _ => self.key_of(effect_ref),
             }
         });
         let keys: HashSet<&[u8], FixedState> = keys.filter(|key| range.contains(key)).collect();
@@ -217,17 +223,17 @@ impl Overlay {
     }
 
     pub(super) fn len(&self) -> usize {
-        self.places.len()
+        self.index.len()
     }
 
     /// The effects on a key up to `until`, the newest first.
-    fn back_from(&self, key: &[u8], until: Seq) -> impl Iterator<Item = Entry> {
-        let places = self.places.candidates(key);
-        let places = places.skip_while(move |place| place.seq > until);
-        places.filter_map(move |&Place { seq, lies }| {
-            let effect = match lies {
-                Lies::Decided(no) => self.decided[no as usize].clone(),
-                Lies::Logged(at) => self.group_of(seq).effect_at(at).expect(CHECKED),
+    fn entries_newest_first(&self, key: &[u8], until: Seq) -> impl Iterator<Item = Entry> {
+        let index = self.index.candidates(key);
+        let index = index.skip_while(move |effect_ref| effect_ref.seq > until);
+        index.filter_map(move |&EffectRef { seq, location }| {
+            let effect = match location {
+                Location::Decided(no) => self.decided[no as usize].clone(),
+                Location::Logged(at) => self.group_of(seq).effect_at(at).expect(CHECKED),
             };
             (effect.key == key).then_some(Entry {
                 seq,
@@ -237,10 +243,10 @@ impl Overlay {
         })
     }
 
-    fn key_of(&self, place: &Place) -> &[u8] {
-        match place.lies {
-            Lies::Decided(no) => &self.decided[no as usize].key,
-            Lies::Logged(at) => self.group_of(place.seq).key_at(at).expect(CHECKED),
+    fn key_of(&self, effect_ref: &EffectRef) -> &[u8] {
+        match effect_ref.location {
+            Location::Decided(no) => &self.decided[no as usize].key,
+            Location::Logged(at) => self.group_of(effect_ref.seq).key_at(at).expect(CHECKED),
         }
     }
 
@@ -292,7 +298,7 @@ mod tests {
         let mut overlay = Overlay::default();
         overlay.add(Seq::new(1), put("a", "1"));
         overlay.add(Seq::new(2), put("a", "2"));
-        overlay.cut(Seq::new(1));
+        overlay.truncate(Seq::new(1));
         assert_eq!(
             overlay.newest(b"a"),
             Some(Entry {
@@ -322,11 +328,11 @@ mod tests {
             builder.take().expect("records")
         };
         let mut overlay = Overlay::default();
-        overlay.take_in(
+        overlay.push_group(
             group(1, &[put("a", "1"), put("b", "2"), put("a", "3")]),
             |_| (),
         );
-        overlay.cut(Seq::new(2));
+        overlay.truncate(Seq::new(2));
         overlay.add(Seq::new(3), put("c", "4"));
         overlay.logged(&[group(3, &[put("c", "4")])]);
         for effect in [put("a", "1"), put("b", "2"), put("c", "4")] {
@@ -385,16 +391,16 @@ mod tests {
         overlay.add(Seq::new(4), longer(3, 2, "z"));
         let value = |overlay: &Overlay, commit, engine: Option<&'static str>| {
             let state = overlay.committed(b"a", Seq::new(commit), NOW);
-            let KeyState::Pieces(pieces) = state else {
+            let KeyState::Pieces(deltas) = state else {
                 panic!("in pieces: {state:?}");
             };
-            assert_eq!(pieces.needs_row(), engine.is_some());
+            assert_eq!(deltas.needs_row(), engine.is_some());
             let row = engine.map(|value| Row {
                 value: value.into(),
                 version: Seq::new(2),
                 ttl: None,
             });
-            pieces.resolve(row).expect("they fit").map(|row| row.value)
+            deltas.resolve(row).expect("they fit").map(|row| row.value)
         };
         assert_eq!(value(&overlay, 3, None), Some("xy".into()));
         assert_eq!(value(&overlay, 4, None), Some("xyz".into()));

@@ -14,7 +14,7 @@ use catena_proto::message::StateRow;
 use catena_proto::op::{Command, Expect, WriteOp};
 
 use super::Refusal;
-use super::decide::{DIGITS_MAX, Held};
+use super::decide::{DIGITS_MAX, ValueRef};
 
 /// Bytes of values that come along with one request: what it reads, what it compares and what it changes have the limit of
 /// a batch each.
@@ -44,14 +44,14 @@ impl PrereadRows {
     /// Reads what `command` is decided by, each key once; `None` if nothing is.
     ///
     /// `as_of` is the replica's applied position from *before* the first read: the rows are at least this new.
-    /// Values up to `whole_max` bytes are logged whole after an append.
+    /// Values up to `full_value_max` bytes are logged whole after an append.
     ///
     /// # Errors
     /// Those of `read`; [`Refusal::ReadsTooLarge`].
     pub fn read<E: From<Refusal>>(
         command: &Command,
         as_of: Seq,
-        whole_max: usize,
+        full_value_max: usize,
         mut read: impl FnMut(&Bytes) -> Result<Option<StateRow>, E>,
     ) -> Result<Option<Self>, E> {
         if !command.needs_prior() {
@@ -62,9 +62,9 @@ impl PrereadRows {
             rows: Vec::new(),
         };
         let mut bytes = 0;
-        for (key, looked_at) in looked_at(command, whole_max) {
+        for (key, needed_bytes) in needed_bytes(command, full_value_max) {
             let Some(row) = read(key)? else { continue };
-            let row = PrereadRow::new(row, looked_at);
+            let row = PrereadRow::new(row, needed_bytes);
             bytes += row.value.as_ref().map_or(0, Bytes::len);
             if bytes > VALUES_BYTES_MAX {
                 return Err(Refusal::ReadsTooLarge.into());
@@ -89,56 +89,56 @@ impl PrereadRows {
 }
 
 impl PrereadRow {
-    /// A row of which values up to `looked_at` bytes are looked at.
-    pub(super) fn new(row: StateRow, looked_at: usize) -> Self {
+    /// A row of which values up to `needed_bytes` bytes are looked at.
+    pub(super) fn new(row: StateRow, needed_bytes: usize) -> Self {
         Self {
             key: row.key,
             bytes: row.value.len(),
-            value: Some(row.value).filter(|value| value.len() <= looked_at),
+            value: Some(row.value).filter(|value| value.len() <= needed_bytes),
             version: row.version,
             expires: row.expires,
         }
     }
 
-    pub(super) fn held(&self) -> Held<'_> {
+    pub(super) fn value_ref(&self) -> ValueRef<'_> {
         match &self.value {
-            Some(value) => Held::Whole(Cow::Borrowed(value)),
-            None => Held::Long(self.bytes),
+            Some(value) => ValueRef::Full(Cow::Borrowed(value)),
+            None => ValueRef::LengthOnly(self.bytes),
         }
     }
 }
 
 /// The keys that decide about a command, in order, each with the length up to which its value is looked at.
-fn looked_at(command: &Command, whole_max: usize) -> BTreeMap<&Bytes, usize> {
+fn needed_bytes(command: &Command, full_value_max: usize) -> BTreeMap<&Bytes, usize> {
     let mut keys = BTreeMap::new();
-    let mut look = |key, bytes: usize| {
+    let mut need = |key, bytes: usize| {
         let most = keys.entry(key).or_insert(0);
         *most = bytes.max(*most);
     };
     match command {
-        Command::Write { key, op } => look(
+        Command::Write { key, op } => need(
             key,
             match op {
                 WriteOp::Put { .. } | WriteOp::Delete => 0,
                 WriteOp::Cas { expect, .. } => compared(expect),
                 WriteOp::Incr { .. } => DIGITS_MAX,
-                WriteOp::Append { .. } => whole_max,
+                WriteOp::Append { .. } => full_value_max,
             },
         ),
         Command::Batch(batch) => {
             for condition in &batch.conditions {
-                look(&condition.key, compared(&condition.expect));
+                need(&condition.key, compared(&condition.expect));
             }
             for Change { key, op } in batch.changes.iter().chain(&batch.otherwise) {
                 match op {
                     ChangeOp::Put { .. } => {}
-                    ChangeOp::Delete => look(key, 0),
-                    ChangeOp::Incr { .. } => look(key, DIGITS_MAX),
-                    ChangeOp::Append { .. } | ChangeOp::SetTtl { .. } => look(key, whole_max),
+                    ChangeOp::Delete => need(key, 0),
+                    ChangeOp::Incr { .. } => need(key, DIGITS_MAX),
+                    ChangeOp::Append { .. } | ChangeOp::SetTtl { .. } => need(key, full_value_max),
                 }
             }
             for key in &batch.reads {
-                look(key, limits::VALUE_BYTES_MAX);
+                need(key, limits::VALUE_BYTES_MAX);
             }
         }
         Command::OpenSession | Command::CloseSession(_) => {}

@@ -14,9 +14,9 @@ use super::deletion::Deletion;
 use super::expiry::Expiry;
 use super::head::LogClock;
 use super::lease::Lease;
-use super::lease_wait::Debts;
+use super::lease_wait::LeaseWaits;
 use super::log::{self, LogWindow, Origins};
-use super::log_pins::Pins;
+use super::log_pins::LogPins;
 use super::overlay::Overlay;
 use super::sessions::Sessions;
 use super::{
@@ -65,11 +65,11 @@ impl Replica {
         let mut replica = Self {
             id,
             settings,
-            room: MemoryBudget::per_replica(1),
+            memory: MemoryBudget::per_replica(1),
             level: Level::NEWEST,
             started: recovered.held_since.unwrap_or(now),
             chain: meta.as_ref().map(|m| m.chain.clone()),
-            seat: None,
+            own_entry: None,
             chain_at_start: meta.as_ref().map(|m| m.chain.clone()),
             meta_durable: meta.clone(),
             meta,
@@ -89,7 +89,7 @@ impl Replica {
             overlay: Overlay::new(state.applied),
             sessions: Sessions::new(sessions),
             session_limits: super::SessionLimits::default(),
-            scan_needed: false,
+            transfer_needed: false,
             deletion: Self::recovered_deletion(&recovered),
             barrier: None,
             in_sync: false,
@@ -97,15 +97,15 @@ impl Replica {
             catch_up: CatchUp::default(),
             down: Vec::new(),
             links_made: 0,
-            pins: Pins::default(),
+            log_pins: LogPins::default(),
             lease: Lease::default(),
             fresh_until: None,
             last_at_round: Seq::ZERO,
             used_at: now,
             promises: Vec::new(),
-            debts: Debts::default(),
+            lease_waits: LeaseWaits::default(),
             announced: BTreeMap::new(),
-            unheard: Vec::new(),
+            unconfirmed_peers: Vec::new(),
             announce_until: Mono::ZERO,
             refused: BTreeMap::new(),
             clock: LogClock::new(state.log_time, now),
@@ -118,23 +118,23 @@ impl Replica {
             #[cfg(feature = "mutants")]
             mutant,
         };
-        replica.seat = replica.find_seat();
+        replica.own_entry = replica.find_own_entry();
         // Log and state of a deletion that was interrupted need not fit each other.
         if replica.deletion != Deletion::Recorded {
-            replica.take_in_log(recovered, out);
+            replica.replay_log(recovered, out);
         }
         if let Some(mut meta) = replica.meta.take() {
-            replica.give_up_void_data(&mut meta);
+            replica.invalidate_superseded_data(&mut meta);
             replica.meta = Some(meta.clone());
             replica.meta_durable = Some(meta);
         }
         replica.start_epoch(now, out);
-        replica.settle(now, out);
+        replica.advance(now, out);
         replica
     }
 
     /// Replays the recovered log, or finds out that it cannot be used (FAULTS 6, 12).
-    fn take_in_log(&mut self, recovered: Recovered, out: &mut Outputs) {
+    fn replay_log(&mut self, recovered: Recovered, out: &mut Outputs) {
         let applied = self.state.applied;
         let Recovered {
             log_start,
@@ -166,10 +166,10 @@ impl Replica {
             let origins = Origins::new(origins, log_start);
             self.log = LogWindow::new(log_start, applied, origins, generation);
             for group in &groups {
-                let whole = log::slice(group, self.log.last(), log_end)
+                let intact = log::slice(group, self.log.last(), log_end)
                     .filter(|g| g.first == self.log.last().next() && g.check().is_ok());
-                match whole {
-                    Some(group) => self.take_in(group),
+                match intact {
+                    Some(group) => self.push_group(group),
                     None => break,
                 }
             }
@@ -181,7 +181,7 @@ impl Replica {
             }
             if damage.is_some() {
                 // What may still lie on the disk behind this position is void.
-                self.cut_log(end, out);
+                self.truncate_log(end, out);
             }
         } else {
             damage.get_or_insert_with(|| match is_other {
@@ -190,33 +190,33 @@ impl Replica {
             });
             match known {
                 Some(origin) if self.state.scan.is_none() => self.reset_log(applied, origin, out),
-                _ => self.scan_needed = true,
+                _ => self.transfer_needed = true,
             }
         }
-        if let Some(what) = damage.filter(|_| !self.planted(Mutant::DamageCutOff)) {
+        if let Some(what) = damage.filter(|_| !self.has_mutant(Mutant::DamageCutOff)) {
             out.events.push(Event::Damaged { what });
             self.lose_sync(out);
         }
-        if self.planted(Mutant::CommitIsDurableOnStart) {
+        if self.has_mutant(Mutant::CommitIsDurableOnStart) {
             self.commit = self.log.last();
         }
     }
 
     /// Adds a checked group to the end of the log, the overlay and the sessions.
-    pub(super) fn take_in(&mut self, group: Group) {
-        self.overlay.take_in(group.clone(), |record| {
+    pub(super) fn push_group(&mut self, group: Group) {
+        self.overlay.push_group(group.clone(), |record| {
             self.sessions.add(record.seq, record.header);
-            self.clock.saw(record.header.at);
+            self.clock.observe(record.header.at);
         });
         self.log.append(group);
     }
 
     /// Drops the log's end after `after`, and all that hung on it (rules L2, L3).
-    pub(super) fn cut_log(&mut self, after: Seq, out: &mut Outputs) {
+    pub(super) fn truncate_log(&mut self, after: Seq, out: &mut Outputs) {
         let from = self.log.last();
-        self.log.cut(after);
-        self.overlay.cut(after);
-        self.sessions.cut(after);
+        self.log.truncate(after);
+        self.overlay.truncate(after);
+        self.sessions.truncate(after);
         // S2: a head that lost its end has taken back what an earlier handshake told of it.
         self.barrier = self.barrier.map(|barrier| barrier.min(after));
         out.persist.push(Persist::Cut {
@@ -230,7 +230,7 @@ impl Replica {
     pub(super) fn reset_log(&mut self, base: Seq, origin: Origin, out: &mut Outputs) {
         self.log.reset(base, origin);
         self.overlay = Overlay::new(base);
-        self.sessions.cut(base);
+        self.sessions.truncate(base);
         out.persist.push(Persist::Reset {
             base,
             origin,
@@ -265,7 +265,7 @@ mod tests {
             };
             let out = &mut Outputs::default();
             let replica = Replica::recover(before.id, before.settings, found, now, out);
-            assert_eq!(replica.debts.next_end(), Some(from.plus(LEASE_MAX)));
+            assert_eq!(replica.lease_waits.next_end(), Some(from.plus(LEASE_MAX)));
         }
     }
 }

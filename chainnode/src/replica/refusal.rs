@@ -6,7 +6,7 @@ use catena_proto::errors::{self, Reason};
 use catena_proto::ids::{NodeId, ShardId};
 
 /// Who is refused for want of room comes again after this long: a few group commits later.
-const COME_AGAIN: Duration = Duration::from_millis(100);
+const RETRY_AFTER: Duration = Duration::from_millis(100);
 
 /// Why a request was not answered with an outcome.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -131,10 +131,10 @@ impl Refusal {
             Self::ReadOnly { .. } => Reason::ReadOnly,
             Self::Interrupted => Reason::Interrupted,
         };
-        let told = errors::Refusal::new(reason, self.to_string());
+        let error = errors::Refusal::new(reason, self.to_string());
         match reason {
-            Reason::Overloaded | Reason::ReadOnly => told.retry_after(COME_AGAIN),
-            _ => told,
+            Reason::Overloaded | Reason::ReadOnly => error.retry_after(RETRY_AFTER),
+            _ => error,
         }
     }
 }

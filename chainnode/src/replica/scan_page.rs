@@ -64,7 +64,7 @@ pub fn merge_through(
         }
         let row = match state {
             KeyState::Committed(row) => row,
-            KeyState::Pieces(pieces) => pieces.resolve(rows.remove(&key))?,
+            KeyState::Pieces(deltas) => deltas.resolve(rows.remove(&key))?,
             KeyState::InEngine | KeyState::WaitFor(_) => continue,
         };
         match row {

@@ -70,7 +70,7 @@ enum Undo {
 
 /// What the table says about a request before it is executed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Seen {
+pub(super) enum RequestStatus {
     /// Not executed yet: go on.
     New,
     /// Executed by the record at this position, with this result.
@@ -129,19 +129,19 @@ impl Sessions {
         self.open.len()
     }
 
-    pub(super) fn look_up(&self, request: RequestId) -> Seen {
+    pub(super) fn lookup(&self, request: RequestId) -> RequestStatus {
         let Some(session) = self.open.get(&request.session) else {
-            return Seen::UnknownSession;
+            return RequestStatus::UnknownSession;
         };
         match session.slots.get(request.slot) {
-            Some(done) if done.no == request.no => Seen::Done(*done),
-            Some(done) if done.no > request.no => Seen::Superseded,
-            _ => Seen::New,
+            Some(done) if done.no == request.no => RequestStatus::Done(*done),
+            Some(done) if done.no > request.no => RequestStatus::Superseded,
+            _ => RequestStatus::New,
         }
     }
 
     /// Whether a request would need a slot beyond `max` of the whole shard.
-    pub(super) fn lacks_room_for(&self, request: RequestId, max: usize) -> bool {
+    pub(super) fn lacks_slot_for(&self, request: RequestId, max: usize) -> bool {
         let held = |table: &Self| {
             let session = table.open.get(&request.session);
             session.is_some_and(|s| s.slots.get(request.slot).is_some())
@@ -200,7 +200,7 @@ impl Sessions {
     }
 
     /// Takes back what is above `after` (rule L2).
-    pub(super) fn cut(&mut self, after: Seq) {
+    pub(super) fn truncate(&mut self, after: Seq) {
         while self.undo.back().is_some_and(|(seq, _)| *seq > after) {
             match self.undo.pop_back().expect("the back was just seen").1 {
                 Undo::Slot {
@@ -299,19 +299,24 @@ mod tests {
     #[test]
     fn a_retry_is_recognised_and_a_cut_forgets_it_again() {
         let mut sessions = Sessions::default();
-        assert_eq!(sessions.look_up(request(1)), Seen::UnknownSession);
+        assert_eq!(sessions.lookup(request(1)), RequestStatus::UnknownSession);
         sessions.add(Seq::new(1), &record(None, SessionChange::Open));
-        assert_eq!(sessions.look_up(request(1)), Seen::New);
+        assert_eq!(sessions.lookup(request(1)), RequestStatus::New);
         sessions.add(Seq::new(2), &record(Some(request(1)), SessionChange::None));
-        assert!(matches!(sessions.look_up(request(1)), Seen::Done(s) if s.seq == Seq::new(2)));
+        assert!(
+            matches!(sessions.lookup(request(1)), RequestStatus::Done(s) if s.seq == Seq::new(2))
+        );
         sessions.add(Seq::new(3), &record(Some(request(2)), SessionChange::None));
-        assert_eq!(sessions.look_up(request(1)), Seen::Superseded);
-        sessions.cut(Seq::new(2));
-        assert!(matches!(sessions.look_up(request(1)), Seen::Done(_)));
-        sessions.cut(Seq::new(1));
-        assert_eq!(sessions.look_up(request(1)), Seen::New);
-        sessions.cut(Seq::ZERO);
-        assert_eq!(sessions.look_up(request(1)), Seen::UnknownSession);
+        assert_eq!(sessions.lookup(request(1)), RequestStatus::Superseded);
+        sessions.truncate(Seq::new(2));
+        assert!(matches!(
+            sessions.lookup(request(1)),
+            RequestStatus::Done(_)
+        ));
+        sessions.truncate(Seq::new(1));
+        assert_eq!(sessions.lookup(request(1)), RequestStatus::New);
+        sessions.truncate(Seq::ZERO);
+        assert_eq!(sessions.lookup(request(1)), RequestStatus::UnknownSession);
     }
 
     #[test]
@@ -322,17 +327,17 @@ mod tests {
         };
         let mut sessions = Sessions::default();
         sessions.add(Seq::new(1), &record(None, SessionChange::Open));
-        assert!(!sessions.lacks_room_for(id(0), 1));
+        assert!(!sessions.lacks_slot_for(id(0), 1));
         sessions.add(Seq::new(2), &record(Some(id(0)), SessionChange::None));
-        assert!(!sessions.lacks_room_for(id(0), 1), "it has its slot");
-        assert!(sessions.lacks_room_for(id(1), 1));
+        assert!(!sessions.lacks_slot_for(id(0), 1), "it has its slot");
+        assert!(sessions.lacks_slot_for(id(1), 1));
         let close = record(None, SessionChange::Close(SessionId::new(1)));
         sessions.add(Seq::new(3), &close);
-        assert!(!sessions.lacks_room_for(id(1), 1));
-        sessions.cut(Seq::new(2));
-        assert!(sessions.lacks_room_for(id(1), 1), "the close was cut");
-        sessions.cut(Seq::new(1));
-        assert!(!sessions.lacks_room_for(id(1), 1), "the request was cut");
+        assert!(!sessions.lacks_slot_for(id(1), 1));
+        sessions.truncate(Seq::new(2));
+        assert!(sessions.lacks_slot_for(id(1), 1), "the close was cut");
+        sessions.truncate(Seq::new(1));
+        assert!(!sessions.lacks_slot_for(id(1), 1), "the request was cut");
     }
 
     #[test]
@@ -345,8 +350,11 @@ mod tests {
             Seq::new(3),
             &record(None, SessionChange::Close(SessionId::new(1))),
         );
-        assert_eq!(sessions.look_up(request(1)), Seen::UnknownSession);
-        sessions.cut(Seq::new(2));
-        assert!(matches!(sessions.look_up(request(1)), Seen::Done(_)));
+        assert_eq!(sessions.lookup(request(1)), RequestStatus::UnknownSession);
+        sessions.truncate(Seq::new(2));
+        assert!(matches!(
+            sessions.lookup(request(1)),
+            RequestStatus::Done(_)
+        ));
     }
 }

@@ -39,7 +39,7 @@ impl Replica {
     /// Returns the worst shortage from this member to the tail; the nearest one among equals.
     pub(super) fn shortage(&self) -> Option<Shortage> {
         let downstream = self.shortages.downstream.filter(|shortage| {
-            self.is_downstream(shortage.node) && !self.planted(Mutant::FullMemberIgnored)
+            self.is_downstream(shortage.node) && !self.has_mutant(Mutant::FullMemberIgnored)
         });
         match (self.own_shortage(), downstream) {
             (Some(own), Some(other)) if other.log_full && !own.log_full => Some(other),
@@ -49,8 +49,11 @@ impl Replica {
 
     /// Whether a request was executed before, so that a full disk does not refuse its retry.
     #[cfg(any(test, feature = "sim"))]
-    pub(crate) fn has_seen(&self, id: catena_proto::op::RequestId) -> bool {
-        matches!(self.sessions.look_up(id), super::sessions::Seen::Done(_))
+    pub(crate) fn has_executed(&self, id: catena_proto::op::RequestId) -> bool {
+        matches!(
+            self.sessions.lookup(id),
+            super::sessions::RequestStatus::Done(_)
+        )
     }
 
     fn is_downstream(&self, node: NodeId) -> bool {
@@ -62,7 +65,7 @@ impl Replica {
     pub(super) fn check_space(&self, command: &Command) -> Result<(), Refusal> {
         match self.shortage() {
             Some(Shortage { node, .. })
-                if adds_data(command) || self.planted(Mutant::FullDiskRefusesDeletes) =>
+                if adds_data(command) || self.has_mutant(Mutant::FullDiskRefusesDeletes) =>
             {
                 Err(Refusal::ReadOnly { node })
             }

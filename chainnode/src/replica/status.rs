@@ -92,7 +92,7 @@ impl Replica {
     pub fn synced_chain(&self) -> Option<&ChainConfig> {
         let is_copy = self.role().is_some() && self.is_synced() && !self.is_fenced();
         self.chain()
-            .filter(|_| is_copy && self.serving_phase() && !self.scan_needed)
+            .filter(|_| is_copy && self.serving_phase() && !self.transfer_needed)
     }
 
     /// Returns the report for the masters; `None` before the first config and after a deletion.
@@ -151,10 +151,10 @@ impl Replica {
         if !self.serving_phase() {
             return "the shard is being created".into();
         }
-        if !self.debts.none() {
+        if !self.lease_waits.is_empty() {
             return "it waits until leases of an older epoch have run out (rule R3)".into();
         }
-        if self.scan_needed || self.state.scan.is_some() {
+        if self.transfer_needed || self.state.scan.is_some() {
             return "it copies the state from its predecessor".into();
         }
         if !self.in_sync {

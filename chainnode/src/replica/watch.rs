@@ -19,9 +19,9 @@ use super::{Mutant, Replica, log};
 /// Records that a watch takes at once, in bytes, but one group at least: little, since writers may wait for the disk's part.
 pub const WATCH_READ_BYTES: usize = 256 << 10;
 /// A watch that has caught up looks again no sooner: on a busy shard one look serves many commits.
-const REST: Duration = Duration::from_millis(5);
+const COALESCE_INTERVAL: Duration = Duration::from_millis(5);
 /// A replica that is not up to date is looked at again this often.
-const LOOK_AGAIN: Duration = limits::RETRY_INTERVAL;
+const POLL_INTERVAL: Duration = limits::RETRY_INTERVAL;
 /// What a change adds to its key and value in a message.
 const CHANGE_OVERHEAD_BYTES: usize = 32;
 
@@ -35,10 +35,10 @@ pub struct Watch {
     /// When the replica was last seen to be up to date.
     fresh_at: Option<Mono>,
     /// When the last message was made.
-    told_at: Option<Mono>,
+    sent_at: Option<Mono>,
     /// The commit point at the last look: who has reached it may rest.
     commit: Seq,
-    rest_until: Mono,
+    coalesce_until: Mono,
 }
 
 /// What a look at the replica finds.
@@ -116,9 +116,9 @@ impl Watch {
             range,
             at,
             fresh_at: None,
-            told_at: None,
+            sent_at: None,
             commit: Seq::ZERO,
-            rest_until: Mono::ZERO,
+            coalesce_until: Mono::ZERO,
         }
     }
 
@@ -131,7 +131,7 @@ impl Watch {
         let fresh = view.admit(now).is_ok();
         if fresh {
             self.fresh_at = Some(now);
-        } else if self.is_blind(now) {
+        } else if self.is_stale_too_long(now) {
             return WatchStep::End(WatchEnd::Behind);
         }
         let recovered = replica.chain().map_or(Epoch::ZERO, |c| c.recovered);
@@ -150,7 +150,7 @@ impl Watch {
         }
         let at = *at;
         let (last, oldest) = (replica.last(), replica.log.start());
-        let commit = match replica.planted(Mutant::WatchShowsUncommitted) {
+        let commit = match replica.has_mutant(Mutant::WatchShowsUncommitted) {
             true => last,
             false => view.commit,
         };
@@ -162,24 +162,24 @@ impl Watch {
                     asked: at.seq,
                     last,
                 }),
-                false => WatchStep::Wait(now.plus(LOOK_AGAIN)),
+                false => WatchStep::Wait(now.plus(POLL_INTERVAL)),
             };
         }
         if at.seq < oldest {
             return WatchStep::End(WatchEnd::Compacted { oldest });
         }
         let mark_at = self
-            .told_at
+            .sent_at
             .map_or(now, |t| t.plus(limits::WATCH_PROGRESS_INTERVAL));
         if fresh && now >= mark_at {
-            self.told_at = Some(now);
+            self.sent_at = Some(now);
             return WatchStep::Mark(WatchBatch {
                 position: at,
                 changes: Vec::new(),
             });
         }
-        if now < self.rest_until {
-            return WatchStep::Rest(self.rest_until);
+        if now < self.coalesce_until {
+            return WatchStep::Rest(self.coalesce_until);
         }
         if at.seq < commit {
             return match replica.log.read(at.seq, commit, WATCH_READ_BYTES) {
@@ -190,11 +190,15 @@ impl Watch {
                 },
             };
         }
-        WatchStep::Wait(if fresh { mark_at } else { now.plus(LOOK_AGAIN) })
+        WatchStep::Wait(if fresh {
+            mark_at
+        } else {
+            now.plus(POLL_INTERVAL)
+        })
     }
 
     /// Not up to date for too long, or not at the beginning: then another member is the better choice at once.
-    fn is_blind(&self, now: Mono) -> bool {
+    fn is_stale_too_long(&self, now: Mono) -> bool {
         let fresh_at = self.fresh_at;
         fresh_at.is_none_or(|at| now.since(at) >= limits::WATCH_OUT_OF_DATE_MAX)
     }
@@ -208,7 +212,7 @@ impl Watch {
         let Some(mut at) = self.at else {
             return Err(unreadable("it has not begun".into()));
         };
-        let mut made = Vec::new();
+        let mut batches = Vec::new();
         let (mut changes, mut bytes) = (Vec::new(), 0);
         for group in groups {
             let records = group.decode().map_err(|why| unreadable(why.to_string()))?;
@@ -219,7 +223,7 @@ impl Watch {
                 let (more, weight) = self.changes(seq, record);
                 // All that one record did stays together.
                 if !changes.is_empty() && bytes + weight > limits::WATCH_BATCH_BYTES_TARGET {
-                    made.push(WatchBatch {
+                    batches.push(WatchBatch {
                         position: at,
                         changes: std::mem::take(&mut changes),
                     });
@@ -231,19 +235,19 @@ impl Watch {
             }
         }
         if !changes.is_empty() {
-            made.push(WatchBatch {
+            batches.push(WatchBatch {
                 position: at,
                 changes,
             });
         }
         self.at = Some(at);
-        if !made.is_empty() {
-            self.told_at = Some(now);
+        if !batches.is_empty() {
+            self.sent_at = Some(now);
         }
         if at.seq >= self.commit {
-            self.rest_until = now.plus(REST);
+            self.coalesce_until = now.plus(COALESCE_INTERVAL);
         }
-        Ok(made)
+        Ok(batches)
     }
 
     /// The same for what was read back from disk for [`WatchStep::Stored`].
@@ -302,14 +306,14 @@ impl WatchEnd {
             Self::Compacted { .. } | Self::Damaged { .. } => Reason::Compacted,
             Self::Beyond { .. } | Self::TakenBack { .. } => Reason::OutOfRange,
         };
-        let told = Refusal::new(reason, format!("shard {shard}: {self}"));
+        let error = Refusal::new(reason, format!("shard {shard}: {self}"));
         let oldest = match self {
             Self::Compacted { oldest } => *oldest,
             // Nobody knows where the next whole record begins.
             Self::Damaged { .. } => commit,
-            _ => return told,
+            _ => return error,
         };
-        told.position(WatchPosition {
+        error.position(WatchPosition {
             shard,
             seq: oldest,
             recovered: None,
@@ -378,25 +382,25 @@ mod tests {
             (&["b2!"], 0),
             (&["c"], 1),
         ];
-        let made = watch
+        let batches = watch
             .consume(&[group(5, &records)], NOW)
             .expect("the next ones");
-        let [batch] = &made[..] else {
-            panic!("one message is enough: {made:?}");
+        let [batch] = &batches[..] else {
+            panic!("one message is enough: {batches:?}");
         };
         assert_eq!(batch.position, position(9));
         let put = || KeyChange::Put(Bytes::from_static(b"x"));
-        let told = batch.changes.iter();
-        let told: Vec<_> = told
+        let events = batch.changes.iter();
+        let events: Vec<_> = events
             .map(|c| (c.seq.get(), &c.key[..], c.now.clone()))
             .collect();
-        let wanted: [(u64, &[u8], KeyChange); 4] = [
+        let expected: [(u64, &[u8], KeyChange); 4] = [
             (6, b"b1", put()),
             (6, b"b2", put()),
             (7, b"b1", KeyChange::Deleted),
             (8, b"b2!", KeyChange::Expired),
         ];
-        assert_eq!(told, wanted);
+        assert_eq!(events, expected);
     }
 
     #[test]
@@ -409,14 +413,14 @@ mod tests {
             (&["b1"], 1),
             (&["b2"], 1),
         ];
-        let made = watch
+        let batches = watch
             .consume(&[group(1, &records)], NOW)
             .expect("the next ones");
-        let told: Vec<_> = made
+        let events: Vec<_> = batches
             .iter()
             .map(|batch| (batch.position.seq.get(), batch.changes.len()))
             .collect();
-        assert_eq!(told, [(1, 1), (2, 3), (4, 2)]);
+        assert_eq!(events, [(1, 1), (2, 3), (4, 2)]);
     }
 
     #[test]

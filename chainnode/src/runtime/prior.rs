@@ -86,7 +86,7 @@ fn read(
         return Ok(None);
     };
     // The position first, the rows second: they are at least as new as the position says.
-    let (as_of, whole_max) = {
+    let (as_of, full_value_max) = {
         let replica = held.replica.read();
         if let Command::Write { key, .. } = command
             && !surely
@@ -94,9 +94,9 @@ fn read(
         {
             return Ok(None);
         }
-        (replica.applied(), replica.whole_max())
+        (replica.applied(), replica.full_value_max())
     };
-    PrereadRows::read(command, as_of, whole_max, |key| {
+    PrereadRows::read(command, as_of, full_value_max, |key| {
         let row = shared.stored(key, source).map_err(Unread::Refused)?;
         Ok(row
             .ok_or(Unread::Miss)?

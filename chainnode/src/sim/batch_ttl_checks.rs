@@ -66,10 +66,10 @@ impl Oracle {
             return;
         };
         for (key, row) in batch.reads.iter().zip(found.iter().flatten()) {
-            let told = row.clone().map(|row| (row.value, row.version));
+            let returned = row.clone().map(|row| (row.value, row.version));
             let was = self.value(key, version.prev());
-            if told != was {
-                let what = format!("at seq {version} {key:?} was {was:?}, told was {told:?}");
+            if returned != was {
+                let what = format!("at seq {version} {key:?} was {was:?}, told was {returned:?}");
                 self.report_violation("a batch reads what was there before it (DESIGN §3.6)", what);
             }
         }

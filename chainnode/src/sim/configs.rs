@@ -35,7 +35,7 @@ impl World {
         };
         let members: Vec<Member> = members.iter().filter_map(member).collect();
         if let Some(old) = &old {
-            self.judge(old, &members);
+            self.check_reconfiguration(old, &members);
         }
         let range = self.range();
         let chain = ChainConfig {
@@ -46,7 +46,7 @@ impl World {
             recovered: old.as_ref().map_or(Epoch::ZERO, |c| c.recovered),
             members,
         };
-        self.made.push(chain.clone());
+        self.configs.push(chain.clone());
         self.chain = Some(chain);
         self.offer(to);
     }
@@ -65,7 +65,7 @@ impl World {
             }],
             ..old
         };
-        self.made.push(chain.clone());
+        self.configs.push(chain.clone());
         self.chain = Some(chain);
         let all: Vec<u64> = self.nodes.keys().copied().collect();
         self.offer(&all);
@@ -73,7 +73,7 @@ impl World {
     }
 
     /// Rules M1 and M2, as a master would keep them.
-    fn judge(&mut self, old: &ChainConfig, members: &[Member]) {
+    fn check_reconfiguration(&mut self, old: &ChainConfig, members: &[Member]) {
         let synced = |m: &Member| self.has_all_committed(m);
         let kept = members.iter().filter(|m| old.members.contains(m)).count();
         let in_order = old
@@ -82,18 +82,19 @@ impl World {
             .filter(|m| members.contains(m))
             .eq(members.iter().take(kept));
         let removes = kept < old.members.len();
-        let foul = if !in_order || members.len() > kept + 1 || (removes && members.len() > kept) {
-            Some("M1: a change removes members, or appends one tail")
-        } else if removes && !members.iter().any(synced) {
-            Some("M2: a removal leaves a member that is in sync")
-        } else if self.starts_with_restored_disk(members) {
-            Some("L2: a disk that went back stays below one that is whole")
-        } else if members.len() > kept && !old.members.iter().all(synced) {
-            Some("M1: nobody is appended until the previous joiner is in sync")
-        } else {
-            None
-        };
-        self.foul = self.foul.or(foul);
+        let broken_rule =
+            if !in_order || members.len() > kept + 1 || (removes && members.len() > kept) {
+                Some("M1: a change removes members, or appends one tail")
+            } else if removes && !members.iter().any(synced) {
+                Some("M2: a removal leaves a member that is in sync")
+            } else if self.starts_with_restored_disk(members) {
+                Some("L2: a disk that went back stays below one that is whole")
+            } else if members.len() > kept && !old.members.iter().all(synced) {
+                Some("M1: nobody is appended until the previous joiner is in sync")
+            } else {
+                None
+            };
+        self.invalid_step = self.invalid_step.or(broken_rule);
     }
 
     /// Whether the member's disk holds all that is committed: synced for the stint that its entry names (S1).
@@ -102,16 +103,18 @@ impl World {
         self.nodes.get(&member.node.get()).is_some_and(|node| {
             let synced = node.disk.synced_for();
             // A process that found damage knows it before its disk does.
-            let knows_better = node
+            let reports_unsynced = node
                 .replica
                 .as_ref()
                 .is_some_and(|r| !r.is_synced_for(member.disk, member.joined_epoch));
             node.disk_id == member.disk
-                && !node.disk.hurt
-                && !node.disk.went_back
+                && !node.disk.may_be_corrupt
+                && !node.disk.is_restored
                 && synced == Some((member.disk, member.joined_epoch))
-                && !node.disk.gives_up((member.disk, member.joined_epoch))
-                && !knows_better
+                && !node
+                    .disk
+                    .has_pending_unsync((member.disk, member.joined_epoch))
+                && !reports_unsynced
         })
     }
 
@@ -123,7 +126,7 @@ impl World {
     }
 
     /// A disk's content is about to be lost: that is only survivable while another member holds everything.
-    pub(super) fn judge_loss(&mut self, n: u64) {
+    pub(super) fn check_disk_loss(&mut self, n: u64) {
         self.lost.insert(n, self.now);
         let chain = self.chain.as_ref();
         let others = chain.map_or(0, |c| {
@@ -132,28 +135,30 @@ impl World {
         });
         let member = chain.is_some_and(|c| c.position(NodeId::new(n)).is_some());
         if member && others == 0 {
-            self.foul = self.foul.or(Some("M3: the last copy is lost"));
+            self.invalid_step = self.invalid_step.or(Some("M3: the last copy is lost"));
         }
     }
 
     /// A runtime trims no log above what the replica needs.
-    pub(super) fn judge_trim(&mut self, n: u64, to: Seq) {
+    pub(super) fn check_trim(&mut self, n: u64, to: Seq) {
         let replica = self.nodes.get(&n).and_then(|node| node.replica.as_ref());
         if replica.is_none_or(|r| to > r.log_floor()) {
-            self.foul = self.foul.or(Some("a log is trimmed above its floor"));
+            self.invalid_step = self
+                .invalid_step
+                .or(Some("a log is trimmed above its floor"));
         }
     }
 
     /// What was done against rules M, if anything: a rule that breaks afterwards proves nothing.
     #[must_use]
     pub const fn invalid_step(&self) -> Option<&'static str> {
-        self.foul
+        self.invalid_step
     }
 
     /// The config of an epoch, if one was made.
     #[must_use]
     pub fn config_at(&self, epoch: Epoch) -> Option<&ChainConfig> {
-        self.made.iter().find(|c| c.epoch == epoch)
+        self.configs.iter().find(|c| c.epoch == epoch)
     }
 
     /// Offers the newest config to some nodes.

@@ -10,14 +10,14 @@ use catena_proto::config::Member;
 use catena_proto::ids::{DiskId, NodeId, Seq, ShardId};
 
 use super::disk::Disk;
-use super::log_device::Drive;
+use super::log_device::LogDevice;
 use super::world::World;
 
 /// A node's whole disk as it was at one moment.
 #[derive(Debug)]
 pub(super) struct Backup {
     disk: DiskId,
-    drive: Drive,
+    device: LogDevice,
     shards: BTreeMap<ShardId, Disk>,
 }
 
@@ -33,10 +33,10 @@ impl World {
             shards.insert(shard, world.node(n).disk.copy());
         });
         let node = self.node(n);
-        let (disk, drive) = (node.disk_id, node.drive.copy());
+        let (disk, device) = (node.disk_id, node.device.copy());
         let backup = Backup {
             disk,
-            drive,
+            device,
             shards,
         };
         self.backups.insert(n, backup);
@@ -52,29 +52,29 @@ impl World {
         }
         self.each(|world| {
             let shard = world.shard();
-            if !world.can_go_back(n, &backup) {
-                let foul = "L2: a disk goes back, and nobody can make it good";
-                world.foul = world.foul.or(Some(foul));
+            if !world.can_restore(n, &backup) {
+                let broken_rule = "L2: a disk goes back, and nobody can make it good";
+                world.invalid_step = world.invalid_step.or(Some(broken_rule));
             }
             let mut disk = backup.shards.get(&shard).map(Disk::copy);
             if let Some(disk) = &mut disk {
-                disk.went_back = true;
+                disk.is_restored = true;
             }
             world.node(n).disk = disk.unwrap_or_default();
             world.oracle.on_new_disk(NodeId::new(n));
         });
-        self.node(n).drive = backup.drive;
+        self.node(n).device = backup.device;
     }
 
     /// Whether the chain would make good what the node's last copy lacks.
     #[must_use]
     pub fn may_restore_disk(&self, n: u64) -> bool {
         let backup = self.backups.get(&n);
-        backup.is_some_and(|backup| self.can_go_back(n, backup))
+        backup.is_some_and(|backup| self.can_restore(n, backup))
     }
 
     /// The copy knows the newest epoch, and everybody above the node is whole and has the log that the copy lacks.
-    fn can_go_back(&self, n: u64, backup: &Backup) -> bool {
+    fn can_restore(&self, n: u64, backup: &Backup) -> bool {
         let Some((chain, node)) = self.chain.as_ref().zip(self.nodes.get(&n)) else {
             return true;
         };
@@ -104,7 +104,7 @@ impl World {
     pub fn is_catching_up(&self) -> bool {
         let members = self.chain.iter().flat_map(|chain| &chain.members);
         let mut nodes = members.filter_map(|m| self.nodes.get(&m.node.get()));
-        nodes.any(|node| node.disk.went_back)
+        nodes.any(|node| node.disk.is_restored)
     }
 
     /// Whether a chain of these members would begin with a disk that went back, before anybody who is whole.
@@ -112,7 +112,7 @@ impl World {
     pub fn starts_with_restored_disk(&self, members: &[Member]) -> bool {
         let first = members.iter().take_while(|m| !self.has_all_committed(m));
         let mut first = first.filter_map(|m| self.nodes.get(&m.node.get()));
-        first.any(|node| node.disk.went_back)
+        first.any(|node| node.disk.is_restored)
     }
 
     /// Two nodes, both down, get each other's disks.
@@ -123,7 +123,7 @@ impl World {
         }
         self.each(|world| {
             if !world.may_swap(a, b) {
-                world.foul = world.foul.or(Some("M3: the last copy is lost"));
+                world.invalid_step = world.invalid_step.or(Some("M3: the last copy is lost"));
             }
             let disk = std::mem::take(&mut world.node(a).disk);
             let disk = std::mem::replace(&mut world.node(b).disk, disk);
@@ -136,9 +136,9 @@ impl World {
         let of_b = self.node(b).disk_id;
         let of_a = std::mem::replace(&mut self.node(a).disk_id, of_b);
         self.node(b).disk_id = of_a;
-        let drive = std::mem::take(&mut self.node(a).drive);
-        let drive = std::mem::replace(&mut self.node(b).drive, drive);
-        self.node(a).drive = drive;
+        let device = std::mem::take(&mut self.node(a).device);
+        let device = std::mem::replace(&mut self.node(b).device, device);
+        self.node(a).device = device;
     }
 
     /// Whether two nodes may get each other's disks: a third member is whole, and both disks are where they began. One

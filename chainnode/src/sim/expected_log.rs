@@ -7,14 +7,14 @@ use crate::replica::{Meta, Persist, Recovered};
 
 /// The content of a replica's log, written down without a disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Ledger {
+pub(super) struct ExpectedLog {
     pub(super) start: Seq,
     groups: Vec<Group>,
     generation: LogGeneration,
     pub(super) meta: Option<Meta>,
 }
 
-impl Ledger {
+impl ExpectedLog {
     /// What a start found, from the log's beginning on.
     pub(super) fn of(found: Recovered) -> Self {
         Self {

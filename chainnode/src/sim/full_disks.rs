@@ -19,15 +19,17 @@ impl World {
         let members = chain.members.iter().map(|m| running(m.node.get()));
         let members: Vec<&Replica> = members.collect::<Option<_>>()?;
         let is_settled = chain.members.first()?.node.get() == head
-            && self.cut.is_empty()
-            && self.wires.values().all(|wire| wire.is_empty())
+            && self.partitioned.is_empty()
+            && self.links.values().all(|link| link.is_empty())
             && members.iter().all(|member| member.chain() == Some(chain))
-            && members.windows(2).all(|pair| pair[0].feeds(pair[1]));
+            && members
+                .windows(2)
+                .all(|pair| pair[0].replicates_to(pair[1]));
         is_settled.then(|| members.iter().filter_map(|m| m.own_shortage()).collect())
     }
 
     /// Checks the head's immediate response to a request that is not a retry.
-    pub(super) fn judge_admission(&mut self, request: u64, shortages: &[Shortage]) {
+    pub(super) fn check_admission(&mut self, request: u64, shortages: &[Shortage]) {
         let writes_value = match self.requests.get(&request) {
             Some(Command::Write { op, .. }) => !matches!(op, WriteOp::Delete),
             Some(Command::Batch(batch)) => [&batch.changes, &batch.otherwise]

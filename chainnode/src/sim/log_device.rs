@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use catena_proto::ids::{DiskId, Seq, ShardId};
 use catena_proto::record::Group;
+use catena_proto::rng::Rng;
 use catena_proto::time::Mono;
 use catena_wal::{Disk as _, Fault, LogError, LogOptions, SECTOR_BYTES, SimDisk};
 
@@ -21,7 +22,7 @@ const TRIM_EVERY_MS: u128 = 1_000;
 
 /// How a sync ended.
 #[derive(Debug)]
-pub(super) enum Synced {
+pub(super) enum SyncResult {
     /// There was nothing to do, or the disk hangs.
     Nothing,
     /// So many writes are durable, by shard; and what the replicas are to be told.
@@ -34,7 +35,7 @@ pub(super) enum Synced {
 
 /// What happens to a disk, by the words of a script.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Harm {
+pub(super) enum Corruption {
     /// One bit of what was written.
     Flip,
     /// One sector of what was written becomes zeros.
@@ -43,7 +44,7 @@ pub(super) enum Harm {
 
 /// A disk, with or without a process that has the log open.
 #[derive(Debug, Default)]
-pub(super) struct Drive {
+pub(super) struct LogDevice {
     log: Option<NodeLog<SimDisk>>,
     /// The files, while no process has them.
     files: SimDisk,
@@ -54,10 +55,10 @@ pub(super) struct Drive {
     epochs: BTreeMap<ShardId, Meta>,
     trimmed: Mono,
     /// The replicas were told that there is no room.
-    pub(super) told_full: bool,
+    pub(super) reported_full: bool,
 }
 
-impl Drive {
+impl LogDevice {
     /// A process starts: it opens the log as a node does.
     ///
     /// # Errors
@@ -105,56 +106,56 @@ impl Drive {
         }
     }
 
-    pub(super) fn ask(&mut self, shard: ShardId, persist: Vec<Persist>) {
+    pub(super) fn enqueue(&mut self, shard: ShardId, persist: Vec<Persist>) {
         let persist = persist.into_iter().map(|persist| (shard, persist));
         self.waiting.extend(persist);
     }
 
     /// Appends and syncs all that waits, as one.
-    pub(super) fn sync(&mut self) -> Synced {
+    pub(super) fn sync(&mut self) -> SyncResult {
         let hangs = self.files().is_hung();
         let Some(log) = self.log.as_mut().filter(|_| !hangs) else {
-            return Synced::Nothing;
+            return SyncResult::Nothing;
         };
         if self.waiting.is_empty() {
-            return Synced::Nothing;
+            return SyncResult::Nothing;
         }
         let done = log.append_prefix(&self.waiting).and_then(|batch| {
             let (count, metas) = (batch.len(), batch.metas().clone());
             Ok((count, metas, log.sync(batch)?))
         });
         match done {
-            Ok((count, metas, mut told)) => {
+            Ok((count, metas, mut inputs)) => {
                 let is_all = count == self.waiting.len();
                 for (shard, read) in self.reads.extract_if(.., |_| is_all) {
                     let groups = log.read(shard, read.after, read.bytes_max);
                     let groups = groups.unwrap_or_default();
                     let link = read.link;
-                    told.push((shard, Input::LogRead { link, groups }));
+                    inputs.push((shard, Input::LogRead { link, groups }));
                 }
                 let mut writes = BTreeMap::new();
                 for (shard, _) in self.waiting.drain(..count) {
                     *writes.entry(shard).or_insert(0) += 1;
                 }
                 self.epochs.extend(metas);
-                Synced::Done(writes, told)
+                SyncResult::Done(writes, inputs)
             }
             Err(LogError::Full { .. }) => {
                 // A fault that was armed for this sync is not one of the next.
                 log.disk_mut().disarm();
-                Synced::Full
+                SyncResult::Full
             }
-            Err(why) => Synced::Failed(why),
+            Err(why) => SyncResult::Failed(why),
         }
     }
 
     /// What the node knows of a replica's newest epoch besides its log.
-    pub(super) fn kept(&self, shard: ShardId) -> Option<Meta> {
+    pub(super) fn epoch_copy(&self, shard: ShardId) -> Option<Meta> {
         self.epochs.get(&shard).cloned()
     }
 
     /// A start writes down what the log says, if that is newer.
-    pub(super) fn witness(&mut self, shard: ShardId, meta: &Meta) {
+    pub(super) fn save_epoch_copy(&mut self, shard: ShardId, meta: &Meta) {
         let kept = self.epochs.get(&shard).map(|m| m.chain.epoch);
         if kept < Some(meta.chain.epoch) {
             self.epochs.insert(shard, meta.clone());
@@ -240,14 +241,14 @@ impl Drive {
         if let Some(log) = self.log.take() {
             self.files = log.into_disk();
         }
-        self.told_full = false;
+        self.reported_full = false;
     }
 
     /// Power is lost. Of what waits for a sync, the first `keep` writes made it, by shard; nothing else did.
     pub(super) fn crash(&mut self, keep: usize) -> BTreeMap<ShardId, usize> {
         let mut kept = BTreeMap::new();
         self.waiting.truncate(keep);
-        if let Synced::Done(writes, _) = self.sync() {
+        if let SyncResult::Done(writes, _) = self.sync() {
             kept = writes;
         }
         self.close();
@@ -268,12 +269,12 @@ impl Drive {
     }
 
     /// The same, and power is lost: any sectors of it made it.
-    pub(super) fn tear(&mut self, number: u64) {
+    pub(super) fn crash_torn(&mut self, seed: u64) {
         self.kill();
-        let mut draws = Draws(number);
+        let mut rng = Rng::new(seed);
         // Mostly nothing, about half, or mostly everything.
-        let kept = [1, 4, 7][usize::try_from(number % 3).unwrap_or(0)];
-        self.files.crash(|| draws.next() % 8 < kept);
+        let kept = [1, 4, 7][usize::try_from(seed % 3).unwrap_or(0)];
+        self.files.crash(|| rng.next_u64() % 8 < kept);
         self.files.set_capacity(None);
     }
 
@@ -301,13 +302,13 @@ impl Drive {
     }
 
     /// Something that was written changes behind everybody's back.
-    pub(super) fn harm(&mut self, harm: Harm, number: u64) {
+    pub(super) fn corrupt(&mut self, kind: Corruption, seed: u64) {
         let files = self.files();
-        let mut draws = Draws(number);
+        let mut rng = Rng::new(seed);
         let segments = files.list().unwrap_or_default();
         let segments = segments.iter().filter(|(n, _)| n.starts_with("segment-"));
         let segments: Vec<_> = segments.collect();
-        let Some((name, len)) = draws.pick(&segments) else {
+        let Some((name, len)) = rng.pick(&segments) else {
             return;
         };
         let mut bytes = vec![0; usize::try_from(*len).unwrap_or(0)];
@@ -315,28 +316,10 @@ impl Drive {
             return;
         }
         let written = bytes.iter().rposition(|b| *b != 0).map_or(1, |at| at + 1);
-        let at = draws.next() % written as u64;
-        match harm {
-            Harm::Flip => files.flip(name, at, (draws.next() % 8) as u8),
-            Harm::Wipe => files.wipe(name, at / SECTOR_BYTES * SECTOR_BYTES, SECTOR_BYTES),
+        let at = rng.next_u64() % written as u64;
+        match kind {
+            Corruption::Flip => files.flip(name, at, (rng.next_u64() % 8) as u8),
+            Corruption::Wipe => files.wipe(name, at / SECTOR_BYTES * SECTOR_BYTES, SECTOR_BYTES),
         }
-    }
-}
-
-/// Numbers that follow from one in the script (SplitMix64).
-struct Draws(u64);
-
-impl Draws {
-    const fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
-    }
-
-    fn pick<'a, T>(&mut self, of: &'a [T]) -> Option<&'a T> {
-        let at = self.next().checked_rem(of.len() as u64)?;
-        of.get(usize::try_from(at).ok()?)
     }
 }

@@ -16,14 +16,17 @@ impl World {
     /// `known` held everything as far as the masters could know: what they were told was true when it was said.
     pub fn decide(&mut self, chain: ChainConfig, known: &BTreeSet<NodeId>) {
         if let Some(old) = self.chain.take() {
-            self.judge_decision(&old, &chain, known);
+            self.check_decision(&old, &chain, known);
         }
-        if let Some(made) = self.config_at(chain.epoch).filter(|made| **made != chain) {
-            let what = format!("{:?} and {:?}", made.members, chain.members);
+        if let Some(existing) = self
+            .config_at(chain.epoch)
+            .filter(|existing| **existing != chain)
+        {
+            let what = format!("{:?} and {:?}", existing.members, chain.members);
             let rule = "C2: an epoch is given out once";
             self.oracle.report_violation(rule, what);
         }
-        self.made.push(chain.clone());
+        self.configs.push(chain.clone());
         self.chain = Some(chain);
     }
 
@@ -32,16 +35,16 @@ impl World {
     /// restore, and just now from a fellow.
     pub fn resume_from(&mut self, chain: &ChainConfig) {
         let beyond = |m: &&Member| {
-            let epoch = self.oracle.acts_in(m.node);
-            let made = self.config_at(epoch);
-            let is_other = made.is_none_or(|made| made.members != chain.members);
+            let epoch = self.oracle.active_epoch(m.node);
+            let active = self.config_at(epoch);
+            let is_other = active.is_none_or(|active| active.members != chain.members);
             self.is_disk_of(m) && epoch > chain.epoch && is_other
         };
         if let Some(member) = chain.members.iter().find(beyond) {
             let what = format!(
                 "node {} is in epoch {}, they go on from {}",
                 member.node,
-                self.oracle.acts_in(member.node),
+                self.oracle.active_epoch(member.node),
                 chain.epoch
             );
             let rule = "restored masters go on from what nodes hold (DESIGN §4.1)";
@@ -50,7 +53,7 @@ impl World {
         self.chain = Some(chain.clone());
     }
 
-    fn judge_decision(&mut self, old: &ChainConfig, new: &ChainConfig, known: &BTreeSet<NodeId>) {
+    fn check_decision(&mut self, old: &ChainConfig, new: &ChainConfig, known: &BTreeSet<NodeId>) {
         if new.epoch <= old.epoch {
             let what = format!("epoch {} was decided after {}", new.epoch, old.epoch);
             self.oracle
@@ -58,7 +61,7 @@ impl World {
         }
         if new.recovered == new.epoch {
             // M3: an operator chose what to lose; what is left counts as in sync from now on.
-            self.stints.extend(&new.members);
+            self.synced_members.extend(&new.members);
             return;
         }
         if old.phase == ChainPhase::Creating {
@@ -79,8 +82,8 @@ impl World {
             let rule = "M1: a change removes members, or appends one tail";
             self.oracle.report_violation(rule, what);
         }
-        let whole = |m: &Member| self.has_all_committed(m) || known.contains(&m.node);
-        if removes && !stay.iter().any(whole) {
+        let is_complete = |m: &Member| self.has_all_committed(m) || known.contains(&m.node);
+        if removes && !stay.iter().any(is_complete) {
             let what = format!("{before:?} became {after:?}: no disk that stays holds everything");
             self.oracle
                 .report_violation("M2: never the last in sync", what);
@@ -105,11 +108,11 @@ impl World {
     }
 
     fn was_in_sync(&self, member: &Member) -> bool {
-        self.stints.contains(member)
+        self.synced_members.contains(member)
     }
 
     /// Notes for which stint a node's disk says that it is synced (S1).
-    pub(super) fn note_stint(&mut self, n: u64) {
+    pub(super) fn record_synced_member(&mut self, n: u64) {
         let synced = self
             .nodes
             .get(&n)
@@ -119,11 +122,11 @@ impl World {
                 disk,
                 joined_epoch,
             });
-        self.stints.extend(synced);
+        self.synced_members.extend(synced);
     }
 
     /// R2: an answered read, against what the fellows are known to have left behind.
-    pub(super) fn judge_lease(&mut self, n: u64) {
+    pub(super) fn check_lease(&mut self, n: u64) {
         let node = self.nodes.get(&n).and_then(|node| node.replica.as_ref());
         let Some(chain) = node.and_then(|r| r.chain()) else {
             return;
@@ -132,10 +135,14 @@ impl World {
             return;
         }
         let others = chain.members.iter().filter(|m| m.node.get() != n);
-        let moved = others.filter_map(|m| self.oracle.left_epoch_at(m.node, chain.epoch));
+        let epoch_started_at =
+            others.filter_map(|m| self.oracle.left_epoch_at(m.node, chain.epoch));
         // ρ at both clocks.
         let lease = LEASE_MAX + LEASE_MAX / 500;
-        if let Some(at) = moved.min().filter(|at| self.now.since(*at) > lease) {
+        if let Some(at) = epoch_started_at
+            .min()
+            .filter(|at| self.now.since(*at) > lease)
+        {
             let what = format!(
                 "node {n} answered in epoch {}, {:?} after a fellow of it had gone on",
                 chain.epoch,

@@ -52,13 +52,13 @@ pub struct Oracle {
     /// The newest version of each key that a client was told of.
     pub(super) acknowledged: BTreeMap<Bytes, Seq>,
     /// When each write was acknowledged.
-    pub(super) told: BTreeMap<Seq, Mono>,
+    pub(super) acknowledged_at: BTreeMap<Seq, Mono>,
     /// The moment of the newest step.
     pub(super) now: Mono,
     /// Epochs that each node acted on.
     epochs: BTreeMap<NodeId, Epoch>,
     /// When each node began to act in each epoch.
-    moved: BTreeMap<NodeId, BTreeMap<Epoch, Mono>>,
+    epoch_started_at: BTreeMap<NodeId, BTreeMap<Epoch, Mono>>,
     /// Each member that was in sync in an epoch (M5).
     pub(super) in_sync: BTreeSet<(Epoch, NodeId)>,
     violations: Vec<Violation>,
@@ -74,13 +74,13 @@ impl Oracle {
 
     /// A rule was found broken by whoever sees more than one step.
     pub fn report_violation(&mut self, rule: &'static str, what: String) {
-        self.broken(rule, what);
+        self.add_violation(rule, what);
     }
 
     /// A node acts in this epoch, at this moment.
     pub fn on_epoch_active(&mut self, node: NodeId, epoch: Epoch, now: Mono) {
         self.now = now;
-        self.moved
+        self.epoch_started_at
             .entry(node)
             .or_default()
             .entry(epoch)
@@ -90,11 +90,11 @@ impl Oracle {
     /// When a node first acted beyond `epoch`; `None` if it never did.
     #[must_use]
     pub fn left_epoch_at(&self, node: NodeId, epoch: Epoch) -> Option<Mono> {
-        let moved = self.moved.get(&node)?.range(epoch.next()..);
-        moved.map(|(_, at)| *at).min()
+        let epoch_started_at = self.epoch_started_at.get(&node)?.range(epoch.next()..);
+        epoch_started_at.map(|(_, at)| *at).min()
     }
 
-    fn broken(&mut self, rule: &'static str, what: String) {
+    fn add_violation(&mut self, rule: &'static str, what: String) {
         // The first of a kind tells the story; the rest follow from it.
         if self.seen.insert(rule) {
             self.violations.push(Violation { rule, what });
@@ -113,7 +113,7 @@ impl Oracle {
                         "seq {seq} is {:?} on node {by} and {:?} on node {node}",
                         known.effects, record.effects
                     );
-                    self.broken("one committed record per seq (L1, L2)", what);
+                    self.add_violation("one committed record per seq (L1, L2)", what);
                     continue;
                 }
                 None => {}
@@ -123,7 +123,7 @@ impl Oracle {
                 && before != seq
             {
                 let what = format!("request {id:?} was executed at seq {before} and at seq {seq}");
-                self.broken("exactly once (DESIGN §3.4)", what);
+                self.add_violation("exactly once (DESIGN §3.4)", what);
             }
             self.on_expirations(seq, &record);
             self.note_values(seq, &record);
@@ -140,14 +140,14 @@ impl Oracle {
                 NewValue::Whole(value) => Some(value.clone()),
                 NewValue::Longer(end) => {
                     let before = self.value(&effect.key, seq.prev());
-                    let whole = before
+                    let full = before
                         .clone()
                         .and_then(|(value, version)| end.apply_to(value, version));
-                    if whole.is_none() {
+                    if full.is_none() {
                         let what = format!("seq {seq} adds {end:?} to {before:?}");
-                        self.broken("an addition names what it follows (DESIGN §3.1)", what);
+                        self.add_violation("an addition names what it follows (DESIGN §3.1)", what);
                     }
-                    whole
+                    full
                 }
             };
             self.values.insert((effect.key.clone(), seq), value);
@@ -191,13 +191,13 @@ impl Oracle {
             };
             if lacks {
                 let what = format!("seq {version} was acknowledged, node {node} has not synced it");
-                self.broken(
+                self.add_violation(
                     "acknowledged means durable on every member (DESIGN §3.2)",
                     what,
                 );
             }
         }
-        self.told.entry(version).or_insert(self.now);
+        self.acknowledged_at.entry(version).or_insert(self.now);
         if let Some(key) = key {
             let newest = self.acknowledged.entry(key.clone()).or_insert(version);
             *newest = (*newest).max(version);
@@ -210,8 +210,8 @@ impl Oracle {
         self.acknowledged.get(key).copied().unwrap_or(Seq::ZERO)
     }
 
-    /// A linearizable read was answered; `least` is what was acknowledged before it began.
-    pub fn on_read(&mut self, node: NodeId, key: &Bytes, version: Seq, least: Seq) {
+    /// A linearizable read was answered; `min_version` is what was acknowledged before it began.
+    pub fn on_read(&mut self, node: NodeId, key: &Bytes, version: Seq, min_version: Seq) {
         // An absent key answers with version zero: right if a delete was committed since.
         let tombstone = |record: &Record| {
             record
@@ -222,13 +222,13 @@ impl Oracle {
         let deleted = version == Seq::ZERO
             && self
                 .committed
-                .range(least..)
+                .range(min_version..)
                 .any(|(_, c)| tombstone(&c.record));
-        if version < least && !deleted {
+        if version < min_version && !deleted {
             let what = format!(
-                "node {node} answered a read of {key:?} with version {version}, {least} was acknowledged before"
+                "node {node} answered a read of {key:?} with version {version}, {min_version} was acknowledged before"
             );
-            self.broken("no stale read (R2, R3)", what);
+            self.add_violation("no stale read (R2, R3)", what);
         }
         let newest = self.acknowledged.entry(key.clone()).or_insert(version);
         *newest = (*newest).max(version);
@@ -238,19 +238,19 @@ impl Oracle {
     pub fn on_epoch(&mut self, node: NodeId, epoch: Epoch, persisted: Epoch) {
         if epoch > persisted {
             let what = format!("node {node} acts in epoch {epoch}, its disk holds {persisted}");
-            self.broken("C1: persisted before acted on", what);
+            self.add_violation("C1: persisted before acted on", what);
         }
         let newest = self.epochs.entry(node).or_insert(epoch);
         if epoch < *newest {
             let what = format!("node {node} went from epoch {newest} back to {epoch}");
-            self.broken("C1: epochs never go back", what);
+            self.add_violation("C1: epochs never go back", what);
         }
         let newest = self.epochs.entry(node).or_insert(epoch);
         *newest = (*newest).max(epoch);
     }
 
     /// The newest epoch that a node's present disk has acted in.
-    pub(super) fn acts_in(&self, node: NodeId) -> Epoch {
+    pub(super) fn active_epoch(&self, node: NodeId) -> Epoch {
         self.epochs.get(&node).copied().unwrap_or_default()
     }
 
@@ -261,7 +261,7 @@ impl Oracle {
 
     /// A replica stopped by C2 or L2 although nothing was wrong.
     pub fn on_false_alarm(&mut self, node: NodeId, evidence: &str) {
-        self.broken("L2: no false alarm", format!("node {node}: {evidence}"));
+        self.add_violation("L2: no false alarm", format!("node {node}: {evidence}"));
     }
 
     /// A member that is in sync lacks something that is committed.
@@ -279,7 +279,7 @@ impl Oracle {
             if *seq > last || !holds(*seq, record) {
                 let what =
                     format!("node {node} is in sync and lacks seq {seq}, committed by node {by}");
-                return self.broken("S2: in sync means it has all that is committed", what);
+                return self.add_violation("S2: in sync means it has all that is committed", what);
             }
         }
     }
@@ -292,7 +292,7 @@ impl Oracle {
             .map_or(Seq::ZERO, |(seq, _)| *seq);
         if last > committed {
             let what = format!("learner {node} holds seq {last}, committed is {committed}");
-            self.broken("L4: a learner receives committed records only", what);
+            self.add_violation("L4: a learner receives committed records only", what);
         }
     }
 

@@ -6,7 +6,7 @@ use catena_proto::ids::{DiskId, Incarnation, NodeId, Seq, ShardId};
 use catena_wal::Fault;
 
 use super::disk::Disk;
-use super::log_device::{Drive, Harm, Synced};
+use super::log_device::{Corruption, LogDevice, SyncResult};
 use super::world::{SETTINGS, World};
 use crate::node_log::LogContents;
 use crate::replica::{Identity, Input, Outputs, Replica, StateProgress};
@@ -15,7 +15,7 @@ impl World {
     /// Starts a node's process on what its disk holds.
     pub fn start(&mut self, n: u64, damage: Option<String>) {
         if damage.is_some() {
-            self.each(|world| world.judge_loss(n));
+            self.each(|world| world.check_disk_loss(n));
         }
         if let Some(found) = self.open_log(n) {
             self.node(n).incarnation += 1;
@@ -32,18 +32,18 @@ impl World {
             incarnation: Incarnation::new(node.incarnation),
             shard,
         };
-        let Some(log) = node.drive.log() else {
+        let Some(log) = node.device.log() else {
             return;
         };
-        let whole = log.recovered(found, shard, None, StateProgress::default(), Vec::new());
-        let checked = node.disk.started(whole);
+        let full_log = log.recovered(found, shard, None, StateProgress::default(), Vec::new());
+        let checked = node.disk.started(full_log);
         let state = &node.disk.state;
         let sessions = state.sessions.values().cloned().collect();
-        let kept = node.drive.kept(shard);
+        let kept = node.device.epoch_copy(shard);
         let mut recovered = log.recovered(found, shard, kept, state.progress.clone(), sessions);
         recovered.damage = damage.or(recovered.damage);
         if let Some(meta) = &recovered.meta {
-            node.drive.witness(shard, meta);
+            node.device.save_epoch_copy(shard, meta);
         }
         if let Err(what) = checked {
             let what = format!("node {n}: {what}");
@@ -55,15 +55,15 @@ impl World {
             Replica::recover_with_mutant(id, SETTINGS, recovered, mutant, now, &mut out);
         replica.limit_sessions(self.session_limits);
         self.node(n).replica = Some(replica);
-        self.carry_out(n, out);
+        self.handle_outputs(n, out);
     }
 
     /// Opens the log. One that is lost makes the folder another disk (C4).
     fn open_log(&mut self, n: u64) -> Option<LogContents> {
         loop {
             let node = self.node(n);
-            match node.drive.open(node.disk_id) {
-                Ok(found) if found.has_meta() || !node.drive.is_used() => {
+            match node.device.open(node.disk_id) {
+                Ok(found) if found.has_meta() || !node.device.is_used() => {
                     return Some(found);
                 }
                 Ok(_) => {
@@ -81,18 +81,18 @@ impl World {
     /// The node, which is down, comes back with an empty folder under a new disk id.
     pub fn empty_disk(&mut self, n: u64) {
         self.each(|world| {
-            world.judge_loss(n);
+            world.check_disk_loss(n);
             world.node(n).disk = Disk::default();
             world.oracle.on_new_disk(NodeId::new(n));
         });
         let node = self.node(n);
-        node.drive = Drive::default();
+        node.device = LogDevice::default();
         node.disk_id = DiskId::new(node.disk_id.get() + 1);
     }
 
     /// Power is lost; of what was not synced, the first `keep` writes survive all the same.
     pub fn crash(&mut self, n: u64, keep: usize) {
-        let kept = self.node(n).drive.crash(keep);
+        let kept = self.node(n).device.crash(keep);
         self.each(|world| {
             let writes = kept.get(&world.shard()).copied().unwrap_or(0);
             let disk = &mut world.node(n).disk;
@@ -102,15 +102,15 @@ impl World {
         self.end_process(n);
     }
 
-    /// Power is lost while all that was not synced is on its way to the disk: `number` decides which sectors made it.
-    pub fn crash_torn(&mut self, n: u64, number: u64) {
-        self.node(n).drive.tear(number);
+    /// Power is lost while all that was not synced is on its way to the disk: `seed` decides which sectors made it.
+    pub fn crash_torn(&mut self, n: u64, seed: u64) {
+        self.node(n).device.crash_torn(seed);
         self.end_process(n);
     }
 
     /// The process is killed. The machine goes on: what was written stays in its page cache.
     pub fn kill(&mut self, n: u64) {
-        self.node(n).drive.kill();
+        self.node(n).device.kill();
         self.end_process(n);
     }
 
@@ -125,13 +125,13 @@ impl World {
         let node = self.node(n);
         node.held.clear();
         node.paused = None;
-        node.drive.close();
-        for (_, wire) in self
-            .wires
+        node.device.close();
+        for (_, link) in self
+            .links
             .iter_mut()
             .filter(|((a, b), _)| *a == n || *b == n)
         {
-            wire.clear();
+            link.clear();
         }
         let others: Vec<u64> = self.nodes.keys().copied().filter(|o| *o != n).collect();
         let to = NodeId::new(n);
@@ -142,13 +142,13 @@ impl World {
 
     /// Syncs a node's log; false if there was nothing to sync.
     pub fn persist(&mut self, n: u64) -> bool {
-        let told = if self.is_running(n) {
+        let inputs = if self.is_running(n) {
             self.sync(n)
         } else {
             Vec::new()
         };
-        let any = !told.is_empty();
-        for (shard, input) in told {
+        let any = !inputs.is_empty();
+        for (shard, input) in inputs {
             self.step_in(shard, n, input);
         }
         any
@@ -156,20 +156,20 @@ impl World {
 
     /// Syncs a node's log; the replica learns of it with [`World::release`].
     pub fn hold(&mut self, n: u64) {
-        let told = self.sync(n);
+        let inputs = self.sync(n);
         let held = &mut self.node(n).held;
         // A completion tells of everything before it, in its shard.
         held.retain(|(shard, input)| {
-            let again = told.iter().any(|(other, _)| other == shard);
+            let again = inputs.iter().any(|(other, _)| other == shard);
             !(again && matches!(input, Input::Persisted { .. }))
         });
-        held.extend(told);
+        held.extend(inputs);
     }
 
     /// The completion of a held sync arrives; a disk that hangs goes on.
     pub fn release(&mut self, n: u64) {
         let node = self.node(n);
-        node.drive.hang(false);
+        node.device.hang(false);
         for (shard, input) in std::mem::take(&mut node.held) {
             self.step_in(shard, n, input);
         }
@@ -180,39 +180,39 @@ impl World {
     pub fn is_held(&self, n: u64) -> bool {
         self.nodes
             .get(&n)
-            .is_some_and(|node| !node.held.is_empty() || node.drive.hangs())
+            .is_some_and(|node| !node.held.is_empty() || node.device.hangs())
     }
 
     /// What the log thread does in one round; what the replicas are to be told of it.
     fn sync(&mut self, n: u64) -> Vec<(ShardId, Input)> {
         let (now, shards) = (self.now, self.shards());
-        let everybody = |full| shards.iter().map(move |s| (*s, Input::LogFull(full)));
+        let to_all_shards = |full| shards.iter().map(move |s| (*s, Input::LogFull(full)));
         let node = self.node(n);
-        let synced = node.drive.sync();
-        let mut told = match synced {
-            Synced::Nothing => return Vec::new(),
-            Synced::Full if node.drive.told_full => return Vec::new(),
-            Synced::Full => {
-                node.drive.told_full = true;
-                return everybody(true).collect();
+        let synced = node.device.sync();
+        let mut inputs = match synced {
+            SyncResult::Nothing => return Vec::new(),
+            SyncResult::Full if node.device.reported_full => return Vec::new(),
+            SyncResult::Full => {
+                node.device.reported_full = true;
+                return to_all_shards(true).collect();
             }
-            Synced::Failed(why) => {
+            SyncResult::Failed(why) => {
                 self.log(&format!("  {n} ends: {why}"));
                 self.end_process(n);
                 return Vec::new();
             }
-            Synced::Done(writes, told) => {
+            SyncResult::Done(writes, inputs) => {
                 for (shard, writes) in writes {
                     self.within(shard, |world| world.node(n).disk.synced(writes));
                 }
-                told
+                inputs
             }
         };
-        if std::mem::take(&mut self.node(n).drive.told_full) {
-            told.extend(everybody(false));
+        if std::mem::take(&mut self.node(n).device.reported_full) {
+            inputs.extend(to_all_shards(false));
         }
-        if !self.node(n).drive.is_trim_due(now) {
-            return told;
+        if !self.node(n).device.is_trim_due(now) {
+            return inputs;
         }
         let mut floors = BTreeMap::new();
         self.each(|world| {
@@ -220,15 +220,15 @@ impl World {
             let replica = world.node(n).replica.as_ref();
             floors.extend(replica.map(|r| (shard, r.log_floor())));
         });
-        match self.node(n).drive.trim(now, &floors) {
+        match self.node(n).device.trim(now, &floors) {
             Ok(trimmed) => {
                 for (shard, input) in &trimmed {
                     if let Input::LogTrimmed { start } = input {
-                        self.within(*shard, |world| world.node(n).disk.ledger.trim(*start));
+                        self.within(*shard, |world| world.node(n).disk.expected_log.trim(*start));
                     }
                 }
-                told.extend(trimmed);
-                told
+                inputs.extend(trimmed);
+                inputs
             }
             Err(why) => {
                 self.log(&format!("  {n} ends: {why}"));
@@ -240,11 +240,11 @@ impl World {
 
     /// Drops the log up to a position, as a trim would that reaches just there.
     pub(super) fn trim(&mut self, n: u64, to: Seq) {
-        self.judge_trim(n, to);
+        self.check_trim(n, to);
         let shard = self.shard();
         let node = self.node(n);
-        if let Some(start) = node.drive.trim_shard(shard, to) {
-            node.disk.ledger.trim(start);
+        if let Some(start) = node.device.trim_shard(shard, to) {
+            node.disk.expected_log.trim(start);
         }
         let start = node.disk.start();
         self.step(n, Input::LogTrimmed { start });
@@ -255,47 +255,47 @@ impl World {
         self.forks_expected = true;
         let shard = self.shard();
         let node = self.node(n);
-        let cut = node.disk.ledger.end_at(to);
-        if node.drive.write(node.disk_id, vec![(shard, cut)]) {
+        let cut = node.disk.expected_log.end_at(to);
+        if node.device.write(node.disk_id, vec![(shard, cut)]) {
             node.disk.rollback(to);
         }
     }
 
     /// The disk does not answer, without an error (FAULTS 15).
     pub(super) fn hang(&mut self, n: u64) {
-        self.node(n).drive.hang(true);
+        self.node(n).device.hang(true);
     }
 
     /// The next write, sync or read of the disk fails (FAULTS 11).
     pub(super) fn fail(&mut self, n: u64, fault: Fault) {
-        self.node(n).drive.arm(fault);
+        self.node(n).device.arm(fault);
     }
 
     /// The disk acknowledges the next write, and loses it or puts it elsewhere.
-    pub(super) fn lie(&mut self, n: u64, fault: Fault) {
-        self.hurt(n);
+    pub(super) fn inject_silent_fault(&mut self, n: u64, fault: Fault) {
+        self.mark_corrupt(n);
         // If it was the last one, nothing but its fellows can tell.
         self.forks_expected = true;
-        self.node(n).drive.arm(fault);
+        self.node(n).device.arm(fault);
     }
 
     /// Something that was synced changes on the disk (FAULTS 13).
-    pub(super) fn harm(&mut self, n: u64, harm: Harm, number: u64) {
-        self.hurt(n);
-        self.node(n).drive.harm(harm, number);
+    pub(super) fn corrupt(&mut self, n: u64, kind: Corruption, seed: u64) {
+        self.mark_corrupt(n);
+        self.node(n).device.corrupt(kind, seed);
     }
 
     /// The log of any replica may have lost something.
-    fn hurt(&mut self, n: u64) {
+    fn mark_corrupt(&mut self, n: u64) {
         self.each(|world| {
-            world.judge_loss(n);
-            world.node(n).disk.hurt = true;
+            world.check_disk_loss(n);
+            world.node(n).disk.may_be_corrupt = true;
         });
     }
 
     /// The disk has no room for another file, or has again (FAULTS 14).
     pub(super) fn fill(&mut self, n: u64, full: bool) {
-        self.node(n).drive.fill(full);
+        self.node(n).device.fill(full);
         self.each(|world| world.step(n, Input::ReadOnly(full)));
     }
 }
@@ -322,11 +322,11 @@ mod tests {
         assert_eq!(changed(|_| {}), None);
         let shorter = changed(|world| {
             let node = world.node(1);
-            let cut = node.disk.ledger.end_at(Seq::ZERO);
-            assert!(node.drive.write(node.disk_id, vec![(FIRST, cut)]));
+            let cut = node.disk.expected_log.end_at(Seq::ZERO);
+            assert!(node.device.write(node.disk_id, vec![(FIRST, cut)]));
         });
         assert_eq!(shorter, Some("L5: a start finds what was synced"));
-        let wiped = changed(|world| world.node(1).drive.harm(Harm::Wipe, 1));
+        let wiped = changed(|world| world.node(1).device.corrupt(Corruption::Wipe, 1));
         assert_eq!(wiped, Some("L5: a start finds what was synced"));
     }
 }

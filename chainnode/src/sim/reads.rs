@@ -15,9 +15,9 @@ use crate::replica::{KeyState, PageLimit, ReadPage, ReadView, Replica, merge};
 #[derive(Clone, Debug)]
 pub(super) struct Admitted {
     view: ReadView,
-    answer: ReadResponse,
+    response: ReadResponse,
     /// What was acknowledged before it began.
-    least: Seq,
+    min_version: Seq,
 }
 
 /// A read's answer that left.
@@ -72,12 +72,12 @@ impl World {
             KeyState::WaitFor(seq) => return Err(format!("waits until {seq} is committed")),
             state => self.row(n, &key, state)?,
         };
-        let least = self.oracle.min_version(&key);
-        let answer = ReadResponse::Row { key, row };
+        let min_version = self.oracle.min_version(&key);
+        let response = ReadResponse::Row { key, row };
         self.node(n).admitted = Some(Admitted {
             view,
-            answer,
-            least,
+            response,
+            min_version,
         });
         Ok(())
     }
@@ -131,13 +131,13 @@ impl World {
         );
         let page = page.map_err(|why| why.to_string())?;
         let range = covered(range, &page, reverse);
-        let least = self.oracle.min_version_in(&range);
+        let min_version = self.oracle.min_version_in(&range);
         let rows = page.rows;
-        let answer = ReadResponse::Page { range, rows };
+        let response = ReadResponse::Page { range, rows };
         self.node(n).admitted = Some(Admitted {
             view,
-            answer,
-            least,
+            response,
+            min_version,
         });
         Ok(())
     }
@@ -192,17 +192,19 @@ impl World {
         read.view
             .verify(&replica.read_view(), now)
             .map_err(|refusal| format!("thrown away: {refusal}"))?;
-        self.judge_lease(n);
+        self.check_lease(n);
         let id = NodeId::new(n);
-        match &read.answer {
+        match &read.response {
             ReadResponse::Row { key, row } => {
                 let version = row.as_ref().map_or(Seq::ZERO, |(_, version)| *version);
-                self.oracle.on_read(id, key, version, read.least);
+                self.oracle.on_read(id, key, version, read.min_version);
             }
-            ReadResponse::Page { range, rows } => self.oracle.on_page(id, range, rows, read.least),
+            ReadResponse::Page { range, rows } => {
+                self.oracle.on_page(id, range, rows, read.min_version)
+            }
         }
-        self.answers.push(read.answer.clone());
-        Ok(read.answer)
+        self.answers.push(read.response.clone());
+        Ok(read.response)
     }
 
     /// A read that asks for no lease: the newest state that this node holds for committed.
@@ -218,19 +220,19 @@ impl World {
         let state = replica.committed_state(&key);
         let (seq, lag) = (view.commit, view.lag(now));
         let row = self.row(n, &key, state)?;
-        let answer = StaleReadResponse { row, seq, lag };
-        self.oracle.on_stale(NodeId::new(n), &key, &answer);
-        Ok(answer)
+        let response = StaleReadResponse { row, seq, lag };
+        self.oracle.on_stale(NodeId::new(n), &key, &response);
+        Ok(response)
     }
 }
 
 /// A page ends where its shard does.
-fn common(asked: KeyRange, shard: KeyRange) -> KeyRange {
+fn common(requested: KeyRange, shard: KeyRange) -> KeyRange {
     KeyRange {
-        start: asked.start.max(shard.start),
-        end: match (asked.end, shard.end) {
-            (Some(asked), Some(shard)) => Some(asked.min(shard)),
-            (asked, shard) => asked.or(shard),
+        start: requested.start.max(shard.start),
+        end: match (requested.end, shard.end) {
+            (Some(requested), Some(shard)) => Some(requested.min(shard)),
+            (requested, shard) => requested.or(shard),
         },
     }
 }

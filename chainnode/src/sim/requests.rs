@@ -48,11 +48,12 @@ impl World {
                     expires: state.lives.get(key).copied(),
                 }))
             };
-            let prior = PrereadRows::read(&command, replica.applied(), replica.whole_max(), read);
+            let prior =
+                PrereadRows::read(&command, replica.applied(), replica.full_value_max(), read);
             // Whoever brings nothing along is told to read again.
             prior.unwrap_or_default()
         });
-        let is_retry = |replica: &Replica| id.is_some_and(|id| replica.has_seen(id));
+        let is_retry = |replica: &Replica| id.is_some_and(|id| replica.has_executed(id));
         let head = self.nodes.get(&n).and_then(|node| node.replica.as_ref());
         let shortages = self
             .settled_shortages(n)
@@ -74,7 +75,7 @@ impl World {
             }]),
         );
         if let Some(shortages) = shortages {
-            self.judge_admission(number, &shortages);
+            self.check_admission(number, &shortages);
         }
         number
     }

@@ -19,13 +19,13 @@
 //! | `backup 1`, `restore 1`, `swap 1-2` | its whole disk is copied; it comes back with that copy; two nodes come back with each other's disks |
 //! | `fail 1 sync\|write\|read` | the next one fails: the process ends (a read: the follower asks again) |
 //! | `hang 1` | the disk does not answer, until `release 1` |
-//! | `lie 1 lost\|misplaced` | the next write is acknowledged, and is nowhere or elsewhere |
+//! | `inject_silent_fault 1 lost\|misplaced` | the next write is acknowledged, and is nowhere or elsewhere |
 //! | `flip 1 NUMBER`, `wipe 1 NUMBER` | a bit, or a sector, of what was written changes |
 //! | `pause 1`, `resume 1` | a process stops where it is (SIGSTOP), and goes on |
 //! | `full 1`, `room 1`, `settings 1 LEASE_MS ROUND_MS` | the disk's room; the lease's settings |
 //! | `partition 1-2`, `heal 1-2`, `oneway 1->2` | the network |
 //! | `tick MS`, `run MS`, `stabilize` | time; time and everything else; everything else |
-//! | `admit 2 k`, `answer 2`, `read 2 k` | the halves of a read; both |
+//! | `admit 2 k`, `finish_read 2`, `read 2 k` | the halves of a read; both |
 //! | `admit 2 a..f [ROWS] [reverse]`, `read 2 a..f …` | the same for a page of a scan |
 //! | `stale 2 k` | a read without a lease |
 //! | `watch 2 SEQ` | what somebody is told who has seen everything up to SEQ |
@@ -33,18 +33,15 @@
 //! | `shards d,k` | at the beginning: the key space is split at these keys, into shards 1, 2 and 3 |
 //! | `s2 config 1,2` | a command for another shard than the first; requests and reads find theirs by the key |
 
-use std::time::Duration;
-
 use bytes::Bytes;
-use catena_proto::batch::{Batch, Change, ChangeOp, Condition};
 use catena_proto::config::{ChainPhase, KeyRange};
-use catena_proto::ids::{Epoch, RequestNo, Seq, SessionId, ShardId, SlotNo};
-use catena_proto::op::{Command, Expect, RequestId, WriteOp};
+use catena_proto::ids::{Epoch, Seq, ShardId};
 use catena_wal::Fault;
 
-use super::log_device::Harm;
+use super::log_device::Corruption;
 use super::oracle::Violation;
 use super::reads::{ReadResponse, StaleReadResponse};
+use super::request_syntax::parse_request;
 use super::shards::FIRST;
 use super::world::{SETTINGS, World};
 use crate::replica::{Input, Mutant, ReplicaSettings};
@@ -99,7 +96,7 @@ pub fn play(text: &str, mutant: Option<Mutant>) -> Result<ScriptResult, ScriptEr
     })
 }
 
-fn number(word: &str) -> Option<u64> {
+pub(super) fn number(word: &str) -> Option<u64> {
     word.parse().ok()
 }
 
@@ -162,8 +159,8 @@ pub fn address<'a>(world: &World, command: &'a str) -> Option<(ShardId, Vec<&'a 
 
 fn network(world: &mut World, words: &[&str]) -> Option<()> {
     match words {
-        ["deliver", wire, rest @ ..] => {
-            let (from, to) = pair(wire)?;
+        ["deliver", link, rest @ ..] => {
+            let (from, to) = pair(link)?;
             let times = match rest {
                 [] => 1,
                 ["all"] => usize::MAX,
@@ -176,20 +173,20 @@ fn network(world: &mut World, words: &[&str]) -> Option<()> {
                 }
             }
         }
-        ["break", wire] => {
-            let (from, to) = pair(wire)?;
+        ["break", link] => {
+            let (from, to) = pair(link)?;
             world.break_link(from, to);
         }
-        ["partition", wire] => {
-            let (a, b) = pair(wire)?;
+        ["partition", link] => {
+            let (a, b) = pair(link)?;
             world.partition(a, b, true, true);
         }
-        ["oneway", wire] => {
-            let (a, b) = pair(wire)?;
+        ["oneway", link] => {
+            let (a, b) = pair(link)?;
             world.partition(a, b, true, false);
         }
-        ["heal", wire] => {
-            let (a, b) = pair(wire)?;
+        ["heal", link] => {
+            let (a, b) = pair(link)?;
             world.partition(a, b, false, true);
         }
         ["tick", ms] => world.tick(number(ms)?),
@@ -281,10 +278,12 @@ fn disks(world: &mut World, words: &[&str]) -> Option<()> {
             };
             world.fail(number(n)?, fault);
         }
-        ["lie", n, "lost"] => world.lie(number(n)?, Fault::LostWrite),
-        ["lie", n, "misplaced"] => world.lie(number(n)?, Fault::Misplace(MISPLACED_BY)),
-        ["flip", n, by] => world.harm(number(n)?, Harm::Flip, number(by)?),
-        ["wipe", n, by] => world.harm(number(n)?, Harm::Wipe, number(by)?),
+        ["lie", n, "lost"] => world.inject_silent_fault(number(n)?, Fault::LostWrite),
+        ["lie", n, "misplaced"] => {
+            world.inject_silent_fault(number(n)?, Fault::Misplace(MISPLACED_BY))
+        }
+        ["flip", n, by] => world.corrupt(number(n)?, Corruption::Flip, number(by)?),
+        ["wipe", n, by] => world.corrupt(number(n)?, Corruption::Wipe, number(by)?),
         _ => return None,
     }
     Some(())
@@ -349,8 +348,8 @@ fn configs(world: &mut World, words: &[&str]) -> Option<()> {
             world.offer_config(number(n)?, chain);
         }
         ["again", n, epoch] => {
-            let made = world.config_at(Epoch::new(number(epoch)?))?.clone();
-            world.offer_config(number(n)?, made);
+            let chain = world.config_at(Epoch::new(number(epoch)?))?.clone();
+            world.offer_config(number(n)?, chain);
         }
         ["learn", n, "off"] => world.step(number(n)?, Input::Learn(false)),
         ["learn", n] => world.step(number(n)?, Input::Learn(true)),
@@ -372,11 +371,11 @@ fn clients(world: &mut World, words: &[&str]) -> Option<()> {
                 world.log(&format!("  {why}"));
             }
         }
-        ["answer", n] => answer(world, number(n)?),
+        ["answer", n] => finish_read(world, number(n)?),
         ["read", n, what @ ..] => {
             let n = number(n)?;
             match admit(world, n, what)? {
-                Ok(()) => answer(world, n),
+                Ok(()) => finish_read(world, n),
                 Err(why) => world.log(&format!("  {why}")),
             }
         }
@@ -386,7 +385,7 @@ fn clients(world: &mut World, words: &[&str]) -> Option<()> {
                     let age = lag.map_or("of unknown age".to_owned(), |lag| {
                         format!("at most {} ms old", lag.as_millis())
                     });
-                    format!("{}, at seq {seq}, {age}", shown(row.as_ref()))
+                    format!("{}, at seq {seq}, {age}", format_value(row.as_ref()))
                 }
                 Err(why) => why,
             };
@@ -421,19 +420,19 @@ fn admit(world: &mut World, n: u64, what: &[&str]) -> Option<Result<(), String>>
     Some(world.admit_page(n, range, rows, reverse))
 }
 
-fn shown(row: Option<&(Bytes, Seq)>) -> String {
+fn format_value(row: Option<&(Bytes, Seq)>) -> String {
     row.map_or("absent".to_owned(), |(value, version)| {
         format!("{} (version {version})", String::from_utf8_lossy(value))
     })
 }
 
-fn answer(world: &mut World, n: u64) {
+fn finish_read(world: &mut World, n: u64) {
     let line = match world.finish_read(n) {
-        Ok(ReadResponse::Row { row, .. }) => shown(row.as_ref()),
+        Ok(ReadResponse::Row { row, .. }) => format_value(row.as_ref()),
         Ok(ReadResponse::Page { rows, .. }) if rows.is_empty() => "no rows".to_owned(),
         Ok(ReadResponse::Page { rows, .. }) => {
             let rows = rows.into_iter().map(|(key, row)| {
-                let row = shown(Some(&(row.value, row.version)));
+                let row = format_value(Some(&(row.value, row.version)));
                 format!("{}: {row}", String::from_utf8_lossy(&key))
             });
             rows.collect::<Vec<_>>().join(", ")
@@ -441,133 +440,6 @@ fn answer(world: &mut World, n: u64) {
         Err(why) => why,
     };
     world.log(&format!("  {line}"));
-}
-
-/// A request as scripts write it: `put k v`, `cas k absent v @session/slot/no`, `open`.
-#[must_use]
-pub fn parse_request(words: &[&str]) -> Option<(Option<RequestId>, Command)> {
-    let (id, words) = match words.split_last()? {
-        (last, rest) if last.starts_with('@') => {
-            let parts: Vec<u64> = last[1..].split('/').map(number).collect::<Option<_>>()?;
-            let [session, slot, no] = parts[..] else {
-                return None;
-            };
-            let id = RequestId {
-                session: SessionId::new(session),
-                slot: SlotNo::new(u16::try_from(slot).ok()?),
-                no: RequestNo::new(no),
-            };
-            (Some(id), rest)
-        }
-        _ => (None, words),
-    };
-    let bytes = |word: &str| Bytes::copy_from_slice(word.as_bytes());
-    let (key, op) = match words {
-        ["batch", ops @ ..] => return Some((id, Command::Batch(parse_batch(ops)?))),
-        ["open"] => return Some((id, Command::OpenSession)),
-        ["close", session] => {
-            return Some((id, Command::CloseSession(SessionId::new(number(session)?))));
-        }
-        ["put", key, value] => (
-            key,
-            WriteOp::Put {
-                value: bytes(value),
-            },
-        ),
-        ["del", key] => (key, WriteOp::Delete),
-        ["incr", key, by] => (
-            key,
-            WriteOp::Incr {
-                by: by.parse().ok()?,
-            },
-        ),
-        ["append", key, suffix] => (
-            key,
-            WriteOp::Append {
-                suffix: bytes(suffix),
-            },
-        ),
-        ["cas", key, "absent", value] => (
-            key,
-            WriteOp::Cas {
-                expect: Expect::Absent,
-                value: bytes(value),
-            },
-        ),
-        ["cas", key, version, value] => {
-            let expect = Expect::Version(Seq::new(number(version)?));
-            (
-                key,
-                WriteOp::Cas {
-                    expect,
-                    value: bytes(value),
-                },
-            )
-        }
-        _ => return None,
-    };
-    Some((
-        id,
-        Command::Write {
-            key: bytes(key),
-            op,
-        },
-    ))
-}
-
-fn parse_batch(words: &[&str]) -> Option<Batch> {
-    let bytes = |word: &str| Bytes::copy_from_slice(word.as_bytes());
-    let ttl = |ms: &str| Some(Some(Duration::from_millis(number(ms)?)));
-    let mut batch = Batch::default();
-    let mut otherwise = false;
-    for words in words.split(|word| *word == "+") {
-        let (key, op) = match words {
-            ["if", key, expect] => {
-                let expect = match *expect {
-                    "absent" => Expect::Absent,
-                    "present" => Expect::Present,
-                    version => Expect::Version(Seq::new(number(version)?)),
-                };
-                let key = bytes(key);
-                batch.conditions.push(Condition { key, expect });
-                continue;
-            }
-            ["else"] => {
-                otherwise = true;
-                continue;
-            }
-            ["read", key] => {
-                batch.reads.push(bytes(key));
-                continue;
-            }
-            ["append", key, suffix] => {
-                let suffix = bytes(suffix);
-                (key, ChangeOp::Append { suffix })
-            }
-            ["put", key, value] => {
-                let value = bytes(value);
-                (key, ChangeOp::Put { value, ttl: None })
-            }
-            ["live", key, value, ms] => {
-                let (value, ttl) = (bytes(value), ttl(ms)?);
-                (key, ChangeOp::Put { value, ttl })
-            }
-            ["ttl", key, ms] => (key, ChangeOp::SetTtl { ttl: ttl(ms)? }),
-            ["del", key] => (key, ChangeOp::Delete),
-            ["incr", key, by] => {
-                let by = by.parse().ok()?;
-                (key, ChangeOp::Incr { by })
-            }
-            _ => return None,
-        };
-        let key = bytes(key);
-        let changes = match otherwise {
-            true => &mut batch.otherwise,
-            false => &mut batch.changes,
-        };
-        changes.push(Change { key, op });
-    }
-    Some(batch)
 }
 
 fn status(world: &mut World) {

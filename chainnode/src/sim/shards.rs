@@ -22,27 +22,27 @@ pub(super) const FIRST: ShardId = ShardId::new(1);
 
 /// What a shard has to itself, while the stage looks at another one.
 #[derive(Debug, Default)]
-pub(super) struct Away {
+pub(super) struct InactiveShard {
     range: Option<KeyRange>,
     oracle: Oracle,
     chain: Option<ChainConfig>,
-    made: Vec<ChainConfig>,
-    stints: BTreeSet<Member>,
-    foul: Option<&'static str>,
-    seats: BTreeMap<u64, Seat>,
+    configs: Vec<ChainConfig>,
+    synced_members: BTreeSet<Member>,
+    invalid_step: Option<&'static str>,
+    nodes: BTreeMap<u64, NodeShard>,
 }
 
 /// What a node has to itself of a shard.
 #[derive(Debug, Default)]
-struct Seat {
+struct NodeShard {
     replica: Option<Replica>,
     disk: Disk,
     timers: BTreeMap<Timer, Mono>,
     admitted: Option<Admitted>,
 }
 
-impl Seat {
-    const fn change_places(&mut self, node: &mut Node) {
+impl NodeShard {
+    const fn swap_with(&mut self, node: &mut Node) {
         std::mem::swap(&mut self.replica, &mut node.replica);
         std::mem::swap(&mut self.disk, &mut node.disk);
         std::mem::swap(&mut self.timers, &mut node.timers);
@@ -50,16 +50,16 @@ impl Seat {
     }
 }
 
-impl Away {
-    fn change_places(&mut self, world: &mut World) {
+impl InactiveShard {
+    fn swap_with(&mut self, world: &mut World) {
         std::mem::swap(&mut self.range, &mut world.range);
         std::mem::swap(&mut self.oracle, &mut world.oracle);
         std::mem::swap(&mut self.chain, &mut world.chain);
-        std::mem::swap(&mut self.made, &mut world.made);
-        std::mem::swap(&mut self.stints, &mut world.stints);
-        std::mem::swap(&mut self.foul, &mut world.foul);
+        std::mem::swap(&mut self.configs, &mut world.configs);
+        std::mem::swap(&mut self.synced_members, &mut world.synced_members);
+        std::mem::swap(&mut self.invalid_step, &mut world.invalid_step);
         for (n, node) in &mut world.nodes {
-            self.seats.entry(*n).or_default().change_places(node);
+            self.nodes.entry(*n).or_default().swap_with(node);
         }
     }
 }
@@ -94,8 +94,8 @@ impl World {
     }
 
     fn range_of(&self, shard: ShardId) -> Option<&KeyRange> {
-        match self.away.get(&shard) {
-            Some(away) => away.range.as_ref(),
+        match self.inactive.get(&shard) {
+            Some(inactive) => inactive.range.as_ref(),
             None => self.range.as_ref(),
         }
     }
@@ -103,13 +103,13 @@ impl World {
     /// The shard that the stage looks at.
     #[must_use]
     pub fn shard(&self) -> ShardId {
-        self.looks_at.unwrap_or(FIRST)
+        self.selected.unwrap_or(FIRST)
     }
 
     /// Every shard.
     #[must_use]
     pub fn shards(&self) -> Vec<ShardId> {
-        let mut shards: Vec<ShardId> = self.away.keys().copied().collect();
+        let mut shards: Vec<ShardId> = self.inactive.keys().copied().collect();
         shards.push(self.shard());
         shards.sort_unstable();
         shards
@@ -127,8 +127,8 @@ impl World {
     /// The newest config of a shard.
     #[must_use]
     pub fn chain_of(&self, shard: ShardId) -> Option<&ChainConfig> {
-        match self.away.get(&shard) {
-            Some(away) => away.chain.as_ref(),
+        match self.inactive.get(&shard) {
+            Some(inactive) => inactive.chain.as_ref(),
             None => self.chain.as_ref().filter(|chain| chain.shard == shard),
         }
     }
@@ -137,39 +137,45 @@ impl World {
     #[must_use]
     pub fn replicas(&self, n: u64) -> BTreeMap<ShardId, &Replica> {
         let here = self.nodes.get(&n).and_then(|node| node.replica.as_ref());
-        let away = self.away.iter().filter_map(|(shard, away)| {
-            let replica = away.seats.get(&n)?.replica.as_ref();
+        let inactive = self.inactive.iter().filter_map(|(shard, inactive)| {
+            let replica = inactive.nodes.get(&n)?.replica.as_ref();
             Some((*shard, replica?))
         });
         let here = here.map(|replica| (self.shard(), replica));
-        away.chain(here).collect()
+        inactive.chain(here).collect()
     }
 
     /// How many configs were made, of all chains.
     #[must_use]
     pub fn config_count(&self) -> u64 {
-        let away = self.away.values().map(|away| away.made.len());
-        (self.made.len() + away.sum::<usize>()) as u64
+        let inactive = self
+            .inactive
+            .values()
+            .map(|inactive| inactive.configs.len());
+        (self.configs.len() + inactive.sum::<usize>()) as u64
     }
 
     /// The shards of which a node has a read between its halves.
     #[must_use]
     pub fn shards_with_pending_read(&self, n: u64) -> Vec<ShardId> {
         let here = self.nodes.get(&n).is_some_and(|n| n.admitted.is_some());
-        let away = self.away.iter().filter(|(_, away)| {
-            let seat = away.seats.get(&n);
-            seat.is_some_and(|seat| seat.admitted.is_some())
+        let inactive = self.inactive.iter().filter(|(_, inactive)| {
+            let node_shard = inactive.nodes.get(&n);
+            node_shard.is_some_and(|node_shard| node_shard.admitted.is_some())
         });
-        let away = away.map(|(shard, _)| *shard);
-        here.then(|| self.shard()).into_iter().chain(away).collect()
+        let inactive = inactive.map(|(shard, _)| *shard);
+        here.then(|| self.shard())
+            .into_iter()
+            .chain(inactive)
+            .collect()
     }
 
     /// What a node's disk holds of each shard.
     pub(super) fn disks(&self, n: u64) -> impl Iterator<Item = &Disk> {
         let here = self.nodes.get(&n).map(|node| &node.disk);
-        let away = self.away.values();
-        let away = away.filter_map(move |away| Some(&away.seats.get(&n)?.disk));
-        here.into_iter().chain(away)
+        let inactive = self.inactive.values();
+        let inactive = inactive.filter_map(move |inactive| Some(&inactive.nodes.get(&n)?.disk));
+        here.into_iter().chain(inactive)
     }
 
     /// How many writes of a node wait for a sync.
@@ -188,7 +194,7 @@ impl World {
 
     /// Does something for one shard after the other.
     pub(super) fn each(&mut self, mut act: impl FnMut(&mut Self)) {
-        if self.away.is_empty() {
+        if self.inactive.is_empty() {
             return act(self);
         }
         for shard in self.shards() {
@@ -205,27 +211,30 @@ impl World {
     pub fn select_shard(&mut self, shard: ShardId) -> ShardId {
         let before = self.shard();
         if shard != before {
-            let mut away = self.away.remove(&shard).unwrap_or_default();
-            away.change_places(self);
-            self.away.insert(before, away);
-            self.looks_at = Some(shard);
+            let mut inactive = self.inactive.remove(&shard).unwrap_or_default();
+            inactive.swap_with(self);
+            self.inactive.insert(before, inactive);
+            self.selected = Some(shard);
         }
         before
     }
 
     /// Who looks at the first shard hears of a rule that is broken in any.
     pub fn collect_violations(&mut self) {
-        let told: Vec<_> = self
-            .away
+        let violations: Vec<_> = self
+            .inactive
             .iter()
-            .filter_map(|(shard, away)| Some((*shard, away.oracle.violation()?.clone())))
+            .filter_map(|(shard, inactive)| Some((*shard, inactive.oracle.violation()?.clone())))
             .collect();
-        for (shard, violation) in told {
+        for (shard, violation) in violations {
             let what = format!("shard {shard}: {}", violation.what);
             self.oracle.report_violation(violation.rule, what);
         }
-        let fouls = self.away.values().find_map(|away| away.foul);
-        self.foul = self.foul.or(fouls);
+        let invalid = self
+            .inactive
+            .values()
+            .find_map(|inactive| inactive.invalid_step);
+        self.invalid_step = self.invalid_step.or(invalid);
     }
 
     /// The next timer of any shard: its moment in true time, whose it is, and which.
@@ -234,11 +243,11 @@ impl World {
         let running = self.nodes.iter().filter(|(_, node)| node.paused.is_none());
         let timers = running.flat_map(|(n, node)| {
             let fast = i128::from(1_000_000 + node.clock_ppm);
-            let away = self.away.iter().filter_map(move |(shard, away)| {
-                let seat = away.seats.get(n)?;
-                Some((*shard, &seat.timers))
+            let inactive = self.inactive.iter().filter_map(move |(shard, inactive)| {
+                let node_shard = inactive.nodes.get(n)?;
+                Some((*shard, &node_shard.timers))
             });
-            let all = away.chain([(here, &node.timers)]);
+            let all = inactive.chain([(here, &node.timers)]);
             all.flat_map(move |(shard, timers)| {
                 timers.iter().map(move |(timer, at)| {
                     // Rounded up: the node's clock must have reached the moment.

@@ -14,19 +14,19 @@ impl World {
     pub fn poll_watch(&mut self, n: u64, watch: &mut Watch) -> Result<Vec<WatchBatch>, WatchEnd> {
         let (now, shard) = (self.clock(n), self.shard());
         let node = self.node(n);
-        let mut told = Vec::new();
+        let mut batches = Vec::new();
         loop {
             let Some(replica) = node.replica.as_ref().filter(|_| node.paused.is_none()) else {
                 return Err(WatchEnd::Behind);
             };
             match watch.poll(replica, now) {
-                WatchStep::Records(groups) => told.extend(watch.consume(&groups, now)?),
+                WatchStep::Records(groups) => batches.extend(watch.consume(&groups, now)?),
                 WatchStep::Stored { after, commit } => {
-                    let groups = node.drive.read_back(shard, after)?;
-                    told.extend(watch.consume_stored(&groups, commit, now)?);
+                    let groups = node.device.read_back(shard, after)?;
+                    batches.extend(watch.consume_stored(&groups, commit, now)?);
                 }
-                WatchStep::Mark(mark) => told.push(mark),
-                WatchStep::Wait(_) | WatchStep::Rest(_) => return Ok(told),
+                WatchStep::Mark(mark) => batches.push(mark),
+                WatchStep::Wait(_) | WatchStep::Rest(_) => return Ok(batches),
                 WatchStep::End(end) => return Err(end),
             }
         }
@@ -44,7 +44,7 @@ impl World {
             Ok(batches) => {
                 let end = batches.last().map_or(after, |batch| batch.position.seq);
                 let changes = batches.iter().flat_map(|batch| &batch.changes);
-                let lines: Vec<String> = changes.map(shown).collect();
+                let lines: Vec<String> = changes.map(format_value).collect();
                 lines.iter().for_each(|line| self.log(line));
                 self.log(&format!("  nothing else up to {end}"));
             }
@@ -53,7 +53,7 @@ impl World {
     }
 }
 
-fn shown(change: &WatchChange) -> String {
+fn format_value(change: &WatchChange) -> String {
     let key = String::from_utf8_lossy(&change.key);
     let now = match &change.now {
         KeyChange::Put(value) => format!("is {}", String::from_utf8_lossy(value)),

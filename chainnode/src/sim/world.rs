@@ -11,10 +11,10 @@ use catena_proto::time::Mono;
 
 use super::disk::Disk;
 use super::disk_restore::Backup;
-use super::log_device::Drive;
+use super::log_device::LogDevice;
 use super::oracle::Oracle;
 use super::reads::{Admitted, ReadResponse};
-use super::shards::Away;
+use super::shards::InactiveShard;
 use super::{state, transcript};
 use crate::control::restore_fence::RestoreFence;
 use crate::replica::{
@@ -28,7 +28,7 @@ pub(super) const SETTINGS: ReplicaSettings = ReplicaSettings {
     whole_bytes: 3,
 };
 /// A stage that takes more rounds than this to come to rest has a livelock.
-const ROUNDS_TO_REST_MAX: usize = 10_000;
+const STABILIZE_ROUNDS_MAX: usize = 10_000;
 
 /// One node of the stage.
 #[derive(Debug)]
@@ -38,7 +38,7 @@ pub struct Node {
     /// What its disk holds of the replica.
     pub disk: Disk,
     /// The disk itself, with the log on it.
-    pub(super) drive: Drive,
+    pub(super) device: LogDevice,
     pub(super) disk_id: DiskId,
     pub(super) incarnation: u64,
     pub(super) timers: BTreeMap<Timer, Mono>,
@@ -72,31 +72,31 @@ pub struct World {
     /// The capacity of every replica's session table.
     pub(super) session_limits: SessionLimits,
     transcript: String,
-    pub(super) wires: BTreeMap<(u64, u64), VecDeque<Message>>,
-    pub(super) cut: BTreeSet<(u64, u64)>,
+    pub(super) links: BTreeMap<(u64, u64), VecDeque<Message>>,
+    pub(super) partitioned: BTreeSet<(u64, u64)>,
     /// Nodes that take no newer config.
-    deaf: BTreeSet<u64>,
+    ignores_configs: BTreeSet<u64>,
     /// What nodes owe to restored masters.
     pub testimonies: BTreeMap<u64, RestoreFence>,
     pub(super) chain: Option<ChainConfig>,
     /// Every config that was made, by epoch.
-    pub(super) made: Vec<ChainConfig>,
+    pub(super) configs: Vec<ChainConfig>,
     /// Stints for which a disk was once synced.
-    pub(super) stints: BTreeSet<Member>,
+    pub(super) synced_members: BTreeSet<Member>,
     /// The last copy of each node's disk.
     pub(super) backups: BTreeMap<u64, Backup>,
     /// When each node's disk lost what it held.
     pub(super) lost: BTreeMap<u64, Mono>,
     /// The first thing that was done against rules M: then a broken rule proves nothing.
-    pub(super) foul: Option<&'static str>,
+    pub(super) invalid_step: Option<&'static str>,
     pub(super) requests: BTreeMap<u64, Command>,
     pub(super) requests_made: u64,
     /// The keys of the shard that the stage looks at; all of them if `None`.
     pub(super) range: Option<KeyRange>,
     /// The shard that the stage looks at; the first one if `None`.
-    pub(super) looks_at: Option<ShardId>,
+    pub(super) selected: Option<ShardId>,
     /// What belongs to the other shards.
-    pub(super) away: BTreeMap<ShardId, Away>,
+    pub(super) inactive: BTreeMap<ShardId, InactiveShard>,
 }
 
 impl World {
@@ -123,7 +123,7 @@ impl World {
         self.nodes.entry(n).or_insert_with(|| Node {
             replica: None,
             disk: Disk::default(),
-            drive: Drive::default(),
+            device: LogDevice::default(),
             disk_id: DiskId::new(u128::from(n) * 100),
             incarnation: n * 10,
             timers: BTreeMap::new(),
@@ -148,24 +148,23 @@ impl World {
     }
 
     /// The node takes no newer config from now on, from whatever source; or it does again.
-    pub fn set_ignores_configs(&mut self, n: u64, deaf: bool) {
-        match deaf {
-            true => self.deaf.insert(n),
-            false => self.deaf.remove(&n),
+    pub fn set_ignores_configs(&mut self, n: u64, ignores_configs: bool) {
+        match ignores_configs {
+            true => self.ignores_configs.insert(n),
+            false => self.ignores_configs.remove(&n),
         };
     }
 
-    fn is_unheard(&self, n: u64, input: &Input) -> bool {
-        let is_deaf = self.deaf.contains(&n);
+    fn is_ignored(&self, n: u64, input: &Input) -> bool {
+        let ignores_configs = self.ignores_configs.contains(&n);
         match input {
-            Input::Config(_) => is_deaf,
+            Input::Config(_) => ignores_configs,
             Input::Message { from, message } if matches!(message.body, Body::Refuse(_)) => {
                 let replica = self.nodes.get(&n).and_then(|node| node.replica.as_ref());
                 let held = replica.and_then(|replica| replica.newest_config());
-                let testimony = self.testimonies.get(&n);
-                is_deaf
-                    || testimony
-                        .is_some_and(|it| !it.admits_peer_config(self.clock(n), *from, held))
+                let fence = self.testimonies.get(&n);
+                ignores_configs
+                    || fence.is_some_and(|it| !it.admits_peer_config(self.clock(n), *from, held))
             }
             _ => false,
         }
@@ -173,7 +172,7 @@ impl World {
 
     /// One input to one replica, if it is up.
     pub fn step(&mut self, n: u64, input: Input) {
-        if self.is_unheard(n, &input) {
+        if self.is_ignored(n, &input) {
             return;
         }
         let (now, shard) = (self.clock(n), self.shard());
@@ -189,11 +188,11 @@ impl World {
         }
         let mut out = Outputs::default();
         replica.step(now, input, &mut out);
-        self.carry_out(n, out);
+        self.handle_outputs(n, out);
     }
 
-    pub(super) fn carry_out(&mut self, n: u64, out: Outputs) {
-        self.watch(n, &out);
+    pub(super) fn handle_outputs(&mut self, n: u64, out: Outputs) {
+        self.check_outputs(n, &out);
         for send in out.send {
             let to = send.to.get();
             if !self.quiet {
@@ -206,8 +205,8 @@ impl World {
                 .nodes
                 .get(&to)
                 .is_some_and(|other| other.replica.is_some());
-            if up && !self.cut.contains(&(n, to)) {
-                self.wires
+            if up && !self.partitioned.contains(&(n, to)) {
+                self.links
                     .entry((n, to))
                     .or_default()
                     .push_back(send.message);
@@ -215,7 +214,7 @@ impl World {
         }
         for event in out.events {
             if matches!(event, Event::InSync { .. }) {
-                self.node(n).disk.went_back = false;
+                self.node(n).disk.is_restored = false;
             }
             let minor = matches!(
                 event,
@@ -237,13 +236,13 @@ impl World {
         let node = self.node(n);
         node.timers.extend(out.timers);
         node.disk.take(&out.persist, out.apply);
-        node.drive.ask(shard, out.persist);
-        self.note_stint(n);
+        node.device.enqueue(shard, out.persist);
+        self.record_synced_member(n);
         let node = self.node(n);
         let logs: Vec<_> = out
             .log_reads
             .iter()
-            .filter_map(|r| Some((r.link, node.drive.read(shard, r)?)))
+            .filter_map(|r| Some((r.link, node.device.read(shard, r)?)))
             .collect();
         let pages: Vec<_> = out
             .page_reads
@@ -273,7 +272,7 @@ impl World {
     }
 
     /// Shows the oracle what a step did.
-    fn watch(&mut self, n: u64, out: &Outputs) {
+    fn check_outputs(&mut self, n: u64, out: &Outputs) {
         let id = NodeId::new(n);
         let Some(node) = self.nodes.get(&n) else {
             return;
@@ -285,8 +284,8 @@ impl World {
             .map_or(Epoch::ZERO, |c| c.epoch);
         // What is kept outside the log is persisted too (C1).
         let kept = node
-            .drive
-            .kept(self.shard())
+            .device
+            .epoch_copy(self.shard())
             .map_or(Epoch::ZERO, |m| m.chain.epoch);
         self.oracle.on_epoch(id, epoch, node.disk.epoch().max(kept));
         self.oracle.on_epoch_active(id, epoch, self.now);
@@ -381,7 +380,7 @@ impl World {
     /// Lets a node's engine work off its queue; false if there was nothing.
     pub fn apply(&mut self, n: u64, flush: bool) -> bool {
         let mut any = false;
-        if self.is_running(n) && !self.disks(n).all(Disk::rests) {
+        if self.is_running(n) && !self.disks(n).all(Disk::is_idle) {
             self.each(|world| {
                 let inputs = world.node(n).disk.apply(flush);
                 any |= !inputs.is_empty();
@@ -401,7 +400,7 @@ impl World {
             return false;
         }
         let Some(message) = self
-            .wires
+            .links
             .get_mut(&(from, to))
             .and_then(VecDeque::pop_front)
         else {
@@ -414,7 +413,7 @@ impl World {
 
     /// The stream of a wire breaks: what is on it is lost, and its sender learns of that.
     pub fn break_link(&mut self, from: u64, to: u64) {
-        self.wires.remove(&(from, to));
+        self.links.remove(&(from, to));
         let to = NodeId::new(to);
         self.each(|world| world.step(from, Input::LinkLost { to }));
     }
@@ -422,7 +421,7 @@ impl World {
     /// Wires that carry something.
     #[must_use]
     pub fn busy_links(&self) -> Vec<(u64, u64)> {
-        self.wires
+        self.links
             .iter()
             .filter(|(_, w)| !w.is_empty())
             .map(|(pair, _)| *pair)
@@ -438,9 +437,9 @@ impl World {
         };
         for (from, to) in &pairs {
             if on {
-                self.cut.insert((*from, *to));
+                self.partitioned.insert((*from, *to));
             } else {
-                self.cut.remove(&(*from, *to));
+                self.partitioned.remove(&(*from, *to));
             }
         }
         for (from, to) in pairs {
@@ -451,14 +450,14 @@ impl World {
     /// Whether messages from `a` to `b` are cut off.
     #[must_use]
     pub fn is_partitioned(&self, a: u64, b: u64) -> bool {
-        self.cut.contains(&(a, b))
+        self.partitioned.contains(&(a, b))
     }
 
     /// Delivers, syncs and applies until nothing is under way; false if it does not come to rest.
     pub fn stabilize(&mut self) -> bool {
         let quiet = std::mem::replace(&mut self.quiet, true);
-        let mut rested = false;
-        for _ in 0..ROUNDS_TO_REST_MAX {
+        let mut is_stable = false;
+        for _ in 0..STABILIZE_ROUNDS_MAX {
             let nodes: Vec<u64> = self.nodes.keys().copied().collect();
             let mut any = false;
             for (from, to) in self.busy_links() {
@@ -469,12 +468,12 @@ impl World {
                 any |= self.apply(n, true);
             }
             if !any {
-                rested = true;
+                is_stable = true;
                 break;
             }
         }
         self.quiet = quiet;
-        rested
+        is_stable
     }
 
     /// Lets time pass; timers fire when they are due, in order.

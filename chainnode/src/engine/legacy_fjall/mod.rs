@@ -11,7 +11,7 @@
 //! an ingestion first flushes all earlier journal entries of its keyspace to tables.
 //!
 //! Replay cannot shadow a newer ingested value, since that value is a newer table entry. `meta`
-//! needs no extra rule: every ingestion writes [`meta::HAND_OVER`], which is never deleted.
+//! needs no extra rule: every ingestion writes [`meta::INGESTION_COUNTER`], which is never deleted.
 //!
 //! Reading writes no data, so it works on a full disk, can be repeated after a crash, and leaves
 //! a directory that catena 0.2 still opens. `lsm-tree` only deletes files that no version lists.
@@ -45,7 +45,7 @@ const CATALOG_ID: u64 = 0;
 /// The receiver of entries: space, key and value.
 type Visit<'a> = dyn FnMut(Space, &[u8], &[u8]) -> Result<(), EngineError> + 'a;
 
-/// Visits every live entry of [`Space::Meta`] but [`meta::HAND_OVER`] in key order, then every live
+/// Visits every live entry of [`Space::Meta`] but [`meta::INGESTION_COUNTER`] in key order, then every live
 /// entry of [`Space::Rows`] in key order.
 ///
 /// Memory is bounded by the unflushed end of the journal, which catena 0.2 held in memory too, and
@@ -56,7 +56,7 @@ type Visit<'a> = dyn FnMut(Space, &[u8], &[u8]) -> Result<(), EngineError> + 'a;
 /// [`EngineError::Full`] or [`EngineError::Failed`] for an error of the disk.
 pub(super) fn read(dir: &Path, visit: &mut Visit<'_>) -> Result<(), EngineError> {
     let (mut meta, rows) = recover(dir)?;
-    meta.overlay.insert(meta::HAND_OVER.into(), None);
+    meta.overlay.insert(meta::INGESTION_COUNTER.into(), None);
     meta.walk(Space::Meta, visit)?;
     rows.walk(Space::Rows, visit)
 }
@@ -84,7 +84,7 @@ fn recover(dir: &Path) -> Result<(Keyspace, Keyspace), ReadError> {
 
     // A crash between the two ingestions of a flush leaves the rows without their `meta` changes.
     if let Some(intent) = IngestIntent::read(dir)? {
-        let is_finished = meta.get(meta::HAND_OVER)?.as_ref() == intent.number();
+        let is_finished = meta.get(meta::INGESTION_COUNTER)?.as_ref() == intent.number();
         let (probe_key, probe_value) = &intent.probe_row;
         if !is_finished && rows.get(probe_key)? == *probe_value {
             meta.overlay.extend(intent.meta_changes);
@@ -96,7 +96,7 @@ fn recover(dir: &Path) -> Result<(Keyspace, Keyspace), ReadError> {
 /// Returns the seqno of the last ingestion into `meta`. No journal batch lies between it and the
 /// ingestion into `rows` of the same flush.
 fn last_ingestion(meta: &AnyTree) -> Result<Option<SeqNo>, ReadError> {
-    let Some(newest) = meta.get(meta::HAND_OVER, SeqNo::MAX)? else {
+    let Some(newest) = meta.get(meta::INGESTION_COUNTER, SeqNo::MAX)? else {
         return Ok(None);
     };
     // `lsm-tree` has no public call for an entry's seqno, but a read at `n` sees the entries below
@@ -104,7 +104,7 @@ fn last_ingestion(meta: &AnyTree) -> Result<Option<SeqNo>, ReadError> {
     let (mut hidden_at, mut visible_at) = (0, SeqNo::MAX);
     while visible_at - hidden_at > 1 {
         let middle = hidden_at.midpoint(visible_at);
-        if meta.get(meta::HAND_OVER, middle)?.as_ref() == Some(&newest) {
+        if meta.get(meta::INGESTION_COUNTER, middle)?.as_ref() == Some(&newest) {
             visible_at = middle;
         } else {
             hidden_at = middle;
@@ -203,7 +203,7 @@ impl From<ReadError> for EngineError {
         let (engine, what) = (ENGINE, "read the state of catena 0.2");
         let why = error.to_string();
         match error {
-            ReadError::Io(error) if open::is_of_the_disk(&error) => match error.kind() {
+            ReadError::Io(error) if open::is_disk_error(&error) => match error.kind() {
                 ErrorKind::StorageFull | ErrorKind::QuotaExceeded => Self::Full { engine, what },
                 _ => Self::Failed { engine, what, why },
             },

@@ -90,7 +90,7 @@ impl OldStore {
             return self.journal(keys);
         };
         let number = self.flushes.to_le_bytes().to_vec();
-        meta.insert(meta::HAND_OVER.to_vec(), Some(number));
+        meta.insert(meta::INGESTION_COUNTER.to_vec(), Some(number));
         let intent = encode_intent(std::iter::once(probe_row).chain(&meta));
         fs::write(self.dir.path().join(ingest_intent::FILE), intent).unwrap();
         if reached >= Reached::Rows {
@@ -98,7 +98,7 @@ impl OldStore {
             if reached == Reached::Meta {
                 ingest(&self.meta, &meta);
             }
-            meta.remove(meta::HAND_OVER);
+            meta.remove(meta::INGESTION_COUNTER);
             self.model_rows.extend(rows);
             self.model_meta.extend(meta);
         }

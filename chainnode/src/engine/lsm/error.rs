@@ -27,7 +27,7 @@ impl From<io::Error> for Error {
     fn from(error: io::Error) -> Self {
         match error.kind() {
             ErrorKind::StorageFull | ErrorKind::QuotaExceeded => Self::Full,
-            _ if open::is_of_the_disk(&error) => Self::Disk(error),
+            _ if open::is_disk_error(&error) => Self::Disk(error),
             _ => Self::Corrupt(error.to_string()),
         }
     }
@@ -61,7 +61,7 @@ impl Error {
     /// Converts the error of a read at or after `key`. Corruption can be repaired from a peer.
     pub(super) fn reading(self, space: Space, key: &[u8]) -> EngineError {
         match self {
-            Self::Corrupt(_) => space.damaged(key),
+            Self::Corrupt(_) => space.corrupt(key),
             other => other.during("read"),
         }
     }

@@ -110,7 +110,7 @@ impl Store for LsmStore {
 
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         let state = self.storage.state.read();
-        if let Some(newest) = state.recent.space(space).get(key) {
+        if let Some(newest) = state.memtable.space(space).get(key) {
             return Ok(newest.copied());
         }
         let version = Arc::clone(&state.version);
@@ -120,7 +120,7 @@ impl Store for LsmStore {
 
     fn get_buffered(&self, space: Space, key: &[u8]) -> Option<Option<Bytes>> {
         let state = self.storage.state.read();
-        Some(state.recent.space(space).get(key)?.copied())
+        Some(state.memtable.space(space).get(key)?.copied())
     }
 
     fn snapshot(&self) -> LsmSnapshot<'_> {
@@ -155,7 +155,7 @@ impl Store for LsmStore {
         if !ranges.iter().any(has_entries) {
             return Ok(());
         }
-        let is_buffer_empty = snapshot.state.recent.bytes() == 0;
+        let is_buffer_empty = snapshot.state.memtable.bytes() == 0;
         drop(snapshot);
         if !is_buffer_empty {
             self.flush()?;
@@ -177,7 +177,7 @@ impl Store for LsmStore {
 
     fn disk_usage(&self) -> DiskUsage {
         let state = self.storage.state.read();
-        let (disk_bytes, buffered_bytes) = (state.version.bytes(), state.recent.bytes() as u64);
+        let (disk_bytes, buffered_bytes) = (state.version.bytes(), state.memtable.bytes() as u64);
         let compaction_bytes = policy::headroom_bytes(disk_bytes, self.storage.table_bytes);
         DiskUsage {
             disk_bytes,

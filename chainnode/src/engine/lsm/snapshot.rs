@@ -25,7 +25,7 @@ pub(in super::super) struct LsmSnapshot<'a> {
 
 impl Reads for LsmSnapshot<'_> {
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        match self.state.recent.space(space).get(key) {
+        match self.state.memtable.space(space).get(key) {
             Some(newest) => Ok(newest.copied()),
             None => super::read_tables(&self.state.version, space, key),
         }
@@ -105,7 +105,7 @@ impl Walk<'_> {
     ) -> Result<ControlFlow<Option<Bytes>>, EngineError> {
         let (state, span) = (&self.snapshot.state, keys::in_space(self.space, keys));
         let mut entries = Entries {
-            buffered: state.recent.space(self.space).within(span, self.reverse),
+            buffered: state.memtable.space(self.space).within(span, self.reverse),
             stored: state.version.range(keys, self.reverse),
             next_buffered: None,
             next_stored: None,

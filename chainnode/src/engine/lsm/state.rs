@@ -26,7 +26,7 @@ use super::policy::{self, DiskSize};
 use super::sample::ByteSample;
 use super::sstable::{TableDir, TableOptions, entry_bytes};
 use super::version::Version;
-use crate::engine::memtable::Recent;
+use crate::engine::memtable::Memtable;
 
 /// A flush syncs its table this often, so that a sync of the log never waits for much.
 const FLUSH_UNSYNCED_BYTES_MAX: u64 = 512 << 10;
@@ -37,7 +37,7 @@ const GAP_ATTEMPTS_MAX: usize = 3;
 #[derive(Clone, Default)]
 pub(super) struct State {
     /// Commits that are not in tables yet.
-    pub(super) recent: Recent,
+    pub(super) memtable: Memtable,
     pub(super) version: Arc<Version>,
     pub(super) gaps: Arc<Gaps>,
     /// Counts of commits, flushes and range removals since the store was opened.
@@ -115,18 +115,18 @@ impl Storage {
 
     /// Adds a commit to the write buffer, and returns whether the buffer is full.
     pub(super) fn commit(&self, changes: ChangeList) -> bool {
-        let (mut recent, gaps) = {
+        let (mut memtable, gaps) = {
             let state = self.state.read();
-            (state.recent.clone(), Arc::clone(&state.gaps))
+            (state.memtable.clone(), Arc::clone(&state.gaps))
         };
         let gaps = gaps.after(&changes).map_or(gaps, Arc::new);
-        recent.add(changes);
-        let is_full = recent.bytes() as u64 >= self.buffer_bytes;
+        memtable.add(changes);
+        let is_full = memtable.bytes() as u64 >= self.buffer_bytes;
         let mut state = self.state.write();
         state.commits += 1;
         // This drops any gap that was recorded meanwhile, and was not checked against `changes`.
         state.gaps = gaps;
-        std::mem::swap(&mut state.recent, &mut recent);
+        std::mem::swap(&mut state.memtable, &mut memtable);
         drop(state);
         is_full
     }
@@ -144,9 +144,9 @@ impl Storage {
             }
             // Without a flush, every commit since the snapshot is still in the buffer.
             checked_commits = state.commits;
-            let recent = state.recent.clone();
+            let memtable = state.memtable.clone();
             drop(state);
-            let mut buffered = recent
+            let mut buffered = memtable
                 .space(space)
                 .within(keys::in_space(space, &gap), false);
             if buffered.any(|entry| entry.value().is_some()) {
@@ -157,13 +157,13 @@ impl Storage {
 
     /// Writes the buffer as a new run, durably. No commit may run at the same time.
     pub(super) fn flush(&self) -> Result<(), Error> {
-        let recent = self.state.read().recent.clone();
-        if recent.bytes() == 0 {
+        let memtable = self.state.read().memtable.clone();
+        if memtable.bytes() == 0 {
             return self.sync_version();
         }
         let changes = || {
             [Space::Meta, Space::Rows].into_iter().flat_map(|space| {
-                let entries = recent.space(space).within(Span::ALL, false);
+                let entries = memtable.space(space).within(Span::ALL, false);
                 entries.map(move |entry| Change {
                     space,
                     key: entry.key(),
@@ -174,10 +174,10 @@ impl Storage {
         // A flush that cannot succeed must not take the last free bytes from the log.
         let free_bytes = self.disk_size().free_bytes;
         let bytes = |change: Change<'_>| entry_bytes(change.key, change.value);
-        if free_bytes < recent.bytes() as u64 && free_bytes < changes().map(bytes).sum() {
+        if free_bytes < memtable.bytes() as u64 && free_bytes < changes().map(bytes).sum() {
             return Err(Error::Full);
         }
-        let options = self.table_options(recent.key_bytes_mean());
+        let options = self.table_options(memtable.key_bytes_mean());
         self.add_run(|run| run.write(options, changes(), true))?
     }
 
@@ -208,7 +208,7 @@ impl Storage {
         self.publish(version, |state| {
             state.flushes += 1;
             (state.live_bytes, state.dead_bytes) = (sample.live_bytes(), sample.dead_bytes());
-            std::mem::take(&mut state.recent)
+            std::mem::take(&mut state.memtable)
         });
         Ok(Ok(()))
     }

@@ -87,7 +87,7 @@ fn engine_error(error: Error) -> EngineError {
         Error::Io(io) if matches!(io.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => {
             EngineError::Full { engine, what }
         }
-        Error::Io(io) if open::is_of_the_disk(&io) => EngineError::Failed { engine, what, why },
+        Error::Io(io) if open::is_disk_error(&io) => EngineError::Failed { engine, what, why },
         _ => unusable(why),
     }
 }

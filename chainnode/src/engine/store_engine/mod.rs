@@ -26,7 +26,7 @@ use super::{CompactionProgress, DiskUsage, PageStep, StoredRow, StoredSession, V
 const META_ENTRY_BYTES: usize = 64;
 
 /// An engine over a store.
-pub(super) struct Tables<S> {
+pub(super) struct StoreEngine<S> {
     store: S,
     /// For point reads; `None` where the store is as fast.
     cache: Option<RowCache>,
@@ -34,27 +34,27 @@ pub(super) struct Tables<S> {
     writer: WriterLock,
     wipes: AtomicU64,
     /// A key that is being judged, until it is written. Locked after `writer`, never before it.
-    looked_at: Mutex<Option<Bytes>>,
+    watched_key: Mutex<Option<Bytes>>,
 }
 
-impl<S: Store> Tables<S> {
+impl<S: Store> StoreEngine<S> {
     /// Takes the store over: compares its format, and finishes the wipes that a crash cut short.
     ///
     /// # Errors
     /// [`EngineError`]; a store of another format is left as it is.
     pub(super) fn open(store: S, cache: Option<RowCache>) -> Result<Self, EngineError> {
-        let tables = Self {
+        let engine = Self {
             store,
             cache,
             writer: WriterLock::default(),
             wipes: AtomicU64::new(0),
-            looked_at: Mutex::new(None),
+            watched_key: Mutex::new(None),
         };
-        tables.check_format()?;
-        for (shard, range) in tables.unfinished_wipes()? {
-            tables.finish_wipe(shard, &range)?;
+        engine.check_format()?;
+        for (shard, range) in engine.unfinished_wipes()? {
+            engine.finish_wipe(shard, &range)?;
         }
-        Ok(tables)
+        Ok(engine)
     }
 
     fn check_format(&self) -> Result<(), EngineError> {
@@ -66,7 +66,7 @@ impl<S: Store> Tables<S> {
         let key = MetaKey::Format.encode();
         if let Some(raw) = self.store.get(Space::Meta, &key)? {
             let payload = meta::payload(&key, &raw)?;
-            let found = <[u8; 4]>::try_from(&payload[..]).map_err(|_| meta::damaged(&key))?;
+            let found = <[u8; 4]>::try_from(&payload[..]).map_err(|_| meta::corrupt(&key))?;
             let found = u32::from_le_bytes(found);
             return if found == meta::FORMAT {
                 Ok(())
@@ -100,7 +100,7 @@ impl<S: Store> Tables<S> {
             let range = meta::decode_wipe(meta::payload(&key, &raw)?);
             match (MetaKey::decode(&key), range) {
                 (Some(MetaKey::Wipe(shard)), Some(range)) => found.push((shard, range)),
-                _ => return Err(meta::damaged(&key)),
+                _ => return Err(meta::corrupt(&key)),
             }
             Ok(ControlFlow::Continue(()))
         })?;
@@ -110,7 +110,7 @@ impl<S: Store> Tables<S> {
     /// Removes the shard's sessions, expiry index and rows, then the record of the wipe.
     fn finish_wipe(&self, shard: ShardId, range: &KeyRange) -> Result<(), EngineError> {
         let sessions = prefix_range(&meta::sessions_prefix(shard));
-        let due = prefix_range(&meta::due_prefix(shard));
+        let due = prefix_range(&meta::expiry_prefix(shard));
         let removed = self.store.remove_ranges(&[
             (Space::Meta, span_of(&sessions)),
             (Space::Meta, span_of(&due)),
@@ -127,9 +127,9 @@ impl<S: Store> Tables<S> {
     }
 
     /// Rows were changed in the store: see [`RowCache`].
-    fn forget<'a>(&self, keys: impl Iterator<Item = &'a Bytes>) {
+    fn invalidate<'a>(&self, keys: impl Iterator<Item = &'a Bytes>) {
         if let Some(cache) = &self.cache {
-            keys.for_each(|key| cache.forget(key));
+            keys.for_each(|key| cache.invalidate(key));
         }
     }
 
@@ -143,7 +143,7 @@ impl<S: Store> Tables<S> {
     }
 
     /// Whether a stored row stands against a merged change.
-    fn stands_against(&self, change: &RowChange) -> Result<bool, EngineError> {
+    fn is_newer_than(&self, change: &RowChange) -> Result<bool, EngineError> {
         match self.stored(&change.key) {
             // Nobody knows its version. If it was newer, its record is in the log, behind this one.
             Err(EngineError::Damaged { .. }) => Ok(false),
@@ -188,8 +188,8 @@ fn put_row(changes: &mut ChangeList, shard: ShardId, key: &[u8], row: Option<&St
     if let Some(row) = row
         && let Some(expires) = row.expires
     {
-        let place = meta::due_key(shard, expires, key);
-        changes.meta(&place, Some(&row.version.get().to_le_bytes()));
+        let index_key = meta::expiry_key(shard, expires, key);
+        changes.meta(&index_key, Some(&row.version.get().to_le_bytes()));
     }
 }
 
@@ -199,7 +199,7 @@ fn put_progress(changes: &mut ChangeList, shard: ShardId, progress: &Progress) {
     changes.meta(&MetaKey::Progress(shard).encode(), payload.as_deref());
 }
 
-impl<S: Store> Engine for Tables<S> {
+impl<S: Store> Engine for StoreEngine<S> {
     fn name(&self) -> &'static str {
         self.store.name()
     }
@@ -231,7 +231,7 @@ impl<S: Store> Engine for Tables<S> {
 
     fn view(&self) -> Result<Box<dyn View + '_>, EngineError> {
         blocking::may_block();
-        Ok(Box::new(TablesView(self.store.snapshot())))
+        Ok(Box::new(StoreView(self.store.snapshot())))
     }
 
     fn apply(&self, shard: ShardId, batch: Batch) -> Result<(), EngineError> {
@@ -242,7 +242,7 @@ impl<S: Store> Engine for Tables<S> {
             batch.rows.iter().map(size).sum::<usize>() + META_ENTRY_BYTES * (sessions.len() + 2);
         let mut changes = ChangeList::with_capacity(batch.rows.len() + sessions.len() + 1, bytes);
         for change in &batch.rows {
-            if batch.merge && self.stands_against(change)? {
+            if batch.merge && self.is_newer_than(change)? {
                 continue;
             }
             put_row(&mut changes, shard, &change.key, change.row.as_ref());
@@ -256,16 +256,16 @@ impl<S: Store> Engine for Tables<S> {
         }
         let rows = || batch.rows.iter().map(|change| &change.key);
         let unknown = || batch.unknown.iter().map(|(key, _)| key);
-        self.looked_at
+        self.watched_key
             .lock()
             .take_if(|key| rows().chain(unknown()).any(|other| other == key));
         changes.commit_to(&self.store)?;
         match &self.cache {
             // Of a merge nobody knows here which rows it has changed.
-            Some(cache) if !batch.merge => cache.renew(&batch.rows),
-            _ => self.forget(rows()),
+            Some(cache) if !batch.merge => cache.update(&batch.rows),
+            _ => self.invalidate(rows()),
         }
-        self.forget(unknown());
+        self.invalidate(unknown());
         Ok(())
     }
 
@@ -275,31 +275,31 @@ impl<S: Store> Engine for Tables<S> {
 
     fn look_at(&self, key: &Bytes) {
         let _writer = self.writer.lock();
-        *self.looked_at.lock() = Some(key.clone());
+        *self.watched_key.lock() = Some(key.clone());
     }
 
     fn is_untouched(&self, key: &Bytes) -> bool {
-        self.looked_at.lock().as_ref() == Some(key)
+        self.watched_key.lock().as_ref() == Some(key)
     }
 
-    fn mend(&self, shard: ShardId, mend: &RowRepair) -> Result<RepairOutcome, EngineError> {
+    fn mend(&self, shard: ShardId, repair: &RowRepair) -> Result<RepairOutcome, EngineError> {
         // Nothing is applied meanwhile.
         let _writer = self.writer.lock();
-        if self.wipes() != mend.wipes || !self.is_untouched(&mend.key) {
+        if self.wipes() != repair.wipes || !self.is_untouched(&repair.key) {
             return Ok(RepairOutcome::Overtaken);
         }
-        if TablesView(self.store.snapshot()).progress(shard)?.applied < mend.as_of {
+        if StoreView(self.store.snapshot()).progress(shard)?.applied < repair.as_of {
             return Ok(RepairOutcome::TooEarly);
         }
-        let raw = self.store.get(Space::Rows, &mend.key)?;
-        if raw.map(|raw| rows::print(&mend.key, &raw)) != mend.found {
+        let raw = self.store.get(Space::Rows, &repair.key)?;
+        if raw.map(|raw| rows::digest_raw(&repair.key, &raw)) != repair.found {
             return Ok(RepairOutcome::Overtaken);
         }
-        let bytes = mend.key.len() + mend.row.as_ref().map_or(0, rows::row_len);
+        let bytes = repair.key.len() + repair.row.as_ref().map_or(0, rows::row_len);
         let mut changes = ChangeList::with_capacity(2, bytes + META_ENTRY_BYTES);
-        put_row(&mut changes, shard, &mend.key, mend.row.as_ref());
+        put_row(&mut changes, shard, &repair.key, repair.row.as_ref());
         changes.commit_to(&self.store)?;
-        self.forget(std::iter::once(&mend.key));
+        self.invalidate(std::iter::once(&repair.key));
         Ok(RepairOutcome::Done)
     }
 
@@ -316,7 +316,7 @@ impl<S: Store> Engine for Tables<S> {
         let mut changes = ChangeList::default();
         changes.raw(Space::Rows, key, Some(&raw));
         changes.commit_to(&self.store)?;
-        self.forget(std::iter::once(&Bytes::copy_from_slice(key)));
+        self.invalidate(std::iter::once(&Bytes::copy_from_slice(key)));
         Ok(true)
     }
 
@@ -366,9 +366,9 @@ impl<S: Store> Engine for Tables<S> {
 }
 
 /// A view over a store's snapshot.
-struct TablesView<R>(R);
+struct StoreView<R>(R);
 
-impl<R: Reads> TablesView<R> {
+impl<R: Reads> StoreView<R> {
     /// Returns a page, and the tombstone at which it stopped if it met `tombstones_max` of them.
     fn read_page(
         &self,
@@ -400,7 +400,7 @@ impl<R: Reads> TablesView<R> {
     }
 }
 
-impl<R: Reads + Send> View for TablesView<R> {
+impl<R: Reads + Send> View for StoreView<R> {
     fn get(&self, key: &[u8]) -> Result<Option<StoredRow>, EngineError> {
         match self.0.get(Space::Rows, key)? {
             Some(raw) => rows::read_row(key, &raw).map(Some),
@@ -436,7 +436,7 @@ impl<R: Reads + Send> View for TablesView<R> {
                     return Ok(ControlFlow::Break(()));
                 }
                 found.bytes += bytes;
-                let print = rows::print(&key, &raw);
+                let print = rows::digest_raw(&key, &raw);
                 found.rows.push((key, print));
                 Ok(ControlFlow::Continue(()))
             })?;
@@ -448,7 +448,7 @@ impl<R: Reads + Send> View for TablesView<R> {
         let Some(raw) = self.0.get(Space::Meta, &key)? else {
             return Ok(Progress::default());
         };
-        meta::decode_progress(meta::payload(&key, &raw)?).ok_or_else(|| meta::damaged(&key))
+        meta::decode_progress(meta::payload(&key, &raw)?).ok_or_else(|| meta::corrupt(&key))
     }
 
     fn sessions(&self, shard: ShardId) -> Result<Vec<StoredSession>, EngineError> {
@@ -457,15 +457,15 @@ impl<R: Reads + Send> View for TablesView<R> {
             let payload = meta::payload(&key, &raw)?;
             match MetaKey::decode(&key) {
                 Some(MetaKey::Session(_, session)) => {
-                    let used = meta::decode_used(&payload).ok_or_else(|| meta::damaged(&key))?;
+                    let used = meta::decode_used(&payload).ok_or_else(|| meta::corrupt(&key))?;
                     session_of(&mut found, session).used = used;
                 }
                 Some(MetaKey::Slot(_, session, slot)) => {
                     let row = meta::decode_slot(session, slot, &payload)
-                        .ok_or_else(|| meta::damaged(&key))?;
+                        .ok_or_else(|| meta::corrupt(&key))?;
                     session_of(&mut found, session).slots.push(row);
                 }
-                _ => return Err(meta::damaged(&key)),
+                _ => return Err(meta::corrupt(&key)),
             }
             Ok(ControlFlow::Continue(()))
         })?;

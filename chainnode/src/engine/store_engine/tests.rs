@@ -20,7 +20,7 @@ const EVERYTHING: PageLimit = PageLimit {
 };
 
 /// Runs a test on each store.
-fn on_each(test: impl Fn(Box<dyn AnyTables>)) {
+fn on_each(test: impl Fn(Box<dyn AnyStoreEngine>)) {
     let dir = |name: &str| {
         let dir = tempfile::tempdir().expect("a temporary folder");
         let path = dir.path().join(name);
@@ -40,19 +40,19 @@ fn fjall_at(path: &Path, options: EngineOptions) -> LsmStore {
     LsmStore::open(path, options).expect("a store")
 }
 
-fn opened<S: Store>(store: S) -> Tables<S> {
+fn opened<S: Store>(store: S) -> StoreEngine<S> {
     // Without a cache: these tests change rows behind its back.
-    Tables::open(store, None).expect("a new store opens")
+    StoreEngine::open(store, None).expect("a new store opens")
 }
 
 /// An engine whose store can be written past the rules, and that can be opened anew without losing it.
-trait AnyTables: Engine {
+trait AnyStoreEngine: Engine {
     fn raw(&self, space: Space, key: &[u8]) -> Bytes;
     fn put_raw(&self, space: Space, key: &[u8], value: Option<&[u8]>);
-    fn reopened(self: Box<Self>) -> Result<Box<dyn AnyTables>, EngineError>;
+    fn reopened(self: Box<Self>) -> Result<Box<dyn AnyStoreEngine>, EngineError>;
 }
 
-impl<S: Store + 'static> AnyTables for Tables<S> {
+impl<S: Store + 'static> AnyStoreEngine for StoreEngine<S> {
     fn raw(&self, space: Space, key: &[u8]) -> Bytes {
         let found = self.store.get(space, key).expect("the store reads");
         found.expect("the key is there")
@@ -65,7 +65,7 @@ impl<S: Store + 'static> AnyTables for Tables<S> {
             .expect("the store writes");
     }
 
-    fn reopened(self: Box<Self>) -> Result<Box<dyn AnyTables>, EngineError> {
+    fn reopened(self: Box<Self>) -> Result<Box<dyn AnyStoreEngine>, EngineError> {
         Ok(Box::new(Self::open(self.store, None)?))
     }
 }
@@ -97,14 +97,14 @@ fn batch(rows: Vec<RowChange>, seq: u64) -> Batch {
     }
 }
 
-fn flip_a_bit(engine: &dyn AnyTables, space: Space, key: &[u8]) {
+fn flip_a_bit(engine: &dyn AnyStoreEngine, space: Space, key: &[u8]) {
     let mut bytes = engine.raw(space, key).to_vec();
     let last = bytes.len() - 1;
     bytes[last] ^= 4;
     engine.put_raw(space, key, Some(&bytes));
 }
 
-fn is_damaged<T: std::fmt::Debug>(found: Result<T, EngineError>, names: &str) {
+fn assert_corrupt<T: std::fmt::Debug>(found: Result<T, EngineError>, names: &str) {
     match found {
         Err(EngineError::Damaged { key, .. }) => assert!(key.contains(names), "{key}"),
         other => panic!("not found to be damaged: {other:?}"),
@@ -118,11 +118,11 @@ fn a_flipped_bit_in_a_row_is_an_error_on_every_way_to_it_and_can_be_wiped() {
         engine.apply(SHARD, batch(rows, 1)).expect("a batch");
         flip_a_bit(&*engine, Space::Rows, b"b");
 
-        is_damaged(engine.get(b"b"), "\"b\"");
+        assert_corrupt(engine.get(b"b"), "\"b\"");
         let view = engine.view().expect("a view");
-        is_damaged(view.get(b"b"), "\"b\"");
+        assert_corrupt(view.get(b"b"), "\"b\"");
         for reverse in [false, true] {
-            is_damaged(view.page(&KeyRange::all(), EVERYTHING, reverse), "\"b\"");
+            assert_corrupt(view.page(&KeyRange::all(), EVERYTHING, reverse), "\"b\"");
         }
         assert!(view.get(b"a").expect("a row").is_some());
         assert_eq!(view.progress(SHARD).expect("progress"), progress(1));
@@ -171,11 +171,11 @@ fn a_damaged_row_is_among_the_prints_and_is_mended_unless_it_was_written_meanwhi
         engine
             .apply(SHARD, batch(vec![put("a", 1), put("b", 1)], 1))
             .expect("a batch");
-        let whole = prints();
+        let intact = prints();
         flip_a_bit(&*engine, Space::Rows, b"b");
-        let hurt = prints();
-        assert_eq!(hurt[0], whole[0]);
-        assert!(hurt[1].1.damaged && !whole[1].1.damaged);
+        let corrupted = prints();
+        assert_eq!(corrupted[0], intact[0]);
+        assert!(corrupted[1].1.damaged && !intact[1].1.damaged);
 
         let key = Bytes::from_static(b"b");
         engine.look_at(&key);
@@ -187,13 +187,13 @@ fn a_damaged_row_is_among_the_prints_and_is_mended_unless_it_was_written_meanwhi
             wipes: 0,
         };
         let (found, early) = (
-            Some(hurt[1].1),
-            engine.mend(SHARD, &mend(Some(hurt[1].1), 2)),
+            Some(corrupted[1].1),
+            engine.mend(SHARD, &mend(Some(corrupted[1].1), 2)),
         );
         assert_eq!(early.expect("mended"), RepairOutcome::TooEarly);
-        assert_eq!(prints(), hurt);
+        assert_eq!(prints(), corrupted);
         let done = engine.mend(SHARD, &mend(found, 1)).expect("mended");
-        assert_eq!((done, prints()), (RepairOutcome::Done, whole));
+        assert_eq!((done, prints()), (RepairOutcome::Done, intact));
 
         engine
             .apply(SHARD, batch(vec![put("b", 2)], 2))
@@ -246,7 +246,7 @@ fn a_flipped_bit_in_the_second_space_names_what_it_hit() {
             sessions,
             ..batch(Vec::new(), 1)
         };
-        let whole = || engine.apply(SHARD, batch.clone()).expect("a batch");
+        let intact = || engine.apply(SHARD, batch.clone()).expect("a batch");
         for (key, names) in [
             (MetaKey::Session(SHARD, session), "session 7 of shard 1"),
             (
@@ -254,17 +254,17 @@ fn a_flipped_bit_in_the_second_space_names_what_it_hit() {
                 "slot 2 of session 7 of shard 1",
             ),
         ] {
-            whole();
+            intact();
             flip_a_bit(&*engine, Space::Meta, &key.encode());
-            is_damaged(engine.view().expect("a view").sessions(SHARD), names);
+            assert_corrupt(engine.view().expect("a view").sessions(SHARD), names);
         }
-        whole();
+        intact();
         flip_a_bit(&*engine, Space::Meta, &MetaKey::Progress(SHARD).encode());
-        is_damaged(
+        assert_corrupt(
             engine.view().expect("a view").progress(SHARD),
             "the progress of shard 1",
         );
-        whole();
+        intact();
         assert_eq!(
             engine
                 .view()

@@ -70,7 +70,7 @@ pub(crate) struct Schedule {
     /// Whether those two cover all deadlines after `frontier`.
     knows_earliest: bool,
     swept_at: LogTime,
-    turn: Kind,
+    next_kind: Kind,
     in_flight: Option<(Kind, Range<ExpiryPosition>)>,
 }
 
@@ -137,8 +137,12 @@ impl Schedule {
             (self.swept_at, self.knows_earliest) = (now, false);
             self.add_backlog(ExpiryPosition::default()..ExpiryPosition::first_at(self.frontier));
         }
-        let turns = [self.turn, self.turn.next(), self.turn.next().next()];
-        let (kind, span) = turns.into_iter().find_map(|kind| {
+        let kinds = [
+            self.next_kind,
+            self.next_kind.next(),
+            self.next_kind.next().next(),
+        ];
+        let (kind, span) = kinds.into_iter().find_map(|kind| {
             let span = match kind {
                 Kind::Newest => self.take_newest(now),
                 Kind::Shortest => self.shortest(),
@@ -146,7 +150,7 @@ impl Schedule {
             };
             Some((kind, span?))
         })?;
-        self.turn = kind.next();
+        self.next_kind = kind.next();
         self.in_flight = Some((kind, span.clone()));
         Some(ExpirySearch {
             span,

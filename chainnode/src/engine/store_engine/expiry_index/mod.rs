@@ -6,7 +6,7 @@ use bytes::Bytes;
 use catena_proto::config::key_after;
 use catena_proto::ids::{LogTime, Seq, ShardId};
 
-use super::{Tables, TablesView};
+use super::{StoreEngine, StoreView};
 use crate::engine::store::{ChangeList, Reads, Space, Span, Store};
 use crate::engine::{EngineError, ExpiryPosition, ExpirySearch, ExpirySearchResult, View, meta};
 
@@ -41,7 +41,7 @@ struct Index<R> {
 
 impl<R: Reads> Index<R> {
     fn key(&self, position: &ExpiryPosition) -> Vec<u8> {
-        meta::due_key(self.shard, position.expires, &position.key)
+        meta::expiry_key(self.shard, position.expires, &position.key)
     }
 
     fn chunk(
@@ -58,7 +58,7 @@ impl<R: Reads> Index<R> {
         let (mut entries, mut stopped_at) = (Vec::new(), None);
         let mut visit = |key: Bytes, raw: Bytes| {
             let version = meta::payload(&key, &raw)?;
-            let version = <[u8; 8]>::try_from(&version[..]).map_err(|_| meta::damaged(&key))?;
+            let version = <[u8; 8]>::try_from(&version[..]).map_err(|_| meta::corrupt(&key))?;
             let version = Seq::new(u64::from_le_bytes(version));
             let position = position_of(&key)?;
             stopped_at = (entries.len() + 1 == entries_max).then(|| position.clone());
@@ -90,7 +90,8 @@ impl<R: Reads> Index<R> {
 }
 
 fn position_of(index_key: &Bytes) -> Result<ExpiryPosition, EngineError> {
-    let (expires, key) = meta::decode_due(index_key).ok_or_else(|| meta::damaged(index_key))?;
+    let (expires, key) =
+        meta::decode_expiry_key(index_key).ok_or_else(|| meta::corrupt(index_key))?;
     Ok(ExpiryPosition { expires, key })
 }
 
@@ -104,7 +105,7 @@ fn advance(span: &mut Range<ExpiryPosition>, mut position: ExpiryPosition, rever
     }
 }
 
-impl<S: Store> Tables<S> {
+impl<S: Store> StoreEngine<S> {
     /// See [`crate::engine::Engine::search_expiry_index`].
     pub(super) fn search_index(
         &self,
@@ -113,7 +114,7 @@ impl<S: Store> Tables<S> {
     ) -> Result<ExpirySearchResult, EngineError> {
         // Nothing is applied meanwhile: the result fits `as_of`, and a stale entry stays stale.
         let _writer = self.writer.lock();
-        let view = TablesView(self.store.snapshot());
+        let view = StoreView(self.store.snapshot());
         let as_of = view.progress(shard)?.applied;
         let index = Index {
             reads: view.0,

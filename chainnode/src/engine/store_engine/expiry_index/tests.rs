@@ -73,7 +73,7 @@ impl<R: Reads> Reads for Counted<R> {
 
 /// A head with its engine, where each search takes one millisecond.
 struct Head {
-    engine: Tables<Counted<MemoryStore>>,
+    engine: StoreEngine<Counted<MemoryStore>>,
     schedule: ExpirySchedule,
     gc: IndexGc,
     now: LogTime,
@@ -87,7 +87,7 @@ impl Head {
     fn new() -> Self {
         let store = Counted(MemoryStore::default(), Arc::default());
         Self {
-            engine: Tables::open(store, None).expect("a new store opens"),
+            engine: StoreEngine::open(store, None).expect("a new store opens"),
             schedule: ExpirySchedule::new(Seq::ZERO, LogTime::ZERO),
             gc: IndexGc::default(),
             now: LogTime::ZERO,

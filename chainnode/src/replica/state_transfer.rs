@@ -1,0 +1,242 @@
+//! State transfer: copying a shard's rows to a follower that the log cannot bring up to date (M4).
+//!
+//! The follower requests chunks one at a time, in key order, and writes each one before it requests
+//! the next. The source keeps serving writes, so later chunks hold newer rows. The follower then
+//! replays the log from the position of the first chunk, and compares row versions up to
+//! `merge_until`. The messages and the public types call a chunk a "page" and a transfer a "scan".
+
+use bytes::Bytes;
+use catena_proto::ids::{NodeId, Seq};
+use catena_proto::limits;
+use catena_proto::message::{Body, Hello, PullPage, StatePage};
+use catena_proto::time::Mono;
+
+use super::sessions::Sessions;
+use super::{Apply, ChunkRead, Event, Outputs, Replica, StateProgress, TransferCursor};
+
+/// A scan of the source's state, from the follower's side.
+#[derive(Clone, Debug)]
+pub(super) struct Transfer {
+    page_no: u64,
+    after: Option<Bytes>,
+    /// The first page replaces everything that is here.
+    fresh: bool,
+    /// The page in hand is being written; it is the last one if `Some(true)`.
+    writing: Option<bool>,
+    requested_at: Mono,
+}
+
+impl Replica {
+    /// A scan goes on where it stopped if the source still has the log from its base on; else it starts anew.
+    pub(super) fn new_transfer(&self, now: Mono, hello: &Hello) -> Transfer {
+        let resumable = !self.transfer_needed && hello.retained_after <= self.state.applied;
+        match self.state.scan.clone().filter(|_| resumable) {
+            Some(TransferCursor { after, page_no }) => Transfer {
+                page_no,
+                after,
+                fresh: false,
+                writing: None,
+                requested_at: now,
+            },
+            None => Transfer {
+                page_no: 0,
+                after: None,
+                fresh: true,
+                writing: None,
+                requested_at: now,
+            },
+        }
+    }
+
+    /// Asks for the next page of the source's state.
+    pub(super) fn request_chunk(&mut self, now: Mono, out: &mut Outputs) {
+        let Some(up) = &mut self.up else { return };
+        let Some(transfer) = &mut up.transfer else {
+            return;
+        };
+        transfer.requested_at = now;
+        let pull = PullPage {
+            link: up.link,
+            page_no: transfer.page_no,
+            after: transfer.after.clone(),
+        };
+        let peer = up.peer;
+        self.send(peer, Body::PullPage(pull), out);
+    }
+
+    /// A page that did not come is asked for again.
+    pub(super) fn retry_chunk_request(&mut self, now: Mono, out: &mut Outputs) {
+        let waiting = self
+            .up
+            .as_ref()
+            .and_then(|up| up.transfer.as_ref())
+            .filter(|s| s.writing.is_none());
+        if waiting.is_some_and(|s| now.since(s.requested_at) >= 5 * limits::RETRY_INTERVAL) {
+            self.request_chunk(now, out);
+        }
+    }
+
+    pub(super) fn on_state_page(
+        &mut self,
+        now: Mono,
+        from: NodeId,
+        page: StatePage,
+        out: &mut Outputs,
+    ) {
+        let Some(up) = self
+            .up
+            .as_mut()
+            .filter(|up| up.peer == from && up.link == page.link)
+        else {
+            return;
+        };
+        let Some(transfer) = up.transfer.as_mut().filter(|s| s.writing.is_none()) else {
+            return;
+        };
+        // A source that restarted may be behind the position that this scan goes on from: its page would bring
+        // back what was overwritten since. It is asked again once it has caught up.
+        let behind = !transfer.fresh && page.applied < self.state.applied;
+        if page.page_no != transfer.page_no || behind {
+            return;
+        }
+        let in_order = page.rows.windows(2).all(|w| w[0].key < w[1].key)
+            && page
+                .rows
+                .first()
+                .is_none_or(|r| transfer.after.as_ref().is_none_or(|a| r.key > *a));
+        if !in_order || (page.rows.is_empty() && !page.last) {
+            out.events.push(Event::PeerRefused {
+                from,
+                why: "its page is out of order".into(),
+            });
+            let link = page.link;
+            self.up = None;
+            return self.send(from, Body::Unlink { link }, out);
+        }
+        let bytes = page.rows.iter().map(|r| r.key.len() + r.value.len());
+        self.catch_up.on_chunk(bytes.sum(), page.state_bytes);
+        transfer.after = page
+            .rows
+            .last()
+            .map(|r| r.key.clone())
+            .or(transfer.after.take());
+        transfer.page_no += 1;
+        transfer.writing = Some(page.last);
+        let cursor = TransferCursor {
+            after: transfer.after.clone(),
+            page_no: transfer.page_no,
+        };
+        let fresh = std::mem::take(&mut transfer.fresh);
+        if fresh {
+            self.reset_for_transfer(now, &page, out);
+        }
+        self.state.merge_until = self.state.merge_until.max(page.applied);
+        self.state.scan = Some(cursor);
+        let progress = Box::new(StateProgress {
+            scan: self.state.scan.clone().filter(|_| !page.last),
+            ..self.state.clone()
+        });
+        out.apply.push(Apply::Page {
+            rows: page.rows,
+            sessions: fresh.then_some(page.sessions),
+            progress,
+            page_no: page.page_no,
+        });
+    }
+
+    /// The first page of a scan replaces log and state; both go on from the page's position.
+    fn reset_for_transfer(&mut self, now: Mono, page: &StatePage, out: &mut Outputs) {
+        self.lose_sync(out);
+        self.transfer_needed = false;
+        self.deletion = super::Deletion::None;
+        self.reset_log(page.applied, page.applied_origin, out);
+        out.apply.push(Apply::Wipe);
+        self.commit = page.applied;
+        self.applying = page.applied;
+        self.flushed = Seq::ZERO;
+        self.sessions = Sessions::new(page.sessions.clone());
+        self.clock = super::head::LogClock::new(page.log_time, now);
+        self.state = StateProgress {
+            applied: page.applied,
+            applied_origin: Some(page.applied_origin),
+            log_time: page.log_time,
+            merge_until: page.applied,
+            scan: None,
+        };
+    }
+
+    pub(super) fn on_page_applied(&mut self, now: Mono, page_no: u64, out: &mut Outputs) {
+        let Some(up) = self.up.as_mut() else { return };
+        let Some(transfer) = up.transfer.as_mut().filter(|s| s.page_no == page_no + 1) else {
+            return;
+        };
+        match transfer.writing.take() {
+            None => {}
+            Some(false) => self.request_chunk(now, out),
+            Some(true) => {
+                // The rest comes from the log: the source is asked for a new handshake.
+                self.state.scan = None;
+                let (peer, link) = (up.peer, up.link);
+                self.up = None;
+                self.adopt_recovery(out);
+                self.send(peer, Body::Unlink { link }, out);
+                out.events.push(Event::Scan { done: true });
+            }
+        }
+    }
+
+    pub(super) fn on_pull_page(
+        &mut self,
+        now: Mono,
+        from: NodeId,
+        pull: PullPage,
+        out: &mut Outputs,
+    ) {
+        let known = self
+            .down
+            .iter()
+            .any(|d| d.peer == from && d.link == pull.link && d.transferring);
+        if !known {
+            return self.send(from, Body::Unlink { link: pull.link }, out);
+        }
+        self.log_pins.renew(now, from, self.state.applied);
+        // M4: rows that are newer than the position that the page would name lead its reader astray. It asks again.
+        if self.state.merge_until > self.state.applied {
+            return;
+        }
+        let PullPage {
+            link,
+            page_no,
+            after,
+        } = pull;
+        out.page_reads.push(ChunkRead {
+            to: from,
+            link,
+            page_no,
+            after,
+        });
+    }
+
+    pub(super) fn on_page_read(
+        &mut self,
+        now: Mono,
+        to: NodeId,
+        page: Box<StatePage>,
+        out: &mut Outputs,
+    ) {
+        let known = self
+            .down
+            .iter()
+            .any(|d| d.peer == to && d.link == page.link && d.transferring);
+        if !known {
+            return;
+        }
+        // M4: the log from the first page's position on is what makes the copy whole.
+        if page.page_no == 0 {
+            self.log_pins.begin(now, to, page.applied);
+        } else {
+            self.log_pins.renew(now, to, page.applied);
+        }
+        self.send(to, Body::StatePage(page), out);
+    }
+}
