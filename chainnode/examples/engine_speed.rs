@@ -1,17 +1,17 @@
-//! What a write and a read cost on each engine, for `docs/decisions/010-engine.md`.
+//! Microbenchmark of writes, point reads and scans on one storage engine.
 //!
 //! ```text
 //! cargo run --release -p catena-chainnode --example engine_speed -- fjall 1000000 100
 //! ```
 //!
-//! Writes go in batches of 256 random keys without a flush, as a replica's do;
-//! then come random point reads, pages of 100 rows, one flush and one reopening.
-//! CPU is the whole process's, the engine's own threads included.
+//! It writes batches of 256 random keys without a flush, as a replica does. It then runs one flush,
+//! random point reads, pages of 100 rows and one reopen. CPU time is that of the whole process,
+//! including the engine's threads.
 
 #![allow(
     clippy::disallowed_methods,
     clippy::print_stdout,
-    reason = "an example that measures: it reads clocks and folders, and prints"
+    reason = "a benchmark reads clocks and directories, and prints"
 )]
 
 use std::error::Error;
@@ -27,50 +27,36 @@ use catena_chainnode::engine::{
 use catena_proto::config::KeyRange;
 use catena_proto::ids::{RequestNo, Seq, SessionId, ShardId, SlotNo};
 use catena_proto::op::Outcome;
+use catena_proto::rng::Rng;
 
 const SHARD: ShardId = ShardId::new(1);
 const BATCH_ROWS: u64 = 256;
 const SLOTS: u64 = 64;
 
-/// A small generator (xorshift64*), so that every run asks for the same keys.
-struct Numbers(u64);
-
-impl Numbers {
-    fn below(&mut self, bound: u64) -> u64 {
-        self.0 ^= self.0 >> 12;
-        self.0 ^= self.0 << 25;
-        self.0 ^= self.0 >> 27;
-        (self.0.wrapping_mul(0x2545_f491_4f6c_dd1d) >> 11) % bound
-    }
-}
-
 fn key(no: u64) -> Bytes {
     Bytes::from(format!("key-{no:012}"))
 }
 
-/// Microseconds of CPU that this process has used.
+/// Returns the CPU time that this process has used, in microseconds.
 fn cpu_us() -> Result<u64, Box<dyn Error>> {
     let stat = std::fs::read_to_string("/proc/self/stat")?;
     let (_, fields) = stat
         .rsplit_once(')')
-        .ok_or("no name in the process's status")?;
+        .ok_or("cannot parse /proc/self/stat")?;
     let ticks = fields.split_whitespace().skip(11).take(2);
     let ticks: Vec<u64> = ticks.map(str::parse).collect::<Result<_, _>>()?;
     Ok(ticks.iter().sum::<u64>() * 10_000)
 }
 
-/// Mebibytes of memory at the highest.
+/// Returns the peak resident memory, in MiB.
 fn peak_mib() -> Result<u64, Box<dyn Error>> {
     let status = std::fs::read_to_string("/proc/self/status")?;
     let line = status.lines().find(|line| line.starts_with("VmHWM"));
     let kib = line.and_then(|line| line.split_whitespace().nth(1));
-    Ok(kib
-        .ok_or("no peak in the process's status")?
-        .parse::<u64>()?
-        / 1024)
+    Ok(kib.ok_or("no VmHWM in /proc/self/status")?.parse::<u64>()? / 1024)
 }
 
-/// Mebibytes that a folder occupies.
+/// Returns the disk space that a directory occupies, in MiB.
 fn disk_mib(dir: &Path) -> Result<u64, Box<dyn Error>> {
     use std::os::unix::fs::MetadataExt as _;
     let mut blocks = 0;
@@ -88,7 +74,7 @@ fn disk_mib(dir: &Path) -> Result<u64, Box<dyn Error>> {
     Ok((blocks * 512) >> 20)
 }
 
-/// Runs `work` for `count` operations and prints what one costs.
+/// Runs `work`, which performs `count` operations, and prints their rate and CPU cost.
 fn measured(
     what: &str,
     count: u64,
@@ -116,7 +102,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     let dir = tempfile::tempdir()?;
     let options = EngineOptions::default();
     let mut engine = open(kind, dir.path(), options)?;
-    let mut numbers = Numbers(7);
+    let mut rng = Rng::new(7);
     println!("{kind}, {rows} rows of {value_bytes} bytes:");
 
     measured("write", rows, || {
@@ -126,13 +112,13 @@ fn main() -> Result<(), Box<dyn Error>> {
             let mut keys = std::collections::BTreeSet::new();
             for _ in 0..BATCH_ROWS {
                 seq += 1;
-                let no = numbers.below(rows);
+                let no = rng.below(rows);
                 if !keys.insert(no) {
                     continue;
                 }
                 let mut value = vec![0; value_bytes];
                 for bytes in value.chunks_mut(8) {
-                    let random = numbers.below(u64::MAX).to_le_bytes();
+                    let random = rng.next_u64().to_le_bytes();
                     bytes.copy_from_slice(&random[..bytes.len()]);
                 }
                 let row = StoredRow {
@@ -146,7 +132,7 @@ fn main() -> Result<(), Box<dyn Error>> {
                     seq: Seq::new(seq),
                 });
             }
-            // One client with 64 requests under way: its slots are overwritten batch by batch.
+            // One client with 64 requests in flight, whose slots every batch overwrites.
             for slot in 0..SLOTS {
                 batch.sessions.push(SessionRowChange::Slot(SlotRow {
                     session: SessionId::new(1),
@@ -178,7 +164,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         measured(what, rows, || {
             let mut found = 0;
             for _ in 0..rows {
-                found += u64::from(engine.get(&key(numbers.below(rows)))?.is_some());
+                found += u64::from(engine.get(&key(rng.below(rows)))?.is_some());
             }
             Ok(found)
         })
@@ -189,7 +175,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         let mut found = 0;
         for _ in 0..5000 {
             let range = KeyRange {
-                start: key(numbers.below(rows)),
+                start: key(rng.below(rows)),
                 end: None,
             };
             let limit = PageLimit {

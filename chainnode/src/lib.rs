@@ -1,8 +1,17 @@
-//! The data plane: a node that holds replicas of chains (DESIGN §3).
+//! The data plane: a node that holds replicas of chains.
 //!
-//! `replica` is the protocol, pure; `node_log` keeps what it persists, `engine`
-//! its state; `acceptor` decides which configs it takes; `probation` which settings it acts by; `testimony` what it owes to restored masters; `repair` what
-//! becomes of damaged rows; `runtime` is the thin rest; `stage` plays replicas by hand for tests and proofs.
+//! | module | purpose |
+//! |---|---|
+//! | [`replica`] | the chain replication protocol, as a pure state machine |
+//! | [`node_log`] | the write-ahead log that all replicas of a node share |
+//! | [`engine`] | storage engines for the applied state |
+//! | [`control`] | acceptance of configs, settings and peer processes |
+//! | [`repair`] | anti-entropy decisions and rate limits for state transfer |
+//! | `space` | disk space policy |
+//! | [`runtime`] | threads, tasks, files, sockets and the clock |
+//! | `sim` | deterministic simulation harness (feature `sim`) |
+//!
+//! Only `engine` and `runtime` do I/O. See `docs/internals/architecture.md`.
 
 mod compat;
 pub mod control;
@@ -12,7 +21,7 @@ pub mod repair;
 pub mod replica;
 #[allow(
     clippy::disallowed_methods,
-    reason = "runtime: threads, tasks, files, sockets and the clock are what it is for"
+    reason = "the runtime owns threads, tasks, files, sockets and the clock"
 )]
 pub mod runtime;
 #[cfg(any(test, feature = "sim"))]

@@ -1,8 +1,9 @@
-//! A node's one log under all its replicas: what they ask to persist becomes entries, and what a start finds
-//! becomes replicas again.
+//! The write-ahead log that all replicas of a node share.
 //!
-//! Pure, over any [`Disk`]: the log thread drives it on a real one, the stage on a faulty one in memory. So what
-//! the simulation crashes is the very code with which a node recovers.
+//! Translates the replicas' [`Persist`] requests into log entries, and recovered entries into the
+//! state that a replica starts with. It does I/O only through [`Disk`]: the log thread supplies a
+//! real disk and the simulation a faulty one in memory, so the simulation tests the production
+//! recovery code.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +20,7 @@ pub use crate::compat::node_log::*;
 use crate::repair::Volume;
 use crate::replica::{Input, Meta, MetaNo, Persist, Recovered, StateProgress, WatchEnd};
 
-/// How far a shard's log is durable, in the words of [`Input::Persisted`].
+/// The durable position of a shard's log, as reported by [`Input::Persisted`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Durable {
     generation: LogGeneration,
@@ -42,7 +43,7 @@ impl Durable {
     }
 }
 
-/// What replicas asked for, on its way into the log: appended and synced as one.
+/// Persist requests of any number of replicas, appended and synced together (group commit).
 #[derive(Clone, Debug, Default)]
 pub struct Batch {
     entries: Vec<Entry>,
@@ -51,19 +52,19 @@ pub struct Batch {
 }
 
 impl Batch {
-    /// Nothing was asked for.
+    /// Returns true if the batch has no requests.
     #[must_use]
     pub const fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
 
-    /// How many things were asked for.
+    /// Returns the number of requests.
     #[must_use]
     pub const fn len(&self) -> usize {
         self.entries.len()
     }
 
-    /// The records in it, group by group.
+    /// Returns the shard and size of each record group.
     pub fn records(&self) -> impl Iterator<Item = (ShardId, Volume)> {
         self.entries.iter().filter_map(|entry| match entry {
             Entry::Group {
@@ -77,42 +78,44 @@ impl Batch {
         })
     }
 
-    /// The newest metadata of each replica that is in it. Once it is durable, a log without any is a lost one (rule
-    /// C4), and one with older epochs is damaged: whoever keeps a copy can tell.
+    /// Returns the newest metadata of each replica in the batch.
+    ///
+    /// The caller keeps a copy once it is durable. The copy reveals a lost log, which has no
+    /// metadata (rule C4), and a corrupt one, which has older epochs.
     #[must_use]
     pub const fn metas(&self) -> &BTreeMap<ShardId, Meta> {
         &self.metas
     }
 }
 
-/// What a start finds in the log.
+/// The contents of the log at startup.
 #[derive(Clone, Debug, Default)]
 pub struct LogContents {
     shards: BTreeMap<ShardId, RecoveredShard>,
-    /// How the log ended.
+    /// The state of the log's end, which a crash may have torn.
     pub tail: Tail,
 }
 
 impl LogContents {
-    /// The shards of which the log knows anything.
+    /// Returns the shards that have entries in the log.
     pub fn shards(&self) -> impl Iterator<Item = ShardId> {
         self.shards.keys().copied()
     }
 
-    /// What the log found damaged of a shard.
+    /// Returns a description of the corruption in a shard's log, if any.
     #[must_use]
     pub fn corruption(&self, shard: ShardId) -> Option<&str> {
         self.shards.get(&shard)?.damage.as_deref()
     }
 
-    /// A replica's metadata is there.
+    /// Returns true if the log holds the metadata of any replica.
     #[must_use]
     pub fn has_meta(&self) -> bool {
         self.shards.values().any(|shard| shard.meta.is_some())
     }
 }
 
-/// The log of a node, in the words of its replicas.
+/// A node's write-ahead log, with an interface in the replicas' types.
 #[derive(Debug)]
 pub struct NodeLog<D> {
     log: Log<D>,
@@ -130,7 +133,7 @@ impl<D: Disk> NodeLog<D> {
             let durable = Durable {
                 generation: found.generation,
                 durable: found.end,
-                // Numbers of metadata are those of one process.
+                // Metadata numbers restart with each process.
                 meta: MetaNo::default(),
             };
             (*shard, durable)
@@ -139,9 +142,11 @@ impl<D: Disk> NodeLog<D> {
         Ok((Self { log, durable }, LogContents { shards, tail }))
     }
 
-    /// What a replica starts with, from what the log and the engine hold of it. Of a shard that the log does not know
-    /// they may hold something all the same: then the log has lost it. `epoch_copy` is a copy of its metadata, of the newest epoch that was ever durable: what the log
-    /// lost with its newest metadata is never taken back (C1).
+    /// Builds the state that a replica starts with from the log and the engine.
+    ///
+    /// If the engine holds data of a shard that the log does not know, the log has lost it.
+    /// `epoch_copy` is the copy of the newest metadata that was ever durable. It takes precedence
+    /// over older metadata in the log, so corruption never rolls an epoch back (C1).
     pub fn recovered(
         &self,
         found: &LogContents,
@@ -160,7 +165,8 @@ impl<D: Disk> NodeLog<D> {
         });
         let epoch = |meta: &Option<Meta>| meta.as_ref().map(|m| m.chain.epoch);
         let meta = if epoch(&epoch_copy) > epoch(&meta) {
-            corruption.get_or_insert_with(|| "the newest metadata is lost".to_owned());
+            corruption
+                .get_or_insert_with(|| "the newest metadata is missing from the log".to_owned());
             epoch_copy
         } else {
             meta
@@ -191,7 +197,7 @@ impl<D: Disk> NodeLog<D> {
         }
     }
 
-    /// Puts together what is appended next, in order.
+    /// Builds the next batch from `requests`, in order.
     pub fn batch(&self, requests: impl IntoIterator<Item = (ShardId, Persist)>) -> Batch {
         let mut batch = Batch::default();
         for (shard, persist) in requests {
@@ -205,19 +211,20 @@ impl<D: Disk> NodeLog<D> {
         batch
     }
 
-    /// Writes a batch.
+    /// Appends a batch without syncing it.
     ///
     /// # Errors
-    /// As [`Log::append`]: after [`LogError::Full`] nothing was written, and the same batch may be tried again.
+    /// As [`Log::append`]. After [`LogError::Full`] nothing was written, and the same batch may be
+    /// retried.
     pub fn append(&mut self, batch: &Batch) -> Result<(), LogError> {
         self.log.append(&batch.entries)
     }
 
-    /// Writes all of `requests`, or a prefix if the disk has no room for all; returns what it wrote.
+    /// Appends all `requests`, or a prefix if the disk is too full, and returns what was appended.
     ///
-    /// A backlog can be larger than the room that a full disk will ever have at once. Its prefix
-    /// can commit, be flushed and be trimmed, which makes room for the rest. A prefix ends before
-    /// a group, so a cut or reset stays with the metadata that follows it.
+    /// A backlog can exceed the space that a full disk will ever have free at once. Its prefix can
+    /// commit, be flushed and be trimmed, which frees space for the rest. A prefix ends before a
+    /// group, so a truncation or reset stays with the metadata that follows it.
     ///
     /// # Errors
     /// As [`Log::append`]; [`LogError::Full`] if not even the shortest prefix fits.
@@ -241,10 +248,10 @@ impl<D: Disk> NodeLog<D> {
         self.log.limit_space(limit);
     }
 
-    /// Makes the batch that was appended durable; what each replica is to be told.
+    /// Syncs an appended batch, and returns the [`Input::Persisted`] for each of its replicas.
     ///
     /// # Errors
-    /// As [`Log::sync`]: stop the process.
+    /// As [`Log::sync`]. The process must stop.
     pub fn sync(&mut self, batch: Batch) -> Result<Vec<(ShardId, Input)>, LogError> {
         self.log.sync()?;
         let inputs = batch
@@ -256,7 +263,8 @@ impl<D: Disk> NodeLog<D> {
         Ok(inputs)
     }
 
-    /// Groups after a position, without what was cut, for whoever is behind: about `bytes_max` bytes, but one at least.
+    /// Reads the groups after a position, without truncated records: about `bytes_max` bytes, but
+    /// at least one group.
     ///
     /// # Errors
     /// As [`Log::read`].
@@ -270,7 +278,8 @@ impl<D: Disk> NodeLog<D> {
         Ok(groups.into_iter().filter_map(group).collect())
     }
 
-    /// Frees what no replica needs any more, by their floors; what those are to be told whose log starts later now.
+    /// Frees the segments below all replicas' `floors`. Returns an [`Input::LogTrimmed`] for each
+    /// replica whose log now starts later.
     ///
     /// # Errors
     /// As [`Log::trim`].
@@ -284,22 +293,22 @@ impl<D: Disk> NodeLog<D> {
         Ok(moved.into_iter().map(inputs).collect())
     }
 
-    /// The disk, once no process has the log open: for a simulation that crashes it.
+    /// Closes the log and returns its disk, so that a simulation can crash it.
     pub fn into_disk(self) -> D {
         self.log.into_disk()
     }
 
-    /// The disk, to look at.
+    /// Returns the disk.
     pub const fn disk(&self) -> &D {
         self.log.disk()
     }
 
-    /// The disk, for faults.
+    /// Returns the disk, for fault injection.
     pub const fn disk_mut(&mut self) -> &mut D {
         self.log.disk_mut()
     }
 
-    /// Lets one shard's log begin later, as [`Log::trim_shard`].
+    /// Advances the start of one shard's log, as [`Log::trim_shard`].
     ///
     /// # Errors
     /// As [`Log::trim`].
@@ -307,7 +316,7 @@ impl<D: Disk> NodeLog<D> {
         self.log.trim_shard(shard, floor)
     }
 
-    /// Figures; it looks at the folder.
+    /// Returns the log's disk usage. Lists the log directory.
     #[must_use]
     pub fn usage(&self) -> Usage {
         self.log.usage()
@@ -374,7 +383,7 @@ fn entry(shard: ShardId, persist: Persist, durable: &mut Durable) -> Entry {
     }
 }
 
-/// A stored group without what was cut.
+/// Returns a stored group without its truncated records.
 fn group(stored: StoredGroup) -> Option<Group> {
     let StoredGroup {
         origin,
@@ -440,7 +449,7 @@ mod tests {
     }
 
     #[test]
-    fn a_shard_that_the_log_forgot_keeps_its_epoch_and_is_damaged() {
+    fn a_shard_missing_from_the_log_keeps_its_epoch_and_is_marked_corrupt() {
         let opened = NodeLog::open(SimDisk::default(), LogOptions::new(1));
         let (log, found) = opened.expect("an empty log");
         let shard = ShardId::new(2);

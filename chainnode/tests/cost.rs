@@ -1,7 +1,8 @@
-//! What a write costs in things that can be counted, so that a change that makes it dearer fails here, on any machine.
+//! Counts the allocations, messages and fsyncs of a write, so that a regression fails on any
+//! machine.
 //!
-//! Three production replicas and logs, driven without threads or sockets: requests come in batches, as they do under load.
-//! Nothing on this path may grow with the number of records but the records themselves (DESIGN §3.2, §6).
+//! Three production replicas and logs run without threads or sockets. Requests arrive in batches,
+//! as they do under load. Only the records themselves may grow with the number of records.
 
 use std::collections::VecDeque;
 
@@ -23,7 +24,7 @@ const SHARD: ShardId = ShardId::new(1);
 const BATCHES: u64 = 100;
 const VALUE_BYTES: usize = 100;
 
-/// What was counted, on all three members together.
+/// Totals over all three members.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Cost {
     allocations: u64,
@@ -31,7 +32,7 @@ struct Cost {
     messages: u64,
     log_writes: u64,
     log_syncs: u64,
-    answered: u64,
+    acknowledged: u64,
 }
 
 struct Member {
@@ -43,32 +44,33 @@ struct Member {
 
 struct Chain {
     members: Vec<Member>,
-    wires: VecDeque<(NodeId, NodeId, Message)>,
+    in_flight: VecDeque<(NodeId, NodeId, Message)>,
     now: Mono,
     cost: Cost,
 }
 
 impl Chain {
-    /// Takes a chain that serves off the stage; its logs go on as new ones, since nobody reads them.
+    /// Takes the replicas of a serving chain from a simulation. They get new logs, which are never
+    /// read.
     fn new() -> Self {
         let mut world = World::default();
         for line in ["nodes 1,2,3", "chain 1,2,3", "run 1000"] {
-            execute(&mut world, line).expect("a command");
+            execute(&mut world, line).expect("a valid command");
         }
         let members = (1..=3).map(|n| {
-            let node = world.nodes.get_mut(&n).expect("it was started");
+            let node = world.nodes.get_mut(&n).expect("the node was started");
             let options = LogOptions::new(n.into());
             let (log, _) = NodeLog::open(SimDisk::default(), options).expect("a new log");
             Member {
                 node: NodeId::new(n),
-                replica: node.replica.take().expect("it runs"),
+                replica: node.replica.take().expect("the node runs"),
                 log,
                 applied: Seq::ZERO,
             }
         });
         Self {
             members: members.collect(),
-            wires: VecDeque::new(),
+            in_flight: VecDeque::new(),
             now: world.now,
             cost: Cost::default(),
         }
@@ -77,26 +79,26 @@ impl Chain {
     fn step(&mut self, at: usize, input: Input) {
         let mut out = Outputs::default();
         let (member, now) = (&mut self.members[at], self.now);
-        // The runtime keeps the memory of its queues from step to step.
+        // The runtime reuses its output queues, so their allocation is not counted.
         reserve(&mut out);
         let counted = measure(|| member.replica.step(now, input, &mut out));
         self.cost.allocations += counted.count_total;
         self.cost.allocated_bytes += counted.bytes_total;
         self.cost.messages += out.send.len() as u64;
-        self.cost.answered += out.replies.iter().filter(|r| r.result.is_ok()).count() as u64;
+        self.cost.acknowledged += out.replies.iter().filter(|r| r.result.is_ok()).count() as u64;
         let from = member.node;
         let sent = out
             .send
             .into_iter()
             .map(|send| (from, send.to, send.message));
-        self.wires.extend(sent);
+        self.in_flight.extend(sent);
         let batch = out.persist.into_iter().map(|persist| (SHARD, persist));
         let batch = member.log.batch(batch);
-        let mut told = Vec::new();
+        let mut completions = Vec::new();
         if !batch.is_empty() {
             let before = (member.log.disk().writes, member.log.disk().syncs);
             member.log.append(&batch).expect("a disk without faults");
-            told.extend(member.log.sync(batch).expect("the same"));
+            completions.extend(member.log.sync(batch).expect("a disk without faults"));
             self.cost.log_writes += member.log.disk().writes - before.0;
             self.cost.log_syncs += member.log.disk().syncs - before.1;
         }
@@ -108,7 +110,7 @@ impl Chain {
             }
         }
         let applied = member.applied;
-        for (_, input) in told {
+        for (_, input) in completions {
             self.step(at, input);
         }
         if applied > Seq::ZERO {
@@ -118,7 +120,7 @@ impl Chain {
         }
     }
 
-    /// One batch of clients' writes, until everybody has everything.
+    /// Submits one batch of writes, and runs until all members have them.
     fn write(&mut self, batch: u64, requests: u64) {
         let value = Bytes::from(vec![b'x'; VALUE_BYTES]);
         let request = |at: u64| Request {
@@ -138,7 +140,7 @@ impl Chain {
         };
         let requests = (0..requests).map(request).collect();
         self.step(0, Input::Requests(requests));
-        while let Some((from, to, message)) = self.wires.pop_front() {
+        while let Some((from, to, message)) = self.in_flight.pop_front() {
             let at = self.members.iter().position(|m| m.node == to);
             self.step(at.expect("a member"), Input::Message { from, message });
         }
@@ -153,29 +155,29 @@ fn reserve(out: &mut Outputs) {
     out.timers.reserve(8);
 }
 
-/// What `BATCHES` batches of so many writes cost.
+/// Returns the cost of `BATCHES` batches of `requests` writes each.
 fn cost(requests: u64) -> Cost {
     let mut chain = Chain::new();
-    // Tables grow to their usual size first.
+    // Warm up, so that tables have their usual size.
     chain.write(0, requests);
     chain.cost = Cost::default();
     for batch in 1..=BATCHES {
         chain.write(batch, requests);
     }
     assert_eq!(
-        chain.cost.answered,
+        chain.cost.acknowledged,
         BATCHES * requests,
-        "every write is answered"
+        "every write is acknowledged"
     );
     chain.cost
 }
 
 #[test]
-fn messages_writes_and_syncs_are_counted_by_the_batch_and_not_by_the_record() {
+fn messages_writes_and_syncs_do_not_grow_with_the_batch_size() {
     let (small, large) = (cost(16), cost(256));
     let of = |cost: Cost| (cost.messages, cost.log_writes, cost.log_syncs);
     assert_eq!(of(small), of(large));
-    // Down two links the records, and then how far everybody is durable; up two links the commit point.
+    // Per link: the records and the watermark go down, and the commit point comes up.
     assert!(large.messages <= 6 * BATCHES, "{large:?}");
     assert!(large.log_syncs <= 3 * BATCHES, "{large:?}");
     assert!(large.log_writes <= 3 * BATCHES, "{large:?}");
@@ -188,9 +190,9 @@ fn a_record_costs_few_allocations() {
     let each = (large.allocations - small.allocations) as f64 / records as f64;
     assert!(
         each <= 0.1,
-        "{each:.2} allocations a record on three members"
+        "{each:.2} allocations per record on three members"
     );
-    // The record itself, once, and the head's decision while it makes the group.
+    // One copy of the record, and the head's effect while it builds the group.
     let bytes = (large.allocated_bytes - small.allocated_bytes) / records;
     assert!(
         bytes <= 450,
@@ -199,10 +201,10 @@ fn a_record_costs_few_allocations() {
 }
 
 #[test]
-fn the_engine_allocates_by_the_batch_and_once_for_a_read() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let engine = engine::open::open(EngineKind::Fjall, folder.path(), EngineOptions::default())
-        .expect("it opens");
+fn the_engine_allocates_per_batch_and_once_per_read() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let engine = engine::open::open(EngineKind::Fjall, dir.path(), EngineOptions::default())
+        .expect("the store opens");
     let keys: Vec<Bytes> = (0..1_000).map(|at| format!("key-{at:08}").into()).collect();
     for seq in (1..=4).map(Seq::new) {
         let row = Some(StoredRow {
@@ -222,12 +224,12 @@ fn the_engine_allocates_by_the_batch_and_once_for_a_read() {
             progress: Progress::default(),
             merge: false,
         };
-        let counted = measure(|| engine.apply(SHARD, batch).expect("it writes"));
+        let counted = measure(|| engine.apply(SHARD, batch).expect("the batch is applied"));
         assert!(counted.count_total <= 40, "a thousand rows: {counted:?}");
     }
     let counted = measure(|| {
         for key in &keys {
-            assert!(engine.get(key).expect("it reads").is_some());
+            assert!(engine.get(key).expect("the read succeeds").is_some());
         }
     });
     assert!(

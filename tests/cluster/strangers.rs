@@ -81,7 +81,7 @@ fn an_emptied_folder_is_another_disk_which_never_serves_and_says_why() {
     let aside = dir.with_extension("aside");
     std::fs::rename(&dir, &aside).expect("the folder is moved away");
     cluster.restart(tail);
-    cluster.wait_why("must be added again");
+    cluster.wait_why("add the node to the chain again");
 
     let status = cluster.node_status(tail).expect("it answers");
     assert_ne!(status.disk_id, disk);

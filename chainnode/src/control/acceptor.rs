@@ -17,7 +17,7 @@ use crate::control::restore_fence::RestoreFence;
 /// with more items than this is refused as a whole.
 const SEARCHED_ITEMS_MAX: usize = 1_000;
 
-/// A bug that the simulation plants. It has an effect only in builds with the `mutants` feature.
+/// A deliberate bug for the simulation. Has an effect only with the `mutants` feature.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Mutant {
@@ -31,24 +31,25 @@ pub enum Mutant {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum AcceptError {
-    /// It is not newer than the held config.
-    #[error("generation {} version {} is older than generation {} version {}, which is held", offered.generation, offered.version, held.generation, held.version)]
+    /// The config is not newer than the held one.
+    #[error("generation {} version {} is older than the current generation {} version {}", offered.generation, offered.version, held.generation, held.version)]
     Older {
         /// The offered position.
         offered: ConfigPosition,
         /// The held position.
         held: ConfigPosition,
     },
-    /// It belongs to another cluster, has another base, or is inconsistent.
+    /// The config belongs to another cluster, has another base, or is inconsistent.
     #[error(transparent)]
     Config(#[from] ConfigError),
-    /// It cannot be persisted, so it must not be used.
-    #[error("the config cannot be kept on disk, so it is not used: {0}")]
+    /// The config cannot be persisted, so it must not be used.
+    #[error("cannot persist the config, so it is not used: {0}")]
     Persist(String),
-    /// The node has promised restored masters to take no config from before the restore.
-    #[error("generation {} is of the masters before a restore; this node waits for the restored ones", .0.generation)]
+    /// The restore fence refuses configs from before a restore of the masters.
+    #[error("generation {} predates a restore of the masters; this node waits for a config from the \
+     restored masters", .0.generation)]
     Outdated(ConfigPosition),
-    /// A fault switch refuses it.
+    /// A failpoint refuses the config.
     #[error("testing switch")]
     Switch,
 }
@@ -71,25 +72,25 @@ pub enum Response {
     Outcome(PushOutcome),
     /// The delta does not start at the held position: subscribe again.
     Resubscribe(String),
-    /// The master belongs to another cluster: leave it.
+    /// The master belongs to another cluster: disconnect from it.
     Leave(String),
 }
 
-/// The state against which a config is judged.
+/// The state against which a config is validated.
 #[derive(Clone, Copy, Debug)]
 pub struct Acceptor<'a> {
     /// The node's current config.
     pub held: &'a ClusterConfig,
-    /// Its promise to restored masters.
+    /// The node's restore fence.
     pub restore_fence: RestoreFence,
-    /// Its clock.
+    /// The node's monotonic time.
     pub now: Mono,
-    /// A planted bug; `None` outside the simulation.
+    /// The active mutant; `None` outside the simulation.
     pub mutant: Option<Mutant>,
 }
 
 impl Acceptor<'_> {
-    /// Judges a full config, from the snapshot store or fetched from a master.
+    /// Validates a full config, from the snapshot store or fetched from a master.
     ///
     /// # Errors
     /// [`AcceptError`].
@@ -111,13 +112,13 @@ impl Acceptor<'_> {
         if offered.position <= held.position {
             return Err(self.older(offered.position));
         }
-        // A replica judges its own epoch, so an older one in a full config is no fault.
+        // Each replica checks its own epoch, so a stale one in a full config is not an error.
         let is_fault = |why: &ConfigError| !matches!(why, ConfigError::StaleEpoch { .. });
         self.decide(&held.delta_to(offered), 0.., is_fault)
     }
 
-    /// Judges a pushed delta; `unreadable` are the items that were sent and could not be parsed.
-    /// A delta that was accepted before is acknowledged again.
+    /// Validates a pushed delta. `unreadable` lists the items that were sent but could not be
+    /// parsed. A delta that was accepted before is acknowledged again.
     ///
     /// # Errors
     /// [`AcceptError`].
@@ -132,7 +133,7 @@ impl Acceptor<'_> {
             return Err(self.older(delta.to));
         }
         let is_readable = |index: &usize| unreadable.iter().all(|bad| bad.index != *index);
-        // A delta from the held position to itself repeats everything, and is judged again.
+        // A delta from the held position to itself repeats every item, and is validated again.
         let mut decision = match delta.to == held.position && delta.base != held.position {
             true => Decision::default(),
             false => self.decide(delta, (0..).filter(is_readable), |_| true)?,
@@ -186,7 +187,7 @@ pub fn respond(
         Ok(refused) => refused,
         Err(AcceptError::Config(ConfigError::WrongBase { base, ours })) => {
             return Response::Resubscribe(format!(
-                "a push starts at version {base}, this node is at {ours}: something was missed"
+                "push starts at version {base} but this node is at {ours}: a push was missed"
             ));
         }
         Err(why @ AcceptError::Config(ConfigError::ForeignCluster { .. })) => {

@@ -1,9 +1,9 @@
-//! Which settings a node acts by when those that it was told to take make it crash.
+//! Crash-loop protection: falls back to the last-known-good settings.
 //!
-//! New settings are on probation until the node has run with them for a soak. One
-//! that crashes again and again before that starts without them, with the ones
-//! before, and says so: it needs no master for that, and reaches one again
-//! (DESIGN §4.2). Pure: the runtime keeps this in the node's folder, and gives the time.
+//! New settings are on trial until the node has run with them for [`SOAK`]. A node that crashes
+//! repeatedly before then starts with the previous settings and reports that. The fallback needs no
+//! master, so the node can reach one again. This module does no I/O: the runtime stores the state
+//! in the data directory and passes in the time.
 
 use std::time::Duration;
 
@@ -13,42 +13,45 @@ use catena_proto::report::SettingsReport;
 use catena_proto::time::Mono;
 use serde::{Deserialize, Serialize};
 
-/// A node has run with settings for so long without a crash: they are good for it (DESIGN §4.5).
+/// Time that a node must run with new settings, without a crash, before they count as good.
 pub const SOAK: Duration = Duration::from_secs(10 * 60);
-/// So many crashes …
+/// Number of crashes within [`CRASH_WINDOW`] that count as a crash loop.
 pub const CRASHES_MAX: usize = 3;
-/// … within this time are a crash loop.
+/// The window in which crashes are counted.
 pub const CRASH_WINDOW: Duration = Duration::from_secs(5 * 60);
 
-/// Settings that a node does without.
+/// Settings that the node rejected after a crash loop.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Refused {
     version: SettingsVersion,
     why: String,
 }
 
-/// What a node remembers of its settings, over its starts. Times are of the machine's clock since it was switched on.
+/// A node's settings and recent crashes, kept across restarts.
+///
+/// Times are relative to the machine's boot. The field names are the format of `settings.json`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CrashLoopGuard {
-    /// The newest settings that are good for this node; `None` before it had any.
+    /// The last-known-good settings; `None` until the node has any.
     good: Option<Settings>,
-    /// Newer ones, which it acts by and which have to prove themselves.
+    /// Newer settings that are in force but have not finished their soak.
     trial: Option<Settings>,
     refused: Option<Refused>,
-    /// When it took the settings that it acts by, or started with them: the later.
+    /// The later of the process start and the adoption of the settings in force.
     since_ms: u64,
-    /// Starts after a crash, since it took them; the newest.
+    /// Times of the latest starts after a crash, since the settings were adopted.
     crashes_ms: Vec<u64>,
-    /// The process runs. If this is still so at its next start, it crashed, or was killed: nobody can tell.
+    /// True while the process runs. If still set at the next start, the process crashed or was
+    /// killed; the two cannot be distinguished.
     running: bool,
-    /// Which run of the machine the times are of.
+    /// The id of the boot to which the times refer.
     boot: String,
 }
 
 impl CrashLoopGuard {
-    /// A process starts; `configured` is what its config says.
+    /// Records a process start. `configured` are the settings in the node's config.
     pub fn start(&mut self, now: Mono, boot: &str, configured: &Settings) {
-        // The machine went down, and the process with it: that is nobody's crash.
+        // A reboot also ends the process, but does not count as a crash.
         let same_boot = self.boot == boot;
         if !same_boot {
             boot.clone_into(&mut self.boot);
@@ -63,7 +66,8 @@ impl CrashLoopGuard {
             && let Some(trial) = self.trial.take()
         {
             let why = format!(
-                "it crashed {} times within {CRASH_WINDOW:?} after it took them, and starts with the ones before",
+                "node crashed {} times within {CRASH_WINDOW:?} of adopting these settings and \
+                 fell back to the previous ones",
                 self.crashes_ms.len()
             );
             let version = trial.version;
@@ -73,7 +77,8 @@ impl CrashLoopGuard {
         self.adopt(now, configured);
     }
 
-    /// The node is told to act by these settings. True if it did not do so before, and does now.
+    /// Adopts `configured` unless a crash loop rejected it. Returns true if the settings in force
+    /// changed.
     pub fn adopt(&mut self, now: Mono, configured: &Settings) -> bool {
         let refused = self.refused.as_ref().map(|refused| refused.version);
         if refused == Some(configured.version) || self.in_force() == Some(configured) {
@@ -82,7 +87,7 @@ impl CrashLoopGuard {
         self.refused = None;
         self.since_ms = now.as_millis();
         self.crashes_ms.clear();
-        // Without masters settings have no version, and there is nothing to go back to.
+        // Without masters, settings have no version and there is nothing to fall back to.
         let has_no_fallback =
             |good: &Settings| good.version == SettingsVersion::ZERO || good.same_values(configured);
         if self.good.as_ref().is_none_or(has_no_fallback) {
@@ -93,37 +98,38 @@ impl CrashLoopGuard {
         true
     }
 
-    /// Whether the settings on probation have proved themselves; then [`CrashLoopGuard::mark_good`] is due.
+    /// Returns true if the settings on trial have finished their soak. The caller then calls
+    /// [`CrashLoopGuard::mark_good`].
     #[must_use]
     pub fn is_soaked(&self, now: Mono) -> bool {
         self.trial.is_some() && self.age(now) >= SOAK
     }
 
-    /// They are good from now on.
+    /// Makes the settings on trial the last-known-good ones.
     pub fn mark_good(&mut self) {
         if let Some(trial) = self.trial.take() {
             self.good = Some(trial);
         }
     }
 
-    /// The process ends because it was asked to.
+    /// Records a graceful shutdown.
     pub const fn stop(&mut self) {
         self.running = false;
     }
 
-    /// How long the present process has acted by its settings.
+    /// Returns the time for which this process has run with the settings in force.
     #[must_use]
     pub fn age(&self, now: Mono) -> Duration {
         now.since(Mono::from_millis(self.since_ms))
     }
 
-    /// The settings that the node acts by; `None` before it had any.
+    /// Returns the settings in force; `None` until the node has any.
     #[must_use]
     pub fn in_force(&self) -> Option<&Settings> {
         self.trial.as_ref().or(self.good.as_ref())
     }
 
-    /// What the master is told.
+    /// Returns the report for the masters.
     #[must_use]
     pub fn report(&self, now: Mono) -> SettingsReport {
         let recent = self.crashes_ms.iter().filter(|at| is_recent(**at, now));
@@ -165,7 +171,7 @@ mod tests {
         guard.in_force().map_or(0, |s| s.version.get())
     }
 
-    /// A node with settings 1, which are good, that has just taken settings 2.
+    /// Returns the guard of a node whose settings 1 are good, and that has just adopted settings 2.
     fn guard_on_trial() -> CrashLoopGuard {
         let mut guard = CrashLoopGuard::default();
         guard.start(at(0), "a", &settings(1, 500));
@@ -175,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn the_third_crash_soon_after_settings_were_taken_makes_the_node_start_without_them() {
+    fn the_third_crash_after_new_settings_falls_back_to_the_previous_ones() {
         let mut guard = guard_on_trial();
         for (second, expected) in [(20, 2), (100, 2), (250, 1)] {
             assert_eq!(guard.report(at(second)).refused, None);
@@ -183,9 +189,9 @@ mod tests {
             assert_eq!(version(&guard), expected, "at {second} s");
         }
         let report = guard.report(at(251));
-        let (refused, why) = report.refused.expect("it does without them");
+        let (refused, why) = report.refused.expect("the settings are rejected");
         assert!(refused.get() == 2 && why.contains("3 times"), "{why}");
-        // It goes on so, also after a restart, until it is told of others.
+        // The fallback lasts across restarts, until other settings arrive.
         guard.stop();
         guard.start(at(300), "a", &settings(2, 600));
         assert_eq!((version(&guard), guard.report(at(300)).crashes), (1, 0));
@@ -193,12 +199,12 @@ mod tests {
         assert_eq!((version(&guard), guard.report(at(310)).refused), (3, None));
         assert!(
             !guard.is_soaked(at(10_000)),
-            "the old values need no probation"
+            "the previous values need no trial"
         );
     }
 
     #[test]
-    fn crashes_far_apart_clean_stops_and_power_cuts_are_no_loop() {
+    fn rare_crashes_clean_stops_and_reboots_are_not_a_crash_loop() {
         let mut guard = guard_on_trial();
         for second in [100, 300, 500, 700, 900] {
             guard.start(at(second), "a", &settings(2, 600));
@@ -216,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn settings_are_good_after_a_soak_and_then_no_crash_takes_them_back() {
+    fn soaked_settings_are_not_rolled_back_by_crashes() {
         let mut guard = guard_on_trial();
         assert!(!guard.is_soaked(at(10 + 599)));
         assert!(guard.is_soaked(at(10 + 600)));
@@ -225,7 +231,7 @@ mod tests {
             guard.start(at(second), "a", &settings(2, 600));
         }
         assert_eq!(version(&guard), 2);
-        // The next ones fall back to these.
+        // Later settings fall back to these.
         guard.adopt(at(800), &settings(3, 700));
         for second in [801, 802, 803] {
             guard.start(at(second), "a", &settings(3, 700));
@@ -234,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_settings_have_nothing_before_them() {
+    fn the_first_settings_have_no_fallback() {
         let mut guard = CrashLoopGuard::default();
         guard.start(at(0), "a", &settings(0, 500));
         guard.adopt(at(1), &settings(1, 800));

@@ -1,9 +1,9 @@
-//! Decides which process a node listens to for one peer's identity (rule C6).
+//! Decides which process may use a peer's identity (rule C6).
 //!
 //! A copied data directory gives two processes the same node id and disk id. If a peer took
 //! acknowledgements from one while the other held a read lease, reads would be stale. A lease needs
-//! a message to each neighbour after the moment from which it counts, so it has ended once the
-//! process has not been heard for [`LEASE_MAX`].
+//! a message to each neighbor after the moment from which it counts, so it has ended once no frame
+//! has arrived from the process for [`LEASE_MAX`].
 
 use std::time::Duration;
 
@@ -11,8 +11,8 @@ use catena_proto::ids::{DiskId, Incarnation};
 use catena_proto::limits::{self, LEASE_MAX};
 use catena_proto::time::Mono;
 
-/// Time that a live holder gets to be heard after another process has asked for its place. The
-/// silence may be this node's own fault. It exceeds the longest backoff of a link.
+/// Time that a live holder gets to send a frame after another process has claimed its identity. The
+/// silence may be this node's own fault. Exceeds the longest backoff of a link.
 const CHALLENGE_GRACE: Duration = Duration::from_millis(500);
 
 /// One start of a node.
@@ -44,7 +44,7 @@ pub(crate) struct IdentityHolder {
 }
 
 impl IdentityHolder {
-    /// Assumes that a process at the configured address was heard until this node `started`.
+    /// Assumes that a process at the configured address was active until this node `started`.
     pub(crate) const fn assumed(disk: DiskId, addr: String, started: Mono) -> Self {
         Self {
             process: Process {
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_stood_still_keeps_a_holder_whose_frames_were_waiting() {
+    fn a_stalled_node_keeps_a_holder_whose_frames_were_queued() {
         let mut holder = holder();
         let stream = holder.open(at(0), process(1, "a")).expect("admitted");
         let refused = holder.open(at(9_000), process(2, "b"));
@@ -156,7 +156,7 @@ mod tests {
         assert!(holder.open(at(9_600), process(2, "b")).is_err());
     }
 
-    /// A holder, and what each of three processes at different addresses has got from it.
+    /// A holder, and the stream and last accepted frame of three processes at different addresses.
     #[derive(Clone)]
     struct World {
         holder: IdentityHolder,
@@ -182,7 +182,7 @@ mod tests {
                     |last_frame_at| self.now.since(last_frame_at) >= limits::stretched(LEASE_MAX);
                 assert!(
                     other == index || last_frame_at.is_none_or(is_over),
-                    "C6: process {index} is heard within a lease of process {other}"
+                    "C6: process {index} is accepted within a lease of process {other}"
                 );
             }
             self.last_frame_at[index] = Some(self.now);
@@ -225,12 +225,12 @@ mod tests {
     }
 
     #[test]
-    fn two_processes_are_never_heard_within_a_lease_and_a_survivor_is_admitted() {
+    fn two_processes_are_never_accepted_within_a_lease_and_a_survivor_is_admitted() {
         let world = World {
             holder: holder(),
             now: at(0),
             streams: [None; 3],
-            // Before this node started, it heard the process at the configured address.
+            // Before this node started, it accepted frames from the configured address.
             last_frame_at: [Some(at(0)), None, None],
         };
         world.explore(7);

@@ -1,11 +1,14 @@
-//! What a node owes to restored masters that it has told what it holds (DESIGN §4.1).
+//! Restore fence: refuses configs from before a restore of the masters.
 //!
-//! They go on from what members told. So no member may learn of a newer config of the *old* masters afterwards: one that
-//! still lay in the snapshot store, or that only a node outside the chain had heard of. In it, members could
-//! acknowledge writes without one that the restored masters count on, and lose them when it comes back.
+//! Restored masters continue from the configs that members report. After reporting, a member must
+//! not learn a newer config of the *old* masters, such as one that is still in the snapshot store
+//! or that only a node outside the chain has seen. Under such a config, members could acknowledge
+//! writes without a member that the restored masters rely on, and lose them when that member
+//! returns.
 //!
-//! It is the promise of a Paxos acceptor (Lamport, *The Part-Time Parliament*), with generations for ballots. But a
-//! node has to work without any master too: so it is a lease, which ends a while after those masters are silent.
+//! The fence is the promise of a Paxos acceptor (Lamport, *The Part-Time Parliament*), with
+//! generations as ballots. A node must also work without any master, so the fence is a lease: it
+//! expires [`FENCE_DURATION`] after the last message from the restored masters.
 
 use std::time::Duration;
 
@@ -13,10 +16,12 @@ use catena_proto::config::{ChainConfig, ConfigPosition};
 use catena_proto::ids::{Generation, NodeId};
 use catena_proto::time::Mono;
 
-/// It binds for so long after the last word of the masters that asked. They count on half of it.
+/// Duration of the fence after the last message from the restored masters, which rely on only half
+/// of it.
 pub const FENCE_DURATION: Duration = catena_proto::limits::RESTORE_FENCE_DURATION;
 
-/// Whether a node has told restored masters what it holds, and waits for what they make of it. It outlives a restart.
+/// A node's promise to refuse configs from before a restore. The runtime persists it across
+/// restarts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RestoreFence {
     engaged: Option<Engaged>,
@@ -24,19 +29,20 @@ pub struct RestoreFence {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Engaged {
-    /// The masters that asked go on in a generation beyond this one.
+    /// The restored masters continue in a generation higher than this one.
     beyond: Generation,
     until: Mono,
 }
 
 impl RestoreFence {
-    /// It tells what it holds. Whoever asked last is the one that counts; masters of the first release ask for no promise.
+    /// Engages the fence when the node reports its configs. The latest request replaces earlier
+    /// ones. Masters of release 0.1 send generation 0, which engages nothing.
     pub fn engage(&mut self, now: Mono, beyond: Generation) {
         let until = now.plus(FENCE_DURATION);
         self.engaged = (beyond > Generation::new(0)).then_some(Engaged { beyond, until });
     }
 
-    /// The masters that asked are heard.
+    /// Extends an active fence when a message from the restored masters arrives.
     pub fn renew(&mut self, now: Mono) {
         if let Some(engaged) = self.active(now) {
             self.engaged = Some(Engaged {
@@ -46,27 +52,30 @@ impl RestoreFence {
         }
     }
 
-    /// After a start, with what was kept on disk: nobody knows how long ago the masters were heard.
+    /// Restarts a persisted fence after a process start, since the time of the masters' last
+    /// message is unknown.
     pub fn resume(&mut self, now: Mono) {
         if let Some(engaged) = self.engaged {
             self.engage(now, engaged.beyond);
         }
     }
 
-    /// A config was taken; true if that ends it: it is one of theirs, or they are silent.
+    /// Records an accepted config. Returns true if that lifts the fence: the config is from the
+    /// restored masters, or the fence has expired.
     pub fn on_config_accepted(&mut self, now: Mono, position: ConfigPosition) -> bool {
         self.admits(now, position) && self.engaged.take().is_some()
     }
 
-    /// Whether a cluster's config may be taken, from whatever source.
+    /// Returns true if a cluster config at `offered` may be accepted, from any source.
     #[must_use]
     pub fn admits(&self, now: Mono, offered: ConfigPosition) -> bool {
         let engaged = self.active(now);
         engaged.is_none_or(|engaged| offered.generation > engaged.beyond)
     }
 
-    /// Whether a fellow's word on a chain's config counts (C3); else it is as good as lost. Members of the config that
-    /// is `held` always teach each other: the masters wait for what each of them tells.
+    /// Returns true if a chain config sent by peer `from` may be accepted (C3); otherwise the
+    /// caller drops the message. Members of the `held` config are always accepted, because the
+    /// masters wait for a report from each of them.
     #[must_use]
     pub fn admits_peer_config(&self, now: Mono, from: NodeId, held: Option<&ChainConfig>) -> bool {
         let is_member = |chain: &ChainConfig| chain.position(from).is_some();
@@ -108,11 +117,14 @@ mod tests {
     }
 
     #[test]
-    fn whoever_told_takes_nothing_of_the_masters_before() {
+    fn an_engaged_fence_refuses_configs_from_before_the_restore() {
         let (now, mut fence) = (Mono::from_millis(1), RestoreFence::default());
         assert!(fence.admits(now, position(1)));
         fence.engage(now, Generation::new(50));
-        assert!(!fence.admits(now, position(50)), "of an earlier restore");
+        assert!(
+            !fence.admits(now, position(50)),
+            "the generation of an earlier restore"
+        );
         assert!(fence.admits(now, position(51)));
         let (one, two) = (NodeId::new(1), NodeId::new(2));
         assert!(fence.admits_peer_config(now, one, Some(&chain_of(1))));
@@ -125,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn it_ends_when_those_who_asked_are_silent() {
+    fn the_fence_expires_when_the_restored_masters_are_silent() {
         let mut fence = RestoreFence::default();
         let begin = Mono::from_millis(1);
         fence.engage(begin, Generation::new(50));
@@ -135,11 +147,14 @@ mod tests {
         let end = later.plus(FENCE_DURATION);
         assert!(fence.admits(end, position(2)));
         fence.renew(end);
-        assert!(fence.admits(end, position(2)), "what is over stays over");
+        assert!(
+            fence.admits(end, position(2)),
+            "an expired fence is not renewed"
+        );
     }
 
     #[test]
-    fn masters_of_the_first_release_ask_for_no_promise() {
+    fn masters_of_the_first_release_engage_no_fence() {
         let mut fence = RestoreFence::default();
         fence.engage(Mono::ZERO, Generation::new(0));
         assert!(fence.admits(Mono::ZERO, position(0)));

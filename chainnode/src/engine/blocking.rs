@@ -26,7 +26,7 @@ pub(super) fn may_read_disk() {
     hold::wait();
 }
 
-/// Whether an async task is being polled on this thread.
+/// Returns true if an async task is being polled on this thread.
 ///
 /// Closures of `spawn_blocking` have a task id too, but tokio lets them call `block_on`. A
 /// runtime's root future has no id: it starts the node before anything is served.
@@ -80,6 +80,10 @@ mod tests {
         assert!(in_task.await.expect("the task ends"));
         let in_pool = tokio::task::spawn_blocking(is_async_task);
         assert!(!in_pool.await.expect("the job ends"));
-        assert!(!std::thread::spawn(is_async_task).join().expect("it ends"));
+        assert!(
+            !std::thread::spawn(is_async_task)
+                .join()
+                .expect("the thread ends")
+        );
     }
 }

@@ -13,13 +13,14 @@ use catena_proto::record::Effect;
 
 use super::{Engine, EngineError, ExpiryPosition, ExpirySearch};
 
-/// Debt per live entry at which a pass starts. A put adds 1, so a pass follows two overwrites
-/// per entry.
+/// Garbage weight per live entry at which a pass starts. A put adds 1, so a pass follows two
+/// overwrites per entry.
 const PASS_WEIGHT_PER_ENTRY: u64 = 2;
-/// Debt of a delete: a pass starts before half of the entries have lost their rows.
+/// Garbage weight of a delete: a pass starts before half of the entries have lost their rows.
 const DELETE_WEIGHT: u64 = 2 * PASS_WEIGHT_PER_ENTRY;
 
-/// The debt that an applied effect adds. The first cursor collects after an expiration.
+/// Returns the garbage weight that an applied effect adds. Expirations add none, since the first
+/// cursor collects their entries.
 pub(crate) fn garbage_weight(effect: &Effect) -> u64 {
     match effect.value.is_gone() {
         false => 1,
@@ -57,7 +58,7 @@ impl Default for IndexGc {
 pub(crate) struct Collected {
     /// Stale entries that were removed.
     pub(crate) removed: usize,
-    /// Whether another step has work to do even without further writes.
+    /// True if another step has work to do even without further writes.
     pub(crate) more: bool,
 }
 
@@ -82,7 +83,7 @@ impl IndexGc {
         };
         let now = engine.view()?.progress(shard)?.log_time;
         let end = ExpiryPosition::first_at(now.plus_ms(1));
-        // A wipe sets the time back.
+        // A wipe resets log time.
         let start = self.expired_to.clone().min(end.clone());
         let expired = search(start.clone()..end.clone(), 0)?;
         let has_moved = expired

@@ -1,7 +1,7 @@
-//! The engine without a disk: for tests, for simulation, and for nodes whose fellows are durability enough.
+//! The in-memory store, for tests and for nodes that rely on their peers for durability.
 //!
-//! What is in it is gone with the process, and the replica fetches its state
-//! from a fellow as after any other loss.
+//! Its contents are lost when the process ends. The replica then recovers as after any other loss
+//! of its state.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -13,11 +13,11 @@ use super::EngineError;
 use super::store::{ChangeList, Reads, Space, Span, Store};
 use super::versions::{CommitNo, OpenViews, VersionedMap};
 
-/// The store in memory.
+/// A store that keeps both key spaces in multi-version maps.
 #[derive(Debug, Default)]
 pub(super) struct MemoryStore {
     state: RwLock<State>,
-    /// How many views are open at each commit. Locked after `state`, never before it.
+    /// Number of open views at each commit. Lock order: `state`, then `views`.
     views: Mutex<BTreeMap<CommitNo, usize>>,
 }
 
@@ -55,7 +55,7 @@ impl Store for MemoryStore {
     fn snapshot(&self) -> MemorySnapshot<'_> {
         let state = self.state.read();
         let no = state.no;
-        // Under the lock of the state: a commit in between would not know of this view.
+        // Registered under the state lock, so that no commit can miss this view.
         *self.views.lock().entry(no).or_default() += 1;
         MemorySnapshot { store: self, no }
     }
@@ -75,7 +75,7 @@ impl Store for MemoryStore {
         state.rows.prune(open);
         state.meta.prune(open);
         for change in changes.iter() {
-            // A copy of its own for each value: a slice would keep its whole batch in memory.
+            // Copy each value, since a slice would keep its whole batch in memory.
             let value = change.value.map(Bytes::copy_from_slice);
             let space = match change.space {
                 Space::Rows => &mut state.rows,
@@ -91,7 +91,7 @@ impl Store for MemoryStore {
     }
 }
 
-/// A view of the store.
+/// A snapshot of the store.
 pub(super) struct MemorySnapshot<'a> {
     store: &'a MemoryStore,
     no: CommitNo,

@@ -1,12 +1,13 @@
-//! Changes that were committed and are not in a store's tables yet: sorted runs in memory.
+//! The memtable: committed changes that are not flushed to tables yet, as sorted runs in memory.
 //!
-//! The node's log has all of them, so they need no log of their own, and nothing that is searched at every write. Each
-//! commit is a run; a run takes in the one before it unless that is of a larger order. It is the logarithmic method (Bentley and
-//! Saxe, 1980), and what a log-structured merge tree does on disk (O'Neil et al., 1996). A key that is written again and
-//! again reaches the tables once.
+//! The node's log has all of them, so the memtable needs no journal, and a write searches no
+//! structure. Each commit becomes a run, which is merged with the previous one unless that is in a
+//! larger power-of-two size class. This is the logarithmic method (Bentley and Saxe, 1980), which a
+//! log-structured merge tree uses on disk (O'Neil et al., 1996). A key that is overwritten
+//! repeatedly is flushed once.
 //!
-//! A run is made of small slots that hold the beginnings of their keys: sorting and merging seldom look at the bytes of a
-//! commit, which the processor no longer has at hand.
+//! A run consists of small slots that hold key prefixes, so sorting and merging rarely touch a
+//! commit's bytes, which have left the CPU cache.
 
 use std::cmp::Ordering;
 use std::ops::Range;
@@ -16,12 +17,12 @@ use bytes::Bytes;
 
 use super::store::{ChangeList, Extent, Space, Span};
 
-/// What a change takes beside its bytes.
+/// Memory overhead of a change, in bytes.
 const CHANGE_BYTES: usize = size_of::<Slot>();
-/// So much of a key is in its slot.
+/// Length of the key prefix in a slot.
 const PREFIX_BYTES: usize = 24;
 
-/// A key's newest change, where it lies.
+/// A reference to a key's newest change.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Entry<'a> {
     slot: &'a Slot,
@@ -33,17 +34,17 @@ impl<'a> Entry<'a> {
         &self.commit()[self.slot.extent.key()]
     }
 
-    /// Its bytes, or `None` if it is removed.
+    /// Returns the value, or `None` for a tombstone.
     pub(super) fn value(self) -> Option<&'a [u8]> {
         Some(&self.commit()[self.slot.extent.value()?])
     }
 
-    /// The value in memory of its own: whoever keeps it must not keep all that was committed with it.
+    /// Returns a copy of the value, so that holding it does not keep the whole commit in memory.
     pub(super) fn copied(self) -> Option<Bytes> {
         self.value().map(Bytes::copy_from_slice)
     }
 
-    /// Key and value, in the memory of their commit.
+    /// Returns key and value as slices of their commit.
     pub(super) fn shared(self) -> (Bytes, Option<Bytes>) {
         let (extent, part) = (self.slot.extent, |part| self.commit().slice(part));
         (part(extent.key()), extent.value().map(part))
@@ -59,7 +60,8 @@ impl<'a> Entry<'a> {
         by_prefix.then_with(|| self.order_after_prefix(other.key()))
     }
 
-    /// Of two keys with the same prefix, one that ends inside it is the other one's beginning.
+    /// Compares keys with equal prefixes. A key that ends inside the prefix is a prefix of the
+    /// other key.
     fn order_after_prefix(self, other: &[u8]) -> Ordering {
         let key = self.key();
         match key.len().min(other.len()) {
@@ -72,12 +74,12 @@ impl<'a> Entry<'a> {
 #[derive(Clone, Copy, Debug)]
 struct Slot {
     prefix: Prefix,
-    /// Which of its run's commits it lies in, and where.
+    /// The index of the change's commit within its run.
     commit: u32,
     extent: Extent,
 }
 
-/// The beginning of a key, filled with zeros, as numbers that compare as its bytes do.
+/// The first bytes of a key, zero-padded, as integers that compare like the bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Prefix(u64, u64, u64);
 
@@ -89,12 +91,12 @@ impl Prefix {
         Self(first, second, third)
     }
 
-    /// How many of their first bits are the same; 128 at most.
+    /// Returns the number of equal leading bits, at most 128.
     fn shared_bits(self, other: Self) -> u32 {
         (u128::from(self.0 ^ other.0) << 64 | u128::from(self.1 ^ other.1)).leading_zeros()
     }
 
-    /// The 64 bits that follow the first `skipped`, of 128 at most.
+    /// Returns the 64 bits after the first `skipped`, which is at most 128.
     fn bits_from(self, skipped: u32) -> u64 {
         let (high, low, skipped) = match skipped {
             ..64 => (self.0, self.1, skipped),
@@ -104,7 +106,7 @@ impl Prefix {
     }
 }
 
-/// Changes in the order of their keys, each key once.
+/// Changes in key order, one per key.
 #[derive(Debug)]
 struct Run {
     slots: Vec<Slot>,
@@ -112,7 +114,7 @@ struct Run {
 }
 
 impl Run {
-    /// Of two changes of the same key the later one counts.
+    /// Builds a run from a commit's changes to `space`. The last change of a key wins.
     fn of(commit: &Bytes, changes: &[(Space, Extent)], space: Space) -> Self {
         let extents = changes.iter().filter(|(of, _)| *of == space);
         let mut slots = Vec::with_capacity(extents.clone().count());
@@ -142,7 +144,7 @@ impl Run {
         }
     }
 
-    /// Where `key` is, or would be.
+    /// Returns the index of `key`, or the index at which it would be inserted.
     fn search(&self, key: &[u8]) -> Result<usize, usize> {
         let prefix = Prefix::of(key);
         self.slots.binary_search_by(|slot| {
@@ -151,7 +153,8 @@ impl Run {
         })
     }
 
-    /// Two runs as one; where both have a key, the newer one's change stays. A commit of which nothing stays is let go.
+    /// Merges two runs. The newer run wins for equal keys, and commits without a surviving change
+    /// are released.
     fn merged(older: &Self, newer: &Self) -> Self {
         let mut slots = Vec::with_capacity(older.slots.len() + newer.slots.len());
         let mut commits = Vec::new();
@@ -177,10 +180,10 @@ impl Run {
     }
 }
 
-/// The slots by `order`, which agrees with their prefixes.
+/// Sorts slots by `order`, which must be consistent with their prefixes.
 ///
-/// What is sorted are plain numbers: the first bits in which prefixes differ, and a slot's place behind them ("abbreviated
-/// keys" in PostgreSQL). Only where those bits are the same is `order` asked.
+/// The sort runs on integers made of the first bits in which the prefixes differ, followed by the
+/// slot's index ("abbreviated keys" in PostgreSQL). `order` only breaks ties.
 fn sorted(slots: &[Slot], order: impl Fn(&Slot, &Slot) -> Ordering) -> Vec<Slot> {
     let shared = slots
         .iter()
@@ -219,13 +222,14 @@ impl Runs {
         self.0.push(Arc::new(run));
     }
 
-    /// The newest change of `key`.
+    /// Returns the newest change of `key`.
     pub(super) fn get(&self, key: &[u8]) -> Option<Entry<'_>> {
         let mut runs = self.0.iter().rev();
         runs.find_map(|run| Some(run.entry(&run.slots[run.search(key).ok()?])))
     }
 
-    /// The newest change of each key in `span`, in order (descending if `reverse`).
+    /// Iterates over the newest change of each key in `span`, in key order, descending if
+    /// `reverse`.
     pub(super) fn within(&self, span: Span<'_>, reverse: bool) -> Within<'_> {
         let part = |run: &Run| {
             let before = |key| run.search(key).unwrap_or_else(|at| at);
@@ -242,7 +246,7 @@ impl Runs {
 /// See [`Runs::within`].
 #[derive(Debug)]
 pub(super) struct Within<'a> {
-    /// What is left of each run, the newest first.
+    /// The remaining slots of each run, newest run first.
     rest: Vec<(&'a Run, Range<usize>)>,
     reverse: bool,
 }
@@ -262,7 +266,7 @@ impl<'a> Iterator for Within<'a> {
         let front = |(run, left): &(&'a Run, Range<usize>)| {
             Some(run.entry(&run.slots[take(&mut left.clone())?]))
         };
-        // Of equal keys the first one is the newest.
+        // Among equal keys, the first one is the newest.
         let fronts = self.rest.iter().filter_map(front);
         let next = fronts.min_by(|one, other| match reverse {
             true => other.order(*one),
@@ -277,12 +281,13 @@ impl<'a> Iterator for Within<'a> {
     }
 }
 
-/// The changes of both spaces.
+/// The unflushed changes of both key spaces.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Memtable {
     rows: Runs,
     meta: Runs,
-    /// Memory that the changes hold, those of the same key together, since they may share it.
+    /// Memory of all commits. Overwritten changes count too, since they may share a buffer with
+    /// live ones.
     bytes: usize,
     /// Number of changes, and the total length of their keys.
     changes: usize,
@@ -290,7 +295,7 @@ pub(super) struct Memtable {
 }
 
 impl Memtable {
-    /// Those of one space.
+    /// Returns the runs of one key space.
     pub(super) const fn space(&self, space: Space) -> &Runs {
         match space {
             Space::Rows => &self.rows,
@@ -313,7 +318,7 @@ impl Memtable {
         self.key_bytes / self.changes.max(1)
     }
 
-    /// Memory that they hold, roughly.
+    /// Returns the approximate memory use, in bytes.
     pub(super) const fn bytes(&self) -> usize {
         self.bytes
     }
@@ -331,7 +336,7 @@ mod tests {
         Bytes::copy_from_slice(&[no])
     }
 
-    /// Commits of few keys, so that they meet.
+    /// Generates commits over few keys, so that keys repeat.
     fn commits() -> impl Strategy<Value = Vec<Vec<(u8, Option<u8>)>>> {
         let change = (0..20_u8, any::<Option<u8>>());
         prop::collection::vec(prop::collection::vec(change, 0..12), 0..12)
@@ -395,7 +400,7 @@ mod tests {
         }
 
         #[test]
-        fn the_newest_change_of_each_key_counts(
+        fn the_newest_change_of_each_key_wins(
             commits in commits(),
             ends in any::<(u8, Option<u8>)>(),
             reverse: bool,
@@ -419,7 +424,7 @@ mod tests {
     }
 
     #[test]
-    fn there_are_few_runs_whatever_the_commits() {
+    fn the_number_of_runs_is_logarithmic() {
         let mut memtable = Memtable::default();
         for no in 0..1_000_u32 {
             remove(&mut memtable, &no.wrapping_mul(0x9e37_79b9).to_be_bytes());

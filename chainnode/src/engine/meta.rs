@@ -1,9 +1,8 @@
-//! The bytes of the second key space: the engine's format, and each shard's progress, sessions, index of expiring
-//! rows and unfinished wipe.
+//! Encoding of the metadata key space: the format version, and each shard's progress, sessions,
+//! expiry index and unfinished wipe.
 //!
-//! Keys begin with a tag and continue with big-endian numbers, so that a
-//! shard's sessions lie together in order, each before its slots. An entry is
-//! `crc32 | payload`; the checksum covers the key too.
+//! A key is a tag followed by big-endian numbers, so that a shard's sessions are adjacent and
+//! ordered, each before its slots. An entry is `crc32 | payload`; the checksum also covers the key.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use catena_proto::config::KeyRange;
@@ -16,7 +15,7 @@ use catena_proto::record::{decode_outcome, encode_outcome};
 use super::rows::checksum;
 use super::{EngineError, Progress, SlotRow, TransferProgress};
 
-/// The format that this build writes: of keys, entries and rows together.
+/// The format version that this build writes. It covers keys, entries and rows.
 pub(super) const FORMAT: u32 = 1;
 
 const TAG_FORMAT: u8 = 0;
@@ -25,26 +24,26 @@ const TAG_SESSION: u8 = 2;
 const TAG_WIPE: u8 = 3;
 const TAG_EXPIRY: u8 = 4;
 
-/// Where a store counts how often it has handed rows over as tables; of that store's own format.
+/// The key under which catena 0.2 counted table ingestions. Only the migration reads it.
 pub(super) const INGESTION_COUNTER: &[u8] = &[5];
 
-/// A key of the second space.
+/// A key of the metadata space.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum MetaKey {
     /// The format version of the whole engine.
     Format,
     /// A shard's progress.
     Progress(ShardId),
-    /// A session: when it was last used.
+    /// A session's last use.
     Session(ShardId, SessionId),
     /// A slot of a session.
     Slot(ShardId, SessionId, SlotNo),
-    /// A wipe that was begun and not ended.
+    /// A wipe that has begun and not finished.
     Wipe(ShardId),
 }
 
 impl MetaKey {
-    /// The key's bytes.
+    /// Encodes the key.
     pub(super) fn encode(self) -> Vec<u8> {
         let mut key = Vec::with_capacity(19);
         match self {
@@ -70,7 +69,7 @@ impl MetaKey {
         key
     }
 
-    /// Reads a key back; `None` for one that this build never writes.
+    /// Decodes a key; `None` if it is not one of these variants.
     pub(super) fn decode(mut key: &[u8]) -> Option<Self> {
         let tag = key.try_get_u8().ok()?;
         if tag == TAG_FORMAT {
@@ -94,7 +93,7 @@ impl MetaKey {
     }
 }
 
-/// The keys that begin with `prefix`: from it up to the returned key, exclusively.
+/// Returns the exclusive upper bound of the keys that begin with `prefix`; `None` if unbounded.
 pub(super) fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
     let mut end = prefix.to_vec();
     while let Some(last) = end.pop() {
@@ -106,26 +105,26 @@ pub(super) fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
     None
 }
 
-/// The prefix of all sessions of a shard.
+/// Returns the prefix of all sessions of a shard.
 pub(super) fn sessions_prefix(shard: ShardId) -> Vec<u8> {
     let mut key = vec![TAG_SESSION];
     key.put_u64(shard.get());
     key
 }
 
-/// The prefix of all unfinished wipes.
+/// Returns the prefix of all unfinished wipes.
 pub(super) fn wipes_prefix() -> Vec<u8> {
     vec![TAG_WIPE]
 }
 
-/// The prefix of a shard's index of expiring rows; times follow in order, and each time's keys.
+/// Returns the prefix of a shard's expiry index, which is ordered by deadline and then by key.
 pub(super) fn expiry_prefix(shard: ShardId) -> Vec<u8> {
     let mut key = vec![TAG_EXPIRY];
     key.put_u64(shard.get());
     key
 }
 
-/// The place of a row in the index.
+/// Returns the key of a row's entry in the expiry index.
 pub(super) fn expiry_key(shard: ShardId, expires: LogTime, key: &[u8]) -> Vec<u8> {
     let mut index_key = Vec::with_capacity(EXPIRY_ROW_KEY_OFFSET + key.len());
     index_key.put_u8(TAG_EXPIRY);
@@ -135,10 +134,10 @@ pub(super) fn expiry_key(shard: ShardId, expires: LogTime, key: &[u8]) -> Vec<u8
     index_key
 }
 
-/// Where the row's own key begins in its place.
+/// Offset of the row's key within an index key.
 const EXPIRY_ROW_KEY_OFFSET: usize = 1 + 8 + 8;
 
-/// Reads a place back: the time, and the row's key.
+/// Decodes an index key into the deadline and the row's key.
 pub(super) fn decode_expiry_key(index_key: &Bytes) -> Option<(LogTime, Bytes)> {
     let mut from = index_key.get(1 + 8..)?;
     let expires = LogTime::new(from.try_get_u64().ok()?);
@@ -151,7 +150,7 @@ pub(super) fn put_entry(buf: &mut BytesMut, key: &[u8], payload: &[u8]) {
     buf.put_slice(payload);
 }
 
-/// The error for the entry under `key`.
+/// Returns the error for a corrupt entry under `key`.
 pub(super) fn corrupt(key: &[u8]) -> EngineError {
     let key = match MetaKey::decode(key) {
         Some(MetaKey::Format) => "the engine's format".to_owned(),
@@ -161,13 +160,13 @@ pub(super) fn corrupt(key: &[u8]) -> EngineError {
             format!("slot {} of session {session} of shard {shard}", slot.get())
         }
         Some(MetaKey::Wipe(shard)) => format!("the unfinished wipe of shard {shard}"),
-        None if key.first() == Some(&TAG_EXPIRY) => "the index of expiring rows".to_owned(),
-        None => format!("the engine's own key \"{}\"", key.escape_ascii()),
+        None if key.first() == Some(&TAG_EXPIRY) => "the expiry index".to_owned(),
+        None => format!("the engine's metadata key \"{}\"", key.escape_ascii()),
     };
     EngineError::Damaged { key, row: None }
 }
 
-/// The payload of the entry under `key`, after its checksum was compared.
+/// Verifies the checksum of the entry under `key`, and returns its payload.
 ///
 /// # Errors
 /// [`EngineError::Damaged`].
@@ -182,7 +181,7 @@ const HAS_ORIGIN: u8 = 1;
 const HAS_SCAN: u8 = 2;
 const HAS_CURSOR: u8 = 4;
 
-/// The payload of a shard's progress.
+/// Encodes a shard's progress.
 pub(super) fn encode_progress(progress: &Progress) -> Vec<u8> {
     let mut flags = 0;
     let mut buf = Vec::with_capacity(64);
@@ -207,7 +206,7 @@ pub(super) fn encode_progress(progress: &Progress) -> Vec<u8> {
     buf
 }
 
-/// Reads a shard's progress; `None` if it is malformed.
+/// Decodes a shard's progress; `None` if it is malformed.
 pub(super) fn decode_progress(mut from: Bytes) -> Option<Progress> {
     let flags = from.try_get_u8().ok()?;
     let mut progress = Progress {
@@ -230,20 +229,20 @@ pub(super) fn decode_progress(mut from: Bytes) -> Option<Progress> {
     (from.is_empty() && flags & !(HAS_ORIGIN | HAS_SCAN | HAS_CURSOR) == 0).then_some(progress)
 }
 
-/// The payload of a session.
+/// Encodes a session's last use.
 pub(super) fn encode_used(used: LogTime) -> [u8; 8] {
     used.get().to_le_bytes()
 }
 
-/// Reads a session; `None` if it is malformed.
+/// Decodes a session's last use; `None` if it is malformed.
 pub(super) fn decode_used(from: &[u8]) -> Option<LogTime> {
     Some(LogTime::new(u64::from_le_bytes(from.try_into().ok()?)))
 }
 
-/// A slot's result is written as in the log.
+/// The tag of an outcome that is stored in the log's encoding.
 const AS_LOGGED: u8 = 11;
 
-/// The payload of a slot.
+/// Encodes a slot.
 pub(super) fn encode_slot(row: &SlotRow) -> Vec<u8> {
     let mut buf = Vec::with_capacity(40);
     buf.put_u64_le(row.no.get());
@@ -284,7 +283,7 @@ pub(super) fn encode_slot(row: &SlotRow) -> Vec<u8> {
             // No record has the position zero.
             buf.put_u64_le(actual.unwrap_or(Seq::ZERO).get());
         }
-        // Later kinds are written as the log has them.
+        // Outcomes that were added later use the log's encoding.
         outcome @ Outcome::Otherwise { .. } => {
             buf.put_u8(AS_LOGGED);
             let mut logged = BytesMut::new();
@@ -295,7 +294,7 @@ pub(super) fn encode_slot(row: &SlotRow) -> Vec<u8> {
     buf
 }
 
-/// Reads a slot; `None` if it is malformed.
+/// Decodes a slot; `None` if it is malformed.
 pub(super) fn decode_slot(session: SessionId, slot: SlotNo, mut from: &[u8]) -> Option<SlotRow> {
     let no = RequestNo::new(from.try_get_u64_le().ok()?);
     let seq = Seq::new(from.try_get_u64_le().ok()?);
@@ -352,7 +351,7 @@ pub(super) fn decode_slot(session: SessionId, slot: SlotNo, mut from: &[u8]) -> 
     })
 }
 
-/// The payload of an unfinished wipe: the range whose rows go.
+/// Encodes an unfinished wipe: the range of rows to remove.
 pub(super) fn encode_wipe(range: &KeyRange) -> Vec<u8> {
     let mut buf =
         Vec::with_capacity(5 + range.start.len() + range.end.as_ref().map_or(0, Bytes::len));
@@ -365,7 +364,7 @@ pub(super) fn encode_wipe(range: &KeyRange) -> Vec<u8> {
     buf
 }
 
-/// Reads an unfinished wipe; `None` if it is malformed.
+/// Decodes an unfinished wipe; `None` if it is malformed.
 pub(super) fn decode_wipe(mut from: Bytes) -> Option<KeyRange> {
     let has_end = from.try_get_u8().ok()?;
     let start_len = usize::try_from(from.try_get_u32_le().ok()?).ok()?;
@@ -473,7 +472,7 @@ mod tests {
     }
 
     #[test]
-    fn the_index_is_in_the_order_of_time_and_gives_the_key_back() {
+    fn expiry_keys_sort_by_deadline_and_round_trip() {
         let index_key = |ms, key: &[u8]| expiry_key(ShardId::new(2), LogTime::new(ms), key);
         assert!(index_key(255, b"z") < index_key(256, b"a"));
         assert!(index_key(256, b"a").starts_with(&expiry_prefix(ShardId::new(2))));
@@ -515,7 +514,7 @@ mod tests {
         }
 
         #[test]
-        fn no_bytes_panic(raw in proptest::collection::vec(any::<u8>(), 0..80)) {
+        fn decoders_never_panic(raw in proptest::collection::vec(any::<u8>(), 0..80)) {
             let raw = Bytes::from(raw);
             let _ = MetaKey::decode(&raw);
             let _ = payload(b"k", &raw);

@@ -1,12 +1,12 @@
-//! The state of a node's replicas on disk: one ordered key space shared by all of them (DESIGN §3.7), and a small table per shard.
+//! Storage engines: the applied state of a node's replicas.
 //!
-//! An engine is a cache of the log: it is written lazily, each batch together
-//! with the `seq` it leads to, and what a crash takes is replayed. It never
-//! decides anything.
+//! All replicas share one ordered key space for rows, and each shard has a little metadata. An
+//! engine is a cache of the log: it is written lazily, each batch together with its applied
+//! position, and the log replays whatever a crash loses. It makes no protocol decisions.
 //!
-//! The three engines differ only in how they keep two ordered spaces of bytes
-//! (`store`); what is in those bytes, and every rule of [`Engine`], is written
-//! once, in `tables`, for all of them.
+//! The three engines differ only in how they store two ordered spaces of bytes (`store`). The
+//! encoding and all rules of [`Engine`] are implemented once, in `store_engine`. See
+//! `docs/internals/storage.md`.
 
 mod blocking;
 pub(crate) mod index_gc;
@@ -49,12 +49,12 @@ pub struct StoredRow {
     pub value: Bytes,
     /// The `seq` of the record that wrote it.
     pub version: Seq,
-    /// When it expires; `None` is never.
+    /// The deadline in log time; `None` if the row has no TTL.
     pub expires: Option<LogTime>,
 }
 
 impl StoredRow {
-    /// As members of a chain tell each other.
+    /// Converts the row to the form that peers exchange.
     #[must_use]
     pub fn with_key(self, key: Bytes) -> StateRow {
         StateRow {
@@ -65,7 +65,7 @@ impl StoredRow {
         }
     }
 
-    /// As clients are told at this log time.
+    /// Converts the row to the form that clients get, with the TTL that remains at `now`.
     #[must_use]
     pub fn into_row(self, now: LogTime) -> Row {
         Row {
@@ -83,35 +83,36 @@ pub struct SlotRow {
     pub session: SessionId,
     /// The slot.
     pub slot: SlotNo,
-    /// The last request that was executed in it.
+    /// The number of the last request executed in the slot.
     pub no: RequestNo,
-    /// The record that holds its result.
+    /// The position of that request's record.
     pub seq: Seq,
-    /// The result.
+    /// That request's outcome.
     pub outcome: Outcome,
 }
 
-/// How far a shard's state has come; written in the batch that takes it there.
+/// The position of a shard's state. Written atomically with the batch that reaches it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Progress {
-    /// Records up to here are in the state.
+    /// The last applied record.
     pub applied: Seq,
     /// Origin of the record at `applied` (epoch and incarnation of its head), for rule L2.
     pub applied_origin: Option<catena_proto::ids::Origin>,
-    /// The replicated clock at `applied`.
+    /// The log time at `applied`.
     pub log_time: LogTime,
-    /// Rows copied by a scan may be newer than `applied`: up to here, applying compares versions.
+    /// After a state transfer, rows may be newer than `applied`. Records up to this position are
+    /// applied with a version comparison.
     pub merge_until: Seq,
-    /// A scan that is under way; the state is not whole until it ends.
+    /// An unfinished state transfer. The state is incomplete until it ends.
     pub scan: Option<TransferProgress>,
 }
 
-/// How far a scan of a source's state has come (rule M4).
+/// The position from which a state transfer resumes (rule M4).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TransferProgress {
-    /// Last key copied; `None` before the first page.
+    /// The last key transferred; `None` before the first chunk.
     pub cursor: Option<Bytes>,
-    /// Number of the next page.
+    /// The number of the next chunk.
     pub page_no: u64,
 }
 
@@ -120,9 +121,9 @@ pub struct TransferProgress {
 pub struct RowChange {
     /// The key.
     pub key: Bytes,
-    /// Its new row, or `None` to remove it.
+    /// The new row, or `None` to remove the key.
     pub row: Option<StoredRow>,
-    /// The `seq` that did it (a row's version, or the tombstone's).
+    /// The position of the record that made the change.
     pub seq: Seq,
 }
 
@@ -133,34 +134,37 @@ pub enum SessionRowChange {
     Used(SessionId, LogTime),
     /// A slot has a new result.
     Slot(SlotRow),
-    /// A session and all its slots are gone.
+    /// Removes a session and all its slots.
     Closed(SessionId),
 }
 
-/// What is written at once for one shard, or not at all.
+/// An atomic write to one shard.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Batch {
-    /// Keys, each at most once; none is empty, and none exceeds [`catena_proto::limits::KEY_BYTES_MAX`].
+    /// Changed keys, each at most once. No key is empty or exceeds
+    /// [`catena_proto::limits::KEY_BYTES_MAX`].
     pub rows: Vec<RowChange>,
-    /// Keys of other rows, with the `seq` that changed them, whose new value cannot be known: what it was made of is
-    /// damaged. They stay damaged, each in a way of its own, until the row is mended or written anew.
+    /// Further keys whose new value is unknown because the base of their append is corrupt, each
+    /// with the append's `seq`. They are stored as corrupt, with a digest that depends on that
+    /// `seq`, until they are repaired or overwritten.
     pub unknown: Vec<(Bytes, Seq)>,
-    /// Sessions, in the order in which it happened: a slot's result after the close of its session opens it anew.
+    /// Session changes in log order. A slot result that follows the close of its session recreates
+    /// the session.
     pub sessions: Vec<SessionRowChange>,
     /// The progress that this batch reaches.
     pub progress: Progress,
-    /// Compare versions row by row: a stored row with a version of at least the change's `seq` stays.
+    /// If true, a change is skipped when the stored row's version is at least the change's `seq`.
     pub merge: bool,
 }
 
-/// A session as it was persisted.
+/// A persisted session.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoredSession {
-    /// Its id.
+    /// The session's id.
     pub session: SessionId,
-    /// When it was last used.
+    /// The log time of the session's last use.
     pub used: LogTime,
-    /// Its slots, in order.
+    /// The session's slots, in order.
     pub slots: Vec<SlotRow>,
 }
 
@@ -169,7 +173,7 @@ pub struct StoredSession {
 pub struct Page {
     /// Keys and rows.
     pub rows: Vec<(Bytes, StoredRow)>,
-    /// Whether the range holds more beyond this page.
+    /// True if the range has more rows after this page.
     pub more: bool,
 }
 
@@ -189,51 +193,53 @@ impl From<Page> for PageStep {
     }
 }
 
-/// Short forms of a range's rows, damaged ones among them, in key order.
+/// Digests of the rows of a range, including corrupt rows, in key order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RowDigests {
-    /// Keys and prints.
+    /// Keys and digests.
     pub rows: Vec<(Bytes, RowDigest)>,
-    /// Whether the range holds more beyond them.
+    /// True if the range has more rows after these.
     pub more: bool,
     /// Bytes of keys and rows that were read.
     pub bytes: usize,
 }
 
-/// A row that takes the place of one that is damaged or wrong.
+/// A replacement for a corrupt or divergent row.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RowRepair {
     /// The key.
     pub key: Bytes,
-    /// What was found there: if anything else is there by now, it stays.
+    /// The digest of the row to replace. The repair is skipped if the row has changed since.
     pub found: Option<RowDigest>,
-    /// What belongs there; `None` is no row.
+    /// The correct row; `None` if the key should be absent.
     pub row: Option<StoredRow>,
-    /// The position at which it does.
+    /// The position at which `row` is correct.
     pub as_of: Seq,
-    /// [`Engine::wipes`] from before the damage was seen: a copy that was made anew since is another one.
+    /// The value of [`Engine::wipes`] before the bad row was found. The repair is skipped after any
+    /// later wipe.
     pub wipes: u64,
 }
 
-/// What became of a [`RowRepair`].
+/// The outcome of a [`RowRepair`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RepairOutcome {
-    /// The row is in.
+    /// The row was replaced.
     Done,
-    /// The key was written meanwhile: the damage is gone.
+    /// The key was written or wiped meanwhile, so the repair is obsolete.
     Overtaken,
-    /// The shard's state has not come to that position yet.
+    /// The shard's state has not reached the repair's position yet.
     TooEarly,
 }
 
-/// Keys of a shard whose time is up, all of one moment.
+/// Expired keys of a shard, read from one snapshot.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ExpiredKeys {
-    /// The shard's applied position at that moment.
+    /// The shard's applied position in that snapshot.
     pub as_of: Seq,
-    /// Key, version and time, the earliest first.
+    /// Key, version and deadline, the earliest first.
     pub keys: Vec<(Bytes, Seq, LogTime)>,
-    /// The earliest time in the index that was not looked at; `None` if all were.
+    /// The earliest deadline in the part of the index that was not searched; `None` if there is
+    /// none.
     pub next: Option<LogTime>,
 }
 
@@ -271,89 +277,91 @@ fn remedy_for_full(what: &str) -> &'static str {
     }
 }
 
-/// Why an engine could not do its work.
+/// A failure of a storage engine.
 #[derive(Debug, thiserror::Error)]
 pub enum EngineError {
     /// The disk or the engine's files failed: the process must stop.
-    #[error("the {engine} engine failed to {what}: {why}; the node stops, its log is whole")]
+    #[error("the {engine} engine failed to {what}: {why}; the node stops, and its log is intact")]
     Failed {
-        /// Which engine.
+        /// The engine's name.
         engine: &'static str,
-        /// What it was doing.
+        /// The operation.
         what: &'static str,
-        /// Its own words.
+        /// The underlying error.
         why: String,
     },
-    /// The disk has no room for the operation. Nothing is lost, reads work, and the call can be
+    /// The disk has no space for the operation. Nothing is lost, reads work, and the call can be
     /// repeated.
     #[error(
         "the {engine} engine cannot {what}: the disk is full; {}",
         remedy_for_full(what)
     )]
     Full {
-        /// Engine name.
+        /// The engine's name.
         engine: &'static str,
         /// The operation.
         what: &'static str,
     },
-    /// What is stored fails its checksum: the replica must be repaired from a fellow, which begins with [`Engine::wipe`].
-    #[error(
-        "what is stored at {key} is damaged: the replica that holds it is repaired from a fellow"
-    )]
+    /// Stored data fails its checksum, and must be repaired from a peer: row by row, or by a state
+    /// transfer that begins with [`Engine::wipe`].
+    #[error("the data at {key} is corrupt: its replica will be repaired from a peer")]
     Damaged {
-        /// The key, escaped and cut; or the part of a shard's table that is damaged.
+        /// The key, escaped and truncated, or a description of the corrupt metadata.
         key: String,
-        /// The user's key at or behind which it is, if it is among the rows.
+        /// The key at or after which the corruption is; `None` if it is in the metadata.
         row: Option<Bytes>,
     },
-    /// The engine's own files do not fit together (a power cut, a disk that lies): the state is lost, and nothing else.
+    /// The engine's files are inconsistent, as after a power cut on a disk that loses synced
+    /// writes. Only the state is lost; the log is unaffected.
     #[error(
-        "the files of the {engine} engine do not fit together: {why}; a node puts them aside, and its replicas rebuild \
-         their state from the log or from their fellows"
+        "the files of the {engine} engine are inconsistent: {why}; the node moves them aside, \
+         and its replicas rebuild their state from the log or from their peers"
     )]
     Unusable {
-        /// Which engine.
+        /// The engine's name.
         engine: &'static str,
-        /// Its own words.
+        /// The underlying error.
         why: String,
     },
-    /// A view was held while more was overwritten than its engine keeps for one. No engine returns
-    /// this any more; the variant is part of the released API.
+    /// More data was overwritten during a view's lifetime than the engine retains. No engine
+    /// returns this any more; the variant is part of the released API.
     #[error(
-        "more than {kept_mib} MiB were overwritten while a range was read at one moment, and the {engine} engine keeps no \
-         more: read a smaller range, or when less is written"
+        "more than {kept_mib} MiB were overwritten during a snapshot read, which is all that \
+         the {engine} engine retains: read a smaller range, or retry under less write load"
     )]
     Overwritten {
-        /// Which engine.
+        /// The engine's name.
         engine: &'static str,
-        /// How much it keeps.
+        /// The retention limit, in MiB.
         kept_mib: usize,
     },
-    /// The files are of another format version.
+    /// The files have another format version.
     #[error(
-        "the {engine} folder has format {found}, this build reads {known}: use the build that wrote it"
+        "the {engine} directory has format {found}, but this build reads format {known}: use \
+         the release that wrote it"
     )]
     Format {
-        /// Which engine.
+        /// The engine's name.
         engine: &'static str,
         /// The version found.
         found: u32,
-        /// The version known.
+        /// The version that this build supports.
         known: u32,
     },
 }
 
-/// An atomic view of the whole engine at one moment; cheap to take, and nobody who writes waits for it.
+/// A snapshot of the whole engine. It is cheap to take and never blocks writers.
 ///
-/// While a view is held, the engine cannot drop what was overwritten.
+/// While a view is held, the engine cannot drop overwritten data.
 pub trait View: Send {
-    /// A key's row.
+    /// Returns a key's row.
     ///
     /// # Errors
     /// [`EngineError`].
     fn get(&self, key: &[u8]) -> Result<Option<StoredRow>, EngineError>;
 
-    /// Rows of `range` in key order (descending if `reverse`), at most a page. Expired rows are among them.
+    /// Returns one page of `range` in key order, descending if `reverse`. Includes rows whose
+    /// deadline has passed.
     ///
     /// # Errors
     /// [`EngineError`].
@@ -374,34 +382,37 @@ pub trait View: Send {
         self.page(range, limit, reverse).map(PageStep::from)
     }
 
-    /// Short forms of the rows of `range` in key order, at most a page. A row that fails its checksum is among them.
+    /// Returns the digests of one page of `range` in key order, including rows that fail their
+    /// checksum.
     ///
     /// # Errors
-    /// [`EngineError::Damaged`] if the engine's own files cannot be read there, so that nobody knows which rows they held.
+    /// [`EngineError::Damaged`] if the engine's files are unreadable there, so that even the keys
+    /// are unknown.
     fn prints(&self, range: &KeyRange, limit: PageLimit) -> Result<RowDigests, EngineError>;
 
-    /// How far the shard's state had come in this view; the default for a shard that was never written.
+    /// Returns the shard's progress, or the default if the shard was never written.
     ///
     /// # Errors
     /// [`EngineError`].
     fn progress(&self, shard: ShardId) -> Result<Progress, EngineError>;
 
-    /// The shard's sessions in this view, in order.
+    /// Returns the shard's sessions, ordered by id.
     ///
     /// # Errors
     /// [`EngineError`].
     fn sessions(&self, shard: ShardId) -> Result<Vec<StoredSession>, EngineError>;
 }
 
-/// A store of rows. Writes exclude each other, reads go on beside them.
+/// A storage engine. Writes are serialized, and reads run concurrently with them.
 ///
 /// Calls may wait for the disk, so async tasks must not make them. The exceptions are `name`,
 /// `get_cached`, `prefetch`, `wipes`, `is_untouched` and `disk_usage`.
 pub trait Engine: Send + Sync {
-    /// The name used in settings and errors.
+    /// Returns the name used in settings and errors.
     fn name(&self) -> &'static str;
 
-    /// A key's row, at least as new as every [`Engine::apply`] that has returned; the fast path of point reads.
+    /// Returns a key's row, at least as new as every [`Engine::apply`] that has returned. This is
+    /// the fast path for point reads.
     ///
     /// # Errors
     /// [`EngineError`].
@@ -413,50 +424,59 @@ pub trait Engine: Send + Sync {
         None
     }
 
-    /// These keys are about to be read: what is in memory of them is fetched side by side. It never waits for the disk.
+    /// Prefetches the cached rows of keys that are about to be read into the CPU cache. Never waits
+    /// for the disk.
     fn prefetch(&self, keys: &[&[u8]]);
 
-    /// An atomic view.
+    /// Takes a snapshot.
     ///
     /// # Errors
     /// [`EngineError`].
     fn view(&self) -> Result<Box<dyn View + '_>, EngineError>;
 
-    /// Writes a shard's batch at once. Durable only after [`Engine::flush`]; a crash before it keeps a prefix of
-    /// the batches, each whole, so that the progress found afterwards always fits the rows found beside it.
+    /// Writes a shard's batch atomically.
+    ///
+    /// The batch is durable only after [`Engine::flush`]. An earlier crash keeps a prefix of the
+    /// batches, each complete, so the recovered progress always matches the recovered rows.
     ///
     /// # Errors
     /// [`EngineError`].
     fn apply(&self, shard: ShardId, batch: Batch) -> Result<(), EngineError>;
 
-    /// How many wipes were begun since the engine was opened.
+    /// Returns the number of wipes begun since the engine was opened.
     fn wipes(&self) -> u64;
 
-    /// From now on [`Engine::is_untouched`] speaks of this key. There is one at a time.
+    /// Starts tracking writes to `key` for [`Engine::is_untouched`]. Only one key is tracked at a
+    /// time.
     fn look_at(&self, key: &Bytes);
 
-    /// Whether nothing has written or removed the key since [`Engine::look_at`]. That a key is absent twice does not
-    /// say so: it may have come and gone in between.
+    /// Returns true if the key has not been written or removed since [`Engine::look_at`]. Comparing
+    /// two reads cannot show this, since a key may be created and deleted in between.
     fn is_untouched(&self, key: &Bytes) -> bool;
 
-    /// Puts a row in the place of one that is damaged or wrong, if the key [is untouched](Engine::is_untouched) and the
-    /// state has come far enough. Like every batch it is durable only after [`Engine::flush`]: what a crash takes is found again.
+    /// Replaces a corrupt or divergent row, if the key [is untouched](Engine::is_untouched) and the
+    /// state has reached the repair's position.
+    ///
+    /// The repair is durable only after [`Engine::flush`]. If a crash loses it, the scrub finds the
+    /// row again.
     ///
     /// # Errors
     /// [`EngineError`].
     fn mend(&self, shard: ShardId, repair: &RowRepair) -> Result<RepairOutcome, EngineError>;
 
-    /// Flips a bit of what is stored under a key, for tests; false if there is nothing.
+    /// Corrupts a row by flipping a bit, for tests. Returns false if the key is absent.
     ///
     /// # Errors
     /// [`EngineError`].
     #[cfg(feature = "testing")]
     fn harm(&self, key: &[u8]) -> Result<bool, EngineError>;
 
-    /// Removes the shard's rows in `range`, its sessions and its progress, and leaves `progress` in their place.
+    /// Removes the shard's rows in `range` and its sessions, and replaces its progress with
+    /// `progress`.
     ///
-    /// It does not decode what it removes, so corrupt rows can be wiped. `progress` is written first, and a wipe that a
-    /// crash interrupted is finished when the engine opens again. The default engine reads none of the rows.
+    /// Removed data is not decoded, so corrupt rows can be wiped. `progress` is written first, and
+    /// a wipe that a crash interrupted is finished when the engine opens again. The default engine
+    /// reads none of the rows.
     ///
     /// # Errors
     /// [`EngineError`].
@@ -511,7 +531,7 @@ pub trait Engine: Send + Sync {
         DiskUsage::default()
     }
 
-    /// Rewrites the state without deleted and overwritten rows, while reads and writes go on.
+    /// Rewrites the state without deleted and overwritten rows, concurrently with reads and writes.
     ///
     /// Calls `report` after each step and stops early if it breaks; finished steps are kept.
     ///

@@ -1,7 +1,7 @@
-//! Which engine, and where: the one place that knows them by name.
+//! Selects, configures and opens an engine, and migrates the state directory of an older release.
 #![allow(
     clippy::disallowed_methods,
-    reason = "engines live in folders, and this is where these are made"
+    reason = "creates and syncs the engines' directories"
 )]
 
 use std::fmt;
@@ -18,20 +18,20 @@ use super::sled::{self, SledStore};
 use super::store_engine::StoreEngine;
 use super::{EngineError, SharedEngine, legacy_fjall};
 
-/// Default of [`EngineOptions::cache_bytes`]: a read that finds its block here costs half of one that asks the
-/// operating system; it holds a million small rows, and grows only to what is read.
+/// Default of [`EngineOptions::cache_bytes`]. It holds about a million small rows and grows only as
+/// blocks are read. A hit costs half as much as a read from the operating system's cache.
 pub const CACHE_BYTES_DEFAULT: u64 = 256 << 20;
-/// Default of [`EngineOptions::row_cache_bytes`]: a quarter of a million small rows, read for a fifth of what
-/// the engines take.
+/// Default of [`EngineOptions::row_cache_bytes`]. It holds about 250,000 small rows. A hit costs a
+/// fifth of a read from the store.
 pub const ROW_CACHE_BYTES_DEFAULT: u64 = 64 << 20;
-/// Default of [`EngineOptions::write_buffer_bytes`]: the larger, the less often the same rows are merged again (see
-/// `docs/decisions/038-larger-tables.md`), and the more of a busy key's changes never reach the disk.
+/// Default of [`EngineOptions::write_buffer_bytes`]. A larger memtable lowers write amplification,
+/// and absorbs more overwrites of hot keys before they reach the disk.
 pub const WRITE_BUFFER_BYTES_DEFAULT: u64 = 64 << 20;
 
 /// A migration logs its progress after this many bytes.
 const MIGRATION_REPORT_BYTES: usize = 256 << 20;
 
-/// The engines.
+/// The available storage engines.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum EngineKind {
     /// A log-structured merge tree; the default.
@@ -39,20 +39,20 @@ pub enum EngineKind {
     Fjall,
     /// The default engine's store, with a mirror of the small rows in sled for point reads.
     Sled,
-    /// Nothing on disk.
+    /// An in-memory store that writes nothing to disk.
     Memory,
 }
 
-/// The name is none of an engine's.
+/// The error for an unknown engine name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("`{0}` is not an engine: use `fjall`, `sled` or `memory`")]
 pub struct EngineKindError(String);
 
 impl EngineKind {
-    /// All of them.
+    /// All engines.
     pub const ALL: [Self; 3] = [Self::Fjall, Self::Sled, Self::Memory];
 
-    /// The name in settings, errors and metrics.
+    /// Returns the name used in settings, errors and metrics.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -89,14 +89,15 @@ impl FromStr for EngineKind {
     }
 }
 
-/// How much an engine may use. The memory engine uses what its rows need.
+/// Memory limits of an engine. The memory engine ignores them and uses what its rows need.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EngineOptions {
-    /// Memory for what was read from disk, in bytes.
+    /// Size of the block cache, in bytes.
     pub cache_bytes: u64,
-    /// Memory for single rows that were read lately, in bytes; the memory engine needs none.
+    /// Size of the row cache, in bytes.
     pub row_cache_bytes: u64,
-    /// Changes that gather in memory before the default engine flushes them, in bytes. While they are written out no others are applied.
+    /// Size of the memtable at which it is flushed, in bytes. No batches are applied during a
+    /// flush.
     pub write_buffer_bytes: u64,
 }
 
@@ -113,7 +114,7 @@ impl EngineOptions {
         let row_cache_bytes = (eighth / 2)
             .max(eighth.min(ROW_CACHE_BYTES_DEFAULT))
             .min(ROW_CACHE_BYTES_MAX);
-        // A snapshot can keep the previous write buffer alive.
+        // A snapshot can keep the previous memtable alive.
         let taken = OTHER_BYTES_MIN + eighth + row_cache_bytes + 2 * write_buffer_bytes;
         Self {
             // The rest covers the cache's bookkeeping and the allocator's fragmentation.
@@ -134,13 +135,16 @@ impl Default for EngineOptions {
     }
 }
 
-/// Opens the engine in its own directory inside `dir`, or creates it there. The memory engine leaves `dir` alone.
+/// Opens or creates the engine in its own directory inside `dir`. The memory engine does not touch
+/// `dir`.
 ///
-/// A node that changes its engine thus starts with an empty state, as with a new disk, and never reads another
-/// engine's files. The engine's directory of format level 2 is migrated and then removed.
+/// A node that changes its engine therefore starts with an empty state, as with a new disk, and
+/// never reads another engine's files. The engine's directory of format level 2 is migrated and
+/// then removed.
 ///
 /// # Errors
-/// [`EngineError::Unusable`] if its files do not fit together, [`EngineError::Format`] if another build wrote them.
+/// [`EngineError::Unusable`] if the files are inconsistent; [`EngineError::Format`] if they have
+/// another format version.
 pub fn open(
     kind: EngineKind,
     dir: &Path,
@@ -163,7 +167,7 @@ pub fn open(
         }
     };
     if kind != EngineKind::Memory && !path.exists() {
-        // Built beside its place and then renamed, so a crash leaves either all of it or nothing.
+        // Built under a temporary name and then renamed, so a crash leaves all of it or nothing.
         let new = path.with_extension("new");
         match std::fs::remove_dir_all(&new) {
             Err(why) if why.kind() != std::io::ErrorKind::NotFound => return Err(failed(why)),
@@ -176,8 +180,8 @@ pub fn open(
         };
         // A partial copy may have filled the disk. If it stays, the next start removes it.
         built.inspect_err(|_| drop(std::fs::remove_dir_all(&new)))?;
-        // The libraries sync their files, and not each folder that these are in: a power cut would take a state
-        // that was flushed, and the log that was trimmed for it would not bring it back.
+        // The libraries sync their files but not every directory. A power cut could then lose a
+        // flushed state whose log has already been trimmed.
         sync_all(&new).map_err(failed)?;
         std::fs::rename(&new, &path).map_err(failed)?;
         for parent in [Some(dir), dir.parent()].into_iter().flatten() {
@@ -232,12 +236,12 @@ fn migration_error(kind: EngineKind, error: EngineError) -> EngineError {
     }
 }
 
-/// Returns whether the engine's state in `dir` is still that of catena 0.2.
+/// Returns true if the engine's state in `dir` is still that of catena 0.2.
 pub(crate) fn needs_migration(kind: EngineKind, dir: &Path) -> bool {
     dir.join(kind.as_str()).exists() && !dir.join(kind.dir_name()).exists()
 }
 
-/// Makes all that is in a folder durable, and its names.
+/// Syncs a directory and everything in it, recursively.
 fn sync_all(dir: &Path) -> io::Result<()> {
     for entry in std::fs::read_dir(dir)? {
         let entry = entry?;
@@ -250,9 +254,9 @@ fn sync_all(dir: &Path) -> io::Result<()> {
     sync(dir)
 }
 
-/// Makes a file durable, or a folder's names.
+/// Syncs a file, or the entries of a directory.
 pub(super) fn sync(path: &Path) -> io::Result<()> {
-    // A relative path's parent may be the empty one.
+    // The parent of a relative path may be empty.
     let path = if path.as_os_str().is_empty() {
         Path::new(".")
     } else {
@@ -261,8 +265,9 @@ pub(super) fn sync(path: &Path) -> io::Result<()> {
     std::fs::File::open(path)?.sync_all()
 }
 
-/// Whether an error is the system's or the disk's. The others say that files are missing, too short or in the way: a
-/// power cut leaves such files, and trying again would meet them again.
+/// Returns true if an error comes from the operating system or the disk. Other errors mean that
+/// files are missing, truncated or in the way: a power cut leaves such files, and a retry would
+/// fail again.
 pub(super) fn is_disk_error(error: &io::Error) -> bool {
     use io::ErrorKind::{
         AlreadyExists, DirectoryNotEmpty, InvalidData, InvalidInput, IsADirectory, NotADirectory,
@@ -300,8 +305,8 @@ fn open_in(
     })
 }
 
-/// The engines' libraries assert where their files surprise them. Nothing of ours is half-done while
-/// `open` runs, so a panic is one more way of not opening.
+/// Converts a panic in `open` to an error. The engines' libraries assert on unexpected file
+/// contents, and none of our state is half-updated while `open` runs.
 fn without_panic<T>(
     kind: EngineKind,
     open: impl FnOnce() -> Result<T, EngineError>,
@@ -311,7 +316,7 @@ fn without_panic<T>(
         let message = message.or_else(|| panic.downcast_ref::<&str>().copied());
         Err(EngineError::Unusable {
             engine: kind.as_str(),
-            why: message.unwrap_or("its library panicked").to_owned(),
+            why: message.unwrap_or("the storage library panicked").to_owned(),
         })
     })
 }
@@ -343,13 +348,13 @@ mod tests {
     }
 
     #[test]
-    fn names_round_trip_and_an_unknown_one_is_told_the_choice() {
+    fn names_round_trip_and_an_unknown_name_lists_the_choices() {
         for kind in EngineKind::ALL {
             assert_eq!(kind.to_string().parse(), Ok(kind));
         }
         let error = "rocksdb"
             .parse::<EngineKind>()
-            .expect_err("it is not there");
+            .expect_err("the name is unknown");
         assert!(error.to_string().contains("`fjall`, `sled` or `memory`"));
     }
 }

@@ -1,9 +1,10 @@
-//! Waiting for many places in memory at once, and not for one after the other.
+//! Software prefetching, so that CPU cache misses overlap.
 
-/// Has the processor fetch a short piece of memory, and goes on meanwhile. Who calls it for some dozens of pieces before
-/// using the first one waits about as long as for one.
+/// Starts loading a short slice into the CPU cache. Prefetching a few dozen slices before using the
+/// first one takes about as long as one cache miss.
 ///
-/// They are ordinary reads on which nothing depends: the instruction for it would need `unsafe`.
+/// It uses ordinary loads whose results are unused, because the prefetch instruction would need
+/// `unsafe`.
 #[inline]
 pub(super) fn prefetch(bytes: &[u8]) {
     if let [first, .., last] = bytes {

@@ -1,15 +1,15 @@
-//! Rows that were read or written lately, as reads return them.
+//! The row cache: recently read or written rows, in decoded form.
 //!
-//! A store's own cache spares the disk. This one spares the search through its tables, the checksum and the decoding,
-//! which are most of what a read costs.
+//! The block cache saves disk reads. This cache saves the table search, the checksum and the
+//! decoding, which are most of a read's cost.
 //!
-//! One rule keeps it honest: whoever changes rows in the store calls [`RowCache::update`] or [`RowCache::invalidate`] after
-//! the commit and before anybody is told of it. A row that is just being read then does not enter, since its bucket has
-//! counted a change.
+//! Coherence rule: a writer calls [`RowCache::update`] or [`RowCache::invalidate`] after its commit
+//! and before it reports the commit. A row that is being read concurrently is then not inserted,
+//! because its bucket's change counter has advanced.
 //!
-//! Every write of every member passes through here, so it is made to wait for memory as seldom as can be: rows lie one
-//! behind the other in a ring, where the newest overwrite the oldest, and are found through an index that may forget
-//! (the design of MICA's cache mode; figures in `docs/decisions/043-fewer-waits-for-memory.md`).
+//! Every write on every member passes through the cache, so it minimizes CPU cache misses. Rows are
+//! stored consecutively in a ring buffer in which the newest overwrite the oldest, and are found
+//! through a lossy index. This is the design of MICA's cache mode.
 
 use std::hash::BuildHasher;
 use std::ops::Range;
@@ -23,30 +23,31 @@ use parking_lot::RwLock;
 use super::prefetch::prefetch;
 use super::{RowChange, StoredRow};
 
-/// Larger values stay with the store: for them a copy costs more than the search.
+/// Larger values are not cached, because copying them costs more than the search.
 const VALUE_BYTES_MAX: usize = 4 << 10;
-/// The index takes this part of the memory: a slot for each row of 64 bytes.
+/// The index takes the cache size divided by this: one slot per 64-byte row.
 const INDEX_PART: usize = 8;
-/// Places in the ring are counted in these.
+/// The unit of ring offsets and entry sizes.
 const UNIT_BYTES: usize = 16;
-/// The ring is far shorter than what a slot can count.
+/// Keeps the ring far shorter than the range of a slot's 32-bit offset.
 const RING_UNITS_MAX: usize = 1 << 30;
-/// Lengths of key and value, kind, version and expiry.
+/// Size of an entry's header: key length, value length, kind, version and deadline.
 const HEAD_BYTES: usize = 2 + 2 + 1 + 8 + 8;
 const ABSENT: u8 = 0;
 const NO_TTL: u8 = 1;
 const EXPIRES: u8 = 2;
-/// Rows that are fetched from memory side by side, and for which readers wait: some microseconds.
+/// Rows that are prefetched together and updated under one lock. Readers wait a few microseconds
+/// for them.
 const ROWS_AT_ONCE: usize = 32;
 
-/// See the module.
+/// A fixed-size cache of decoded rows.
 pub(super) struct RowCache {
     hasher: RandomState,
     ring: RwLock<Ring>,
 }
 
 impl RowCache {
-    /// An empty cache that takes `bytes` of memory at most.
+    /// Creates an empty cache that uses at most `bytes` of memory.
     pub(super) fn new(bytes: u64) -> Self {
         let bytes = usize::try_from(bytes).unwrap_or(usize::MAX);
         let buckets = (bytes / INDEX_PART / size_of::<Bucket>()).max(1);
@@ -63,7 +64,7 @@ impl RowCache {
         }
     }
 
-    /// The row of `key`, from here or else from the store by `read`. A key that does not exist is remembered too.
+    /// Returns the row of `key` from the cache, or else from `read`. Absent keys are cached too.
     ///
     /// # Errors
     /// Those of `read`.
@@ -88,15 +89,15 @@ impl RowCache {
         Ok(row)
     }
 
-    /// These keys are about to be read.
+    /// Prefetches the entries of keys that are about to be read.
     pub(super) fn prefetch(&self, keys: &[&[u8]]) {
         for keys in keys.chunks(ROWS_AT_ONCE) {
             self.fetch(keys.iter().copied());
         }
     }
 
-    /// Rows were changed in the store, to these. What is written is often read soon; it takes free room, and no place of
-    /// what was read.
+    /// Updates rows that changed in the store. Written rows are often read soon, so they fill free
+    /// space, but a full cache only updates keys that it already has.
     pub(super) fn update(&self, changes: &[RowChange]) {
         for changes in changes.chunks(ROWS_AT_ONCE) {
             let hashes = self.fetch(changes.iter().map(|change| &change.key[..]));
@@ -110,16 +111,16 @@ impl RowCache {
         }
     }
 
-    /// A row was changed in the store.
+    /// Removes a row that changed in the store.
     pub(super) fn invalidate(&self, key: &[u8]) {
         let (hash, mut ring) = (self.hash(key), self.ring.write());
         ring.bucket_mut(hash).changes += 1;
         ring.remove(hash);
     }
 
-    /// Forgets all rows, after a change of unknown keys.
+    /// Removes all rows, after a change to unknown keys.
     pub(super) fn clear(&self) {
-        /// Readers wait for this many buckets at most: some microseconds.
+        /// Buckets cleared under one lock. Readers wait a few microseconds for them.
         const BUCKETS_AT_ONCE: usize = 4096;
         let count = self.ring.read().buckets.len();
         for first in (0..count).step_by(BUCKETS_AT_ONCE) {
@@ -131,7 +132,7 @@ impl RowCache {
         }
     }
 
-    /// The hashes of some keys, whose buckets and rows are at hand then.
+    /// Hashes keys, and prefetches their buckets and rows.
     fn fetch<'a>(&self, keys: impl ExactSizeIterator<Item = &'a [u8]>) -> [Hash; ROWS_AT_ONCE] {
         let (mut hashes, count) = ([Hash::default(); ROWS_AT_ONCE], keys.len());
         for (hash, key) in hashes.iter_mut().zip(keys) {
@@ -158,37 +159,39 @@ impl RowCache {
     }
 }
 
-/// Keys of one bucket and tag share a slot, and push each other out. So a write need not compare keys.
+/// A key's bucket and tag. Keys with equal hashes share a slot and evict each other, so a write
+/// need not compare keys.
 #[derive(Clone, Copy, Default)]
 struct Hash {
     bucket: u32,
     tag: u16,
 }
 
-/// One line of the processor's cache.
+/// A bucket of the index; one CPU cache line.
 #[derive(Clone, Copy, Default)]
 #[repr(align(64))]
 struct Bucket {
     slots: [Slot; 7],
-    /// How often one of its keys was changed in the store.
+    /// Number of changes in the store to keys of this bucket.
     changes: u64,
 }
 
 #[derive(Clone, Copy, Default)]
 struct Slot {
-    /// What the ring's `end` was when the row came.
+    /// The ring's `end` when the row was inserted.
     start: u32,
     units: u16,
-    /// 0: the slot is free.
+    /// Zero marks a free slot.
     tag: u16,
 }
 
 struct Ring {
     buckets: Vec<Bucket>,
     bytes: Vec<u8>,
-    /// The length of `bytes`.
+    /// The length of `bytes`, in units.
     units: u32,
-    /// Units that were given out, over all laps: what began more than a lap before is overwritten.
+    /// Units allocated over all laps. An entry that starts more than one lap earlier has been
+    /// overwritten.
     end: u32,
 }
 
@@ -231,7 +234,7 @@ impl Ring {
         }
     }
 
-    /// Whatever was here of `key` is gone afterwards; the row takes its place if it fits.
+    /// Replaces any entry of `key` with `row`, or only removes it if the row is too large.
     fn put(&mut self, hash: Hash, key: &[u8], row: Option<&StoredRow>) {
         let value = row.map_or(0, |row| row.value.len());
         let bytes = HEAD_BYTES + key.len() + value;
@@ -245,11 +248,12 @@ impl Ring {
         encode(&mut self.bytes[range], key, row);
     }
 
-    /// New room at the ring's end, under a free slot of the bucket or else its oldest one.
+    /// Allocates space at the ring's end, in a free slot of the bucket or else its oldest one.
     fn allocate(&mut self, hash: Hash, units: u16) -> Slot {
         self.remove(hash);
         if self.end > u32::MAX - 2 * u32::from(u16::MAX) {
-            // Once in 64 GiB of new rows the cache begins anew.
+            // The offset is about to overflow: reset the cache. This happens once per 64 GiB of new
+            // rows.
             self.buckets
                 .iter_mut()
                 .for_each(|bucket| bucket.slots.fill(Slot::default()));
@@ -289,7 +293,7 @@ fn encode(mut into: &mut [u8], key: &[u8], row: Option<&StoredRow>) {
     into.put_slice(value);
 }
 
-/// A copy of what is known of `key`; `None` if this is another key's.
+/// Decodes a copy of the entry; `None` if it belongs to another key.
 fn decode(mut from: &[u8], key: &[u8]) -> Option<Option<StoredRow>> {
     let (key_bytes, value_bytes, kind) = (from.get_u16_le(), from.get_u16_le(), from.get_u8());
     let (version, expires) = (from.get_u64_le(), from.get_u64_le());
@@ -319,7 +323,7 @@ mod tests {
     fn read(cache: &RowCache, stored: Option<StoredRow>) -> Option<StoredRow> {
         cache
             .get(b"key", || Ok::<_, ()>(stored))
-            .expect("a read that works")
+            .expect("the read succeeds")
     }
 
     fn write(cache: &RowCache, key: &[u8], row: Option<StoredRow>) {
@@ -334,9 +338,9 @@ mod tests {
     }
 
     proptest! {
-        /// In a ring that goes round all the time, and whose count may be about to run out.
+        /// Uses a ring that wraps constantly, and whose offset may be about to overflow.
         #[test]
-        fn it_tells_nothing_but_what_the_store_holds(
+        fn reads_always_match_the_store(
             steps in prop::collection::vec((0..16_u8, any::<bool>(), prop::option::of(0..300_usize)), 0..300),
             bytes in 0..2_000_u64,
             is_old: bool,
@@ -356,14 +360,14 @@ mod tests {
                     write(&cache, &[key], stored.clone());
                 } else {
                     let found = cache.get(&[key], || Ok::<_, ()>(stored.clone()));
-                    prop_assert_eq!(&found.expect("a read that works"), stored);
+                    prop_assert_eq!(&found.expect("the read succeeds"), stored);
                 }
             }
         }
     }
 
     #[test]
-    fn keys_that_share_a_slot_are_told_apart() {
+    fn keys_that_share_a_slot_are_distinguished() {
         let cache = RowCache::new(1 << 20);
         cache
             .ring
@@ -372,17 +376,17 @@ mod tests {
         assert_eq!(read(&cache, row(2)), row(2));
     }
 
-    /// The store gives `old`, and then something happens before the reader is back.
+    /// Reads `old` from the store, and runs `happens` before the result is inserted.
     fn read_while(cache: &RowCache, key: &[u8], old: Option<StoredRow>, happens: impl FnOnce()) {
         let found = cache.get(key, || {
             happens();
             Ok::<_, ()>(old.clone())
         });
-        assert_eq!(found.expect("a read that works"), old);
+        assert_eq!(found.expect("the read succeeds"), old);
     }
 
     #[test]
-    fn a_row_is_read_once_until_it_changes_and_so_is_one_that_is_missing() {
+    fn present_and_absent_rows_are_cached_until_invalidated() {
         let cache = RowCache::new(1 << 20);
         assert_eq!(read(&cache, row(1)), row(1));
         assert_eq!(read(&cache, row(2)), row(1));
@@ -394,14 +398,14 @@ mod tests {
     }
 
     #[test]
-    fn a_row_that_changes_while_it_is_read_does_not_stay() {
+    fn a_row_that_changes_during_its_read_is_not_cached() {
         let cache = RowCache::new(1 << 20);
         read_while(&cache, b"key", row(1), || cache.invalidate(b"key"));
         assert_eq!(read(&cache, row(2)), row(2));
     }
 
     #[test]
-    fn what_is_written_is_there_to_read_even_if_its_place_was_waited_for() {
+    fn a_written_row_is_cached_despite_a_concurrent_read() {
         let cache = RowCache::new(1 << 20);
         let key = Bytes::from_static(b"key");
         let renew = |row: Option<StoredRow>| write(&cache, &key, row);
@@ -415,7 +419,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_takes_no_place_of_what_was_read_in_a_full_cache() {
+    fn writes_evict_nothing_from_a_full_cache() {
         let cache = RowCache::new(1 << 20);
         let key = |at: u32| Bytes::copy_from_slice(&at.to_le_bytes());
         let renew = |at: u32, to: u64| write(&cache, &key(at), row(to));
@@ -423,21 +427,21 @@ mod tests {
             renew(at, 1);
         }
         let held = (0..40_000).find(|at| holds(&cache, &key(*at)));
-        let held = held.expect("some are there");
+        let held = held.expect("some rows are cached");
         let end = cache.ring.read().end;
         renew(held, 2);
         renew(40_000, 2);
         assert_eq!(cache.ring.read().end, end);
         let found = cache.get(&key(held), || Ok::<_, ()>(row(9)));
-        assert_eq!(found.expect("a read that works"), row(2));
-        // One that is just being read does not stay as it was.
+        assert_eq!(found.expect("the read succeeds"), row(2));
+        // A concurrent read does not insert the old row.
         read_while(&cache, &key(40_000), row(2), || renew(40_000, 3));
         let found = cache.get(&key(40_000), || Ok::<_, ()>(row(3)));
-        assert_eq!(found.expect("a read that works"), row(3));
+        assert_eq!(found.expect("the read succeeds"), row(3));
     }
 
     #[test]
-    fn a_failed_read_leaves_nothing() {
+    fn a_failed_read_is_not_cached() {
         let cache = RowCache::new(1 << 20);
         let failed = cache.get(b"key", || Err(super::super::rows::corrupt(b"key")));
         assert!(failed.is_err());
@@ -445,11 +449,11 @@ mod tests {
     }
 
     #[test]
-    fn it_keeps_its_bound_and_leaves_out_large_values() {
+    fn the_size_is_bounded_and_large_values_are_not_cached() {
         let cache = RowCache::new(1 << 20);
         for at in 0..40_000_u32 {
             let found = cache.get(&at.to_le_bytes(), || Ok::<_, ()>(row(1)));
-            assert_eq!(found.expect("a read that works"), row(1));
+            assert_eq!(found.expect("the read succeeds"), row(1));
         }
         let held = (0..40_000_u32).filter(|at| holds(&cache, &at.to_le_bytes()));
         assert!((10_000..(1 << 20) / 32).contains(&held.count()));

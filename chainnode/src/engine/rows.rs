@@ -1,8 +1,7 @@
-//! The bytes of a user's row: `crc32 | flags | version | [expires] | value`, all numbers little-endian.
+//! Encoding of a row: `crc32 | flags | version | [expires] | value`, all numbers little-endian.
 //!
-//! The checksum covers the key too, so a row that a damaged index hands out
-//! under another key is found as well. The value comes last and is handed out as
-//! a slice of what the engine read, without a copy.
+//! The checksum also covers the key, which detects a row that a corrupt index returns for another
+//! key. The value comes last, and is returned as a slice of the engine's buffer without a copy.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use catena_proto::ids::{LogTime, Seq};
@@ -11,14 +10,14 @@ use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 use super::{EngineError, StoredRow};
 
-/// The row has an expiry.
+/// The flag of a row with a deadline.
 const EXPIRES: u8 = 1;
-/// Checksum, flags and version.
+/// Size of checksum, flags and version.
 const HEAD_BYTES: usize = 4 + 1 + 8;
-/// How much of a key an error shows.
+/// Longest part of a key that an error shows.
 const KEY_SHOWN_BYTES_MAX: usize = 64;
 
-/// The checksum of what is stored under a key: everything behind its own four bytes.
+/// Returns the checksum of a key and of its entry's bytes after the checksum field.
 pub(super) fn checksum(key: &[u8], rest: &[u8]) -> u32 {
     let mut crc = crc32fast::Hasher::new();
     crc.update(key);
@@ -26,7 +25,7 @@ pub(super) fn checksum(key: &[u8], rest: &[u8]) -> u32 {
     crc.finalize()
 }
 
-/// The error for what is stored under `key`.
+/// Returns the error for a corrupt row under `key`.
 pub(super) fn corrupt(key: &[u8]) -> EngineError {
     let shown = &key[..key.len().min(KEY_SHOWN_BYTES_MAX)];
     let cut = if shown.len() < key.len() { "…" } else { "" };
@@ -36,7 +35,7 @@ pub(super) fn corrupt(key: &[u8]) -> EngineError {
     }
 }
 
-/// Bytes that [`put_row`] will append.
+/// Returns the number of bytes that [`put_row`] appends.
 pub(super) fn row_len(row: &StoredRow) -> usize {
     HEAD_BYTES + row.expires.map_or(0, |_| 8) + row.value.len()
 }
@@ -55,7 +54,8 @@ pub(super) fn put_row(buf: &mut BytesMut, key: &[u8], row: &StoredRow) {
     buf[start..start + 4].copy_from_slice(&crc.to_le_bytes());
 }
 
-/// The short form of what is stored under `key`. That of a whole row is the same whatever engine and format keep it.
+/// Returns the digest of an encoded row, which may be corrupt. An intact row's digest does not
+/// depend on the engine or format.
 pub(super) fn digest_raw(key: &[u8], raw: &Bytes) -> RowDigest {
     match parse(key, raw) {
         Some(row) => row_digest(&row),
@@ -67,11 +67,11 @@ pub(super) fn digest_raw(key: &[u8], raw: &Bytes) -> RowDigest {
     }
 }
 
-/// The short form of a row.
+/// Returns the digest of a row, for comparing replicas.
 pub fn row_digest(row: &StoredRow) -> RowDigest {
     let mut sum = Xxh3::new();
     sum.update(&row.version.get().to_le_bytes());
-    // A key never expires at the beginning of log time.
+    // Zero can stand for no TTL, since no key expires at log time zero.
     sum.update(&row.expires.unwrap_or(LogTime::ZERO).get().to_le_bytes());
     sum.update(&row.value);
     RowDigest {
@@ -81,7 +81,7 @@ pub fn row_digest(row: &StoredRow) -> RowDigest {
     }
 }
 
-/// Many prints as one number.
+/// Combines the digests of a range of rows into one checksum.
 pub fn digest(rows: &[(Bytes, RowDigest)]) -> u64 {
     let mut sum = Xxh3::new();
     for (key, print) in rows {
@@ -93,7 +93,7 @@ pub fn digest(rows: &[(Bytes, RowDigest)]) -> u64 {
     sum.digest()
 }
 
-/// Reads the row stored under `key`; its value shares `raw`'s memory.
+/// Decodes the row stored under `key`. Its value shares `raw`'s memory.
 ///
 /// # Errors
 /// [`EngineError::Damaged`].
@@ -151,11 +151,11 @@ mod tests {
         #[test]
         fn rows_round_trip(key in proptest::collection::vec(any::<u8>(), 1..20), row in any_row()) {
             let raw = encoded(&key, &row);
-            prop_assert_eq!(read_row(&key, &raw).expect("it was just encoded"), row);
+            prop_assert_eq!(read_row(&key, &raw).expect("the row is intact"), row);
         }
 
         #[test]
-        fn every_flipped_bit_and_every_cut_is_found(row in any_row()) {
+        fn every_flipped_bit_and_truncation_is_detected(row in any_row()) {
             let raw = encoded(b"key", &row);
             for bit in 0..raw.len() * 8 {
                 let mut bad = BytesMut::from(&raw[..]);
@@ -163,18 +163,18 @@ mod tests {
                 prop_assert!(read_row(b"key", &bad.freeze()).is_err(), "bit {}", bit);
             }
             for len in 0..raw.len() {
-                prop_assert!(read_row(b"key", &raw.slice(..len)).is_err(), "cut at {}", len);
+                prop_assert!(read_row(b"key", &raw.slice(..len)).is_err(), "truncated at {}", len);
             }
         }
 
         #[test]
-        fn no_bytes_panic(raw in proptest::collection::vec(any::<u8>(), 0..60)) {
+        fn decoding_never_panics(raw in proptest::collection::vec(any::<u8>(), 0..60)) {
             drop(read_row(b"key", &raw.into()));
         }
     }
 
     #[test]
-    fn a_row_under_another_key_is_damaged_and_the_error_names_the_key() {
+    fn a_row_under_another_key_is_corrupt_and_the_error_names_the_key() {
         let row = StoredRow {
             value: Bytes::from_static(b"v"),
             version: Seq::new(1),
@@ -192,7 +192,7 @@ mod tests {
             expires: None,
         };
         let raw = encoded(b"k", &row);
-        let value = read_row(b"k", &raw).expect("it is whole").value;
+        let value = read_row(b"k", &raw).expect("the row is intact").value;
         assert_eq!(value.as_ptr(), raw[HEAD_BYTES..].as_ptr());
     }
 }

@@ -1,6 +1,6 @@
-//! What an engine must give: two ordered spaces of bytes, changed by atomic commits and read through views.
+//! The interface of a store: two ordered key spaces of bytes, with atomic commits and snapshots.
 //!
-//! A store knows nothing of rows, sessions or shards; [`super::store_engine`] does.
+//! A store knows nothing of rows, sessions or shards; [`super::store_engine`] adds those.
 
 use std::num::NonZeroU32;
 use std::ops::{ControlFlow, Range};
@@ -10,22 +10,24 @@ use catena_proto::ids::Seq;
 
 use super::{CompactionProgress, DiskUsage, EngineError, StoredRow, meta, rows};
 
-/// Longest key a store takes; the limit of `lsm-tree` less two bytes of prefixes, far above any key of ours.
+/// Longest key that a store accepts: the limit of `lsm-tree` less two prefix bytes, far above any
+/// Catena key.
 const STORE_KEY_BYTES_MAX: usize = u16::MAX as usize - 2;
-/// Keys that one commit of a range removal deletes: at most 4 MiB, and a pause that no reader notices.
+/// Keys that one commit of a range removal deletes: at most 4 MiB, too short a pause for readers to
+/// notice.
 const REMOVAL_STEP_KEYS: usize = 1024;
 
 /// One of a store's two key spaces.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Space {
-    /// The users' rows under their own keys (DESIGN §3.7).
+    /// User rows, under their own keys.
     Rows,
-    /// Progress and sessions of the shards, and what the engine notes for itself.
+    /// The shards' progress, sessions and expiry index, and the engine's own entries.
     Meta,
 }
 
 impl Space {
-    /// What lies at or behind `key` is damaged: it can be repaired from a fellow.
+    /// Returns the error for corruption at or after `key`, which a peer can repair.
     pub(super) fn corrupt(self, key: &[u8]) -> EngineError {
         match self {
             Self::Rows => rows::corrupt(key),
@@ -37,9 +39,9 @@ impl Space {
 /// A contiguous part of a key space.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Span<'a> {
-    /// Its first key.
+    /// The first key.
     pub(super) start: &'a [u8],
-    /// The first key beyond it; `None` is the end of the space.
+    /// The exclusive end; `None` is the end of the space.
     pub(super) end: Option<&'a [u8]>,
 }
 
@@ -50,7 +52,8 @@ impl Span<'_> {
         end: None,
     };
 
-    /// Whether no key can lie in it. Some stores panic on bounds in the wrong order, so they are never asked.
+    /// Returns true if the span can hold no key. Some stores panic on reversed bounds, so check
+    /// this first.
     pub(super) fn is_empty(&self) -> bool {
         self.end.is_some_and(|end| end <= self.start)
     }
@@ -59,7 +62,7 @@ impl Span<'_> {
 /// One write of a commit.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Change<'a> {
-    /// Where.
+    /// The key space.
     pub(super) space: Space,
     /// The key; never empty.
     pub(super) key: &'a [u8],
@@ -67,7 +70,7 @@ pub(super) struct Change<'a> {
     pub(super) value: Option<&'a [u8]>,
 }
 
-/// Where a change lies in the bytes of its commit: the key, and the value right behind it.
+/// The location of a change in its commit's buffer: the key, directly followed by the value.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Extent {
     start: u32,
@@ -89,12 +92,13 @@ impl Extent {
 /// Receives the keys and values of a walk, until it breaks or fails.
 pub(super) type Visit<'a> = &'a mut dyn FnMut(Bytes, Bytes) -> Result<ControlFlow<()>, EngineError>;
 
-/// What reads a store at one moment.
+/// Reads from a snapshot of a store.
 pub(super) trait Reads {
-    /// The bytes under `key`.
+    /// Returns the value of `key`.
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError>;
 
-    /// Hands the keys of `span` in order (descending if `reverse`) to `visit`, until it breaks or fails.
+    /// Passes the entries of `span` to `visit` in key order, descending if `reverse`, until it
+    /// breaks or fails.
     fn walk(
         &self,
         space: Space,
@@ -117,17 +121,17 @@ pub(super) trait Reads {
     }
 }
 
-/// Two ordered spaces of bytes.
+/// An ordered key-value store with two key spaces.
 pub(super) trait Store: Send + Sync {
-    /// An atomic view of both spaces.
+    /// A snapshot of both spaces.
     type Snapshot<'a>: Reads + Send
     where
         Self: 'a;
 
-    /// The engine's name.
+    /// Returns the engine's name.
     fn name(&self) -> &'static str;
 
-    /// A row's newest bytes; the fast path of point reads.
+    /// Returns the newest value of `key`. This is the fast path for point reads.
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError>;
 
     /// [`Store::get`] if memory has the result, else `None`. It never waits for the disk, or for a
@@ -136,10 +140,11 @@ pub(super) trait Store: Send + Sync {
         None
     }
 
-    /// An atomic view; it holds every commit that has returned.
+    /// Takes a snapshot that includes every commit that has returned.
     fn snapshot(&self) -> Self::Snapshot<'_>;
 
-    /// Writes all changes at once; also at once for a crash. Commits exclude each other: the caller sees to that.
+    /// Writes all changes atomically, for readers and across a crash. The caller must serialize
+    /// commits.
     fn commit(&self, changes: ChangeList) -> Result<(), EngineError>;
 
     /// Removes all keys of the ranges. A crash may keep any part of the removal, but only with
@@ -173,7 +178,7 @@ pub(super) trait Store: Send + Sync {
         Ok(())
     }
 
-    /// Makes all earlier commits durable. Nobody commits meanwhile.
+    /// Makes all earlier commits durable. No commit may run at the same time.
     fn flush(&self) -> Result<(), EngineError>;
 
     /// See [`super::Engine::disk_usage`].
@@ -190,10 +195,10 @@ pub(super) trait Store: Send + Sync {
     }
 }
 
-/// The changes of one commit, encoded into one piece of memory.
+/// The changes of one commit, encoded into one buffer.
 ///
-/// The copies are on purpose: a batch's keys and values are slices of frames
-/// from the network, which an engine must not keep alive for the sake of a key.
+/// The copies are deliberate: a batch's keys and values are slices of network frames, which the
+/// engine must not keep alive for the sake of one key.
 #[derive(Default)]
 pub(super) struct ChangeList {
     buf: BytesMut,
@@ -201,7 +206,8 @@ pub(super) struct ChangeList {
 }
 
 impl ChangeList {
-    /// A list with room for `changes` changes of `bytes` bytes together; both may be exceeded.
+    /// Creates a list with capacity for `changes` changes of `bytes` bytes in total. It can grow
+    /// beyond both.
     pub(super) fn with_capacity(changes: usize, bytes: usize) -> Self {
         Self {
             buf: BytesMut::with_capacity(bytes),
@@ -209,26 +215,26 @@ impl ChangeList {
         }
     }
 
-    /// Sets or removes a user's row.
+    /// Sets or removes a user row.
     pub(super) fn row(&mut self, key: &[u8], row: Option<&StoredRow>) {
         self.add(Space::Rows, key, row, |buf, row| {
             rows::put_row(buf, key, row)
         });
     }
 
-    /// Puts what is no row in the place of one. It is too short ever to be taken for one.
+    /// Marks a row as corrupt by storing a value that is too short to decode as a row.
     pub(super) fn unknown(&mut self, key: &[u8], seq: Seq) {
         self.raw(Space::Rows, key, Some(&seq.get().to_le_bytes()));
     }
 
-    /// Sets or removes an entry of the second space; the checksum is added here.
+    /// Sets or removes a metadata entry, and adds its checksum.
     pub(super) fn meta(&mut self, key: &[u8], payload: Option<&[u8]>) {
         self.add(Space::Meta, key, payload, |buf, payload| {
             meta::put_entry(buf, key, payload)
         });
     }
 
-    /// Sets or removes a key, whatever its bytes mean.
+    /// Sets or removes a key without any encoding.
     pub(super) fn raw(&mut self, space: Space, key: &[u8], value: Option<&[u8]>) {
         self.add(space, key, value, BytesMut::extend_from_slice);
     }
@@ -240,7 +246,7 @@ impl ChangeList {
         value: Option<V>,
         put: impl FnOnce(&mut BytesMut, V),
     ) {
-        // A list that is too long for these numbers is never committed.
+        // `commit_to` refuses a list whose offsets overflow.
         let start = self.buf.len() as u32;
         self.buf.extend_from_slice(key);
         let key_end = self.buf.len() as u32;
@@ -258,7 +264,7 @@ impl ChangeList {
         ));
     }
 
-    /// The changes, in the order in which they were added.
+    /// Iterates over the changes in insertion order.
     pub(super) fn iter(&self) -> impl Iterator<Item = Change<'_>> {
         self.changes.iter().map(|&(space, extent)| Change {
             space,
@@ -267,21 +273,22 @@ impl ChangeList {
         })
     }
 
-    /// The bytes, and where each change lies in them.
+    /// Returns the buffer and the location of each change in it.
     pub(super) fn into_parts(self) -> (Bytes, Vec<(Space, Extent)>) {
         (self.buf.freeze(), self.changes)
     }
 
-    /// Hands the list to the store.
+    /// Commits the list to `store`.
     ///
     /// # Errors
-    /// A key or a list that no store takes; the edges refuse such a key long before, and engines would panic on it.
+    /// Those of the store. Also refuses an empty or oversized key and an oversized list, on which a
+    /// store would panic; request validation normally rejects such keys much earlier.
     pub(super) fn commit_to(self, store: &impl Store) -> Result<(), EngineError> {
         let mut keys = self.changes.iter().map(|(_, extent)| extent.key().len());
         let why = if u32::try_from(self.buf.len()).is_err() {
-            format!("{} bytes at once", self.buf.len())
+            format!("a commit of {} bytes is too large", self.buf.len())
         } else if let Some(bytes) = keys.find(|bytes| !(1..=STORE_KEY_BYTES_MAX).contains(bytes)) {
-            format!("a key of {bytes} bytes")
+            format!("a key of {bytes} bytes is not supported")
         } else {
             return store.commit(self);
         };

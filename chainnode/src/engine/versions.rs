@@ -1,9 +1,8 @@
-//! An ordered map that remembers what its open views may still ask for.
+//! A multi-version ordered map (MVCC) for the memory engine.
 //!
-//! Commits are numbered. A write keeps the value that it replaces only if a
-//! view could see it, and that copy goes when the last such view is gone: without
-//! views the map is a plain `BTreeMap`, and it never holds more old values
-//! than were written while a view was open.
+//! Commits are numbered. A write keeps the replaced value only if an open view can see it, and that
+//! copy is dropped after the last such view. Without views the map is a plain `BTreeMap`, and it
+//! never holds more old values than were written while a view was open.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
@@ -15,22 +14,22 @@ use super::store::Span;
 /// The number of a commit; a view sees the commits up to its own number.
 pub(super) type CommitNo = u64;
 
-/// The numbers of the oldest and the newest open view, if any is open.
+/// The commit numbers of the oldest and the newest open view.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct OpenViews {
-    /// The oldest one's number.
+    /// The oldest view's number.
     pub(super) oldest: CommitNo,
-    /// The newest one's number.
+    /// The newest view's number.
     pub(super) newest: CommitNo,
 }
 
 #[derive(Debug)]
 struct Entry {
-    /// The newest value; `None` if the key is gone.
+    /// The newest value; `None` if the key is deleted.
     now: Option<Bytes>,
-    /// The commit that wrote it.
+    /// The commit that wrote `now`.
     since: CommitNo,
-    /// What it replaced and a view may still see, oldest first, each with the commit that wrote it.
+    /// Older values that a view may still see, oldest first, each with the commit that wrote it.
     before: VecDeque<(CommitNo, Option<Bytes>)>,
 }
 
@@ -44,7 +43,7 @@ impl Entry {
     }
 }
 
-/// The map.
+/// An ordered map whose open views see the values as of their commit.
 #[derive(Debug, Default)]
 pub(super) struct VersionedMap {
     entries: BTreeMap<Bytes, Entry>,
@@ -81,7 +80,7 @@ impl VersionedMap {
         self.drop_if_gone(key);
     }
 
-    /// Forgets what no view can see any more.
+    /// Drops the old values that no view can see any more.
     pub(super) fn prune(&mut self, views: Option<OpenViews>) {
         while let Some((no, _)) = self.replaced.front() {
             if views.is_some_and(|views| views.oldest < *no) {
@@ -104,17 +103,17 @@ impl VersionedMap {
         }
     }
 
-    /// The newest value of a key.
+    /// Returns the newest value of a key.
     pub(super) fn newest(&self, key: &[u8]) -> Option<&Bytes> {
         self.entries.get(key)?.now.as_ref()
     }
 
-    /// The value of a key as a view sees it.
+    /// Returns the value of a key in a view.
     pub(super) fn at(&self, key: &[u8], view: CommitNo) -> Option<&Bytes> {
         self.entries.get(key)?.at(view)
     }
 
-    /// The keys of a span that is not empty, as a view sees them, in order.
+    /// Iterates over a non-empty span in a view, in key order.
     pub(super) fn range(
         &self,
         span: Span<'_>,
@@ -142,7 +141,7 @@ mod tests {
     proptest! {
         /// Steps: write a key, remove it, open a view, close the oldest or the newest.
         #[test]
-        fn views_see_their_moment_and_nothing_is_kept_for_nobody(
+        fn views_are_stable_and_unused_versions_are_dropped(
             steps in proptest::collection::vec((0..5_u8, 0..6_u8, any::<u8>()), 0..80)
         ) {
             let mut map = VersionedMap::default();

@@ -1,9 +1,9 @@
-//! What becomes of rows that are damaged, or that copies disagree on (DESIGN §4.5), and how fast all repairs go.
+//! Anti-entropy: decides how to repair corrupt or divergent rows, and rate-limits repairs and state
+//! transfers.
 //!
-//! Copies of a busy shard are never at the same position. So a key is judged
-//! only if this copy of it stayed as it was while its position went past the
-//! others': then all of them speak of the same moment. Each copy mends itself and
-//! no other.
+//! Replicas of a busy shard are never at the same position. The caller therefore compares a key
+//! only if the local row stayed unchanged while the local position passed those of the peers, so
+//! that all digests describe the same moment. Each replica repairs only itself.
 
 mod rate_limit;
 mod slots;
@@ -21,25 +21,26 @@ pub use self::throttle::{TransferThrottle, Volume};
 #[doc(hidden)]
 pub use crate::compat::repair::*;
 
-/// What a copy has under a key; `None` is no row.
+/// The digest of a replica's row for a key; `None` if the key is absent.
 pub type KeyDigest = Option<RowDigest>;
 
-/// What this copy does about a key.
+/// The local replica's action for a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// This copy is right.
+    /// The local row is correct.
     Keep,
-    /// The others are right: what they have replaces what is here.
+    /// The peers are correct: replace the local row with the one that has this digest.
     Take(KeyDigest),
-    /// Too few have answered.
+    /// Too few peers have responded to decide.
     Wait,
-    /// Nothing says who is right: nothing is copied, a person has to look.
+    /// The replicas disagree without a majority. Nothing is repaired; an operator must decide.
     Tie,
 }
 
-/// Judges a key by what its copies hold: `local`, and the other members' that answered, of `members` in all.
+/// Decides whether the local row of a key needs repair.
 ///
-/// The checksum decides; if it cannot, the majority of the members whose copy is whole.
+/// `others` are the digests of the peers that responded, and `members` is the length of the chain.
+/// Rows that fail their checksum have no vote; the majority of the remaining members decides.
 #[must_use]
 pub fn resolve(local: KeyDigest, others: &[KeyDigest], members: usize) -> Verdict {
     let is_corrupt = |digest: &KeyDigest| digest.is_some_and(|print| print.damaged);
@@ -64,14 +65,15 @@ pub fn resolve(local: KeyDigest, others: &[KeyDigest], members: usize) -> Verdic
     let most = votes.iter().max_by_key(|(_, count)| **count);
     match most {
         Some((digest, count)) if 2 * count > intact => taken(*digest),
-        // Damage here is plain, and nobody contradicts: who is away need not be waited for.
+        // The local row is corrupt and no peer disagrees, so absent peers need not be waited for.
         Some((digest, _)) if votes.len() == 1 && is_corrupt(&local) => taken(*digest),
         _ if others.len() + 1 < members || votes.is_empty() => Verdict::Wait,
         _ => Verdict::Tie,
     }
 }
 
-/// The keys on which two copies of a range differ, with what each has. Both lists are in key order.
+/// Returns each key on which two replicas differ, with the local and the remote digest. Both lists
+/// must be in key order.
 #[must_use]
 pub fn differences(
     local: &[(Bytes, RowDigest)],
@@ -120,22 +122,22 @@ mod tests {
     }
 
     #[test]
-    fn the_checksum_decides_then_the_majority_and_a_tie_copies_nothing() {
+    fn the_checksum_decides_then_the_majority_and_a_tie_repairs_nothing() {
         let (a, b, c) = (row(1), row(2), row(3));
         for (local, others, members, verdict) in [
-            // Damage is mended by whoever has the row; who is away is not waited for.
+            // Any intact row repairs a corrupt one, without waiting for absent peers.
             (bad(9), vec![a], 3, Verdict::Take(a)),
             (bad(9), vec![a, a], 3, Verdict::Take(a)),
             (bad(9), vec![None, None], 3, Verdict::Take(None)),
             (bad(9), vec![bad(9), a], 3, Verdict::Take(a)),
             (a, vec![bad(9)], 2, Verdict::Keep),
-            // Not by two who contradict each other, nor by nobody.
+            // No repair from peers that disagree, or without an intact row.
             (bad(9), vec![a, b], 3, Verdict::Tie),
             (bad(9), vec![a, None], 3, Verdict::Tie),
             (bad(9), vec![bad(8), bad(7)], 3, Verdict::Wait),
             (bad(9), vec![], 3, Verdict::Wait),
             (bad(9), vec![], 1, Verdict::Wait),
-            // Whole copies that differ.
+            // Intact rows that differ.
             (a, vec![b, b], 3, Verdict::Take(b)),
             (a, vec![a, b], 3, Verdict::Keep),
             (a, vec![None, None], 3, Verdict::Take(None)),
@@ -154,9 +156,9 @@ mod tests {
     }
 
     proptest! {
-        /// However many answer, and whatever they say: two members that judge the same copies never swap theirs.
+        /// Members that compare the same digests all take the same row, so they never swap rows.
         #[test]
-        fn no_two_members_take_what_the_other_gives_up(
+        fn members_never_swap_rows(
             copies in proptest::collection::vec(0..4_u64, 2..6)
         ) {
             let digest = |n: &u64| match n { 0 => None, 3 => bad(3), n => row(*n) };
@@ -179,7 +181,7 @@ mod tests {
         }
 
         #[test]
-        fn differences_are_those_of_two_maps(
+        fn differences_match_a_comparison_of_maps(
             local in proptest::collection::btree_map(0..12_u8, 0..3_u64, 0..12),
             remote in proptest::collection::btree_map(0..12_u8, 0..3_u64, 0..12),
         ) {

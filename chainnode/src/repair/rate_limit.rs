@@ -1,23 +1,27 @@
-//! One budget for all that is read and sent to repair copies and to make new ones (FAULTS 31).
+//! Rate limiter for the bytes that scrub, repair and state transfer read and send.
 
 use std::time::Duration;
 
 use catena_proto::time::Mono;
 
-/// Who takes from it waits until what was taken before is paid. The rate may be another one each time: it is a setting.
+/// A rate limiter without bursts: each request waits for the time that earlier requests have
+/// reserved.
+///
+/// The rate is passed with each call because it is a setting that may change.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RateLimiter {
     free_at: Mono,
 }
 
 impl RateLimiter {
-    /// How long it takes until everything is paid.
+    /// Returns the delay until the next request may proceed.
     #[must_use]
     pub fn wait(&self, now: Mono) -> Duration {
         self.free_at.since(now)
     }
 
-    /// Takes so many bytes; they may go after this time.
+    /// Reserves `bytes` at `per_second` bytes per second, and returns the delay before they may be
+    /// used.
     pub fn take(&mut self, now: Mono, bytes: u64, per_second: u64) -> Duration {
         let wait = self.wait(now);
         let nanos = u128::from(bytes) * 1_000_000_000 / u128::from(per_second.max(1));
@@ -32,14 +36,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn many_that_take_at_once_go_one_after_the_other_at_the_rate() {
+    fn concurrent_requests_are_spaced_at_the_rate() {
         let mut limiter = RateLimiter::default();
         let now = Mono::from_nanos(5_000_000_000);
         let waits: Vec<u128> = (0..4)
             .map(|_| limiter.take(now, 500, 1000).as_millis())
             .collect();
         assert_eq!(waits, [0, 500, 1000, 1500]);
-        // Time that nobody used is not saved up, and a higher rate counts from then on.
+        // Idle time earns no credit, and a higher rate applies at once.
         let later = now.plus(Duration::from_secs(60));
         assert_eq!(limiter.take(later, 1000, 10_000), Duration::ZERO);
         assert_eq!(limiter.take(later, 1, 10_000), Duration::from_millis(100));

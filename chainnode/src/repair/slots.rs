@@ -1,8 +1,8 @@
-//! Which of a node's replicas copy a state now, and which wait (FAULTS 31).
+//! Limits the number of concurrent incoming state transfers on a node.
 //!
-//! A copy is asked for page by page, and a page that does not come is asked for
-//! again. So a replica that has to wait is simply not heard, and needs to know
-//! nothing of it.
+//! A replica requests its state chunk by chunk and repeats a request that gets no response. The
+//! runtime can therefore drop the requests of a replica without a slot, and the replica needs no
+//! logic for waiting.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,22 +10,23 @@ use std::time::Duration;
 use catena_proto::ids::ShardId;
 use catena_proto::time::Mono;
 
-/// Copies under way at once: their pages share one budget, and more of them would only all be late.
+/// Concurrent transfers. They share one rate limit, so more would only make all of them finish
+/// later.
 const TRANSFERS_MAX: usize = 4;
-/// Who asks for no page for so long has stopped, and makes room.
+/// A transfer that requests no chunk for this long has stopped, and loses its slot.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The copies of one node.
+/// The state transfer slots of one node.
 #[derive(Clone, Debug, Default)]
 pub struct TransferSlots {
-    /// Under way, each with its latest request.
+    /// Transfers with a slot, and the time of their latest request.
     active: BTreeMap<ShardId, Mono>,
-    /// Waiting, each with its latest request.
+    /// Transfers without a slot, and the time of their latest request.
     waiting: BTreeMap<ShardId, Mono>,
 }
 
 impl TransferSlots {
-    /// A replica wants a page: whether it is its turn.
+    /// Records a chunk request. Returns true if the shard holds or gets a slot.
     pub fn try_acquire(&mut self, shard: ShardId, now: Mono) -> bool {
         self.active
             .retain(|_, requested| now.since(*requested) < IDLE_TIMEOUT);
@@ -40,12 +41,12 @@ impl TransferSlots {
         false
     }
 
-    /// A copy is whole.
+    /// Releases the slot of a finished transfer.
     pub fn release(&mut self, shard: ShardId) {
         self.active.remove(&shard);
     }
 
-    /// How many wait.
+    /// Returns the number of transfers that wait for a slot.
     #[must_use]
     pub fn waiting(&self) -> usize {
         self.waiting.len()
@@ -57,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn some_copy_and_the_others_wait_until_one_is_done_or_gone() {
+    fn transfers_wait_until_a_slot_is_released_or_times_out() {
         let mut slots = TransferSlots::default();
         let at = |s: u64| Mono::from_nanos(s * 1_000_000_000);
         let results: Vec<bool> = (0..10)
@@ -68,14 +69,17 @@ mod tests {
             TRANSFERS_MAX
         );
         assert_eq!(slots.waiting(), 10 - TRANSFERS_MAX);
-        assert!(slots.try_acquire(ShardId::new(0), at(2)), "it goes on");
+        assert!(
+            slots.try_acquire(ShardId::new(0), at(2)),
+            "an active transfer keeps its slot"
+        );
         assert!(!slots.try_acquire(ShardId::new(9), at(2)));
         slots.release(ShardId::new(0));
         assert!(slots.try_acquire(ShardId::new(9), at(2)));
         assert!(!slots.try_acquire(ShardId::new(8), at(3)));
         assert!(
             slots.try_acquire(ShardId::new(8), at(7)),
-            "1, 2 and 3 have stopped"
+            "1, 2 and 3 have timed out"
         );
     }
 }

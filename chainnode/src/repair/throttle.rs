@@ -1,14 +1,13 @@
-//! How fast copies go beside clients that write, so that these lose no more than a third (FAULTS 31).
+//! Throttles state transfers while clients write, so that writes lose at most a third of their
+//! throughput.
 //!
-//! What a put costs, every member of its chain pays: a way there and back, an entry in
-//! the log, a sync, a row. For a copied row two nodes pay a way, and one of them the row.
-//! So copies are held to a multiple of what clients write. Then they cost no more than a
-//! part of what the writes themselves cost, whatever the machine is. Where four nodes
-//! shared two cores and a disk, which is the worst case, puts were at 71 to 90 %
-//! (`docs/decisions/036-copies-throttle-writes.md`).
+//! A put costs every member of its chain a round trip, a log entry, an fsync and a row write. A
+//! transferred row costs two nodes a message and one of them a row write. Limiting transfers to a
+//! multiple of the write rate therefore limits them to a fraction of the writes' own cost, on any
+//! hardware.
 //!
-//! It cannot be less than what is written: who follows a chain more slowly never
-//! catches up.
+//! The limit must exceed the write rate, or a follower would never catch up. See
+//! `docs/internals/storage.md`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,34 +17,35 @@ use catena_proto::time::Mono;
 
 use super::RateLimiter;
 
-/// A row, or a record, costs as much as so many bytes.
+/// The fixed cost of a row or record, in bytes.
 const ROW_COST_BYTES: u64 = 512;
-/// So many times what is written to the shards that are copied...
+/// Transfers may cost this multiple of the writes to the shards being transferred.
 const WRITE_RATE_FACTOR: u64 = 2;
-/// ...or this part of all that is written here, if that is more: shards that nobody writes to are copied as well...
+/// Transfers may always cost the node's total write rate divided by this, so that shards without
+/// writes are transferred too.
 const TOTAL_RATE_DIVISOR: u64 = 2;
-/// ...or this much a second: a few clients do not need all of a node.
+/// Transfers may always cost this many bytes per second: a few clients do not need the whole node.
 const COST_PER_S_MIN: u64 = 8 << 20;
-/// Writes that follow each other as closely as this keep a node busy...
+/// Writes that are at most this far apart make the node busy.
 const BUSY_GAP: Duration = Duration::from_millis(10);
-/// ...and it counts as busy for so long after them.
+/// Time for which the node stays busy after such writes.
 const BUSY_FOR: Duration = Duration::from_millis(200);
-/// What is written is counted over this time.
+/// The window over which write rates are measured.
 const RATE_WINDOW: Duration = Duration::from_secs(1);
-/// A shard of which nothing was copied for so long is not copied any more.
+/// A shard's transfer counts as finished after this long without a read.
 const TRANSFER_IDLE_AFTER: Duration = Duration::from_secs(5);
 
-/// Rows, or records, and their bytes.
+/// A number of rows or records, and their size.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Volume {
-    /// How many.
+    /// Number of rows or records.
     pub rows: u64,
-    /// Of keys and values.
+    /// Size of their keys and values, in bytes.
     pub bytes: u64,
 }
 
 impl Volume {
-    /// Records from one position up to another.
+    /// Returns the volume of the records `first..=last`, which take `bytes`.
     #[must_use]
     pub const fn of_records(first: Seq, last: Seq, bytes: usize) -> Self {
         Self {
@@ -68,7 +68,7 @@ impl Volume {
     }
 }
 
-/// What is written a second.
+/// An estimate of the write rate.
 #[derive(Clone, Copy, Debug, Default)]
 struct Rate {
     since: Mono,
@@ -91,7 +91,7 @@ impl Rate {
         }
     }
 
-    /// The latest count, unless it is long ago.
+    /// Returns the latest rate, or zero if it is stale.
     fn per_second(&self, now: Mono) -> Volume {
         if now.since(self.since) < 2 * RATE_WINDOW {
             self.per_second
@@ -101,14 +101,14 @@ impl Rate {
     }
 }
 
-/// A shard that is copied.
+/// A shard that is being transferred.
 #[derive(Clone, Copy, Debug)]
 struct ShardTransfer {
     last: Mono,
     written: Rate,
 }
 
-/// What is written on a node, and what copies it makes beside that.
+/// Limits a node's state transfers relative to its write rate.
 #[derive(Clone, Debug, Default)]
 pub struct TransferThrottle {
     last: Mono,
@@ -119,7 +119,7 @@ pub struct TransferThrottle {
 }
 
 impl TransferThrottle {
-    /// Records were logged.
+    /// Records groups that were appended to the log.
     pub fn record_writes(&mut self, now: Mono, groups: impl Iterator<Item = (ShardId, Volume)>) {
         let mut all = Volume::default();
         for (shard, volume) in groups {
@@ -138,7 +138,7 @@ impl TransferThrottle {
         self.written.add(now, all);
     }
 
-    /// So much of a shard was read for a copy: whoever comes next waits for it.
+    /// Records a read for a transfer of `shard`, which delays the next read.
     pub fn record_transfer(&mut self, now: Mono, shard: ShardId, volume: Volume) {
         self.transfers
             .retain(|_, copied| now.since(copied.last) < TRANSFER_IDLE_AFTER);
@@ -155,13 +155,13 @@ impl TransferThrottle {
         }
     }
 
-    /// How long a copy has to wait before it goes on.
+    /// Returns the delay before a transfer may read again.
     #[must_use]
     pub fn wait(&self, now: Mono) -> Duration {
         self.limiter.wait(now)
     }
 
-    /// Bytes a second that copies need at least, or they would never be whole.
+    /// Returns the lowest rate, in bytes per second, at which the transfers still catch up.
     #[must_use]
     pub fn min_bytes_per_s(&self, now: Mono) -> u64 {
         self.written_to_transferred_shards(now)
@@ -175,7 +175,7 @@ impl TransferThrottle {
         written.fold(Volume::default(), Volume::plus)
     }
 
-    /// What copies may cost a second while clients write.
+    /// Returns the cost per second that transfers may use while clients write.
     fn rate(&self, now: Mono) -> u64 {
         let enough = self
             .written_to_transferred_shards(now)
@@ -198,7 +198,8 @@ mod tests {
         Volume { rows, bytes: 0 }
     }
 
-    /// Rows that are copied a second of a shard, in pages of so many, while so many a second are written to each.
+    /// Returns the rows per second transferred in chunks of `page` rows, given each shard's writes
+    /// per second.
     fn copied(page: u64, written: &[(ShardId, u64)]) -> u64 {
         const SECONDS: u64 = 20;
         let (mut throttle, mut now, mut copied) =
@@ -216,35 +217,35 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_is_held_to_twice_what_is_written_and_so_catches_up() {
+    fn a_transfer_is_limited_to_twice_the_write_rate() {
         for written in [20_000, 50_000, 100_000] {
             let copied = copied(5_000, &[(ONE, written)]);
             assert!(
                 (written * 18 / 10..=written * 22 / 10).contains(&copied),
-                "{copied} rows a second beside {written}"
+                "{copied} rows/s transferred at {written} writes/s"
             );
         }
     }
 
     #[test]
-    fn what_nobody_writes_to_is_copied_at_half_the_pace_of_what_is_written_elsewhere() {
+    fn an_idle_shard_is_transferred_at_half_the_total_write_rate() {
         let copied = copied(5_000, &[(TWO, 100_000)]);
         assert!((45_000..=60_000).contains(&copied), "{copied}");
     }
 
     #[test]
-    fn few_writes_leave_copies_a_least_pace_and_none_do_not_hold_them_up() {
+    fn few_writes_leave_a_minimum_rate_and_no_writes_set_no_limit() {
         let minimum = COST_PER_S_MIN / ROW_COST_BYTES;
         let few = copied(1_000, &[(ONE, 200)]);
         assert!(
             (minimum * 9 / 10..=minimum * 12 / 10).contains(&few),
             "{few}"
         );
-        assert_eq!(copied(1_000, &[]), 200_000, "a page a tick");
+        assert_eq!(copied(1_000, &[]), 200_000, "one chunk per tick");
     }
 
     #[test]
-    fn what_is_needed_counts_bytes_and_ends_with_the_writes() {
+    fn the_minimum_rate_counts_bytes_and_ends_with_the_writes() {
         let (mut throttle, mut now) = (TransferThrottle::default(), Mono::from_millis(1));
         throttle.record_transfer(now, ONE, Volume::default());
         let written = Volume {
@@ -260,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn large_rows_cost_their_bytes_and_small_ones_more_than_that() {
+    fn large_rows_cost_their_size_and_small_rows_a_fixed_overhead() {
         let large = Volume {
             rows: 1,
             bytes: 1 << 20,

@@ -1,4 +1,5 @@
-//! What follows from everything else, after each step: in sync, commit, links, answers, applying (S2, DESIGN §3.2).
+//! Work that follows every input: getting in sync (S2), advancing the commit point, sending on
+//! links, replying and applying.
 
 use catena_proto::config::Role;
 use catena_proto::ids::Seq;
@@ -7,7 +8,7 @@ use catena_proto::time::Mono;
 use super::{Apply, Event, Mutant, Outputs, Replica};
 
 impl Replica {
-    /// Draws every conclusion that the last input allows. Idempotent.
+    /// Makes all progress that the current state allows. Idempotent.
     pub(super) fn advance(&mut self, now: Mono, out: &mut Outputs) {
         self.advance_deletion(out);
         self.advance_lease_waits(now, out);
@@ -24,7 +25,9 @@ impl Replica {
         self.arm_retry(now, out);
     }
 
-    /// S2: in sync once durable up to the barrier, the predecessor being in sync; not in debt (R3); durable before it counts (S1).
+    /// S2: becomes in sync once the log is durable up to the barrier, behind a predecessor that is
+    /// in sync. Requires that no lease wait remains (R3), and that `synced_for` is durable first
+    /// (S1).
     fn advance_in_sync(&mut self, out: &mut Outputs) {
         if self.in_sync || !self.lease_waits.is_empty() || self.is_fenced() || !self.serving_phase()
         {
@@ -40,7 +43,7 @@ impl Replica {
                 self.is_synced() && self.log.durable() >= barrier
             }
             (_, Some(barrier)) => {
-                // Only a predecessor that is in sync makes a link; a scan has to be over.
+                // Only an in-sync predecessor opens a link. Any state transfer must have finished.
                 let is_complete = self.up.as_ref().is_some_and(|up| up.transfer.is_none())
                     && self.state.scan.is_none()
                     && !self.transfer_needed;
@@ -49,7 +52,7 @@ impl Replica {
                 } else {
                     self.log.durable()
                 };
-                // What a scan brought is in the state only: it must have survived a flush to count as durable.
+                // Transferred rows are not in the log, so they are durable only after a flush.
                 let is_complete = is_complete && self.flushed >= self.log.start();
                 is_complete && (reached >= barrier || self.has_mutant(Mutant::NoBarrier))
             }
@@ -72,7 +75,8 @@ impl Replica {
         out.events.push(event);
     }
 
-    /// The tail commits up to min(own durable, watermark); a follower knows what its peer told it.
+    /// Advances the commit point. The tail commits up to the minimum of its durable position and
+    /// the watermark; a follower adopts its upstream peer's commit point.
     fn advance_commit(&mut self) {
         let durable = self.log.durable();
         if let Some(up) = self.up.as_ref().filter(|up| up.transfer.is_none()) {
@@ -91,14 +95,16 @@ impl Replica {
             (Some(Role::Tail), Some(up)) => own.min(up.watermark),
             _ => Seq::ZERO,
         };
-        // M4: a copied row tells that its record was committed. After a start nothing else may: a successor that needs a
-        // copy itself gets none before all such records are applied here, and nothing is committed without it.
+        // M4: a transferred row proves that its record was committed. After a restart this may be
+        // the only proof: a successor that needs a transfer gets none until these records are
+        // applied here, and nothing commits without that successor.
         let copied = self.state.merge_until.min(durable);
         let reached = reached.max(copied);
         self.commit = self.commit.max(reached);
     }
 
-    /// Nothing is acknowledged without this member while it has a lease; solo, nothing is without it at all.
+    /// Extends `fresh_until`. No write is acknowledged without this member while it holds a lease,
+    /// or at any time if it is solo.
     fn update_freshness(&mut self, now: Mono) {
         let view = self.read_view();
         let until = if view.solo { now } else { view.lease_until };
@@ -107,7 +113,7 @@ impl Replica {
         }
     }
 
-    /// Hands the engine what was committed since the last time, in order.
+    /// Sends newly committed records to the engine, in order.
     fn apply_committed(&mut self, out: &mut Outputs) {
         if self.commit <= self.applying {
             return;
@@ -116,7 +122,7 @@ impl Replica {
         if self.state.scan.is_some() || self.transfer_needed {
             return;
         }
-        // Everything above `applying` is in memory: only what is applied is released.
+        // Everything above `applying` is in memory, since only applied groups are released.
         let groups = self
             .log
             .read(self.applying, self.commit, usize::MAX)

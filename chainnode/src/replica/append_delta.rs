@@ -1,7 +1,7 @@
-//! Long values that the log holds in pieces: what an append adds, and not again what was there (DESIGN §3.1).
+//! Append deltas: for a long value, the log holds only the appended suffix.
 //!
-//! A piece names the version that it follows, so whoever puts a value together knows whether it has the right
-//! beginning. The beginning is an effect that is not applied yet, or the engine's row.
+//! Each delta names the version that it extends, so a reader can verify that it has the right base.
+//! The base is an unapplied effect in the overlay, or the engine's row.
 
 use std::collections::VecDeque;
 
@@ -10,29 +10,29 @@ use catena_proto::ids::{LogTime, Seq};
 use catena_proto::op::Row;
 use catena_proto::record::AppendDelta;
 
-/// The pieces of a value that the engine may not have yet.
+/// The append deltas of a value that the engine may not have applied yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AppendDeltas {
-    /// What they begin with; `None`: the engine has it.
+    /// The base value and its version; `None` if the base is in the engine.
     start: Option<(Seq, Bytes)>,
-    /// Each with its record's `seq`, the oldest first; never empty.
+    /// The deltas and their records' positions, oldest first. Never empty.
     deltas: VecDeque<(Seq, AppendDelta)>,
-    /// When the key expires.
+    /// The key's deadline.
     expires: Option<LogTime>,
-    /// The replicated clock at the read.
+    /// The log time of the read.
     now: LogTime,
 }
 
-/// A piece does not follow what is there: a record is missing, or the state is damaged.
+/// The base of an append delta is missing: a record was lost, or the state is corrupt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the value was made longer by seq {seq}, and what it was made of is not there")]
+#[error("cannot apply append at seq {seq}: base value is missing")]
 pub struct MissingBase {
-    /// The piece's record.
+    /// The position of the delta's record.
     pub seq: Seq,
 }
 
 impl AppendDeltas {
-    /// The newest piece of a key that expires at `expires`.
+    /// Starts with the newest delta of a key that expires at `expires`.
     pub(super) fn new(seq: Seq, delta: AppendDelta, expires: Option<LogTime>, now: LogTime) -> Self {
         Self {
             start: None,
@@ -42,32 +42,35 @@ impl AppendDeltas {
         }
     }
 
-    /// Adds the piece before.
+    /// Adds the next older delta.
     pub(super) fn prepend(&mut self, seq: Seq, delta: AppendDelta) {
         self.deltas.push_front((seq, delta));
     }
 
-    /// Adds the whole value before.
+    /// Sets the full value that the oldest delta extends.
     pub(super) fn set_base(&mut self, seq: Seq, value: Bytes) {
         self.start = Some((seq, value));
     }
 
-    /// Whether the engine's row is needed to know the value.
+    /// Returns true if the engine's row is needed as the base.
     #[must_use]
     pub const fn needs_row(&self) -> bool {
         self.start.is_none()
     }
 
-    /// The row as a read finds it. `row` is the engine's, which may be newer than all pieces by now; it is not looked at
-    /// unless it is needed.
+    /// Applies the deltas and returns the resulting row.
+    ///
+    /// `row` is the engine's row, which may already be newer than all deltas. It is ignored unless
+    /// [`AppendDeltas::needs_row`] is true.
     ///
     /// # Errors
-    /// [`MissingBase`]: nobody may be told what is there.
+    /// [`MissingBase`]. The read must fail rather than return a wrong value.
     pub fn resolve(self, row: Option<Row>) -> Result<Option<Row>, MissingBase> {
         let newest = self.deltas.back().map_or(Seq::ZERO, |(seq, _)| *seq);
         let (mut version, mut value) = match (self.start, row) {
             (Some(start), _) => start,
-            // Deleted, or written anew, since: the engine has come further than this look at the log.
+            // The key was deleted or overwritten since: the engine is ahead of this view of the
+            // log.
             (None, None) => return Ok(None),
             (None, Some(row)) if row.version > newest => return Ok(Some(row)),
             (None, Some(row)) => (row.version, row.value),
@@ -86,10 +89,10 @@ impl AppendDeltas {
     }
 }
 
-/// Applies a piece to the row that is there, its value and version. `None`: a later record that is in the state already,
-/// or is about to be applied, has the last word on the key.
+/// Applies a delta to `row`, a stored value and its version, and returns the new value. Returns
+/// `None` if a later record supersedes the delta, whether already applied or still to come.
 ///
-/// `merging` says that rows may be newer than the record, as after a copy (M4).
+/// `merging` is true if rows may be newer than the record, as after a state transfer (M4).
 ///
 /// # Errors
 /// [`MissingBase`].
@@ -105,7 +108,8 @@ pub fn apply_delta(
             .apply_to(value, version)
             .map(Some)
             .ok_or(MissingBase { seq }),
-        // The copy was made when the key was gone, or written anew: the records up to that moment follow.
+        // The row was transferred after the key was deleted or overwritten. That record is still to
+        // come.
         _ if merging => Ok(None),
         _ => Err(MissingBase { seq }),
     }
@@ -145,12 +149,12 @@ mod tests {
     }
 
     #[test]
-    fn a_value_is_put_together_from_wherever_the_engine_is() {
+    fn deltas_resolve_from_any_applied_version() {
         for (stored, version) in [("ab", 3), ("abc", 5), ("abcd", 6)] {
             let read = deltas().resolve(Some(row(stored, version)));
             assert_eq!(read, Ok(Some(row("abcd", 6))), "{stored}");
         }
-        // The engine has gone on.
+        // The engine is ahead of the deltas.
         assert_eq!(
             deltas().resolve(Some(row("new", 7))),
             Ok(Some(row("new", 7)))
@@ -159,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn a_beginning_in_the_log_is_enough() {
+    fn a_base_in_the_log_needs_no_engine_row() {
         let mut deltas = deltas();
         assert!(deltas.needs_row());
         deltas.set_base(seq(3), "ab".into());
@@ -168,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_beginning_is_never_told() {
+    fn a_wrong_base_is_an_error() {
         assert_eq!(
             deltas().resolve(Some(row("ab", 4))),
             Err(MissingBase { seq: seq(5) })
@@ -180,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn after_a_copy_newer_rows_stay_and_records_that_found_nothing_wait_for_later_ones() {
+    fn after_a_transfer_deltas_skip_newer_and_missing_rows() {
         let delta = longer(3, 2, "c");
         let apply = |stored: Option<(&'static str, u64)>, merging| {
             let stored = stored.map(|(value, version)| (Bytes::from(value), seq(version)));

@@ -1,4 +1,5 @@
-//! What becomes of a batch: conditions first, all on one state; then every change, or none.
+//! Evaluates an atomic batch at the head: all conditions against one state, then all changes or
+//! none.
 
 use bytes::Bytes;
 use catena_proto::batch::{Batch, Change, ChangeOp};
@@ -10,18 +11,18 @@ use catena_proto::record::{Effect, Effects, NewValue};
 use super::Refusal;
 use super::decide::{Changed, CurrentRow, append_value, condition_holds, increment};
 
-/// Where and when a batch is decided.
+/// Parameters of the record that a batch becomes.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RecordContext {
-    /// The record's log time: times to live begin here.
+    /// The record's log time, from which TTLs count.
     pub(super) at: LogTime,
     /// The record's position.
     pub(super) seq: Seq,
-    /// Values up to this length are logged whole.
+    /// Values up to this length, in bytes, are logged in full.
     pub(super) full_value_max: usize,
 }
 
-/// What becomes of a batch.
+/// The result of evaluating a batch.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct BatchDecision {
     pub(super) outcome: Outcome,
@@ -29,7 +30,7 @@ pub(super) struct BatchDecision {
     pub(super) found: Found,
 }
 
-/// Decides `batch`. `current` says what there is of a key.
+/// Evaluates `batch`. `current` returns the current row of a key.
 ///
 /// # Errors
 /// Those of `current`; [`Refusal::ReadsTooLarge`]; [`Refusal::ReadAgain`].
@@ -43,7 +44,7 @@ pub(super) fn decide_batch<'a>(
     for (number, condition) in batch.conditions.iter().enumerate() {
         let row = current(&condition.key)?;
         if !condition_holds(&condition.expect, row.as_ref())? {
-            // The edge lets no more than `BATCH_OPS_MAX` in.
+            // Request validation admits at most `BATCH_OPS_MAX` operations.
             let number = u16::try_from(number).unwrap_or(u16::MAX);
             failed = Some((number, row.map(|row| row.version)));
             break;
@@ -76,7 +77,7 @@ pub(super) fn decide_batch<'a>(
     })
 }
 
-/// The rows that a batch asks for, as they are before it.
+/// Returns the rows that a batch reads, as they are before its changes.
 fn read<'a>(
     keys: &[Bytes],
     at: LogTime,
@@ -105,7 +106,7 @@ fn read<'a>(
     Ok(Some(rows.into()))
 }
 
-/// The effects of all changes, or why there are none at all.
+/// Returns the effects of all changes, or the outcome that aborts the batch.
 fn change_all<'a>(
     changes: &[Change],
     context: RecordContext,
@@ -126,7 +127,7 @@ fn change_all<'a>(
             Ok(None) => {}
             Err(why) => return Ok(Err(why)),
         }
-        // Short suffixes of values that are logged whole: the record holds what became of them.
+        // A short suffix can make a large record, since small values are logged in full.
         if bytes > limits::BATCH_BYTES_MAX {
             return Ok(Err(Outcome::ValueTooLarge));
         }
@@ -134,7 +135,7 @@ fn change_all<'a>(
     Ok(Ok(effects))
 }
 
-/// The effect of one change, if it has one; or why the batch cannot be.
+/// Returns the effect of one change, if any, or the outcome that aborts the batch.
 fn effect(
     change: &Change,
     found: Option<&CurrentRow<'_>>,
@@ -156,7 +157,7 @@ fn effect(
         ChangeOp::Append { suffix } => (append_value(suffix, found, full_value_max)?, kept),
         ChangeOp::Delete | ChangeOp::SetTtl { .. } if found.is_none() => return Ok(Ok(None)),
         ChangeOp::Delete => (Ok(NewValue::Gone), None),
-        // The value stays: nothing comes to it.
+        // An empty append keeps the value.
         ChangeOp::SetTtl { ttl } => (
             append_value(&Bytes::new(), found, full_value_max)?,
             until(*ttl),
@@ -205,7 +206,7 @@ mod tests {
     }
 
     fn run(batch: &Batch, state: &State) -> (Outcome, Vec<Effect>) {
-        let decided = decided(batch, state).expect("values are whole");
+        let decided = decided(batch, state).expect("full values need no second read");
         (decided.outcome, decided.effects.into_vec())
     }
 
@@ -240,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_condition_that_does_not_hold_is_named_and_nothing_is_changed() {
+    fn the_first_failed_condition_is_reported_and_nothing_changes() {
         let conditions = vec![
             ("n", Expect::Version(Seq::new(3))),
             ("t", Expect::Value("other".into())),
@@ -262,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn other_changes_are_made_when_a_condition_fails_and_rows_are_those_from_before() {
+    fn a_failed_condition_runs_the_else_branch_and_reads_see_the_old_rows() {
         let put = |value: &'static str| {
             let (value, ttl) = (value.into(), None);
             change("n", ChangeOp::Put { value, ttl })
@@ -270,7 +271,7 @@ mod tests {
         let mut batch = batch(vec![("t", Expect::Absent)], vec![put("then")]);
         batch.otherwise = vec![put("else")];
         batch.reads = vec!["n".into(), "gone".into()];
-        let decided = decided(&batch, &state()).expect("values are whole");
+        let decided = decided(&batch, &state()).expect("full values need no second read");
         let otherwise = Outcome::Otherwise {
             version: SEQ,
             condition: 0,
@@ -290,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_that_reads_too_much_does_nothing() {
+    fn a_batch_that_reads_too_much_is_refused() {
         let long = Bytes::from(vec![b'x'; limits::VALUE_BYTES_MAX]);
         let keys = ["a", "b", "c"].map(Bytes::from);
         let row = |key: &Bytes| (key.clone(), (long.clone(), Seq::new(1), None));
@@ -303,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn one_change_that_cannot_be_undoes_those_before_it() {
+    fn a_failed_change_aborts_the_whole_batch() {
         let by = 1;
         let changes = vec![
             change("n", ChangeOp::Incr { by }),
@@ -314,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn a_time_to_live_begins_now_and_what_adds_to_a_value_leaves_it() {
+    fn a_ttl_counts_from_the_record_and_an_append_keeps_it() {
         let ttl = Some(Duration::from_millis(30));
         let suffix = Bytes::from_static(b"0");
         let changes = vec![
@@ -378,9 +379,10 @@ mod tests {
     }
 
     proptest! {
-        /// The same changes, one batch each, lead to the same state, if every one of them can be done.
+        /// A batch has the same result as its changes applied singly, provided that all of them
+        /// succeed.
         #[test]
-        fn a_batch_is_its_changes_all_or_none(ops in proptest::collection::btree_map("[a-e]", op(), 1..5)) {
+        fn a_batch_applies_all_changes_or_none(ops in proptest::collection::btree_map("[a-e]", op(), 1..5)) {
             let changes: Vec<Change> = ops
                 .into_iter()
                 .map(|(key, op)| Change { key: key.into(), op })
@@ -393,7 +395,7 @@ mod tests {
                     match value {
                         NewValue::Whole(value) => state.insert(key, (value, SEQ, expires)),
                         NewValue::Gone => state.remove(&key),
-                        NewValue::Longer(_) => panic!("short values are whole"),
+                        NewValue::Longer(_) => panic!("short values are logged in full"),
                     };
                 }
             };

@@ -1,42 +1,44 @@
-//! How far a replica has come that was away or is new: bytes, pace, time left. People see it, and the masters append no
-//! learner that is still at it (M4).
+//! Progress of a replica that is catching up: bytes, rate and estimated time left.
+//!
+//! Status shows it to operators, and the masters do not append a learner that is still catching up
+//! (M4).
 
 use std::time::Duration;
 
 use catena_proto::ids::Seq;
 use catena_proto::time::Mono;
 
-/// How long a copy goes on before the time that is left is told.
+/// Minimum duration of a catch-up before the remaining time is estimated.
 const ESTIMATE_AFTER: Duration = Duration::from_secs(1);
 
-/// What a replica has copied, and what it is copying.
+/// Tracks the current catch-up and the totals since startup.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct CatchUp {
     run: Option<Attempt>,
     copied: CatchUpBytes,
 }
 
-/// What catching up has cost since the process started.
+/// Bytes received for catching up since the process started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CatchUpBytes {
-    /// Records that were missed.
+    /// Bytes of missed log records.
     pub log_bytes: u64,
-    /// State that was copied because the log did not reach back.
+    /// Bytes of state transfers, needed when the source's log did not reach back far enough.
     pub state_bytes: u64,
 }
 
-/// From the handshake that finds something missing until it is there.
+/// One catch-up, from the handshake that finds missing data until that data has arrived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Attempt {
     began: Mono,
     bytes: u64,
-    /// The part of it that goes on now: a copy of the state, or the log behind it.
+    /// The current phase: state transfer or log replay.
     phase: Phase,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
-    /// Of so many bytes, as the source says; 0 if it does not know.
+    /// State transfer of `total` bytes, as estimated by the source; 0 if unknown.
     State {
         total: u64,
     },
@@ -47,27 +49,28 @@ enum Phase {
     },
 }
 
-/// How a replica that catches up gets on.
+/// Progress of a replica that is catching up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CatchUpProgress {
-    /// Copied so far.
+    /// Bytes received.
     pub bytes: u64,
-    /// Of so many; `None` while it is not known.
+    /// Total bytes expected; `None` while unknown.
     pub bytes_all: Option<u64>,
-    /// The pace since it began.
+    /// Mean rate since the catch-up began, in bytes per second.
     pub bytes_per_s: u64,
-    /// At that pace.
+    /// Estimated time left; `None` while unknown.
     pub left: Option<Duration>,
 }
 
 impl CatchUp {
-    /// A handshake: records after `after` up to `until` are missing, or the whole state.
+    /// Records a handshake that found the records in (`after`, `until`] missing, or the whole
+    /// state.
     pub(super) fn begin(&mut self, now: Mono, after: Seq, until: Seq, is_transfer: bool) {
         if !is_transfer && after >= until {
             self.run = None;
             return;
         }
-        // A link that broke and came back goes on with what was begun.
+        // A reconnected link continues the same catch-up.
         let (began, bytes) = self.run.map_or((now, 0), |run| (run.began, run.bytes));
         let phase = match (is_transfer, self.run.map(|run| run.phase)) {
             (true, Some(Phase::State { total })) => Phase::State { total },
@@ -85,7 +88,7 @@ impl CatchUp {
         });
     }
 
-    /// Records came, up to `last`.
+    /// Records the arrival of log records up to `last`.
     pub(super) fn on_records(&mut self, bytes: usize, last: Seq) {
         let Some(run) = &mut self.run else { return };
         run.bytes += bytes as u64;
@@ -95,7 +98,7 @@ impl CatchUp {
         }
     }
 
-    /// A page of the state came, of so many bytes in all.
+    /// Records the arrival of a chunk. `of` is the size of the whole state, or 0 if unknown.
     pub(super) fn on_chunk(&mut self, bytes: usize, of: u64) {
         self.copied.state_bytes += bytes as u64;
         let Some(run) = &mut self.run else { return };
@@ -111,7 +114,7 @@ impl CatchUp {
         self.copied
     }
 
-    /// How it gets on, with the log ending at `last`.
+    /// Returns the progress, given that the log ends at `last`.
     pub(super) fn progress(&self, now: Mono, last: Seq) -> Option<CatchUpProgress> {
         let run = self.run?;
         let spent = |since: Mono| now.since(since).max(Duration::from_millis(1)).as_millis();
@@ -140,7 +143,7 @@ impl CatchUp {
             }
             _ => None,
         };
-        // A first moment says nothing about the rest.
+        // The first moments are too short for an estimate.
         let left_ms = left_ms.filter(|_| now.since(run.began) >= ESTIMATE_AFTER);
         let saturate = |n: u128| u64::try_from(n).unwrap_or(u64::MAX);
         Some(CatchUpProgress {
@@ -161,27 +164,33 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_and_the_log_behind_it_are_one_run_with_a_pace_and_an_end() {
+    fn a_transfer_and_its_log_replay_count_as_one_catch_up() {
         let mut run = CatchUp::default();
         run.begin(at(0), Seq::ZERO, Seq::new(100), true);
         run.on_chunk(1000, 0);
-        let unknown = run.progress(at(1), Seq::ZERO).expect("it runs");
+        let unknown = run
+            .progress(at(1), Seq::ZERO)
+            .expect("a catch-up is in progress");
         assert_eq!((unknown.bytes_all, unknown.left), (None, None));
         run.on_chunk(1000, 10_000);
-        let known = run.progress(at(2), Seq::ZERO).expect("it runs");
+        let known = run
+            .progress(at(2), Seq::ZERO)
+            .expect("a catch-up is in progress");
         assert_eq!((known.bytes, known.bytes_per_s), (2000, 1000));
         assert_eq!(known.left, Some(Duration::from_secs(8)));
 
-        // The link broke, and the copy goes on.
+        // The link broke, and the transfer resumes.
         run.begin(at(3), Seq::ZERO, Seq::new(100), true);
         assert_eq!(run.progress(at(3), Seq::ZERO).map(|p| p.bytes), Some(2000));
         run.begin(at(10), Seq::new(100), Seq::new(200), false);
         run.on_records(500, Seq::new(150));
-        let log = run.progress(at(11), Seq::new(150)).expect("it runs");
+        let log = run
+            .progress(at(11), Seq::new(150))
+            .expect("a catch-up is in progress");
         assert_eq!((log.bytes, log.left), (2500, Some(Duration::from_secs(1))));
         run.on_records(500, Seq::new(200));
         assert_eq!(run.progress(at(12), Seq::new(200)), None);
-        // What comes from then on was not missed.
+        // Later records were not missed, so they do not count.
         run.on_records(500, Seq::new(201));
         let copied = CatchUpBytes {
             log_bytes: 1000,

@@ -1,4 +1,4 @@
-//! What becomes of a write, given the key's present state: the head's decisions (DESIGN §3.1).
+//! Evaluates a single-key write at the head, given the key's current row.
 
 use std::borrow::Cow;
 
@@ -13,7 +13,7 @@ use super::overlay::Overlay;
 use super::preread::PrereadRow;
 use super::read::KeyState;
 
-/// A key as the next record finds it.
+/// A key's row as of the end of the log.
 #[derive(Clone, Debug)]
 pub(super) struct CurrentRow<'a> {
     pub(super) value: ValueRef<'a>,
@@ -21,28 +21,28 @@ pub(super) struct CurrentRow<'a> {
     pub(super) expires: Option<LogTime>,
 }
 
-/// A value as the head has it.
+/// The head's view of a value.
 #[derive(Clone, Debug)]
 pub(super) enum ValueRef<'a> {
-    /// Whole.
+    /// The full value.
     Full(Cow<'a, Bytes>),
-    /// So long that nothing is asked of it but its length.
+    /// Only the length: the value is too long for the request to need its contents.
     LengthOnly(usize),
-    /// In pieces, which are put together only for those who need all of it.
+    /// Append deltas, which are assembled only if the full value is needed.
     Deltas {
-        /// Its length.
+        /// Length of the full value.
         bytes: usize,
-        /// Where the pieces are …
+        /// The overlay that holds the deltas.
         overlay: &'a Overlay,
-        /// … under this key.
+        /// The value's key.
         key: Bytes,
-        /// The row that the request brought along.
+        /// The engine's row, read before the request was submitted.
         row: Option<&'a PrereadRow>,
     },
 }
 
 impl CurrentRow<'_> {
-    /// The length of its value.
+    /// Returns the length of the value.
     pub(super) fn bytes(&self) -> usize {
         match &self.value {
             ValueRef::Full(value) => value.len(),
@@ -50,10 +50,10 @@ impl CurrentRow<'_> {
         }
     }
 
-    /// Its value.
+    /// Returns the full value.
     ///
     /// # Errors
-    /// The request brought no row that the pieces follow: it has to come again with one.
+    /// [`Refusal::ReadAgain`] if the request carries no row that the deltas apply to.
     pub(super) fn full_value(&self) -> Result<Cow<'_, Bytes>, Refusal> {
         match &self.value {
             ValueRef::Full(value) => Ok(Cow::Borrowed(value)),
@@ -74,7 +74,7 @@ impl CurrentRow<'_> {
                     })
                 });
                 let whole = deltas.resolve(row).ok().flatten();
-                // The engine's row may be from before a piece was applied, or after a later record: neither will do.
+                // The engine's row may be older than the deltas' base or newer than the last delta.
                 let whole = whole.filter(|row| row.version == self.version);
                 whole
                     .map(|row| Cow::Owned(row.value))
@@ -84,12 +84,12 @@ impl CurrentRow<'_> {
     }
 }
 
-/// The result, and what the key holds then, if it changes.
+/// The outcome of a write, and the key's new value if it changes.
 pub(super) type Decision = (Outcome, Option<NewValue>);
-/// What becomes of one key, or the outcome that says why nothing does.
+/// The result of changing one key, or the outcome that explains why nothing changes.
 pub(super) type Changed<T> = Result<T, Outcome>;
 
-/// Decides `op` for the record that will be at `seq`. Values up to `full_value_max` bytes are logged whole.
+/// Evaluates `op` for the record at `seq`. Values up to `full_value_max` bytes are logged in full.
 ///
 /// # Errors
 /// [`Refusal::ReadAgain`].
@@ -133,7 +133,8 @@ pub(super) fn decide(
     })
 }
 
-/// When the key's time is up after `op`: what adds to a value leaves its time, what replaces the value ends it.
+/// Returns the key's deadline after `op`. An increment or append keeps the TTL; other writes clear
+/// it.
 pub(super) fn expires_after(op: &WriteOp, current: Option<&CurrentRow<'_>>) -> Option<LogTime> {
     match op {
         WriteOp::Incr { .. } | WriteOp::Append { .. } => current.and_then(|p| p.expires),
@@ -141,7 +142,7 @@ pub(super) fn expires_after(op: &WriteOp, current: Option<&CurrentRow<'_>>) -> O
     }
 }
 
-/// Whether a condition holds.
+/// Returns true if the condition holds.
 ///
 /// # Errors
 /// [`Refusal::ReadAgain`].
@@ -157,7 +158,7 @@ pub(super) fn condition_holds(
     })
 }
 
-/// The counter after an addition, or why there is none.
+/// Returns the counter after adding `by`, or the outcome of a failed increment.
 ///
 /// # Errors
 /// [`Refusal::ReadAgain`].
@@ -174,7 +175,7 @@ pub(super) fn increment(
     Ok(sum.and_then(|old| old.checked_add(by).ok_or(Outcome::Overflow)))
 }
 
-/// The value with something at its end, or why that is none.
+/// Returns the value with `suffix` appended, or the outcome of a failed append.
 ///
 /// # Errors
 /// [`Refusal::ReadAgain`].
@@ -208,10 +209,10 @@ pub(super) fn append_value(
     Ok(Ok(NewValue::Whole(value.freeze())))
 }
 
-/// Nothing longer is a 64-bit integer, but for zeros in front.
+/// Longest value that is parsed as a number. Only leading zeros could make a 64-bit integer longer.
 pub(super) const DIGITS_MAX: usize = 64;
 
-/// A decimal 64-bit integer as `incr` writes it; a sign `+` or stray blanks are none.
+/// Parses a decimal 64-bit integer as `incr` writes it: no `+` sign and no whitespace.
 fn parse_number(value: &[u8]) -> Option<i64> {
     let text = std::str::from_utf8(value).ok()?;
     if text.starts_with('+') {
@@ -236,7 +237,7 @@ mod tests {
             version: Seq::new(4),
             expires: None,
         });
-        decide(&op, current.as_ref(), SEQ, 3).expect("values are whole")
+        decide(&op, current.as_ref(), SEQ, 3).expect("full values need no second read")
     }
 
     trait FromStaticStr {
@@ -316,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn an_append_to_a_long_value_logs_what_it_adds_and_to_what() {
+    fn an_append_to_a_long_value_logs_a_delta() {
         let append = |suffix: &'static str| WriteOp::Append {
             suffix: suffix.into(),
         };
@@ -336,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_in_pieces_is_put_together_with_the_row_that_came_along_or_read_again() {
+    fn deltas_are_applied_to_the_preread_row_or_the_row_is_read_again() {
         let end = AppendDelta {
             base: Seq::new(4),
             base_bytes: 1,

@@ -21,17 +21,17 @@ use super::{Apply, Event, Mutant, Outputs, Recovered, Replica, StateProgress};
 /// releases read the record in the same way.
 const DELETED: Epoch = Epoch::new(u64::MAX);
 
-/// The number of the empty page that makes the engine flush a wipe. No state transfer reaches it.
+/// The number of the empty chunk that makes the engine flush a wipe. No state transfer reaches it.
 pub(super) const FLUSH_CHUNK_NO: u64 = u64::MAX;
 
 /// Progress of a deletion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Deletion {
-    /// None was ordered, or a state transfer has begun since.
+    /// No deletion was ordered, or a state transfer has begun since.
     None,
     /// The replica waits for the record in its metadata to become durable.
     Recorded,
-    /// Log and engine were told to drop everything.
+    /// The log reset and the engine wipe have been requested.
     Done,
     /// A recovery chose the replica, which waits for the wipe to become durable.
     Flushing,
@@ -63,7 +63,7 @@ impl Replica {
         });
     }
 
-    /// Takes the next step of a deletion, once the metadata is durable.
+    /// Runs the next step of a deletion, once the metadata is durable.
     pub(super) fn advance_deletion(&mut self, out: &mut Outputs) {
         if !self.meta_in_flight.is_empty() {
             return;
@@ -86,7 +86,7 @@ impl Replica {
         }
     }
 
-    /// Returns whether a recovery chose this replica, and its state was too incomplete to count.
+    /// Returns true if a recovery chose this replica, but its state is too incomplete to use.
     fn must_start_empty(&self) -> bool {
         self.meta.as_ref().is_some_and(|meta| {
             meta.descends != meta.chain.recovered
@@ -96,7 +96,8 @@ impl Replica {
         })
     }
 
-    /// M3: no crash can bring the wiped state back any more, so the empty one counts from now on.
+    /// M3: no crash can bring the wiped state back any more, so the empty state becomes the
+    /// shard's.
     pub(super) fn on_wipe_flushed(&mut self, out: &mut Outputs) {
         if self.deletion != Deletion::Flushing {
             return;
@@ -139,8 +140,8 @@ impl Replica {
         }
     }
 
-    /// Returns whether the replica was deleted and is not joining its chain again. Reports, status
-    /// and metrics leave such a replica out.
+    /// Returns true if the replica was deleted and is not joining its chain again. Reports, status
+    /// and metrics omit such a replica.
     #[must_use]
     pub fn is_deleted(&self) -> bool {
         self.deletion == Deletion::Done && !self.learn && self.role().is_none()
@@ -166,13 +167,13 @@ mod tests {
             "run 100",
         ];
         for line in before.iter().chain(&["config 1", "run 1000"]).chain(lines) {
-            execute(&mut world, line).expect("a command");
+            execute(&mut world, line).expect("a valid command");
         }
         world
     }
 
     fn replica(world: &World) -> &Replica {
-        world.nodes[&2].replica.as_ref().expect("it runs")
+        world.nodes[&2].replica.as_ref().expect("the node runs")
     }
 
     #[test]
@@ -192,7 +193,7 @@ mod tests {
 
     /// Offers node `n` a recovery that chooses it.
     fn recover(world: &mut World, n: u64) {
-        let id = world.nodes[&n].replica.as_ref().expect("it runs").id;
+        let id = world.nodes[&n].replica.as_ref().expect("the node runs").id;
         let held = world.chain().expect("a chain").clone();
         let epoch = held.epoch.next();
         let chosen = Member {
@@ -215,7 +216,7 @@ mod tests {
         let (put, crash) = (format!("at {n} put new v"), format!("crash {n}"));
         let restart = format!("restart {n}");
         for line in ["run 2500", &put, "run 100", &crash, &restart, "run 2500"] {
-            execute(world, line).expect("a command");
+            execute(world, line).expect("a valid command");
         }
         let node = &world.nodes[&n];
         assert!(node.replica.as_ref().is_some_and(Replica::is_synced));
@@ -258,7 +259,7 @@ mod tests {
                 let mut world = removed_then(&[deleted, &["crash 1"]].concat());
                 recover(&mut world, 2);
                 for line in steps[..done].iter().chain(&["crash 2", "restart 2"]) {
-                    execute(&mut world, line).expect("a command");
+                    execute(&mut world, line).expect("a valid command");
                 }
                 let keys = keys_after_a_write(&mut world, 2);
                 assert_eq!(keys, ["new"], "{deleted:?}, {done} steps");

@@ -1,4 +1,4 @@
-//! The predecessor's end of a link, and a learner's source (rules L2 to L4, R1, M4).
+//! The sending end of a link: a predecessor, or a learner's source (rules L2 to L4, R1, M4).
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use catena_proto::time::Mono;
 use super::io::Activity;
 use super::{Event, LogRead, Mutant, Outputs, Replica, Timer, log};
 
-/// Learners that one replica feeds at a time; more wait for their turn.
+/// Learners that one replica serves at a time. Further learners retry until a link is free.
 const LEARNERS_MAX: usize = 4;
 
 /// A link to the successor or to a learner.
@@ -23,30 +23,30 @@ pub(super) struct DownLink {
     disk: DiskId,
     pub(super) link: LinkId,
     pub(super) learner: bool,
-    /// The follower has welcomed us: the log is cut and records may flow.
+    /// The follower has sent `Welcome`: its log is truncated and records may flow.
     live: bool,
-    /// What the follower wished at its first Welcome: where to go on, and whether it scans.
+    /// The follower's first `Welcome`: its resume position, and whether it needs a state transfer.
     welcomed: (Seq, bool),
-    /// The follower pulls the state first; records wait.
+    /// The follower is pulling the state, so no records are sent.
     pub(super) transferring: bool,
-    /// The end that our Hello named.
+    /// The log end named in our `Hello`.
     hello_last: Seq,
     hello_at: Option<Mono>,
     sent: Seq,
     in_flight: VecDeque<(Seq, usize)>,
     in_flight_bytes: usize,
-    /// A part of the log is being read from disk for it.
+    /// A disk read of the log is in flight for this link.
     reading: bool,
     sent_watermark: Seq,
     sent_commit: Seq,
     sent_completed: Option<Round>,
     round: Option<Round>,
-    /// What the follower says is durable there.
+    /// The follower's durable position, as last reported.
     pub(super) durable: Seq,
 }
 
 impl DownLink {
-    /// The follower has welcomed us.
+    /// Returns true if the handshake is complete.
     pub(super) const fn is_live(&self) -> bool {
         self.live
     }
@@ -71,7 +71,8 @@ impl Replica {
         }
     }
 
-    /// Whether this member and `successor` are in sync and hold the two ends of one live link.
+    /// Returns true if this member and `successor` are in sync and hold the two ends of one live
+    /// link.
     #[cfg(any(test, feature = "sim"))]
     pub(crate) fn replicates_to(&self, successor: &Self) -> bool {
         let down = self.down.first().filter(|d| d.live && !d.learner);
@@ -152,7 +153,7 @@ impl Replica {
         self.arm(Timer::Retry, now.plus(limits::RETRY_INTERVAL), out);
     }
 
-    /// The fellow has just reached our epoch: an unanswered Hello is worth repeating at once.
+    /// Repeats an unanswered `Hello` at once, because the peer has just reached our epoch.
     pub(super) fn resend_hello(&mut self, now: Mono, to: NodeId, out: &mut Outputs) {
         if self.find_down(to).is_some_and(|at| !self.down[at].live) {
             self.send_hello(now, to, out);
@@ -178,7 +179,8 @@ impl Replica {
         let requested = (welcome.resume_after, welcome.scan_wanted);
         if down.live {
             if down.welcomed != requested {
-                // Our Hello came twice, and the follower followed somebody else in between: a new link (L3).
+                // Our `Hello` arrived twice, and the follower followed another source in between.
+                // Start a new link (L3).
                 let link = down.link;
                 self.on_link_lost(from);
                 self.send(from, Body::Unlink { link }, out);
@@ -189,7 +191,7 @@ impl Replica {
             || (welcome.resume_after >= base.min(down.hello_last)
                 && welcome.resume_after <= down.hello_last);
         if (welcome.disk != down.disk && !any_disk) || !in_log {
-            let why = format!("it wants to go on after {}", welcome.resume_after);
+            let why = format!("cannot resume its log after {}", welcome.resume_after);
             out.events.push(Event::PeerRefused { from, why });
             return;
         }
@@ -212,14 +214,14 @@ impl Replica {
         }
     }
 
-    /// R1: the head starts a round on the link that exists now.
+    /// R1: the head starts a lease round on the current link.
     pub(super) fn start_round(&mut self, now: Mono) {
         let live = self.down.first().is_some_and(|d| !d.learner && d.live);
         if self.role() != Some(Role::Head) || !live {
             return;
         }
         let configured_ms = self.settings.lease_ms(self.activity(now));
-        // The longest pause between two rounds of a chain in use, and half as much for jitter.
+        // The longest interval between two rounds of an active chain, plus half for jitter.
         let renewal = self.settings.round_every(Activity::Quiet) * 3 / 2;
         let lease_ms = self.lease.length_ms(configured_ms, renewal);
         let round = self.lease.start(now, self.id.incarnation, lease_ms);
@@ -230,14 +232,14 @@ impl Replica {
         self.forward_round(round);
     }
 
-    /// On the successor's link of this moment, or not at all (R1).
+    /// Queues a round on the current link to the successor, or drops it if there is none (R1).
     pub(super) fn forward_round(&mut self, round: Round) {
         if let Some(down) = self.down.first_mut().filter(|d| !d.learner && d.live) {
             down.round = Some(round);
         }
     }
 
-    /// Commit point, receipts and rounds come up.
+    /// Handles a follower's commit point, acknowledgement and returning lease round.
     pub(super) fn on_commit(
         &mut self,
         now: Mono,
@@ -251,7 +253,8 @@ impl Replica {
                 .as_ref()
                 .is_some_and(|c| c.position(from).is_none());
             if outside {
-                // M4: a learner follows a link that is gone here; it shall ask again.
+                // M4: the learner uses a link that no longer exists here, and must request a new
+                // one.
                 self.send(from, Body::Unlink { link: commit.link }, out);
             }
             return;
@@ -277,7 +280,8 @@ impl Replica {
             return;
         }
         self.shortages.downstream = commit.shortage;
-        // L5: at most our own log's end; and what is committed is durable everywhere, so here too.
+        // L5: capped at our own log. A committed record is durable on every member, including this
+        // one.
         let commit_up = commit.commit.min(self.log.durable());
         self.commit = self.commit.max(commit_up);
         if let Some(round) = commit.round {
@@ -291,14 +295,14 @@ impl Replica {
         }
         self.promise(now, round);
         match self.lease.on_up(round) {
-            // It was ours: every member has seen it.
+            // This head started the round, so every member has seen it.
             Some(None) => self.lease.on_return(now, round),
             Some(Some(_)) => self.return_round(round),
             None => {}
         }
     }
 
-    /// M4: a node asks to follow as a learner.
+    /// M4: handles a node's request to follow as a learner.
     pub(super) fn on_follow(&mut self, now: Mono, from: NodeId, disk: DiskId, out: &mut Outputs) {
         let is_member = self
             .chain
@@ -318,7 +322,8 @@ impl Replica {
         self.send_hello(now, from, out);
     }
 
-    /// The other end gives the link up: the successor is greeted anew, a learner asks again.
+    /// Drops a link that the peer closed. A successor then gets a new `Hello`; a learner sends a
+    /// new `Follow`.
     pub(super) fn on_unlink(&mut self, from: NodeId, link: LinkId) {
         self.down.retain(|d| d.peer != from || d.link != link);
         if self
@@ -330,7 +335,7 @@ impl Replica {
         }
     }
 
-    /// The other end found a real fork: we stop as well (L2).
+    /// Fences this replica too, after the follower found that the logs have forked (L2).
     pub(super) fn on_fork(
         &mut self,
         from: NodeId,
@@ -343,12 +348,13 @@ impl Replica {
         }
     }
 
-    /// Messages to this fellow may be lost: links to it begin anew, and what was said upwards is said again.
+    /// Handles possible message loss to a peer: restarts the link down to it, and resends the state
+    /// of the link up to it.
     pub(super) fn on_link_lost(&mut self, to: NodeId) {
         if let Some(at) = self.find_down(to) {
             let old = self.down.remove(at);
             if !old.learner {
-                // Greeted by the retry timer: the stream is down at this moment.
+                // The stream is down, so the retry timer sends the `Hello`.
                 let link = self.make_link(to, old.disk, false);
                 self.down.insert(0, link);
             }
@@ -370,7 +376,7 @@ impl Replica {
             .filter_map(|g| log::slice(g, sent, limit))
             .collect();
         if groups.first().is_none_or(|g| g.first != sent.next()) {
-            // The log no longer has it: a new handshake finds out what to do.
+            // The log no longer has these records. A new handshake decides how to continue.
             let peer = self.down[at].peer;
             self.on_link_lost(peer);
             return;
@@ -378,7 +384,8 @@ impl Replica {
         self.forward(at, groups, out);
     }
 
-    /// How far this follower may be sent records: a learner gets what is committed (L4).
+    /// Returns the last position that the follower may receive. A learner gets only committed
+    /// records (L4).
     fn send_limit(&self, at: usize) -> Seq {
         if self.down[at].learner && !self.has_mutant(Mutant::LearnerUncommitted) {
             self.commit
@@ -387,7 +394,7 @@ impl Replica {
         }
     }
 
-    /// Sends down every link what is new: records, the watermark, a round.
+    /// Sends new records, the watermark and any lease round on every downstream link.
     pub(super) fn flush_down(&mut self, out: &mut Outputs) {
         for at in 0..self.down.len() {
             if !self.down[at].live {
@@ -455,7 +462,7 @@ impl Replica {
         self.send(peer, Body::Forward(forward), out);
     }
 
-    /// Everybody from the head to here is durable up to this position.
+    /// Returns the position up to which all members from the head to this one are durable.
     fn watermark_down(&self) -> Seq {
         let own = if self.has_mutant(Mutant::WatermarkWithoutOwnSync) {
             self.log.last()
@@ -469,7 +476,8 @@ impl Replica {
         }
     }
 
-    /// What was not answered is said again: announcements, Hellos, Follow, pulls, and what may be lost.
+    /// Resends unanswered messages: announcements, `Hello`, chunk requests, keepalives and
+    /// `Follow`.
     pub(super) fn on_retry_timer(&mut self, now: Mono, out: &mut Outputs) {
         if now < self.announce_until || !self.lease_waits.is_empty() {
             self.announce(out);
@@ -489,7 +497,7 @@ impl Replica {
         self.log_pins.expire(now);
     }
 
-    /// Keeps the retry timer running while there is something to say again.
+    /// Keeps the retry timer armed while any message may need resending.
     pub(super) fn arm_retry(&mut self, now: Mono, out: &mut Outputs) {
         let announcing = !self.unconfirmed_peers.is_empty() && now < self.announce_until;
         let transferring = self.up.as_ref().is_some_and(|up| up.transfer.is_some());
@@ -510,7 +518,8 @@ impl Replica {
         }
     }
 
-    /// M4: a learner without a link asks a member to be its source: the tail first, then the others in turn.
+    /// M4: a learner without a link asks a member to be its source. It tries the tail first, then
+    /// the others round-robin.
     pub(super) fn follow(&mut self, now: Mono, out: &mut Outputs) {
         if !self.learn || self.role().is_some() || self.up.is_some() || self.is_fenced() {
             return;
@@ -519,7 +528,7 @@ impl Replica {
             return;
         };
         let members = chain.members.len();
-        // A few tries each: a source that is about to answer is not given up at once.
+        // Each source gets a few attempts, since its response may be in flight.
         let source = chain.members[members - 1 - (self.follow_attempt / 4) % members].node;
         self.follow_attempt += 1;
         let (disk, incarnation) = (self.id.disk, self.id.incarnation);

@@ -1,4 +1,5 @@
-//! Configs: acceptance, entering an epoch, announcements, refusals, fencing (rules C, R3, R4).
+//! Epoch changes: accepting chain configs, announcing them to peers, waiting for old leases, and
+//! fencing (rules C, R3, R4).
 
 use catena_proto::config::{
     Acceptance, ChainConfig, ChainPhase, ConfigError, Member, accept_chain,
@@ -13,14 +14,17 @@ use super::lease::{self, Lease};
 use super::lease_wait::Promise;
 use super::{Event, Meta, MetaNo, Mutant, Outputs, Persist, Replica};
 
-/// A fellow is told our config at most this often for the same epoch.
+/// Minimum interval between two `Refuse` messages to one peer for the same epoch.
 const REFUSE_EVERY: std::time::Duration = std::time::Duration::from_millis(20);
 
 impl Replica {
-    /// C1, C2: the one point where a chain config is accepted, whatever its source.
+    /// C1, C2: the only place where a chain config is accepted, from any source.
     pub(super) fn on_config(&mut self, now: Mono, chain: ChainConfig, out: &mut Outputs) {
         if chain.shard != self.id.shard {
-            let why = format!("it was handed to the replica of shard {}", self.id.shard);
+            let why = format!(
+                "config was delivered to the replica of shard {}",
+                self.id.shard
+            );
             let error = ConfigError::Chain {
                 shard: chain.shard,
                 why,
@@ -28,7 +32,8 @@ impl Replica {
             out.events.push(Event::ConfigRefused(error));
             return;
         }
-        // What was asked to be persisted counts as held: a second offer meets it.
+        // A config that is still being persisted counts as held, so later offers are compared with
+        // it.
         let held = self.meta.as_ref().map(|m| &m.chain);
         let verdict = match accept_chain(held, &chain) {
             Err(ConfigError::StaleEpoch { .. }) if self.has_mutant(Mutant::OlderConfigAccepted) => {
@@ -42,7 +47,7 @@ impl Replica {
                 let mut meta = match self.meta.take() {
                     Some(meta) => Meta { chain, ..meta },
                     None => Meta {
-                        // An empty replica descends from whatever there was.
+                        // An empty replica has no data that an earlier recovery could invalidate.
                         descends: chain.recovered,
                         chain,
                         synced_for: None,
@@ -66,9 +71,11 @@ impl Replica {
         }
     }
 
-    /// M3: an operator chose whose data counts. The chosen member is in sync by decree, once, with what it has; it is
-    /// persisted with the very config, so no later start can take a loss of its own for one that was accepted.
-    /// Whoever missed it, or was not chosen, has data of a history that is over: it is copied anew.
+    /// M3: applies an operator's recovery, if it chose this replica's data.
+    ///
+    /// The chosen member becomes synced with the data it has. That is persisted together with the
+    /// config, so no later start can mistake a new data loss for the accepted one. A replica that
+    /// missed the recovery or was not chosen holds an abandoned history and needs a state transfer.
     /// A chosen member without a complete state starts empty instead: see `advance_deletion`.
     pub(super) fn apply_recovery(&mut self, meta: &mut Meta, out: &mut Outputs) {
         if let Some(member) = self.chosen_in(&meta.chain)
@@ -89,7 +96,7 @@ impl Replica {
         chain.recovered_member().copied().filter(is_own)
     }
 
-    /// Returns whether log and state are a consistent copy of some history, however old or short.
+    /// Returns true if log and state are a consistent copy of some history, however old or short.
     pub(super) fn has_complete_state(&self) -> bool {
         let state = &self.state;
         let lacks_origin = state.applied > Seq::ZERO && state.applied_origin.is_none();
@@ -100,18 +107,19 @@ impl Replica {
             && !(self.transfer_needed && lacks_origin)
     }
 
-    /// M3: a copy is whole: from here on log and state descend from the recovery of the epoch in force.
+    /// M3: after a complete state transfer, log and state descend from the current epoch's
+    /// recovery.
     pub(super) fn adopt_recovery(&mut self, out: &mut Outputs) {
         if let Some(recovered) = self.chain.as_ref().map(|c| c.recovered) {
             self.change_meta(out, |meta| meta.descends = recovered);
         }
     }
 
-    /// M3: log and state from before a recovery in which another member was chosen count for nothing.
+    /// M3: invalidates log and state from before a recovery that chose another member.
     pub(super) fn invalidate_superseded_data(&mut self, meta: &mut Meta) {
         if meta.descends != meta.chain.recovered {
             meta.synced_for = None;
-            // Its evidence is about data that nobody asks for any more.
+            // The evidence for the fence concerns data that is now abandoned.
             meta.fenced = None;
             self.transfer_needed = true;
         }
@@ -130,7 +138,7 @@ impl Replica {
         });
     }
 
-    /// Changes the metadata, if there is any, and asks to persist it.
+    /// Changes the metadata, if there is any, and persists it.
     pub(super) fn change_meta(&mut self, out: &mut Outputs, change: impl FnOnce(&mut Meta)) {
         if let Some(mut meta) = self.meta.clone() {
             change(&mut meta);
@@ -140,7 +148,7 @@ impl Replica {
         }
     }
 
-    /// C1: acts on a config once it is durable.
+    /// C1: enters the epoch of a config once that config is durable.
     pub(super) fn enter_persisted_epoch(&mut self, now: Mono, out: &mut Outputs) {
         let Some(durable) = self.meta_durable.as_ref() else {
             return;
@@ -159,7 +167,8 @@ impl Replica {
         let epoch = chain.epoch;
         self.start_lease_waits(now, &chain);
         let descends = self.meta.as_ref().map(|m| m.descends);
-        // A scan that began while the config was being persisted copied a history that is over (M3).
+        // A transfer that began while the config was being persisted copied an abandoned history
+        // (M3).
         self.transfer_needed |= descends.is_some_and(|descends| descends != chain.recovered);
         let old = self.chain.replace(chain);
         self.own_entry = self.find_own_entry();
@@ -173,14 +182,14 @@ impl Replica {
             self.interrupt_waiters(out);
         }
         if !was_head {
-            // A new head adds nothing to the log's time (DESIGN §3.4).
+            // Time without a head does not count as log time.
             self.clock.restart(now);
         }
         out.events.push(Event::EpochEntered { epoch });
         self.start_epoch(now, out);
     }
 
-    /// R3: what was promised in older epochs and still runs is owed to every fellow of theirs.
+    /// R3: waits for every peer of an older epoch in which our promise is still valid.
     fn start_lease_waits(&mut self, now: Mono, chain: &ChainConfig) {
         let me = self.id.node;
         if self.has_mutant(Mutant::DebtForgottenAtSecondChange) {
@@ -201,7 +210,8 @@ impl Replica {
             if removed_only {
                 self.promises.clear();
             }
-            // R4: promises made in the epoch of our start, before that start, may still run.
+            // R4: promises made before this process started, in the epoch it started in, may still
+            // be valid.
             let unsure_until = self.started.plus(limits::LEASE_MAX);
             if let Some(start) = &self.chain_at_start
                 && now < unsure_until
@@ -212,7 +222,7 @@ impl Replica {
                 }
             }
         }
-        // Whoever announced this epoch or a newer one already serves no older one.
+        // A peer that announced this epoch or a newer one no longer serves an older one.
         for (peer, epoch) in &self.announced {
             if *epoch >= chain.epoch {
                 self.lease_waits.clear_peer(*peer);
@@ -220,12 +230,13 @@ impl Replica {
         }
     }
 
-    /// Begins the epoch in force, after a config or after a start: no link, lease or barrier is left.
+    /// Starts the current epoch, after a config change or a restart, without links, lease or
+    /// barrier.
     pub(super) fn start_epoch(&mut self, now: Mono, out: &mut Outputs) {
         self.up = None;
         self.down.clear();
         self.lease = Lease::default();
-        // Fellows that hear of the new epoch wait for the old lease no longer.
+        // Peers that learn of the new epoch stop waiting for our old lease.
         self.fresh_until = self.fresh_until.map(|until| until.min(now));
         self.in_sync = false;
         self.barrier = None;
@@ -233,14 +244,14 @@ impl Replica {
             return;
         };
         if self.is_head() {
-            // S2: head and solo: the own log's end on entry.
+            // S2: the barrier of a head or solo member is its log end on entering the epoch.
             self.barrier = Some(self.log.last());
             self.record_activity(now, out);
         }
         let started_here = self.chain_at_start.as_ref().map(|c| c.epoch) == Some(chain.epoch);
         let paid = self.meta.as_ref().is_some_and(|m| m.paid == chain.epoch);
         if started_here && !paid && !self.has_mutant(Mutant::DebtForgottenByRestart) {
-            // R4: not sure which debts were left; they are over within L_max.
+            // R4: the remaining lease waits are unknown, but all end within `L_max`.
             self.lease_waits
                 .add_unknown_peers(self.started.plus(limits::LEASE_MAX));
         }
@@ -272,7 +283,7 @@ impl Replica {
         });
     }
 
-    /// Tells every fellow that has not been heard at our epoch that we have persisted it (C5).
+    /// Announces our persisted epoch to every peer that has not confirmed it (C5).
     pub(super) fn announce(&mut self, out: &mut Outputs) {
         for peer in self.unconfirmed_peers.clone() {
             let reply_wanted = self.lease_waits.peers().any(|f| f == peer);
@@ -292,7 +303,7 @@ impl Replica {
         }
     }
 
-    /// A fellow is known to have persisted `epoch` (C5).
+    /// Records that a peer has persisted `epoch` (C5).
     pub(super) fn record_peer_epoch(
         &mut self,
         now: Mono,
@@ -312,7 +323,7 @@ impl Replica {
         }
     }
 
-    /// C3: tells a fellow of another epoch what we hold.
+    /// C3: sends our config to a peer that is in another epoch.
     pub(super) fn refuse(&mut self, now: Mono, to: NodeId, out: &mut Outputs) {
         let Some(chain) = self.chain.clone() else {
             return;
@@ -325,7 +336,7 @@ impl Replica {
         self.send(to, Body::Refuse(Box::new(chain)), out);
     }
 
-    /// C3: the refused sender learns the newer config; the other way round we teach it.
+    /// C3: adopts the peer's config unless it is older; otherwise responds with ours.
     pub(super) fn on_refuse(
         &mut self,
         now: Mono,
@@ -340,7 +351,7 @@ impl Replica {
         }
     }
 
-    /// R1: a sighting of a round binds us to everybody in this epoch.
+    /// R1: on seeing a round, promises all members of this epoch to respect its lease.
     pub(super) fn promise(&mut self, now: Mono, round: Round) {
         let Some(chain) = &self.chain else { return };
         let until = lease::promise_until(now, round);
@@ -357,7 +368,7 @@ impl Replica {
         }
     }
 
-    /// R3: debts that ran out are gone; once none is left, that is persisted.
+    /// R3: drops expired lease waits. Once none is left, persists that in `Meta::paid`.
     pub(super) fn advance_lease_waits(&mut self, now: Mono, out: &mut Outputs) {
         self.lease_waits.expire(now);
         if !self.lease_waits.is_empty() {
@@ -367,7 +378,7 @@ impl Replica {
             return;
         }
         let epoch = self.epoch();
-        // Only for the epoch in force: a newer one that is being persisted has debts of its own.
+        // Only for the current epoch: a newer one that is being persisted has its own lease waits.
         let pending = self.meta.as_ref().is_some_and(|m| m.chain.epoch != epoch);
         if epoch > Epoch::ZERO && !pending && self.meta.as_ref().is_some_and(|m| m.paid != epoch) {
             self.change_meta(out, |meta| meta.paid = epoch);
@@ -375,7 +386,8 @@ impl Replica {
         }
     }
 
-    /// Stops for good and keeps everything (C2, L2): only an operator may clear it.
+    /// Stops the replica permanently and keeps its data (C2, L2). Only an operator can clear the
+    /// fence.
     pub(super) fn fence(&mut self, evidence: String, out: &mut Outputs) {
         if self.is_fenced() {
             return;
@@ -388,7 +400,8 @@ impl Replica {
         out.events.push(Event::Fenced { evidence });
     }
 
-    /// The replica is damaged: it is nobody's source and serves nothing until a fellow has repaired it (S1).
+    /// Marks the replica unsynced. It serves no reads and no follower until a peer has repaired it
+    /// (S1).
     pub(super) fn lose_sync(&mut self, out: &mut Outputs) {
         self.in_sync = false;
         self.change_meta(out, |meta| meta.synced_for = None);

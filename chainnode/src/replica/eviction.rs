@@ -1,8 +1,9 @@
-//! Rule E1: the head closes sessions that are idle, or whose room another client needs.
+//! Session eviction (rule E1): the head closes idle sessions, and the least recently used one when
+//! the table is full.
 //!
 //! An eviction is an ordinary `Close` record. Every replica therefore drops the session at the same
 //! position, a new head continues from the log, and earlier releases read the record. A request of
-//! a closed session is never executed. The head cannot tell whether it is a retry, so the client
+//! a closed session is never executed. The head cannot know whether it is a retry, so the client
 //! decides: it moves a write to a new session only if no earlier attempt can have been executed.
 
 use catena_proto::ids::SessionId;
@@ -78,7 +79,7 @@ impl Replica {
     }
 
     /// Closes the longest idle eligible session. Returns false if there is none, or if it has a
-    /// stalled write: the chain is not committing then, and room would help no client.
+    /// stalled write: the chain is not committing then, so an eviction would help no client.
     fn evict(&mut self, batch: &mut Batch, is_eligible: impl Fn(&Candidate) -> bool) -> bool {
         let Some(victim) = self.sessions.longest_idle(is_eligible) else {
             return false;

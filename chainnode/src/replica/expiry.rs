@@ -1,7 +1,7 @@
-//! Expiry: the head finds keys that are due in the engine's index, and removes them by a record.
+//! TTL expiry: the head finds expired keys in the engine's index, and removes them with a record.
 //!
 //! Until that record is committed the key exists for every reader, so reads need no clock and
-//! members never disagree. Time is log time, which stands still while there is no head.
+//! members never disagree. Deadlines are in log time, which stops while there is no head.
 
 mod schedule;
 mod search;
@@ -39,7 +39,7 @@ pub(super) struct Expiry {
     schedule: Schedule,
     /// Expiry records that may not be applied yet, with their weights in bytes.
     records: VecDeque<(Seq, usize)>,
-    /// A search was in vain, so the next one waits for the round timer.
+    /// The last search failed or was unusable, so the next one waits for the round timer.
     is_paused: bool,
 }
 
@@ -56,8 +56,8 @@ impl Expiry {
 }
 
 impl Replica {
-    /// Once a lease round, at the head: searches for keys that are due, whatever the
-    /// backpressure, and keeps log time moving while keys wait.
+    /// Runs at the head once per lease round. Searches for expired keys regardless of backpressure,
+    /// and keeps log time advancing while keys have a TTL.
     pub(super) fn poll_expiry(&mut self, now: Mono, out: &mut Outputs) {
         self.renew_expiry(now);
         self.expiry.is_paused = false;
@@ -69,7 +69,7 @@ impl Replica {
         }
     }
 
-    /// Starts with a new expiry state if the epoch has changed.
+    /// Resets the expiry state if the epoch has changed.
     pub(super) fn renew_expiry(&mut self, now: Mono) {
         if self.expiry.epoch != self.epoch() {
             self.expiry = Expiry {
@@ -80,7 +80,7 @@ impl Replica {
         }
     }
 
-    /// After every step: works off a backlog as fast as the chain commits and applies.
+    /// Runs after every step, and works off a backlog as fast as the chain commits and applies.
     pub(super) fn continue_expiry(&mut self, now: Mono, out: &mut Outputs) {
         let expiry = &self.expiry;
         if expiry.schedule.can_continue()
@@ -152,7 +152,7 @@ impl Replica {
         }
     }
 
-    /// One record for all of them; with none it only says what time it is.
+    /// Logs one record with all expirations. A record without any only advances log time.
     fn log_expirations(&mut self, now: Mono, effects: Effects, out: &mut Outputs) {
         let at = self.clock.tick(now);
         let mut batch = self.batch(at);
@@ -179,10 +179,10 @@ mod tests {
     const KEYS: usize = 200;
 
     fn play(world: &mut World, line: &str) {
-        execute(world, line).expect("a command");
+        execute(world, line).expect("a valid command");
     }
 
-    /// The records that node 1 has logged, and the keys in its state.
+    /// Returns the number of records that node 1 has logged, and of keys in its state.
     fn logged_and_stored(world: &World) -> (u64, usize) {
         let node = &world.nodes[&1];
         let replica = node.replica.as_ref().expect("the node runs");

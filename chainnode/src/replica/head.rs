@@ -1,4 +1,4 @@
-//! The head: requests, decisions, log time, answers (DESIGN §3.1, §3.2, §3.4).
+//! The head's write path: admission, deduplication of retries, evaluation, log time and replies.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -19,7 +19,7 @@ use super::{
     Mutant, Outputs, Persist, PrereadRows, Refusal, Replica, Reply, ReplyTo, Request, Timer,
 };
 
-/// A chain is idle when nobody has used it for this long.
+/// A chain is idle after this long without reads or writes.
 const IDLE_AFTER: Duration = Duration::from_secs(5);
 
 /// A client that waits for its record to be committed.
@@ -31,10 +31,11 @@ pub(super) struct Waiter {
     found: Found,
 }
 
-/// What a request was decided to be.
+/// An evaluated request: its record's position, its outcome and the rows it read.
 type Decision = (Seq, Outcome, Found);
 
-/// The replicated clock at this replica: the newest record's time, and since when it was the newest.
+/// The replicated log time at this replica: the newest record's time, and the local time from which
+/// it advances.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LogClock {
     newest: LogTime,
@@ -46,12 +47,12 @@ impl LogClock {
         Self { newest, since }
     }
 
-    /// A record was added; time goes on from its own.
+    /// Advances the clock to the time of an appended record.
     pub(super) fn observe(&mut self, at: LogTime) {
         self.newest = self.newest.max(at);
     }
 
-    /// A start or a new head adds nothing: time goes on from here.
+    /// Resumes from `now` after a restart or a change of head. The gap does not count as log time.
     pub(super) const fn restart(&mut self, now: Mono) {
         self.since = now;
     }
@@ -60,18 +61,18 @@ impl LogClock {
         self.newest
     }
 
-    /// What the time of a record would be that the head made now.
+    /// Returns the log time that a record created now would have.
     pub(super) fn at(&self, now: Mono) -> LogTime {
         let passed = now.since(self.since).as_millis();
         self.newest
             .plus_ms(u64::try_from(passed).unwrap_or(u64::MAX))
     }
 
-    /// The time of a record made now at the head: it moves with this machine's monotonic clock.
+    /// Advances log time by the head's monotonic clock, and returns it for a new record.
     pub(super) fn tick(&mut self, now: Mono) -> LogTime {
         let passed = now.since(self.since);
         let ms = u64::try_from(passed.as_millis()).unwrap_or(u64::MAX);
-        // Whole milliseconds only: the rest is kept for the next record.
+        // Advance by whole milliseconds, and keep the remainder for the next record.
         self.since = self.since.plus(std::time::Duration::from_millis(ms));
         self.newest = self.newest.plus_ms(ms);
         self.newest
@@ -79,7 +80,8 @@ impl LogClock {
 }
 
 impl Replica {
-    /// All requests of the inbox: decided in order, appended as one group, forwarded at once by `advance`.
+    /// Evaluates requests in order and appends them as one group, which `advance` forwards in the
+    /// same step.
     pub(super) fn on_requests(&mut self, now: Mono, requests: Vec<Request>, out: &mut Outputs) {
         self.record_activity(now, out);
         if let Some(refusal) = self.write_refusal() {
@@ -104,7 +106,7 @@ impl Replica {
         self.finish(batch, out);
     }
 
-    /// Why no write can be taken at present, if so.
+    /// Returns the reason why no write can be accepted now, if any.
     pub(super) fn write_refusal(&self) -> Option<Refusal> {
         let shard = self.id.shard;
         let not_ready = |why| Some(Refusal::NotReady { shard, why });
@@ -151,7 +153,7 @@ impl Replica {
         }
     }
 
-    /// Decides one request; `None` if a waiter was attached to an earlier try.
+    /// Evaluates one request. Returns `None` for a retry, which gets the earlier attempt's outcome.
     fn execute(
         &mut self,
         now: Mono,
@@ -189,7 +191,8 @@ impl Replica {
             Command::Batch(changes) => {
                 self.check_shard_of(&changes)?;
                 if !changes.reads.is_empty() && self.found_bytes > self.memory.pending {
-                    // What was read waits for the commit too, and is no part of the log.
+                    // Rows that batches read are held until the commit too, and are not counted in
+                    // the log.
                     let shard = self.id.shard;
                     return Err(Refusal::Overloaded { shard });
                 }
@@ -243,7 +246,8 @@ impl Replica {
         Ok(Some((seq, outcome, found)))
     }
 
-    /// Exactly once: true if the request was executed before and its answer is given or will be.
+    /// Deduplicates a retry. Returns true if the request was executed before; its reply is then
+    /// sent or queued.
     fn reply_to_retry(
         &mut self,
         id: RequestId,
@@ -269,7 +273,8 @@ impl Replica {
         }
     }
 
-    /// The longest value that is logged whole after an append; release 0.1 cannot put pieces together.
+    /// Returns the longest value that is logged in full after an append. Release 0.1 cannot apply
+    /// deltas.
     pub(crate) fn full_value_max(&self) -> usize {
         match self.level() >= Level::RELEASE_0_2 {
             true => self.settings.whole_bytes,
@@ -309,13 +314,15 @@ impl Replica {
         })
     }
 
-    /// A key as the next record finds it: its newest effect in the log, or else the row that the request brought along.
+    /// Returns a key's row as of the end of the log: its newest effect in the overlay, or else the
+    /// preread row.
     fn current<'a>(
         &'a self,
         key: &Bytes,
         prior: Option<&'a PrereadRows>,
     ) -> Result<Option<CurrentRow<'a>>, Refusal> {
-        // The engine's row counts only if it is at least as new as what the overlay forgot.
+        // The preread row is usable only if it is at least as new as the entries that the overlay
+        // has dropped.
         let prior = prior.filter(|p| p.as_of >= self.overlay.floor());
         if let Some(entry) = self.overlay.newest(key) {
             let value = match entry.value {
@@ -342,7 +349,7 @@ impl Replica {
         }))
     }
 
-    /// All keys of a batch lie in this shard.
+    /// Checks that all keys of a batch are in this shard.
     fn check_shard_of(&self, changes: &catena_proto::batch::Batch) -> Result<(), Refusal> {
         let shard = self.id.shard;
         let here = |key: &Bytes| self.chain.as_ref().is_some_and(|c| c.range.contains(key));
@@ -355,10 +362,10 @@ impl Replica {
         }
     }
 
-    /// Gives the record its `seq`; later requests of the batch see it.
+    /// Assigns the record its `seq`, and makes it visible to later requests of the batch.
     pub(super) fn add(&mut self, batch: &mut Batch, record: Record) {
         let seq = batch.builder.push(&record);
-        debug_assert_eq!(seq, batch.next, "positions are dense");
+        debug_assert_eq!(seq, batch.next, "positions have no gaps");
         batch.next = seq.next();
         self.sessions.add(seq, &record);
         for effect in record.effects {
@@ -397,15 +404,17 @@ impl Replica {
         }
     }
 
-    /// Is the record at `seq` committed, and may that be said (S2)? Not in debt (R3): a former member that does not know of
-    /// the commit may still have a lease, and say that it is up to date.
+    /// Returns true if the record at `seq` is committed and may be acknowledged (S2).
+    ///
+    /// Being in sync excludes a lease wait (R3), during which a former member that lacks the record
+    /// might still serve reads.
     fn may_reply(&self, seq: Seq) -> bool {
         let passed = self.in_sync && self.barrier.is_some_and(|b| b <= self.commit);
         let committed = passed && seq <= self.commit;
         committed || self.has_mutant(Mutant::AckBeforeSync)
     }
 
-    /// Answers whoever waited for what is committed by now.
+    /// Replies to all clients whose records are now committed.
     pub(super) fn reply_committed(&mut self, out: &mut Outputs) {
         while self.waiters.front().is_some_and(|w| self.may_reply(w.seq)) {
             if let Some(waiter) = self.waiters.pop_front() {
@@ -418,7 +427,8 @@ impl Replica {
         }
     }
 
-    /// Not the head any more: what was appended may or may not be committed by others.
+    /// Fails all waiting clients when this replica stops being the head. Other members may still
+    /// commit their records.
     pub(super) fn interrupt_waiters(&mut self, out: &mut Outputs) {
         self.found_bytes = 0;
         let waiters = self.waiters.drain(..);
@@ -426,7 +436,8 @@ impl Replica {
         out.replies.extend(interrupted);
     }
 
-    /// The head's round timer: a lease round (R1), and sessions that nobody uses are closed.
+    /// Handles the head's round timer: starts a lease round (R1), closes idle sessions and expires
+    /// keys.
     pub(super) fn on_round_timer(&mut self, now: Mono, out: &mut Outputs) {
         if !self.is_head() || self.is_fenced() || !self.serving_phase() {
             return;
@@ -438,7 +449,8 @@ impl Replica {
         }
     }
 
-    /// Rounds of all shards fall on the same moments, so that a link's frames carry them together (R1).
+    /// Arms the round timer. Rounds of all shards are aligned in time, so that they share frames
+    /// (R1).
     pub(super) fn arm_round(&mut self, now: Mono, out: &mut Outputs) {
         if self.starts_rounds() && self.armed[Timer::Round as usize].is_none() {
             let activity = self.activity(now);
@@ -463,8 +475,8 @@ impl Replica {
         }
     }
 
-    /// Somebody uses the chain, or it has changed: it is idle no more, and its next round has to come as soon as the leases
-    /// from now on ask for.
+    /// Records a request or an epoch change. An idle chain then gets shorter leases, so its next
+    /// round is brought forward.
     pub(super) fn record_activity(&mut self, now: Mono, out: &mut Outputs) {
         let was_idle = now.since(self.used_at) >= IDLE_AFTER;
         self.used_at = now;
@@ -475,7 +487,7 @@ impl Replica {
     }
 }
 
-/// The records of one step.
+/// The records that the head creates in one step.
 pub(super) struct Batch {
     pub(super) at: LogTime,
     pub(super) next: Seq,
@@ -483,7 +495,7 @@ pub(super) struct Batch {
     groups: Vec<Group>,
 }
 
-/// What the record of a request takes, as far as that is known before it is decided.
+/// Estimates the size of a request's record before it is evaluated.
 fn estimated_record_bytes(request: &Request) -> usize {
     const HEADER_BYTES: usize = 32;
     match &request.command {
@@ -495,7 +507,7 @@ fn estimated_record_bytes(request: &Request) -> usize {
     }
 }
 
-/// Bytes of the rows that a batch read.
+/// Returns the size of the rows that a batch read, in bytes.
 fn found_bytes(found: &Found) -> usize {
     let rows = found.iter().flatten().flatten();
     rows.map(|row| row.value.len()).sum()
@@ -524,9 +536,9 @@ mod tests {
     use crate::sim::{World, execute};
 
     #[test]
-    fn rows_that_wait_for_their_commit_take_room() {
+    fn rows_read_by_uncommitted_batches_count_against_the_memory_budget() {
         let mut world = World::default();
-        let play = |world: &mut World, line| execute(world, line).expect("a command");
+        let play = |world: &mut World, line| execute(world, line).expect("a valid command");
         let put = |value: Bytes| Command::Write {
             key: "k".into(),
             op: WriteOp::Put { value },
@@ -555,7 +567,7 @@ mod tests {
         let replies = |world: &mut World| std::mem::take(&mut world.replies);
         let responses = replies(&mut world);
         let [.., (last, Err(Refusal::Overloaded { .. }))] = responses[..] else {
-            panic!("one too many is refused at once: {responses:?}");
+            panic!("the read beyond the budget is refused at once: {responses:?}");
         };
         assert_eq!(last, refused);
         play(&mut world, "restart 2");

@@ -4,32 +4,32 @@ use super::Replica;
 use super::deletion::Deletion;
 
 impl Replica {
-    /// What must hold between steps, by rule.
+    /// Asserts the invariants that must hold between steps.
     ///
     /// # Panics
-    /// When it does not: the process must not go on.
+    /// If an invariant is violated. The process must not continue.
     pub fn check_invariants(&self) {
         #[cfg(feature = "mutants")]
         if self.mutant.is_some() {
-            // A planted bug shall be found by what it does, not by an assertion next to it.
+            // A mutant must be caught by its visible effects, not by a nearby assertion.
             return;
         }
         assert_eq!(
             self.own_entry,
             self.find_own_entry(),
-            "C4: the config in force says who is a member"
+            "C4: the cached entry matches the config in force"
         );
         assert!(
             self.state.applied <= self.commit,
-            "only what is committed is applied"
+            "only committed records are applied"
         );
         assert!(
             self.applying <= self.commit,
-            "only what is committed is handed to the engine"
+            "only committed records are sent to the engine"
         );
         assert!(
             self.commit <= self.log.durable(),
-            "the commit point is durable here"
+            "the commit point is locally durable"
         );
         assert!(
             self.log.durable() <= self.log.last(),
@@ -44,10 +44,13 @@ impl Replica {
             "M5: a deleted replica returns only by a state transfer or a recovery"
         );
         if self.in_sync {
-            assert!(self.lease_waits.is_empty(), "R3: nobody in debt is in sync");
+            assert!(
+                self.lease_waits.is_empty(),
+                "R3: a replica that waits for old leases is not in sync"
+            );
             assert!(
                 self.is_synced(),
-                "S1: in sync implies synced for this stint"
+                "S1: in sync implies synced for this membership period"
             );
             assert!(
                 self.barrier.is_some_and(|b| b <= self.log.durable()),
@@ -55,7 +58,7 @@ impl Replica {
             );
             assert!(
                 self.flushed >= self.log.start(),
-                "S2: what the log does not hold survives in the state"
+                "S2: records before the log's start are flushed"
             );
             assert!(
                 !self.is_fenced(),
@@ -65,7 +68,7 @@ impl Replica {
         if self.down.iter().any(|d| !d.learner) {
             assert!(
                 self.in_sync,
-                "S1, R3: only who is in sync and owes nothing hands over"
+                "S1, R3: only an in-sync member replicates to a successor"
             );
         }
     }

@@ -1,11 +1,10 @@
-//! The one way into a replica and the one way out: plain data both ways.
+//! Inputs and outputs of a replica, as plain data.
 //!
-//! `Input` is everything that can happen to a replica; `Outputs` is everything
-//! it asks its runtime to do. The disk is asynchronous in this model: a
-//! [`Persist`] goes out, an [`Input::Persisted`] comes in, and a crash can fall
-//! between them. Nothing that has to wait for durability goes out before that
-//! input came in, so a runtime may carry outputs out in any order, except that
-//! `persist` and `apply` are queues, and messages to one node stay in order.
+//! [`Input`] is every event that a replica handles; [`Outputs`] is every action that it requests
+//! from its driver. The disk is asynchronous: a [`Persist`] goes out, an [`Input::Persisted`] comes
+//! in, and a crash can fall between them. Outputs that depend on durability are produced only after
+//! that input. A driver may therefore run outputs in any order, except that `persist` and `apply`
+//! are queues, and messages to one node stay in order.
 
 use std::time::Duration;
 
@@ -26,47 +25,50 @@ use super::meta::Meta;
 use super::preread::PrereadRows;
 use super::refusal::Refusal;
 
-/// Who a replica is: constant while its process lives.
+/// The identity of a replica, constant for the life of its process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Identity {
     /// The node.
     pub node: NodeId,
-    /// Its folder.
+    /// The id of the node's data directory.
     pub disk: DiskId,
-    /// This start.
+    /// The incarnation of this process.
     pub incarnation: Incarnation,
-    /// The shard that it replicates.
+    /// The replicated shard.
     pub shard: ShardId,
 }
 
-/// The settings that a replica acts by; they may change at any time.
+/// The settings of a replica. They may change at any time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReplicaSettings {
-    /// L of the rules R, in milliseconds; at most `L_max`.
+    /// Lease duration (L in the rules R), in milliseconds; at most `L_max`.
     pub lease_ms: u32,
     /// Time between lease rounds, in milliseconds.
     pub round_ms: u32,
-    /// Longest value that the head logs whole after an append, in bytes.
+    /// Longest value that the head logs in full after an append, in bytes. Longer values are logged
+    /// as deltas.
     pub whole_bytes: usize,
 }
 
-/// Leases of idle chains last this many times as long, and never beyond `L_max`.
+/// Maximum factor by which an idle chain lengthens its leases, which never exceed `L_max`.
 const STRETCH_MAX: u32 = 4;
 
-/// How much a chain has to do, as its head knows it.
+/// The load on a chain, as observed by its head.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Activity {
-    /// Somebody writes.
+    /// There were writes since the last lease round.
     Busy,
-    /// Nobody has written since the last lease round.
+    /// There were no writes since the last lease round.
     Quiet,
-    /// Nobody has written or read for a while.
+    /// There were no writes or reads for `IDLE_AFTER`.
     Idle,
 }
 
 impl ReplicaSettings {
-    /// Time between two lease rounds (R1). A chain that nobody writes to has no frames for them to share, and makes half as
-    /// many, as long as a second one still falls well within the lease of the first.
+    /// Returns the interval between lease rounds (R1).
+    ///
+    /// Without writes, rounds cannot share their frames, so the interval doubles, provided that a
+    /// second round still falls well within the lease of the first.
     pub(super) fn round_every(&self, activity: Activity) -> Duration {
         let (lease, round) = (u64::from(self.lease_ms), u64::from(self.round_ms.max(1)));
         let is_busy = activity == Activity::Busy;
@@ -74,13 +76,14 @@ impl ReplicaSettings {
         Duration::from_millis(rounds * round * u64::from(self.stretch(activity)))
     }
 
-    /// L of the next round, in milliseconds.
+    /// Returns the lease duration of the next round, in milliseconds.
     pub(super) fn lease_ms(&self, activity: Activity) -> u32 {
         self.lease_ms * self.stretch(activity)
     }
 
-    /// Leases of an idle chain last longer, and rounds are as much rarer. If a member dies meanwhile, whoever comes next may
-    /// have to wait for up to `L_max`, and mostly nobody comes.
+    /// Returns the factor by which an idle chain lengthens its leases and round intervals. If a
+    /// member fails meanwhile, the next request may wait up to `L_max`, but an idle chain rarely
+    /// gets one.
     fn stretch(&self, activity: Activity) -> u32 {
         match activity {
             Activity::Busy | Activity::Quiet => 1,
@@ -92,14 +95,15 @@ impl ReplicaSettings {
     }
 }
 
-/// Numbers the metadata that a replica asks to persist, from 1, rising.
+/// The sequence number of a metadata write. Starts at 1 in each process.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct MetaNo(pub u64);
 
-/// What a process finds of a replica when it starts.
+/// The persisted state of a replica at startup.
 #[derive(Clone, Debug, Default)]
 pub struct Recovered {
-    /// Since when this process holds the folder: no earlier one has promised anything after it (R4). `None`: since now.
+    /// The time at which this process locked the data directory; `None` means now. No earlier
+    /// process can have made a promise after it (R4).
     pub held_since: Option<Mono>,
     /// The newest persisted metadata; `None` if this disk never held the replica.
     pub meta: Option<Meta>,
@@ -115,132 +119,133 @@ pub struct Recovered {
     pub origins: Vec<OriginSpan>,
     /// The log's groups after `state.applied`, contiguous up to `log_end`.
     pub groups: Vec<Group>,
-    /// The log's generation.
+    /// The log's generation (rule L3).
     pub generation: LogGeneration,
-    /// What the log or the engine found damaged; the replica starts unsynced.
+    /// A description of any corruption in the log or the engine. If set, the replica starts
+    /// unsynced.
     pub damage: Option<String>,
 }
 
-/// How far the state in the engine has come.
+/// The position of a shard's state in the engine.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StateProgress {
-    /// Records up to here are in the state.
+    /// The last applied record.
     pub applied: Seq,
     /// The origin of the record at `applied`.
     pub applied_origin: Option<Origin>,
-    /// The replicated clock at `applied`.
+    /// The log time at `applied`.
     pub log_time: LogTime,
-    /// Rows may be newer than `applied`, up to here.
+    /// After a state transfer, rows may be newer than `applied`, up to this position.
     pub merge_until: Seq,
-    /// A scan is under way.
+    /// The cursor of an unfinished state transfer.
     pub scan: Option<TransferCursor>,
 }
 
-/// Where a scan goes on.
+/// The position from which a state transfer resumes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TransferCursor {
-    /// The last key copied; `None` before the first.
+    /// The last key transferred; `None` before the first.
     pub after: Option<Bytes>,
-    /// The next page's number.
+    /// The number of the next chunk.
     pub page_no: u64,
 }
 
-/// Everything that can happen to a replica.
+/// An event that a replica handles.
 #[derive(Clone, Debug)]
 pub enum Input {
-    /// A chain config is offered, from whatever source; rules C1 and C2 are checked here.
+    /// A chain config from any source. The replica checks rules C1 and C2.
     Config(ChainConfig),
-    /// The node is (or is no longer) asked to follow this chain as a learner (rule M4).
+    /// Starts or stops following this chain as a learner (rule M4).
     Learn(bool),
     /// The master allows a removed replica to delete its log and state (rule M5).
     Delete {
         /// The epoch for which the rule holds; a replica in another epoch ignores the input.
         epoch: Epoch,
     },
-    /// A fellow's message arrived.
+    /// A message from a peer.
     Message {
-        /// The fellow; the runtime has checked cluster and node.
+        /// The sender. The runtime has verified its cluster and node id.
         from: NodeId,
         /// The message.
         message: Message,
     },
-    /// The stream to this fellow broke: messages sent to it may be lost.
+    /// The stream to a peer broke, so messages sent to it may be lost.
     LinkLost {
-        /// The fellow.
+        /// The peer.
         to: NodeId,
     },
-    /// Clients' requests, in order; all that the inbox holds.
+    /// Client requests, in arrival order.
     Requests(Vec<Request>),
-    /// The log has made durable everything asked for up to and including these.
+    /// The log has made all requests durable up to and including these positions.
     Persisted {
-        /// The generation that `durable` counts in; an older one is ignored (rule L3).
+        /// The log generation of `durable`. An older generation is ignored (rule L3).
         generation: LogGeneration,
-        /// The last `seq` of the newest durable group of that generation (or the cut's or reset's position).
+        /// The last durable `seq` of that generation, or the position of a truncation or reset.
         durable: Seq,
         /// The newest metadata that is durable.
         meta: MetaNo,
     },
-    /// The engine has applied records up to `applied`; those up to `flushed` survive a crash (none while a scan
-    /// is under way: a copy that is not whole is nothing).
+    /// The engine has applied records. During a state transfer none counts as flushed, because an
+    /// incomplete state is unusable.
     Applied {
-        /// Visible to reads.
+        /// Records up to this position are visible to reads.
         applied: Seq,
-        /// Survives a crash.
+        /// Records up to this position survive a crash.
         flushed: Seq,
     },
-    /// The engine has written a scan's page (see [`Apply::Page`]).
+    /// The engine has written a chunk of a state transfer (see [`Apply::Page`]).
     PageApplied {
-        /// The page.
+        /// The chunk.
         page_no: u64,
     },
-    /// The answer to a [`LogRead`].
+    /// The response to a [`LogRead`].
     LogRead {
-        /// The link that wanted it.
+        /// The link that requested the read.
         link: LinkId,
-        /// Contiguous groups, starting with the one after the position asked for; empty if the log no longer has it.
+        /// Contiguous groups after the requested position; empty if the log no longer has them.
         groups: Vec<Group>,
     },
-    /// The answer to a [`ChunkRead`].
+    /// The response to a [`ChunkRead`].
     PageRead {
         /// The follower.
         to: NodeId,
-        /// The page.
+        /// The chunk.
         page: Box<StatePage>,
     },
-    /// The answer to a [`ExpiryRequest`].
+    /// The response to an [`ExpiryRequest`].
     Due(ExpiryResponse),
     /// The runtime trimmed the log: it holds records after this position only.
     LogTrimmed {
         /// The new start.
         start: Seq,
     },
-    /// Whether the disk is too full for more data. The head then accepts only deletes (D1).
+    /// True if the disk is too full for more data. The head then accepts only deletes (D1).
     ReadOnly(bool),
-    /// Whether the log is too full for any record. The head then accepts nothing (D1).
+    /// True if the log is too full for any record. The head then accepts nothing (D1).
     LogFull(bool),
     /// Settings changed.
     Settings(ReplicaSettings),
     /// This replica's share of the node's memory.
     Room(MemoryBudget),
-    /// The cluster has risen to this level: everybody reads what came with it ([`Replica::level`](super::Replica::level)).
+    /// The cluster's protocol level has risen (see [`Replica::level`](super::Replica::level)).
     Level(Level),
-    /// Clients have read at this replica since the last time.
+    /// Clients have read from this replica since the previous such input, so the chain is not idle.
     Asked,
-    /// A timer that [`Outputs::timers`] set has come due.
+    /// A timer from [`Outputs::timers`] has fired.
     Timer(Timer),
 }
 
-/// How much of a node's memory a replica may use.
+/// A replica's share of the node's memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MemoryBudget {
     /// Bytes of records that may wait for their commit; [`limits::PENDING_BYTES_MAX`] at most.
     pub pending: usize,
-    /// Bytes of applied groups that stay in memory for followers and watches that are a little behind.
+    /// Bytes of applied groups that stay in memory for slightly lagging followers and watches.
     pub kept: usize,
 }
 
 impl MemoryBudget {
-    /// The share of one replica among `replicas` of a node.
+    /// Returns the share of one replica on a node with `replicas` replicas.
     #[must_use]
     pub fn per_replica(replicas: usize) -> Self {
         let share = |bytes| bytes / replicas.max(1);
@@ -252,61 +257,61 @@ impl MemoryBudget {
     }
 }
 
-/// A replica's timers; setting one again replaces it.
+/// A timer of a replica. Setting it again replaces the earlier deadline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Timer {
     /// The head starts the next lease round.
     Round,
-    /// Something unanswered is said again: Hello, Announce, Follow.
+    /// Unanswered messages are resent: `Hello`, `Announce`, `Follow`.
     Retry,
-    /// A debt runs out.
+    /// A wait for an old lease ends (rule R3).
     Debt,
 }
 
-/// Where an answer goes: chosen by the runtime, opaque here.
+/// The destination of a reply. The runtime chooses it; the replica only echoes it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ReplyTo {
     /// The connection.
     pub connection: u64,
-    /// The request on it.
+    /// The request on that connection.
     pub request: u64,
 }
 
 /// A client's request to the head.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Request {
-    /// Where the answer goes.
+    /// The destination of the reply.
     pub reply_to: ReplyTo,
-    /// Its name for exactly-once; `None` is at most once.
+    /// The id that deduplicates retries (exactly once); `None` means at most once.
     pub id: Option<RequestId>,
-    /// What to do.
+    /// The operation.
     pub command: Command,
-    /// What the engine has of the keys that decide about it ([`Command::needs_prior`]).
+    /// The engine's rows for the keys on which the result depends ([`Command::needs_prior`]).
     pub prior: Option<PrereadRows>,
-    /// When it is worth nothing any more: it is refused before any work.
+    /// The request is refused without any work if it is evaluated at or after this time.
     pub deadline: Mono,
 }
 
-/// Everything a replica asks for. Reused by the caller from step to step.
+/// The actions that a replica requests. The caller reuses it from step to step.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Outputs {
-    /// For the log, in order.
+    /// Writes to the log, in order.
     pub persist: Vec<Persist>,
-    /// For fellows; messages to one node stay in order.
+    /// Messages to peers. Messages to one node must stay in order.
     pub send: Vec<Send>,
-    /// For the engine, in order.
+    /// Writes to the engine, in order.
     pub apply: Vec<Apply>,
-    /// For clients.
+    /// Replies to clients.
     pub replies: Vec<Reply>,
     /// Timers to set.
     pub timers: Vec<(Timer, Mono)>,
-    /// Parts of the log to read for a follower that is far behind.
+    /// Disk reads of the log, for followers that are far behind.
     pub log_reads: Vec<LogRead>,
-    /// Pages of state to read for a follower that scans.
+    /// Chunks of the state to read, for followers in a state transfer.
     pub page_reads: Vec<ChunkRead>,
-    /// Keys to look for whose time is up.
+    /// Searches for expired keys.
     pub due_reads: Vec<ExpiryRequest>,
-    /// What an operator would want in the log; alarms among them.
+    /// Events to log, including alarms.
     pub events: Vec<Event>,
 }
 
@@ -325,76 +330,78 @@ impl Outputs {
     }
 }
 
-/// Something to make durable. The order in the queue is the order in the log.
+/// A write to the log. Writes must reach the log in queue order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Persist {
-    /// Append a group.
+    /// Appends a group.
     Append(Group),
-    /// Everything after this position is void (rule L2).
+    /// Truncates the log (rule L2).
     Cut {
         /// The last position kept.
         after: Seq,
         /// The log's generation from here on (rule L3).
         generation: LogGeneration,
     },
-    /// The log starts anew behind this position: a scan replaces the state.
+    /// Discards the log and restarts it after `base`, because the state is being replaced.
     Reset {
-        /// The next record is the one after it.
+        /// The position before the next record.
         base: Seq,
         /// The origin of the record at `base`.
         origin: Origin,
         /// The log's generation from here on.
         generation: LogGeneration,
     },
-    /// New metadata.
+    /// Replaces the metadata.
     Meta {
-        /// Its number, for [`Input::Persisted`].
+        /// The number to report in [`Input::Persisted`].
         no: MetaNo,
-        /// The metadata; rare, and large beside the rest.
+        /// The metadata. Boxed because it is rare and larger than the other variants.
         meta: Box<Meta>,
     },
 }
 
-/// A message to a fellow.
+/// A message to a peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Send {
-    /// The fellow.
+    /// The peer.
     pub to: NodeId,
     /// The message.
     pub message: Message,
 }
 
-/// Something for the engine.
+/// A write to the engine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Apply {
-    /// Committed records, in `seq` order; answered by [`Input::Applied`].
+    /// Applies committed records in `seq` order. Completed by [`Input::Applied`].
     Groups {
         /// The records. Consecutive outputs are contiguous.
         groups: Vec<Group>,
-        /// Rows may be newer than these records: compare versions up to here.
+        /// Up to this position, stored rows may be newer than the records, so versions must be
+        /// compared.
         merge_until: Seq,
     },
-    /// Drop the state: a scan begins, whose sessions come with page 0, or the replica is deleted.
+    /// Deletes the state, because a state transfer begins (its first chunk brings the sessions) or
+    /// the replica is deleted.
     Wipe,
-    /// A page of a scan; answered by [`Input::PageApplied`].
+    /// Writes a chunk of a state transfer. Completed by [`Input::PageApplied`].
     Page {
         /// The rows.
         rows: Vec<StateRow>,
-        /// All sessions, with the first page.
+        /// All sessions; set in the first chunk only.
         sessions: Option<Vec<SessionState>>,
-        /// The progress that stands once the page is in (with the cursor behind it; without one after the last page).
+        /// The progress to store with the chunk. It has a cursor unless this is the last chunk.
         progress: Box<StateProgress>,
-        /// The page's number.
+        /// The chunk's number.
         page_no: u64,
     },
 }
 
-/// An answer to a client.
+/// A reply to a client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reply {
-    /// Where it goes.
+    /// The destination.
     pub to: ReplyTo,
-    /// The committed outcome, or why there is none.
+    /// The committed outcome, or the reason for a refusal.
     pub result: Result<Outcome, Refusal>,
     /// The rows that a batch read.
     pub found: Found,
@@ -409,7 +416,7 @@ impl Reply {
         }
     }
 
-    /// There is no outcome.
+    /// Returns a reply that refuses the request.
     #[must_use]
     pub const fn refused(to: ReplyTo, why: Refusal) -> Self {
         Self {
@@ -420,38 +427,39 @@ impl Reply {
     }
 }
 
-/// A part of the log to read for a follower.
+/// A request to read part of the log from disk for a follower.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogRead {
-    /// The link that wants it; echoed in [`Input::LogRead`].
+    /// The follower's link; echoed in [`Input::LogRead`].
     pub link: LinkId,
-    /// Records after this position.
+    /// The read starts after this position.
     pub after: Seq,
-    /// Bytes, at most, but at least one group.
+    /// Maximum size in bytes. At least one group is read.
     pub bytes_max: usize,
-    /// It is for a learner, and nobody's write waits for it.
+    /// True if the follower is a learner, so that no write waits for this read.
     pub learner: bool,
 }
 
-/// A page of state to read for a follower.
+/// A request to read a chunk of the state for a follower.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ChunkRead {
     /// The follower; echoed in [`Input::PageRead`].
     pub to: NodeId,
     /// The link.
     pub link: LinkId,
-    /// The page's number.
+    /// The chunk's number.
     pub page_no: u64,
-    /// Keys after this one; `None` asks for the first page, which brings the sessions.
+    /// The chunk starts after this key. `None` requests the first chunk, which includes the
+    /// sessions.
     pub after: Option<Bytes>,
 }
 
-/// Something that an operator, a test or a controller wants to know.
+/// A notable change in a replica, for logs, alarms and tests.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// A config was accepted and persisted, and is in force.
+    /// A config was accepted and persisted, and is now in force.
     EpochEntered {
-        /// Its epoch.
+        /// The config's epoch.
         epoch: Epoch,
     },
     /// An offered config was refused.
@@ -460,55 +468,55 @@ pub enum Event {
     InSync {
         /// The epoch.
         epoch: Epoch,
-        /// The start of its stint.
+        /// The epoch in which this member joined the chain.
         joined_epoch: Epoch,
     },
-    /// All debts are paid (rule R3).
+    /// No lease of an older epoch remains to be waited for (rule R3).
     DebtsPaid {
         /// The epoch.
         epoch: Epoch,
     },
-    /// The log was cut by a handshake.
+    /// The log was truncated, by a handshake or at startup.
     LogCut {
-        /// The end before.
+        /// The previous end of the log.
         from: Seq,
-        /// The end now.
+        /// The new end of the log.
         to: Seq,
     },
-    /// A link downwards is up.
+    /// A downstream link completed its handshake.
     LinkUp {
         /// The follower.
         to: NodeId,
-        /// It is a learner.
+        /// True if the follower is a learner.
         learner: bool,
     },
-    /// A scan of the source's state began or ended.
+    /// A state transfer to this replica began or finished.
     Scan {
-        /// It ended.
+        /// True if the transfer finished.
         done: bool,
     },
     /// The replica begins to delete its log and state (rule M5).
     Deleting,
-    /// A peer sent what makes no sense; it was refused.
+    /// An invalid message from a peer was refused.
     PeerRefused {
         /// The peer.
         from: NodeId,
-        /// Why.
+        /// The reason.
         why: String,
     },
-    /// An alarm: the replica stops and keeps everything (rules C2, L2).
+    /// Alarm: the replica has stopped and keeps its data (rules C2, L2).
     Fenced {
-        /// The evidence.
+        /// A description of the conflict.
         evidence: String,
     },
-    /// An operator chose this replica's data (rule M3): the alarm is over.
+    /// An operator chose this replica's data (rule M3), which clears the fence.
     Unfenced {
-        /// What it was.
+        /// The description of the cleared conflict.
         evidence: String,
     },
-    /// The replica starts unsynced because something is damaged.
+    /// The replica starts unsynced because its log or state is corrupt.
     Damaged {
-        /// What.
+        /// A description of the corruption.
         what: String,
     },
 }
@@ -518,7 +526,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_less_a_chain_has_to_do_the_fewer_rounds_it_makes_as_far_as_its_leases_allow() {
+    fn a_less_active_chain_runs_fewer_rounds_as_far_as_its_lease_allows() {
         use Activity::{Busy, Idle, Quiet};
         let intervals = |lease_ms, round_ms| {
             let settings = ReplicaSettings {
@@ -538,6 +546,9 @@ mod tests {
             intervals(1500, 100),
             [(1500, 100), (1500, 200), (1500, 200)]
         );
-        assert!(intervals(500, 0)[0].1 > 0, "a timer that never rests");
+        assert!(
+            intervals(500, 0)[0].1 > 0,
+            "a zero interval would make the timer spin"
+        );
     }
 }

@@ -1,29 +1,31 @@
-//! A queue whose entries are also found by key, the newest first.
+//! A FIFO queue with a hash index by key.
 //!
-//! Entries come at one end and go at the other with every record, so both must be cheap. Each bucket names its newest
-//! entry, and each entry the one before it in its bucket: the hash chains of a sliding window, as in DEFLATE (RFC 1951,
-//! §4). Adding touches one bucket. Dropping touches none, since a chain ends where it leads out of the window.
+//! Every record adds entries at one end and later drops them at the other, so both must be cheap.
+//! Each bucket points to its newest entry, and each entry to the previous one in its bucket, like
+//! the hash chains of DEFLATE's sliding window (RFC 1951, section 4). Adding touches one bucket.
+//! Dropping touches none, since a chain ends where it leaves the window.
 
 use std::collections::VecDeque;
 use std::hash::BuildHasher;
 
 use foldhash::fast::FixedState;
 
-/// So many buckets are never given back.
+/// The table is not shrunk while it has at most this many buckets.
 const BUCKETS_RETAINED: usize = 1 << 10;
 
-/// Entries go into their buckets so many at a time, so that the waits for memory overlap.
+/// Entries are linked into their buckets in batches of this size, so that cache misses overlap.
 const CHAIN_BATCH_ENTRIES: usize = 16;
 
-/// See the module. It keeps hashes and no keys: whoever asks has to compare those.
+/// A queue whose entries can be looked up by key, newest first. It stores only hashes, so the
+/// caller must compare keys.
 #[derive(Clone, Debug)]
 pub(super) struct KeyIndex<T> {
     links: VecDeque<Link<T>>,
-    /// The number of the oldest entry; smaller ones, and so 0, name none.
+    /// The number of the oldest entry. Smaller numbers, including 0, refer to no entry.
     first: u32,
-    /// So many of the newest entries are in no bucket yet: each search looks at them.
+    /// Number of newest entries that are in no bucket yet. Every lookup scans them.
     unchained: usize,
-    /// A power of two of them, and no fewer than entries.
+    /// The length is a power of two, and at least the number of entries.
     buckets: Vec<Bucket>,
 }
 
@@ -31,9 +33,10 @@ pub(super) struct KeyIndex<T> {
 struct Link<T> {
     entry: T,
     hash: u32,
-    /// The entry before it in its bucket.
+    /// The previous entry in the bucket.
     earlier: u32,
-    /// The same among those of other hashes: a busy key does not stand in the way of its neighbours.
+    /// The previous entry in the bucket with a different hash, so that a hot key does not slow
+    /// lookups of others.
     other: u32,
 }
 
@@ -87,14 +90,15 @@ impl<T> KeyIndex<T> {
         }
     }
 
-    /// Keeps the oldest entries, for which `should_keep` holds. It takes as long as adding them did.
+    /// Keeps only the oldest entries, for which `should_keep` holds. Takes time linear in their
+    /// number.
     pub(super) fn keep_oldest(&mut self, should_keep: impl Fn(&T) -> bool) {
         let count = self.links.partition_point(|link| should_keep(&link.entry));
         self.links.truncate(count);
         self.rebuild();
     }
 
-    /// Every entry of `key`, the newest first, and now and then one of another key.
+    /// Returns all entries of `key`, newest first. Hash collisions may add entries of other keys.
     pub(super) fn candidates(&self, key: &[u8]) -> impl Iterator<Item = &T> + use<'_, T> {
         let hash = hash(key);
         let mut next = self.buckets[self.bucket_of(hash)].newest;
@@ -115,12 +119,12 @@ impl<T> KeyIndex<T> {
         all.map(|link| &link.entry)
     }
 
-    /// All entries, the oldest first.
+    /// Returns all entries, oldest first.
     pub(super) fn iter(&self) -> impl DoubleEndedIterator<Item = &T> {
         self.links.iter().map(|link| &link.entry)
     }
 
-    /// The newest `count` entries, the oldest of them first.
+    /// Returns the newest `count` entries, oldest first.
     pub(super) fn newest_mut(&mut self, count: usize) -> impl Iterator<Item = &mut T> {
         let links = self.links.range_mut(self.links.len() - count..);
         links.map(|link| &mut link.entry)
@@ -134,7 +138,7 @@ impl<T> KeyIndex<T> {
         hash as usize & (self.buckets.len() - 1)
     }
 
-    /// Puts the loose entries into their buckets.
+    /// Links the unchained entries into their buckets.
     fn chain(&mut self) {
         let unchained = self.len() - std::mem::take(&mut self.unchained)..self.len();
         for link in self.links.range(unchained.clone()) {
@@ -153,7 +157,7 @@ impl<T> KeyIndex<T> {
         }
     }
 
-    /// Numbers the entries anew, with room for more.
+    /// Renumbers the entries and resizes the table to hold at least one more.
     fn rebuild(&mut self) {
         let capacity = (self.len() + 1).next_power_of_two();
         self.links.shrink_to(capacity);
@@ -163,7 +167,8 @@ impl<T> KeyIndex<T> {
     }
 }
 
-/// It is fixed, so that a run can be repeated; who chooses keys to fall into one place slows down a node that serves him.
+/// Hashes with a fixed seed, so that runs are reproducible. A client that crafts colliding keys can
+/// slow the node down.
 fn hash(key: &[u8]) -> u32 {
     (FixedState::default().hash_one(key) >> 32) as u32
 }
@@ -176,7 +181,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_key_finds_what_a_search_of_the_whole_queue_would(
+        fn lookups_match_a_linear_search(
             steps in prop::collection::vec((0..10_u8, 0..12_u8), 0..200),
         ) {
             let (mut index, mut model) = (KeyIndex::default(), Vec::new());
@@ -205,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_begin_anew_before_they_run_out() {
+    fn entries_are_renumbered_before_the_numbers_overflow() {
         let mut index = KeyIndex {
             first: u32::MAX,
             ..KeyIndex::default()

@@ -8,7 +8,8 @@ use catena_proto::limits;
 use catena_proto::message::Round;
 use catena_proto::time::Mono;
 
-/// Rounds remembered: as many as can be under way within the longest lease at the shortest pace that is sensible.
+/// Rounds remembered: enough for those in flight during the longest lease at the shortest sensible
+/// interval.
 const SEEN_MAX: usize = 64;
 /// Consecutive rounds that must be slow before the lease grows: a single stall does not count.
 const ROUND_TIME_SAMPLES: usize = 3;
@@ -18,9 +19,9 @@ const SLOW_ROUND_MIN: Duration = Duration::from_millis(100);
 #[derive(Clone, Debug)]
 struct SeenRound {
     round: Round,
-    /// Read before the round was forwarded (R2).
+    /// The time of the first sighting, read before the round was forwarded (R2).
     at: Mono,
-    /// The link that it came down on; `None` at the head that started it.
+    /// The link on which the round arrived; `None` at the head that started it.
     via: Option<LinkId>,
 }
 
@@ -36,17 +37,17 @@ pub(super) struct Lease {
 }
 
 impl Lease {
-    /// Linearizable reads may be answered before this moment.
+    /// Returns the time before which linearizable reads may be served.
     pub(super) const fn until(&self) -> Mono {
         self.until
     }
 
-    /// The newest round known to be complete.
+    /// Returns the newest round known to be complete.
     pub(super) const fn completed(&self) -> Option<Round> {
         self.completed
     }
 
-    /// The head starts a round (R1).
+    /// Starts a round at the head (R1).
     pub(super) fn start(&mut self, now: Mono, head: Incarnation, lease_ms: u32) -> Round {
         self.last_no = self.last_no.next();
         let round = Round {
@@ -62,7 +63,8 @@ impl Lease {
         round
     }
 
-    /// A round came down; true on the first sighting, when it is to be forwarded (R1).
+    /// Records a round from upstream. Returns true on its first sighting, when it must be forwarded
+    /// (R1).
     pub(super) fn on_down(&mut self, now: Mono, round: Round, via: LinkId) -> bool {
         if self.find(round).is_some() {
             return false;
@@ -75,12 +77,14 @@ impl Lease {
         true
     }
 
-    /// A round came up; the link that it had come down on (`Some(None)` at the head), or `None` if it was never seen.
+    /// Returns the link on which a returning round first arrived: `Some(None)` at the head, `None`
+    /// if it was never seen.
     pub(super) fn on_up(&self, round: Round) -> Option<Option<LinkId>> {
         self.find(round).map(|seen| seen.via)
     }
 
-    /// The round is complete: every member has promised. The lease counts from this round's own sighting (R2).
+    /// Completes a round, in which every member has promised. The lease counts from the local
+    /// sighting of that round (R2).
     pub(super) fn complete(&mut self, round: Round) {
         if self.completed == Some(round) {
             return;
@@ -131,12 +135,12 @@ impl Lease {
     }
 }
 
-/// L of a round.
+/// Returns the lease duration of a round.
 pub(super) fn lease_of(round: Round) -> Duration {
     Duration::from_millis(u64::from(round.lease_ms))
 }
 
-/// Until when a sighting at `now` binds the member that made it (R1).
+/// Returns the end of the promise that a member makes by seeing `round` at `now` (R1).
 pub(super) fn promise_until(now: Mono, round: Round) -> Mono {
     now.plus(limits::stretched(lease_of(round)))
 }
@@ -165,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_counts_from_its_own_rounds_sighting_and_only_once_complete() {
+    fn a_lease_counts_from_the_sighting_of_a_completed_round() {
         let mut lease = Lease::default();
         let first = Round {
             incarnation: HEAD,
@@ -193,7 +197,7 @@ mod tests {
         lease.complete(unknown);
         assert!(
             lease.until() < Mono::from_millis(600),
-            "a round that was never seen gives nothing"
+            "an unseen round grants no lease"
         );
     }
 }

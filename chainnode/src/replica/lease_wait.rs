@@ -1,13 +1,13 @@
-//! Debts of leases that others may still use (rules R3 and R4).
+//! Waiting for the read leases of older epochs to expire (rules R3 and R4).
 //!
-//! A member that takes a newer epoch must not let that epoch commit anything
-//! while a fellow may still serve reads under an older one, on the strength of
-//! this member's promise. Leases: Gray and Cheriton, SOSP 1989.
+//! A member that enters a newer epoch must not let that epoch commit while a peer may still serve
+//! reads in an older one, under a lease that this member promised to respect. Released names call
+//! such a wait a "debt". Leases: Gray and Cheriton, SOSP 1989.
 
 use catena_proto::ids::{Epoch, NodeId};
 use catena_proto::time::Mono;
 
-/// What was promised in one epoch, to everybody in it.
+/// A promise to respect the leases of all members of one epoch, until a deadline.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Promise {
     pub(super) epoch: Epoch,
@@ -15,11 +15,11 @@ pub(super) struct Promise {
     pub(super) until: Mono,
 }
 
-/// What is owed, to whom, until when.
+/// The peers whose old leases may still be valid, each with its deadline.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct LeaseWaits {
     waits: Vec<(NodeId, Mono)>,
-    /// Owed to members that a restart forgot (R4): only time pays it.
+    /// Deadline of a wait for peers that were forgotten in a restart (R4). Only time ends it.
     unknown_peers_until: Mono,
 }
 
@@ -35,12 +35,13 @@ impl LeaseWaits {
         self.unknown_peers_until = self.unknown_peers_until.max(until);
     }
 
-    /// The fellow announced an epoch at least as new as ours: it serves no older one.
+    /// Ends the wait for a peer that announced our epoch or a newer one, and so serves no older
+    /// one.
     pub(super) fn clear_peer(&mut self, peer: NodeId) {
         self.waits.retain(|(node, _)| *node != peer);
     }
 
-    /// Drops what has run out.
+    /// Drops the waits whose deadline has passed.
     pub(super) fn expire(&mut self, now: Mono) {
         self.waits.retain(|(_, until)| *until > now);
         if self.unknown_peers_until <= now {
@@ -60,7 +61,7 @@ impl LeaseWaits {
         self.waits.iter().map(|(node, _)| *node)
     }
 
-    /// When the next debt runs out.
+    /// Returns the earliest deadline.
     pub(super) fn next_end(&self) -> Option<Mono> {
         let unknown_peers_until =
             (self.unknown_peers_until != Mono::ZERO).then_some(self.unknown_peers_until);
@@ -77,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn debts_are_paid_by_announcement_or_time_and_a_blanket_by_time_only() {
+    fn a_wait_ends_by_announcement_or_time_and_for_unknown_peers_by_time_only() {
         let mut lease_waits = LeaseWaits::default();
         lease_waits.add(NodeId::new(1), Mono::from_millis(10));
         lease_waits.add(NodeId::new(1), Mono::from_millis(5));

@@ -1,7 +1,7 @@
-//! What a replica knows of its own log: positions, origins, and the newest groups in memory.
+//! The in-memory window of a replica's log: positions, origins and the newest groups.
 //!
-//! The log itself is on disk, behind `Persist` and `LogRead`; this window holds
-//! every group that is not yet applied, and a few older ones for followers.
+//! The log itself is on disk, behind `Persist` and `LogRead`. The window holds every unapplied
+//! group, and a few older ones for followers.
 
 use std::collections::VecDeque;
 
@@ -9,26 +9,26 @@ use catena_proto::ids::{LogGeneration, Origin, Seq};
 use catena_proto::message::OriginSpan;
 use catena_proto::record::{Group, ORIGIN_NONE};
 
-/// The origins of a stretch of a log (rule L1), newest last.
+/// The origins of a range of the log (rule L1), newest last.
 ///
-/// Position 0, before the first record, counts as made by nobody and agrees with every other log's.
+/// Position 0, before the first record, has the origin `ORIGIN_NONE` in every log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Origins {
     spans: Vec<OriginSpan>,
 }
 
-/// Where two logs part.
+/// The result of comparing two logs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ForkPoint {
-    /// They agree up to here, and this is the end of one of them or of the agreement.
+    /// The logs agree up to `at`, where one of them ends or they diverge.
     Agreed {
         at: Seq,
-        /// Who made the record after `at` here, if there is one.
+        /// The origin of the local record after `at`, if any.
         mine: Option<Origin>,
-        /// Who made the record after `at` there, if there is one.
+        /// The origin of the peer's record after `at`, if any.
         theirs: Option<Origin>,
     },
-    /// They differ at the first position that both know; where they part is not known.
+    /// The logs differ at the first position that both know, so the fork point is unknown.
     Below { known: Seq },
     /// No position is known to both.
     Apart,
@@ -51,7 +51,7 @@ impl Origins {
         Self { spans }
     }
 
-    /// The lowest position whose origin is known.
+    /// Returns the lowest position whose origin is known.
     pub(super) fn base(&self) -> Seq {
         self.spans.first().map_or(Seq::ZERO, |s| s.first)
     }
@@ -60,7 +60,7 @@ impl Origins {
         self.spans.is_empty()
     }
 
-    /// Who made the record at `seq`; positions beyond the end count as made by the last origin.
+    /// Returns the origin of the record at `seq`. Positions beyond the end have the last origin.
     pub(super) fn at(&self, seq: Seq) -> Option<Origin> {
         let after = self.spans.partition_point(|s| s.first <= seq);
         Some(self.spans[after.checked_sub(1)?].origin)
@@ -84,7 +84,7 @@ impl Origins {
         self.spans.drain(..keep);
     }
 
-    /// The spans from position `from` on, the first one clipped to it.
+    /// Returns the spans from position `from` on, with the first one clipped to it.
     pub(super) fn from(&self, from: Seq) -> Vec<OriginSpan> {
         let keep = self
             .spans
@@ -99,7 +99,7 @@ impl Origins {
             .collect()
     }
 
-    /// The longest prefix on which two logs agree (rule L2). `same` compares two origins.
+    /// Finds the longest prefix on which two logs agree (rule L2). `same` compares two origins.
     pub(super) fn fork(
         &self,
         my_last: Seq,
@@ -154,7 +154,7 @@ struct CachedGroup {
     group: Group,
 }
 
-/// The log as the replica sees it: `applied <= committed <= durable <= last`.
+/// A replica's view of its log. Invariant: `applied <= committed <= durable <= last`.
 #[derive(Clone, Debug)]
 pub(super) struct LogWindow {
     /// The log on disk holds records after this position.
@@ -162,7 +162,7 @@ pub(super) struct LogWindow {
     pub(super) origins: Origins,
     /// Newest groups, contiguous, up to `last`; each with the weight of all groups up to it.
     groups: VecDeque<CachedGroup>,
-    /// The weight of all groups that were ever in the window up to its front.
+    /// The total weight of all groups that have been released from the front.
     released: u64,
     last: Seq,
     durable: Seq,
@@ -170,7 +170,7 @@ pub(super) struct LogWindow {
 }
 
 impl LogWindow {
-    /// A log whose groups up to `end` are on disk only.
+    /// Returns a window for a log whose groups up to `end` are only on disk.
     pub(super) const fn new(
         start: Seq,
         end: Seq,
@@ -188,7 +188,7 @@ impl LogWindow {
         }
     }
 
-    /// Everything was made durable outside the usual way (rule L5).
+    /// Marks the whole log durable, because opening it has synced it (rule L5).
     pub(super) const fn all_durable(&mut self) {
         self.durable = self.last;
     }
@@ -198,7 +198,7 @@ impl LogWindow {
         self.groups.push_back(CachedGroup { weight, group });
     }
 
-    /// The weight of all groups that were ever in the window, up to its end.
+    /// Returns the total weight of all groups that were ever in the window.
     fn weight(&self) -> u64 {
         self.groups.back().map_or(self.released, |k| k.weight)
     }
@@ -215,24 +215,26 @@ impl LogWindow {
         self.generation
     }
 
-    /// Bytes of the groups in memory.
+    /// Returns the size of the groups in memory, in bytes.
     pub(super) fn bytes(&self) -> usize {
         usize::try_from(self.weight() - self.released).unwrap_or(usize::MAX)
     }
 
-    /// Records at or below this position are only in the state.
+    /// Returns the position up to which records exist only in the state.
     pub(super) const fn start(&self) -> Seq {
         self.start
     }
 
-    /// Followers can be sent records after this position: they are retained, and its own origin is known.
+    /// Returns the position after which records can be sent: they are retained, and its own origin
+    /// is known.
     pub(super) fn sendable_after(&self) -> Seq {
         self.start.max(self.origins.base())
     }
 
-    /// Where in the window the groups with records after `seq` begin.
+    /// Returns the index of the first group with records after `seq`.
     ///
-    /// Each step of a replica asks, mostly for a place near the end: it is looked for from there, in growing strides.
+    /// Every step calls this, usually for a position near the end, so it gallops backward from
+    /// there.
     fn first_after(&self, seq: Seq) -> usize {
         let (mut low, mut high) = (0, self.groups.len());
         let mut stride = 1;
@@ -248,7 +250,7 @@ impl LogWindow {
         low
     }
 
-    /// Bytes of groups in memory after `seq`.
+    /// Returns the size of the groups in memory after `seq`, in bytes.
     pub(super) fn bytes_after(&self, seq: Seq) -> usize {
         let from = self.first_after(seq);
         let before = match from.checked_sub(1).and_then(|i| self.groups.get(i)) {
@@ -258,7 +260,8 @@ impl LogWindow {
         usize::try_from(self.weight() - before).unwrap_or(usize::MAX)
     }
 
-    /// Whether the groups in memory in (`after`, `to`] have more than `bytes`. As a rule not even all of them do.
+    /// Returns true if the groups in memory in (`after`, `to`] exceed `bytes`. Usually even all
+    /// groups together do not, which is checked first.
     pub(super) fn exceeds(&self, after: Seq, to: Seq, bytes: usize) -> bool {
         self.bytes() > bytes && self.bytes_after(after).saturating_sub(self.bytes_after(to)) > bytes
     }
@@ -277,7 +280,7 @@ impl LogWindow {
             let cut = self
                 .groups
                 .pop_back()
-                .expect("the back was just seen")
+                .expect("the queue is not empty")
                 .group;
             if let Ok(Some(kept)) = cut.prefix_to(after) {
                 self.keep(kept);
@@ -289,7 +292,7 @@ impl LogWindow {
         self.generation = self.generation.next();
     }
 
-    /// Starts anew behind `base`: a scan replaces what was here.
+    /// Discards all groups and restarts the log after `base`, for a state transfer.
     pub(super) fn reset(&mut self, base: Seq, origin: Origin) {
         self.groups.clear();
         self.released = 0;
@@ -305,7 +308,8 @@ impl LogWindow {
         self.generation = self.generation.next();
     }
 
-    /// A disk completion; one of an older generation is ignored (rule L3) unless `any_generation`.
+    /// Records a disk completion. One of an older generation is ignored (rule L3) unless
+    /// `any_generation` is set.
     pub(super) fn persisted(
         &mut self,
         generation: LogGeneration,
@@ -322,7 +326,7 @@ impl LogWindow {
         self.origins.trim(self.start);
     }
 
-    /// Forgets groups at or below `applied`, but for the newest `kept` bytes.
+    /// Releases groups at or below `applied`, except for the newest `kept` bytes.
     pub(super) fn release(&mut self, applied: Seq, kept: usize) {
         while self.bytes() > kept && self.groups.front().is_some_and(|k| k.group.last <= applied) {
             if let Some(kept) = self.groups.pop_front() {
@@ -331,8 +335,8 @@ impl LogWindow {
         }
     }
 
-    /// Records in (`after`, `to`] from memory, at most about `bytes_max` but at least one group;
-    /// `None` if memory no longer reaches back to `after`.
+    /// Returns the records in (`after`, `to`] from memory: about `bytes_max` bytes, but at least
+    /// one group. Returns `None` if the window no longer reaches back to `after`.
     pub(super) fn read(&self, after: Seq, to: Seq, bytes_max: usize) -> Option<Vec<Group>> {
         let to = to.min(self.last);
         if after >= to {
@@ -359,7 +363,8 @@ impl LogWindow {
     }
 }
 
-/// The part of `group` in (`after`, `to`]; `None` only for bytes that are not records.
+/// Returns the part of `group` in (`after`, `to`]; `None` if that part is empty or the group is
+/// malformed.
 pub(super) fn slice(group: &Group, after: Seq, to: Seq) -> Option<Group> {
     group.suffix_after(after).ok()??.prefix_to(to).ok()?
 }
@@ -386,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn of_what_is_applied_only_the_newest_stays() {
+    fn only_the_newest_applied_groups_stay_in_memory() {
         let mut window = window(&[(1, 100); 10]);
         let group = window.bytes() / 10;
         window.release(Seq::new(4), 0);
@@ -396,7 +401,7 @@ mod tests {
     }
 
     #[test]
-    fn same_epoch_other_incarnation_is_another_record() {
+    fn records_of_one_epoch_differ_by_incarnation() {
         let mine = origins(&[origin(1, 1), origin(1, 1), origin(1, 1)]);
         let theirs = origins(&[origin(1, 1), origin(1, 2), origin(1, 2)]);
         let fork = mine.fork(Seq::new(3), &theirs, Seq::new(3), |a, b| a == b);
@@ -431,7 +436,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_follows_a_position_is_found_from_the_end(
+        fn bytes_after_matches_a_linear_search(
             groups in prop::collection::vec((1..4_u64, 0..9_usize), 0..40),
             at in 0..100_u64,
         ) {

@@ -1,7 +1,7 @@
-//! What of the log is kept for learners, who copy the state or follow the log more slowly than it is written (M4).
+//! Log retention for learners that are in a state transfer or lag behind the writes (M4).
 //!
-//! Without it a busy chain could be rid of what a learner needs next before it comes to it, and it would copy the state
-//! again and again.
+//! Without it, a busy chain could trim the records that a learner needs next, and the learner would
+//! repeat its state transfer forever.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,39 +9,39 @@ use std::time::Duration;
 use catena_proto::ids::{NodeId, Seq};
 use catena_proto::time::Mono;
 
-/// A learner that is not heard any more holds the log this long.
+/// Time for which a silent learner keeps the log pinned.
 const PIN_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Everything after `at` is kept.
+/// Retains all records after `at`.
 #[derive(Clone, Copy, Debug)]
 struct Pin {
     at: Seq,
     until: Mono,
 }
 
-/// One for each learner.
+/// The pin of each learner.
 #[derive(Clone, Debug, Default)]
 pub(super) struct LogPins(BTreeMap<NodeId, Pin>);
 
 impl LogPins {
-    /// The learner goes on from here, wherever it was before.
+    /// Sets the learner's pin to `at`, replacing any earlier one.
     pub(super) fn begin(&mut self, now: Mono, learner: NodeId, at: Seq) {
         let until = now.plus(PIN_TIMEOUT);
         self.0.insert(learner, Pin { at, until });
     }
 
-    /// The learner is heard; it goes on from here if nothing is kept for it yet.
+    /// Extends the learner's pin, or creates one at `at` if it has none.
     pub(super) fn renew(&mut self, now: Mono, learner: NodeId, at: Seq) {
         let until = now.plus(PIN_TIMEOUT);
         self.0.entry(learner).or_insert(Pin { at, until }).until = until;
     }
 
-    /// It needs nothing that a member would not need too.
+    /// Removes the pin of a learner that has become a member.
     pub(super) fn release(&mut self, learner: NodeId) {
         self.0.remove(&learner);
     }
 
-    /// Forgets learners that were not heard for long.
+    /// Removes pins that have timed out.
     pub(super) fn expire(&mut self, now: Mono) {
         self.0.retain(|_, pin| pin.until > now);
     }
@@ -50,7 +50,7 @@ impl LogPins {
         self.0.is_empty()
     }
 
-    /// Everything after this is kept.
+    /// Returns the position after which all records must be retained.
     pub(super) fn oldest(&self) -> Option<Seq> {
         self.0.values().map(|pin| pin.at).min()
     }
@@ -63,7 +63,7 @@ mod tests {
 
     fn play(world: &mut World, lines: &[&str]) {
         for line in lines {
-            execute(world, line).expect("a command");
+            execute(world, line).expect("a valid command");
         }
     }
 
@@ -78,14 +78,14 @@ mod tests {
         );
         play(&mut world, &["at 1 put b 2", "run 300"]);
         let floor = |world: &World| {
-            let source = world.nodes[&2].replica.as_ref().expect("it runs");
+            let source = world.nodes[&2].replica.as_ref().expect("the node runs");
             assert_eq!(source.commit(), Seq::new(2));
             source.log_floor()
         };
         assert_eq!(floor(&world), Seq::new(1));
         play(&mut world, &["full 2"]);
-        assert_eq!(floor(&world), Seq::new(2), "writes come first");
+        assert_eq!(floor(&world), Seq::new(2), "a full disk ignores pins");
         play(&mut world, &["room 2", "heal 2-3", "run 300"]);
-        assert_eq!(floor(&world), Seq::new(2), "it has everything");
+        assert_eq!(floor(&world), Seq::new(2), "the learner has caught up");
     }
 }

@@ -1,7 +1,7 @@
-//! What a replica must remember over a restart besides its log and state.
+//! A replica's durable metadata, and its encoding.
 //!
-//! It lives in the log, beside the replica's data, so that a lost or older
-//! config file can never take a replica back (DESIGN §3.1).
+//! The metadata is stored in the log with the replica's records, so a lost or outdated config file
+//! can never roll a replica back.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use catena_proto::config::{ChainConfig, ChainPhase, KeyRange, Member};
@@ -13,27 +13,27 @@ use catena_proto::limits;
 pub struct Meta {
     /// The newest accepted chain config (rule C1).
     pub chain: ChainConfig,
-    /// The stint for which the replica is synced: disk and joined epoch (rule S1).
+    /// The membership period for which the replica is synced: disk id and joined epoch (rule S1).
     pub synced_for: Option<(DiskId, Epoch)>,
-    /// The newest epoch whose debts are all paid (rules R3, R4).
+    /// The newest epoch whose lease waits have all ended (rules R3, R4).
     pub paid: Epoch,
-    /// The alarm that stopped it (rules C2, L2).
+    /// The reason why the replica is fenced, if it is (rules C2, L2).
     pub fenced: Option<String>,
-    /// The recovery that log and state descend from (rule M3): if the chain's is another one, they count for nothing.
-    /// A deletion (rule M5) sets it to an epoch that no chain has.
+    /// The recovery from which log and state descend (rule M3). They are invalid if the chain names
+    /// another recovery. A deletion (rule M5) sets this to an epoch that no chain has.
     pub descends: Epoch,
 }
 
-/// Why bytes are not metadata.
+/// A failure to decode [`Meta`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("a replica's metadata is {0}: the log is damaged, or of a newer build")]
+#[error("invalid replica metadata ({0}): the log is corrupt or was written by a newer release")]
 pub struct MetaError(&'static str);
 
 const FORMAT: u8 = 2;
 const EVIDENCE_BYTES_MAX: usize = 4096;
 
 impl Meta {
-    /// Encodes it for the log; the log's frame carries the checksum.
+    /// Encodes the metadata for the log, whose frame carries the checksum.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::new();
@@ -72,21 +72,21 @@ impl Meta {
         out.freeze()
     }
 
-    /// Reads what [`Meta::encode`] wrote.
+    /// Decodes the output of [`Meta::encode`].
     ///
     /// # Errors
-    /// Bytes that are cut short, followed by others, or of an unknown format.
+    /// [`MetaError`] if the bytes are truncated, have trailing bytes or are in an unknown format.
     pub fn decode(mut from: Bytes) -> Result<Self, MetaError> {
         let from = &mut from;
         if from.try_get_u8().map_err(|_| TRUNCATED)? != FORMAT {
-            return Err(MetaError("of an unknown format"));
+            return Err(MetaError("unknown format"));
         }
         let shard = ShardId::new(get_u64(from)?);
         let epoch = Epoch::new(get_u64(from)?);
         let phase = match from.try_get_u8().map_err(|_| TRUNCATED)? {
             1 => ChainPhase::Creating,
             2 => ChainPhase::Serving,
-            _ => return Err(MetaError("of an unknown phase")),
+            _ => return Err(MetaError("unknown phase")),
         };
         let recovered = Epoch::new(get_u64(from)?);
         let start = get_bytes(from, limits::KEY_BYTES_MAX)?;
@@ -97,7 +97,7 @@ impl Meta {
         };
         let count = from.try_get_u32_le().map_err(|_| TRUNCATED)? as usize;
         if count > limits::CHAIN_MEMBERS_MAX {
-            return Err(MetaError("naming too many members"));
+            return Err(MetaError("too many members"));
         }
         let mut members = Vec::with_capacity(count);
         for _ in 0..count {
@@ -117,12 +117,15 @@ impl Meta {
         let descends = Epoch::new(get_u64(from)?);
         let fenced = if get_bool(from)? {
             let text = get_bytes(from, EVIDENCE_BYTES_MAX)?;
-            Some(String::from_utf8(text.to_vec()).map_err(|_| MetaError("not text"))?)
+            Some(
+                String::from_utf8(text.to_vec())
+                    .map_err(|_| MetaError("fence reason is not UTF-8"))?,
+            )
         } else {
             None
         };
         if from.has_remaining() {
-            return Err(MetaError("followed by stray bytes"));
+            return Err(MetaError("trailing bytes"));
         }
         let chain = ChainConfig {
             shard,
@@ -132,9 +135,7 @@ impl Meta {
             recovered,
             members,
         };
-        chain
-            .check()
-            .map_err(|_| MetaError("naming an impossible chain"))?;
+        chain.check().map_err(|_| MetaError("invalid chain"))?;
         Ok(Self {
             chain,
             synced_for,
@@ -145,7 +146,7 @@ impl Meta {
     }
 }
 
-const TRUNCATED: MetaError = MetaError("cut short");
+const TRUNCATED: MetaError = MetaError("truncated");
 
 fn put_bytes(out: &mut BytesMut, bytes: &[u8]) {
     out.put_u32_le(bytes.len() as u32);
@@ -160,7 +161,7 @@ fn get_bool(from: &mut Bytes) -> Result<bool, MetaError> {
     match from.try_get_u8().map_err(|_| TRUNCATED)? {
         0 => Ok(false),
         1 => Ok(true),
-        _ => Err(MetaError("of an unknown flag")),
+        _ => Err(MetaError("unknown flag")),
     }
 }
 

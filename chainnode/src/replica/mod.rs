@@ -1,31 +1,28 @@
-//! The chain replica: a pure state machine (DESIGN §3, rules C, L, S, R and the learner's side of M4).
+//! The chain replication protocol for one replica, as a pure state machine.
 //!
-//! [`Replica::step`] takes the time and one [`Input`] and adds to [`Outputs`].
-//! There is no I/O, clock, randomness, task or lock in here, and nothing in
-//! here may import any: the runtime, the simulation and the golden scenarios
-//! all drive this very code.
+//! [`Replica::step`] takes the time and one [`Input`], and appends to [`Outputs`]. This module must
+//! not use I/O, clocks, randomness, tasks or locks: the runtime, the simulation and the golden
+//! scenarios all drive the same code. Rule numbers (C1, L2, ...) refer to
+//! `docs/internals/protocol.md`.
 //!
-//! | file | knows |
+//! | module | purpose |
 //! |---|---|
-//! | `io` | what goes in and out |
-//! | `epochs` | configs, acceptance, entering an epoch, announcements, fencing (C, R3, R4) |
-//! | `debt`, `lease` | what was promised, what is owed, what may be served (R) |
-//! | `head`, `decide`, `batch` | requests, decisions, log time, answers (DESIGN §3.1, §3.4) |
-//! | `prior` | what requests bring along of the state |
-//! | `expiry` | keys whose time is up (DESIGN §3.4) |
+//! | `io`, `refusal` | inputs, outputs and request errors |
+//! | `epochs`, `meta` | configs, epoch changes, fencing and durable metadata (C, R3, R4) |
+//! | `lease`, `lease_wait` | read leases, and waiting for old ones to expire (R) |
+//! | `head`, `decide`, `batch`, `preread` | the write path at the head |
+//! | `sessions`, `eviction` | deduplication of retries; session eviction (E1) |
+//! | `expiry` | TTL expiry |
 //! | `shortage` | admission of writes while a disk is full (D1) |
-//! | `uplink` | the follower's end of a link: handshake, cut, records, rounds, scan (L, M4) |
-//! | `downlink` | the predecessor's and source's end of a link (L, M4) |
-//! | `advance` | in sync, commit, apply: what follows from the rest (S2, DESIGN §3.2) |
-//! | `log`, `overlay`, `key_index`, `sessions` | the log's end, pending effects by key, results |
-//! | `eviction` | the head closes sessions that are idle, or whose room is needed (E1) |
-//! | `recover` | a start, and cutting the log (L5) |
-//! | `deletion` | a removed replica deletes its log and state (M5) |
-//! | `read`, `page` | the read path (DESIGN §3.3) |
-//! | `deltas` | long values that the log holds in pieces (DESIGN §3.1) |
-//! | `watch` | what a watch is given, and when (DESIGN §3.6) |
-//! | `meta` | what is remembered over a restart |
-//! | `catch_up` | how far a replica has come that was away, for people |
+//! | `uplink`, `downlink` | the receiving and sending ends of a link (L) |
+//! | `state_transfer`, `log_pins`, `catch_up` | bringing a follower up to date (M4) |
+//! | `advance` | getting in sync, committing and applying (S2) |
+//! | `log`, `overlay`, `key_index` | the log window, and unapplied effects by key |
+//! | `append_delta` | appends to long values, logged as deltas |
+//! | `read`, `scan_page`, `watch` | point reads, scans and watches |
+//! | `recover` | startup and log truncation (L5) |
+//! | `deletion` | deleting a removed replica (M5) |
+//! | `status`, `invariants`, `mutant` | status reports, assertions and deliberate bugs |
 
 mod advance;
 mod append_delta;
@@ -113,34 +110,33 @@ pub use crate::compat::replica::*;
 pub struct Replica {
     id: Identity,
     settings: ReplicaSettings,
-    /// Bytes of records that may wait for their commit.
     memory: MemoryBudget,
     level: Level,
     started: Mono,
 
     /// The config in force; `None` on a disk that has not accepted any.
     chain: Option<ChainConfig>,
-    /// Our entry and role in it, if we are a member: every step asks several times.
+    /// Our entry and role in `chain`, if we are a member. Cached because every step needs them.
     own_entry: Option<(Member, Role)>,
-    /// The config in force when the process started: what may have been promised and forgotten (R4).
+    /// The config in force at startup, under which forgotten promises may have been made (R4).
     chain_at_start: Option<ChainConfig>,
-    /// The metadata as last asked to persist; `None` before the first config.
+    /// The newest metadata, which may not be durable yet; `None` before the first config.
     meta: Option<Meta>,
-    /// The metadata as last made durable.
+    /// The newest durable metadata.
     meta_durable: Option<Meta>,
     meta_in_flight: VecDeque<(MetaNo, Meta)>,
     meta_no: MetaNo,
-    /// Asked to follow as a learner.
+    /// True if this node should follow as a learner.
     learn: bool,
-    /// When a learner asks the next member, and which one it asks.
+    /// Number of `Follow` requests sent, which selects the next source to try.
     follow_attempt: usize,
 
     log: LogWindow,
     commit: Seq,
-    /// Handed to the engine up to here.
+    /// The last position sent to the engine.
     applying: Seq,
     state: StateProgress,
-    /// The state is worthless: only a scan can replace it.
+    /// The state is unusable, and only a state transfer can replace it.
     transfer_needed: bool,
     deletion: Deletion,
     flushed: Seq,
@@ -148,28 +144,28 @@ pub struct Replica {
     sessions: Sessions,
     session_limits: SessionLimits,
 
-    /// The barrier of this epoch and start (S2).
+    /// The barrier of this epoch and incarnation (S2).
     barrier: Option<Seq>,
     in_sync: bool,
     up: Option<UpLink>,
-    /// For people only.
+    /// Progress of catching up, for status and reports.
     catch_up: CatchUp,
     down: Vec<DownLink>,
     links_made: u64,
     log_pins: LogPins,
 
     lease: Lease,
-    /// Up to this moment the replica had everything that was acknowledged; `None` if it never knew since its start.
+    /// The replica had every acknowledged write up to this time; `None` if unknown since startup.
     fresh_until: Option<Mono>,
     promises: Vec<Promise>,
-    /// The end of the log when the head last chose the time of a round.
+    /// The end of the log when the head last armed the round timer.
     last_at_round: Seq,
-    /// When somebody last wrote or read here, as far as the head has noticed.
+    /// The time of the last read or write that the head has noticed.
     used_at: Mono,
     lease_waits: LeaseWaits,
-    /// The newest epoch that each fellow is known to have persisted (C5).
+    /// The newest epoch that each peer is known to have persisted (C5).
     announced: BTreeMap<NodeId, Epoch>,
-    /// Fellows that are told our epoch again until they answer or the time is over.
+    /// Peers to which our epoch is announced until they respond or `announce_until` passes.
     unconfirmed_peers: Vec<NodeId>,
     announce_until: Mono,
     refused: BTreeMap<NodeId, (Epoch, Mono)>,
@@ -177,7 +173,7 @@ pub struct Replica {
     clock: LogClock,
     expiry: Expiry,
     waiters: VecDeque<Waiter>,
-    /// Bytes of the rows that they are to be told.
+    /// Size of the rows in the waiters' pending replies, in bytes.
     found_bytes: usize,
     shortages: Shortages,
     armed: [Option<Mono>; 3],
@@ -187,7 +183,8 @@ pub struct Replica {
 }
 
 impl Replica {
-    /// One input, its consequences, and everything that follows from them. `out` is added to.
+    /// Handles one input, makes all progress that it allows, and appends the resulting actions to
+    /// `out`.
     pub fn step(&mut self, now: Mono, input: Input, out: &mut Outputs) {
         match input {
             Input::Config(chain) => self.on_config(now, chain, out),
@@ -228,13 +225,13 @@ impl Replica {
 
     fn on_message(&mut self, now: Mono, from: NodeId, message: Message, out: &mut Outputs) {
         let Message { epoch, body, .. } = message;
-        // A message's epoch is one that its sender has persisted: as good as an announcement (C5).
+        // The sender has persisted the message's epoch, so it counts as an announcement (C5).
         self.record_peer_epoch(now, from, epoch, out);
         if let Body::Refuse(chain) = body {
             return self.on_refuse(now, from, *chain, out);
         }
         if epoch != self.epoch() {
-            // C3: refused, and told what we hold; the newer of the two learns.
+            // C3: refuse, and send our config. The side with the older epoch learns the newer one.
             return self.refuse(now, from, out);
         }
         if let Body::Announce { reply_wanted } = body {
@@ -281,7 +278,7 @@ impl Replica {
     }
 
     fn on_applied(&mut self, applied: Seq, flushed: Seq) {
-        // One step late: a row that was read before this input is still covered (see `overlay`).
+        // Lags by one input, so that a row read before this input is still covered (see `overlay`).
         self.overlay.drop_to(self.state.applied);
         self.state.applied = self.state.applied.max(applied.min(self.commit));
         self.state.applied_origin = self.log.origins.at(self.state.applied);
@@ -298,7 +295,7 @@ impl Replica {
         }
     }
 
-    /// Sets a timer unless it is set to fire earlier already.
+    /// Sets a timer unless it is already set to fire earlier.
     fn arm(&mut self, timer: Timer, at: Mono, out: &mut Outputs) {
         let armed = &mut self.armed[timer as usize];
         if armed.is_none_or(|old| at < old) {
@@ -316,12 +313,12 @@ impl Replica {
         out.send.push(Send { to, message });
     }
 
-    /// The epoch in force; zero before the first config.
+    /// Returns the epoch in force; zero before the first config.
     fn epoch(&self) -> Epoch {
         self.chain.as_ref().map_or(Epoch::ZERO, |c| c.epoch)
     }
 
-    /// Our place in the config in force (rule C4).
+    /// Finds our entry and role in the config in force (rule C4).
     fn find_own_entry(&self) -> Option<(Member, Role)> {
         let chain = self.chain.as_ref()?;
         let member = match self.has_mutant(Mutant::DiskIdIgnored) {
@@ -331,12 +328,12 @@ impl Replica {
         member.copied().zip(chain.role(self.id.node))
     }
 
-    /// Our member entry, if we are a member.
+    /// Returns our member entry, if we are a member.
     fn membership(&self) -> Option<Member> {
         self.own_entry.map(|(member, _)| member)
     }
 
-    /// Our role, if we are a member.
+    /// Returns our role, if we are a member.
     fn role(&self) -> Option<Role> {
         self.own_entry.map(|(_, role)| role)
     }
@@ -351,13 +348,15 @@ impl Replica {
             .is_some_and(|c| c.phase == ChainPhase::Serving)
     }
 
-    /// C2, L2: stopped, from the moment of the alarm until the epoch that ends it is in force (M3).
+    /// C2, L2: returns true from the moment of the alarm until the recovery that clears it is
+    /// durable (M3).
     fn is_fenced(&self) -> bool {
         let metas = self.meta.iter().chain(&self.meta_durable);
         metas.into_iter().any(|m| m.fenced.is_some())
     }
 
-    /// S1: synced for the present stint, and that is durable.
+    /// S1: returns true if the durable metadata marks the replica synced for its current membership
+    /// period.
     fn is_synced(&self) -> bool {
         let synced = self.meta_durable.as_ref().and_then(|m| m.synced_for);
         if self.has_mutant(Mutant::DiskIdIgnored) {
@@ -367,14 +366,15 @@ impl Replica {
             .is_some_and(|m| synced == Some((self.id.disk, m.joined_epoch)))
     }
 
-    /// S1, for whoever decides about members: synced for this stint, and that is durable.
+    /// Returns true if the replica is not fenced, and is durably marked synced for this membership
+    /// period (rule S1).
     #[must_use]
     pub fn is_synced_for(&self, disk: DiskId, joined_epoch: Epoch) -> bool {
         !self.is_fenced()
             && self.meta_durable.as_ref().and_then(|m| m.synced_for) == Some((disk, joined_epoch))
     }
 
-    /// Whether a bug was planted; constantly false in ordinary builds.
+    /// Returns true if `mutant` is active. Always false without the `mutants` feature.
     #[inline]
     fn has_mutant(&self, mutant: Mutant) -> bool {
         #[cfg(feature = "mutants")]
@@ -386,22 +386,23 @@ impl Replica {
         }
     }
 
-    /// What every process of the cluster can read. The head asks it before it makes a record, and a link's end before it
-    /// sends a message, that came with a later release than the first: `self.level() >= Level::RELEASE_0_2`.
+    /// Returns the protocol level that every process of the cluster supports.
     ///
-    /// It is the newest of this build until the runtime says otherwise, so that simulations and scenarios have all of it.
+    /// Check it before creating a record or message that a later release introduced:
+    /// `self.level() >= Level::RELEASE_0_2`. It defaults to this build's newest level until the
+    /// runtime sets it, so simulations and scenarios use all features.
     #[must_use]
     pub const fn level(&self) -> Level {
         self.level
     }
 
-    /// Whether a client waits for a write that is not committed yet.
+    /// Returns true if a client waits for an uncommitted write.
     #[must_use]
     pub fn has_pending_writes(&self) -> bool {
         !self.waiters.is_empty()
     }
 
-    /// What a reader must know; take it anew for [`ReadView::verify`].
+    /// Returns the state that a read checks. Take a fresh one for [`ReadView::verify`].
     #[must_use]
     pub fn read_view(&self) -> ReadView {
         let barrier =
@@ -419,7 +420,8 @@ impl Replica {
                 && !self.is_fenced()
                 && !self.transfer_needed
                 && self.state.scan.is_none()
-                // Rows of a copy may be newer than what is known to be committed, until the log has come that far.
+                // Transferred rows may be newer than the commit point until the log catches up with
+                // them.
                 && self.state.merge_until <= self.commit,
             fresh_until: match self.has_mutant(Mutant::AgeFromStart) {
                 true => self.fresh_until.or(Some(self.started)),
@@ -428,7 +430,7 @@ impl Replica {
         }
     }
 
-    /// What a read of `key` finds before the engine.
+    /// Looks `key` up in the overlay, for a linearizable read.
     #[must_use]
     pub fn key_state(&self, key: &[u8]) -> KeyState {
         match self
@@ -442,14 +444,15 @@ impl Replica {
         }
     }
 
-    /// What is committed of a key, whatever is pending: what a stale read finds before the engine.
+    /// Looks up the committed state of `key` in the overlay and ignores pending writes, for a stale
+    /// read.
     #[must_use]
     pub fn committed_state(&self, key: &[u8]) -> KeyState {
         self.overlay
             .committed(key, self.commit, self.clock.newest())
     }
 
-    /// The newest record beyond the commit point that touches `range`: a scan waits for it.
+    /// Returns the newest uncommitted record that touches `range`. A scan must wait for it.
     #[must_use]
     pub fn range_wait(&self, range: &KeyRange) -> Option<Seq> {
         if self.has_mutant(Mutant::ScanIgnoresPending) {
@@ -458,45 +461,46 @@ impl Replica {
         self.overlay.range_wait(range, self.commit)
     }
 
-    /// What is committed of each key of `range` that the engine may not have yet, in key order.
+    /// Returns the committed state of each key in `range` that the engine may lack, in key order.
     #[must_use]
     pub fn overlay_range(&self, range: &KeyRange) -> Vec<(Bytes, KeyState)> {
         self.overlay.range(range, self.commit, self.clock.newest())
     }
 
-    /// Whether the overlay still has every record after `applied`, so that it completes an engine
-    /// view that was taken at that position or later.
+    /// Returns true if the overlay still has every record after `applied`, so that it completes an
+    /// engine view taken at that position or later.
     #[must_use]
     pub fn overlay_covers(&self, applied: Seq) -> bool {
         applied >= self.overlay.floor()
     }
 
-    /// The state's applied position, as this replica knows it.
+    /// Returns the engine's applied position, as last reported to this replica.
     #[must_use]
     pub const fn applied(&self) -> Seq {
         self.state.applied
     }
 
-    /// The commit point, as this replica knows it.
+    /// Returns the commit point known to this replica.
     #[must_use]
     pub const fn commit(&self) -> Seq {
         self.commit
     }
 
-    /// The config in force.
+    /// Returns the config in force.
     #[must_use]
     pub const fn chain(&self) -> Option<&ChainConfig> {
         self.chain.as_ref()
     }
 
-    /// The newest config that it has taken: in force as soon as it is persisted.
+    /// Returns the newest accepted config, which comes into force once it is persisted.
     #[must_use]
     pub fn newest_config(&self) -> Option<&ChainConfig> {
         self.meta.as_ref().map(|meta| &meta.chain)
     }
 
-    /// Records at or below this are needed neither for recovery nor for a learner. On a full disk learners come last: they
-    /// can copy the state anew.
+    /// Returns the position up to which the log may be trimmed: neither recovery nor a learner
+    /// needs those records. On a full disk learners are ignored, since they can fall back to a
+    /// state transfer.
     #[must_use]
     pub fn log_floor(&self) -> Seq {
         let pinned = self
@@ -507,13 +511,13 @@ impl Replica {
         pinned.map_or(floor, |p| floor.min(p))
     }
 
-    /// The end of the log.
+    /// Returns the end of the log.
     #[must_use]
     pub const fn last(&self) -> Seq {
         self.log.last()
     }
 
-    /// The log time of the newest record.
+    /// Returns the log time of the newest record.
     #[must_use]
     pub const fn log_time(&self) -> LogTime {
         self.clock.newest()

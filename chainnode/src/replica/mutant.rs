@@ -1,45 +1,45 @@
-//! Bugs that can be planted on purpose, to prove that simulation and scenarios would find them.
+//! Mutants: deliberate bugs that show that the simulation and the scenarios detect real ones.
 //!
-//! Only builds with the `mutants` feature can plant one; elsewhere
-//! [`super::Replica::has_mutant`] is constantly false and the compiler drops the branch.
+//! Only builds with the `mutants` feature can enable one. In other builds `Replica::has_mutant` is
+//! always false and the compiler removes the branch.
 
-/// Whether this build has the places where bugs can be planted.
+/// True if this build supports mutants.
 pub const MUTANTS: bool = cfg!(feature = "mutants");
 
 catena_proto::named! {
-    /// A planted bug: one rule left out or weakened.
+    /// A deliberate bug that omits or weakens one rule.
     pub enum Mutant {
-        /// R3: a newer epoch brings no debt.
+        /// R3: a new epoch does not wait for old leases.
         NoDebt = "no-debt",
-        /// R3: debt is owed to removed members only.
+        /// R3: a new epoch waits only for the leases of removed members.
         DebtToRemovedOnly = "debt-to-removed-only",
-        /// R3: debts are forgotten at the next change.
+        /// R3: lease waits are forgotten at the next epoch change.
         DebtForgottenAtSecondChange = "debt-forgotten-at-second-change",
-        /// R4: debts are forgotten by a restart.
+        /// R4: lease waits are forgotten in a restart.
         DebtForgottenByRestart = "debt-forgotten-by-restart",
         /// R2: a lease is used before its round completed.
         LeaseBeforeCompletion = "lease-before-completion",
-        /// L1: records are told apart by (epoch, seq) alone.
+        /// L1: records are identified by (epoch, seq) alone.
         IdentityByEpochAndSeq = "identity-by-epoch-and-seq",
-        /// S2: no barrier.
+        /// S2: the barrier is ignored.
         NoBarrier = "no-barrier",
-        /// S2: in sync on receipt of the barrier, before it is durable.
+        /// S2: a replica is in sync on receiving the barrier, before it is durable.
         InSyncOnReceipt = "in-sync-on-receipt",
-        /// L2: a cut keeps the link downwards.
+        /// L2: a log truncation keeps the downstream link.
         CutKeepsLinkDown = "cut-keeps-link-down",
-        /// L2: a cut may go below the commit point.
+        /// L2: the log may be truncated below the commit point.
         CutBelowCommit = "cut-below-commit",
-        /// L3: completions of an older log generation count.
+        /// L3: disk completions of an older log generation count.
         StaleGeneration = "stale-generation",
-        /// L4: a learner is given records that are not committed.
+        /// L4: a learner receives uncommitted records.
         LearnerUncommitted = "learner-uncommitted",
         /// L5: a restarted replica takes its log's end as committed.
         CommitIsDurableOnStart = "commit-is-durable-on-start",
-        /// The tail commits what it has not synced.
+        /// The tail commits records that it has not synced.
         CommitWithoutOwnSync = "commit-without-own-sync",
-        /// The watermark runs ahead of the own sync.
+        /// A member's watermark includes records that it has not synced.
         WatermarkWithoutOwnSync = "watermark-without-own-sync",
-        /// A write is answered when it is appended, before anybody has synced it.
+        /// A write is acknowledged when it is appended, before any member has synced it.
         AckBeforeSync = "ack-before-sync",
         /// C1: an older config is accepted.
         OlderConfigAccepted = "older-config-accepted",
@@ -47,25 +47,25 @@ catena_proto::named! {
         ConfigBeforePersist = "config-before-persist",
         /// C4: another disk of the same node counts as the member.
         DiskIdIgnored = "disk-id-ignored",
-        /// S1: an unsynced member hands over.
+        /// S1: an unsynced member replicates to its successor.
         UnsyncedSource = "unsynced-source",
         /// A retry is executed again.
         RetryWithoutDedupe = "retry-without-dedupe",
-        /// DESIGN §3.6: a batch does every change but the last.
+        /// A batch omits its last change.
     BatchLeavesOneOut = "batch-leaves-one-out",
-    /// DESIGN §3.4: a key that was written again ends when the time of its old value is up.
+    /// A rewritten key expires at the deadline of its old value.
     ExpireIgnoresVersion = "expire-ignores-version",
-    /// DESIGN §3.4: times to live count from the head's uptime.
+    /// TTLs count from the head's uptime instead of log time.
     TtlByUptime = "ttl-by-uptime",
-    /// CRAQ: a read does not wait for what is pending on its key.
+    /// CRAQ: a read does not wait for pending writes to its key.
         ReadIgnoresPending = "read-ignores-pending",
-        /// CRAQ: a scan does not wait for what is pending in its range.
+        /// CRAQ: a scan does not wait for pending writes in its range.
         ScanIgnoresPending = "scan-ignores-pending",
-        /// §3.3: the age of a stale read counts from the start of the process.
+        /// The age of a stale read counts from the start of the process.
         AgeFromStart = "age-from-start",
-        /// §3.6: a watch is shown what is logged, committed or not.
+        /// A watch receives uncommitted records.
         WatchShowsUncommitted = "watch-shows-uncommitted",
-        /// FAULTS 12: a damaged log counts as one that ends there.
+        /// A corrupt log is treated as if it ended at the corruption.
         DamageCutOff = "damage-cut-off",
         /// M5: a permission to delete counts in later epochs too.
         DeletionOfAnyEpoch = "deletion-of-any-epoch",

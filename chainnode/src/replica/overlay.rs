@@ -1,11 +1,10 @@
-//! What is in the log and not yet dropped after being applied, by key (DESIGN §3.3).
+//! The overlay: an index by key of the log's effects that the engine may not have yet.
 //!
-//! Reads and the head's decisions look here before the engine. An entry stays
-//! until its record is applied *and* one further step of `applied` has come in,
-//! so that a row read from the engine shortly before is never newer or older
-//! than what the overlay says.
+//! Reads and the head's evaluation check it before the engine. An entry stays until its record is
+//! applied *and* one further `Applied` input has arrived, so that it still covers a row that was
+//! read from the engine shortly before.
 //!
-//! It is an index into the log's groups, and holds no key or value of its own.
+//! It points into the log's groups and stores no keys or values of its own.
 
 use std::collections::VecDeque;
 use std::collections::hash_set::HashSet;
@@ -31,7 +30,7 @@ pub(super) struct Entry {
     pub(super) expires: Option<LogTime>,
 }
 
-/// Where an effect of the record at `seq` is.
+/// A reference to an effect of the record at `seq`.
 #[derive(Clone, Copy, Debug)]
 struct EffectRef {
     seq: Seq,
@@ -40,9 +39,9 @@ struct EffectRef {
 
 #[derive(Clone, Copy, Debug)]
 enum Location {
-    /// Among what the head decides in this step.
+    /// An index into `Overlay::decided`.
     Decided(u32),
-    /// In the group of its record.
+    /// A position in the record's group.
     Logged(EffectAt),
 }
 
@@ -52,7 +51,7 @@ pub(super) struct Overlay {
     /// In `seq` order.
     index: KeyIndex<EffectRef>,
     groups: VecDeque<Group>,
-    /// The newest effects, whose groups the head has not closed yet; empty between steps.
+    /// Effects of the current step whose groups the head has not finished; empty between steps.
     decided: Vec<Effect>,
     /// Entries at or below this may have been dropped.
     floor: Seq,
@@ -66,12 +65,14 @@ impl Overlay {
         }
     }
 
-    /// Entries at or below this position may be missing: the engine has them.
+    /// Returns the position up to which entries may have been dropped. The engine has those
+    /// effects.
     pub(super) const fn floor(&self) -> Seq {
         self.floor
     }
 
-    /// Adds the effects of a checked group, the newest so far; `each` sees its records on the way.
+    /// Adds the effects of a validated group at the end of the log, and calls `each` for every
+    /// record.
     pub(super) fn push_group(&mut self, group: Group, mut each: impl FnMut(&RecordView<'_>)) {
         for record in group.views() {
             each(&record);
@@ -83,7 +84,7 @@ impl Overlay {
         self.groups.push_back(group);
     }
 
-    /// The head is about to decide so many effects, or so.
+    /// Reserves memory for about this many effects of the current step.
     pub(super) fn reserve(&mut self, effects: usize) {
         self.decided.reserve_exact(effects);
     }
@@ -95,7 +96,8 @@ impl Overlay {
         self.decided.push(effect);
     }
 
-    /// All that was decided is in these groups: the clients' frames that it came in need not be kept.
+    /// Points this step's effects at their finished `groups`, so that the clients' frames can be
+    /// freed.
     pub(super) fn logged(&mut self, groups: &[Group]) {
         let mut index = self.index.newest_mut(self.decided.len());
         for group in groups {
@@ -107,11 +109,12 @@ impl Overlay {
             }
             self.groups.push_back(group.clone());
         }
-        assert!(index.next().is_none(), "what is decided is logged");
+        assert!(index.next().is_none(), "every decided effect is in a group");
         self.decided = Vec::new();
     }
 
-    /// Drops what is at or below `floor`: it is applied, and readers of the engine know.
+    /// Drops entries at or below `floor`. They are applied, and visible to all readers of the
+    /// engine.
     pub(super) fn drop_to(&mut self, floor: Seq) {
         self.index.drop_oldest(|effect_ref| effect_ref.seq <= floor);
         while self
@@ -122,7 +125,7 @@ impl Overlay {
         self.floor = self.floor.max(floor);
     }
 
-    /// Drops what is above `after`: the log was cut there (rule L2).
+    /// Drops entries above `after`, where the log was truncated (rule L2).
     pub(super) fn truncate(&mut self, after: Seq) {
         self.index.keep_oldest(|effect_ref| effect_ref.seq <= after);
         while let Some(group) = self.groups.pop_back_if(|group| group.last > after) {
@@ -130,12 +133,12 @@ impl Overlay {
         }
     }
 
-    /// The newest effect on a key, committed or not: what the head decides by.
+    /// Returns the newest effect on a key, committed or not. The head evaluates writes against it.
     pub(super) fn newest(&self, key: &[u8]) -> Option<Entry> {
         self.entries_newest_first(key, Seq::new(u64::MAX)).next()
     }
 
-    /// What a read of `key` has to do, given the commit point.
+    /// Returns the state of `key` for a linearizable read, given the commit point.
     pub(super) fn key_state(&self, key: &[u8], commit: Seq, now: LogTime) -> KeyState {
         let mut index = self.index.candidates(key);
         match index.find(|effect_ref| self.key_of(effect_ref) == key) {
@@ -145,7 +148,8 @@ impl Overlay {
         }
     }
 
-    /// The newest committed effect on a key, whatever is pending, as a read finds it at a log time.
+    /// Returns the newest committed effect on a key and ignores pending ones. TTLs are relative to
+    /// `now`.
     pub(super) fn committed(&self, key: &[u8], commit: Seq, now: LogTime) -> KeyState {
         let mut entries = self.entries_newest_first(key, commit);
         let Some(newest) = entries.next() else {
@@ -169,16 +173,17 @@ impl Overlay {
                     deltas.set_base(entry.seq, value);
                     break;
                 }
-                // Nothing follows a tombstone; whoever puts the pieces together finds out.
+                // No valid delta follows a tombstone. Resolving the deltas reports the missing
+                // base.
                 NewValue::Gone => break,
             }
         }
         KeyState::Pieces(deltas)
     }
 
-    /// The newest record above `commit` that touches the range: what a scan waits for.
+    /// Returns the newest record above `commit` that touches the range. A scan must wait for it.
     pub(super) fn range_wait(&self, range: &KeyRange, commit: Seq) -> Option<Seq> {
-        // Only what is pending matters; it is at the back of the queue.
+        // Only pending entries matter, and they are at the back of the queue.
         self.index
             .iter()
             .rev()
@@ -187,7 +192,7 @@ impl Overlay {
             .map(|effect_ref| effect_ref.seq)
     }
 
-    /// What is committed of each key of the range that is here, in key order.
+    /// Returns the committed state of each key of the range that the overlay has, in key order.
     pub(super) fn range(
         &self,
         range: &KeyRange,
@@ -198,7 +203,7 @@ impl Overlay {
             .index
             .iter()
             .take_while(|effect_ref| effect_ref.seq <= commit);
-        // Places and groups are in the same order: nothing is searched for.
+        // Entries and groups are in the same order, so no search is needed.
         let mut groups = self.groups.iter().peekable();
         let keys = committed.map(|effect_ref| {
             while groups
@@ -226,7 +231,7 @@ impl Overlay {
         self.index.len()
     }
 
-    /// The effects on a key up to `until`, the newest first.
+    /// Returns the effects on a key up to `until`, newest first.
     fn entries_newest_first(&self, key: &[u8], until: Seq) -> impl Iterator<Item = Entry> {
         let index = self.index.candidates(key);
         let index = index.skip_while(move |effect_ref| effect_ref.seq > until);
@@ -273,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn a_read_waits_for_what_is_pending_and_sees_what_is_committed() {
+    fn a_read_waits_for_pending_writes_and_sees_committed_ones() {
         let mut overlay = Overlay::default();
         overlay.add(Seq::new(1), put("a", "1"));
         overlay.add(Seq::new(2), put("a", "2"));
@@ -294,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cut_brings_back_the_effect_before_it() {
+    fn a_truncation_restores_the_previous_effect() {
         let mut overlay = Overlay::default();
         overlay.add(Seq::new(1), put("a", "1"));
         overlay.add(Seq::new(2), put("a", "2"));
@@ -313,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn effects_are_found_in_their_groups_also_behind_a_cut_through_one() {
+    fn effects_are_found_after_a_truncation_inside_a_group() {
         let group = |first, effects: &[Effect]| {
             let mut builder = GroupBuilder::new(ORIGIN_NONE, Seq::new(first));
             for effect in effects {
@@ -360,7 +365,7 @@ mod tests {
     }
 
     #[test]
-    fn a_scan_gets_keys_in_their_order_whatever_the_map_thinks() {
+    fn a_range_is_returned_in_key_order() {
         let mut overlay = Overlay::default();
         let keys = ["d", "h", "a", "g", "b", "f", "c", "e"];
         for (seq, key) in (1..).zip(keys) {
@@ -376,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_in_pieces_begins_with_the_newest_whole_one_or_in_the_engine() {
+    fn the_base_of_deltas_is_the_newest_full_value_or_the_engine_row() {
         let mut overlay = Overlay::default();
         let longer = |base, base_bytes, suffix: &'static str| Effect {
             value: NewValue::Longer(catena_proto::record::AppendDelta {
@@ -392,7 +397,7 @@ mod tests {
         let value = |overlay: &Overlay, commit, engine: Option<&'static str>| {
             let state = overlay.committed(b"a", Seq::new(commit), NOW);
             let KeyState::Pieces(deltas) = state else {
-                panic!("in pieces: {state:?}");
+                panic!("expected deltas: {state:?}");
             };
             assert_eq!(deltas.needs_row(), engine.is_some());
             let row = engine.map(|value| Row {
@@ -400,7 +405,10 @@ mod tests {
                 version: Seq::new(2),
                 ttl: None,
             });
-            deltas.resolve(row).expect("they fit").map(|row| row.value)
+            deltas
+                .resolve(row)
+                .expect("the deltas match their base")
+                .map(|row| row.value)
         };
         assert_eq!(value(&overlay, 3, None), Some("xy".into()));
         assert_eq!(value(&overlay, 4, None), Some("xyz".into()));
@@ -409,7 +417,7 @@ mod tests {
     }
 
     #[test]
-    fn a_time_to_live_is_what_is_left_of_it() {
+    fn a_read_returns_the_remaining_ttl() {
         let mut overlay = Overlay::default();
         for (seq, expires) in [(1, 130), (2, 70)] {
             let effect = Effect {
@@ -418,7 +426,7 @@ mod tests {
             };
             overlay.add(Seq::new(seq), effect);
             let KeyState::Committed(Some(row)) = overlay.key_state(b"a", Seq::new(seq), NOW) else {
-                panic!("the key is there until a record says that it is gone");
+                panic!("the key exists until a record removes it");
             };
             let left = u64::saturating_sub(expires, 100);
             assert_eq!(row.ttl, Some(std::time::Duration::from_millis(left)));

@@ -1,6 +1,8 @@
-//! What a request brings along of the engine's rows: as much of each as its decision looks at.
+//! Engine rows that are read before a write is submitted, so that the head never waits for the
+//! disk.
 //!
-//! Requests wait in queues with it. So a long value comes along only if all of it is read; else its length says enough.
+//! Requests carry these rows through queues. A long value is therefore included only if the request
+//! needs its contents; otherwise its length is enough.
 
 use std::collections::BTreeMap;
 
@@ -16,35 +18,35 @@ use catena_proto::op::{Command, Expect, WriteOp};
 use super::Refusal;
 use super::decide::{DIGITS_MAX, ValueRef};
 
-/// Bytes of values that come along with one request: what it reads, what it compares and what it changes have the limit of
-/// a batch each.
+/// Maximum bytes of values in one request: one batch limit each for its reads, conditions and
+/// changes.
 const VALUES_BYTES_MAX: usize = 3 * limits::BATCH_BYTES_MAX;
 
-/// Rows as read from the engine before a request was handed in.
+/// Rows that were read from the engine before a request was submitted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PrereadRows {
     pub(super) as_of: Seq,
-    /// In key order; a key that was read and is not here is absent.
+    /// In key order. A key that was read and is not listed is absent.
     rows: Vec<PrereadRow>,
 }
 
-/// A row, as far as a decision looks at it.
+/// The parts of a row that the evaluation of a request needs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct PrereadRow {
     key: Bytes,
-    /// `None` if it is too long to be looked at.
+    /// `None` if the value is longer than the request can use.
     pub(super) value: Option<Bytes>,
-    /// The length of its value.
+    /// The length of the value.
     bytes: usize,
     pub(super) version: Seq,
     pub(super) expires: Option<LogTime>,
 }
 
 impl PrereadRows {
-    /// Reads what `command` is decided by, each key once; `None` if nothing is.
+    /// Reads each key on which `command` depends once. Returns `None` if it depends on no key.
     ///
-    /// `as_of` is the replica's applied position from *before* the first read: the rows are at least this new.
-    /// Values up to `full_value_max` bytes are logged whole after an append.
+    /// `as_of` is the replica's applied position from *before* the first read, so the rows are at
+    /// least that new. Values up to `full_value_max` bytes are logged in full after an append.
     ///
     /// # Errors
     /// Those of `read`; [`Refusal::ReadsTooLarge`].
@@ -74,13 +76,13 @@ impl PrereadRows {
         Ok(Some(prior))
     }
 
-    /// What was read of a key.
+    /// Returns the row of a key, if it exists.
     pub(super) fn row(&self, key: &[u8]) -> Option<&PrereadRow> {
         let at = self.rows.binary_search_by(|row| row.key[..].cmp(key));
         self.rows.get(at.ok()?)
     }
 
-    /// Bytes of the values that came along.
+    /// Returns the size of the included values, in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
         let values = self.rows.iter().filter_map(|row| row.value.as_ref());
@@ -89,7 +91,7 @@ impl PrereadRows {
 }
 
 impl PrereadRow {
-    /// A row of which values up to `needed_bytes` bytes are looked at.
+    /// Converts a row, and keeps its value only if that is at most `needed_bytes` long.
     pub(super) fn new(row: StateRow, needed_bytes: usize) -> Self {
         Self {
             key: row.key,
@@ -108,7 +110,8 @@ impl PrereadRow {
     }
 }
 
-/// The keys that decide about a command, in order, each with the length up to which its value is looked at.
+/// Returns the keys on which a command depends, each with the longest value whose contents it
+/// needs.
 fn needed_bytes(command: &Command, full_value_max: usize) -> BTreeMap<&Bytes, usize> {
     let mut keys = BTreeMap::new();
     let mut need = |key, bytes: usize| {
@@ -146,7 +149,7 @@ fn needed_bytes(command: &Command, full_value_max: usize) -> BTreeMap<&Bytes, us
     keys
 }
 
-/// A value of another length than the expected one is another value.
+/// Returns the longest value that a condition must compare. A value of another length cannot match.
 const fn compared(expect: &Expect) -> usize {
     match expect {
         Expect::Value(value) => value.len(),
@@ -160,7 +163,7 @@ mod tests {
 
     use super::*;
 
-    /// What comes along with `command` if every key has this value.
+    /// Returns the preread rows of `command` if every key has this value.
     fn prior(command: &Command, value: &Bytes) -> Result<PrereadRows, Refusal> {
         let read = PrereadRows::read(command, Seq::new(9), 100, |key| {
             Ok::<_, Refusal>(Some(StateRow {
@@ -170,11 +173,11 @@ mod tests {
                 expires: None,
             }))
         });
-        read.map(|prior| prior.expect("rows decide"))
+        read.map(|prior| prior.expect("the command depends on rows"))
     }
 
     #[test]
-    fn a_value_comes_along_only_if_it_is_looked_at() {
+    fn a_value_is_included_only_if_its_contents_are_needed() {
         let change = |key: &'static str, op| Change {
             key: key.into(),
             op,

@@ -1,9 +1,9 @@
-//! The read path as pure functions over a published view (DESIGN §3.3).
+//! The read path, as pure checks on a snapshot of the replica's state.
 //!
-//! A reader takes a [`ReadView`], asks [`ReadView::admit`], looks at the
-//! overlay and the engine, and asks [`ReadView::verify`] with a *fresh* view
-//! before the answer leaves: a process that stalled in between answers nothing
-//! (rule R2). A simulation interleaves these as separate steps.
+//! A reader takes a [`ReadView`], calls [`ReadView::admit`], reads the overlay and the engine, and
+//! calls [`ReadView::verify`] with a *fresh* view before it responds. A process that stalled in
+//! between therefore returns no stale data (rule R2). The simulation interleaves these as separate
+//! steps.
 
 use std::time::Duration;
 
@@ -13,53 +13,55 @@ use catena_proto::time::Mono;
 
 use super::append_delta::AppendDeltas;
 
-/// What a reader must know of a replica, taken at one moment.
+/// A snapshot of the replica's state that determines whether a read may be served.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReadView {
     /// The epoch in force.
     pub epoch: Epoch,
-    /// This start of the process.
+    /// The incarnation of this process.
     pub incarnation: Incarnation,
-    /// Linearizable reads may be answered before this moment; [`Mono::ZERO`] without a lease. Solo needs none.
+    /// Linearizable reads may be served before this time; [`Mono::ZERO`] without a lease.
     pub lease_until: Mono,
-    /// The only member: no lease is needed.
+    /// True for the only member of a chain, which needs no lease.
     pub solo: bool,
-    /// A member of a serving chain, not fenced, in sync, commit point at or beyond the barrier (rule S2).
+    /// True for an in-sync, unfenced member of a serving chain whose commit point has reached the
+    /// barrier (rule S2).
     pub barrier_passed: bool,
     /// The newest commit point known.
     pub commit: Seq,
     /// The state's applied position.
     pub applied: Seq,
-    /// The replicated clock, for what is left of a key's time to live.
+    /// The log time, from which remaining TTLs are computed.
     pub log_time: LogTime,
-    /// Synced for its stint (S1), not fenced, and no copy of a state is under way.
+    /// True if the replica is synced for its membership period (S1), not fenced, and not in a state
+    /// transfer.
     pub whole: bool,
-    /// Up to this moment the replica had everything that was acknowledged; `None` if it never knew since its start.
+    /// The replica had every acknowledged write up to this time; `None` if unknown since startup.
     pub fresh_until: Option<Mono>,
 }
 
-/// Why a linearizable read is refused at present.
+/// The reason why a replica refuses a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReadRefusal {
-    /// Not a member, not in sync, or behind the barrier.
+    /// The replica is not a member, not in sync, or behind the barrier.
     #[error("the replica is not in sync in this epoch")]
     NotInSync,
-    /// The lease ran out, or was never had.
+    /// The replica's lease has expired, or it never had one.
     #[error("the replica holds no lease")]
     NoLease,
-    /// The chain changed while the read was under way.
+    /// The epoch or incarnation changed during the read.
     #[error("the chain changed during the read")]
     Changed,
-    /// Not synced: it lacks what was committed, or has only a part of a copy.
+    /// The replica is not synced: it lacks committed records, or its state transfer is incomplete.
     #[error("the replica is not synced: its state has gaps")]
     NotWhole,
 }
 
 impl ReadView {
-    /// May a linearizable read begin now?
+    /// Checks that a linearizable read may begin now.
     ///
     /// # Errors
-    /// [`ReadRefusal`]: another member may do better, or a retry.
+    /// [`ReadRefusal`]. Another member or a retry may succeed.
     pub fn admit(&self, now: Mono) -> Result<(), ReadRefusal> {
         if !self.barrier_passed {
             return Err(ReadRefusal::NotInSync);
@@ -71,10 +73,11 @@ impl ReadView {
         Ok(())
     }
 
-    /// May a read that asks for no lease be answered? It sees everything up to `commit`.
+    /// Checks that a stale read, which needs no lease, may be served. It sees all records up to
+    /// `commit`.
     ///
     /// # Errors
-    /// S1: who is not synced serves nothing, however old an answer may be.
+    /// [`ReadRefusal::NotWhole`]: an unsynced replica serves no reads, not even stale ones (S1).
     pub const fn admit_stale(&self) -> Result<(), ReadRefusal> {
         match self.whole {
             true => Ok(()),
@@ -82,8 +85,8 @@ impl ReadView {
         }
     }
 
-    /// How much older than `now` the newest acknowledged write may be that this replica lacks;
-    /// `None` if it cannot know: since its start it never was up to date.
+    /// Returns an upper bound on the age of any acknowledged write that this replica lacks; `None`
+    /// if it has not been up to date since startup.
     #[must_use]
     pub fn lag(&self, now: Mono) -> Option<Duration> {
         if self.solo && self.barrier_passed {
@@ -92,12 +95,12 @@ impl ReadView {
         self.fresh_until.map(|until| now.since(until))
     }
 
-    /// May the answer of a read that began under `self` leave now, under the view `after`?
+    /// Checks that a read that began under `self` may respond now, under the view `after`.
     ///
     /// # Errors
-    /// [`ReadRefusal`]: the answer must be thrown away.
+    /// [`ReadRefusal`]. The result must be discarded.
     pub fn verify(&self, after: &Self, now: Mono) -> Result<(), ReadRefusal> {
-        // R2: the same epoch and incarnation at the start and at the answer.
+        // R2: epoch and incarnation must be the same at the start and at the response.
         if after.epoch != self.epoch || after.incarnation != self.incarnation {
             return Err(ReadRefusal::Changed);
         }
@@ -105,17 +108,17 @@ impl ReadView {
     }
 }
 
-/// What the overlay says about a key at a read's arrival.
+/// The overlay's state of a key when a read arrives.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum KeyState {
-    /// Nothing is committed and unapplied, nothing is pending: the engine has the answer.
+    /// The overlay has no effect on the key, so the engine has the result.
     InEngine,
-    /// The newest committed effect is here, and nothing newer is pending; `None` if the key is gone.
+    /// The newest committed row, or `None` if the key is deleted. No newer write is pending.
     Committed(Option<Row>),
-    /// The same of a long value; its beginning may be in the engine.
+    /// Like `Committed`, for a long value given as append deltas. The base may be in the engine.
     Pieces(AppendDeltas),
-    /// A newer effect than the commit point is pending: wait until this position is committed, then look again.
-    /// (What was not acknowledged may be cut; then the view's epoch or the overlay will say so.)
+    /// An uncommitted write is pending: wait until this position is committed, then look again. If
+    /// the write is truncated instead, the view's epoch or the overlay shows that.
     WaitFor(Seq),
 }
 
@@ -139,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn a_read_is_refused_without_lease_and_when_it_ran_out_meanwhile() {
+    fn a_read_is_refused_if_the_lease_expires_before_or_during_it() {
         let v = view();
         assert_eq!(v.admit(Mono::from_millis(499)), Ok(()));
         assert_eq!(v.admit(Mono::from_millis(500)), Err(ReadRefusal::NoLease));
@@ -150,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_is_thrown_away_when_epoch_or_incarnation_changed() {
+    fn a_result_is_discarded_if_epoch_or_incarnation_changed() {
         let v = view();
         let now = Mono::from_millis(1);
         let newer = ReadView {
@@ -166,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn the_age_of_a_stale_read_counts_from_the_last_moment_of_knowing_and_is_else_unknown() {
+    fn lag_counts_from_the_last_fresh_time_or_is_unknown() {
         let v = view();
         assert_eq!(v.lag(Mono::from_millis(400)), Some(Duration::ZERO));
         let late = v.lag(Mono::from_millis(700));
@@ -179,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn solo_needs_no_lease_but_its_barrier() {
+    fn a_solo_member_needs_its_barrier_but_no_lease() {
         let v = ReadView {
             solo: true,
             lease_until: Mono::ZERO,

@@ -1,5 +1,5 @@
-//! A start: what log and state hold becomes a replica again, or is found not to fit (L5, FAULTS 6, 12); and the
-//! three ways in which a log changes other than by a new record.
+//! Startup recovery (L5): rebuilds a replica from its log and state, and detects when they do not
+//! match. Also holds the operations that append to, truncate and reset the log.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -25,9 +25,9 @@ use super::{
 };
 
 impl Replica {
-    /// A replica as a starting process finds it: `Recovered::default()` on a disk that never held it.
+    /// Rebuilds a replica at startup. Pass `Recovered::default()` if the disk never held it.
     ///
-    /// The recovered log must have been made durable already (rule L5).
+    /// The recovered log must already be durable (rule L5).
     pub fn recover(
         id: Identity,
         settings: ReplicaSettings,
@@ -38,7 +38,7 @@ impl Replica {
         Self::recover_with_mutant(id, settings, recovered, None, now, out)
     }
 
-    /// As [`Replica::recover`], with a bug planted on purpose in builds with the `mutants` feature; others ignore it.
+    /// Like [`Replica::recover`], with a mutant. Builds without the `mutants` feature ignore it.
     pub fn recover_with_mutant(
         id: Identity,
         settings: ReplicaSettings,
@@ -78,7 +78,7 @@ impl Replica {
             learn: false,
             follow_attempt: 0,
             log,
-            // L5: commit = the persisted applied position, never durable.
+            // L5: the commit point is the persisted applied position, never the log's durable end.
             commit: state.applied,
             applying: state.applied,
             flushed: if state.scan.is_none() {
@@ -119,7 +119,7 @@ impl Replica {
             mutant,
         };
         replica.own_entry = replica.find_own_entry();
-        // Log and state of a deletion that was interrupted need not fit each other.
+        // After an interrupted deletion, log and state need not match.
         if replica.deletion != Deletion::Recorded {
             replica.replay_log(recovered, out);
         }
@@ -133,7 +133,8 @@ impl Replica {
         replica
     }
 
-    /// Replays the recovered log, or finds out that it cannot be used (FAULTS 6, 12).
+    /// Replays the recovered log. Marks the replica unsynced if the log is corrupt or does not
+    /// match the state.
     fn replay_log(&mut self, recovered: Recovered, out: &mut Outputs) {
         let applied = self.state.applied;
         let Recovered {
@@ -149,7 +150,8 @@ impl Replica {
             .state
             .applied_origin
             .or((applied == Seq::ZERO).then_some(ORIGIN_NONE));
-        // A cut that was damaged leaves what it had made void. The state has applied what was committed, and nothing else.
+        // If a truncation entry was corrupted, the truncated records reappear. The state holds only
+        // committed records, so its origin is authoritative.
         let logged = origins.iter().rev().find(|s| s.first <= applied);
         let is_other = logged.is_some_and(|s| known.is_some_and(|known| known != s.origin));
         if log_start <= applied && applied <= log_end && !is_other {
@@ -177,10 +179,10 @@ impl Replica {
             self.log.all_durable();
             let end = self.log.last();
             if end < log_end {
-                damage.get_or_insert_with(|| format!("the log is not whole after {end}"));
+                damage.get_or_insert_with(|| format!("the log is incomplete after seq {end}"));
             }
             if damage.is_some() {
-                // What may still lie on the disk behind this position is void.
+                // Discard any records that remain on disk after this position.
                 self.truncate_log(end, out);
             }
         } else {
@@ -202,7 +204,7 @@ impl Replica {
         }
     }
 
-    /// Adds a checked group to the end of the log, the overlay and the sessions.
+    /// Appends a validated group to the log window, the overlay and the sessions.
     pub(super) fn push_group(&mut self, group: Group) {
         self.overlay.push_group(group.clone(), |record| {
             self.sessions.add(record.seq, record.header);
@@ -211,13 +213,14 @@ impl Replica {
         self.log.append(group);
     }
 
-    /// Drops the log's end after `after`, and all that hung on it (rules L2, L3).
+    /// Truncates the log after `after`, together with the overlay and the sessions (rules L2, L3).
     pub(super) fn truncate_log(&mut self, after: Seq, out: &mut Outputs) {
         let from = self.log.last();
         self.log.truncate(after);
         self.overlay.truncate(after);
         self.sessions.truncate(after);
-        // S2: a head that lost its end has taken back what an earlier handshake told of it.
+        // S2: a head that lost its log suffix has invalidated the barrier from an earlier
+        // handshake.
         self.barrier = self.barrier.map(|barrier| barrier.min(after));
         out.persist.push(Persist::Cut {
             after,
@@ -226,7 +229,7 @@ impl Replica {
         out.events.push(Event::LogCut { from, to: after });
     }
 
-    /// Starts the log anew behind `base` (a scan, or a log that no longer fits the state).
+    /// Restarts the log after `base`, for a state transfer or a log that does not match the state.
     pub(super) fn reset_log(&mut self, base: Seq, origin: Origin, out: &mut Outputs) {
         self.log.reset(base, origin);
         self.overlay = Overlay::new(base);
@@ -248,13 +251,13 @@ mod tests {
     use crate::sim::{World, execute};
 
     #[test]
-    fn who_is_not_sure_is_in_debt_from_the_moment_it_holds_its_folder() {
+    fn an_unknown_lease_wait_counts_from_locking_the_data_directory() {
         let mut world = World::default();
         for line in ["nodes 1,2", "chain 1,2", "run 1000"] {
-            execute(&mut world, line).expect("a command");
+            execute(&mut world, line).expect("a valid command");
         }
-        let before = world.nodes[&1].replica.as_ref().expect("it runs");
-        let mut meta = before.meta.clone().expect("it has a config");
+        let before = world.nodes[&1].replica.as_ref().expect("the node runs");
+        let mut meta = before.meta.clone().expect("the replica has a config");
         meta.paid = Epoch::ZERO;
         let (held, now) = (Mono::from_millis(5_000), Mono::from_millis(6_000));
         for (held_since, from) in [(Some(held), held), (None, now)] {

@@ -1,29 +1,29 @@
-//! Why a request has no outcome, and how its client is told.
+//! Reasons for refusing a write, and their mapping to client errors.
 
 use std::time::Duration;
 
 use catena_proto::errors::{self, Reason};
 use catena_proto::ids::{NodeId, ShardId};
 
-/// Who is refused for want of room comes again after this long: a few group commits later.
+/// The retry delay suggested to a client after an overload: a few group commits.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 
-/// Why a request was not answered with an outcome.
+/// The reason why a request has no outcome.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    /// This node does not take writes for the shard. Nothing was done.
+    /// This node is not the shard's head. The request was not executed.
     #[error("this node is not the head of shard {shard}: send writes to the head")]
     NotInCharge {
         /// The shard.
         shard: ShardId,
     },
-    /// The key belongs to another shard. Nothing was done.
+    /// The key belongs to another shard. The request was not executed.
     #[error("the key is outside the range of shard {shard}: refresh the routes")]
     OutOfRange {
         /// The shard.
         shard: ShardId,
     },
-    /// The keys of a batch lie in several shards. Nothing was done.
+    /// The keys of a batch are in several shards. The request was not executed.
     #[error(
         "the batch has keys in shard {shard} and keys outside: a batch is atomic inside one shard only"
     )]
@@ -31,37 +31,37 @@ pub enum Refusal {
         /// The shard.
         shard: ShardId,
     },
-    /// The rows that a batch reads do not fit an answer. Nothing was done.
+    /// The rows that a batch reads exceed the response limit. The request was not executed.
     #[error(
         "the batch reads more than {} bytes: read fewer keys with it",
         catena_proto::limits::BATCH_BYTES_MAX
     )]
     ReadsTooLarge,
-    /// The replica cannot work at present. Nothing was done.
+    /// The replica is temporarily unavailable. The request was not executed.
     #[error("shard {shard} is not ready: {why}; retry")]
     NotReady {
         /// The shard.
         shard: ShardId,
-        /// What it waits for.
+        /// The reason.
         why: &'static str,
     },
-    /// Too much is under way. Nothing was done.
-    #[error("shard {shard} has too many writes under way: retry later")]
+    /// Too many writes are in flight. The request was not executed.
+    #[error("shard {shard} has too many writes in flight: retry later")]
     Overloaded {
         /// The shard.
         shard: ShardId,
     },
-    /// The session does not exist. Nothing was done under this session by this try.
+    /// The session does not exist. This attempt was not executed.
     #[error(
         "session unknown: it expired, was evicted or closed, or never existed; this attempt was not executed, an earlier one may have been"
     )]
     UnknownSession,
-    /// The slot has seen a later request.
-    #[error("the session's slot has seen a later request")]
+    /// The session slot has already executed a later request.
+    #[error("the session slot has already executed a later request")]
     Superseded,
-    /// The shard holds as many sessions as it may. Nothing was done.
+    /// The shard's session table is full. The request was not executed.
     #[error(
-        "shard {shard} holds {max} sessions, as many as it may, and none can be evicted yet: retry"
+        "shard {shard} has reached its limit of {max} sessions and none can be evicted yet: retry"
     )]
     SessionsExhausted {
         /// The shard.
@@ -69,9 +69,10 @@ pub enum Refusal {
         /// The limit.
         max: usize,
     },
-    /// The shard's sessions use as many slots as they may. Nothing was done.
+    /// The shard's sessions use all their slots. The request was not executed.
     #[error(
-        "the sessions of shard {shard} use {max} slots, as many as they may, and none can be evicted yet: retry"
+        "shard {shard} has reached its limit of {max} session slots and no session can be \
+         evicted yet: retry"
     )]
     SlotsExhausted {
         /// The shard.
@@ -80,9 +81,9 @@ pub enum Refusal {
         max: usize,
     },
     /// The deadline had passed before any work was done.
-    #[error("the deadline passed before the request was looked at")]
+    #[error("the deadline passed before the request was executed")]
     DeadlinePassed,
-    /// A member's disk is full, and the request would add data. Nothing was done.
+    /// A member's disk is full, and the request would add data. The request was not executed.
     #[error(
         "the disk of node {node} is full: delete keys or free space on it; reads and deletes still work"
     )]
@@ -90,7 +91,7 @@ pub enum Refusal {
         /// The member.
         node: NodeId,
     },
-    /// A member cannot log any record until it has trimmed its log. Nothing was done.
+    /// A member cannot log any record until it has trimmed its log. The request was not executed.
     #[error(
         "the disk of node {node} is full and its log has no room left: retry, and free space on it if this persists"
     )]
@@ -98,11 +99,12 @@ pub enum Refusal {
         /// The member.
         node: NodeId,
     },
-    /// The request was appended, and this node lost its part before it was committed.
-    #[error("the chain changed while the write was under way: it may or may not take effect")]
+    /// The request was appended, but this node stopped being the head before it committed.
+    #[error("the chain changed while the write was in flight: it may or may not take effect")]
     Interrupted,
-    /// The row that the runtime read is too old to decide by: read it again and hand the request in again. Nothing was done.
-    #[error("the row was read too early: read again")]
+    /// The preread row is too old. The request was not executed: the runtime must read the row
+    /// again and resubmit it.
+    #[error("the preread row is outdated: read it again")]
     ReadAgain,
 }
 
@@ -113,7 +115,7 @@ impl From<Refusal> for errors::Refusal {
 }
 
 impl Refusal {
-    /// As clients are told; who holds the key is for the caller to add.
+    /// Converts the refusal to a client error. The caller adds any routing hint.
     #[must_use]
     pub fn to_client_error(&self) -> errors::Refusal {
         let reason = match self {

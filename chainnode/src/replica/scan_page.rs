@@ -1,4 +1,4 @@
-//! A page of a scan: what the engine holds of a range, with what is committed and not applied yet laid over it.
+//! Builds a page of a scan by merging the engine's rows with the overlay's committed changes.
 
 use std::collections::BTreeMap;
 
@@ -8,30 +8,32 @@ use catena_proto::op::Row;
 use super::append_delta::MissingBase;
 use super::read::KeyState;
 
-/// What a page may hold.
+/// Size limits of a page.
 #[derive(Clone, Copy, Debug)]
 pub struct PageLimit {
-    /// Rows, at most; 0 only asks whether there are any.
+    /// Maximum number of rows. With 0, a read only reports whether any exist.
     pub rows: usize,
-    /// Bytes of keys and values; the first row may exceed it alone.
+    /// Maximum bytes of keys and values. The first row alone may exceed it.
     pub bytes: usize,
 }
 
-/// Rows of a scan, in its order.
+/// A page of a scan, in scan order.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct ReadPage {
     /// Keys and rows.
     pub rows: Vec<(Bytes, Row)>,
-    /// The last key that was looked at, if the range goes on behind it. It need not be a row's: rows may be gone.
+    /// The last key covered, if the range continues after it. That key may have been deleted.
     pub resume: Option<Bytes>,
 }
 
-/// Lays what is committed and not applied over a page of the engine (its rows, and whether the range goes on).
+/// Merges the overlay's committed changes into a page of the engine, given as its rows and whether
+/// the range continues.
 ///
-/// The overlay wins for its keys; of the rest of the range only what the engine's page covers is known.
+/// The overlay takes precedence for its keys. The result covers no more of the range than the
+/// engine's page does.
 ///
 /// # Errors
-/// [`MissingBase`]: a value in pieces lacks its beginning.
+/// [`MissingBase`] if the base of an append delta is missing.
 pub fn merge(
     (rows, more): (Vec<(Bytes, Row)>, bool),
     overlay: Vec<(Bytes, KeyState)>,
@@ -96,8 +98,8 @@ pub fn merge_through(
     })
 }
 
-/// Returns the engine rows to read for a page: one more for each key that the overlay deletes.
-/// A scan at the head of a busy queue would otherwise take one page for every deleted key.
+/// Returns the limit for the engine's page: one more row for each key that the overlay deletes. A
+/// scan at the head of a busy queue would otherwise take one page for every deleted key.
 #[must_use]
 pub fn rows_to_read(limit: PageLimit, overlay: &[(Bytes, KeyState)]) -> PageLimit {
     let states = overlay.iter().map(|(_, state)| state);
@@ -132,7 +134,7 @@ mod tests {
         limit: PageLimit,
         reverse: bool,
     ) -> ReadPage {
-        super::merge(page, overlay, limit, reverse).expect("every value is whole")
+        super::merge(page, overlay, limit, reverse).expect("the test has no deltas")
     }
 
     fn effect(key: &'static str, value: Option<&'static str>) -> (Bytes, KeyState) {
@@ -154,7 +156,7 @@ mod tests {
     };
 
     #[test]
-    fn a_page_whose_rows_are_all_deleted_says_where_the_scan_goes_on() {
+    fn a_page_of_deleted_rows_returns_a_resume_key() {
         let gone = vec![effect("a", None), effect("b", None)];
         let merged = merge(page(&["a", "b"], true), gone.clone(), WIDE, false);
         assert_eq!((keys(&merged).len(), merged.resume), (0, Some("b".into())));
@@ -167,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn the_overlay_wins_inside_what_the_engines_page_covers_and_waits_beyond_it() {
+    fn the_overlay_applies_only_within_the_engines_page() {
         let overlay = vec![
             effect("a", Some("new")),
             effect("b", Some("new")),

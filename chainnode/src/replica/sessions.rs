@@ -1,7 +1,7 @@
-//! The table of sessions as of the log's end, with a way back for records that a cut takes away.
+//! The session table as of the log's end, with an undo log for truncations.
 //!
-//! A session exists only through a logged record; a slot keeps the newest
-//! request's result, so a retry is answered and never executed again (DESIGN §3.4).
+//! Only a logged record creates a session. Each slot keeps the result of its newest request, so a
+//! retry gets that result and is never executed again.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -26,7 +26,7 @@ impl Slots {
         self.0.len()
     }
 
-    /// Clients use their slots from the first one on, so as a rule a slot's number is its place.
+    /// Finds a slot. Clients use slots from 0 upward, so the slot number is usually its index.
     fn find(&self, slot: SlotNo) -> Result<usize, usize> {
         let usual = usize::from(slot.get());
         match self.0.get(usual) {
@@ -39,7 +39,7 @@ impl Slots {
         self.find(slot).ok().map(|at| &self.0[at])
     }
 
-    /// Returns what the slot held before.
+    /// Stores a result, and returns the slot's previous one.
     fn set(&mut self, state: SlotState) -> Option<SlotState> {
         match self.find(state.slot) {
             Ok(at) => Some(std::mem::replace(&mut self.0[at], state)),
@@ -55,7 +55,7 @@ impl Slots {
     }
 }
 
-/// How to take one record back.
+/// The action that undoes one record.
 #[derive(Clone, Debug)]
 enum Undo {
     Slot {
@@ -68,26 +68,26 @@ enum Undo {
     Closed(SessionId, Session),
 }
 
-/// What the table says about a request before it is executed.
+/// The result of checking a request for a duplicate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RequestStatus {
-    /// Not executed yet: go on.
+    /// The request has not been executed.
     New,
-    /// Executed by the record at this position, with this result.
+    /// The request was executed, with this position and outcome.
     Done(SlotState),
-    /// The slot has seen a later one.
+    /// The slot has executed a later request.
     Superseded,
     /// There is no such session.
     UnknownSession,
 }
 
-/// A session, as the choice of an eviction sees it.
+/// A session that is a candidate for eviction.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Candidate {
     pub(super) id: SessionId,
-    /// Log time of its newest record.
+    /// Log time of the session's newest record.
     pub(super) used: LogTime,
-    /// Whether it holds the result of a write.
+    /// True if the session holds the result of a write.
     pub(super) has_slots: bool,
 }
 
@@ -140,13 +140,13 @@ impl Sessions {
         }
     }
 
-    /// Whether a request would need a slot beyond `max` of the whole shard.
+    /// Returns true if the request needs a new slot and the shard already uses `max`.
     pub(super) fn lacks_slot_for(&self, request: RequestId, max: usize) -> bool {
         let held = |table: &Self| {
             let session = table.open.get(&request.session);
             session.is_some_and(|s| s.slots.get(request.slot).is_some())
         };
-        // The search is for the few that come near the limit.
+        // Only a shard at its limit pays for the lookup.
         self.slots_used >= max && !held(self)
     }
 
@@ -154,7 +154,7 @@ impl Sessions {
         self.open.contains_key(&session)
     }
 
-    /// Takes a record in, the newest so far.
+    /// Applies the record at the end of the log.
     pub(super) fn add(&mut self, seq: Seq, record: impl Into<Header>) {
         let record: Header = record.into();
         if let Some(request) = record.request
@@ -199,10 +199,10 @@ impl Sessions {
         }
     }
 
-    /// Takes back what is above `after` (rule L2).
+    /// Undoes the records above `after` (rule L2).
     pub(super) fn truncate(&mut self, after: Seq) {
         while self.undo.back().is_some_and(|(seq, _)| *seq > after) {
-            match self.undo.pop_back().expect("the back was just seen").1 {
+            match self.undo.pop_back().expect("the queue is not empty").1 {
                 Undo::Slot {
                     session,
                     slot,
@@ -231,7 +231,7 @@ impl Sessions {
         }
     }
 
-    /// What is committed is never taken back.
+    /// Drops the undo entries of committed records, which are never truncated.
     pub(super) fn commit(&mut self, commit: Seq) {
         while self.undo.front().is_some_and(|(seq, _)| *seq <= commit) {
             self.undo.pop_front();
@@ -257,7 +257,7 @@ impl Sessions {
         slots.map(|slot| slot.seq).max().unwrap_or(Seq::ZERO)
     }
 
-    /// Sessions that nobody used for [`limits::SESSION_IDLE_LOG_MS`], at most `max` of them.
+    /// Returns up to `max` sessions that were unused for [`limits::SESSION_IDLE_LOG_MS`].
     pub(super) fn idle(&self, now: LogTime, max: usize) -> Vec<SessionId> {
         self.open
             .iter()
@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn a_retry_is_recognised_and_a_cut_forgets_it_again() {
+    fn a_retry_is_recognized_until_its_record_is_truncated() {
         let mut sessions = Sessions::default();
         assert_eq!(sessions.lookup(request(1)), RequestStatus::UnknownSession);
         sessions.add(Seq::new(1), &record(None, SessionChange::Open));
@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn slots_in_use_are_counted_through_cuts_and_closes() {
+    fn used_slots_are_counted_across_truncations_and_closes() {
         let id = |slot| RequestId {
             slot: SlotNo::new(slot),
             ..request(1)
@@ -329,19 +329,25 @@ mod tests {
         sessions.add(Seq::new(1), &record(None, SessionChange::Open));
         assert!(!sessions.lacks_slot_for(id(0), 1));
         sessions.add(Seq::new(2), &record(Some(id(0)), SessionChange::None));
-        assert!(!sessions.lacks_slot_for(id(0), 1), "it has its slot");
+        assert!(
+            !sessions.lacks_slot_for(id(0), 1),
+            "the request reuses its slot"
+        );
         assert!(sessions.lacks_slot_for(id(1), 1));
         let close = record(None, SessionChange::Close(SessionId::new(1)));
         sessions.add(Seq::new(3), &close);
         assert!(!sessions.lacks_slot_for(id(1), 1));
         sessions.truncate(Seq::new(2));
-        assert!(sessions.lacks_slot_for(id(1), 1), "the close was cut");
+        assert!(sessions.lacks_slot_for(id(1), 1), "the close was truncated");
         sessions.truncate(Seq::new(1));
-        assert!(!sessions.lacks_slot_for(id(1), 1), "the request was cut");
+        assert!(
+            !sessions.lacks_slot_for(id(1), 1),
+            "the request was truncated"
+        );
     }
 
     #[test]
-    fn a_closed_session_comes_back_with_its_results_when_the_close_is_cut() {
+    fn truncating_a_close_restores_the_session_and_its_results() {
         let mut sessions = Sessions::default();
         sessions.add(Seq::new(1), &record(None, SessionChange::Open));
         sessions.add(Seq::new(2), &record(Some(request(1)), SessionChange::None));

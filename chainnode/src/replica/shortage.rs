@@ -14,9 +14,9 @@ use super::{Mutant, Refusal, Replica};
 /// A replica's knowledge of full disks in its chain.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Shortages {
-    /// This node has no room for more data.
+    /// This node has no space for more data.
     pub(super) disk_full: bool,
-    /// This node's log has no room for any record.
+    /// This node's log has no space for any record.
     pub(super) log_full: bool,
     /// The successor's latest report. It outlives the link, so a member that restarts on a full
     /// disk does not return to a backlog of writes.
@@ -47,7 +47,8 @@ impl Replica {
         }
     }
 
-    /// Whether a request was executed before, so that a full disk does not refuse its retry.
+    /// Returns true if a request was executed before, so that a full disk does not refuse its
+    /// retry.
     #[cfg(any(test, feature = "sim"))]
     pub(crate) fn has_executed(&self, id: catena_proto::op::RequestId) -> bool {
         matches!(
@@ -74,7 +75,7 @@ impl Replica {
     }
 }
 
-/// Whether a command can write a value. A new TTL counts, because it rewrites the row.
+/// Returns true if a command can write a value. A new TTL counts, because it rewrites the row.
 fn adds_data(command: &Command) -> bool {
     match command {
         Command::Write { op, .. } => *op != WriteOp::Delete,

@@ -14,20 +14,21 @@ use catena_proto::time::Mono;
 use super::sessions::Sessions;
 use super::{Apply, ChunkRead, Event, Outputs, Replica, StateProgress, TransferCursor};
 
-/// A scan of the source's state, from the follower's side.
+/// The follower's state of a transfer.
 #[derive(Clone, Debug)]
 pub(super) struct Transfer {
     page_no: u64,
     after: Option<Bytes>,
-    /// The first page replaces everything that is here.
+    /// True until the first chunk of a new transfer, which replaces the local log and state.
     fresh: bool,
-    /// The page in hand is being written; it is the last one if `Some(true)`.
+    /// Set while the engine writes a chunk; `Some(true)` for the last chunk.
     writing: Option<bool>,
     requested_at: Mono,
 }
 
 impl Replica {
-    /// A scan goes on where it stopped if the source still has the log from its base on; else it starts anew.
+    /// Resumes an interrupted transfer if the source still has the log from its base on. Otherwise
+    /// starts a new one.
     pub(super) fn new_transfer(&self, now: Mono, hello: &Hello) -> Transfer {
         let resumable = !self.transfer_needed && hello.retained_after <= self.state.applied;
         match self.state.scan.clone().filter(|_| resumable) {
@@ -48,7 +49,7 @@ impl Replica {
         }
     }
 
-    /// Asks for the next page of the source's state.
+    /// Requests the next chunk from the source.
     pub(super) fn request_chunk(&mut self, now: Mono, out: &mut Outputs) {
         let Some(up) = &mut self.up else { return };
         let Some(transfer) = &mut up.transfer else {
@@ -64,7 +65,7 @@ impl Replica {
         self.send(peer, Body::PullPage(pull), out);
     }
 
-    /// A page that did not come is asked for again.
+    /// Repeats a chunk request that got no response.
     pub(super) fn retry_chunk_request(&mut self, now: Mono, out: &mut Outputs) {
         let waiting = self
             .up
@@ -93,8 +94,8 @@ impl Replica {
         let Some(transfer) = up.transfer.as_mut().filter(|s| s.writing.is_none()) else {
             return;
         };
-        // A source that restarted may be behind the position that this scan goes on from: its page would bring
-        // back what was overwritten since. It is asked again once it has caught up.
+        // A restarted source may be behind the position that this transfer resumes from. Its chunk
+        // would restore overwritten rows, so the request is repeated until it has caught up.
         let behind = !transfer.fresh && page.applied < self.state.applied;
         if page.page_no != transfer.page_no || behind {
             return;
@@ -107,7 +108,7 @@ impl Replica {
         if !in_order || (page.rows.is_empty() && !page.last) {
             out.events.push(Event::PeerRefused {
                 from,
-                why: "its page is out of order".into(),
+                why: "state transfer chunk is out of order".into(),
             });
             let link = page.link;
             self.up = None;
@@ -144,7 +145,7 @@ impl Replica {
         });
     }
 
-    /// The first page of a scan replaces log and state; both go on from the page's position.
+    /// Discards log and state for the first chunk. Both restart at the chunk's position.
     fn reset_for_transfer(&mut self, now: Mono, page: &StatePage, out: &mut Outputs) {
         self.lose_sync(out);
         self.transfer_needed = false;
@@ -174,7 +175,7 @@ impl Replica {
             None => {}
             Some(false) => self.request_chunk(now, out),
             Some(true) => {
-                // The rest comes from the log: the source is asked for a new handshake.
+                // The rest comes from the log, which needs a new handshake with the source.
                 self.state.scan = None;
                 let (peer, link) = (up.peer, up.link);
                 self.up = None;
@@ -200,7 +201,8 @@ impl Replica {
             return self.send(from, Body::Unlink { link: pull.link }, out);
         }
         self.log_pins.renew(now, from, self.state.applied);
-        // M4: rows that are newer than the position that the page would name lead its reader astray. It asks again.
+        // M4: rows newer than the position that the chunk names would mislead the follower. It
+        // retries the request.
         if self.state.merge_until > self.state.applied {
             return;
         }
@@ -231,7 +233,7 @@ impl Replica {
         if !known {
             return;
         }
-        // M4: the log from the first page's position on is what makes the copy whole.
+        // M4: the follower needs the log from the first chunk's position on to complete its state.
         if page.page_no == 0 {
             self.log_pins.begin(now, to, page.applied);
         } else {

@@ -7,30 +7,30 @@ use catena_proto::time::Mono;
 
 use super::{CatchUpBytes, CatchUpProgress, Replica};
 
-/// A replica at one moment.
+/// A snapshot of a replica's status.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Status {
-    /// Its role in the chain.
+    /// The replica's role in the chain.
     pub standing: ReplicaRole,
-    /// Has passed rule S2 in this epoch.
+    /// True if the replica has passed rule S2 in this epoch.
     pub in_sync: bool,
-    /// Is synced for its present stint (S1).
+    /// True if the replica is synced for its current membership period (S1).
     pub synced: bool,
-    /// Would answer a linearizable read now.
+    /// True if the replica would serve a linearizable read now.
     pub serving_reads: bool,
-    /// Would take a write now (head and solo).
+    /// True if the replica would accept a write now (head or solo only).
     pub serving_writes: bool,
-    /// The end of its log.
+    /// The end of the log.
     pub last: Seq,
-    /// Durable up to here.
+    /// The last durable position.
     pub durable: Seq,
-    /// Its commit point.
+    /// The commit point.
     pub commit: Seq,
-    /// In the state up to here.
+    /// The last applied position.
     pub applied: Seq,
-    /// The alarm that stopped it.
+    /// The reason why the replica is fenced, if it is.
     pub fenced: Option<String>,
-    /// The reason why it does not serve; empty if there is none.
+    /// The reason why the replica does not serve; empty if there is none.
     pub why: String,
     /// Bytes of records that are not yet applied.
     pub pending_bytes: usize,
@@ -40,14 +40,14 @@ pub struct Status {
     pub sessions: usize,
     /// Progress of catching up, after an absence or as a new replica.
     pub catching_up: Option<CatchUpProgress>,
-    /// Bytes copied for catching up since the process started.
+    /// Bytes received for catching up since the process started.
     pub copied: CatchUpBytes,
-    /// Learners that it feeds, each with the durable position of its log.
+    /// The learners of this replica, each with the durable position of its log.
     pub learners: Vec<(NodeId, Seq)>,
 }
 
 impl Replica {
-    /// A summary for status, metrics and reports.
+    /// Returns a summary for status, metrics and reports.
     #[must_use]
     pub fn status(&self, now: Mono) -> Status {
         let standing = match self.role() {
@@ -126,7 +126,7 @@ impl Replica {
     /// Returns the first reason why the replica does not serve; empty if there is none.
     fn why(&self, now: Mono) -> String {
         let Some(chain) = &self.chain else {
-            return "it has no config of this shard yet".into();
+            return "no config for this shard yet".into();
         };
         if let Some(evidence) = self.meta.as_ref().and_then(|m| m.fenced.as_ref()) {
             return format!("fenced: {evidence}");
@@ -137,13 +137,14 @@ impl Replica {
             .find(|m| m.node == self.id.node && m.disk != self.id.disk)
         {
             return format!(
-                "the chain names disk {} of this node, its folder is disk {} (rule C4): it must be added again",
+                "the chain names disk {} for this node, but its data directory is disk {} \
+                 (rule C4): add the node to the chain again",
                 other.disk, self.id.disk
             );
         }
         let Some(role) = self.role() else {
             return if self.learn {
-                "it follows as a learner".into()
+                "following as a learner".into()
             } else {
                 String::new()
             };
@@ -152,35 +153,39 @@ impl Replica {
             return "the shard is being created".into();
         }
         if !self.lease_waits.is_empty() {
-            return "it waits until leases of an older epoch have run out (rule R3)".into();
+            return "waiting for leases of an older epoch to expire (rule R3)".into();
         }
         if self.transfer_needed || self.state.scan.is_some() {
-            return "it copies the state from its predecessor".into();
+            return "state transfer from the predecessor is in progress".into();
         }
         if !self.in_sync {
             return match role {
                 Role::Solo if !self.is_synced() => format!(
-                    "its log was damaged and nobody else has it (rule M3): `catena chain recover {} {}` goes on with what is left",
+                    "the log is corrupt and no other replica has it (rule M3): run \
+                     `catena chain recover {} {}` to continue with the remaining data",
                     chain.shard, self.id.node
                 ),
                 Role::Head if !self.is_synced() => {
-                    "it is not synced and has no predecessor to repair from (rule M3): remove it from the chain"
+                    "not synced, and there is no predecessor to repair from (rule M3): remove \
+                     this node from the chain"
                         .into()
                 }
-                Role::Head | Role::Solo => "it makes its log durable".into(),
-                _ if self.up.is_none() => "it waits for its predecessor".into(),
-                _ => "it catches up to its predecessor's log (rule S2)".into(),
+                Role::Head | Role::Solo => "syncing the log to disk".into(),
+                _ if self.up.is_none() => "waiting for the predecessor".into(),
+                _ => "catching up with the predecessor's log (rule S2)".into(),
             };
         }
         let successor = chain.successor(self.id.node);
         if let Some(next) =
             successor.filter(|_| !self.down.iter().any(|d| !d.learner && d.is_live()))
         {
-            return format!("its successor, node {}, does not answer", next.node);
+            return format!("the successor, node {}, does not respond", next.node);
         }
         match self.read_view().admit(now) {
             Ok(()) => String::new(),
-            Err(refusal) => format!("{refusal}: a member below does not commit or return rounds"),
+            Err(refusal) => {
+                format!("{refusal}: a downstream member does not commit or return lease rounds")
+            }
         }
     }
 }

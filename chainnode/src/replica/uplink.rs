@@ -1,4 +1,5 @@
-//! The follower's end of a link: handshake and cut (L2), records and rounds (L3, R1), scan (M4).
+//! The receiving end of a link: handshake and log truncation (L2), records and lease rounds (L3,
+//! R1), and acknowledgements.
 
 use catena_proto::config::Role;
 use catena_proto::ids::{LinkId, NodeId, Seq};
@@ -10,10 +11,11 @@ use super::log::{ForkPoint, Origins};
 use super::state_transfer::Transfer;
 use super::{Event, Mutant, Outputs, Persist, Replica};
 
-/// A follower says what it received after this many bytes, so that the sender's window opens in time.
+/// A follower acknowledges after this many bytes, so that the sender's window reopens in time.
 const ACK_EVERY_BYTES: usize = limits::FORWARD_WINDOW_BYTES_MAX / 8;
 
-/// A learner says at this pace what it holds, news or not: a source that lost the link answers that it is gone.
+/// Interval at which a learner reports its position even without changes. A source that lost the
+/// link responds with `Unlink`.
 const KEEPALIVE_EVERY: std::time::Duration = std::time::Duration::from_millis(500);
 
 /// The link to the predecessor, or to a learner's source.
@@ -21,12 +23,12 @@ const KEEPALIVE_EVERY: std::time::Duration = std::time::Duration::from_millis(50
 pub(super) struct UpLink {
     pub(super) peer: NodeId,
     pub(super) link: LinkId,
-    /// Everybody above is durable up to here; from 0 on each link (L3).
+    /// All upstream members are durable up to this position. Restarts at 0 on each link (L3).
     pub(super) watermark: Seq,
-    /// The peer's commit point, as far as it told.
+    /// The peer's commit point, as last reported.
     pub(super) known_commit: Seq,
     pub(super) learner: bool,
-    /// When a learner last let its source know that it is there.
+    /// The time of a learner's last keepalive.
     keepalive_at: Mono,
     round_up: Option<Round>,
     sent_commit: Seq,
@@ -34,25 +36,25 @@ pub(super) struct UpLink {
     sent_durable: Seq,
     sent_shortage: Option<Shortage>,
     unacked_bytes: usize,
-    /// Something sent may be lost: say it all again.
+    /// The last `Commit` may have been lost and must be resent.
     pub(super) dirty: bool,
     pub(super) transfer: Option<Transfer>,
 }
 
-/// What the handshake makes of a Hello.
+/// The result of comparing the local log with a `Hello`.
 enum LogMatch {
-    /// The logs agree up to here.
+    /// The logs agree up to this position.
     Resume(Seq),
-    /// The log cannot bring us there.
+    /// The sender's log cannot bring this replica up to date, so a state transfer is needed.
     Transfer,
-    /// The sender is behind us; it shall come again.
+    /// The sender is behind this replica, and must retry later.
     Wait,
-    /// A real fork (L2).
+    /// The logs have forked in a way that truncation must not repair (L2).
     Fork(Seq, String),
 }
 
 impl Replica {
-    /// L2: a predecessor or source begins a link.
+    /// L2: handles the `Hello` with which a predecessor or source opens a link.
     pub(super) fn on_hello(&mut self, now: Mono, from: NodeId, hello: Hello, out: &mut Outputs) {
         if !self.may_follow(from, &hello, out) {
             return;
@@ -70,7 +72,7 @@ impl Replica {
                 if at < self.log.last() {
                     self.truncate_log(at, out);
                     if !self.has_mutant(Mutant::CutKeepsLinkDown) {
-                        // L2: a cut breaks our own link downwards.
+                        // L2: a truncation closes our own downstream links.
                         self.down.clear();
                     }
                 }
@@ -97,7 +99,8 @@ impl Replica {
         }
     }
 
-    /// Is the sender of this Hello the one we are to follow, and are we the ones it means (C4)?
+    /// Returns true if the `Hello` comes from the node we should follow, and is addressed to this
+    /// disk (C4).
     fn may_follow(&self, from: NodeId, hello: &Hello, out: &mut Outputs) -> bool {
         let Some(chain) = &self.chain else {
             return false;
@@ -111,13 +114,13 @@ impl Replica {
         };
         let any_disk = self.has_mutant(Mutant::DiskIdIgnored);
         if hello.to_disk != self.id.disk && !any_disk {
-            return refused("its Hello is for another disk of this node (C4)", out);
+            return refused("Hello is addressed to another disk of this node (C4)", out);
         }
         if chain.member(from, hello.from_disk).is_none() && !any_disk {
-            return refused("its Hello names a disk that is no member (C4)", out);
+            return refused("Hello comes from a disk that is not a member (C4)", out);
         }
         if hello.last < hello.retained_after || hello.origins.is_empty() {
-            return refused("its Hello contradicts itself", out);
+            return refused("Hello has an inconsistent log range", out);
         }
         match self.role() {
             Some(Role::Middle | Role::Tail) => {
@@ -131,10 +134,10 @@ impl Replica {
         }
     }
 
-    /// Compares the logs (L2). Nothing changes here.
+    /// Compares the local log with the sender's (L2), without changing any state.
     fn compare_logs(&self, hello: &Hello) -> LogMatch {
         let kept = self.commit.max(self.state.applied);
-        // Whoever is synced for this stint has all that is committed; a scan is for the others.
+        // A synced member has all committed records, so only other replicas may need a transfer.
         let may_transfer = !self.is_synced();
         if self.transfer_needed && may_transfer {
             return LogMatch::Transfer;
@@ -151,7 +154,7 @@ impl Replica {
             ForkPoint::Agreed { at, mine, theirs } => {
                 if at < kept {
                     if hello.learner && theirs.is_none() {
-                        // A source that knows of less than we do is not wrong, only late.
+                        // A source with a shorter log is only lagging, not forked.
                         return LogMatch::Wait;
                     }
                     if self.has_mutant(Mutant::CutBelowCommit) {
@@ -159,7 +162,7 @@ impl Replica {
                     }
                     return LogMatch::Fork(
                         at,
-                        self.fork_evidence(at, hello, "below what is committed here"),
+                        self.fork_evidence(at, hello, "below the local commit point"),
                     );
                 }
                 if let (Some(mine), Some(theirs)) = (mine, theirs)
@@ -168,7 +171,11 @@ impl Replica {
                 {
                     return LogMatch::Fork(
                         at,
-                        self.fork_evidence(at, hello, "with an older epoch's record above"),
+                        self.fork_evidence(
+                            at,
+                            hello,
+                            "and the predecessor's next record is from an older epoch",
+                        ),
                     );
                 }
                 if self.state.scan.is_some() {
@@ -181,7 +188,7 @@ impl Replica {
             }
             ForkPoint::Below { known } if known <= kept => LogMatch::Fork(
                 known,
-                self.fork_evidence(known, hello, "at or below what is committed here"),
+                self.fork_evidence(known, hello, "at or below the local commit point"),
             ),
             ForkPoint::Below { .. } | ForkPoint::Apart if may_transfer && hello.last >= kept => {
                 LogMatch::Transfer
@@ -203,8 +210,8 @@ impl Replica {
 
     fn fork_evidence(&self, at: Seq, hello: &Hello, what: &str) -> String {
         format!(
-            "rule L2: in epoch {} the logs of node {} (ends at {}, committed {}) and of its predecessor \
-             (holds {}..{}) part after {at}, {what}",
+            "rule L2: in epoch {} the logs of node {} (ends at {}, committed {}) and of its \
+             predecessor (holds {}..{}) diverge after {at}, {what}",
             self.epoch(),
             self.id.node,
             self.log.last(),
@@ -262,7 +269,7 @@ impl Replica {
         self.send(to, Body::Welcome(welcome), out);
     }
 
-    /// Records, watermark and rounds come down.
+    /// Handles records, the watermark and lease rounds from upstream.
     pub(super) fn on_forward(
         &mut self,
         now: Mono,
@@ -272,7 +279,7 @@ impl Replica {
     ) {
         let on_link = |up: &UpLink| up.peer == from && up.link == forward.link;
         if !self.up.as_ref().is_some_and(on_link) {
-            // L3: frames of other ids are dropped; the sender learns that its link is gone.
+            // L3: frames of other links are dropped, and the sender learns that its link is gone.
             return self.send(from, Body::Unlink { link: forward.link }, out);
         }
         for group in forward.groups {
@@ -282,7 +289,9 @@ impl Replica {
             let (first, last) = (group.first, self.log.last());
             let refused = match group.check() {
                 Ok(()) if first == last.next() => None,
-                Ok(()) => Some(format!("records from {first} on do not follow {last}")),
+                Ok(()) => Some(format!(
+                    "records starting at {first} do not follow the log's end at {last}"
+                )),
                 Err(error) => Some(error.to_string()),
             };
             if let Some(why) = refused {
@@ -309,7 +318,8 @@ impl Replica {
         }
     }
 
-    /// R1: promise, and pass the round on at the first sighting, on the link that exists now, or turn it round at the tail.
+    /// R1: makes the promise. On its first sighting, forwards the round on the current link, or
+    /// returns it at the tail.
     fn on_round_down(&mut self, now: Mono, round: Round, via: LinkId) {
         if std::time::Duration::from_millis(u64::from(round.lease_ms)) > limits::LEASE_MAX {
             return;
@@ -328,7 +338,7 @@ impl Replica {
         }
     }
 
-    /// The round goes up the link that it came down on.
+    /// Returns a round upstream, on the link on which it arrived.
     pub(super) fn return_round(&mut self, round: Round) {
         let via = self.lease.on_up(round).flatten();
         if let Some(up) = self.up.as_mut().filter(|up| Some(up.link) == via) {
@@ -336,7 +346,7 @@ impl Replica {
         }
     }
 
-    /// Says upwards what is new: the commit point, what was received, what is durable, a round.
+    /// Sends any new commit point, received and durable positions, and lease round upstream.
     pub(super) fn flush_up(&mut self, out: &mut Outputs) {
         let commit = self.commit.min(self.log.last());
         let (received, durable) = (self.log.last(), self.log.durable());
@@ -350,8 +360,9 @@ impl Replica {
         if !has_update && up.unacked_bytes < ACK_EVERY_BYTES {
             return;
         }
-        // The window stays shut while the engine lags: memory is bounded by what the sender may send. What is not
-        // committed is no lag, and has to come: it may take all of it to reach the barrier, and nothing is committed before.
+        // Backpressure: the window stays closed while the engine lags, which bounds memory.
+        // Uncommitted records do not count as lag. All of them may be needed to reach the barrier,
+        // and nothing commits before that.
         let lag_max = 2 * self.memory.pending;
         let received = match self.log.exceeds(self.state.applied, commit, lag_max) {
             true => up.sent_received,
@@ -368,7 +379,7 @@ impl Replica {
         (up.sent_commit, up.sent_received, up.sent_durable) = (commit, received, durable);
         let body = CommitUp {
             link: up.link,
-            // A learner has no say in what is committed.
+            // A learner has no influence on the commit point.
             commit: if up.learner { Seq::ZERO } else { commit },
             received,
             durable,
@@ -379,7 +390,8 @@ impl Replica {
         self.send(peer, Body::Commit(body), out);
     }
 
-    /// M4: a source that gave the link up (its stream broke, it restarted) has forgotten us, and will not say so by itself.
+    /// M4: makes a learner resend its position. A source that lost the link through a broken stream
+    /// or a restart has forgotten the learner, and would not notify it.
     pub(super) fn send_keepalive(&mut self, now: Mono) {
         let due = |up: &&mut UpLink| up.learner && now.since(up.keepalive_at) >= KEEPALIVE_EVERY;
         if let Some(up) = self.up.as_mut().filter(due) {
@@ -397,11 +409,11 @@ mod tests {
     use crate::sim::{World, execute};
 
     #[test]
-    fn what_is_not_committed_never_shuts_the_window() {
+    fn uncommitted_records_never_close_the_window() {
         let mut world = World::default();
         let play = |world: &mut World, lines: &[&str]| {
             for line in lines {
-                execute(world, line).expect("a command");
+                execute(world, line).expect("a valid command");
             }
         };
         play(&mut world, &["nodes 1,2", "chain 1,2", "crash 2"]);
@@ -416,7 +428,7 @@ mod tests {
                 kept: 0,
             }),
         );
-        // It gets the record, and nothing is synced: it cannot be committed.
+        // Node 2 receives the record, but nothing is synced, so it cannot commit.
         let round = ["tick 100", "deliver 1->2 all", "deliver 2->1 all"];
         play(&mut world, &round.repeat(5));
         let transcript = world.take_transcript();

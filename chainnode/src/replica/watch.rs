@@ -1,8 +1,9 @@
-//! What a watch is given at one replica: committed records after its position, and marks that say how far it is.
+//! Watches at one replica: streams committed changes after a position, with periodic progress
+//! marks.
 //!
-//! Nothing that could still be cut is shown, so what was shown is the same at every member (L1, L2), and a watch that
-//! ends here goes on elsewhere, strictly after its position. Like a read it is taken in steps: [`Watch::poll`] under
-//! the replica's lock, and short; [`Watch::consume`] outside.
+//! Only committed records are sent, so every member sends the same changes (L1, L2), and a watch
+//! can resume on another member strictly after its position. Call [`Watch::poll`] under the
+//! replica's lock, where it does little work, and [`Watch::consume`] outside it.
 
 use std::time::Duration;
 
@@ -16,13 +17,15 @@ use catena_proto::watch::{KeyChange, WatchBatch, WatchChange, WatchPosition};
 
 use super::{Mutant, Replica, log};
 
-/// Records that a watch takes at once, in bytes, but one group at least: little, since writers may wait for the disk's part.
+/// Bytes of records that a watch reads at once, but at least one group. Small, because writers may
+/// wait for a disk read.
 pub const WATCH_READ_BYTES: usize = 256 << 10;
-/// A watch that has caught up looks again no sooner: on a busy shard one look serves many commits.
+/// Minimum interval between polls of a watch that has caught up, so that one poll covers many
+/// commits on a busy shard.
 const COALESCE_INTERVAL: Duration = Duration::from_millis(5);
-/// A replica that is not up to date is looked at again this often.
+/// Poll interval while the replica is not up to date.
 const POLL_INTERVAL: Duration = limits::RETRY_INTERVAL;
-/// What a change adds to its key and value in a message.
+/// Size of a change in a message beyond its key and value, in bytes.
 const CHANGE_OVERHEAD_BYTES: usize = 32;
 
 /// One watch at one replica.
@@ -30,85 +33,89 @@ const CHANGE_OVERHEAD_BYTES: usize = 32;
 pub struct Watch {
     shard: ShardId,
     range: KeyRange,
-    /// Everything up to here was given out; `None` until it has begun.
+    /// The position up to which changes were sent; `None` before the first poll.
     at: Option<WatchPosition>,
-    /// When the replica was last seen to be up to date.
+    /// The last time at which the replica was known to be up to date.
     fresh_at: Option<Mono>,
-    /// When the last message was made.
+    /// The time of the last message.
     sent_at: Option<Mono>,
-    /// The commit point at the last look: who has reached it may rest.
+    /// The commit point at the last poll. A watch that has reached it may pause.
     commit: Seq,
     coalesce_until: Mono,
 }
 
-/// What a look at the replica finds.
+/// The caller's next action after [`Watch::poll`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WatchStep {
-    /// Committed records: hand them to [`Watch::consume`].
+    /// Pass these committed records to [`Watch::consume`].
     Records(Vec<Group>),
-    /// They are on disk only: read [`WATCH_READ_BYTES`] after `after`, and hand them to [`Watch::consume_stored`].
+    /// The records are only on disk: read [`WATCH_READ_BYTES`] after `after`, and pass them to
+    /// [`Watch::consume_stored`].
     Stored {
         /// The position after which to read.
         after: Seq,
-        /// What is committed; the disk may hold more.
+        /// The commit point. The disk may hold records beyond it.
         commit: Seq,
     },
-    /// Send this: there is nothing else to say.
+    /// Send this progress mark, which has no changes.
     Mark(WatchBatch),
-    /// Look again when the commit point has moved, or at this moment.
+    /// Poll again when the commit point advances, or at this time.
     Wait(Mono),
-    /// Look again at this moment, whatever moves.
+    /// Poll again at this time, even if the commit point advances earlier.
     Rest(Mono),
-    /// It cannot go on here.
+    /// The watch cannot continue on this replica.
     End(WatchEnd),
 }
 
-/// Why a watch cannot go on at a replica.
+/// The reason why a watch cannot continue on a replica.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WatchEnd {
-    /// S1: who is not synced has gaps. Another member may go on.
-    #[error("the replica is not synced: it may lack records; ask another member")]
+    /// The replica is not synced and may lack records (S1). Another member may continue the watch.
+    #[error("the replica is not synced and may lack records; try another member")]
     NotWhole,
-    /// It holds no lease, and so does not know what it lacks. Another member may go on.
-    #[error("the replica is not up to date; ask another member")]
+    /// The replica holds no lease and may be missing changes. Another member may continue the
+    /// watch.
+    #[error("the replica is not up to date; try another member")]
     Behind,
-    /// The log begins later. Another member may have kept more.
-    #[error("changes up to seq {oldest} are not kept any more")]
+    /// The log was trimmed past the position. Another member may have retained more.
+    #[error("changes up to seq {oldest} are no longer retained")]
     Compacted {
         /// The oldest position that a watch can begin after.
         oldest: Seq,
     },
-    /// No record ever had this number: under a lease, everything that was committed is in the log.
-    #[error("it has never reached seq {asked}: its newest record is {last}")]
+    /// The position does not exist: under a lease, the log contains every committed record.
+    #[error("seq {asked} does not exist: the newest record is {last}")]
     Beyond {
-        /// The position asked for.
+        /// The requested position.
         asked: Seq,
         /// The end of the log.
         last: Seq,
     },
-    /// An operator chose the data of one member (rule M3): what was seen since may not have happened.
+    /// An operator recovered the chain from one member's data (rule M3), so changes that the client
+    /// saw may be lost.
     #[error(
-        "it was recovered with loss of data in epoch {recovered}, after this position was given out"
+        "the shard was recovered with data loss in epoch {recovered}, after this position was issued"
     )]
     TakenBack {
-        /// The recovery.
+        /// The epoch of the recovery.
         recovered: Epoch,
     },
-    /// A record of the log is damaged here. Another member may have it whole.
-    #[error("its record {at} is damaged: {why}")]
+    /// A log record is corrupt on this replica. Another member may have it intact.
+    #[error("log record {at} is corrupt: {why}")]
     Damaged {
         /// The first record that cannot be read.
         at: Seq,
-        /// What was found.
+        /// A description of the corruption.
         why: String,
     },
-    /// The log's files cannot be read. Another member may go on.
-    #[error("its records cannot be read: {0}")]
+    /// The log's files cannot be read. Another member may continue the watch.
+    #[error("cannot read the log: {0}")]
     Unreadable(String),
 }
 
 impl Watch {
-    /// A watch of the keys of `range` after a position; without one it begins with what is committed at the first look.
+    /// Creates a watch of `range` after a position. Without a position, it starts at the commit
+    /// point of the first poll.
     #[must_use]
     pub const fn new(shard: ShardId, range: KeyRange, at: Option<WatchPosition>) -> Self {
         Self {
@@ -122,7 +129,7 @@ impl Watch {
         }
     }
 
-    /// What comes next, as far as this replica knows.
+    /// Returns the next action, based on the replica's current state.
     pub fn poll(&mut self, replica: &Replica, now: Mono) -> WatchStep {
         let view = replica.read_view();
         if !view.whole {
@@ -142,7 +149,8 @@ impl Watch {
         });
         let theirs = *at.recovered.get_or_insert(recovered);
         if theirs != recovered {
-            // Whoever gave the position out may know of a recovery that this replica has not heard of yet.
+            // The member that issued the position may know of a recovery that this replica has not
+            // seen yet.
             return WatchStep::End(match theirs < recovered {
                 true => WatchEnd::TakenBack { recovered },
                 false => WatchEnd::Behind,
@@ -156,7 +164,8 @@ impl Watch {
         };
         self.commit = commit;
         if at.seq > commit {
-            // Another member knew more. Under a lease the record is here and about to be committed, or there is none.
+            // Another member was ahead. Under a lease, the record is either here and about to
+            // commit, or does not exist.
             return match fresh && at.seq > last {
                 true => WatchStep::End(WatchEnd::Beyond {
                     asked: at.seq,
@@ -197,20 +206,22 @@ impl Watch {
         })
     }
 
-    /// Not up to date for too long, or not at the beginning: then another member is the better choice at once.
+    /// Returns true if the replica has been out of date for too long, or since the watch began.
+    /// Another member is then the better choice.
     fn is_stale_too_long(&self, now: Mono) -> bool {
         let fresh_at = self.fresh_at;
         fresh_at.is_none_or(|at| now.since(at) >= limits::WATCH_OUT_OF_DATE_MAX)
     }
 
-    /// Makes messages of committed records that follow the position: what they did to the watched keys.
+    /// Converts the committed records that follow the position into batches of changes to the
+    /// watched keys.
     ///
     /// # Errors
-    /// [`WatchEnd::Unreadable`] if they are no records, or not the next ones.
+    /// [`WatchEnd::Unreadable`] if the records are malformed or not the next ones.
     pub fn consume(&mut self, groups: &[Group], now: Mono) -> Result<Vec<WatchBatch>, WatchEnd> {
         let unreadable = |why: String| WatchEnd::Unreadable(why);
         let Some(mut at) = self.at else {
-            return Err(unreadable("it has not begun".into()));
+            return Err(unreadable("the watch has not been polled yet".into()));
         };
         let mut batches = Vec::new();
         let (mut changes, mut bytes) = (Vec::new(), 0);
@@ -218,10 +229,13 @@ impl Watch {
             let records = group.decode().map_err(|why| unreadable(why.to_string()))?;
             for (seq, record) in records {
                 if seq != at.seq.next() {
-                    return Err(unreadable(format!("{seq} comes after {}", at.seq)));
+                    return Err(unreadable(format!(
+                        "record {seq} does not follow {}",
+                        at.seq
+                    )));
                 }
                 let (more, weight) = self.changes(seq, record);
-                // All that one record did stays together.
+                // The changes of one record stay in one batch.
                 if !changes.is_empty() && bytes + weight > limits::WATCH_BATCH_BYTES_TARGET {
                     batches.push(WatchBatch {
                         position: at,
@@ -250,10 +264,10 @@ impl Watch {
         Ok(batches)
     }
 
-    /// The same for what was read back from disk for [`WatchStep::Stored`].
+    /// Like [`Watch::consume`], for groups read from disk after [`WatchStep::Stored`].
     ///
     /// # Errors
-    /// As [`Watch::consume`]; nothing at all is an error too.
+    /// As [`Watch::consume`], and also if `groups` has no committed record after the position.
     pub fn consume_stored(
         &mut self,
         groups: &[Group],
@@ -264,13 +278,13 @@ impl Watch {
         let committed = groups.iter().filter_map(|g| log::slice(g, after, commit));
         let committed: Vec<Group> = committed.collect();
         if committed.is_empty() {
-            let why = format!("nothing is stored after {after}");
+            let why = format!("no record is stored after {after}");
             return Err(WatchEnd::Unreadable(why));
         }
         self.consume(&committed, now)
     }
 
-    /// What a record did to the watched keys, and the bytes that it takes to say so.
+    /// Returns a record's changes to the watched keys, and their size in a message.
     fn changes(&self, seq: Seq, record: Record) -> (Vec<WatchChange>, usize) {
         let effects = record.effects.into_iter();
         let watched = effects.filter(|effect| self.range.contains(&effect.key));
@@ -298,7 +312,8 @@ impl Watch {
 }
 
 impl WatchEnd {
-    /// As clients are told by a replica that has committed up to `commit`; who else could go on is for the caller to add.
+    /// Converts the reason to a client error, at a replica whose commit point is `commit`. The
+    /// caller adds any routing hint.
     #[must_use]
     pub fn to_client_error(&self, shard: ShardId, commit: Seq) -> Refusal {
         let reason = match self {
@@ -309,7 +324,7 @@ impl WatchEnd {
         let error = Refusal::new(reason, format!("shard {shard}: {self}"));
         let oldest = match self {
             Self::Compacted { oldest } => *oldest,
-            // Nobody knows where the next whole record begins.
+            // The position of the next intact record is unknown.
             Self::Damaged { .. } => commit,
             _ => return error,
         };
@@ -348,7 +363,8 @@ mod tests {
         Watch::new(ShardId::new(1), range, Some(position(after)))
     }
 
-    /// A group from `first` on; each record sets its keys to a value of that length.
+    /// Returns a group that starts at `first`. Each record sets its keys to a value of the given
+    /// length.
     fn group(first: u64, records: &[(&[&str], usize)]) -> Group {
         let origin = Origin {
             epoch: Epoch::new(1),
@@ -369,11 +385,11 @@ mod tests {
                 session: SessionChange::None,
             });
         }
-        group.take().expect("it has records")
+        group.take().expect("the group has records")
     }
 
     #[test]
-    fn a_watch_gets_what_happened_to_its_keys_and_says_how_far_that_reaches() {
+    fn a_watch_returns_changes_to_its_keys_and_its_position() {
         let mut watch = watch(4);
         let records: [(&[&str], usize); 5] = [
             (&["a"], 1),
@@ -384,9 +400,9 @@ mod tests {
         ];
         let batches = watch
             .consume(&[group(5, &records)], NOW)
-            .expect("the next ones");
+            .expect("the records are the next ones");
         let [batch] = &batches[..] else {
-            panic!("one message is enough: {batches:?}");
+            panic!("expected one batch: {batches:?}");
         };
         assert_eq!(batch.position, position(9));
         let put = || KeyChange::Put(Bytes::from_static(b"x"));
@@ -404,7 +420,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_are_bounded_and_a_record_is_never_divided() {
+    fn batches_are_bounded_and_a_record_is_never_split() {
         let mut watch = watch(0);
         let half = limits::WATCH_BATCH_BYTES_TARGET / 2;
         let records: [(&[&str], usize); 4] = [
@@ -415,7 +431,7 @@ mod tests {
         ];
         let batches = watch
             .consume(&[group(1, &records)], NOW)
-            .expect("the next ones");
+            .expect("the records are the next ones");
         let events: Vec<_> = batches
             .iter()
             .map(|batch| (batch.position.seq.get(), batch.changes.len()))
@@ -424,7 +440,7 @@ mod tests {
     }
 
     #[test]
-    fn a_gap_ends_the_watch_and_is_never_shown() {
+    fn a_gap_in_the_records_ends_the_watch() {
         let later = group(6, &[(&["b"], 1)]);
         let gap = watch(4).consume(std::slice::from_ref(&later), NOW);
         assert!(matches!(gap, Err(WatchEnd::Unreadable(_))), "{gap:?}");

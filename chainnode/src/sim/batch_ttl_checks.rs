@@ -1,4 +1,4 @@
-//! Batches and keys that end by themselves: the engine's index on a stage, and what must come of both.
+//! The oracle's checks of atomic batches and TTLs, and the model of the expiry index.
 
 use bytes::Bytes;
 use catena_proto::batch::{Batch, ChangeOp};
@@ -10,11 +10,11 @@ use super::oracle::Oracle;
 use super::state::State;
 use crate::replica::{ExpiryPosition, ExpiryRequest, ExpiryResponse, ExpirySearchResult};
 
-/// Keys that a search finds at most: few, so that simulations have backlogs.
+/// Maximum keys per search. Small, so that simulations have backlogs.
 const FOUND_KEYS_MAX: usize = 2;
 
 impl State {
-    /// The keys that a search finds.
+    /// Searches the model's expiry index.
     pub(super) fn due(&self, read: &ExpiryRequest) -> ExpiryResponse {
         let search = read.search();
         let position = |(key, expires): (&Bytes, &LogTime)| ExpiryPosition {
@@ -54,8 +54,8 @@ impl State {
 }
 
 impl Oracle {
-    /// A batch was acknowledged: all of it is in one record, and its times to live began when that was made. The rows
-    /// that it read are those from before.
+    /// Checks an acknowledged batch: all its changes are in one record, its TTLs count from that
+    /// record's time, and its reads return the rows from before it.
     pub fn on_batch(&mut self, batch: &Batch, outcome: Outcome, found: &Found) {
         let (version, changes) = match outcome {
             Outcome::Written { version } => (version, &batch.changes),
@@ -69,8 +69,10 @@ impl Oracle {
             let returned = row.clone().map(|row| (row.value, row.version));
             let was = self.value(key, version.prev());
             if returned != was {
-                let what = format!("at seq {version} {key:?} was {was:?}, told was {returned:?}");
-                self.report_violation("a batch reads what was there before it (DESIGN §3.6)", what);
+                let what = format!(
+                    "at seq {version} {key:?} was {was:?}, but the batch returned {returned:?}"
+                );
+                self.report_violation("a batch reads the state from before its changes", what);
             }
         }
         for change in changes {
@@ -82,22 +84,22 @@ impl Oracle {
                 (ChangeOp::Incr { .. } | ChangeOp::Append { .. }, Some(effect)) => {
                     !effect.value.is_gone()
                 }
-                // Of a missing key there is nothing to say.
+                // These have no effect on a missing key.
                 (ChangeOp::Delete | ChangeOp::SetTtl { .. }, _) => true,
                 (_, None) => false,
             };
             if !done {
                 let what = format!("{change:?} was acknowledged, seq {version} has {effect:?}");
-                self.report_violation("a batch is done whole (DESIGN §3.6)", what);
+                self.report_violation("a batch is atomic", what);
             }
             if let (Some(ttl), Some(effect)) = (change.op.ttl(), effect)
                 && effect.expires.map(|at| at.since(record.at)) != Some(ttl)
             {
                 let what = format!(
-                    "{effect:?}, made at {:?}, is to live for {ttl:?}",
+                    "{effect:?}, logged at {:?}, should have a TTL of {ttl:?}",
                     record.at
                 );
-                self.report_violation(TIME, what);
+                self.report_violation(TTL_RULE, what);
             }
             if effect.is_some() {
                 let newest = self.acknowledged.entry(change.key.clone());
@@ -107,21 +109,22 @@ impl Oracle {
         }
     }
 
-    /// A record ends keys whose time is up: the row that each of them had, and no other, at that time or later.
+    /// Checks a record's expirations: each removes the row that had this deadline, and not before
+    /// it.
     pub(super) fn on_expirations(&mut self, seq: Seq, record: &Record) {
         for effect in record.effects.iter().filter(|e| e.is_expiration()) {
-            let ended = self.newest_before(seq, effect);
-            let was_due = ended.as_ref().is_some_and(|row| {
+            let expired = self.newest_before(seq, effect);
+            let was_due = expired.as_ref().is_some_and(|row| {
                 !row.value.is_gone()
                     && row.expires == effect.expires
                     && row.expires <= Some(record.at)
             });
             if !was_due {
                 let what = format!(
-                    "seq {seq}, made at {:?}, ends {ended:?} by {effect:?}",
+                    "seq {seq}, logged at {:?}, expires {expired:?} with {effect:?}",
                     record.at
                 );
-                self.report_violation(TIME, what);
+                self.report_violation(TTL_RULE, what);
             }
         }
     }
@@ -133,4 +136,4 @@ impl Oracle {
     }
 }
 
-const TIME: &str = "a key ends when its log time is up (DESIGN §3.4)";
+const TTL_RULE: &str = "a key expires at its deadline in log time";

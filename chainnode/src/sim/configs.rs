@@ -1,4 +1,4 @@
-//! The configs of a stage: made, offered, and held to rules M as a master would.
+//! Chain configs that a script creates and offers, checked against the rules M as a master would.
 
 use catena_proto::config::{ChainConfig, ChainPhase, Member, accept_chain};
 use catena_proto::ids::{Epoch, NodeId, Seq};
@@ -7,13 +7,14 @@ use super::world::World;
 use crate::replica::Input;
 
 impl World {
-    /// The newest config that was made.
+    /// Returns the newest config.
     #[must_use]
     pub const fn chain(&self) -> Option<&ChainConfig> {
         self.chain.as_ref()
     }
 
-    /// Makes the next config (members that stay keep their stint) and offers it to some nodes.
+    /// Creates the next config and offers it to the nodes in `to`. Remaining members keep their
+    /// entries.
     pub fn configure(&mut self, members: &[u64], phase: ChainPhase, to: &[u64]) {
         let epoch = self
             .chain
@@ -22,7 +23,7 @@ impl World {
         let old = self.chain.take();
         let member = |n: &u64| {
             let (node, disk) = (NodeId::new(*n), self.nodes.get(n)?.disk_id);
-            // C4: whoever stays keeps its entry, also when its disk was replaced meanwhile.
+            // C4: a remaining member keeps its entry, even if its disk was replaced meanwhile.
             let stays = old
                 .as_ref()
                 .and_then(|c| c.members.iter().find(|m| m.node == node))
@@ -51,7 +52,8 @@ impl World {
         self.offer(to);
     }
 
-    /// M3: an operator makes this member's data count, and offers that to everybody.
+    /// M3: recovers the chain from this member's data, as an operator would, and offers the config
+    /// to all nodes.
     pub fn recover(&mut self, node: u64) -> Option<()> {
         let old = self.chain.take()?;
         let epoch = old.epoch.next();
@@ -72,7 +74,7 @@ impl World {
         Some(())
     }
 
-    /// Rules M1 and M2, as a master would keep them.
+    /// Checks a scripted change against rules M1 and M2.
     fn check_reconfiguration(&mut self, old: &ChainConfig, members: &[Member]) {
         let synced = |m: &Member| self.has_all_committed(m);
         let kept = members.iter().filter(|m| old.members.contains(m)).count();
@@ -88,21 +90,22 @@ impl World {
             } else if removes && !members.iter().any(synced) {
                 Some("M2: a removal leaves a member that is in sync")
             } else if self.starts_with_restored_disk(members) {
-                Some("L2: a disk that went back stays below one that is whole")
+                Some("L2: a restored disk stays downstream of a complete one")
             } else if members.len() > kept && !old.members.iter().all(synced) {
-                Some("M1: nobody is appended until the previous joiner is in sync")
+                Some("M1: no member is appended until the previous joiner is in sync")
             } else {
                 None
             };
         self.invalid_step = self.invalid_step.or(broken_rule);
     }
 
-    /// Whether the member's disk holds all that is committed: synced for the stint that its entry names (S1).
+    /// Returns true if the member's disk holds all committed records: it is synced for the
+    /// membership period in its entry (S1).
     #[must_use]
     pub fn has_all_committed(&self, member: &Member) -> bool {
         self.nodes.get(&member.node.get()).is_some_and(|node| {
             let synced = node.disk.synced_for();
-            // A process that found damage knows it before its disk does.
+            // A process that found corruption knows it before its metadata is durable.
             let reports_unsynced = node
                 .replica
                 .as_ref()
@@ -118,14 +121,15 @@ impl World {
         })
     }
 
-    /// Whether the node still has the disk that the member's entry names (C4).
+    /// Returns true if the node still has the disk that the member's entry names (C4).
     #[must_use]
     pub fn is_disk_of(&self, member: &Member) -> bool {
         let node = self.nodes.get(&member.node.get());
         node.is_some_and(|node| node.disk_id == member.disk)
     }
 
-    /// A disk's content is about to be lost: that is only survivable while another member holds everything.
+    /// Records that a disk is about to lose data, which is survivable only while another member has
+    /// all of it.
     pub(super) fn check_disk_loss(&mut self, n: u64) {
         self.lost.insert(n, self.now);
         let chain = self.chain.as_ref();
@@ -139,7 +143,7 @@ impl World {
         }
     }
 
-    /// A runtime trims no log above what the replica needs.
+    /// Checks that a scripted trim stays below the replica's log floor, as the runtime's does.
     pub(super) fn check_trim(&mut self, n: u64, to: Seq) {
         let replica = self.nodes.get(&n).and_then(|node| node.replica.as_ref());
         if replica.is_none_or(|r| to > r.log_floor()) {
@@ -149,13 +153,14 @@ impl World {
         }
     }
 
-    /// What was done against rules M, if anything: a rule that breaks afterwards proves nothing.
+    /// Returns the first scripted step that broke the rules M or the fault model, if any. A
+    /// violation after such a step does not indicate a bug.
     #[must_use]
     pub const fn invalid_step(&self) -> Option<&'static str> {
         self.invalid_step
     }
 
-    /// The config of an epoch, if one was made.
+    /// Returns the config of an epoch, if one was created.
     #[must_use]
     pub fn config_at(&self, epoch: Epoch) -> Option<&ChainConfig> {
         self.configs.iter().find(|c| c.epoch == epoch)
@@ -171,11 +176,11 @@ impl World {
         }
     }
 
-    /// Offers a config of any epoch, as an older or a wrong source would.
+    /// Offers a config of any epoch, as an outdated or faulty source would.
     pub fn offer_config(&mut self, n: u64, chain: ChainConfig) {
         debug_assert!(
             accept_chain(None, &chain).is_ok(),
-            "a stage plays well-formed configs"
+            "scripts offer only well-formed configs"
         );
         self.step(n, Input::Config(chain));
     }

@@ -1,4 +1,4 @@
-//! Rule M5 on a stage: the oracle's check, and the permission that a script gives.
+//! Rule M5 in the simulation: the oracle's check, and the script command that permits a deletion.
 
 use catena_proto::config::ChainConfig;
 use catena_proto::ids::{Epoch, NodeId};

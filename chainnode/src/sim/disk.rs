@@ -1,7 +1,7 @@
-//! What a node's disk holds of one replica on a stage: its part of the log, and its state.
+//! One replica's data on a simulated disk: its expected log and its state.
 //!
-//! The log itself is the production one ([`super::log_device`]); here is what it has
-//! to hold, so that every start is checked against it. The state is a model.
+//! The log itself is the production one ([`super::log_device`]). This module tracks what it must
+//! contain, and checks every restart against that. The state is a model of the engine.
 
 use std::collections::VecDeque;
 
@@ -14,54 +14,55 @@ use super::oracle::Durable;
 use super::state::State;
 use crate::replica::{Apply, Input, Persist, Recovered};
 
-/// One replica's share of a disk.
+/// One replica's data on a simulated disk.
 #[derive(Clone, Debug, Default)]
 pub struct Disk {
-    /// What was synced.
+    /// The synced writes.
     pub(super) expected_log: ExpectedLog,
-    /// What was asked for since then, in order.
+    /// The writes requested since the last sync, in order.
     unsynced: VecDeque<Persist>,
-    /// The engine.
+    /// The engine's current state.
     pub state: State,
-    /// The engine as of its last flush: what a crash leaves.
+    /// The engine's state as of its last flush, which survives a crash.
     flushed: State,
-    /// How much of the flushed state the replica knows of.
+    /// The flushed position that was last reported to the replica.
     reported_flushed: Seq,
-    /// The state was wiped after the last flush: what a crash leaves is of no use to the replica.
+    /// The state was wiped after the last flush, so the flushed state must not be reported as
+    /// durable.
     wiped: bool,
     queue: VecDeque<Apply>,
-    /// All that was applied is flushed, and the replica knows.
+    /// All applied records are flushed, and the replica has been notified.
     is_idle: bool,
-    /// It is an older copy of itself, and has not been in sync since.
+    /// The disk was restored from a backup, and has not been in sync since.
     pub(super) is_restored: bool,
-    /// The log may have lost what it was given: the next start tells, and has to write it down.
+    /// A fault may have corrupted the log. The next start must detect that and persist it.
     pub(super) may_be_corrupt: bool,
 }
 
 impl Disk {
-    /// Notes what the log was asked for, and takes what is for the engine.
+    /// Queues a step's writes to the log and the engine.
     pub(super) fn take(&mut self, persist: &[Persist], apply: Vec<Apply>) {
         self.unsynced.extend(persist.iter().cloned());
         self.is_idle &= apply.is_empty();
         self.queue.extend(apply);
     }
 
-    /// Of what the log was asked for, the first `writes` are durable.
+    /// Marks the first `writes` pending writes durable.
     pub(super) fn synced(&mut self, writes: usize) {
         for persist in self.unsynced.drain(..writes.min(self.unsynced.len())) {
             self.expected_log.write(&persist);
-            // From here on its metadata says what the damage means.
+            // Once the metadata says unsynced, it accounts for the corruption.
             let meta = self.expected_log.meta.as_ref();
             self.may_be_corrupt &= meta.is_some_and(|meta| meta.synced_for.is_some());
         }
     }
 
-    /// Nothing else of what the log was asked for made it.
+    /// Drops the pending writes.
     pub(super) fn lose_unsynced(&mut self) {
         self.unsynced.clear();
     }
 
-    /// Applies everything that was handed over; `flush` makes it survive a crash.
+    /// Applies all queued engine writes. With `flush`, they also survive a crash.
     pub(super) fn apply(&mut self, flush: bool) -> Vec<Input> {
         if self.is_idle {
             return Vec::new();
@@ -116,7 +117,7 @@ impl Disk {
             self.is_idle = true;
             self.wiped = false;
         }
-        // A copy that is not whole does not survive as anything (S2).
+        // An incomplete state transfer does not count as flushed (S2).
         let is_complete = self.flushed.progress.scan.is_none() && !self.wiped;
         let flushed = if is_complete {
             self.flushed.progress.applied
@@ -133,12 +134,12 @@ impl Disk {
         inputs
     }
 
-    /// The engine has nothing to do.
+    /// Returns true if the engine has no work.
     pub(super) const fn is_idle(&self) -> bool {
         self.is_idle
     }
 
-    /// Becomes an older copy of itself: log and state up to a position.
+    /// Rolls log and state back to a position.
     pub(super) fn rollback(&mut self, to: Seq) {
         let cut = self.expected_log.end_at(to);
         self.expected_log.write(&cut);
@@ -149,7 +150,7 @@ impl Disk {
         self.flushed = self.state.clone();
     }
 
-    /// What of it is durable.
+    /// Returns a copy of the durable contents.
     pub(super) fn copy(&self) -> Self {
         let mut copy = self.clone();
         copy.lose_unsynced();
@@ -157,7 +158,7 @@ impl Disk {
         copy
     }
 
-    /// The process is gone, and what the engine had not flushed with it.
+    /// Drops the engine's unflushed state, as a crash does.
     pub(super) fn crash(&mut self) {
         self.queue.clear();
         self.wiped = false;
@@ -166,11 +167,11 @@ impl Disk {
         self.reported_flushed = self.flushed.progress.applied;
     }
 
-    /// A start has read the log (all of it is in `found`): it must hold everything that was synced, and of the rest
-    /// what was asked for first.
+    /// Checks the log that a start has read in full into `found`. It must hold all synced writes,
+    /// followed by a prefix of the unsynced ones.
     ///
     /// # Errors
-    /// What it lacks, or holds beyond that.
+    /// A description of the mismatch.
     pub(super) fn started(&mut self, found: Recovered) -> Result<(), String> {
         let damage = found.damage.clone();
         let may_be_corrupt = std::mem::replace(&mut self.may_be_corrupt, damage.is_some());
@@ -194,23 +195,23 @@ impl Disk {
         }
         let damage = damage.map_or(String::new(), |d| format!(" ({d})"));
         Err(format!(
-            "synced were {synced}; a start finds {what}{damage}"
+            "the synced log had {synced}; the restart found {what}{damage}"
         ))
     }
 
-    /// The log holds records after this position.
+    /// Returns the position after which the log holds records.
     #[must_use]
     pub const fn start(&self) -> Seq {
         self.expected_log.start
     }
 
-    /// How many writes wait for a sync.
+    /// Returns the number of writes that wait for a sync.
     #[must_use]
     pub fn unsynced(&self) -> usize {
         self.unsynced.len()
     }
 
-    /// The epoch of the newest durable metadata.
+    /// Returns the epoch of the newest durable metadata.
     #[must_use]
     pub fn epoch(&self) -> Epoch {
         self.expected_log
@@ -219,26 +220,27 @@ impl Disk {
             .map_or(Epoch::ZERO, |m| m.chain.epoch)
     }
 
-    /// The stint for which the durable metadata says synced (S1).
+    /// Returns the membership period for which the durable metadata is marked synced (S1).
     #[must_use]
     pub fn synced_for(&self) -> Option<(DiskId, Epoch)> {
         self.expected_log.meta.as_ref()?.synced_for
     }
 
-    /// Whether a process wrote that it is not synced for this stint, and was killed before a sync: a start will find it.
+    /// Returns true if an unsynced metadata write clears the synced mark for this period. A restart
+    /// may still find that write.
     pub(super) fn has_pending_unsync(&self, period: (DiskId, Epoch)) -> bool {
         self.unsynced.iter().any(
             |persist| matches!(persist, Persist::Meta { meta, .. } if meta.synced_for != Some(period)),
         )
     }
 
-    /// The end of the durable log.
+    /// Returns the end of the durable log.
     #[must_use]
     pub fn durable(&self) -> Seq {
         self.expected_log.end()
     }
 
-    /// What the log holds for sure at a position.
+    /// Returns the durable content of the log at a position.
     #[must_use]
     pub fn durable_at(&self, seq: Seq) -> Durable {
         if seq <= self.expected_log.start {
@@ -247,7 +249,7 @@ impl Disk {
         self.record(seq).map_or(Durable::Nothing, Durable::Record)
     }
 
-    /// The durable record at `seq`, if the log still has it.
+    /// Returns the durable record at `seq`, if the log still has it.
     #[must_use]
     pub fn record(&self, seq: Seq) -> Option<Record> {
         self.expected_log.record(seq)

@@ -1,8 +1,9 @@
-//! Disks that come back as they were some time ago, or in another node (FAULTS 6).
+//! Disk faults: a disk is restored from an older backup, or moved to another node.
 //!
-//! Nothing on such a disk says so. What protects a chain is that others know more: whoever is below a whole member
-//! gets everything again before it counts (S2), and a disk in another node is no member (C4). An epoch that a disk
-//! forgot, and what only a head had, nobody can make good: a script that plays that proves nothing.
+//! Nothing on such a disk reveals the fault. The chain is safe because other members know more: a
+//! member downstream of a complete one receives everything again before it counts (S2), and a disk
+//! in another node is not a member (C4). A forgotten epoch, or records that only the head had,
+//! cannot be recovered, so such a step marks the run invalid.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +14,7 @@ use super::disk::Disk;
 use super::log_device::LogDevice;
 use super::world::World;
 
-/// A node's whole disk as it was at one moment.
+/// A point-in-time copy of a node's disk.
 #[derive(Debug)]
 pub(super) struct Backup {
     disk: DiskId,
@@ -22,7 +23,7 @@ pub(super) struct Backup {
 }
 
 impl World {
-    /// Somebody copies what is durable on the disk of a node that runs.
+    /// Backs up the durable contents of a running node's disk.
     pub(super) fn back_up(&mut self, n: u64) {
         if !self.is_up(n) {
             return;
@@ -42,7 +43,7 @@ impl World {
         self.backups.insert(n, backup);
     }
 
-    /// The node, which is down, comes back with its last copy, if it is one of the disk that it has.
+    /// Restores a stopped node's disk from its last backup, if that backup is of the same disk.
     pub(super) fn restore(&mut self, n: u64) {
         let Some(backup) = self.backups.remove(&n).filter(|_| !self.is_up(n)) else {
             return;
@@ -53,7 +54,7 @@ impl World {
         self.each(|world| {
             let shard = world.shard();
             if !world.can_restore(n, &backup) {
-                let broken_rule = "L2: a disk goes back, and nobody can make it good";
+                let broken_rule = "L2: a restored disk loses data that no peer can repair";
                 world.invalid_step = world.invalid_step.or(Some(broken_rule));
             }
             let mut disk = backup.shards.get(&shard).map(Disk::copy);
@@ -66,14 +67,15 @@ impl World {
         self.node(n).device = backup.device;
     }
 
-    /// Whether the chain would make good what the node's last copy lacks.
+    /// Returns true if the chain could repair everything that the node's last backup lacks.
     #[must_use]
     pub fn may_restore_disk(&self, n: u64) -> bool {
         let backup = self.backups.get(&n);
         backup.is_some_and(|backup| self.can_restore(n, backup))
     }
 
-    /// The copy knows the newest epoch, and everybody above the node is whole and has the log that the copy lacks.
+    /// Returns true if the backup has the newest epoch, and every upstream member is complete and
+    /// has the log that the backup lacks.
     fn can_restore(&self, n: u64, backup: &Backup) -> bool {
         let Some((chain, node)) = self.chain.as_ref().zip(self.nodes.get(&n)) else {
             return true;
@@ -82,7 +84,8 @@ impl World {
             return false;
         };
         let knows = copy.epoch() == chain.epoch && node.disk.epoch() == chain.epoch;
-        // The copy may end in what was cut off since: then nothing of it is of use to a log that begins there.
+        // The backup may end in records that were truncated since. A log that starts there cannot
+        // continue it.
         let leads_to = |start: Seq| {
             let committed = self.oracle.committed.get(&start).map(|c| &c.record);
             start <= copy.start() || copy.record(start).as_ref() == committed
@@ -99,7 +102,8 @@ impl World {
         knows && backup.disk == node.disk_id && !above.is_empty() && above.iter().all(has_it)
     }
 
-    /// Whether a member's disk went back and has not caught up since: what it lacks is with those above it.
+    /// Returns true if a member's disk was restored and has not caught up with the upstream members
+    /// since.
     #[must_use]
     pub fn is_catching_up(&self) -> bool {
         let members = self.chain.iter().flat_map(|chain| &chain.members);
@@ -107,7 +111,8 @@ impl World {
         nodes.any(|node| node.disk.is_restored)
     }
 
-    /// Whether a chain of these members would begin with a disk that went back, before anybody who is whole.
+    /// Returns true if a chain of these members would have a restored disk before its first
+    /// complete member.
     #[must_use]
     pub fn starts_with_restored_disk(&self, members: &[Member]) -> bool {
         let first = members.iter().take_while(|m| !self.has_all_committed(m));
@@ -115,7 +120,7 @@ impl World {
         first.any(|node| node.disk.is_restored)
     }
 
-    /// Two nodes, both down, get each other's disks.
+    /// Swaps the disks of two stopped nodes.
     pub(super) fn swap_disks(&mut self, a: u64, b: u64) {
         let is_down = |n: &u64| self.nodes.contains_key(n) && !self.is_up(*n);
         if a == b || ![a, b].iter().all(is_down) {
@@ -141,8 +146,9 @@ impl World {
         self.node(a).device = device;
     }
 
-    /// Whether two nodes may get each other's disks: a third member is whole, and both disks are where they began. One
-    /// that comes home again has lived another life, and its old entry in the chain would not know.
+    /// Returns true if two nodes may swap disks: a third member is complete, and both disks are in
+    /// their original nodes. A disk that returned would have changed without its old member entry
+    /// reflecting that.
     #[must_use]
     pub fn may_swap(&self, a: u64, b: u64) -> bool {
         let members = || self.chain.iter().flat_map(|chain| &chain.members);
@@ -155,7 +161,7 @@ impl World {
     }
 }
 
-/// The node that made a disk.
+/// Returns the node in which a disk was created.
 fn home(disk: DiskId) -> u64 {
     u64::try_from(disk.get() / 100).unwrap_or(0)
 }

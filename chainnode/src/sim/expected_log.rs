@@ -1,11 +1,12 @@
-//! What was made durable of one replica, kept beside the log: what the log has to give back after any crash.
+//! A model of one replica's durable log: the contents that the real log must return after any
+//! crash.
 
 use catena_proto::ids::{LogGeneration, Origin, Seq};
 use catena_proto::record::{Group, Record};
 
 use crate::replica::{Meta, Persist, Recovered};
 
-/// The content of a replica's log, written down without a disk.
+/// The contents of a replica's log, in memory.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct ExpectedLog {
     pub(super) start: Seq,
@@ -15,7 +16,7 @@ pub(super) struct ExpectedLog {
 }
 
 impl ExpectedLog {
-    /// What a start found, from the log's beginning on.
+    /// Builds the model from a log that was recovered from its start.
     pub(super) fn of(found: Recovered) -> Self {
         Self {
             start: found.log_start,
@@ -60,7 +61,7 @@ impl ExpectedLog {
         self.start = start;
     }
 
-    /// What makes the log end at a position, as an older copy of it does.
+    /// Returns the truncation that makes the log end at `after`, like an older copy of it.
     pub(super) const fn end_at(&self, after: Seq) -> Persist {
         Persist::Cut {
             after,
@@ -68,7 +69,7 @@ impl ExpectedLog {
         }
     }
 
-    /// Who made the newest record.
+    /// Returns the origin of the newest record.
     pub(super) fn last_origin(&self) -> Option<Origin> {
         self.groups.last().map(|g| g.origin)
     }
@@ -79,7 +80,7 @@ impl ExpectedLog {
         records.into_iter().find(|(s, _)| *s == seq).map(|(_, r)| r)
     }
 
-    /// A few words for whoever compares two of them.
+    /// Returns a short description for error messages.
     pub(super) fn summary(&self) -> String {
         let epoch = self.meta.as_ref().map(|m| m.chain.epoch);
         format!(

@@ -1,7 +1,8 @@
-//! A node's disk on a stage: the production log on a faulty disk in memory, driven as the log thread drives it.
+//! A simulated node's log: the production log on a faulty in-memory disk, driven like the log
+//! thread drives it.
 //!
-//! What goes wrong is said by the script, down to the number from which a crash
-//! draws the sectors that it keeps: the same script loses the same bytes.
+//! The script specifies every fault, including the seed from which a crash chooses the surviving
+//! sectors, so the same script always loses the same bytes.
 
 use std::collections::BTreeMap;
 
@@ -14,55 +15,55 @@ use catena_wal::{Disk as _, Fault, LogError, LogOptions, SECTOR_BYTES, SimDisk};
 use crate::node_log::{LogContents, NodeLog};
 use crate::replica::{Input, LogRead, Meta, Persist, WATCH_READ_BYTES, WatchEnd};
 
-/// Small, so that a run of some thousand steps fills several, and trims them.
+/// Small, so that a run of a few thousand steps fills and trims several segments.
 const SEGMENT_BYTES: u32 = 8 << 10;
 const RETAINED_BYTES: u64 = 3 * SEGMENT_BYTES as u64;
-/// As the runtime does.
+/// The same interval as in the runtime.
 const TRIM_EVERY_MS: u128 = 1_000;
 
-/// How a sync ended.
+/// The result of a sync.
 #[derive(Debug)]
 pub(super) enum SyncResult {
     /// There was nothing to do, or the disk hangs.
     Nothing,
-    /// So many writes are durable, by shard; and what the replicas are to be told.
+    /// The number of durable writes per shard, and the inputs for the replicas.
     Done(BTreeMap<ShardId, usize>, Vec<(ShardId, Input)>),
-    /// There is no room: everything waits.
+    /// The disk is full, and all writes stay queued.
     Full,
-    /// The process must end (FAULTS 11).
+    /// The write or fsync failed, and the process must exit.
     Failed(LogError),
 }
 
-/// What happens to a disk, by the words of a script.
+/// A kind of corruption that a script injects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Corruption {
-    /// One bit of what was written.
+    /// Flips one written bit.
     Flip,
-    /// One sector of what was written becomes zeros.
+    /// Zeroes one written sector.
     Wipe,
 }
 
-/// A disk, with or without a process that has the log open.
+/// A log disk, which a running process may have open.
 #[derive(Debug, Default)]
 pub(super) struct LogDevice {
     log: Option<NodeLog<SimDisk>>,
-    /// The files, while no process has them.
+    /// The files while the log is closed.
     files: SimDisk,
     waiting: Vec<(ShardId, Persist)>,
-    /// What replicas want to read behind what waits.
+    /// Log reads that are queued behind the pending writes.
     reads: Vec<(ShardId, LogRead)>,
-    /// The copies of newest epochs that a node keeps outside its log.
+    /// The copies of each replica's newest epoch that a node keeps outside its log.
     epochs: BTreeMap<ShardId, Meta>,
     trimmed: Mono,
-    /// The replicas were told that there is no room.
+    /// The replicas have been notified that the log is full.
     pub(super) reported_full: bool,
 }
 
 impl LogDevice {
-    /// A process starts: it opens the log as a node does.
+    /// Opens the log, as a starting node does.
     ///
     /// # Errors
-    /// Why it does not start.
+    /// The error that prevents the start.
     pub(super) fn open(&mut self, disk: DiskId) -> Result<LogContents, LogError> {
         let mut options = LogOptions::new(disk.get());
         options.segment_bytes = SEGMENT_BYTES;
@@ -81,12 +82,12 @@ impl LogDevice {
         }
     }
 
-    /// The log, while a process has it open.
+    /// Returns the log while it is open.
     pub(super) const fn log(&self) -> Option<&NodeLog<SimDisk>> {
         self.log.as_ref()
     }
 
-    /// What of it is durable, as a disk of its own.
+    /// Returns a new device with this one's durable contents.
     pub(super) fn copy(&self) -> Self {
         let log = self.log.as_ref();
         let mut files = log.map_or(&self.files, NodeLog::disk).clone();
@@ -111,7 +112,7 @@ impl LogDevice {
         self.waiting.extend(persist);
     }
 
-    /// Appends and syncs all that waits, as one.
+    /// Appends and syncs all pending writes as one batch.
     pub(super) fn sync(&mut self) -> SyncResult {
         let hangs = self.files().is_hung();
         let Some(log) = self.log.as_mut().filter(|_| !hangs) else {
@@ -141,7 +142,7 @@ impl LogDevice {
                 SyncResult::Done(writes, inputs)
             }
             Err(LogError::Full { .. }) => {
-                // A fault that was armed for this sync is not one of the next.
+                // A fault that was armed for this sync must not hit the next one.
                 log.disk_mut().disarm();
                 SyncResult::Full
             }
@@ -149,12 +150,12 @@ impl LogDevice {
         }
     }
 
-    /// What the node knows of a replica's newest epoch besides its log.
+    /// Returns the copy of a replica's newest epoch that is kept outside the log.
     pub(super) fn epoch_copy(&self, shard: ShardId) -> Option<Meta> {
         self.epochs.get(&shard).cloned()
     }
 
-    /// A start writes down what the log says, if that is newer.
+    /// Updates the epoch copy at startup, if the log has a newer epoch.
     pub(super) fn save_epoch_copy(&mut self, shard: ShardId, meta: &Meta) {
         let kept = self.epochs.get(&shard).map(|m| m.chain.epoch);
         if kept < Some(meta.chain.epoch) {
@@ -162,22 +163,23 @@ impl LogDevice {
         }
     }
 
-    /// Lets a shard's log begin later; its new start, if the disk takes it.
+    /// Trims a shard's log, and returns its new start unless the disk fails.
     pub(super) fn trim_shard(&mut self, shard: ShardId, to: Seq) -> Option<Seq> {
         let hangs = self.hangs();
         let log = self.log.as_mut().filter(|_| !hangs)?;
         log.trim_shard(shard, to).ok()
     }
 
-    /// The log has held a replica's metadata: without any, it is lost (C4).
+    /// Returns true if the log has ever held metadata. Such a log without metadata has been lost
+    /// (C4).
     pub(super) fn is_used(&self) -> bool {
         !self.epochs.is_empty()
     }
 
-    /// Frees old segments, by what the replicas still need.
+    /// Frees the segments that no replica needs.
     ///
     /// # Errors
-    /// The process must end.
+    /// An error of the log. The process must exit.
     pub(super) fn trim(
         &mut self,
         now: Mono,
@@ -188,13 +190,15 @@ impl LogDevice {
         log.map_or(Ok(Vec::new()), |log| log.trim(floors))
     }
 
-    /// Whether the log thread would trim now.
+    /// Returns true if the log thread would trim now.
     pub(super) fn is_trim_due(&self, now: Mono) -> bool {
         !self.hangs() && now.since(self.trimmed).as_millis() >= TRIM_EVERY_MS
     }
 
-    /// Groups for a follower; nothing if the log cannot give them. `None` while a cut waits: the log thread does what it
-    /// was asked for first, and what is void by then is never read.
+    /// Reads groups for a follower; empty if the log does not have them.
+    ///
+    /// Returns `None` and queues the read while a truncation or reset is pending. The log thread
+    /// works in order, so it never reads records that an earlier request discards.
     pub(super) fn read(&mut self, shard: ShardId, read: &LogRead) -> Option<Vec<Group>> {
         let voids =
             |persist: &Persist| matches!(persist, Persist::Cut { .. } | Persist::Reset { .. });
@@ -211,14 +215,14 @@ impl LogDevice {
         Some(groups.unwrap_or_default())
     }
 
-    /// Groups for a watch; what is asked for is committed, so no cut that waits concerns it.
+    /// Reads groups for a watch. They are committed, so no pending truncation affects them.
     pub(super) fn read_back(&self, shard: ShardId, after: Seq) -> Result<Vec<Group>, WatchEnd> {
         let closed = || WatchEnd::Unreadable("the log is closed".to_owned());
         let log = self.log.as_ref().ok_or_else(closed)?;
         Ok(log.read(shard, after, WATCH_READ_BYTES)?)
     }
 
-    /// Writes something past the replicas, durable at once; false if the disk does not take it.
+    /// Writes and syncs entries without involving the replicas. Returns false if the disk fails.
     pub(super) fn write(&mut self, disk: DiskId, persist: Vec<(ShardId, Persist)>) -> bool {
         let closed = self.log.is_none();
         if self.hangs() || (closed && self.open(disk).is_err()) {
@@ -234,7 +238,7 @@ impl LogDevice {
         done
     }
 
-    /// The process ends. What it wrote stays where it is, in the page cache or on the disk.
+    /// Closes the log at process exit. Written data stays in the page cache or on the disk.
     pub(super) fn close(&mut self) {
         self.waiting.clear();
         self.reads.clear();
@@ -244,7 +248,8 @@ impl LogDevice {
         self.reported_full = false;
     }
 
-    /// Power is lost. Of what waits for a sync, the first `keep` writes made it, by shard; nothing else did.
+    /// Simulates a power cut that only the first `keep` pending writes survive. Returns their
+    /// number per shard.
     pub(super) fn crash(&mut self, keep: usize) -> BTreeMap<ShardId, usize> {
         let mut kept = BTreeMap::new();
         self.waiting.truncate(keep);
@@ -257,22 +262,22 @@ impl LogDevice {
         kept
     }
 
-    /// The process is killed after it has written all that waits, and before it has synced it.
+    /// Simulates a kill after all pending writes are appended, but before they are synced.
     pub(super) fn kill(&mut self) {
         let waiting = std::mem::take(&mut self.waiting);
         if let Some(log) = &mut self.log {
             let batch = log.batch(waiting);
-            // A log that refuses it has written nothing, or a part of it: a start sorts that out.
+            // A failed append has written nothing or a part, which recovery handles.
             let _refused = log.append(&batch).is_err();
         }
         self.close();
     }
 
-    /// The same, and power is lost: any sectors of it made it.
+    /// Like `kill`, followed by a power cut that a random subset of the unsynced sectors survives.
     pub(super) fn crash_torn(&mut self, seed: u64) {
         self.kill();
         let mut rng = Rng::new(seed);
-        // Mostly nothing, about half, or mostly everything.
+        // Keep few, about half, or most of the sectors.
         let kept = [1, 4, 7][usize::try_from(seed % 3).unwrap_or(0)];
         self.files.crash(|| rng.next_u64() % 8 < kept);
         self.files.set_capacity(None);
@@ -293,7 +298,7 @@ impl LogDevice {
         }
     }
 
-    /// No file can be made any more, or again.
+    /// Makes the disk full, so that no file can be created, or frees it again.
     pub(super) fn fill(&mut self, full: bool) {
         let files = self.files();
         let listed = files.list().unwrap_or_default();
@@ -301,7 +306,7 @@ impl LogDevice {
         files.set_capacity(full.then_some(used));
     }
 
-    /// Something that was written changes behind everybody's back.
+    /// Silently corrupts written data.
     pub(super) fn corrupt(&mut self, kind: Corruption, seed: u64) {
         let files = self.files();
         let mut rng = Rng::new(seed);

@@ -1,4 +1,5 @@
-//! Configs that masters decide: judged by what the oracle knows of all disks at once, and not by what was reported.
+//! Checks configs that simulated masters decide against the true state of all disks, not against
+//! reports.
 
 use std::collections::BTreeSet;
 
@@ -10,10 +11,11 @@ use catena_proto::time::Mono;
 use super::world::World;
 
 impl World {
-    /// Masters have decided on this config. Rules C1, M1 and M2 are held against the truth: breaking one is a finding.
-    /// Nobody is told: that is up to the masters.
+    /// Records a config that the masters have decided, and reports any violation of rules C1, M1
+    /// and M2. Distributing it is up to the masters.
     ///
-    /// `known` held everything as far as the masters could know: what they were told was true when it was said.
+    /// `known` are the members that had all committed records as far as the masters could know:
+    /// their reports were true when sent.
     pub fn decide(&mut self, chain: ChainConfig, known: &BTreeSet<NodeId>) {
         if let Some(old) = self.chain.take() {
             self.check_decision(&old, &chain, known);
@@ -23,16 +25,17 @@ impl World {
             .filter(|existing| **existing != chain)
         {
             let what = format!("{:?} and {:?}", existing.members, chain.members);
-            let rule = "C2: an epoch is given out once";
+            let rule = "C2: an epoch is issued once";
             self.oracle.report_violation(rule, what);
         }
         self.configs.push(chain.clone());
         self.chain = Some(chain);
     }
 
-    /// Masters that were restored from a backup go on from this config, as if nothing had been decided since. It must be
-    /// the newest that any of its members acts on (DESIGN §4.1), or name the same members: that one came from an earlier
-    /// restore, and just now from a fellow.
+    /// Continues from the config that restored masters adopted, ignoring later decisions.
+    ///
+    /// It must be the newest config that any of its members acts on, or have the same members. In
+    /// that case the newer one stems from an earlier restore and has just arrived from a peer.
     pub fn resume_from(&mut self, chain: &ChainConfig) {
         let beyond = |m: &&Member| {
             let epoch = self.oracle.active_epoch(m.node);
@@ -42,12 +45,12 @@ impl World {
         };
         if let Some(member) = chain.members.iter().find(beyond) {
             let what = format!(
-                "node {} is in epoch {}, they go on from {}",
+                "node {} is in epoch {}, but the masters resume from epoch {}",
                 member.node,
                 self.oracle.active_epoch(member.node),
                 chain.epoch
             );
-            let rule = "restored masters go on from what nodes hold (DESIGN §4.1)";
+            let rule = "restored masters resume from the configs that nodes hold";
             self.oracle.report_violation(rule, what);
         }
         self.chain = Some(chain.clone());
@@ -60,12 +63,12 @@ impl World {
                 .report_violation("C1: epochs never go back", what);
         }
         if new.recovered == new.epoch {
-            // M3: an operator chose what to lose; what is left counts as in sync from now on.
+            // M3: an operator accepted the data loss, so the remaining data counts as in sync.
             self.synced_members.extend(&new.members);
             return;
         }
         if old.phase == ChainPhase::Creating {
-            // C4: nobody has served yet, so there is nothing to lose.
+            // C4: the chain has not served yet, so there is nothing to lose.
             return;
         }
         let kept = |m: &&Member| new.members.contains(m);
@@ -84,9 +87,10 @@ impl World {
         }
         let is_complete = |m: &Member| self.has_all_committed(m) || known.contains(&m.node);
         if removes && !stay.iter().any(is_complete) {
-            let what = format!("{before:?} became {after:?}: no disk that stays holds everything");
+            let what =
+                format!("{before:?} became {after:?}: no remaining disk has all committed records");
             self.oracle
-                .report_violation("M2: never the last in sync", what);
+                .report_violation("M2: the last in-sync member is never removed", what);
         }
         let waits = old.members.iter().find(|m| !self.was_in_sync(m));
         if let Some(waits) = waits.filter(|_| joins > 0) {
@@ -94,12 +98,13 @@ impl World {
                 "{before:?} became {after:?}, and node {} was not in sync yet",
                 waits.node
             );
-            let rule = "M1: nobody is appended until the previous joiner is in sync";
+            let rule = "M1: no member is appended until the previous joiner is in sync";
             self.oracle.report_violation(rule, what);
         }
     }
 
-    /// Whether the member held everything at a moment that is not long ago.
+    /// Returns true if the member has all committed records, or was in sync and lost data only
+    /// after `at`.
     #[must_use]
     pub fn had_all_committed_at(&self, member: &Member, at: Mono) -> bool {
         let lost = self.lost.get(&member.node.get());
@@ -111,7 +116,7 @@ impl World {
         self.synced_members.contains(member)
     }
 
-    /// Notes for which stint a node's disk says that it is synced (S1).
+    /// Records the membership period for which a node's disk is marked synced (S1).
     pub(super) fn record_synced_member(&mut self, n: u64) {
         let synced = self
             .nodes
@@ -125,7 +130,7 @@ impl World {
         self.synced_members.extend(synced);
     }
 
-    /// R2: an answered read, against what the fellows are known to have left behind.
+    /// R2: checks a served read against the time at which the peers left its epoch.
     pub(super) fn check_lease(&mut self, n: u64) {
         let node = self.nodes.get(&n).and_then(|node| node.replica.as_ref());
         let Some(chain) = node.and_then(|r| r.chain()) else {
@@ -137,14 +142,14 @@ impl World {
         let others = chain.members.iter().filter(|m| m.node.get() != n);
         let epoch_started_at =
             others.filter_map(|m| self.oracle.left_epoch_at(m.node, chain.epoch));
-        // ρ at both clocks.
+        // Allow for the drift ρ of both clocks.
         let lease = LEASE_MAX + LEASE_MAX / 500;
         if let Some(at) = epoch_started_at
             .min()
             .filter(|at| self.now.since(*at) > lease)
         {
             let what = format!(
-                "node {n} answered in epoch {}, {:?} after a fellow of it had gone on",
+                "node {n} served a read in epoch {}, {:?} after a peer had left that epoch",
                 chain.epoch,
                 self.now.since(at)
             );
@@ -153,13 +158,13 @@ impl World {
         }
     }
 
-    /// The id of the disk that a node has now.
+    /// Returns the id of a node's current disk.
     #[must_use]
     pub fn disk_of(&self, n: u64) -> Option<DiskId> {
         self.nodes.get(&n).map(|node| node.disk_id)
     }
 
-    /// A node's newest start.
+    /// Returns a node's latest incarnation.
     #[must_use]
     pub fn incarnation_of(&self, n: u64) -> Option<Incarnation> {
         let node = self.nodes.get(&n)?;

@@ -1,8 +1,9 @@
-//! A stage: a few production replicas, their disks and the wires between them, stepped by hand.
+//! Deterministic simulation harness: production replicas with simulated disks, network and clocks.
 //!
-//! Golden scenarios, the simulation's directed schedules and the model check's
-//! replay all play on it. It is pure: one script gives one transcript, and an
-//! [`Oracle`] watches every step for what must never happen.
+//! The golden scenarios, the randomized simulation and the replay of model-checker traces all drive
+//! a [`World`] step by step. It must not use I/O, real time or unseeded randomness, so one script
+//! always gives one transcript. An [`Oracle`] checks the safety rules at every step. No server code
+//! may depend on this module.
 
 mod batch_ttl_checks;
 mod configs;

@@ -1,7 +1,7 @@
-//! What must never happen, checked at every step of a stage or simulation, by rule.
+//! The oracle: checks the protocol's safety rules at every step of a simulation.
 //!
-//! The oracle sees what no single replica can: all of them at once, and the
-//! clients. It keeps the one history that the chain is allowed to have.
+//! It observes all replicas and clients at once, which no single replica can, and records the one
+//! committed history that the chain may have.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,53 +11,53 @@ use catena_proto::op::{Outcome, RequestId};
 use catena_proto::record::{Group, NewValue, Record};
 use catena_proto::time::Mono;
 
-/// A broken rule, with what was seen.
+/// A violated rule and the evidence.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{rule}: {what}")]
 pub struct Violation {
-    /// The rule's number, or its name in DESIGN.
+    /// The rule's number or name.
     pub rule: &'static str,
-    /// What was seen.
+    /// The evidence.
     pub what: String,
 }
 
-/// What a disk holds for sure at a position.
+/// The durable content of a log at one position.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Durable {
-    /// It was applied and flushed long ago.
+    /// The record was applied, flushed and trimmed.
     Trimmed,
-    /// This record.
+    /// The log holds this record.
     Record(Record),
-    /// Nothing yet.
+    /// The log has no durable record there yet.
     Nothing,
 }
 
 #[derive(Clone, Debug)]
 pub(super) struct Committed {
     pub(super) record: Record,
-    /// Who was the first to hold it for committed, and in which epoch.
+    /// The first node that applied the record; `epoch` is its epoch at that time.
     by: NodeId,
     epoch: Epoch,
 }
 
-/// Watches a shard's replicas and clients.
+/// Checks the safety rules for one shard's replicas and clients.
 #[derive(Clone, Debug, Default)]
 pub struct Oracle {
-    /// The one committed record at each position (at most one per (shard, seq)).
+    /// The committed record at each position.
     pub(super) committed: BTreeMap<Seq, Committed>,
-    /// What each key held after each record that changed it.
+    /// The value of each key after each record that changed it.
     values: BTreeMap<(Bytes, Seq), Option<Bytes>>,
-    /// Requests that were executed, and where (exactly once).
+    /// The position at which each request was executed, to check exactly-once.
     executed: BTreeMap<RequestId, Seq>,
-    /// The newest version of each key that a client was told of.
+    /// The newest version of each key that a client has seen.
     pub(super) acknowledged: BTreeMap<Bytes, Seq>,
-    /// When each write was acknowledged.
+    /// The time at which each write was acknowledged.
     pub(super) acknowledged_at: BTreeMap<Seq, Mono>,
-    /// The moment of the newest step.
+    /// The time of the latest step.
     pub(super) now: Mono,
-    /// Epochs that each node acted on.
+    /// The newest epoch in which each node has acted.
     epochs: BTreeMap<NodeId, Epoch>,
-    /// When each node began to act in each epoch.
+    /// The time at which each node entered each epoch.
     epoch_started_at: BTreeMap<NodeId, BTreeMap<Epoch, Mono>>,
     /// Each member that was in sync in an epoch (M5).
     pub(super) in_sync: BTreeSet<(Epoch, NodeId)>,
@@ -66,18 +66,18 @@ pub struct Oracle {
 }
 
 impl Oracle {
-    /// The first broken rule, if any.
+    /// Returns the first violation, if any.
     #[must_use]
     pub fn violation(&self) -> Option<&Violation> {
         self.violations.first()
     }
 
-    /// A rule was found broken by whoever sees more than one step.
+    /// Records a violation that a check outside the oracle has found.
     pub fn report_violation(&mut self, rule: &'static str, what: String) {
         self.add_violation(rule, what);
     }
 
-    /// A node acts in this epoch, at this moment.
+    /// Records that a node acts in `epoch` at `now`.
     pub fn on_epoch_active(&mut self, node: NodeId, epoch: Epoch, now: Mono) {
         self.now = now;
         self.epoch_started_at
@@ -87,7 +87,7 @@ impl Oracle {
             .or_insert(now);
     }
 
-    /// When a node first acted beyond `epoch`; `None` if it never did.
+    /// Returns the time at which a node first acted in an epoch after `epoch`, if it has.
     #[must_use]
     pub fn left_epoch_at(&self, node: NodeId, epoch: Epoch) -> Option<Mono> {
         let epoch_started_at = self.epoch_started_at.get(&node)?.range(epoch.next()..);
@@ -95,13 +95,13 @@ impl Oracle {
     }
 
     fn add_violation(&mut self, rule: &'static str, what: String) {
-        // The first of a kind tells the story; the rest follow from it.
+        // Keep only the first violation of each rule; later ones are consequences.
         if self.seen.insert(rule) {
             self.violations.push(Violation { rule, what });
         }
     }
 
-    /// A node hands these records to its engine: it holds them for committed.
+    /// Checks records that a node applies, and therefore considers committed.
     pub fn on_apply(&mut self, node: NodeId, epoch: Epoch, groups: &[Group]) {
         for (seq, record) in groups.iter().filter_map(|g| g.decode().ok()).flatten() {
             match self.committed.get(&seq) {
@@ -123,7 +123,7 @@ impl Oracle {
                 && before != seq
             {
                 let what = format!("request {id:?} was executed at seq {before} and at seq {seq}");
-                self.add_violation("exactly once (DESIGN §3.4)", what);
+                self.add_violation("exactly once", what);
             }
             self.on_expirations(seq, &record);
             self.note_values(seq, &record);
@@ -132,7 +132,7 @@ impl Oracle {
         }
     }
 
-    /// Puts values together that records hold in pieces.
+    /// Records the values that a record writes, resolving append deltas.
     fn note_values(&mut self, seq: Seq, record: &Record) {
         for effect in &record.effects {
             let value = match &effect.value {
@@ -144,8 +144,8 @@ impl Oracle {
                         .clone()
                         .and_then(|(value, version)| end.apply_to(value, version));
                     if full.is_none() {
-                        let what = format!("seq {seq} adds {end:?} to {before:?}");
-                        self.add_violation("an addition names what it follows (DESIGN §3.1)", what);
+                        let what = format!("seq {seq} appends {end:?} to {before:?}");
+                        self.add_violation("an append delta matches its base", what);
                     }
                     full
                 }
@@ -154,7 +154,7 @@ impl Oracle {
         }
     }
 
-    /// What a key held as of a position, and the version of that.
+    /// Returns a key's value and version as of a position.
     #[must_use]
     pub fn value(&self, key: &Bytes, at: Seq) -> Option<(Bytes, Seq)> {
         let changes = (key.clone(), Seq::ZERO)..=(key.clone(), at);
@@ -162,8 +162,8 @@ impl Oracle {
         Some((value.clone()?, *version))
     }
 
-    /// A client was told that its write of `key` has this outcome; `durable_on` says which members of the
-    /// answering head's chain have which record durable at a position.
+    /// Checks an acknowledged write of `key`. `durable_on` returns the durable record at a position
+    /// for each member of the acknowledging head's chain.
     pub fn on_acknowledged(
         &mut self,
         key: Option<&Bytes>,
@@ -191,10 +191,7 @@ impl Oracle {
             };
             if lacks {
                 let what = format!("seq {version} was acknowledged, node {node} has not synced it");
-                self.add_violation(
-                    "acknowledged means durable on every member (DESIGN §3.2)",
-                    what,
-                );
+                self.add_violation("acknowledged means durable on every member", what);
             }
         }
         self.acknowledged_at.entry(version).or_insert(self.now);
@@ -204,15 +201,16 @@ impl Oracle {
         }
     }
 
-    /// What a read that begins now must at least see.
+    /// Returns the lowest version that a read of `key` must see if it begins now.
     #[must_use]
     pub fn min_version(&self, key: &Bytes) -> Seq {
         self.acknowledged.get(key).copied().unwrap_or(Seq::ZERO)
     }
 
-    /// A linearizable read was answered; `min_version` is what was acknowledged before it began.
+    /// Checks a linearizable read. `min_version` is the newest version acknowledged before it
+    /// began.
     pub fn on_read(&mut self, node: NodeId, key: &Bytes, version: Seq, min_version: Seq) {
-        // An absent key answers with version zero: right if a delete was committed since.
+        // An absent key has version zero, which is correct if a delete was committed since.
         let tombstone = |record: &Record| {
             record
                 .effects
@@ -226,7 +224,7 @@ impl Oracle {
                 .any(|(_, c)| tombstone(&c.record));
         if version < min_version && !deleted {
             let what = format!(
-                "node {node} answered a read of {key:?} with version {version}, {min_version} was acknowledged before"
+                "node {node} read {key:?} at version {version}, but {min_version} was acknowledged before"
             );
             self.add_violation("no stale read (R2, R3)", what);
         }
@@ -234,7 +232,8 @@ impl Oracle {
         *newest = (*newest).max(version);
     }
 
-    /// A node acts in this epoch; `persisted` is what its disk holds.
+    /// Checks that a node acts only in a persisted epoch and never in an older one. `persisted` is
+    /// the epoch on its disk.
     pub fn on_epoch(&mut self, node: NodeId, epoch: Epoch, persisted: Epoch) {
         if epoch > persisted {
             let what = format!("node {node} acts in epoch {epoch}, its disk holds {persisted}");
@@ -249,22 +248,22 @@ impl Oracle {
         *newest = (*newest).max(epoch);
     }
 
-    /// The newest epoch that a node's present disk has acted in.
+    /// Returns the newest epoch in which a node has acted with its current disk.
     pub(super) fn active_epoch(&self, node: NodeId) -> Epoch {
         self.epochs.get(&node).copied().unwrap_or_default()
     }
 
-    /// The node's disk was replaced: what it remembered is gone.
+    /// Forgets a node's epoch because its disk was replaced.
     pub fn on_new_disk(&mut self, node: NodeId) {
         self.epochs.remove(&node);
     }
 
-    /// A replica stopped by C2 or L2 although nothing was wrong.
+    /// Records that a replica fenced itself (C2, L2) although no fork was injected.
     pub fn on_false_alarm(&mut self, node: NodeId, evidence: &str) {
         self.add_violation("L2: no false alarm", format!("node {node}: {evidence}"));
     }
 
-    /// A member that is in sync lacks something that is committed.
+    /// Checks that a member that has become in sync holds all committed records.
     pub fn on_in_sync(
         &mut self,
         node: NodeId,
@@ -272,37 +271,38 @@ impl Oracle {
         last: Seq,
         holds: impl Fn(Seq, &Record) -> bool,
     ) {
-        // Whoever was left behind in an older epoch may lack what newer ones committed.
+        // A member that is still in an older epoch may lack what newer epochs committed.
         for (seq, Committed { record, by, .. }) in
             self.committed.iter().filter(|(_, c)| c.epoch <= epoch)
         {
             if *seq > last || !holds(*seq, record) {
                 let what =
                     format!("node {node} is in sync and lacks seq {seq}, committed by node {by}");
-                return self.add_violation("S2: in sync means it has all that is committed", what);
+                return self.add_violation("S2: an in-sync member has all committed records", what);
             }
         }
     }
 
-    /// A learner's log reaches to `last`.
+    /// Checks that a learner's log, which ends at `last`, holds only committed records.
     pub fn on_learner(&mut self, node: NodeId, last: Seq) {
         let committed = self
             .committed
             .last_key_value()
             .map_or(Seq::ZERO, |(seq, _)| *seq);
         if last > committed {
-            let what = format!("learner {node} holds seq {last}, committed is {committed}");
+            let what =
+                format!("learner {node} holds seq {last}, but the commit point is {committed}");
             self.add_violation("L4: a learner receives committed records only", what);
         }
     }
 
-    /// The records that were committed after a position, in order.
+    /// Iterates over the committed records after a position, in order.
     pub fn committed_after(&self, after: Seq) -> impl DoubleEndedIterator<Item = (&Seq, &Record)> {
         let later = self.committed.range(after.next()..);
         later.map(|(seq, c)| (seq, &c.record))
     }
 
-    /// Every record that was committed, in order.
+    /// Iterates over all committed records, in order.
     pub fn committed(&self) -> impl Iterator<Item = (&Seq, &Record)> {
         self.committed.iter().map(|(seq, c)| (seq, &c.record))
     }

@@ -1,4 +1,4 @@
-//! Processes and disks of a stage: starts, ends, power cuts, syncs, and what goes wrong with them.
+//! Process and disk events in the simulation: starts, kills, power cuts, syncs and disk faults.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use crate::node_log::LogContents;
 use crate::replica::{Identity, Input, Outputs, Replica, StateProgress};
 
 impl World {
-    /// Starts a node's process on what its disk holds.
+    /// Starts a node's process from its disk. `damage` makes it treat its replicas as corrupt.
     pub fn start(&mut self, n: u64, damage: Option<String>) {
         if damage.is_some() {
             self.each(|world| world.check_disk_loss(n));
@@ -48,7 +48,7 @@ impl World {
         if let Err(what) = checked {
             let what = format!("node {n}: {what}");
             self.oracle
-                .report_violation("L5: a start finds what was synced", what);
+                .report_violation("L5: a restart recovers all synced writes", what);
         }
         let mut out = Outputs::default();
         let mut replica =
@@ -58,7 +58,7 @@ impl World {
         self.handle_outputs(n, out);
     }
 
-    /// Opens the log. One that is lost makes the folder another disk (C4).
+    /// Opens the log. A node that has lost its log gets a new disk id (C4).
     fn open_log(&mut self, n: u64) -> Option<LogContents> {
         loop {
             let node = self.node(n);
@@ -67,18 +67,20 @@ impl World {
                     return Some(found);
                 }
                 Ok(_) => {
-                    self.log(&format!("  {n} has lost its log: its folder is a new disk"));
+                    self.log(&format!(
+                        "  {n} has lost its log: its data directory is a new disk"
+                    ));
                     self.empty_disk(n);
                 }
                 Err(why) => {
-                    self.log(&format!("  {n} does not start: {why}"));
+                    self.log(&format!("  {n} fails to start: {why}"));
                     return None;
                 }
             }
         }
     }
 
-    /// The node, which is down, comes back with an empty folder under a new disk id.
+    /// Replaces a stopped node's disk with an empty one that has a new disk id.
     pub fn empty_disk(&mut self, n: u64) {
         self.each(|world| {
             world.check_disk_loss(n);
@@ -90,7 +92,7 @@ impl World {
         node.disk_id = DiskId::new(node.disk_id.get() + 1);
     }
 
-    /// Power is lost; of what was not synced, the first `keep` writes survive all the same.
+    /// Cuts the power. The first `keep` unsynced writes survive.
     pub fn crash(&mut self, n: u64, keep: usize) {
         let kept = self.node(n).device.crash(keep);
         self.each(|world| {
@@ -102,13 +104,14 @@ impl World {
         self.end_process(n);
     }
 
-    /// Power is lost while all that was not synced is on its way to the disk: `seed` decides which sectors made it.
+    /// Cuts the power while the unsynced writes are in flight. `seed` selects the sectors that
+    /// survive.
     pub fn crash_torn(&mut self, n: u64, seed: u64) {
         self.node(n).device.crash_torn(seed);
         self.end_process(n);
     }
 
-    /// The process is killed. The machine goes on: what was written stays in its page cache.
+    /// Kills the process. The machine keeps running, so written data stays in the page cache.
     pub fn kill(&mut self, n: u64) {
         self.node(n).device.kill();
         self.end_process(n);
@@ -140,7 +143,7 @@ impl World {
         }
     }
 
-    /// Syncs a node's log; false if there was nothing to sync.
+    /// Syncs a node's log and delivers the completion. Returns false if there was nothing to sync.
     pub fn persist(&mut self, n: u64) -> bool {
         let inputs = if self.is_running(n) {
             self.sync(n)
@@ -154,11 +157,11 @@ impl World {
         any
     }
 
-    /// Syncs a node's log; the replica learns of it with [`World::release`].
+    /// Syncs a node's log, but holds the completion back until [`World::release`].
     pub fn hold(&mut self, n: u64) {
         let inputs = self.sync(n);
         let held = &mut self.node(n).held;
-        // A completion tells of everything before it, in its shard.
+        // A completion supersedes the earlier ones of its shard.
         held.retain(|(shard, input)| {
             let again = inputs.iter().any(|(other, _)| other == shard);
             !(again && matches!(input, Input::Persisted { .. }))
@@ -166,7 +169,7 @@ impl World {
         held.extend(inputs);
     }
 
-    /// The completion of a held sync arrives; a disk that hangs goes on.
+    /// Delivers held completions, and ends a disk hang.
     pub fn release(&mut self, n: u64) {
         let node = self.node(n);
         node.device.hang(false);
@@ -175,7 +178,7 @@ impl World {
         }
     }
 
-    /// Whether a sync is over whose completion the replica has not seen, or does not end.
+    /// Returns true if a completion is held back or the disk hangs.
     #[must_use]
     pub fn is_held(&self, n: u64) -> bool {
         self.nodes
@@ -183,7 +186,7 @@ impl World {
             .is_some_and(|node| !node.held.is_empty() || node.device.hangs())
     }
 
-    /// What the log thread does in one round; what the replicas are to be told of it.
+    /// Runs one iteration of the log thread, and returns the inputs for the replicas.
     fn sync(&mut self, n: u64) -> Vec<(ShardId, Input)> {
         let (now, shards) = (self.now, self.shards());
         let to_all_shards = |full| shards.iter().map(move |s| (*s, Input::LogFull(full)));
@@ -197,7 +200,7 @@ impl World {
                 return to_all_shards(true).collect();
             }
             SyncResult::Failed(why) => {
-                self.log(&format!("  {n} ends: {why}"));
+                self.log(&format!("  {n} exits: {why}"));
                 self.end_process(n);
                 return Vec::new();
             }
@@ -231,14 +234,14 @@ impl World {
                 inputs
             }
             Err(why) => {
-                self.log(&format!("  {n} ends: {why}"));
+                self.log(&format!("  {n} exits: {why}"));
                 self.end_process(n);
                 Vec::new()
             }
         }
     }
 
-    /// Drops the log up to a position, as a trim would that reaches just there.
+    /// Trims the log to exactly this position.
     pub(super) fn trim(&mut self, n: u64, to: Seq) {
         self.check_trim(n, to);
         let shard = self.shard();
@@ -250,7 +253,7 @@ impl World {
         self.step(n, Input::LogTrimmed { start });
     }
 
-    /// A disk that is an older copy of itself, up to a position: nothing but its fellows can tell.
+    /// Rolls a disk back to a position. Only its peers can detect that.
     pub(super) fn roll_back(&mut self, n: u64, to: Seq) {
         self.forks_expected = true;
         let shard = self.shard();
@@ -261,31 +264,31 @@ impl World {
         }
     }
 
-    /// The disk does not answer, without an error (FAULTS 15).
+    /// Makes the disk hang without an error.
     pub(super) fn hang(&mut self, n: u64) {
         self.node(n).device.hang(true);
     }
 
-    /// The next write, sync or read of the disk fails (FAULTS 11).
+    /// Makes the next write, sync or read of the disk fail.
     pub(super) fn fail(&mut self, n: u64, fault: Fault) {
         self.node(n).device.arm(fault);
     }
 
-    /// The disk acknowledges the next write, and loses it or puts it elsewhere.
+    /// Makes the disk acknowledge the next write, but lose or misplace it.
     pub(super) fn inject_silent_fault(&mut self, n: u64, fault: Fault) {
         self.mark_corrupt(n);
-        // If it was the last one, nothing but its fellows can tell.
+        // If that was the last write, only the peers can detect it.
         self.forks_expected = true;
         self.node(n).device.arm(fault);
     }
 
-    /// Something that was synced changes on the disk (FAULTS 13).
+    /// Corrupts synced data on the disk.
     pub(super) fn corrupt(&mut self, n: u64, kind: Corruption, seed: u64) {
         self.mark_corrupt(n);
         self.node(n).device.corrupt(kind, seed);
     }
 
-    /// The log of any replica may have lost something.
+    /// Records that the log of any replica on the node may have lost data.
     fn mark_corrupt(&mut self, n: u64) {
         self.each(|world| {
             world.check_disk_loss(n);
@@ -293,7 +296,7 @@ impl World {
         });
     }
 
-    /// The disk has no room for another file, or has again (FAULTS 14).
+    /// Makes the disk too full for another file, or frees it again.
     pub(super) fn fill(&mut self, n: u64, full: bool) {
         self.node(n).device.fill(full);
         self.each(|world| world.step(n, Input::ReadOnly(full)));
@@ -306,11 +309,12 @@ mod tests {
     use crate::sim::execute;
     use crate::sim::shards::FIRST;
 
-    /// A node whose log was synced, and is then changed without a word to the judge.
+    /// Syncs a node's log, changes it without notifying the oracle, restarts the node, and returns
+    /// the violated rule.
     fn changed(change: impl FnOnce(&mut World)) -> Option<&'static str> {
         let mut world = World::default();
         for line in ["nodes 1", "chain 1", "at 1 put a 1", "run 100", "crash 1"] {
-            execute(&mut world, line).expect("a command");
+            execute(&mut world, line).expect("a valid command");
         }
         change(&mut world);
         world.start(1, None);
@@ -318,15 +322,15 @@ mod tests {
     }
 
     #[test]
-    fn a_start_that_finds_less_than_was_synced_breaks_a_rule() {
+    fn a_restart_that_loses_synced_writes_is_a_violation() {
         assert_eq!(changed(|_| {}), None);
         let shorter = changed(|world| {
             let node = world.node(1);
             let cut = node.disk.expected_log.end_at(Seq::ZERO);
             assert!(node.device.write(node.disk_id, vec![(FIRST, cut)]));
         });
-        assert_eq!(shorter, Some("L5: a start finds what was synced"));
+        assert_eq!(shorter, Some("L5: a restart recovers all synced writes"));
         let wiped = changed(|world| world.node(1).device.corrupt(Corruption::Wipe, 1));
-        assert_eq!(wiped, Some("L5: a start finds what was synced"));
+        assert_eq!(wiped, Some("L5: a restart recovers all synced writes"));
     }
 }

@@ -1,4 +1,5 @@
-//! What reads of more than one key, or without a lease, must be: true at one moment, and no older than they say.
+//! The oracle's checks of scans and stale reads: each matches one position of the history, and is
+//! no older than it claims.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +12,7 @@ use super::oracle::Oracle;
 use super::reads::StaleReadResponse;
 
 impl Oracle {
-    /// What a scan that begins now must at least see.
+    /// Returns the lowest position that a scan of `range` must see if it begins now.
     #[must_use]
     pub fn min_version_in(&self, range: &KeyRange) -> Seq {
         let returned = self.acknowledged.iter();
@@ -22,7 +23,8 @@ impl Oracle {
             .unwrap_or(Seq::ZERO)
     }
 
-    /// A page of a scan was answered: some position of the history, at or above `min_version`, explains every row and every gap.
+    /// Checks a page of a scan: one position of the history, at or above `min_version`, must
+    /// explain every row and every gap.
     pub fn on_page(
         &mut self,
         node: NodeId,
@@ -33,7 +35,7 @@ impl Oracle {
         let wanted: BTreeMap<&Bytes, Seq> = rows.iter().map(|(k, row)| (k, row.version)).collect();
         let mut live: BTreeMap<Bytes, Seq> = BTreeMap::new();
         let mut newest: BTreeMap<Bytes, Seq> = BTreeMap::new();
-        // Keys that are not yet, or no more, as the page has them.
+        // Number of keys whose state at the current position differs from the page.
         let mut wrong = wanted.len();
         let mut explained = min_version == Seq::ZERO && wrong == 0;
         for (seq, committed) in &self.committed {
@@ -57,36 +59,41 @@ impl Oracle {
         }
         if !explained {
             let what = format!(
-                "node {node} answered a scan with {wanted:?}; no position from {min_version} on explains it"
+                "node {node} returned the scan page {wanted:?}, which matches no position \
+                 from {min_version} on"
             );
-            return self.report_violation("a scan is of one moment (DESIGN §3.3)", what);
+            return self.report_violation("a scan page is a snapshot", what);
         }
-        // Whoever reads later sees no less.
+        // Later reads must see at least these versions.
         for (key, version) in newest {
             let known = self.acknowledged.entry(key).or_insert(version);
             *known = (*known).max(version);
         }
     }
 
-    /// A stale read was answered: the key was like that at `seq`, and nothing is missing that is older than it says.
+    /// Checks a stale read: the row matches the history at its `seq`, and no missing write is older
+    /// than the reported lag.
     pub fn on_stale(&mut self, node: NodeId, key: &Bytes, response: &StaleReadResponse) {
         let StaleReadResponse { row, seq, lag } = response;
         let was = self.value(key, *seq);
         if was != *row {
-            let what = format!("node {node} says {key:?} was {row:?} at seq {seq}, it was {was:?}");
-            self.report_violation("a stale read is true at its seq (DESIGN §3.3)", what);
+            let what = format!(
+                "node {node} returned {row:?} for {key:?} at seq {seq}, but it was {was:?}"
+            );
+            self.report_violation("a stale read matches the state at its seq", what);
         }
         let Some(lag) = lag else { return };
-        // ρ, at both clocks.
+        // Allow for the drift ρ of both clocks.
         let lag = *lag + *lag / 500;
         let mut missing = self.acknowledged_at.range(seq.next()..);
         let old = missing.find(|(_, at)| self.now.since(**at) > lag);
         if let Some((missing, at)) = old {
             let what = format!(
-                "node {node} says seq {seq} is at most {lag:?} old; seq {missing} was acknowledged {:?} ago",
+                "node {node} reported that seq {seq} is at most {lag:?} old; seq {missing} \
+                 was acknowledged {:?} ago",
                 self.now.since(*at)
             );
-            self.report_violation("a stale read is no older than it says (DESIGN §3.3)", what);
+            self.report_violation("a stale read is no older than its reported lag", what);
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Reads of a stage's clients: of a key or a range, in two halves (DESIGN §3.3), and stale ones in one.
+//! Simulated client reads. A linearizable read or scan has two steps, admission and response; a
+//! stale read has one.
 
 use std::time::Duration;
 
@@ -11,42 +12,42 @@ use catena_proto::time::Mono;
 use super::world::World;
 use crate::replica::{KeyState, PageLimit, ReadPage, ReadView, Replica, merge};
 
-/// A read between its halves.
+/// A read that was admitted and has not responded yet.
 #[derive(Clone, Debug)]
 pub(super) struct Admitted {
     view: ReadView,
     response: ReadResponse,
-    /// What was acknowledged before it began.
+    /// The newest version acknowledged before the read began.
     min_version: Seq,
 }
 
-/// A read's answer that left.
+/// The response to a linearizable read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ReadResponse {
-    /// Of one key.
+    /// The result of a point read.
     Row {
         /// The key.
         key: Bytes,
-        /// Value and version, or `None` if it is absent.
+        /// Value and version, or `None` if the key is absent.
         row: Option<(Bytes, Seq)>,
     },
-    /// Of a range.
+    /// A page of a scan.
     Page {
-        /// The part of it that the rows tell all about.
+        /// The part of the range that the page covers completely.
         range: KeyRange,
-        /// What was found, in key order.
+        /// The rows, in scan order.
         rows: Vec<(Bytes, Row)>,
     },
 }
 
-/// What a read without a lease was told.
+/// The response to a stale read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StaleReadResponse {
-    /// Value and version, or `None` if it is absent.
+    /// Value and version, or `None` if the key is absent.
     pub row: Option<(Bytes, Seq)>,
-    /// The position that it was read at.
+    /// The position at which the row was read.
     pub seq: Seq,
-    /// How old that may be; `None` if the node cannot know.
+    /// An upper bound on the staleness; `None` if the node cannot know it.
     pub lag: Option<Duration>,
 }
 
@@ -58,10 +59,10 @@ impl World {
         Ok((replica, self.clock(n)))
     }
 
-    /// A read up to the point where its answer is about to leave.
+    /// Runs a point read up to the moment before its response. [`World::finish_read`] completes it.
     ///
     /// # Errors
-    /// Why it is refused, or what it waits for.
+    /// The reason for a refusal, or the position that the read waits for.
     pub fn admit(&mut self, n: u64, key: &[u8]) -> Result<(), String> {
         let (replica, now) = self.reader(n)?;
         let view = replica.read_view();
@@ -99,10 +100,10 @@ impl World {
         Ok(row.map(|row| (row.value, row.version)))
     }
 
-    /// As [`World::admit`], for a page of a scan.
+    /// Like [`World::admit`], for a page of a scan.
     ///
     /// # Errors
-    /// Why it is refused, or what it waits for.
+    /// The reason for a refusal, or the position that the scan waits for.
     pub fn admit_page(
         &mut self,
         n: u64,
@@ -142,7 +143,7 @@ impl World {
         Ok(())
     }
 
-    /// Rows as the engine would give them, and whether there are more.
+    /// Returns a page of the model engine, and whether more rows follow.
     fn engine_page(
         &self,
         n: u64,
@@ -173,25 +174,25 @@ impl World {
         (rows, more)
     }
 
-    /// The answer of an admitted read leaves, or is thrown away (R2).
+    /// Verifies an admitted read (R2), and returns its response.
     ///
     /// # Errors
-    /// Why it is thrown away; also if there was none.
+    /// The reason why the result is discarded, or that no read was admitted.
     pub fn finish_read(&mut self, n: u64) -> Result<ReadResponse, String> {
         let now = self.clock(n);
         let node = self.node(n);
         if node.paused.is_some() {
-            return Err("the process is stopped".into());
+            return Err("the process is paused".into());
         }
         let Some(read) = node.admitted.take() else {
-            return Err("nothing was read".into());
+            return Err("no read was admitted".into());
         };
         let Some(replica) = &node.replica else {
             return Err("the node is down".into());
         };
         read.view
             .verify(&replica.read_view(), now)
-            .map_err(|refusal| format!("thrown away: {refusal}"))?;
+            .map_err(|refusal| format!("discarded: {refusal}"))?;
         self.check_lease(n);
         let id = NodeId::new(n);
         match &read.response {
@@ -207,10 +208,11 @@ impl World {
         Ok(read.response)
     }
 
-    /// A read that asks for no lease: the newest state that this node holds for committed.
+    /// Runs a stale read, which needs no lease and returns the newest state that this node knows to
+    /// be committed.
     ///
     /// # Errors
-    /// Why it is refused.
+    /// The reason for a refusal.
     pub fn read_stale(&mut self, n: u64, key: &[u8]) -> Result<StaleReadResponse, String> {
         let (replica, now) = self.reader(n)?;
         let view = replica.read_view();
@@ -226,7 +228,7 @@ impl World {
     }
 }
 
-/// A page ends where its shard does.
+/// Clips the requested range to the shard's range.
 fn common(requested: KeyRange, shard: KeyRange) -> KeyRange {
     KeyRange {
         start: requested.start.max(shard.start),
@@ -237,7 +239,7 @@ fn common(requested: KeyRange, shard: KeyRange) -> KeyRange {
     }
 }
 
-/// The part of a range that a page tells all about.
+/// Returns the part of a range that a page covers completely.
 fn covered(range: KeyRange, page: &ReadPage, reverse: bool) -> KeyRange {
     let Some(last) = page.resume.clone() else {
         return range;

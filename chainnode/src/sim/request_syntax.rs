@@ -9,7 +9,8 @@ use catena_proto::op::{Command, Expect, RequestId, WriteOp};
 
 use super::script::number;
 
-/// A request as scripts write it: `put k v`, `cas k absent v @session/slot/no`, `open`.
+/// Parses a request in script syntax, such as `put k v`, `cas k absent v @session/slot/no` or
+/// `open`.
 #[must_use]
 pub fn parse_request(words: &[&str]) -> Option<(Option<RequestId>, Command)> {
     let (id, words) = match words.split_last()? {

@@ -1,4 +1,4 @@
-//! Clients of a stage: requests to a node.
+//! Simulated client writes and session commands.
 
 use bytes::Bytes;
 use catena_proto::message::StateRow;
@@ -26,13 +26,13 @@ impl World {
         Some(())
     }
 
-    /// The number that the next request will have.
+    /// Returns the number that the next request will get.
     #[must_use]
     pub const fn next_request(&self) -> u64 {
         self.requests_made + 1
     }
 
-    /// Hands a request to a node; its number names it in [`World::replies`].
+    /// Submits a request to a node, and returns its number in [`World::replies`].
     pub fn submit(&mut self, n: u64, id: Option<RequestId>, command: Command) -> u64 {
         self.requests_made += 1;
         let number = self.requests_made;
@@ -50,7 +50,7 @@ impl World {
             };
             let prior =
                 PrereadRows::read(&command, replica.applied(), replica.full_value_max(), read);
-            // Whoever brings nothing along is told to read again.
+            // Without preread rows, the head refuses with `ReadAgain`.
             prior.unwrap_or_default()
         });
         let is_retry = |replica: &Replica| id.is_some_and(|id| replica.has_executed(id));

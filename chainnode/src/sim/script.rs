@@ -1,37 +1,49 @@
-//! A scenario's language: commands after `> `, prose after `#`, the rest is output.
+//! The scenario script language. Lines after `> ` are commands, lines after `#` are comments, and
+//! all other lines are output.
 //!
-//! | command | what it does |
+//! | command | effect |
 //! |---|---|
 //! | `nodes 1,2,3` | starts nodes on empty disks |
-//! | `chain 1,2,3` | makes a chain that serves, everything quiet |
-//! | `config 1,2 [to 1,3\|nobody]` | the next config, offered to all or some |
-//! | `offer 2`, `again 2 EPOCH` | the newest config again; one that was made before |
-//! | `older 2 EPOCH`, `creating 2`, `conflict 2` | configs that nobody made: an older one; the first one; another one of the same epoch |
-//! | `recover 2` | an operator makes one member's data count (M3) |
-//! | `learn 3 [off]`, `delete 3 EPOCH` | asks a node to follow, or no longer; allows it to delete its replica (M5) |
-//! | `clock 1 PPM`, `sessions 2 4` | how fast a clock runs, before `nodes`; the sessions and slots that a shard may hold |
-//! | `at 1 put k v [@session/slot/no]` | a request: `put del incr append cas open` |
-//! | `at 1 batch put a v + incr n 1 + …` | several changes at once; also `if a VERSION\|absent\|present`, `live a v MS`, `ttl a MS`, `append a v`, `read a`; what follows `else` is done if a condition fails |
-//! | `deliver 1->2 [N\|all]`, `break 1->2` | messages arrive; a stream breaks and loses them |
-//! | `persist 1`, `hold 1`, `release 1`, `apply 1 [lazy]` | a sync; its two halves; the engine, with or without a flush |
-//! | `crash 1 [keep [WRITES]]`, `restart 1 [damaged]`, `empty 1`, `rollback 1 SEQ`, `trim 1 SEQ` | processes and disks |
-//! | `crash 1 torn NUMBER`, `kill 1` | power is lost while the log is written, and NUMBER says which sectors made it; only the process dies |
-//! | `backup 1`, `restore 1`, `swap 1-2` | its whole disk is copied; it comes back with that copy; two nodes come back with each other's disks |
-//! | `fail 1 sync\|write\|read` | the next one fails: the process ends (a read: the follower asks again) |
-//! | `hang 1` | the disk does not answer, until `release 1` |
-//! | `inject_silent_fault 1 lost\|misplaced` | the next write is acknowledged, and is nowhere or elsewhere |
-//! | `flip 1 NUMBER`, `wipe 1 NUMBER` | a bit, or a sector, of what was written changes |
-//! | `pause 1`, `resume 1` | a process stops where it is (SIGSTOP), and goes on |
-//! | `full 1`, `room 1`, `settings 1 LEASE_MS ROUND_MS` | the disk's room; the lease's settings |
-//! | `partition 1-2`, `heal 1-2`, `oneway 1->2` | the network |
-//! | `tick MS`, `run MS`, `stabilize` | time; time and everything else; everything else |
-//! | `admit 2 k`, `finish_read 2`, `read 2 k` | the halves of a read; both |
+//! | `chain 1,2,3` | creates a serving chain and lets it settle |
+//! | `config 1,2 [to 1,3\|nobody]` | creates the next config, and offers it to all or some nodes |
+//! | `offer 2`, `again 2 EPOCH` | offers the newest config, or that of an earlier epoch |
+//! | `older 2 EPOCH`, `creating 2`, `conflict 2` | offers a forged config: older, the first, or conflicting |
+//! | `recover 2` | recovers the chain from one member's data (M3) |
+//! | `learn 3 [off]` | starts or stops following as a learner |
+//! | `delete 3 EPOCH` | allows a node to delete its replica (M5) |
+//! | `clock 1 PPM` | sets a clock's drift; use before `nodes` |
+//! | `sessions 2 4` | limits each shard's sessions and slots |
+//! | `at 1 put k v [@session/slot/no]` | submits a request: `put del incr append cas open close` |
+//! | `at 1 batch put a v + incr n 1 + …` | submits an atomic batch (see below) |
+//! | `deliver 1->2 [N\|all]` | delivers messages |
+//! | `break 1->2` | breaks a stream and drops its messages |
+//! | `persist 1`, `hold 1`, `release 1` | syncs the log; syncs without the completion; delivers it |
+//! | `apply 1 [lazy]` | runs the engine, with a flush unless `lazy` |
+//! | `crash 1 [keep [WRITES]]` | cuts the power, and optionally keeps unsynced writes |
+//! | `crash 1 torn SEED` | cuts the power during a write; SEED selects the surviving sectors |
+//! | `kill 1`, `restart 1 [damaged]` | kills the process; starts it, optionally with a corrupt log |
+//! | `empty 1`, `rollback 1 SEQ`, `trim 1 SEQ` | replaces the disk; rolls it back; trims the log |
+//! | `backup 1`, `restore 1`, `swap 1-2` | copies the disk; restores that copy; swaps two disks |
+//! | `fail 1 sync\|write\|read` | fails the next such call; the process exits, except on a read |
+//! | `hang 1` | hangs the disk until `release 1` |
+//! | `lie 1 lost\|misplaced` | acknowledges the next write, but loses or misplaces it |
+//! | `flip 1 SEED`, `wipe 1 SEED` | flips a written bit; zeroes a written sector |
+//! | `pause 1`, `resume 1` | stops a process (SIGSTOP); continues it |
+//! | `full 1`, `room 1` | fills the disk; frees it |
+//! | `settings 1 LEASE_MS ROUND_MS` | changes the lease settings |
+//! | `partition 1-2`, `oneway 1->2`, `heal 1-2` | partitions or heals the network |
+//! | `tick MS` | advances time and fires timers |
+//! | `stabilize`, `run MS` | delivers, syncs and applies until idle; `run` also advances time |
+//! | `admit 2 k`, `answer 2`, `read 2 k` | begins a read; finishes it; does both |
 //! | `admit 2 a..f [ROWS] [reverse]`, `read 2 a..f …` | the same for a page of a scan |
-//! | `stale 2 k` | a read without a lease |
-//! | `watch 2 SEQ` | what somebody is told who has seen everything up to SEQ |
-//! | `status` | a table |
-//! | `shards d,k` | at the beginning: the key space is split at these keys, into shards 1, 2 and 3 |
-//! | `s2 config 1,2` | a command for another shard than the first; requests and reads find theirs by the key |
+//! | `stale 2 k` | runs a stale read |
+//! | `watch 2 SEQ` | prints the changes that a watch gets after SEQ |
+//! | `status` | prints a status table |
+//! | `shards d,k` | as the first command, splits the key space into shards 1, 2 and 3 |
+//! | `s2 config 1,2` | runs a command on another shard; requests and reads are routed by key |
+//!
+//! A batch also takes `if a VERSION|absent|present`, `live a v MS` (a put with a TTL), `ttl a MS`,
+//! `append a v` and `read a`. Changes after `else` are applied if a condition fails.
 
 use bytes::Bytes;
 use catena_proto::config::{ChainPhase, KeyRange};
@@ -46,30 +58,32 @@ use super::shards::FIRST;
 use super::world::{SETTINGS, World};
 use crate::replica::{Input, Mutant, ReplicaSettings};
 
-/// How far from its place a misplaced write lands: a few sectors on, still in the segment.
+/// Offset of a misplaced write, in bytes: a few sectors, within the same segment.
 const MISPLACED_BY: i64 = 1024;
 
-/// A scenario after it was played.
+/// The result of running a script.
 #[derive(Clone, Debug)]
 pub struct ScriptResult {
-    /// Prose, commands and outputs.
+    /// The script's comments and commands, with their output.
     pub transcript: String,
-    /// The first broken rule.
+    /// The first violated rule, if any.
     pub violation: Option<Violation>,
 }
 
-/// A line of a script that is no command.
+/// The error for a script line that is not a valid command.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("line {line}: `{text}` is no command of a scenario; `chainnode::stage::script` lists them")]
+#[error(
+    "line {line}: `{text}` is not a scenario command; chainnode/src/sim/script.rs lists the commands"
+)]
 pub struct ScriptError {
     line: usize,
     text: String,
 }
 
-/// Plays a script; outputs that the text may hold already are made anew.
+/// Runs a script. Any output lines in `text` are ignored and regenerated.
 ///
 /// # Errors
-/// A line that is no command.
+/// [`ScriptError`] for an invalid command.
 pub fn play(text: &str, mutant: Option<Mutant>) -> Result<ScriptResult, ScriptError> {
     let mut world = World::with_mutant(mutant);
     let mut transcript = String::new();
@@ -109,10 +123,10 @@ fn pair(word: &str) -> Option<(u64, u64)> {
     Some((number(a)?, number(b)?))
 }
 
-/// Plays one command, without the `> ` before it.
+/// Runs one command, given without its `> ` prefix.
 ///
 /// # Errors
-/// Text that is no command.
+/// [`ScriptError`] for an invalid command.
 pub fn execute(world: &mut World, command: &str) -> Result<(), ScriptError> {
     let played = address(world, command).and_then(|(shard, words)| {
         world.within(shard, |world| {
@@ -131,8 +145,8 @@ pub fn execute(world: &mut World, command: &str) -> Result<(), ScriptError> {
     })
 }
 
-/// The shard that a command is for, and the command itself: a client's finds its shard by the key. `None` if there is
-/// no such shard.
+/// Returns the shard that a command addresses, and the command's words. Client commands are routed
+/// by key. Returns `None` if the shard does not exist.
 #[must_use]
 pub fn address<'a>(world: &World, command: &'a str) -> Option<(ShardId, Vec<&'a str>)> {
     let mut words: Vec<&str> = command.split_whitespace().collect();
@@ -193,7 +207,7 @@ fn network(world: &mut World, words: &[&str]) -> Option<()> {
         ["run", ms] => world.run(number(ms)?),
         ["stabilize"] => {
             if !world.stabilize() {
-                world.log("  does not come to rest");
+                world.log("  does not stabilize");
             }
         }
         _ => return None,
@@ -205,7 +219,7 @@ fn processes(world: &mut World, words: &[&str]) -> Option<()> {
     match words {
         ["nodes" | "restart", nodes] => {
             for n in list(nodes)? {
-                // A process that runs cannot be started.
+                // A running process cannot be started.
                 if !world.is_up(n) {
                     world.start(n, None);
                 }
@@ -362,7 +376,7 @@ fn clients(world: &mut World, words: &[&str]) -> Option<()> {
     match words {
         ["at", n, request @ ..] => {
             let (id, command) = parse_request(request)?;
-            // The number is said before what it leads to.
+            // Print the request number before its effects.
             world.log(&format!("  #{}", world.next_request()));
             world.submit(number(n)?, id, command);
         }
@@ -398,7 +412,7 @@ fn clients(world: &mut World, words: &[&str]) -> Option<()> {
     Some(())
 }
 
-/// The first half of a read: `k`, or `a..f [ROWS] [reverse]`.
+/// Admits a read of `k`, or a scan of `a..f [ROWS] [reverse]`.
 fn admit(world: &mut World, n: u64, what: &[&str]) -> Option<Result<(), String>> {
     let (key, rest) = what.split_first()?;
     let Some((start, end)) = key.split_once("..") else {

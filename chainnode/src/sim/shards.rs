@@ -1,8 +1,9 @@
-//! Several shards on one stage: a node has a replica of each, on one disk, in one process, behind one wire a fellow.
+//! Several shards in one simulation. A node's replicas share its disk, its process and its link to
+//! each peer.
 //!
-//! The stage looks at one shard at a time. Replicas, configs and the oracle that
-//! its other parts speak of are those of that shard; the others' are put away
-//! here. So whatever knows one shard only works for each of them.
+//! One shard is *selected* at a time. The replicas, configs and oracle in [`World`] are those of
+//! that shard, and the state of the others is stored here. Code that handles one shard therefore
+//! works for each of them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,10 +18,10 @@ use super::reads::Admitted;
 use super::world::{Node, World};
 use crate::replica::{Input, Replica, Timer};
 
-/// The first shard, and the only one unless a script says otherwise.
+/// The first shard, and the only one unless a script splits the key space.
 pub(super) const FIRST: ShardId = ShardId::new(1);
 
-/// What a shard has to itself, while the stage looks at another one.
+/// The state of a shard that is not selected.
 #[derive(Debug, Default)]
 pub(super) struct InactiveShard {
     range: Option<KeyRange>,
@@ -32,7 +33,7 @@ pub(super) struct InactiveShard {
     nodes: BTreeMap<u64, NodeShard>,
 }
 
-/// What a node has to itself of a shard.
+/// A node's state for one shard.
 #[derive(Debug, Default)]
 struct NodeShard {
     replica: Option<Replica>,
@@ -65,7 +66,7 @@ impl InactiveShard {
 }
 
 impl World {
-    /// Splits the key space at these keys, before anything else is played.
+    /// Splits the key space at these keys. Must be the first command.
     pub(super) fn split(&mut self, keys: &[&str]) {
         let mut start = Bytes::new();
         let ends = keys.iter().map(|key| Some(Bytes::from((*key).to_owned())));
@@ -79,13 +80,13 @@ impl World {
         }
     }
 
-    /// The keys of the shard that the stage looks at.
+    /// Returns the key range of the selected shard.
     #[must_use]
     pub fn range(&self) -> KeyRange {
         self.range.clone().unwrap_or_else(KeyRange::all)
     }
 
-    /// Where each shard but the first one begins.
+    /// Returns the first key of each shard except the first.
     #[must_use]
     pub fn split_keys(&self) -> Vec<Bytes> {
         let shards = self.shards().into_iter().skip(1);
@@ -100,13 +101,13 @@ impl World {
         }
     }
 
-    /// The shard that the stage looks at.
+    /// Returns the selected shard.
     #[must_use]
     pub fn shard(&self) -> ShardId {
         self.selected.unwrap_or(FIRST)
     }
 
-    /// Every shard.
+    /// Returns all shards, in order.
     #[must_use]
     pub fn shards(&self) -> Vec<ShardId> {
         let mut shards: Vec<ShardId> = self.inactive.keys().copied().collect();
@@ -115,7 +116,7 @@ impl World {
         shards
     }
 
-    /// The shard that holds a key.
+    /// Returns the shard that holds a key.
     #[must_use]
     pub fn shard_of(&self, key: &[u8]) -> ShardId {
         let range = |shard: &ShardId| self.range_of(*shard);
@@ -124,7 +125,7 @@ impl World {
         shards.into_iter().find(holds).unwrap_or(FIRST)
     }
 
-    /// The newest config of a shard.
+    /// Returns the newest config of a shard.
     #[must_use]
     pub fn chain_of(&self, shard: ShardId) -> Option<&ChainConfig> {
         match self.inactive.get(&shard) {
@@ -133,7 +134,7 @@ impl World {
         }
     }
 
-    /// A node's replicas, by shard; none while it is down.
+    /// Returns a node's replicas by shard; none while the node is down.
     #[must_use]
     pub fn replicas(&self, n: u64) -> BTreeMap<ShardId, &Replica> {
         let here = self.nodes.get(&n).and_then(|node| node.replica.as_ref());
@@ -145,7 +146,7 @@ impl World {
         inactive.chain(here).collect()
     }
 
-    /// How many configs were made, of all chains.
+    /// Returns the number of configs created for all shards.
     #[must_use]
     pub fn config_count(&self) -> u64 {
         let inactive = self
@@ -155,7 +156,7 @@ impl World {
         (self.configs.len() + inactive.sum::<usize>()) as u64
     }
 
-    /// The shards of which a node has a read between its halves.
+    /// Returns the shards in which a node has an admitted read that has not responded.
     #[must_use]
     pub fn shards_with_pending_read(&self, n: u64) -> Vec<ShardId> {
         let here = self.nodes.get(&n).is_some_and(|n| n.admitted.is_some());
@@ -170,7 +171,7 @@ impl World {
             .collect()
     }
 
-    /// What a node's disk holds of each shard.
+    /// Iterates over a node's disk contents for each shard.
     pub(super) fn disks(&self, n: u64) -> impl Iterator<Item = &Disk> {
         let here = self.nodes.get(&n).map(|node| &node.disk);
         let inactive = self.inactive.values();
@@ -178,13 +179,13 @@ impl World {
         here.into_iter().chain(inactive)
     }
 
-    /// How many writes of a node wait for a sync.
+    /// Returns the number of a node's writes that wait for a sync.
     #[must_use]
     pub fn unsynced(&self, n: u64) -> usize {
         self.disks(n).map(Disk::unsynced).sum()
     }
 
-    /// Does something while the stage looks at a shard.
+    /// Runs `act` with `shard` selected, then restores the selection.
     pub fn within<T>(&mut self, shard: ShardId, act: impl FnOnce(&mut Self) -> T) -> T {
         let before = self.select_shard(shard);
         let done = act(self);
@@ -192,7 +193,7 @@ impl World {
         done
     }
 
-    /// Does something for one shard after the other.
+    /// Runs `act` once with each shard selected.
     pub(super) fn each(&mut self, mut act: impl FnMut(&mut Self)) {
         if self.inactive.is_empty() {
             return act(self);
@@ -202,12 +203,12 @@ impl World {
         }
     }
 
-    /// One input to one node's replica of a shard.
+    /// Delivers one input to a node's replica of `shard`.
     pub(super) fn step_in(&mut self, shard: ShardId, n: u64, input: Input) {
         self.within(shard, |world| world.step(n, input));
     }
 
-    /// Looks at another shard from now on; the one that it looked at before.
+    /// Selects a shard, and returns the one that was selected before.
     pub fn select_shard(&mut self, shard: ShardId) -> ShardId {
         let before = self.shard();
         if shard != before {
@@ -219,7 +220,8 @@ impl World {
         before
     }
 
-    /// Who looks at the first shard hears of a rule that is broken in any.
+    /// Copies the other shards' violations and invalid steps to the selected shard, so that one
+    /// check covers all.
     pub fn collect_violations(&mut self) {
         let violations: Vec<_> = self
             .inactive
@@ -237,7 +239,8 @@ impl World {
         self.invalid_step = self.invalid_step.or(invalid);
     }
 
-    /// The next timer of any shard: its moment in true time, whose it is, and which.
+    /// Returns the next timer of any shard: its deadline in true time, its node, its shard and its
+    /// kind.
     pub(super) fn next_timer(&self) -> Option<(Mono, u64, ShardId, Timer)> {
         let here = self.shard();
         let running = self.nodes.iter().filter(|(_, node)| node.paused.is_none());
@@ -250,7 +253,7 @@ impl World {
             let all = inactive.chain([(here, &node.timers)]);
             all.flat_map(move |(shard, timers)| {
                 timers.iter().map(move |(timer, at)| {
-                    // Rounded up: the node's clock must have reached the moment.
+                    // Round up, so that the node's clock has reached the deadline.
                     let nanos = (i128::from(at.as_nanos()) * 1_000_000 + fast - 1) / fast;
                     let at = u64::try_from(nanos).unwrap_or(u64::MAX);
                     (Mono::from_nanos(at), *n, shard, *timer)

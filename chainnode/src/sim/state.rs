@@ -1,4 +1,5 @@
-//! The state of a replica on a stage: a model of the engine, which has conformance tests of its own.
+//! A model of the storage engine for the simulation. The real engines have their own conformance
+//! tests.
 
 use std::collections::BTreeMap;
 
@@ -9,16 +10,16 @@ use catena_proto::record::{Effect, NewValue, ORIGIN_NONE, Record, SessionChange}
 
 use crate::replica::{ChunkRead, StateProgress, apply_delta};
 
-/// Rows, sessions and progress of the engine.
+/// The model engine's rows, sessions and progress for one replica.
 #[derive(Clone, Debug, Default)]
 pub struct State {
     /// Value and version by key.
     pub rows: BTreeMap<Bytes, (Bytes, Seq)>,
-    /// When those keys end that do not live for ever.
+    /// The deadline of each key that has a TTL.
     pub lives: BTreeMap<Bytes, LogTime>,
     /// Sessions by id.
     pub sessions: BTreeMap<SessionId, SessionState>,
-    /// How far it has come.
+    /// The applied position.
     pub progress: StateProgress,
 }
 
@@ -96,7 +97,7 @@ impl State {
     }
 }
 
-/// A page of at most two rows: small, so that scans take several.
+/// Reads a state transfer chunk of at most two rows, so that transfers take several chunks.
 pub(super) fn page(state: &State, read: &ChunkRead) -> StatePage {
     let after = read.after.clone();
     let mut rows: Vec<StateRow> = state

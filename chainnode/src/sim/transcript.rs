@@ -1,4 +1,4 @@
-//! How a stage's messages and events read in a transcript.
+//! Formats messages and events for a transcript.
 
 use catena_proto::message::{Body, Message, Round};
 
@@ -79,22 +79,22 @@ pub(super) fn event(event: &Event) -> String {
             epoch,
             joined_epoch,
         } => {
-            format!("is in sync in epoch {epoch} (stint from {joined_epoch})")
+            format!("is in sync in epoch {epoch} (joined in {joined_epoch})")
         }
-        Event::DebtsPaid { epoch } => format!("owes nothing in epoch {epoch}"),
-        Event::LogCut { from, to } => format!("cuts its log from {from} to {to}"),
+        Event::DebtsPaid { epoch } => format!("waits for no old lease in epoch {epoch}"),
+        Event::LogCut { from, to } => format!("truncates its log from {from} to {to}"),
         Event::LinkUp { to, learner } => {
             format!(
                 "has a link to {to}{}",
                 if *learner { " (learner)" } else { "" }
             )
         }
-        Event::Scan { done: false } => "copies the state".to_owned(),
-        Event::Scan { done: true } => "has copied the state".to_owned(),
+        Event::Scan { done: false } => "starts a state transfer".to_owned(),
+        Event::Scan { done: true } => "finishes the state transfer".to_owned(),
         Event::Deleting => "deletes its replica".to_owned(),
         Event::PeerRefused { from, why } => format!("refuses {from}: {why}"),
-        Event::Fenced { evidence } => format!("STOPS: {evidence}"),
-        Event::Unfenced { evidence } => format!("is fenced no more: {evidence}"),
-        Event::Damaged { what } => format!("is damaged: {what}"),
+        Event::Fenced { evidence } => format!("is FENCED: {evidence}"),
+        Event::Unfenced { evidence } => format!("is no longer fenced: {evidence}"),
+        Event::Damaged { what } => format!("is corrupt: {what}"),
     }
 }

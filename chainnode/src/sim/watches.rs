@@ -1,4 +1,4 @@
-//! Watches at a node of a stage, carried out as its runtime does.
+//! Simulated watches, driven as the runtime drives them.
 
 use catena_proto::ids::Seq;
 use catena_proto::watch::{KeyChange, WatchBatch, WatchChange, WatchPosition};
@@ -7,10 +7,11 @@ use super::world::World;
 use crate::replica::{Watch, WatchEnd, WatchStep};
 
 impl World {
-    /// What a watch is told at a node, in order, until it has to wait.
+    /// Polls a watch at a node until it has to wait, and returns its batches in order.
     ///
     /// # Errors
-    /// Why it cannot go on there. What it was told before that is lost, as with a connection that breaks.
+    /// The reason why the watch cannot continue there. Batches produced before that are lost, as on
+    /// a broken connection.
     pub fn poll_watch(&mut self, n: u64, watch: &mut Watch) -> Result<Vec<WatchBatch>, WatchEnd> {
         let (now, shard) = (self.clock(n), self.shard());
         let node = self.node(n);
@@ -32,7 +33,7 @@ impl World {
         }
     }
 
-    /// Says what somebody is told at a node who has seen everything up to `after`.
+    /// Prints the changes that a watch at a node gets after position `after`.
     pub(super) fn show_watch(&mut self, n: u64, after: Seq) {
         let at = WatchPosition {
             shard: self.shard(),
@@ -46,7 +47,7 @@ impl World {
                 let changes = batches.iter().flat_map(|batch| &batch.changes);
                 let lines: Vec<String> = changes.map(format_value).collect();
                 lines.iter().for_each(|line| self.log(line));
-                self.log(&format!("  nothing else up to {end}"));
+                self.log(&format!("  no other changes up to {end}"));
             }
             Err(end) => self.log(&format!("  refused: {end}")),
         }
@@ -59,10 +60,10 @@ fn format_value(change: &WatchChange) -> String {
         KeyChange::Put(value) => format!("is {}", String::from_utf8_lossy(value)),
         KeyChange::Longer { base, suffix } => {
             let suffix = String::from_utf8_lossy(suffix);
-            format!("is that of {base} and {suffix}")
+            format!("is version {base} with {suffix} appended")
         }
         KeyChange::Deleted => "is deleted".to_owned(),
-        KeyChange::Expired => "has ended".to_owned(),
+        KeyChange::Expired => "has expired".to_owned(),
     };
     format!("  {}: {key} {now}", change.seq)
 }

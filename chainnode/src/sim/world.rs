@@ -1,4 +1,4 @@
-//! Replicas, disks, wires, clocks and clients of one shard, stepped by hand.
+//! The simulated cluster: nodes, network, clocks and the stepping of replicas.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt::Write as _;
@@ -24,49 +24,49 @@ use crate::replica::{
 pub(super) const SETTINGS: ReplicaSettings = ReplicaSettings {
     lease_ms: 500,
     round_ms: 100,
-    // Values of a run are short: most are longer than this after an append.
+    // Simulated values are short. With this limit, most appends are logged as deltas.
     whole_bytes: 3,
 };
-/// A stage that takes more rounds than this to come to rest has a livelock.
+/// A cluster that needs more rounds than this to stabilize has a livelock.
 const STABILIZE_ROUNDS_MAX: usize = 10_000;
 
-/// One node of the stage.
+/// A simulated node.
 #[derive(Debug)]
 pub struct Node {
-    /// `None` while it is down.
+    /// The replica of the selected shard; `None` while the node is down.
     pub replica: Option<Replica>,
-    /// What its disk holds of the replica.
+    /// The replica's data on disk.
     pub disk: Disk,
-    /// The disk itself, with the log on it.
+    /// The log disk, which all shards share.
     pub(super) device: LogDevice,
     pub(super) disk_id: DiskId,
     pub(super) incarnation: u64,
     pub(super) timers: BTreeMap<Timer, Mono>,
-    /// Parts per million by which its clock runs fast.
+    /// Drift of the node's clock, in parts per million.
     pub(super) clock_ppm: i64,
     pub(super) admitted: Option<Admitted>,
-    /// What a sync that is over on the disk has to tell, and the replica does not know yet.
+    /// Completions of finished syncs that have not been delivered yet.
     pub(super) held: Vec<(ShardId, Input)>,
-    /// The process is stopped (SIGSTOP): what happens to it waits here.
+    /// Set while the process is paused (SIGSTOP); holds the inputs that arrive meanwhile.
     pub(super) paused: Option<VecDeque<(ShardId, Input)>>,
 }
 
-/// The stage.
+/// A simulated cluster, advanced step by step by its caller.
 #[derive(Debug, Default)]
 pub struct World {
-    /// The one true time; each node's clock is derived from it.
+    /// The true time, from which each node's clock is derived.
     pub now: Mono,
     /// The nodes by number.
     pub nodes: BTreeMap<u64, Node>,
-    /// What must never happen.
+    /// The safety checker of the selected shard.
     pub oracle: Oracle,
-    /// Answers to requests, by the number that [`World::submit`] gave.
+    /// Replies to requests, with the numbers that [`World::submit`] returned.
     pub replies: Vec<(u64, Result<Outcome, Refusal>)>,
-    /// Answers of reads that left, in order.
+    /// Responses of completed reads, in order.
     pub answers: Vec<ReadResponse>,
-    /// Messages are left out of the transcript.
+    /// If true, messages are omitted from the transcript.
     pub quiet: bool,
-    /// Forks are played on purpose: a stop is no false alarm.
+    /// True if the script injects forks, so that fencing is not a false alarm.
     pub forks_expected: bool,
     pub(super) mutant: Option<Mutant>,
     /// The capacity of every replica's session table.
@@ -74,33 +74,34 @@ pub struct World {
     transcript: String,
     pub(super) links: BTreeMap<(u64, u64), VecDeque<Message>>,
     pub(super) partitioned: BTreeSet<(u64, u64)>,
-    /// Nodes that take no newer config.
+    /// Nodes that ignore newer configs.
     ignores_configs: BTreeSet<u64>,
-    /// What nodes owe to restored masters.
+    /// The restore fence of each node.
     pub testimonies: BTreeMap<u64, RestoreFence>,
     pub(super) chain: Option<ChainConfig>,
-    /// Every config that was made, by epoch.
+    /// All configs that were created, in order.
     pub(super) configs: Vec<ChainConfig>,
-    /// Stints for which a disk was once synced.
+    /// The member entries for which a disk was ever synced.
     pub(super) synced_members: BTreeSet<Member>,
-    /// The last copy of each node's disk.
+    /// The last backup of each node's disk.
     pub(super) backups: BTreeMap<u64, Backup>,
-    /// When each node's disk lost what it held.
+    /// The time at which each node's disk last lost data.
     pub(super) lost: BTreeMap<u64, Mono>,
-    /// The first thing that was done against rules M: then a broken rule proves nothing.
+    /// See [`World::invalid_step`].
     pub(super) invalid_step: Option<&'static str>,
     pub(super) requests: BTreeMap<u64, Command>,
     pub(super) requests_made: u64,
-    /// The keys of the shard that the stage looks at; all of them if `None`.
+    /// The key range of the selected shard; `None` means all keys.
     pub(super) range: Option<KeyRange>,
-    /// The shard that the stage looks at; the first one if `None`.
+    /// The selected shard; `None` means the first.
     pub(super) selected: Option<ShardId>,
-    /// What belongs to the other shards.
+    /// The state of the other shards.
     pub(super) inactive: BTreeMap<ShardId, InactiveShard>,
 }
 
 impl World {
-    /// An empty stage on which every replica has this bug planted (in builds with the `mutants` feature).
+    /// Creates an empty cluster whose replicas all run this mutant, if the build has the `mutants`
+    /// feature.
     #[must_use]
     pub fn with_mutant(mutant: Option<Mutant>) -> Self {
         Self {
@@ -114,7 +115,7 @@ impl World {
         let _ = writeln!(self.transcript, "{line}");
     }
 
-    /// Takes what was written since the last time.
+    /// Returns the transcript since the previous call.
     pub fn take_transcript(&mut self) -> String {
         std::mem::take(&mut self.transcript)
     }
@@ -134,7 +135,7 @@ impl World {
         })
     }
 
-    /// The reading of a node's own clock.
+    /// Returns the time on a node's own clock.
     #[must_use]
     pub fn clock(&self, n: u64) -> Mono {
         let ppm = self.nodes.get(&n).map_or(0, |node| node.clock_ppm);
@@ -142,12 +143,12 @@ impl World {
         Mono::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX))
     }
 
-    /// Sets how fast a node's clock runs; call it before the node starts.
+    /// Sets the drift of a node's clock, in parts per million. Call it before the node starts.
     pub fn set_clock(&mut self, n: u64, ppm: i64) {
         self.node(n).clock_ppm = ppm;
     }
 
-    /// The node takes no newer config from now on, from whatever source; or it does again.
+    /// Makes a node ignore newer configs from any source, or accept them again.
     pub fn set_ignores_configs(&mut self, n: u64, ignores_configs: bool) {
         match ignores_configs {
             true => self.ignores_configs.insert(n),
@@ -170,7 +171,7 @@ impl World {
         }
     }
 
-    /// One input to one replica, if it is up.
+    /// Delivers one input to a node's replica, if the node is up.
     pub fn step(&mut self, n: u64, input: Input) {
         if self.is_ignored(n, &input) {
             return;
@@ -271,7 +272,7 @@ impl World {
         }
     }
 
-    /// Shows the oracle what a step did.
+    /// Passes a step's outputs to the oracle.
     fn check_outputs(&mut self, n: u64, out: &Outputs) {
         let id = NodeId::new(n);
         let Some(node) = self.nodes.get(&n) else {
@@ -282,7 +283,7 @@ impl World {
             .as_ref()
             .and_then(|r| r.chain())
             .map_or(Epoch::ZERO, |c| c.epoch);
-        // What is kept outside the log is persisted too (C1).
+        // The epoch copy outside the log also counts as persisted (C1).
         let kept = node
             .device
             .epoch_copy(self.shard())
@@ -304,13 +305,15 @@ impl World {
                 _ => None,
             });
             if let Ok(outcome) = reply.result {
-                // Who is synced for its stint holds all that is committed; a joiner and a replaced disk do not (S1, C4).
+                // A synced member has all committed records; a joiner or a replaced disk does not
+                // (S1, C4).
                 let members: Vec<NodeId> = node
                     .replica
                     .as_ref()
                     .and_then(|r| r.chain())
                     .map(|c| {
-                        // A disk that was damaged since held it once: that is all that was promised of it.
+                        // A disk that was corrupted later is exempt: it only had to hold the record
+                        // once.
                         let same = |m: &&Member| self.has_all_committed(m);
                         c.members.iter().filter(same).map(|m| m.node).collect()
                     })
@@ -355,21 +358,21 @@ impl World {
         }
     }
 
-    /// The process stops where it is, with whatever it has in hand; time goes on.
+    /// Pauses a process, as SIGSTOP does. Time continues.
     pub fn pause(&mut self, n: u64) {
         if self.is_up(n) {
             self.node(n).paused.get_or_insert_default();
         }
     }
 
-    /// A stopped process goes on: it finds all that came meanwhile.
+    /// Resumes a paused process, and delivers the inputs that arrived meanwhile.
     pub fn resume(&mut self, n: u64) {
         for (shard, input) in self.node(n).paused.take().unwrap_or_default() {
             self.step_in(shard, n, input);
         }
     }
 
-    /// Whether a process runs and is not stopped.
+    /// Returns true if a node's process is up and not paused.
     #[must_use]
     pub fn is_running(&self, n: u64) -> bool {
         self.nodes
@@ -377,7 +380,7 @@ impl World {
             .is_some_and(|node| node.replica.is_some() && node.paused.is_none())
     }
 
-    /// Lets a node's engine work off its queue; false if there was nothing.
+    /// Lets a node's engine apply its queue. Returns false if there was nothing to do.
     pub fn apply(&mut self, n: u64, flush: bool) -> bool {
         let mut any = false;
         if self.is_running(n) && !self.disks(n).all(Disk::is_idle) {
@@ -390,7 +393,8 @@ impl World {
         any
     }
 
-    /// Delivers the oldest message of a wire; false if there is none.
+    /// Delivers the oldest message of a link. Returns false if there is none or the receiver is
+    /// paused.
     pub fn deliver(&mut self, from: u64, to: u64) -> bool {
         if self
             .nodes
@@ -411,14 +415,14 @@ impl World {
         true
     }
 
-    /// The stream of a wire breaks: what is on it is lost, and its sender learns of that.
+    /// Breaks the stream of a link: drops its messages and notifies the sender.
     pub fn break_link(&mut self, from: u64, to: u64) {
         self.links.remove(&(from, to));
         let to = NodeId::new(to);
         self.each(|world| world.step(from, Input::LinkLost { to }));
     }
 
-    /// Wires that carry something.
+    /// Returns the links that have messages in flight.
     #[must_use]
     pub fn busy_links(&self) -> Vec<(u64, u64)> {
         self.links
@@ -428,7 +432,8 @@ impl World {
             .collect()
     }
 
-    /// Cuts or heals the wires between two nodes; `both` ways or only from `a` to `b`.
+    /// Partitions two nodes if `on`, else heals them: in `both` directions, or only from `a` to
+    /// `b`.
     pub fn partition(&mut self, a: u64, b: u64, on: bool, both: bool) {
         let pairs = if both {
             vec![(a, b), (b, a)]
@@ -447,13 +452,13 @@ impl World {
         }
     }
 
-    /// Whether messages from `a` to `b` are cut off.
+    /// Returns true if messages from `a` to `b` are dropped by a partition.
     #[must_use]
     pub fn is_partitioned(&self, a: u64, b: u64) -> bool {
         self.partitioned.contains(&(a, b))
     }
 
-    /// Delivers, syncs and applies until nothing is under way; false if it does not come to rest.
+    /// Delivers, syncs and applies until nothing is in flight. Returns false on a livelock.
     pub fn stabilize(&mut self) -> bool {
         let quiet = std::mem::replace(&mut self.quiet, true);
         let mut is_stable = false;
@@ -476,7 +481,7 @@ impl World {
         is_stable
     }
 
-    /// Lets time pass; timers fire when they are due, in order.
+    /// Advances time, and fires the timers that come due, in order.
     pub fn tick(&mut self, ms: u64) {
         let end = Mono::from_nanos(self.now.as_nanos() + ms * 1_000_000);
         loop {
@@ -494,7 +499,7 @@ impl World {
         self.collect_violations();
     }
 
-    /// Time passes in small steps, and everything is delivered in between.
+    /// Advances time in 10 ms steps, and stabilizes after each.
     pub fn run(&mut self, ms: u64) {
         let quiet = std::mem::replace(&mut self.quiet, true);
         for _ in 0..ms.div_ceil(10) {
@@ -504,7 +509,7 @@ impl World {
         self.quiet = quiet;
     }
 
-    /// Whether a node's process runs.
+    /// Returns true if a node's process is up, even if it is paused.
     #[must_use]
     pub fn is_up(&self, n: u64) -> bool {
         self.nodes

@@ -34,13 +34,13 @@ const MARGIN_BYTES_MAX: u64 = 256 << 20;
 const WARN_BYTES_MAX: u64 = 2 << 30;
 /// With this much free space the reserve is only a precaution. It is then limited to one write
 /// buffer and an eighth of the state, so that it does not double a small data directory.
-const ROOMY_BYTES: u64 = 2 * WARN_BYTES_MAX;
+const AMPLE_FREE_BYTES: u64 = 2 * WARN_BYTES_MAX;
 const WRITE_BUFFER_BYTES: u64 = 64 << 20;
 /// Less garbage than this is not worth exposing the reserve to other programs.
 const GARBAGE_BYTES_MIN: u64 = 1 << 20;
 /// The reserve is taken back from an engine whose files have not changed for this long.
 const COMPACTION_IDLE_AFTER: Duration = Duration::from_secs(10);
-/// A log that cannot grow keeps this much room for records in flight: one of the largest size.
+/// A log that cannot grow keeps this much space for records in flight: one of the largest size.
 const LOG_ROOM_BYTES_MIN: u64 = 8 << 20;
 /// A log that is full for this long is not just waiting for the next flush.
 const LOG_STUCK_AFTER: Duration = Duration::from_secs(3);
@@ -74,7 +74,7 @@ pub(crate) struct Sample {
     pub(crate) log_bytes: u64,
     /// Bytes that the log can append without a new file.
     pub(crate) log_room_bytes: u64,
-    /// An append is waiting for room.
+    /// An append is waiting for space.
     pub(crate) log_stalled: bool,
     /// The latest flush, spare or growth of the reserve found no space. Under a quota this is the
     /// only sign: `free_bytes` stays high.
@@ -152,10 +152,10 @@ impl SpacePolicy {
         }
     }
 
-    /// Decides on a new measurement.
+    /// Returns the plan for a new measurement.
     pub(crate) fn step(&mut self, now: Mono, sample: &Sample) -> Plan {
         let mut headroom = sample.headroom_bytes.min(sample.total_bytes / 4);
-        if sample.free_bytes >= ROOMY_BYTES {
+        if sample.free_bytes >= AMPLE_FREE_BYTES {
             headroom = headroom.min(WRITE_BUFFER_BYTES + sample.state_bytes / 8);
         }
         // Three quarters of the reserve can be lent.

@@ -1,6 +1,4 @@
-//! What a folder holds after a crash, and after a bit of it flipped.
-//!
-//! A crash here is a real process that is killed.
+//! An engine's contents after its process is killed, and after a bit flip in its files.
 
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -10,16 +8,17 @@ use std::process::{Command, Stdio};
 
 use catena_chainnode::engine::{Engine, EngineError, EngineKind, Progress};
 use catena_proto::config::KeyRange;
+use catena_proto::rng::mix;
 use tempfile::TempDir;
 
-use crate::folder::{
+use crate::fixtures::{
     EVERYTHING, QUIET, SHARD, batch, has_disk, key, new_engine, new_engine_with, page_of, progress,
     put, row, try_open,
 };
 
 const KEYS: u64 = 40;
 
-/// Batch `seq` writes the keys that its number picks, so each prefix of the batches leaves other rows.
+/// Returns the keys that batch `seq` writes. Each prefix of the batches leaves different rows.
 fn written_by(seq: u64) -> impl Iterator<Item = u64> {
     (0..KEYS).filter(move |no| no % 4 == seq % 4 || no % 7 == seq % 7)
 }
@@ -31,8 +30,8 @@ fn apply_up_to(engine: &dyn Engine, from: u64, to: u64) {
     }
 }
 
-/// Whether the rows are those of the batches up to `applied`; says what differs.
-fn fits(engine: &dyn Engine, applied: u64) -> Result<(), String> {
+/// Checks that the rows are exactly those of the batches up to `applied`.
+fn check_rows(engine: &dyn Engine, applied: u64) -> Result<(), String> {
     let found = page_of(engine, &KeyRange::all(), EVERYTHING, false).rows;
     let newest = |no| {
         (1..=applied)
@@ -68,7 +67,7 @@ fn files(dir: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
     let mut left = vec![dir.to_owned()];
     while let Some(dir) = left.pop() {
-        for entry in fs::read_dir(dir).expect("a folder") {
+        for entry in fs::read_dir(dir).expect("a directory") {
             let path = entry.expect("an entry").path();
             if path.is_dir() {
                 left.push(path)
@@ -82,13 +81,13 @@ fn files(dir: &Path) -> Vec<PathBuf> {
 }
 
 fn copy_of(dir: &Path) -> TempDir {
-    let copy = tempfile::tempdir().expect("a temporary folder");
+    let copy = tempfile::tempdir().expect("a temporary directory");
     for file in files(dir) {
         let to = copy
             .path()
-            .join(file.strip_prefix(dir).expect("a file of the folder"));
-        fs::create_dir_all(to.parent().expect("a folder")).expect("a folder");
-        // Sparse files stay sparse: a journal is mostly a hole.
+            .join(file.strip_prefix(dir).expect("a file of the directory"));
+        fs::create_dir_all(to.parent().expect("a directory")).expect("a directory");
+        // Keep sparse files sparse.
         let bytes = fs::read(&file).expect("a file");
         let end = bytes.iter().rposition(|b| *b != 0).map_or(0, |at| at + 1);
         fs::write(&to, &bytes[..end]).expect("a copy");
@@ -101,16 +100,16 @@ fn copy_of(dir: &Path) -> TempDir {
     copy
 }
 
-/// The variables that make [`write_until_killed`] write: the engine's name and its folder.
+/// The environment variables that activate [`write_until_killed`]: the engine's name and directory.
 const WRITER: [&str; 2] = ["CATENA_TEST_ENGINE", "CATENA_TEST_DIR"];
 
-/// The process that [`a_killed_process_keeps_a_prefix`] starts and kills.
+/// The child process that [`a_killed_process_keeps_a_prefix`] starts and kills.
 pub(crate) fn write_until_killed() {
     let [Ok(kind), Ok(dir)] = WRITER.map(std::env::var) else {
         return;
     };
     let kind = kind.parse().expect("an engine");
-    let engine = try_open(kind, Path::new(&dir)).expect("it opens");
+    let engine = try_open(kind, Path::new(&dir)).expect("the store opens");
     let mut seq = applied(&*engine);
     loop {
         apply_up_to(&*engine, seq + 1, seq + 50);
@@ -123,12 +122,13 @@ pub(crate) fn write_until_killed() {
     }
 }
 
-/// Killed in the middle of writing, flushing and compacting: a whole prefix, no shorter than the last flush.
+/// A kill during writes, flushes and compactions leaves a prefix of the batches that includes the
+/// last flush.
 pub(crate) fn a_killed_process_keeps_a_prefix(kind: EngineKind) {
     if !has_disk(kind) {
         return;
     }
-    let dir = tempfile::tempdir().expect("a temporary folder");
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let mut found = 0;
     for round in 0..6 {
         let mut writer = Command::new(std::env::current_exe().expect("this program"))
@@ -142,48 +142,48 @@ pub(crate) fn a_killed_process_keeps_a_prefix(kind: EngineKind) {
             .spawn()
             .expect("the writer starts");
         let until = found + 150 + 170 * round;
-        let (mut told, mut flushed) = (0, 0);
+        let (mut reported, mut flushed) = (0, 0);
         let mut lines = BufReader::new(writer.stdout.take().expect("its output")).lines();
-        while told < until {
-            let line = lines.next().expect("the writer goes on").expect("text");
+        while reported < until {
+            let line = lines.next().expect("the writer is running").expect("text");
             match line
                 .split_once(' ')
                 .map(|(what, seq)| (what, seq.parse::<u64>()))
             {
-                Some(("applied", Ok(seq))) => told = seq,
+                Some(("applied", Ok(seq))) => reported = seq,
                 Some(("flushed", Ok(seq))) => flushed = seq,
                 _ => {}
             }
         }
         writer.kill().expect("the writer is killed");
         writer.wait().expect("the writer is gone");
-        let engine = try_open(kind, dir.path()).expect("it opens after a kill");
+        let engine = try_open(kind, dir.path()).expect("the engine opens after a kill");
         let before = found;
         found = applied(&*engine);
         assert!(
             found >= before.max(flushed),
             "{found} after {before}, flushed {flushed}"
         );
-        fits(&*engine, found).expect("the rows fit the progress");
+        check_rows(&*engine, found).expect("the rows match the progress");
     }
 }
 
-/// What happened to a copy whose files were hurt.
+/// The result of opening and reading a corrupted copy.
 #[derive(Debug, PartialEq, Eq)]
-enum After {
-    /// It did not open, and said so.
+enum Observed {
+    /// Opening failed with an error.
     Refused,
-    /// It opened, and a read said that something is damaged.
+    /// Opening or reading reported corruption.
     Damaged,
-    /// It opened with the rows of some prefix.
+    /// The engine opened with the rows of this prefix.
     Prefix(u64),
 }
 
-fn open_hurt(kind: EngineKind, dir: &Path) -> After {
+fn open_corrupted(kind: EngineKind, dir: &Path) -> Observed {
     let engine = match try_open(kind, dir) {
         Ok(engine) => engine,
-        Err(EngineError::Damaged { .. }) => return After::Damaged,
-        Err(_) => return After::Refused,
+        Err(EngineError::Damaged { .. }) => return Observed::Damaged,
+        Err(_) => return Observed::Refused,
     };
     let read = || -> Result<u64, EngineError> {
         let view = engine.view()?;
@@ -191,28 +191,22 @@ fn open_hurt(kind: EngineKind, dir: &Path) -> After {
         view.page(&KeyRange::all(), EVERYTHING, false)?;
         view.page(&KeyRange::all(), EVERYTHING, true)?;
         for no in 0..KEYS {
-            // A damaged row is an error, not another row, whichever way it is read.
+            // Every read path must return an error for a corrupt row, never another row.
             view.get(&key(no))?;
         }
         Ok(applied)
     };
     match read() {
-        Err(EngineError::Damaged { .. }) => After::Damaged,
-        Err(error) => panic!("{kind}: a hurt file stops the node: {error}"),
+        Err(EngineError::Damaged { .. }) => Observed::Damaged,
+        Err(error) => panic!("{kind}: a corrupt file stops the node: {error}"),
         Ok(applied) => {
-            fits(&*engine, applied).expect("the rows fit the progress");
-            After::Prefix(applied)
+            check_rows(&*engine, applied).expect("the rows match the progress");
+            Observed::Prefix(applied)
         }
     }
 }
 
-/// Numbers that are spread well and the same in each run.
-fn spread(no: u64) -> u64 {
-    let mixed = (no + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-    (mixed ^ (mixed >> 29)).wrapping_mul(0xbf58_476d_1ce4_e5b9) >> 8
-}
-
-/// One flipped bit anywhere: a refusal, an error, or a right answer; never a wrong one.
+/// A flipped bit anywhere leads to an error or a correct result, never to a wrong one.
 pub(crate) fn a_flipped_bit_is_never_read(kind: EngineKind) {
     if !has_disk(kind) {
         return;
@@ -221,12 +215,12 @@ pub(crate) fn a_flipped_bit_is_never_read(kind: EngineKind) {
     apply_up_to(&*engine, 1, 120);
     engine.flush().expect("a flush");
     drop(engine);
-    let whole = copy_of(dir.path());
+    let intact = copy_of(dir.path());
     let mut outcomes = Vec::new();
     for flip in 0..60 {
-        let copy = copy_of(whole.path());
-        let hurt = files(copy.path());
-        let mut written: Vec<(PathBuf, Vec<u8>)> = hurt
+        let copy = copy_of(intact.path());
+        let corrupted = files(copy.path());
+        let mut written: Vec<(PathBuf, Vec<u8>)> = corrupted
             .into_iter()
             .map(|file| {
                 let bytes = fs::read(&file).expect("a file");
@@ -234,33 +228,34 @@ pub(crate) fn a_flipped_bit_is_never_read(kind: EngineKind) {
             })
             .filter(|(_, bytes)| bytes.iter().any(|b| *b != 0))
             .collect();
-        let which = usize::try_from(spread(flip)).expect("64 bits") % written.len();
+        let which = usize::try_from(mix(flip)).expect("64 bits") % written.len();
         let (file, bytes) = &mut written[which];
         let end = bytes.iter().rposition(|b| *b != 0).map_or(0, |at| at + 1);
-        let bit = usize::try_from(spread(1000 + flip)).expect("64 bits") % (end * 8);
+        let bit = usize::try_from(mix(1000 + flip)).expect("64 bits") % (end * 8);
         bytes[bit / 8] ^= 1 << (bit % 8);
-        fs::write(&*file, &*bytes).expect("a hurt file");
-        let hurt = file.strip_prefix(copy.path()).unwrap_or(file).to_owned();
-        let after = catch_unwind(AssertUnwindSafe(|| open_hurt(kind, copy.path())));
-        outcomes.push(after.unwrap_or_else(|_| {
-            // What it said is above; this says how to look at it again.
+        fs::write(&*file, &*bytes).expect("a corrupt file");
+        let corrupted = file.strip_prefix(copy.path()).unwrap_or(file).to_owned();
+        let observed = catch_unwind(AssertUnwindSafe(|| open_corrupted(kind, copy.path())));
+        outcomes.push(observed.unwrap_or_else(|_| {
+            // The original panic is printed above. This one identifies the flip.
             panic!(
                 "{kind}: bit {bit} of {}, flip {flip}: a wrong row is served",
-                hurt.display()
+                corrupted.display()
             )
         }));
     }
     let noticed = outcomes
         .iter()
-        .filter(|after| !matches!(after, After::Prefix(_)));
+        .filter(|observed| !matches!(observed, Observed::Prefix(_)));
     assert!(
         noticed.count() > 5,
         "the flips hit nothing that is read: {outcomes:?}"
     );
 }
 
-/// Every byte that says which tables there are: without one of them all the rest is valid, and old.
-pub(crate) fn a_hurt_list_of_tables_is_refused(kind: EngineKind) {
+/// Corrupts every byte of the table lists. If a table were dropped silently, the rest would be
+/// valid but stale.
+pub(crate) fn a_corrupt_table_list_is_refused(kind: EngineKind) {
     if kind != EngineKind::Fjall {
         return;
     }
@@ -282,29 +277,34 @@ pub(crate) fn a_hurt_list_of_tables_is_refused(kind: EngineKind) {
             let mut corrupt = intact.clone();
             corrupt[at] ^= 1 << (at % 8);
             fs::write(&list, &corrupt).expect("a corrupt file");
-            let after = open_hurt(kind, dir.path());
-            assert_eq!(after, After::Refused, "byte {at} of {}", list.display());
+            let observed = open_corrupted(kind, dir.path());
+            assert_eq!(
+                observed,
+                Observed::Refused,
+                "byte {at} of {}",
+                list.display()
+            );
         }
         fs::remove_file(&list).expect("removed");
-        assert_eq!(open_hurt(kind, dir.path()), After::Refused);
+        assert_eq!(open_corrupted(kind, dir.path()), Observed::Refused);
         fs::write(&list, intact).expect("restored");
     }
-    assert_eq!(open_hurt(kind, dir.path()), After::Prefix(120));
+    assert_eq!(open_corrupted(kind, dir.path()), Observed::Prefix(120));
 }
 
-/// Two processes never share a folder.
-pub(crate) fn a_folder_has_one_user(kind: EngineKind) {
+/// Two engines cannot open the same directory.
+pub(crate) fn a_directory_cannot_be_opened_twice(kind: EngineKind) {
     if !has_disk(kind) {
         return;
     }
     let (dir, engine) = new_engine(kind);
     let second = try_open(kind, dir.path())
         .err()
-        .expect("the folder is in use");
+        .expect("the directory is in use");
     assert!(
         matches!(second, EngineError::Failed { what: "open", .. }),
         "{second}"
     );
     drop(engine);
-    try_open(kind, dir.path()).expect("the folder is free again");
+    try_open(kind, dir.path()).expect("the directory is free again");
 }

@@ -1,24 +1,24 @@
-//! One suite for every storage engine: what [`catena_chainnode::engine::Engine`] promises, each promise tried on each of them.
+//! Conformance suite: checks the contract of [`catena_chainnode::engine::Engine`] on every engine.
 //!
-//! - `views`: what a reader sees while a writer writes;
-//! - `pages`: limits, directions and odd ranges;
-//! - `expiring`: rows whose time is up;
-//! - `crash`: what a folder holds after a crash, and after a bit of it flipped.
+//! - `views`: snapshot isolation during concurrent writes;
+//! - `pages`: limits, directions and edge cases of range reads;
+//! - `expiry_index`: searches for expired rows;
+//! - `crash`: recovery after a kill, and detection of corruption.
 //!
 //! Random histories, with restarts and power cuts, are in `jepsen/tests/engine_model`.
 
 #![allow(
     clippy::disallowed_methods,
-    reason = "the suite copies folders and runs writers beside readers"
+    reason = "the suite copies directories and runs concurrent writers and readers"
 )]
 #![allow(
     clippy::print_stdout,
-    reason = "a writer that is to be killed tells its parent how far it has come"
+    reason = "the child process prints its progress for the parent that kills it"
 )]
 
 mod crash;
-mod expiring;
-mod folder;
+mod expiry_index;
+mod fixtures;
 mod pages;
 mod views;
 
@@ -42,14 +42,14 @@ macro_rules! conforms {
 }
 
 conforms! {
-    expiring: places_left_behind_are_cleared_away_and_due_rows_stay;
-    pages: limits_cut_pages_and_say_so, odd_ranges_are_empty, a_long_range_is_wiped_and_its_neighbours_stay,
+    expiry_index: stale_entries_are_removed_and_expired_rows_stay;
+    pages: a_page_ends_at_its_limit_and_reports_more, empty_and_reversed_ranges_give_empty_pages, a_long_range_is_wiped_and_its_neighbours_stay,
         steps_over_deleted_keys_add_up_to_the_range;
-    views: a_view_stays_as_it_was, rows_and_progress_are_of_one_moment;
+    views: a_view_does_not_change, rows_and_progress_are_from_one_snapshot;
     crash: a_killed_process_keeps_a_prefix,
         a_flipped_bit_is_never_read,
-        a_hurt_list_of_tables_is_refused,
-        a_folder_has_one_user;
+        a_corrupt_table_list_is_refused,
+        a_directory_cannot_be_opened_twice;
 }
 
 #[test]

@@ -1,19 +1,20 @@
-//! Limits, directions and odd ranges, each by itself.
+//! Range reads: limits, directions and edge cases.
 
 use bytes::Bytes;
 use catena_chainnode::engine::{EngineKind, PageLimit, Progress};
 use catena_proto::config::{KeyRange, key_after};
 use catena_proto::ids::ShardId;
 
-use crate::folder::{
+use crate::fixtures::{
     EVERYTHING, QUIET, SHARD, batch, delete, key, new_engine, new_engine_with, page_of, put, range,
     row,
 };
 
-/// A page ends at its rows or its bytes, whichever comes first; one long first row still makes progress.
-pub(crate) fn limits_cut_pages_and_say_so(kind: EngineKind) {
+/// A page ends at its row or byte limit, whichever comes first. An oversized first row is still
+/// returned.
+pub(crate) fn a_page_ends_at_its_limit_and_reports_more(kind: EngineKind) {
     let (_dir, engine) = new_engine(kind);
-    // Of one length.
+    // Rows of equal length.
     let is_short = |key: &Bytes| row(key, 5).value.len() < 100;
     let keys: Vec<Bytes> = (0..).map(key).filter(is_short).take(10).collect();
     let rows = keys.iter().map(|key| put(key, 5)).collect();
@@ -43,8 +44,8 @@ pub(crate) fn limits_cut_pages_and_say_so(kind: EngineKind) {
     assert_eq!(first, (keys[9].clone(), row(&keys[9], 5)));
 }
 
-/// Ranges that hold nothing, or whose bounds stand in the wrong order, are empty pages and no panic.
-pub(crate) fn odd_ranges_are_empty(kind: EngineKind) {
+/// A range without rows, or with reversed bounds, gives an empty page and does not panic.
+pub(crate) fn empty_and_reversed_ranges_give_empty_pages(kind: EngineKind) {
     let (_dir, engine) = new_engine(kind);
     engine
         .apply(SHARD, batch(vec![put(&key(5), 1)], 1))
@@ -67,7 +68,7 @@ pub(crate) fn odd_ranges_are_empty(kind: EngineKind) {
     assert_eq!(engine.get(b"").expect("no row"), None);
 }
 
-/// A wipe of more rows than one of its steps takes leaves the progress it was given, and every other shard.
+/// A wipe that takes several steps stores the given progress and leaves other shards unchanged.
 pub(crate) fn a_long_range_is_wiped_and_its_neighbours_stay(kind: EngineKind) {
     let (_dir, engine) = new_engine(kind);
     let rows = (0..5000).map(|no| put(&key(no), 1)).collect();
@@ -90,7 +91,7 @@ pub(crate) fn a_long_range_is_wiped_and_its_neighbours_stay(kind: EngineKind) {
     assert_eq!(view.progress(SHARD).expect("progress"), Progress::default());
     assert_eq!(
         view.progress(other).expect("progress"),
-        crate::folder::progress(4)
+        crate::fixtures::progress(4)
     );
 }
 

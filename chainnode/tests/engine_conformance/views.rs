@@ -1,4 +1,4 @@
-//! What a reader sees while a writer writes.
+//! Snapshot isolation during concurrent writes.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
@@ -7,14 +7,14 @@ use catena_chainnode::engine::{EngineKind, EngineOptions, View};
 use catena_proto::config::KeyRange;
 use catena_proto::ids::Seq;
 
-use crate::folder::{
+use crate::fixtures::{
     EVERYTHING, SHARD, SMALL, batch, delete, key, new_engine, new_engine_with, progress, put,
 };
 
 const KEYS: u64 = 64;
 
-/// A view shows its moment to the end, while the writer goes on.
-pub(crate) fn a_view_stays_as_it_was(kind: EngineKind) {
+/// A view does not change while a writer continues.
+pub(crate) fn a_view_does_not_change(kind: EngineKind) {
     let (_dir, engine) = new_engine(kind);
     let rows = (0..KEYS).map(|no| put(&key(no), 1)).collect();
     engine.apply(SHARD, batch(rows, 1)).expect("a batch");
@@ -55,17 +55,18 @@ pub(crate) fn a_view_stays_as_it_was(kind: EngineKind) {
             );
             assert_eq!(view.get(&key(1002)).expect("no row"), None);
         }
-        writer.join().expect("the writer waits for nobody");
+        writer.join().expect("the view does not block the writer");
     });
     let view = engine.view().expect("a view");
     assert_eq!(view.progress(SHARD).expect("progress"), progress(299));
 }
 
-/// Every batch writes all keys and the progress with one `seq`; no view ever shows two.
+/// Every batch writes all keys and the progress with one `seq`, and no view shows two different
+/// ones.
 ///
-/// Large batches and many short views: an engine whose views are torn only
-/// while it writes a table out (fjall's own snapshots) has to be met in that moment.
-pub(crate) fn rows_and_progress_are_of_one_moment(kind: EngineKind) {
+/// Large batches and many short views make it likely that a view is taken during a flush, when a
+/// faulty snapshot would be torn.
+pub(crate) fn rows_and_progress_are_from_one_snapshot(kind: EngineKind) {
     const LAST: u64 = 1500;
     const WIDE: u64 = 256;
     let some_batches = EngineOptions {
@@ -86,7 +87,7 @@ pub(crate) fn rows_and_progress_are_of_one_moment(kind: EngineKind) {
         for round in 0_u64.. {
             let view = engine.view().expect("a view");
             let applied = view.progress(SHARD).expect("progress").applied;
-            assert!(applied >= seen, "time goes forward");
+            assert!(applied >= seen, "the applied position never decreases");
             seen = applied;
             for no in [0, WIDE / 2, WIDE - 1] {
                 let version = view.get(&key(no)).expect("a row").map(|row| row.version);
@@ -100,10 +101,10 @@ pub(crate) fn rows_and_progress_are_of_one_moment(kind: EngineKind) {
                 assert!(page.rows.iter().all(|(_, row)| row.version == applied));
             }
             drop(view);
-            // The fast path is never behind what somebody was told of.
-            let told = Seq::new(returned.load(Ordering::SeqCst));
+            // A point read includes every batch whose `apply` has returned.
+            let acknowledged = Seq::new(returned.load(Ordering::SeqCst));
             let newest = engine.get(&key(0)).expect("a row");
-            assert!(newest.map_or(Seq::ZERO, |row| row.version) >= told);
+            assert!(newest.map_or(Seq::ZERO, |row| row.version) >= acknowledged);
             if applied == Seq::new(LAST) {
                 break;
             }

@@ -89,19 +89,23 @@ pub const SCHEDULES: &[Schedule] = &[
     schedule!(
         BatchLeavesOneOut,
         "batch-leaves-one-out",
-        "a batch is done whole"
+        "a batch is atomic"
     ),
     schedule!(
         ExpireIgnoresVersion,
         "expire-ignores-version",
-        "a key ends when"
+        "a key expires at its deadline"
     ),
-    schedule!(TtlByUptime, "ttl-by-uptime", "a key ends when"),
+    schedule!(
+        TtlByUptime,
+        "ttl-by-uptime",
+        "a key expires at its deadline"
+    ),
     schedule!(ReadIgnoresPending, "read-ignores-pending", "no stale read"),
     schedule!(
         ScanIgnoresPending,
         "scan-ignores-pending",
-        "a scan is of one moment"
+        "a scan page is a snapshot"
     ),
     schedule!(AgeFromStart, "age-from-start", "a stale read is no older"),
     schedule!(

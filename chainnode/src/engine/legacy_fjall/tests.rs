@@ -1,4 +1,4 @@
-//! The reader against directories that fjall writes in the way catena 0.2 drove it.
+//! Tests the reader on directories that fjall writes in the way catena 0.2 drove it.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -302,7 +302,7 @@ fn a_missing_or_corrupt_file_makes_the_directory_unusable() {
 }
 
 #[test]
-fn an_error_of_the_disk_is_not_taken_for_corruption() {
+fn a_disk_error_is_not_reported_as_corruption() {
     let classify = |errno: rustix::io::Errno| {
         EngineError::from(ReadError::from(lsm_tree::Error::Io(errno.into())))
     };

@@ -1,8 +1,8 @@
-//! Merges runs in steps that each write one table and one manifest.
+//! Compaction: merges sorted runs in steps that each write one table and one manifest.
 //!
 //! A step moves the next key range of its input runs into the oldest of them. The version after
 //! every step is complete, so a compaction needs little free space, can stop at any step, and
-//! leaves nothing to recover. A merge of newer runs goes ahead of a long merge of older ones.
+//! leaves nothing to recover. A merge of newer runs takes priority over a long merge of older ones.
 #![allow(
     clippy::disallowed_methods,
     reason = "runtime: owns the compaction thread and paces it by the clock"
@@ -31,13 +31,13 @@ use super::version::{Fragment, Merge, SortedRun, Version};
 
 /// The thread gets a tenth of a contended core. With less, writers wait for it.
 const NICENESS: i32 = 10;
-/// An idle thread checks this often whether a pause is over or space has become short.
+/// Interval at which an idle thread checks whether a pause is over or space has become short.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 /// The pause after a full compaction, as a multiple of its duration and at most. A small state
 /// that is overwritten quickly would otherwise be compacted after every flush.
 const FULL_PAUSE_FACTOR: u32 = 50;
 const FULL_PAUSE_MAX: Duration = Duration::from_secs(10);
-/// Garbage below this part of the write buffer, 8 MiB by default, is left alone.
+/// Garbage below the memtable size divided by this, 8 MiB by default, is left alone.
 const SLACK_BUFFER_PART: u64 = 8;
 /// A step reads at most this many tables' worth of tombstones.
 const STEP_INPUT_TABLES: u64 = 4;
@@ -94,7 +94,8 @@ impl Compactor {
         }
     }
 
-    /// Runs steps on the caller's thread while there are too many runs and a step can be made.
+    /// Write stall: runs steps on the caller's thread while there are too many runs and a step can
+    /// be made.
     pub(super) fn limit_runs(&self) {
         while self.storage.version().runs.len() >= policy::RUNS_MAX {
             if !matches!(self.step(&mut self.schedule.lock()), Ok(true)) {
@@ -154,7 +155,7 @@ impl Compactor {
         Job::new(0..state.version.runs.len(), Some(full))
     }
 
-    /// Starts a job if the policy asks for one.
+    /// Starts a job if the policy calls for one.
     fn plan(&self, schedule: &mut Schedule) {
         let (version, removals, live_bytes, dead_bytes) = {
             let state = self.storage.state.read();
@@ -198,7 +199,7 @@ impl Compactor {
         });
         match &done {
             Err(Error::Disk(why)) => *self.failure.lock() = Some(format!("compaction: {why}")),
-            // Deletes that were flushed after these jobs started may be what makes room.
+            // Deletes that were flushed after these jobs started may be what frees space.
             Err(Error::Full) => {
                 schedule.jobs.retain(|job| job.full.is_some());
                 let runs = self.storage.version().runs.len();
@@ -271,7 +272,7 @@ struct StepInput<'a> {
     merge: Merge<'a>,
     /// The first entry that the step has not consumed; `None` at the end of the job.
     next: Option<Cell>,
-    /// Whether no older run exists, whose entries a tombstone would have to hide.
+    /// True if no older run exists, whose entries a tombstone would have to hide.
     drops_tombstones: bool,
     /// Remaining budget for dropped tombstones.
     input_bytes_left: u64,

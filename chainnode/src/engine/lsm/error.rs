@@ -9,7 +9,7 @@ use super::NAME;
 /// A failure to read or write a table or the manifest.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Error {
-    /// The disk has no room.
+    /// The disk is full.
     #[error("the disk is full")]
     Full,
     /// The disk or the operating system failed.

@@ -1,4 +1,4 @@
-//! Writes sorted changes, and their changes of the byte sample, as a new run.
+//! Flush: writes sorted changes, and their updates to the byte sample, as a new run.
 
 use super::super::prefetch::prefetch;
 use super::super::store::Change;
@@ -8,10 +8,10 @@ use super::sample::{SampleChanges, Sampler};
 use super::sstable::{TableDir, TableOptions};
 use super::version::SortedRun;
 
-/// Entries that are fetched from memory together: neighbours by key lie anywhere in the buffer.
+/// Entries that are prefetched together, since adjacent keys are scattered across the memtable.
 const PREFETCHED_TOGETHER: usize = 32;
 
-/// A run that is being written. Its tables are removed if it is dropped.
+/// A run that is being written. Dropping it removes its tables.
 pub(super) struct RunWriter<'a> {
     dir: &'a TableDir,
     sampler: Sampler<'a>,

@@ -1,6 +1,6 @@
 //! The default store: a log-structured merge tree without a journal (`docs/internals/storage.md`).
 //!
-//! The node's log is the only journal. There is one write path: commits gather in memory
+//! The node's log is the only journal. There is one write path: commits collect in the memtable
 //! ([`super::memtable`]), a flush writes them as a sorted run of tables, and a new manifest makes
 //! that run part of the state.
 
@@ -40,7 +40,7 @@ const NAME: &str = "fjall";
 /// Receives the entries of [`LsmStore::import`].
 pub(super) type Import<'a> = dyn FnMut(Space, &[u8], &[u8]) -> Result<(), EngineError> + 'a;
 
-/// The store.
+/// The LSM store, with its compaction thread.
 pub(super) struct LsmStore {
     storage: Arc<Storage>,
     compaction: CompactionThread,

@@ -1,26 +1,26 @@
-//! The choice of runs to compact, and the size of tables. Pure functions of sizes.
+//! Compaction policy: which runs to merge, and the size of tables. Pure functions of sizes.
 
 /// Runs are merged when their total is this many times the largest. Each byte is then rewritten
 /// once for each fivefold growth of the state.
 const TIER_RATIO: u64 = 5;
 /// A get probes one filter for each run. Above this count runs are merged at any ratio.
 const RUNS_TARGET: usize = 12;
-/// At this count a flush first helps the compaction, which holds back the writer.
+/// At this count a flush first runs compaction steps itself, which stalls the writer.
 pub(super) const RUNS_MAX: usize = 32;
 /// All runs are merged when they exceed this percentage of the live data. The documented bound is
 /// 200; the rest is margin for the error of the estimate.
 const SPACE_PERCENT_MAX: u64 = 160;
-/// When space is short, all runs are merged once this part of the live data has become garbage.
+/// When space is short, all runs are merged once the garbage exceeds the live data divided by this.
 const SHORT_GARBAGE_PART: u64 = 64;
 /// The library splits larger tables, and a compaction step should take about a second.
 const TABLE_BYTES_MAX: u64 = 64 << 20;
-/// A table is at most this part of its file system, so that the headroom is a small part too.
+/// A table is at most the file system's size divided by this, which keeps the headroom small too.
 const TABLE_DISK_PART: u64 = 128;
 /// A compaction frees an input table only after passing its last key. On average half a table of
-/// each run is stored twice, beside the output of the current step.
+/// each run is stored twice, in addition to the output of the current step.
 const HEADROOM_TABLES: u64 = RUNS_TARGET as u64 / 2 + 2;
-/// Space is short well before the node refuses writes: below twice the headroom plus this part of
-/// the file system, at most [`SHORT_BYTES_MAX`].
+/// Space is short well before the node refuses writes: below twice the headroom plus the file
+/// system's size divided by this, at most [`SHORT_BYTES_MAX`].
 const SHORT_DISK_PART: u64 = 4;
 const SHORT_BYTES_MAX: u64 = 1 << 30;
 
@@ -42,7 +42,7 @@ pub(super) fn headroom_bytes(state_bytes: u64, table_bytes: u64) -> u64 {
     state_bytes.min(HEADROOM_TABLES * table_bytes)
 }
 
-/// Whether even a little garbage is worth a full compaction.
+/// Returns true if space is so short that even a little garbage is worth a full compaction.
 pub(super) fn is_short(disk: DiskSize, headroom_bytes: u64) -> bool {
     let margin = (disk.total_bytes / SHORT_DISK_PART).min(SHORT_BYTES_MAX);
     disk.free_bytes < margin + 2 * headroom_bytes
@@ -75,14 +75,14 @@ pub(super) struct Garbage {
     pub(super) live_bytes: u64,
     /// Estimated garbage made since the last full compaction started; `None` if there was none.
     pub(super) dead_bytes: Option<u64>,
-    /// Garbage that is never worth a compaction while there is room.
+    /// Garbage that is never worth a compaction while space is not short.
     pub(super) slack_bytes: u64,
     /// See [`is_short`].
     pub(super) is_short: bool,
 }
 
 impl Garbage {
-    /// Whether to merge all runs. It takes new garbage to start another full compaction, so an
+    /// Returns true if all runs should be merged. Another full compaction needs new garbage, so an
     /// estimate that is too low cannot cause a loop.
     pub(super) fn needs_full_compaction(self) -> bool {
         let has_died = |bytes| self.dead_bytes.is_none_or(|dead| dead > bytes);

@@ -18,7 +18,7 @@ use super::version::Version;
 /// One key in memory for this much data. The standard error is 10 % at 25 MiB, and 1 % at 2.5 GiB.
 const UNIT_BYTES: u64 = 256 << 10;
 
-/// The sample.
+/// The sampled keys and the estimates derived from them.
 #[derive(Debug, Default)]
 pub(super) struct ByteSample {
     /// Table keys, and the bytes that each stands for.

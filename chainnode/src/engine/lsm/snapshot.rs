@@ -1,4 +1,4 @@
-//! Reads of the store at one moment: the write buffer over the tables.
+//! Snapshot reads: the memtable merged with the tables.
 
 use std::cmp::Ordering;
 use std::ops::ControlFlow;
@@ -17,7 +17,7 @@ use super::state::{State, Storage};
 use super::version::Merge;
 use crate::engine::memtable::{Entry, Within};
 
-/// A snapshot. It keeps the tables of its moment on disk until it is dropped.
+/// A snapshot. Its tables stay on disk until it is dropped.
 pub(in super::super) struct LsmSnapshot<'a> {
     pub(super) storage: &'a Storage,
     pub(super) state: State,
@@ -183,7 +183,7 @@ impl TombstoneRun {
     }
 }
 
-/// The newest entry of each key of the buffer and the tables.
+/// The newest entry of each key in the memtable and the tables.
 struct Entries<'a> {
     buffered: Within<'a>,
     stored: Merge<'a>,

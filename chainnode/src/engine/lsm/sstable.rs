@@ -28,16 +28,16 @@ use super::keys::{KeySpan, SAMPLE};
 
 const TAG_BYTES: usize = 4;
 const TOMBSTONE: u32 = 1;
-/// Space that an entry takes beside its key and value: tag, lengths and filter bits.
+/// Space that an entry takes beyond its key and value: tag, lengths and filter bits.
 pub(super) const ENTRY_OVERHEAD_BYTES: u64 = 10;
 /// An uncached get reads one block.
 const BLOCK_BYTES_MIN: u64 = 4 << 10;
 /// The index repeats one key of each block, so blocks grow with long keys.
 const BLOCK_KEYS_MIN: u64 = 16;
-/// Only a table below this part of its target size also takes the entries of the sample.
+/// Only a table smaller than its target size divided by this also takes the entries of the sample.
 const BEFORE_SAMPLE_PART: u64 = 8;
-/// This part of the cache's memory holds whole filters and indexes. They spare a get two cache
-/// lookups for each run; further tables get partitioned ones, which live in the block cache.
+/// The cache size divided by this holds unpartitioned filters and indexes. They save a get two
+/// cache lookups for each run; further tables get partitioned ones, which live in the block cache.
 const PINNED_PART: u64 = 8;
 /// Up to this size a copy costs no more than a reference to the block.
 const COPIED_BYTES_MAX: usize = 1024;
@@ -62,7 +62,7 @@ pub(super) struct TableOptions {
     pub(super) bytes_max: u64,
     /// Expected mean length of the keys.
     pub(super) key_bytes_mean: u64,
-    /// Bytes between two syncs. Each sync of the log waits for what the disk was given before.
+    /// Bytes between two fsyncs. Each fsync of the log waits for all earlier writes to the disk.
     pub(super) unsynced_bytes_max: u64,
 }
 
@@ -155,8 +155,8 @@ impl TableDir {
     }
 
     /// Writes a durable table with the entries that `fill` adds, at least one, and returns it with
-    /// the range of its keys. The table is removed when dropped, until [`SsTable::set_obsolete`]
-    /// says otherwise.
+    /// the range of its keys. Dropping the table removes it, until [`SsTable::set_obsolete`] clears
+    /// that flag.
     pub(super) fn write(
         &self,
         options: TableOptions,
@@ -306,10 +306,10 @@ impl TableWriter<'_> {
         Ok(())
     }
 
-    /// Whether the next key, which has this prefix, should go into this table.
+    /// Returns true if the next key, which has this prefix, should go into this table.
     ///
-    /// A large table ends before the sample. Those few entries sort last, and would keep the
-    /// whole table on disk until the end of a compaction.
+    /// A large table ends before the sample. Those few entries sort last, and would keep the whole
+    /// table on disk until the end of a compaction.
     pub(super) fn has_room_for(&self, prefix: u8) -> bool {
         let starts_sample = prefix == SAMPLE && self.last.first() != Some(&SAMPLE);
         let part = if starts_sample { BEFORE_SAMPLE_PART } else { 1 };
@@ -373,7 +373,7 @@ impl SsTable {
         cells(&self.tree, self.info.id, keys, reverse)
     }
 
-    /// Iterates over the entries of a non-empty range, past the block cache.
+    /// Iterates over the entries of a non-empty range, bypassing the block cache.
     pub(super) fn range_uncached(&self, dir: &TableDir, keys: &KeySpan) -> Cells<'static> {
         match config(&self.files.path, &dir.no_cache, false).open() {
             Ok(tree) => cells(&tree, self.info.id, keys, false),

@@ -28,9 +28,9 @@ use super::sstable::{TableDir, TableOptions, entry_bytes};
 use super::version::Version;
 use crate::engine::memtable::Memtable;
 
-/// A flush syncs its table this often, so that a sync of the log never waits for much.
+/// A flush syncs its table after this many bytes, so that an fsync of the log never waits for much.
 const FLUSH_UNSYNCED_BYTES_MAX: u64 = 512 << 10;
-/// A gap is checked against the commits since its snapshot this often before it is dropped.
+/// Attempts to check a gap against the commits since its snapshot, before the gap is dropped.
 const GAP_ATTEMPTS_MAX: usize = 3;
 
 /// The contents of the store between two commits. A snapshot is a clone of it.
@@ -56,7 +56,7 @@ pub(super) struct Storage {
     manifest: Mutex<Manifest>,
     sample: Mutex<ByteSample>,
     pub(super) dir: TableDir,
-    /// Size of the write buffer.
+    /// Size of the memtable at which it is flushed.
     pub(super) buffer_bytes: u64,
     /// Target size of a table.
     pub(super) table_bytes: u64,
@@ -113,7 +113,7 @@ impl Storage {
         disk_size(self.dir.path())
     }
 
-    /// Adds a commit to the write buffer, and returns whether the buffer is full.
+    /// Adds a commit to the memtable, and returns true if the memtable is full.
     pub(super) fn commit(&self, changes: ChangeList) -> bool {
         let (mut memtable, gaps) = {
             let state = self.state.read();
@@ -142,7 +142,7 @@ impl Storage {
             if state.flushes != seen.flushes {
                 return;
             }
-            // Without a flush, every commit since the snapshot is still in the buffer.
+            // Without a flush, every commit since the snapshot is still in the memtable.
             checked_commits = state.commits;
             let memtable = state.memtable.clone();
             drop(state);
@@ -155,7 +155,7 @@ impl Storage {
         }
     }
 
-    /// Writes the buffer as a new run, durably. No commit may run at the same time.
+    /// Writes the memtable as a new run, durably. No commit may run at the same time.
     pub(super) fn flush(&self) -> Result<(), Error> {
         let memtable = self.state.read().memtable.clone();
         if memtable.bytes() == 0 {
@@ -189,7 +189,7 @@ impl Storage {
         }
     }
 
-    /// Replaces the write buffer with the run that `write` produces. The inner error is `write`'s.
+    /// Replaces the memtable with the run that `write` produces. The inner error is `write`'s.
     pub(super) fn add_run<E>(
         &self,
         write: impl FnOnce(&mut RunWriter<'_>) -> Result<(), E>,
@@ -213,8 +213,8 @@ impl Storage {
         Ok(Ok(()))
     }
 
-    /// Hides non-empty ranges of all tables. The write buffer must be empty. This needs no disk
-    /// space: the next manifest makes it durable.
+    /// Hides non-empty ranges of all tables. The memtable must be empty. This needs no disk space:
+    /// the next manifest makes it durable.
     pub(super) fn remove_ranges(&self, ranges: &[KeySpan]) {
         let mut sample = self.sample.lock();
         let _manifest = self.manifest.lock();
@@ -260,8 +260,8 @@ impl Storage {
         Ok(true)
     }
 
-    /// Shows readers a new version together with `update`. What that replaces is dropped after
-    /// the lock is released, because dropping a table removes files.
+    /// Publishes a new version to readers together with `update`. The replaced values are dropped
+    /// after the lock is released, because dropping a table removes files.
     fn publish<T>(&self, mut version: Arc<Version>, update: impl FnOnce(&mut State) -> T) {
         let mut state = self.state.write();
         std::mem::swap(&mut state.version, &mut version);

@@ -26,7 +26,7 @@ const QUIET: EngineOptions = EngineOptions {
 
 fn new_store(options: EngineOptions) -> (TempDir, LsmStore) {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let store = LsmStore::open(dir.path(), options).expect("it opens");
+    let store = LsmStore::open(dir.path(), options).expect("the store opens");
     (dir, store)
 }
 
@@ -213,7 +213,7 @@ fn space_comes_back_after_deletes_and_after_overwrites_with_small_values() {
         store.flush().expect("a flush");
         // The estimate of the live data must survive a restart.
         drop(store);
-        let store = LsmStore::open(dir.path(), OPTIONS).expect("it opens");
+        let store = LsmStore::open(dir.path(), OPTIONS).expect("the store opens");
         write(&store, (0..2_000).filter(|no| no % 10 != 0), small);
         store.flush().expect("a flush");
         wait_for_size(dir.path(), 2 * 200 * 10_000);
@@ -233,7 +233,7 @@ fn a_requested_compaction_needs_little_extra_space_and_can_stop_at_any_step() {
         .compact(&mut |_| ControlFlow::Break(()))
         .expect("one step");
     drop(store);
-    let store = LsmStore::open(dir.path(), OPTIONS).expect("it opens");
+    let store = LsmStore::open(dir.path(), OPTIONS).expect("the store opens");
     let usage = store.disk_usage();
     let mut reports = Vec::new();
     let compacted = store.compact(&mut |progress| {
@@ -278,7 +278,7 @@ fn an_uncached_get_reads_a_few_blocks_when_the_cache_is_smaller_than_a_filter() 
     };
     assert_cheap(&store);
     drop(store);
-    assert_cheap(&LsmStore::open(dir.path(), tiny_cache).expect("it opens"));
+    assert_cheap(&LsmStore::open(dir.path(), tiny_cache).expect("the store opens"));
 }
 
 /// Writes two tables with the same keys and layout, closes the store, and returns their files.
@@ -306,7 +306,7 @@ fn blocks_of_an_older_table_are_never_served_nor_compacted_into_a_new_one() {
     let middle = new.len() / 4..new.len() / 2;
     new[middle.clone()].copy_from_slice(&old[middle]);
     fs::write(&newer, new).expect("written");
-    let store = LsmStore::open(dir.path(), QUIET).expect("it opens");
+    let store = LsmStore::open(dir.path(), QUIET).expect("the store opens");
     assert!(store.compact(&mut |_| ControlFlow::Continue(())).is_err());
     let mut refused = 0;
     for no in 0..100 {

@@ -1,4 +1,4 @@
-//! The tables that make up the state at one moment, as a stack of sorted runs.
+//! A version: the set of tables that make up the state, as a stack of sorted runs.
 //!
 //! A run refers to key ranges of tables rather than to whole tables. Removing a range therefore
 //! reads and writes no table, and a compaction can replace its inputs a range at a time.
@@ -31,7 +31,7 @@ impl From<(SsTable, KeySpan)> for Fragment {
 pub(super) struct SortedRun(pub(super) Vec<Fragment>);
 
 impl SortedRun {
-    /// Returns the size of the run's tables. The fragments of one table are neighbours.
+    /// Returns the size of the run's tables. The fragments of one table are adjacent.
     pub(super) fn bytes(&self) -> u64 {
         self.bytes_within(0..self.0.len())
     }
@@ -127,7 +127,7 @@ impl Version {
     }
 }
 
-/// The newest entry of each key of several runs.
+/// A merging iterator that yields the newest entry of each key of several runs.
 pub(super) struct Merge<'a> {
     /// Oldest first, each with its next entry once that is read.
     inputs: Vec<(Option<Cell>, std::iter::Fuse<Cells<'a>>)>,

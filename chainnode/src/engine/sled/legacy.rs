@@ -36,7 +36,7 @@ pub(in super::super) fn read(dir: &Path, visit: &mut Import<'_>) -> Result<(), E
         .flush_every_ms(None);
     remove_partial_snapshots(dir).map_err(|why| engine_error(why.into()))?;
     let db = open_when_unlocked(&config).map_err(|why| {
-        // For a return to catena 0.2. The first error is the one to report.
+        // Keeps a downgrade to catena 0.2 possible. The first error is the one to report.
         drop(remove_partial_snapshots(dir));
         engine_error(why)
     })?;

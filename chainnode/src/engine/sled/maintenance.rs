@@ -28,7 +28,7 @@ const RETRY_AFTER: Duration = Duration::from_secs(60);
 /// The mirror leaves a quarter of the disk free, up to this size. That is more than the default
 /// threshold of the node's warning, so the mirror is gone before the node runs short.
 const FREE_BYTES_MAX: u64 = 3 << 30;
-/// A build starts only with room for this multiple of the durable store's live data.
+/// A build starts only with free space for this multiple of the durable store's live data.
 const ROOM_PER_LIVE_BYTE: u64 = 5;
 
 /// The durable store and its mirror.
@@ -45,7 +45,7 @@ pub(super) struct Mirrored {
 impl Mirrored {
     /// Removes the mirror that a crash left in `dir`. The lock of `durable` covers that directory.
     pub(super) fn new(durable: LsmStore, dir: PathBuf, cache_bytes: u64) -> Self {
-        // A mirror is only ever created in a new directory, so what remains is never read.
+        // A mirror is only ever created in a new directory, so leftovers are never read.
         drop(fs::remove_dir_all(&dir));
         Self {
             durable,
@@ -100,7 +100,9 @@ impl Mirrored {
             };
         };
         if spare_bytes.is_none() {
-            tracing::info!("disk space is short; the sled mirror is removed until there is room");
+            tracing::info!(
+                "disk space is short; the sled mirror is removed until space is free again"
+            );
         }
         if has_failed || spare_bytes.is_none() || usage.disk_bytes > usage.live_bytes {
             self.discard_if(|_| true);

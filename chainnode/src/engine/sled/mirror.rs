@@ -40,10 +40,10 @@ const STEP_TOMBSTONES_MAX: usize = 4096;
 const AMPLIFICATION_MAX: u64 = 4;
 const SLACK_BYTES: u64 = 8 << 20;
 
-/// Numbers the directories: sled's threads remove a closed one at a time of their own.
+/// Numbers the directories, because sled's threads remove a closed one asynchronously.
 static NEXT_DIR: AtomicU64 = AtomicU64::new(0);
 
-/// The mirror. It knows the keys below its cursor.
+/// A mirror, which covers the keys below its cursor.
 pub(super) struct Mirror {
     db: Db,
     dir: PathBuf,
@@ -115,7 +115,7 @@ impl Mirror {
         key.len() <= KEY_BYTES_MAX && self.cursor.as_ref().is_none_or(|cursor| key < cursor)
     }
 
-    /// Returns a row, `Some(None)` for an absent key, and `None` if the mirror does not know.
+    /// Returns a row, `Some(None)` for an absent key, and `None` if the mirror does not cover it.
     pub(super) fn get(&self, key: &[u8]) -> Option<Option<Bytes>> {
         if !self.covers(key) {
             return None;
@@ -167,7 +167,7 @@ impl Mirror {
         }
     }
 
-    /// Copies the next rows from a snapshot that has every change so far.
+    /// Copies the next rows from a snapshot that has every change made up to now.
     pub(super) fn build_step(&mut self, durable: &impl Reads) {
         if let Err(why) = self.copy_rows(durable) {
             tracing::warn!(%why, "cannot build the sled mirror; reads use the durable store");
@@ -202,7 +202,7 @@ impl Mirror {
         Ok(())
     }
 
-    /// Measures the files. Their live part is what a rebuild would not give back.
+    /// Measures the files. Their live part is the space that a rebuild would not free.
     pub(super) fn measure(&self) -> DiskUsage {
         let disk_bytes = self.db.size_on_disk().unwrap_or(0);
         // Without this condition, files that are large when new would be rebuilt forever.

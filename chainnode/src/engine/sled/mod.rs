@@ -1,8 +1,8 @@
 //! The `sled` engine: the default store, with a mirror of its small rows in sled for point reads.
 //!
 //! sled 0.34 cannot be made safe against a power cut from outside: its own threads reuse segments
-//! and remove files before their replacements are synced. Its files are therefore never the only
-//! place of a row, and never outlive the process (`docs/internals/storage.md`, "The sled engine").
+//! and remove files before their replacements are synced. Its files therefore never hold the only
+//! copy of a row, and never outlive the process (`docs/internals/storage.md`, "The sled engine").
 
 pub(super) mod legacy;
 mod maintenance;
@@ -23,14 +23,14 @@ use super::{CompactionProgress, DiskUsage, EngineError, EngineOptions};
 
 const NAME: &str = "sled";
 
-/// The store.
+/// The durable store with its mirror and maintenance thread.
 pub(super) struct SledStore {
     _maintenance: MaintenanceThread,
     stores: Arc<Mirrored>,
 }
 
 impl SledStore {
-    /// Opens or creates the store in `dir`, and starts to build the mirror in a directory beside it.
+    /// Opens or creates the store in `dir`, and starts to build the mirror in a sibling directory.
     ///
     /// # Errors
     /// [`EngineError`].

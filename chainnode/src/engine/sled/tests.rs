@@ -142,7 +142,7 @@ fn a_range_removal_discards_the_mirror_only_if_it_has_rows_there() {
 }
 
 #[test]
-fn reads_and_writes_go_on_when_the_files_of_sled_are_corrupt() {
+fn reads_and_writes_continue_when_the_files_of_sled_are_corrupt() {
     let dir = tempfile::tempdir().expect("a directory");
     let store = open(dir.path());
     wait_for_mirror(&store);

@@ -1,4 +1,4 @@
-//! The rules of [`Engine`], written once over any [`Store`].
+//! Implements [`Engine`] on top of any [`Store`]: rows, sessions, progress, wipes and repairs.
 
 mod expiry_index;
 
@@ -22,26 +22,27 @@ use super::{
 };
 use super::{CompactionProgress, DiskUsage, PageStep, StoredRow, StoredSession, View};
 
-/// Room for an entry of the second space, key included.
+/// Typical size of a metadata entry with its key, for preallocation.
 const META_ENTRY_BYTES: usize = 64;
 
-/// An engine over a store.
+/// An [`Engine`] backed by a store.
 pub(super) struct StoreEngine<S> {
     store: S,
-    /// For point reads; `None` where the store is as fast.
+    /// The cache for point reads; `None` if the store itself is as fast.
     cache: Option<RowCache>,
-    /// Held by the one who writes: a merge and a close of a session read before they write.
+    /// Serializes writers, since a merge and the close of a session read before they write.
     writer: WriterLock,
     wipes: AtomicU64,
-    /// A key that is being judged, until it is written. Locked after `writer`, never before it.
+    /// The key that a repair is checking; cleared when it is written. Lock order: `writer`, then
+    /// `watched_key`.
     watched_key: Mutex<Option<Bytes>>,
 }
 
 impl<S: Store> StoreEngine<S> {
-    /// Takes the store over: compares its format, and finishes the wipes that a crash cut short.
+    /// Wraps a store, checks its format version, and finishes wipes that a crash interrupted.
     ///
     /// # Errors
-    /// [`EngineError`]; a store of another format is left as it is.
+    /// [`EngineError`]. A store of another format is left unchanged.
     pub(super) fn open(store: S, cache: Option<RowCache>) -> Result<Self, EngineError> {
         let engine = Self {
             store,
@@ -74,7 +75,7 @@ impl<S: Store> StoreEngine<S> {
                 Err(format(found))
             };
         }
-        // No format: a new store, which is empty, or one that is not ours.
+        // Without a format version, the store is either new and empty, or not ours.
         let all = KeyRange::all();
         let mut empty = true;
         let snapshot = self.store.snapshot();
@@ -126,14 +127,14 @@ impl<S: Store> StoreEngine<S> {
         changes.commit_to(&self.store)
     }
 
-    /// Rows were changed in the store: see [`RowCache`].
+    /// Removes changed rows from the cache: see [`RowCache`].
     fn invalidate<'a>(&self, keys: impl Iterator<Item = &'a Bytes>) {
         if let Some(cache) = &self.cache {
             keys.for_each(|key| cache.invalidate(key));
         }
     }
 
-    /// A row as the store has it.
+    /// Reads a row from the store, bypassing the cache.
     fn stored(&self, key: &[u8]) -> Result<Option<StoredRow>, EngineError> {
         blocking::may_read_disk();
         match self.store.get(Space::Rows, key)? {
@@ -142,16 +143,16 @@ impl<S: Store> StoreEngine<S> {
         }
     }
 
-    /// Whether a stored row stands against a merged change.
+    /// Returns true if the stored row is at least as new as `change`, so that a merge skips it.
     fn is_newer_than(&self, change: &RowChange) -> Result<bool, EngineError> {
         match self.stored(&change.key) {
-            // Nobody knows its version. If it was newer, its record is in the log, behind this one.
+            // The version is unknown. If the row was newer, a later record of the log rewrites it.
             Err(EngineError::Damaged { .. }) => Ok(false),
             stored => Ok(stored?.is_some_and(|row| row.version >= change.seq)),
         }
     }
 
-    /// What the changes of sessions make of the second space: key → payload, or `None` to remove.
+    /// Converts session changes to metadata entries. A `None` payload removes the key.
     fn session_entries(
         &self,
         shard: ShardId,
@@ -182,7 +183,7 @@ impl<S: Store> StoreEngine<S> {
     }
 }
 
-/// Sets or removes a row; one that expires gets its place in the index.
+/// Sets or removes a row, and adds an expiry index entry if it has a deadline.
 fn put_row(changes: &mut ChangeList, shard: ShardId, key: &[u8], row: Option<&StoredRow>) {
     changes.row(key, row);
     if let Some(row) = row
@@ -193,7 +194,7 @@ fn put_row(changes: &mut ChangeList, shard: ShardId, key: &[u8], row: Option<&St
     }
 }
 
-/// Notes a shard's progress; the default one needs no entry.
+/// Stores a shard's progress. The default progress needs no entry.
 fn put_progress(changes: &mut ChangeList, shard: ShardId, progress: &Progress) {
     let payload = (*progress != Progress::default()).then(|| meta::encode_progress(progress));
     changes.meta(&MetaKey::Progress(shard).encode(), payload.as_deref());
@@ -261,7 +262,7 @@ impl<S: Store> Engine for StoreEngine<S> {
             .take_if(|key| rows().chain(unknown()).any(|other| other == key));
         changes.commit_to(&self.store)?;
         match &self.cache {
-            // Of a merge nobody knows here which rows it has changed.
+            // A merge may have skipped rows, so its keys are invalidated instead.
             Some(cache) if !batch.merge => cache.update(&batch.rows),
             _ => self.invalidate(rows()),
         }
@@ -283,7 +284,7 @@ impl<S: Store> Engine for StoreEngine<S> {
     }
 
     fn mend(&self, shard: ShardId, repair: &RowRepair) -> Result<RepairOutcome, EngineError> {
-        // Nothing is applied meanwhile.
+        // Excludes concurrent batches.
         let _writer = self.writer.lock();
         if self.wipes() != repair.wipes || !self.is_untouched(&repair.key) {
             return Ok(RepairOutcome::Overtaken);
@@ -473,7 +474,7 @@ impl<R: Reads + Send> View for StoreView<R> {
     }
 }
 
-/// The session at the end of the list; keys come in order, so it is the last one or a new one.
+/// Returns the entry for `session`. Keys arrive in order, so it is the last one or a new one.
 fn session_of(found: &mut Vec<StoredSession>, session: SessionId) -> &mut StoredSession {
     if found.last().is_none_or(|last| last.session != session) {
         found.push(StoredSession {

@@ -1,6 +1,7 @@
-//! What only shows beneath an engine's public face: damaged bytes, foreign formats, wipes that a crash cut short.
+//! Tests that write below the engine's interface: corrupt bytes, foreign formats and interrupted
+//! wipes.
 //!
-//! Each test runs on every store, with the same bytes written past the rules.
+//! Each test runs on every store.
 
 use std::path::Path;
 
@@ -22,7 +23,7 @@ const EVERYTHING: PageLimit = PageLimit {
 /// Runs a test on each store.
 fn on_each(test: impl Fn(Box<dyn AnyStoreEngine>)) {
     let dir = |name: &str| {
-        let dir = tempfile::tempdir().expect("a temporary folder");
+        let dir = tempfile::tempdir().expect("a temporary directory");
         let path = dir.path().join(name);
         (dir, path)
     };
@@ -41,11 +42,11 @@ fn fjall_at(path: &Path, options: EngineOptions) -> LsmStore {
 }
 
 fn opened<S: Store>(store: S) -> StoreEngine<S> {
-    // Without a cache: these tests change rows behind its back.
+    // No cache, since these tests change rows directly in the store.
     StoreEngine::open(store, None).expect("a new store opens")
 }
 
-/// An engine whose store can be written past the rules, and that can be opened anew without losing it.
+/// An engine with raw access to its store, which can be reopened without losing that store.
 trait AnyStoreEngine: Engine {
     fn raw(&self, space: Space, key: &[u8]) -> Bytes;
     fn put_raw(&self, space: Space, key: &[u8], value: Option<&[u8]>);
@@ -54,15 +55,15 @@ trait AnyStoreEngine: Engine {
 
 impl<S: Store + 'static> AnyStoreEngine for StoreEngine<S> {
     fn raw(&self, space: Space, key: &[u8]) -> Bytes {
-        let found = self.store.get(space, key).expect("the store reads");
-        found.expect("the key is there")
+        let found = self.store.get(space, key).expect("the read succeeds");
+        found.expect("the key exists")
     }
 
     fn put_raw(&self, space: Space, key: &[u8], value: Option<&[u8]>) {
         let change = Change { space, key, value };
         self.store
             .commit(ChangeList::from_iter([change]))
-            .expect("the store writes");
+            .expect("the commit succeeds");
     }
 
     fn reopened(self: Box<Self>) -> Result<Box<dyn AnyStoreEngine>, EngineError> {
@@ -107,12 +108,12 @@ fn flip_a_bit(engine: &dyn AnyStoreEngine, space: Space, key: &[u8]) {
 fn assert_corrupt<T: std::fmt::Debug>(found: Result<T, EngineError>, names: &str) {
     match found {
         Err(EngineError::Damaged { key, .. }) => assert!(key.contains(names), "{key}"),
-        other => panic!("not found to be damaged: {other:?}"),
+        other => panic!("expected a corruption error: {other:?}"),
     }
 }
 
 #[test]
-fn a_flipped_bit_in_a_row_is_an_error_on_every_way_to_it_and_can_be_wiped() {
+fn a_corrupt_row_fails_every_read_and_can_be_wiped() {
     on_each(|engine| {
         let rows = vec![put("a", 1), put("b", 1), put("c", 1)];
         engine.apply(SHARD, batch(rows, 1)).expect("a batch");
@@ -131,7 +132,7 @@ fn a_flipped_bit_in_a_row_is_an_error_on_every_way_to_it_and_can_be_wiped() {
         let all = KeyRange::all();
         engine
             .wipe(SHARD, &all, progress(5))
-            .expect("damage is wiped");
+            .expect("corrupt rows can be wiped");
         let view = engine.view().expect("a view");
         assert_eq!(
             view.page(&all, EVERYTHING, false).expect("a page"),
@@ -142,7 +143,7 @@ fn a_flipped_bit_in_a_row_is_an_error_on_every_way_to_it_and_can_be_wiped() {
 }
 
 #[test]
-fn a_damaged_row_does_not_stand_against_a_merged_change() {
+fn a_merge_overwrites_a_corrupt_row() {
     on_each(|engine| {
         let copied = batch(vec![put("a", 5), put("b", 5)], 1);
         engine.apply(SHARD, copied).expect("a batch");
@@ -153,7 +154,7 @@ fn a_damaged_row_does_not_stand_against_a_merged_change() {
         };
         engine.apply(SHARD, merge).expect("a batch");
         let version = |key: &[u8]| {
-            let row = engine.get(key).expect("a whole row");
+            let row = engine.get(key).expect("an intact row");
             row.map(|row| row.version.get())
         };
         assert_eq!([version(b"a"), version(b"b")], [Some(5), Some(2)]);
@@ -161,7 +162,7 @@ fn a_damaged_row_does_not_stand_against_a_merged_change() {
 }
 
 #[test]
-fn a_damaged_row_is_among_the_prints_and_is_mended_unless_it_was_written_meanwhile() {
+fn a_corrupt_row_has_a_digest_and_is_repaired_unless_rewritten() {
     on_each(|engine| {
         let all = KeyRange::all();
         let prints = || {
@@ -190,19 +191,19 @@ fn a_damaged_row_is_among_the_prints_and_is_mended_unless_it_was_written_meanwhi
             Some(corrupted[1].1),
             engine.mend(SHARD, &mend(Some(corrupted[1].1), 2)),
         );
-        assert_eq!(early.expect("mended"), RepairOutcome::TooEarly);
+        assert_eq!(early.expect("a repair"), RepairOutcome::TooEarly);
         assert_eq!(prints(), corrupted);
-        let done = engine.mend(SHARD, &mend(found, 1)).expect("mended");
+        let done = engine.mend(SHARD, &mend(found, 1)).expect("a repair");
         assert_eq!((done, prints()), (RepairOutcome::Done, intact));
 
         engine
             .apply(SHARD, batch(vec![put("b", 2)], 2))
             .expect("a batch");
         let newer = prints();
-        let late = engine.mend(SHARD, &mend(found, 1)).expect("mended");
+        let late = engine.mend(SHARD, &mend(found, 1)).expect("a repair");
         assert_eq!((late, prints()), (RepairOutcome::Overtaken, newer));
 
-        // It was absent before and is absent now: it came and went in between.
+        // The key is absent before and after, but was written in between.
         let gone = || RowChange {
             row: None,
             ..put("b", 3)
@@ -217,18 +218,18 @@ fn a_damaged_row_is_among_the_prints_and_is_mended_unless_it_was_written_meanwhi
                 .expect("a batch");
         }
         let without = prints();
-        let late = engine.mend(SHARD, &mend(None, 1)).expect("mended");
+        let late = engine.mend(SHARD, &mend(None, 1)).expect("a repair");
         assert_eq!((late, prints()), (RepairOutcome::Overtaken, without));
 
-        // A copy that was made anew has nothing to do with what was found in the one before.
+        // A repair from before a wipe does not apply after it.
         engine.wipe(SHARD, &all, progress(9)).expect("wiped");
-        let late = engine.mend(SHARD, &mend(None, 1)).expect("mended");
+        let late = engine.mend(SHARD, &mend(None, 1)).expect("a repair");
         assert_eq!((late, prints()), (RepairOutcome::Overtaken, Vec::new()));
     });
 }
 
 #[test]
-fn a_flipped_bit_in_the_second_space_names_what_it_hit() {
+fn an_error_for_corrupt_metadata_names_the_entry() {
     on_each(|engine| {
         let session = SessionId::new(7);
         let slot = SlotRow {
@@ -278,7 +279,7 @@ fn a_flipped_bit_in_the_second_space_names_what_it_hit() {
 }
 
 #[test]
-fn a_wipe_that_a_crash_cut_short_is_finished_when_the_engine_opens() {
+fn an_interrupted_wipe_is_finished_on_open() {
     on_each(|engine| {
         let session = SessionRowChange::Used(SessionId::new(7), LogTime::new(1));
         let mut first = batch(vec![put("b", 1), put("c", 1), put("d", 1)], 1);
@@ -289,7 +290,7 @@ fn a_wipe_that_a_crash_cut_short_is_finished_when_the_engine_opens() {
         let other = ShardId::new(2);
         engine.apply(other, second).expect("a batch");
 
-        // What the first step of a wipe leaves behind.
+        // The state after the first step of a wipe.
         let range = KeyRange {
             start: Bytes::from_static(b"b"),
             end: Some(Bytes::from_static(b"x")),
@@ -300,7 +301,7 @@ fn a_wipe_that_a_crash_cut_short_is_finished_when_the_engine_opens() {
         engine.put_raw(Space::Meta, &key, Some(&note));
         engine.put_raw(Space::Rows, b"b", None);
 
-        let engine = engine.reopened().expect("it opens");
+        let engine = engine.reopened().expect("the store opens");
         let view = engine.view().expect("a view");
         let page = view
             .page(&KeyRange::all(), EVERYTHING, false)
@@ -314,7 +315,7 @@ fn a_wipe_that_a_crash_cut_short_is_finished_when_the_engine_opens() {
         engine
             .apply(SHARD, batch(vec![put("c", 2)], 2))
             .expect("a batch");
-        let engine = engine.reopened().expect("it opens");
+        let engine = engine.reopened().expect("the store opens");
         assert!(
             engine.get(b"c").expect("a row").is_some(),
             "the wipe happened once"
@@ -330,7 +331,7 @@ fn another_format_is_refused_and_left_alone() {
         meta::put_entry(&mut entry, &key, &7_u32.to_le_bytes());
         engine.put_raw(Space::Meta, &key, Some(&entry));
         let name = engine.name();
-        let error = engine.reopened().err().expect("it is refused");
+        let error = engine.reopened().err().expect("the store is refused");
         assert!(
             matches!(&error, EngineError::Format { engine, found: 7, known: 1 } if *engine == name),
             "{error}"
@@ -339,11 +340,11 @@ fn another_format_is_refused_and_left_alone() {
 }
 
 #[test]
-fn a_folder_with_rows_and_no_format_is_not_ours() {
+fn a_store_with_rows_but_no_format_version_is_refused() {
     on_each(|engine| {
         engine.put_raw(Space::Meta, &MetaKey::Format.encode(), None);
         engine.put_raw(Space::Rows, b"a", Some(b"?"));
-        let error = engine.reopened().err().expect("it is refused");
+        let error = engine.reopened().err().expect("the store is refused");
         assert!(
             matches!(error, EngineError::Format { found: 0, .. }),
             "{error}"
@@ -352,7 +353,7 @@ fn a_folder_with_rows_and_no_format_is_not_ours() {
 }
 
 #[test]
-fn a_key_that_no_store_takes_is_an_error_and_no_panic() {
+fn an_unsupported_key_is_an_error_instead_of_a_panic() {
     on_each(|engine| {
         let long = "k".repeat(70_000);
         for key in ["", &long] {

@@ -1,9 +1,9 @@
 //! The order in which a head searches the expiry index.
 //!
-//! A search has a bounded size, and whatever it leaves becomes the *backlog*. Three kinds of
-//! search take turns, so that no key starves and no short TTL waits for a backlog:
+//! A search has a bounded size, and the part it does not reach becomes the *backlog*. Three kinds
+//! of search alternate, so that no key starves and no short TTL waits for a backlog:
 //!
-//! - the keys that fell due since the last such search, newest first;
+//! - the keys that expired since the last such search, newest first;
 //! - the keys of the one deadline in the backlog that had the shortest TTL;
 //! - the backlog, oldest first.
 //!
@@ -21,7 +21,7 @@ use super::search::{ExpiryPosition, ExpirySearch};
 
 /// Deadlines of TTLs up to this length are kept in memory, one entry per millisecond.
 const SHORT_TTL_MS_MAX: u64 = 10_000;
-/// All such deadlines that lie ahead, and the newest overdue ones: under 1 MiB.
+/// Enough for all future deadlines of short TTLs and the newest overdue ones; under 1 MiB.
 const SHORT_DEADLINES_MAX: usize = 1 << 14;
 /// Interval at which the searched part of the index is searched again. It then holds only rows
 /// that were corrupt or missing at the first search and have been repaired since.
@@ -67,7 +67,7 @@ pub(crate) struct Schedule {
     in_engine: Option<LogTime>,
     /// The earliest deadline that the index may have lacked at that search.
     in_log: Option<LogTime>,
-    /// Whether those two cover all deadlines after `frontier`.
+    /// True if `in_engine` and `in_log` cover all deadlines after `frontier`.
     knows_earliest: bool,
     swept_at: LogTime,
     next_kind: Kind,
@@ -75,7 +75,7 @@ pub(crate) struct Schedule {
 }
 
 impl Schedule {
-    /// The state of a new head, which knows neither the index nor its log up to `last`.
+    /// Returns the state of a new head, which knows neither the index nor its log up to `last`.
     pub(crate) fn new(last: Seq, now: LogTime) -> Self {
         Self {
             unapplied: VecDeque::from([(last, LogTime::ZERO)]),
@@ -111,12 +111,12 @@ impl Schedule {
         }
     }
 
-    /// Whether a key is known to wait for its deadline.
+    /// Returns true if any key is known to have a pending deadline.
     pub(crate) const fn has_waiting_keys(&self) -> bool {
         self.in_engine.is_some() || self.in_log.is_some()
     }
 
-    /// Whether a backlog exists and no search is in flight.
+    /// Returns true if a backlog exists and no search is in flight.
     pub(crate) const fn can_continue(&self) -> bool {
         self.backlog.is_some() && self.in_flight.is_none()
     }

@@ -15,7 +15,7 @@ pub struct ExpiryPosition {
 }
 
 impl ExpiryPosition {
-    /// The position before all keys with this deadline.
+    /// Returns the position before all keys with this deadline.
     #[must_use]
     pub const fn first_at(expires: LogTime) -> Self {
         let key = Bytes::new();
@@ -28,16 +28,16 @@ impl ExpiryPosition {
 pub struct ExpirySearch {
     /// The part to search.
     pub span: Range<ExpiryPosition>,
-    /// Whether to start at the span's end.
+    /// True to start at the span's end.
     pub newest_first: bool,
     /// The search stops before the live key that would exceed this number.
     pub keys_max: usize,
 }
 
-/// The result of a [`ExpirySearch`], all of one moment.
+/// The result of an [`ExpirySearch`], read from one snapshot.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ExpirySearchResult {
-    /// The state's applied position at that moment.
+    /// The applied position of that snapshot.
     pub as_of: Seq,
     /// Key, version and deadline of each live row, the earliest first.
     pub keys: Vec<(Bytes, Seq, LogTime)>,
@@ -49,7 +49,7 @@ pub struct ExpirySearchResult {
     pub removed: usize,
 }
 
-/// A head's request for keys that are due. A head has one in flight at most.
+/// A head's request for expired keys. A head has at most one in flight.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ExpiryRequest {
     /// The head's epoch.
@@ -65,7 +65,7 @@ pub struct ExpiryRequest {
 }
 
 impl ExpiryRequest {
-    /// The engine's part of the request.
+    /// Returns the search for the engine to run.
     #[must_use]
     pub fn search(&self) -> ExpirySearch {
         let end = ExpiryPosition::first_at(self.until.plus_ms(1));
@@ -76,7 +76,7 @@ impl ExpiryRequest {
         }
     }
 
-    /// The response for the engine's result, which is `None` if the engine failed.
+    /// Builds the response from the engine's result, which is `None` if the engine failed.
     #[must_use]
     pub fn response(&self, found: Option<ExpirySearchResult>) -> ExpiryResponse {
         let failed = found.is_none();
@@ -92,7 +92,7 @@ impl ExpiryRequest {
     }
 }
 
-/// The response to a [`ExpiryRequest`].
+/// The response to an [`ExpiryRequest`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ExpiryResponse {
     /// The epoch of the request.

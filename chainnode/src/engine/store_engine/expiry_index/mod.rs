@@ -10,7 +10,7 @@ use super::{StoreEngine, StoreView};
 use crate::engine::store::{ChangeList, Reads, Space, Span, Store};
 use crate::engine::{EngineError, ExpiryPosition, ExpirySearch, ExpirySearchResult, View, meta};
 
-/// Index entries that one search visits, each with a read of its row: some 10 ms.
+/// Index entries that one search visits, each with a read of its row: about 10 ms.
 const ENTRIES_MAX: usize = 4096;
 /// Bytes of values after which a search stops reading rows.
 const VALUE_BYTES_MAX: usize = 16 << 20;
@@ -81,7 +81,7 @@ impl<R: Reads> Index<R> {
         })
     }
 
-    /// A lower bound of the deadlines from `start` on.
+    /// Returns a lower bound of the deadlines from `start` on.
     fn earliest_from(&self, start: &ExpiryPosition) -> Result<Option<LogTime>, EngineError> {
         let span = start.clone()..ExpiryPosition::first_at(LogTime::new(u64::MAX));
         let chunk = self.chunk(&span, false, 1)?;
@@ -112,7 +112,7 @@ impl<S: Store> StoreEngine<S> {
         shard: ShardId,
         search: &ExpirySearch,
     ) -> Result<ExpirySearchResult, EngineError> {
-        // Nothing is applied meanwhile: the result fits `as_of`, and a stale entry stays stale.
+        // Excludes concurrent batches, so the result matches `as_of` and a stale entry stays stale.
         let _writer = self.writer.lock();
         let view = StoreView(self.store.snapshot());
         let as_of = view.progress(shard)?.applied;

@@ -1,4 +1,4 @@
-//! Counted work of expiry: the head's schedule and the garbage collector over a real index.
+//! Counts the work of expiry: the head's schedule and the garbage collector over a real index.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -133,7 +133,7 @@ impl Head {
 
     fn apply_all_but(&mut self, records: usize) {
         while self.unapplied.len() > records {
-            let batch = self.unapplied.pop_front().expect("there is one");
+            let batch = self.unapplied.pop_front().expect("the queue is not empty");
             self.applied = batch.progress.applied;
             self.engine.apply(SHARD, batch).expect("a batch");
         }
@@ -157,7 +157,7 @@ impl Head {
         self.now = self.now.plus_ms(ms);
     }
 
-    /// One search and its record; false if there was nothing to search.
+    /// Runs one search and logs its record. Returns false if there was nothing to search.
     fn search(&mut self) -> bool {
         self.wait(1);
         let Some(search) = self.schedule.start(self.now, self.applied) else {

@@ -1,12 +1,12 @@
-//! The index of expiring rows, which no write reads and every search tidies.
+//! The expiry index: writes leave stale entries, and searches remove them.
 
 use bytes::Bytes;
 use catena_chainnode::engine::{EngineKind, RowChange, StoredRow};
 use catena_proto::ids::{LogTime, Seq};
 
-use crate::folder::{SHARD, batch, delete, key, new_engine, put};
+use crate::fixtures::{SHARD, batch, delete, key, new_engine, put};
 
-fn until(key: &Bytes, seq: u64, expires: u64) -> RowChange {
+fn put_expiring(key: &Bytes, seq: u64, expires: u64) -> RowChange {
     let row = StoredRow {
         value: "v".into(),
         version: Seq::new(seq),
@@ -18,17 +18,18 @@ fn until(key: &Bytes, seq: u64, expires: u64) -> RowChange {
     }
 }
 
-/// Rows that were overwritten, removed or given another time are found no more; those that are due stay until a record removes them.
-pub(crate) fn places_left_behind_are_cleared_away_and_due_rows_stay(kind: EngineKind) {
+/// A search skips rows that were overwritten, removed or given a new deadline. Expired rows stay
+/// until a record removes them.
+pub(crate) fn stale_entries_are_removed_and_expired_rows_stay(kind: EngineKind) {
     let (_dir, engine) = new_engine(kind);
-    // More than one search looks at.
+    // More entries than one search visits.
     const MANY: u64 = 5000;
-    let rows = (0..MANY).map(|no| until(&key(no), 1, 100)).collect();
+    let rows = (0..MANY).map(|no| put_expiring(&key(no), 1, 100)).collect();
     engine.apply(SHARD, batch(rows, 1)).expect("a batch");
     let mut rows: Vec<RowChange> = (0..MANY - 3).map(|no| delete(&key(no), 2)).collect();
-    // Version 2 lives for ever, and this one until later.
+    // One key loses its TTL, and one gets a later deadline.
     rows.push(put(&key(MANY - 3), 2));
-    rows.push(until(&key(MANY - 2), 2, 300));
+    rows.push(put_expiring(&key(MANY - 2), 2, 300));
     engine.apply(SHARD, batch(rows, 2)).expect("a batch");
 
     let now = LogTime::new(200);

@@ -1,4 +1,4 @@
-//! Engines in temporary folders, and the words in which the tests write batches.
+//! Fixtures: engines in temporary directories, and builders for rows and batches.
 
 use std::path::Path;
 
@@ -20,20 +20,21 @@ pub(crate) const EVERYTHING: PageLimit = PageLimit {
     bytes: usize::MAX,
 };
 
-/// So small that a test's few rows already go through every stage of an engine.
+/// Buffers so small that a few rows already cause flushes and compactions.
 pub(crate) const SMALL: EngineOptions = EngineOptions {
     cache_bytes: 1 << 20,
     row_cache_bytes: 64 << 10,
     write_buffer_bytes: 32 << 10,
 };
-/// So large that an engine does nothing in the background, and a copy of its folder is one moment's.
+/// A memtable so large that the engine does no background work, so a copy of its directory is
+/// consistent.
 pub(crate) const QUIET: EngineOptions = EngineOptions {
     cache_bytes: 1 << 20,
     row_cache_bytes: 64 << 10,
     write_buffer_bytes: 64 << 20,
 };
 
-/// Whether the engine outlives its process.
+/// Returns true if the engine's data survives its process.
 pub(crate) fn has_disk(kind: EngineKind) -> bool {
     kind != EngineKind::Memory
 }
@@ -43,24 +44,25 @@ pub(crate) fn try_open(kind: EngineKind, dir: &Path) -> Result<SharedEngine, Eng
     open(kind, dir, SMALL)
 }
 
-/// An engine with small buffers in a new folder.
+/// Creates an engine with small buffers in a new directory.
 pub(crate) fn new_engine(kind: EngineKind) -> (TempDir, SharedEngine) {
     new_engine_with(kind, SMALL)
 }
 
-/// An engine in a new folder.
+/// Creates an engine in a new directory.
 pub(crate) fn new_engine_with(kind: EngineKind, options: EngineOptions) -> (TempDir, SharedEngine) {
-    let dir = tempfile::tempdir().expect("a temporary folder");
-    let engine = open(kind, dir.path(), options).expect("a new folder opens");
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let engine = open(kind, dir.path(), options).expect("open an engine in a new directory");
     (dir, engine)
 }
 
-/// A key.
+/// Returns the key with this number.
 pub(crate) fn key(no: u64) -> Bytes {
     Bytes::from(format!("key-{no:06}"))
 }
 
-/// A row whose value tells its key and version. Some are long: engines may keep them elsewhere.
+/// Returns a row whose value encodes its key and version. Some values are long, since engines may
+/// store those differently.
 pub(crate) fn row(key: &Bytes, version: u64) -> StoredRow {
     let last = key.last().copied().unwrap_or_default();
     let is_long = (version + u64::from(last)).is_multiple_of(5);
@@ -73,7 +75,7 @@ pub(crate) fn row(key: &Bytes, version: u64) -> StoredRow {
     }
 }
 
-/// The change that writes [`row`].
+/// Returns the change that writes [`row`].
 pub(crate) fn put(key: &Bytes, seq: u64) -> RowChange {
     RowChange {
         key: key.clone(),
@@ -82,7 +84,7 @@ pub(crate) fn put(key: &Bytes, seq: u64) -> RowChange {
     }
 }
 
-/// The change that removes a key.
+/// Returns the change that removes a key.
 pub(crate) fn delete(key: &Bytes, seq: u64) -> RowChange {
     RowChange {
         key: key.clone(),
@@ -91,7 +93,7 @@ pub(crate) fn delete(key: &Bytes, seq: u64) -> RowChange {
     }
 }
 
-/// The progress after record `seq`.
+/// Returns the progress after record `seq`.
 pub(crate) fn progress(seq: u64) -> Progress {
     Progress {
         applied: Seq::new(seq),
@@ -104,7 +106,7 @@ pub(crate) fn progress(seq: u64) -> Progress {
     }
 }
 
-/// A batch of rows that leads to `seq`.
+/// Returns a batch of rows that advances the shard to `seq`.
 pub(crate) fn batch(rows: Vec<RowChange>, seq: u64) -> Batch {
     Batch {
         rows,
@@ -113,7 +115,7 @@ pub(crate) fn batch(rows: Vec<RowChange>, seq: u64) -> Batch {
     }
 }
 
-/// A range of keys.
+/// Returns a key range.
 pub(crate) fn range(start: &[u8], end: Option<&[u8]>) -> KeyRange {
     KeyRange {
         start: Bytes::copy_from_slice(start),
@@ -121,7 +123,7 @@ pub(crate) fn range(start: &[u8], end: Option<&[u8]>) -> KeyRange {
     }
 }
 
-/// All rows of a range, in order, from one view.
+/// Reads one page of a range from a new view.
 pub(crate) fn page_of(
     engine: &dyn Engine,
     range: &KeyRange,
