@@ -217,7 +217,7 @@ impl Cluster {
     /// violation, a broken invariant says nothing about the code under test.
     pub(super) fn invalid_step(&self) -> Option<&'static str> {
         let is_intended =
-            |rule: &&str| self.appends_while_joining() && rule.starts_with("M1: nobody");
+            |rule: &&str| self.appends_while_joining() && rule.starts_with("M1: no member");
         self.world.invalid_step().filter(|rule| !is_intended(rule))
     }
 }

@@ -190,12 +190,12 @@ pub const SCHEDULES: &[Schedule] = &[
     schedule!(
         Master(MasterMutant::RestoredAtOnce),
         "restored-at-once",
-        "restored masters go on"
+        "restored masters resume"
     ),
     schedule!(
         Master(MasterMutant::EpochsReused),
         "epochs-reused",
-        "C2: an epoch is given out once"
+        "C2: an epoch is issued once"
     ),
     schedule!(
         Master(MasterMutant::DeletedBeforeInSync),
