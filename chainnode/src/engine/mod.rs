@@ -497,7 +497,8 @@ pub trait Engine: Send + Sync {
         search: &ExpirySearch,
     ) -> Result<ExpirySearchResult, EngineError>;
 
-    /// [`Engine::search_expiry_index`] for the oldest `keys_max` rows that expire at `until` or earlier.
+    /// Runs [`Engine::search_expiry_index`] for the oldest `keys_max` rows that expire at `until`
+    /// or earlier.
     ///
     /// # Errors
     /// [`EngineError`].

@@ -130,7 +130,7 @@ impl Replica {
             .finish(due.rest.map(|rest| *rest), due.next);
         let any_deadline = self.has_mutant(Mutant::ExpireIgnoresVersion);
         let expiration = |(key, _, expires): (Bytes, Seq, LogTime)| {
-            // An increment or append since the search keeps the deadline, and does not save the key.
+            // An increment or append since the search keeps the deadline, so the key still expires.
             let written = self.overlay.newest(&key);
             let is_due = written
                 .is_none_or(|e| !e.value.is_gone() && (e.expires == Some(expires) || any_deadline));

@@ -170,7 +170,7 @@ impl SpacePolicy {
         let warn = self.warn_bytes.unwrap_or(default_warn);
 
         // A segment is allocated at once, and must not be what makes the disk full, unless the log
-        // cannot go on without it.
+        // cannot continue without it.
         let is_stuck = self
             .log_full_since
             .is_some_and(|since| now.since(since) >= LOG_STUCK_AFTER);

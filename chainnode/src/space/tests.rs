@@ -67,7 +67,7 @@ fn the_threshold_is_configurable_and_the_default_is_silent_on_a_big_disk() {
 }
 
 #[test]
-fn the_log_gives_way_before_the_warning_and_never_fills_the_disk() {
+fn the_log_shrinks_before_the_warning_and_never_fills_the_disk() {
     let mut model = Model::new(None);
     model.disk.log_bytes = 4 * SEGMENT;
     let plan = model.with_free_mib(120);
@@ -146,7 +146,7 @@ fn the_reserve_of_a_small_state_is_small() {
     model.disk.headroom_bytes = 0;
     assert_eq!(model.after_seconds(1).reserve_bytes, 20 * MIB);
     assert_eq!(model.after_seconds(10).reserve_bytes, 4 * MIB);
-    // The engine asks for as much as the whole state; a roomy disk holds back less.
+    // The engine's headroom equals the whole state. With ample free space the reserve is smaller.
     (model.disk.state_bytes, model.disk.live_bytes) = (400 * MIB, 400 * MIB);
     (model.disk.total_bytes, model.disk.headroom_bytes) = (100 << 30, 400 * MIB);
     assert_eq!(model.with_free_mib(50 << 10).reserve_bytes, 156 * MIB);

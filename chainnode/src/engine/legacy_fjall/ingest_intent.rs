@@ -37,7 +37,8 @@ impl IngestIntent {
         }
     }
 
-    /// Returns the value of [`meta::INGESTION_COUNTER`] once the ingestion into `meta` has finished.
+    /// Returns the value of [`meta::INGESTION_COUNTER`] once the ingestion into `meta` has
+    /// finished.
     pub(super) fn number(&self) -> Option<&Slice> {
         let mut changes = self.meta_changes.iter();
         let (_, number) = changes.find(|(key, _)| **key == *meta::INGESTION_COUNTER)?;

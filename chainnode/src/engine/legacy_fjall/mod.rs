@@ -45,15 +45,15 @@ const CATALOG_ID: u64 = 0;
 /// The receiver of entries: space, key and value.
 type Visit<'a> = dyn FnMut(Space, &[u8], &[u8]) -> Result<(), EngineError> + 'a;
 
-/// Visits every live entry of [`Space::Meta`] but [`meta::INGESTION_COUNTER`] in key order, then every live
-/// entry of [`Space::Rows`] in key order.
+/// Visits every live entry of [`Space::Meta`] except [`meta::INGESTION_COUNTER`] in key order, then
+/// every live entry of [`Space::Rows`] in key order.
 ///
 /// Memory is bounded by the unflushed end of the journal, which catena 0.2 held in memory too, and
 /// a 16 MiB block cache for each space. `lsm-tree` may panic on corrupt files.
 ///
 /// # Errors
 /// Those of `visit`; [`EngineError::Unusable`] if a file is missing or corrupt;
-/// [`EngineError::Full`] or [`EngineError::Failed`] for an error of the disk.
+/// [`EngineError::Full`] or [`EngineError::Failed`] for a disk error.
 pub(super) fn read(dir: &Path, visit: &mut Visit<'_>) -> Result<(), EngineError> {
     let (mut meta, rows) = recover(dir)?;
     meta.overlay.insert(meta::INGESTION_COUNTER.into(), None);

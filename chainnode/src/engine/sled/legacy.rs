@@ -51,8 +51,9 @@ pub(in super::super) fn read(dir: &Path, visit: &mut Import<'_>) -> Result<(), E
     Ok(())
 }
 
-/// sled 0.34.7 writes a snapshot under a temporary name whenever it opens. If a crash or a full disk
-/// interrupts that, it reads the partial file the next time and reports the database as corrupt.
+/// Removes partial snapshots. sled 0.34.7 writes a snapshot under a temporary name whenever it
+/// opens. If a crash or a full disk interrupts that, it reads the partial file the next time and
+/// reports the database as corrupt.
 fn remove_partial_snapshots(dir: &Path) -> io::Result<()> {
     for entry in fs::read_dir(dir)? {
         let path = entry?.path();
