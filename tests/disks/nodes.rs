@@ -42,7 +42,10 @@ fn a_node_alone_keeps_every_acknowledged_write_through_power_cuts() {
     load.wait_progress(20);
     assert!(load.finish() > 0);
     let log = cluster.log(1);
-    assert!(!log.contains("is corrupt") && !log.contains("is corrupt"), "{log}");
+    assert!(
+        !log.contains("is corrupt") && !log.contains("is corrupt"),
+        "{log}"
+    );
     drop(disk);
 }
 

@@ -73,11 +73,10 @@ impl CurrentRow<'_> {
                         ttl: None,
                     })
                 });
-                let whole = deltas.resolve(row).ok().flatten();
+                let full = deltas.resolve(row).ok().flatten();
                 // The engine's row may be older than the deltas' base or newer than the last delta.
-                let whole = whole.filter(|row| row.version == self.version);
-                whole
-                    .map(|row| Cow::Owned(row.value))
+                let full = full.filter(|row| row.version == self.version);
+                full.map(|row| Cow::Owned(row.value))
                     .ok_or(Refusal::ReadAgain)
             }
         }

@@ -102,13 +102,13 @@ impl Origins {
     /// Finds the longest prefix on which two logs agree (rule L2). `same` compares two origins.
     pub(super) fn fork(
         &self,
-        my_last: Seq,
+        local_last: Seq,
         theirs: &Self,
-        their_last: Seq,
+        peer_last: Seq,
         same: impl Fn(Origin, Origin) -> bool,
     ) -> ForkPoint {
         let low = self.base().max(theirs.base());
-        let high = my_last.min(their_last);
+        let high = local_last.min(peer_last);
         if self.is_empty() || theirs.is_empty() || low > high {
             return ForkPoint::Apart;
         }
@@ -141,8 +141,8 @@ impl Origins {
         };
         ForkPoint::Agreed {
             at,
-            mine: next(self, my_last),
-            theirs: next(theirs, their_last),
+            mine: next(self, local_last),
+            theirs: next(theirs, peer_last),
         }
     }
 }

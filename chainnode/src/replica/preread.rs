@@ -64,7 +64,7 @@ impl PrereadRows {
             rows: Vec::new(),
         };
         let mut bytes = 0;
-        for (key, needed_bytes) in needed_bytes(command, full_value_max) {
+        for (key, needed_bytes) in required_keys(command, full_value_max) {
             let Some(row) = read(key)? else { continue };
             let row = PrereadRow::new(row, needed_bytes);
             bytes += row.value.as_ref().map_or(0, Bytes::len);
@@ -112,7 +112,7 @@ impl PrereadRow {
 
 /// Returns the keys on which a command depends, each with the longest value whose contents it
 /// needs.
-fn needed_bytes(command: &Command, full_value_max: usize) -> BTreeMap<&Bytes, usize> {
+fn required_keys(command: &Command, full_value_max: usize) -> BTreeMap<&Bytes, usize> {
     let mut keys = BTreeMap::new();
     let mut need = |key, bytes: usize| {
         let most = keys.entry(key).or_insert(0);

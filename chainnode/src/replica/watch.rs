@@ -147,11 +147,11 @@ impl Watch {
             seq: view.commit,
             recovered: Some(recovered),
         });
-        let theirs = *at.recovered.get_or_insert(recovered);
-        if theirs != recovered {
+        let position_recovery = *at.recovered.get_or_insert(recovered);
+        if position_recovery != recovered {
             // The member that issued the position may know of a recovery that this replica has not
             // seen yet.
-            return WatchStep::End(match theirs < recovered {
+            return WatchStep::End(match position_recovery < recovered {
                 true => WatchEnd::TakenBack { recovered },
                 false => WatchEnd::Behind,
             });

@@ -115,7 +115,7 @@ impl World {
         let view = replica.read_view();
         view.admit(now)
             .map_err(|refusal| format!("refused: {refusal}"))?;
-        let range = common(range, self.range());
+        let range = intersect(range, self.range());
         if let Some(seq) = replica.range_wait(&range) {
             return Err(format!("waits until {seq} is committed"));
         }
@@ -229,7 +229,7 @@ impl World {
 }
 
 /// Clips the requested range to the shard's range.
-fn common(requested: KeyRange, shard: KeyRange) -> KeyRange {
+fn intersect(requested: KeyRange, shard: KeyRange) -> KeyRange {
     KeyRange {
         start: requested.start.max(shard.start),
         end: match (requested.end, shard.end) {

@@ -77,7 +77,7 @@ fn play(cluster: &mut Cluster, line: &str) -> Checked {
 }
 
 fn check_oracle(cluster: &Cluster) -> Checked {
-    match cluster.oracle.violation().is_some() || cluster.foul().is_some() {
+    match cluster.oracle.violation().is_some() || cluster.invalid_step().is_some() {
         true => Err(Violated),
         false => Ok(()),
     }
