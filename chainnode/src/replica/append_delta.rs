@@ -33,7 +33,12 @@ pub struct MissingBase {
 
 impl AppendDeltas {
     /// Starts with the newest delta of a key that expires at `expires`.
-    pub(super) fn new(seq: Seq, delta: AppendDelta, expires: Option<LogTime>, now: LogTime) -> Self {
+    pub(super) fn new(
+        seq: Seq,
+        delta: AppendDelta,
+        expires: Option<LogTime>,
+        now: LogTime,
+    ) -> Self {
         Self {
             start: None,
             deltas: VecDeque::from([(seq, delta)]),
