@@ -43,22 +43,22 @@ const COMMON_METHODS: &str = "close flush get insert push read remove take write
 /// Async functions that may block, each with its reason.
 const MAY_BLOCK: &[(&str, &str)] = &[
     // A start runs on the main thread, before anything is served.
-    ("chainnode/src/runtime/node.rs", "start_with"),
-    ("chainnode/src/runtime/node.rs", "first_config"),
-    ("chainnode/src/runtime/opening.rs", "take_folder"),
+    ("chainnode/src/runtime/node/mod.rs", "start_with"),
+    ("chainnode/src/runtime/node/mod.rs", "first_config"),
+    ("chainnode/src/runtime/node/startup.rs", "take_folder"),
     ("master/src/runtime/mod.rs", "start_with_timing"),
     // This block runs on a thread of `isolation`.
     ("snapshots/src/address.rs", "run"),
     // Faults on purpose, in testing builds.
-    ("chainnode/src/runtime/settings.rs", "watch"),
+    ("chainnode/src/runtime/config/settings.rs", "watch"),
     ("daemon/src/failpoints.rs", "routes"),
 ];
 
 /// Files, or functions of files, whose tasks serve one request or connection.
 const MAY_SPAWN: &[&str] = &[
-    "chainnode/src/runtime/node.rs:serve",
-    "chainnode/src/runtime/scans.rs",
-    "chainnode/src/runtime/watch.rs",
+    "chainnode/src/runtime/node/mod.rs:serve",
+    "chainnode/src/runtime/server/scans.rs",
+    "chainnode/src/runtime/server/watch.rs",
     "daemon/src/essential.rs",
     "master/src/runtime/admin/mod.rs",
     "master/src/runtime/subscriptions/mod.rs",

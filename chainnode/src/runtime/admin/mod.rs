@@ -1,0 +1,5 @@
+//! Operator-facing services.
+
+pub(crate) mod compaction;
+pub(crate) mod readiness;
+pub(crate) mod service;

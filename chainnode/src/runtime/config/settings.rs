@@ -1,0 +1,147 @@
+//! The settings that this node acts by, and what its folder remembers of them (`crate::control::crash_loop`).
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use catena_proto::config::Settings;
+use catena_proto::report::SettingsReport;
+use catena_proto::time::Mono;
+use parking_lot::Mutex;
+
+use crate::control::crash_loop::CrashLoopGuard;
+use crate::runtime::base::clock;
+use crate::runtime::state::shared::Shared;
+use crate::runtime::storage::data_dir::replace;
+use crate::runtime::storage::reserve::Reserve;
+
+const FILE: &str = "settings.json";
+/// How often it is looked whether a probation is over.
+const LOOK_EVERY: Duration = Duration::from_millis(200);
+
+/// The settings in force on this node.
+#[derive(Debug)]
+pub(crate) struct InForce {
+    folder: PathBuf,
+    reserve: Arc<Reserve>,
+    /// One change at a time; a disk that hangs holds up no report.
+    gate: Mutex<()>,
+    probation: Mutex<CrashLoopGuard>,
+    present: Mutex<Arc<Settings>>,
+}
+
+impl InForce {
+    /// A process starts on its folder; `told` is what its config says.
+    pub(crate) fn start(folder: &Path, reserve: Arc<Reserve>, told: &Settings) -> Self {
+        let mut probation = read(folder);
+        probation.start(clock::now(), &boot_id(), told);
+        let report = probation.report(clock::now());
+        if let Some((version, why)) = report.refused {
+            tracing::error!(%version, why, "this node does without settings that it was told to take");
+        }
+        // A disk without room keeps no node from starting; only a crash now would not be counted.
+        if let Err(why) = reserve.lend_to_file(|| write(folder, &probation)) {
+            tracing::warn!(%why, "{FILE} cannot be written");
+        }
+        Self {
+            folder: folder.to_owned(),
+            reserve,
+            gate: Mutex::new(()),
+            present: Mutex::new(present(&probation)),
+            probation: Mutex::new(probation),
+        }
+    }
+
+    /// The settings that the node acts by.
+    pub(crate) fn get(&self) -> Arc<Settings> {
+        Arc::clone(&self.present.lock())
+    }
+
+    /// The node is told to act by these; what it does is durable before it is in force. Blocks on the disk.
+    ///
+    /// # Errors
+    /// It cannot be kept on disk: the node acts as before.
+    pub(crate) fn take(&self, told: &Settings) -> std::io::Result<()> {
+        self.change(|probation| probation.adopt(clock::now(), told))
+    }
+
+    /// The process was asked to stop: this is no crash. Blocks on the disk.
+    pub(crate) fn stop(&self) {
+        let stopped = self.change(|probation| {
+            probation.stop();
+            true
+        });
+        if let Err(why) = stopped {
+            tracing::warn!(%why, "{FILE} cannot be written: the next start takes this end for a crash");
+        }
+    }
+
+    /// How long this process has acted by its settings.
+    #[cfg(feature = "testing")]
+    pub(crate) fn age(&self, now: Mono) -> Duration {
+        self.probation.lock().age(now)
+    }
+
+    pub(crate) fn report(&self, now: Mono) -> SettingsReport {
+        self.probation.lock().report(now)
+    }
+
+    fn change(&self, change: impl FnOnce(&mut CrashLoopGuard) -> bool) -> std::io::Result<()> {
+        let _one_at_a_time = self.gate.lock();
+        let mut next = self.probation.lock().clone();
+        if change(&mut next) {
+            self.reserve.lend_to_file(|| write(&self.folder, &next))?;
+            *self.present.lock() = present(&next);
+            *self.probation.lock() = next;
+        }
+        Ok(())
+    }
+}
+
+/// Ends probations, until the node stops.
+pub(crate) async fn watch(shared: Arc<Shared>) {
+    while !shared.stopping.load(std::sync::atomic::Ordering::SeqCst) {
+        #[cfg(feature = "testing")]
+        super::failpoints::crash_if_due(&shared);
+        if shared.settings.probation.lock().is_soaked(clock::now()) {
+            let shared = Arc::clone(&shared);
+            let mark_good = move || {
+                shared.settings.change(|probation| {
+                    probation.mark_good();
+                    true
+                })
+            };
+            // One that fails is tried again: until then the settings stay on probation.
+            if let Ok(Err(why)) = tokio::task::spawn_blocking(mark_good).await {
+                tracing::warn!(%why, "{FILE} cannot be written");
+            }
+        }
+        shared.pause(clock::until_next(LOOK_EVERY)).await;
+    }
+}
+
+fn present(probation: &CrashLoopGuard) -> Arc<Settings> {
+    Arc::new(probation.in_force().cloned().unwrap_or_default())
+}
+
+/// What the folder remembers; nothing if it is new or damaged: then the settings that the node is told are good.
+fn read(folder: &Path) -> CrashLoopGuard {
+    let Ok(text) = std::fs::read(folder.join(FILE)) else {
+        return CrashLoopGuard::default();
+    };
+    serde_json::from_slice(&text).unwrap_or_else(|why| {
+        tracing::warn!(%why, "{FILE} is damaged: the node begins anew with the settings that it is told");
+        CrashLoopGuard::default()
+    })
+}
+
+fn write(folder: &Path, probation: &CrashLoopGuard) -> std::io::Result<()> {
+    let text = serde_json::to_vec_pretty(probation).map_err(std::io::Error::other)?;
+    replace(folder, FILE, &text)
+}
+
+/// The name of this run of the machine.
+fn boot_id() -> String {
+    let id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id");
+    id.map(|id| id.trim().to_owned()).unwrap_or_default()
+}

@@ -1,0 +1,360 @@
+//! The cluster config of a node: its own disk first, then the snapshot store, then the master (DESIGN §4.2).
+//!
+//! What is kept here routes, addresses and settings; the epoch of a chain is
+//! also kept beside the replica's data, and only that one counts (C1).
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use catena_proto::config::{ChainPhase, ClusterConfig, ConfigPosition, NodeInfo};
+use catena_proto::conversion::config::ParsedDelta;
+use catena_proto::ids::{ClusterId, Generation, NodeId};
+use catena_proto::report::ItemRefused;
+use catena_proto::{limits, snapshot};
+use catena_snapshots::SnapshotStore;
+use parking_lot::Mutex;
+
+use super::fault_switch::Mode;
+use crate::control::acceptor::{self, AcceptError, Decision};
+use crate::control::restore_fence::RestoreFence;
+use crate::replica::Input;
+use crate::runtime::base::clock;
+use crate::runtime::state::shared::{Shared, Work};
+use crate::runtime::storage::data_dir::replace;
+
+/// How often the store is looked at while no master is connected, and while a shard is being created.
+const POLL_EVERY: Duration = Duration::from_secs(1);
+const POLL_CREATING_EVERY: Duration = Duration::from_millis(100);
+/// Beside the configs, while the node waits for restored masters: the generation that they go on beyond.
+const TESTIMONY_FILE: &str = "testimony";
+
+/// The newest config on the node's own disk that is whole; damaged ones are passed over, and said.
+pub(crate) fn newest_on_disk(folder: &Path, cluster: ClusterId) -> Option<ClusterConfig> {
+    for name in kept(folder).into_iter().rev() {
+        let Ok(bytes) = std::fs::read(folder.join(&name)) else {
+            continue;
+        };
+        match snapshot::decode(&bytes.into(), Some(cluster)) {
+            Ok(config) => return Some(config),
+            Err(why) => tracing::warn!(name, %why, "a kept config is passed over"),
+        }
+    }
+    None
+}
+
+/// Returns the address that the newest config in a data directory records for its node.
+#[must_use]
+pub fn stored_address(dir: &Path, cluster: ClusterId, node: NodeId) -> Option<String> {
+    let config = newest_on_disk(&dir.join("config"), cluster)?;
+    config.nodes.get(&node).map(|info| info.addr.clone())
+}
+
+/// What the process before had promised to restored masters, unless the config that is `held` is theirs.
+pub(crate) fn testimony_on_disk(folder: &Path, held: ConfigPosition) -> RestoreFence {
+    let (now, mut testimony) = (clock::now(), RestoreFence::default());
+    if let Ok(text) = std::fs::read_to_string(folder.join(TESTIMONY_FILE)) {
+        // A damaged one admits nothing, until masters ask anew or its time is over.
+        testimony.engage(now, Generation::new(text.parse().unwrap_or(u64::MAX)));
+        testimony.on_config_accepted(now, held);
+    }
+    testimony
+}
+
+fn keep_testimony(folder: &Path, beyond: Generation) -> std::io::Result<()> {
+    std::fs::create_dir_all(folder)?;
+    replace(folder, TESTIMONY_FILE, beyond.get().to_string().as_bytes())
+}
+
+/// Names of the kept configs, oldest first.
+fn kept(folder: &Path) -> Vec<String> {
+    let mut names: Vec<String> = std::fs::read_dir(folder)
+        .into_iter()
+        .flatten()
+        .filter_map(|e| e.ok()?.file_name().into_string().ok())
+        .filter(|name| snapshot::position(name).is_some())
+        .collect();
+    names.sort();
+    names
+}
+
+/// Persists a config, and keeps the last few.
+fn keep(folder: &Path, config: &ClusterConfig) -> std::io::Result<()> {
+    std::fs::create_dir_all(folder)?;
+    let bytes = snapshot::encode(config);
+    if bytes.len() > limits::CONFIG_BYTES_MAX {
+        // It could never be read again.
+        return Err(std::io::Error::other(format!(
+            "it takes {} bytes; {} are allowed",
+            bytes.len(),
+            limits::CONFIG_BYTES_MAX
+        )));
+    }
+    replace(folder, &snapshot::name(config.position), &bytes)?;
+    let names = kept(folder);
+    for old in names
+        .iter()
+        .take(names.len().saturating_sub(limits::CONFIGS_KEPT))
+    {
+        // An old copy that stays does no harm.
+        let _ = std::fs::remove_file(folder.join(old));
+    }
+    Ok(())
+}
+
+/// Where configs are accepted: one place, whatever their source.
+pub(crate) struct Acceptor {
+    shared: Arc<Shared>,
+    folder: PathBuf,
+    /// One source at a time: between the check and the change nothing else comes (FAULTS 5).
+    gate: Mutex<()>,
+}
+
+impl Acceptor {
+    pub(crate) const fn new(shared: Arc<Shared>, folder: PathBuf) -> Self {
+        Self {
+            shared,
+            folder,
+            gate: Mutex::new(()),
+        }
+    }
+
+    /// Takes a newer config: item by item, never backwards, persisted before it is used (C1). Blocks on the disk.
+    ///
+    /// # Errors
+    /// [`AcceptError`]; what is held stays.
+    pub(crate) fn accept(
+        &self,
+        offered: &ClusterConfig,
+        source: &'static str,
+    ) -> Result<(), AcceptError> {
+        let _one_at_a_time = self.gate.lock();
+        if !self.shared.switch.is_off() {
+            return Err(AcceptError::Switch);
+        }
+        let held = self.shared.config();
+        let decision = self.rules(&held).full(offered)?;
+        self.carry_out(decision, source).map(drop)
+    }
+
+    /// Takes a delta that a master pushed: each item by itself, persisted before it is used. Blocks on the disk.
+    /// One that was taken before is acknowledged again (FAULTS 28). Returns what was refused.
+    ///
+    /// # Errors
+    /// [`AcceptError`]: the delta as a whole; what is held stays.
+    pub(crate) fn accept_delta(
+        &self,
+        pushed: &ParsedDelta,
+    ) -> Result<Vec<ItemRefused>, AcceptError> {
+        let _one_at_a_time = self.gate.lock();
+        if self.shared.switch.mode() == Mode::Nack {
+            return Err(AcceptError::Switch);
+        }
+        let held = self.shared.config();
+        let unreadable = pushed.refused.iter();
+        let unreadable = unreadable.map(|(index, why)| acceptor::refusal(*index, why));
+        let decision = self
+            .rules(&held)
+            .push(&pushed.delta, unreadable.collect())?;
+        if decision.next.is_none() && self.shared.switch.is_off() {
+            // A replica that does not follow the config gets it again.
+            self.shared.inbox.push(Work::Config(held));
+        }
+        self.carry_out(decision, "push")
+    }
+
+    fn rules<'a>(&self, held: &'a ClusterConfig) -> acceptor::Acceptor<'a> {
+        acceptor::Acceptor {
+            held,
+            restore_fence: *self.shared.testimony.lock(),
+            now: clock::now(),
+            mutant: None,
+        }
+    }
+
+    /// Carries out a decision; returns its refused items.
+    fn carry_out(
+        &self,
+        decision: Decision,
+        source: &'static str,
+    ) -> Result<Vec<ItemRefused>, AcceptError> {
+        for chain in decision.conflicts {
+            self.shared.tell(chain.shard, Input::Config(chain));
+        }
+        for ItemRefused { index, reason } in &decision.refused {
+            tracing::warn!(index, reason, source, "an item of a config is refused");
+        }
+        if let Some(next) = decision.next {
+            self.adopt(next, source)?;
+        }
+        Ok(decision.refused)
+    }
+
+    /// Tells restored masters what this node holds, with the chains that a replica or a fellow knows better. From then on
+    /// it takes no config of the masters before. Blocks while another config is being taken.
+    pub(crate) fn testify(&self, beyond: Generation) -> std::io::Result<Box<ClusterConfig>> {
+        let _one_at_a_time = self.gate.lock();
+        let reserve = self.shared.held.folder.reserve();
+        reserve.lend_to_file(|| keep_testimony(&self.folder, beyond))?;
+        // First: what a replica hears of a fellow meanwhile is told as well, or not taken.
+        self.shared.testimony.lock().engage(clock::now(), beyond);
+        let mut config = (*self.shared.config()).clone();
+        for shard in self.shared.shards.read().values() {
+            if let Some(newest) = shard.replica.read().newest_config() {
+                acceptor::take_newer_chain(&mut config, newest);
+            }
+        }
+        Ok(Box::new(config))
+    }
+
+    /// A node says itself where it is reached. The masters tell it too, if there are any; until then its fellows would look
+    /// for it in vain, and clients be sent to where it was. The caller knows that it is that node, with that disk. Blocks on
+    /// the disk: a restart remembers it.
+    ///
+    /// # Errors
+    /// [`AcceptError::Persist`]; what is held stays.
+    pub(crate) fn readdress(
+        &self,
+        node: NodeId,
+        addr: &str,
+        http: &str,
+    ) -> Result<(), AcceptError> {
+        let _one_at_a_time = self.gate.lock();
+        let held = self.shared.config();
+        let Some(info) = held.nodes.get(&node).filter(|info| info.addr != addr) else {
+            return Ok(());
+        };
+        tracing::info!(%node, from = info.addr, to = addr, "a node has moved");
+        let info = NodeInfo {
+            addr: addr.to_owned(),
+            http: http.to_owned(),
+            ..info.clone()
+        };
+        let mut next = (*held).clone();
+        next.nodes.insert(node, info);
+        let source = *self.shared.config_source.lock();
+        self.adopt(next, source)
+    }
+
+    /// Persists, then uses.
+    fn adopt(&self, next: ClusterConfig, source: &'static str) -> Result<(), AcceptError> {
+        let not_persisted = |why: std::io::Error| AcceptError::Persist(why.to_string());
+        let reserve = self.shared.held.folder.reserve();
+        reserve
+            .lend_to_file(|| keep(&self.folder, &next))
+            .map_err(not_persisted)?;
+        let settings = next.settings_of(self.shared.me.node);
+        self.shared.settings.take(settings).map_err(not_persisted)?;
+        tracing::info!(version = %next.position.version, source, "config accepted");
+        *self.shared.config_source.lock() = source;
+        if self
+            .shared
+            .testimony
+            .lock()
+            .on_config_accepted(clock::now(), next.position)
+        {
+            // One that stays means nothing beside a newer config.
+            let _ = std::fs::remove_file(self.folder.join(TESTIMONY_FILE));
+        }
+        let next = Arc::new(next);
+        *self.shared.config.write() = Arc::clone(&next);
+        if self.shared.switch.is_off() {
+            self.shared.inbox.push(Work::Config(next));
+        }
+        self.shared.changed.notify_one();
+        Ok(())
+    }
+
+    /// While no master is connected, the store is the only source of newer configs: it is looked at slowly.
+    pub(crate) async fn follow_store(self: Arc<Self>, store: SnapshotStore) {
+        let mut said = false;
+        while !self.shared.stopping.load(Ordering::SeqCst) {
+            let config = self.shared.config();
+            let creating = config
+                .chains
+                .values()
+                .any(|c| c.phase == ChainPhase::Creating);
+            let young = creating || config.chains.is_empty();
+            if !self.shared.master_connected.load(Ordering::Relaxed) {
+                match self.read_store(&store).await {
+                    Ok(_) => said = false,
+                    Err(why) if !said => {
+                        said = true;
+                        tracing::warn!(why, "serving goes on with the config that is held");
+                    }
+                    Err(_) => {}
+                }
+            }
+            let pause = match young {
+                true => store.poll_every_min().max(POLL_CREATING_EVERY),
+                false => POLL_EVERY,
+            };
+            self.shared.pause(pause).await;
+        }
+    }
+
+    /// Looks for a newer config in the store, and takes it. True if there was one.
+    ///
+    /// # Errors
+    /// In words: the store does not answer, or what it holds is not taken. No effect on serving.
+    pub(crate) async fn read_store(
+        self: &Arc<Self>,
+        store: &SnapshotStore,
+    ) -> Result<bool, String> {
+        let held = self.shared.config().position;
+        let found = store.newest(self.shared.me.cluster, held).await;
+        match found.map_err(|why| why.to_string())? {
+            None => Ok(false),
+            Some(newer) => self.accept_off_the_runtime(newer, "snapshot").await,
+        }
+    }
+
+    /// Like [`Acceptor::read_store`], for a caller that asks a master next: it gives up early.
+    pub(crate) async fn try_store(self: &Arc<Self>, store: &SnapshotStore) -> Result<bool, String> {
+        let read = tokio::time::timeout(store.head_start(), self.read_store(store));
+        let slow = |_| catena_snapshots::StoreError::Slow(store.head_start()).to_string();
+        read.await.map_err(slow)?
+    }
+
+    /// [`Acceptor::accept`], on a thread that may wait for the disk. True if it was taken.
+    ///
+    /// # Errors
+    /// In words: why not. One that was overtaken meanwhile is no error.
+    pub(crate) async fn accept_off_the_runtime(
+        self: &Arc<Self>,
+        offered: ClusterConfig,
+        source: &'static str,
+    ) -> Result<bool, String> {
+        let acceptor = Arc::clone(self);
+        let accepting = tokio::task::spawn_blocking(move || acceptor.accept(&offered, source));
+        match accepting.await {
+            Ok(Ok(())) => Ok(true),
+            Ok(Err(AcceptError::Older { .. })) => Ok(false),
+            Ok(Err(why)) => Err(why.to_string()),
+            Err(panicked) => Err(panicked.to_string()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_restored_masters_were_told_binds_the_next_start_too() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let of = |generation| ConfigPosition {
+            generation: Generation::new(generation),
+            ..ConfigPosition::default()
+        };
+        let now = clock::now();
+        assert!(testimony_on_disk(folder.path(), of(1)).admits(now, of(2)));
+        keep_testimony(folder.path(), Generation::new(50)).expect("it is written");
+        assert!(!testimony_on_disk(folder.path(), of(1)).admits(now, of(2)));
+        assert_eq!(
+            testimony_on_disk(folder.path(), of(51)),
+            RestoreFence::default()
+        );
+    }
+}

@@ -1,0 +1,44 @@
+//! The alarms of a node, as its report and its status list them.
+
+use std::sync::atomic::Ordering;
+
+use catena_proto::report::{DISK_FULL, DISK_LOW};
+
+use crate::runtime::state::shared::Shared;
+use crate::runtime::storage::corruption::Alarm;
+use crate::runtime::storage::disk_space::SpaceLevel;
+
+/// Returns the alarms that are not about a single replica's protocol state.
+///
+/// The disk alarm comes first, so that the limit on alarms in a report never drops it.
+pub(crate) fn of_node(shared: &Shared) -> Vec<Alarm> {
+    let disk = disk(shared).into_iter();
+    disk.chain(shared.repairs.alarms()).collect()
+}
+
+fn disk(shared: &Shared) -> Option<Alarm> {
+    let space = shared.disk_space();
+    let (free, total) = (space.free_bytes >> 20, space.total_bytes >> 20);
+    let (name, detail) = match space.level {
+        SpaceLevel::Ok => return None,
+        SpaceLevel::Low => (
+            DISK_LOW,
+            format!(
+                "the disk is almost full ({free} of {total} MiB free): free space or delete keys \
+                 before writes are refused"
+            ),
+        ),
+        SpaceLevel::Full => (
+            DISK_FULL,
+            format!(
+                "the disk is full ({free} of {total} MiB free) and writes are refused: free space \
+                 or delete keys"
+            ),
+        ),
+    };
+    Some(Alarm {
+        name,
+        since_ms: shared.disk_level_since_ms.load(Ordering::Relaxed),
+        detail,
+    })
+}

@@ -1,0 +1,311 @@
+//! Which requests wait for company before their replicas decide them.
+//!
+//! A group costs every member a frame, a sync and several wake-ups, whatever
+//! its size, and groups of several shards share these. So requests that come
+//! while others are on their way wait until all that wait, of whatever shard,
+//! are worth a trip of their own: at least as many as are uncommitted. Clients that
+//! were answered a moment ago are about to come back, and count as well until
+//! they do. So a lone client never waits, and many clients settle into few full
+//! trips. (The idea is Nagle's, RFC 896, with the commit as the acknowledgement;
+//! figures in `docs/decisions/034-clients-that-come-back.md`.)
+
+use std::collections::{BTreeMap, HashMap};
+use std::time::Duration;
+
+use catena_proto::ids::ShardId;
+use catena_proto::time::Mono;
+use foldhash::fast::RandomState;
+
+use crate::replica::Request;
+use crate::runtime::read::preread::weight;
+
+/// Requests wait this long at most: a chain that does not commit still gets, or refuses, what is asked of it. On cores that
+/// are all busy a commit may take half of it.
+const WAIT_MAX: Duration = Duration::from_millis(20);
+/// A client that has its answer comes back within this time, or not soon: a few round trips inside a data centre.
+const RETURN_WITHIN: Duration = Duration::from_millis(2);
+/// Those that wait have to be ahead by this part, or two equal halves of the clients would take turns for ever. A few
+/// requests need no lead.
+const LEAD_PART: u64 = 16;
+/// More requests than this do not wait.
+const COUNT_MAX: usize = 4096;
+/// Nor more bytes than this.
+const BYTES_MAX: usize = 1 << 20;
+
+/// The requests of all shards that wait, and what has left lately.
+#[derive(Debug, Default)]
+pub(crate) struct Company {
+    /// As they came.
+    waiting: Vec<Vec<(ShardId, Request)>>,
+    count: usize,
+    bytes: usize,
+    /// When the first of them came.
+    since: Mono,
+    left: BTreeMap<ShardId, Left>,
+    /// Requests that were answered lately, without those that came since.
+    returning: u64,
+    /// From then on nobody waits for them.
+    returning_until: Mono,
+}
+
+/// Requests of one shard that have left.
+#[derive(Debug)]
+struct Left {
+    /// Those that were under way when the latest left, and these.
+    count: u64,
+    /// When the first of them did, or some were committed.
+    at: Mono,
+}
+
+impl Company {
+    /// Adds requests, in order.
+    pub(crate) fn add(&mut self, requests: Vec<(ShardId, Request)>, now: Mono) {
+        if self.waiting.is_empty() {
+            self.since = now;
+        }
+        self.count += requests.len();
+        self.returning = self.returning.saturating_sub(requests.len() as u64);
+        self.bytes += requests.iter().map(|(_, r)| weight(r)).sum::<usize>();
+        self.waiting.push(requests);
+    }
+
+    /// Takes all requests if they should wait no longer. `uncommitted` tells the records of a shard that are on their way.
+    pub(crate) fn take_ready(
+        &mut self,
+        now: Mono,
+        uncommitted: impl Fn(ShardId) -> u64,
+    ) -> BTreeMap<ShardId, Vec<Request>> {
+        // Also when nobody waits: an answer counts from the moment when it went.
+        let expected = self.expected(now, uncommitted);
+        if self.waiting.is_empty() {
+            return BTreeMap::new();
+        }
+        let is_due =
+            self.count >= COUNT_MAX || self.bytes >= BYTES_MAX || now >= self.since.plus(WAIT_MAX);
+        if !is_due && (self.count as u64) < expected + expected / LEAD_PART {
+            return BTreeMap::new();
+        }
+        let ready = by_shard(std::mem::take(&mut self.waiting));
+        for (shard, requests) in &ready {
+            let left = self.left.entry(*shard);
+            let left = left.or_insert(Left { count: 0, at: now });
+            left.count += requests.len() as u64;
+        }
+        (self.count, self.bytes) = (0, 0);
+        ready
+    }
+
+    /// What left lately and is not committed, and who is about to come back. A chain that stands still is forgotten after
+    /// a while, and then counts with what it is given from then on, so that it does not hold up the others.
+    fn expected(&mut self, now: Mono, uncommitted: impl Fn(ShardId) -> u64) -> u64 {
+        if now >= self.returning_until {
+            self.returning = 0;
+        }
+        let (mut sum, mut committed) = (0, 0);
+        self.left.retain(|shard, left| {
+            let under_way = uncommitted(*shard);
+            if under_way < left.count {
+                committed += left.count - under_way;
+                *left = Left {
+                    count: under_way,
+                    at: now,
+                };
+            } else if now >= left.at.plus(WAIT_MAX) {
+                return false;
+            }
+            sum += left.count;
+            left.count > 0
+        });
+        if committed > 0 {
+            self.returning += committed;
+            self.returning_until = now.plus(RETURN_WITHIN);
+        }
+        sum + self.returning
+    }
+
+    /// Nobody waits.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.waiting.is_empty()
+    }
+
+    /// When they may have waited long enough.
+    pub(crate) fn next_at(&self) -> Option<Mono> {
+        let longest = self.since.plus(WAIT_MAX);
+        let next = match self.returning {
+            0 => longest,
+            _ => longest.min(self.returning_until),
+        };
+        (!self.waiting.is_empty()).then_some(next)
+    }
+}
+
+/// The requests of each shard, in order. They are counted first, since requests are large and a list that grows moves them.
+pub(crate) fn by_shard(lists: Vec<Vec<(ShardId, Request)>>) -> BTreeMap<ShardId, Vec<Request>> {
+    // Clients choose these numbers.
+    let mut shards: HashMap<ShardId, (usize, Vec<Request>), RandomState> = HashMap::default();
+    for (shard, _) in lists.iter().flatten() {
+        shards.entry(*shard).or_default().0 += 1;
+    }
+    for list in lists {
+        for (shard, request) in list {
+            let (count, requests) = shards.entry(shard).or_default();
+            requests.reserve_exact(std::mem::take(count));
+            requests.push(request);
+        }
+    }
+    shards
+        .into_iter()
+        .map(|(shard, (_, requests))| (shard, requests))
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::replica::ReplyTo;
+    use bytes::Bytes;
+    use catena_proto::op::{Command, WriteOp};
+
+    const ONE: ShardId = ShardId::new(1);
+    const TWO: ShardId = ShardId::new(2);
+    const NOW: Mono = Mono::from_millis(1);
+
+    fn requests(shard: ShardId, count: usize, bytes: usize) -> Vec<(ShardId, Request)> {
+        let request = Request {
+            reply_to: ReplyTo {
+                connection: 1,
+                request: 1,
+            },
+            id: None,
+            command: Command::Write {
+                key: Bytes::from_static(b"k"),
+                op: WriteOp::Put {
+                    value: Bytes::from(vec![0; bytes]),
+                },
+            },
+            prior: None,
+            deadline: NOW,
+        };
+        vec![(shard, request); count]
+    }
+
+    /// How many requests of each shard leave, when so many records of each are uncommitted.
+    fn taken(company: &mut Company, now: Mono, uncommitted: u64) -> Vec<(ShardId, usize)> {
+        let taken = company.take_ready(now, |_| uncommitted);
+        let counts = taken.iter().map(|(shard, all)| (*shard, all.len()));
+        counts.collect()
+    }
+
+    #[test]
+    fn a_lone_request_never_waits() {
+        let mut company = Company::default();
+        company.add(requests(ONE, 1, 1), NOW);
+        assert_eq!(taken(&mut company, NOW, 0), [(ONE, 1)]);
+        assert_eq!(taken(&mut company, NOW, 0), []);
+        assert_eq!(company.next_at(), None);
+    }
+
+    #[test]
+    fn requests_wait_until_they_are_as_many_as_are_on_their_way() {
+        let mut company = Company::default();
+        company.add(requests(ONE, 8, 1), NOW);
+        assert_eq!(taken(&mut company, NOW, 0), [(ONE, 8)]);
+        company.add(requests(ONE, 7, 1), NOW);
+        assert_eq!(taken(&mut company, NOW, 8), []);
+        company.add(requests(ONE, 1, 1), NOW);
+        assert_eq!(taken(&mut company, NOW, 8), [(ONE, 8)]);
+    }
+
+    #[test]
+    fn clients_that_were_answered_are_waited_for_but_not_for_long() {
+        let answered = || {
+            let mut company = Company::default();
+            company.add(requests(ONE, 8, 1), NOW);
+            assert_eq!(taken(&mut company, NOW, 0), [(ONE, 8)]);
+            assert_eq!(taken(&mut company, NOW, 0), [], "all are committed");
+            company.add(requests(ONE, 1, 1), NOW);
+            assert_eq!(taken(&mut company, NOW, 0), [], "seven more may come");
+            company
+        };
+        let mut company = answered();
+        company.add(requests(ONE, 3, 1), NOW);
+        assert_eq!(taken(&mut company, NOW, 0), [(ONE, 4)], "half of them did");
+
+        let mut company = answered();
+        let later = NOW.plus(RETURN_WITHIN);
+        assert_eq!(company.next_at(), Some(later));
+        assert_eq!(taken(&mut company, later, 0), [(ONE, 1)], "they stay away");
+    }
+
+    #[test]
+    fn one_half_of_many_clients_waits_for_the_other() {
+        let mut company = Company::default();
+        company.add(requests(ONE, 64, 1), NOW);
+        assert_eq!(taken(&mut company, NOW, 0), [(ONE, 64)]);
+        company.add(requests(ONE, 64, 1), NOW);
+        assert_eq!(taken(&mut company, NOW, 64), []);
+        assert_eq!(taken(&mut company, NOW, 0), [], "the others are answered");
+        company.add(requests(ONE, 64, 1), NOW);
+        assert_eq!(taken(&mut company, NOW, 0), [(ONE, 128)]);
+    }
+
+    #[test]
+    fn the_requests_of_a_shard_keep_their_order() {
+        let list = |of: [(ShardId, usize); 2]| {
+            of.into_iter()
+                .flat_map(|(shard, bytes)| requests(shard, 1, bytes))
+                .collect()
+        };
+        let sorted = by_shard(vec![list([(TWO, 1), (ONE, 2)]), list([(TWO, 3), (TWO, 4)])]);
+        assert_eq!((sorted[&ONE].len(), sorted[&TWO].len()), (1, 3));
+        assert!(sorted[&TWO].iter().map(weight).is_sorted());
+    }
+
+    #[test]
+    fn requests_of_all_shards_leave_together() {
+        let mut company = Company::default();
+        company.add(requests(ONE, 8, 1), NOW);
+        assert_eq!(taken(&mut company, NOW, 0), [(ONE, 8)]);
+        company.add(requests(TWO, 4, 1), NOW);
+        assert_eq!(taken(&mut company, NOW, 8), []);
+        company.add(requests(ONE, 4, 1), NOW);
+        assert_eq!(taken(&mut company, NOW, 8), [(ONE, 4), (TWO, 4)]);
+    }
+
+    #[test]
+    fn a_chain_that_stands_still_holds_up_the_others_no_more_than_a_busy_one() {
+        let stuck = |shard| if shard == ONE { 100_000 } else { 0 };
+        let mut company = Company::default();
+        company.add(requests(ONE, 4, 1), NOW);
+        assert_eq!(company.take_ready(NOW, stuck).len(), 1);
+        company.add(requests(TWO, 3, 1), NOW);
+        assert_eq!(company.take_ready(NOW, stuck).len(), 0);
+        company.add(requests(TWO, 1, 1), NOW);
+        assert_eq!(company.take_ready(NOW, stuck).len(), 1);
+        assert_eq!(company.take_ready(NOW, stuck).len(), 0);
+        // What it was given long ago is forgotten.
+        let later = NOW.plus(WAIT_MAX);
+        company.add(requests(TWO, 1, 1), later);
+        assert_eq!(company.take_ready(later, stuck).len(), 1);
+    }
+
+    #[test]
+    fn nobody_waits_longer_than_the_limit_nor_with_more_than_the_limit() {
+        let mut company = Company::default();
+        company.add(requests(ONE, 100, 1), NOW);
+        assert_eq!(taken(&mut company, NOW, 0), [(ONE, 100)]);
+        company.add(requests(ONE, 1, 1), NOW);
+        assert_eq!(company.next_at(), Some(NOW.plus(WAIT_MAX)));
+        assert_eq!(taken(&mut company, NOW, 100), []);
+        assert_eq!(
+            taken(&mut company, NOW.plus(WAIT_MAX), 100),
+            [(ONE, 1)],
+            "a chain that does not commit is still asked"
+        );
+        let now = NOW.plus(WAIT_MAX);
+        company.add(requests(ONE, COUNT_MAX, 1), now);
+        assert_eq!(taken(&mut company, now, u64::MAX), [(ONE, COUNT_MAX)]);
+        company.add(requests(ONE, 1, BYTES_MAX), now);
+        assert_eq!(taken(&mut company, now, u64::MAX), [(ONE, 1)]);
+    }
+}

@@ -1,0 +1,119 @@
+//! The expiry index: searches for the head, and garbage collection on every member.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use catena_proto::ids::{Seq, ShardId};
+
+use crate::engine::index_gc::IndexGc;
+use crate::engine::{Engine, EngineError};
+use crate::replica::{ExpiryRequest, Input};
+use crate::runtime::base::clock;
+use crate::runtime::state::shared::{Shard, Shared};
+use crate::runtime::storage::read_pool::Lane;
+
+/// Interval between checks for garbage while there is none.
+const COLLECT_EVERY: Duration = Duration::from_secs(1);
+/// The collector rests this many times as long as it has worked, and so takes a quarter of one
+/// thread and of the engine's writer lock at most.
+const REST_FACTOR: u32 = 3;
+/// Shorter rests are saved up: the timer counts in milliseconds.
+const REST_MIN: Duration = Duration::from_millis(5);
+/// Removed entries that are worth a flush of their own: some 100 KiB of the index.
+const FLUSH_ENTRIES_MIN: usize = 4096;
+
+/// Runs a head's search and hands it the result.
+pub(crate) async fn serve(shared: Arc<Shared>, shard: ShardId, read: ExpiryRequest) {
+    let search = read.search();
+    let search = move |engine: &dyn Engine| engine.search_expiry_index(shard, &search);
+    let found = in_pool(&shared, search).await.inspect_err(|why| {
+        tracing::error!(
+            shard = shard.get(),
+            why,
+            "cannot search the expiry index; retrying"
+        );
+    });
+    shared.tell(shard, Input::Due(read.response(found.ok())));
+}
+
+async fn in_pool<T: Send + 'static>(
+    shared: &Arc<Shared>,
+    job: impl FnOnce(&dyn Engine) -> Result<T, EngineError> + Send + 'static,
+) -> Result<T, String> {
+    let owner = Arc::clone(shared);
+    let job = move || job(&*owner.engine).map_err(|why| why.to_string());
+    let done = shared.read_pool.run_background(Lane::Expiry, job).await;
+    done.map_err(|why| why.to_string())?
+}
+
+/// The collector of one shard.
+#[derive(Default)]
+struct Collector {
+    gc: IndexGc,
+    /// The applied position at which the last step left no work.
+    done_at: Option<Seq>,
+}
+
+/// Removes stale entries from the expiry indexes of all shards, until the node stops.
+pub(crate) async fn collect_garbage(shared: Arc<Shared>) {
+    let mut collectors: BTreeMap<ShardId, Collector> = BTreeMap::new();
+    let (mut unflushed, mut rest) = (0, Duration::ZERO);
+    while !shared.stopping.load(Ordering::SeqCst) {
+        let shards: Vec<Arc<Shard>> = shared.shards.read().values().cloned().collect();
+        collectors.retain(|id, _| shared.shard(*id).is_some());
+        let mut is_idle = true;
+        for shard in shards {
+            let collector = collectors.entry(shard.id).or_default();
+            let applied = shard.replica.read().applied();
+            if collector.done_at == Some(applied) || shared.stopping.load(Ordering::SeqCst) {
+                continue;
+            }
+            is_idle = false;
+            let began = clock::now();
+            unflushed += collector.step(&shared, &shard, applied).await;
+            rest += clock::now().since(began) * REST_FACTOR;
+            if rest >= REST_MIN {
+                shared
+                    .pause(std::mem::take(&mut rest).min(COLLECT_EVERY))
+                    .await;
+            }
+        }
+        // Without writes the apply thread does not flush, and the removals would free no space.
+        if is_idle
+            && std::mem::take(&mut unflushed) >= FLUSH_ENTRIES_MIN
+            && let Err(why) = in_pool(&shared, |engine| engine.flush()).await
+        {
+            tracing::warn!(why, "cannot flush removed entries of the expiry index");
+        }
+        if collectors
+            .values()
+            .all(|collector| collector.done_at.is_some())
+        {
+            shared.pause(clock::until_next(COLLECT_EVERY)).await;
+        }
+    }
+}
+
+impl Collector {
+    /// Takes one step; returns the number of entries removed.
+    async fn step(&mut self, shared: &Arc<Shared>, shard: &Shard, applied: Seq) -> usize {
+        self.gc
+            .add_garbage(shard.index_debt.swap(0, Ordering::Relaxed));
+        let (id, mut gc) = (shard.id, self.gc.clone());
+        let step = move |engine: &dyn Engine| Ok((gc.step(engine, id)?, gc));
+        self.done_at = Some(applied);
+        match in_pool(shared, step).await {
+            Ok((collected, gc)) => {
+                self.gc = gc;
+                self.done_at.take_if(|_| collected.more);
+                collected.removed
+            }
+            Err(why) => {
+                tracing::warn!(shard = id.get(), why, "cannot clean the expiry index");
+                0
+            }
+        }
+    }
+}

@@ -1,0 +1,513 @@
+//! The driver: one task that steps every replica of the node.
+//!
+//! It takes its whole inbox at once, and what comes out of a round is one
+//! append for the log, one batch a fellow, one batch of answers a connection.
+//! It runs among the tasks that read and write the sockets, so that a message
+//! finds its way from one to the other without waking a thread.
+
+pub(crate) mod batcher;
+pub(crate) mod expiry;
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::task::Poll;
+use std::time::Duration;
+
+use catena_daemon::essential;
+use catena_proto::config::{ChainConfig, ClusterConfig};
+use catena_proto::ids::{NodeId, ShardId};
+use catena_proto::message::{Body, Message};
+use catena_proto::time::Mono;
+use foldhash::fast::FixedState;
+
+use self::batcher::{Company, by_shard};
+use crate::repair::TransferSlots;
+use crate::replica::{
+    Apply, Event, Input, MemoryBudget, Outputs, Recovered, Replica, Reply, Timer,
+};
+use crate::runtime::base::clock::{self, Alarm};
+use crate::runtime::node::shutdown::{self, Leaving, Writes};
+use crate::runtime::peer::liveness;
+use crate::runtime::peer::outbound::Links;
+use crate::runtime::peer::state_transfer;
+use crate::runtime::state::shared::{Shard, Shared, Work};
+use crate::runtime::storage::apply_thread::{ApplyQueue, ApplyWork};
+use crate::runtime::storage::disk_space::SpaceLevel;
+use crate::runtime::storage::log_thread::{LogQueue, LogWork};
+
+/// Everything that the driver owns.
+pub(crate) struct Driver {
+    shared: Arc<Shared>,
+    links: Links,
+    log: Arc<LogQueue>,
+    apply: Arc<ApplyQueue>,
+    timers: BTreeSet<(Mono, ShardId, Timer)>,
+    armed: BTreeMap<(ShardId, Timer), Mono>,
+    shards: HashMap<ShardId, Arc<Shard>, FixedState>,
+    /// Requests that wait to share a group.
+    company: Company,
+    /// Which replicas copy a state now.
+    turns: TransferSlots,
+    /// Requests that wait for another head.
+    leaving: Leaving,
+    round: Round,
+    /// A chain changed in this round: so may have the node's fellows.
+    chains_moved: bool,
+}
+
+impl Drop for Driver {
+    /// However it ends, nobody else has work for these threads.
+    fn drop(&mut self) {
+        self.log.close();
+        self.apply.close();
+    }
+}
+
+/// What one round has to hand out.
+#[derive(Default)]
+struct Round {
+    out: Outputs,
+    log: Vec<LogWork>,
+    apply: Vec<ApplyWork>,
+    messages: BTreeMap<NodeId, Vec<Message>>,
+    replies: Vec<Reply>,
+}
+
+impl Driver {
+    pub(crate) fn new(
+        shared: Arc<Shared>,
+        links: Links,
+        log: Arc<LogQueue>,
+        apply: Arc<ApplyQueue>,
+    ) -> Self {
+        Self {
+            shared,
+            links,
+            log,
+            apply,
+            timers: BTreeSet::new(),
+            armed: BTreeMap::new(),
+            shards: HashMap::default(),
+            company: Company::default(),
+            turns: TransferSlots::default(),
+            leaving: Leaving::default(),
+            round: Round::default(),
+            chains_moved: false,
+        }
+    }
+
+    /// Starts the replicas that the log holds, then works until it is told to stop.
+    pub(crate) async fn run(mut self, recovered: BTreeMap<ShardId, Recovered>) {
+        for (shard, recovered) in recovered {
+            self.start(shard, recovered);
+        }
+        let config = self.shared.config();
+        self.on_config(&config);
+        self.hand_out();
+        let shared = Arc::clone(&self.shared);
+        let (mut taken, mut alarm) = (Vec::new(), Alarm::new());
+        loop {
+            self.wait(&mut alarm).await;
+            if !shared.inbox.take(&mut taken, Some(Duration::ZERO)) {
+                break;
+            }
+            let mut stop = false;
+            for work in taken.drain(..) {
+                match work {
+                    Work::Requests(requests) => match self.leaving.writes {
+                        Writes::Taken => self.company.add(requests, clock::now()),
+                        Writes::HeldBack | Writes::Refused => {
+                            for (shard, requests) in by_shard(vec![requests]) {
+                                self.leaving.hold(shard, requests, &mut self.round.replies);
+                            }
+                        }
+                    },
+                    Work::Messages { from, messages } => {
+                        for message in messages {
+                            self.step(message.shard, Input::Message { from, message });
+                        }
+                    }
+                    Work::Inputs(inputs) => {
+                        for (shard, input) in inputs {
+                            self.step(shard, input);
+                        }
+                    }
+                    Work::LinkLost { to } => self.step_all(|| Input::LinkLost { to }),
+                    Work::Config(config) => self.on_config(&config),
+                    Work::DiskSpace => self.on_disk_space(),
+                    Work::Leave(writes, done) => self.leaving.begin(writes, done),
+                    Work::Stop => stop = true,
+                }
+            }
+            self.decide();
+            self.fire_timers();
+            let waiting = self.turns.waiting();
+            let told = &self.shared.repairs.copies_waiting;
+            told.store(waiting, Ordering::Relaxed);
+            self.pass_on();
+            self.hand_out();
+            self.leaving.settle(|| {
+                let mut shards = self.shards.values();
+                !self.company.is_empty() || shards.any(|s| s.replica.read().has_pending_writes())
+            });
+            if stop {
+                break;
+            }
+        }
+    }
+
+    /// Waits for work or a timer.
+    async fn wait(&self, alarm: &mut Alarm) {
+        let timer = self.timers.first().map(|(at, ..)| *at);
+        let next = timer.into_iter().chain(self.company.next_at()).min();
+        tokio::select! {
+            biased;
+            () = self.shared.inbox.fills() => {}
+            () = alarm.rings_by(next) => {}
+        }
+        others_first().await;
+    }
+
+    /// Hands the replicas the requests that wait no longer.
+    fn decide(&mut self) {
+        let now = clock::now();
+        let shards = &self.shards;
+        let uncommitted = |shard| {
+            shards.get(&shard).map_or(0, |held: &Arc<Shard>| {
+                let replica = held.replica.read();
+                replica.last().get().saturating_sub(replica.commit().get())
+            })
+        };
+        for (shard, requests) in self.company.take_ready(now, uncommitted) {
+            self.step(shard, Input::Requests(requests));
+        }
+    }
+
+    /// While the node leaves: writes that waited for another head are refused by the replica, which names it.
+    fn pass_on(&mut self) {
+        if self.leaving.writes == Writes::Taken {
+            return;
+        }
+        let (shards, me) = (&self.shards, self.shared.me.node);
+        let heads = |shard| {
+            let held = shards.get(&shard);
+            held.is_some_and(|held| shutdown::heads(held.replica.read().chain(), me))
+        };
+        let ready = self.leaving.take_ready(heads, &mut self.round.replies);
+        for (shard, requests) in ready {
+            self.step(shard, Input::Requests(requests));
+        }
+    }
+
+    fn start(&mut self, shard: ShardId, recovered: Recovered) {
+        let id = self.shared.me.identity(shard);
+        let settings = self.shared.replica_settings();
+        let replica = Replica::recover(id, settings, recovered, clock::now(), &mut self.round.out);
+        let held = Arc::new(Shard::new(shard, replica));
+        self.shared.shards.write().insert(shard, Arc::clone(&held));
+        self.shards.insert(shard, held);
+        self.collect(shard);
+    }
+
+    /// Every chain config goes through the replica's own acceptance (C1), whatever its source.
+    fn on_config(&mut self, config: &ClusterConfig) {
+        self.links.route(config);
+        let me = self.shared.me.node;
+        for chain in config.chains.values() {
+            let named = chain.position(me).is_some();
+            let learns = config
+                .learners
+                .iter()
+                .any(|l| l.shard == chain.shard && l.node == me && l.disk == self.shared.me.disk);
+            if !self.shards.contains_key(&chain.shard) {
+                if !named && !learns {
+                    continue;
+                }
+                self.start(chain.shard, Recovered::default());
+            }
+            self.step(chain.shard, Input::Learn(learns));
+            self.step(chain.shard, Input::Config(chain.clone()));
+        }
+        let settings = self.shared.replica_settings();
+        self.step_all(|| Input::Settings(settings));
+        let room = MemoryBudget::per_replica(self.shards.len());
+        self.step_all(|| Input::Room(room));
+        self.step_all(|| Input::Level(config.level));
+        self.on_disk_space();
+        self.chains_moved = true;
+    }
+
+    fn on_disk_space(&mut self) {
+        let plan = self.shared.space.plan();
+        self.step_all(|| Input::ReadOnly(plan.level == SpaceLevel::Full));
+        self.step_all(|| Input::LogFull(plan.log_full));
+    }
+
+    fn step_all(&mut self, input: impl Fn() -> Input) {
+        let shards: Vec<ShardId> = self.shards.keys().copied().collect();
+        for shard in shards {
+            self.step(shard, input());
+        }
+    }
+
+    fn step(&mut self, id: ShardId, input: Input) {
+        let Some(shard) = self.shards.get(&id) else {
+            // A fellow may know of a shard that this node has not heard of: nothing is lost.
+            if let Input::Requests(requests) = input {
+                let refusal = crate::replica::Refusal::NotInCharge { shard: id };
+                let refused = requests
+                    .iter()
+                    .map(|r| Reply::refused(r.reply_to, refusal.clone()));
+                self.round.replies.extend(refused);
+            }
+            return;
+        };
+        let (moved, commit) = {
+            let mut replica = shard.replica.write();
+            if self.is_old_news(&replica, &input) {
+                return;
+            }
+            let mark = |r: &Replica| (r.commit(), r.chain().map(|c| c.epoch));
+            let (before, last) = (mark(&replica), replica.last());
+            replica.step(clock::now(), input, &mut self.round.out);
+            // A log that is cut may never commit what a read waits for.
+            let moved = mark(&replica) != before || replica.last() < last;
+            (moved, replica.commit())
+        };
+        if moved && shard.moved.receiver_count() > 0 {
+            shard.moved.send_replace(commit);
+        }
+        self.collect(id);
+    }
+
+    /// Whoever has told restored masters what it holds hears no news of the masters before (DESIGN §4.1). Looked at while
+    /// the replica is locked: what it has taken by then is told.
+    fn is_old_news(&self, replica: &Replica, input: &Input) -> bool {
+        let Input::Message { from, message } = input else {
+            return false;
+        };
+        matches!(message.body, Body::Refuse(_)) && {
+            let testimony = *self.shared.testimony.lock();
+            !testimony.admits_peer_config(clock::now(), *from, replica.newest_config())
+        }
+    }
+
+    /// Sorts a step's outputs by where they go.
+    fn collect(&mut self, id: ShardId) {
+        let round = &mut self.round;
+        let out = &mut round.out;
+        round
+            .log
+            .extend(out.persist.drain(..).map(|p| LogWork::Persist(id, p)));
+        for read in out.log_reads.drain(..) {
+            if !read.learner {
+                round.log.push(LogWork::Read(id, read));
+                continue;
+            }
+            let (shared, log) = (Arc::clone(&self.shared), Arc::clone(&self.log));
+            essential::spawn("log read", async move {
+                shared.wait_to_copy().await;
+                log.push(vec![LogWork::Read(id, read)]);
+            });
+        }
+        for apply in out.apply.drain(..) {
+            let range = match apply {
+                Apply::Wipe => {
+                    let replica = self.shards.get(&id).map(|shard| shard.replica.read());
+                    replica.and_then(|r| r.chain().map(|chain| Box::new(chain.range.clone())))
+                }
+                _ => None,
+            };
+            round.apply.push(ApplyWork {
+                shard: id,
+                range,
+                apply,
+            });
+        }
+        for send in out.send.drain(..) {
+            if matches!(send.message.body, Body::PullPage(_))
+                && !self.turns.try_acquire(id, clock::now())
+            {
+                // It asks again.
+                continue;
+            }
+            round
+                .messages
+                .entry(send.to)
+                .or_default()
+                .push(send.message);
+        }
+        round.replies.append(&mut out.replies);
+        for read in out.page_reads.drain(..) {
+            let chain = self
+                .shards
+                .get(&id)
+                .and_then(|s| s.replica.read().chain().cloned());
+            if let Some(ChainConfig { range, .. }) = chain {
+                let shared = Arc::clone(&self.shared);
+                essential::spawn(
+                    "state transfer",
+                    state_transfer::serve(shared, id, range, read),
+                );
+            }
+        }
+        for read in out.due_reads.drain(..) {
+            let shared = Arc::clone(&self.shared);
+            essential::spawn("expiry search", expiry::serve(shared, id, read));
+        }
+        for (timer, at) in out.timers.drain(..) {
+            if let Some(old) = self.armed.insert((id, timer), at) {
+                self.timers.remove(&(old, id, timer));
+            }
+            self.timers.insert((at, id, timer));
+        }
+        if !out.events.is_empty() {
+            self.shared.changed.notify_one();
+        }
+        for event in out.events.drain(..) {
+            if event == (Event::Scan { done: true }) {
+                self.turns.release(id);
+            }
+            if let (Event::Fenced { .. }, Some(shard)) = (&event, self.shards.get(&id)) {
+                let since = &shard.fenced_since_ms;
+                since.store(clock::wall_ms(), std::sync::atomic::Ordering::Relaxed);
+            }
+            if event == Event::Deleting {
+                self.shared.repairs.forget(id);
+            }
+            if let Event::EpochEntered { epoch } = event {
+                self.chains_moved = true;
+                let config = self.shared.config();
+                if config.chains.get(&id).is_none_or(|c| c.epoch < epoch) {
+                    // C3: a fellow's refusal brought it, and no master so far.
+                    *self.shared.config_source.lock() = "peer";
+                }
+            }
+            tell(id, &event);
+        }
+    }
+
+    fn fire_timers(&mut self) {
+        let now = clock::now();
+        while let Some((at, shard, timer)) = self.timers.first().copied() {
+            if at > now {
+                break;
+            }
+            self.timers.remove(&(at, shard, timer));
+            self.armed.remove(&(shard, timer));
+            let was_read = |held: &Arc<Shard>| held.was_read();
+            if timer == Timer::Round && self.shards.get(&shard).is_some_and(was_read) {
+                self.step(shard, Input::Asked);
+            }
+            self.step(shard, Input::Timer(timer));
+        }
+    }
+
+    /// Who shares a chain with this node, by the config and by what is in force: either may be newer.
+    fn renew_fellows(&self) {
+        let config = self.shared.config();
+        let me = self.shared.me;
+        let mut found = BTreeSet::new();
+        let mut add = |chain: &ChainConfig| {
+            liveness::of_chain(&mut found, chain, &config.learners, me.node, me.disk);
+        };
+        config.chains.values().for_each(&mut add);
+        for shard in self.shards.values() {
+            if let Some(chain) = shard.replica.read().chain() {
+                add(chain);
+            }
+        }
+        self.shared.fellows.renew(found);
+        self.shared.changed.notify_one();
+    }
+
+    fn hand_out(&mut self) {
+        if std::mem::take(&mut self.chains_moved) {
+            self.renew_fellows();
+        }
+        let round = &mut self.round;
+        for (to, messages) in &mut round.messages {
+            if !messages.is_empty() {
+                self.links.send(*to, take_all(messages));
+            }
+        }
+        if !round.log.is_empty() {
+            self.log.push(take_all(&mut round.log));
+        }
+        self.shared.deliver(&mut round.replies);
+        if !round.apply.is_empty() {
+            self.apply.push(take_all(&mut round.apply));
+        }
+    }
+}
+
+/// What was gathered; the next round finds room for as much.
+fn take_all<T>(gathered: &mut Vec<T>) -> Vec<T> {
+    let room = Vec::with_capacity(gathered.len());
+    std::mem::replace(gathered, room)
+}
+
+/// Lets tasks that are ready run once: they may have something for this round too.
+///
+/// `tokio::task::yield_now` would leave the driver to this very thread, however long that is busy with reads; so it goes
+/// to the end of the queue, from which another thread may take it.
+async fn others_first() {
+    let mut are_done = false;
+    std::future::poll_fn(|context| {
+        if std::mem::replace(&mut are_done, true) {
+            return Poll::Ready(());
+        }
+        context.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await;
+}
+
+/// One line per event that an operator would want.
+fn tell(shard: ShardId, event: &Event) {
+    let shard = shard.get();
+    match event {
+        Event::EpochEntered { epoch } => tracing::info!(shard, %epoch, "epoch entered"),
+        Event::ConfigRefused(why) => tracing::warn!(shard, %why, "config refused"),
+        Event::InSync {
+            epoch,
+            joined_epoch,
+        } => {
+            tracing::info!(shard, %epoch, %joined_epoch, "in sync");
+        }
+        Event::DebtsPaid { epoch } => {
+            tracing::info!(shard, %epoch, "leases of older epochs are over")
+        }
+        Event::LogCut { from, to } => {
+            tracing::info!(shard, %from, %to, "log cut to what the predecessor has")
+        }
+        Event::LinkUp { to, learner } => tracing::info!(shard, %to, learner, "link up"),
+        Event::Scan { done } => {
+            tracing::info!(shard, done, "copying the state from the predecessor")
+        }
+        Event::Deleting => tracing::info!(shard, "deleting the removed replica (rule M5)"),
+        Event::PeerRefused { from, why } => tracing::warn!(shard, %from, why, "message refused"),
+        Event::Fenced { evidence } => {
+            tracing::error!(
+                shard,
+                evidence,
+                "ALARM: the replica stops and keeps everything"
+            );
+        }
+        Event::Unfenced { evidence } => {
+            tracing::warn!(
+                shard,
+                evidence,
+                "an operator chose this replica's data: the alarm is over"
+            );
+        }
+        Event::Damaged { what } => {
+            tracing::error!(
+                shard,
+                what,
+                "damaged: the replica is unsynced until a fellow has repaired it"
+            );
+        }
+    }
+}

@@ -1,0 +1,243 @@
+//! What a start takes and opens: the folder, the addresses, the log and the state, with what can be saved of a damaged one.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use catena_proto::config::ClusterConfig;
+use catena_proto::ids::ShardId;
+use catena_proto::level::{Level, ProtocolRange};
+use catena_wal::{DiskError, LogError, LogOptions, RealDisk, Tail};
+use tokio::net::TcpListener;
+
+use super::{NodeConfig, StartError};
+use crate::engine::{self, EngineError, EngineKind, EngineOptions, SharedEngine};
+use crate::node_log::{LogContents, NodeLog};
+use crate::replica::{Meta, Recovered, StateProgress, TransferCursor};
+use crate::runtime::base::clock;
+use crate::runtime::peer::duplicates;
+use crate::runtime::peer::state_transfer::session_state;
+use crate::runtime::state::shared::Me;
+use crate::runtime::storage::data_dir::{Folder, FolderError};
+use crate::runtime::storage::log_thread::SPARE_NAME;
+
+/// How long a start waits for another process that holds its folder or addresses: one that was
+/// killed keeps them until its last write to the disk returns, and whoever killed it cannot tell.
+const COPY_ENDS_WITHIN: Duration = Duration::from_secs(3);
+/// Pause between two tries to take them.
+const COPY_LOOK_EVERY: Duration = Duration::from_millis(20);
+
+/// Takes the folder; a process that still holds it gets [`COPY_ENDS_WITHIN`] to end.
+pub(crate) async fn take_folder(config: &NodeConfig) -> Result<Folder, FolderError> {
+    let began = clock::now();
+    loop {
+        match Folder::open(&config.dir, config.cluster, config.node) {
+            Err(FolderError::InUse { .. }) if clock::now().since(began) < COPY_ENDS_WITHIN => {
+                tokio::time::sleep(COPY_LOOK_EVERY).await;
+            }
+            taken => return taken,
+        }
+    }
+}
+
+/// Returns the identity of the process that has taken `folder`.
+pub(crate) const fn identity(folder: &Folder, config: &NodeConfig) -> Me {
+    Me {
+        cluster: config.cluster,
+        node: config.node,
+        disk: folder.disk,
+        incarnation: folder.incarnation,
+    }
+}
+
+/// Fails if another process runs on a copy of this directory (C6).
+pub(crate) async fn refuse_duplicate(
+    folder: &Folder,
+    config: &NodeConfig,
+    stored: &ClusterConfig,
+) -> Result<(), FolderError> {
+    let me = identity(folder, config);
+    let advertised = config.advertise.clone();
+    let advertised = advertised.unwrap_or_else(|| config.listen.to_string());
+    let Some(addr) = duplicates::find_at_start(me, &advertised, stored, &config.masters).await
+    else {
+        return Ok(());
+    };
+    tracing::error!(
+        "node {} is already running at {addr}, with the same disk id",
+        me.node
+    );
+    Err(FolderError::InUse {
+        dir: config.dir.clone(),
+    })
+}
+
+/// Listens; the sockets of a process that is ending are still taken for a moment.
+pub(crate) async fn listen(addr: SocketAddr) -> Result<TcpListener, StartError> {
+    let began = clock::now();
+    loop {
+        match catena_transport::bind(addr) {
+            Err(why)
+                if why.kind() == std::io::ErrorKind::AddrInUse
+                    && clock::now().since(began) < COPY_ENDS_WITHIN =>
+            {
+                tokio::time::sleep(COPY_LOOK_EVERY).await;
+            }
+            bound => return bound.map_err(|why| StartError::Listen { addr, why }),
+        }
+    }
+}
+
+pub(crate) fn local(listener: &TcpListener, addr: SocketAddr) -> Result<SocketAddr, StartError> {
+    listener
+        .local_addr()
+        .map_err(|why| StartError::Listen { addr, why })
+}
+
+fn open_disk(folder: &Folder) -> Result<RealDisk, StartError> {
+    RealDisk::open(&folder.log_dir()).map_err(|e| StartError::Log(LogError::Broken(e)))
+}
+
+/// Whoever can read only what an older release wrote would take newer records for damage.
+pub(crate) fn check_level(level: Level, speaks: &ProtocolRange) -> Result<(), StartError> {
+    match level <= speaks.newest {
+        true => Ok(()),
+        false => Err(StartError::TooOld {
+            level,
+            program: speaks.program.clone(),
+            newest: speaks.newest,
+        }),
+    }
+}
+
+/// Opens the log. One that is lost makes the folder another disk, before anything is promised in its name (C4).
+pub(crate) fn open_log(
+    folder: &mut Folder,
+) -> Result<(NodeLog<RealDisk>, LogContents, LogOptions), StartError> {
+    loop {
+        let mut options = LogOptions::new(folder.disk.get());
+        // The log thread applies the setting `log_retained_bytes`, which can change at any time.
+        options.retained_bytes = u64::MAX;
+        let (log, found) = NodeLog::open(open_disk(folder)?, options)?;
+        if let Tail::Torn { segment, offset } = found.tail {
+            tracing::warn!(
+                segment,
+                offset,
+                "a torn end of the log was cut: it was never acknowledged"
+            );
+        }
+        if found.has_meta() {
+            folder.note_log_used()?;
+        } else if folder.is_log_used() {
+            drop(log);
+            folder.renew()?;
+            tracing::error!(
+                disk = %folder.disk,
+                "the log is lost: this folder is a new disk now, and has to be added to its chains again"
+            );
+            continue;
+        }
+        restore_spare(folder, &log, &options)?;
+        return Ok((log, found, options));
+    }
+}
+
+/// Gives a log of one segment its spare at once if space is short. Opening the log has removed a
+/// half-made spare, and the reserve would otherwise take a part of that space.
+fn restore_spare(
+    folder: &Folder,
+    log: &NodeLog<RealDisk>,
+    options: &LogOptions,
+) -> Result<(), StartError> {
+    let segment_bytes = u64::from(options.segment_bytes);
+    let disk = folder.reserve().file_system_bytes();
+    let is_short = disk.is_some_and(|(free, _)| free < 2 * segment_bytes);
+    if !is_short || log.usage().total_bytes > segment_bytes {
+        return Ok(());
+    }
+    match catena_wal::make_spare(&mut open_disk(folder)?, SPARE_NAME, options.segment_bytes) {
+        Ok(_) | Err(DiskError::Full { .. }) => Ok(()),
+        Err(why) => Err(StartError::Log(LogError::Broken(why))),
+    }
+}
+
+/// Opens the engine, and keeps catena 0.2 away from a state that it would take for an empty one.
+pub(crate) fn open_engine(
+    folder: &mut Folder,
+    kind: EngineKind,
+    log: &LogContents,
+    memory_budget_bytes: Option<u64>,
+) -> Result<SharedEngine, StartError> {
+    if kind == EngineKind::Memory {
+        return open_or_rebuild(folder, kind, log, memory_budget_bytes);
+    }
+    // Before the migration, so that no crash leaves a migrated state without the mark.
+    folder.set_requires_0_3(true)?;
+    let opened = open_or_rebuild(folder, kind, log, memory_budget_bytes);
+    // A migration that failed, for example for lack of space, leaves the way back open.
+    if opened.is_err() && engine::open::needs_migration(kind, &folder.state_dir()) {
+        folder.set_requires_0_3(false)?;
+    }
+    opened
+}
+
+/// Opens the engine. Files that cannot be read are put aside: log and fellows rebuild the state.
+fn open_or_rebuild(
+    folder: &Folder,
+    kind: EngineKind,
+    log: &LogContents,
+    memory_budget_bytes: Option<u64>,
+) -> Result<SharedEngine, StartError> {
+    let budget_bytes =
+        memory_budget_bytes.unwrap_or_else(crate::runtime::base::memory::default_memory_budget);
+    let options = EngineOptions::for_budget(budget_bytes);
+    tracing::info!(budget_bytes, ?options, "memory budget");
+    let open = || -> Result<SharedEngine, EngineError> {
+        let engine = engine::open::open(kind, &folder.state_dir(), options)?;
+        let view = engine.view()?;
+        for shard in log.shards() {
+            view.progress(shard)?;
+            view.sessions(shard)?;
+        }
+        drop(view);
+        Ok(engine)
+    };
+    if folder.is_state_condemned() {
+        let aside = folder.put_aside(&folder.state_dir())?;
+        folder.acquit_state()?;
+        tracing::error!(aside = %aside.display(), "the state was found damaged: it is put aside and rebuilt");
+    }
+    let open = || folder.reserve().lend_to_engine(0, open);
+    match open() {
+        Err(why @ (EngineError::Unusable { .. } | EngineError::Damaged { .. })) => {
+            let aside = folder.put_aside(&folder.state_dir())?;
+            tracing::error!(%why, aside = %aside.display(), "the state is put aside and rebuilt");
+            Ok(open()?)
+        }
+        opened => Ok(opened?),
+    }
+}
+
+/// What the log and the engine hold of a shard.
+pub(crate) fn recover_shard(
+    engine: &SharedEngine,
+    log: &NodeLog<RealDisk>,
+    found: &LogContents,
+    shard: ShardId,
+    kept: Option<Meta>,
+) -> Result<Recovered, StartError> {
+    let view = engine.view()?;
+    let progress = view.progress(shard)?;
+    let sessions = view.sessions(shard)?;
+    let state = StateProgress {
+        applied: progress.applied,
+        applied_origin: progress.applied_origin,
+        log_time: progress.log_time,
+        merge_until: progress.merge_until,
+        scan: progress.scan.map(|scan| TransferCursor {
+            after: scan.cursor,
+            page_no: scan.page_no,
+        }),
+    };
+    let sessions = sessions.into_iter().map(session_state).collect();
+    Ok(log.recovered(found, shard, kept, state, sessions))
+}

@@ -1,0 +1,306 @@
+//! Finds another process with this node's identity, and ends one of the two (rule C6).
+//!
+//! A process gives up only on the word of a live duplicate or of the masters. Silence proves
+//! nothing, and neither does a peer's refusal: the holder that it names may be dead.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use catena_daemon::essential;
+use catena_proto::config::ClusterConfig;
+use catena_proto::{limits, wire};
+use futures::future::join_all;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::time::timeout;
+use tonic::metadata::{MetadataMap, MetadataValue};
+use tonic::transport::{Channel, Endpoint};
+
+use crate::runtime::base::clock;
+use crate::runtime::state::shared::{Fatal, Me, Shared};
+
+/// Bound of each question in a start at the usual address, which a dead host must hardly delay.
+const RESTART_ASK_WITHIN: Duration = Duration::from_millis(150);
+/// Bound of a connection attempt, and of every other question.
+const ASK_WITHIN: Duration = Duration::from_secs(1);
+/// Bound of the wait for a process that accepts connections at another address of this node but
+/// does not respond. It is most likely the original, paused or still replaying its log.
+const SILENT_WITHIN: Duration = Duration::from_secs(15);
+/// Mean pause between two questions to one address.
+const ASK_EVERY: Duration = Duration::from_millis(200);
+/// Time for which a moved node without peers or masters watches its former address.
+const WATCH_FOR: Duration = Duration::from_secs(600);
+/// Other nodes that a start asks for this node's address.
+const NODES_ASKED_MAX: usize = 4;
+
+/// Metadata of a `NodeStatus` response: the process is about to end, so nobody may yield to it.
+const YIELDING: &str = "catena-yielding";
+/// Metadata of a `NodeStatus` request: the address of a duplicate that has run for longer.
+const DUPLICATE_AT: &str = "catena-duplicate-at";
+/// Precedes the holder's address in the refusal of a stream, which has no structured form on TCP.
+const HELD_AT: &str = "this node id is held by the process at ";
+
+/// A running node's knowledge of duplicates.
+#[derive(Debug, Default)]
+pub(crate) struct Duplicates {
+    /// The address to check next.
+    suspect: Mutex<Option<String>>,
+    suspected: Notify,
+    /// Set from before the last question to a duplicate until the exit. Of two processes that ask
+    /// each other, at least one therefore sees the other's flag and stays.
+    is_yielding: AtomicBool,
+    /// The reason for which this process ends as a duplicate.
+    pub(crate) verdict: Mutex<Option<String>>,
+}
+
+impl Duplicates {
+    fn suspect(&self, addr: &str) {
+        *self.suspect.lock() = Some(addr.to_owned());
+        self.suspected.notify_one();
+    }
+
+    async fn next_suspect(&self) -> String {
+        loop {
+            if let Some(addr) = self.suspect.lock().take() {
+                return addr;
+            }
+            self.suspected.notified().await;
+        }
+    }
+
+    /// Waits for new evidence against `addr`. The earlier one may be out of date: while the other
+    /// process was slow to respond, this one may have taken over and acknowledged writes.
+    async fn is_suspected_again(&self, addr: &str) -> bool {
+        self.suspect.lock().take();
+        let next = timeout(ASK_WITHIN, self.next_suspect()).await;
+        next.is_ok_and(|next| next == addr)
+    }
+
+    /// Follows up on the reason for which a chain peer ended a stream.
+    pub(crate) fn on_stream_ended(&self, reason: &str) {
+        if let Some((_, addr)) = reason.split_once(HELD_AT) {
+            self.suspect(addr);
+        }
+    }
+}
+
+/// Returns the message that refuses a stream in favour of the process at `addr`.
+pub(crate) fn refusal(addr: &str) -> String {
+    format!("{HELD_AT}{addr}")
+}
+
+/// Reads the metadata of a `NodeStatus` request, and returns that of its response.
+pub(crate) fn on_status(shared: &Shared, request: &MetadataMap) -> MetadataMap {
+    if let Some(Ok(addr)) = request.get(DUPLICATE_AT).map(MetadataValue::to_str) {
+        shared.duplicates.suspect(addr);
+    }
+    let flags = [
+        &shared.duplicates.is_yielding,
+        &shared.leaving,
+        &shared.stopping,
+    ];
+    let mut response = MetadataMap::new();
+    if flags.iter().any(|flag| flag.load(Ordering::SeqCst)) {
+        response.insert(YIELDING, MetadataValue::from_static("1"));
+    }
+    response
+}
+
+/// Ends this process as a duplicate.
+pub(crate) fn give_up(shared: &Shared, reason: String) {
+    tracing::error!(reason, "this process is a duplicate and stops");
+    *shared.duplicates.verdict.lock() = Some(reason);
+    shared.die(Fatal::Bug);
+}
+
+/// Another live process with this node's cluster, node id and disk id.
+struct Duplicate {
+    uptime: Duration,
+    is_yielding: bool,
+}
+
+async fn connect(addr: &str) -> Option<wire::admin_client::AdminClient<Channel>> {
+    // Without keepalive, which would cut the wait for a paused process short.
+    let endpoint = Endpoint::from_shared(format!("http://{addr}")).ok()?;
+    let channel = timeout(ASK_WITHIN, catena_transport::connect(&endpoint))
+        .await
+        .ok()?
+        .ok()?;
+    let client = wire::admin_client::AdminClient::new(channel);
+    Some(client.max_decoding_message_size(2 * limits::CONFIG_BYTES_MAX))
+}
+
+/// Asks who runs at `addr`. With `senior`, tells that process to yield to the one at this address.
+async fn ask(me: Me, addr: &str, senior: Option<&str>) -> Option<Duplicate> {
+    let mut request = tonic::Request::new(wire::NodeStatusRequest::default());
+    if let Some(Ok(senior)) = senior.map(str::parse) {
+        request.metadata_mut().insert(DUPLICATE_AT, senior);
+    }
+    let response = connect(addr).await?.node_status(request).await.ok()?;
+    let status = response.get_ref();
+    let is_duplicate = status.cluster_id[..] == me.cluster.to_bytes()
+        && status.node_id == me.node.get()
+        && status.disk_id[..] == me.disk.to_bytes()
+        && status.incarnation != me.incarnation.get();
+    is_duplicate.then(|| Duplicate {
+        uptime: Duration::from_millis(status.uptime_ms),
+        is_yielding: response.metadata().contains_key(YIELDING),
+    })
+}
+
+async fn ask_briefly(me: Me, addr: &str, senior: Option<&str>) -> Option<Duplicate> {
+    timeout(ASK_WITHIN, ask(me, addr, senior)).await.ok()?
+}
+
+/// Returns the address of a running duplicate, before this process listens on `advertised`.
+pub(crate) async fn find_at_start(
+    me: Me,
+    advertised: &str,
+    config: &ClusterConfig,
+    masters: &[String],
+) -> Option<String> {
+    let stored = config.nodes.get(&me.node).filter(|n| n.disk == me.disk)?;
+    let has_moved = stored.addr != advertised;
+    let within = if has_moved {
+        ASK_WITHIN
+    } else {
+        RESTART_ASK_WITHIN
+    };
+    let elsewhere = async {
+        let mut addrs = BTreeSet::from([stored.addr.clone()]);
+        // In a longer chain the peers refuse a duplicate. A solo member has to ask.
+        let mut chains = config.chains.values();
+        if has_moved || chains.any(|c| c.members.len() == 1 && c.position(me.node).is_some()) {
+            addrs.extend(addresses_known_to_others(me, config, masters, within).await);
+        }
+        addrs.remove(advertised);
+        let asked = addrs.iter().map(|addr| runs_at(me, addr, SILENT_WITHIN));
+        join_all(asked).await.into_iter().flatten().next()
+    };
+    // A cloned machine keeps its name, which may still lead to the original.
+    let (elsewhere, here) = tokio::join!(elsewhere, runs_at(me, advertised, within));
+    elsewhere.or(here)
+}
+
+/// Returns `addr` if a duplicate runs there. Waits for one that is ending.
+async fn runs_at(me: Me, addr: &str, within: Duration) -> Option<String> {
+    let asking = async {
+        while ask(me, addr, None).await?.is_yielding {
+            tokio::time::sleep(ASK_EVERY).await;
+        }
+        Some(addr.to_owned())
+    };
+    timeout(within, asking).await.unwrap_or_else(|_| {
+        if within == SILENT_WITHIN {
+            tracing::warn!(
+                addr,
+                "a process at this node's former address does not respond; if it is this node, kill it"
+            );
+        }
+        None
+    })
+}
+
+/// Asks the masters and a few nodes, chain peers first, where they believe this node to be.
+async fn addresses_known_to_others(
+    me: Me,
+    config: &ClusterConfig,
+    masters: &[String],
+    within: Duration,
+) -> Vec<String> {
+    let chains = config.chains.values();
+    let peers: BTreeSet<_> = chains
+        .filter(|chain| chain.position(me.node).is_some())
+        .flat_map(|chain| chain.members.iter().map(|member| member.node))
+        .collect();
+    let mut nodes: Vec<_> = config.nodes.values().collect();
+    nodes.retain(|info| info.node != me.node);
+    nodes.sort_by_key(|info| !peers.contains(&info.node));
+    let nodes = nodes.iter().take(NODES_ASKED_MAX).map(|n| (&n.addr, false));
+    let masters = config.masters.iter().map(|m| &m.addr).chain(masters);
+    let others: BTreeSet<_> = nodes.chain(masters.map(|addr| (addr, true))).collect();
+    let mut asked = Vec::new();
+    for (addr, is_master) in others {
+        asked.push(timeout(within, address_known_at(me, addr, is_master)));
+    }
+    let answers = join_all(asked).await;
+    answers.into_iter().flatten().flatten().collect()
+}
+
+async fn address_known_at(me: Me, addr: &str, is_master: bool) -> Option<String> {
+    let mut client = connect(addr).await?;
+    let config = if is_master {
+        let status = client.master_status(wire::MasterStatusRequest::default());
+        status.await.ok()?.into_inner().config
+    } else {
+        let status = client.node_status(wire::NodeStatusRequest::default());
+        status.await.ok()?.into_inner().config
+    };
+    let mut config = ClusterConfig::try_from(config?).ok()?;
+    let info = config.nodes.remove(&me.node)?;
+    (config.cluster == me.cluster && info.disk == me.disk).then_some(info.addr)
+}
+
+/// Starts the checks of a running node, before its stored address is replaced.
+pub(crate) fn spawn(shared: &Arc<Shared>) {
+    essential::spawn("duplicate check", check_suspects(Arc::clone(shared)));
+    if let Some(stored) = shared.config().nodes.get(&shared.me.node)
+        && stored.addr != shared.myself.addr
+    {
+        let watching = watch_former_address(Arc::clone(shared), stored.addr.clone());
+        essential::spawn("former address", watching);
+    }
+}
+
+/// Checks each suspected address, and ends this process if a duplicate runs there and stays.
+async fn check_suspects(shared: Arc<Shared>) {
+    let duplicates = &shared.duplicates;
+    let checking = async {
+        loop {
+            let addr = duplicates.next_suspect().await;
+            if ask_briefly(shared.me, &addr, None).await.is_some()
+                && duplicates.is_suspected_again(&addr).await
+            {
+                duplicates.is_yielding.store(true, Ordering::SeqCst);
+                let other = ask_briefly(shared.me, &addr, None).await;
+                if other.is_some_and(|other| !other.is_yielding) {
+                    return addr;
+                }
+                duplicates.is_yielding.store(false, Ordering::SeqCst);
+            }
+            // Jitter separates two processes that keep yielding to each other.
+            let percent = 50 + clock::now().as_nanos() / 1_000 % 100;
+            tokio::time::sleep(ASK_EVERY * percent as u32 / 100).await;
+        }
+    };
+    tokio::select! {
+        addr = checking => give_up(&shared, format!("the other process runs at {addr}")),
+        () = shared.closed() => {}
+    }
+}
+
+/// Watches the address that this node has moved from, while neither a peer nor a master could tell
+/// two processes apart. The one that started later yields.
+async fn watch_former_address(shared: Arc<Shared>, addr: String) {
+    let watching = async {
+        loop {
+            tokio::time::sleep(ASK_EVERY).await;
+            if !shared.fellows.is_empty() || shared.master_connected.load(Ordering::Relaxed) {
+                continue;
+            }
+            match ask_briefly(shared.me, &addr, None).await {
+                Some(other) if other.uptime < clock::now().since(shared.started) => {
+                    ask_briefly(shared.me, &addr, Some(&shared.myself.addr)).await;
+                }
+                Some(_) => shared.duplicates.suspect(&addr),
+                None => {}
+            }
+        }
+    };
+    tokio::select! {
+        () = watching => {}
+        () = shared.pause(WATCH_FOR) => {}
+    }
+}

@@ -1,0 +1,365 @@
+//! Streams from fellows.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use catena_proto::conversion::chain::LinkOpen;
+use catena_proto::conversion::frames::LinkFrame;
+use catena_proto::errors::{Reason, Refusal};
+use catena_proto::ids::NodeId;
+use catena_proto::message::Body;
+use catena_proto::repair::{CompareCall, FetchRowCall};
+use catena_proto::time::Mono;
+use catena_proto::wire;
+use catena_transport::Connection;
+use parking_lot::Mutex;
+use tokio::task::JoinSet;
+use tonic::{Code, Request, Response, Status, Streaming};
+
+use super::duplicates;
+use super::queue::weight;
+use super::tcp::{self, LinkError, Receiver};
+use crate::control::peer_identity::{IdentityHolder, IdentityInUse, Process};
+use crate::runtime::base::clock;
+use crate::runtime::config::store::Acceptor;
+use crate::runtime::repair::digests::{self, CopyError};
+use crate::runtime::state::misrouted::{check_cluster, check_cluster_id};
+use crate::runtime::state::shared::{Shared, Work};
+use crate::runtime::storage::log_thread::LogWork;
+use crate::runtime::storage::read_pool::Lane;
+
+/// The first frame comes with the stream; who does not say who it is holds no place.
+const OPEN_WITHIN: Duration = Duration::from_secs(2);
+/// How long a full inbox is waited for before it is looked at again.
+const BACK_PRESSURE: Duration = Duration::from_millis(1);
+
+/// The `Chain` service.
+#[derive(Clone)]
+pub(crate) struct ChainService {
+    shared: Arc<Shared>,
+    acceptor: Arc<Acceptor>,
+    /// The process that is listened to for each peer (C6).
+    holders: Arc<Mutex<BTreeMap<NodeId, IdentityHolder>>>,
+}
+
+#[tonic::async_trait]
+impl wire::chain_server::Chain for ChainService {
+    async fn link(
+        &self,
+        request: Request<Streaming<wire::LinkFrame>>,
+    ) -> Result<Response<wire::LinkClosed>, Status> {
+        let (service, mut frames) = (self.clone(), request.into_inner());
+        self.while_serving(async move { service.receive(&mut frames).await })
+            .await?;
+        Ok(Response::new(wire::LinkClosed {}))
+    }
+
+    async fn compare(
+        &self,
+        request: Request<wire::CompareRequest>,
+    ) -> Result<Response<wire::CompareResponse>, Status> {
+        let request = request.into_inner();
+        check_cluster_id(&self.shared, &request.cluster_id).map_err(|r| r.to_status())?;
+        let call = CompareCall::try_from(request).map_err(|e| invalid(&e.to_string()))?;
+        let shared = Arc::clone(&self.shared);
+        let (compared, bytes) =
+            answer(&self.shared, move || digests::compare(&shared, &call)).await?;
+        // What is read for others counts as well.
+        self.shared.pay_for_search(bytes).await;
+        Ok(Response::new(compared.into()))
+    }
+
+    async fn fetch_row(
+        &self,
+        request: Request<wire::FetchRowRequest>,
+    ) -> Result<Response<wire::FetchRowResponse>, Status> {
+        let request = request.into_inner();
+        check_cluster_id(&self.shared, &request.cluster_id).map_err(|r| r.to_status())?;
+        let call = FetchRowCall::try_from(request).map_err(|e| invalid(&e.to_string()))?;
+        let shared = Arc::clone(&self.shared);
+        let fetched = answer(&self.shared, move || digests::fetch(&shared, &call)).await?;
+        Ok(Response::new(fetched.into()))
+    }
+}
+
+/// Reads a copy on a thread that may wait for the disk.
+async fn answer<T: Send + 'static>(
+    shared: &Shared,
+    read: impl FnOnce() -> Result<T, CopyError> + Send + 'static,
+) -> Result<T, Status> {
+    let read = shared.read_pool.run_background(Lane::Repair, read).await;
+    let read = read.map_err(|why| Status::unavailable(why.to_string()))?;
+    read.map_err(|why| why.refusal().to_status())
+}
+
+impl ChainService {
+    pub(crate) fn new(shared: Arc<Shared>, acceptor: Arc<Acceptor>) -> Self {
+        Self {
+            shared,
+            acceptor,
+            holders: Arc::default(),
+        }
+    }
+
+    /// The same as `Chain.Link`, on a connection that does not begin as HTTP/2 does.
+    pub(crate) async fn link_on_tcp(self, mut connection: Connection) {
+        // Also while the disk hangs, or this node would be taken for one that speaks gRPC alone.
+        let greets = tokio::select! {
+            biased;
+            greets = tcp::greet(&mut connection) => greets,
+            () = self.shared.pause(OPEN_WITHIN) => false,
+        };
+        if !greets {
+            return;
+        }
+        let (service, mut frames) = (self.clone(), Receiver::new(connection));
+        let receiving = async move {
+            if let Err(why) = service.receive(&mut frames).await {
+                frames.refuse(why.message()).await;
+            }
+            Ok(())
+        };
+        // The sender finds its connection closed.
+        let _ = self.while_serving(receiving).await;
+    }
+
+    /// Receives until the node stops or its disk hangs.
+    async fn while_serving(
+        &self,
+        receiving: impl Future<Output = Result<(), Status>> + Send + 'static,
+    ) -> Result<(), Status> {
+        // A task of its own, which ends with this call: a frame wakes nothing else.
+        let mut task = JoinSet::new();
+        let received = async {
+            task.spawn(receiving);
+            task.join_next().await
+        };
+        tokio::select! {
+            biased;
+            () = self.shared.closed() => Ok(()),
+            () = self.shared.disk.hangs() => Err(Refusal::new(Reason::NotReady, "the disk of this node hangs").to_status()),
+            Some(ended) = received => ended.map_err(|why| Status::internal(why.to_string()))?,
+        }
+    }
+
+    /// Hands frames to the driver, until the stream ends or a newer one takes its place.
+    async fn receive(&self, frames: &mut impl Incoming) -> Result<(), Status> {
+        let first = tokio::time::timeout(OPEN_WITHIN, frames.frame()).await;
+        let first = first.map_err(|_| invalid("no first frame came"))?;
+        let first = first?.and_then(|f| f.open);
+        let open = *first.ok_or_else(|| invalid("the first frame must name its sender"))?;
+        if let Err(refusal) = self.check(&open) {
+            tracing::warn!(from = %open.node, why = refusal.message, "a stream is refused");
+            return Err(refusal.to_status());
+        }
+        let from = open.node;
+        let stream = self.admit(&open).map_err(|held| {
+            tracing::debug!(%from, holder = held.addr, "a stream of another process is refused");
+            invalid(&duplicates::refusal(&held.addr))
+        })?;
+        // However the stream ends, even if this call is dropped, the link is broken from then on.
+        let _open = Open {
+            service: self,
+            from,
+            stream,
+        };
+        self.find_again(open).await;
+        self.hand_over(from, stream, frames).await
+    }
+
+    /// Returns the number of the new stream, unless another process holds the sender's identity.
+    fn admit(&self, open: &LinkOpen) -> Result<u64, IdentityInUse> {
+        let config = self.shared.config();
+        let configured = config.nodes.get(&open.node).map(|info| info.addr.clone());
+        let configured = configured.unwrap_or_default();
+        // Release 0.1 sends no address.
+        let addr = if open.addr.is_empty() {
+            &configured
+        } else {
+            &open.addr
+        };
+        let process = Process {
+            disk: open.disk,
+            incarnation: open.incarnation,
+            addr: addr.clone(),
+        };
+        let assumed = || IdentityHolder::assumed(open.disk, configured, self.shared.started);
+        let mut holders = self.holders.lock();
+        let holder = holders.entry(open.node).or_insert_with(assumed);
+        holder.open(clock::now(), process)
+    }
+
+    /// Records that the sender of `stream` is alive. Returns false if a newer stream has replaced it.
+    fn hear(&self, now: Mono, from: NodeId, stream: u64) -> bool {
+        let mut holders = self.holders.lock();
+        holders
+            .get_mut(&from)
+            .is_some_and(|holder| holder.on_frame(now, stream))
+    }
+
+    /// A fellow that has moved is found where it says that it is: its disk was checked, and it holds the identity.
+    async fn find_again(&self, open: LinkOpen) {
+        let known = self.shared.config().nodes.get(&open.node).cloned();
+        if open.addr.is_empty() || known.is_none_or(|info| info.addr == open.addr) {
+            return;
+        }
+        let acceptor = Arc::clone(&self.acceptor);
+        let moved = tokio::task::spawn_blocking(move || {
+            acceptor.readdress(open.node, &open.addr, &open.http)
+        });
+        if let Ok(Err(why)) = moved.await {
+            tracing::warn!(%why, "the new address of a fellow is not used");
+        }
+    }
+
+    async fn hand_over(
+        &self,
+        from: NodeId,
+        stream: u64,
+        frames: &mut impl Incoming,
+    ) -> Result<(), Status> {
+        let link = self.shared.fellows.link(from);
+        if link.hear(clock::now()) {
+            self.shared.changed.notify_one();
+        }
+        let tell = |why: &Status| {
+            if why.code() == Code::InvalidArgument {
+                tracing::warn!(%from, why = why.message(), "a frame of a fellow is refused");
+            }
+        };
+        while let Some(frame) = frames.frame().await.inspect_err(tell)? {
+            // What an older stream still holds must not fall between the frames of a newer one.
+            let now = clock::now();
+            if !self.hear(now, from, stream) {
+                return Err(invalid("a newer stream has taken its place"));
+            }
+            if link.hear(now) {
+                self.shared.changed.notify_one();
+            }
+            if let Some(pulse) = &frame.pulse
+                && link.pulse.comes(clock::now(), pulse)
+            {
+                self.shared
+                    .log
+                    .push(vec![LogWork::Pulse(Arc::clone(&link))]);
+            }
+            if frame.messages.is_empty() {
+                // It only says that the fellow lives.
+                continue;
+            }
+            let mut messages = frame.messages;
+            if !self.shared.switch.is_off() {
+                // A test wants no newer config here, not even one that a fellow teaches (C3).
+                messages.retain(|m| !matches!(m.body, Body::Refuse(_)));
+            }
+            let weight = messages.iter().map(weight).sum();
+            let mut work = Work::Messages { from, messages };
+            while let Err(full) = self.shared.inbox.offer(work, weight) {
+                work = full.0;
+                tokio::time::sleep(BACK_PRESSURE).await;
+                if !frames.stays().await || !self.hear(clock::now(), from, stream) {
+                    return Ok(());
+                }
+                // A full inbox here says nothing about the fellow.
+                link.hear(clock::now());
+            }
+        }
+        Ok(())
+    }
+
+    /// Refuses strangers before anything is looked at (FAULTS 22).
+    fn check(&self, open: &LinkOpen) -> Result<(), Refusal> {
+        let me = self.shared.me;
+        check_cluster(&self.shared, Some(open.cluster))?;
+        let refused = |why: String| Err(Refusal::new(Reason::Invalid, why));
+        let who = format!("node {}", open.node);
+        let level = self.shared.config().level;
+        if let Err(why) = self.shared.myself.speaks.check(level, who, &open.speaks) {
+            return refused(why.to_string());
+        }
+        if open.to != me.node {
+            return refused(format!(
+                "this is node {}, the stream is for node {}",
+                me.node, open.to
+            ));
+        }
+        let config = self.shared.config();
+        match config.nodes.get(&open.node) {
+            Some(info) if open.node != me.node => {
+                if info.disk == open.disk {
+                    return Ok(());
+                }
+                // C4, C5: it speaks for the disk that the cluster knows, or for none.
+                refused(format!(
+                    "node {} is known with disk {}, the sender has disk {}: it has to be registered anew",
+                    open.node, info.disk, open.disk
+                ))
+            }
+            _ => refused(format!("node {} is not known here", open.node)),
+        }
+    }
+}
+
+/// Where a fellow's frames come from.
+trait Incoming: Send {
+    /// `None` behind the last one. Not cancel-safe.
+    fn frame(&mut self) -> impl Future<Output = Result<Option<LinkFrame>, Status>> + Send;
+
+    /// Asked often while no frame is taken: whether the sender is still there.
+    fn stays(&mut self) -> impl Future<Output = bool> + Send;
+}
+
+impl Incoming for Streaming<wire::LinkFrame> {
+    async fn frame(&mut self) -> Result<Option<LinkFrame>, Status> {
+        let frame = self.message().await?.map(LinkFrame::try_from);
+        frame.transpose().map_err(|why| invalid(&why.to_string()))
+    }
+
+    /// HTTP/2 answers pings by itself, and drops the call of one that is gone.
+    async fn stays(&mut self) -> bool {
+        true
+    }
+}
+
+impl Incoming for Receiver<Connection> {
+    async fn frame(&mut self) -> Result<Option<LinkFrame>, Status> {
+        match self.read().await {
+            Ok(frame) => {
+                self.socket().mark_as_peer();
+                Ok(Some(frame))
+            }
+            Err(LinkError::Frame(why)) => Err(invalid(&why.to_string())),
+            Err(_) => Ok(None),
+        }
+    }
+
+    async fn stays(&mut self) -> bool {
+        self.hold().await.is_ok()
+    }
+}
+
+/// A stream that is open.
+struct Open<'a> {
+    service: &'a ChainService,
+    from: NodeId,
+    stream: u64,
+}
+
+impl Drop for Open<'_> {
+    fn drop(&mut self) {
+        let shared = &self.service.shared;
+        let mut holders = self.service.holders.lock();
+        let was_newest = holders
+            .get_mut(&self.from)
+            .is_some_and(|holder| holder.close(self.stream));
+        drop(holders);
+        if was_newest && shared.fellows.lose(self.from) {
+            shared.changed.notify_one();
+        }
+    }
+}
+
+fn invalid(why: &str) -> Status {
+    Refusal::new(Reason::Invalid, why).to_status()
+}

@@ -1,0 +1,297 @@
+//! Streams to fellows, and to whom else there is something to say: one a node, all shards together.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use catena_proto::config::ClusterConfig;
+use catena_proto::conversion::chain::LinkOpen;
+use catena_proto::ids::NodeId;
+use catena_proto::message::Message;
+use catena_proto::{limits, wire};
+use futures::StreamExt;
+use tokio::net::TcpStream;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+use tonic::transport::{Channel, Endpoint};
+
+use super::liveness;
+use super::queue::{Frames, LinkQueue};
+use super::tcp::{self, LinkError};
+use crate::runtime::base::clock;
+use crate::runtime::state::shared::{Shared, Work};
+
+/// The first pause before another try, and the longest: a fellow that comes back is met within it.
+const RETRY_MIN: Duration = Duration::from_millis(20);
+const RETRY_MAX: Duration = Duration::from_millis(320);
+/// A stream that lived this long was not refused: a refusal comes with the first answer.
+const STREAM_OF_USE: Duration = Duration::from_secs(1);
+/// A node accepts a connection within this time: the kernel does, however busy the process is.
+const CONNECT_WITHIN: Duration = Duration::from_secs(1);
+/// Timeouts of gRPC connections to peers and masters. The leader sends a heartbeat every second, so
+/// a healthy subscription carries no pings.
+const KEEPALIVE: catena_transport::Keepalive = catena_transport::Keepalive {
+    connect_timeout: CONNECT_WITHIN,
+    interval: Duration::from_secs(2),
+    timeout: Duration::from_secs(2),
+};
+/// And it greets within this one, unless it is still recovering; then it is dialled again.
+const GREETS_WITHIN: Duration = Duration::from_secs(4);
+
+/// HTTP/2 windows: a link carries frames of a mebibyte and more at once.
+pub(crate) const WINDOW_BYTES: u32 = 16 << 20;
+
+struct Peer {
+    addr: String,
+    queue: Arc<LinkQueue>,
+}
+
+impl Drop for Peer {
+    fn drop(&mut self) {
+        self.queue.end();
+    }
+}
+
+/// The streams to all fellows; owned by the driver.
+pub(crate) struct Links {
+    shared: Arc<Shared>,
+    peers: BTreeMap<NodeId, Peer>,
+}
+
+impl Links {
+    pub(crate) const fn new(shared: Arc<Shared>) -> Self {
+        Self {
+            shared,
+            peers: BTreeMap::new(),
+        }
+    }
+
+    /// Learns where fellows are.
+    pub(crate) fn route(&mut self, config: &ClusterConfig) {
+        let me = self.shared.me.node;
+        self.peers
+            .retain(|node, peer| config.nodes.get(node).is_some_and(|n| n.addr == peer.addr));
+        for info in config.nodes.values().filter(|n| n.node != me) {
+            if self.peers.contains_key(&info.node) {
+                continue;
+            }
+            let queue = Arc::new(LinkQueue::default());
+            let peer = Peer {
+                addr: info.addr.clone(),
+                queue: Arc::clone(&queue),
+            };
+            self.peers.insert(info.node, peer);
+            let outgoing = Outgoing {
+                shared: Arc::clone(&self.shared),
+                to: info.node,
+                addr: info.addr.clone(),
+                queue,
+            };
+            catena_daemon::essential::spawn("peer link", outgoing.run());
+        }
+    }
+
+    /// Sends messages, or tells the replicas that they are lost.
+    pub(crate) fn send(&self, to: NodeId, messages: Vec<Message>) {
+        // A node whose address is not known is as good as one that does not answer.
+        let Some(peer) = self.peers.get(&to) else {
+            return;
+        };
+        if !peer.queue.push(messages) {
+            tracing::warn!(%to, "a fellow does not keep up: its links begin anew");
+            self.shared.inbox.push(Work::LinkLost { to });
+        }
+    }
+}
+
+struct Outgoing {
+    shared: Arc<Shared>,
+    to: NodeId,
+    addr: String,
+    queue: Arc<LinkQueue>,
+}
+
+impl Outgoing {
+    /// Connects and sends, again and again, until the node stops or the fellow moves.
+    async fn run(self) {
+        let mut pause = RETRY_MIN;
+        // Each reason is said once, and again after it was over.
+        let (mut said, mut was_grpc) = (String::new(), false);
+        while !self.shared.stopping.load(Ordering::SeqCst) && !self.queue.has_ended() {
+            // In a large cluster most nodes share no chain with this one, and need no connection of it.
+            tokio::select! {
+                () = self.shared.fellows.joins(self.to) => {}
+                () = self.queue.is_wanted() => {}
+                () = self.shared.closed() => return,
+            }
+            let answering = async {
+                self.shared.disk.answers().await;
+                Connection::to(&self.addr).await
+            };
+            let connected = tokio::select! {
+                connected = answering => connected,
+                () = self.shared.closed() => return,
+            };
+            let why = match connected {
+                Ok(connection) => {
+                    let is_grpc = matches!(connection, Connection::Grpc(_));
+                    if !std::mem::replace(&mut was_grpc, is_grpc) && is_grpc {
+                        tracing::info!(to = %self.to, addr = self.addr, "a fellow is reached by gRPC alone, which is slower: an older release, or a proxy");
+                    }
+                    let began = clock::now();
+                    let why = self.stream(connection).await;
+                    // Other nodes hear too little of this one to know which process is live.
+                    if self.shared.fellows.contains(self.to) {
+                        self.shared.duplicates.on_stream_ended(&why);
+                    }
+                    // A fellow that connects and then refuses is no better than one that is away:
+                    // only a stream that was of use starts the pauses over.
+                    if clock::now().since(began) >= STREAM_OF_USE {
+                        (pause, said) = (RETRY_MIN, String::new());
+                    }
+                    why
+                }
+                Err(why) => why,
+            };
+            if said != why {
+                tracing::info!(to = %self.to, addr = self.addr, why, "no stream to a fellow; trying again");
+                said = why;
+            }
+            // Jitter, so that nodes that lost each other at once do not try at once.
+            let jitter = clock::now().as_nanos() % 50;
+            self.shared.pause(pause * (75 + jitter as u32) / 100).await;
+            pause = (pause * 2).min(RETRY_MAX);
+        }
+    }
+
+    /// Keeps the link of a fellow busy, so that silence means something.
+    async fn beat(&self) -> std::convert::Infallible {
+        loop {
+            let every = liveness::beat_every(&self.shared.settings.get());
+            tokio::time::sleep(clock::until_next(every)).await;
+            if self.shared.fellows.contains(self.to) {
+                self.queue.beat();
+            }
+        }
+    }
+
+    /// One stream, until it breaks; why it did.
+    async fn stream(&self, connection: Connection) -> String {
+        let me = self.shared.me;
+        let open = LinkOpen {
+            cluster: me.cluster,
+            node: me.node,
+            disk: me.disk,
+            incarnation: me.incarnation,
+            to: self.to,
+            speaks: self.shared.myself.speaks.clone(),
+            addr: self.shared.myself.addr.clone(),
+            http: self.shared.myself.http.clone(),
+        };
+        let to = self.to;
+        let (frames, lost) = self.queue.connect(open, self.shared.fellows.link(to));
+        if lost {
+            self.shared.inbox.push(Work::LinkLost { to });
+        }
+        let why = tokio::select! {
+            why = connection.carry(frames) => why,
+            () = self.shared.closed() => return "the node stops".to_owned(),
+            () = self.shared.disk.hangs() => "the disk of this node hangs".to_owned(),
+            never = self.beat() => match never {},
+        };
+        self.queue.disconnect();
+        if self.shared.fellows.lose(to) {
+            self.shared.changed.notify_one();
+        }
+        self.shared.inbox.push(Work::LinkLost { to });
+        why
+    }
+}
+
+/// What a stream travels on.
+enum Connection {
+    Tcp(TcpStream),
+    /// To a node of an older release, or through a proxy for gRPC.
+    Grpc(Channel),
+}
+
+impl Connection {
+    /// The cheaper one, if the other end knows it; or why there is none.
+    async fn to(addr: &str) -> Result<Self, String> {
+        let silent = |_| LinkError::Silent.to_string();
+        let socket = timeout(CONNECT_WITHIN, catena_transport::connect_tcp(addr))
+            .await
+            .map_err(silent)?;
+        let mut socket = socket.map_err(|why| why.to_string())?;
+        socket.set_nodelay(true).map_err(|why| why.to_string())?;
+        if timeout(GREETS_WITHIN, tcp::greet(&mut socket))
+            .await
+            .map_err(silent)?
+        {
+            return Ok(Self::Tcp(socket));
+        }
+        drop(socket);
+        channel(addr)
+            .await
+            .map(Self::Grpc)
+            .map_err(|why| why.to_string())
+    }
+
+    /// Sends frames until that is over; why it is.
+    async fn carry(self, frames: Frames) -> String {
+        match self {
+            Self::Tcp(socket) => {
+                let (receipts, socket) = socket.into_split();
+                // A task of its own, which ends with this call: a frame wakes nothing else.
+                let mut sending = JoinSet::new();
+                sending.spawn(tcp::send(socket, frames));
+                tokio::select! {
+                    biased;
+                    Err(why) = tcp::hear_receipts(receipts) => why.to_string(),
+                    Some(ended) = sending.join_next() => match ended {
+                        Ok(Err(why)) => why.to_string(),
+                        Err(why) => why.to_string(),
+                    },
+                }
+            }
+            Self::Grpc(channel) => {
+                let mut client = wire::chain_client::ChainClient::new(channel)
+                    .max_encoding_message_size(limits::LINK_FRAME_BYTES_MAX);
+                // The answer never comes while the stream lives.
+                match client.link(frames.map(wire::LinkFrame::from)).await {
+                    Ok(_) => LinkError::Closed.to_string(),
+                    Err(status) => status.message().to_owned(),
+                }
+            }
+        }
+    }
+}
+
+/// A connection for gRPC to another process.
+pub(crate) async fn channel(addr: &str) -> Result<Channel, tonic::transport::Error> {
+    catena_transport::connect(&endpoint(addr)?).await
+}
+
+/// How nodes reach each other.
+pub(crate) fn endpoint(addr: &str) -> Result<Endpoint, tonic::transport::Error> {
+    Ok(catena_transport::endpoint(addr, KEEPALIVE)?
+        .initial_stream_window_size(WINDOW_BYTES)
+        .initial_connection_window_size(WINDOW_BYTES))
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn who_greets_back_is_not_spoken_to_by_grpc() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let addr = listener.local_addr().expect("an address").to_string();
+        let greets = async { tcp::greet(&mut listener.accept().await.expect("a caller").0).await };
+        let met = tokio::join!(Connection::to(&addr), greets);
+        assert!(matches!(met, (Ok(Connection::Tcp(_)), true)));
+    }
+}

@@ -1,0 +1,135 @@
+//! Pages of this node's state for a follower that scans (rule M4).
+
+use std::sync::Arc;
+
+use catena_proto::config::{KeyRange, key_after};
+use catena_proto::ids::ShardId;
+use catena_proto::limits;
+use catena_proto::message::{SessionState, SlotState, StatePage};
+use catena_proto::record::ORIGIN_NONE;
+
+use crate::engine::{EngineError, PageLimit, StoredSession};
+use crate::repair::Volume;
+use crate::replica::{ChunkRead, Input};
+use crate::runtime::state::shared::Shared;
+use crate::runtime::storage::corruption::Size;
+use crate::runtime::storage::measure;
+use crate::runtime::storage::read_pool::Lane;
+
+/// Pages that are counted for each one that is sent, until it is known what the copy will be.
+const COUNTED_PAGES: usize = 8;
+
+/// Reads a page from one view of the engine and hands it to the replica as soon as the budget allows.
+pub(crate) async fn serve(shared: Arc<Shared>, shard: ShardId, range: KeyRange, read: ChunkRead) {
+    // A follower that waits asks again: the page that is on its way is the answer to that too.
+    let Some(_under_way) = shared.repairs.begin_page(shard, &read) else {
+        return;
+    };
+    shared.wait_to_copy().await;
+    let (reader, asked) = (Arc::clone(&shared), read.clone());
+    let page = move || read_page(&reader, shard, &range, &asked);
+    match shared.read_pool.run_background(Lane::Repair, page).await {
+        Ok(Ok(page)) => {
+            let bytes = page.rows.iter().map(|r| r.key.len() + r.value.len());
+            let amount = Volume {
+                rows: page.rows.len() as u64,
+                bytes: bytes.sum::<usize>() as u64,
+            };
+            shared.copied(shard, amount);
+            let input = Input::PageRead {
+                to: read.to,
+                page: Box::new(page),
+            };
+            shared.tell(shard, input);
+        }
+        Ok(Err(why)) => {
+            // The follower asks again, and the row is mended meanwhile.
+            tracing::error!(shard = shard.get(), %why, "a page of the state cannot be read");
+            shared.repairs.suspect(&why);
+        }
+        Err(why) => tracing::error!(shard = shard.get(), %why, "a page of the state was not read"),
+    }
+}
+
+/// What all of a shard's pages will be, about; 0 while it is not known.
+fn size(shared: &Shared, shard: ShardId, range: &KeyRange, is_first: bool) -> u64 {
+    // What was counted for an earlier copy may be long ago.
+    let counted = shared.repairs.size(shard).filter(|_| !is_first);
+    let (before, rest) = match counted {
+        Some(Size::All(bytes)) => return bytes,
+        Some(Size::Part { bytes, rest }) if rest.end == range.end => (bytes, rest),
+        _ => (0, range.clone()),
+    };
+    let mut pages = 1..COUNTED_PAGES;
+    // Whoever sends the page will tell of damage.
+    let Ok((bytes, rest)) = measure::measure(shared, rest, || pages.next().is_some()) else {
+        return 0;
+    };
+    let bytes = before + bytes;
+    let size = rest.map_or(Size::All(bytes), |rest| Size::Part { bytes, rest });
+    let known = size.known();
+    shared.repairs.note_size(shard, size);
+    known
+}
+
+fn read_page(
+    shared: &Shared,
+    shard: ShardId,
+    range: &KeyRange,
+    read: &ChunkRead,
+) -> Result<StatePage, EngineError> {
+    let state_bytes = size(shared, shard, range, read.page_no == 0);
+    let view = shared.engine.view()?;
+    let progress = view.progress(shard)?;
+    let start = read
+        .after
+        .as_ref()
+        .map_or_else(|| range.start.clone(), |key| key_after(key));
+    let rest = KeyRange {
+        start,
+        end: range.end.clone(),
+    };
+    let limit = PageLimit {
+        rows: limits::SCAN_PAGE_ROWS_MAX,
+        bytes: limits::SCAN_PAGE_BYTES_MAX,
+    };
+    let page = view.page(&rest, limit, false)?;
+    let sessions = if read.page_no == 0 {
+        view.sessions(shard)?
+    } else {
+        Vec::new()
+    };
+    Ok(StatePage {
+        link: read.link,
+        page_no: read.page_no,
+        applied: progress.applied,
+        applied_origin: progress.applied_origin.unwrap_or(ORIGIN_NONE),
+        log_time: progress.log_time,
+        rows: page
+            .rows
+            .into_iter()
+            .map(|(key, row)| row.with_key(key))
+            .collect(),
+        last: !page.more,
+        sessions: sessions.into_iter().map(session_state).collect(),
+        state_bytes,
+    })
+}
+
+/// A session as replicas exchange it.
+pub(crate) fn session_state(stored: StoredSession) -> SessionState {
+    SessionState {
+        session: stored.session,
+        used: stored.used,
+        slots: stored
+            .slots
+            .into_iter()
+            .map(|s| SlotState {
+                slot: s.slot,
+                no: s.no,
+                seq: s.seq,
+                outcome: s.outcome,
+            })
+            .collect(),
+    }
+}

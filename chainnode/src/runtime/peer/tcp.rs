@@ -1,0 +1,385 @@
+//! A fellow's stream on a TCP connection of its own, without HTTP/2 (`docs/decisions/046-links-on-plain-tcp.md`).
+//!
+//! ```text
+//! sender    GREETING, then for each frame its length (four bytes, big-endian) and its bytes; or PING
+//! receiver  GREETING, then a RECEIPT now and then while bytes come; at last, maybe, why it refuses, in words
+//! ```
+//!
+//! It comes to the gRPC port. Whoever does not greet back is sent the same frames by `Chain.Link`.
+
+use std::convert::Infallible;
+use std::io::{self, IoSlice};
+use std::pin::{Pin, pin};
+use std::time::Duration;
+
+use bytes::BufMut;
+use catena_proto::codec::Frame;
+use catena_proto::conversion::ParseError;
+use catena_proto::conversion::frames::LinkFrame;
+use catena_proto::limits::LINK_FRAME_BYTES_MAX;
+use futures::{Stream, StreamExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
+use tokio::time::{Instant, Sleep, sleep, timeout};
+
+/// As long as HTTP/2's preface, so that a server that expects that one refuses at once; the first byte tells them apart.
+pub(crate) const GREETING: &[u8; 24] = b"catena.v1.Chain/Link\r\n\r\n";
+/// In the place of a length: no frame, only something to give a receipt for.
+const PING: u32 = u32::MAX;
+const RECEIPT: u8 = 0;
+
+/// A sender without frames is heard after this long.
+const PING_AFTER: Duration = Duration::from_secs(1);
+/// Receipts are for bytes and not for frames, so that a large frame may take its time on a slow line.
+const RECEIPT_EVERY: Duration = Duration::from_millis(1_500);
+/// While nothing is read only a write that fails tells of the sender's death: two of them, well within a link's silence.
+const RECEIPT_EVERY_HELD: Duration = Duration::from_millis(50);
+/// Without one the sender dials anew: TCP by itself takes minutes to give up, and seconds to find a healed network.
+const RECEIPT_WITHIN: Duration = Duration::from_secs(4);
+/// A silent sender gives its place back after this long.
+const SILENCE_MAX: Duration = Duration::from_secs(20);
+/// Who is refused has so long to hear why.
+const REFUSAL_WITHIN: Duration = Duration::from_secs(1);
+/// A reason is a sentence or two.
+const REFUSAL_BYTES_MAX: u64 = 1 << 10;
+/// The first frame names its sender and no more: a stranger gets no memory to speak of.
+const OPENING_BYTES_MAX: usize = 16 << 10;
+/// What each end keeps from frame to frame: a group of some hundred small records.
+const BUFFER_BYTES: usize = 64 << 10;
+
+const _: () =
+    assert!(PING_AFTER.as_millis() + RECEIPT_EVERY.as_millis() < RECEIPT_WITHIN.as_millis());
+const _: () = assert!(LINK_FRAME_BYTES_MAX < PING as usize);
+
+/// Why a stream is over; its sender dials again.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum LinkError {
+    #[error("it was closed")]
+    Closed,
+    #[error("the other end is silent")]
+    Silent,
+    /// In the receiver's words.
+    #[error("{0}")]
+    Refused(String),
+    #[error("a frame is refused: {0}")]
+    Frame(#[from] ParseError),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
+
+/// Greets the other end; whether it does the same.
+pub(crate) async fn greet(socket: &mut (impl AsyncRead + AsyncWrite + Unpin)) -> bool {
+    if socket.write_all(GREETING).await.is_err() {
+        return false;
+    }
+    let (mut expected, mut heard) = (&GREETING[..], [0; GREETING.len()]);
+    while !expected.is_empty() {
+        match socket.read(&mut heard[..expected.len()]).await {
+            Ok(bytes @ 1..) if expected.starts_with(&heard[..bytes]) => {
+                expected = &expected[bytes..]
+            }
+            _ => return false,
+        }
+    }
+    true
+}
+
+/// Writes frames as they come, until there are no more. Not cancel-safe: the connection ends with it.
+pub(crate) async fn send(
+    mut socket: impl AsyncWrite + Unpin,
+    mut frames: impl Stream<Item = LinkFrame> + Unpin,
+) -> Result<Infallible, LinkError> {
+    let (mut encoded, mut quiet) = (Frame::default(), pin!(sleep(PING_AFTER)));
+    loop {
+        tokio::select! {
+            biased;
+            frame = frames.next() => {
+                frame.ok_or(LinkError::Closed)?.put(&mut encoded);
+                write(&mut socket, &encoded).await?;
+                encoded.clear(BUFFER_BYTES);
+            }
+            () = &mut quiet => socket.write_u32(PING).await?,
+        }
+        quiet.as_mut().reset(Instant::now() + PING_AFTER);
+    }
+}
+
+/// Records go to the socket from where they lie.
+async fn write(socket: &mut (impl AsyncWrite + Unpin), frame: &Frame) -> io::Result<()> {
+    let length = u32::try_from(frame.bytes())
+        .map_err(io::Error::other)?
+        .to_be_bytes();
+    let slices = [&length[..]].into_iter().chain(frame.slices());
+    let mut slices: Vec<_> = slices.map(IoSlice::new).collect();
+    let mut left = &mut slices[..];
+    while !left.is_empty() {
+        match socket.write_vectored(left).await? {
+            0 => return Err(io::ErrorKind::WriteZero.into()),
+            bytes => IoSlice::advance_slices(&mut left, bytes),
+        }
+    }
+    Ok(())
+}
+
+/// Listens to the receiver for as long as it gives receipts.
+pub(crate) async fn hear_receipts(
+    mut socket: impl AsyncRead + Unpin,
+) -> Result<Infallible, LinkError> {
+    let (mut said, mut waited) = (vec![RECEIPT], Duration::ZERO);
+    while said == [RECEIPT] {
+        // In steps: however long this process stood still, and sent nothing, it counts as one of them.
+        waited = match timeout(PING_AFTER, socket.read(&mut said))
+            .await
+            .ok()
+            .transpose()?
+        {
+            Some(0) => return Err(LinkError::Closed),
+            Some(_) => Duration::ZERO,
+            None => waited + PING_AFTER,
+        };
+        if waited >= RECEIPT_WITHIN {
+            return Err(LinkError::Silent);
+        }
+    }
+    // Half a reason is better than none.
+    let _ = timeout(
+        REFUSAL_WITHIN,
+        socket.take(REFUSAL_BYTES_MAX).read_to_end(&mut said),
+    )
+    .await;
+    Err(LinkError::Refused(
+        String::from_utf8_lossy(&said).into_owned(),
+    ))
+}
+
+/// The end at which frames come, after the greetings.
+pub(crate) struct Receiver<S> {
+    socket: BufReader<S>,
+    frame_bytes_max: usize,
+    /// When the latest one was given; the greeting is the first.
+    receipt_at: Instant,
+    silence: Pin<Box<Sleep>>,
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> Receiver<S> {
+    pub(crate) fn new(socket: S) -> Self {
+        Self {
+            socket: BufReader::with_capacity(BUFFER_BYTES, socket),
+            frame_bytes_max: OPENING_BYTES_MAX,
+            receipt_at: Instant::now(),
+            silence: Box::pin(sleep(SILENCE_MAX)),
+        }
+    }
+
+    /// The next frame, in memory of its own. Not cancel-safe.
+    pub(crate) async fn read(&mut self) -> Result<LinkFrame, LinkError> {
+        let mut length = PING.to_be_bytes();
+        while length == PING.to_be_bytes() {
+            self.fill(&mut length[..]).await?;
+        }
+        let bytes = u32::from_be_bytes(length) as usize;
+        let max = std::mem::replace(&mut self.frame_bytes_max, LINK_FRAME_BYTES_MAX);
+        if bytes > max {
+            let why = format!("it has {bytes} bytes, at most {max} are taken");
+            return Err(ParseError::Invalid {
+                field: "frame",
+                why,
+            }
+            .into());
+        }
+        let mut frame = Vec::with_capacity(bytes);
+        self.fill((&mut frame).limit(bytes)).await?;
+        Ok(LinkFrame::read(&frame.into())?)
+    }
+
+    async fn fill(&mut self, mut into: impl BufMut) -> Result<(), LinkError> {
+        while into.has_remaining_mut() {
+            tokio::select! {
+                biased;
+                read = self.socket.read_buf(&mut into) => if read? == 0 {
+                    return Err(LinkError::Closed);
+                },
+                () = &mut self.silence => return Err(LinkError::Silent),
+            }
+            self.give_receipt(RECEIPT_EVERY).await?;
+        }
+        Ok(())
+    }
+
+    /// To be called often by who has no room for more: the sender waits, and one that is gone is found out.
+    pub(crate) async fn hold(&mut self) -> Result<(), LinkError> {
+        self.give_receipt(RECEIPT_EVERY_HELD).await
+    }
+
+    async fn give_receipt(&mut self, every: Duration) -> Result<(), LinkError> {
+        let now = Instant::now();
+        if now >= self.receipt_at + every {
+            self.receipt_at = now;
+            self.silence.as_mut().reset(now + SILENCE_MAX);
+            let given = timeout(SILENCE_MAX, self.socket.write_u8(RECEIPT)).await;
+            given.map_err(|_| LinkError::Silent)??;
+        }
+        Ok(())
+    }
+
+    /// Not to be read from, or written to.
+    pub(crate) fn socket(&mut self) -> &mut S {
+        self.socket.get_mut()
+    }
+
+    /// Tells the sender why it is over, if it listens.
+    pub(crate) async fn refuse(mut self, why: &str) {
+        let told = async {
+            self.socket.write_all(why.as_bytes()).await?;
+            self.socket.shutdown().await?;
+            // Closing with bytes unread resets the connection, and the words may be lost.
+            tokio::io::copy_buf(&mut self.socket, &mut tokio::io::sink()).await
+        };
+        let _ = timeout(REFUSAL_WITHIN, told).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use catena_proto::ids::{Epoch, Incarnation, LinkId, Origin, Seq, ShardId};
+    use catena_proto::message::{Body, Forward, Message};
+    use catena_proto::record::Group;
+    use futures::stream;
+    use tokio::io::{DuplexStream, duplex, split};
+
+    use super::*;
+
+    /// Hardly anything is written at once.
+    fn line() -> (DuplexStream, DuplexStream) {
+        duplex(61)
+    }
+
+    fn frame(bytes: usize) -> LinkFrame {
+        let (epoch, incarnation, seq) = (Epoch::new(1), Incarnation::new(2), Seq::new(3));
+        let group = Group {
+            origin: Origin { epoch, incarnation },
+            first: seq,
+            last: seq,
+            records: (0..bytes).map(|at| at as u8).collect(),
+        };
+        let body = Body::Forward(Forward {
+            link: LinkId { incarnation, no: 1 },
+            groups: vec![group; 2],
+            watermark: seq,
+            commit: seq,
+            round: None,
+            completed: None,
+        });
+        let shard = ShardId::new(1);
+        LinkFrame {
+            messages: vec![Message { shard, epoch, body }],
+            ..LinkFrame::default()
+        }
+    }
+
+    /// Sends these and stays.
+    async fn sender(socket: DuplexStream, frames: Vec<LinkFrame>) -> LinkError {
+        let (receipts, socket) = split(socket);
+        tokio::select! {
+            Err(why) = send(socket, stream::iter(frames).chain(stream::pending())) => why,
+            Err(why) = hear_receipts(receipts) => why,
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn frames_come_whole_and_in_order_and_a_stream_without_any_lives_on() {
+        let (mut near, mut far) = line();
+        assert_eq!(
+            tokio::join!(greet(&mut near), greet(&mut far)),
+            (true, true)
+        );
+        let frames = [
+            frame(1),
+            LinkFrame::default(),
+            frame(BUFFER_BYTES),
+            frame(9),
+        ];
+        let sending = tokio::spawn(sender(near, frames.to_vec()));
+        let mut receiver = Receiver::new(far);
+        for frame in frames {
+            assert_eq!(receiver.read().await.expect("a frame"), frame);
+        }
+        timeout(3 * SILENCE_MAX, receiver.read())
+            .await
+            .expect_err("a ping is no frame");
+        assert!(!sending.is_finished());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_frame_may_take_longer_than_any_silence_while_its_bytes_come() {
+        let (near, far) = line();
+        let (receipts, mut near) = split(near);
+        let listening = tokio::spawn(hear_receipts(receipts));
+        let reading = tokio::spawn(async { Receiver::new(far).read().await });
+        let (mut encoded, mut bytes) = (Frame::default(), Vec::new());
+        frame(50).put(&mut encoded);
+        write(&mut bytes, &encoded).await.expect("written");
+        for byte in bytes {
+            sleep(PING_AFTER).await;
+            assert!(!listening.is_finished());
+            near.write_u8(byte).await.expect("written");
+        }
+        assert_eq!(reading.await.expect("it ends").expect("a frame"), frame(50));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_receiver_without_room_keeps_its_sender_and_learns_of_its_end() {
+        let (near, far) = line();
+        let sending = tokio::spawn(sender(near, vec![frame(999)]));
+        let mut receiver = Receiver::new(far);
+        let mut holding = pin!(async {
+            while receiver.hold().await.is_ok() {
+                sleep(RECEIPT_EVERY_HELD).await;
+            }
+        });
+        timeout(2 * SILENCE_MAX, &mut holding)
+            .await
+            .expect_err("the sender waits");
+        sending.abort();
+        timeout(3 * RECEIPT_EVERY_HELD, holding)
+            .await
+            .expect("it is gone");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_sender_that_stood_still_does_not_blame_its_receiver() {
+        let (near, _far) = line();
+        let mut listening = pin!(hear_receipts(near));
+        assert!(futures::poll!(&mut listening).is_pending());
+        sleep(2 * RECEIPT_WITHIN).await;
+        timeout(PING_AFTER, listening)
+            .await
+            .expect_err("a receipt has time to come");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn each_end_gives_up_one_that_stands_still() {
+        let (near, _far) = line();
+        let why = timeout(2 * RECEIPT_WITHIN, sender(near, vec![frame(999)])).await;
+        assert!(matches!(why, Ok(LinkError::Silent)), "{why:?}");
+        let (_near, far) = line();
+        let why = timeout(2 * SILENCE_MAX, Receiver::new(far).read()).await;
+        assert!(matches!(why, Ok(Err(LinkError::Silent))), "{why:?}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_frame_beyond_its_bound_is_refused_unread_and_the_sender_hears_why() {
+        for (before, max) in [(0, OPENING_BYTES_MAX), (1, LINK_FRAME_BYTES_MAX)] {
+            let (mut near, far) = line();
+            let mut receiver = Receiver::new(far);
+            for _ in 0..before {
+                near.write_u32(0).await.expect("written");
+                receiver.read().await.expect("an empty frame");
+            }
+            near.write_u32(max as u32 + 1).await.expect("written");
+            let why = receiver.read().await.expect_err("refused").to_string();
+            assert!(why.contains(&format!("at most {max}")), "{why}");
+            let ((), Err(heard)) = tokio::join!(receiver.refuse(&why), hear_receipts(near));
+            assert_eq!(heard.to_string(), why);
+        }
+    }
+}

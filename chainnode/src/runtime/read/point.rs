@@ -1,0 +1,348 @@
+//! Linearizable and stale reads of one key.
+//!
+//! A read is tried from memory on the caller's task. If it needs the disk it is repeated from the
+//! start in the read pool, so both lease checks enclose the engine read (rule R2).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use catena_proto::call::{Freshness, StaleBound};
+use catena_proto::errors::{Reason, Refusal};
+use catena_proto::ids::Seq;
+use catena_proto::op::Row;
+use catena_proto::time::Mono;
+
+use crate::engine::{EngineError, StoredRow};
+use crate::replica::{AppendDeltas, KeyState, MissingBase, ReadRefusal, ReadView, Replica};
+use crate::runtime::base::clock;
+use crate::runtime::config::failpoints;
+use crate::runtime::state::shared::{Shard, Shared};
+use crate::runtime::storage::read_pool::Lane;
+
+/// The storage that a read may use.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Source {
+    /// The engine's memory only: for async tasks.
+    Memory,
+    /// The disk too: for jobs of the read pool. Such a read never misses.
+    Disk,
+}
+
+/// What a first look at a key finds.
+pub(crate) enum Look {
+    /// The answer, under the view that admitted it.
+    Found(Option<Row>),
+    /// Something newer is pending: wait until this position is committed.
+    Wait(Seq),
+    /// The row is not in memory.
+    Miss,
+}
+
+/// The overlay's state of a key, for a read that may already have waited for a pending record.
+///
+/// Records that arrived after the read are not waited for, or a key that is written all the time
+/// could never be read: every write acknowledged before the read began is at or below `waited_for`.
+pub(crate) fn state_after(replica: &Replica, key: &[u8], waited_for: Option<Seq>) -> KeyState {
+    match waited_for {
+        Some(seq) if replica.commit() >= seq => replica.committed_state(key),
+        _ => replica.key_state(key),
+    }
+}
+
+impl Shared {
+    /// A client's linearizable read of one key.
+    pub(crate) async fn get(
+        self: &Arc<Self>,
+        shard: &Arc<Shard>,
+        key: &Bytes,
+        deadline: Mono,
+    ) -> Result<Option<Row>, Refusal> {
+        self.metrics.reads.inc();
+        shard.note_read();
+        self.ask(shard, key, deadline).await
+    }
+
+    /// The same for anybody, with its time or its failure counted.
+    pub(crate) async fn ask(
+        self: &Arc<Self>,
+        shard: &Arc<Shard>,
+        key: &Bytes,
+        deadline: Mono,
+    ) -> Result<Option<Row>, Refusal> {
+        let began = clock::now();
+        failpoints::slow_down(self).await;
+        let read = self.read(shard, key, deadline).await;
+        match &read {
+            Ok(_) => self.tally.read(1, clock::now().since(began)),
+            Err(refusal) => self.tally.refused(refusal.reason),
+        }
+        read
+    }
+
+    /// Waits for a pending record and for the disk if need be.
+    async fn read(
+        self: &Arc<Self>,
+        shard: &Arc<Shard>,
+        key: &Bytes,
+        deadline: Mono,
+    ) -> Result<Option<Row>, Refusal> {
+        let mut waited_for = None;
+        let mut attempt = self.try_read(shard, key, waited_for, Source::Memory)?;
+        loop {
+            attempt = match attempt {
+                (Look::Found(row), _) => return Ok(row),
+                (Look::Wait(seq), view) => {
+                    let committed = self.committed(shard, view, seq, deadline).await?;
+                    waited_for = committed.then_some(seq);
+                    self.try_read(shard, key, waited_for, Source::Memory)?
+                }
+                (Look::Miss, _) => {
+                    let (shard, key) = (Arc::clone(shard), key.clone());
+                    let read = move |shared: &Self| {
+                        shared.try_read(&shard, &key, waited_for, Source::Disk)
+                    };
+                    self.in_pool(Lane::Point, deadline, read).await?
+                }
+            };
+        }
+    }
+
+    /// One attempt at a linearizable read, with the view that admitted it.
+    fn try_read(
+        &self,
+        shard: &Shard,
+        key: &[u8],
+        waited_for: Option<Seq>,
+        source: Source,
+    ) -> Result<(Look, ReadView), Refusal> {
+        let (view, state) = {
+            let replica = shard.replica.read();
+            (replica.read_view(), state_after(&replica, key, waited_for))
+        };
+        self.admitted(shard, &view)?;
+        let look = self.look(key, state, &view, source)?;
+        if matches!(look, Look::Found(_)) {
+            self.verified(shard, &view)?;
+        }
+        Ok((look, view))
+    }
+
+    /// What the overlay or the engine says.
+    pub(crate) fn look(
+        &self,
+        key: &[u8],
+        state: KeyState,
+        view: &ReadView,
+        source: Source,
+    ) -> Result<Look, Refusal> {
+        let pieces = match state {
+            KeyState::WaitFor(seq) => return Ok(Look::Wait(seq)),
+            KeyState::Committed(row) => return Ok(Look::Found(row)),
+            KeyState::InEngine => None,
+            KeyState::Pieces(pieces) => Some(pieces),
+        };
+        let mut row = None;
+        if pieces.as_ref().is_none_or(AppendDeltas::needs_row) {
+            let Some(stored) = self.stored(key, source)? else {
+                return Ok(Look::Miss);
+            };
+            row = stored.map(|row| row.into_row(view.log_time));
+        }
+        if let Some(pieces) = pieces {
+            row = pieces.resolve(row).map_err(|why| torn(&why))?;
+        }
+        Ok(Look::Found(row))
+    }
+
+    /// The engine's row, or `None` if `source` does not have the result.
+    pub(crate) fn stored(
+        &self,
+        key: &[u8],
+        source: Source,
+    ) -> Result<Option<Option<StoredRow>>, Refusal> {
+        match source {
+            Source::Memory => Ok(self.engine.get_cached(key)),
+            Source::Disk => self
+                .engine
+                .get(key)
+                .map(Some)
+                .map_err(|e| self.engine_failed(&e)),
+        }
+    }
+
+    /// A read without a lease: the newest committed effect that this replica has, once it has come as far as the reader.
+    pub(crate) async fn get_stale_after(
+        self: &Arc<Self>,
+        shard: &Arc<Shard>,
+        key: &Bytes,
+        bound: StaleBound,
+        deadline: Mono,
+    ) -> Result<(Option<Row>, Freshness), Refusal> {
+        self.come_as_far(shard, bound, deadline).await?;
+        let mut attempt = self.get_stale(shard, key, bound, Source::Memory)?;
+        loop {
+            if let Some(found) = attempt {
+                return Ok(found);
+            }
+            let (shard, key) = (Arc::clone(shard), key.clone());
+            let read = move |shared: &Self| shared.get_stale(&shard, &key, bound, Source::Disk);
+            attempt = self.in_pool(Lane::Point, deadline, read).await?;
+        }
+    }
+
+    /// Waits until everything is committed here that the reader has seen (its own writes, as a rule).
+    pub(crate) async fn come_as_far(
+        &self,
+        shard: &Shard,
+        bound: StaleBound,
+        deadline: Mono,
+    ) -> Result<(), Refusal> {
+        let view = shard.replica.read().read_view();
+        if view.commit < bound.seen {
+            // What was acknowledged is in every member's log. Who lacks it is told so by the look that follows.
+            self.committed(shard, view, bound.seen, deadline).await?;
+        }
+        Ok(())
+    }
+
+    /// A stale read that waits for no commit; `None` if the row is not in `source`.
+    pub(crate) fn get_stale(
+        &self,
+        shard: &Shard,
+        key: &[u8],
+        bound: StaleBound,
+        source: Source,
+    ) -> Result<Option<(Option<Row>, Freshness)>, Refusal> {
+        let (view, state) = {
+            let replica = shard.replica.read();
+            (replica.read_view(), replica.committed_state(key))
+        };
+        let mut freshness = self.admitted_stale(shard, &view, bound)?;
+        let row = match self.look(key, state, &view, source)? {
+            Look::Found(row) => row,
+            // Pending effects were left out.
+            Look::Wait(_) => None,
+            Look::Miss => return Ok(None),
+        };
+        if source == Source::Disk {
+            // The state may have been wiped while the read waited for the disk.
+            self.still_whole(shard, &view)?;
+        }
+        self.metrics.reads.inc();
+        // The engine may have gone on since the view was taken.
+        let version = row.as_ref().map_or(Seq::ZERO, |row| row.version);
+        freshness.applied = freshness.applied.max(version);
+        Ok(Some((row, freshness)))
+    }
+
+    /// Checks that the replica has had its whole state ever since `view` was taken (rule S1).
+    pub(crate) fn still_whole(&self, shard: &Shard, view: &ReadView) -> Result<(), Refusal> {
+        let after = shard.replica.read().read_view();
+        let checked = match after.epoch == view.epoch {
+            true => view.admit_stale().and(after.admit_stale()),
+            false => Err(ReadRefusal::Changed),
+        };
+        checked.map_err(|why| self.unreadable(shard, why))
+    }
+
+    /// What a read without a lease is told of its age, if that is within its bound.
+    pub(crate) fn admitted_stale(
+        &self,
+        shard: &Shard,
+        view: &ReadView,
+        bound: StaleBound,
+    ) -> Result<Freshness, Refusal> {
+        view.admit_stale()
+            .map_err(|why| self.unreadable(shard, why))?;
+        let lag = view.lag(clock::now());
+        let lag_ms = lag.map_or(Freshness::LAG_UNKNOWN, |lag| {
+            // Up to the next one: what is told is never too little.
+            u64::try_from(lag.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
+        });
+        if bound.lag_ms_max.is_some_and(|max| lag_ms > max) {
+            let why = match lag {
+                Some(_) => format!("the replica may lack the last {lag_ms} ms; ask another member"),
+                None => {
+                    "the replica was never up to date since its start; ask another member".into()
+                }
+            };
+            return Err(Refusal::new(Reason::TooStale, why));
+        }
+        if view.commit < bound.seen {
+            let why = format!(
+                "the replica is at seq {}, the reader has seen {}; ask another member",
+                view.commit, bound.seen
+            );
+            return Err(Refusal::new(Reason::TooStale, why));
+        }
+        Ok(Freshness {
+            applied: view.commit,
+            lag_ms,
+        })
+    }
+
+    pub(crate) fn admitted(&self, shard: &Shard, view: &ReadView) -> Result<(), Refusal> {
+        view.admit(clock::now())
+            .map_err(|why| self.unreadable(shard, why))
+    }
+
+    /// R2: checked after the state was read, with a fresh view and a fresh clock.
+    pub(crate) fn verified(&self, shard: &Shard, view: &ReadView) -> Result<(), Refusal> {
+        let after = shard.replica.read().read_view();
+        view.verify(&after, clock::now())
+            .map_err(|why| self.unreadable(shard, why))
+    }
+
+    fn unreadable(&self, shard: &Shard, why: ReadRefusal) -> Refusal {
+        let said = Refusal::new(
+            Reason::NotReady,
+            format!("shard {}: {why}; ask another member", shard.id),
+        );
+        self.metrics.refused(Reason::NotReady.as_str());
+        self.routed(shard.id, said)
+            .retry_after(Duration::from_millis(20))
+    }
+
+    /// Waits until a position is committed: true; false if the epoch changed, or the log was cut, meanwhile.
+    pub(crate) async fn committed(
+        &self,
+        shard: &Shard,
+        view: ReadView,
+        seq: Seq,
+        deadline: Mono,
+    ) -> Result<bool, Refusal> {
+        // First the subscription, then the look: what moves in between is not missed.
+        let mut moved = shard.moved.subscribe();
+        loop {
+            let (now_view, last) = {
+                let replica = shard.replica.read();
+                (replica.read_view(), replica.last())
+            };
+            if now_view.epoch != view.epoch || last < seq {
+                return Ok(false);
+            }
+            if now_view.commit >= seq {
+                return Ok(true);
+            }
+            let left = clock::until(deadline);
+            if left.is_zero() || tokio::time::timeout(left, moved.changed()).await.is_err() {
+                let why = format!("seq {seq} of shard {} was not committed in time", shard.id);
+                return Err(Refusal::new(Reason::Deadline, why));
+            }
+        }
+    }
+
+    /// An engine that cannot read is a fault of this node: another member may answer, and this one is mended.
+    pub(crate) fn engine_failed(&self, why: &EngineError) -> Refusal {
+        tracing::error!(%why, "the state cannot be read");
+        self.repairs.suspect(why);
+        Refusal::new(Reason::NotReady, format!("{why}; ask another member"))
+    }
+}
+
+/// A value of which a part is missing is a fault of this node: another member may answer.
+pub(crate) fn torn(why: &MissingBase) -> Refusal {
+    tracing::error!(%why, "the state does not fit the log");
+    Refusal::new(Reason::NotReady, format!("{why}; ask another member"))
+}

@@ -1,0 +1,64 @@
+//! The node asks itself: a linearizable read of each chain that it is a member of, in turn, all the time.
+//!
+//! So a cluster without clients has figures too, and whoever judges this node
+//! (a roll-out's gate) never takes silence for health. A question takes the way of a
+//! client's: lease, overlay, engine, and the lease again.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use catena_proto::config::{ChainPhase, key_after};
+use catena_proto::ids::ShardId;
+use tokio::task::JoinSet;
+
+use crate::runtime::base::clock;
+use crate::runtime::state::shared::Shared;
+
+/// Twenty a second: enough for a judgement within three seconds, and less than a thousandth of a core. They go in pairs,
+/// so that they wake the process no more often than its links do.
+const ASK_EVERY: Duration = Duration::from_millis(100);
+const ASKED_TOGETHER: usize = 2;
+/// A question without an answer by then has failed.
+const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+
+/// Asks until the node stops.
+pub(crate) async fn run(shared: Arc<Shared>) {
+    let mut last = ShardId::ZERO;
+    // As many as fit into the time of an answer: each ends by itself.
+    let mut under_way = JoinSet::new();
+    while !shared.stopping.load(Ordering::SeqCst) {
+        for _ in 0..ASKED_TOGETHER {
+            if let Some(shard) = next(&shared, last) {
+                last = shard;
+                under_way.spawn(ask(Arc::clone(&shared), shard));
+            }
+        }
+        while under_way.try_join_next().is_some() {}
+        shared.pause(clock::until_next(ASK_EVERY)).await;
+    }
+}
+
+/// The member's shard after this one, round and round.
+fn next(shared: &Shared, last: ShardId) -> Option<ShardId> {
+    let config = shared.config();
+    let me = shared.me;
+    let serves = |shard: &ShardId| {
+        let chain = &config.chains[shard];
+        chain.phase == ChainPhase::Serving && chain.member(me.node, me.disk).is_some()
+    };
+    let after = config.chains.after(&last).map(|(shard, _)| *shard);
+    let all = after.chain(config.chains.keys().copied());
+    all.into_iter().find(serves)
+}
+
+async fn ask(shared: Arc<Shared>, id: ShardId) {
+    let began = clock::now();
+    let Some(shard) = shared.shard(id) else {
+        return;
+    };
+    let start = shard.replica.read().chain().map(|c| c.range.start.clone());
+    let key = key_after(&start.unwrap_or_default());
+    // Both outcomes are counted on the way.
+    let _ = shared.ask(&shard, &key, began.plus(ANSWER_WITHIN)).await;
+}

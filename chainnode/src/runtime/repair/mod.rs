@@ -1,0 +1,4 @@
+//! Scrub and row repair.
+
+pub(crate) mod digests;
+pub(crate) mod scrub;

@@ -1,0 +1,219 @@
+//! One hop to the node that is in charge, for clients that know only one address.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use catena_proto::call::{
+    BatchCall, CloseSessionCall, GetCall, GetResponse, OpenSessionCall, ScanCall, WriteCall,
+};
+use catena_proto::conversion::write::UnaryWrite;
+use catena_proto::errors::{Reason, Refusal};
+use catena_proto::ids::NodeId;
+use catena_proto::time::Mono;
+use catena_proto::{limits, wire};
+use parking_lot::Mutex;
+use tokio::sync::mpsc;
+use tonic::transport::Channel;
+use tonic::{Request, Status};
+
+use super::scans::hand_on;
+use crate::runtime::base::clock;
+use crate::runtime::peer::outbound::endpoint;
+use crate::runtime::state::shared::Shared;
+
+type Client = wire::kv_client::KvClient<Channel>;
+
+/// Connections to other nodes for forwarded calls, made when first needed.
+#[derive(Clone)]
+pub(crate) struct Forwarder {
+    shared: Arc<Shared>,
+    channels: Arc<Mutex<BTreeMap<Way, Channel>>>,
+}
+
+/// To which node, at which address, and what for.
+type Way = (NodeId, String, Use);
+
+/// What a connection is for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Use {
+    /// Calls that end soon.
+    Calls,
+    /// Watches: one that is not read must not hold up what shares its connection.
+    Watches,
+}
+
+impl Forwarder {
+    pub(crate) fn new(shared: Arc<Shared>) -> Self {
+        Self {
+            shared,
+            channels: Arc::default(),
+        }
+    }
+
+    fn client(&self, node: NodeId) -> Result<Client, Status> {
+        self.client_for(node, Use::Calls)
+    }
+
+    /// For watches at another node.
+    pub(crate) fn watcher(&self, node: NodeId) -> Result<Client, Status> {
+        self.client_for(node, Use::Watches)
+    }
+
+    fn client_for(&self, node: NodeId, what_for: Use) -> Result<Client, Status> {
+        let info = self
+            .shared
+            .config()
+            .nodes
+            .get(&node)
+            .cloned()
+            .ok_or_else(|| {
+                let why = format!("the address of node {node} is not known");
+                Refusal::new(Reason::NotReady, why).to_status()
+            })?;
+        let mut channels = self.channels.lock();
+        // A node that has moved is not reached where it was.
+        channels.retain(|(known, addr, _), _| *known != node || *addr == info.addr);
+        let key = (node, info.addr, what_for);
+        let channel = match channels.get(&key) {
+            Some(channel) => channel.clone(),
+            None => {
+                let endpoint = endpoint(&key.1)
+                    .map_err(|e| Refusal::new(Reason::NotReady, e.to_string()).to_status())?;
+                let endpoint = match what_for {
+                    Use::Calls => endpoint,
+                    Use::Watches => endpoint
+                        .initial_stream_window_size(limits::WATCH_WINDOW_BYTES)
+                        .initial_connection_window_size(limits::WATCH_CONNECTION_WINDOW_BYTES),
+                };
+                let lazy = catena_transport::lazy_channel(&endpoint);
+                channels.insert(key, lazy.clone());
+                lazy
+            }
+        };
+        Ok(Client::new(channel)
+            .max_decoding_message_size(limits::UNARY_BYTES_MAX)
+            .max_encoding_message_size(limits::UNARY_BYTES_MAX))
+    }
+
+    fn request<T>(message: T, deadline: Mono) -> Request<T> {
+        let mut request = Request::new(message);
+        request.set_timeout(clock::until(deadline));
+        request
+    }
+
+    /// A write goes to the head; its lost answer is unknown, and it is never sent again from here.
+    pub(crate) async fn write(
+        &self,
+        to: NodeId,
+        mut call: WriteCall,
+        deadline: Mono,
+    ) -> Result<wire::WriteResponse, Status> {
+        let mut client = self.client(to)?;
+        call.header.forwarded = true;
+        let answer = match UnaryWrite::from(call) {
+            UnaryWrite::Put(m) => client.put(Self::request(m, deadline)).await,
+            UnaryWrite::Delete(m) => client.delete(Self::request(m, deadline)).await,
+            UnaryWrite::CompareAndSwap(m) => {
+                client.compare_and_swap(Self::request(m, deadline)).await
+            }
+            UnaryWrite::Increment(m) => client.increment(Self::request(m, deadline)).await,
+            UnaryWrite::Append(m) => client.append(Self::request(m, deadline)).await,
+        };
+        answer
+            .map(tonic::Response::into_inner)
+            .map_err(|status| Self::passed_on(to, status))
+    }
+
+    /// A batch goes to the head like any other write.
+    pub(crate) async fn batch(
+        &self,
+        to: NodeId,
+        mut call: BatchCall,
+        deadline: Mono,
+    ) -> Result<wire::WriteResponse, Status> {
+        let mut client = self.client(to)?;
+        call.header.forwarded = true;
+        let answer = client.batch(Self::request(call.into(), deadline)).await;
+        answer
+            .map(tonic::Response::into_inner)
+            .map_err(|status| Self::passed_on(to, status))
+    }
+
+    /// The owner's own answer is passed on; what the transport says is put in words.
+    fn passed_on(to: NodeId, status: Status) -> Status {
+        let refusal = Refusal::from_status(&status);
+        let message = format!("node {to}: {}", refusal.message);
+        Refusal { message, ..refusal }.to_status()
+    }
+
+    pub(crate) async fn get(
+        &self,
+        to: NodeId,
+        mut call: GetCall,
+        deadline: Mono,
+    ) -> Result<GetResponse, Status> {
+        let mut client = self.client(to)?;
+        call.header.forwarded = true;
+        let answer = client.get(Self::request(call.into(), deadline)).await;
+        let answer = answer
+            .map_err(|status| Self::passed_on(to, status))?
+            .into_inner();
+        answer
+            .try_into()
+            .map_err(|e: catena_proto::conversion::ParseError| {
+                Refusal::new(Reason::Internal, e.to_string()).to_status()
+            })
+    }
+
+    /// Relays another node's pages; the number of rows, or `None` if the client has gone.
+    pub(crate) async fn scan(
+        &self,
+        to: NodeId,
+        mut call: ScanCall,
+        deadline: Mono,
+        pages: &mpsc::Sender<wire::ScanResponse>,
+    ) -> Result<Option<u64>, Status> {
+        let mut client = self.client(to)?;
+        call.header.forwarded = true;
+        let mut stream = client
+            .scan(Self::request(call.into(), deadline))
+            .await?
+            .into_inner();
+        let mut sent = 0;
+        while let Some(page) = stream.message().await? {
+            sent += page.rows.len() as u64;
+            if !hand_on(pages, page).await.map_err(|why| why.to_status())? {
+                return Ok(None);
+            }
+        }
+        Ok(Some(sent))
+    }
+
+    pub(crate) async fn open_session(
+        &self,
+        to: NodeId,
+        mut call: OpenSessionCall,
+        deadline: Mono,
+    ) -> Result<wire::OpenSessionResponse, Status> {
+        let mut client = self.client(to)?;
+        call.header.forwarded = true;
+        Ok(client
+            .open_session(Self::request(call.into(), deadline))
+            .await?
+            .into_inner())
+    }
+
+    pub(crate) async fn close_session(
+        &self,
+        to: NodeId,
+        mut call: CloseSessionCall,
+        deadline: Mono,
+    ) -> Result<wire::CloseSessionResponse, Status> {
+        let mut client = self.client(to)?;
+        call.header.forwarded = true;
+        Ok(client
+            .close_session(Self::request(call.into(), deadline))
+            .await?
+            .into_inner())
+    }
+}

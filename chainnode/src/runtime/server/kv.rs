@@ -1,0 +1,525 @@
+//! The unary `Kv` service: for any language, one address is enough.
+//!
+//! What this node does not hold, or is not in charge of, it forwards one hop.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bytes::Bytes;
+use catena_proto::call::{
+    BatchCall, CloseSessionCall, DeleteRangeCall, Freshness, GetCall, GetResponse, Header,
+    OpenSessionCall, RoutesCall, RoutesPage, ScanCall, WriteCall, WriteResponse,
+};
+use catena_proto::config::ChainConfig;
+use catena_proto::conversion::ParseError;
+use catena_proto::conversion::kv::get_calls;
+use catena_proto::conversion::write::WriteOrBatch;
+use catena_proto::errors::{Reason, Refusal};
+use catena_proto::ids::{ClusterId, NodeId, ShardId};
+use catena_proto::level::Level;
+use catena_proto::op::{Command, Found, Outcome, RequestId};
+use catena_proto::time::Mono;
+use catena_proto::watch::WatchCall;
+use catena_proto::{limits, wire};
+use futures::StreamExt;
+use tonic::{Request, Response, Status};
+
+use super::forward::Forwarder;
+use super::pipe::{TIMEOUT_DEFAULT, TIMEOUT_MAX};
+use super::watch::WatchStream;
+use crate::replica::{Refusal as ReplicaRefusal, Request as ReplicaRequest};
+use crate::runtime::base::clock;
+use crate::runtime::config::failpoints;
+use crate::runtime::read::preread::{prior, weight};
+use crate::runtime::state::misrouted::{check_cluster, not_here};
+use crate::runtime::state::shared::{Shard, Shared, Work};
+
+/// Reads of one call for several keys that are under way at once.
+const GETS_AT_ONCE: usize = 64;
+/// Chains in one page of routes.
+const ROUTES_MAX: usize = 256;
+const READ_AGAIN_MAX: usize = 16;
+
+/// The `Kv` service.
+#[derive(Clone)]
+pub(crate) struct KvService {
+    pub(crate) shared: Arc<Shared>,
+    pub(crate) forwarder: Forwarder,
+}
+
+/// When a call is worth nothing any more.
+fn deadline<T>(request: &Request<T>) -> Mono {
+    let text = request
+        .metadata()
+        .get("grpc-timeout")
+        .and_then(|v| v.to_str().ok());
+    let parsed = text.and_then(|text| {
+        let (number, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
+        let number: u64 = number.parse().ok()?;
+        let nanos = match unit {
+            "H" => 3_600_000_000_000,
+            "M" => 60_000_000_000,
+            "S" => 1_000_000_000,
+            "m" => 1_000_000,
+            "u" => 1_000,
+            "n" => 1,
+            _ => return None,
+        };
+        Some(Duration::from_nanos(number.saturating_mul(nanos)))
+    });
+    clock::now().plus(parsed.unwrap_or(TIMEOUT_DEFAULT).min(TIMEOUT_MAX))
+}
+
+pub(crate) fn invalid(why: impl std::fmt::Display) -> Status {
+    Refusal::new(Reason::Invalid, why.to_string()).to_status()
+}
+
+impl KvService {
+    fn check(&self, cluster: Option<ClusterId>) -> Result<(), Status> {
+        check_cluster(&self.shared, cluster).map_err(|r| r.to_status())
+    }
+
+    fn chain_of(&self, key: &[u8]) -> Result<ChainConfig, Status> {
+        self.shared.chain_of(key).ok_or_else(|| {
+            let why = "no chain holds this key yet";
+            Refusal::new(Reason::NotReady, why).to_status()
+        })
+    }
+
+    /// Hands a write to the driver and waits for its outcome.
+    async fn execute(
+        &self,
+        shard: ShardId,
+        id: Option<RequestId>,
+        command: Command,
+        deadline: Mono,
+    ) -> Result<(Outcome, Found), Refusal> {
+        let began = clock::now();
+        failpoints::slow_down(&self.shared).await;
+        for attempt in 0..READ_AGAIN_MAX {
+            if self.shared.stopping.load(Ordering::SeqCst) {
+                let why = "the node is stopping";
+                return Err(self
+                    .shared
+                    .explain(shard, &ReplicaRefusal::NotReady { shard, why }));
+            }
+            let prior = prior(&self.shared, shard, &command, attempt > 0, deadline).await?;
+            let mut expected = self.shared.expect_unary();
+            let request = ReplicaRequest {
+                reply_to: expected.to,
+                id,
+                command: command.clone(),
+                prior,
+                deadline,
+            };
+            let weight = weight(&request);
+            let work = Work::Requests(vec![(shard, request)]);
+            if self.shared.inbox.offer(work, weight).is_err() {
+                return Err(self
+                    .shared
+                    .explain(shard, &ReplicaRefusal::Overloaded { shard }));
+            }
+            let left = clock::until(deadline);
+            let reply = tokio::time::timeout(left, &mut expected.answer).await;
+            match reply.map(|reply| reply.map(|reply| (reply.result, reply.found))) {
+                Ok(Ok((Ok(outcome), found))) => {
+                    self.shared.metrics.writes.inc();
+                    self.shared.tally.wrote(1, clock::now().since(began));
+                    return Ok((outcome, found));
+                }
+                Ok(Ok((Err(ReplicaRefusal::ReadAgain), _))) => {}
+                Ok(Ok((Err(refusal), _))) => return Err(self.shared.explain(shard, &refusal)),
+                Ok(Err(_)) => return Err(Refusal::interrupted("the node is stopping")),
+                Err(_) => {
+                    let why = "the deadline passed while the write was under way: it may or may not take effect";
+                    return Err(Refusal::interrupted(why));
+                }
+            }
+        }
+        Err(self
+            .shared
+            .explain(shard, &ReplicaRefusal::Overloaded { shard }))
+    }
+
+    /// Who decides about a write of `key`: the shard, if this node does, or the head to send it to.
+    fn decider(&self, header: Header, key: &[u8]) -> Result<Result<ShardId, NodeId>, Status> {
+        self.check(header.cluster)?;
+        self.in_charge(&self.chain_of(key)?, header.forwarded)
+    }
+
+    /// The shard, if this node is the head of its chain, or the head to send a request to that was not forwarded yet.
+    fn in_charge(
+        &self,
+        chain: &ChainConfig,
+        forwarded: bool,
+    ) -> Result<Result<ShardId, NodeId>, Status> {
+        match chain.head().map(|m| m.node) {
+            Some(head) if head == self.shared.me.node => Ok(Ok(chain.shard)),
+            Some(head) if !forwarded => Ok(Err(head)),
+            _ => Err(not_here(&self.shared, chain.shard).to_status()),
+        }
+    }
+
+    async fn write(&self, call: WriteCall, deadline: Mono) -> Result<wire::WriteResponse, Status> {
+        match self.decider(call.header, &call.key)? {
+            Ok(shard) => {
+                let WriteCall { key, op, .. } = call;
+                let command = Command::Write { key, op };
+                self.decide(shard, call.request, command, deadline).await
+            }
+            Err(head) => self.forwarder.write(head, call, deadline).await,
+        }
+    }
+
+    pub(crate) async fn batch_of(
+        &self,
+        call: BatchCall,
+        deadline: Mono,
+    ) -> Result<wire::WriteResponse, Status> {
+        let first = call.batch.first_key().cloned().unwrap_or_default();
+        match self.decider(call.header, &first)? {
+            Ok(shard) => {
+                let command = Command::Batch(call.batch);
+                self.decide(shard, call.request, command, deadline).await
+            }
+            Err(_)
+                if self.shared.config().level < Level::RELEASE_0_2
+                    && !(call.batch.otherwise.is_empty() && call.batch.reads.is_empty()) =>
+            {
+                // A head of 0.1 would leave out what it does not know.
+                let why = "batches that read, or have an `else`, need catena 0.2 on every node and master";
+                Err(Refusal::new(Reason::NotReady, why).to_status())
+            }
+            Err(head) => self.forwarder.batch(head, call, deadline).await,
+        }
+    }
+
+    async fn decide(
+        &self,
+        shard: ShardId,
+        request: Option<RequestId>,
+        command: Command,
+        deadline: Mono,
+    ) -> Result<wire::WriteResponse, Status> {
+        let done = self.execute(shard, request, command, deadline).await;
+        let (outcome, found) = done.map_err(|refusal| {
+            self.shared.tally.refused(refusal.reason);
+            refusal.to_status()
+        })?;
+        let answer = WriteResponse {
+            shard,
+            outcome,
+            found,
+        };
+        Ok(answer.into())
+    }
+
+    /// A write as it comes in: parsed and bounded, then done here or at the head.
+    async fn parsed_write<T>(
+        &self,
+        request: Request<T>,
+    ) -> Result<Response<wire::WriteResponse>, Status>
+    where
+        WriteOrBatch: TryFrom<T, Error = ParseError>,
+    {
+        let deadline = deadline(&request);
+        let call = WriteOrBatch::try_from(request.into_inner()).map_err(invalid)?;
+        let answer = match call {
+            WriteOrBatch::Write(call) => self.write(call, deadline).await,
+            WriteOrBatch::Batch(call) => self.batch_of(call, deadline).await,
+        };
+        answer.map(Response::new)
+    }
+
+    /// The shard, if this node is a member of its chain.
+    pub(crate) fn local(&self, chain: &ChainConfig) -> Option<Arc<Shard>> {
+        let me = self.shared.me;
+        chain.member(me.node, me.disk)?;
+        self.shared.shard(chain.shard)
+    }
+
+    /// A member that may answer a read in this node's place: the tail, or its neighbour.
+    pub(crate) fn reader(&self, chain: &ChainConfig) -> Option<catena_proto::ids::NodeId> {
+        chain
+            .members
+            .iter()
+            .rev()
+            .map(|m| m.node)
+            .find(|n| *n != self.shared.me.node)
+    }
+
+    async fn get_one(&self, call: GetCall, deadline: Mono) -> Result<GetResponse, Status> {
+        self.check(call.header.cluster)?;
+        let chain = self.chain_of(&call.key)?;
+        let refused = match self.local(&chain) {
+            None => not_here(&self.shared, chain.shard),
+            Some(shard) => {
+                let answer = match call.stale {
+                    Some(bound) => {
+                        let read = self
+                            .shared
+                            .get_stale_after(&shard, &call.key, bound, deadline);
+                        read.await
+                    }
+                    None => {
+                        let row = self.shared.get(&shard, &call.key, deadline).await;
+                        row.map(|row| (row, Freshness::default()))
+                    }
+                };
+                match answer {
+                    Ok((row, freshness)) => {
+                        return Ok(GetResponse {
+                            shard: chain.shard,
+                            row,
+                            freshness,
+                        });
+                    }
+                    Err(refusal) => refusal,
+                }
+            }
+        };
+        let elsewhere = matches!(
+            refused.reason,
+            Reason::WrongChain | Reason::NotReady | Reason::TooStale
+        );
+        match self
+            .reader(&chain)
+            .filter(|_| elsewhere && !call.header.forwarded)
+        {
+            Some(node) => self.forwarder.get(node, call, deadline).await,
+            None => Err(refused.to_status()),
+        }
+    }
+
+    async fn session(
+        &self,
+        shard: ShardId,
+        forwarded: bool,
+        command: Command,
+        deadline: Mono,
+    ) -> Result<Result<Outcome, catena_proto::ids::NodeId>, Status> {
+        let Some(chain) = self.shared.config().chains.get(&shard).cloned() else {
+            let why = format!("there is no shard {shard}");
+            return Err(Refusal::new(Reason::WrongChain, why).to_status());
+        };
+        if let Err(head) = self.in_charge(&self.shared.newest(chain), forwarded)? {
+            return Ok(Err(head));
+        }
+        let done = self.execute(shard, None, command, deadline).await;
+        done.map(|(outcome, _)| Ok(outcome))
+            .map_err(|r| r.to_status())
+    }
+}
+
+#[tonic::async_trait]
+impl wire::kv_server::Kv for KvService {
+    type ScanStream = futures::stream::BoxStream<'static, Result<wire::ScanResponse, Status>>;
+
+    async fn get(
+        &self,
+        request: Request<wire::GetRequest>,
+    ) -> Result<Response<wire::GetResponse>, Status> {
+        let deadline = deadline(&request);
+        let call = GetCall::try_from(request.into_inner()).map_err(invalid)?;
+        Ok(Response::new(self.get_one(call, deadline).await?.into()))
+    }
+
+    async fn put(
+        &self,
+        request: Request<wire::PutRequest>,
+    ) -> Result<Response<wire::WriteResponse>, Status> {
+        self.parsed_write(request).await
+    }
+
+    async fn delete(
+        &self,
+        request: Request<wire::DeleteRequest>,
+    ) -> Result<Response<wire::WriteResponse>, Status> {
+        let mut answer = self.parsed_write(request).await?;
+        // With what was there before it was a batch of one condition: the caller knows nothing of that.
+        if let Some(outcome) = &mut answer.get_mut().outcome {
+            match outcome.kind() {
+                wire::OutcomeKind::Written => outcome.set_kind(wire::OutcomeKind::Deleted),
+                wire::OutcomeKind::ConditionFailed => outcome.set_kind(wire::OutcomeKind::NotFound),
+                _ => {}
+            }
+        }
+        Ok(answer)
+    }
+
+    async fn get_many(
+        &self,
+        request: Request<wire::GetManyRequest>,
+    ) -> Result<Response<wire::GetManyResponse>, Status> {
+        let deadline = deadline(&request);
+        let calls = get_calls(request.into_inner()).map_err(invalid)?;
+        let reads = calls.into_iter().map(|call| self.get_one(call, deadline));
+        let mut reads = futures::stream::iter(reads).buffered(GETS_AT_ONCE);
+        let (mut rows, mut bytes) = (Vec::new(), 0);
+        while let Some(row) = reads.next().await {
+            let row = row?;
+            bytes += row.row.as_ref().map_or(0, |row| row.value.len());
+            if bytes > limits::BATCH_BYTES_MAX {
+                let most = limits::BATCH_BYTES_MAX;
+                return Err(invalid(format_args!(
+                    "the values have more than {most} bytes: read fewer keys with one call"
+                )));
+            }
+            rows.push(row.into());
+        }
+        Ok(Response::new(wire::GetManyResponse { rows }))
+    }
+
+    async fn delete_range(
+        &self,
+        request: Request<wire::DeleteRangeRequest>,
+    ) -> Result<Response<wire::DeleteRangeResponse>, Status> {
+        let deadline = deadline(&request);
+        let call = DeleteRangeCall::try_from(request.into_inner()).map_err(invalid)?;
+        self.check(call.header.cluster)?;
+        self.remove(call, deadline).await.map(Response::new)
+    }
+
+    async fn compare_and_swap(
+        &self,
+        request: Request<wire::CompareAndSwapRequest>,
+    ) -> Result<Response<wire::WriteResponse>, Status> {
+        let mut answer = self.parsed_write(request).await?;
+        // With a time to live it was a batch of one condition: the caller knows nothing of that.
+        if let Some(outcome) = &mut answer.get_mut().outcome
+            && outcome.kind() == wire::OutcomeKind::ConditionFailed
+        {
+            outcome.set_kind(wire::OutcomeKind::CasFailed);
+        }
+        Ok(answer)
+    }
+
+    async fn increment(
+        &self,
+        request: Request<wire::IncrementRequest>,
+    ) -> Result<Response<wire::WriteResponse>, Status> {
+        self.parsed_write(request).await
+    }
+
+    async fn append(
+        &self,
+        request: Request<wire::AppendRequest>,
+    ) -> Result<Response<wire::WriteResponse>, Status> {
+        self.parsed_write(request).await
+    }
+
+    async fn batch(
+        &self,
+        request: Request<wire::BatchRequest>,
+    ) -> Result<Response<wire::WriteResponse>, Status> {
+        self.parsed_write(request).await
+    }
+
+    async fn scan(
+        &self,
+        request: Request<wire::ScanRequest>,
+    ) -> Result<Response<Self::ScanStream>, Status> {
+        let deadline = deadline(&request);
+        let call = ScanCall::try_from(request.into_inner()).map_err(invalid)?;
+        self.check(call.header.cluster)?;
+        if call.one_moment && call.reverse {
+            return Err(invalid("a scan of one moment goes forwards"));
+        }
+        self.begin_scan(call, deadline).map(Response::new)
+    }
+
+    type WatchStream = WatchStream;
+
+    async fn watch(
+        &self,
+        request: Request<wire::WatchRequest>,
+    ) -> Result<Response<WatchStream>, Status> {
+        let call = WatchCall::try_from(request.into_inner()).map_err(invalid)?;
+        self.check(call.header.cluster)?;
+        Ok(Response::new(self.begin_watch(call)?))
+    }
+
+    async fn open_session(
+        &self,
+        request: Request<wire::OpenSessionRequest>,
+    ) -> Result<Response<wire::OpenSessionResponse>, Status> {
+        let deadline = deadline(&request);
+        let call = OpenSessionCall::try_from(request.into_inner()).map_err(invalid)?;
+        self.check(call.header.cluster)?;
+        let (shard, forwarded) = (call.shard, call.header.forwarded);
+        match self
+            .session(shard, forwarded, Command::OpenSession, deadline)
+            .await?
+        {
+            Ok(Outcome::SessionOpened { session }) => {
+                Ok(Response::new(wire::OpenSessionResponse {
+                    shard_id: shard.get(),
+                    session_id: session.get(),
+                }))
+            }
+            Ok(_) => Err(Status::internal(
+                "a session was asked for and something else was decided",
+            )),
+            Err(head) => self
+                .forwarder
+                .open_session(head, call, deadline)
+                .await
+                .map(Response::new),
+        }
+    }
+
+    async fn close_session(
+        &self,
+        request: Request<wire::CloseSessionRequest>,
+    ) -> Result<Response<wire::CloseSessionResponse>, Status> {
+        let deadline = deadline(&request);
+        let call = CloseSessionCall::try_from(request.into_inner()).map_err(invalid)?;
+        self.check(call.header.cluster)?;
+        let (shard, forwarded) = (call.shard, call.header.forwarded);
+        let command = Command::CloseSession(call.session);
+        match self.session(shard, forwarded, command, deadline).await? {
+            Ok(_) => Ok(Response::new(wire::CloseSessionResponse {})),
+            Err(head) => self
+                .forwarder
+                .close_session(head, call, deadline)
+                .await
+                .map(Response::new),
+        }
+    }
+
+    async fn routes(
+        &self,
+        request: Request<wire::RoutesRequest>,
+    ) -> Result<Response<wire::RoutesResponse>, Status> {
+        let call = RoutesCall::try_from(request.into_inner()).map_err(invalid)?;
+        self.check(call.header.cluster)?;
+        let config = self.shared.config();
+        let mut chains: Vec<&ChainConfig> = config
+            .chains
+            .values()
+            .filter(|c| c.range.end.as_ref().is_none_or(|end| *end > call.start))
+            .collect();
+        chains.sort_by(|a, b| a.range.start.cmp(&b.range.start));
+        let most = call.chains_max.unwrap_or(ROUTES_MAX).clamp(1, ROUTES_MAX);
+        let next: Option<Bytes> = chains.get(most).map(|c| c.range.start.clone());
+        chains.truncate(most);
+        let chains: Vec<ChainConfig> = chains
+            .into_iter()
+            .map(|c| self.shared.newest(c.clone()))
+            .collect();
+        let mut nodes: Vec<_> = chains
+            .iter()
+            .flat_map(|c| self.shared.nodes_of(c))
+            .collect();
+        nodes.sort_by_key(|n| n.node);
+        nodes.dedup_by_key(|n| n.node);
+        let page = RoutesPage {
+            cluster: self.shared.me.cluster,
+            chains,
+            nodes,
+            next,
+        };
+        Ok(Response::new((&page).into()))
+    }
+}

@@ -1,0 +1,142 @@
+//! Writes of a pipe that wait for a disk read.
+//!
+//! A later write of the same key waits behind them, so a cache miss does not reorder one
+//! connection's writes of a key. Writes of other keys pass.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use catena_proto::errors::{Reason, Refusal};
+use catena_proto::ids::ShardId;
+use catena_proto::limits;
+use catena_proto::op::Command;
+
+use super::misses::Preread;
+use super::{Connection, HOLD_OFF};
+use crate::replica::{PrereadRows, Request};
+use crate::runtime::read::preread::{prior_from_memory, weight};
+
+/// Memory of one connection's held writes, with the rows that were read for them.
+const HELD_BYTES_MAX: usize = 2 * limits::BATCH_BYTES_MAX;
+
+struct Held {
+    shard: ShardId,
+    request: Request,
+    is_reading: bool,
+}
+
+/// Held writes in order of arrival.
+#[derive(Default)]
+pub(super) struct HeldWrites {
+    writes: BTreeMap<u64, Held>,
+    arrivals: u64,
+    /// The keys of `writes`.
+    keys: BTreeSet<Bytes>,
+    bytes: usize,
+}
+
+impl HeldWrites {
+    /// Whether `command` shares a key with a held write.
+    pub(super) fn blocks(&self, command: &Command) -> bool {
+        !self.keys.is_empty() && keys_of(command).any(|key| self.keys.contains(key))
+    }
+
+    fn insert(&mut self, number: u64, held: Held) {
+        self.keys.extend(keys_of(&held.request.command).cloned());
+        self.bytes += weight(&held.request);
+        self.writes.insert(number, held);
+    }
+
+    /// Removes the writes that wait for nothing any more, in order.
+    fn take_ready(&mut self) -> Vec<(ShardId, Request)> {
+        self.keys.clear();
+        self.bytes = 0;
+        let mut ready = Vec::new();
+        for (number, held) in std::mem::take(&mut self.writes) {
+            if held.is_reading || self.blocks(&held.request.command) {
+                self.insert(number, held);
+            } else {
+                ready.push((held.shard, held.request));
+            }
+        }
+        ready
+    }
+}
+
+fn keys_of(command: &Command) -> impl Iterator<Item = &Bytes> {
+    let (key, batch) = match command {
+        Command::Write { key, .. } => (Some(key), None),
+        Command::Batch(batch) => (None, Some(batch)),
+        Command::OpenSession | Command::CloseSession(_) => (None, None),
+    };
+    key.into_iter()
+        .chain(batch.into_iter().flat_map(|batch| batch.keys()))
+}
+
+impl Connection {
+    /// Holds a write until the earlier writes of its keys have left and, if `is_reading`, until
+    /// its rows have been read from disk.
+    pub(super) fn hold(&mut self, shard: ShardId, request: Request, is_reading: bool) {
+        if self.held.bytes >= HELD_BYTES_MAX {
+            return self.refuse_write(&request, self.too_much_held());
+        }
+        self.held.arrivals += 1;
+        let number = self.held.arrivals;
+        if is_reading {
+            self.misses.prereads.push_back(Preread {
+                number,
+                shard,
+                command: request.command.clone(),
+                deadline: request.deadline,
+            });
+        }
+        self.held.insert(
+            number,
+            Held {
+                shard,
+                request,
+                is_reading,
+            },
+        );
+    }
+
+    /// Takes the result of a held write's read. [`Self::release_writes`] must follow.
+    pub(super) fn on_preread(&mut self, number: u64, prior: Result<Option<PrereadRows>, Refusal>) {
+        let Some(mut held) = self.held.writes.remove(&number) else {
+            return;
+        };
+        let bytes = prior
+            .iter()
+            .flatten()
+            .map(PrereadRows::bytes)
+            .sum::<usize>();
+        let fits = bytes == 0 || self.held.bytes < HELD_BYTES_MAX;
+        match prior {
+            Ok(prior) if fits => {
+                (held.request.prior, held.is_reading) = (prior, false);
+                self.held.bytes += bytes;
+                self.held.writes.insert(number, held);
+            }
+            Ok(_) => self.refuse_write(&held.request, self.too_much_held()),
+            Err(refusal) => self.refuse_write(&held.request, refusal),
+        }
+    }
+
+    /// Hands the driver the held writes that wait for nothing any more.
+    pub(super) fn release_writes(&mut self) {
+        let mut ready = self.held.take_ready();
+        for (shard, request) in &mut ready {
+            // The head would return rows that are too old, and later writes of the key would pass.
+            if let Ok(prior) = prior_from_memory(&self.shared, *shard, &request.command, true) {
+                request.prior = prior;
+            }
+        }
+        self.submit(ready);
+    }
+
+    fn too_much_held(&self) -> Refusal {
+        self.shared.metrics.refused(Reason::Overloaded.as_str());
+        let why = "too many writes of this connection are waiting for the disk; retry later";
+        Refusal::new(Reason::Overloaded, why).retry_after(HOLD_OFF)
+    }
+}

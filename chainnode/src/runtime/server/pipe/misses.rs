@@ -1,0 +1,223 @@
+//! Requests of a pipe that need the disk. They go to the read pool in batches, while the
+//! connection goes on with its other requests.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use bytes::Bytes;
+use catena_proto::errors::{Reason, Refusal};
+use catena_proto::ids::ShardId;
+use catena_proto::limits;
+use catena_proto::op::Command;
+use catena_proto::time::Mono;
+use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
+
+use super::reads::{CommitWait, READS_AT_ONCE, Reader};
+use super::{Answers, Connection, Get, refuse_oversized};
+use crate::replica::PrereadRows;
+use crate::runtime::base::clock;
+use crate::runtime::read::point::Source;
+use crate::runtime::read::preread::prior_from_disk;
+use crate::runtime::state::shared::Shared;
+use crate::runtime::storage::read_pool::Lane;
+
+/// Jobs of one connection in the pool: a quarter of the threads for point reads.
+const JOBS_MAX: usize = 8;
+/// A job ends after values of this size, and the rest of its batch is queued again. This bounds
+/// the memory of a client that does not take its responses.
+const JOB_BYTES_MAX: usize = limits::PIPE_FRAME_BYTES_MAX;
+/// Memory of the gets that wait for a job. Beyond it no further frame is read.
+const QUEUED_BYTES_MAX: usize = limits::PIPE_RESPONSES_BYTES_MAX;
+
+/// The read of the rows that decide a held write.
+pub(super) struct Preread {
+    /// The write's number in [`super::held::HeldWrites`].
+    pub(super) number: u64,
+    pub(super) shard: ShardId,
+    pub(super) command: Command,
+    pub(super) deadline: Mono,
+}
+
+type PriorResult = Result<Option<PrereadRows>, Refusal>;
+
+/// A batch, and the results for a prefix of it or the reason why there are none.
+enum Finished {
+    Gets(Arc<[Get]>, Result<Gotten, Refusal>),
+    Prereads(Arc<[Preread]>, Result<Vec<PriorResult>, Refusal>),
+}
+
+struct Gotten {
+    /// Gets that were answered or have to wait for a commit.
+    count: usize,
+    answers: Answers,
+    waits: Vec<CommitWait>,
+}
+
+/// The reads of one connection that wait for the pool or are in it.
+#[derive(Default)]
+pub(super) struct Misses {
+    gets: VecDeque<Get>,
+    gets_bytes: usize,
+    /// Bounded by the limits on held writes.
+    pub(super) prereads: VecDeque<Preread>,
+    jobs: FuturesUnordered<BoxFuture<'static, Finished>>,
+    /// Gets and prereads take turns while both wait.
+    prereads_next: bool,
+}
+
+impl Misses {
+    pub(super) fn add_gets(&mut self, gets: Vec<Get>) {
+        for mut get in gets {
+            // A slice would keep its whole frame in memory.
+            get.key = Bytes::copy_from_slice(&get.key);
+            self.gets_bytes += weight(&get);
+            self.gets.push_back(get);
+        }
+    }
+
+    pub(super) const fn is_full(&self) -> bool {
+        self.gets_bytes >= QUEUED_BYTES_MAX
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.jobs.is_empty() && self.gets.is_empty() && self.prereads.is_empty()
+    }
+}
+
+const fn weight(get: &Get) -> usize {
+    size_of::<Get>() + get.key.len()
+}
+
+impl Connection {
+    /// Starts jobs and takes their results, while there is room for responses.
+    pub(super) fn poll_misses(&mut self, context: &mut Context<'_>) {
+        while !self.misses.is_empty() && self.answers.bytes < limits::PIPE_RESPONSES_BYTES_MAX {
+            self.start_jobs();
+            match self.misses.jobs.poll_next_unpin(context) {
+                Poll::Ready(Some(Finished::Gets(gets, result))) => self.on_gets(&gets, result),
+                Poll::Ready(Some(Finished::Prereads(reads, result))) => {
+                    self.on_prereads(&reads, result);
+                }
+                Poll::Ready(None) | Poll::Pending => break,
+            }
+        }
+    }
+
+    fn start_jobs(&mut self) {
+        while self.misses.jobs.len() < JOBS_MAX {
+            let misses = &mut self.misses;
+            misses.prereads_next = !misses.prereads_next;
+            let shared = Arc::clone(&self.shared);
+            if !misses.prereads.is_empty() && (misses.prereads_next || misses.gets.is_empty()) {
+                let count = misses.prereads.len().min(READS_AT_ONCE);
+                let reads = misses.prereads.drain(..count).collect();
+                misses.jobs.push(preread_job(shared, reads).boxed());
+            } else if !misses.gets.is_empty() {
+                let count = misses.gets.len().min(READS_AT_ONCE);
+                let mut gets: Vec<Get> = misses.gets.drain(..count).collect();
+                misses.gets_bytes -= gets.iter().map(weight).sum::<usize>();
+                self.drop_expired(&mut gets);
+                if !gets.is_empty() {
+                    self.misses.jobs.push(get_job(shared, gets.into()).boxed());
+                }
+            } else {
+                break;
+            }
+        }
+    }
+
+    fn on_gets(&mut self, gets: &[Get], result: Result<Gotten, Refusal>) {
+        let gotten = match result {
+            Ok(gotten) => gotten,
+            Err(refusal) => {
+                for get in gets {
+                    self.refuse(get.call, refusal.clone());
+                }
+                return;
+            }
+        };
+        for (call, answer) in gotten.answers.queue {
+            self.answers.push(call, answer);
+        }
+        self.wait_for_commits(gotten.waits);
+        for get in gets[gotten.count..].iter().rev() {
+            self.misses.gets_bytes += weight(get);
+            self.misses.gets.push_front(get.clone());
+        }
+    }
+
+    fn on_prereads(&mut self, reads: &[Preread], result: Result<Vec<PriorResult>, Refusal>) {
+        let priors = result.unwrap_or_else(|refusal| vec![Err(refusal); reads.len()]);
+        for read in reads[priors.len()..].iter().rev() {
+            let command = read.command.clone();
+            self.misses
+                .prereads
+                .push_front(Preread { command, ..*read });
+        }
+        for (read, prior) in reads.iter().zip(priors) {
+            self.on_preread(read.number, prior);
+        }
+        self.release_writes();
+    }
+}
+
+async fn get_job(shared: Arc<Shared>, gets: Arc<[Get]>) -> Finished {
+    let deadline = gets.iter().map(|get| get.deadline).max();
+    let batch = Arc::clone(&gets);
+    let read = move |shared: &Shared| {
+        let mut answers = Answers::default();
+        let mut reader = Reader {
+            shared,
+            source: Source::Disk,
+            answers: &mut answers,
+            answers_bytes_max: JOB_BYTES_MAX,
+            waits: Vec::new(),
+            misses: Vec::new(),
+        };
+        let count = reader.read(&batch);
+        let waits = reader.waits;
+        // The last value may exceed the job's limit by megabytes, which no frame would carry.
+        if let Some((call, answer)) = answers.pop_back() {
+            answers.push(call, refuse_oversized(answer));
+        }
+        Ok(Gotten {
+            count,
+            answers,
+            waits,
+        })
+    };
+    let result = shared.in_pool(Lane::Point, deadline.unwrap_or(Mono::ZERO), read);
+    Finished::Gets(gets, result.await)
+}
+
+async fn preread_job(shared: Arc<Shared>, reads: Arc<[Preread]>) -> Finished {
+    let deadline = reads.iter().map(|read| read.deadline).max();
+    let batch = Arc::clone(&reads);
+    let read = move |shared: &Shared| {
+        let (mut priors, mut bytes) = (Vec::new(), 0);
+        for read in batch.iter() {
+            let prior = if clock::now() < read.deadline {
+                prior_from_disk(shared, read.shard, &read.command)
+            } else {
+                shared.metrics.refused(Reason::Deadline.as_str());
+                let why = "the deadline passed while the write waited for this node's disk";
+                Err(Refusal::new(Reason::Deadline, why))
+            };
+            bytes += prior
+                .iter()
+                .flatten()
+                .map(PrereadRows::bytes)
+                .sum::<usize>();
+            priors.push(prior);
+            if bytes >= JOB_BYTES_MAX {
+                break;
+            }
+        }
+        Ok(priors)
+    };
+    let result = shared.in_pool(Lane::Point, deadline.unwrap_or(Mono::ZERO), read);
+    Finished::Prereads(reads, result.await)
+}

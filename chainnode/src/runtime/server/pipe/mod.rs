@@ -1,0 +1,511 @@
+//! The SDK's pipe: frames of requests in, frames of answers out.
+//!
+//! One task a connection does all of it, as the transport asks for the next
+//! frame: it takes the replies that are there, reads what the client sent,
+//! answers the reads with one lock a shard before and one after, hands writes to
+//! the driver as one batch, and packs whatever is ready. A client that
+//! does not read is thus not read from either. The task never waits for the disk: requests that
+//! need it are set aside (`misses`, `held`).
+
+mod held;
+mod misses;
+mod pending;
+mod queue_delay;
+mod reads;
+mod service;
+
+use std::collections::VecDeque;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use bytes::Bytes;
+use catena_proto::call::{CallBody, CallId, CallResponse, StaleBound};
+use catena_proto::codec::Frame;
+use catena_proto::conversion::ParseError;
+use catena_proto::conversion::frames::{Calls, put_response};
+use catena_proto::errors::{Reason, Refusal};
+use catena_proto::ids::{Seq, ShardId};
+use catena_proto::limits;
+use catena_proto::op::{Command, RequestId};
+use catena_proto::time::Mono;
+use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, Stream};
+use tonic::{Status, Streaming};
+
+use self::held::HeldWrites;
+use self::misses::Misses;
+pub(crate) use self::service::PipeService;
+use crate::replica::{PrereadRows, Refusal as ReplicaRefusal, Reply, ReplyTo, Request};
+use crate::runtime::base::clock;
+use crate::runtime::base::inbox::Full;
+use crate::runtime::base::limits::PIPE_UNDER_WAY_MAX;
+use crate::runtime::config::failpoints::HeldUp;
+use crate::runtime::read::preread::{Unread, prior_from_memory, weight};
+use crate::runtime::state::misrouted::{check_cluster_id, check_speaks};
+use crate::runtime::state::shared::{ReplyQueue, Shared, Work};
+use pending::{Waiting, WaitingList};
+use queue_delay::Transit;
+
+/// Frames that are read before what is ready is sent.
+const FRAMES_AT_ONCE: usize = 4;
+/// A request without a deadline gets this one.
+pub(crate) const TIMEOUT_DEFAULT: Duration = Duration::from_secs(5);
+/// A deadline further away than this is cut.
+pub(crate) const TIMEOUT_MAX: Duration = Duration::from_secs(600);
+/// What an answer takes in a frame beside its value, at most.
+const ANSWER_BYTES: usize = 64;
+const HOLD_OFF: Duration = Duration::from_millis(50);
+
+/// A read of a frame.
+#[derive(Clone)]
+struct Get {
+    shard: ShardId,
+    call: CallId,
+    key: Bytes,
+    /// For a read that may be stale.
+    stale: Option<StaleBound>,
+    /// The record whose commit the read has already waited for.
+    waited_for: Option<Seq>,
+    since: Mono,
+    deadline: Mono,
+}
+
+/// Responses that wait to be sent.
+#[derive(Default)]
+struct Answers {
+    queue: VecDeque<(CallId, CallResponse)>,
+    /// Bytes of the values among them.
+    bytes: usize,
+}
+
+impl Answers {
+    fn push(&mut self, id: CallId, answer: CallResponse) {
+        self.bytes += value_bytes(&answer);
+        self.queue.push_back((id, answer));
+    }
+
+    fn pop_back(&mut self) -> Option<(CallId, CallResponse)> {
+        let (id, answer) = self.queue.pop_back()?;
+        self.bytes -= value_bytes(&answer);
+        Some((id, answer))
+    }
+}
+
+/// A write that has arrived, or that the head has returned for another read of its rows.
+struct Write {
+    call: CallId,
+    shard: ShardId,
+    id: Option<RequestId>,
+    command: Command,
+    since: Mono,
+    deadline: Mono,
+}
+
+/// One pipe, as the stream of its answers.
+pub(crate) struct Connection {
+    shared: Arc<Shared>,
+    number: u64,
+    queue: Arc<ReplyQueue>,
+    /// `None` once the client sends no more.
+    inbound: Option<Streaming<Bytes>>,
+    held_up: HeldUp,
+    transit: Transit,
+    waiting: WaitingList,
+    /// Reads that wait until there is room for their answers; meanwhile no frame is read.
+    reads: Vec<Get>,
+    /// Reads that wait for a commit; they hold up nobody else.
+    late: FuturesUnordered<BoxFuture<'static, (Get, Result<(), Refusal>)>>,
+    misses: Misses,
+    held: HeldWrites,
+    replies: Vec<Reply>,
+    answers: Answers,
+    /// Why the stream ends, once all that was taken has been answered: what has no answer then was not done.
+    ended: Option<Refusal>,
+    /// The first frame came: it says which cluster is meant, and what the client speaks.
+    opened: bool,
+    closed: BoxFuture<'static, ()>,
+    closing: bool,
+}
+
+impl Drop for Connection {
+    fn drop(&mut self) {
+        self.shared.disconnect(self.number);
+    }
+}
+
+impl Stream for Connection {
+    type Item = Result<Frame, Status>;
+
+    fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let this = self.get_mut();
+        this.closing = this.closing || this.closed.poll_unpin(context).is_ready();
+        this.take_replies(context);
+        if this.closing {
+            // What is done is told: an answer that is left behind would be an unknown write.
+            let last = (!this.answers.queue.is_empty()).then(|| Ok(this.pack()));
+            return Poll::Ready(last);
+        }
+        this.take_late(context);
+        this.resume_reads();
+        let mut frames = 0;
+        while frames < FRAMES_AT_ONCE && this.has_room() {
+            let Some(inbound) = &mut this.inbound else {
+                break;
+            };
+            match this.held_up.poll_next(&this.shared, inbound, context) {
+                Poll::Pending => break,
+                Poll::Ready(Some((now, frame))) => {
+                    frames += 1;
+                    match this.on_frame(now, &frame) {
+                        // The driver waits for this thread, and reads would hold it up.
+                        Ok(Wrote(true)) => frames = FRAMES_AT_ONCE,
+                        Ok(Wrote(false)) => {}
+                        Err(why) => (this.inbound, this.ended) = (None, Some(why)),
+                    }
+                }
+                // What is under way is still answered.
+                Poll::Ready(None) => this.inbound = None,
+            }
+        }
+        let was_full = this.misses.is_full();
+        this.poll_misses(context);
+        // Reads that have just begun to wait are polled once, so that they are woken.
+        this.take_late(context);
+        if !this.answers.queue.is_empty() {
+            return Poll::Ready(Some(Ok(this.pack())));
+        }
+        let is_reading = !(this.reads.is_empty() && this.late.is_empty() && this.misses.is_empty());
+        if this.inbound.is_none() && this.waiting.is_empty() && !is_reading {
+            return Poll::Ready(this.ended.take().map(|why| Err(why.to_status())));
+        }
+        let has_room_again = was_full && !this.misses.is_full();
+        if frames == FRAMES_AT_ONCE || !this.reads.is_empty() || has_room_again {
+            context.waker().wake_by_ref();
+        }
+        Poll::Pending
+    }
+}
+
+/// A frame had writes in it, which are with the driver now.
+struct Wrote(bool);
+
+impl Connection {
+    fn new(shared: Arc<Shared>, inbound: Streaming<Bytes>) -> Self {
+        let (number, queue) = shared.connect();
+        Self {
+            closed: shared.closed().boxed(),
+            shared,
+            number,
+            queue,
+            inbound: Some(inbound),
+            held_up: HeldUp::default(),
+            transit: Transit::default(),
+            reads: Vec::new(),
+            waiting: WaitingList::default(),
+            late: FuturesUnordered::new(),
+            replies: Vec::new(),
+            answers: Answers::default(),
+            misses: Misses::default(),
+            held: HeldWrites::default(),
+            ended: None,
+            opened: false,
+            closing: false,
+        }
+    }
+
+    fn on_frame(&mut self, now: Mono, frame: &Bytes) -> Result<Wrote, Refusal> {
+        let invalid = |why: ParseError| Refusal::new(Reason::Invalid, why.to_string());
+        let (frame, calls) = Calls::of(frame).map_err(invalid)?;
+        check_cluster_id(&self.shared, &frame.cluster_id)?;
+        if !std::mem::replace(&mut self.opened, true) {
+            check_speaks(&self.shared, frame.speaks)?;
+        }
+        let sent = frame.sent_ms.map(Duration::from_millis);
+        let late = sent.map_or(Duration::ZERO, |sent| self.transit.late(now, sent));
+        let mut gets: Vec<Get> = Vec::new();
+        let mut writes: Vec<(ShardId, Request)> = Vec::new();
+        let mut prior_bytes = 0;
+        let count = calls.len();
+        let mut read = Ok(());
+        for call in calls {
+            let (id, call) = match call {
+                Ok((id, Ok(call))) => (id, call),
+                Err(why) => {
+                    read = Err(invalid(why));
+                    break;
+                }
+                Ok((id, Err(why))) => {
+                    self.refuse(id, invalid(why));
+                    continue;
+                }
+            };
+            let timeout = call.timeout.unwrap_or(TIMEOUT_DEFAULT).min(TIMEOUT_MAX);
+            if timeout <= late {
+                self.refuse(id, self.expired(late));
+                continue;
+            }
+            let deadline = now.plus(timeout - late);
+            let shard = call.shard;
+            match call.body {
+                CallBody::Get { key, stale } => {
+                    gets.reserve(count - gets.len());
+                    gets.push(Get {
+                        shard,
+                        call: id,
+                        key,
+                        stale,
+                        waited_for: None,
+                        since: now,
+                        deadline,
+                    });
+                }
+                CallBody::Command {
+                    command: Command::Batch(batch),
+                    ..
+                } if !batch.reads.is_empty() => {
+                    // Before it is done, while that can still be said: rows may not fit a frame.
+                    let why = "a batch that reads rows goes by the unary call";
+                    self.refuse(id, Refusal::new(Reason::UseUnary, why));
+                }
+                CallBody::Command { request, command } => {
+                    if self.waiting.len() >= PIPE_UNDER_WAY_MAX {
+                        self.refuse(id, self.overloaded("writes are under way"));
+                        continue;
+                    }
+                    let write = Write {
+                        call: id,
+                        shard,
+                        id: request,
+                        command,
+                        since: now,
+                        deadline,
+                    };
+                    if let Some(write) = self.prepare(write, false) {
+                        prior_bytes += write.prior.as_ref().map_or(0, PrereadRows::bytes);
+                        writes.reserve(count - writes.len());
+                        writes.push((shard, write));
+                    }
+                    if prior_bytes > limits::BATCH_BYTES_MAX {
+                        // A small frame may bring many large rows along: before there are more, these find room or do not.
+                        prior_bytes = 0;
+                        self.submit(std::mem::take(&mut writes));
+                    }
+                }
+            }
+        }
+        self.get_all(gets);
+        let wrote = Wrote(!writes.is_empty());
+        self.submit(writes);
+        read.map(|()| wrote)
+    }
+
+    fn refuse(&mut self, id: CallId, refusal: Refusal) {
+        self.answers.push(id, CallResponse::Refused(refusal));
+    }
+
+    /// Refuses a write that has not reached the driver.
+    fn refuse_write(&mut self, write: &Request, refusal: Refusal) {
+        if let Some(waiting) = self.waiting.remove(write.reply_to.request) {
+            self.refuse(waiting.call, refusal);
+        }
+    }
+
+    /// It was not looked at: whoever asked has given it up.
+    fn expired(&self, late: Duration) -> Refusal {
+        self.shared.metrics.refused(Reason::Deadline.as_str());
+        let why = format!("its time was over before it was looked at; it had waited for {late:?}");
+        Refusal::new(Reason::Deadline, why)
+    }
+
+    /// Whether another frame may be read.
+    fn has_room(&self) -> bool {
+        self.reads.is_empty()
+            && self.answers.bytes < limits::PIPE_RESPONSES_BYTES_MAX
+            && !self.misses.is_full()
+    }
+
+    /// Makes the driver's request for a write; `None` if the write was refused or is held.
+    /// `surely` reads its row even if the key is in the overlay.
+    fn prepare(&mut self, write: Write, surely: bool) -> Option<Request> {
+        let Write {
+            call,
+            shard,
+            id,
+            command,
+            since,
+            deadline,
+        } = write;
+        let (prior, is_miss) = match prior_from_memory(&self.shared, shard, &command, surely) {
+            Ok(prior) => (prior, false),
+            Err(Unread::Miss) => (None, true),
+            Err(Unread::Refused(refusal)) => {
+                self.refuse(call, refusal);
+                return None;
+            }
+        };
+        // A write that is decided by what there is may have to be handed in again.
+        let again = command
+            .needs_prior()
+            .then(|| Box::new((id, command.clone(), deadline)));
+        let request = self.waiting.add(Waiting {
+            call,
+            shard,
+            since,
+            again,
+        });
+        let request = Request {
+            reply_to: self.reply_to(request),
+            id,
+            command,
+            prior,
+            deadline,
+        };
+        if is_miss || self.held.blocks(&request.command) {
+            self.hold(shard, request, is_miss);
+            return None;
+        }
+        Some(request)
+    }
+
+    const fn reply_to(&self, request: u64) -> ReplyTo {
+        ReplyTo {
+            connection: self.number,
+            request,
+        }
+    }
+
+    fn overloaded(&self, what: &str) -> Refusal {
+        self.shared.metrics.refused(Reason::Overloaded.as_str());
+        let why = format!("{PIPE_UNDER_WAY_MAX} {what} on this connection: retry later");
+        Refusal::new(Reason::Overloaded, why).retry_after(HOLD_OFF)
+    }
+
+    fn submit(&mut self, mut writes: Vec<(ShardId, Request)>) {
+        if writes.is_empty() {
+            return;
+        }
+        // Room that other calls of their frame have left would wait in the inbox uncounted.
+        writes.shrink_to_fit();
+        let weight = writes.iter().map(|(_, write)| weight(write)).sum();
+        let offered = self.shared.inbox.offer(Work::Requests(writes), weight);
+        let Err(Full(Work::Requests(writes))) = offered else {
+            return;
+        };
+        for (shard, write) in writes {
+            let refusal = ReplicaRefusal::Overloaded { shard };
+            self.refuse_write(&write, self.shared.explain(shard, &refusal));
+        }
+    }
+
+    fn take_replies(&mut self, context: &Context<'_>) {
+        let mut replies = std::mem::take(&mut self.replies);
+        self.queue.take(&mut replies, context.waker());
+        if !replies.is_empty() {
+            let now = clock::now();
+            // Those that came in one frame have taken the same time, and are counted together.
+            let mut done = Vec::with_capacity(replies.len());
+            done.extend(replies.drain(..).filter_map(|reply| self.on_reply(reply)));
+            for same in done.chunk_by(Mono::eq) {
+                self.shared
+                    .tally
+                    .wrote(same.len() as u64, now.since(same[0]));
+            }
+            self.shared.metrics.writes.inc_by(done.len() as u64);
+        }
+        self.replies = replies;
+    }
+
+    /// When the write came, if it is done now.
+    fn on_reply(&mut self, reply: Reply) -> Option<Mono> {
+        let waiting = self.waiting.remove(reply.to.request)?;
+        let done = reply.result.is_ok().then_some(waiting.since);
+        let answer = match (reply.result, waiting.again) {
+            (Ok(outcome), _) => CallResponse::Outcome(outcome),
+            (Err(ReplicaRefusal::ReadAgain), Some(again)) => {
+                let (id, command, deadline) = *again;
+                let (call, shard, since) = (waiting.call, waiting.shard, waiting.since);
+                let write = Write {
+                    call,
+                    shard,
+                    id,
+                    command,
+                    since,
+                    deadline,
+                };
+                // The key's row was read too early, or not at all: it is read now.
+                if let Some(request) = self.prepare(write, true) {
+                    self.submit(vec![(shard, request)]);
+                }
+                return None;
+            }
+            (Err(refusal), _) => {
+                CallResponse::Refused(self.shared.explain(waiting.shard, &refusal))
+            }
+        };
+        self.answers.push(waiting.call, answer);
+        done
+    }
+
+    /// One frame of what is ready; the rest stays for the next one.
+    fn pack(&mut self) -> Frame {
+        let count = self.answers.queue.len();
+        let room = count * ANSWER_BYTES + self.answers.bytes.min(count * Frame::COPIED_BYTES_MAX);
+        let mut frame = Frame::with_capacity(room.min(limits::PIPE_FRAME_BYTES_MAX));
+        let mut bytes = 0;
+        while let Some((call, answer)) = self.answers.queue.pop_front() {
+            self.answers.bytes -= value_bytes(&answer);
+            let answer = refuse_oversized(answer);
+            let weight = answer_weight(&answer);
+            if bytes + weight > limits::PIPE_FRAME_BYTES_MAX && bytes > 0 {
+                self.answers.bytes += value_bytes(&answer);
+                self.answers.queue.push_front((call, answer));
+                break;
+            }
+            if let CallResponse::Refused(refusal) = &answer {
+                self.shared.tally.refused(refusal.reason);
+            }
+            bytes += weight;
+            put_response(&mut frame, call, &answer);
+        }
+        frame
+    }
+}
+
+/// Replaces a response that is too large for a frame with the refusal that says so.
+fn refuse_oversized(answer: CallResponse) -> CallResponse {
+    if answer_weight(&answer) <= limits::PIPE_FRAME_BYTES_MAX / 2 {
+        return answer;
+    }
+    let why = "the value exceeds a frame of the pipe: ask by the unary call";
+    CallResponse::Refused(Refusal::new(Reason::UseUnary, why))
+}
+
+/// What an answer holds of a value.
+fn value_bytes(answer: &CallResponse) -> usize {
+    match answer {
+        CallResponse::Row { row, .. } => row.value.len(),
+        CallResponse::Refused(_) | CallResponse::Absent { .. } | CallResponse::Outcome(_) => 0,
+    }
+}
+
+/// Bytes that an answer takes in a frame, at most.
+fn answer_weight(answer: &CallResponse) -> usize {
+    match answer {
+        CallResponse::Row { row, .. } => row.value.len() + ANSWER_BYTES,
+        CallResponse::Refused(refusal) => {
+            let nodes = refusal
+                .nodes
+                .iter()
+                .map(|n| 128 + n.addr.len() + n.http.len());
+            let chain = refusal.chain.as_ref().map_or(0, |chain| {
+                let end = chain.range.end.as_ref().map_or(0, Bytes::len);
+                256 + 64 * chain.members.len() + chain.range.start.len() + end
+            });
+            128 + refusal.message.len() + chain + nodes.sum::<usize>()
+        }
+        CallResponse::Absent { .. } | CallResponse::Outcome(_) => ANSWER_BYTES,
+    }
+}

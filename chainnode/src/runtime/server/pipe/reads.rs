@@ -1,0 +1,253 @@
+//! The reads of a pipe's frames: one look at a replica answers all that are for its shard.
+//!
+//! A read is first tried from memory, on the connection's task. If it needs the disk, the same
+//! code repeats it from the start in the read pool (`misses`).
+
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use catena_proto::call::{CallResponse, Freshness, StaleBound};
+use catena_proto::errors::Refusal;
+use catena_proto::ids::Seq;
+use catena_proto::limits;
+use catena_proto::op::Row;
+use futures::{FutureExt, StreamExt};
+
+use super::{Answers, Connection, Get, value_bytes};
+use crate::replica::ReadView;
+use crate::runtime::base::clock;
+use crate::runtime::base::limits::PIPE_UNDER_WAY_MAX;
+use crate::runtime::read::point::{Look, Source, state_after};
+use crate::runtime::state::misrouted::not_here;
+use crate::runtime::state::shared::{Shard, Shared};
+
+/// Reads that share a look at their replica.
+pub(super) const READS_AT_ONCE: usize = 256;
+
+/// A read that waits until `seq` is committed.
+pub(super) struct CommitWait {
+    get: Get,
+    shard: Arc<Shard>,
+    view: ReadView,
+    seq: Seq,
+}
+
+/// One pass over a list of reads, which sorts them by outcome.
+pub(super) struct Reader<'a> {
+    pub(super) shared: &'a Shared,
+    pub(super) source: Source,
+    pub(super) answers: &'a mut Answers,
+    /// The pass ends when the values in `answers` reach this size.
+    pub(super) answers_bytes_max: usize,
+    pub(super) waits: Vec<CommitWait>,
+    /// Reads that need the disk.
+    pub(super) misses: Vec<Get>,
+}
+
+impl Connection {
+    /// Goes on with reads that were postponed; whose time is over by now is not looked at.
+    pub(super) fn resume_reads(&mut self) {
+        if self.reads.is_empty() {
+            return;
+        }
+        let mut reads = std::mem::take(&mut self.reads);
+        self.drop_expired(&mut reads);
+        self.get_all(reads);
+    }
+
+    /// Refuses and removes the reads whose deadline has passed.
+    pub(super) fn drop_expired(&mut self, gets: &mut Vec<Get>) {
+        let now = clock::now();
+        for get in gets.extract_if(.., |get| get.deadline <= now) {
+            self.refuse(get.call, self.expired(now.since(get.since)));
+        }
+    }
+
+    /// Moves reads whose wait for a commit is over to the postponed ones.
+    pub(super) fn take_late(&mut self, context: &mut Context<'_>) {
+        while let Poll::Ready(Some((get, waited))) = self.late.poll_next_unpin(context) {
+            match waited {
+                Ok(()) => self.reads.push(get),
+                Err(refusal) => self.refuse(get.call, refusal),
+            }
+        }
+    }
+
+    /// All reads of a frame: one lock and one check a shard, before and after. What finds no room any more is postponed.
+    pub(super) fn get_all(&mut self, mut gets: Vec<Get>) {
+        gets.sort_by_key(|get| (get.stale.is_some(), get.shard));
+        if gets.len() > 1 {
+            let keys = gets.iter().take(READS_AT_ONCE).map(|get| &get.key[..]);
+            self.shared.engine.prefetch(&keys.collect::<Vec<_>>());
+        }
+        let mut reader = Reader {
+            shared: &self.shared,
+            source: Source::Memory,
+            answers: &mut self.answers,
+            answers_bytes_max: limits::PIPE_RESPONSES_BYTES_MAX,
+            waits: Vec::new(),
+            misses: Vec::new(),
+        };
+        let done = reader.read(&gets);
+        let Reader { waits, misses, .. } = reader;
+        self.reads.extend(gets.drain(done..));
+        self.misses.add_gets(misses);
+        self.wait_for_commits(waits);
+    }
+
+    pub(super) fn wait_for_commits(&mut self, waits: Vec<CommitWait>) {
+        for wait in waits {
+            let CommitWait {
+                mut get,
+                shard,
+                view,
+                seq,
+            } = wait;
+            if self.late.len() >= PIPE_UNDER_WAY_MAX {
+                let refusal = self.overloaded("reads wait for a commit");
+                self.refuse(get.call, refusal);
+                continue;
+            }
+            let shared = Arc::clone(&self.shared);
+            let wait = async move {
+                let committed = shared.committed(&shard, view, seq, get.deadline).await;
+                // A stale read waits once: a replica that still lacks the record refuses it.
+                let is_over = matches!(committed, Ok(true)) || get.stale.is_some();
+                get.waited_for = is_over.then_some(seq);
+                (get, committed.map(drop))
+            };
+            self.late.push(wait.boxed());
+        }
+    }
+}
+
+impl Reader<'_> {
+    /// Goes through `gets` until the answers are full; returns how many were dealt with.
+    pub(super) fn read(&mut self, gets: &[Get]) -> usize {
+        let mut rest = gets;
+        while let Some(first) = rest.first().filter(|_| self.has_room()) {
+            if let Some(bound) = first.stale {
+                self.stale(first, bound);
+                rest = &rest[1..];
+                continue;
+            }
+            let same = |get: &&Get| get.shard == first.shard && get.stale.is_none();
+            let count = rest.iter().take(READS_AT_ONCE).take_while(same).count();
+            let done = self.get_shard(&rest[..count]);
+            rest = &rest[done..];
+        }
+        gets.len() - rest.len()
+    }
+
+    const fn has_room(&self) -> bool {
+        self.answers.bytes < self.answers_bytes_max
+    }
+
+    fn refuse(&mut self, get: &Get, refusal: Refusal) {
+        self.answers.push(get.call, CallResponse::Refused(refusal));
+    }
+
+    fn wait(&mut self, get: &Get, shard: &Arc<Shard>, view: ReadView, seq: Seq) {
+        let (get, shard) = (get.clone(), Arc::clone(shard));
+        self.waits.push(CommitWait {
+            get,
+            shard,
+            view,
+            seq,
+        });
+    }
+
+    fn stale(&mut self, get: &Get, bound: StaleBound) {
+        let Some(shard) = self.shared.shard(get.shard) else {
+            return self.refuse(get, not_here(self.shared, get.shard));
+        };
+        if get.waited_for.is_none() && shard.replica.read().commit() < bound.seen {
+            let view = shard.replica.read().read_view();
+            return self.wait(get, &shard, view, bound.seen);
+        }
+        match self.shared.get_stale(&shard, &get.key, bound, self.source) {
+            Ok(Some((row, freshness))) => self.answers.push(get.call, read_answer(row, freshness)),
+            Ok(None) => self.misses.push(get.clone()),
+            Err(refusal) => self.refuse(get, refusal),
+        }
+    }
+
+    /// Reads of one shard; how many of them have been dealt with.
+    fn get_shard(&mut self, batch: &[Get]) -> usize {
+        let id = batch[0].shard;
+        let Some(shard) = self.shared.shard(id) else {
+            for get in batch {
+                self.refuse(get, not_here(self.shared, id));
+            }
+            return batch.len();
+        };
+        shard.note_read();
+        let (view, states) = {
+            let replica = shard.replica.read();
+            let here = |get: &Get| replica.chain().is_some_and(|c| c.range.contains(&get.key));
+            let states: Vec<_> = batch
+                .iter()
+                .map(|get| here(get).then(|| state_after(&replica, &get.key, get.waited_for)))
+                .collect();
+            (replica.read_view(), states)
+        };
+        if let Err(refusal) = self.shared.admitted(&shard, &view) {
+            for get in batch {
+                self.refuse(get, refusal.clone());
+            }
+            return batch.len();
+        }
+        let first = self.answers.queue.len();
+        let mut done = 0;
+        for (get, state) in batch.iter().zip(states) {
+            if !self.has_room() {
+                break;
+            }
+            done += 1;
+            let Some(state) = state else {
+                self.refuse(get, not_here(self.shared, id));
+                continue;
+            };
+            match self.shared.look(&get.key, state, &view, self.source) {
+                Ok(Look::Found(row)) => self.answers.push(get.call, read_answer(row, CURRENT)),
+                Ok(Look::Wait(seq)) => self.wait(get, &shard, view, seq),
+                Ok(Look::Miss) => self.misses.push(get.clone()),
+                Err(refusal) => self.refuse(get, refusal),
+            }
+        }
+        let answered = self.answers.queue.len() - first;
+        self.shared.metrics.reads.inc_by(answered as u64);
+        let verified = self.shared.verified(&shard, &view);
+        let mut count = 0;
+        for (_, answer) in self.answers.queue.range_mut(first..) {
+            if matches!(
+                answer,
+                CallResponse::Row { .. } | CallResponse::Absent { .. }
+            ) {
+                count += 1;
+                if let Err(refusal) = &verified {
+                    self.answers.bytes -= value_bytes(answer);
+                    *answer = CallResponse::Refused(refusal.clone());
+                }
+            }
+        }
+        if verified.is_ok() && count > 0 {
+            let took = clock::now().since(batch[0].since);
+            self.shared.tally.read(count, took);
+        }
+        done
+    }
+}
+
+/// The freshness of a linearizable read.
+const CURRENT: Freshness = Freshness {
+    applied: Seq::ZERO,
+    lag_ms: 0,
+};
+
+fn read_answer(row: Option<Row>, freshness: Freshness) -> CallResponse {
+    match row {
+        Some(row) => CallResponse::Row { row, freshness },
+        None => CallResponse::Absent { freshness },
+    }
+}

@@ -1,0 +1,338 @@
+//! Ranges of keys for the unary service: scans over shards, page by page, and the removal of all that one finds.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use catena_proto::batch::{Batch, Change, ChangeOp};
+use catena_proto::call::{
+    BatchCall, DeleteRangeCall, Freshness, Header, ScanCall, ScanPage, ScanRow,
+};
+use catena_proto::config::{ChainConfig, KeyRange, key_after};
+use catena_proto::errors::{Reason, Refusal};
+use catena_proto::ids::Seq;
+use catena_proto::level::Level;
+use catena_proto::time::Mono;
+use catena_proto::{limits, wire};
+use futures::StreamExt;
+use futures::stream::BoxStream;
+use tokio::sync::mpsc::error::SendTimeoutError;
+use tokio::sync::{mpsc, oneshot};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Status;
+
+use super::kv::KvService;
+use crate::engine::PageLimit;
+use crate::replica::ReadPage;
+use crate::runtime::base::limits::SCAN_PAGES_MAX;
+use crate::runtime::state::misrouted::not_here;
+use crate::runtime::state::shared::Shard;
+
+/// Who finds no place for another scan comes again after this long: most are done in it.
+const COME_AGAIN: Duration = Duration::from_millis(100);
+
+/// What a scan is answered, page by page; if it ends early the last word says why.
+pub(crate) type Pages = BoxStream<'static, Result<wire::ScanResponse, Status>>;
+type PageSender = mpsc::Sender<wire::ScanResponse>;
+
+/// Hands a page to the scan's reader; false if it has gone.
+///
+/// # Errors
+/// It has read nothing for too long, and what is kept for it is wanted by others.
+pub(crate) async fn hand_on(pages: &PageSender, page: wire::ScanResponse) -> Result<bool, Refusal> {
+    match pages.send_timeout(page, limits::WATCH_STALL_MAX).await {
+        Ok(()) => Ok(true),
+        Err(SendTimeoutError::Closed(_)) => Ok(false),
+        Err(SendTimeoutError::Timeout(_)) => {
+            let after = limits::WATCH_STALL_MAX;
+            let why = format!("nothing was read for {after:?}; go on behind the last key");
+            Err(Refusal::new(Reason::TooSlow, why))
+        }
+    }
+}
+
+/// What is left of one chain's part of a scan.
+struct Rest {
+    range: KeyRange,
+    rows: u64,
+    /// Nothing of it has been sent yet.
+    fresh: bool,
+}
+
+impl Rest {
+    fn limit(&self) -> PageLimit {
+        let rows = usize::try_from(self.rows).unwrap_or(usize::MAX);
+        PageLimit {
+            rows: rows.min(limits::SCAN_PAGE_ROWS_MAX),
+            bytes: limits::SCAN_PAGE_BYTES_MAX,
+        }
+    }
+
+    /// Takes a page off; the message for its rows, if it has some, and whether there is more to read.
+    fn take(
+        &mut self,
+        call: &ScanCall,
+        chain: &ChainConfig,
+        (page, freshness): (ReadPage, Freshness),
+    ) -> (Option<wire::ScanResponse>, bool) {
+        let most = usize::try_from(self.rows).unwrap_or(usize::MAX);
+        let rows = page.rows.into_iter().take(most).map(|(key, mut row)| {
+            if call.keys_only {
+                row.value = Bytes::new();
+            }
+            ScanRow { key, row }
+        });
+        let rows: Vec<ScanRow> = rows.collect();
+        self.rows -= rows.len() as u64;
+        let shard = chain.shard;
+        let message = (!rows.is_empty()).then(|| {
+            let page = ScanPage {
+                shard,
+                rows,
+                freshness,
+            };
+            page.into()
+        });
+        self.fresh &= message.is_none();
+        let more = match page.resume.filter(|_| self.rows > 0) {
+            Some(last) if call.reverse => {
+                self.range.end = Some(last);
+                true
+            }
+            Some(last) => {
+                self.range.start = key_after(&last);
+                true
+            }
+            None => false,
+        };
+        (message, more)
+    }
+}
+
+/// Whether a node of 0.1 does all that is asked: what it does not know of it leaves out, and nobody would notice.
+fn is_known_to_0_1(call: &ScanCall) -> bool {
+    !call.one_moment && call.stale.is_none_or(|bound| bound.seen == Seq::ZERO)
+}
+
+impl KvService {
+    /// Begins a scan: a task that reads ahead by no more than some pages.
+    pub(crate) fn begin_scan(&self, call: ScanCall, deadline: Mono) -> Result<Pages, Status> {
+        let Ok(place) = Arc::clone(&self.shared.scans).try_acquire_owned() else {
+            let most = limits::SCANS_PER_NODE_MAX;
+            let why = format!("{most} scans are under way: come again");
+            return Err(self.full(why).to_status());
+        };
+        let (pages, stream) = mpsc::channel(SCAN_PAGES_MAX);
+        // It finds a way also when no page does any more.
+        let (last_word, end) = oneshot::channel();
+        let scan = self.clone().scan_all(call, deadline, pages);
+        tokio::spawn(async move {
+            if let Err(why) = scan.await {
+                // The client may have gone as well.
+                let _ = last_word.send(why);
+            }
+            drop(place);
+        });
+        let end = futures::stream::once(end);
+        let end = end.filter_map(|why| std::future::ready(why.ok().map(Err)));
+        Ok(ReceiverStream::new(stream).map(Ok).chain(end).boxed())
+    }
+
+    fn full(&self, why: String) -> Refusal {
+        self.shared.metrics.refused(Reason::Overloaded.as_str());
+        Refusal::new(Reason::Overloaded, why).retry_after(COME_AGAIN)
+    }
+
+    /// One chain's part of a scan, page by page. False if the client has gone.
+    async fn scan_chain(
+        &self,
+        call: &ScanCall,
+        chain: &ChainConfig,
+        rest: &mut Rest,
+        deadline: Mono,
+        pages: &PageSender,
+    ) -> Result<bool, Refusal> {
+        let Some(shard) = self.local(chain) else {
+            return Err(not_here(&self.shared, chain.shard));
+        };
+        if call.one_moment {
+            return self
+                .scan_moment(call, chain, shard, rest, deadline, pages)
+                .await;
+        }
+        loop {
+            let (range, limit) = (&rest.range, rest.limit());
+            let read = self
+                .shared
+                .page(&shard, range, limit, call.reverse, call.stale, deadline);
+            let page = tokio::select! {
+                page = read => page?,
+                () = pages.closed() => return Ok(false),
+            };
+            let (message, more) = rest.take(call, chain, page);
+            if let Some(message) = message
+                && !hand_on(pages, message).await?
+            {
+                return Ok(false);
+            }
+            if !more {
+                return Ok(true);
+            }
+        }
+    }
+
+    /// The same, all of one moment: on a thread that holds a view of the engine until the last page is sent.
+    async fn scan_moment(
+        &self,
+        call: &ScanCall,
+        chain: &ChainConfig,
+        shard: Arc<Shard>,
+        rest: &mut Rest,
+        deadline: Mono,
+        pages: &PageSender,
+    ) -> Result<bool, Refusal> {
+        let Ok(place) = Arc::clone(&self.shared.moments).try_acquire_owned() else {
+            let most = limits::SNAPSHOT_SCANS_PER_NODE_MAX;
+            let why =
+                format!("{most} scans of one moment are under way at this node, as many as may be");
+            return Err(self.full(why));
+        };
+        let admitted = self
+            .shared
+            .pending_committed(&shard, &rest.range, deadline)
+            .await?;
+        let (shared, pages) = (Arc::clone(&self.shared), pages.clone());
+        let (call, chain) = (call.clone(), chain.clone());
+        let mut left = Rest {
+            range: rest.range.clone(),
+            ..*rest
+        };
+        let handle = tokio::runtime::Handle::current();
+        let read = tokio::task::spawn_blocking(move || {
+            let _place = place;
+            let limit = left.limit();
+            let mut sent = Ok(true);
+            let range = left.range.clone();
+            let done = shared.pages_of_one_moment(&shard, &admitted, &range, limit, |page| {
+                let (message, more) = left.take(&call, &chain, (page, Freshness::default()));
+                if let Some(message) = message {
+                    sent = handle.block_on(hand_on(&pages, message));
+                }
+                more && matches!(sent, Ok(true))
+            });
+            (done.and(sent), left)
+        });
+        let Ok((done, left)) = read.await else {
+            return Err(Refusal::new(Reason::NotReady, "the node is stopping"));
+        };
+        *rest = left;
+        done
+    }
+
+    async fn scan_all(
+        self,
+        call: ScanCall,
+        deadline: Mono,
+        pages: PageSender,
+    ) -> Result<(), Status> {
+        let chains = self.shared.chains_over(&call.range);
+        let mut chains = chains.map_err(|refusal| refusal.to_status())?;
+        if call.reverse {
+            chains.reverse();
+        }
+        let level = self.shared.config().level;
+        let mut left = call.limit.unwrap_or(u64::MAX);
+        for chain in chains {
+            let Some(range) = chain.range.overlap(&call.range).filter(|_| left > 0) else {
+                continue;
+            };
+            let mut rest = Rest {
+                range,
+                rows: left,
+                fresh: true,
+            };
+            let here = self.scan_chain(&call, &chain, &mut rest, deadline, &pages);
+            let here = here.await;
+            left = rest.rows;
+            // Another member goes on where this one stopped; of a moment there is no other half.
+            let may_go_on = !call.header.forwarded
+                && (rest.fresh || !call.one_moment)
+                && (level >= Level::RELEASE_0_2 || is_known_to_0_1(&call));
+            let goes_on = match &here {
+                Err(why) if why.reason != Reason::TooSlow && may_go_on => self.reader(&chain),
+                _ => None,
+            };
+            let stays = match goes_on {
+                None => here.map_err(|refusal| refusal.to_status())?,
+                Some(node) => {
+                    let part = ScanCall {
+                        range: rest.range,
+                        limit: Some(left),
+                        ..call.clone()
+                    };
+                    let sent = self.forwarder.scan(node, part, deadline, &pages).await?;
+                    left = left.saturating_sub(sent.unwrap_or(0));
+                    sent.is_some()
+                }
+            };
+            if !stays {
+                return Ok(());
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes the first keys of a range: those that a scan finds, a record for each of its pages.
+    pub(crate) async fn remove(
+        &self,
+        call: DeleteRangeCall,
+        deadline: Mono,
+    ) -> Result<wire::DeleteRangeResponse, Status> {
+        if call.range.is_empty() {
+            return Ok(wire::DeleteRangeResponse::default());
+        }
+        let header = Header {
+            forwarded: false,
+            ..call.header
+        };
+        let find = ScanCall {
+            header,
+            range: call.range,
+            limit: Some(limits::DELETE_RANGE_KEYS_MAX),
+            reverse: false,
+            stale: None,
+            keys_only: true,
+            one_moment: false,
+        };
+        let mut found = self.begin_scan(find, deadline)?;
+        let mut deleted = 0;
+        let mut last = None;
+        while let Some(page) = found.next().await {
+            // A page is of one shard.
+            for rows in page?.rows.chunks(limits::BATCH_OPS_MAX) {
+                let changes = rows.iter().map(|row| Change {
+                    key: row.key.clone(),
+                    op: ChangeOp::Delete,
+                });
+                let batch = Batch {
+                    changes: changes.collect(),
+                    ..Batch::default()
+                };
+                let request = None;
+                let removal = BatchCall {
+                    header,
+                    request,
+                    batch,
+                };
+                self.batch_of(removal, deadline).await?;
+                deleted += rows.len() as u64;
+                last = rows.last().map(|row| row.key.clone());
+            }
+        }
+        let more = deleted >= limits::DELETE_RANGE_KEYS_MAX;
+        Ok(wire::DeleteRangeResponse {
+            deleted,
+            next_key: last.filter(|_| more).map(|key| key_after(&key)),
+        })
+    }
+}

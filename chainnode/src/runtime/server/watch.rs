@@ -1,0 +1,553 @@
+//! Watches: committed changes for whoever wants to hear of them, off the path of writes.
+//!
+//! A call costs one task, and nothing while nobody watches. The driver wakes it when a commit point has moved; it takes
+//! records from the replica's memory, or has the log thread read them back, and never has more of them than one read.
+//! What may be shown, and when, is decided by [`Watch`]; here it is carried out.
+
+use std::collections::BTreeMap;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use catena_proto::config::{ChainConfig, KeyRange};
+use catena_proto::errors::{Reason, Refusal};
+use catena_proto::ids::{NodeId, Seq, ShardId};
+use catena_proto::op::Row;
+use catena_proto::record::Group;
+use catena_proto::watch::{
+    KeyChange, WatchBatch, WatchCall, WatchChange, WatchFrom, WatchPosition,
+};
+use catena_proto::{limits, wire};
+use futures::stream::{FuturesUnordered, StreamExt};
+use futures::{Stream, future};
+use tokio::sync::mpsc::error::SendTimeoutError;
+use tokio::sync::{Semaphore, mpsc, oneshot};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Request, Status};
+
+use super::kv::KvService;
+use crate::replica::{WATCH_READ_BYTES, Watch, WatchEnd, WatchStep};
+use crate::runtime::base::clock;
+use crate::runtime::base::limits::WATCH_MESSAGES_MAX;
+use crate::runtime::state::misrouted::not_here;
+use crate::runtime::state::shared::Shard;
+use crate::runtime::storage::log_thread::{LogWork, ReadBack};
+use crate::runtime::storage::prev_values::Earlier;
+
+/// Whoever waits for the state to come as far as the log looks again after this long.
+const APPLIED_SOON: Duration = Duration::from_millis(5);
+/// Who finds no room for another watch comes again after this long.
+const COME_AGAIN: Duration = Duration::from_secs(1);
+
+/// The answer to a watch: it ends with a status that says why, or with its client.
+pub(crate) type WatchStream =
+    Pin<Box<dyn Stream<Item = Result<wire::WatchResponse, Status>> + Send>>;
+
+/// What all watches of a node share.
+#[derive(Debug)]
+pub(crate) struct Watches {
+    /// One for each shard that a watch follows.
+    places: Arc<Semaphore>,
+    /// One read of the log's files at a time, however many want to: a group commit waits for one at most.
+    reading: Semaphore,
+    /// For watches that want previous values.
+    pub(crate) earlier: Earlier,
+}
+
+impl Default for Watches {
+    fn default() -> Self {
+        Self {
+            places: Arc::new(Semaphore::new(limits::WATCHES_PER_NODE_MAX)),
+            reading: Semaphore::new(1),
+            earlier: Earlier::default(),
+        }
+    }
+}
+
+impl Watches {
+    /// How many shards are followed for watches.
+    pub(crate) fn count(&self) -> usize {
+        limits::WATCHES_PER_NODE_MAX.saturating_sub(self.places.available_permits())
+    }
+}
+
+/// The part of a watch that lies in one shard.
+struct Part {
+    shard: ShardId,
+    range: KeyRange,
+    reader: Reader,
+}
+
+/// Who reads the messages, and how far those reach that are on their way.
+struct Reader {
+    to: mpsc::Sender<wire::WatchResponse>,
+    at: Option<WatchPosition>,
+}
+
+impl Reader {
+    /// Hands on a message; a reader that takes nothing for too long is given up, and told where to go on.
+    async fn send(&mut self, message: wire::WatchResponse) -> Result<(), Refusal> {
+        let position = message.position.map(WatchPosition::from);
+        match self.to.send_timeout(message, limits::WATCH_STALL_MAX).await {
+            Ok(()) => {
+                self.at = position.or(self.at);
+                Ok(())
+            }
+            Err(SendTimeoutError::Timeout(_)) => {
+                let after = limits::WATCH_STALL_MAX;
+                let why = format!("nothing was read for {after:?}; go on from the position");
+                let refusal = Refusal::new(Reason::TooSlow, why);
+                Err(match self.at {
+                    Some(at) => refusal.position(at),
+                    None => refusal,
+                })
+            }
+            Err(SendTimeoutError::Closed(_)) => Err(Refusal::interrupted("the client has gone")),
+        }
+    }
+}
+
+impl KvService {
+    /// Begins a watch: a task that follows every shard of the range until one cannot be followed any more.
+    pub(crate) fn begin_watch(&self, call: WatchCall) -> Result<WatchStream, Refusal> {
+        let (to, messages) = mpsc::channel(WATCH_MESSAGES_MAX);
+        let parts = self.parts(&call, &to)?;
+        let places = u32::try_from(parts.len()).unwrap_or(u32::MAX);
+        let free = Arc::clone(&self.shared.watches.places).try_acquire_many_owned(places);
+        let Ok(places) = free else {
+            let why = format!(
+                "node {} follows {} shards for watches, as many as it may: ask another node, or come again",
+                self.shared.me.node,
+                self.shared.watches.count()
+            );
+            self.shared.metrics.refused(Reason::Overloaded.as_str());
+            return Err(Refusal::new(Reason::Overloaded, why).retry_after(COME_AGAIN));
+        };
+        let (last_word, end) = oneshot::channel();
+        let service = self.clone();
+        tokio::spawn(async move {
+            let _places = places;
+            let parts = parts.into_iter().map(|part| service.follow(&call, part));
+            let mut parts: FuturesUnordered<_> = parts.collect();
+            let refusal = tokio::select! {
+                Some(refusal) = parts.next() => refusal,
+                () = service.shared.closed() => Refusal::new(Reason::NotReady, "the node is stopping"),
+                () = to.closed() => return,
+            };
+            if refusal.reason != Reason::WrongChain {
+                // That one has been counted.
+                service.shared.metrics.refused(refusal.reason.as_str());
+            }
+            // The client may have gone as well.
+            let _ = last_word.send(refusal.to_status());
+        });
+        let end = futures::stream::once(end);
+        let end = end.filter_map(|status| future::ready(status.ok().map(Err)));
+        Ok(Box::pin(ReceiverStream::new(messages).map(Ok).chain(end)))
+    }
+
+    /// The shards of a watch, each with the place where it begins.
+    fn parts(
+        &self,
+        call: &WatchCall,
+        to: &mpsc::Sender<wire::WatchResponse>,
+    ) -> Result<Vec<Part>, Refusal> {
+        if call.range.is_empty() {
+            return Err(Refusal::new(Reason::Invalid, "no key lies in the range"));
+        }
+        let chains = self.shared.chains_over(&call.range)?;
+        if matches!(call.from, WatchFrom::Seq(_)) && chains.len() > 1 {
+            let why = format!(
+                "the range lies in {} shards, and a seq is a place in one: begin after positions",
+                chains.len()
+            );
+            return Err(Refusal::new(Reason::Invalid, why));
+        }
+        let part = |chain: &ChainConfig| {
+            let shard = chain.shard;
+            let at = match &call.from {
+                WatchFrom::Positions(after) => after.iter().find(|at| at.shard == shard).copied(),
+                WatchFrom::Seq(seq) => Some(WatchPosition {
+                    shard,
+                    seq: *seq,
+                    recovered: None,
+                }),
+            };
+            let to = to.clone();
+            Some(Part {
+                shard,
+                range: chain.range.overlap(&call.range)?,
+                reader: Reader { to, at },
+            })
+        };
+        Ok(chains.iter().filter_map(part).collect())
+    }
+
+    /// Follows one shard, here if this node is a member, else at one that is; it goes on at another when one cannot,
+    /// and ends when none can. Who routes by itself is followed here only.
+    async fn follow(&self, call: &WatchCall, part: Part) -> Refusal {
+        let Part {
+            shard,
+            range,
+            mut reader,
+        } = part;
+        let me = self.shared.me.node;
+        // Who has refused since the watch last got on.
+        let mut refused: BTreeMap<NodeId, Refusal> = BTreeMap::new();
+        loop {
+            let known = self.shared.config().chains.get(&shard).cloned();
+            let chain = known.map(|chain| self.shared.newest(chain));
+            let local = chain.as_ref().and_then(|chain| self.local(chain));
+            if call.header.forwarded {
+                return match local {
+                    Some(shard) => self.watch_here(call, &shard, &range, &mut reader).await,
+                    None => not_here(&self.shared, shard),
+                };
+            }
+            let members = chain.iter().flat_map(|chain| chain.members.iter().rev());
+            let others = members.map(|m| m.node).filter(|node| *node != me);
+            let mut asked = local.iter().map(|_| me).chain(others);
+            let Some(node) = asked.find(|node| !refused.contains_key(node)) else {
+                return last_word(refused).unwrap_or_else(|| not_here(&self.shared, shard));
+            };
+            let before = reader.at;
+            let refusal = match local.filter(|_| node == me) {
+                Some(shard) => self.watch_here(call, &shard, &range, &mut reader).await,
+                None => self.watch_at(node, call, &range, &mut reader).await,
+            };
+            if !may_go_on_elsewhere(refusal.reason) {
+                return refusal;
+            }
+            if reader.at != before {
+                refused.clear();
+            }
+            refused.insert(node, refusal);
+        }
+    }
+
+    /// Follows a shard at its replica here.
+    async fn watch_here(
+        &self,
+        call: &WatchCall,
+        shard: &Shard,
+        range: &KeyRange,
+        reader: &mut Reader,
+    ) -> Refusal {
+        let earlier = &self.shared.watches.earlier;
+        let wish = call
+            .previous_wanted
+            .then(|| earlier.want(shard.id, range.clone()));
+        let mut watch = Watch::new(shard.id, range.clone(), reader.at);
+        let mut moved = shard.moved.subscribe();
+        loop {
+            // First this, then the look: what moves in between is not missed.
+            moved.mark_unchanged();
+            let look = watch.poll(&shard.replica.read(), clock::now());
+            let made = match look {
+                WatchStep::Records(groups) => watch.consume(&groups, clock::now()),
+                WatchStep::Stored { after, commit } => {
+                    match self.read_back(shard.id, after).await {
+                        Ok(groups) => watch.consume_stored(&groups, commit, clock::now()),
+                        Err(end) => Err(end),
+                    }
+                }
+                WatchStep::Mark(mark) => Ok(vec![mark]),
+                WatchStep::Wait(until) => {
+                    // Either way the replica is looked at again.
+                    drop(tokio::time::timeout(clock::until(until), moved.changed()).await);
+                    continue;
+                }
+                WatchStep::Rest(until) => {
+                    tokio::time::sleep(clock::until(until)).await;
+                    continue;
+                }
+                WatchStep::End(end) => Err(end),
+            };
+            match made {
+                Ok(batches) => {
+                    // Whoever looks for a few changes in a long log is not the only one at work.
+                    tokio::task::yield_now().await;
+                    for batch in batches {
+                        if let Err(refusal) = check_known(call, &batch) {
+                            return refusal;
+                        }
+                        let told = match wish {
+                            Some(_) => self.with_previous(shard, batch).await,
+                            None => vec![batch],
+                        };
+                        for batch in told {
+                            if let Err(refusal) = reader.send(batch.into()).await {
+                                return refusal;
+                            }
+                        }
+                    }
+                }
+                Err(end) => {
+                    if matches!(end, WatchEnd::Damaged { .. }) {
+                        tracing::error!(shard = shard.id.get(), why = %end, "a watch cannot go on here: another member may have the record whole");
+                    }
+                    let told = end.to_client_error(shard.id, shard.replica.read().commit());
+                    return match told.reason {
+                        Reason::NotReady => self.shared.routed(shard.id, told),
+                        _ => told,
+                    };
+                }
+            }
+        }
+    }
+
+    /// Tells of each change what the key held before, as far as this node knows it and a message has room for it.
+    async fn with_previous(&self, shard: &Shard, batch: WatchBatch) -> Vec<WatchBatch> {
+        let Some(newest) = batch.changes.last().map(|change| change.seq) else {
+            return vec![batch];
+        };
+        // What is committed is applied some milliseconds later; a state that is copied anew may skip it.
+        let began = clock::now();
+        while shard.replica.read().applied() < newest
+            && clock::now().since(began) < limits::WATCH_PROGRESS_INTERVAL
+        {
+            tokio::time::sleep(APPLIED_SOON).await;
+        }
+        let log_time = shard.replica.read().log_time();
+        let earlier = &self.shared.watches.earlier;
+        add_previous(batch, |change| {
+            let row = earlier.row(shard.id, change.seq, &change.key);
+            row.map(|row| row.map(|row| row.into_row(log_time)))
+        })
+    }
+
+    /// Has the log thread read records that are in memory no more.
+    async fn read_back(&self, shard: ShardId, after: Seq) -> Result<Vec<Group>, WatchEnd> {
+        let stopping = || WatchEnd::Unreadable("the node is stopping".into());
+        let turn = self.shared.watches.reading.acquire().await;
+        let _turn = turn.map_err(|_| stopping())?;
+        let (answer, read) = oneshot::channel();
+        let work = ReadBack {
+            shard,
+            after,
+            bytes_max: WATCH_READ_BYTES,
+            answer,
+        };
+        self.shared.log.push(vec![LogWork::ReadBack(work)]);
+        // It may have been trimmed since the replica was looked at.
+        Ok(read.await.map_err(|_| stopping())??)
+    }
+
+    /// Passes on what another member sends.
+    async fn watch_at(
+        &self,
+        node: NodeId,
+        call: &WatchCall,
+        range: &KeyRange,
+        reader: &mut Reader,
+    ) -> Refusal {
+        let mut call = WatchCall {
+            header: call.header,
+            range: range.clone(),
+            from: WatchFrom::Positions(reader.at.into_iter().collect()),
+            previous_wanted: call.previous_wanted,
+            appends_known: call.appends_known,
+        };
+        call.header.forwarded = true;
+        let mut client = match self.forwarder.watcher(node) {
+            Ok(client) => client,
+            Err(status) => return Refusal::from_status(&status),
+        };
+        let silent = || {
+            let after = limits::WATCH_SILENCE_MAX;
+            Refusal::new(
+                Reason::NotReady,
+                format!("node {node} said nothing for {after:?}"),
+            )
+        };
+        let asked = client.watch(Request::new(call.into()));
+        let mut messages = match tokio::time::timeout(limits::WATCH_SILENCE_MAX, asked).await {
+            Ok(Ok(response)) => response.into_inner(),
+            Ok(Err(status)) => return Refusal::from_status(&status),
+            Err(_) => return silent(),
+        };
+        loop {
+            let message = tokio::time::timeout(limits::WATCH_SILENCE_MAX, messages.message());
+            let message = match message.await {
+                Ok(Ok(Some(message))) => message,
+                Ok(Ok(None)) => return Refusal::interrupted(format!("node {node} has ended it")),
+                Ok(Err(status)) => return Refusal::from_status(&status),
+                Err(_) => return silent(),
+            };
+            if let Err(refusal) = reader.send(message).await {
+                return refusal;
+            }
+        }
+    }
+}
+
+/// Adds what `known` says of each change to it. Records whose rows do not fit into one message get one each; of a single
+/// record, what does not fit counts as not known.
+fn add_previous(
+    batch: WatchBatch,
+    known: impl Fn(&WatchChange) -> Option<Option<Row>>,
+) -> Vec<WatchBatch> {
+    const MOST: usize = limits::BATCH_BYTES_MAX;
+    let WatchBatch { position, changes } = batch;
+    let mut made = Vec::new();
+    let (mut part, mut part_bytes): (Vec<WatchChange>, usize) = (Vec::new(), 0);
+    for record in changes.chunk_by(|a, b| a.seq == b.seq) {
+        let mut record = record.to_vec();
+        let told = record.iter().map(|change| change.now.value_bytes());
+        let mut bytes: usize = told.sum();
+        for change in &mut record {
+            let row = known(change);
+            let more = row
+                .iter()
+                .flatten()
+                .map(|row| row.value.len())
+                .sum::<usize>();
+            if bytes + more <= MOST {
+                bytes += more;
+                change.previous = row;
+            }
+        }
+        if let Some(last) = part.last().filter(|_| part_bytes + bytes > MOST) {
+            let position = WatchPosition {
+                seq: last.seq,
+                ..position
+            };
+            let changes = std::mem::take(&mut part);
+            made.push(WatchBatch { position, changes });
+            part_bytes = 0;
+        }
+        part.append(&mut record);
+        part_bytes += bytes;
+    }
+    made.push(WatchBatch {
+        position,
+        changes: part,
+    });
+    made
+}
+
+/// A program of 0.1 would take a change that it cannot read for a broken connection, and ask for it again for ever.
+fn check_known(call: &WatchCall, batch: &WatchBatch) -> Result<(), Refusal> {
+    let is_append = |change: &&WatchChange| matches!(change.now, KeyChange::Longer { .. });
+    let append = batch.changes.iter().find(is_append);
+    match append.filter(|_| !call.appends_known) {
+        None => Ok(()),
+        Some(WatchChange { seq, .. }) => {
+            let why = format!(
+                "at seq {seq} a long value was added to, and this program does not know such changes: upgrade it to \
+                 catena 0.2; one of its own making reads APPEND and sets `appends_known`"
+            );
+            Err(Refusal::new(Reason::Invalid, why))
+        }
+    }
+}
+
+/// Whether another member may go on where one could not.
+const fn may_go_on_elsewhere(reason: Reason) -> bool {
+    matches!(
+        reason,
+        Reason::WrongChain
+            | Reason::NotReady
+            | Reason::Compacted
+            | Reason::Overloaded
+            | Reason::Interrupted
+    )
+}
+
+/// What a client is told whom every member has refused: that changes are gone only if all say so.
+fn last_word(refused: BTreeMap<NodeId, Refusal>) -> Option<Refusal> {
+    let (gone, other): (Vec<_>, Vec<_>) = refused
+        .into_values()
+        .partition(|refusal| refusal.reason == Reason::Compacted);
+    let oldest = gone.into_iter().min_by_key(|refusal| refusal.position);
+    other.into_iter().next_back().or(oldest)
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use catena_proto::call::Header;
+
+    use super::*;
+
+    #[test]
+    fn who_does_not_know_appends_is_told_to_upgrade_and_gets_everything_else() {
+        let batch = |now| WatchBatch {
+            position: WatchPosition {
+                shard: ShardId::new(1),
+                seq: Seq::new(9),
+                recovered: None,
+            },
+            changes: vec![WatchChange {
+                seq: Seq::new(8),
+                key: "k".into(),
+                now,
+                previous: None,
+            }],
+        };
+        let (base, suffix) = (Seq::new(3), "more".into());
+        let append = batch(KeyChange::Longer { base, suffix });
+        let put = batch(KeyChange::Put("v".into()));
+        let mut call = WatchCall {
+            header: Header::default(),
+            range: KeyRange::all(),
+            from: WatchFrom::Positions(Vec::new()),
+            previous_wanted: false,
+            appends_known: false,
+        };
+        assert_eq!(check_known(&call, &put), Ok(()));
+        let refusal = check_known(&call, &append).expect_err("it would not be read");
+        assert!(!may_go_on_elsewhere(refusal.reason), "{refusal}");
+        assert!(refusal.message.contains("upgrade"), "{refusal}");
+        call.appends_known = true;
+        assert_eq!(check_known(&call, &append), Ok(()));
+    }
+
+    #[test]
+    fn large_rows_of_before_come_in_messages_of_their_own() {
+        let change = |seq: u64| WatchChange {
+            seq: Seq::new(seq),
+            key: Bytes::from(format!("{seq}")),
+            now: KeyChange::Deleted,
+            previous: None,
+        };
+        let position = WatchPosition {
+            shard: ShardId::new(1),
+            seq: Seq::new(9),
+            recovered: None,
+        };
+        let row = Row {
+            value: Bytes::from(vec![0; limits::VALUE_BYTES_MAX]),
+            version: Seq::new(1),
+            ttl: None,
+        };
+        // Record 3 removed three keys: one row more than a message has room for.
+        let changes = [1, 2, 3, 3, 3, 4].map(change).to_vec();
+        let told = add_previous(WatchBatch { position, changes }, |_| {
+            Some(Some(row.clone()))
+        });
+        let ends: Vec<u64> = told.iter().map(|batch| batch.position.seq.get()).collect();
+        assert_eq!(ends, [2, 3, 9]);
+        let known = told.iter().flat_map(|batch| &batch.changes);
+        let known: Vec<bool> = known.map(|change| change.previous.is_some()).collect();
+        assert_eq!(known, [true, true, true, true, false, true]);
+    }
+
+    #[test]
+    fn changes_are_gone_only_if_every_member_says_so_and_then_the_oldest_position_is_told() {
+        let gone = |oldest| {
+            let oldest = Seq::new(oldest);
+            WatchEnd::Compacted { oldest }.to_client_error(ShardId::new(1), oldest)
+        };
+        let all = [(1, gone(30)), (2, gone(20))].map(|(n, r)| (NodeId::new(n), r));
+        let mut refused = BTreeMap::from(all);
+        let told = last_word(refused.clone()).and_then(|r| r.position);
+        assert_eq!(told.map(|at| at.seq), Some(Seq::new(20)));
+        refused.insert(
+            NodeId::new(3),
+            WatchEnd::Behind.to_client_error(ShardId::new(1), Seq::ZERO),
+        );
+        let told = last_word(refused).map(|r| r.reason);
+        assert_eq!(told, Some(Reason::NotReady));
+    }
+}

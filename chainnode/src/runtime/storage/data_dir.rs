@@ -1,0 +1,561 @@
+//! A node's folder: whose it is, that only one process uses it, and which start this is.
+
+use std::fs::{File, TryLockError};
+use std::io::Write;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use catena_proto::ids::{ClusterId, DiskId, Incarnation, NodeId};
+use serde::{Deserialize, Serialize};
+
+use super::reserve::{Reserve, is_full};
+use crate::runtime::base::clock;
+
+const IDENTITY: &str = "identity.json";
+/// The same once more, for when a bit of the first one flips: written before it, so that it is never the older one.
+const IDENTITY_COPY: &str = "identity.copy.json";
+/// The format of a directory that catena 0.2 can use.
+const FORMAT_0_2: u32 = 1;
+/// The format of a directory whose state catena 0.2 would overlook. That release refuses it.
+const FORMAT_0_3: u32 = 2;
+/// While this file is there, the state must not be used.
+const CONDEMNED: &str = "state.condemned";
+
+/// What the identity file says.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct IdentityFile {
+    format: u32,
+    cluster_id: ClusterId,
+    node_id: NodeId,
+    disk_id: DiskId,
+    /// The newest start that was begun; the next one is higher.
+    incarnation: Incarnation,
+    /// The log has held a replica's metadata: without any in it, the disk is another one (rule C4).
+    log_used: bool,
+    /// CRC-32 of the other fields, in this order, as text.
+    checksum: u32,
+}
+
+impl IdentityFile {
+    const fn new(cluster_id: ClusterId, node_id: NodeId, disk_id: DiskId) -> Self {
+        Self {
+            format: FORMAT_0_2,
+            cluster_id,
+            node_id,
+            disk_id,
+            incarnation: Incarnation::ZERO,
+            log_used: false,
+            checksum: 0,
+        }
+    }
+
+    fn sum(&self) -> u32 {
+        let text = format!(
+            "{} {} {} {} {} {}",
+            self.format,
+            self.cluster_id,
+            self.node_id,
+            self.disk_id,
+            self.incarnation,
+            self.log_used
+        );
+        crc32fast::hash(text.as_bytes())
+    }
+}
+
+/// Why a folder cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub enum FolderError {
+    /// Another process uses it, or a copy of it.
+    #[error("{dir}, or a copy of it, is in use by another process: a copy of this node is running")]
+    InUse {
+        /// The folder.
+        dir: PathBuf,
+    },
+    /// It belongs to another node or cluster.
+    #[error("{dir} belongs to node {node} of cluster {cluster}: point this node at its own folder")]
+    NotOurs {
+        /// The folder.
+        dir: PathBuf,
+        /// Whose node it is.
+        node: NodeId,
+        /// Of which cluster.
+        cluster: ClusterId,
+    },
+    /// Its identity file cannot be trusted.
+    #[error(
+        "{dir}/identity.json {why}, and so is its copy: restore one, or empty the folder, and the node comes back with a new disk id"
+    )]
+    Damaged {
+        /// The folder.
+        dir: PathBuf,
+        /// What is wrong.
+        why: String,
+    },
+    /// The system refused.
+    #[error("{dir} cannot be used: {why}")]
+    Failed {
+        /// The folder.
+        dir: PathBuf,
+        /// The system's own words.
+        why: std::io::Error,
+    },
+    /// No randomness for a new disk id.
+    #[error("the system gives no random bytes for a disk id: {0}")]
+    Randomness(String),
+}
+
+/// A node's folder, held by this process.
+#[derive(Debug)]
+pub struct Folder {
+    dir: PathBuf,
+    /// The disk's id.
+    pub disk: DiskId,
+    /// This start.
+    pub incarnation: Incarnation,
+    /// The folder was new: nothing was ever promised from it.
+    pub fresh: bool,
+    cluster: ClusterId,
+    node: NodeId,
+    format: u32,
+    log_used: AtomicBool,
+    reserve: Arc<Reserve>,
+    _lock: File,
+}
+
+/// Prepares an empty folder for a node, and gives it a disk id; a folder that has one keeps it.
+///
+/// # Errors
+/// [`FolderError`].
+pub fn format(dir: &Path, cluster: ClusterId, node: NodeId) -> Result<DiskId, FolderError> {
+    let failed = |why| FolderError::Failed {
+        dir: dir.to_owned(),
+        why,
+    };
+    std::fs::create_dir_all(dir).map_err(failed)?;
+    if let Some(found) = read(dir)? {
+        check(dir, &found, cluster, node)?;
+        return Ok(found.disk_id);
+    }
+    let disk = DiskId::new(random(dir)?);
+    write(dir, IdentityFile::new(cluster, node, disk))?;
+    Ok(disk)
+}
+
+impl Folder {
+    /// Takes the folder for this start. An empty one gets a new disk id (rule C4).
+    ///
+    /// # Errors
+    /// [`FolderError`].
+    pub fn open(dir: &Path, cluster: ClusterId, node: NodeId) -> Result<Self, FolderError> {
+        let failed = |why| FolderError::Failed {
+            dir: dir.to_owned(),
+            why,
+        };
+        std::fs::create_dir_all(dir).map_err(failed)?;
+        let lock = File::create(dir.join("lock")).map_err(failed)?;
+        match lock.try_lock() {
+            Ok(()) => {}
+            Err(TryLockError::WouldBlock) => {
+                return Err(FolderError::InUse {
+                    dir: dir.to_owned(),
+                });
+            }
+            Err(TryLockError::Error(why)) => return Err(failed(why)),
+        }
+        let found = read(dir)?;
+        let fresh = found.is_none();
+        let mut identity = match found {
+            Some(found) => {
+                check(dir, &found, cluster, node)?;
+                // Config and log both gone: what this disk promised is gone too, so it is another disk.
+                // (A first start that was killed before it promised anything has neither yet.)
+                let emptied =
+                    found.log_used && !dir.join("log").exists() && !dir.join("config").exists();
+                if emptied {
+                    IdentityFile {
+                        incarnation: found.incarnation,
+                        ..IdentityFile::new(cluster, node, DiskId::new(random(dir)?))
+                    }
+                } else {
+                    found
+                }
+            }
+            None => IdentityFile::new(cluster, node, DiskId::new(random(dir)?)),
+        };
+        identity.incarnation = next_incarnation(identity.incarnation, random(dir)?);
+        write(dir, identity.clone())?;
+        Ok(Self {
+            dir: dir.to_owned(),
+            disk: identity.disk_id,
+            incarnation: identity.incarnation,
+            fresh,
+            cluster,
+            node,
+            format: identity.format,
+            log_used: AtomicBool::new(identity.log_used),
+            reserve: Arc::new(Reserve::new(dir)),
+            _lock: lock,
+        })
+    }
+
+    /// Returns the disk space that the directory holds in reserve.
+    pub(crate) const fn reserve(&self) -> &Arc<Reserve> {
+        &self.reserve
+    }
+
+    /// Whether the log has ever held a replica's metadata.
+    #[must_use]
+    pub fn is_log_used(&self) -> bool {
+        self.log_used.load(Ordering::SeqCst)
+    }
+
+    /// Notes that the log holds a replica's metadata, durably; from now on a log without any is a lost one.
+    ///
+    /// # Errors
+    /// [`FolderError::Failed`].
+    pub fn note_log_used(&self) -> Result<(), FolderError> {
+        if !self.is_log_used() {
+            write(&self.dir, self.identity(true))?;
+            self.log_used.store(true, Ordering::SeqCst);
+        }
+        Ok(())
+    }
+
+    /// Records durably whether catena 0.2 must refuse this directory.
+    pub(crate) fn set_requires_0_3(&mut self, is_required: bool) -> Result<(), FolderError> {
+        let format = if is_required { FORMAT_0_3 } else { FORMAT_0_2 };
+        if std::mem::replace(&mut self.format, format) == format {
+            return Ok(());
+        }
+        write(&self.dir, self.identity(self.is_log_used()))
+    }
+
+    /// The log is lost, and what the disk promised with it: it is another disk now (rule C4).
+    /// What is left of log and state is put aside.
+    ///
+    /// # Errors
+    /// [`FolderError`].
+    pub fn renew(&mut self) -> Result<(), FolderError> {
+        self.put_aside(&self.log_dir())?;
+        self.put_aside(&self.state_dir())?;
+        self.put_aside(&self.epochs_dir())?;
+        self.disk = DiskId::new(random(&self.dir)?);
+        self.log_used = AtomicBool::new(false);
+        write(&self.dir, self.identity(false))
+    }
+
+    /// Says that the state was found damaged: the next start puts it aside, or it would meet the same again.
+    ///
+    /// # Errors
+    /// [`FolderError::Failed`].
+    pub fn condemn_state(&self) -> Result<(), FolderError> {
+        let write = || replace(&self.dir, CONDEMNED, b"");
+        self.reserve
+            .lend_to_file(write)
+            .map_err(|why| self.failed(why))
+    }
+
+    /// Whether that was said, and the state is still in its place.
+    #[must_use]
+    pub fn is_state_condemned(&self) -> bool {
+        self.dir.join(CONDEMNED).exists()
+    }
+
+    /// Takes it back: another state is in its place.
+    ///
+    /// # Errors
+    /// [`FolderError::Failed`].
+    pub fn acquit_state(&self) -> Result<(), FolderError> {
+        std::fs::remove_file(self.dir.join(CONDEMNED)).map_err(|why| self.failed(why))
+    }
+
+    fn failed(&self, why: std::io::Error) -> FolderError {
+        FolderError::Failed {
+            dir: self.dir.clone(),
+            why,
+        }
+    }
+
+    /// Renames a folder of this one, so that nobody uses it; returns its new place. Of what was put aside earlier
+    /// only this is kept: a disk that fails again and again must not fill up with it.
+    ///
+    /// # Errors
+    /// [`FolderError::Failed`].
+    pub fn put_aside(&self, part: &Path) -> Result<PathBuf, FolderError> {
+        let aside = part.with_extension(format!("lost-{}", self.incarnation));
+        let name = |path: &Path| path.file_name().map(|n| n.to_string_lossy().into_owned());
+        let older = name(&part.with_extension("lost-")).unwrap_or_default();
+        for entry in std::fs::read_dir(&self.dir).map_err(|why| self.failed(why))? {
+            let path = entry.map_err(|why| self.failed(why))?.path();
+            if part.exists() && name(&path).is_some_and(|n| n.starts_with(&older)) {
+                std::fs::remove_dir_all(&path).map_err(|why| self.failed(why))?;
+            }
+        }
+        match std::fs::rename(part, &aside) {
+            Err(why) if why.kind() != std::io::ErrorKind::NotFound => Err(FolderError::Failed {
+                dir: part.to_owned(),
+                why,
+            }),
+            _ => Ok(aside),
+        }
+    }
+
+    /// Deletes everything that [`Self::put_aside`] has kept; returns the deleted directories.
+    pub(crate) fn remove_put_aside(&self) -> Vec<PathBuf> {
+        let is_aside = |path: &PathBuf| {
+            let name = path.file_name().and_then(|name| name.to_str());
+            let parts = name.and_then(|name| name.split_once(".lost-"));
+            parts.is_some_and(|(part, _)| ["log", "state", "epochs"].contains(&part))
+        };
+        let entries = std::fs::read_dir(&self.dir).into_iter().flatten().flatten();
+        let aside = entries.map(|entry| entry.path()).filter(is_aside);
+        aside
+            .filter(|path| std::fs::remove_dir_all(path).is_ok())
+            .collect()
+    }
+
+    fn identity(&self, log_used: bool) -> IdentityFile {
+        IdentityFile {
+            format: self.format,
+            incarnation: self.incarnation,
+            log_used,
+            ..IdentityFile::new(self.cluster, self.node, self.disk)
+        }
+    }
+
+    /// The folder of the log.
+    #[must_use]
+    pub fn log_dir(&self) -> PathBuf {
+        self.dir.join("log")
+    }
+
+    /// The folder of accepted configs.
+    #[must_use]
+    pub fn config_dir(&self) -> PathBuf {
+        self.dir.join("config")
+    }
+
+    /// The folder of what speaks for the log (`super::epoch_file`).
+    #[must_use]
+    pub fn epochs_dir(&self) -> PathBuf {
+        self.dir.join("epochs")
+    }
+
+    /// The folder of the engine's files.
+    #[must_use]
+    pub fn state_dir(&self) -> PathBuf {
+        self.dir.join("state")
+    }
+}
+
+/// Higher than the last one on this disk, and unlikely to repeat even on an older copy of it (rule L1).
+fn next_incarnation(last: Incarnation, random: u128) -> Incarnation {
+    let seconds = clock::wall_ms() / 1000;
+    let drawn = (seconds << 20) | (random as u64 & 0xf_ffff);
+    Incarnation::new(drawn.max(last.get() + 1))
+}
+
+fn random(dir: &Path) -> Result<u128, FolderError> {
+    let mut bytes = [0; 16];
+    let _ = dir;
+    getrandom::fill(&mut bytes).map_err(|e| FolderError::Randomness(e.to_string()))?;
+    Ok(u128::from_be_bytes(bytes))
+}
+
+/// Reads the identity; a folder without the first file has none, whatever else is in it.
+fn read(dir: &Path) -> Result<Option<IdentityFile>, FolderError> {
+    match read_file(dir, IDENTITY) {
+        Err(FolderError::Damaged { dir: folder, why }) => match read_file(dir, IDENTITY_COPY) {
+            Ok(Some(copy)) => {
+                tracing::error!(file = IDENTITY, %why, "the folder's identity is read from its copy");
+                Ok(Some(copy))
+            }
+            _ => Err(FolderError::Damaged { dir: folder, why }),
+        },
+        read => read,
+    }
+}
+
+fn read_file(dir: &Path, name: &str) -> Result<Option<IdentityFile>, FolderError> {
+    let damaged = |why: String| FolderError::Damaged {
+        dir: dir.to_owned(),
+        why,
+    };
+    let text = match std::fs::read(dir.join(name)) {
+        Ok(text) => text,
+        Err(why) if why.kind() == std::io::ErrorKind::NotFound => return Ok(None),
+        Err(why) => {
+            return Err(FolderError::Failed {
+                dir: dir.to_owned(),
+                why,
+            });
+        }
+    };
+    let found: IdentityFile =
+        serde_json::from_slice(&text).map_err(|e| damaged(format!("is damaged ({e})")))?;
+    if !(FORMAT_0_2..=FORMAT_0_3).contains(&found.format) {
+        return Err(damaged(format!(
+            "has format {}, this build reads up to {FORMAT_0_3}",
+            found.format
+        )));
+    }
+    if found.checksum != found.sum() {
+        return Err(damaged("does not match its checksum".into()));
+    }
+    Ok(Some(found))
+}
+
+fn check(
+    dir: &Path,
+    found: &IdentityFile,
+    cluster: ClusterId,
+    node: NodeId,
+) -> Result<(), FolderError> {
+    if found.cluster_id == cluster && found.node_id == node {
+        return Ok(());
+    }
+    Err(FolderError::NotOurs {
+        dir: dir.to_owned(),
+        node: found.node_id,
+        cluster: found.cluster_id,
+    })
+}
+
+fn write(dir: &Path, mut file: IdentityFile) -> Result<(), FolderError> {
+    file.checksum = file.sum();
+    let text = serde_json::to_vec_pretty(&file).unwrap_or_default();
+    for name in [IDENTITY_COPY, IDENTITY] {
+        let written = match replace(dir, name, &text) {
+            Err(why) if is_full(&why) && dir.join(name).exists() => {
+                overwrite(&dir.join(name), &text)
+            }
+            written => written,
+        };
+        written.map_err(|why| FolderError::Failed {
+            dir: dir.to_owned(),
+            why,
+        })?;
+    }
+    Ok(())
+}
+
+/// Rewrites a JSON file of less than a sector within its own block, which needs no free space.
+/// If a power cut tears one identity file, the other one is intact.
+fn overwrite(path: &Path, json: &[u8]) -> std::io::Result<()> {
+    let file = File::options().write(true).open(path)?;
+    let mut padded = json.to_vec();
+    padded.resize(json.len().max(file.metadata()?.len() as usize), b' ');
+    file.write_all_at(&padded, 0)?;
+    file.sync_all()
+}
+
+/// Writes a file whole and durable, then puts it in the old one's place.
+pub(crate) fn replace(dir: &Path, name: &str, bytes: &[u8]) -> std::io::Result<()> {
+    let new = dir.join(format!("{name}.new"));
+    let mut file = File::create(&new)?;
+    if let Err(why) = file.write_all(bytes).and_then(|()| file.sync_all()) {
+        // The partial file would keep its space forever. The first error is the one to report.
+        let _ = std::fs::remove_file(&new);
+        return Err(why);
+    }
+    std::fs::rename(&new, dir.join(name))?;
+    File::open(dir)?.sync_all()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const CLUSTER: ClusterId = ClusterId::new(5);
+    const NODE: NodeId = NodeId::new(1);
+
+    #[test]
+    fn each_start_has_a_higher_incarnation_on_the_same_disk() {
+        let dir = tempfile::tempdir().expect("a folder");
+        let disk = format(dir.path(), CLUSTER, NODE).expect("formatted");
+        let first = Folder::open(dir.path(), CLUSTER, NODE).expect("opened");
+        assert_eq!(first.disk, disk);
+        let copy = Folder::open(dir.path(), CLUSTER, NODE);
+        assert!(matches!(copy, Err(FolderError::InUse { .. })));
+        std::fs::create_dir(first.log_dir()).expect("a log");
+        let before = first.incarnation;
+        drop(first);
+        let second = Folder::open(dir.path(), CLUSTER, NODE).expect("opened");
+        assert_eq!(second.disk, disk);
+        assert!(second.incarnation > before);
+    }
+
+    #[test]
+    fn a_foreign_or_damaged_folder_is_refused_and_an_emptied_one_is_a_new_disk() {
+        let dir = tempfile::tempdir().expect("a folder");
+        let disk = format(dir.path(), CLUSTER, NODE).expect("formatted");
+        let other = Folder::open(dir.path(), ClusterId::new(6), NODE);
+        assert!(matches!(other, Err(FolderError::NotOurs { .. })));
+        let other = Folder::open(dir.path(), CLUSTER, NodeId::new(2));
+        assert!(matches!(other, Err(FolderError::NotOurs { .. })));
+        let path = dir.path().join(IDENTITY);
+        let text = std::fs::read_to_string(&path).expect("text");
+        let text = text.replace("\"node_id\": 1", "\"node_id\": 2");
+        std::fs::write(&path, &text).expect("written");
+        let read = Folder::open(dir.path(), CLUSTER, NODE).expect("there is a copy");
+        assert_eq!(read.disk, disk);
+        drop(read);
+        for name in [IDENTITY, IDENTITY_COPY] {
+            std::fs::write(dir.path().join(name), &text).expect("written");
+        }
+        let damaged = Folder::open(dir.path(), CLUSTER, NODE);
+        assert!(matches!(damaged, Err(FolderError::Damaged { .. })));
+        std::fs::remove_file(&path).expect("removed");
+        let emptied = Folder::open(dir.path(), CLUSTER, NODE).expect("opened");
+        assert!(emptied.fresh && emptied.disk != disk);
+        // It was used, and its log and config are gone: again another disk.
+        let second = emptied.disk;
+        emptied.note_log_used().expect("noted");
+        drop(emptied);
+        assert_ne!(
+            Folder::open(dir.path(), CLUSTER, NODE)
+                .expect("opened")
+                .disk,
+            second
+        );
+    }
+    #[test]
+    fn a_lost_log_makes_another_disk_and_what_is_left_is_put_aside() {
+        let dir = tempfile::tempdir().expect("a folder");
+        let disk = format(dir.path(), CLUSTER, NODE).expect("formatted");
+        let mut folder = Folder::open(dir.path(), CLUSTER, NODE).expect("opened");
+        std::fs::create_dir(folder.log_dir()).expect("a log");
+        std::fs::create_dir(folder.state_dir()).expect("a state");
+        assert!(!folder.is_log_used());
+        folder.note_log_used().expect("noted");
+        drop(folder);
+        folder = Folder::open(dir.path(), CLUSTER, NODE).expect("opened");
+        assert!(folder.disk == disk && folder.is_log_used());
+        folder.renew().expect("renewed");
+        let renewed = folder.disk;
+        assert!(renewed != disk && !folder.is_log_used());
+        assert!(!folder.log_dir().exists() && !folder.state_dir().exists());
+        drop(folder);
+        // Of what was put aside the newest is kept, and a state that was condemned stays so over a start.
+        folder = Folder::open(dir.path(), CLUSTER, NODE).expect("opened");
+        std::fs::create_dir(folder.state_dir()).expect("a state");
+        folder.condemn_state().expect("said");
+        drop(folder);
+        folder = Folder::open(dir.path(), CLUSTER, NODE).expect("opened");
+        assert!(folder.is_state_condemned());
+        let aside = folder.put_aside(&folder.state_dir()).expect("put aside");
+        folder.acquit_state().expect("taken back");
+        assert!(!folder.is_state_condemned());
+        let kept = std::fs::read_dir(dir.path()).expect("a folder");
+        let kept = kept.map(|e| e.expect("an entry").path());
+        let lost = |path: &PathBuf| path.display().to_string().contains("state.lost-");
+        assert_eq!(kept.filter(lost).collect::<Vec<_>>(), [aside]);
+        drop(folder);
+        std::fs::create_dir(dir.path().join("log")).expect("a new log");
+        folder = Folder::open(dir.path(), CLUSTER, NODE).expect("opened");
+        assert!(folder.disk == renewed && !folder.is_log_used());
+    }
+}

@@ -1,0 +1,194 @@
+//! The disk space monitor: measures the disk, steps the policy (`crate::space`) and publishes its
+//! plan to the driver, the log thread and the apply thread. It decides nothing itself.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+
+use super::reserve::is_full;
+use crate::runtime::base::clock;
+use crate::runtime::state::shared::{Shared, Work};
+pub(crate) use crate::space::SpaceLevel;
+use crate::space::{Plan, Sample, SpacePolicy};
+
+/// Interval between measurements. The fastest writer uses a fraction of the margin in this time.
+const MEASURE_EVERY: Duration = Duration::from_millis(200);
+
+/// The latest measurement of the disk. All zero before the first one.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct DiskSpace {
+    /// Space available to this process.
+    pub(crate) free_bytes: u64,
+    /// Size of the file system.
+    pub(crate) total_bytes: u64,
+    pub(crate) level: SpaceLevel,
+}
+
+/// The log's use of the disk.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct LogSpace {
+    /// Size of its segments and spares.
+    pub(crate) bytes: u64,
+    /// Bytes that it can append without a new file.
+    pub(crate) room_bytes: u64,
+}
+
+/// State that the monitor shares with the threads that write.
+#[derive(Debug)]
+pub(crate) struct SpaceState {
+    latest: Mutex<(DiskSpace, Plan)>,
+    pub(crate) log: Mutex<LogSpace>,
+    /// An append is waiting for room.
+    pub(crate) log_stalled: AtomicBool,
+    /// The latest attempt to create a spare segment found no space.
+    pub(crate) spare_failed: AtomicBool,
+    /// The latest flush found no space.
+    pub(crate) flush_failed: AtomicBool,
+}
+
+impl Default for SpaceState {
+    fn default() -> Self {
+        Self {
+            latest: Mutex::new((DiskSpace::default(), Plan::UNLIMITED)),
+            log: Mutex::default(),
+            log_stalled: AtomicBool::new(false),
+            spare_failed: AtomicBool::new(false),
+            flush_failed: AtomicBool::new(false),
+        }
+    }
+}
+
+impl SpaceState {
+    pub(crate) fn measured(&self) -> DiskSpace {
+        self.latest.lock().0
+    }
+
+    pub(crate) fn plan(&self) -> Plan {
+        self.latest.lock().1
+    }
+
+    /// Whether the log depends on prompt flushes and trims for its room.
+    pub(crate) fn is_tight(&self) -> bool {
+        let plan = self.plan();
+        plan.level == SpaceLevel::Full || plan.log_full || !plan.log_may_grow
+    }
+}
+
+/// The monitor of one node.
+pub(crate) struct SpaceMonitor {
+    shared: Arc<Shared>,
+    policy: SpacePolicy,
+    /// The error of the latest attempt to resize the reserve.
+    reserve_error: Option<std::io::Error>,
+}
+
+impl SpaceMonitor {
+    pub(crate) fn new(shared: Arc<Shared>, warn_bytes: Option<u64>, segment_bytes: u32) -> Self {
+        Self {
+            shared,
+            policy: SpacePolicy::new(clock::now(), warn_bytes, segment_bytes.into()),
+            reserve_error: None,
+        }
+    }
+
+    /// Measures until the node stops.
+    pub(crate) fn run(mut self) {
+        while !self.shared.stopping.load(Ordering::SeqCst) {
+            std::thread::sleep(clock::until_next(MEASURE_EVERY));
+            self.step();
+            if self.shared.disk_space().level != SpaceLevel::Ok {
+                remove_replaced_data(&self.shared);
+            }
+        }
+    }
+
+    /// Measures once and carries out the plan. Blocks on the disk.
+    pub(crate) fn step(&mut self) {
+        let shared = Arc::clone(&self.shared);
+        let (space, reserve) = (&shared.space, shared.held.folder.reserve());
+        let (engine, log) = (shared.engine.disk_usage(), *space.log.lock());
+        let allocation_failed = self.reserve_error.as_ref().is_some_and(is_full)
+            || space.spare_failed.load(Ordering::Relaxed)
+            || space.flush_failed.load(Ordering::Relaxed);
+        let resized = reserve.resize(|reserve_bytes| {
+            // A file system that reports no size is full only when an allocation fails.
+            let measured = reserve.file_system_bytes();
+            let (free_bytes, total_bytes) = measured.unwrap_or((u64::MAX, u64::MAX));
+            let sample = Sample {
+                free_bytes,
+                total_bytes,
+                reserve_bytes,
+                state_bytes: engine.disk_bytes,
+                live_bytes: engine.live_bytes,
+                headroom_bytes: engine.headroom_bytes,
+                log_bytes: log.bytes,
+                log_room_bytes: log.room_bytes,
+                log_stalled: space.log_stalled.load(Ordering::Relaxed),
+                allocation_failed,
+            };
+            let plan = self.policy.step(clock::now(), &sample);
+            publish(&shared, measured.unwrap_or_default(), plan);
+            plan.reserve_bytes
+        });
+        match resized {
+            // Under a quota, only a reserve that is complete again shows that there is space.
+            Ok(is_done) if !is_done || space.plan().is_compacting => {}
+            Ok(_) => self.reserve_error = None,
+            Err(why) => {
+                if self.reserve_error.is_none() {
+                    tracing::warn!(%why, "cannot resize the reserve file");
+                }
+                self.reserve_error = Some(why);
+            }
+        }
+    }
+}
+
+fn publish(shared: &Shared, (free_bytes, total_bytes): (u64, u64), plan: Plan) {
+    let level = plan.level;
+    let space = DiskSpace {
+        free_bytes,
+        total_bytes,
+        level,
+    };
+    let (_, before) = std::mem::replace(&mut *shared.space.latest.lock(), (space, plan));
+    if (before.level, before.log_full) != (level, plan.log_full) {
+        shared.inbox.push(Work::DiskSpace);
+    }
+    if before.level == level {
+        return;
+    }
+    shared
+        .disk_level_since_ms
+        .store(clock::wall_ms(), Ordering::Relaxed);
+    shared.changed.notify_one();
+    match (before.level, level) {
+        (_, SpaceLevel::Full) => tracing::error!(
+            free_bytes,
+            "the disk is full: writes are refused, reads go on, and so do deletes"
+        ),
+        (SpaceLevel::Full, _) => {
+            tracing::info!(free_bytes, "the disk has room again: writes are accepted");
+        }
+        (_, SpaceLevel::Low) => tracing::warn!(free_bytes, "disk space is low"),
+        (_, SpaceLevel::Ok) => tracing::info!(free_bytes, "disk space is no longer low"),
+    }
+}
+
+/// Deletes the directories that were put aside as corrupt or lost, once they cannot be the last
+/// copy of a shard: this node has rebuilt every replica that a chain expects of it.
+fn remove_replaced_data(shared: &Shared) {
+    let (config, me) = (shared.config(), shared.me.node);
+    let mut expected = config.chains.values().filter(|c| c.position(me).is_some());
+    let is_rebuilt = expected.all(|chain| {
+        let shard = shared.shard(chain.shard);
+        shard.is_some_and(|shard| shard.replica.read().synced_chain().is_some())
+    });
+    if is_rebuilt && !config.chains.is_empty() {
+        for path in shared.held.folder.remove_put_aside() {
+            tracing::warn!(path = %path.display(), "disk space is low: deleted replaced data");
+        }
+    }
+}

@@ -1,0 +1,133 @@
+//! The newest epoch of each replica once more, outside the log.
+//!
+//! Damage may take the newest metadata out of the log and leave an older one.
+//! A replica that acted on that would go back to an epoch that its fellows know
+//! it has left (C1): there it could repair itself from, and serve with, members
+//! that were removed. Here is what speaks against it.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use catena_proto::ids::{Epoch, ShardId};
+
+use super::data_dir::replace;
+use super::reserve::Reserve;
+use crate::replica::Meta;
+
+const CHECKSUM_BYTES: usize = 4;
+/// What a copy's name begins with; the shard's number follows.
+const PREFIX: &str = "shard-";
+
+/// Where the copies are: a file a shard.
+#[derive(Debug)]
+pub(crate) struct Witness {
+    folder: PathBuf,
+    reserve: Arc<Reserve>,
+    held: BTreeMap<ShardId, Epoch>,
+}
+
+impl Witness {
+    pub(crate) const fn new(folder: PathBuf, reserve: Arc<Reserve>) -> Self {
+        Self {
+            folder,
+            reserve,
+            held: BTreeMap::new(),
+        }
+    }
+
+    /// Writes the metadata down if it is of a newer epoch. A disk without room keeps the older copy: that does no harm
+    /// as long as the log is whole.
+    pub(crate) fn keep(&mut self, shard: ShardId, meta: &Meta) {
+        let epoch = meta.chain.epoch;
+        if self.held.get(&shard).is_some_and(|held| *held >= epoch) {
+            return;
+        }
+        let mut bytes = meta.encode().to_vec();
+        bytes.extend_from_slice(&crc32fast::hash(&bytes).to_le_bytes());
+        let written = self.reserve.lend_to_file(|| {
+            std::fs::create_dir_all(&self.folder)?;
+            replace(&self.folder, &name(shard), &bytes)
+        });
+        match written {
+            Ok(()) => {
+                self.held.insert(shard, epoch);
+            }
+            Err(why) => tracing::warn!(shard = shard.get(), %why, "the epoch is in the log only"),
+        }
+    }
+}
+
+/// The copy of a shard's metadata, if there is a whole one.
+pub(crate) fn read(folder: &Path, shard: ShardId) -> Option<Meta> {
+    let bytes = Bytes::from(std::fs::read(folder.join(name(shard))).ok()?);
+    let end = bytes.len().checked_sub(CHECKSUM_BYTES)?;
+    let whole = crc32fast::hash(&bytes[..end]).to_le_bytes() == bytes[end..];
+    let meta = Meta::decode(bytes.slice(..end)).ok().filter(|_| whole);
+    meta.filter(|meta| meta.chain.shard == shard)
+}
+
+/// The shards of which there is a copy: damage may have taken all that the log held of one.
+pub(crate) fn shards(folder: &Path) -> Vec<ShardId> {
+    let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
+    let shard = |name: &str| name.strip_prefix(PREFIX)?.parse().ok().map(ShardId::new);
+    entries
+        .filter_map(|entry| shard(entry.file_name().to_str()?))
+        .collect()
+}
+
+fn name(shard: ShardId) -> String {
+    format!("{PREFIX}{shard}")
+}
+
+#[cfg(test)]
+mod tests {
+    use catena_proto::config::{ChainConfig, ChainPhase, KeyRange, Member};
+    use catena_proto::ids::{DiskId, NodeId};
+
+    use super::*;
+
+    fn meta(epoch: u64) -> Meta {
+        let member = Member {
+            node: NodeId::new(1),
+            disk: DiskId::new(7),
+            joined_epoch: Epoch::new(1),
+        };
+        Meta {
+            chain: ChainConfig {
+                shard: ShardId::new(4),
+                epoch: Epoch::new(epoch),
+                range: KeyRange::all(),
+                phase: ChainPhase::Serving,
+                recovered: Epoch::ZERO,
+                members: vec![member],
+            },
+            synced_for: None,
+            paid: Epoch::ZERO,
+            fenced: None,
+            descends: Epoch::ZERO,
+        }
+    }
+
+    #[test]
+    fn the_newest_epoch_is_kept_and_a_damaged_copy_says_nothing() {
+        let dir = tempfile::tempdir().expect("a folder");
+        let folder = dir.path().join("epochs");
+        let shard = ShardId::new(4);
+        assert_eq!(read(&folder, shard), None);
+        let mut witness = Witness::new(folder.clone(), Arc::new(Reserve::new(dir.path())));
+        witness.keep(shard, &meta(5));
+        witness.keep(shard, &meta(3));
+        assert_eq!(read(&folder, shard), Some(meta(5)));
+        assert_eq!(read(&folder, ShardId::new(5)), None);
+        assert_eq!(shards(&folder), [shard]);
+        let file = folder.join(name(shard));
+        let mut bytes = std::fs::read(&file).expect("written");
+        bytes[9] ^= 1;
+        std::fs::write(&file, &bytes).expect("changed");
+        assert_eq!(read(&folder, shard), None);
+        std::fs::write(&file, [1]).expect("changed");
+        assert_eq!(read(&folder, shard), None);
+    }
+}

@@ -1,0 +1,313 @@
+//! Threads for engine calls that may wait for the disk, so that async workers never do.
+//!
+//! Each kind of work has its own queue and its own share of tokio's blocking threads, so no kind
+//! can starve another. Threads pull jobs from the queue: a caller that is not being polled, such
+//! as the pipe of a client that has stopped reading, holds no thread.
+
+use std::collections::BTreeMap;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::time::Duration;
+
+use catena_proto::errors::{Reason, Refusal};
+use catena_proto::time::Mono;
+use parking_lot::{Mutex, MutexGuard};
+use tokio::runtime::Handle;
+use tokio::sync::oneshot;
+
+use crate::runtime::base::clock;
+use crate::runtime::state::shared::Shared;
+
+/// Jobs that may wait in one queue: a few for each of a thousand busy connections.
+const QUEUED_JOBS_MAX: usize = 8192;
+/// Retry delay for a client that finds the queue full.
+const RETRY_AFTER: Duration = Duration::from_millis(50);
+/// Queueing time after which a job without a client is dropped. Its owner repeats it.
+const BACKGROUND_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// A point read that has been queued this long gets another thread. Most rows are in the page
+/// cache, and there more threads than cores only add context switches.
+const ADD_THREAD_AFTER: Duration = Duration::from_millis(4);
+
+/// A kind of work with its own queue and threads.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Lane {
+    /// Gets, and the rows that decide a write.
+    Point,
+    /// Pages of clients' scans and range deletes.
+    Scan,
+    /// Searches and garbage collection of the expiry index.
+    Expiry,
+    /// State transfer, scrub and repair.
+    Repair,
+    /// Size measurements for operators, which take seconds each.
+    Admin,
+}
+
+impl Lane {
+    const COUNT: usize = Self::Admin as usize + 1;
+
+    /// Threads that start without waiting for [`ADD_THREAD_AFTER`].
+    fn threads_eager(self) -> usize {
+        match self {
+            Self::Point => Handle::current()
+                .metrics()
+                .num_workers()
+                .min(self.threads_max()),
+            _ => self.threads_max(),
+        }
+    }
+
+    /// Threads start on demand. All lanes together stay far below tokio's limit of 512.
+    const fn threads_max(self) -> usize {
+        match self {
+            // The queue depth at which an SSD reaches its rate of random reads.
+            Self::Point => 32,
+            Self::Scan | Self::Repair => 8,
+            // Expiry jobs take the engine's writer lock, so more threads would only wait.
+            Self::Expiry | Self::Admin => 2,
+        }
+    }
+}
+
+/// The reason why a job returned no result.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum PoolError {
+    #[error("{QUEUED_JOBS_MAX} reads are waiting for this node's disk; retry later")]
+    Full,
+    #[error("the deadline passed while the read waited for this node's disk")]
+    Deadline,
+    #[error("the read was aborted; ask another member")]
+    Aborted,
+}
+
+type Job = Box<dyn FnOnce() + Send>;
+
+#[derive(Default)]
+struct Queue {
+    /// Jobs by arrival number.
+    jobs: BTreeMap<u64, Job>,
+    arrivals: u64,
+    threads: usize,
+}
+
+/// The queues of a node.
+#[derive(Default)]
+pub(crate) struct ReadPool([Arc<Mutex<Queue>>; Lane::COUNT]);
+
+/// A job's position in its queue. Dropping it removes the job unless the job has started.
+struct Ticket<'a>(&'a Mutex<Queue>, u64);
+
+impl Ticket<'_> {
+    /// Removes the job; false if it has started.
+    fn cancel(&self) -> bool {
+        let job = self.0.lock().jobs.remove(&self.1);
+        job.is_some()
+    }
+}
+
+impl Drop for Ticket<'_> {
+    fn drop(&mut self) {
+        self.cancel();
+    }
+}
+
+impl ReadPool {
+    /// Runs `job` on a thread of `lane`, unless `deadline` passes or the future is dropped first.
+    ///
+    /// A point read fails at its deadline even if it has started. Other jobs may take long, and
+    /// are awaited once they have started.
+    pub(crate) async fn run<T: Send + 'static>(
+        &self,
+        lane: Lane,
+        deadline: Mono,
+        job: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, PoolError> {
+        let (sender, mut result) = oneshot::channel();
+        let job = move || {
+            let in_time = clock::now() < deadline;
+            // The caller may have gone.
+            let _ = sender.send(in_time.then(job).ok_or(PoolError::Deadline));
+        };
+        let ticket = self.submit(lane, Box::new(job))?;
+        while lane == Lane::Point && clock::until(deadline) > ADD_THREAD_AFTER {
+            if let Ok(result) = tokio::time::timeout(ADD_THREAD_AFTER, &mut result).await {
+                return result.unwrap_or(Err(PoolError::Aborted));
+            }
+            let shared = &self.0[lane as usize];
+            let queue = shared.lock();
+            if !queue.jobs.contains_key(&ticket.1) {
+                break;
+            }
+            add_thread(shared, queue, lane.threads_max());
+        }
+        let result = match tokio::time::timeout(clock::until(deadline), &mut result).await {
+            Ok(result) => result,
+            Err(_) if lane == Lane::Point || ticket.cancel() => return Err(PoolError::Deadline),
+            Err(_) => result.await,
+        };
+        result.unwrap_or(Err(PoolError::Aborted))
+    }
+
+    /// [`Self::run`] for a job that has no client, and so no deadline of its own.
+    pub(crate) async fn run_background<T: Send + 'static>(
+        &self,
+        lane: Lane,
+        job: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, PoolError> {
+        let deadline = clock::now().plus(BACKGROUND_TIMEOUT);
+        self.run(lane, deadline, job).await
+    }
+
+    /// Jobs that are queued or running.
+    pub(crate) fn pending(&self) -> usize {
+        let queues = self.0.iter().map(|queue| queue.lock());
+        queues.map(|queue| queue.jobs.len() + queue.threads).sum()
+    }
+
+    fn submit(&self, lane: Lane, job: Job) -> Result<Ticket<'_>, PoolError> {
+        let shared = &self.0[lane as usize];
+        let mut queue = shared.lock();
+        if queue.jobs.len() >= QUEUED_JOBS_MAX {
+            return Err(PoolError::Full);
+        }
+        queue.arrivals += 1;
+        let number = queue.arrivals;
+        queue.jobs.insert(number, job);
+        add_thread(shared, queue, lane.threads_eager());
+        Ok(Ticket(shared, number))
+    }
+}
+
+/// Starts a thread for a queue, unless it has `threads_max` already.
+fn add_thread(shared: &Arc<Mutex<Queue>>, mut queue: MutexGuard<'_, Queue>, threads_max: usize) {
+    if queue.threads < threads_max {
+        queue.threads += 1;
+        drop(queue);
+        let shared = Arc::clone(shared);
+        tokio::task::spawn_blocking(move || drain(&shared));
+    }
+}
+
+/// Runs jobs until the queue is empty.
+fn drain(shared: &Mutex<Queue>) {
+    loop {
+        let mut queue = shared.lock();
+        let Some((_, job)) = queue.jobs.pop_first() else {
+            queue.threads -= 1;
+            return;
+        };
+        drop(queue);
+        // The panic hook has logged a panic, and the caller gets `Aborted`.
+        drop(catch_unwind(AssertUnwindSafe(job)));
+    }
+}
+
+impl Shared {
+    /// Runs a client's read in the pool.
+    pub(crate) async fn in_pool<T: Send + 'static>(
+        self: &Arc<Self>,
+        lane: Lane,
+        deadline: Mono,
+        read: impl FnOnce(&Self) -> Result<T, Refusal> + Send + 'static,
+    ) -> Result<T, Refusal> {
+        let shared = Arc::clone(self);
+        let done = self.read_pool.run(lane, deadline, move || read(&shared));
+        done.await.unwrap_or_else(|why| {
+            let refusal = match why {
+                PoolError::Full => {
+                    Refusal::new(Reason::Overloaded, why.to_string()).retry_after(RETRY_AFTER)
+                }
+                PoolError::Deadline => Refusal::new(Reason::Deadline, why.to_string()),
+                PoolError::Aborted => Refusal::new(Reason::NotReady, why.to_string()),
+            };
+            self.metrics.refused(refusal.reason.as_str());
+            Err(refusal)
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+
+    use futures::FutureExt;
+
+    use super::*;
+
+    fn never() -> Mono {
+        clock::now().plus(Duration::from_secs(600))
+    }
+
+    /// Occupies the eager threads of a lane until the returned senders are dropped.
+    fn occupy(pool: &ReadPool, lane: Lane) -> Vec<mpsc::Sender<()>> {
+        let hold = |_| {
+            let (release, released) = mpsc::channel();
+            let (start, started) = mpsc::channel();
+            let job = move || {
+                start.send(()).expect("the test waits");
+                released.recv().expect_err("the sender is only dropped");
+            };
+            let _ticket = pool.submit(lane, Box::new(job)).expect("there is room");
+            started.recv().expect("a thread is free");
+            release
+        };
+        (0..lane.threads_eager()).map(hold).collect()
+    }
+
+    #[tokio::test]
+    async fn a_full_scan_lane_refuses_scans_and_delays_no_other_lane() {
+        let pool = ReadPool::default();
+        let held = occupy(&pool, Lane::Scan);
+        let queue = |_| pool.submit(Lane::Scan, Box::new(|| ())).expect("room");
+        let queued: Vec<Ticket<'_>> = (0..QUEUED_JOBS_MAX).map(queue).collect();
+        let refused = pool.run(Lane::Scan, never(), || 1).await;
+        assert_eq!(refused, Err(PoolError::Full));
+        for lane in [Lane::Point, Lane::Expiry, Lane::Repair, Lane::Admin] {
+            assert_eq!(pool.run(lane, never(), || 1).await, Ok(1));
+        }
+        drop((queued, held));
+        assert_eq!(pool.run(Lane::Scan, never(), || 1).await, Ok(1));
+    }
+
+    #[tokio::test]
+    async fn a_queued_job_is_dropped_at_its_deadline_or_with_its_caller() {
+        let pool = ReadPool::default();
+        let _held = occupy(&pool, Lane::Scan);
+        let captured = Arc::new(());
+        let job = || {
+            let captured = Arc::clone(&captured);
+            move || drop(captured)
+        };
+        let soon = clock::now().plus(Duration::from_millis(5));
+        let late = pool.run(Lane::Scan, soon, job()).await;
+        assert_eq!(late, Err(PoolError::Deadline));
+        assert_eq!(pool.run(Lane::Scan, never(), job()).now_or_never(), None);
+        assert_eq!(Arc::strong_count(&captured), 1);
+        assert_eq!(pool.pending(), Lane::Scan.threads_max());
+    }
+
+    #[tokio::test]
+    async fn a_point_read_behind_a_slow_one_gets_a_thread_of_its_own() {
+        let pool = ReadPool::default();
+        let _held = occupy(&pool, Lane::Point);
+        let deadline = clock::now().plus(Duration::from_secs(30));
+        assert_eq!(pool.run(Lane::Point, deadline, || 1).await, Ok(1));
+    }
+
+    #[tokio::test]
+    async fn a_job_past_its_deadline_does_not_start_on_a_free_thread() {
+        let pool = ReadPool::default();
+        let late = pool.run(Lane::Scan, clock::now(), || 1).await;
+        assert_eq!(late, Err(PoolError::Deadline));
+    }
+
+    #[tokio::test]
+    async fn a_job_that_panics_costs_no_thread() {
+        let pool = ReadPool::default();
+        for _ in 0..=Lane::Admin.threads_max() {
+            let done = pool.run(Lane::Admin, never(), || panic!("a bug")).await;
+            assert_eq!(done, Err::<(), _>(PoolError::Aborted));
+        }
+    }
+}
