@@ -10,7 +10,10 @@
     reason = "hidden aliases of documented items"
 )]
 
-use catena_proto::config::{ChainConfig, ConfigPosition, Settings};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use catena_proto::config::{ChainConfig, ConfigPosition, MasterInfo, Settings};
 use catena_proto::ids::{Generation, LogTime, NodeId, Seq, ShardId};
 use catena_proto::op::Row;
 use catena_proto::record::Group;
@@ -26,6 +29,8 @@ use crate::replica::{
     AppendDeltas, Identity, MemoryBudget, MissingBase, Mutant, Outputs, Recovered, Refusal,
     Replica, ReplicaSettings, Watch, WatchEnd, WatchStep,
 };
+use crate::runtime::MasterSelector;
+use crate::runtime::data_dir::{DataDir, DataDirError};
 
 pub(crate) mod root {
     pub mod probation {
@@ -409,5 +414,90 @@ mod sim {
         pub fn is_cut(&self, a: u64, b: u64) -> bool {
             self.is_partitioned(a, b)
         }
+    }
+}
+
+pub(crate) mod runtime {
+    pub mod folder {
+        pub use crate::runtime::data_dir::format;
+
+        #[deprecated(note = "renamed to `data_dir::DataDir`")]
+        pub type Folder = crate::runtime::data_dir::DataDir;
+        #[deprecated(note = "renamed to `data_dir::DataDirError`")]
+        pub type FolderError = crate::runtime::data_dir::DataDirError;
+    }
+
+    #[deprecated(note = "renamed to `MasterSelector`")]
+    pub type Masters = crate::runtime::MasterSelector;
+}
+
+#[doc(hidden)]
+impl DataDir {
+    #[deprecated(note = "renamed to `mark_log_used`")]
+    pub fn note_log_used(&self) -> Result<(), DataDirError> {
+        self.mark_log_used()
+    }
+
+    #[deprecated(note = "renamed to `reset_as_new_disk`")]
+    pub fn renew(&mut self) -> Result<(), DataDirError> {
+        self.reset_as_new_disk()
+    }
+
+    #[deprecated(note = "renamed to `mark_state_corrupt`")]
+    pub fn condemn_state(&self) -> Result<(), DataDirError> {
+        self.mark_state_corrupt()
+    }
+
+    #[deprecated(note = "renamed to `is_state_marked_corrupt`")]
+    pub fn is_state_condemned(&self) -> bool {
+        self.is_state_marked_corrupt()
+    }
+
+    #[deprecated(note = "renamed to `clear_state_corrupt_mark`")]
+    pub fn acquit_state(&self) -> Result<(), DataDirError> {
+        self.clear_state_corrupt_mark()
+    }
+
+    #[deprecated(note = "renamed to `quarantine`")]
+    pub fn put_aside(&self, subdir: &Path) -> Result<PathBuf, DataDirError> {
+        self.quarantine(subdir)
+    }
+}
+
+#[doc(hidden)]
+impl MasterSelector {
+    #[deprecated(note = "renamed to `update`")]
+    pub fn learn(&mut self, current: &[MasterInfo]) {
+        self.update(current);
+    }
+
+    #[deprecated(note = "renamed to `reset_backoff`")]
+    pub fn was_of_use(&mut self) {
+        self.reset_backoff();
+    }
+
+    #[deprecated(note = "renamed to `follow_redirect`")]
+    pub fn follow(&mut self, leader: String) -> Duration {
+        self.follow_redirect(leader)
+    }
+
+    #[deprecated(note = "renamed to `reconnect`")]
+    pub fn again(&mut self, addr: String) -> Duration {
+        self.reconnect(addr)
+    }
+
+    #[deprecated(note = "renamed to `backoff`")]
+    pub fn pause(&mut self) -> Duration {
+        self.backoff()
+    }
+
+    #[deprecated(note = "renamed to `backoff_after`")]
+    pub fn later(&mut self, retry_after: Duration) -> Duration {
+        self.backoff_after(retry_after)
+    }
+
+    #[deprecated(note = "renamed to `long_backoff`")]
+    pub fn slowly(&mut self) -> Duration {
+        self.long_backoff()
     }
 }

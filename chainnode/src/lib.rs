@@ -14,6 +14,7 @@
 //! Only `engine` and `runtime` do I/O. See `docs/internals/architecture.md`.
 
 mod compat;
+mod compat;
 pub mod control;
 pub mod engine;
 pub mod node_log;

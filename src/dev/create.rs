@@ -4,7 +4,7 @@
 //! cluster of nodes alone gets its first state written straight into the store.
 
 use bytes::Bytes;
-use catena_chainnode::runtime::folder;
+use catena_chainnode::runtime::data_dir;
 use catena_master::state::bootstrap;
 use catena_proto::config::{ClusterConfig, NodeInfo, Settings};
 use catena_proto::ids::{ClusterId, DiskId, NodeId};
@@ -128,7 +128,7 @@ async fn write_first_state(
 ) -> Result<ClusterConfig, Failure> {
     for info in &mut plan.nodes {
         let dir = layout.node_dir(info.node.get());
-        let disk = folder::format(&dir, plan.cluster, info.node);
+        let disk = data_dir::format(&dir, plan.cluster, info.node);
         info.disk = disk.map_err(|why| {
             Failure::local(
                 format!("making the folder of node {}", info.node),

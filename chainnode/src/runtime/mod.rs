@@ -27,7 +27,9 @@ mod storage;
 pub use self::base::memory::{MEMORY_BUDGET_BYTES_MIN, default_memory_budget};
 pub use self::config::fault_switch::TESTING;
 pub use self::config::store::stored_address;
-pub use self::control::masters::Masters;
+pub use self::control::masters::MasterSelector;
 pub use self::node::{Node, NodeConfig, NodeOptions, RunningNode, StartError};
 pub use self::state::shared::Fatal;
-pub use self::storage::data_dir as folder;
+pub use self::storage::data_dir;
+#[doc(hidden)]
+pub use crate::compat::runtime::*;

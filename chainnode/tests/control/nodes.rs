@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use catena_chainnode::engine::EngineKind;
-use catena_chainnode::runtime::{Node, NodeConfig, RunningNode, folder};
+use catena_chainnode::runtime::{Node, NodeConfig, RunningNode, data_dir};
 use catena_proto::config::{
     ChainConfig, ChainPhase, ClusterConfig, ConfigPosition, Delta, DeltaItem, KeyRange, Member,
     NodeInfo,
@@ -43,7 +43,7 @@ impl Nodes {
         let any = SocketAddr::from(([127, 0, 0, 1], 0));
         let format = |n| {
             let folder = dir.path().join(format!("node-{n}"));
-            folder::format(&folder, CLUSTER, NodeId::new(n)).expect("formatted")
+            data_dir::format(&folder, CLUSTER, NodeId::new(n)).expect("formatted")
         };
         Self {
             disks: (1..=count).map(format).collect(),

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use catena_chainnode::engine::EngineKind;
-use catena_chainnode::runtime::{Node, NodeConfig, RunningNode, folder};
+use catena_chainnode::runtime::{Node, NodeConfig, RunningNode, data_dir};
 use catena_proto::call::{Call, CallBody, CallId, CallResponse};
 use catena_proto::config::{ChainConfig, ChainPhase, ClusterConfig, KeyRange, Member, NodeInfo};
 use catena_proto::conversion::pipe;
@@ -48,7 +48,7 @@ impl Cluster {
             version: 0,
         };
         for n in 1..=3 {
-            let disk = folder::format(&cluster.folder(n), CLUSTER, NodeId::new(n));
+            let disk = data_dir::format(&cluster.folder(n), CLUSTER, NodeId::new(n));
             cluster.disks.push(disk.expect("formatted"));
             cluster.nodes.push(None);
             cluster.start_node(n).await;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use catena_chainnode::runtime::Masters;
+use catena_chainnode::runtime::MasterSelector;
 use catena_proto::conversion::control::Pushed;
 use catena_proto::report::NodeFrame;
 use catena_proto::wire::control_client::ControlClient;
@@ -38,18 +38,18 @@ enum Ended {
 
 /// Runs the node, resubscribing whenever its subscription ends.
 pub(super) async fn run(mut node: FakeNode, shared: Arc<Shared>) {
-    let mut masters = Masters::new(shared.masters.clone());
+    let mut masters = MasterSelector::new(shared.masters.clone());
     read_store(&mut node, &shared).await;
     let began = Instant::now();
     while let Some(addr) = masters.next() {
         let pause = match subscribe(&mut node, &addr, &shared, began).await {
-            Ended::NotLeader(Some(leader)) => masters.follow(leader),
+            Ended::NotLeader(Some(leader)) => masters.follow_redirect(leader),
             Ended::ReadSnapshot => {
-                masters.was_of_use();
+                masters.reset_backoff();
                 read_store(&mut node, &shared).await;
-                masters.again(addr)
+                masters.reconnect(addr)
             }
-            Ended::NotLeader(None) | Ended::Lost => masters.pause(),
+            Ended::NotLeader(None) | Ended::Lost => masters.backoff(),
         };
         sleep(pause).await;
     }

@@ -17,7 +17,7 @@ const FOLLOWED_MAX: u32 = 3;
 
 /// The masters that a node knows, and the pace at which they are asked.
 #[derive(Debug)]
-pub struct Masters {
+pub struct MasterSelector {
     /// As the node was started with them: old ones, maybe, but all that a new node knows.
     started_with: Vec<String>,
     /// Whom to ask in turn.
@@ -29,7 +29,7 @@ pub struct Masters {
     pause_max: Duration,
 }
 
-impl Masters {
+impl MasterSelector {
     /// These masters, from any of them on.
     #[must_use]
     pub fn new(addrs: Vec<String>) -> Self {
@@ -45,7 +45,7 @@ impl Masters {
     }
 
     /// The present masters, by the newest config: the start-up file may name others (they are asked too).
-    pub fn learn(&mut self, present: &[MasterInfo]) {
+    pub fn update(&mut self, present: &[MasterInfo]) {
         let present = present.iter().map(|info| &info.addr);
         let mut addrs: Vec<String> = Vec::new();
         for addr in present.chain(&self.started_with) {
@@ -73,13 +73,13 @@ impl Masters {
     }
 
     /// A subscription was of use: pauses begin anew.
-    pub fn was_of_use(&mut self) {
+    pub fn reset_backoff(&mut self) {
         self.pause_max = PAUSE_MAX_FIRST;
         self.followed = 0;
     }
 
     /// Another master leads: it is asked next. How long to wait before.
-    pub fn follow(&mut self, leader: String) -> Duration {
+    pub fn follow_redirect(&mut self, leader: String) -> Duration {
         self.followed += 1;
         if leader.len() <= limits::ADDR_BYTES_MAX {
             self.hint = Some(leader);
@@ -87,11 +87,11 @@ impl Masters {
         if self.followed <= FOLLOWED_MAX {
             return Duration::ZERO;
         }
-        self.pause()
+        self.backoff()
     }
 
     /// The same master is asked next. How long to wait before.
-    pub fn again(&mut self, addr: String) -> Duration {
+    pub fn reconnect(&mut self, addr: String) -> Duration {
         self.hint = Some(addr);
         jitter(Duration::ZERO, PAUSE_MIN)
     }
@@ -99,23 +99,23 @@ impl Masters {
     /// The same master is asked next, after a pause.
     pub fn retry(&mut self, addr: String) -> Duration {
         self.hint = Some(addr);
-        self.pause()
+        self.backoff()
     }
 
     /// How long to wait before the next try; longer from try to try.
-    pub fn pause(&mut self) -> Duration {
+    pub fn backoff(&mut self) -> Duration {
         let pause = jitter(PAUSE_MIN, self.pause_max);
         self.pause_max = (self.pause_max * 2).min(PAUSE_MAX);
         pause
     }
 
     /// A master said when to come again: not sooner, and not all at once.
-    pub fn later(&mut self, span: Duration) -> Duration {
-        span + self.pause()
+    pub fn backoff_after(&mut self, span: Duration) -> Duration {
+        span + self.backoff()
     }
 
     /// A master made no sense: it, or this node, is wrongly set up, and hurry mends nothing.
-    pub fn slowly(&mut self) -> Duration {
+    pub fn long_backoff(&mut self) -> Duration {
         self.pause_max = PAUSE_MAX;
         jitter(PAUSE_SENSELESS / 2, PAUSE_SENSELESS)
     }
@@ -138,12 +138,12 @@ mod tests {
 
     #[test]
     fn a_leader_that_is_named_is_asked_at_once_but_not_for_ever() {
-        let mut masters = Masters::new(vec!["a:1".to_owned(), "b:1".to_owned()]);
+        let mut masters = MasterSelector::new(vec!["a:1".to_owned(), "b:1".to_owned()]);
         for _ in 0..FOLLOWED_MAX {
-            assert_eq!(masters.follow("c:1".to_owned()), Duration::ZERO);
+            assert_eq!(masters.follow_redirect("c:1".to_owned()), Duration::ZERO);
             assert_eq!(masters.next().as_deref(), Some("c:1"));
         }
-        assert!(masters.follow("c:1".to_owned()) >= PAUSE_MIN);
+        assert!(masters.follow_redirect("c:1".to_owned()) >= PAUSE_MIN);
         masters.next();
         let asked = [masters.next(), masters.next()].map(Option::unwrap_or_default);
         assert!(asked.contains(&"a:1".to_owned()) && asked.contains(&"b:1".to_owned()));
@@ -151,13 +151,13 @@ mod tests {
 
     #[test]
     fn present_masters_are_asked_besides_those_of_the_start_up_file() {
-        let mut masters = Masters::new(vec!["old:1".to_owned(), "b:1".to_owned()]);
+        let mut masters = MasterSelector::new(vec!["old:1".to_owned(), "b:1".to_owned()]);
         let info = |addr: &str| MasterInfo {
             master: catena_proto::ids::MasterId::new(1),
             addr: addr.to_owned(),
             http: String::new(),
         };
-        masters.learn(&[info("b:1"), info("new:1")]);
+        masters.update(&[info("b:1"), info("new:1")]);
         let mut asked: Vec<String> = (0..3).filter_map(|_| masters.next()).collect();
         asked.sort();
         assert_eq!(asked, ["b:1", "new:1", "old:1"]);
@@ -165,14 +165,14 @@ mod tests {
 
     #[test]
     fn pauses_grow_to_their_bound_and_begin_anew() {
-        let mut masters = Masters::new(Vec::new());
+        let mut masters = MasterSelector::new(Vec::new());
         assert_eq!(masters.next(), None);
         for _ in 0..10 {
-            let pause = masters.pause();
+            let pause = masters.backoff();
             assert!(pause >= PAUSE_MIN && pause <= PAUSE_MAX);
         }
         assert_eq!(masters.pause_max, PAUSE_MAX);
-        masters.was_of_use();
-        assert!(masters.pause() <= PAUSE_MAX_FIRST);
+        masters.reset_backoff();
+        assert!(masters.backoff() <= PAUSE_MAX_FIRST);
     }
 }

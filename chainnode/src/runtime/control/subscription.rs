@@ -23,7 +23,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
-use super::masters::Masters;
+use super::masters::MasterSelector;
 use super::report::Reporter;
 use crate::control::acceptor::{AcceptError, Response, respond};
 use crate::replica::Input;
@@ -54,7 +54,7 @@ pub(crate) struct Control {
     pub(crate) shared: Arc<Shared>,
     pub(crate) acceptor: Arc<Acceptor>,
     pub(crate) store: Option<SnapshotStore>,
-    pub(crate) masters: Masters,
+    pub(crate) masters: MasterSelector,
     pub(crate) reporter: Reporter,
 }
 
@@ -90,7 +90,7 @@ impl Control {
         let shared = Arc::clone(&self.shared);
         self.boot().await;
         while !shared.stopping.load(Ordering::SeqCst) {
-            self.masters.learn(&shared.config().masters);
+            self.masters.update(&shared.config().masters);
             let Some(addr) = self.masters.next() else {
                 return;
             };
@@ -101,21 +101,23 @@ impl Control {
             };
             if shared.master_connected.swap(false, Ordering::Relaxed) {
                 said.clear();
-                self.masters.was_of_use();
+                self.masters.reset_backoff();
             }
             let (pause, why) = match ended {
-                Ended::NotLeader(Some(leader)) => (self.masters.follow(leader), String::new()),
+                Ended::NotLeader(Some(leader)) => {
+                    (self.masters.follow_redirect(leader), String::new())
+                }
                 Ended::NotLeader(None) => (
-                    self.masters.pause(),
+                    self.masters.backoff(),
                     "the masters have no leader".to_owned(),
                 ),
                 Ended::ReadSnapshot | Ended::CaughtUp => {
-                    (self.masters.again(addr.clone()), String::new())
+                    (self.masters.reconnect(addr.clone()), String::new())
                 }
                 Ended::Missed(why) => (self.masters.retry(addr.clone()), why),
-                Ended::Lost(why) => (self.masters.pause(), why),
-                Ended::Later(span, why) => (self.masters.later(span), why),
-                Ended::Senseless(why) => (self.masters.slowly(), why),
+                Ended::Lost(why) => (self.masters.backoff(), why),
+                Ended::Later(span, why) => (self.masters.backoff_after(span), why),
+                Ended::Senseless(why) => (self.masters.long_backoff(), why),
                 Ended::Duplicate(why) => {
                     return crate::runtime::peer::duplicates::give_up(&shared, why);
                 }

@@ -36,7 +36,7 @@ use crate::runtime::base::clock;
 use crate::runtime::base::limits::STREAMS_MAX;
 use crate::runtime::config::settings::{self, InForce};
 use crate::runtime::config::store::{self, Acceptor};
-use crate::runtime::control::masters::Masters;
+use crate::runtime::control::masters::MasterSelector;
 use crate::runtime::control::report::Reporter;
 use crate::runtime::control::subscription::Control;
 use crate::runtime::driver::Driver;
@@ -52,7 +52,7 @@ use crate::runtime::server::kv::KvService;
 use crate::runtime::server::pipe::PipeService;
 use crate::runtime::state::shared::{Fatal, Held, Myself, Shared, Work};
 use crate::runtime::storage::apply_thread::{ApplyQueue, ApplyThread, News};
-use crate::runtime::storage::data_dir::{Folder, FolderError};
+use crate::runtime::storage::data_dir::{DataDir, DataDirError};
 use crate::runtime::storage::disk_space::SpaceMonitor;
 use crate::runtime::storage::epoch_file::{self, Witness};
 use crate::runtime::storage::log_thread::{self, LogThread};
@@ -108,7 +108,7 @@ pub struct NodeOptions {
 pub enum StartError {
     /// The folder is foreign, damaged or in use.
     #[error(transparent)]
-    Folder(#[from] FolderError),
+    Folder(#[from] DataDirError),
     /// An address cannot be listened on.
     #[error("{addr} cannot be listened on: {why}")]
     Listen {
@@ -148,8 +148,8 @@ impl StartError {
     #[must_use]
     pub const fn exit_status(&self) -> u8 {
         match self {
-            Self::Folder(FolderError::InUse { .. }) => 5,
-            Self::Folder(FolderError::NotOurs { .. } | FolderError::Damaged { .. })
+            Self::Folder(DataDirError::InUse { .. }) => 5,
+            Self::Folder(DataDirError::NotOurs { .. } | DataDirError::Damaged { .. })
             | Self::Log(LogError::Open(_))
             | Self::TooOld { .. }
             // Another build's: no restart of this one helps.
@@ -262,7 +262,7 @@ impl Node {
             shared: Arc::clone(&shared),
             acceptor: Arc::clone(&acceptor),
             store,
-            masters: Masters::new(config.masters.clone()),
+            masters: MasterSelector::new(config.masters.clone()),
             reporter: Reporter::new(Arc::clone(&shared)),
         };
         essential::spawn("control", control.run());
@@ -354,7 +354,7 @@ fn spawn(
 
 /// Disk, then store; a node that finds neither waits for one with an empty config.
 async fn first_config(
-    folder: &Folder,
+    folder: &DataDir,
     config: &NodeConfig,
     store: Option<&SnapshotStore>,
 ) -> (ClusterConfig, &'static str) {

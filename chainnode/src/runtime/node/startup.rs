@@ -17,7 +17,7 @@ use crate::runtime::base::clock;
 use crate::runtime::peer::duplicates;
 use crate::runtime::peer::state_transfer::session_state;
 use crate::runtime::state::shared::Me;
-use crate::runtime::storage::data_dir::{Folder, FolderError};
+use crate::runtime::storage::data_dir::{DataDir, DataDirError};
 use crate::runtime::storage::log_thread::SPARE_NAME;
 
 /// How long a start waits for another process that holds its folder or addresses: one that was
@@ -27,11 +27,11 @@ const COPY_ENDS_WITHIN: Duration = Duration::from_secs(3);
 const COPY_LOOK_EVERY: Duration = Duration::from_millis(20);
 
 /// Takes the folder; a process that still holds it gets [`COPY_ENDS_WITHIN`] to end.
-pub(crate) async fn take_folder(config: &NodeConfig) -> Result<Folder, FolderError> {
+pub(crate) async fn take_folder(config: &NodeConfig) -> Result<DataDir, DataDirError> {
     let began = clock::now();
     loop {
-        match Folder::open(&config.dir, config.cluster, config.node) {
-            Err(FolderError::InUse { .. }) if clock::now().since(began) < COPY_ENDS_WITHIN => {
+        match DataDir::open(&config.dir, config.cluster, config.node) {
+            Err(DataDirError::InUse { .. }) if clock::now().since(began) < COPY_ENDS_WITHIN => {
                 tokio::time::sleep(COPY_LOOK_EVERY).await;
             }
             taken => return taken,
@@ -40,7 +40,7 @@ pub(crate) async fn take_folder(config: &NodeConfig) -> Result<Folder, FolderErr
 }
 
 /// Returns the identity of the process that has taken `folder`.
-pub(crate) const fn identity(folder: &Folder, config: &NodeConfig) -> Me {
+pub(crate) const fn identity(folder: &DataDir, config: &NodeConfig) -> Me {
     Me {
         cluster: config.cluster,
         node: config.node,
@@ -51,10 +51,10 @@ pub(crate) const fn identity(folder: &Folder, config: &NodeConfig) -> Me {
 
 /// Fails if another process runs on a copy of this directory (C6).
 pub(crate) async fn refuse_duplicate(
-    folder: &Folder,
+    folder: &DataDir,
     config: &NodeConfig,
     stored: &ClusterConfig,
-) -> Result<(), FolderError> {
+) -> Result<(), DataDirError> {
     let me = identity(folder, config);
     let advertised = config.advertise.clone();
     let advertised = advertised.unwrap_or_else(|| config.listen.to_string());
@@ -66,7 +66,7 @@ pub(crate) async fn refuse_duplicate(
         "node {} is already running at {addr}, with the same disk id",
         me.node
     );
-    Err(FolderError::InUse {
+    Err(DataDirError::InUse {
         dir: config.dir.clone(),
     })
 }
@@ -93,7 +93,7 @@ pub(crate) fn local(listener: &TcpListener, addr: SocketAddr) -> Result<SocketAd
         .map_err(|why| StartError::Listen { addr, why })
 }
 
-fn open_disk(folder: &Folder) -> Result<RealDisk, StartError> {
+fn open_disk(folder: &DataDir) -> Result<RealDisk, StartError> {
     RealDisk::open(&folder.log_dir()).map_err(|e| StartError::Log(LogError::Broken(e)))
 }
 
@@ -111,7 +111,7 @@ pub(crate) fn check_level(level: Level, speaks: &ProtocolRange) -> Result<(), St
 
 /// Opens the log. One that is lost makes the folder another disk, before anything is promised in its name (C4).
 pub(crate) fn open_log(
-    folder: &mut Folder,
+    folder: &mut DataDir,
 ) -> Result<(NodeLog<RealDisk>, LogContents, LogOptions), StartError> {
     loop {
         let mut options = LogOptions::new(folder.disk.get());
@@ -126,10 +126,10 @@ pub(crate) fn open_log(
             );
         }
         if found.has_meta() {
-            folder.note_log_used()?;
+            folder.mark_log_used()?;
         } else if folder.is_log_used() {
             drop(log);
-            folder.renew()?;
+            folder.reset_as_new_disk()?;
             tracing::error!(
                 disk = %folder.disk,
                 "the log is lost: this folder is a new disk now, and has to be added to its chains again"
@@ -144,7 +144,7 @@ pub(crate) fn open_log(
 /// Gives a log of one segment its spare at once if space is short. Opening the log has removed a
 /// half-made spare, and the reserve would otherwise take a part of that space.
 fn restore_spare(
-    folder: &Folder,
+    folder: &DataDir,
     log: &NodeLog<RealDisk>,
     options: &LogOptions,
 ) -> Result<(), StartError> {
@@ -162,7 +162,7 @@ fn restore_spare(
 
 /// Opens the engine, and keeps catena 0.2 away from a state that it would take for an empty one.
 pub(crate) fn open_engine(
-    folder: &mut Folder,
+    folder: &mut DataDir,
     kind: EngineKind,
     log: &LogContents,
     memory_budget_bytes: Option<u64>,
@@ -182,7 +182,7 @@ pub(crate) fn open_engine(
 
 /// Opens the engine. Files that cannot be read are put aside: log and fellows rebuild the state.
 fn open_or_rebuild(
-    folder: &Folder,
+    folder: &DataDir,
     kind: EngineKind,
     log: &LogContents,
     memory_budget_bytes: Option<u64>,
@@ -201,15 +201,15 @@ fn open_or_rebuild(
         drop(view);
         Ok(engine)
     };
-    if folder.is_state_condemned() {
-        let aside = folder.put_aside(&folder.state_dir())?;
-        folder.acquit_state()?;
+    if folder.is_state_marked_corrupt() {
+        let aside = folder.quarantine(&folder.state_dir())?;
+        folder.clear_state_corrupt_mark()?;
         tracing::error!(aside = %aside.display(), "the state was found damaged: it is put aside and rebuilt");
     }
     let open = || folder.reserve().lend_to_engine(0, open);
     match open() {
         Err(why @ (EngineError::Unusable { .. } | EngineError::Damaged { .. })) => {
-            let aside = folder.put_aside(&folder.state_dir())?;
+            let aside = folder.quarantine(&folder.state_dir())?;
             tracing::error!(%why, aside = %aside.display(), "the state is put aside and rebuilt");
             Ok(open()?)
         }

@@ -459,7 +459,7 @@ impl Scrub {
                 shared
                     .held
                     .folder
-                    .condemn_state()
+                    .mark_state_corrupt()
                     .map_err(|why| why.to_string())
             };
             let condemned = tokio::task::spawn_blocking(condemn).await;

@@ -29,7 +29,7 @@ use crate::runtime::peer::duplicates::Duplicates;
 use crate::runtime::peer::liveness::Fellows;
 use crate::runtime::server::watch::Watches;
 use crate::runtime::storage::corruption::Repairs;
-use crate::runtime::storage::data_dir::Folder;
+use crate::runtime::storage::data_dir::DataDir;
 use crate::runtime::storage::disk_space::{DiskSpace, SpaceState};
 use crate::runtime::storage::disk_watch::DiskWatch;
 use crate::runtime::storage::log_thread::LogQueue;
@@ -221,7 +221,7 @@ pub(crate) struct Shared {
 #[derive(Debug)]
 pub(crate) struct Held {
     /// Its folder, locked.
-    pub(crate) folder: Folder,
+    pub(crate) folder: DataDir,
     /// Dropped with the last of them; whoever has the receiver sees that.
     pub(crate) _alive: mpsc::Sender<std::convert::Infallible>,
 }

@@ -67,7 +67,7 @@ impl IdentityFile {
 
 /// Why a folder cannot be used.
 #[derive(Debug, thiserror::Error)]
-pub enum FolderError {
+pub enum DataDirError {
     /// Another process uses it, or a copy of it.
     #[error("{dir}, or a copy of it, is in use by another process: a copy of this node is running")]
     InUse {
@@ -109,7 +109,7 @@ pub enum FolderError {
 
 /// A node's folder, held by this process.
 #[derive(Debug)]
-pub struct Folder {
+pub struct DataDir {
     dir: PathBuf,
     /// The disk's id.
     pub disk: DiskId,
@@ -128,9 +128,9 @@ pub struct Folder {
 /// Prepares an empty folder for a node, and gives it a disk id; a folder that has one keeps it.
 ///
 /// # Errors
-/// [`FolderError`].
-pub fn format(dir: &Path, cluster: ClusterId, node: NodeId) -> Result<DiskId, FolderError> {
-    let failed = |why| FolderError::Failed {
+/// [`DataDirError`].
+pub fn format(dir: &Path, cluster: ClusterId, node: NodeId) -> Result<DiskId, DataDirError> {
+    let failed = |why| DataDirError::Failed {
         dir: dir.to_owned(),
         why,
     };
@@ -144,13 +144,13 @@ pub fn format(dir: &Path, cluster: ClusterId, node: NodeId) -> Result<DiskId, Fo
     Ok(disk)
 }
 
-impl Folder {
+impl DataDir {
     /// Takes the folder for this start. An empty one gets a new disk id (rule C4).
     ///
     /// # Errors
-    /// [`FolderError`].
-    pub fn open(dir: &Path, cluster: ClusterId, node: NodeId) -> Result<Self, FolderError> {
-        let failed = |why| FolderError::Failed {
+    /// [`DataDirError`].
+    pub fn open(dir: &Path, cluster: ClusterId, node: NodeId) -> Result<Self, DataDirError> {
+        let failed = |why| DataDirError::Failed {
             dir: dir.to_owned(),
             why,
         };
@@ -159,7 +159,7 @@ impl Folder {
         match lock.try_lock() {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => {
-                return Err(FolderError::InUse {
+                return Err(DataDirError::InUse {
                     dir: dir.to_owned(),
                 });
             }
@@ -215,8 +215,8 @@ impl Folder {
     /// Notes that the log holds a replica's metadata, durably; from now on a log without any is a lost one.
     ///
     /// # Errors
-    /// [`FolderError::Failed`].
-    pub fn note_log_used(&self) -> Result<(), FolderError> {
+    /// [`DataDirError::Failed`].
+    pub fn mark_log_used(&self) -> Result<(), DataDirError> {
         if !self.is_log_used() {
             write(&self.dir, self.identity(true))?;
             self.log_used.store(true, Ordering::SeqCst);
@@ -225,7 +225,7 @@ impl Folder {
     }
 
     /// Records durably whether catena 0.2 must refuse this directory.
-    pub(crate) fn set_requires_0_3(&mut self, is_required: bool) -> Result<(), FolderError> {
+    pub(crate) fn set_requires_0_3(&mut self, is_required: bool) -> Result<(), DataDirError> {
         let format = if is_required { FORMAT_0_3 } else { FORMAT_0_2 };
         if std::mem::replace(&mut self.format, format) == format {
             return Ok(());
@@ -237,11 +237,11 @@ impl Folder {
     /// What is left of log and state is put aside.
     ///
     /// # Errors
-    /// [`FolderError`].
-    pub fn renew(&mut self) -> Result<(), FolderError> {
-        self.put_aside(&self.log_dir())?;
-        self.put_aside(&self.state_dir())?;
-        self.put_aside(&self.epochs_dir())?;
+    /// [`DataDirError`].
+    pub fn reset_as_new_disk(&mut self) -> Result<(), DataDirError> {
+        self.quarantine(&self.log_dir())?;
+        self.quarantine(&self.state_dir())?;
+        self.quarantine(&self.epochs_dir())?;
         self.disk = DiskId::new(random(&self.dir)?);
         self.log_used = AtomicBool::new(false);
         write(&self.dir, self.identity(false))
@@ -250,8 +250,8 @@ impl Folder {
     /// Says that the state was found damaged: the next start puts it aside, or it would meet the same again.
     ///
     /// # Errors
-    /// [`FolderError::Failed`].
-    pub fn condemn_state(&self) -> Result<(), FolderError> {
+    /// [`DataDirError::Failed`].
+    pub fn mark_state_corrupt(&self) -> Result<(), DataDirError> {
         let write = || replace(&self.dir, CONDEMNED, b"");
         self.reserve
             .lend_to_file(write)
@@ -260,20 +260,20 @@ impl Folder {
 
     /// Whether that was said, and the state is still in its place.
     #[must_use]
-    pub fn is_state_condemned(&self) -> bool {
+    pub fn is_state_marked_corrupt(&self) -> bool {
         self.dir.join(CONDEMNED).exists()
     }
 
     /// Takes it back: another state is in its place.
     ///
     /// # Errors
-    /// [`FolderError::Failed`].
-    pub fn acquit_state(&self) -> Result<(), FolderError> {
+    /// [`DataDirError::Failed`].
+    pub fn clear_state_corrupt_mark(&self) -> Result<(), DataDirError> {
         std::fs::remove_file(self.dir.join(CONDEMNED)).map_err(|why| self.failed(why))
     }
 
-    fn failed(&self, why: std::io::Error) -> FolderError {
-        FolderError::Failed {
+    fn failed(&self, why: std::io::Error) -> DataDirError {
+        DataDirError::Failed {
             dir: self.dir.clone(),
             why,
         }
@@ -283,8 +283,8 @@ impl Folder {
     /// only this is kept: a disk that fails again and again must not fill up with it.
     ///
     /// # Errors
-    /// [`FolderError::Failed`].
-    pub fn put_aside(&self, part: &Path) -> Result<PathBuf, FolderError> {
+    /// [`DataDirError::Failed`].
+    pub fn quarantine(&self, part: &Path) -> Result<PathBuf, DataDirError> {
         let aside = part.with_extension(format!("lost-{}", self.incarnation));
         let name = |path: &Path| path.file_name().map(|n| n.to_string_lossy().into_owned());
         let older = name(&part.with_extension("lost-")).unwrap_or_default();
@@ -295,7 +295,7 @@ impl Folder {
             }
         }
         match std::fs::rename(part, &aside) {
-            Err(why) if why.kind() != std::io::ErrorKind::NotFound => Err(FolderError::Failed {
+            Err(why) if why.kind() != std::io::ErrorKind::NotFound => Err(DataDirError::Failed {
                 dir: part.to_owned(),
                 why,
             }),
@@ -303,8 +303,8 @@ impl Folder {
         }
     }
 
-    /// Deletes everything that [`Self::put_aside`] has kept; returns the deleted directories.
-    pub(crate) fn remove_put_aside(&self) -> Vec<PathBuf> {
+    /// Deletes everything that [`Self::quarantine`] has kept; returns the deleted directories.
+    pub(crate) fn remove_quarantined(&self) -> Vec<PathBuf> {
         let is_aside = |path: &PathBuf| {
             let name = path.file_name().and_then(|name| name.to_str());
             let parts = name.and_then(|name| name.split_once(".lost-"));
@@ -358,29 +358,29 @@ fn next_incarnation(last: Incarnation, random: u128) -> Incarnation {
     Incarnation::new(drawn.max(last.get() + 1))
 }
 
-fn random(dir: &Path) -> Result<u128, FolderError> {
+fn random(dir: &Path) -> Result<u128, DataDirError> {
     let mut bytes = [0; 16];
     let _ = dir;
-    getrandom::fill(&mut bytes).map_err(|e| FolderError::Randomness(e.to_string()))?;
+    getrandom::fill(&mut bytes).map_err(|e| DataDirError::Randomness(e.to_string()))?;
     Ok(u128::from_be_bytes(bytes))
 }
 
 /// Reads the identity; a folder without the first file has none, whatever else is in it.
-fn read(dir: &Path) -> Result<Option<IdentityFile>, FolderError> {
+fn read(dir: &Path) -> Result<Option<IdentityFile>, DataDirError> {
     match read_file(dir, IDENTITY) {
-        Err(FolderError::Damaged { dir: folder, why }) => match read_file(dir, IDENTITY_COPY) {
+        Err(DataDirError::Damaged { dir: folder, why }) => match read_file(dir, IDENTITY_COPY) {
             Ok(Some(copy)) => {
                 tracing::error!(file = IDENTITY, %why, "the folder's identity is read from its copy");
                 Ok(Some(copy))
             }
-            _ => Err(FolderError::Damaged { dir: folder, why }),
+            _ => Err(DataDirError::Damaged { dir: folder, why }),
         },
         read => read,
     }
 }
 
-fn read_file(dir: &Path, name: &str) -> Result<Option<IdentityFile>, FolderError> {
-    let damaged = |why: String| FolderError::Damaged {
+fn read_file(dir: &Path, name: &str) -> Result<Option<IdentityFile>, DataDirError> {
+    let damaged = |why: String| DataDirError::Damaged {
         dir: dir.to_owned(),
         why,
     };
@@ -388,7 +388,7 @@ fn read_file(dir: &Path, name: &str) -> Result<Option<IdentityFile>, FolderError
         Ok(text) => text,
         Err(why) if why.kind() == std::io::ErrorKind::NotFound => return Ok(None),
         Err(why) => {
-            return Err(FolderError::Failed {
+            return Err(DataDirError::Failed {
                 dir: dir.to_owned(),
                 why,
             });
@@ -413,18 +413,18 @@ fn check(
     found: &IdentityFile,
     cluster: ClusterId,
     node: NodeId,
-) -> Result<(), FolderError> {
+) -> Result<(), DataDirError> {
     if found.cluster_id == cluster && found.node_id == node {
         return Ok(());
     }
-    Err(FolderError::NotOurs {
+    Err(DataDirError::NotOurs {
         dir: dir.to_owned(),
         node: found.node_id,
         cluster: found.cluster_id,
     })
 }
 
-fn write(dir: &Path, mut file: IdentityFile) -> Result<(), FolderError> {
+fn write(dir: &Path, mut file: IdentityFile) -> Result<(), DataDirError> {
     file.checksum = file.sum();
     let text = serde_json::to_vec_pretty(&file).unwrap_or_default();
     for name in [IDENTITY_COPY, IDENTITY] {
@@ -434,7 +434,7 @@ fn write(dir: &Path, mut file: IdentityFile) -> Result<(), FolderError> {
             }
             written => written,
         };
-        written.map_err(|why| FolderError::Failed {
+        written.map_err(|why| DataDirError::Failed {
             dir: dir.to_owned(),
             why,
         })?;
@@ -476,14 +476,14 @@ mod tests {
     fn each_start_has_a_higher_incarnation_on_the_same_disk() {
         let dir = tempfile::tempdir().expect("a folder");
         let disk = format(dir.path(), CLUSTER, NODE).expect("formatted");
-        let first = Folder::open(dir.path(), CLUSTER, NODE).expect("opened");
+        let first = DataDir::open(dir.path(), CLUSTER, NODE).expect("opened");
         assert_eq!(first.disk, disk);
-        let copy = Folder::open(dir.path(), CLUSTER, NODE);
-        assert!(matches!(copy, Err(FolderError::InUse { .. })));
+        let copy = DataDir::open(dir.path(), CLUSTER, NODE);
+        assert!(matches!(copy, Err(DataDirError::InUse { .. })));
         std::fs::create_dir(first.log_dir()).expect("a log");
         let before = first.incarnation;
         drop(first);
-        let second = Folder::open(dir.path(), CLUSTER, NODE).expect("opened");
+        let second = DataDir::open(dir.path(), CLUSTER, NODE).expect("opened");
         assert_eq!(second.disk, disk);
         assert!(second.incarnation > before);
     }
@@ -492,31 +492,31 @@ mod tests {
     fn a_foreign_or_damaged_folder_is_refused_and_an_emptied_one_is_a_new_disk() {
         let dir = tempfile::tempdir().expect("a folder");
         let disk = format(dir.path(), CLUSTER, NODE).expect("formatted");
-        let other = Folder::open(dir.path(), ClusterId::new(6), NODE);
-        assert!(matches!(other, Err(FolderError::NotOurs { .. })));
-        let other = Folder::open(dir.path(), CLUSTER, NodeId::new(2));
-        assert!(matches!(other, Err(FolderError::NotOurs { .. })));
+        let other = DataDir::open(dir.path(), ClusterId::new(6), NODE);
+        assert!(matches!(other, Err(DataDirError::NotOurs { .. })));
+        let other = DataDir::open(dir.path(), CLUSTER, NodeId::new(2));
+        assert!(matches!(other, Err(DataDirError::NotOurs { .. })));
         let path = dir.path().join(IDENTITY);
         let text = std::fs::read_to_string(&path).expect("text");
         let text = text.replace("\"node_id\": 1", "\"node_id\": 2");
         std::fs::write(&path, &text).expect("written");
-        let read = Folder::open(dir.path(), CLUSTER, NODE).expect("there is a copy");
+        let read = DataDir::open(dir.path(), CLUSTER, NODE).expect("there is a copy");
         assert_eq!(read.disk, disk);
         drop(read);
         for name in [IDENTITY, IDENTITY_COPY] {
             std::fs::write(dir.path().join(name), &text).expect("written");
         }
-        let damaged = Folder::open(dir.path(), CLUSTER, NODE);
-        assert!(matches!(damaged, Err(FolderError::Damaged { .. })));
+        let damaged = DataDir::open(dir.path(), CLUSTER, NODE);
+        assert!(matches!(damaged, Err(DataDirError::Damaged { .. })));
         std::fs::remove_file(&path).expect("removed");
-        let emptied = Folder::open(dir.path(), CLUSTER, NODE).expect("opened");
+        let emptied = DataDir::open(dir.path(), CLUSTER, NODE).expect("opened");
         assert!(emptied.fresh && emptied.disk != disk);
         // It was used, and its log and config are gone: again another disk.
         let second = emptied.disk;
-        emptied.note_log_used().expect("noted");
+        emptied.mark_log_used().expect("noted");
         drop(emptied);
         assert_ne!(
-            Folder::open(dir.path(), CLUSTER, NODE)
+            DataDir::open(dir.path(), CLUSTER, NODE)
                 .expect("opened")
                 .disk,
             second
@@ -526,36 +526,36 @@ mod tests {
     fn a_lost_log_makes_another_disk_and_what_is_left_is_put_aside() {
         let dir = tempfile::tempdir().expect("a folder");
         let disk = format(dir.path(), CLUSTER, NODE).expect("formatted");
-        let mut folder = Folder::open(dir.path(), CLUSTER, NODE).expect("opened");
+        let mut folder = DataDir::open(dir.path(), CLUSTER, NODE).expect("opened");
         std::fs::create_dir(folder.log_dir()).expect("a log");
         std::fs::create_dir(folder.state_dir()).expect("a state");
         assert!(!folder.is_log_used());
-        folder.note_log_used().expect("noted");
+        folder.mark_log_used().expect("noted");
         drop(folder);
-        folder = Folder::open(dir.path(), CLUSTER, NODE).expect("opened");
+        folder = DataDir::open(dir.path(), CLUSTER, NODE).expect("opened");
         assert!(folder.disk == disk && folder.is_log_used());
-        folder.renew().expect("renewed");
+        folder.reset_as_new_disk().expect("renewed");
         let renewed = folder.disk;
         assert!(renewed != disk && !folder.is_log_used());
         assert!(!folder.log_dir().exists() && !folder.state_dir().exists());
         drop(folder);
         // Of what was put aside the newest is kept, and a state that was condemned stays so over a start.
-        folder = Folder::open(dir.path(), CLUSTER, NODE).expect("opened");
+        folder = DataDir::open(dir.path(), CLUSTER, NODE).expect("opened");
         std::fs::create_dir(folder.state_dir()).expect("a state");
-        folder.condemn_state().expect("said");
+        folder.mark_state_corrupt().expect("said");
         drop(folder);
-        folder = Folder::open(dir.path(), CLUSTER, NODE).expect("opened");
-        assert!(folder.is_state_condemned());
-        let aside = folder.put_aside(&folder.state_dir()).expect("put aside");
-        folder.acquit_state().expect("taken back");
-        assert!(!folder.is_state_condemned());
+        folder = DataDir::open(dir.path(), CLUSTER, NODE).expect("opened");
+        assert!(folder.is_state_marked_corrupt());
+        let aside = folder.quarantine(&folder.state_dir()).expect("put aside");
+        folder.clear_state_corrupt_mark().expect("taken back");
+        assert!(!folder.is_state_marked_corrupt());
         let kept = std::fs::read_dir(dir.path()).expect("a folder");
         let kept = kept.map(|e| e.expect("an entry").path());
         let lost = |path: &PathBuf| path.display().to_string().contains("state.lost-");
         assert_eq!(kept.filter(lost).collect::<Vec<_>>(), [aside]);
         drop(folder);
         std::fs::create_dir(dir.path().join("log")).expect("a new log");
-        folder = Folder::open(dir.path(), CLUSTER, NODE).expect("opened");
+        folder = DataDir::open(dir.path(), CLUSTER, NODE).expect("opened");
         assert!(folder.disk == renewed && !folder.is_log_used());
     }
 }

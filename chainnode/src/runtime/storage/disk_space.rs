@@ -187,7 +187,7 @@ fn remove_replaced_data(shared: &Shared) {
         shard.is_some_and(|shard| shard.replica.read().synced_chain().is_some())
     });
     if is_rebuilt && !config.chains.is_empty() {
-        for path in shared.held.folder.remove_put_aside() {
+        for path in shared.held.folder.remove_quarantined() {
             tracing::warn!(path = %path.display(), "disk space is low: deleted replaced data");
         }
     }

@@ -150,7 +150,7 @@ impl LogThread {
             metrics.sync_groups.observe(groups as f64);
             if !metas.is_empty() && !self.shared.held.folder.is_log_used() {
                 // Before the replica acts on it: a log without it is a lost one from now on (C4).
-                self.shared.held.folder.note_log_used().map_err(|why| {
+                self.shared.held.folder.mark_log_used().map_err(|why| {
                     LogError::Open(format!("the folder's identity cannot be written: {why}"))
                 })?;
             }

@@ -162,7 +162,7 @@ impl ApplyThread {
             {
                 tracing::error!(%why, "the state cannot be written; the process ends with status 4");
                 if matches!(why, EngineError::Damaged { .. })
-                    && let Err(why) = self.shared.held.folder.condemn_state()
+                    && let Err(why) = self.shared.held.folder.mark_state_corrupt()
                 {
                     tracing::error!(%why, "the next start will not know that the state is damaged");
                 }
