@@ -1,15 +1,35 @@
-//! The runtime around the replicas: threads, tasks, files and sockets. Thin on purpose.
+//! The runtime around the replicas: threads, tasks, files and sockets. It carries inputs and
+//! outputs, and makes no protocol decisions. See `docs/internals/data-path.md`.
 //!
 //! ```text
-//! connections ─┐                    ┌─▶ log thread ──┐
-//! links in ────┼─▶ inbox ─▶ driver ─┼─▶ apply thread ─┼─▶ inbox
-//! timers ──────┘     (replicas)     ├─▶ links out     │
-//!                                   └─▶ connections   ┘
+//! connections ─┐                    ┌─▶ log thread ───┐
+//! links in ────┼─▶ inbox ─▶ driver ─┼─▶ apply thread ─┴─▶ inbox
+//! timers ──────┘     (replicas)     ├─▶ links out
+//!                                   └─▶ connections
 //! ```
 //!
-//! Reads never pass the driver: a connection takes a replica's read lock, looks
-//! at the overlay, reads the engine, and checks the lease again (`reads`). Reads that miss the
-//! engine's memory run on the threads of `read_pool`.
+//! # Layers
+//!
+//! A group imports only from groups in lower layers, and never from the re-exports below.
+//!
+//! | layer | group | purpose |
+//! |--:|---|---|
+//! | 8 | `node` | startup and shutdown; the only group that knows all others |
+//! | 7 | `admin` | status, compaction, metrics and readiness for operators |
+//! | 6 | `driver` | the task that steps the replicas; write batching; TTL expiry |
+//! | 6 | `control` | the subscription to the masters; reports and alarms |
+//! | 5 | `server` | client services and admission control |
+//! | 5 | `peer` | links between nodes; failure detection; state transfer |
+//! | 4 | `read` | the read path |
+//! | 3 | `config` | accepting and persisting configs and settings |
+//! | 3 | `repair` | scrub and row repair |
+//! | 2 | `storage` | data directory, log thread, apply thread, read pool, disk monitors |
+//! | 1 | `state` | replica table, driver inbox, reply routing, shutdown signals |
+//! | 0 | `base` | clock, limits, queues, metrics |
+//!
+//! There is no node-wide context. Each group defines the state that it owns, and each task lists
+//! the handles that it needs in its own struct, which `node` fills at startup. A lower layer
+//! reaches a higher one only through a queue or a signal.
 
 mod admin;
 mod base;
@@ -29,7 +49,7 @@ pub use self::config::fault_switch::TESTING;
 pub use self::config::store::stored_address;
 pub use self::control::masters::MasterSelector;
 pub use self::node::{Node, NodeConfig, NodeOptions, RunningNode, StartError};
-pub use self::state::shared::Fatal;
+pub use self::state::lifecycle::Fatal;
 pub use self::storage::data_dir;
 #[doc(hidden)]
 pub use crate::compat::runtime::*;

@@ -13,23 +13,36 @@ use tokio::sync::{Semaphore, watch};
 use tonic::{Request, Response, Status};
 
 use crate::engine::{CompactionProgress, EngineError};
+use crate::runtime::base::identity::NodeIdentity;
+use crate::runtime::state::lifecycle::{Fatal, Lifecycle};
 use crate::runtime::state::misrouted::check_cluster_id;
-use crate::runtime::state::shared::{Fatal, Shared};
+use crate::runtime::storage::Storage;
 
 type Responses = BoxStream<'static, Result<CompactResponse, Status>>;
 type Report<'a> = &'a mut dyn FnMut(CompactionProgress) -> ControlFlow<()>;
 
 /// The `Maintenance` service.
 pub(crate) struct MaintenanceService {
-    shared: Arc<Shared>,
+    identity: NodeIdentity,
+    lifecycle: Arc<Lifecycle>,
+    storage: Arc<Storage>,
     /// One permit, held while the engine works on a request.
     slot: Arc<Semaphore>,
 }
 
 impl MaintenanceService {
-    pub(crate) fn new(shared: Arc<Shared>) -> Self {
+    pub(crate) fn new(
+        identity: NodeIdentity,
+        lifecycle: Arc<Lifecycle>,
+        storage: Arc<Storage>,
+    ) -> Self {
         let slot = Arc::new(Semaphore::new(1));
-        Self { shared, slot }
+        Self {
+            identity,
+            lifecycle,
+            storage,
+            slot,
+        }
     }
 }
 
@@ -42,26 +55,27 @@ impl wire::maintenance_server::Maintenance for MaintenanceService {
         request: Request<wire::CompactRequest>,
     ) -> Result<Response<Responses>, Status> {
         let request = request.into_inner();
-        check_cluster_id(&self.shared, &request.cluster_id).map_err(|r| r.to_status())?;
-        let (node, wanted) = (self.shared.me.node, request.node_id);
+        check_cluster_id(self.identity.cluster, &request.cluster_id).map_err(|r| r.to_status())?;
+        let (node, wanted) = (self.identity.node, request.node_id);
         if wanted != 0 && wanted != node.get() {
             let why = format!("this is node {node}, not node {wanted}");
             return Err(Status::not_found(why));
         }
-        let (measured, shared) = (Arc::clone(&self.shared), Arc::clone(&self.shared));
+        let (measured, storage) = (Arc::clone(&self.storage), Arc::clone(&self.storage));
+        let lifecycle = Arc::clone(&self.lifecycle);
         let disk_bytes = move || measured.engine.disk_usage().disk_bytes;
         let compact = move |report: Report<'_>| {
-            let headroom_bytes = shared.engine.disk_usage().headroom_bytes;
-            let reserve = shared.held.folder.reserve();
-            let result = reserve.lend_to_engine(headroom_bytes, || shared.engine.compact(report));
+            let headroom_bytes = storage.engine.disk_usage().headroom_bytes;
+            let reserve = storage.data_dir.reserve();
+            let result = reserve.lend_to_engine(headroom_bytes, || storage.engine.compact(report));
             if let Err(why @ EngineError::Failed { .. }) = &result {
                 // A compaction begins with a flush, and a failed fsync must not be retried.
                 tracing::error!(%why, "compaction failed; the process ends with status 4");
-                shared.die(Fatal::Disk);
+                lifecycle.fail(Fatal::Disk);
             }
             result
         };
-        start(&self.slot, self.shared.closed(), disk_bytes, compact).map(Response::new)
+        start(&self.slot, self.lifecycle.closed(), disk_bytes, compact).map(Response::new)
     }
 }
 

@@ -1,5 +1,8 @@
-//! Operator-facing services.
+//! The operator-facing services: status, manual compaction, `/metrics` and readiness.
 
 pub(crate) mod compaction;
+#[cfg(feature = "testing")]
+pub(crate) mod failpoints;
+pub(crate) mod metrics_page;
 pub(crate) mod readiness;
 pub(crate) mod service;

@@ -3,26 +3,38 @@
 //! A rolling restart stops the next node when this one is ready. So a member is ready once it
 //! serves, and a node that its chains are about to take back does not pass for a spare.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use crate::runtime::base::clock;
-use crate::runtime::state::shared::Shared;
+use crate::runtime::base::identity::NodeIdentity;
+use crate::runtime::state::lifecycle::Lifecycle;
+use crate::runtime::state::topology::Topology;
+use crate::runtime::storage::disk_watch::DiskWatch;
 
 /// Time after its start that a former member waits to be taken back before it counts as a spare.
 /// The masters add a returning node to a short chain within a few seconds.
 const REJOIN_GRACE: Duration = Duration::from_secs(10);
 
+/// The state that decides readiness.
+pub(crate) struct ReadinessContext {
+    pub(crate) identity: NodeIdentity,
+    pub(crate) lifecycle: Arc<Lifecycle>,
+    pub(crate) topology: Arc<Topology>,
+    pub(crate) disk: Arc<DiskWatch>,
+}
+
 /// Checks whether the node is ready. The error says what it waits for.
-pub(crate) fn check(shared: &Shared) -> Result<(), String> {
-    if shared.leaving.load(Ordering::SeqCst) || shared.stopping.load(Ordering::SeqCst) {
+pub(crate) fn check(ctx: &ReadinessContext) -> Result<(), String> {
+    if ctx.lifecycle.leaving.load(Ordering::SeqCst) || ctx.lifecycle.is_stopping() {
         return Err("the node is stopping".to_owned());
     }
-    if shared.disk.is_hung() {
+    if ctx.disk.is_hung() {
         return Err("the disk does not respond".to_owned());
     }
-    let (now, me, config) = (clock::now(), shared.me, shared.config());
-    let shards: Vec<_> = shared.shards.read().values().cloned().collect();
+    let (now, me, config) = (clock::now(), ctx.identity, ctx.topology.config());
+    let shards: Vec<_> = ctx.topology.shards.read().values().cloned().collect();
     let (mut waiting, mut left) = (None, None);
     for shard in shards {
         let replica = shard.replica.read();
@@ -52,7 +64,7 @@ pub(crate) fn check(shared: &Shared) -> Result<(), String> {
         return Err(format!("shard {shard}: the node is joining the chain"));
     }
     match left {
-        Some(shard) if now.since(shared.started) < REJOIN_GRACE => Err(format!(
+        Some(shard) if now.since(ctx.lifecycle.started) < REJOIN_GRACE => Err(format!(
             "shard {shard}: the node waits to be added to the chain again"
         )),
         _ => Ok(()),

@@ -2,25 +2,39 @@
 
 use std::sync::Arc;
 
-use axum::Router;
-#[cfg(feature = "testing")]
-use axum::http::StatusCode;
-use axum::routing::get;
 use bytes::Bytes;
 use catena_proto::wire;
 use tonic::{Request, Response, Status};
 
 use crate::runtime::base::clock;
+use crate::runtime::base::identity::{AdvertisedInfo, NodeIdentity};
 use crate::runtime::control::alarms;
-use crate::runtime::peer::duplicates;
+use crate::runtime::peer::duplicates::{self, Duplicates};
+use crate::runtime::state::lifecycle::Lifecycle;
 use crate::runtime::state::misrouted::check_cluster_id;
-use crate::runtime::state::shared::{Shard, Shared};
-use crate::runtime::storage::measure;
+use crate::runtime::state::settings::CurrentSettings;
+use crate::runtime::state::topology::{Shard, Topology};
+use crate::runtime::storage::corruption::CorruptRows;
+use crate::runtime::storage::disk_space::SpaceState;
 use crate::runtime::storage::read_pool::Lane;
+use crate::runtime::storage::{Storage, measure};
+
+/// The sources of a status response.
+pub(crate) struct AdminContext {
+    pub(crate) identity: NodeIdentity,
+    pub(crate) advertised: AdvertisedInfo,
+    pub(crate) lifecycle: Arc<Lifecycle>,
+    pub(crate) topology: Arc<Topology>,
+    pub(crate) settings: Arc<CurrentSettings>,
+    pub(crate) storage: Arc<Storage>,
+    pub(crate) space: Arc<SpaceState>,
+    pub(crate) corruption: Arc<CorruptRows>,
+    pub(crate) duplicates: Arc<Duplicates>,
+}
 
 /// The `Admin` service.
 pub(crate) struct AdminService {
-    pub(crate) shared: Arc<Shared>,
+    pub(crate) ctx: Arc<AdminContext>,
     /// As the node was started with them.
     pub(crate) masters: Vec<String>,
 }
@@ -31,9 +45,10 @@ impl wire::admin_server::Admin for AdminService {
         &self,
         request: Request<wire::NodeStatusRequest>,
     ) -> Result<Response<wire::NodeStatusResponse>, Status> {
-        let shared = &self.shared;
-        check_cluster_id(shared, &request.get_ref().cluster_id).map_err(|r| r.to_status())?;
-        let shards: Vec<_> = shared.shards.read().values().cloned().collect();
+        let ctx = &self.ctx;
+        check_cluster_id(ctx.identity.cluster, &request.get_ref().cluster_id)
+            .map_err(|r| r.to_status())?;
+        let shards: Vec<_> = ctx.topology.shards.read().values().cloned().collect();
         let replicas: Vec<_> = shards.iter().filter_map(|s| replica_status(s)).collect();
         let fenced = shards.iter().filter_map(|shard| {
             let evidence = shard.replica.read().status(clock::now()).fenced?;
@@ -45,29 +60,30 @@ impl wire::admin_server::Admin for AdminService {
                 detail: format!("fenced: {evidence}"),
             })
         });
-        let others = alarms::of_node(shared).into_iter();
+        let others = alarms::of_node(&ctx.space, &ctx.corruption).into_iter();
         let others = others.map(|alarm| wire::Alarm {
             name: alarm.name.to_owned(),
             since_ms: alarm.since_ms,
             detail: alarm.detail,
         });
         let alarms = fenced.chain(others).collect();
-        let uptime = clock::now().since(shared.started);
+        let uptime = clock::now().since(ctx.lifecycle.started);
         let mut response = Response::new(wire::NodeStatusResponse {
-            cluster_id: Bytes::copy_from_slice(&shared.me.cluster.to_bytes()),
-            node_id: shared.me.node.get(),
-            disk_id: Bytes::copy_from_slice(&shared.me.disk.to_bytes()),
-            incarnation: shared.me.incarnation.get(),
-            version: shared.myself.speaks.program.clone(),
-            config: Some((&*shared.config()).into()),
-            config_source: (*shared.config_source.lock()).to_owned(),
+            cluster_id: Bytes::copy_from_slice(&ctx.identity.cluster.to_bytes()),
+            node_id: ctx.identity.node.get(),
+            disk_id: Bytes::copy_from_slice(&ctx.identity.disk.to_bytes()),
+            incarnation: ctx.identity.incarnation.get(),
+            version: ctx.advertised.speaks.program.clone(),
+            config: Some((&*ctx.topology.config()).into()),
+            config_source: (*ctx.topology.config_source.lock()).to_owned(),
             replicas,
             alarms,
             uptime_ms: u64::try_from(uptime.as_millis()).unwrap_or(u64::MAX),
             masters: self.masters.clone(),
-            settings_version: shared.settings.get().version.get(),
+            settings_version: ctx.settings.get().version.get(),
         });
-        *response.metadata_mut() = duplicates::on_status(shared, request.metadata());
+        *response.metadata_mut() =
+            duplicates::on_status(&ctx.duplicates, &ctx.lifecycle, request.metadata());
         Ok(response)
     }
 
@@ -76,10 +92,15 @@ impl wire::admin_server::Admin for AdminService {
         request: Request<wire::MeasureReplicasRequest>,
     ) -> Result<Response<wire::MeasureReplicasResponse>, Status> {
         let request = request.into_inner();
-        check_cluster_id(&self.shared, &request.cluster_id).map_err(|r| r.to_status())?;
-        let shared = Arc::clone(&self.shared);
-        let measure = move || measure::replicas(&shared, &request);
-        let measured = self.shared.read_pool.run_background(Lane::Admin, measure);
+        check_cluster_id(self.ctx.identity.cluster, &request.cluster_id)
+            .map_err(|r| r.to_status())?;
+        let ctx = Arc::clone(&self.ctx);
+        let measure = move || measure::replicas(&ctx.topology, &ctx.storage, &request);
+        let measured = self
+            .ctx
+            .storage
+            .read_pool
+            .run_background(Lane::Admin, measure);
         let replicas = measured
             .await
             .map_err(|why| Status::unavailable(why.to_string()))?
@@ -185,7 +206,7 @@ impl wire::admin_server::Admin for AdminService {
 
 impl AdminService {
     fn not_a_master(&self) -> Status {
-        let node = self.shared.me.node;
+        let node = self.ctx.identity.node;
         Status::unimplemented(format!("this is node {node}: a master answers that"))
     }
 }
@@ -218,68 +239,4 @@ fn replica_status(shard: &Shard) -> Option<wire::ReplicaStatus> {
         copied_log_bytes: status.copied.log_bytes,
         copied_state_bytes: status.copied.state_bytes,
     })
-}
-
-/// Returns the node's own HTTP routes: `/metrics`, and the fault switches of a testing build.
-pub(crate) fn routes(shared: Arc<Shared>) -> Router {
-    #[cfg(feature = "testing")]
-    let (switched, harmed) = (Arc::clone(&shared), Arc::clone(&shared));
-    let router = Router::new().route(
-        "/metrics",
-        get(move || {
-            let text = crate::runtime::base::metrics::render(&shared);
-            let kind = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-            async move { ([(axum::http::header::CONTENT_TYPE, kind)], text) }
-        }),
-    );
-    #[cfg(feature = "testing")]
-    let router = router.route(
-        "/debug/testing/refuse-configs",
-        axum::routing::post(move |uri: axum::http::Uri| {
-            let query = uri.query().unwrap_or_default();
-            let answer = match crate::runtime::config::fault_switch::set_by_query(&switched, query)
-            {
-                Ok(said) => (StatusCode::OK, said),
-                Err(why) => (StatusCode::BAD_REQUEST, format!("{why}\n")),
-            };
-            async move { answer }
-        }),
-    );
-    #[cfg(feature = "testing")]
-    let router = router.route(
-        "/debug/testing/harm-row",
-        axum::routing::post(move |uri: axum::http::Uri| {
-            let query = uri.query().unwrap_or_default().to_owned();
-            let harmed = Arc::clone(&harmed);
-            async move {
-                let answer = tokio::task::spawn_blocking(move || {
-                    crate::runtime::config::failpoints::row_by_query(&harmed, &query)
-                });
-                match answer.await {
-                    Ok(Ok(())) => (StatusCode::OK, "done\n".to_owned()),
-                    Ok(Err(why)) => (StatusCode::NOT_FOUND, format!("{why}\n")),
-                    Err(why) => (StatusCode::INTERNAL_SERVER_ERROR, format!("{why}\n")),
-                }
-            }
-        }),
-    );
-    #[cfg(feature = "testing")]
-    let router = router
-        .route(
-            "/debug/testing/hold-reads",
-            axum::routing::post(|| async { crate::engine::hold_reads(true) }),
-        )
-        .route(
-            "/debug/testing/release-reads",
-            axum::routing::post(|| async { crate::engine::hold_reads(false) }),
-        );
-    #[cfg(feature = "testing")]
-    let router = router.merge(catena_daemon::failpoints::routes());
-    router
-}
-
-/// Resolves when the node is asked to stop.
-pub(crate) async fn stopped(mut stop: tokio::sync::watch::Receiver<bool>) {
-    // The sender lives as long as the node; if it is gone, so is the node.
-    let _ = stop.wait_for(|stop| *stop).await;
 }

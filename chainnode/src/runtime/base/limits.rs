@@ -1,6 +1,8 @@
 //! What a node lets pile up, each bound with its reason. What two parties must agree on is in
 //! [`catena_proto::limits`].
 
+use std::time::Duration;
+
 use catena_proto::limits;
 
 /// Requests of one pipe that may be under way; more are refused early. A pipe's frame may bring as many.
@@ -30,6 +32,12 @@ pub(crate) const SCAN_PAGES_MAX: usize = 2;
 pub(crate) const WATCH_MESSAGES_MAX: usize = 2;
 /// Damaged keys that are remembered at a time; more damage than this is found again by the next pass.
 pub(crate) const DAMAGED_KEYS_MAX: usize = 1_000;
+
+/// A request without a deadline gets this one.
+pub(crate) const TIMEOUT_DEFAULT: Duration = Duration::from_secs(5);
+
+/// A deadline further away than this is cut.
+pub(crate) const TIMEOUT_MAX: Duration = Duration::from_secs(600);
 
 const _: () = assert!(INBOX_BYTES_MAX > limits::UNARY_BYTES_MAX);
 const _: () = assert!(LINK_QUEUE_BYTES_MAX > limits::LINK_FRAME_BYTES_MAX);

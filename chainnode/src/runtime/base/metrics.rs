@@ -11,18 +11,17 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::{Registry, Unit};
 
-use super::clock;
-use crate::runtime::control::report;
-use crate::runtime::state::shared::Shared;
+use super::stats::StatsRecorder;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct ReasonLabel {
     reason: &'static str,
 }
 
+/// The label of per-replica series.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct ShardLabel {
-    shard: u64,
+pub(crate) struct ShardLabel {
+    pub(crate) shard: u64,
 }
 
 /// The counters of a node; each is cheap enough for every batch.
@@ -42,31 +41,33 @@ pub(crate) struct Metrics {
     pub(crate) repaired: Counter,
     /// Bytes that the search for damage has gone through.
     pub(crate) searched: Counter,
-    unrepaired: Gauge,
-    copies_waiting: Gauge,
+    pub(crate) unrepaired: Gauge,
+    pub(crate) copies_waiting: Gauge,
     /// Bytes of the log on disk.
     pub(crate) log_bytes: Gauge,
-    engine_reads_pending: Gauge,
-    disk_free_bytes: Gauge,
-    disk_total_bytes: Gauge,
-    disk_space_level: Gauge,
-    state_bytes: Gauge,
-    state_live_bytes: Gauge,
-    connections: Gauge,
-    watches: Gauge,
-    config_version: Gauge,
-    config_effective_version: Gauge,
-    master_connected: Gauge,
-    last: Family<ShardLabel, Gauge>,
-    commit: Family<ShardLabel, Gauge>,
-    applied: Family<ShardLabel, Gauge>,
-    epoch: Family<ShardLabel, Gauge>,
-    in_sync: Family<ShardLabel, Gauge>,
-    pending_bytes: Family<ShardLabel, Gauge>,
-    copied_log_bytes: Family<ShardLabel, Gauge>,
-    copied_state_bytes: Family<ShardLabel, Gauge>,
+    pub(crate) engine_reads_pending: Gauge,
+    pub(crate) disk_free_bytes: Gauge,
+    pub(crate) disk_total_bytes: Gauge,
+    pub(crate) disk_space_level: Gauge,
+    pub(crate) state_bytes: Gauge,
+    pub(crate) state_live_bytes: Gauge,
+    pub(crate) connections: Gauge,
+    pub(crate) watches: Gauge,
+    pub(crate) config_version: Gauge,
+    pub(crate) config_effective_version: Gauge,
+    pub(crate) master_connected: Gauge,
+    pub(crate) last: Family<ShardLabel, Gauge>,
+    pub(crate) commit: Family<ShardLabel, Gauge>,
+    pub(crate) applied: Family<ShardLabel, Gauge>,
+    pub(crate) epoch: Family<ShardLabel, Gauge>,
+    pub(crate) in_sync: Family<ShardLabel, Gauge>,
+    pub(crate) pending_bytes: Family<ShardLabel, Gauge>,
+    pub(crate) copied_log_bytes: Family<ShardLabel, Gauge>,
+    pub(crate) copied_state_bytes: Family<ShardLabel, Gauge>,
     /// Bytes handed to the log, for figures per operation.
     pub(crate) logged_bytes: AtomicU64,
+    /// Request latencies and failures for the reports to the masters; not part of `/metrics`.
+    pub(crate) stats: StatsRecorder,
 }
 
 impl Default for Metrics {
@@ -218,6 +219,7 @@ impl Default for Metrics {
             copied_log_bytes,
             copied_state_bytes,
             logged_bytes: AtomicU64::new(0),
+            stats: StatsRecorder::default(),
         }
     }
 }
@@ -228,7 +230,7 @@ impl Metrics {
     }
 
     /// Drops every series of a deleted replica.
-    fn forget(&self, label: &ShardLabel) {
+    pub(crate) fn forget(&self, label: &ShardLabel) {
         for family in [
             &self.last,
             &self.commit,
@@ -243,86 +245,15 @@ impl Metrics {
         }
     }
 
+    /// Returns all series in the OpenMetrics text format.
+    pub(crate) fn encode(&self) -> String {
+        let mut text = String::new();
+        // Writing to a string cannot fail.
+        let _ = encode(&mut text, &self.registry.lock());
+        text
+    }
+
     pub(crate) fn logged(&self, bytes: u64) {
         self.logged_bytes.fetch_add(bytes, Ordering::Relaxed);
     }
-}
-
-fn gauge(value: u64) -> i64 {
-    i64::try_from(value).unwrap_or(i64::MAX)
-}
-
-/// The node's metrics in the Prometheus text format.
-pub(crate) fn render(shared: &Shared) -> String {
-    let metrics = &shared.metrics;
-    let pending = shared.read_pool.pending() as u64;
-    metrics.engine_reads_pending.set(gauge(pending));
-    let shards: Vec<_> = shared.shards.read().values().cloned().collect();
-    for shard in shards {
-        let label = ShardLabel {
-            shard: shard.id.get(),
-        };
-        let replica = shard.replica.read();
-        if replica.is_deleted() {
-            metrics.forget(&label);
-            continue;
-        }
-        let status = replica.status(clock::now());
-        metrics
-            .last
-            .get_or_create(&label)
-            .set(gauge(status.last.get()));
-        metrics
-            .commit
-            .get_or_create(&label)
-            .set(gauge(status.commit.get()));
-        metrics
-            .applied
-            .get_or_create(&label)
-            .set(gauge(status.applied.get()));
-        let epoch = replica.chain().map_or(0, |c| c.epoch.get());
-        metrics.epoch.get_or_create(&label).set(gauge(epoch));
-        metrics
-            .in_sync
-            .get_or_create(&label)
-            .set(i64::from(status.in_sync));
-        metrics
-            .pending_bytes
-            .get_or_create(&label)
-            .set(gauge(status.pending_bytes as u64));
-        let copied = status.copied;
-        metrics
-            .copied_log_bytes
-            .get_or_create(&label)
-            .set(gauge(copied.log_bytes));
-        metrics
-            .copied_state_bytes
-            .get_or_create(&label)
-            .set(gauge(copied.state_bytes));
-    }
-    metrics
-        .connections
-        .set(gauge(shared.connection_count() as u64));
-    let usage = shared.engine.disk_usage();
-    metrics.state_bytes.set(gauge(usage.disk_bytes));
-    metrics.state_live_bytes.set(gauge(usage.live_bytes));
-    metrics.watches.set(gauge(shared.watches.count() as u64));
-    let space = shared.disk_space();
-    metrics.disk_free_bytes.set(gauge(space.free_bytes));
-    metrics.disk_total_bytes.set(gauge(space.total_bytes));
-    metrics.disk_space_level.set(space.level as i64);
-    let open = shared.repairs.open().len();
-    metrics.unrepaired.set(gauge(open as u64));
-    let waiting = shared.repairs.copies_waiting.load(Ordering::Relaxed);
-    metrics.copies_waiting.set(gauge(waiting as u64));
-    let version = shared.config().position.version;
-    metrics.config_version.set(gauge(version.get()));
-    let effective = report::effective(shared).version;
-    metrics.config_effective_version.set(gauge(effective.get()));
-    let connected = shared.master_connected.load(Ordering::Relaxed);
-    metrics.master_connected.set(i64::from(connected));
-    let mut text = String::new();
-    // Writing into a string does not fail.
-    let _ = encode(&mut text, &metrics.registry.lock());
-    text
 }

@@ -1,6 +1,9 @@
-//! Building blocks without node state.
+//! Building blocks that depend on no other group: the clock, limits, the batch queue, metrics and
+//! gRPC options.
 
 pub(crate) mod clock;
+pub(crate) mod grpc;
+pub(crate) mod identity;
 pub(crate) mod inbox;
 pub(crate) mod limits;
 pub(crate) mod memory;

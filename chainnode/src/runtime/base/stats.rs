@@ -23,13 +23,13 @@ impl Counts {
 
 /// The counts of one node since its start; each is cheap enough for every batch.
 #[derive(Debug, Default)]
-pub(crate) struct Tally {
+pub(crate) struct StatsRecorder {
     failed: AtomicU64,
     reads: Counts,
     writes: Counts,
 }
 
-impl Tally {
+impl StatsRecorder {
     /// Linearizable reads were answered.
     pub(crate) fn read(&self, count: u64, took: Duration) {
         self.reads.add(count, took);

@@ -25,12 +25,12 @@ pub(crate) enum Mode {
 
 /// The switch of one node.
 #[derive(Debug, Default)]
-pub(crate) struct Switch {
+pub(crate) struct FaultSwitch {
     #[cfg(feature = "testing")]
     mode: parking_lot::Mutex<Mode>,
 }
 
-impl Switch {
+impl FaultSwitch {
     /// The mode.
     #[cfg(feature = "testing")]
     pub(crate) fn mode(&self) -> Mode {
@@ -50,38 +50,7 @@ impl Switch {
     }
 
     #[cfg(feature = "testing")]
-    fn set(&self, mode: Mode) {
+    pub(super) fn set(&self, mode: Mode) {
         *self.mode.lock() = mode;
     }
-}
-
-/// `POST /debug/testing/refuse-configs?on=true|false&mode=nack|ignore|silent`.
-#[cfg(feature = "testing")]
-pub(crate) fn set_by_query(
-    shared: &crate::runtime::state::shared::Shared,
-    query: &str,
-) -> Result<String, String> {
-    let value = |name: &str| {
-        query
-            .split('&')
-            .filter_map(|pair| pair.split_once('='))
-            .find_map(|(key, value)| (key == name).then_some(value))
-    };
-    let mode = match (value("on"), value("mode").unwrap_or("nack")) {
-        (Some("false"), _) => Mode::Off,
-        (Some("true"), "nack") => Mode::Nack,
-        (Some("true"), "ignore") => Mode::Ignore,
-        (Some("true"), "silent") => Mode::Silent,
-        _ => return Err("ask with ?on=true|false and mode=nack|ignore|silent".to_owned()),
-    };
-    tracing::warn!(?mode, "TESTING: the switch that refuses configs is set");
-    shared.switch.set(mode);
-    if mode == Mode::Off {
-        // What was taken meanwhile comes into force, and the rest is asked for anew.
-        shared
-            .inbox
-            .push(crate::runtime::state::shared::Work::Config(shared.config()));
-        shared.resubscribe.notify_one();
-    }
-    Ok(format!("{mode:?}\n"))
 }

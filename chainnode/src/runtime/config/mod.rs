@@ -1,4 +1,5 @@
-//! Cluster configs and settings.
+//! Accepting and persisting cluster configs and settings, whatever their source. The subscription
+//! that delivers them is in `control`.
 
 pub(crate) mod failpoints;
 pub(crate) mod fault_switch;

@@ -11,7 +11,9 @@ use parking_lot::Mutex;
 
 use crate::control::crash_loop::CrashLoopGuard;
 use crate::runtime::base::clock;
-use crate::runtime::state::shared::Shared;
+use crate::runtime::state::lifecycle::Lifecycle;
+use crate::runtime::state::settings::CurrentSettings;
+use crate::runtime::storage::Storage;
 use crate::runtime::storage::data_dir::replace;
 use crate::runtime::storage::reserve::Reserve;
 
@@ -21,16 +23,16 @@ const LOOK_EVERY: Duration = Duration::from_millis(200);
 
 /// The settings in force on this node.
 #[derive(Debug)]
-pub(crate) struct InForce {
+pub(crate) struct SettingsStore {
     folder: PathBuf,
     reserve: Arc<Reserve>,
     /// One change at a time; a disk that hangs holds up no report.
     gate: Mutex<()>,
     probation: Mutex<CrashLoopGuard>,
-    present: Mutex<Arc<Settings>>,
+    current: Arc<CurrentSettings>,
 }
 
-impl InForce {
+impl SettingsStore {
     /// A process starts on its folder; `told` is what its config says.
     pub(crate) fn start(folder: &Path, reserve: Arc<Reserve>, told: &Settings) -> Self {
         let mut probation = read(folder);
@@ -47,14 +49,14 @@ impl InForce {
             folder: folder.to_owned(),
             reserve,
             gate: Mutex::new(()),
-            present: Mutex::new(present(&probation)),
+            current: Arc::new(CurrentSettings::new(present(&probation))),
             probation: Mutex::new(probation),
         }
     }
 
     /// The settings that the node acts by.
-    pub(crate) fn get(&self) -> Arc<Settings> {
-        Arc::clone(&self.present.lock())
+    pub(crate) const fn current(&self) -> &Arc<CurrentSettings> {
+        &self.current
     }
 
     /// The node is told to act by these; what it does is durable before it is in force. Blocks on the disk.
@@ -91,7 +93,7 @@ impl InForce {
         let mut next = self.probation.lock().clone();
         if change(&mut next) {
             self.reserve.lend_to_file(|| write(&self.folder, &next))?;
-            *self.present.lock() = present(&next);
+            self.current.set(present(&next));
             *self.probation.lock() = next;
         }
         Ok(())
@@ -99,14 +101,20 @@ impl InForce {
 }
 
 /// Ends probations, until the node stops.
-pub(crate) async fn watch(shared: Arc<Shared>) {
-    while !shared.stopping.load(std::sync::atomic::Ordering::SeqCst) {
+pub(crate) async fn watch(
+    settings: Arc<SettingsStore>,
+    lifecycle: Arc<Lifecycle>,
+    storage: Arc<Storage>,
+) {
+    while !lifecycle.is_stopping() {
         #[cfg(feature = "testing")]
-        super::failpoints::crash_if_due(&shared);
-        if shared.settings.probation.lock().is_soaked(clock::now()) {
-            let shared = Arc::clone(&shared);
+        super::failpoints::crash_if_due(&settings);
+        if settings.probation.lock().is_soaked(clock::now()) {
+            let (settings, storage) = (Arc::clone(&settings), Arc::clone(&storage));
             let mark_good = move || {
-                shared.settings.change(|probation| {
+                // Keeps the data directory locked during the write.
+                let _storage = storage;
+                settings.change(|probation| {
                     probation.mark_good();
                     true
                 })
@@ -116,7 +124,7 @@ pub(crate) async fn watch(shared: Arc<Shared>) {
                 tracing::warn!(%why, "{FILE} cannot be written");
             }
         }
-        shared.pause(clock::until_next(LOOK_EVERY)).await;
+        lifecycle.sleep(clock::until_next(LOOK_EVERY)).await;
     }
 }
 

@@ -16,12 +16,18 @@ use catena_proto::{limits, snapshot};
 use catena_snapshots::SnapshotStore;
 use parking_lot::Mutex;
 
-use super::fault_switch::Mode;
+use super::fault_switch::{FaultSwitch, Mode};
+use super::settings::SettingsStore;
 use crate::control::acceptor::{self, AcceptError, Decision};
 use crate::control::restore_fence::RestoreFence;
 use crate::replica::Input;
 use crate::runtime::base::clock;
-use crate::runtime::state::shared::{Shared, Work};
+use crate::runtime::base::identity::NodeIdentity;
+use crate::runtime::state::lifecycle::Lifecycle;
+use crate::runtime::state::signals::ControlSignals;
+use crate::runtime::state::topology::Topology;
+use crate::runtime::state::work::{DriverInbox, Work};
+use crate::runtime::storage::Storage;
 use crate::runtime::storage::data_dir::replace;
 
 /// How often the store is looked at while no master is connected, and while a shard is being created.
@@ -103,20 +109,47 @@ fn keep(folder: &Path, config: &ClusterConfig) -> std::io::Result<()> {
     Ok(())
 }
 
+/// The state that accepting a config reads and updates.
+pub(crate) struct ConfigContext {
+    pub(crate) identity: NodeIdentity,
+    pub(crate) lifecycle: Arc<Lifecycle>,
+    pub(crate) topology: Arc<Topology>,
+    pub(crate) inbox: Arc<DriverInbox>,
+    pub(crate) signals: Arc<ControlSignals>,
+    pub(crate) storage: Arc<Storage>,
+    pub(crate) settings: Arc<SettingsStore>,
+    pub(crate) restore_fence: Arc<Mutex<RestoreFence>>,
+}
+
 /// Where configs are accepted: one place, whatever their source.
-pub(crate) struct Acceptor {
-    shared: Arc<Shared>,
+pub(crate) struct ConfigStore {
+    ctx: ConfigContext,
     folder: PathBuf,
+    pub(crate) fault_switch: FaultSwitch,
     /// One source at a time: between the check and the change nothing else comes (FAULTS 5).
     gate: Mutex<()>,
 }
 
-impl Acceptor {
-    pub(crate) const fn new(shared: Arc<Shared>, folder: PathBuf) -> Self {
+impl ConfigStore {
+    pub(crate) fn new(ctx: ConfigContext) -> Self {
         Self {
-            shared,
-            folder,
+            folder: ctx.storage.data_dir.config_dir(),
+            ctx,
+            fault_switch: FaultSwitch::default(),
             gate: Mutex::new(()),
+        }
+    }
+
+    /// Sets the fault switch.
+    #[cfg(feature = "testing")]
+    pub(crate) fn set_fault_mode(&self, mode: Mode) {
+        self.fault_switch.set(mode);
+        if mode == Mode::Off {
+            // Configs accepted meanwhile take effect, and a new subscription fetches the rest.
+            self.ctx
+                .inbox
+                .push(Work::Config(self.ctx.topology.config()));
+            self.ctx.signals.resubscribe.notify_one();
         }
     }
 
@@ -130,10 +163,10 @@ impl Acceptor {
         source: &'static str,
     ) -> Result<(), AcceptError> {
         let _one_at_a_time = self.gate.lock();
-        if !self.shared.switch.is_off() {
+        if !self.fault_switch.is_off() {
             return Err(AcceptError::Switch);
         }
-        let held = self.shared.config();
+        let held = self.ctx.topology.config();
         let decision = self.rules(&held).full(offered)?;
         self.carry_out(decision, source).map(drop)
     }
@@ -148,18 +181,18 @@ impl Acceptor {
         pushed: &ParsedDelta,
     ) -> Result<Vec<ItemRefused>, AcceptError> {
         let _one_at_a_time = self.gate.lock();
-        if self.shared.switch.mode() == Mode::Nack {
+        if self.fault_switch.mode() == Mode::Nack {
             return Err(AcceptError::Switch);
         }
-        let held = self.shared.config();
+        let held = self.ctx.topology.config();
         let unreadable = pushed.refused.iter();
         let unreadable = unreadable.map(|(index, why)| acceptor::refusal(*index, why));
         let decision = self
             .rules(&held)
             .push(&pushed.delta, unreadable.collect())?;
-        if decision.next.is_none() && self.shared.switch.is_off() {
+        if decision.next.is_none() && self.fault_switch.is_off() {
             // A replica that does not follow the config gets it again.
-            self.shared.inbox.push(Work::Config(held));
+            self.ctx.inbox.push(Work::Config(held));
         }
         self.carry_out(decision, "push")
     }
@@ -167,7 +200,7 @@ impl Acceptor {
     fn rules<'a>(&self, held: &'a ClusterConfig) -> acceptor::Acceptor<'a> {
         acceptor::Acceptor {
             held,
-            restore_fence: *self.shared.testimony.lock(),
+            restore_fence: *self.ctx.restore_fence.lock(),
             now: clock::now(),
             mutant: None,
         }
@@ -180,7 +213,7 @@ impl Acceptor {
         source: &'static str,
     ) -> Result<Vec<ItemRefused>, AcceptError> {
         for chain in decision.conflicts {
-            self.shared.tell(chain.shard, Input::Config(chain));
+            self.ctx.inbox.send_input(chain.shard, Input::Config(chain));
         }
         for ItemRefused { index, reason } in &decision.refused {
             tracing::warn!(index, reason, source, "an item of a config is refused");
@@ -195,12 +228,12 @@ impl Acceptor {
     /// it takes no config of the masters before. Blocks while another config is being taken.
     pub(crate) fn testify(&self, beyond: Generation) -> std::io::Result<Box<ClusterConfig>> {
         let _one_at_a_time = self.gate.lock();
-        let reserve = self.shared.held.folder.reserve();
+        let reserve = self.ctx.storage.data_dir.reserve();
         reserve.lend_to_file(|| keep_testimony(&self.folder, beyond))?;
         // First: what a replica hears of a fellow meanwhile is told as well, or not taken.
-        self.shared.testimony.lock().engage(clock::now(), beyond);
-        let mut config = (*self.shared.config()).clone();
-        for shard in self.shared.shards.read().values() {
+        self.ctx.restore_fence.lock().engage(clock::now(), beyond);
+        let mut config = (*self.ctx.topology.config()).clone();
+        for shard in self.ctx.topology.shards.read().values() {
             if let Some(newest) = shard.replica.read().newest_config() {
                 acceptor::take_newer_chain(&mut config, newest);
             }
@@ -221,7 +254,7 @@ impl Acceptor {
         http: &str,
     ) -> Result<(), AcceptError> {
         let _one_at_a_time = self.gate.lock();
-        let held = self.shared.config();
+        let held = self.ctx.topology.config();
         let Some(info) = held.nodes.get(&node).filter(|info| info.addr != addr) else {
             return Ok(());
         };
@@ -233,24 +266,24 @@ impl Acceptor {
         };
         let mut next = (*held).clone();
         next.nodes.insert(node, info);
-        let source = *self.shared.config_source.lock();
+        let source = *self.ctx.topology.config_source.lock();
         self.adopt(next, source)
     }
 
     /// Persists, then uses.
     fn adopt(&self, next: ClusterConfig, source: &'static str) -> Result<(), AcceptError> {
         let not_persisted = |why: std::io::Error| AcceptError::Persist(why.to_string());
-        let reserve = self.shared.held.folder.reserve();
+        let reserve = self.ctx.storage.data_dir.reserve();
         reserve
             .lend_to_file(|| keep(&self.folder, &next))
             .map_err(not_persisted)?;
-        let settings = next.settings_of(self.shared.me.node);
-        self.shared.settings.take(settings).map_err(not_persisted)?;
+        let settings = next.settings_of(self.ctx.identity.node);
+        self.ctx.settings.take(settings).map_err(not_persisted)?;
         tracing::info!(version = %next.position.version, source, "config accepted");
-        *self.shared.config_source.lock() = source;
+        *self.ctx.topology.config_source.lock() = source;
         if self
-            .shared
-            .testimony
+            .ctx
+            .restore_fence
             .lock()
             .on_config_accepted(clock::now(), next.position)
         {
@@ -258,25 +291,25 @@ impl Acceptor {
             let _ = std::fs::remove_file(self.folder.join(TESTIMONY_FILE));
         }
         let next = Arc::new(next);
-        *self.shared.config.write() = Arc::clone(&next);
-        if self.shared.switch.is_off() {
-            self.shared.inbox.push(Work::Config(next));
+        *self.ctx.topology.config.write() = Arc::clone(&next);
+        if self.fault_switch.is_off() {
+            self.ctx.inbox.push(Work::Config(next));
         }
-        self.shared.changed.notify_one();
+        self.ctx.signals.report_wanted.notify_one();
         Ok(())
     }
 
     /// While no master is connected, the store is the only source of newer configs: it is looked at slowly.
     pub(crate) async fn follow_store(self: Arc<Self>, store: SnapshotStore) {
         let mut said = false;
-        while !self.shared.stopping.load(Ordering::SeqCst) {
-            let config = self.shared.config();
+        while !self.ctx.lifecycle.is_stopping() {
+            let config = self.ctx.topology.config();
             let creating = config
                 .chains
                 .values()
                 .any(|c| c.phase == ChainPhase::Creating);
             let young = creating || config.chains.is_empty();
-            if !self.shared.master_connected.load(Ordering::Relaxed) {
+            if !self.ctx.signals.master_connected.load(Ordering::Relaxed) {
                 match self.read_store(&store).await {
                     Ok(_) => said = false,
                     Err(why) if !said => {
@@ -290,7 +323,7 @@ impl Acceptor {
                 true => store.poll_every_min().max(POLL_CREATING_EVERY),
                 false => POLL_EVERY,
             };
-            self.shared.pause(pause).await;
+            self.ctx.lifecycle.sleep(pause).await;
         }
     }
 
@@ -302,22 +335,22 @@ impl Acceptor {
         self: &Arc<Self>,
         store: &SnapshotStore,
     ) -> Result<bool, String> {
-        let held = self.shared.config().position;
-        let found = store.newest(self.shared.me.cluster, held).await;
+        let held = self.ctx.topology.config().position;
+        let found = store.newest(self.ctx.identity.cluster, held).await;
         match found.map_err(|why| why.to_string())? {
             None => Ok(false),
             Some(newer) => self.accept_off_the_runtime(newer, "snapshot").await,
         }
     }
 
-    /// Like [`Acceptor::read_store`], for a caller that asks a master next: it gives up early.
+    /// Like [`ConfigStore::read_store`], for a caller that asks a master next: it gives up early.
     pub(crate) async fn try_store(self: &Arc<Self>, store: &SnapshotStore) -> Result<bool, String> {
         let read = tokio::time::timeout(store.head_start(), self.read_store(store));
         let slow = |_| catena_snapshots::StoreError::Slow(store.head_start()).to_string();
         read.await.map_err(slow)?
     }
 
-    /// [`Acceptor::accept`], on a thread that may wait for the disk. True if it was taken.
+    /// [`ConfigStore::accept`], on a thread that may wait for the disk. True if it was taken.
     ///
     /// # Errors
     /// In words: why not. One that was overtaken meanwhile is no error.

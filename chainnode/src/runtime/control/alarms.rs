@@ -4,20 +4,19 @@ use std::sync::atomic::Ordering;
 
 use catena_proto::report::{DISK_FULL, DISK_LOW};
 
-use crate::runtime::state::shared::Shared;
-use crate::runtime::storage::corruption::Alarm;
-use crate::runtime::storage::disk_space::SpaceLevel;
+use crate::runtime::storage::corruption::{Alarm, CorruptRows};
+use crate::runtime::storage::disk_space::{SpaceLevel, SpaceState};
 
 /// Returns the alarms that are not about a single replica's protocol state.
 ///
 /// The disk alarm comes first, so that the limit on alarms in a report never drops it.
-pub(crate) fn of_node(shared: &Shared) -> Vec<Alarm> {
-    let disk = disk(shared).into_iter();
-    disk.chain(shared.repairs.alarms()).collect()
+pub(crate) fn of_node(space: &SpaceState, corruption: &CorruptRows) -> Vec<Alarm> {
+    let disk = disk(space).into_iter();
+    disk.chain(corruption.alarms()).collect()
 }
 
-fn disk(shared: &Shared) -> Option<Alarm> {
-    let space = shared.disk_space();
+fn disk(state: &SpaceState) -> Option<Alarm> {
+    let space = state.measured();
     let (free, total) = (space.free_bytes >> 20, space.total_bytes >> 20);
     let (name, detail) = match space.level {
         SpaceLevel::Ok => return None,
@@ -38,7 +37,7 @@ fn disk(shared: &Shared) -> Option<Alarm> {
     };
     Some(Alarm {
         name,
-        since_ms: shared.disk_level_since_ms.load(Ordering::Relaxed),
+        since_ms: state.level_since_ms.load(Ordering::Relaxed),
         detail,
     })
 }

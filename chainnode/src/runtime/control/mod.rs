@@ -1,4 +1,5 @@
-//! The subscription to the masters.
+//! The node's side of the control plane: the subscription to the masters, reports and alarms.
+//! Serving never depends on this group.
 
 pub(crate) mod alarms;
 pub(crate) mod masters;

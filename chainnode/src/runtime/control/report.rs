@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use catena_proto::config::ConfigPosition;
 use catena_proto::ids::Seq;
 use catena_proto::limits;
 use catena_proto::report::{LinkReport, PeerLatency, ReplicaReport, Report, is_disk_alarm};
@@ -13,25 +12,43 @@ use catena_proto::time::Mono;
 
 use super::alarms;
 use crate::control::acceptor::truncate;
-use crate::runtime::state::shared::{Shard, Shared};
-use crate::runtime::storage::disk_space::SpaceLevel;
+use crate::runtime::base::identity::NodeIdentity;
+use crate::runtime::base::metrics::Metrics;
+use crate::runtime::config::settings::SettingsStore;
+use crate::runtime::peer::liveness::Peers;
+use crate::runtime::state::lifecycle::Lifecycle;
+use crate::runtime::state::topology::{Shard, Topology};
+use crate::runtime::storage::corruption::CorruptRows;
+use crate::runtime::storage::disk_space::{SpaceLevel, SpaceState};
 
 /// The name of the alarm of a replica that stopped (C2, L2).
 const FENCED: &str = "REPLICA_FENCED";
 /// With at most so many replicas, all of them are looked at each time; with more, only when something happened.
 const FEW_REPLICAS: usize = 16;
 
+/// The sources of a report.
+pub(crate) struct ReportContext {
+    pub(crate) identity: NodeIdentity,
+    pub(crate) lifecycle: Arc<Lifecycle>,
+    pub(crate) topology: Arc<Topology>,
+    pub(crate) settings: Arc<SettingsStore>,
+    pub(crate) metrics: Arc<Metrics>,
+    pub(crate) space: Arc<SpaceState>,
+    pub(crate) corruption: Arc<CorruptRows>,
+    pub(crate) peers: Arc<Peers>,
+}
+
 /// Makes the reports of one incarnation, and knows which of them are news.
 pub(crate) struct Reporter {
-    shared: Arc<Shared>,
+    ctx: ReportContext,
     no: u64,
     said: Option<Report>,
 }
 
 impl Reporter {
-    pub(crate) const fn new(shared: Arc<Shared>) -> Self {
+    pub(crate) const fn new(ctx: ReportContext) -> Self {
         Self {
-            shared,
+            ctx,
             no: 0,
             said: None,
         }
@@ -45,7 +62,7 @@ impl Reporter {
 
     /// The next report, if it says anything new. `happened`: replicas may have changed since the last look.
     pub(crate) fn news(&mut self, now: Mono, happened: bool) -> Option<Report> {
-        let few = self.shared.shards.read().len() <= FEW_REPLICAS;
+        let few = self.ctx.topology.shards.read().len() <= FEW_REPLICAS;
         let links = self.links(now);
         let alive = |links: &[LinkReport]| -> Vec<_> {
             links.iter().map(|l| (l.fellow, l.alive)).collect()
@@ -70,22 +87,22 @@ impl Reporter {
     }
 
     fn links(&self, now: Mono) -> Vec<LinkReport> {
-        let silence = Duration::from_millis(self.shared.settings.get().link_silence_ms);
-        let mut links = self.shared.fellows.report(now, silence);
+        let silence = Duration::from_millis(self.ctx.settings.current().get().link_silence_ms);
+        let mut links = self.ctx.peers.report(now, silence);
         links.truncate(limits::NODES_MAX);
         links
     }
 
     fn build(&self, now: Mono) -> Report {
-        let shared = &self.shared;
-        let shards: Vec<_> = shared.shards.read().values().cloned().collect();
+        let ctx = &self.ctx;
+        let shards: Vec<_> = ctx.topology.shards.read().values().cloned().collect();
         let replicas: Vec<_> = shards.iter().filter_map(|s| replica(s, now)).collect();
         let fenced = replicas.iter().filter(|r| r.fenced);
         let fenced = fenced.map(|r| {
             let why = truncate(format!("shard {}: {}", r.shard, r.why));
             (FENCED.to_owned(), why)
         });
-        let alarms = alarms::of_node(shared)
+        let alarms = alarms::of_node(&ctx.space, &ctx.corruption)
             .into_iter()
             .map(|alarm| (alarm.name.to_owned(), truncate(alarm.detail)))
             .chain(fenced)
@@ -93,17 +110,17 @@ impl Reporter {
             .collect();
         Report {
             no: self.no,
-            acked: shared.config().position,
-            effective: effective(shared),
-            config_source: (*shared.config_source.lock()).to_owned(),
+            acked: ctx.topology.config().position,
+            effective: ctx.topology.effective_position(ctx.identity.node),
+            config_source: (*ctx.topology.config_source.lock()).to_owned(),
             replicas,
             links: self.links(now),
-            read_only: shared.disk_space().level == SpaceLevel::Full,
-            uptime: now.since(shared.started),
+            read_only: ctx.space.measured().level == SpaceLevel::Full,
+            uptime: now.since(ctx.lifecycle.started),
             alarms,
-            figures: shared.tally.figures(),
-            settings: shared.settings.report(now),
-            leaving: shared.leaving.load(Ordering::SeqCst),
+            figures: ctx.metrics.stats.figures(),
+            settings: ctx.settings.report(now),
+            leaving: ctx.lifecycle.leaving.load(Ordering::SeqCst),
         }
     }
 }
@@ -143,27 +160,4 @@ fn replica(shard: &Shard, now: Mono) -> Option<ReplicaReport> {
     let mut report = shard.replica.read().report(now)?;
     report.why = truncate(report.why);
     Some(report)
-}
-
-/// The newest state whose every chain that concerns this node is in force on its replica.
-///
-/// It is a lower bound: a state that was overtaken before it was in force everywhere is never named.
-pub(crate) fn effective(shared: &Shared) -> ConfigPosition {
-    let config = shared.config();
-    let me = shared.me.node;
-    let held = shared.shards.read();
-    let in_force = config.chains.values().all(|chain| {
-        let replica = held.get(&chain.shard);
-        if replica.is_none() && chain.position(me).is_none() {
-            return true;
-        }
-        let epoch = replica.and_then(|s| s.replica.read().chain().map(|c| c.epoch));
-        epoch.is_some_and(|epoch| epoch >= chain.epoch)
-    });
-    drop(held);
-    let mut effective = shared.effective.lock();
-    if in_force && config.position > *effective {
-        *effective = config.position;
-    }
-    *effective
 }

@@ -17,6 +17,7 @@ use catena_proto::report::{Deletion, ItemRefused, NodeFrame, NodeOpen};
 use catena_proto::time::Mono;
 use catena_proto::{limits, redirect, wire};
 use catena_snapshots::SnapshotStore;
+use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio_stream::wrappers::ReceiverStream;
@@ -26,13 +27,20 @@ use tonic::{Status, Streaming};
 use super::masters::MasterSelector;
 use super::report::Reporter;
 use crate::control::acceptor::{AcceptError, Response, respond};
+use crate::control::restore_fence::RestoreFence;
 use crate::replica::Input;
-use crate::runtime::base::clock;
+use crate::runtime::base::identity::{AdvertisedInfo, NodeIdentity};
 use crate::runtime::base::limits::MASTER_FRAMES_MAX;
+use crate::runtime::base::{clock, grpc};
 use crate::runtime::config::fault_switch::Mode;
-use crate::runtime::config::store::Acceptor;
-use crate::runtime::peer::outbound::channel;
-use crate::runtime::state::shared::Shared;
+use crate::runtime::config::store::ConfigStore;
+use crate::runtime::peer::duplicates::{self, Duplicates};
+use crate::runtime::peer::liveness::Peers;
+use crate::runtime::state::lifecycle::Lifecycle;
+use crate::runtime::state::signals::ControlSignals;
+use crate::runtime::state::topology::Topology;
+use crate::runtime::state::work::DriverInbox;
+use crate::runtime::storage::disk_watch::DiskWatch;
 
 /// A master says something each second; one that is silent for this long is left.
 const SILENCE: Duration = Duration::from_secs(3);
@@ -49,10 +57,24 @@ const FETCH_WITHIN: Duration = Duration::from_secs(10);
 /// Largest frame of a master: a delta from nothing, or the whole state, and its envelope.
 const FRAME_BYTES_MAX: usize = limits::CONFIG_BYTES_MAX + (1 << 20);
 
+/// The state that the subscription uses.
+pub(crate) struct ControlContext {
+    pub(crate) identity: NodeIdentity,
+    pub(crate) advertised: AdvertisedInfo,
+    pub(crate) lifecycle: Arc<Lifecycle>,
+    pub(crate) topology: Arc<Topology>,
+    pub(crate) inbox: Arc<DriverInbox>,
+    pub(crate) signals: Arc<ControlSignals>,
+    pub(crate) disk: Arc<DiskWatch>,
+    pub(crate) restore_fence: Arc<Mutex<RestoreFence>>,
+    pub(crate) peers: Arc<Peers>,
+    pub(crate) duplicates: Arc<Duplicates>,
+}
+
 /// The task that keeps the subscription.
 pub(crate) struct Control {
-    pub(crate) shared: Arc<Shared>,
-    pub(crate) acceptor: Arc<Acceptor>,
+    pub(crate) ctx: Arc<ControlContext>,
+    pub(crate) acceptor: Arc<ConfigStore>,
     pub(crate) store: Option<SnapshotStore>,
     pub(crate) masters: MasterSelector,
     pub(crate) reporter: Reporter,
@@ -87,19 +109,19 @@ impl Control {
     pub(crate) async fn run(mut self) {
         // Each reason is said once, and again after a subscription was of use.
         let mut said = String::new();
-        let shared = Arc::clone(&self.shared);
+        let ctx = Arc::clone(&self.ctx);
         self.boot().await;
-        while !shared.stopping.load(Ordering::SeqCst) {
-            self.masters.update(&shared.config().masters);
+        while !ctx.lifecycle.is_stopping() {
+            self.masters.update(&ctx.topology.config().masters);
             let Some(addr) = self.masters.next() else {
                 return;
             };
             let ended = tokio::select! {
                 ended = self.meet(&addr) => ended,
-                () = shared.disk.hangs() => Ended::Lost("the disk of this node hangs".to_owned()),
-                () = shared.closed() => return,
+                () = ctx.disk.hangs() => Ended::Lost("the disk of this node hangs".to_owned()),
+                () = ctx.lifecycle.closed() => return,
             };
-            if shared.master_connected.swap(false, Ordering::Relaxed) {
+            if ctx.signals.master_connected.swap(false, Ordering::Relaxed) {
                 said.clear();
                 self.masters.reset_backoff();
             }
@@ -119,7 +141,7 @@ impl Control {
                 Ended::Later(span, why) => (self.masters.backoff_after(span), why),
                 Ended::Senseless(why) => (self.masters.long_backoff(), why),
                 Ended::Duplicate(why) => {
-                    return crate::runtime::peer::duplicates::give_up(&shared, why);
+                    return duplicates::give_up(&ctx.duplicates, &ctx.lifecycle, why);
                 }
             };
             if !why.is_empty() && said != why {
@@ -130,17 +152,17 @@ impl Control {
                 );
                 said = why;
             }
-            shared.pause(pause).await;
+            ctx.lifecycle.sleep(pause).await;
             tokio::select! {
-                () = shared.disk.answers() => {}
-                () = shared.closed() => return,
+                () = ctx.disk.answers() => {}
+                () = ctx.lifecycle.closed() => return,
             }
         }
     }
 
     /// A node without a config reads the store before it asks a master: that costs the master nothing (DESIGN §4.2).
     async fn boot(&self) {
-        let new = self.shared.config().position == ConfigPosition::default();
+        let new = self.ctx.topology.config().position == ConfigPosition::default();
         let Some(store) = self.store.as_ref().filter(|_| new) else {
             return;
         };
@@ -149,13 +171,13 @@ impl Control {
             read = reading => if let Err(why) = read {
                 tracing::warn!(why, "the first config has to come from a master");
             },
-            () = self.shared.closed() => {}
+            () = self.ctx.lifecycle.closed() => {}
         }
     }
 
     /// Connects to one master, subscribes, and catches up in another way if it says so.
     async fn meet(&mut self, addr: &str) -> Ended {
-        let channel = match channel(addr).await {
+        let channel = match grpc::connect(addr).await {
             Ok(channel) => channel,
             Err(why) => return Ended::Lost(format!("no connection: {why}")),
         };
@@ -203,7 +225,7 @@ impl Control {
     }
 
     fn open(&self) -> NodeOpen {
-        let (me, myself) = (self.shared.me, &self.shared.myself);
+        let (me, myself) = (self.ctx.identity, &self.ctx.advertised);
         NodeOpen {
             cluster: me.cluster,
             node: me.node,
@@ -212,7 +234,7 @@ impl Control {
             addr: myself.addr.clone(),
             http: myself.http.clone(),
             zone: myself.zone.clone(),
-            position: self.shared.config().position,
+            position: self.ctx.topology.config().position,
             speaks: myself.speaks.clone(),
         }
     }
@@ -228,7 +250,7 @@ impl Control {
                 Err(why) => tracing::warn!(why, "asking the master for the whole config"),
             }
         }
-        let me = self.shared.me;
+        let me = self.ctx.identity;
         let request = wire::FetchConfigRequest {
             cluster_id: Bytes::copy_from_slice(&me.cluster.to_bytes()),
             node_id: me.node.get(),
@@ -273,7 +295,7 @@ struct Session<'a> {
 
 impl Session<'_> {
     async fn run(mut self) -> Ended {
-        let shared = Arc::clone(&self.control.shared);
+        let ctx = Arc::clone(&self.control.ctx);
         let mut look_at = self.looked.plus(LOOK_EVERY);
         loop {
             tokio::select! {
@@ -300,11 +322,11 @@ impl Session<'_> {
                         self.accept(next);
                     }
                 }
-                () = shared.changed.notified() => {
+                () = ctx.signals.report_wanted.notified() => {
                     self.aftermath = clock::now().plus(AFTERMATH);
                     look_at = look_at.min(self.looked.plus(COALESCE));
                 }
-                () = shared.resubscribe.notified() => {
+                () = ctx.signals.resubscribe.notified() => {
                     return Ended::CaughtUp;
                 }
                 () = tokio::time::sleep(clock::until(look_at)) => {
@@ -322,7 +344,7 @@ impl Session<'_> {
     /// Reports if there is news, or once a second.
     fn look(&mut self, now: Mono) {
         self.looked = now;
-        self.control.shared.fellows.tick(now);
+        self.control.ctx.peers.tick(now);
         let reporter = &mut self.control.reporter;
         let due = now.since(self.reported) >= REPORT_EVERY;
         let report = match due {
@@ -354,11 +376,11 @@ impl Session<'_> {
         }
         let stood_still = now.since(self.heard) >= SILENCE;
         self.heard = now;
-        let shared = &self.control.shared;
+        let ctx = &self.control.ctx;
         if self.telling.is_some() {
-            shared.testimony.lock().renew(self.heard);
+            ctx.restore_fence.lock().renew(self.heard);
         }
-        if !shared.master_connected.swap(true, Ordering::Relaxed) {
+        if !ctx.signals.master_connected.swap(true, Ordering::Relaxed) {
             tracing::info!(master = self.addr, "a master is connected");
         }
         match pushed {
@@ -367,7 +389,7 @@ impl Session<'_> {
             Pushed::Delete(_) if stood_still => None,
             Pushed::Delete(deletions) => {
                 for Deletion { shard, epoch } in deletions {
-                    shared.tell(shard, Input::Delete { epoch });
+                    ctx.inbox.send_input(shard, Input::Delete { epoch });
                 }
                 None
             }
@@ -376,7 +398,7 @@ impl Session<'_> {
                 None
             }
             Pushed::ReadSnapshot(_) => Some(Ended::ReadSnapshot),
-            Pushed::Delta(_) if shared.switch.mode() == Mode::Silent => None,
+            Pushed::Delta(_) if self.control.acceptor.fault_switch.mode() == Mode::Silent => None,
             Pushed::Delta(pushed) if self.accepting.is_some() => {
                 // The master lost patience; the newest push is the one that it waits for.
                 self.next = Some(pushed);

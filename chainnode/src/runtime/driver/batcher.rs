@@ -17,7 +17,7 @@ use catena_proto::time::Mono;
 use foldhash::fast::RandomState;
 
 use crate::replica::Request;
-use crate::runtime::read::preread::weight;
+use crate::runtime::state::work::request_bytes;
 
 /// Requests wait this long at most: a chain that does not commit still gets, or refuses, what is asked of it. On cores that
 /// are all busy a commit may take half of it.
@@ -34,7 +34,7 @@ const BYTES_MAX: usize = 1 << 20;
 
 /// The requests of all shards that wait, and what has left lately.
 #[derive(Debug, Default)]
-pub(crate) struct Company {
+pub(crate) struct WriteBatcher {
     /// As they came.
     waiting: Vec<Vec<(ShardId, Request)>>,
     count: usize,
@@ -57,7 +57,7 @@ struct Left {
     at: Mono,
 }
 
-impl Company {
+impl WriteBatcher {
     /// Adds requests, in order.
     pub(crate) fn add(&mut self, requests: Vec<(ShardId, Request)>, now: Mono) {
         if self.waiting.is_empty() {
@@ -65,7 +65,10 @@ impl Company {
         }
         self.count += requests.len();
         self.returning = self.returning.saturating_sub(requests.len() as u64);
-        self.bytes += requests.iter().map(|(_, r)| weight(r)).sum::<usize>();
+        self.bytes += requests
+            .iter()
+            .map(|(_, r)| request_bytes(r))
+            .sum::<usize>();
         self.waiting.push(requests);
     }
 
@@ -190,7 +193,7 @@ mod tests {
     }
 
     /// How many requests of each shard leave, when so many records of each are uncommitted.
-    fn taken(company: &mut Company, now: Mono, uncommitted: u64) -> Vec<(ShardId, usize)> {
+    fn taken(company: &mut WriteBatcher, now: Mono, uncommitted: u64) -> Vec<(ShardId, usize)> {
         let taken = company.take_ready(now, |_| uncommitted);
         let counts = taken.iter().map(|(shard, all)| (*shard, all.len()));
         counts.collect()
@@ -198,7 +201,7 @@ mod tests {
 
     #[test]
     fn a_lone_request_never_waits() {
-        let mut company = Company::default();
+        let mut company = WriteBatcher::default();
         company.add(requests(ONE, 1, 1), NOW);
         assert_eq!(taken(&mut company, NOW, 0), [(ONE, 1)]);
         assert_eq!(taken(&mut company, NOW, 0), []);
@@ -207,7 +210,7 @@ mod tests {
 
     #[test]
     fn requests_wait_until_they_are_as_many_as_are_on_their_way() {
-        let mut company = Company::default();
+        let mut company = WriteBatcher::default();
         company.add(requests(ONE, 8, 1), NOW);
         assert_eq!(taken(&mut company, NOW, 0), [(ONE, 8)]);
         company.add(requests(ONE, 7, 1), NOW);
@@ -219,7 +222,7 @@ mod tests {
     #[test]
     fn clients_that_were_answered_are_waited_for_but_not_for_long() {
         let answered = || {
-            let mut company = Company::default();
+            let mut company = WriteBatcher::default();
             company.add(requests(ONE, 8, 1), NOW);
             assert_eq!(taken(&mut company, NOW, 0), [(ONE, 8)]);
             assert_eq!(taken(&mut company, NOW, 0), [], "all are committed");
@@ -239,7 +242,7 @@ mod tests {
 
     #[test]
     fn one_half_of_many_clients_waits_for_the_other() {
-        let mut company = Company::default();
+        let mut company = WriteBatcher::default();
         company.add(requests(ONE, 64, 1), NOW);
         assert_eq!(taken(&mut company, NOW, 0), [(ONE, 64)]);
         company.add(requests(ONE, 64, 1), NOW);
@@ -258,12 +261,12 @@ mod tests {
         };
         let sorted = by_shard(vec![list([(TWO, 1), (ONE, 2)]), list([(TWO, 3), (TWO, 4)])]);
         assert_eq!((sorted[&ONE].len(), sorted[&TWO].len()), (1, 3));
-        assert!(sorted[&TWO].iter().map(weight).is_sorted());
+        assert!(sorted[&TWO].iter().map(request_bytes).is_sorted());
     }
 
     #[test]
     fn requests_of_all_shards_leave_together() {
-        let mut company = Company::default();
+        let mut company = WriteBatcher::default();
         company.add(requests(ONE, 8, 1), NOW);
         assert_eq!(taken(&mut company, NOW, 0), [(ONE, 8)]);
         company.add(requests(TWO, 4, 1), NOW);
@@ -275,7 +278,7 @@ mod tests {
     #[test]
     fn a_chain_that_stands_still_holds_up_the_others_no_more_than_a_busy_one() {
         let stuck = |shard| if shard == ONE { 100_000 } else { 0 };
-        let mut company = Company::default();
+        let mut company = WriteBatcher::default();
         company.add(requests(ONE, 4, 1), NOW);
         assert_eq!(company.take_ready(NOW, stuck).len(), 1);
         company.add(requests(TWO, 3, 1), NOW);
@@ -291,7 +294,7 @@ mod tests {
 
     #[test]
     fn nobody_waits_longer_than_the_limit_nor_with_more_than_the_limit() {
-        let mut company = Company::default();
+        let mut company = WriteBatcher::default();
         company.add(requests(ONE, 100, 1), NOW);
         assert_eq!(taken(&mut company, NOW, 0), [(ONE, 100)]);
         company.add(requests(ONE, 1, 1), NOW);

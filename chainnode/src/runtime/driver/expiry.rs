@@ -11,7 +11,10 @@ use crate::engine::index_gc::IndexGc;
 use crate::engine::{Engine, EngineError};
 use crate::replica::{ExpiryRequest, Input};
 use crate::runtime::base::clock;
-use crate::runtime::state::shared::{Shard, Shared};
+use crate::runtime::state::lifecycle::Lifecycle;
+use crate::runtime::state::topology::{Shard, Topology};
+use crate::runtime::state::work::DriverInbox;
+use crate::runtime::storage::Storage;
 use crate::runtime::storage::read_pool::Lane;
 
 /// Interval between checks for garbage while there is none.
@@ -24,27 +27,40 @@ const REST_MIN: Duration = Duration::from_millis(5);
 /// Removed entries that are worth a flush of their own: some 100 KiB of the index.
 const FLUSH_ENTRIES_MIN: usize = 4096;
 
+/// The state that expiry searches and the garbage collector use.
+pub(crate) struct ExpiryContext {
+    pub(crate) lifecycle: Arc<Lifecycle>,
+    pub(crate) topology: Arc<Topology>,
+    pub(crate) inbox: Arc<DriverInbox>,
+    pub(crate) storage: Arc<Storage>,
+}
+
 /// Runs a head's search and hands it the result.
-pub(crate) async fn serve(shared: Arc<Shared>, shard: ShardId, read: ExpiryRequest) {
+pub(crate) async fn serve(ctx: Arc<ExpiryContext>, shard: ShardId, read: ExpiryRequest) {
     let search = read.search();
     let search = move |engine: &dyn Engine| engine.search_expiry_index(shard, &search);
-    let found = in_pool(&shared, search).await.inspect_err(|why| {
+    let found = in_pool(&ctx, search).await.inspect_err(|why| {
         tracing::error!(
             shard = shard.get(),
             why,
             "cannot search the expiry index; retrying"
         );
     });
-    shared.tell(shard, Input::Due(read.response(found.ok())));
+    ctx.inbox
+        .send_input(shard, Input::Due(read.response(found.ok())));
 }
 
 async fn in_pool<T: Send + 'static>(
-    shared: &Arc<Shared>,
+    ctx: &Arc<ExpiryContext>,
     job: impl FnOnce(&dyn Engine) -> Result<T, EngineError> + Send + 'static,
 ) -> Result<T, String> {
-    let owner = Arc::clone(shared);
+    let owner = Arc::clone(ctx);
     let job = move || job(&*owner.engine).map_err(|why| why.to_string());
-    let done = shared.read_pool.run_background(Lane::Expiry, job).await;
+    let done = ctx
+        .storage
+        .read_pool
+        .run_background(Lane::Expiry, job)
+        .await;
     done.map_err(|why| why.to_string())?
 }
 
@@ -57,33 +73,33 @@ struct Collector {
 }
 
 /// Removes stale entries from the expiry indexes of all shards, until the node stops.
-pub(crate) async fn collect_garbage(shared: Arc<Shared>) {
+pub(crate) async fn collect_garbage(ctx: Arc<ExpiryContext>) {
     let mut collectors: BTreeMap<ShardId, Collector> = BTreeMap::new();
     let (mut unflushed, mut rest) = (0, Duration::ZERO);
-    while !shared.stopping.load(Ordering::SeqCst) {
-        let shards: Vec<Arc<Shard>> = shared.shards.read().values().cloned().collect();
-        collectors.retain(|id, _| shared.shard(*id).is_some());
+    while !ctx.lifecycle.is_stopping() {
+        let shards: Vec<Arc<Shard>> = ctx.topology.shards.read().values().cloned().collect();
+        collectors.retain(|id, _| ctx.topology.shard(*id).is_some());
         let mut is_idle = true;
         for shard in shards {
             let collector = collectors.entry(shard.id).or_default();
             let applied = shard.replica.read().applied();
-            if collector.done_at == Some(applied) || shared.stopping.load(Ordering::SeqCst) {
+            if collector.done_at == Some(applied) || ctx.lifecycle.is_stopping() {
                 continue;
             }
             is_idle = false;
             let began = clock::now();
-            unflushed += collector.step(&shared, &shard, applied).await;
+            unflushed += collector.step(&ctx, &shard, applied).await;
             rest += clock::now().since(began) * REST_FACTOR;
             if rest >= REST_MIN {
-                shared
-                    .pause(std::mem::take(&mut rest).min(COLLECT_EVERY))
+                ctx.lifecycle
+                    .sleep(std::mem::take(&mut rest).min(COLLECT_EVERY))
                     .await;
             }
         }
         // Without writes the apply thread does not flush, and the removals would free no space.
         if is_idle
             && std::mem::take(&mut unflushed) >= FLUSH_ENTRIES_MIN
-            && let Err(why) = in_pool(&shared, |engine| engine.flush()).await
+            && let Err(why) = in_pool(&ctx, |engine| engine.flush()).await
         {
             tracing::warn!(why, "cannot flush removed entries of the expiry index");
         }
@@ -91,20 +107,20 @@ pub(crate) async fn collect_garbage(shared: Arc<Shared>) {
             .values()
             .all(|collector| collector.done_at.is_some())
         {
-            shared.pause(clock::until_next(COLLECT_EVERY)).await;
+            ctx.lifecycle.sleep(clock::until_next(COLLECT_EVERY)).await;
         }
     }
 }
 
 impl Collector {
     /// Takes one step; returns the number of entries removed.
-    async fn step(&mut self, shared: &Arc<Shared>, shard: &Shard, applied: Seq) -> usize {
+    async fn step(&mut self, ctx: &Arc<ExpiryContext>, shard: &Shard, applied: Seq) -> usize {
         self.gc
             .add_garbage(shard.index_debt.swap(0, Ordering::Relaxed));
         let (id, mut gc) = (shard.id, self.gc.clone());
         let step = move |engine: &dyn Engine| Ok((gc.step(engine, id)?, gc));
         self.done_at = Some(applied);
-        match in_pool(shared, step).await {
+        match in_pool(ctx, step).await {
             Ok((collected, gc)) => {
                 self.gc = gc;
                 self.done_at.take_if(|_| collected.more);

@@ -5,7 +5,8 @@
 //! It runs among the tasks that read and write the sockets, so that a message
 //! finds its way from one to the other without waking a thread.
 
-pub(crate) mod batcher;
+mod batcher;
+mod drain;
 pub(crate) mod expiry;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -20,25 +21,52 @@ use catena_proto::ids::{NodeId, ShardId};
 use catena_proto::message::{Body, Message};
 use catena_proto::time::Mono;
 use foldhash::fast::FixedState;
+use parking_lot::Mutex;
 
-use self::batcher::{Company, by_shard};
+use self::batcher::{WriteBatcher, by_shard};
+use self::drain::Leaving;
+use self::expiry::ExpiryContext;
+use crate::control::restore_fence::RestoreFence;
 use crate::repair::TransferSlots;
 use crate::replica::{
     Apply, Event, Input, MemoryBudget, Outputs, Recovered, Replica, Reply, Timer,
 };
 use crate::runtime::base::clock::{self, Alarm};
-use crate::runtime::node::shutdown::{self, Leaving, Writes};
-use crate::runtime::peer::liveness;
+use crate::runtime::base::identity::NodeIdentity;
+use crate::runtime::peer::liveness::{self, Peers};
 use crate::runtime::peer::outbound::Links;
-use crate::runtime::peer::state_transfer;
-use crate::runtime::state::shared::{Shard, Shared, Work};
+use crate::runtime::peer::state_transfer::{self, TransferSender};
+use crate::runtime::state::replies::ReplyRouter;
+use crate::runtime::state::settings::CurrentSettings;
+use crate::runtime::state::signals::ControlSignals;
+use crate::runtime::state::topology::{Shard, Topology};
+use crate::runtime::state::work::{DriverInbox, Work, Writes};
 use crate::runtime::storage::apply_thread::{ApplyQueue, ApplyWork};
-use crate::runtime::storage::disk_space::SpaceLevel;
+use crate::runtime::storage::corruption::CorruptRows;
+use crate::runtime::storage::disk_space::{SpaceLevel, SpaceState};
 use crate::runtime::storage::log_thread::{LogQueue, LogWork};
+use crate::runtime::storage::throttle::RepairThrottle;
+
+/// The state that the driver reads, and the workers to which it hands outputs.
+pub(crate) struct DriverContext {
+    pub(crate) identity: NodeIdentity,
+    pub(crate) topology: Arc<Topology>,
+    pub(crate) inbox: Arc<DriverInbox>,
+    pub(crate) replies: Arc<ReplyRouter>,
+    pub(crate) signals: Arc<ControlSignals>,
+    pub(crate) settings: Arc<CurrentSettings>,
+    pub(crate) space: Arc<SpaceState>,
+    pub(crate) throttle: Arc<RepairThrottle>,
+    pub(crate) corruption: Arc<CorruptRows>,
+    pub(crate) restore_fence: Arc<Mutex<RestoreFence>>,
+    pub(crate) peers: Arc<Peers>,
+    pub(crate) transfer_sender: Arc<TransferSender>,
+    pub(crate) expiry: Arc<ExpiryContext>,
+}
 
 /// Everything that the driver owns.
 pub(crate) struct Driver {
-    shared: Arc<Shared>,
+    ctx: DriverContext,
     links: Links,
     log: Arc<LogQueue>,
     apply: Arc<ApplyQueue>,
@@ -46,7 +74,7 @@ pub(crate) struct Driver {
     armed: BTreeMap<(ShardId, Timer), Mono>,
     shards: HashMap<ShardId, Arc<Shard>, FixedState>,
     /// Requests that wait to share a group.
-    company: Company,
+    company: WriteBatcher,
     /// Which replicas copy a state now.
     turns: TransferSlots,
     /// Requests that wait for another head.
@@ -76,20 +104,20 @@ struct Round {
 
 impl Driver {
     pub(crate) fn new(
-        shared: Arc<Shared>,
+        ctx: DriverContext,
         links: Links,
         log: Arc<LogQueue>,
         apply: Arc<ApplyQueue>,
     ) -> Self {
         Self {
-            shared,
+            ctx,
             links,
             log,
             apply,
             timers: BTreeSet::new(),
             armed: BTreeMap::new(),
             shards: HashMap::default(),
-            company: Company::default(),
+            company: WriteBatcher::default(),
             turns: TransferSlots::default(),
             leaving: Leaving::default(),
             round: Round::default(),
@@ -102,14 +130,14 @@ impl Driver {
         for (shard, recovered) in recovered {
             self.start(shard, recovered);
         }
-        let config = self.shared.config();
+        let config = self.ctx.topology.config();
         self.on_config(&config);
         self.hand_out();
-        let shared = Arc::clone(&self.shared);
+        let inbox = Arc::clone(&self.ctx.inbox);
         let (mut taken, mut alarm) = (Vec::new(), Alarm::new());
         loop {
             self.wait(&mut alarm).await;
-            if !shared.inbox.take(&mut taken, Some(Duration::ZERO)) {
+            if !inbox.take(&mut taken, Some(Duration::ZERO)) {
                 break;
             }
             let mut stop = false;
@@ -143,7 +171,7 @@ impl Driver {
             self.decide();
             self.fire_timers();
             let waiting = self.turns.waiting();
-            let told = &self.shared.repairs.copies_waiting;
+            let told = &self.ctx.throttle.copies_waiting;
             told.store(waiting, Ordering::Relaxed);
             self.pass_on();
             self.hand_out();
@@ -163,7 +191,7 @@ impl Driver {
         let next = timer.into_iter().chain(self.company.next_at()).min();
         tokio::select! {
             biased;
-            () = self.shared.inbox.fills() => {}
+            () = self.ctx.inbox.fills() => {}
             () = alarm.rings_by(next) => {}
         }
         others_first().await;
@@ -189,10 +217,10 @@ impl Driver {
         if self.leaving.writes == Writes::Taken {
             return;
         }
-        let (shards, me) = (&self.shards, self.shared.me.node);
+        let (shards, me) = (&self.shards, self.ctx.identity.node);
         let heads = |shard| {
             let held = shards.get(&shard);
-            held.is_some_and(|held| shutdown::heads(held.replica.read().chain(), me))
+            held.is_some_and(|held| drain::heads(held.replica.read().chain(), me))
         };
         let ready = self.leaving.take_ready(heads, &mut self.round.replies);
         for (shard, requests) in ready {
@@ -201,11 +229,15 @@ impl Driver {
     }
 
     fn start(&mut self, shard: ShardId, recovered: Recovered) {
-        let id = self.shared.me.identity(shard);
-        let settings = self.shared.replica_settings();
+        let id = self.ctx.identity.replica_identity(shard);
+        let settings = self.ctx.settings.for_replica();
         let replica = Replica::recover(id, settings, recovered, clock::now(), &mut self.round.out);
         let held = Arc::new(Shard::new(shard, replica));
-        self.shared.shards.write().insert(shard, Arc::clone(&held));
+        self.ctx
+            .topology
+            .shards
+            .write()
+            .insert(shard, Arc::clone(&held));
         self.shards.insert(shard, held);
         self.collect(shard);
     }
@@ -213,13 +245,12 @@ impl Driver {
     /// Every chain config goes through the replica's own acceptance (C1), whatever its source.
     fn on_config(&mut self, config: &ClusterConfig) {
         self.links.route(config);
-        let me = self.shared.me.node;
+        let me = self.ctx.identity.node;
         for chain in config.chains.values() {
             let named = chain.position(me).is_some();
-            let learns = config
-                .learners
-                .iter()
-                .any(|l| l.shard == chain.shard && l.node == me && l.disk == self.shared.me.disk);
+            let learns = config.learners.iter().any(|l| {
+                l.shard == chain.shard && l.node == me && l.disk == self.ctx.identity.disk
+            });
             if !self.shards.contains_key(&chain.shard) {
                 if !named && !learns {
                     continue;
@@ -229,7 +260,7 @@ impl Driver {
             self.step(chain.shard, Input::Learn(learns));
             self.step(chain.shard, Input::Config(chain.clone()));
         }
-        let settings = self.shared.replica_settings();
+        let settings = self.ctx.settings.for_replica();
         self.step_all(|| Input::Settings(settings));
         let room = MemoryBudget::per_replica(self.shards.len());
         self.step_all(|| Input::Room(room));
@@ -239,7 +270,7 @@ impl Driver {
     }
 
     fn on_disk_space(&mut self) {
-        let plan = self.shared.space.plan();
+        let plan = self.ctx.space.plan();
         self.step_all(|| Input::ReadOnly(plan.level == SpaceLevel::Full));
         self.step_all(|| Input::LogFull(plan.log_full));
     }
@@ -288,7 +319,7 @@ impl Driver {
             return false;
         };
         matches!(message.body, Body::Refuse(_)) && {
-            let testimony = *self.shared.testimony.lock();
+            let testimony = *self.ctx.restore_fence.lock();
             !testimony.admits_peer_config(clock::now(), *from, replica.newest_config())
         }
     }
@@ -305,9 +336,9 @@ impl Driver {
                 round.log.push(LogWork::Read(id, read));
                 continue;
             }
-            let (shared, log) = (Arc::clone(&self.shared), Arc::clone(&self.log));
+            let (throttle, log) = (Arc::clone(&self.ctx.throttle), Arc::clone(&self.log));
             essential::spawn("log read", async move {
-                shared.wait_to_copy().await;
+                throttle.wait_to_copy().await;
                 log.push(vec![LogWork::Read(id, read)]);
             });
         }
@@ -345,16 +376,16 @@ impl Driver {
                 .get(&id)
                 .and_then(|s| s.replica.read().chain().cloned());
             if let Some(ChainConfig { range, .. }) = chain {
-                let shared = Arc::clone(&self.shared);
+                let sender = Arc::clone(&self.ctx.transfer_sender);
                 essential::spawn(
                     "state transfer",
-                    state_transfer::serve(shared, id, range, read),
+                    state_transfer::serve(sender, id, range, read),
                 );
             }
         }
         for read in out.due_reads.drain(..) {
-            let shared = Arc::clone(&self.shared);
-            essential::spawn("expiry search", expiry::serve(shared, id, read));
+            let ctx = Arc::clone(&self.ctx.expiry);
+            essential::spawn("expiry search", expiry::serve(ctx, id, read));
         }
         for (timer, at) in out.timers.drain(..) {
             if let Some(old) = self.armed.insert((id, timer), at) {
@@ -363,7 +394,7 @@ impl Driver {
             self.timers.insert((at, id, timer));
         }
         if !out.events.is_empty() {
-            self.shared.changed.notify_one();
+            self.ctx.signals.report_wanted.notify_one();
         }
         for event in out.events.drain(..) {
             if event == (Event::Scan { done: true }) {
@@ -374,14 +405,15 @@ impl Driver {
                 since.store(clock::wall_ms(), std::sync::atomic::Ordering::Relaxed);
             }
             if event == Event::Deleting {
-                self.shared.repairs.forget(id);
+                self.ctx.corruption.forget(id);
+                self.ctx.transfer_sender.transfers.forget(id);
             }
             if let Event::EpochEntered { epoch } = event {
                 self.chains_moved = true;
-                let config = self.shared.config();
+                let config = self.ctx.topology.config();
                 if config.chains.get(&id).is_none_or(|c| c.epoch < epoch) {
                     // C3: a fellow's refusal brought it, and no master so far.
-                    *self.shared.config_source.lock() = "peer";
+                    *self.ctx.topology.config_source.lock() = "peer";
                 }
             }
             tell(id, &event);
@@ -406,8 +438,8 @@ impl Driver {
 
     /// Who shares a chain with this node, by the config and by what is in force: either may be newer.
     fn renew_fellows(&self) {
-        let config = self.shared.config();
-        let me = self.shared.me;
+        let config = self.ctx.topology.config();
+        let me = self.ctx.identity;
         let mut found = BTreeSet::new();
         let mut add = |chain: &ChainConfig| {
             liveness::of_chain(&mut found, chain, &config.learners, me.node, me.disk);
@@ -418,8 +450,8 @@ impl Driver {
                 add(chain);
             }
         }
-        self.shared.fellows.renew(found);
-        self.shared.changed.notify_one();
+        self.ctx.peers.renew(found);
+        self.ctx.signals.report_wanted.notify_one();
     }
 
     fn hand_out(&mut self) {
@@ -435,7 +467,7 @@ impl Driver {
         if !round.log.is_empty() {
             self.log.push(take_all(&mut round.log));
         }
-        self.shared.deliver(&mut round.replies);
+        self.ctx.replies.deliver(&mut round.replies);
         if !round.apply.is_empty() {
             self.apply.push(take_all(&mut round.apply));
         }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use catena_proto::config::ClusterConfig;
 use catena_proto::ids::ShardId;
 use catena_proto::level::{Level, ProtocolRange};
+use catena_snapshots::SnapshotStore;
 use catena_wal::{DiskError, LogError, LogOptions, RealDisk, Tail};
 use tokio::net::TcpListener;
 
@@ -14,11 +15,12 @@ use crate::engine::{self, EngineError, EngineKind, EngineOptions, SharedEngine};
 use crate::node_log::{LogContents, NodeLog};
 use crate::replica::{Meta, Recovered, StateProgress, TransferCursor};
 use crate::runtime::base::clock;
+use crate::runtime::base::identity::{AdvertisedInfo, NodeIdentity};
+use crate::runtime::config::store::newest_on_disk;
 use crate::runtime::peer::duplicates;
 use crate::runtime::peer::state_transfer::session_state;
-use crate::runtime::state::shared::Me;
 use crate::runtime::storage::data_dir::{DataDir, DataDirError};
-use crate::runtime::storage::log_thread::SPARE_NAME;
+use crate::runtime::storage::spare_segment::SPARE_NAME;
 
 /// How long a start waits for another process that holds its folder or addresses: one that was
 /// killed keeps them until its last write to the disk returns, and whoever killed it cannot tell.
@@ -40,8 +42,8 @@ pub(crate) async fn take_folder(config: &NodeConfig) -> Result<DataDir, DataDirE
 }
 
 /// Returns the identity of the process that has taken `folder`.
-pub(crate) const fn identity(folder: &DataDir, config: &NodeConfig) -> Me {
-    Me {
+pub(crate) const fn identity(folder: &DataDir, config: &NodeConfig) -> NodeIdentity {
+    NodeIdentity {
         cluster: config.cluster,
         node: config.node,
         disk: folder.disk,
@@ -240,4 +242,41 @@ pub(crate) fn recover_shard(
     };
     let sessions = sessions.into_iter().map(session_state).collect();
     Ok(log.recovered(found, shard, kept, state, sessions))
+}
+
+/// How the node says that it is reached.
+pub(super) fn advertised_info(
+    config: &NodeConfig,
+    addr: SocketAddr,
+    http: SocketAddr,
+) -> AdvertisedInfo {
+    let advertised = config.advertise.clone().unwrap_or_else(|| addr.to_string());
+    let host = advertised.rsplit_once(':').map(|(host, _)| host);
+    let http = match (&config.http_advertise, host) {
+        (Some(named), _) => named.clone(),
+        (None, Some(host)) if http.ip().is_unspecified() => format!("{host}:{}", http.port()),
+        (None, _) => http.to_string(),
+    };
+    AdvertisedInfo {
+        addr: advertised,
+        http,
+        zone: config.zone.clone(),
+        speaks: config.speaks.clone(),
+    }
+}
+
+/// Disk, then store; a node that finds neither waits for one with an empty config.
+pub(super) async fn first_config(
+    folder: &DataDir,
+    config: &NodeConfig,
+    store: Option<&SnapshotStore>,
+) -> (ClusterConfig, &'static str) {
+    if let Some(found) = newest_on_disk(&folder.config_dir(), config.cluster) {
+        return (found, "disk");
+    }
+    if store.is_none() {
+        tracing::warn!("no config on disk and no snapshot store: waiting for a master");
+    }
+    // The store is read by `follow_store`, through the one place where configs are accepted.
+    (ClusterConfig::empty(config.cluster), "none")
 }

@@ -18,8 +18,10 @@ use tokio::time::timeout;
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::transport::{Channel, Endpoint};
 
+use super::PeerContext;
 use crate::runtime::base::clock;
-use crate::runtime::state::shared::{Fatal, Me, Shared};
+use crate::runtime::base::identity::NodeIdentity;
+use crate::runtime::state::lifecycle::{Fatal, Lifecycle};
 
 /// Bound of each question in a start at the usual address, which a dead host must hardly delay.
 const RESTART_ASK_WITHIN: Duration = Duration::from_millis(150);
@@ -92,27 +94,27 @@ pub(crate) fn refusal(addr: &str) -> String {
 }
 
 /// Reads the metadata of a `NodeStatus` request, and returns that of its response.
-pub(crate) fn on_status(shared: &Shared, request: &MetadataMap) -> MetadataMap {
+pub(crate) fn on_status(
+    duplicates: &Duplicates,
+    lifecycle: &Lifecycle,
+    request: &MetadataMap,
+) -> MetadataMap {
     if let Some(Ok(addr)) = request.get(DUPLICATE_AT).map(MetadataValue::to_str) {
-        shared.duplicates.suspect(addr);
+        duplicates.suspect(addr);
     }
-    let flags = [
-        &shared.duplicates.is_yielding,
-        &shared.leaving,
-        &shared.stopping,
-    ];
+    let flags = [&duplicates.is_yielding, &lifecycle.leaving];
     let mut response = MetadataMap::new();
-    if flags.iter().any(|flag| flag.load(Ordering::SeqCst)) {
+    if flags.iter().any(|flag| flag.load(Ordering::SeqCst)) || lifecycle.is_stopping() {
         response.insert(YIELDING, MetadataValue::from_static("1"));
     }
     response
 }
 
 /// Ends this process as a duplicate.
-pub(crate) fn give_up(shared: &Shared, reason: String) {
+pub(crate) fn give_up(duplicates: &Duplicates, lifecycle: &Lifecycle, reason: String) {
     tracing::error!(reason, "this process is a duplicate and stops");
-    *shared.duplicates.verdict.lock() = Some(reason);
-    shared.die(Fatal::Bug);
+    *duplicates.verdict.lock() = Some(reason);
+    lifecycle.fail(Fatal::Bug);
 }
 
 /// Another live process with this node's cluster, node id and disk id.
@@ -133,7 +135,7 @@ async fn connect(addr: &str) -> Option<wire::admin_client::AdminClient<Channel>>
 }
 
 /// Asks who runs at `addr`. With `senior`, tells that process to yield to the one at this address.
-async fn ask(me: Me, addr: &str, senior: Option<&str>) -> Option<Duplicate> {
+async fn ask(me: NodeIdentity, addr: &str, senior: Option<&str>) -> Option<Duplicate> {
     let mut request = tonic::Request::new(wire::NodeStatusRequest::default());
     if let Some(Ok(senior)) = senior.map(str::parse) {
         request.metadata_mut().insert(DUPLICATE_AT, senior);
@@ -150,13 +152,13 @@ async fn ask(me: Me, addr: &str, senior: Option<&str>) -> Option<Duplicate> {
     })
 }
 
-async fn ask_briefly(me: Me, addr: &str, senior: Option<&str>) -> Option<Duplicate> {
+async fn ask_briefly(me: NodeIdentity, addr: &str, senior: Option<&str>) -> Option<Duplicate> {
     timeout(ASK_WITHIN, ask(me, addr, senior)).await.ok()?
 }
 
 /// Returns the address of a running duplicate, before this process listens on `advertised`.
 pub(crate) async fn find_at_start(
-    me: Me,
+    me: NodeIdentity,
     advertised: &str,
     config: &ClusterConfig,
     masters: &[String],
@@ -185,7 +187,7 @@ pub(crate) async fn find_at_start(
 }
 
 /// Returns `addr` if a duplicate runs there. Waits for one that is ending.
-async fn runs_at(me: Me, addr: &str, within: Duration) -> Option<String> {
+async fn runs_at(me: NodeIdentity, addr: &str, within: Duration) -> Option<String> {
     let asking = async {
         while ask(me, addr, None).await?.is_yielding {
             tokio::time::sleep(ASK_EVERY).await;
@@ -205,7 +207,7 @@ async fn runs_at(me: Me, addr: &str, within: Duration) -> Option<String> {
 
 /// Asks the masters and a few nodes, chain peers first, where they believe this node to be.
 async fn addresses_known_to_others(
-    me: Me,
+    me: NodeIdentity,
     config: &ClusterConfig,
     masters: &[String],
     within: Duration,
@@ -229,7 +231,7 @@ async fn addresses_known_to_others(
     answers.into_iter().flatten().flatten().collect()
 }
 
-async fn address_known_at(me: Me, addr: &str, is_master: bool) -> Option<String> {
+async fn address_known_at(me: NodeIdentity, addr: &str, is_master: bool) -> Option<String> {
     let mut client = connect(addr).await?;
     let config = if is_master {
         let status = client.master_status(wire::MasterStatusRequest::default());
@@ -244,27 +246,27 @@ async fn address_known_at(me: Me, addr: &str, is_master: bool) -> Option<String>
 }
 
 /// Starts the checks of a running node, before its stored address is replaced.
-pub(crate) fn spawn(shared: &Arc<Shared>) {
-    essential::spawn("duplicate check", check_suspects(Arc::clone(shared)));
-    if let Some(stored) = shared.config().nodes.get(&shared.me.node)
-        && stored.addr != shared.myself.addr
+pub(crate) fn spawn(ctx: &Arc<PeerContext>) {
+    essential::spawn("duplicate check", check_suspects(Arc::clone(ctx)));
+    if let Some(stored) = ctx.topology.config().nodes.get(&ctx.identity.node)
+        && stored.addr != ctx.advertised.addr
     {
-        let watching = watch_former_address(Arc::clone(shared), stored.addr.clone());
+        let watching = watch_former_address(Arc::clone(ctx), stored.addr.clone());
         essential::spawn("former address", watching);
     }
 }
 
 /// Checks each suspected address, and ends this process if a duplicate runs there and stays.
-async fn check_suspects(shared: Arc<Shared>) {
-    let duplicates = &shared.duplicates;
+async fn check_suspects(ctx: Arc<PeerContext>) {
+    let duplicates = &ctx.duplicates;
     let checking = async {
         loop {
             let addr = duplicates.next_suspect().await;
-            if ask_briefly(shared.me, &addr, None).await.is_some()
+            if ask_briefly(ctx.identity, &addr, None).await.is_some()
                 && duplicates.is_suspected_again(&addr).await
             {
                 duplicates.is_yielding.store(true, Ordering::SeqCst);
-                let other = ask_briefly(shared.me, &addr, None).await;
+                let other = ask_briefly(ctx.identity, &addr, None).await;
                 if other.is_some_and(|other| !other.is_yielding) {
                     return addr;
                 }
@@ -276,31 +278,31 @@ async fn check_suspects(shared: Arc<Shared>) {
         }
     };
     tokio::select! {
-        addr = checking => give_up(&shared, format!("the other process runs at {addr}")),
-        () = shared.closed() => {}
+        addr = checking => give_up(duplicates, &ctx.lifecycle, format!("the other process runs at {addr}")),
+        () = ctx.lifecycle.closed() => {}
     }
 }
 
 /// Watches the address that this node has moved from, while neither a peer nor a master could tell
 /// two processes apart. The one that started later yields.
-async fn watch_former_address(shared: Arc<Shared>, addr: String) {
+async fn watch_former_address(ctx: Arc<PeerContext>, addr: String) {
     let watching = async {
         loop {
             tokio::time::sleep(ASK_EVERY).await;
-            if !shared.fellows.is_empty() || shared.master_connected.load(Ordering::Relaxed) {
+            if !ctx.peers.is_empty() || ctx.signals.master_connected.load(Ordering::Relaxed) {
                 continue;
             }
-            match ask_briefly(shared.me, &addr, None).await {
-                Some(other) if other.uptime < clock::now().since(shared.started) => {
-                    ask_briefly(shared.me, &addr, Some(&shared.myself.addr)).await;
+            match ask_briefly(ctx.identity, &addr, None).await {
+                Some(other) if other.uptime < clock::now().since(ctx.lifecycle.started) => {
+                    ask_briefly(ctx.identity, &addr, Some(&ctx.advertised.addr)).await;
                 }
-                Some(_) => shared.duplicates.suspect(&addr),
+                Some(_) => ctx.duplicates.suspect(&addr),
                 None => {}
             }
         }
     };
     tokio::select! {
         () = watching => {}
-        () = shared.pause(WATCH_FOR) => {}
+        () = ctx.lifecycle.sleep(WATCH_FOR) => {}
     }
 }

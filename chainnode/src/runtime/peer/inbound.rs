@@ -17,16 +17,17 @@ use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tonic::{Code, Request, Response, Status, Streaming};
 
-use super::duplicates;
 use super::queue::weight;
 use super::tcp::{self, LinkError, Receiver};
+use super::{PeerContext, duplicates};
 use crate::control::peer_identity::{IdentityHolder, IdentityInUse, Process};
 use crate::runtime::base::clock;
-use crate::runtime::config::store::Acceptor;
+use crate::runtime::config::store::ConfigStore;
+use crate::runtime::repair::RepairContext;
 use crate::runtime::repair::digests::{self, CopyError};
 use crate::runtime::state::misrouted::{check_cluster, check_cluster_id};
-use crate::runtime::state::shared::{Shared, Work};
-use crate::runtime::storage::log_thread::LogWork;
+use crate::runtime::state::work::Work;
+use crate::runtime::storage::log_thread::{LogQueue, LogWork};
 use crate::runtime::storage::read_pool::Lane;
 
 /// The first frame comes with the stream; who does not say who it is holds no place.
@@ -37,8 +38,10 @@ const BACK_PRESSURE: Duration = Duration::from_millis(1);
 /// The `Chain` service.
 #[derive(Clone)]
 pub(crate) struct ChainService {
-    shared: Arc<Shared>,
-    acceptor: Arc<Acceptor>,
+    ctx: Arc<PeerContext>,
+    acceptor: Arc<ConfigStore>,
+    repair: Arc<RepairContext>,
+    log: Arc<LogQueue>,
     /// The process that is listened to for each peer (C6).
     holders: Arc<Mutex<BTreeMap<NodeId, IdentityHolder>>>,
 }
@@ -60,13 +63,14 @@ impl wire::chain_server::Chain for ChainService {
         request: Request<wire::CompareRequest>,
     ) -> Result<Response<wire::CompareResponse>, Status> {
         let request = request.into_inner();
-        check_cluster_id(&self.shared, &request.cluster_id).map_err(|r| r.to_status())?;
+        check_cluster_id(self.ctx.identity.cluster, &request.cluster_id)
+            .map_err(|r| r.to_status())?;
         let call = CompareCall::try_from(request).map_err(|e| invalid(&e.to_string()))?;
-        let shared = Arc::clone(&self.shared);
+        let repair = Arc::clone(&self.repair);
         let (compared, bytes) =
-            answer(&self.shared, move || digests::compare(&shared, &call)).await?;
+            answer(&self.repair, move || digests::compare(&repair, &call)).await?;
         // What is read for others counts as well.
-        self.shared.pay_for_search(bytes).await;
+        self.repair.throttle.pay_for_search(bytes).await;
         Ok(Response::new(compared.into()))
     }
 
@@ -75,29 +79,41 @@ impl wire::chain_server::Chain for ChainService {
         request: Request<wire::FetchRowRequest>,
     ) -> Result<Response<wire::FetchRowResponse>, Status> {
         let request = request.into_inner();
-        check_cluster_id(&self.shared, &request.cluster_id).map_err(|r| r.to_status())?;
+        check_cluster_id(self.ctx.identity.cluster, &request.cluster_id)
+            .map_err(|r| r.to_status())?;
         let call = FetchRowCall::try_from(request).map_err(|e| invalid(&e.to_string()))?;
-        let shared = Arc::clone(&self.shared);
-        let fetched = answer(&self.shared, move || digests::fetch(&shared, &call)).await?;
+        let repair = Arc::clone(&self.repair);
+        let fetched = answer(&self.repair, move || digests::fetch(&repair, &call)).await?;
         Ok(Response::new(fetched.into()))
     }
 }
 
 /// Reads a copy on a thread that may wait for the disk.
 async fn answer<T: Send + 'static>(
-    shared: &Shared,
+    repair: &RepairContext,
     read: impl FnOnce() -> Result<T, CopyError> + Send + 'static,
 ) -> Result<T, Status> {
-    let read = shared.read_pool.run_background(Lane::Repair, read).await;
+    let read = repair
+        .storage
+        .read_pool
+        .run_background(Lane::Repair, read)
+        .await;
     let read = read.map_err(|why| Status::unavailable(why.to_string()))?;
     read.map_err(|why| why.refusal().to_status())
 }
 
 impl ChainService {
-    pub(crate) fn new(shared: Arc<Shared>, acceptor: Arc<Acceptor>) -> Self {
+    pub(crate) fn new(
+        ctx: Arc<PeerContext>,
+        acceptor: Arc<ConfigStore>,
+        repair: Arc<RepairContext>,
+        log: Arc<LogQueue>,
+    ) -> Self {
         Self {
-            shared,
+            ctx,
             acceptor,
+            repair,
+            log,
             holders: Arc::default(),
         }
     }
@@ -108,7 +124,7 @@ impl ChainService {
         let greets = tokio::select! {
             biased;
             greets = tcp::greet(&mut connection) => greets,
-            () = self.shared.pause(OPEN_WITHIN) => false,
+            () = self.ctx.lifecycle.sleep(OPEN_WITHIN) => false,
         };
         if !greets {
             return;
@@ -137,8 +153,8 @@ impl ChainService {
         };
         tokio::select! {
             biased;
-            () = self.shared.closed() => Ok(()),
-            () = self.shared.disk.hangs() => Err(Refusal::new(Reason::NotReady, "the disk of this node hangs").to_status()),
+            () = self.ctx.lifecycle.closed() => Ok(()),
+            () = self.ctx.disk.hangs() => Err(Refusal::new(Reason::NotReady, "the disk of this node hangs").to_status()),
             Some(ended) = received => ended.map_err(|why| Status::internal(why.to_string()))?,
         }
     }
@@ -170,7 +186,7 @@ impl ChainService {
 
     /// Returns the number of the new stream, unless another process holds the sender's identity.
     fn admit(&self, open: &LinkOpen) -> Result<u64, IdentityInUse> {
-        let config = self.shared.config();
+        let config = self.ctx.topology.config();
         let configured = config.nodes.get(&open.node).map(|info| info.addr.clone());
         let configured = configured.unwrap_or_default();
         // Release 0.1 sends no address.
@@ -184,7 +200,7 @@ impl ChainService {
             incarnation: open.incarnation,
             addr: addr.clone(),
         };
-        let assumed = || IdentityHolder::assumed(open.disk, configured, self.shared.started);
+        let assumed = || IdentityHolder::assumed(open.disk, configured, self.ctx.lifecycle.started);
         let mut holders = self.holders.lock();
         let holder = holders.entry(open.node).or_insert_with(assumed);
         holder.open(clock::now(), process)
@@ -200,7 +216,7 @@ impl ChainService {
 
     /// A fellow that has moved is found where it says that it is: its disk was checked, and it holds the identity.
     async fn find_again(&self, open: LinkOpen) {
-        let known = self.shared.config().nodes.get(&open.node).cloned();
+        let known = self.ctx.topology.config().nodes.get(&open.node).cloned();
         if open.addr.is_empty() || known.is_none_or(|info| info.addr == open.addr) {
             return;
         }
@@ -219,9 +235,9 @@ impl ChainService {
         stream: u64,
         frames: &mut impl Incoming,
     ) -> Result<(), Status> {
-        let link = self.shared.fellows.link(from);
+        let link = self.ctx.peers.link(from);
         if link.hear(clock::now()) {
-            self.shared.changed.notify_one();
+            self.ctx.signals.report_wanted.notify_one();
         }
         let tell = |why: &Status| {
             if why.code() == Code::InvalidArgument {
@@ -235,27 +251,26 @@ impl ChainService {
                 return Err(invalid("a newer stream has taken its place"));
             }
             if link.hear(now) {
-                self.shared.changed.notify_one();
+                self.ctx.signals.report_wanted.notify_one();
             }
             if let Some(pulse) = &frame.pulse
                 && link.pulse.comes(clock::now(), pulse)
             {
-                self.shared
-                    .log
-                    .push(vec![LogWork::Pulse(Arc::clone(&link))]);
+                let observer = Arc::clone(&link);
+                self.log.push(vec![LogWork::Barrier(observer)]);
             }
             if frame.messages.is_empty() {
                 // It only says that the fellow lives.
                 continue;
             }
             let mut messages = frame.messages;
-            if !self.shared.switch.is_off() {
+            if !self.acceptor.fault_switch.is_off() {
                 // A test wants no newer config here, not even one that a fellow teaches (C3).
                 messages.retain(|m| !matches!(m.body, Body::Refuse(_)));
             }
             let weight = messages.iter().map(weight).sum();
             let mut work = Work::Messages { from, messages };
-            while let Err(full) = self.shared.inbox.offer(work, weight) {
+            while let Err(full) = self.ctx.inbox.offer(work, weight) {
                 work = full.0;
                 tokio::time::sleep(BACK_PRESSURE).await;
                 if !frames.stays().await || !self.hear(clock::now(), from, stream) {
@@ -270,12 +285,12 @@ impl ChainService {
 
     /// Refuses strangers before anything is looked at (FAULTS 22).
     fn check(&self, open: &LinkOpen) -> Result<(), Refusal> {
-        let me = self.shared.me;
-        check_cluster(&self.shared, Some(open.cluster))?;
+        let me = self.ctx.identity;
+        check_cluster(self.ctx.identity.cluster, Some(open.cluster))?;
         let refused = |why: String| Err(Refusal::new(Reason::Invalid, why));
         let who = format!("node {}", open.node);
-        let level = self.shared.config().level;
-        if let Err(why) = self.shared.myself.speaks.check(level, who, &open.speaks) {
+        let level = self.ctx.topology.config().level;
+        if let Err(why) = self.ctx.advertised.speaks.check(level, who, &open.speaks) {
             return refused(why.to_string());
         }
         if open.to != me.node {
@@ -284,7 +299,7 @@ impl ChainService {
                 me.node, open.to
             ));
         }
-        let config = self.shared.config();
+        let config = self.ctx.topology.config();
         match config.nodes.get(&open.node) {
             Some(info) if open.node != me.node => {
                 if info.disk == open.disk {
@@ -348,14 +363,14 @@ struct Open<'a> {
 
 impl Drop for Open<'_> {
     fn drop(&mut self) {
-        let shared = &self.service.shared;
+        let ctx = &self.service.ctx;
         let mut holders = self.service.holders.lock();
         let was_newest = holders
             .get_mut(&self.from)
             .is_some_and(|holder| holder.close(self.stream));
         drop(holders);
-        if was_newest && shared.fellows.lose(self.from) {
-            shared.changed.notify_one();
+        if was_newest && ctx.peers.lose(self.from) {
+            ctx.signals.report_wanted.notify_one();
         }
     }
 }

@@ -19,6 +19,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::rtt::Pulse;
+use crate::runtime::storage::log_thread::SyncObserver;
 
 /// An idle link carries this many frames within the silence that counts as broken, so that most may be late.
 const BEATS_IN_SILENCE: u64 = 4;
@@ -66,9 +67,15 @@ impl LinkHealth {
     }
 }
 
+impl SyncObserver for LinkHealth {
+    fn on_synced(&self, now: Mono) {
+        self.pulse.logged(now);
+    }
+}
+
 /// The node's fellows and their links.
 #[derive(Debug, Default)]
-pub(crate) struct Fellows {
+pub(crate) struct Peers {
     present: watch::Sender<Arc<BTreeSet<NodeId>>>,
     /// Of every node that ever opened a stream; only registered ones may, so there are few.
     links: Mutex<BTreeMap<NodeId, Arc<LinkHealth>>>,
@@ -86,7 +93,7 @@ struct Sleep {
     awake: Mono,
 }
 
-impl Fellows {
+impl Peers {
     /// Learns who the fellows are.
     pub(crate) fn renew(&self, fellows: BTreeSet<NodeId>) {
         self.present.send_if_modified(|present| {
@@ -193,13 +200,13 @@ mod tests {
     const TWO: NodeId = NodeId::new(2);
     const SILENCE: Duration = Duration::from_millis(400);
 
-    fn fellows() -> Fellows {
-        let fellows = Fellows::default();
+    fn fellows() -> Peers {
+        let fellows = Peers::default();
         fellows.renew(BTreeSet::from([TWO]));
         fellows
     }
 
-    fn alive(fellows: &Fellows, now: Mono) -> bool {
+    fn alive(fellows: &Peers, now: Mono) -> bool {
         fellows.report(now, SILENCE)[0].alive
     }
 

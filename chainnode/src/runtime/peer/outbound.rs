@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use catena_proto::config::ClusterConfig;
@@ -14,33 +13,22 @@ use futures::StreamExt;
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
 
-use super::liveness;
 use super::queue::{Frames, LinkQueue};
 use super::tcp::{self, LinkError};
+use super::{PeerContext, liveness};
 use crate::runtime::base::clock;
-use crate::runtime::state::shared::{Shared, Work};
+use crate::runtime::base::grpc::{self, CONNECT_WITHIN};
+use crate::runtime::state::work::Work;
 
 /// The first pause before another try, and the longest: a fellow that comes back is met within it.
 const RETRY_MIN: Duration = Duration::from_millis(20);
 const RETRY_MAX: Duration = Duration::from_millis(320);
 /// A stream that lived this long was not refused: a refusal comes with the first answer.
 const STREAM_OF_USE: Duration = Duration::from_secs(1);
-/// A node accepts a connection within this time: the kernel does, however busy the process is.
-const CONNECT_WITHIN: Duration = Duration::from_secs(1);
-/// Timeouts of gRPC connections to peers and masters. The leader sends a heartbeat every second, so
-/// a healthy subscription carries no pings.
-const KEEPALIVE: catena_transport::Keepalive = catena_transport::Keepalive {
-    connect_timeout: CONNECT_WITHIN,
-    interval: Duration::from_secs(2),
-    timeout: Duration::from_secs(2),
-};
 /// And it greets within this one, unless it is still recovering; then it is dialled again.
 const GREETS_WITHIN: Duration = Duration::from_secs(4);
-
-/// HTTP/2 windows: a link carries frames of a mebibyte and more at once.
-pub(crate) const WINDOW_BYTES: u32 = 16 << 20;
 
 struct Peer {
     addr: String,
@@ -55,21 +43,21 @@ impl Drop for Peer {
 
 /// The streams to all fellows; owned by the driver.
 pub(crate) struct Links {
-    shared: Arc<Shared>,
+    ctx: Arc<PeerContext>,
     peers: BTreeMap<NodeId, Peer>,
 }
 
 impl Links {
-    pub(crate) const fn new(shared: Arc<Shared>) -> Self {
+    pub(crate) const fn new(ctx: Arc<PeerContext>) -> Self {
         Self {
-            shared,
+            ctx,
             peers: BTreeMap::new(),
         }
     }
 
     /// Learns where fellows are.
     pub(crate) fn route(&mut self, config: &ClusterConfig) {
-        let me = self.shared.me.node;
+        let me = self.ctx.identity.node;
         self.peers
             .retain(|node, peer| config.nodes.get(node).is_some_and(|n| n.addr == peer.addr));
         for info in config.nodes.values().filter(|n| n.node != me) {
@@ -83,7 +71,7 @@ impl Links {
             };
             self.peers.insert(info.node, peer);
             let outgoing = Outgoing {
-                shared: Arc::clone(&self.shared),
+                ctx: Arc::clone(&self.ctx),
                 to: info.node,
                 addr: info.addr.clone(),
                 queue,
@@ -100,13 +88,13 @@ impl Links {
         };
         if !peer.queue.push(messages) {
             tracing::warn!(%to, "a fellow does not keep up: its links begin anew");
-            self.shared.inbox.push(Work::LinkLost { to });
+            self.ctx.inbox.push(Work::LinkLost { to });
         }
     }
 }
 
 struct Outgoing {
-    shared: Arc<Shared>,
+    ctx: Arc<PeerContext>,
     to: NodeId,
     addr: String,
     queue: Arc<LinkQueue>,
@@ -118,20 +106,20 @@ impl Outgoing {
         let mut pause = RETRY_MIN;
         // Each reason is said once, and again after it was over.
         let (mut said, mut was_grpc) = (String::new(), false);
-        while !self.shared.stopping.load(Ordering::SeqCst) && !self.queue.has_ended() {
+        while !self.ctx.lifecycle.is_stopping() && !self.queue.has_ended() {
             // In a large cluster most nodes share no chain with this one, and need no connection of it.
             tokio::select! {
-                () = self.shared.fellows.joins(self.to) => {}
+                () = self.ctx.peers.joins(self.to) => {}
                 () = self.queue.is_wanted() => {}
-                () = self.shared.closed() => return,
+                () = self.ctx.lifecycle.closed() => return,
             }
             let answering = async {
-                self.shared.disk.answers().await;
+                self.ctx.disk.answers().await;
                 Connection::to(&self.addr).await
             };
             let connected = tokio::select! {
                 connected = answering => connected,
-                () = self.shared.closed() => return,
+                () = self.ctx.lifecycle.closed() => return,
             };
             let why = match connected {
                 Ok(connection) => {
@@ -142,8 +130,8 @@ impl Outgoing {
                     let began = clock::now();
                     let why = self.stream(connection).await;
                     // Other nodes hear too little of this one to know which process is live.
-                    if self.shared.fellows.contains(self.to) {
-                        self.shared.duplicates.on_stream_ended(&why);
+                    if self.ctx.peers.contains(self.to) {
+                        self.ctx.duplicates.on_stream_ended(&why);
                     }
                     // A fellow that connects and then refuses is no better than one that is away:
                     // only a stream that was of use starts the pauses over.
@@ -160,7 +148,10 @@ impl Outgoing {
             }
             // Jitter, so that nodes that lost each other at once do not try at once.
             let jitter = clock::now().as_nanos() % 50;
-            self.shared.pause(pause * (75 + jitter as u32) / 100).await;
+            self.ctx
+                .lifecycle
+                .sleep(pause * (75 + jitter as u32) / 100)
+                .await;
             pause = (pause * 2).min(RETRY_MAX);
         }
     }
@@ -168,9 +159,9 @@ impl Outgoing {
     /// Keeps the link of a fellow busy, so that silence means something.
     async fn beat(&self) -> std::convert::Infallible {
         loop {
-            let every = liveness::beat_every(&self.shared.settings.get());
+            let every = liveness::beat_every(&self.ctx.settings.get());
             tokio::time::sleep(clock::until_next(every)).await;
-            if self.shared.fellows.contains(self.to) {
+            if self.ctx.peers.contains(self.to) {
                 self.queue.beat();
             }
         }
@@ -178,33 +169,33 @@ impl Outgoing {
 
     /// One stream, until it breaks; why it did.
     async fn stream(&self, connection: Connection) -> String {
-        let me = self.shared.me;
+        let me = self.ctx.identity;
         let open = LinkOpen {
             cluster: me.cluster,
             node: me.node,
             disk: me.disk,
             incarnation: me.incarnation,
             to: self.to,
-            speaks: self.shared.myself.speaks.clone(),
-            addr: self.shared.myself.addr.clone(),
-            http: self.shared.myself.http.clone(),
+            speaks: self.ctx.advertised.speaks.clone(),
+            addr: self.ctx.advertised.addr.clone(),
+            http: self.ctx.advertised.http.clone(),
         };
         let to = self.to;
-        let (frames, lost) = self.queue.connect(open, self.shared.fellows.link(to));
+        let (frames, lost) = self.queue.connect(open, self.ctx.peers.link(to));
         if lost {
-            self.shared.inbox.push(Work::LinkLost { to });
+            self.ctx.inbox.push(Work::LinkLost { to });
         }
         let why = tokio::select! {
             why = connection.carry(frames) => why,
-            () = self.shared.closed() => return "the node stops".to_owned(),
-            () = self.shared.disk.hangs() => "the disk of this node hangs".to_owned(),
+            () = self.ctx.lifecycle.closed() => return "the node stops".to_owned(),
+            () = self.ctx.disk.hangs() => "the disk of this node hangs".to_owned(),
             never = self.beat() => match never {},
         };
         self.queue.disconnect();
-        if self.shared.fellows.lose(to) {
-            self.shared.changed.notify_one();
+        if self.ctx.peers.lose(to) {
+            self.ctx.signals.report_wanted.notify_one();
         }
-        self.shared.inbox.push(Work::LinkLost { to });
+        self.ctx.inbox.push(Work::LinkLost { to });
         why
     }
 }
@@ -232,7 +223,7 @@ impl Connection {
             return Ok(Self::Tcp(socket));
         }
         drop(socket);
-        channel(addr)
+        grpc::connect(addr)
             .await
             .map(Self::Grpc)
             .map_err(|why| why.to_string())
@@ -266,18 +257,6 @@ impl Connection {
             }
         }
     }
-}
-
-/// A connection for gRPC to another process.
-pub(crate) async fn channel(addr: &str) -> Result<Channel, tonic::transport::Error> {
-    catena_transport::connect(&endpoint(addr)?).await
-}
-
-/// How nodes reach each other.
-pub(crate) fn endpoint(addr: &str) -> Result<Endpoint, tonic::transport::Error> {
-    Ok(catena_transport::endpoint(addr, KEEPALIVE)?
-        .initial_stream_window_size(WINDOW_BYTES)
-        .initial_connection_window_size(WINDOW_BYTES))
 }
 
 #[cfg(test)]

@@ -1,60 +1,148 @@
 //! Pages of this node's state for a follower that scans (rule M4).
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use catena_proto::config::{KeyRange, key_after};
-use catena_proto::ids::ShardId;
+use catena_proto::ids::{NodeId, ShardId};
 use catena_proto::limits;
 use catena_proto::message::{SessionState, SlotState, StatePage};
 use catena_proto::record::ORIGIN_NONE;
+use parking_lot::Mutex;
 
 use crate::engine::{EngineError, PageLimit, StoredSession};
 use crate::repair::Volume;
 use crate::replica::{ChunkRead, Input};
-use crate::runtime::state::shared::Shared;
-use crate::runtime::storage::corruption::Size;
-use crate::runtime::storage::measure;
+use crate::runtime::state::work::DriverInbox;
+use crate::runtime::storage::corruption::CorruptRows;
 use crate::runtime::storage::read_pool::Lane;
+use crate::runtime::storage::throttle::RepairThrottle;
+use crate::runtime::storage::{Storage, measure};
 
 /// Pages that are counted for each one that is sent, until it is known what the copy will be.
 const COUNTED_PAGES: usize = 8;
 
+/// The sending side of state transfers.
+pub(crate) struct TransferSender {
+    pub(crate) inbox: Arc<DriverInbox>,
+    pub(crate) storage: Arc<Storage>,
+    pub(crate) throttle: Arc<RepairThrottle>,
+    pub(crate) corruption: Arc<CorruptRows>,
+    pub(crate) transfers: Transfers,
+}
+
+/// A page: shard, follower, link and number.
+type PageNo = (ShardId, NodeId, u64, u64);
+
+/// A page that is on its way to a follower, until this is dropped.
+struct UnderWay<'a> {
+    held: &'a Transfers,
+    page: PageNo,
+}
+
+impl Drop for UnderWay<'_> {
+    fn drop(&mut self) {
+        self.held.pages.lock().remove(&self.page);
+    }
+}
+
+/// Bytes of a whole copy, as they were counted last.
+#[derive(Clone, Debug)]
+enum Size {
+    All(u64),
+    /// This part of it is still to be counted.
+    Part {
+        bytes: u64,
+        rest: KeyRange,
+    },
+}
+
+impl Size {
+    /// 0 while it is not known.
+    const fn known(&self) -> u64 {
+        match self {
+            Self::All(bytes) => *bytes,
+            Self::Part { .. } => 0,
+        }
+    }
+}
+
+/// Bookkeeping of the outgoing state transfers.
+#[derive(Debug, Default)]
+pub(crate) struct Transfers {
+    /// The chunks that are being read.
+    pages: Mutex<BTreeSet<PageNo>>,
+    sizes: Mutex<BTreeMap<ShardId, Size>>,
+}
+
+impl Transfers {
+    /// A page of a copy is being read for a follower; `None` if that very page is already.
+    fn begin_page(&self, shard: ShardId, read: &ChunkRead) -> Option<UnderWay<'_>> {
+        let page = (shard, read.to, read.link.no, read.page_no);
+        let is_new = self.pages.lock().insert(page);
+        is_new.then_some(UnderWay { held: self, page })
+    }
+
+    fn size(&self, shard: ShardId) -> Option<Size> {
+        self.sizes.lock().get(&shard).cloned()
+    }
+
+    fn note_size(&self, shard: ShardId, size: Size) {
+        self.sizes.lock().insert(shard, size);
+    }
+
+    /// Drops the measured size of a deleted replica.
+    pub(crate) fn forget(&self, shard: ShardId) {
+        self.sizes.lock().remove(&shard);
+    }
+}
+
 /// Reads a page from one view of the engine and hands it to the replica as soon as the budget allows.
-pub(crate) async fn serve(shared: Arc<Shared>, shard: ShardId, range: KeyRange, read: ChunkRead) {
+pub(crate) async fn serve(
+    sender: Arc<TransferSender>,
+    shard: ShardId,
+    range: KeyRange,
+    read: ChunkRead,
+) {
     // A follower that waits asks again: the page that is on its way is the answer to that too.
-    let Some(_under_way) = shared.repairs.begin_page(shard, &read) else {
+    let Some(_under_way) = sender.transfers.begin_page(shard, &read) else {
         return;
     };
-    shared.wait_to_copy().await;
-    let (reader, asked) = (Arc::clone(&shared), read.clone());
+    sender.throttle.wait_to_copy().await;
+    let (reader, asked) = (Arc::clone(&sender), read.clone());
     let page = move || read_page(&reader, shard, &range, &asked);
-    match shared.read_pool.run_background(Lane::Repair, page).await {
+    match sender
+        .storage
+        .read_pool
+        .run_background(Lane::Repair, page)
+        .await
+    {
         Ok(Ok(page)) => {
             let bytes = page.rows.iter().map(|r| r.key.len() + r.value.len());
             let amount = Volume {
                 rows: page.rows.len() as u64,
                 bytes: bytes.sum::<usize>() as u64,
             };
-            shared.copied(shard, amount);
+            sender.throttle.copied(shard, amount);
             let input = Input::PageRead {
                 to: read.to,
                 page: Box::new(page),
             };
-            shared.tell(shard, input);
+            sender.inbox.send_input(shard, input);
         }
         Ok(Err(why)) => {
             // The follower asks again, and the row is mended meanwhile.
             tracing::error!(shard = shard.get(), %why, "a page of the state cannot be read");
-            shared.repairs.suspect(&why);
+            sender.corruption.suspect(&why);
         }
         Err(why) => tracing::error!(shard = shard.get(), %why, "a page of the state was not read"),
     }
 }
 
 /// What all of a shard's pages will be, about; 0 while it is not known.
-fn size(shared: &Shared, shard: ShardId, range: &KeyRange, is_first: bool) -> u64 {
+fn size(sender: &TransferSender, shard: ShardId, range: &KeyRange, is_first: bool) -> u64 {
     // What was counted for an earlier copy may be long ago.
-    let counted = shared.repairs.size(shard).filter(|_| !is_first);
+    let counted = sender.transfers.size(shard).filter(|_| !is_first);
     let (before, rest) = match counted {
         Some(Size::All(bytes)) => return bytes,
         Some(Size::Part { bytes, rest }) if rest.end == range.end => (bytes, rest),
@@ -62,24 +150,25 @@ fn size(shared: &Shared, shard: ShardId, range: &KeyRange, is_first: bool) -> u6
     };
     let mut pages = 1..COUNTED_PAGES;
     // Whoever sends the page will tell of damage.
-    let Ok((bytes, rest)) = measure::measure(shared, rest, || pages.next().is_some()) else {
+    let Ok((bytes, rest)) = measure::measure(&sender.storage, rest, || pages.next().is_some())
+    else {
         return 0;
     };
     let bytes = before + bytes;
     let size = rest.map_or(Size::All(bytes), |rest| Size::Part { bytes, rest });
     let known = size.known();
-    shared.repairs.note_size(shard, size);
+    sender.transfers.note_size(shard, size);
     known
 }
 
 fn read_page(
-    shared: &Shared,
+    sender: &TransferSender,
     shard: ShardId,
     range: &KeyRange,
     read: &ChunkRead,
 ) -> Result<StatePage, EngineError> {
-    let state_bytes = size(shared, shard, range, read.page_no == 0);
-    let view = shared.engine.view()?;
+    let state_bytes = size(sender, shard, range, read.page_no == 0);
+    let view = sender.storage.engine.view()?;
     let progress = view.progress(shard)?;
     let start = read
         .after

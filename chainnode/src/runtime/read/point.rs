@@ -13,11 +13,11 @@ use catena_proto::ids::Seq;
 use catena_proto::op::Row;
 use catena_proto::time::Mono;
 
+use super::ReadPath;
 use crate::engine::{EngineError, StoredRow};
 use crate::replica::{AppendDeltas, KeyState, MissingBase, ReadRefusal, ReadView, Replica};
 use crate::runtime::base::clock;
-use crate::runtime::config::failpoints;
-use crate::runtime::state::shared::{Shard, Shared};
+use crate::runtime::state::topology::Shard;
 use crate::runtime::storage::read_pool::Lane;
 
 /// The storage that a read may use.
@@ -50,7 +50,12 @@ pub(crate) fn state_after(replica: &Replica, key: &[u8], waited_for: Option<Seq>
     }
 }
 
-impl Shared {
+impl ReadPath {
+    /// Hints to the engine that these keys are about to be read.
+    pub(crate) fn prefetch(&self, keys: &[&[u8]]) {
+        self.storage.engine.prefetch(keys);
+    }
+
     /// A client's linearizable read of one key.
     pub(crate) async fn get(
         self: &Arc<Self>,
@@ -71,11 +76,11 @@ impl Shared {
         deadline: Mono,
     ) -> Result<Option<Row>, Refusal> {
         let began = clock::now();
-        failpoints::slow_down(self).await;
+        self.slowdown.apply().await;
         let read = self.read(shard, key, deadline).await;
         match &read {
-            Ok(_) => self.tally.read(1, clock::now().since(began)),
-            Err(refusal) => self.tally.refused(refusal.reason),
+            Ok(_) => self.metrics.stats.read(1, clock::now().since(began)),
+            Err(refusal) => self.metrics.stats.refused(refusal.reason),
         }
         read
     }
@@ -99,9 +104,8 @@ impl Shared {
                 }
                 (Look::Miss, _) => {
                     let (shard, key) = (Arc::clone(shard), key.clone());
-                    let read = move |shared: &Self| {
-                        shared.try_read(&shard, &key, waited_for, Source::Disk)
-                    };
+                    let read =
+                        move |reads: &Self| reads.try_read(&shard, &key, waited_for, Source::Disk);
                     self.in_pool(Lane::Point, deadline, read).await?
                 }
             };
@@ -162,8 +166,9 @@ impl Shared {
         source: Source,
     ) -> Result<Option<Option<StoredRow>>, Refusal> {
         match source {
-            Source::Memory => Ok(self.engine.get_cached(key)),
+            Source::Memory => Ok(self.storage.engine.get_cached(key)),
             Source::Disk => self
+                .storage
                 .engine
                 .get(key)
                 .map(Some)
@@ -186,7 +191,7 @@ impl Shared {
                 return Ok(found);
             }
             let (shard, key) = (Arc::clone(shard), key.clone());
-            let read = move |shared: &Self| shared.get_stale(&shard, &key, bound, Source::Disk);
+            let read = move |reads: &Self| reads.get_stale(&shard, &key, bound, Source::Disk);
             attempt = self.in_pool(Lane::Point, deadline, read).await?;
         }
     }
@@ -300,7 +305,8 @@ impl Shared {
             format!("shard {}: {why}; ask another member", shard.id),
         );
         self.metrics.refused(Reason::NotReady.as_str());
-        self.routed(shard.id, said)
+        self.topology
+            .routed(shard.id, said)
             .retry_after(Duration::from_millis(20))
     }
 
@@ -336,7 +342,7 @@ impl Shared {
     /// An engine that cannot read is a fault of this node: another member may answer, and this one is mended.
     pub(crate) fn engine_failed(&self, why: &EngineError) -> Refusal {
         tracing::error!(%why, "the state cannot be read");
-        self.repairs.suspect(why);
+        self.corruption.suspect(why);
         Refusal::new(Reason::NotReady, format!("{why}; ask another member"))
     }
 }

@@ -2,15 +2,14 @@
 
 use std::sync::Arc;
 
-use catena_proto::batch::Change;
 use catena_proto::errors::Refusal;
 use catena_proto::ids::ShardId;
-use catena_proto::op::{Command, WriteOp};
+use catena_proto::op::Command;
 use catena_proto::time::Mono;
 
+use super::ReadPath;
 use super::point::Source;
-use crate::replica::{self, KeyState, PrereadRows, Request};
-use crate::runtime::state::shared::Shared;
+use crate::replica::{self, KeyState, PrereadRows};
 use crate::runtime::storage::read_pool::Lane;
 
 /// The reason why the rows of a write were not read.
@@ -31,21 +30,21 @@ impl From<replica::Refusal> for Unread {
 /// A single key in the overlay needs no row: the head looks there first. If it has
 /// left the overlay by then, the head asks again, and `surely` reads the row in any case.
 pub(crate) fn prior_from_memory(
-    shared: &Shared,
+    reads: &ReadPath,
     shard: ShardId,
     command: &Command,
     surely: bool,
 ) -> Result<Option<PrereadRows>, Unread> {
-    read(shared, shard, command, surely, Source::Memory)
+    read(reads, shard, command, surely, Source::Memory)
 }
 
 /// Reads the rows that decide a command. Blocks.
 pub(crate) fn prior_from_disk(
-    shared: &Shared,
+    reads: &ReadPath,
     shard: ShardId,
     command: &Command,
 ) -> Result<Option<PrereadRows>, Refusal> {
-    match read(shared, shard, command, true, Source::Disk) {
+    match read(reads, shard, command, true, Source::Disk) {
         Ok(prior) => Ok(prior),
         Err(Unread::Refused(refusal)) => Err(refusal),
         // The disk has every row. Without them the head would ask for the read again.
@@ -55,25 +54,25 @@ pub(crate) fn prior_from_disk(
 
 /// Reads the rows that decide a command from memory, or else in the read pool.
 pub(crate) async fn prior(
-    shared: &Arc<Shared>,
+    reads: &Arc<ReadPath>,
     shard: ShardId,
     command: &Command,
     surely: bool,
     deadline: Mono,
 ) -> Result<Option<PrereadRows>, Refusal> {
-    match prior_from_memory(shared, shard, command, surely) {
+    match prior_from_memory(reads, shard, command, surely) {
         Ok(prior) => Ok(prior),
         Err(Unread::Refused(refusal)) => Err(refusal),
         Err(Unread::Miss) => {
             let command = command.clone();
-            let read = move |shared: &Shared| prior_from_disk(shared, shard, &command);
-            shared.in_pool(Lane::Point, deadline, read).await
+            let read = move |reads: &ReadPath| prior_from_disk(reads, shard, &command);
+            reads.in_pool(Lane::Point, deadline, read).await
         }
     }
 }
 
 fn read(
-    shared: &Shared,
+    reads: &ReadPath,
     shard: ShardId,
     command: &Command,
     surely: bool,
@@ -82,7 +81,7 @@ fn read(
     if !command.needs_prior() {
         return Ok(None);
     }
-    let Some(held) = shared.shard(shard) else {
+    let Some(held) = reads.topology.shard(shard) else {
         return Ok(None);
     };
     // The position first, the rows second: they are at least as new as the position says.
@@ -97,27 +96,9 @@ fn read(
         (replica.applied(), replica.full_value_max())
     };
     PrereadRows::read(command, as_of, full_value_max, |key| {
-        let row = shared.stored(key, source).map_err(Unread::Refused)?;
+        let row = reads.stored(key, source).map_err(Unread::Refused)?;
         Ok(row
             .ok_or(Unread::Miss)?
             .map(|row| row.with_key(key.clone())))
     })
-}
-
-/// Bytes that a request takes in queues.
-pub(crate) fn weight(request: &Request) -> usize {
-    let prior = request.prior.as_ref().map_or(0, PrereadRows::bytes);
-    let fixed = size_of::<Request>() + prior;
-    match &request.command {
-        Command::Write { key, op } => {
-            let value = match op {
-                WriteOp::Put { value } | WriteOp::Cas { value, .. } => value.len(),
-                WriteOp::Append { suffix } => suffix.len(),
-                WriteOp::Delete | WriteOp::Incr { .. } => 0,
-            };
-            fixed + key.len() + value
-        }
-        Command::Batch(batch) => fixed + batch.count() * size_of::<Change>() + batch.bytes(),
-        Command::OpenSession | Command::CloseSession(_) => fixed,
-    }
 }

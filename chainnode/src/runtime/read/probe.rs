@@ -5,15 +5,17 @@
 //! client's: lease, overlay, engine, and the lease again.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use catena_proto::config::{ChainPhase, key_after};
 use catena_proto::ids::ShardId;
 use tokio::task::JoinSet;
 
+use super::ReadPath;
 use crate::runtime::base::clock;
-use crate::runtime::state::shared::Shared;
+use crate::runtime::base::identity::NodeIdentity;
+use crate::runtime::state::lifecycle::Lifecycle;
+use crate::runtime::state::topology::Topology;
 
 /// Twenty a second: enough for a judgement within three seconds, and less than a thousandth of a core. They go in pairs,
 /// so that they wake the process no more often than its links do.
@@ -23,26 +25,26 @@ const ASKED_TOGETHER: usize = 2;
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 
 /// Asks until the node stops.
-pub(crate) async fn run(shared: Arc<Shared>) {
+pub(crate) async fn run(reads: Arc<ReadPath>, me: NodeIdentity, lifecycle: Arc<Lifecycle>) {
     let mut last = ShardId::ZERO;
     // As many as fit into the time of an answer: each ends by itself.
     let mut under_way = JoinSet::new();
-    while !shared.stopping.load(Ordering::SeqCst) {
+    while !lifecycle.is_stopping() {
         for _ in 0..ASKED_TOGETHER {
-            if let Some(shard) = next(&shared, last) {
+            if let Some(shard) = next(&reads.topology, me, last) {
                 last = shard;
-                under_way.spawn(ask(Arc::clone(&shared), shard));
+                under_way.spawn(ask(Arc::clone(&reads), shard));
             }
         }
         while under_way.try_join_next().is_some() {}
-        shared.pause(clock::until_next(ASK_EVERY)).await;
+        lifecycle.sleep(clock::until_next(ASK_EVERY)).await;
     }
 }
 
 /// The member's shard after this one, round and round.
-fn next(shared: &Shared, last: ShardId) -> Option<ShardId> {
-    let config = shared.config();
-    let me = shared.me;
+fn next(topology: &Topology, me: NodeIdentity, last: ShardId) -> Option<ShardId> {
+    let config = topology.config();
+
     let serves = |shard: &ShardId| {
         let chain = &config.chains[shard];
         chain.phase == ChainPhase::Serving && chain.member(me.node, me.disk).is_some()
@@ -52,13 +54,13 @@ fn next(shared: &Shared, last: ShardId) -> Option<ShardId> {
     all.into_iter().find(serves)
 }
 
-async fn ask(shared: Arc<Shared>, id: ShardId) {
+async fn ask(reads: Arc<ReadPath>, id: ShardId) {
     let began = clock::now();
-    let Some(shard) = shared.shard(id) else {
+    let Some(shard) = reads.topology.shard(id) else {
         return;
     };
     let start = shard.replica.read().chain().map(|c| c.range.start.clone());
     let key = key_after(&start.unwrap_or_default());
     // Both outcomes are counted on the way.
-    let _ = shared.ask(&shard, &key, began.plus(ANSWER_WITHIN)).await;
+    let _ = reads.ask(&shard, &key, began.plus(ANSWER_WITHIN)).await;
 }

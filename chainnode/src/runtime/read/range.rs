@@ -8,12 +8,13 @@ use catena_proto::config::{KeyRange, key_after};
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::time::Mono;
 
+use super::ReadPath;
 use super::point::torn;
 use crate::engine::View;
 use crate::replica::{KeyState, PageLimit, ReadPage, ReadView, merge_through, rows_to_read};
 use crate::runtime::base::clock;
-use crate::runtime::server::pipe::TIMEOUT_DEFAULT;
-use crate::runtime::state::shared::{Shard, Shared};
+use crate::runtime::base::limits::TIMEOUT_DEFAULT;
+use crate::runtime::state::topology::Shard;
 use crate::runtime::storage::read_pool::Lane;
 
 /// Attempts at a snapshot. One fails only if two batches are applied while the view is taken.
@@ -30,7 +31,7 @@ struct Snapshot<'a> {
     engine: Box<dyn View + 'a>,
 }
 
-impl Shared {
+impl ReadPath {
     /// Waits until the records that are pending in a range now are committed, and for nothing
     /// newer. Returns the view that admitted the read.
     pub(crate) async fn pending_committed(
@@ -60,7 +61,11 @@ impl Shared {
     fn snapshot(&self, shard: &Shard, range: &KeyRange) -> Result<Snapshot<'_>, Refusal> {
         for _ in 0..SNAPSHOT_ATTEMPTS_MAX {
             let before = shard.replica.read().read_view();
-            let engine = self.engine.view().map_err(|e| self.engine_failed(&e))?;
+            let engine = self
+                .storage
+                .engine
+                .view()
+                .map_err(|e| self.engine_failed(&e))?;
             let (view, overlay) = {
                 let replica = shard.replica.read();
                 let covers = replica.overlay_covers(before.applied);
@@ -148,22 +153,22 @@ impl Shared {
             None => admitted = Some(self.pending_committed(shard, range, deadline).await?),
         }
         let (shard, range) = (Arc::clone(shard), range.clone());
-        let read = move |shared: &Self| {
+        let read = move |reads: &Self| {
             let Snapshot {
                 view,
                 overlay,
                 engine,
-            } = shared.snapshot(&shard, &range)?;
+            } = reads.snapshot(&shard, &range)?;
             let freshness = match stale {
-                Some(bound) => shared.admitted_stale(&shard, &view, bound)?,
+                Some(bound) => reads.admitted_stale(&shard, &view, bound)?,
                 None => Freshness::default(),
             };
             let to_read = rows_to_read(limit, &overlay);
             let page = engine.page_step(&range, to_read, reverse, PAGE_TOMBSTONES_MAX);
             drop(engine);
-            let page = page.map_err(|e| shared.engine_failed(&e))?;
+            let page = page.map_err(|e| reads.engine_failed(&e))?;
             if let Some(admitted) = admitted {
-                shared.verified(&shard, &admitted)?;
+                reads.verified(&shard, &admitted)?;
             }
             let rows = page.rows.into_iter();
             let rows = rows.map(|(key, row)| (key, row.into_row(view.log_time)));

@@ -6,8 +6,8 @@ use catena_proto::ids::{Seq, ShardId};
 use catena_proto::limits;
 use catena_proto::repair::{CompareCall, Comparison, FetchRowCall, FetchedRow, ReplicaRef};
 
+use super::RepairContext;
 use crate::engine::{self, EngineError, PageLimit, RowDigests, View};
-use crate::runtime::state::shared::Shared;
 
 /// What the search looks at at once.
 pub(crate) const STRETCH: PageLimit = PageLimit {
@@ -38,20 +38,20 @@ impl CopyError {
 }
 
 /// The chain that a shard's replica is a whole copy for (S1), if it is one.
-pub(crate) fn chain_of(shared: &Shared, shard: ShardId) -> Option<ChainConfig> {
-    let held = shared.shard(shard)?;
+pub(crate) fn chain_of(ctx: &RepairContext, shard: ShardId) -> Option<ChainConfig> {
+    let held = ctx.topology.shard(shard)?;
     let replica = held.replica.read();
     replica.synced_chain().cloned()
 }
 
 /// Looks at a copy at one moment; says at which position. Blocks on the disk.
 pub(crate) fn look<T>(
-    shared: &Shared,
+    ctx: &RepairContext,
     of: ReplicaRef,
     read: impl FnOnce(&dyn View) -> Result<T, EngineError>,
 ) -> Result<(Seq, T), CopyError> {
-    let is_copy = || chain_of(shared, of.shard).is_some_and(|chain| chain.epoch == of.epoch);
-    let view = shared.engine.view()?;
+    let is_copy = || chain_of(ctx, of.shard).is_some_and(|chain| chain.epoch == of.epoch);
+    let view = ctx.storage.engine.view()?;
     let progress = view.progress(of.shard)?;
     if progress.scan.is_some() || progress.merge_until > progress.applied {
         return Err(CopyError::NotNow("the copy is not settled yet"));
@@ -70,21 +70,19 @@ pub(crate) fn look<T>(
 
 /// The prints of a range, at one moment.
 pub(crate) fn prints(
-    shared: &Shared,
+    ctx: &RepairContext,
     of: ReplicaRef,
     range: &KeyRange,
 ) -> Result<(Seq, RowDigests), CopyError> {
-    look(shared, of, |view| view.prints(range, STRETCH))
+    look(ctx, of, |view| view.prints(range, STRETCH))
 }
 
 /// Answers a fellow that compares.
 pub(crate) fn compare(
-    shared: &Shared,
+    ctx: &RepairContext,
     call: &CompareCall,
 ) -> Result<(Comparison, usize), CopyError> {
-    let (applied, prints) = look(shared, call.of, |view| {
-        view.prints(&call.range, COMPARED_MAX)
-    })?;
+    let (applied, prints) = look(ctx, call.of, |view| view.prints(&call.range, COMPARED_MAX))?;
     if prints.more {
         return Err(CopyError::NotNow("there is far more in that range here"));
     }
@@ -93,14 +91,14 @@ pub(crate) fn compare(
     let compared = Comparison {
         applied,
         rows,
-        vouches: shared.repairs.is_nothing_open(),
+        vouches: ctx.corruption.is_nothing_open(),
     };
     Ok((compared, prints.bytes))
 }
 
 /// Answers a fellow whose row is damaged.
-pub(crate) fn fetch(shared: &Shared, call: &FetchRowCall) -> Result<FetchedRow, CopyError> {
-    let (applied, row) = look(shared, call.of, |view| view.get(&call.key))?;
+pub(crate) fn fetch(ctx: &RepairContext, call: &FetchRowCall) -> Result<FetchedRow, CopyError> {
+    let (applied, row) = look(ctx, call.of, |view| view.get(&call.key))?;
     let row = row.map(|row| row.with_key(call.key.clone()));
     Ok(FetchedRow { applied, row })
 }

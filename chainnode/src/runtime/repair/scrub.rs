@@ -20,12 +20,12 @@ use catena_proto::{limits, wire};
 use tonic::Request;
 use tonic::transport::Channel;
 
+use super::RepairContext;
 use super::digests::{self, CopyError};
 use crate::engine::{self, EngineError, RepairOutcome, RowDigests, RowRepair, StoredRow};
 use crate::repair::{KeyDigest, Verdict, differences, resolve};
-use crate::runtime::base::clock;
-use crate::runtime::peer::outbound::endpoint;
-use crate::runtime::state::shared::{Fatal, Shared};
+use crate::runtime::base::{clock, grpc};
+use crate::runtime::state::lifecycle::Fatal;
 use crate::runtime::storage::corruption::Open;
 use crate::runtime::storage::read_pool::Lane;
 
@@ -51,17 +51,17 @@ const RETRY_EVERY: Duration = Duration::from_secs(1);
 type Client = wire::chain_client::ChainClient<Channel>;
 
 /// Searches until the node stops: whatever is waited for then is not worth it.
-pub(crate) async fn run(shared: Arc<Shared>) {
-    let closed = shared.closed();
+pub(crate) async fn run(ctx: Arc<RepairContext>) {
+    let closed = ctx.lifecycle.closed();
     tokio::select! {
-        () = search(shared) => {}
+        () = search(ctx) => {}
         () = closed => {}
     }
 }
 
-async fn search(shared: Arc<Shared>) {
+async fn search(ctx: Arc<RepairContext>) {
     let mut scrub = Scrub {
-        shared: Arc::clone(&shared),
+        ctx: Arc::clone(&ctx),
         clients: BTreeMap::new(),
         retried: clock::now(),
         seen: BTreeMap::new(),
@@ -69,7 +69,7 @@ async fn search(shared: Arc<Shared>) {
     };
     let mut place: Option<Place> = None;
     let mut began = clock::now();
-    while !shared.stopping.load(Ordering::SeqCst) {
+    while !ctx.lifecycle.is_stopping() {
         let next = place.take().or_else(|| scrub.after(None));
         place = match next {
             Some(next) => scrub.step(next).await,
@@ -91,7 +91,7 @@ struct Place {
 }
 
 struct Scrub {
-    shared: Arc<Shared>,
+    ctx: Arc<RepairContext>,
     clients: BTreeMap<NodeId, (String, Client)>,
     /// When what is open was last looked at.
     retried: Mono,
@@ -115,7 +115,7 @@ impl Scrub {
     fn after(&self, shard: Option<ShardId>) -> Option<Place> {
         use std::ops::Bound::{Excluded, Unbounded};
         let from = shard.map_or(Unbounded, Excluded);
-        let shards = self.shared.shards.read();
+        let shards = self.ctx.topology.shards.read();
         let next = shards.range((from, Unbounded)).next();
         next.map(|(shard, _)| Place {
             shard: *shard,
@@ -129,7 +129,7 @@ impl Scrub {
             self.pay(LOOK_BYTES).await;
             return self.after(Some(place.shard));
         };
-        self.shared.metrics.searched.inc_by(stretch.bytes as u64);
+        self.ctx.metrics.searched.inc_by(stretch.bytes as u64);
         let look = if stretch.again {
             LOOK_AGAIN_BYTES
         } else {
@@ -147,7 +147,7 @@ impl Scrub {
                 from: Some(from),
             }),
             None => {
-                self.shared.repairs.passed(place.shard);
+                self.ctx.corruption.passed(place.shard);
                 self.after(Some(place.shard))
             }
         }
@@ -155,7 +155,7 @@ impl Scrub {
 
     /// Checks and compares a stretch.
     async fn stretch(&mut self, shard: ShardId, from: Option<Bytes>) -> Option<Stretch> {
-        let chain = digests::chain_of(&self.shared, shard)?;
+        let chain = digests::chain_of(&self.ctx, shard)?;
         let is_first = from.is_none();
         let mut range = chain.range.clone();
         range.start = from.unwrap_or(range.start);
@@ -193,7 +193,7 @@ impl Scrub {
         applied: Seq,
         mine: &RowDigests,
     ) -> Vec<Bytes> {
-        let me = self.shared.me.node;
+        let me = self.ctx.identity.node;
         let at = chain.position(me).unwrap_or(0);
         let fellow = chain.members[(at + 1) % chain.members.len()];
         if fellow.node == me {
@@ -232,9 +232,9 @@ impl Scrub {
 
     /// Waits until so many bytes are paid.
     async fn pay(&mut self, bytes: usize) {
-        let wait = self.shared.price_of_search(bytes);
+        let wait = self.ctx.throttle.price_of_search(bytes);
         self.rest(wait).await;
-        self.shared.pay_for_search(bytes).await;
+        self.ctx.throttle.pay_for_search(bytes).await;
     }
 
     /// Lets so much time pass. What a read finds damaged is not kept waiting by it, nor what could not be mended before.
@@ -244,21 +244,21 @@ impl Scrub {
             self.look_at_suspects().await;
             if clock::now().since(self.retried) >= RETRY_EVERY {
                 self.retried = clock::now();
-                for (shard, key) in self.shared.repairs.open() {
+                for (shard, key) in self.ctx.corruption.open() {
                     self.settle(shard, &key).await;
                 }
             }
-            if clock::now() >= end || self.shared.stopping.load(Ordering::SeqCst) {
+            if clock::now() >= end || self.ctx.lifecycle.is_stopping() {
                 return;
             }
             let wait = clock::until(end).min(RETRY_EVERY);
-            self.shared.repairs.wait(wait).await;
+            self.ctx.corruption.wait(wait).await;
         }
     }
 
     async fn look_at_suspects(&mut self) {
-        for key in self.shared.repairs.take_suspects() {
-            let shard = self.shared.chain_of(&key).map(|chain| chain.shard);
+        for key in self.ctx.corruption.take_suspects() {
+            let shard = self.ctx.topology.chain_of(&key).map(|chain| chain.shard);
             if let Some(shard) = shard {
                 self.settle(shard, &key).await;
             }
@@ -267,12 +267,12 @@ impl Scrub {
 
     /// Asks all members about a key, mends this copy if they say so, and notes what could not be done.
     async fn settle(&mut self, shard: ShardId, key: &Bytes) {
-        let Some(chain) = digests::chain_of(&self.shared, shard) else {
+        let Some(chain) = digests::chain_of(&self.ctx, shard) else {
             // No copy any more, or not yet: whoever makes it whole replaces the row.
-            return self.shared.repairs.note(shard, key, None);
+            return self.ctx.corruption.note(shard, key, None);
         };
         match self.judged(&chain, key).await {
-            Ok(open) => self.shared.repairs.note(shard, key, open),
+            Ok(open) => self.ctx.corruption.note(shard, key, open),
             Err(why) => self.cannot_look(&chain, &only(key), &why).await,
         }
     }
@@ -284,17 +284,17 @@ impl Scrub {
         key: &Bytes,
     ) -> Result<Option<Open>, CopyError> {
         let range = only(key);
-        let wipes = self.shared.engine.wipes();
-        let (shared, looked_at) = (Arc::clone(&self.shared), key.clone());
-        blocking(&self.shared, move || {
-            shared.engine.look_at(&looked_at);
+        let wipes = self.ctx.storage.engine.wipes();
+        let (ctx, looked_at) = (Arc::clone(&self.ctx), key.clone());
+        blocking(&self.ctx, move || {
+            ctx.storage.engine.look_at(&looked_at);
             Ok(())
         })
         .await?;
         let (applied, mine) = self.mine(chain, Seq::ZERO, &range).await?;
         let held: KeyDigest = mine.rows.first().map(|(_, print)| *print);
         let (mut newest, mut others) = (applied, Vec::new());
-        let me = self.shared.me.node;
+        let me = self.ctx.identity.node;
         for member in chain.members.iter().filter(|m| m.node != me) {
             let call = CompareCall {
                 of: copy_of(chain, applied),
@@ -311,7 +311,7 @@ impl Scrub {
             }
         }
         let again = self.mine_at(chain, newest, &range).await;
-        let stayed = again.map(|_| self.shared.engine.is_untouched(key));
+        let stayed = again.map(|_| self.ctx.storage.engine.is_untouched(key));
         let is_damaged = held.is_some_and(|print| print.damaged);
         match stayed {
             Some(true) => {}
@@ -356,10 +356,14 @@ impl Scrub {
     async fn mend(&self, shard: ShardId, mend: RowRepair, from: NodeId) -> Result<bool, CopyError> {
         let began = clock::now();
         loop {
-            let (shared, one) = (Arc::clone(&self.shared), mend.clone());
-            match blocking(&self.shared, move || Ok(shared.engine.mend(shard, &one)?)).await? {
+            let (ctx, one) = (Arc::clone(&self.ctx), mend.clone());
+            match blocking(&self.ctx, move || {
+                Ok(ctx.storage.engine.mend(shard, &one)?)
+            })
+            .await?
+            {
                 RepairOutcome::Done => {
-                    self.shared.metrics.repaired.inc();
+                    self.ctx.metrics.repaired.inc();
                     let (shard, key) = (shard.get(), mend.key.escape_ascii());
                     tracing::warn!(shard, %key, %from, "a row was damaged or wrong: it is repaired from a fellow");
                     return Ok(true);
@@ -368,7 +372,7 @@ impl Scrub {
                 RepairOutcome::TooEarly if clock::now().since(began) >= CATCH_UP_WITHIN => {
                     return Ok(false);
                 }
-                RepairOutcome::TooEarly => self.shared.pause(CATCH_UP_LOOK).await,
+                RepairOutcome::TooEarly => self.ctx.lifecycle.sleep(CATCH_UP_LOOK).await,
             }
         }
     }
@@ -380,9 +384,9 @@ impl Scrub {
         as_of: Seq,
         range: &KeyRange,
     ) -> Result<(Seq, RowDigests), CopyError> {
-        let (shared, range) = (Arc::clone(&self.shared), range.clone());
+        let (ctx, range) = (Arc::clone(&self.ctx), range.clone());
         let of = copy_of(chain, as_of);
-        blocking(&self.shared, move || digests::prints(&shared, of, &range)).await
+        blocking(&self.ctx, move || digests::prints(&ctx, of, &range)).await
     }
 
     /// The same, once the state has come so far; `None` if that takes too long.
@@ -397,32 +401,32 @@ impl Scrub {
             match self.mine(chain, as_of, range).await {
                 Ok(found) => return Some(found),
                 Err(_) if clock::now().since(began) >= CATCH_UP_WITHIN => return None,
-                Err(_) => self.shared.pause(CATCH_UP_LOOK).await,
+                Err(_) => self.ctx.lifecycle.sleep(CATCH_UP_LOOK).await,
             }
         }
     }
 
     /// A fellow's answer, if it has one now.
     async fn ask(&mut self, fellow: Member, call: CompareCall) -> Option<Comparison> {
-        let mut request = Request::new(call.to_wire(self.shared.me.cluster));
+        let mut request = Request::new(call.to_wire(self.ctx.identity.cluster));
         request.set_timeout(ANSWER_WITHIN);
         let answer = self.client(fellow.node)?.compare(request).await.ok()?;
         answer.into_inner().try_into().ok()
     }
 
     async fn fetch(&mut self, fellow: Member, call: FetchRowCall) -> Option<FetchedRow> {
-        let mut request = Request::new(call.to_wire(self.shared.me.cluster));
+        let mut request = Request::new(call.to_wire(self.ctx.identity.cluster));
         request.set_timeout(ANSWER_WITHIN);
         let answer = self.client(fellow.node)?.fetch_row(request).await.ok()?;
         answer.into_inner().try_into().ok()
     }
 
     fn client(&mut self, node: NodeId) -> Option<Client> {
-        let addr = self.shared.config().nodes.get(&node)?.addr.clone();
+        let addr = self.ctx.topology.config().nodes.get(&node)?.addr.clone();
         match self.clients.get(&node) {
             Some((known, client)) if *known == addr => Some(client.clone()),
             _ => {
-                let channel = catena_transport::lazy_channel(&endpoint(&addr).ok()?);
+                let channel = catena_transport::lazy_channel(&grpc::endpoint(&addr).ok()?);
                 let client =
                     Client::new(channel).max_decoding_message_size(limits::LINK_FRAME_BYTES_MAX);
                 self.clients.insert(node, (addr, client.clone()));
@@ -443,33 +447,36 @@ impl Scrub {
         let open = Some(Open::Unreadable);
         let place = &chain.range.start;
         // Before anybody is asked: two that want to give up their states at once do not vouch for each other.
-        self.shared.repairs.note(chain.shard, place, open);
+        self.ctx.corruption.note(chain.shard, place, open);
         // One engine holds the state of every chain: each of them needs another copy, the damaged one of these rows.
         let mut spared = self.is_spared(chain, &range.start).await;
-        let held: Vec<ShardId> = self.shared.shards.read().keys().copied().collect();
+        let held: Vec<ShardId> = self.ctx.topology.shards.read().keys().copied().collect();
         for shard in held {
-            if let Some(other) = digests::chain_of(&self.shared, shard) {
+            if let Some(other) = digests::chain_of(&self.ctx, shard) {
                 spared = spared && self.is_spared(&other, &other.range.start).await;
             }
         }
-        if spared && self.shared.master_connected.load(Ordering::Relaxed) {
+        if spared && self.ctx.signals.master_connected.load(Ordering::Relaxed) {
             tracing::error!(%why, "the state cannot be read: the node restarts and rebuilds it");
-            let shared = Arc::clone(&self.shared);
+            let ctx = Arc::clone(&self.ctx);
             let condemn = move || {
-                shared
-                    .held
-                    .folder
+                ctx.storage
+                    .data_dir
                     .mark_state_corrupt()
                     .map_err(|why| why.to_string())
             };
             let condemned = tokio::task::spawn_blocking(condemn).await;
             match condemned.unwrap_or_else(|why| Err(why.to_string())) {
-                Ok(()) => self.shared.restart_repairs.store(true, Ordering::SeqCst),
+                Ok(()) => self
+                    .ctx
+                    .lifecycle
+                    .restart_repairs
+                    .store(true, Ordering::SeqCst),
                 Err(why) => {
                     tracing::error!(%why, "the next start will not know that the state is damaged");
                 }
             }
-            self.shared.die(Fatal::Disk);
+            self.ctx.lifecycle.fail(Fatal::Disk);
             return;
         }
         tracing::error!(shard = chain.shard.get(), %why, "a part of the state cannot be read: it is not served");
@@ -477,7 +484,7 @@ impl Scrub {
 
     /// Whether a fellow answers for a chain's rows, and knows of no damage of its own.
     async fn is_spared(&mut self, chain: &ChainConfig, key: &Bytes) -> bool {
-        let me = self.shared.me.node;
+        let me = self.ctx.identity.node;
         for member in chain.members.iter().filter(|m| m.node != me) {
             let call = CompareCall {
                 of: copy_of(chain, Seq::ZERO),
@@ -519,9 +526,13 @@ fn only(key: &Bytes) -> KeyRange {
 
 /// Reads the disk on a thread that may wait for it.
 async fn blocking<T: Send + 'static>(
-    shared: &Shared,
+    ctx: &RepairContext,
     read: impl FnOnce() -> Result<T, CopyError> + Send + 'static,
 ) -> Result<T, CopyError> {
-    let read = shared.read_pool.run_background(Lane::Repair, read).await;
+    let read = ctx
+        .storage
+        .read_pool
+        .run_background(Lane::Repair, read)
+        .await;
     read.unwrap_or(Err(CopyError::NotNow("the read pool is busy")))
 }

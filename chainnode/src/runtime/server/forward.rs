@@ -17,16 +17,15 @@ use tonic::transport::Channel;
 use tonic::{Request, Status};
 
 use super::scans::hand_on;
-use crate::runtime::base::clock;
-use crate::runtime::peer::outbound::endpoint;
-use crate::runtime::state::shared::Shared;
+use crate::runtime::base::{clock, grpc};
+use crate::runtime::state::topology::Topology;
 
 type Client = wire::kv_client::KvClient<Channel>;
 
 /// Connections to other nodes for forwarded calls, made when first needed.
 #[derive(Clone)]
 pub(crate) struct Forwarder {
-    shared: Arc<Shared>,
+    topology: Arc<Topology>,
     channels: Arc<Mutex<BTreeMap<Way, Channel>>>,
 }
 
@@ -43,9 +42,9 @@ enum Use {
 }
 
 impl Forwarder {
-    pub(crate) fn new(shared: Arc<Shared>) -> Self {
+    pub(crate) fn new(topology: Arc<Topology>) -> Self {
         Self {
-            shared,
+            topology,
             channels: Arc::default(),
         }
     }
@@ -61,7 +60,7 @@ impl Forwarder {
 
     fn client_for(&self, node: NodeId, what_for: Use) -> Result<Client, Status> {
         let info = self
-            .shared
+            .topology
             .config()
             .nodes
             .get(&node)
@@ -77,7 +76,7 @@ impl Forwarder {
         let channel = match channels.get(&key) {
             Some(channel) => channel.clone(),
             None => {
-                let endpoint = endpoint(&key.1)
+                let endpoint = grpc::endpoint(&key.1)
                     .map_err(|e| Refusal::new(Reason::NotReady, e.to_string()).to_status())?;
                 let endpoint = match what_for {
                     Use::Calls => endpoint,

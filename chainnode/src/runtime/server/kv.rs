@@ -3,7 +3,6 @@
 //! What this node does not hold, or is not in charge of, it forwards one hop.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -25,15 +24,15 @@ use catena_proto::{limits, wire};
 use futures::StreamExt;
 use tonic::{Request, Response, Status};
 
+use super::ServerContext;
 use super::forward::Forwarder;
-use super::pipe::{TIMEOUT_DEFAULT, TIMEOUT_MAX};
-use super::watch::WatchStream;
 use crate::replica::{Refusal as ReplicaRefusal, Request as ReplicaRequest};
 use crate::runtime::base::clock;
-use crate::runtime::config::failpoints;
-use crate::runtime::read::preread::{prior, weight};
-use crate::runtime::state::misrouted::{check_cluster, not_here};
-use crate::runtime::state::shared::{Shard, Shared, Work};
+use crate::runtime::base::limits::{TIMEOUT_DEFAULT, TIMEOUT_MAX};
+use crate::runtime::read::preread::prior;
+use crate::runtime::state::misrouted::check_cluster;
+use crate::runtime::state::topology::Shard;
+use crate::runtime::state::work::{Work, request_bytes};
 
 /// Reads of one call for several keys that are under way at once.
 const GETS_AT_ONCE: usize = 64;
@@ -44,7 +43,7 @@ const READ_AGAIN_MAX: usize = 16;
 /// The `Kv` service.
 #[derive(Clone)]
 pub(crate) struct KvService {
-    pub(crate) shared: Arc<Shared>,
+    pub(crate) ctx: Arc<ServerContext>,
     pub(crate) forwarder: Forwarder,
 }
 
@@ -77,11 +76,11 @@ pub(crate) fn invalid(why: impl std::fmt::Display) -> Status {
 
 impl KvService {
     fn check(&self, cluster: Option<ClusterId>) -> Result<(), Status> {
-        check_cluster(&self.shared, cluster).map_err(|r| r.to_status())
+        check_cluster(self.ctx.identity.cluster, cluster).map_err(|r| r.to_status())
     }
 
     fn chain_of(&self, key: &[u8]) -> Result<ChainConfig, Status> {
-        self.shared.chain_of(key).ok_or_else(|| {
+        self.ctx.topology.chain_of(key).ok_or_else(|| {
             let why = "no chain holds this key yet";
             Refusal::new(Reason::NotReady, why).to_status()
         })
@@ -96,16 +95,17 @@ impl KvService {
         deadline: Mono,
     ) -> Result<(Outcome, Found), Refusal> {
         let began = clock::now();
-        failpoints::slow_down(&self.shared).await;
+        self.ctx.slowdown.apply().await;
         for attempt in 0..READ_AGAIN_MAX {
-            if self.shared.stopping.load(Ordering::SeqCst) {
+            if self.ctx.lifecycle.is_stopping() {
                 let why = "the node is stopping";
                 return Err(self
-                    .shared
+                    .ctx
+                    .refusals
                     .explain(shard, &ReplicaRefusal::NotReady { shard, why }));
             }
-            let prior = prior(&self.shared, shard, &command, attempt > 0, deadline).await?;
-            let mut expected = self.shared.expect_unary();
+            let prior = prior(&self.ctx.reads, shard, &command, attempt > 0, deadline).await?;
+            let mut expected = self.ctx.replies.expect_unary();
             let request = ReplicaRequest {
                 reply_to: expected.to,
                 id,
@@ -113,23 +113,26 @@ impl KvService {
                 prior,
                 deadline,
             };
-            let weight = weight(&request);
+            let weight = request_bytes(&request);
             let work = Work::Requests(vec![(shard, request)]);
-            if self.shared.inbox.offer(work, weight).is_err() {
+            if self.ctx.inbox.offer(work, weight).is_err() {
                 return Err(self
-                    .shared
+                    .ctx
+                    .refusals
                     .explain(shard, &ReplicaRefusal::Overloaded { shard }));
             }
             let left = clock::until(deadline);
             let reply = tokio::time::timeout(left, &mut expected.answer).await;
             match reply.map(|reply| reply.map(|reply| (reply.result, reply.found))) {
                 Ok(Ok((Ok(outcome), found))) => {
-                    self.shared.metrics.writes.inc();
-                    self.shared.tally.wrote(1, clock::now().since(began));
+                    self.ctx.metrics.writes.inc();
+                    self.ctx.metrics.stats.wrote(1, clock::now().since(began));
                     return Ok((outcome, found));
                 }
                 Ok(Ok((Err(ReplicaRefusal::ReadAgain), _))) => {}
-                Ok(Ok((Err(refusal), _))) => return Err(self.shared.explain(shard, &refusal)),
+                Ok(Ok((Err(refusal), _))) => {
+                    return Err(self.ctx.refusals.explain(shard, &refusal));
+                }
                 Ok(Err(_)) => return Err(Refusal::interrupted("the node is stopping")),
                 Err(_) => {
                     let why = "the deadline passed while the write was under way: it may or may not take effect";
@@ -138,7 +141,8 @@ impl KvService {
             }
         }
         Err(self
-            .shared
+            .ctx
+            .refusals
             .explain(shard, &ReplicaRefusal::Overloaded { shard }))
     }
 
@@ -155,9 +159,9 @@ impl KvService {
         forwarded: bool,
     ) -> Result<Result<ShardId, NodeId>, Status> {
         match chain.head().map(|m| m.node) {
-            Some(head) if head == self.shared.me.node => Ok(Ok(chain.shard)),
+            Some(head) if head == self.ctx.identity.node => Ok(Ok(chain.shard)),
             Some(head) if !forwarded => Ok(Err(head)),
-            _ => Err(not_here(&self.shared, chain.shard).to_status()),
+            _ => Err(self.ctx.refusals.not_here(chain.shard).to_status()),
         }
     }
 
@@ -184,7 +188,7 @@ impl KvService {
                 self.decide(shard, call.request, command, deadline).await
             }
             Err(_)
-                if self.shared.config().level < Level::RELEASE_0_2
+                if self.ctx.topology.config().level < Level::RELEASE_0_2
                     && !(call.batch.otherwise.is_empty() && call.batch.reads.is_empty()) =>
             {
                 // A head of 0.1 would leave out what it does not know.
@@ -204,7 +208,7 @@ impl KvService {
     ) -> Result<wire::WriteResponse, Status> {
         let done = self.execute(shard, request, command, deadline).await;
         let (outcome, found) = done.map_err(|refusal| {
-            self.shared.tally.refused(refusal.reason);
+            self.ctx.metrics.stats.refused(refusal.reason);
             refusal.to_status()
         })?;
         let answer = WriteResponse {
@@ -234,9 +238,9 @@ impl KvService {
 
     /// The shard, if this node is a member of its chain.
     pub(crate) fn local(&self, chain: &ChainConfig) -> Option<Arc<Shard>> {
-        let me = self.shared.me;
+        let me = self.ctx.identity;
         chain.member(me.node, me.disk)?;
-        self.shared.shard(chain.shard)
+        self.ctx.topology.shard(chain.shard)
     }
 
     /// A member that may answer a read in this node's place: the tail, or its neighbour.
@@ -246,24 +250,25 @@ impl KvService {
             .iter()
             .rev()
             .map(|m| m.node)
-            .find(|n| *n != self.shared.me.node)
+            .find(|n| *n != self.ctx.identity.node)
     }
 
     async fn get_one(&self, call: GetCall, deadline: Mono) -> Result<GetResponse, Status> {
         self.check(call.header.cluster)?;
         let chain = self.chain_of(&call.key)?;
         let refused = match self.local(&chain) {
-            None => not_here(&self.shared, chain.shard),
+            None => self.ctx.refusals.not_here(chain.shard),
             Some(shard) => {
                 let answer = match call.stale {
                     Some(bound) => {
                         let read = self
-                            .shared
+                            .ctx
+                            .reads
                             .get_stale_after(&shard, &call.key, bound, deadline);
                         read.await
                     }
                     None => {
-                        let row = self.shared.get(&shard, &call.key, deadline).await;
+                        let row = self.ctx.reads.get(&shard, &call.key, deadline).await;
                         row.map(|row| (row, Freshness::default()))
                     }
                 };
@@ -299,11 +304,11 @@ impl KvService {
         command: Command,
         deadline: Mono,
     ) -> Result<Result<Outcome, catena_proto::ids::NodeId>, Status> {
-        let Some(chain) = self.shared.config().chains.get(&shard).cloned() else {
+        let Some(chain) = self.ctx.topology.config().chains.get(&shard).cloned() else {
             let why = format!("there is no shard {shard}");
             return Err(Refusal::new(Reason::WrongChain, why).to_status());
         };
-        if let Err(head) = self.in_charge(&self.shared.newest(chain), forwarded)? {
+        if let Err(head) = self.in_charge(&self.ctx.topology.newest(chain), forwarded)? {
             return Ok(Err(head));
         }
         let done = self.execute(shard, None, command, deadline).await;
@@ -494,7 +499,7 @@ impl wire::kv_server::Kv for KvService {
     ) -> Result<Response<wire::RoutesResponse>, Status> {
         let call = RoutesCall::try_from(request.into_inner()).map_err(invalid)?;
         self.check(call.header.cluster)?;
-        let config = self.shared.config();
+        let config = self.ctx.topology.config();
         let mut chains: Vec<&ChainConfig> = config
             .chains
             .values()
@@ -506,16 +511,16 @@ impl wire::kv_server::Kv for KvService {
         chains.truncate(most);
         let chains: Vec<ChainConfig> = chains
             .into_iter()
-            .map(|c| self.shared.newest(c.clone()))
+            .map(|c| self.ctx.topology.newest(c.clone()))
             .collect();
         let mut nodes: Vec<_> = chains
             .iter()
-            .flat_map(|c| self.shared.nodes_of(c))
+            .flat_map(|c| self.ctx.topology.nodes_of(c))
             .collect();
         nodes.sort_by_key(|n| n.node);
         nodes.dedup_by_key(|n| n.node);
         let page = RoutesPage {
-            cluster: self.shared.me.cluster,
+            cluster: self.ctx.identity.cluster,
             chains,
             nodes,
             next,

@@ -17,7 +17,7 @@ use catena_proto::{limits, wire};
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use tokio::sync::mpsc::error::SendTimeoutError;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
@@ -25,8 +25,7 @@ use super::kv::KvService;
 use crate::engine::PageLimit;
 use crate::replica::ReadPage;
 use crate::runtime::base::limits::SCAN_PAGES_MAX;
-use crate::runtime::state::misrouted::not_here;
-use crate::runtime::state::shared::Shard;
+use crate::runtime::state::topology::Shard;
 
 /// Who finds no place for another scan comes again after this long: most are done in it.
 const COME_AGAIN: Duration = Duration::from_millis(100);
@@ -47,6 +46,24 @@ pub(crate) async fn hand_on(pages: &PageSender, page: wire::ScanResponse) -> Res
             let after = limits::WATCH_STALL_MAX;
             let why = format!("nothing was read for {after:?}; go on behind the last key");
             Err(Refusal::new(Reason::TooSlow, why))
+        }
+    }
+}
+
+/// Admission control for scans.
+#[derive(Debug)]
+pub(crate) struct ScanPermits {
+    /// One permit for each scan in progress.
+    scans: Arc<Semaphore>,
+    /// One permit for each snapshot scan, which keeps the engine from dropping overwritten rows.
+    snapshots: Arc<Semaphore>,
+}
+
+impl Default for ScanPermits {
+    fn default() -> Self {
+        Self {
+            scans: Arc::new(Semaphore::new(limits::SCANS_PER_NODE_MAX)),
+            snapshots: Arc::new(Semaphore::new(limits::SNAPSHOT_SCANS_PER_NODE_MAX)),
         }
     }
 }
@@ -117,7 +134,7 @@ fn is_known_to_0_1(call: &ScanCall) -> bool {
 impl KvService {
     /// Begins a scan: a task that reads ahead by no more than some pages.
     pub(crate) fn begin_scan(&self, call: ScanCall, deadline: Mono) -> Result<Pages, Status> {
-        let Ok(place) = Arc::clone(&self.shared.scans).try_acquire_owned() else {
+        let Ok(place) = Arc::clone(&self.ctx.scan_permits.scans).try_acquire_owned() else {
             let most = limits::SCANS_PER_NODE_MAX;
             let why = format!("{most} scans are under way: come again");
             return Err(self.full(why).to_status());
@@ -139,7 +156,7 @@ impl KvService {
     }
 
     fn full(&self, why: String) -> Refusal {
-        self.shared.metrics.refused(Reason::Overloaded.as_str());
+        self.ctx.metrics.refused(Reason::Overloaded.as_str());
         Refusal::new(Reason::Overloaded, why).retry_after(COME_AGAIN)
     }
 
@@ -153,7 +170,7 @@ impl KvService {
         pages: &PageSender,
     ) -> Result<bool, Refusal> {
         let Some(shard) = self.local(chain) else {
-            return Err(not_here(&self.shared, chain.shard));
+            return Err(self.ctx.refusals.not_here(chain.shard));
         };
         if call.one_moment {
             return self
@@ -162,9 +179,10 @@ impl KvService {
         }
         loop {
             let (range, limit) = (&rest.range, rest.limit());
-            let read = self
-                .shared
-                .page(&shard, range, limit, call.reverse, call.stale, deadline);
+            let read =
+                self.ctx
+                    .reads
+                    .page(&shard, range, limit, call.reverse, call.stale, deadline);
             let page = tokio::select! {
                 page = read => page?,
                 () = pages.closed() => return Ok(false),
@@ -191,17 +209,18 @@ impl KvService {
         deadline: Mono,
         pages: &PageSender,
     ) -> Result<bool, Refusal> {
-        let Ok(place) = Arc::clone(&self.shared.moments).try_acquire_owned() else {
+        let Ok(place) = Arc::clone(&self.ctx.scan_permits.snapshots).try_acquire_owned() else {
             let most = limits::SNAPSHOT_SCANS_PER_NODE_MAX;
             let why =
                 format!("{most} scans of one moment are under way at this node, as many as may be");
             return Err(self.full(why));
         };
         let admitted = self
-            .shared
+            .ctx
+            .reads
             .pending_committed(&shard, &rest.range, deadline)
             .await?;
-        let (shared, pages) = (Arc::clone(&self.shared), pages.clone());
+        let (ctx, pages) = (Arc::clone(&self.ctx), pages.clone());
         let (call, chain) = (call.clone(), chain.clone());
         let mut left = Rest {
             range: rest.range.clone(),
@@ -213,13 +232,15 @@ impl KvService {
             let limit = left.limit();
             let mut sent = Ok(true);
             let range = left.range.clone();
-            let done = shared.pages_of_one_moment(&shard, &admitted, &range, limit, |page| {
-                let (message, more) = left.take(&call, &chain, (page, Freshness::default()));
-                if let Some(message) = message {
-                    sent = handle.block_on(hand_on(&pages, message));
-                }
-                more && matches!(sent, Ok(true))
-            });
+            let done = ctx
+                .reads
+                .pages_of_one_moment(&shard, &admitted, &range, limit, |page| {
+                    let (message, more) = left.take(&call, &chain, (page, Freshness::default()));
+                    if let Some(message) = message {
+                        sent = handle.block_on(hand_on(&pages, message));
+                    }
+                    more && matches!(sent, Ok(true))
+                });
             (done.and(sent), left)
         });
         let Ok((done, left)) = read.await else {
@@ -235,12 +256,12 @@ impl KvService {
         deadline: Mono,
         pages: PageSender,
     ) -> Result<(), Status> {
-        let chains = self.shared.chains_over(&call.range);
+        let chains = self.ctx.topology.chains_over(&call.range);
         let mut chains = chains.map_err(|refusal| refusal.to_status())?;
         if call.reverse {
             chains.reverse();
         }
-        let level = self.shared.config().level;
+        let level = self.ctx.topology.config().level;
         let mut left = call.limit.unwrap_or(u64::MAX);
         for chain in chains {
             let Some(range) = chain.range.overlap(&call.range).filter(|_| left > 0) else {

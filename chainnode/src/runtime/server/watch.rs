@@ -29,10 +29,9 @@ use super::kv::KvService;
 use crate::replica::{WATCH_READ_BYTES, Watch, WatchEnd, WatchStep};
 use crate::runtime::base::clock;
 use crate::runtime::base::limits::WATCH_MESSAGES_MAX;
-use crate::runtime::state::misrouted::not_here;
-use crate::runtime::state::shared::Shard;
-use crate::runtime::storage::log_thread::{LogWork, ReadBack};
-use crate::runtime::storage::prev_values::Earlier;
+use crate::runtime::state::topology::Shard;
+use crate::runtime::storage::log_thread::{LogQueue, LogWork, ReadBack};
+use crate::runtime::storage::prev_values::PrevValues;
 
 /// Whoever waits for the state to come as far as the log looks again after this long.
 const APPLIED_SOON: Duration = Duration::from_millis(5);
@@ -51,20 +50,20 @@ pub(crate) struct Watches {
     /// One read of the log's files at a time, however many want to: a group commit waits for one at most.
     reading: Semaphore,
     /// For watches that want previous values.
-    pub(crate) earlier: Earlier,
-}
-
-impl Default for Watches {
-    fn default() -> Self {
-        Self {
-            places: Arc::new(Semaphore::new(limits::WATCHES_PER_NODE_MAX)),
-            reading: Semaphore::new(1),
-            earlier: Earlier::default(),
-        }
-    }
+    earlier: Arc<PrevValues>,
+    log: Arc<LogQueue>,
 }
 
 impl Watches {
+    pub(crate) fn new(log: Arc<LogQueue>, earlier: Arc<PrevValues>) -> Self {
+        Self {
+            places: Arc::new(Semaphore::new(limits::WATCHES_PER_NODE_MAX)),
+            reading: Semaphore::new(1),
+            earlier,
+            log,
+        }
+    }
+
     /// How many shards are followed for watches.
     pub(crate) fn count(&self) -> usize {
         limits::WATCHES_PER_NODE_MAX.saturating_sub(self.places.available_permits())
@@ -113,14 +112,14 @@ impl KvService {
         let (to, messages) = mpsc::channel(WATCH_MESSAGES_MAX);
         let parts = self.parts(&call, &to)?;
         let places = u32::try_from(parts.len()).unwrap_or(u32::MAX);
-        let free = Arc::clone(&self.shared.watches.places).try_acquire_many_owned(places);
+        let free = Arc::clone(&self.ctx.watches.places).try_acquire_many_owned(places);
         let Ok(places) = free else {
             let why = format!(
                 "node {} follows {} shards for watches, as many as it may: ask another node, or come again",
-                self.shared.me.node,
-                self.shared.watches.count()
+                self.ctx.identity.node,
+                self.ctx.watches.count()
             );
-            self.shared.metrics.refused(Reason::Overloaded.as_str());
+            self.ctx.metrics.refused(Reason::Overloaded.as_str());
             return Err(Refusal::new(Reason::Overloaded, why).retry_after(COME_AGAIN));
         };
         let (last_word, end) = oneshot::channel();
@@ -131,12 +130,12 @@ impl KvService {
             let mut parts: FuturesUnordered<_> = parts.collect();
             let refusal = tokio::select! {
                 Some(refusal) = parts.next() => refusal,
-                () = service.shared.closed() => Refusal::new(Reason::NotReady, "the node is stopping"),
+                () = service.ctx.lifecycle.closed() => Refusal::new(Reason::NotReady, "the node is stopping"),
                 () = to.closed() => return,
             };
             if refusal.reason != Reason::WrongChain {
                 // That one has been counted.
-                service.shared.metrics.refused(refusal.reason.as_str());
+                service.ctx.metrics.refused(refusal.reason.as_str());
             }
             // The client may have gone as well.
             let _ = last_word.send(refusal.to_status());
@@ -155,7 +154,7 @@ impl KvService {
         if call.range.is_empty() {
             return Err(Refusal::new(Reason::Invalid, "no key lies in the range"));
         }
-        let chains = self.shared.chains_over(&call.range)?;
+        let chains = self.ctx.topology.chains_over(&call.range)?;
         if matches!(call.from, WatchFrom::Seq(_)) && chains.len() > 1 {
             let why = format!(
                 "the range lies in {} shards, and a seq is a place in one: begin after positions",
@@ -191,24 +190,24 @@ impl KvService {
             range,
             mut reader,
         } = part;
-        let me = self.shared.me.node;
+        let me = self.ctx.identity.node;
         // Who has refused since the watch last got on.
         let mut refused: BTreeMap<NodeId, Refusal> = BTreeMap::new();
         loop {
-            let known = self.shared.config().chains.get(&shard).cloned();
-            let chain = known.map(|chain| self.shared.newest(chain));
+            let known = self.ctx.topology.config().chains.get(&shard).cloned();
+            let chain = known.map(|chain| self.ctx.topology.newest(chain));
             let local = chain.as_ref().and_then(|chain| self.local(chain));
             if call.header.forwarded {
                 return match local {
                     Some(shard) => self.watch_here(call, &shard, &range, &mut reader).await,
-                    None => not_here(&self.shared, shard),
+                    None => self.ctx.refusals.not_here(shard),
                 };
             }
             let members = chain.iter().flat_map(|chain| chain.members.iter().rev());
             let others = members.map(|m| m.node).filter(|node| *node != me);
             let mut asked = local.iter().map(|_| me).chain(others);
             let Some(node) = asked.find(|node| !refused.contains_key(node)) else {
-                return last_word(refused).unwrap_or_else(|| not_here(&self.shared, shard));
+                return last_word(refused).unwrap_or_else(|| self.ctx.refusals.not_here(shard));
             };
             let before = reader.at;
             let refusal = match local.filter(|_| node == me) {
@@ -233,7 +232,7 @@ impl KvService {
         range: &KeyRange,
         reader: &mut Reader,
     ) -> Refusal {
-        let earlier = &self.shared.watches.earlier;
+        let earlier = &self.ctx.watches.earlier;
         let wish = call
             .previous_wanted
             .then(|| earlier.want(shard.id, range.clone()));
@@ -288,7 +287,7 @@ impl KvService {
                     }
                     let told = end.to_client_error(shard.id, shard.replica.read().commit());
                     return match told.reason {
-                        Reason::NotReady => self.shared.routed(shard.id, told),
+                        Reason::NotReady => self.ctx.topology.routed(shard.id, told),
                         _ => told,
                     };
                 }
@@ -309,7 +308,7 @@ impl KvService {
             tokio::time::sleep(APPLIED_SOON).await;
         }
         let log_time = shard.replica.read().log_time();
-        let earlier = &self.shared.watches.earlier;
+        let earlier = &self.ctx.watches.earlier;
         add_previous(batch, |change| {
             let row = earlier.row(shard.id, change.seq, &change.key);
             row.map(|row| row.map(|row| row.into_row(log_time)))
@@ -319,7 +318,7 @@ impl KvService {
     /// Has the log thread read records that are in memory no more.
     async fn read_back(&self, shard: ShardId, after: Seq) -> Result<Vec<Group>, WatchEnd> {
         let stopping = || WatchEnd::Unreadable("the node is stopping".into());
-        let turn = self.shared.watches.reading.acquire().await;
+        let turn = self.ctx.watches.reading.acquire().await;
         let _turn = turn.map_err(|_| stopping())?;
         let (answer, read) = oneshot::channel();
         let work = ReadBack {
@@ -328,7 +327,7 @@ impl KvService {
             bytes_max: WATCH_READ_BYTES,
             answer,
         };
-        self.shared.log.push(vec![LogWork::ReadBack(work)]);
+        self.ctx.watches.log.push(vec![LogWork::ReadBack(work)]);
         // It may have been trimmed since the replica was looked at.
         Ok(read.await.map_err(|_| stopping())??)
     }

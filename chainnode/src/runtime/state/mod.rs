@@ -1,4 +1,12 @@
-//! In-memory state that the other groups share.
+//! The in-memory state that the upper groups communicate through: the replica table and routes, the
+//! driver's inbox, reply routing, the settings in force and shutdown signals.
+//!
+//! Nothing here does I/O or runs a task.
 
+pub(crate) mod lifecycle;
 pub(crate) mod misrouted;
-pub(crate) mod shared;
+pub(crate) mod replies;
+pub(crate) mod settings;
+pub(crate) mod signals;
+pub(crate) mod topology;
+pub(crate) mod work;

@@ -2,16 +2,21 @@
 //! plan to the driver, the log thread and the apply thread. It decides nothing itself.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use super::reserve::is_full;
+use super::Storage;
 use crate::runtime::base::clock;
-use crate::runtime::state::shared::{Shared, Work};
-pub(crate) use crate::space::SpaceLevel;
+use crate::runtime::base::identity::NodeIdentity;
+use crate::runtime::state::lifecycle::Lifecycle;
+use crate::runtime::state::signals::ControlSignals;
+use crate::runtime::state::topology::Topology;
+use crate::runtime::state::work::{DriverInbox, Work};
 use crate::space::{Plan, Sample, SpacePolicy};
+
+pub(crate) use crate::space::SpaceLevel;
 
 /// Interval between measurements. The fastest writer uses a fraction of the margin in this time.
 const MEASURE_EVERY: Duration = Duration::from_millis(200);
@@ -39,6 +44,8 @@ pub(crate) struct LogSpace {
 #[derive(Debug)]
 pub(crate) struct SpaceState {
     latest: Mutex<(DiskSpace, Plan)>,
+    /// Unix time in milliseconds at which the level last changed.
+    pub(crate) level_since_ms: AtomicU64,
     pub(crate) log: Mutex<LogSpace>,
     /// An append is waiting for room.
     pub(crate) log_stalled: AtomicBool,
@@ -52,6 +59,7 @@ impl Default for SpaceState {
     fn default() -> Self {
         Self {
             latest: Mutex::new((DiskSpace::default(), Plan::UNLIMITED)),
+            level_since_ms: AtomicU64::new(0),
             log: Mutex::default(),
             log_stalled: AtomicBool::new(false),
             spare_failed: AtomicBool::new(false),
@@ -76,18 +84,29 @@ impl SpaceState {
     }
 }
 
+/// The state that the monitor reads and updates.
+pub(crate) struct MonitorContext {
+    pub(crate) identity: NodeIdentity,
+    pub(crate) lifecycle: Arc<Lifecycle>,
+    pub(crate) topology: Arc<Topology>,
+    pub(crate) inbox: Arc<DriverInbox>,
+    pub(crate) signals: Arc<ControlSignals>,
+    pub(crate) storage: Arc<Storage>,
+    pub(crate) space: Arc<SpaceState>,
+}
+
 /// The monitor of one node.
 pub(crate) struct SpaceMonitor {
-    shared: Arc<Shared>,
+    ctx: MonitorContext,
     policy: SpacePolicy,
     /// The error of the latest attempt to resize the reserve.
     reserve_error: Option<std::io::Error>,
 }
 
 impl SpaceMonitor {
-    pub(crate) fn new(shared: Arc<Shared>, warn_bytes: Option<u64>, segment_bytes: u32) -> Self {
+    pub(crate) fn new(ctx: MonitorContext, warn_bytes: Option<u64>, segment_bytes: u32) -> Self {
         Self {
-            shared,
+            ctx,
             policy: SpacePolicy::new(clock::now(), warn_bytes, segment_bytes.into()),
             reserve_error: None,
         }
@@ -95,20 +114,20 @@ impl SpaceMonitor {
 
     /// Measures until the node stops.
     pub(crate) fn run(mut self) {
-        while !self.shared.stopping.load(Ordering::SeqCst) {
+        while !self.ctx.lifecycle.is_stopping() {
             std::thread::sleep(clock::until_next(MEASURE_EVERY));
             self.step();
-            if self.shared.disk_space().level != SpaceLevel::Ok {
-                remove_replaced_data(&self.shared);
+            if self.ctx.space.measured().level != SpaceLevel::Ok {
+                remove_replaced_data(&self.ctx);
             }
         }
     }
 
     /// Measures once and carries out the plan. Blocks on the disk.
     pub(crate) fn step(&mut self) {
-        let shared = Arc::clone(&self.shared);
-        let (space, reserve) = (&shared.space, shared.held.folder.reserve());
-        let (engine, log) = (shared.engine.disk_usage(), *space.log.lock());
+        let ctx = &self.ctx;
+        let (space, reserve) = (&ctx.space, ctx.storage.data_dir.reserve());
+        let (engine, log) = (ctx.storage.engine.disk_usage(), *space.log.lock());
         let allocation_failed = self.reserve_error.as_ref().is_some_and(is_full)
             || space.spare_failed.load(Ordering::Relaxed)
             || space.flush_failed.load(Ordering::Relaxed);
@@ -129,7 +148,7 @@ impl SpaceMonitor {
                 allocation_failed,
             };
             let plan = self.policy.step(clock::now(), &sample);
-            publish(&shared, measured.unwrap_or_default(), plan);
+            publish(ctx, measured.unwrap_or_default(), plan);
             plan.reserve_bytes
         });
         match resized {
@@ -146,24 +165,24 @@ impl SpaceMonitor {
     }
 }
 
-fn publish(shared: &Shared, (free_bytes, total_bytes): (u64, u64), plan: Plan) {
+fn publish(ctx: &MonitorContext, (free_bytes, total_bytes): (u64, u64), plan: Plan) {
     let level = plan.level;
     let space = DiskSpace {
         free_bytes,
         total_bytes,
         level,
     };
-    let (_, before) = std::mem::replace(&mut *shared.space.latest.lock(), (space, plan));
+    let (_, before) = std::mem::replace(&mut *ctx.space.latest.lock(), (space, plan));
     if (before.level, before.log_full) != (level, plan.log_full) {
-        shared.inbox.push(Work::DiskSpace);
+        ctx.inbox.push(Work::DiskSpace);
     }
     if before.level == level {
         return;
     }
-    shared
-        .disk_level_since_ms
+    ctx.space
+        .level_since_ms
         .store(clock::wall_ms(), Ordering::Relaxed);
-    shared.changed.notify_one();
+    ctx.signals.report_wanted.notify_one();
     match (before.level, level) {
         (_, SpaceLevel::Full) => tracing::error!(
             free_bytes,
@@ -179,15 +198,15 @@ fn publish(shared: &Shared, (free_bytes, total_bytes): (u64, u64), plan: Plan) {
 
 /// Deletes the directories that were put aside as corrupt or lost, once they cannot be the last
 /// copy of a shard: this node has rebuilt every replica that a chain expects of it.
-fn remove_replaced_data(shared: &Shared) {
-    let (config, me) = (shared.config(), shared.me.node);
+fn remove_replaced_data(ctx: &MonitorContext) {
+    let (config, me) = (ctx.topology.config(), ctx.identity.node);
     let mut expected = config.chains.values().filter(|c| c.position(me).is_some());
     let is_rebuilt = expected.all(|chain| {
-        let shard = shared.shard(chain.shard);
+        let shard = ctx.topology.shard(chain.shard);
         shard.is_some_and(|shard| shard.replica.read().synced_chain().is_some())
     });
     if is_rebuilt && !config.chains.is_empty() {
-        for path in shared.held.folder.remove_quarantined() {
+        for path in ctx.storage.data_dir.remove_quarantined() {
             tracing::warn!(path = %path.display(), "disk space is low: deleted replaced data");
         }
     }

@@ -22,13 +22,13 @@ const PREFIX: &str = "shard-";
 
 /// Where the copies are: a file a shard.
 #[derive(Debug)]
-pub(crate) struct Witness {
+pub(crate) struct EpochFiles {
     folder: PathBuf,
     reserve: Arc<Reserve>,
     held: BTreeMap<ShardId, Epoch>,
 }
 
-impl Witness {
+impl EpochFiles {
     pub(crate) const fn new(folder: PathBuf, reserve: Arc<Reserve>) -> Self {
         Self {
             folder,
@@ -116,7 +116,7 @@ mod tests {
         let folder = dir.path().join("epochs");
         let shard = ShardId::new(4);
         assert_eq!(read(&folder, shard), None);
-        let mut witness = Witness::new(folder.clone(), Arc::new(Reserve::new(dir.path())));
+        let mut witness = EpochFiles::new(folder.clone(), Arc::new(Reserve::new(dir.path())));
         witness.keep(shard, &meta(5));
         witness.keep(shard, &meta(3));
         assert_eq!(read(&folder, shard), Some(meta(5)));

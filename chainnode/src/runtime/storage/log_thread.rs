@@ -4,7 +4,6 @@
 //! so in one message a shard. While it syncs, the next batch gathers.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -12,18 +11,24 @@ use std::time::Duration;
 use catena_proto::ids::{Seq, ShardId};
 use catena_proto::record::Group;
 use catena_proto::time::Mono;
-use catena_wal::{DiskError, LogError, LogOptions, ReadError, RealDisk, SpaceLimit};
+use catena_wal::{LogError, ReadError, RealDisk, SpaceLimit};
 use tokio::sync::oneshot;
 
-use super::disk_space::LogSpace;
-use super::epoch_file::Witness;
+use super::Storage;
+use super::disk_space::{LogSpace, SpaceState};
+use super::disk_watch::DiskWatch;
+use super::epoch_file::EpochFiles;
+use super::throttle::RepairThrottle;
 use crate::node_log::{Batch, NodeLog};
 use crate::repair::Volume;
 use crate::replica::{Input, LogRead, Persist};
 use crate::runtime::base::clock;
 use crate::runtime::base::inbox::Inbox;
-use crate::runtime::peer::liveness::LinkHealth;
-use crate::runtime::state::shared::{Fatal, Shared, Work};
+use crate::runtime::base::metrics::Metrics;
+use crate::runtime::state::lifecycle::{Fatal, Lifecycle};
+use crate::runtime::state::settings::CurrentSettings;
+use crate::runtime::state::topology::Topology;
+use crate::runtime::state::work::{DriverInbox, Work};
 
 /// What the log thread is asked to do.
 #[derive(Debug)]
@@ -35,7 +40,13 @@ pub(crate) enum LogWork {
     /// Read back for a watch.
     ReadBack(ReadBack),
     /// A fellow asks how long one waits here.
-    Pulse(Arc<LinkHealth>),
+    Barrier(Arc<dyn SyncObserver>),
+}
+
+/// The receiver of a [`LogWork::Barrier`].
+pub(crate) trait SyncObserver: std::fmt::Debug + Send + Sync {
+    /// Called on the log thread once everything that was queued before the barrier is durable.
+    fn on_synced(&self, now: Mono);
 }
 
 /// Records that somebody outside of the chain wants to see again.
@@ -68,25 +79,24 @@ impl LogQueue {
     }
 }
 
-/// A full disk is looked at again after this long.
-const ROOM_EVERY: Duration = Duration::from_millis(200);
-/// The same while nobody has needed a new segment for some time: far less than it takes to fill one.
-const ROOM_EVERY_IDLE: Duration = Duration::from_millis(500);
-const IDLE_AFTER: Duration = Duration::from_secs(10);
 /// The log is trimmed at most this often.
 const TRIM_EVERY: Duration = Duration::from_secs(1);
 /// The same while trimming is the log's only source of room.
 const TRIM_EVERY_TIGHT: Duration = Duration::from_millis(100);
-pub(crate) const SPARE_NAME: &str = "spare.new";
-/// Where segments last no longer than this, large groups make them, each of which hides what its sync costs; the zeros
-/// of a filled one would be a third of all that the disk has to write.
-const USED_FAST: Duration = Duration::from_secs(1);
 
 pub(crate) struct LogThread {
-    pub(crate) shared: Arc<Shared>,
+    pub(crate) lifecycle: Arc<Lifecycle>,
+    pub(crate) topology: Arc<Topology>,
+    pub(crate) inbox: Arc<DriverInbox>,
+    pub(crate) settings: Arc<CurrentSettings>,
+    pub(crate) metrics: Arc<Metrics>,
+    pub(crate) storage: Arc<Storage>,
+    pub(crate) disk: Arc<DiskWatch>,
+    pub(crate) space: Arc<SpaceState>,
+    pub(crate) throttle: Arc<RepairThrottle>,
     pub(crate) queue: Arc<LogQueue>,
     pub(crate) log: NodeLog<RealDisk>,
-    pub(crate) witness: Witness,
+    pub(crate) witness: EpochFiles,
 }
 
 impl LogThread {
@@ -96,7 +106,7 @@ impl LogThread {
         let mut trimmed = clock::now();
         let mut trim_every = TRIM_EVERY_TIGHT;
         while self.queue.0.take(&mut taken, Some(trim_every)) {
-            trim_every = match self.shared.space.is_tight() {
+            trim_every = match self.space.is_tight() {
                 true => TRIM_EVERY_TIGHT,
                 false => TRIM_EVERY,
             };
@@ -112,10 +122,10 @@ impl LogThread {
             match done {
                 Ok(()) => {}
                 // The node is stopping. No record that was still waiting has been acknowledged.
-                Err(LogError::Full { .. }) if self.shared.stopping.load(Ordering::SeqCst) => return,
+                Err(LogError::Full { .. }) if self.lifecycle.is_stopping() => return,
                 Err(why) => {
                     tracing::error!(%why, "the log failed; the process ends with status 4");
-                    self.shared.die(Fatal::Disk);
+                    self.lifecycle.fail(Fatal::Disk);
                     return;
                 }
             }
@@ -124,13 +134,13 @@ impl LogThread {
 
     fn work(&mut self, batch: Vec<LogWork>) -> Result<(), LogError> {
         let mut asked = Vec::with_capacity(batch.len());
-        let (mut reads, mut wanted, mut asking) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut reads, mut wanted, mut barriers) = (Vec::new(), Vec::new(), Vec::new());
         for work in batch {
             match work {
                 LogWork::Persist(shard, persist) => asked.push((shard, persist)),
                 LogWork::Read(shard, read) => reads.push((shard, read)),
                 LogWork::ReadBack(read) => wanted.push(read),
-                LogWork::Pulse(link) => asking.push(link),
+                LogWork::Barrier(observer) => barriers.push(observer),
             }
         }
         let mut asked = &asked[..];
@@ -138,19 +148,19 @@ impl LogThread {
             let batch = self.append(asked)?;
             asked = &asked[batch.len()..];
             let bytes = batch.records().map(|(_, amount)| amount.bytes);
-            self.shared.metrics.logged(bytes.sum());
-            self.shared.repairs.note_writes(&batch);
+            self.metrics.logged(bytes.sum());
+            self.throttle.note_writes(&batch);
             let (groups, metas) = (batch.len(), batch.metas().clone());
             let begun = clock::now();
-            let told = self.shared.disk.during(|| self.log.sync(batch))?;
-            let metrics = &self.shared.metrics;
+            let told = self.disk.during(|| self.log.sync(batch))?;
+            let metrics = &self.metrics;
             metrics
                 .sync_seconds
                 .observe(clock::now().since(begun).as_secs_f64());
             metrics.sync_groups.observe(groups as f64);
-            if !metas.is_empty() && !self.shared.held.folder.is_log_used() {
+            if !metas.is_empty() && !self.storage.data_dir.is_log_used() {
                 // Before the replica acts on it: a log without it is a lost one from now on (C4).
-                self.shared.held.folder.mark_log_used().map_err(|why| {
+                self.storage.data_dir.mark_log_used().map_err(|why| {
                     LogError::Open(format!("the folder's identity cannot be written: {why}"))
                 })?;
             }
@@ -159,8 +169,8 @@ impl LogThread {
                 self.witness.keep(*shard, meta);
             }
         }
-        for link in asking {
-            link.pulse.logged(clock::now());
+        for observer in barriers {
+            observer.on_synced(clock::now());
         }
         for (shard, read) in reads {
             self.read(shard, read);
@@ -175,7 +185,7 @@ impl LogThread {
 
     fn tell(&self, told: Vec<(ShardId, Input)>) {
         if !told.is_empty() {
-            self.shared.inbox.push(Work::Inputs(told));
+            self.inbox.push(Work::Inputs(told));
         }
     }
 
@@ -183,20 +193,17 @@ impl LogThread {
     fn append(&mut self, asked: &[(ShardId, Persist)]) -> Result<Batch, LogError> {
         let mut is_stalled = false;
         loop {
-            match self.shared.disk.during(|| self.log.append_prefix(asked)) {
-                Err(LogError::Full { .. }) if !self.shared.stopping.load(Ordering::SeqCst) => {
+            match self.disk.during(|| self.log.append_prefix(asked)) {
+                Err(LogError::Full { .. }) if !self.lifecycle.is_stopping() => {
                     if std::mem::replace(&mut is_stalled, true) {
-                        self.shared.space.log_stalled.store(true, Ordering::Relaxed);
+                        self.space.log_stalled.store(true, Ordering::Relaxed);
                         std::thread::sleep(TRIM_EVERY_TIGHT);
                     }
                     self.limit_space();
                     self.trim()?;
                 }
                 done => {
-                    self.shared
-                        .space
-                        .log_stalled
-                        .store(false, Ordering::Relaxed);
+                    self.space.log_stalled.store(false, Ordering::Relaxed);
                     return done;
                 }
             }
@@ -205,8 +212,8 @@ impl LogThread {
 
     /// Limits the log to the setting in force, or to less while the disk is short of space.
     fn limit_space(&mut self) {
-        let plan = self.shared.space.plan();
-        let setting = self.shared.settings.get().log_retained_bytes;
+        let plan = self.space.plan();
+        let setting = self.settings.get().log_retained_bytes;
         self.log.limit_space(SpaceLimit {
             retained_bytes: plan.log_retained_bytes.min(setting),
             may_grow: plan.log_may_grow,
@@ -222,77 +229,45 @@ impl LogThread {
         if read.learner {
             for group in &groups {
                 let amount = Volume::of_records(group.first, group.last, group.records.len());
-                self.shared.copied(shard, amount);
+                self.throttle.copied(shard, amount);
             }
         }
         let input = Input::LogRead {
             link: read.link,
             groups,
         };
-        self.shared.tell(shard, input);
+        self.inbox.send_input(shard, input);
     }
 
     fn trim(&mut self) -> Result<(), LogError> {
         let floors: BTreeMap<ShardId, Seq> = self
-            .shared
+            .topology
             .shards
             .read()
             .iter()
             .map(|(id, shard)| (*id, shard.replica.read().log_floor()))
             .collect();
-        let told = self.shared.disk.during(|| self.log.trim(&floors))?;
+        let told = self.disk.during(|| self.log.trim(&floors))?;
         self.tell(told);
-        publish_usage(&self.shared, &self.log);
+        publish_usage(&self.log, &self.disk, &self.metrics, &self.space);
         Ok(())
     }
 }
 
 /// Publishes the log's size to the metrics and to the disk space monitor.
-pub(crate) fn publish_usage(shared: &Shared, log: &NodeLog<RealDisk>) {
-    let usage = shared.disk.during(|| log.usage());
+pub(crate) fn publish_usage(
+    log: &NodeLog<RealDisk>,
+    disk: &DiskWatch,
+    metrics: &Metrics,
+    space: &SpaceState,
+) {
+    let usage = disk.during(|| log.usage());
     let total = i64::try_from(usage.total_bytes).unwrap_or(i64::MAX);
-    shared.metrics.log_bytes.set(total);
-    *shared.space.log.lock() = LogSpace {
+    metrics.log_bytes.set(total);
+    *space.log.lock() = LogSpace {
         // A spare's room is a little less than its size, which is a multiple of this.
         bytes: (usage.total_bytes + usage.room_bytes - usage.segment_left_bytes)
             .next_multiple_of(1 << 20),
         room_bytes: usage.room_bytes,
     };
-}
-
-/// Keeps a file ready to become the next segment, so that no append waits for one to be made.
-pub(crate) fn keep_spare(shared: &Shared, folder: PathBuf, options: LogOptions) {
-    let (Ok(reserving), Ok(filling)) = (RealDisk::open(&folder), RealDisk::open(&folder)) else {
-        return;
-    };
-    let (mut reserving, mut filling) = (reserving, filling.with_zero_fill());
-    // When the latest one was there.
-    let mut ready_at: Option<Mono> = None;
-    while !shared.stopping.load(Ordering::SeqCst) {
-        let disk = match ready_at {
-            Some(at) if clock::now().since(at) < USED_FAST => &mut reserving,
-            _ => &mut filling,
-        };
-        let made = match shared.space.plan().log_may_grow {
-            true => catena_wal::make_spare(disk, SPARE_NAME, options.segment_bytes),
-            false => Ok(false),
-        };
-        let full = matches!(made, Err(DiskError::Full { .. }));
-        shared.space.spare_failed.store(full, Ordering::Relaxed);
-        match made {
-            Ok(true) => ready_at = Some(clock::now()),
-            Ok(false) | Err(DiskError::Full { .. }) => {}
-            Err(why) => {
-                tracing::error!(%why, "the log's next segment cannot be made; the process ends with status 4");
-                shared.die(Fatal::Disk);
-                return;
-            }
-        }
-        let is_idle = clock::now().since(ready_at.unwrap_or(shared.started)) >= IDLE_AFTER;
-        std::thread::sleep(if is_idle && !full {
-            ROOM_EVERY_IDLE
-        } else {
-            ROOM_EVERY
-        });
-    }
 }

@@ -7,19 +7,20 @@ use std::time::Duration;
 
 use catena_proto::config::{KeyRange, key_after};
 use catena_proto::ids::ShardId;
-use catena_proto::limits;
-use catena_proto::wire;
+use catena_proto::{limits, wire};
 
+use super::Storage;
 use crate::engine::{EngineError, PageLimit};
 use crate::runtime::base::clock;
-use crate::runtime::state::shared::Shared;
+use crate::runtime::state::topology::Topology;
 
 /// The longest that one question reads: the disk has other work.
 const WITHIN_MAX: Duration = Duration::from_secs(5);
 
 /// The size of each replica that is asked for and here, in the time given for all of them.
 pub(crate) fn replicas(
-    shared: &Shared,
+    topology: &Topology,
+    storage: &Storage,
     request: &wire::MeasureReplicasRequest,
 ) -> Result<Vec<wire::ReplicaSize>, EngineError> {
     let within = Duration::from_millis(u64::from(request.within_ms)).min(WITHIN_MAX);
@@ -27,14 +28,14 @@ pub(crate) fn replicas(
     let mut sizes = Vec::new();
     let mut left = u32::try_from(request.shard_ids.len()).unwrap_or(u32::MAX);
     for id in &request.shard_ids {
-        let shard = shared.shards.read().get(&ShardId::new(*id)).cloned();
+        let shard = topology.shards.read().get(&ShardId::new(*id)).cloned();
         let range = shard.and_then(|s| s.replica.read().chain().map(|c| c.range.clone()));
         // What is small leaves its time to the others.
         let now = clock::now();
         let until = now.plus(end.since(now) / left.max(1));
         left = left.saturating_sub(1);
         if let Some(range) = range {
-            let (bytes, rest) = measure(shared, range, || clock::now() < until)?;
+            let (bytes, rest) = measure(storage, range, || clock::now() < until)?;
             sizes.push(wire::ReplicaSize {
                 shard_id: *id,
                 bytes,
@@ -47,7 +48,7 @@ pub(crate) fn replicas(
 
 /// Bytes of keys and values in `range`, a page at least and as long as `goes_on` says so; and what is left of the range.
 pub(crate) fn measure(
-    shared: &Shared,
+    storage: &Storage,
     mut range: KeyRange,
     mut goes_on: impl FnMut() -> bool,
 ) -> Result<(u64, Option<KeyRange>), EngineError> {
@@ -58,7 +59,7 @@ pub(crate) fn measure(
     let mut bytes = 0;
     loop {
         // A view a page: the engine need not keep what is overwritten meanwhile.
-        let page = shared.engine.view()?.page(&range, limit, false)?;
+        let page = storage.engine.view()?.page(&range, limit, false)?;
         let of_rows = page
             .rows
             .iter()

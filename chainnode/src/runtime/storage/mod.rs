@@ -1,4 +1,7 @@
-//! The data directory, the log and the engine.
+//! Storage: the data directory, group commit to the log, applying to the engine, the read pool,
+//! disk space and hang detection, and throttling of background reads.
+//!
+//! Results reach the replicas only through the driver's inbox.
 
 pub(crate) mod apply_thread;
 pub(crate) mod corruption;
@@ -11,3 +14,33 @@ pub(crate) mod measure;
 pub(crate) mod prev_values;
 pub(crate) mod read_pool;
 pub(crate) mod reserve;
+pub(crate) mod spare_segment;
+pub(crate) mod throttle;
+
+use self::data_dir::DataDir;
+use self::read_pool::ReadPool;
+use crate::engine::SharedEngine;
+use crate::runtime::state::lifecycle::AliveGuard;
+
+/// The engine, the threads that may block on it, and the locked data directory.
+///
+/// Every task that writes to the directory holds this, so the lock outlives all of them.
+pub(crate) struct Storage {
+    pub(crate) engine: SharedEngine,
+    pub(crate) read_pool: ReadPool,
+    /// Declared after `engine`, so that the lock is released only when the engine is closed.
+    pub(crate) data_dir: DataDir,
+    /// Declared last, so that shutdown returns only when the lock is released.
+    _alive: AliveGuard,
+}
+
+impl Storage {
+    pub(crate) fn new(engine: SharedEngine, data_dir: DataDir, alive: AliveGuard) -> Self {
+        Self {
+            engine,
+            read_pool: ReadPool::default(),
+            data_dir,
+            _alive: alive,
+        }
+    }
+}

@@ -20,7 +20,7 @@ type Change = (ShardId, Seq, Bytes);
 
 /// See the module.
 #[derive(Debug, Default)]
-pub(crate) struct Earlier {
+pub(crate) struct PrevValues {
     /// How many watches want it: without any, applying costs a look at this number.
     wanted: AtomicUsize,
     kept: Mutex<Kept>,
@@ -53,7 +53,7 @@ impl Kept {
 /// A watch that wants previous values, for as long as it lives.
 #[derive(Debug)]
 pub(crate) struct Wish<'a> {
-    earlier: &'a Earlier,
+    earlier: &'a PrevValues,
     number: u64,
 }
 
@@ -71,7 +71,7 @@ impl Drop for Wish<'_> {
     }
 }
 
-impl Earlier {
+impl PrevValues {
     /// From now on the rows of these keys are kept when they are replaced.
     pub(crate) fn want(&self, shard: ShardId, range: KeyRange) -> Wish<'_> {
         let mut kept = self.kept.lock();
@@ -129,7 +129,7 @@ mod tests {
 
     #[test]
     fn rows_are_kept_while_somebody_wants_them_and_never_too_many() {
-        let earlier = Earlier::default();
+        let earlier = PrevValues::default();
         assert!(!earlier.is_wanted(SHARD, b"a"));
         let wish = earlier.want(SHARD, KeyRange::all());
         assert!(earlier.is_wanted(SHARD, b"a"));

@@ -9,19 +9,15 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
-use catena_proto::errors::{Reason, Refusal};
 use catena_proto::time::Mono;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
 use crate::runtime::base::clock;
-use crate::runtime::state::shared::Shared;
 
 /// Jobs that may wait in one queue: a few for each of a thousand busy connections.
 const QUEUED_JOBS_MAX: usize = 8192;
-/// Retry delay for a client that finds the queue full.
-const RETRY_AFTER: Duration = Duration::from_millis(50);
 /// Queueing time after which a job without a client is dropped. Its owner repeats it.
 const BACKGROUND_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -134,12 +130,12 @@ impl ReadPool {
             if let Ok(result) = tokio::time::timeout(ADD_THREAD_AFTER, &mut result).await {
                 return result.unwrap_or(Err(PoolError::Aborted));
             }
-            let shared = &self.0[lane as usize];
-            let queue = shared.lock();
+            let queue_lock = &self.0[lane as usize];
+            let queue = queue_lock.lock();
             if !queue.jobs.contains_key(&ticket.1) {
                 break;
             }
-            add_thread(shared, queue, lane.threads_max());
+            add_thread(queue_lock, queue, lane.threads_max());
         }
         let result = match tokio::time::timeout(clock::until(deadline), &mut result).await {
             Ok(result) => result,
@@ -166,33 +162,37 @@ impl ReadPool {
     }
 
     fn submit(&self, lane: Lane, job: Job) -> Result<Ticket<'_>, PoolError> {
-        let shared = &self.0[lane as usize];
-        let mut queue = shared.lock();
+        let queue_lock = &self.0[lane as usize];
+        let mut queue = queue_lock.lock();
         if queue.jobs.len() >= QUEUED_JOBS_MAX {
             return Err(PoolError::Full);
         }
         queue.arrivals += 1;
         let number = queue.arrivals;
         queue.jobs.insert(number, job);
-        add_thread(shared, queue, lane.threads_eager());
-        Ok(Ticket(shared, number))
+        add_thread(queue_lock, queue, lane.threads_eager());
+        Ok(Ticket(queue_lock, number))
     }
 }
 
 /// Starts a thread for a queue, unless it has `threads_max` already.
-fn add_thread(shared: &Arc<Mutex<Queue>>, mut queue: MutexGuard<'_, Queue>, threads_max: usize) {
+fn add_thread(
+    queue_lock: &Arc<Mutex<Queue>>,
+    mut queue: MutexGuard<'_, Queue>,
+    threads_max: usize,
+) {
     if queue.threads < threads_max {
         queue.threads += 1;
         drop(queue);
-        let shared = Arc::clone(shared);
-        tokio::task::spawn_blocking(move || drain(&shared));
+        let queue_lock = Arc::clone(queue_lock);
+        tokio::task::spawn_blocking(move || drain(&queue_lock));
     }
 }
 
 /// Runs jobs until the queue is empty.
-fn drain(shared: &Mutex<Queue>) {
+fn drain(queue_lock: &Mutex<Queue>) {
     loop {
-        let mut queue = shared.lock();
+        let mut queue = queue_lock.lock();
         let Some((_, job)) = queue.jobs.pop_first() else {
             queue.threads -= 1;
             return;
@@ -200,30 +200,6 @@ fn drain(shared: &Mutex<Queue>) {
         drop(queue);
         // The panic hook has logged a panic, and the caller gets `Aborted`.
         drop(catch_unwind(AssertUnwindSafe(job)));
-    }
-}
-
-impl Shared {
-    /// Runs a client's read in the pool.
-    pub(crate) async fn in_pool<T: Send + 'static>(
-        self: &Arc<Self>,
-        lane: Lane,
-        deadline: Mono,
-        read: impl FnOnce(&Self) -> Result<T, Refusal> + Send + 'static,
-    ) -> Result<T, Refusal> {
-        let shared = Arc::clone(self);
-        let done = self.read_pool.run(lane, deadline, move || read(&shared));
-        done.await.unwrap_or_else(|why| {
-            let refusal = match why {
-                PoolError::Full => {
-                    Refusal::new(Reason::Overloaded, why.to_string()).retry_after(RETRY_AFTER)
-                }
-                PoolError::Deadline => Refusal::new(Reason::Deadline, why.to_string()),
-                PoolError::Aborted => Refusal::new(Reason::NotReady, why.to_string()),
-            };
-            self.metrics.refused(refusal.reason.as_str());
-            Err(refusal)
-        })
     }
 }
 

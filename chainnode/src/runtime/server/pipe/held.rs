@@ -14,7 +14,8 @@ use catena_proto::op::Command;
 use super::misses::Preread;
 use super::{Connection, HOLD_OFF};
 use crate::replica::{PrereadRows, Request};
-use crate::runtime::read::preread::{prior_from_memory, weight};
+use crate::runtime::read::preread::prior_from_memory;
+use crate::runtime::state::work::request_bytes;
 
 /// Memory of one connection's held writes, with the rows that were read for them.
 const HELD_BYTES_MAX: usize = 2 * limits::BATCH_BYTES_MAX;
@@ -43,7 +44,7 @@ impl HeldWrites {
 
     fn insert(&mut self, number: u64, held: Held) {
         self.keys.extend(keys_of(&held.request.command).cloned());
-        self.bytes += weight(&held.request);
+        self.bytes += request_bytes(&held.request);
         self.writes.insert(number, held);
     }
 
@@ -127,7 +128,7 @@ impl Connection {
         let mut ready = self.held.take_ready();
         for (shard, request) in &mut ready {
             // The head would return rows that are too old, and later writes of the key would pass.
-            if let Ok(prior) = prior_from_memory(&self.shared, *shard, &request.command, true) {
+            if let Ok(prior) = prior_from_memory(&self.ctx.reads, *shard, &request.command, true) {
                 request.prior = prior;
             }
         }
@@ -135,7 +136,7 @@ impl Connection {
     }
 
     fn too_much_held(&self) -> Refusal {
-        self.shared.metrics.refused(Reason::Overloaded.as_str());
+        self.ctx.metrics.refused(Reason::Overloaded.as_str());
         let why = "too many writes of this connection are waiting for the disk; retry later";
         Refusal::new(Reason::Overloaded, why).retry_after(HOLD_OFF)
     }

@@ -19,9 +19,9 @@ use super::reads::{CommitWait, READS_AT_ONCE, Reader};
 use super::{Answers, Connection, Get, refuse_oversized};
 use crate::replica::PrereadRows;
 use crate::runtime::base::clock;
+use crate::runtime::read::ReadPath;
 use crate::runtime::read::point::Source;
 use crate::runtime::read::preread::prior_from_disk;
-use crate::runtime::state::shared::Shared;
 use crate::runtime::storage::read_pool::Lane;
 
 /// Jobs of one connection in the pool: a quarter of the threads for point reads.
@@ -110,18 +110,18 @@ impl Connection {
         while self.misses.jobs.len() < JOBS_MAX {
             let misses = &mut self.misses;
             misses.prereads_next = !misses.prereads_next;
-            let shared = Arc::clone(&self.shared);
+            let path = Arc::clone(&self.ctx.reads);
             if !misses.prereads.is_empty() && (misses.prereads_next || misses.gets.is_empty()) {
                 let count = misses.prereads.len().min(READS_AT_ONCE);
                 let reads = misses.prereads.drain(..count).collect();
-                misses.jobs.push(preread_job(shared, reads).boxed());
+                misses.jobs.push(preread_job(path, reads).boxed());
             } else if !misses.gets.is_empty() {
                 let count = misses.gets.len().min(READS_AT_ONCE);
                 let mut gets: Vec<Get> = misses.gets.drain(..count).collect();
                 misses.gets_bytes -= gets.iter().map(weight).sum::<usize>();
                 self.drop_expired(&mut gets);
                 if !gets.is_empty() {
-                    self.misses.jobs.push(get_job(shared, gets.into()).boxed());
+                    self.misses.jobs.push(get_job(path, gets.into()).boxed());
                 }
             } else {
                 break;
@@ -164,13 +164,13 @@ impl Connection {
     }
 }
 
-async fn get_job(shared: Arc<Shared>, gets: Arc<[Get]>) -> Finished {
+async fn get_job(path: Arc<ReadPath>, gets: Arc<[Get]>) -> Finished {
     let deadline = gets.iter().map(|get| get.deadline).max();
     let batch = Arc::clone(&gets);
-    let read = move |shared: &Shared| {
+    let read = move |path: &ReadPath| {
         let mut answers = Answers::default();
         let mut reader = Reader {
-            shared,
+            path,
             source: Source::Disk,
             answers: &mut answers,
             answers_bytes_max: JOB_BYTES_MAX,
@@ -189,20 +189,20 @@ async fn get_job(shared: Arc<Shared>, gets: Arc<[Get]>) -> Finished {
             waits,
         })
     };
-    let result = shared.in_pool(Lane::Point, deadline.unwrap_or(Mono::ZERO), read);
+    let result = path.in_pool(Lane::Point, deadline.unwrap_or(Mono::ZERO), read);
     Finished::Gets(gets, result.await)
 }
 
-async fn preread_job(shared: Arc<Shared>, reads: Arc<[Preread]>) -> Finished {
+async fn preread_job(path: Arc<ReadPath>, reads: Arc<[Preread]>) -> Finished {
     let deadline = reads.iter().map(|read| read.deadline).max();
     let batch = Arc::clone(&reads);
-    let read = move |shared: &Shared| {
+    let read = move |path: &ReadPath| {
         let (mut priors, mut bytes) = (Vec::new(), 0);
         for read in batch.iter() {
             let prior = if clock::now() < read.deadline {
-                prior_from_disk(shared, read.shard, &read.command)
+                prior_from_disk(path, read.shard, &read.command)
             } else {
-                shared.metrics.refused(Reason::Deadline.as_str());
+                path.metrics.refused(Reason::Deadline.as_str());
                 let why = "the deadline passed while the write waited for this node's disk";
                 Err(Refusal::new(Reason::Deadline, why))
             };
@@ -218,6 +218,6 @@ async fn preread_job(shared: Arc<Shared>, reads: Arc<[Preread]>) -> Finished {
         }
         Ok(priors)
     };
-    let result = shared.in_pool(Lane::Point, deadline.unwrap_or(Mono::ZERO), read);
+    let result = path.in_pool(Lane::Point, deadline.unwrap_or(Mono::ZERO), read);
     Finished::Prereads(reads, result.await)
 }

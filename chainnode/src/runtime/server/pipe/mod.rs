@@ -7,6 +7,7 @@
 //! does not read is thus not read from either. The task never waits for the disk: requests that
 //! need it are set aside (`misses`, `held`).
 
+mod delay;
 mod held;
 mod misses;
 mod pending;
@@ -35,26 +36,25 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt, Stream};
 use tonic::{Status, Streaming};
 
+use self::delay::HeldUp;
 use self::held::HeldWrites;
 use self::misses::Misses;
-pub(crate) use self::service::PipeService;
+use self::pending::{Waiting, WaitingList};
+use self::queue_delay::Transit;
+use super::ServerContext;
 use crate::replica::{PrereadRows, Refusal as ReplicaRefusal, Reply, ReplyTo, Request};
 use crate::runtime::base::clock;
 use crate::runtime::base::inbox::Full;
-use crate::runtime::base::limits::PIPE_UNDER_WAY_MAX;
-use crate::runtime::config::failpoints::HeldUp;
-use crate::runtime::read::preread::{Unread, prior_from_memory, weight};
+use crate::runtime::base::limits::{PIPE_UNDER_WAY_MAX, TIMEOUT_DEFAULT, TIMEOUT_MAX};
+use crate::runtime::read::preread::{Unread, prior_from_memory};
 use crate::runtime::state::misrouted::{check_cluster_id, check_speaks};
-use crate::runtime::state::shared::{ReplyQueue, Shared, Work};
-use pending::{Waiting, WaitingList};
-use queue_delay::Transit;
+use crate::runtime::state::replies::ReplyQueue;
+use crate::runtime::state::work::{Work, request_bytes};
+
+pub(crate) use self::service::PipeService;
 
 /// Frames that are read before what is ready is sent.
 const FRAMES_AT_ONCE: usize = 4;
-/// A request without a deadline gets this one.
-pub(crate) const TIMEOUT_DEFAULT: Duration = Duration::from_secs(5);
-/// A deadline further away than this is cut.
-pub(crate) const TIMEOUT_MAX: Duration = Duration::from_secs(600);
 /// What an answer takes in a frame beside its value, at most.
 const ANSWER_BYTES: usize = 64;
 const HOLD_OFF: Duration = Duration::from_millis(50);
@@ -106,7 +106,7 @@ struct Write {
 
 /// One pipe, as the stream of its answers.
 pub(crate) struct Connection {
-    shared: Arc<Shared>,
+    ctx: Arc<ServerContext>,
     number: u64,
     queue: Arc<ReplyQueue>,
     /// `None` once the client sends no more.
@@ -132,7 +132,7 @@ pub(crate) struct Connection {
 
 impl Drop for Connection {
     fn drop(&mut self) {
-        self.shared.disconnect(self.number);
+        self.ctx.replies.disconnect(self.number);
     }
 }
 
@@ -155,7 +155,7 @@ impl Stream for Connection {
             let Some(inbound) = &mut this.inbound else {
                 break;
             };
-            match this.held_up.poll_next(&this.shared, inbound, context) {
+            match this.held_up.poll_next(&this.ctx.slowdown, inbound, context) {
                 Poll::Pending => break,
                 Poll::Ready(Some((now, frame))) => {
                     frames += 1;
@@ -193,11 +193,11 @@ impl Stream for Connection {
 struct Wrote(bool);
 
 impl Connection {
-    fn new(shared: Arc<Shared>, inbound: Streaming<Bytes>) -> Self {
-        let (number, queue) = shared.connect();
+    fn new(ctx: Arc<ServerContext>, inbound: Streaming<Bytes>) -> Self {
+        let (number, queue) = ctx.replies.connect();
         Self {
-            closed: shared.closed().boxed(),
-            shared,
+            closed: ctx.lifecycle.closed().boxed(),
+            ctx,
             number,
             queue,
             inbound: Some(inbound),
@@ -219,9 +219,9 @@ impl Connection {
     fn on_frame(&mut self, now: Mono, frame: &Bytes) -> Result<Wrote, Refusal> {
         let invalid = |why: ParseError| Refusal::new(Reason::Invalid, why.to_string());
         let (frame, calls) = Calls::of(frame).map_err(invalid)?;
-        check_cluster_id(&self.shared, &frame.cluster_id)?;
+        check_cluster_id(self.ctx.identity.cluster, &frame.cluster_id)?;
         if !std::mem::replace(&mut self.opened, true) {
-            check_speaks(&self.shared, frame.speaks)?;
+            check_speaks(&self.ctx.speaks, frame.speaks)?;
         }
         let sent = frame.sent_ms.map(Duration::from_millis);
         let late = sent.map_or(Duration::ZERO, |sent| self.transit.late(now, sent));
@@ -315,7 +315,7 @@ impl Connection {
 
     /// It was not looked at: whoever asked has given it up.
     fn expired(&self, late: Duration) -> Refusal {
-        self.shared.metrics.refused(Reason::Deadline.as_str());
+        self.ctx.metrics.refused(Reason::Deadline.as_str());
         let why = format!("its time was over before it was looked at; it had waited for {late:?}");
         Refusal::new(Reason::Deadline, why)
     }
@@ -338,7 +338,7 @@ impl Connection {
             since,
             deadline,
         } = write;
-        let (prior, is_miss) = match prior_from_memory(&self.shared, shard, &command, surely) {
+        let (prior, is_miss) = match prior_from_memory(&self.ctx.reads, shard, &command, surely) {
             Ok(prior) => (prior, false),
             Err(Unread::Miss) => (None, true),
             Err(Unread::Refused(refusal)) => {
@@ -378,7 +378,7 @@ impl Connection {
     }
 
     fn overloaded(&self, what: &str) -> Refusal {
-        self.shared.metrics.refused(Reason::Overloaded.as_str());
+        self.ctx.metrics.refused(Reason::Overloaded.as_str());
         let why = format!("{PIPE_UNDER_WAY_MAX} {what} on this connection: retry later");
         Refusal::new(Reason::Overloaded, why).retry_after(HOLD_OFF)
     }
@@ -389,14 +389,14 @@ impl Connection {
         }
         // Room that other calls of their frame have left would wait in the inbox uncounted.
         writes.shrink_to_fit();
-        let weight = writes.iter().map(|(_, write)| weight(write)).sum();
-        let offered = self.shared.inbox.offer(Work::Requests(writes), weight);
+        let weight = writes.iter().map(|(_, write)| request_bytes(write)).sum();
+        let offered = self.ctx.inbox.offer(Work::Requests(writes), weight);
         let Err(Full(Work::Requests(writes))) = offered else {
             return;
         };
         for (shard, write) in writes {
             let refusal = ReplicaRefusal::Overloaded { shard };
-            self.refuse_write(&write, self.shared.explain(shard, &refusal));
+            self.refuse_write(&write, self.ctx.refusals.explain(shard, &refusal));
         }
     }
 
@@ -409,11 +409,12 @@ impl Connection {
             let mut done = Vec::with_capacity(replies.len());
             done.extend(replies.drain(..).filter_map(|reply| self.on_reply(reply)));
             for same in done.chunk_by(Mono::eq) {
-                self.shared
-                    .tally
+                self.ctx
+                    .metrics
+                    .stats
                     .wrote(same.len() as u64, now.since(same[0]));
             }
-            self.shared.metrics.writes.inc_by(done.len() as u64);
+            self.ctx.metrics.writes.inc_by(done.len() as u64);
         }
         self.replies = replies;
     }
@@ -442,7 +443,7 @@ impl Connection {
                 return None;
             }
             (Err(refusal), _) => {
-                CallResponse::Refused(self.shared.explain(waiting.shard, &refusal))
+                CallResponse::Refused(self.ctx.refusals.explain(waiting.shard, &refusal))
             }
         };
         self.answers.push(waiting.call, answer);
@@ -465,7 +466,7 @@ impl Connection {
                 break;
             }
             if let CallResponse::Refused(refusal) = &answer {
-                self.shared.tally.refused(refusal.reason);
+                self.ctx.metrics.stats.refused(refusal.reason);
             }
             bytes += weight;
             put_response(&mut frame, call, &answer);

@@ -17,9 +17,9 @@ use super::{Answers, Connection, Get, value_bytes};
 use crate::replica::ReadView;
 use crate::runtime::base::clock;
 use crate::runtime::base::limits::PIPE_UNDER_WAY_MAX;
+use crate::runtime::read::ReadPath;
 use crate::runtime::read::point::{Look, Source, state_after};
-use crate::runtime::state::misrouted::not_here;
-use crate::runtime::state::shared::{Shard, Shared};
+use crate::runtime::state::topology::Shard;
 
 /// Reads that share a look at their replica.
 pub(super) const READS_AT_ONCE: usize = 256;
@@ -34,7 +34,7 @@ pub(super) struct CommitWait {
 
 /// One pass over a list of reads, which sorts them by outcome.
 pub(super) struct Reader<'a> {
-    pub(super) shared: &'a Shared,
+    pub(super) path: &'a ReadPath,
     pub(super) source: Source,
     pub(super) answers: &'a mut Answers,
     /// The pass ends when the values in `answers` reach this size.
@@ -78,10 +78,10 @@ impl Connection {
         gets.sort_by_key(|get| (get.stale.is_some(), get.shard));
         if gets.len() > 1 {
             let keys = gets.iter().take(READS_AT_ONCE).map(|get| &get.key[..]);
-            self.shared.engine.prefetch(&keys.collect::<Vec<_>>());
+            self.ctx.reads.prefetch(&keys.collect::<Vec<_>>());
         }
         let mut reader = Reader {
-            shared: &self.shared,
+            path: &self.ctx.reads,
             source: Source::Memory,
             answers: &mut self.answers,
             answers_bytes_max: limits::PIPE_RESPONSES_BYTES_MAX,
@@ -108,9 +108,9 @@ impl Connection {
                 self.refuse(get.call, refusal);
                 continue;
             }
-            let shared = Arc::clone(&self.shared);
+            let path = Arc::clone(&self.ctx.reads);
             let wait = async move {
-                let committed = shared.committed(&shard, view, seq, get.deadline).await;
+                let committed = path.committed(&shard, view, seq, get.deadline).await;
                 // A stale read waits once: a replica that still lacks the record refuses it.
                 let is_over = matches!(committed, Ok(true)) || get.stale.is_some();
                 get.waited_for = is_over.then_some(seq);
@@ -158,14 +158,14 @@ impl Reader<'_> {
     }
 
     fn stale(&mut self, get: &Get, bound: StaleBound) {
-        let Some(shard) = self.shared.shard(get.shard) else {
-            return self.refuse(get, not_here(self.shared, get.shard));
+        let Some(shard) = self.path.topology.shard(get.shard) else {
+            return self.refuse(get, self.path.refusals.not_here(get.shard));
         };
         if get.waited_for.is_none() && shard.replica.read().commit() < bound.seen {
             let view = shard.replica.read().read_view();
             return self.wait(get, &shard, view, bound.seen);
         }
-        match self.shared.get_stale(&shard, &get.key, bound, self.source) {
+        match self.path.get_stale(&shard, &get.key, bound, self.source) {
             Ok(Some((row, freshness))) => self.answers.push(get.call, read_answer(row, freshness)),
             Ok(None) => self.misses.push(get.clone()),
             Err(refusal) => self.refuse(get, refusal),
@@ -175,9 +175,9 @@ impl Reader<'_> {
     /// Reads of one shard; how many of them have been dealt with.
     fn get_shard(&mut self, batch: &[Get]) -> usize {
         let id = batch[0].shard;
-        let Some(shard) = self.shared.shard(id) else {
+        let Some(shard) = self.path.topology.shard(id) else {
             for get in batch {
-                self.refuse(get, not_here(self.shared, id));
+                self.refuse(get, self.path.refusals.not_here(id));
             }
             return batch.len();
         };
@@ -191,7 +191,7 @@ impl Reader<'_> {
                 .collect();
             (replica.read_view(), states)
         };
-        if let Err(refusal) = self.shared.admitted(&shard, &view) {
+        if let Err(refusal) = self.path.admitted(&shard, &view) {
             for get in batch {
                 self.refuse(get, refusal.clone());
             }
@@ -205,10 +205,10 @@ impl Reader<'_> {
             }
             done += 1;
             let Some(state) = state else {
-                self.refuse(get, not_here(self.shared, id));
+                self.refuse(get, self.path.refusals.not_here(id));
                 continue;
             };
-            match self.shared.look(&get.key, state, &view, self.source) {
+            match self.path.look(&get.key, state, &view, self.source) {
                 Ok(Look::Found(row)) => self.answers.push(get.call, read_answer(row, CURRENT)),
                 Ok(Look::Wait(seq)) => self.wait(get, &shard, view, seq),
                 Ok(Look::Miss) => self.misses.push(get.clone()),
@@ -216,8 +216,8 @@ impl Reader<'_> {
             }
         }
         let answered = self.answers.queue.len() - first;
-        self.shared.metrics.reads.inc_by(answered as u64);
-        let verified = self.shared.verified(&shard, &view);
+        self.path.metrics.reads.inc_by(answered as u64);
+        let verified = self.path.verified(&shard, &view);
         let mut count = 0;
         for (_, answer) in self.answers.queue.range_mut(first..) {
             if matches!(
@@ -233,7 +233,7 @@ impl Reader<'_> {
         }
         if verified.is_ok() && count > 0 {
             let took = clock::now().since(batch[0].since);
-            self.shared.tally.read(count, took);
+            self.path.metrics.stats.read(count, took);
         }
         done
     }

@@ -13,17 +13,17 @@ use futures::future::BoxFuture;
 use tonic::body::Body;
 use tonic::codegen::{Service, http};
 use tonic::server::{Grpc, NamedService, StreamingService};
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Request, Status, Streaming};
 
 use super::Connection;
-use crate::runtime::state::shared::Shared;
+use crate::runtime::server::ServerContext;
 
 /// Senders only estimate what a frame takes.
 const MESSAGE_BYTES_MAX: usize = 2 * limits::PIPE_FRAME_BYTES_MAX;
 
 /// See the module.
 #[derive(Clone)]
-pub(crate) struct PipeService(pub(crate) Arc<Shared>);
+pub(crate) struct PipeService(pub(crate) Arc<ServerContext>);
 
 impl NamedService for PipeService {
     const NAME: &'static str = wire::kv_stream_server::SERVICE_NAME;
@@ -52,7 +52,7 @@ impl Service<http::Request<Body>> for PipeService {
 }
 
 /// Its one method.
-struct Pipe(Arc<Shared>);
+struct Pipe(Arc<ServerContext>);
 
 impl StreamingService<Bytes> for Pipe {
     type Response = Frame;

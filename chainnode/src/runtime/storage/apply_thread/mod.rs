@@ -18,9 +18,14 @@ use catena_proto::ids::{LogTime, Seq, SessionId, ShardId, SlotNo};
 use catena_proto::message::{SessionState, StateRow};
 use catena_proto::record::{AppendDelta, Group, NewValue, SessionChange};
 use foldhash::fast::FixedState;
+use newest_rows::NewestRows;
 use rustix::process::setpriority_process;
 use rustix::thread::gettid;
 
+use super::Storage;
+use super::corruption::CorruptRows;
+use super::disk_space::SpaceState;
+use super::prev_values::PrevValues;
 use crate::engine::{
     Batch, EngineError, Progress, RowChange, SessionRowChange, SlotRow, StoredRow,
     TransferProgress, index_gc,
@@ -28,8 +33,9 @@ use crate::engine::{
 use crate::replica::{self, Apply, Input, StateProgress};
 use crate::runtime::base::clock;
 use crate::runtime::base::inbox::Inbox;
-use crate::runtime::state::shared::{Fatal, Shared, Work};
-use newest_rows::NewestRows;
+use crate::runtime::state::lifecycle::{Fatal, Lifecycle};
+use crate::runtime::state::topology::Topology;
+use crate::runtime::state::work::{DriverInbox, Work};
 
 /// Something for the engine.
 #[derive(Debug)]
@@ -79,7 +85,13 @@ const FLUSH_BYTES: usize = 48 << 20;
 const NICENESS: i32 = 4;
 
 pub(crate) struct ApplyThread {
-    pub(crate) shared: Arc<Shared>,
+    pub(crate) lifecycle: Arc<Lifecycle>,
+    pub(crate) topology: Arc<Topology>,
+    pub(crate) inbox: Arc<DriverInbox>,
+    pub(crate) storage: Arc<Storage>,
+    pub(crate) space: Arc<SpaceState>,
+    pub(crate) corruption: Arc<CorruptRows>,
+    pub(crate) prev_values: Arc<PrevValues>,
     pub(crate) queue: Arc<ApplyQueue>,
     /// The engine's progress by shard, and what of it is flushed.
     pub(crate) progress: BTreeMap<ShardId, Progress>,
@@ -143,7 +155,7 @@ impl ApplyThread {
                 self.gather_more(&mut work, &mut taken);
             }
             let done = self.work(work).and_then(|()| {
-                let space = &self.shared.space;
+                let space = &self.space;
                 let every = match space.is_tight() {
                     true => FLUSH_EVERY_TIGHT,
                     false => FLUSH_EVERY,
@@ -162,11 +174,11 @@ impl ApplyThread {
             {
                 tracing::error!(%why, "the state cannot be written; the process ends with status 4");
                 if matches!(why, EngineError::Damaged { .. })
-                    && let Err(why) = self.shared.held.folder.mark_state_corrupt()
+                    && let Err(why) = self.storage.data_dir.mark_state_corrupt()
                 {
                     tracing::error!(%why, "the next start will not know that the state is damaged");
                 }
-                self.shared.die(Fatal::Disk);
+                self.lifecycle.fail(Fatal::Disk);
                 return;
             }
         }
@@ -201,7 +213,7 @@ impl ApplyThread {
 
     /// Returns how long the thread may wait for more work.
     fn patience(&self) -> Duration {
-        let has_failed = self.shared.space.flush_failed.load(Ordering::Relaxed);
+        let has_failed = self.space.flush_failed.load(Ordering::Relaxed);
         match self.unflushed_bytes > 0 || has_failed || !self.waiting.is_empty() {
             true => FLUSH_EVERY_TIGHT,
             false => FLUSH_EVERY,
@@ -227,7 +239,7 @@ impl ApplyThread {
             let (seq, record) = (view.seq, view.header);
             for effect in view.effects() {
                 into.index_debt += index_gc::garbage_weight(&effect);
-                let earlier = &self.shared.watches.earlier;
+                let earlier = &self.prev_values;
                 // After a copy the engine may be past this record: what it holds is not what was replaced.
                 if !merge
                     && earlier.is_wanted(shard, &effect.key)
@@ -235,7 +247,7 @@ impl ApplyThread {
                 {
                     let row = match into.rows.get_mut(&effect.key) {
                         Some(change) => Ok(change.row.clone()),
-                        None => self.shared.engine.get(&effect.key),
+                        None => self.storage.engine.get(&effect.key),
                     };
                     // What cannot be read is not known; whoever reads the key finds the damage.
                     if let Ok(row) = row {
@@ -313,7 +325,7 @@ impl ApplyThread {
                 Some((std::mem::take(&mut row.value), row.version))
             }
             Some(row) => row.as_ref().map(|row| (row.value.clone(), row.version)),
-            None => match self.shared.engine.get(key) {
+            None => match self.storage.engine.get(key) {
                 Ok(row) => {
                     into.bytes += end.bytes();
                     row.map(|row| (row.value, row.version))
@@ -341,7 +353,7 @@ impl ApplyThread {
     fn cannot_know(&self, key: &Bytes, seq: Seq, why: &EngineError, into: &mut Gathered) {
         tracing::error!(%why, "what an addition was made to is not there: the row has to come from a fellow");
         into.unknown.insert(key.clone(), seq);
-        self.shared.repairs.suspect(why);
+        self.corruption.suspect(why);
     }
 
     fn write(&mut self, shard: ShardId, gathered: Gathered) -> Result<(), EngineError> {
@@ -370,8 +382,8 @@ impl ApplyThread {
             progress,
             merge: gathered.merge,
         };
-        self.shared.engine.apply(shard, batch)?;
-        if let Some(held) = self.shared.shard(shard) {
+        self.storage.engine.apply(shard, batch)?;
+        if let Some(held) = self.topology.shard(shard) {
             held.index_debt
                 .fetch_add(gathered.index_debt, Ordering::Relaxed);
         }
@@ -436,7 +448,7 @@ impl ApplyThread {
             unknown: Vec::new(),
             merge: false,
         };
-        self.shared.engine.apply(shard, batch)
+        self.storage.engine.apply(shard, batch)
     }
 
     fn note(&mut self, shard: ShardId, applied: Seq) {
@@ -453,7 +465,7 @@ impl ApplyThread {
     fn tell(&mut self) {
         let News { untold, .. } = std::mem::take(&mut self.news);
         if !untold.is_empty() {
-            self.shared.inbox.push(Work::Inputs(untold));
+            self.inbox.push(Work::Inputs(untold));
         }
     }
 
@@ -468,12 +480,12 @@ impl ApplyThread {
             .collect();
         // Nobody counts on a copy that is not whole, but one that survives a power cut goes on from there.
         let is_copying = self.progress.values().any(|p| p.scan.is_some());
-        let failed = &self.shared.space.flush_failed;
+        let failed = &self.space.flush_failed;
         if behind.is_empty() && !is_copying && !failed.load(Ordering::Relaxed) {
             return Ok(());
         }
-        let reserve = self.shared.held.folder.reserve();
-        let flush = || self.shared.engine.flush();
+        let reserve = self.storage.data_dir.reserve();
+        let flush = || self.storage.engine.flush();
         let flushed = reserve.lend_to_engine(self.unflushed_bytes as u64, flush);
         let is_full = matches!(flushed, Err(EngineError::Full { .. }));
         if failed.swap(is_full, Ordering::Relaxed) != is_full && is_full {

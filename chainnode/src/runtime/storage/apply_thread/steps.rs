@@ -49,14 +49,12 @@ impl ApplyThread {
                     let range = range.as_deref().cloned().unwrap_or_else(KeyRange::all);
                     // Without an entry the next flush makes the wipe durable, even if no record follows.
                     self.flushed.remove(&shard);
-                    let wipe = || self.shared.engine.wipe(shard, &range, Progress::default());
-                    self.shared.held.folder.reserve().lend_to_engine(0, wipe)?;
+                    let wipe = || self.storage.engine.wipe(shard, &range, Progress::default());
+                    self.storage.data_dir.reserve().lend_to_engine(0, wipe)?;
                     self.progress.insert(shard, Progress::default());
                 }
                 // The replica requests no further chunk until this one is applied.
-                Apply::Page { rows, .. }
-                    if !rows.is_empty() && !self.shared.space.plan().may_transfer =>
-                {
+                Apply::Page { rows, .. } if !rows.is_empty() && !self.space.plan().may_transfer => {
                     return Ok(());
                 }
                 Apply::Page {
@@ -112,7 +110,7 @@ impl ApplyThread {
         shard: ShardId,
         items: &mut VecDeque<ApplyWork>,
     ) -> Result<(), EngineError> {
-        let progress = self.shared.engine.view()?.progress(shard)?;
+        let progress = self.storage.engine.view()?.progress(shard)?;
         for item in items {
             let Apply::Groups { groups, .. } = &mut item.apply else {
                 break;

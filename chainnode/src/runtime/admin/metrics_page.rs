@@ -1,0 +1,119 @@
+//! The `/metrics` endpoint. Gauges are sampled at each scrape, which keeps them off the data path.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use axum::Router;
+
+use crate::runtime::base::clock;
+use crate::runtime::base::identity::NodeIdentity;
+use crate::runtime::base::metrics::{Metrics, ShardLabel};
+use crate::runtime::server::watch::Watches;
+use crate::runtime::state::replies::ReplyRouter;
+use crate::runtime::state::signals::ControlSignals;
+use crate::runtime::state::topology::Topology;
+use crate::runtime::storage::Storage;
+use crate::runtime::storage::corruption::CorruptRows;
+use crate::runtime::storage::disk_space::SpaceState;
+use crate::runtime::storage::throttle::RepairThrottle;
+
+/// The metrics registry and the sources of its gauges.
+pub(crate) struct MetricsContext {
+    pub(crate) identity: NodeIdentity,
+    pub(crate) topology: Arc<Topology>,
+    pub(crate) replies: Arc<ReplyRouter>,
+    pub(crate) signals: Arc<ControlSignals>,
+    pub(crate) metrics: Arc<Metrics>,
+    pub(crate) storage: Arc<Storage>,
+    pub(crate) space: Arc<SpaceState>,
+    pub(crate) throttle: Arc<RepairThrottle>,
+    pub(crate) corruption: Arc<CorruptRows>,
+    pub(crate) watches: Arc<Watches>,
+}
+
+fn gauge(value: u64) -> i64 {
+    i64::try_from(value).unwrap_or(i64::MAX)
+}
+
+/// The node's metrics in the Prometheus text format.
+fn render(ctx: &MetricsContext) -> String {
+    let metrics = &ctx.metrics;
+    let pending = ctx.storage.read_pool.pending() as u64;
+    metrics.engine_reads_pending.set(gauge(pending));
+    let shards: Vec<_> = ctx.topology.shards.read().values().cloned().collect();
+    for shard in shards {
+        let label = ShardLabel {
+            shard: shard.id.get(),
+        };
+        let replica = shard.replica.read();
+        if replica.is_deleted() {
+            metrics.forget(&label);
+            continue;
+        }
+        let status = replica.status(clock::now());
+        metrics
+            .last
+            .get_or_create(&label)
+            .set(gauge(status.last.get()));
+        metrics
+            .commit
+            .get_or_create(&label)
+            .set(gauge(status.commit.get()));
+        metrics
+            .applied
+            .get_or_create(&label)
+            .set(gauge(status.applied.get()));
+        let epoch = replica.chain().map_or(0, |c| c.epoch.get());
+        metrics.epoch.get_or_create(&label).set(gauge(epoch));
+        metrics
+            .in_sync
+            .get_or_create(&label)
+            .set(i64::from(status.in_sync));
+        metrics
+            .pending_bytes
+            .get_or_create(&label)
+            .set(gauge(status.pending_bytes as u64));
+        let copied = status.copied;
+        metrics
+            .copied_log_bytes
+            .get_or_create(&label)
+            .set(gauge(copied.log_bytes));
+        metrics
+            .copied_state_bytes
+            .get_or_create(&label)
+            .set(gauge(copied.state_bytes));
+    }
+    metrics
+        .connections
+        .set(gauge(ctx.replies.connection_count() as u64));
+    let usage = ctx.storage.engine.disk_usage();
+    metrics.state_bytes.set(gauge(usage.disk_bytes));
+    metrics.state_live_bytes.set(gauge(usage.live_bytes));
+    metrics.watches.set(gauge(ctx.watches.count() as u64));
+    let space = ctx.space.measured();
+    metrics.disk_free_bytes.set(gauge(space.free_bytes));
+    metrics.disk_total_bytes.set(gauge(space.total_bytes));
+    metrics.disk_space_level.set(space.level as i64);
+    let open = ctx.corruption.open().len();
+    metrics.unrepaired.set(gauge(open as u64));
+    let waiting = ctx.throttle.copies_waiting.load(Ordering::Relaxed);
+    metrics.copies_waiting.set(gauge(waiting as u64));
+    let version = ctx.topology.config().position.version;
+    metrics.config_version.set(gauge(version.get()));
+    let effective = ctx.topology.effective_position(ctx.identity.node).version;
+    metrics.config_effective_version.set(gauge(effective.get()));
+    let connected = ctx.signals.master_connected.load(Ordering::Relaxed);
+    metrics.master_connected.set(i64::from(connected));
+    metrics.encode()
+}
+
+/// Returns the route of `/metrics`.
+pub(crate) fn route(ctx: MetricsContext) -> Router {
+    let ctx = Arc::new(ctx);
+    let scrape = move || {
+        let text = render(&ctx);
+        let kind = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+        async move { ([(axum::http::header::CONTENT_TYPE, kind)], text) }
+    };
+    Router::new().route("/metrics", axum::routing::get(scrape))
+}

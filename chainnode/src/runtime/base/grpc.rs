@@ -1,0 +1,31 @@
+//! Options of outgoing gRPC connections to peers and masters.
+
+use std::time::Duration;
+
+use tonic::transport::{Channel, Endpoint};
+
+/// A node accepts a connection within this time: the kernel does, however busy the process is.
+pub(crate) const CONNECT_WITHIN: Duration = Duration::from_secs(1);
+
+/// Timeouts of gRPC connections to peers and masters. The leader sends a heartbeat every second, so
+/// a healthy subscription carries no pings.
+const KEEPALIVE: catena_transport::Keepalive = catena_transport::Keepalive {
+    connect_timeout: CONNECT_WITHIN,
+    interval: Duration::from_secs(2),
+    timeout: Duration::from_secs(2),
+};
+
+/// HTTP/2 windows: a link carries frames of a mebibyte and more at once.
+pub(crate) const WINDOW_BYTES: u32 = 16 << 20;
+
+/// A connection for gRPC to another process.
+pub(crate) async fn connect(addr: &str) -> Result<Channel, tonic::transport::Error> {
+    catena_transport::connect(&endpoint(addr)?).await
+}
+
+/// How nodes reach each other.
+pub(crate) fn endpoint(addr: &str) -> Result<Endpoint, tonic::transport::Error> {
+    Ok(catena_transport::endpoint(addr, KEEPALIVE)?
+        .initial_stream_window_size(WINDOW_BYTES)
+        .initial_connection_window_size(WINDOW_BYTES))
+}

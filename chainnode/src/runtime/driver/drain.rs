@@ -1,0 +1,137 @@
+//! Draining of writes during a graceful shutdown: new writes wait until their chain has a new head.
+
+use catena_proto::config::ChainConfig;
+use catena_proto::ids::{NodeId, ShardId};
+use tokio::sync::oneshot;
+
+use crate::replica::{Refusal, Reply, Request};
+use crate::runtime::base::limits::INBOX_BYTES_MAX;
+use crate::runtime::state::work::{Writes, request_bytes};
+
+/// Writes that wait for another head, and who waits for the driver to be done with the others.
+#[derive(Debug, Default)]
+pub(crate) struct Leaving {
+    pub(crate) writes: Writes,
+    held: Vec<(ShardId, Vec<Request>)>,
+    bytes: usize,
+    waiting: Vec<oneshot::Sender<()>>,
+}
+
+impl Leaving {
+    /// Changes what becomes of writes; `done` is told when all that were taken before are answered.
+    pub(crate) fn begin(&mut self, writes: Writes, done: oneshot::Sender<()>) {
+        self.writes = writes;
+        self.waiting.push(done);
+    }
+
+    /// Holds writes back; answers those that there is no room for.
+    pub(crate) fn hold(
+        &mut self,
+        shard: ShardId,
+        requests: Vec<Request>,
+        replies: &mut Vec<Reply>,
+    ) {
+        let bytes: usize = requests.iter().map(request_bytes).sum();
+        if self.bytes.saturating_add(bytes) > INBOX_BYTES_MAX {
+            return refuse(&requests, &Refusal::Overloaded { shard }, replies);
+        }
+        self.bytes += bytes;
+        self.held.push((shard, requests));
+    }
+
+    /// Those that wait no longer: their chain has another head, which the replica names; or nobody waits any more, and
+    /// they are answered.
+    pub(crate) fn take_ready(
+        &mut self,
+        heads: impl Fn(ShardId) -> bool,
+        replies: &mut Vec<Reply>,
+    ) -> Vec<(ShardId, Vec<Request>)> {
+        let (stay, mut ready): (Vec<_>, Vec<_>) = std::mem::take(&mut self.held)
+            .into_iter()
+            .partition(|(shard, _)| heads(*shard));
+        self.held = stay;
+        if self.writes == Writes::Refused {
+            for (shard, requests) in self.held.drain(..) {
+                let why = "its head is stopping";
+                refuse(&requests, &Refusal::NotReady { shard, why }, replies);
+            }
+        }
+        let held = self.held.iter().flat_map(|(_, requests)| requests);
+        self.bytes = held.map(request_bytes).sum();
+        ready.retain(|(_, requests)| !requests.is_empty());
+        ready
+    }
+
+    /// Tells whoever waits, once all answers have been handed out.
+    pub(crate) fn settle(&mut self, has_pending_writes: impl FnOnce() -> bool) {
+        if !self.waiting.is_empty() && !has_pending_writes() {
+            for done in self.waiting.drain(..) {
+                // Whoever gave up waiting needs no word.
+                let _ = done.send(());
+            }
+        }
+    }
+}
+
+fn refuse(requests: &[Request], refusal: &Refusal, replies: &mut Vec<Reply>) {
+    let refused = |request: &Request| Reply::refused(request.reply_to, refusal.clone());
+    replies.extend(requests.iter().map(refused));
+}
+
+/// Whether `node` takes the writes of a chain.
+pub(crate) fn heads(chain: Option<&ChainConfig>, node: NodeId) -> bool {
+    let head = chain.and_then(ChainConfig::head);
+    head.is_some_and(|head| head.node == node)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::replica::ReplyTo;
+    use catena_proto::op::Command;
+    use catena_proto::time::Mono;
+
+    const ONE: ShardId = ShardId::new(1);
+    const TWO: ShardId = ShardId::new(2);
+
+    fn request(no: u64) -> Vec<Request> {
+        vec![Request {
+            reply_to: ReplyTo {
+                connection: 1,
+                request: no,
+            },
+            id: None,
+            command: Command::OpenSession,
+            prior: None,
+            deadline: Mono::from_millis(1),
+        }]
+    }
+
+    #[test]
+    fn writes_wait_for_another_head_and_are_refused_when_none_comes() {
+        let mut leaving = Leaving::default();
+        let mut replies = Vec::new();
+        let (done, mut answered) = oneshot::channel();
+        leaving.begin(Writes::HeldBack, done);
+        leaving.hold(ONE, request(1), &mut replies);
+        leaving.hold(TWO, request(2), &mut replies);
+        assert!(leaving.take_ready(|_| true, &mut replies).is_empty());
+        leaving.settle(|| true);
+        assert!(answered.try_recv().is_err(), "an answer is still owed");
+        leaving.settle(|| false);
+        assert_eq!(answered.try_recv(), Ok(()));
+
+        // Shard 2 has another head: its replica says so.
+        let ready = leaving.take_ready(|shard| shard == ONE, &mut replies);
+        assert_eq!(ready.first().map(|(shard, _)| *shard), Some(TWO));
+        assert_eq!((ready.len(), replies.len()), (1, 0));
+
+        leaving.begin(Writes::Refused, oneshot::channel().0);
+        assert!(leaving.take_ready(|_| true, &mut replies).is_empty());
+        let [reply] = &replies[..] else {
+            panic!("one is refused: {replies:?}");
+        };
+        assert!(matches!(reply.result, Err(Refusal::NotReady { .. })));
+        assert_eq!(leaving.bytes, 0);
+    }
+}

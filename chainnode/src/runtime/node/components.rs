@@ -1,0 +1,216 @@
+//! Construction of the state that more than one group uses.
+//!
+//! [`Components`] exists only during startup. No task holds it: each gets the handles that it needs.
+
+use std::sync::Arc;
+
+use catena_proto::time::Mono;
+use parking_lot::Mutex;
+
+use super::shutdown::ShutdownContext;
+use crate::control::restore_fence::RestoreFence;
+use crate::runtime::base::identity::{AdvertisedInfo, NodeIdentity};
+use crate::runtime::base::limits::INBOX_BYTES_MAX;
+use crate::runtime::base::metrics::Metrics;
+use crate::runtime::config::failpoints::Slowdown;
+use crate::runtime::config::settings::SettingsStore;
+use crate::runtime::config::store::{ConfigContext, ConfigStore, testimony_on_disk};
+use crate::runtime::driver::expiry::ExpiryContext;
+use crate::runtime::peer::PeerContext;
+use crate::runtime::peer::duplicates::Duplicates;
+use crate::runtime::peer::liveness::Peers;
+use crate::runtime::read::ReadPath;
+use crate::runtime::repair::RepairContext;
+use crate::runtime::server::ServerContext;
+use crate::runtime::server::scans::ScanPermits;
+use crate::runtime::server::watch::Watches;
+use crate::runtime::state::lifecycle::{AliveGuard, Lifecycle};
+use crate::runtime::state::misrouted::Refusals;
+use crate::runtime::state::replies::ReplyRouter;
+use crate::runtime::state::settings::CurrentSettings;
+use crate::runtime::state::signals::ControlSignals;
+use crate::runtime::state::topology::Topology;
+use crate::runtime::state::work::DriverInbox;
+use crate::runtime::storage::Storage;
+use crate::runtime::storage::corruption::CorruptRows;
+use crate::runtime::storage::disk_space::SpaceState;
+use crate::runtime::storage::disk_watch::DiskWatch;
+use crate::runtime::storage::log_thread::LogQueue;
+use crate::runtime::storage::prev_values::PrevValues;
+use crate::runtime::storage::throttle::RepairThrottle;
+
+/// One handle to each shared component of a node.
+pub(super) struct Components {
+    pub(super) identity: NodeIdentity,
+    pub(super) advertised: AdvertisedInfo,
+    pub(super) lifecycle: Arc<Lifecycle>,
+    pub(super) topology: Arc<Topology>,
+    pub(super) inbox: Arc<DriverInbox>,
+    pub(super) replies: Arc<ReplyRouter>,
+    pub(super) signals: Arc<ControlSignals>,
+    pub(super) settings: Arc<CurrentSettings>,
+    pub(super) metrics: Arc<Metrics>,
+    pub(super) storage: Arc<Storage>,
+    pub(super) log: Arc<LogQueue>,
+    pub(super) disk: Arc<DiskWatch>,
+    pub(super) space: Arc<SpaceState>,
+    pub(super) throttle: Arc<RepairThrottle>,
+    pub(super) corruption: Arc<CorruptRows>,
+    pub(super) prev_values: Arc<PrevValues>,
+    pub(super) settings_store: Arc<SettingsStore>,
+    pub(super) restore_fence: Arc<Mutex<RestoreFence>>,
+    pub(super) peers: Arc<Peers>,
+    pub(super) duplicates: Arc<Duplicates>,
+    pub(super) watches: Arc<Watches>,
+}
+
+impl Components {
+    pub(super) fn new(
+        identity: NodeIdentity,
+        advertised: AdvertisedInfo,
+        started: Mono,
+        topology: Topology,
+        settings_store: SettingsStore,
+        storage: Storage,
+        alive: AliveGuard,
+    ) -> Self {
+        let replies = Arc::new(ReplyRouter::default());
+        let lifecycle = Arc::new(Lifecycle::new(started, Arc::clone(&replies), alive));
+        let settings = Arc::clone(settings_store.current());
+        let throttle = RepairThrottle::new(Arc::clone(&lifecycle), Arc::clone(&settings));
+        let (log, prev_values) = (Arc::new(LogQueue::new()), Arc::default());
+        let watches = Watches::new(Arc::clone(&log), Arc::clone(&prev_values));
+        let restore_fence =
+            testimony_on_disk(&storage.data_dir.config_dir(), topology.config().position);
+        Self {
+            identity,
+            advertised,
+            lifecycle,
+            topology: Arc::new(topology),
+            inbox: Arc::new(DriverInbox::new(INBOX_BYTES_MAX)),
+            replies,
+            signals: Arc::default(),
+            settings,
+            metrics: Arc::default(),
+            storage: Arc::new(storage),
+            log,
+            disk: Arc::default(),
+            space: Arc::default(),
+            throttle: Arc::new(throttle),
+            corruption: Arc::default(),
+            prev_values,
+            settings_store: Arc::new(settings_store),
+            restore_fence: Arc::new(Mutex::new(restore_fence)),
+            peers: Arc::default(),
+            duplicates: Arc::default(),
+            watches: Arc::new(watches),
+        }
+    }
+
+    /// Creates the config store. A node has exactly one, because it serializes config changes.
+    pub(super) fn config_store(&self) -> Arc<ConfigStore> {
+        Arc::new(ConfigStore::new(ConfigContext {
+            identity: self.identity,
+            lifecycle: Arc::clone(&self.lifecycle),
+            topology: Arc::clone(&self.topology),
+            inbox: Arc::clone(&self.inbox),
+            signals: Arc::clone(&self.signals),
+            storage: Arc::clone(&self.storage),
+            settings: Arc::clone(&self.settings_store),
+            restore_fence: Arc::clone(&self.restore_fence),
+        }))
+    }
+
+    pub(super) fn peer_context(&self) -> Arc<PeerContext> {
+        Arc::new(PeerContext {
+            identity: self.identity,
+            advertised: self.advertised.clone(),
+            lifecycle: Arc::clone(&self.lifecycle),
+            topology: Arc::clone(&self.topology),
+            inbox: Arc::clone(&self.inbox),
+            signals: Arc::clone(&self.signals),
+            settings: Arc::clone(&self.settings),
+            disk: Arc::clone(&self.disk),
+            peers: Arc::clone(&self.peers),
+            duplicates: Arc::clone(&self.duplicates),
+        })
+    }
+
+    pub(super) fn repair_context(&self) -> Arc<RepairContext> {
+        Arc::new(RepairContext {
+            identity: self.identity,
+            lifecycle: Arc::clone(&self.lifecycle),
+            topology: Arc::clone(&self.topology),
+            signals: Arc::clone(&self.signals),
+            metrics: Arc::clone(&self.metrics),
+            storage: Arc::clone(&self.storage),
+            throttle: Arc::clone(&self.throttle),
+            corruption: Arc::clone(&self.corruption),
+        })
+    }
+
+    pub(super) fn expiry_context(&self) -> Arc<ExpiryContext> {
+        Arc::new(ExpiryContext {
+            lifecycle: Arc::clone(&self.lifecycle),
+            topology: Arc::clone(&self.topology),
+            inbox: Arc::clone(&self.inbox),
+            storage: Arc::clone(&self.storage),
+        })
+    }
+
+    pub(super) fn read_path(&self) -> Arc<ReadPath> {
+        Arc::new(ReadPath {
+            topology: Arc::clone(&self.topology),
+            metrics: Arc::clone(&self.metrics),
+            storage: Arc::clone(&self.storage),
+            corruption: Arc::clone(&self.corruption),
+            refusals: self.refusals(),
+            slowdown: self.slowdown(),
+        })
+    }
+
+    pub(super) fn server_context(&self) -> Arc<ServerContext> {
+        Arc::new(ServerContext {
+            identity: self.identity,
+            speaks: self.advertised.speaks.clone(),
+            lifecycle: Arc::clone(&self.lifecycle),
+            topology: Arc::clone(&self.topology),
+            inbox: Arc::clone(&self.inbox),
+            replies: Arc::clone(&self.replies),
+            metrics: Arc::clone(&self.metrics),
+            refusals: self.refusals(),
+            slowdown: self.slowdown(),
+            reads: self.read_path(),
+            watches: Arc::clone(&self.watches),
+            scan_permits: ScanPermits::default(),
+        })
+    }
+
+    pub(super) fn shutdown_context(&self) -> ShutdownContext {
+        ShutdownContext {
+            identity: self.identity,
+            lifecycle: Arc::clone(&self.lifecycle),
+            topology: Arc::clone(&self.topology),
+            inbox: Arc::clone(&self.inbox),
+            signals: Arc::clone(&self.signals),
+            settings: Arc::clone(&self.settings_store),
+            storage: Arc::clone(&self.storage),
+            duplicates: Arc::clone(&self.duplicates),
+        }
+    }
+
+    fn refusals(&self) -> Refusals {
+        Refusals {
+            node: self.identity.node,
+            topology: Arc::clone(&self.topology),
+            metrics: Arc::clone(&self.metrics),
+        }
+    }
+
+    fn slowdown(&self) -> Slowdown {
+        Slowdown {
+            settings: Arc::clone(&self.settings_store),
+            lifecycle: Arc::clone(&self.lifecycle),
+        }
+    }
+}

@@ -1,0 +1,153 @@
+//! The gRPC and HTTP servers of a node: the services on each port and their admission control.
+
+use std::sync::Arc;
+
+use catena_daemon::health::Health;
+use catena_proto::errors::Reason;
+use catena_proto::{limits, wire};
+use catena_transport::{Admission, Callers};
+use tokio::net::TcpListener;
+use tokio::sync::watch;
+
+use super::StartError;
+use super::components::Components;
+use crate::runtime::admin::compaction::MaintenanceService;
+use crate::runtime::admin::metrics_page::{self, MetricsContext};
+use crate::runtime::admin::readiness::{self, ReadinessContext};
+use crate::runtime::admin::service::{AdminContext, AdminService};
+use crate::runtime::base::grpc::WINDOW_BYTES;
+use crate::runtime::base::limits::STREAMS_MAX;
+use crate::runtime::config::store::ConfigStore;
+use crate::runtime::peer::inbound::ChainService;
+use crate::runtime::server::forward::Forwarder;
+use crate::runtime::server::kv::KvService;
+use crate::runtime::server::listener;
+use crate::runtime::server::pipe::PipeService;
+
+/// A frame of a pipe, or a usual one of a link, is one frame of HTTP/2: each of those is a write to the socket.
+const HTTP2_FRAME_BYTES: u32 = limits::PIPE_FRAME_BYTES_MAX as u32;
+
+/// Starts the HTTP server, and returns the health state that the gRPC server shares with it.
+#[cfg_attr(
+    not(feature = "testing"),
+    allow(unused_variables, reason = "only failpoints use `configs`")
+)]
+pub(super) async fn start_http(
+    parts: &Components,
+    configs: &Arc<ConfigStore>,
+    socket: TcpListener,
+    stop: watch::Receiver<bool>,
+) -> Result<Health, StartError> {
+    let probed = ReadinessContext {
+        identity: parts.identity,
+        lifecycle: Arc::clone(&parts.lifecycle),
+        topology: Arc::clone(&parts.topology),
+        disk: Arc::clone(&parts.disk),
+    };
+    let health = Health::new(move || readiness::check(&probed), stop);
+    let routes = metrics_page::route(MetricsContext {
+        identity: parts.identity,
+        topology: Arc::clone(&parts.topology),
+        replies: Arc::clone(&parts.replies),
+        signals: Arc::clone(&parts.signals),
+        metrics: Arc::clone(&parts.metrics),
+        storage: Arc::clone(&parts.storage),
+        space: Arc::clone(&parts.space),
+        throttle: Arc::clone(&parts.throttle),
+        corruption: Arc::clone(&parts.corruption),
+        watches: Arc::clone(&parts.watches),
+    });
+    #[cfg(feature = "testing")]
+    let routes = routes.merge(crate::runtime::admin::failpoints::routes(
+        Arc::clone(configs),
+        Arc::clone(&parts.storage),
+        Arc::clone(&parts.topology),
+    ));
+    catena_daemon::http::start(socket, listener::http, routes, health.clone())
+        .await
+        .map_err(StartError::Thread)?;
+    Ok(health)
+}
+
+/// Returns the gRPC server, which runs until `stop` is set.
+pub(super) fn serve_grpc(
+    parts: &Components,
+    configs: Arc<ConfigStore>,
+    masters: Vec<String>,
+    socket: TcpListener,
+    health: Health,
+    stop: watch::Receiver<bool>,
+) -> impl Future<Output = Result<(), tonic::transport::Error>> + Send + use<> {
+    let metrics = Arc::clone(&parts.metrics);
+    let admission = Admission::new(format!("node {}", parts.identity.node), move || {
+        metrics.refused(Reason::Overloaded.as_str());
+    });
+    let ctx = parts.server_context();
+    let pipe = PipeService(Arc::clone(&ctx));
+    let forwarder = Forwarder::new(Arc::clone(&parts.topology));
+    let kv = wire::kv_server::KvServer::new(KvService { ctx, forwarder })
+        .max_decoding_message_size(limits::UNARY_BYTES_MAX)
+        .max_encoding_message_size(limits::UNARY_BYTES_MAX);
+    let links = ChainService::new(
+        parts.peer_context(),
+        configs,
+        parts.repair_context(),
+        Arc::clone(&parts.log),
+    );
+    let chain = wire::chain_server::ChainServer::new(links.clone())
+        .max_decoding_message_size(limits::LINK_FRAME_BYTES_MAX);
+    let maintenance = MaintenanceService::new(
+        parts.identity,
+        Arc::clone(&parts.lifecycle),
+        Arc::clone(&parts.storage),
+    );
+    let maintenance = wire::maintenance_server::MaintenanceServer::new(maintenance);
+    let ctx = Arc::new(AdminContext {
+        identity: parts.identity,
+        advertised: parts.advertised.clone(),
+        lifecycle: Arc::clone(&parts.lifecycle),
+        topology: Arc::clone(&parts.topology),
+        settings: Arc::clone(&parts.settings),
+        storage: Arc::clone(&parts.storage),
+        space: Arc::clone(&parts.space),
+        corruption: Arc::clone(&parts.corruption),
+        duplicates: Arc::clone(&parts.duplicates),
+    });
+    let admin = wire::admin_server::AdminServer::new(AdminService { ctx, masters });
+    async move {
+        let mut server = catena_transport::server()
+            .initial_stream_window_size(WINDOW_BYTES)
+            .initial_connection_window_size(WINDOW_BYTES)
+            .max_frame_size(HTTP2_FRAME_BYTES)
+            .max_concurrent_streams(STREAMS_MAX);
+        let server = server
+            .add_service(health.grpc_service())
+            .add_service(admission.guard(kv, Callers::Clients))
+            .add_service(admission.guard(pipe, Callers::Pipes))
+            .add_service(admission.guard(chain, Callers::Peers))
+            .add_service(admission.guard(maintenance, Callers::Operators))
+            .add_service(admission.guard(admin, Callers::Operators));
+        let server = match tonic_reflection::server::Builder::configure()
+            .register_encoded_file_descriptor_set(wire::DESCRIPTORS)
+            .build_v1()
+        {
+            Ok(reflection) => server.add_service(reflection),
+            Err(why) => {
+                tracing::warn!(%why, "no reflection; serving goes on");
+                server
+            }
+        };
+        let incoming = listener::grpc(socket, move |connection| {
+            tokio::spawn(links.clone().link_on_tcp(connection));
+        });
+        server
+            .serve_with_incoming_shutdown(incoming, stopped(stop))
+            .await
+    }
+}
+
+/// Resolves when the node is asked to stop.
+async fn stopped(mut stop: watch::Receiver<bool>) {
+    // The sender lives as long as the node; if it is gone, so is the node.
+    let _ = stop.wait_for(|stop| *stop).await;
+}

@@ -1,0 +1,269 @@
+//! Recovery of the replicas, and the start of a node's threads and background tasks.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::thread::JoinHandle;
+
+use catena_daemon::essential;
+use catena_proto::ids::{Seq, ShardId};
+use catena_snapshots::SnapshotStore;
+use catena_wal::{LogOptions, RealDisk};
+
+use super::StartError;
+use super::components::Components;
+use super::startup::recover_shard;
+use crate::node_log::{LogContents, NodeLog};
+use crate::runtime::base::clock;
+use crate::runtime::config::settings;
+use crate::runtime::config::store::ConfigStore;
+use crate::runtime::control::masters::MasterSelector;
+use crate::runtime::control::report::{ReportContext, Reporter};
+use crate::runtime::control::subscription::{Control, ControlContext};
+use crate::runtime::driver::{Driver, DriverContext, expiry};
+use crate::runtime::peer::outbound::Links;
+use crate::runtime::peer::state_transfer::{TransferSender, Transfers};
+use crate::runtime::peer::{duplicates, liveness};
+use crate::runtime::read::probe;
+use crate::runtime::repair::scrub;
+use crate::runtime::storage::apply_thread::{ApplyQueue, ApplyThread, News};
+use crate::runtime::storage::disk_space::{MonitorContext, SpaceMonitor};
+use crate::runtime::storage::epoch_file::{self, EpochFiles};
+use crate::runtime::storage::log_thread::{self, LogThread};
+use crate::runtime::storage::spare_segment::keep_spare;
+
+/// Recovers every shard from the log and the engine, then starts the storage threads and the driver.
+pub(super) fn start_data_path(
+    parts: &Components,
+    log: NodeLog<RealDisk>,
+    found: &LogContents,
+    segment_bytes: u32,
+    disk_warn_bytes: Option<u64>,
+) -> Result<Vec<JoinHandle<()>>, StartError> {
+    log_thread::publish_usage(&log, &parts.disk, &parts.metrics, &parts.space);
+    let monitored = MonitorContext {
+        identity: parts.identity,
+        lifecycle: Arc::clone(&parts.lifecycle),
+        topology: Arc::clone(&parts.topology),
+        inbox: Arc::clone(&parts.inbox),
+        signals: Arc::clone(&parts.signals),
+        storage: Arc::clone(&parts.storage),
+        space: Arc::clone(&parts.space),
+    };
+    let mut monitor = SpaceMonitor::new(monitored, disk_warn_bytes, segment_bytes);
+    // Measure before the first request, and before the log can allocate another segment.
+    monitor.step();
+
+    let (engine, folder) = (&parts.storage.engine, &parts.storage.data_dir);
+    let mut replicas = BTreeMap::new();
+    let mut witness = EpochFiles::new(folder.epochs_dir(), Arc::clone(folder.reserve()));
+    let (mut progress, mut flushed) = (BTreeMap::new(), BTreeMap::new());
+    let mut shards: BTreeSet<ShardId> = found.shards().collect();
+    shards.extend(epoch_file::shards(&folder.epochs_dir()));
+    for shard in shards {
+        if let Some(damage) = found.corruption(shard) {
+            tracing::error!(shard = shard.get(), damage, "the log is damaged");
+        }
+        let kept = epoch_file::read(&folder.epochs_dir(), shard);
+        let known = kept.as_ref().map(|meta| meta.chain.epoch);
+        let mut replica = recover_shard(engine, &log, found, shard, kept)?;
+        replica.held_since = Some(parts.lifecycle.started);
+        // The previous process may have exited between the log sync and the epoch file.
+        let newer = replica.meta.iter().find(|m| Some(m.chain.epoch) > known);
+        if let Some(meta) = newer {
+            witness.keep(shard, meta);
+        }
+        let view = engine.view()?;
+        let state = view.progress(shard)?;
+        let is_complete = state.scan.is_none();
+        flushed.insert(
+            shard,
+            if is_complete {
+                state.applied
+            } else {
+                Seq::ZERO
+            },
+        );
+        progress.insert(shard, state);
+        replicas.insert(shard, replica);
+    }
+    let shards = replicas.len();
+
+    let apply_queue = Arc::new(ApplyQueue::new());
+    let driver = new_driver(parts, Arc::clone(&apply_queue));
+    let log_thread = LogThread {
+        lifecycle: Arc::clone(&parts.lifecycle),
+        topology: Arc::clone(&parts.topology),
+        inbox: Arc::clone(&parts.inbox),
+        settings: Arc::clone(&parts.settings),
+        metrics: Arc::clone(&parts.metrics),
+        storage: Arc::clone(&parts.storage),
+        disk: Arc::clone(&parts.disk),
+        space: Arc::clone(&parts.space),
+        throttle: Arc::clone(&parts.throttle),
+        queue: Arc::clone(&parts.log),
+        log,
+        witness,
+    };
+    let apply_thread = ApplyThread {
+        lifecycle: Arc::clone(&parts.lifecycle),
+        topology: Arc::clone(&parts.topology),
+        inbox: Arc::clone(&parts.inbox),
+        storage: Arc::clone(&parts.storage),
+        space: Arc::clone(&parts.space),
+        corruption: Arc::clone(&parts.corruption),
+        prev_values: Arc::clone(&parts.prev_values),
+        queue: apply_queue,
+        progress,
+        flushed,
+        unflushed_bytes: 0,
+        news: News::default(),
+        waiting: BTreeMap::new(),
+    };
+    let mut threads = vec![
+        spawn("catena-log", move || log_thread.run())?,
+        spawn("catena-apply", move || apply_thread.run())?,
+    ];
+    essential::spawn("driver", driver.run(replicas));
+    threads.push(spawn("catena-space", move || monitor.run())?);
+    tracing::info!(shards, "recovered");
+    Ok(threads)
+}
+
+fn new_driver(parts: &Components, apply_queue: Arc<ApplyQueue>) -> Driver {
+    let transfer_sender = TransferSender {
+        inbox: Arc::clone(&parts.inbox),
+        storage: Arc::clone(&parts.storage),
+        throttle: Arc::clone(&parts.throttle),
+        corruption: Arc::clone(&parts.corruption),
+        transfers: Transfers::default(),
+    };
+    let ctx = DriverContext {
+        identity: parts.identity,
+        topology: Arc::clone(&parts.topology),
+        inbox: Arc::clone(&parts.inbox),
+        replies: Arc::clone(&parts.replies),
+        signals: Arc::clone(&parts.signals),
+        settings: Arc::clone(&parts.settings),
+        space: Arc::clone(&parts.space),
+        throttle: Arc::clone(&parts.throttle),
+        corruption: Arc::clone(&parts.corruption),
+        restore_fence: Arc::clone(&parts.restore_fence),
+        peers: Arc::clone(&parts.peers),
+        transfer_sender: Arc::new(transfer_sender),
+        expiry: parts.expiry_context(),
+    };
+    let links = Links::new(parts.peer_context());
+    Driver::new(ctx, links, Arc::clone(&parts.log), apply_queue)
+}
+
+/// Starts the tasks that follow the masters, check for duplicates, probe, scrub and collect garbage.
+pub(super) fn start_background(
+    parts: &Components,
+    configs: &Arc<ConfigStore>,
+    store: Option<SnapshotStore>,
+    masters: Vec<String>,
+) {
+    duplicates::spawn(&parts.peer_context());
+    update_own_address(parts, configs);
+    if let Some(store) = store.clone() {
+        essential::spawn("snapshot store", Arc::clone(configs).follow_store(store));
+    }
+    essential::spawn("control", new_control(parts, configs, store, masters).run());
+    let watch_settings = settings::watch(
+        Arc::clone(&parts.settings_store),
+        Arc::clone(&parts.lifecycle),
+        Arc::clone(&parts.storage),
+    );
+    essential::spawn("settings", watch_settings);
+    let probing = probe::run(
+        parts.read_path(),
+        parts.identity,
+        Arc::clone(&parts.lifecycle),
+    );
+    essential::spawn("probe", probing);
+    essential::spawn(
+        "expiry index",
+        expiry::collect_garbage(parts.expiry_context()),
+    );
+    essential::spawn("scrub", scrub::run(parts.repair_context()));
+    let lifecycle = Arc::clone(&parts.lifecycle);
+    let (peers, disk) = (Arc::clone(&parts.peers), Arc::clone(&parts.disk));
+    essential::spawn("peer liveness", async move {
+        while !lifecycle.is_stopping() {
+            let now = clock::now();
+            peers.tick(now);
+            disk.look(now);
+            lifecycle
+                .sleep(clock::until_next(liveness::TICK_EVERY))
+                .await;
+        }
+    });
+}
+
+fn new_control(
+    parts: &Components,
+    configs: &Arc<ConfigStore>,
+    store: Option<SnapshotStore>,
+    masters: Vec<String>,
+) -> Control {
+    let ctx = ControlContext {
+        identity: parts.identity,
+        advertised: parts.advertised.clone(),
+        lifecycle: Arc::clone(&parts.lifecycle),
+        topology: Arc::clone(&parts.topology),
+        inbox: Arc::clone(&parts.inbox),
+        signals: Arc::clone(&parts.signals),
+        disk: Arc::clone(&parts.disk),
+        restore_fence: Arc::clone(&parts.restore_fence),
+        peers: Arc::clone(&parts.peers),
+        duplicates: Arc::clone(&parts.duplicates),
+    };
+    let reporter = Reporter::new(ReportContext {
+        identity: parts.identity,
+        lifecycle: Arc::clone(&parts.lifecycle),
+        topology: Arc::clone(&parts.topology),
+        settings: Arc::clone(&parts.settings_store),
+        metrics: Arc::clone(&parts.metrics),
+        space: Arc::clone(&parts.space),
+        corruption: Arc::clone(&parts.corruption),
+        peers: Arc::clone(&parts.peers),
+    });
+    Control {
+        ctx: Arc::new(ctx),
+        acceptor: Arc::clone(configs),
+        store,
+        masters: MasterSelector::new(masters),
+        reporter,
+    }
+}
+
+/// Puts the advertised address into the stored config, so that a node that has moved never routes
+/// clients to its old address.
+fn update_own_address(parts: &Components, configs: &ConfigStore) {
+    let (me, advertised) = (parts.identity, &parts.advertised);
+    let known = parts.topology.config().nodes.get(&me.node).cloned();
+    if known.is_some_and(|info| info.disk == me.disk)
+        && let Err(why) = configs.readdress(me.node, &advertised.addr, &advertised.http)
+    {
+        tracing::warn!(%why, "clients may be told the old address of this node");
+    }
+}
+
+pub(super) fn start_spare_thread(
+    parts: &Components,
+    options: LogOptions,
+) -> Result<JoinHandle<()>, StartError> {
+    let lifecycle = Arc::clone(&parts.lifecycle);
+    let (storage, space) = (Arc::clone(&parts.storage), Arc::clone(&parts.space));
+    spawn("catena-spare", move || {
+        keep_spare(&lifecycle, &storage, &space, options)
+    })
+}
+
+/// Starts a thread whose panic ends the process.
+fn spawn(
+    name: &'static str,
+    work: impl FnOnce() + Send + 'static,
+) -> Result<JoinHandle<()>, StartError> {
+    essential::spawn_thread(name, work).map_err(StartError::Thread)
+}

@@ -1,0 +1,125 @@
+//! Routing of write replies from the driver to the pipe or unary call that waits for them.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::task::Waker;
+
+use futures::task::AtomicWaker;
+use parking_lot::{Mutex, RwLock};
+use tokio::sync::oneshot;
+
+use crate::replica::{Reply, ReplyTo};
+
+/// The connection number of unary calls.
+const UNARY: u64 = 0;
+
+/// Answers that wait for one connection.
+#[derive(Debug, Default)]
+pub(crate) struct ReplyQueue {
+    replies: Mutex<Vec<Reply>>,
+    owner: AtomicWaker,
+}
+
+impl ReplyQueue {
+    /// Moves what is there into `into`, which is empty; the caller's task is woken when there is more.
+    pub(crate) fn take(&self, into: &mut Vec<Reply>, owner: &Waker) {
+        self.owner.register(owner);
+        std::mem::swap(&mut *self.replies.lock(), into);
+    }
+}
+
+/// A unary call that waits for its answer.
+type Unary = oneshot::Sender<Reply>;
+
+/// An answer that a unary call waits for. A caller that goes away leaves nothing behind.
+pub(crate) struct Expected<'a> {
+    router: &'a ReplyRouter,
+    pub(crate) to: ReplyTo,
+    pub(crate) answer: oneshot::Receiver<Reply>,
+}
+
+impl Drop for Expected<'_> {
+    fn drop(&mut self) {
+        self.router.unary.lock().remove(&self.to.request);
+    }
+}
+
+/// The open pipes and pending unary writes of a node.
+#[derive(Debug, Default)]
+pub(crate) struct ReplyRouter {
+    connections: RwLock<BTreeMap<u64, Arc<ReplyQueue>>>,
+    /// The last connection number issued. Pipes are numbered from 1, after [`UNARY`].
+    connections_made: AtomicU64,
+    unary: Mutex<BTreeMap<u64, Unary>>,
+    unary_made: AtomicU64,
+}
+
+impl ReplyRouter {
+    /// A new connection's queue of answers.
+    pub(crate) fn connect(&self) -> (u64, Arc<ReplyQueue>) {
+        let number = self.connections_made.fetch_add(1, Ordering::Relaxed) + 1;
+        let queue = Arc::new(ReplyQueue::default());
+        self.connections.write().insert(number, Arc::clone(&queue));
+        (number, queue)
+    }
+
+    pub(crate) fn disconnect(&self, number: u64) {
+        self.connections.write().remove(&number);
+    }
+
+    pub(crate) fn connection_count(&self) -> usize {
+        self.connections.read().len()
+    }
+
+    /// Names a unary call; its answer comes through what is returned.
+    pub(crate) fn expect_unary(&self) -> Expected<'_> {
+        let request = self.unary_made.fetch_add(1, Ordering::Relaxed) + 1;
+        let (sender, answer) = oneshot::channel();
+        self.unary.lock().insert(request, sender);
+        let to = ReplyTo {
+            connection: UNARY,
+            request,
+        };
+        Expected {
+            router: self,
+            to,
+            answer,
+        }
+    }
+
+    /// Hands answers to their connections: one lock and one wake-up a connection.
+    pub(crate) fn deliver(&self, replies: &mut Vec<Reply>) {
+        if replies.is_empty() {
+            return;
+        }
+        replies.sort_by_key(|r| r.to.connection);
+        let connections = self.connections.read();
+        let mut rest = replies.drain(..).peekable();
+        while let Some(first) = rest.next() {
+            let number = first.to.connection;
+            if number == UNARY {
+                if let Some(waiting) = self.unary.lock().remove(&first.to.request) {
+                    // The caller may have gone; then nobody wants the answer.
+                    let _ = waiting.send(first);
+                }
+                continue;
+            }
+            let Some(queue) = connections.get(&number) else {
+                continue;
+            };
+            let mut held = queue.replies.lock();
+            held.push(first);
+            while let Some(next) = rest.next_if(|r| r.to.connection == number) {
+                held.push(next);
+            }
+            drop(held);
+            queue.owner.wake();
+        }
+    }
+
+    /// Wakes every pending unary call without a reply.
+    pub(super) fn cancel_unary(&self) {
+        self.unary.lock().clear();
+    }
+}

@@ -1,0 +1,16 @@
+//! Signals between the subscription to the masters and the groups below it.
+
+use std::sync::atomic::AtomicBool;
+
+use tokio::sync::Notify;
+
+/// Wake-ups for the control task, which is their only waiter, and its connection state.
+#[derive(Debug, Default)]
+pub(crate) struct ControlSignals {
+    /// Notified when something changed that the masters should learn without delay.
+    pub(crate) report_wanted: Notify,
+    /// Notified when the subscription has to be reopened.
+    pub(crate) resubscribe: Notify,
+    /// True once a master has sent a frame on the current subscription.
+    pub(crate) master_connected: AtomicBool,
+}

@@ -1,0 +1,183 @@
+//! The node's replicas and its newest cluster config, with the routing lookups over both.
+//!
+//! Only the driver adds replicas and only the config store replaces the config.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use catena_proto::config::{ChainConfig, ClusterConfig, ConfigPosition, KeyRange, NodeInfo};
+use catena_proto::errors::{Reason, Refusal};
+use catena_proto::ids::{NodeId, Seq, ShardId};
+use parking_lot::{Mutex, RwLock};
+use tokio::sync::watch;
+
+use crate::replica::Replica;
+use crate::runtime::base::clock;
+
+/// One replica and what hangs on it.
+#[derive(Debug)]
+pub(crate) struct Shard {
+    pub(crate) id: ShardId,
+    pub(crate) replica: RwLock<Replica>,
+    /// Moves when the commit point, the epoch or the lease may let a waiting read go on.
+    pub(crate) moved: watch::Sender<Seq>,
+    /// Applied writes that the expiry index's garbage collector has not counted yet.
+    pub(crate) index_debt: AtomicU64,
+    /// Unix time in milliseconds since which this process has known a fenced replica to be so.
+    pub(crate) fenced_since_ms: AtomicU64,
+    /// A client has read here since the last lease round.
+    asked: AtomicBool,
+}
+
+impl Shard {
+    pub(crate) fn new(id: ShardId, replica: Replica) -> Self {
+        let moved = watch::Sender::new(replica.commit());
+        Self {
+            id,
+            replica: RwLock::new(replica),
+            moved,
+            index_debt: AtomicU64::new(0),
+            fenced_since_ms: AtomicU64::new(clock::wall_ms()),
+            asked: AtomicBool::new(false),
+        }
+    }
+
+    /// A client reads. What the node asks itself does not count.
+    pub(crate) fn note_read(&self) {
+        // Most find it so, and need not write to what all threads look at.
+        if !self.asked.load(Ordering::Relaxed) {
+            self.asked.store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// Whether a client has read since the last call.
+    pub(crate) fn was_read(&self) -> bool {
+        self.asked.swap(false, Ordering::Relaxed)
+    }
+}
+
+/// The replica table and the cluster config of a node.
+#[derive(Debug)]
+pub(crate) struct Topology {
+    pub(crate) shards: RwLock<BTreeMap<ShardId, Arc<Shard>>>,
+    /// The newest cluster config, for routes and addresses. Each replica decides its own epoch.
+    pub(crate) config: RwLock<Arc<ClusterConfig>>,
+    /// The origin of the newest config: `none`, `disk`, `snapshot`, `push` or `peer`.
+    pub(crate) config_source: Mutex<&'static str>,
+    /// The latest result of [`Self::effective_position`].
+    effective: Mutex<ConfigPosition>,
+}
+
+impl Topology {
+    pub(crate) fn new(config: ClusterConfig, source: &'static str) -> Self {
+        Self {
+            shards: RwLock::default(),
+            config: RwLock::new(Arc::new(config)),
+            config_source: Mutex::new(source),
+            effective: Mutex::default(),
+        }
+    }
+
+    pub(crate) fn config(&self) -> Arc<ClusterConfig> {
+        Arc::clone(&self.config.read())
+    }
+
+    pub(crate) fn shard(&self, shard: ShardId) -> Option<Arc<Shard>> {
+        self.shards.read().get(&shard).cloned()
+    }
+
+    /// The chain that holds a key, as newest known: a replica's own config counts if it is newer.
+    pub(crate) fn chain_of(&self, key: &[u8]) -> Option<ChainConfig> {
+        let chain = self.config().chain_of(key).cloned()?;
+        Some(self.newest(chain))
+    }
+
+    /// The newest config of a chain that this node knows.
+    pub(crate) fn newest(&self, chain: ChainConfig) -> ChainConfig {
+        let held = self
+            .shard(chain.shard)
+            .and_then(|s| s.replica.read().chain().cloned());
+        held.filter(|held| held.epoch > chain.epoch)
+            .unwrap_or(chain)
+    }
+
+    /// The chains that hold a range, in order, as newest known.
+    ///
+    /// A node that is new, or came back with an empty folder, refuses: keys that it knows nothing of are not absent.
+    pub(crate) fn chains_over(&self, range: &KeyRange) -> Result<Vec<ChainConfig>, Refusal> {
+        let config = self.config();
+        let chains = config.chains.values();
+        let mut chains: Vec<ChainConfig> = chains
+            .filter(|chain| chain.range.overlap(range).is_some())
+            .map(|chain| self.newest(chain.clone()))
+            .collect();
+        chains.sort_by(|a, b| a.range.start.cmp(&b.range.start));
+        if cover(&chains, range) {
+            return Ok(chains);
+        }
+        let why = "this node does not know yet who holds all of the range: ask another one";
+        Err(Refusal::new(Reason::NotReady, why))
+    }
+
+    pub(crate) fn nodes_of(&self, chain: &ChainConfig) -> Vec<NodeInfo> {
+        let config = self.config();
+        chain
+            .members
+            .iter()
+            .filter_map(|m| config.nodes.get(&m.node).cloned())
+            .collect()
+    }
+
+    /// Adds the newest config of a shard's chain.
+    pub(crate) fn routed(&self, shard: ShardId, refusal: Refusal) -> Refusal {
+        let known = self.config().chains.get(&shard).cloned();
+        match known {
+            Some(chain) => {
+                let chain = self.newest(chain);
+                let nodes = self.nodes_of(&chain);
+                refusal.route(chain, nodes)
+            }
+            None => refusal,
+        }
+    }
+
+    /// The newest state whose every chain that concerns this node is in force on its replica.
+    ///
+    /// It is a lower bound: a state that was overtaken before it was in force everywhere is never named.
+    pub(crate) fn effective_position(&self, me: NodeId) -> ConfigPosition {
+        let config = self.config();
+        let held = self.shards.read();
+        let in_force = config.chains.values().all(|chain| {
+            let replica = held.get(&chain.shard);
+            if replica.is_none() && chain.position(me).is_none() {
+                return true;
+            }
+            let epoch = replica.and_then(|s| s.replica.read().chain().map(|c| c.epoch));
+            epoch.is_some_and(|epoch| epoch >= chain.epoch)
+        });
+        drop(held);
+        let mut effective = self.effective.lock();
+        if in_force && config.position > *effective {
+            *effective = config.position;
+        }
+        *effective
+    }
+}
+
+/// Whether chains, in the order of their ranges, leave out no key of `wanted`.
+fn cover(chains: &[ChainConfig], wanted: &KeyRange) -> bool {
+    let mut next = Some(&wanted.start);
+    for chain in chains {
+        match next {
+            Some(key) if chain.range.start > *key => return false,
+            Some(_) => next = chain.range.end.as_ref(),
+            None => return true,
+        }
+    }
+    match (next, &wanted.end) {
+        (None, _) => true,
+        (Some(next), Some(end)) => next >= end,
+        (Some(_), None) => false,
+    }
+}
