@@ -39,7 +39,7 @@ pub(crate) async fn run(start: NodeStart) -> Result<(), Failure> {
     tracing::info!(addr = %node.addr, http = %node.http, "{what} listens");
     tokio::select! {
         why = node.failed() => {
-            if node.restart_repairs() {
+            if node.restart_rebuilds_state() {
                 let why = super::exec_self(&[]);
                 tracing::error!(%why, "{what} cannot restart itself");
             }

@@ -44,8 +44,8 @@ const COMMON_METHODS: &str = "close flush get insert push read remove take write
 const MAY_BLOCK: &[(&str, &str)] = &[
     // A start runs on the main thread, before anything is served.
     ("chainnode/src/runtime/node/mod.rs", "start_with"),
-    ("chainnode/src/runtime/node/mod.rs", "first_config"),
-    ("chainnode/src/runtime/node/startup.rs", "take_folder"),
+    ("chainnode/src/runtime/node/startup.rs", "first_config"),
+    ("chainnode/src/runtime/node/startup.rs", "lock_data_dir"),
     ("master/src/runtime/mod.rs", "start_with_timing"),
     // This block runs on a thread of `isolation`.
     ("snapshots/src/address.rs", "run"),
@@ -56,7 +56,7 @@ const MAY_BLOCK: &[(&str, &str)] = &[
 
 /// Files, or functions of files, whose tasks serve one request or connection.
 const MAY_SPAWN: &[&str] = &[
-    "chainnode/src/runtime/node/mod.rs:serve",
+    "chainnode/src/runtime/node/services.rs:serve_grpc",
     "chainnode/src/runtime/server/scans.rs",
     "chainnode/src/runtime/server/watch.rs",
     "daemon/src/essential.rs",

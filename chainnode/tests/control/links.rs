@@ -13,7 +13,7 @@ use tonic::transport::server::TcpIncoming;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::master::{Master, Session};
-use super::nodes::{CLUSTER, Nodes, PATIENCE, at, delta};
+use super::nodes::{CLUSTER, Nodes, TIMEOUT, at, delta};
 
 fn alive(report: &Report) -> Vec<(u64, bool)> {
     let link = |l: &catena_proto::report::LinkReport| (l.fellow.get(), l.alive);
@@ -21,7 +21,7 @@ fn alive(report: &Report) -> Vec<(u64, bool)> {
 }
 
 /// Node 1 of a chain of two.
-async fn one_with_a_fellow_at(addr: &str, master: &mut Master) -> (Nodes, Session) {
+async fn start_with_peer_at(addr: &str, master: &mut Master) -> (Nodes, Session) {
     let mut nodes = Nodes::new(2);
     nodes.masters = vec![master.addr];
     nodes.start(1).await;
@@ -58,23 +58,23 @@ async fn three(master: &mut Master, settings: Settings) -> (Nodes, Vec<Session>)
         session.push(&serving).await;
     }
     for session in &mut sessions {
-        let whole = |r: &Report| r.replicas[0].in_sync && r.links.iter().all(|l| l.alive);
+        let is_healthy = |r: &Report| r.replicas[0].in_sync && r.links.iter().all(|l| l.alive);
         session
-            .report_where(|r| r.effective == at(2) && whole(r))
+            .report_where(|r| r.effective == at(2) && is_healthy(r))
             .await;
     }
     (nodes, sessions)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stream_that_breaks_is_reported_long_before_the_silence_limit() {
+async fn broken_stream_is_reported_before_the_silence_timeout() {
     let mut master = Master::start().await;
     // Only the broken stream can tell it in this test's time.
-    let patient = Settings {
+    let long_timeout = Settings {
         link_silence_ms: 60_000,
         ..Settings::default()
     };
-    let (mut nodes, mut sessions) = three(&mut master, patient).await;
+    let (mut nodes, mut sessions) = three(&mut master, long_timeout).await;
     // A report that is not the one of the second comes sooner after the last.
     let mut sooner = 0;
     for _ in 0..3 {
@@ -96,15 +96,15 @@ async fn a_stream_that_breaks_is_reported_long_before_the_silence_limit() {
         }
         nodes.start(3).await;
         for session in &mut sessions[..2] {
-            let whole = |r: &Report| r.links.iter().all(|l| l.alive);
-            session.report_where(whole).await;
+            let is_healthy = |r: &Report| r.links.iter().all(|l| l.alive);
+            session.report_where(is_healthy).await;
         }
     }
     assert!(sooner > 0, "each change waited for the second's report");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn links_of_a_healthy_chain_live_also_between_members_that_have_nothing_to_say() {
+async fn heartbeats_keep_idle_links_alive() {
     let mut master = Master::start().await;
     let (_nodes, mut sessions) = three(&mut master, Settings::default()).await;
     // Each second brings a report; four of them take several times the silence limit.
@@ -121,9 +121,9 @@ async fn links_of_a_healthy_chain_live_also_between_members_that_have_nothing_to
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_fellow_that_falls_silent_on_an_open_stream_is_reported_within_the_limit() {
+async fn silent_peer_on_an_open_stream_is_reported_dead() {
     let mut master = Master::start().await;
-    let (nodes, mut session) = one_with_a_fellow_at("127.0.0.1:1", &mut master).await;
+    let (nodes, mut session) = start_with_peer_at("127.0.0.1:1", &mut master).await;
     let report = session.effective(at(1)).await;
     assert_eq!(alive(&report), [(2, false)], "never heard");
     assert_eq!(report.links[0].silent, None);
@@ -151,8 +151,8 @@ async fn a_fellow_that_falls_silent_on_an_open_stream_is_reported_within_the_lim
         ..Default::default()
     };
     frames.send(opening).await.expect("sent");
-    let mut fellow = wire::chain_client::ChainClient::new(channel);
-    let link = tokio::spawn(async move { fellow.link(ReceiverStream::new(waiting)).await });
+    let mut peer = wire::chain_client::ChainClient::new(channel);
+    let link = tokio::spawn(async move { peer.link(ReceiverStream::new(waiting)).await });
     session.report_where(|r| alive(r) == [(2, true)]).await;
     for _ in 0..5 {
         frames.send(wire::LinkFrame::default()).await.expect("sent");
@@ -167,49 +167,52 @@ async fn a_fellow_that_falls_silent_on_an_open_stream_is_reported_within_the_lim
 }
 
 /// As a node of release 0.1: it passes on the frames that come by gRPC.
-struct GrpcAlone(mpsc::Sender<wire::LinkFrame>);
+struct GrpcOnlyPeer(mpsc::Sender<wire::LinkFrame>);
 
-type Answer<T> = Result<Response<T>, Status>;
+type RpcResult<T> = Result<Response<T>, Status>;
 
 #[tonic::async_trait]
-impl wire::chain_server::Chain for GrpcAlone {
+impl wire::chain_server::Chain for GrpcOnlyPeer {
     async fn link(
         &self,
         mut frames: Request<Streaming<wire::LinkFrame>>,
-    ) -> Answer<wire::LinkClosed> {
+    ) -> RpcResult<wire::LinkClosed> {
         while let Some(frame) = frames.get_mut().message().await?
             && self.0.send(frame).await.is_ok()
         {}
         Ok(Response::new(wire::LinkClosed {}))
     }
 
-    async fn compare(&self, _: Request<wire::CompareRequest>) -> Answer<wire::CompareResponse> {
+    async fn compare(&self, _: Request<wire::CompareRequest>) -> RpcResult<wire::CompareResponse> {
         Err(Status::unimplemented(""))
     }
 
-    async fn fetch_row(&self, _: Request<wire::FetchRowRequest>) -> Answer<wire::FetchRowResponse> {
+    async fn fetch_row(
+        &self,
+        _: Request<wire::FetchRowRequest>,
+    ) -> RpcResult<wire::FetchRowResponse> {
         Err(Status::unimplemented(""))
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_fellow_that_speaks_grpc_alone_gets_its_frames_that_way() {
+async fn grpc_only_peer_receives_frames_over_grpc() {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0")
         .await
         .expect("a port");
     let addr = listener.local_addr().expect("an address").to_string();
     let (came, mut frames) = mpsc::channel(1);
-    let fellow = wire::chain_server::ChainServer::new(GrpcAlone(came));
-    let server = tonic::transport::Server::builder().add_service(fellow);
+    let peer = wire::chain_server::ChainServer::new(GrpcOnlyPeer(came));
+    let server = tonic::transport::Server::builder().add_service(peer);
     tokio::spawn(server.serve_with_incoming(TcpIncoming::from(listener)));
     let mut master = Master::start().await;
-    let _running = one_with_a_fellow_at(&addr, &mut master).await;
-    let heard = async {
+    let _running = start_with_peer_at(&addr, &mut master).await;
+    let received = async {
         let open = frames.recv().await.expect("a frame").open;
         assert_eq!(open.map(|open| open.node_id), Some(1));
         while frames.recv().await.expect("a frame").messages.is_empty() {}
     };
-    tokio::time::timeout(PATIENCE, heard)
+    tokio::time::timeout(TIMEOUT, received)
         .await
         .expect("in time");
 }

@@ -13,7 +13,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::server::TcpIncoming;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::nodes::PATIENCE;
+use super::nodes::TIMEOUT;
 
 /// How often the master says that it lives.
 const ALIVE_EVERY: Duration = Duration::from_millis(500);
@@ -71,7 +71,7 @@ impl Master {
 
     /// The next subscription that a node opens.
     pub(crate) async fn session(&mut self) -> Session {
-        let opened = tokio::time::timeout(PATIENCE, self.sessions.recv()).await;
+        let opened = tokio::time::timeout(TIMEOUT, self.sessions.recv()).await;
         opened.expect("a node subscribes in time").expect("served")
     }
 
@@ -89,9 +89,9 @@ impl Master {
         self.script.lock().refusal = refusal;
     }
 
-    pub(crate) fn answer_fetches(&self, answers: Vec<Result<ClusterConfig, Status>>) {
+    pub(crate) fn set_fetch_responses(&self, responses: Vec<Result<ClusterConfig, Status>>) {
         let mut script = self.script.lock();
-        (script.fetches, script.fetched) = (answers, 0);
+        (script.fetches, script.fetched) = (responses, 0);
     }
 
     pub(crate) fn fetched(&self) -> usize {
@@ -121,7 +121,7 @@ impl wire::control_server::Control for Service {
             panic!("the first frame names the node");
         };
         let (down, waiting) = mpsc::channel(16);
-        let (up, heard) = mpsc::channel(1024);
+        let (up, received) = mpsc::channel(1024);
         tokio::spawn(async move {
             while let Ok(Some(frame)) = frames.message().await {
                 let frame = NodeFrame::try_from(frame).expect("well formed");
@@ -143,7 +143,7 @@ impl wire::control_server::Control for Service {
         let session = Session {
             open,
             down,
-            heard,
+            received,
             reports: 0,
         };
         // A test that ended wants no more of them.
@@ -158,8 +158,8 @@ impl wire::control_server::Control for Service {
         let mut script = self.script.lock();
         let at = script.fetched.min(script.fetches.len().saturating_sub(1));
         script.fetched += 1;
-        let answer = script.fetches.get(at).cloned();
-        let config = answer.unwrap_or_else(|| Err(Status::unavailable("nothing to fetch")))?;
+        let response = script.fetches.get(at).cloned();
+        let config = response.unwrap_or_else(|| Err(Status::unavailable("nothing to fetch")))?;
         Ok(Response::new(wire::FetchConfigResponse {
             config: Some((&config).into()),
         }))
@@ -170,7 +170,7 @@ impl wire::control_server::Control for Service {
 pub(crate) struct Session {
     pub(crate) open: NodeOpen,
     down: Down,
-    heard: mpsc::Receiver<NodeFrame>,
+    received: mpsc::Receiver<NodeFrame>,
     reports: u64,
 }
 
@@ -214,7 +214,7 @@ impl Session {
     /// The first report that is as wanted.
     pub(crate) async fn report_where(&mut self, wanted: impl Fn(&Report) -> bool) -> Report {
         let mut last = None;
-        let found = tokio::time::timeout(PATIENCE, async {
+        let found = tokio::time::timeout(TIMEOUT, async {
             loop {
                 let report = self.report().await;
                 if wanted(&report) {
@@ -233,7 +233,7 @@ impl Session {
 
     /// Whether the node ended the subscription, or does within this time. What it still says is lost.
     pub(crate) async fn ends_within(&mut self, span: Duration) -> bool {
-        let ended = async { while self.heard.recv().await.is_some() {} };
+        let ended = async { while self.received.recv().await.is_some() {} };
         tokio::time::timeout(span, ended).await.is_ok()
     }
 
@@ -249,7 +249,7 @@ impl Session {
     }
 
     async fn frame(&mut self) -> NodeFrame {
-        let frame = tokio::time::timeout(PATIENCE, self.heard.recv()).await;
+        let frame = tokio::time::timeout(TIMEOUT, self.received.recv()).await;
         frame
             .expect("a frame in time")
             .expect("the node keeps the subscription")

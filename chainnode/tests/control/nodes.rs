@@ -16,7 +16,7 @@ use catena_proto::{snapshot, wire};
 pub(crate) const CLUSTER: ClusterId = ClusterId::new(0xca7);
 pub(crate) const SHARD: ShardId = ShardId::new(1);
 /// Generous: a condition that does not come about in this time never will.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(crate) const fn at(version: u64) -> ConfigPosition {
     ConfigPosition {
@@ -42,8 +42,8 @@ impl Nodes {
         std::fs::create_dir(dir.path().join("store")).expect("the store");
         let any = SocketAddr::from(([127, 0, 0, 1], 0));
         let format = |n| {
-            let folder = dir.path().join(format!("node-{n}"));
-            data_dir::format(&folder, CLUSTER, NodeId::new(n)).expect("formatted")
+            let node_dir = dir.path().join(format!("node-{n}"));
+            data_dir::format(&node_dir, CLUSTER, NodeId::new(n)).expect("formatted")
         };
         Self {
             disks: (1..=count).map(format).collect(),
@@ -151,10 +151,10 @@ impl Nodes {
 
     /// Puts a state into the snapshot store.
     pub(crate) fn publish(&self, state: &ClusterConfig) {
-        let beside = self.store().join("beside");
-        std::fs::write(&beside, snapshot::encode(state)).expect("written");
+        let staging = self.store().join("beside");
+        std::fs::write(&staging, snapshot::encode(state)).expect("written");
         let name = snapshot::name(state.position);
-        std::fs::rename(beside, self.store().join(name)).expect("renamed");
+        std::fs::rename(staging, self.store().join(name)).expect("renamed");
     }
 
     /// What a node says of itself; `None` while it does not answer.
@@ -173,7 +173,7 @@ impl Nodes {
         n: u64,
         wanted: impl Fn(&wire::NodeStatusResponse) -> bool,
     ) -> wire::NodeStatusResponse {
-        let asked = async {
+        let polling = async {
             loop {
                 if let Some(status) = self.status(n).await.filter(&wanted) {
                     return status;
@@ -181,7 +181,7 @@ impl Nodes {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         };
-        let found = tokio::time::timeout(PATIENCE, asked).await;
+        let found = tokio::time::timeout(TIMEOUT, polling).await;
         found.unwrap_or_else(|_| panic!("node {n} is not as wanted"))
     }
 }

@@ -8,10 +8,10 @@ use catena_proto::report::{MasterFrame, ReplicaRole};
 use catena_proto::{config::Role, wire};
 
 use super::master::Master;
-use super::nodes::{Nodes, PATIENCE, at, delta, version};
+use super::nodes::{Nodes, TIMEOUT, at, delta, version};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_new_node_registers_by_subscribing_and_keeps_what_is_pushed_without_any_master() {
+async fn new_node_registers_by_subscribing_and_persists_pushed_configs() {
     let mut master = Master::start().await;
     let mut nodes = Nodes::new(1);
     nodes.masters = vec![master.addr];
@@ -65,7 +65,7 @@ async fn a_new_node_registers_by_subscribing_and_keeps_what_is_pushed_without_an
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_bad_item_is_refused_by_its_place_and_its_siblings_apply() {
+async fn invalid_item_is_refused_by_index_and_the_others_apply() {
     let mut master = Master::start().await;
     let mut nodes = Nodes::new(1);
     nodes.masters = vec![master.addr];
@@ -89,20 +89,25 @@ async fn a_bad_item_is_refused_by_its_place_and_its_siblings_apply() {
     ];
     let mut raw = wire::Delta::from(&delta(1, 2, items));
     raw.items.insert(0, wire::DeltaItem { item: None });
-    let mut wild = wire::Settings::from(&Settings::default());
-    wild.lease_ms = 1_000_000;
-    let wild = wire::delta_item::Item::Settings(wild);
-    raw.items.insert(2, wire::DeltaItem { item: Some(wild) });
+    let mut out_of_range = wire::Settings::from(&Settings::default());
+    out_of_range.lease_ms = 1_000_000;
+    let out_of_range = wire::delta_item::Item::Settings(out_of_range);
+    raw.items.insert(
+        2,
+        wire::DeltaItem {
+            item: Some(out_of_range),
+        },
+    );
     let outcome = session.push_raw(raw).await;
     assert_eq!(outcome.to, at(2));
-    let places: Vec<_> = outcome.refused.iter().map(|r| r.index).collect();
-    assert_eq!(places, [0, 2, 3], "{:?}", outcome.refused);
+    let indexes: Vec<_> = outcome.refused.iter().map(|r| r.index).collect();
+    assert_eq!(indexes, [0, 2, 3], "{:?}", outcome.refused);
     assert!(outcome.refused[1].reason.contains("lease_ms"));
     assert!(outcome.refused[2].reason.contains("overlap"));
     session.report_where(|r| r.effective == at(2)).await;
 
     // The master says everything once more, on top of what the node holds: what is good by now is taken.
-    let mended = Settings {
+    let valid = Settings {
         lease_ms: 300,
         ..Settings::default()
     };
@@ -111,7 +116,7 @@ async fn a_bad_item_is_refused_by_its_place_and_its_siblings_apply() {
         2,
         vec![
             DeltaItem::Chain(nodes.chain(&[1], 2)),
-            DeltaItem::Settings(mended),
+            DeltaItem::Settings(valid),
         ],
     );
     assert_eq!(session.push(&again).await.refused, Vec::new());
@@ -129,7 +134,7 @@ async fn a_bad_item_is_refused_by_its_place_and_its_siblings_apply() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_missed_delta_is_asked_for_anew_and_an_older_one_is_refused() {
+async fn missed_delta_causes_resubscription_and_older_delta_is_refused() {
     let mut master = Master::start().await;
     let mut nodes = Nodes::new(1);
     nodes.masters = vec![master.addr];
@@ -161,7 +166,7 @@ async fn a_missed_delta_is_asked_for_anew_and_an_older_one_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn two_configs_of_one_epoch_stop_the_replica_and_the_master_hears_of_it() {
+async fn conflicting_configs_fence_the_replica_and_are_reported() {
     let mut master = Master::start().await;
     let mut nodes = Nodes::new(2);
     nodes.masters = vec![master.addr];
@@ -184,7 +189,7 @@ async fn two_configs_of_one_epoch_stop_the_replica_and_the_master_hears_of_it() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_master_that_makes_no_sense_is_left_and_met_again_slowly() {
+async fn invalid_master_frame_ends_the_subscription_with_a_long_backoff() {
     let mut master = Master::start().await;
     let mut nodes = Nodes::new(1);
     nodes.masters = vec![master.addr];
@@ -208,7 +213,7 @@ async fn a_master_that_makes_no_sense_is_left_and_met_again_slowly() {
         let mut session = master.session().await;
         assert_eq!(session.open.position, ConfigPosition::default());
         session.send(frame).await;
-        assert!(session.ends_within(PATIENCE).await);
+        assert!(session.ends_within(TIMEOUT).await);
         let soon = tokio::time::timeout(Duration::from_secs(1), master.session()).await;
         assert!(soon.is_err(), "it comes again in no hurry");
     }

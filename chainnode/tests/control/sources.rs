@@ -10,26 +10,26 @@ use catena_proto::wire;
 use tonic::Status;
 
 use super::master::Master;
-use super::nodes::{Nodes, PATIENCE, at, delta, version};
+use super::nodes::{Nodes, TIMEOUT, at, delta, version};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_knows_no_chain_refuses_a_scan_and_does_not_call_the_store_empty() {
+async fn node_without_config_refuses_scans() {
     let mut nodes = Nodes::new(1);
     nodes.start(1).await;
     let addr = format!("http://{}", nodes.addr(1));
     let channel = tonic::transport::Endpoint::from_shared(addr).expect("an address");
     let channel = channel.connect().await.expect("it listens");
     let mut kv = wire::kv_client::KvClient::new(channel);
-    let answer = match kv.scan(wire::ScanRequest::default()).await {
+    let response = match kv.scan(wire::ScanRequest::default()).await {
         Ok(pages) => pages.into_inner().message().await,
         Err(refused) => Err(refused),
     };
-    let refused = answer.expect_err("nothing is known, which is not nothing");
+    let refused = response.expect_err("nothing is known, which is not nothing");
     assert_eq!(refused.code(), tonic::Code::Unavailable, "{refused}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_is_too_far_behind_reads_the_store_and_costs_the_master_nothing() {
+async fn lagging_node_catches_up_from_the_snapshot_store() {
     let mut master = Master::start().await;
     let mut nodes = Nodes::new(1);
     (nodes.masters, nodes.with_store) = (vec![master.addr], true);
@@ -48,7 +48,7 @@ async fn a_node_that_is_too_far_behind_reads_the_store_and_costs_the_master_noth
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_a_store_the_master_hands_out_its_state_when_it_has_time() {
+async fn without_a_snapshot_the_config_is_fetched_after_the_retry_delay() {
     for with_store in [false, true] {
         let mut master = Master::start().await;
         let mut nodes = Nodes::new(1);
@@ -58,7 +58,7 @@ async fn without_a_store_the_master_hands_out_its_state_when_it_has_time() {
         std::fs::write(nodes.store().join("snapshot-x"), b"garbage").expect("written");
         let busy = Refusal::new(Reason::Overloaded, "too many fetch at once");
         let busy = busy.retry_after(Duration::from_millis(700)).to_status();
-        master.answer_fetches(vec![Err(busy), Ok(nodes.state(8, &[1], 1))]);
+        master.set_fetch_responses(vec![Err(busy), Ok(nodes.state(8, &[1], 1))]);
         let session = master.session().await;
         session.send(MasterFrame::ReadSnapshot(at(8)).into()).await;
         let soon = tokio::time::timeout(Duration::from_millis(700), master.session()).await;
@@ -73,7 +73,7 @@ async fn without_a_store_the_master_hands_out_its_state_when_it_has_time() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_leader_is_found_through_any_master_and_again_when_it_dies() {
+async fn redirects_lead_to_the_leader_and_to_its_successor() {
     let (follower, mut leader) = (Master::start().await, Master::start().await);
     let mut nodes = Nodes::new(1);
     nodes.masters = vec![follower.addr];
@@ -95,15 +95,15 @@ async fn the_leader_is_found_through_any_master_and_again_when_it_dies() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_silent_master_is_left_and_the_store_is_followed_meanwhile() {
+async fn snapshot_store_is_polled_while_the_master_is_unresponsive() {
     let master = Master::start().await;
     let mut nodes = Nodes::new(1);
     (nodes.masters, nodes.with_store) = (vec![master.addr], true);
     // It takes connections and says nothing at all.
-    let deaf = tokio::net::TcpListener::bind("127.0.0.1:0")
+    let unresponsive = tokio::net::TcpListener::bind("127.0.0.1:0")
         .await
         .expect("a port");
-    nodes.masters = vec![deaf.local_addr().expect("an address")];
+    nodes.masters = vec![unresponsive.local_addr().expect("an address")];
     nodes.start(1).await;
     nodes.publish(&nodes.state(3, &[1], 1));
     nodes.until(1, |s| version(s) == 3).await;
@@ -112,11 +112,11 @@ async fn a_silent_master_is_left_and_the_store_is_followed_meanwhile() {
         .until(1, |s| s.replicas.iter().any(|r| r.serving_reads))
         .await;
     assert_eq!(status.config_source, "snapshot");
-    drop((master, deaf));
+    drop((master, unresponsive));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_master_that_refuses_everything_changes_nothing() {
+async fn refused_subscriptions_do_not_affect_serving() {
     let mut master = Master::start().await;
     let mut nodes = Nodes::new(1);
     nodes.masters = vec![master.addr];
@@ -141,7 +141,7 @@ async fn a_master_that_refuses_everything_changes_nothing() {
             .await;
         assert_eq!(version(&status), 2);
         master.refuse(None);
-        let found = tokio::time::timeout(PATIENCE, master.session()).await;
+        let found = tokio::time::timeout(TIMEOUT, master.session()).await;
         session = found.expect("it comes again");
     }
 }

@@ -10,10 +10,10 @@ use super::nodes::{Nodes, at, delta};
 async fn switch(nodes: &Nodes, n: u64, query: &str) {
     let stream = tokio::net::TcpStream::connect(nodes.http(n)).await;
     let mut stream = stream.expect("connected");
-    let ask = format!(
+    let request = format!(
         "POST /debug/testing/refuse-configs?{query} HTTP/1.1\r\nhost: x\r\ncontent-length: 0\r\nconnection: close\r\n\r\n"
     );
-    stream.write_all(ask.as_bytes()).await.expect("sent");
+    stream.write_all(request.as_bytes()).await.expect("sent");
     let mut text = String::new();
     stream.read_to_string(&mut text).await.expect("an answer");
     assert!(text.starts_with("HTTP/1.1 200"), "{text}");
@@ -48,7 +48,7 @@ fn epoch(report: &Report) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_refuses_stays_on_its_epoch_whatever_fellows_say_until_it_is_switched_back() {
+async fn node_keeps_its_epoch_until_the_fault_switch_is_off() {
     for (mode, refused) in [("nack", 1), ("ignore", 0)] {
         let mut master = Master::start().await;
         let (nodes, mut one, mut two) = two(&mut master).await;
@@ -76,7 +76,7 @@ async fn a_node_that_refuses_stays_on_its_epoch_whatever_fellows_say_until_it_is
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_silent_node_answers_no_push_and_still_reports() {
+async fn silent_mode_ignores_pushes_and_still_reports() {
     let mut master = Master::start().await;
     let (nodes, _one, mut two) = two(&mut master).await;
     switch(&nodes, 2, "on=true&mode=silent").await;

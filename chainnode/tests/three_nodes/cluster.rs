@@ -21,7 +21,7 @@ use tonic::transport::Channel;
 pub(crate) const CLUSTER: ClusterId = ClusterId::new(0xca7);
 pub(crate) const SHARD: ShardId = ShardId::new(1);
 /// Generous: a condition that does not come about in this time never will.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A cluster of three nodes with one shard; the chain is 1, 2, 3.
 pub(crate) struct Cluster {
@@ -48,7 +48,7 @@ impl Cluster {
             version: 0,
         };
         for n in 1..=3 {
-            let disk = data_dir::format(&cluster.folder(n), CLUSTER, NodeId::new(n));
+            let disk = data_dir::format(&cluster.node_dir(n), CLUSTER, NodeId::new(n));
             cluster.disks.push(disk.expect("formatted"));
             cluster.nodes.push(None);
             cluster.start_node(n).await;
@@ -60,7 +60,7 @@ impl Cluster {
         cluster
     }
 
-    pub(crate) fn folder(&self, n: u64) -> std::path::PathBuf {
+    pub(crate) fn node_dir(&self, n: u64) -> std::path::PathBuf {
         self.dir.path().join(format!("node-{n}"))
     }
 
@@ -69,7 +69,7 @@ impl Cluster {
         NodeConfig {
             cluster: CLUSTER,
             node: NodeId::new(n),
-            dir: self.folder(n),
+            dir: self.node_dir(n),
             listen,
             http,
             advertise: None,
@@ -192,22 +192,22 @@ pub(crate) async fn channel(addr: SocketAddr) -> Option<Channel> {
 /// Writes an object whole.
 pub(crate) fn put(store: &Path, config: &ClusterConfig) {
     let name = snapshot::name(config.position);
-    let beside = store.join("beside");
-    std::fs::write(&beside, snapshot::encode(config)).expect("written");
-    std::fs::rename(beside, store.join(name)).expect("renamed");
+    let staging = store.join("beside");
+    std::fs::write(&staging, snapshot::encode(config)).expect("written");
+    std::fs::rename(staging, store.join(name)).expect("renamed");
 }
 
 /// Asks again and again until there is an answer; the test fails if none comes.
-pub(crate) async fn eventually<T>(what: &str, mut ask: impl AsyncFnMut() -> Option<T>) -> T {
-    let asked = async {
+pub(crate) async fn eventually<T>(what: &str, mut poll: impl AsyncFnMut() -> Option<T>) -> T {
+    let polling = async {
         loop {
-            if let Some(found) = ask().await {
+            if let Some(found) = poll().await {
                 return found;
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, asked)
+    tokio::time::timeout(TIMEOUT, polling)
         .await
         .unwrap_or_else(|_| panic!("{what}"))
 }
@@ -215,7 +215,7 @@ pub(crate) async fn eventually<T>(what: &str, mut ask: impl AsyncFnMut() -> Opti
 /// A client's pipe, one frame at a time.
 pub(crate) struct Pipe {
     frames: mpsc::Sender<wire::PipeRequest>,
-    answers: Streaming<wire::PipeResponse>,
+    responses: Streaming<wire::PipeResponse>,
     next: u64,
 }
 
@@ -224,10 +224,10 @@ impl Pipe {
         let channel = channel(addr).await.expect("connected");
         let mut client = wire::kv_stream_client::KvStreamClient::new(channel);
         let (frames, sent) = mpsc::channel(16);
-        let answers = client.pipe(ReceiverStream::new(sent)).await;
+        let responses = client.pipe(ReceiverStream::new(sent)).await;
         Self {
             frames,
-            answers: answers.expect("opened").into_inner(),
+            responses: responses.expect("opened").into_inner(),
             next: 0,
         }
     }
@@ -243,7 +243,7 @@ impl Pipe {
                 id,
                 shard: SHARD,
                 epoch: None,
-                timeout: Some(PATIENCE),
+                timeout: Some(TIMEOUT),
                 body,
             }
         });
@@ -253,19 +253,19 @@ impl Pipe {
             ..Default::default()
         };
         self.frames.send(frame).await.expect("the node lives");
-        let mut answers: Vec<Option<CallResponse>> = vec![None; count];
-        while answers.iter().any(Option::is_none) {
-            let frame = tokio::time::timeout(PATIENCE, self.answers.message()).await;
+        let mut responses: Vec<Option<CallResponse>> = vec![None; count];
+        while responses.iter().any(Option::is_none) {
+            let frame = tokio::time::timeout(TIMEOUT, self.responses.message()).await;
             let frame = frame
                 .expect("in time")
                 .expect("a frame")
                 .expect("the stream goes on");
             for response in frame.responses {
                 let at = (response.id - first) as usize;
-                answers[at] = Some(pipe::parse_response(response.result).expect("well formed"));
+                responses[at] = Some(pipe::parse_response(response.result).expect("well formed"));
             }
         }
-        answers.into_iter().flatten().collect()
+        responses.into_iter().flatten().collect()
     }
 
     /// Writes until it is done; refusals that say "nothing was done" are tried again.

@@ -17,7 +17,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use cluster::{Cluster, SHARD, channel, eventually, get, write};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_write_is_read_at_every_member_and_survives_restarts_of_one_and_of_all() {
+async fn write_is_readable_on_every_member_and_survives_restarts() {
     for engine in [EngineKind::Fjall, EngineKind::Memory] {
         let mut cluster = Cluster::start(engine).await;
         let mut head = cluster.pipe(1).await;
@@ -63,7 +63,7 @@ async fn a_write_is_read_at_every_member_and_survives_restarts_of_one_and_of_all
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_frame_of_many_requests_is_answered_whole_and_wrong_ones_by_themselves() {
+async fn every_request_of_a_frame_gets_its_own_response() {
     let cluster = Cluster::start(EngineKind::Memory).await;
     let mut head = cluster.pipe(1).await;
     let mut bodies = Vec::new();
@@ -74,12 +74,12 @@ async fn a_frame_of_many_requests_is_answered_whole_and_wrong_ones_by_themselves
     // A counter that is changed within one frame: each change sees the one before it.
     bodies.extend((0..10).map(|_| write("n", WriteOp::Incr { by: 1 })));
     bodies.push(write("k0000", WriteOp::Incr { by: 1 }));
-    let answers = head.call(bodies).await;
+    let responses = head.call(bodies).await;
     assert!(
-        answers
+        responses
             .iter()
             .all(|a| matches!(a, CallResponse::Outcome(_))),
-        "{answers:?}"
+        "{responses:?}"
     );
     let counted = |a: &CallResponse| {
         matches!(
@@ -87,15 +87,14 @@ async fn a_frame_of_many_requests_is_answered_whole_and_wrong_ones_by_themselves
             CallResponse::Outcome(Outcome::Incremented { value: 10, .. })
         )
     };
-    assert_eq!(answers.iter().filter(|a| counted(a)).count(), 1);
+    assert_eq!(responses.iter().filter(|a| counted(a)).count(), 1);
 
     let mut tail = cluster.pipe(3).await;
     let reads: Vec<_> = (0..1000).map(|i| get(&format!("k{i:04}"))).collect();
-    for (i, answer) in tail.call(reads).await.into_iter().enumerate() {
+    for (i, response) in tail.call(reads).await.into_iter().enumerate() {
         let expected = if i == 0 { 1 } else { i };
-        let found =
-            matches!(&answer, CallResponse::Row { row, .. } if row.value == format!("{expected}"));
-        assert!(found, "{i}: {answer:?}");
+        let found = matches!(&response, CallResponse::Row { row, .. } if row.value == format!("{expected}"));
+        assert!(found, "{i}: {response:?}");
     }
     let refused = tail
         .call(vec![write("x", WriteOp::Delete), get("k0001")])
@@ -105,7 +104,7 @@ async fn a_frame_of_many_requests_is_answered_whole_and_wrong_ones_by_themselves
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn any_node_takes_unary_calls_and_a_scan_sees_every_row_once() {
+async fn any_node_serves_unary_calls_and_scan_returns_each_row_once() {
     let cluster = Cluster::start(EngineKind::Fjall).await;
     let channel = cluster::channel(cluster.addr(3)).await.expect("connected");
     let mut tail = wire::kv_client::KvClient::new(channel);
@@ -152,15 +151,15 @@ async fn any_node_takes_unary_calls_and_a_scan_sees_every_row_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn pages_say_whether_a_node_lives_and_would_serve() {
+async fn http_endpoints_report_liveness_readiness_and_metrics() {
     let cluster = Cluster::start(EngineKind::Memory).await;
     let page = async |path: &str| -> String {
         use tokio::io::{AsyncReadExt, AsyncWriteExt};
         let mut stream = tokio::net::TcpStream::connect(cluster.http(1))
             .await
             .expect("connected");
-        let ask = format!("GET {path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n");
-        stream.write_all(ask.as_bytes()).await.expect("sent");
+        let request = format!("GET {path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n");
+        stream.write_all(request.as_bytes()).await.expect("sent");
         let mut text = String::new();
         stream.read_to_string(&mut text).await.expect("an answer");
         text
@@ -186,11 +185,11 @@ async fn pages_say_whether_a_node_lives_and_would_serve() {
 async fn first_page(channel: tonic::transport::Channel) -> Option<wire::ScanResponse> {
     let mut scanner = wire::kv_client::KvClient::new(channel);
     for _ in 0..1000 {
-        let answer = match scanner.scan(wire::ScanRequest::default()).await {
+        let response = match scanner.scan(wire::ScanRequest::default()).await {
             Ok(pages) => pages.into_inner().message().await,
             Err(refused) => Err(refused),
         };
-        match answer {
+        match response {
             Ok(page) => return page,
             Err(refused) if refused.code() == tonic::Code::Unavailable => {
                 tokio::time::sleep(std::time::Duration::from_millis(10)).await;
@@ -204,7 +203,7 @@ async fn first_page(channel: tonic::transport::Channel) -> Option<wire::ScanResp
 /// A refusal names the chain, and asks the replica for it. Whoever did that while he held the replica's lock waited for
 /// himself as soon as the driver wanted it too, and the node was dead for good.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn scans_that_are_refused_hold_up_nobody() {
+async fn refused_scans_do_not_deadlock_the_node() {
     let mut cluster = Cluster::start(EngineKind::Memory).await;
     // Without its fellows the head's lease ends, and its rounds go on.
     cluster.stop_node(2).await;
@@ -244,7 +243,7 @@ async fn scans_that_are_refused_hold_up_nobody() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_key_that_is_written_all_the_time_can_be_read_and_scanned_at_every_member() {
+async fn hot_key_can_be_read_and_scanned_on_every_member() {
     let cluster = Cluster::start(EngineKind::Memory).await;
     let writing = std::sync::atomic::AtomicBool::new(true);
     let write_on = async || {
@@ -290,17 +289,17 @@ async fn a_key_that_is_written_all_the_time_can_be_read_and_scanned_at_every_mem
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_whose_log_is_lost_is_no_member_and_one_whose_state_is_lost_rebuilds_it() {
+async fn lost_state_is_rebuilt_and_lost_log_ends_membership() {
     let mut cluster = Cluster::start(EngineKind::Fjall).await;
     cluster.pipe(1).await.put("a", "1").await;
     cluster.stop_node(3).await;
-    std::fs::remove_dir_all(cluster.folder(3).join("state")).expect("removed");
+    std::fs::remove_dir_all(cluster.node_dir(3).join("state")).expect("removed");
     cluster.start_node(3).await;
     cluster.until(|r| r.serving_reads).await;
     assert_eq!(cluster.pipe(3).await.get("a").await, Some("1".to_owned()));
 
     cluster.stop_node(3).await;
-    std::fs::remove_dir_all(cluster.folder(3).join("log")).expect("removed");
+    std::fs::remove_dir_all(cluster.node_dir(3).join("log")).expect("removed");
     cluster.start_node(3).await;
     cluster
         .until_node(3, |r| r.role == "none" && r.why.contains("rule C4"))
@@ -310,7 +309,7 @@ async fn a_node_whose_log_is_lost_is_no_member_and_one_whose_state_is_lost_rebui
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn strangers_and_garbage_are_refused_and_serving_goes_on() {
+async fn foreign_and_malformed_input_is_refused_without_affecting_serving() {
     let cluster = Cluster::start(EngineKind::Memory).await;
     let mut foreign =
         catena_proto::config::ClusterConfig::empty(catena_proto::ids::ClusterId::new(9));
@@ -343,8 +342,8 @@ async fn strangers_and_garbage_are_refused_and_serving_goes_on() {
         (open(ours, 1, 1), "disk"),
         (wire::LinkFrame::default(), "name its sender"),
     ] {
-        let said = link_on_tcp(cluster.addr(2), &first).await;
-        assert!(said.contains(part), "{said:?}");
+        let reason = link_on_tcp(cluster.addr(2), &first).await;
+        assert!(reason.contains(part), "{reason:?}");
         let refused = chain
             .link(tokio_stream::once(first))
             .await
@@ -377,7 +376,7 @@ async fn strangers_and_garbage_are_refused_and_serving_goes_on() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_pipe_that_cannot_be_read_any_further_answers_all_that_it_has_done() {
+async fn malformed_frame_ends_the_pipe_after_responding_to_executed_writes() {
     let cluster = Cluster::start(EngineKind::Memory).await;
     let mut head = cluster.pipe(1).await;
     head.put("ready", "").await;
@@ -404,24 +403,24 @@ async fn a_pipe_that_cannot_be_read_any_further_answers_all_that_it_has_done() {
     grpc.ready().await.expect("ready");
     let frames = tonic::Request::new(futures::stream::iter(frames));
     let opened = grpc.streaming(frames, PIPE_PATH.parse().expect("a path"), FrameCodec);
-    let (mut answers, mut answered) = (opened.await.expect("opened").into_inner(), Vec::new());
+    let (mut responses, mut responded) = (opened.await.expect("opened").into_inner(), Vec::new());
     let status = loop {
-        match answers
+        match responses
             .message()
             .await
             .transpose()
             .expect("it says why it ends")
         {
-            Ok(frame) => answered.extend(Responses::of(&frame).flatten().map(|(id, _)| id.get())),
+            Ok(frame) => responded.extend(Responses::of(&frame).flatten().map(|(id, _)| id.get())),
             Err(status) => break status,
         }
     };
     assert_eq!(status.code(), tonic::Code::InvalidArgument);
-    assert_eq!(answered, [1, 2]);
+    assert_eq!(responded, [1, 2]);
     for id in 1..=4 {
         assert_eq!(
             head.get(&id.to_string()).await.is_some(),
-            answered.contains(&id)
+            responded.contains(&id)
         );
     }
 }
@@ -440,7 +439,7 @@ async fn link_on_tcp(addr: std::net::SocketAddr, first: &wire::LinkFrame) -> Str
         .await
         .expect("connected");
     socket.write_all(&bytes).await.expect("written");
-    let mut said = String::new();
-    socket.read_to_string(&mut said).await.expect("words");
-    said.strip_prefix(GREETING).expect("it greets").to_owned()
+    let mut reason = String::new();
+    socket.read_to_string(&mut reason).await.expect("words");
+    reason.strip_prefix(GREETING).expect("it greets").to_owned()
 }

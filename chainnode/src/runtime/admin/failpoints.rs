@@ -19,7 +19,7 @@ pub(crate) fn routes(
     topology: Arc<Topology>,
 ) -> Router {
     let refuse_configs = move |uri: Uri| {
-        let response = match set_by_query(&configs, uri.query().unwrap_or_default()) {
+        let response = match set_fault_mode(&configs, uri.query().unwrap_or_default()) {
             Ok(mode) => (StatusCode::OK, mode),
             Err(why) => (StatusCode::BAD_REQUEST, format!("{why}\n")),
         };
@@ -29,7 +29,7 @@ pub(crate) fn routes(
         let query = uri.query().unwrap_or_default().to_owned();
         let (storage, topology) = (Arc::clone(&storage), Arc::clone(&topology));
         async move {
-            let corrupt = move || row_by_query(&storage, &topology, &query);
+            let corrupt = move || inject_row_fault(&storage, &topology, &query);
             match tokio::task::spawn_blocking(corrupt).await {
                 Ok(Ok(())) => (StatusCode::OK, "done\n".to_owned()),
                 Ok(Err(why)) => (StatusCode::NOT_FOUND, format!("{why}\n")),
@@ -52,7 +52,7 @@ pub(crate) fn routes(
 }
 
 /// `POST /debug/testing/refuse-configs?on=true|false&mode=nack|ignore|silent`.
-fn set_by_query(configs: &ConfigStore, query: &str) -> Result<String, String> {
+fn set_fault_mode(configs: &ConfigStore, query: &str) -> Result<String, String> {
     let value = |name: &str| {
         query
             .split('&')
@@ -72,7 +72,7 @@ fn set_by_query(configs: &ConfigStore, query: &str) -> Result<String, String> {
 }
 
 /// `POST /debug/testing/harm-row?key=K` flips a bit of a row, and with `&value=V` it is whole and another one.
-fn row_by_query(storage: &Storage, topology: &Topology, query: &str) -> Result<(), String> {
+fn inject_row_fault(storage: &Storage, topology: &Topology, query: &str) -> Result<(), String> {
     use crate::engine::{RepairOutcome, RowRepair, StoredRow, row_digest};
 
     const TRIES: usize = 100;
@@ -86,27 +86,27 @@ fn row_by_query(storage: &Storage, topology: &Topology, query: &str) -> Result<(
     let why = |error: crate::engine::EngineError| error.to_string();
     let absent = || format!("{key} is not in the state");
     let Some(other) = value("value") else {
-        let harmed = storage.engine.harm(key.as_bytes()).map_err(why)?;
-        return if harmed { Ok(()) } else { Err(absent()) };
+        let corrupted = storage.engine.harm(key.as_bytes()).map_err(why)?;
+        return if corrupted { Ok(()) } else { Err(absent()) };
     };
     let row = Bytes::from(key.clone());
     // The search for damage may look at another key at the same moment.
     for _ in 0..TRIES {
         storage.engine.look_at(&row);
-        let held = storage.engine.get(&row).map_err(why)?;
-        let held = held.ok_or_else(absent)?;
+        let stored = storage.engine.get(&row).map_err(why)?;
+        let stored = stored.ok_or_else(absent)?;
         let chain = topology.chain_of(&row).ok_or_else(absent)?;
-        let mend = RowRepair {
+        let repair = RowRepair {
             key: row.clone(),
-            found: Some(row_digest(&held)),
+            found: Some(row_digest(&stored)),
             row: Some(StoredRow {
                 value: other.clone().into(),
-                ..held
+                ..stored
             }),
             as_of: catena_proto::ids::Seq::ZERO,
             wipes: storage.engine.wipes(),
         };
-        if storage.engine.mend(chain.shard, &mend).map_err(why)? == RepairOutcome::Done {
+        if storage.engine.mend(chain.shard, &repair).map_err(why)? == RepairOutcome::Done {
             return Ok(());
         }
     }

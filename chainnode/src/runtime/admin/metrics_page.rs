@@ -94,10 +94,10 @@ fn render(ctx: &MetricsContext) -> String {
     metrics.disk_free_bytes.set(gauge(space.free_bytes));
     metrics.disk_total_bytes.set(gauge(space.total_bytes));
     metrics.disk_space_level.set(space.level as i64);
-    let open = ctx.corruption.open().len();
+    let open = ctx.corruption.unrepaired_keys().len();
     metrics.unrepaired.set(gauge(open as u64));
-    let waiting = ctx.throttle.copies_waiting.load(Ordering::Relaxed);
-    metrics.copies_waiting.set(gauge(waiting as u64));
+    let waiting = ctx.throttle.transfers_waiting.load(Ordering::Relaxed);
+    metrics.transfers_waiting.set(gauge(waiting as u64));
     let version = ctx.topology.config().position.version;
     metrics.config_version.set(gauge(version.get()));
     let effective = ctx.topology.effective_position(ctx.identity.node).version;

@@ -60,7 +60,7 @@ impl wire::admin_server::Admin for AdminService {
                 detail: format!("fenced: {evidence}"),
             })
         });
-        let others = alarms::of_node(&ctx.space, &ctx.corruption).into_iter();
+        let others = alarms::node_alarms(&ctx.space, &ctx.corruption).into_iter();
         let others = others.map(|alarm| wire::Alarm {
             name: alarm.name.to_owned(),
             since_ms: alarm.since_ms,

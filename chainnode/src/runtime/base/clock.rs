@@ -27,12 +27,12 @@ pub(crate) fn until_next(span: Duration) -> Duration {
 }
 
 /// One timer for a task that waits thousands of times a second: setting one anew each time would wake the runtime.
-pub(crate) struct Alarm {
+pub(crate) struct ReusableTimer {
     sleep: Pin<Box<Sleep>>,
     set_to: Option<Mono>,
 }
 
-impl Alarm {
+impl ReusableTimer {
     pub(crate) fn new() -> Self {
         Self {
             sleep: Box::pin(tokio::time::sleep(Duration::ZERO)),
@@ -41,7 +41,7 @@ impl Alarm {
     }
 
     /// Resolves at `latest`, or at an earlier moment that was asked for before; never for `None`. Cancel-safe.
-    pub(crate) async fn rings_by(&mut self, latest: Option<Mono>) {
+    pub(crate) async fn wait_until(&mut self, latest: Option<Mono>) {
         let Some(latest) = latest else {
             return std::future::pending().await;
         };

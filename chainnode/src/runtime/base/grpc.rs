@@ -5,12 +5,12 @@ use std::time::Duration;
 use tonic::transport::{Channel, Endpoint};
 
 /// A node accepts a connection within this time: the kernel does, however busy the process is.
-pub(crate) const CONNECT_WITHIN: Duration = Duration::from_secs(1);
+pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Timeouts of gRPC connections to peers and masters. The leader sends a heartbeat every second, so
 /// a healthy subscription carries no pings.
 const KEEPALIVE: catena_transport::Keepalive = catena_transport::Keepalive {
-    connect_timeout: CONNECT_WITHIN,
+    connect_timeout: CONNECT_TIMEOUT,
     interval: Duration::from_secs(2),
     timeout: Duration::from_secs(2),
 };

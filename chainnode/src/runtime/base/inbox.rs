@@ -70,15 +70,15 @@ impl<T> Inbox<T> {
         }
     }
 
-    /// Takes everything, waiting at most `patience` for the first item; false once closed and empty.
-    pub(crate) fn take(&self, into: &mut Vec<T>, patience: Option<Duration>) -> bool {
+    /// Takes everything, waiting at most `timeout` for the first item; false once closed and empty.
+    pub(crate) fn take(&self, into: &mut Vec<T>, timeout: Option<Duration>) -> bool {
         debug_assert!(into.is_empty(), "what was taken is worked off first");
         let mut queue = self.queue.lock();
         if queue.items.is_empty() && !queue.closed {
-            match patience {
+            match timeout {
                 Some(Duration::ZERO) => {}
-                Some(patience) => {
-                    let _ = self.filled.wait_for(&mut queue, patience);
+                Some(timeout) => {
+                    let _ = self.filled.wait_for(&mut queue, timeout);
                 }
                 None => self.filled.wait(&mut queue),
             }
@@ -89,7 +89,7 @@ impl<T> Inbox<T> {
     }
 
     /// Waits until there is something to take, as a task; one at a time may. Cancel-safe.
-    pub(crate) async fn fills(&self) {
+    pub(crate) async fn wait_non_empty(&self) {
         std::future::poll_fn(|context| {
             self.waker.register(context.waker());
             let queue = self.queue.lock();

@@ -6,7 +6,7 @@ use std::time::Duration;
 use catena_proto::limits;
 
 /// Requests of one pipe that may be under way; more are refused early. A pipe's frame may bring as many.
-pub(crate) const PIPE_UNDER_WAY_MAX: usize = limits::PIPE_FRAME_REQUESTS_MAX;
+pub(crate) const PIPE_IN_FLIGHT_MAX: usize = limits::PIPE_FRAME_REQUESTS_MAX;
 /// Requests that wait for the driver, in bytes: twice what one shard may have uncommitted. Beyond it they are refused
 /// early.
 pub(crate) const INBOX_BYTES_MAX: usize = 2 * limits::PENDING_BYTES_MAX;
@@ -31,7 +31,7 @@ pub(crate) const SCAN_PAGES_MAX: usize = 2;
 /// Messages of a watch between making and sending; with what HTTP/2 holds it is all that a slow reader can pile up.
 pub(crate) const WATCH_MESSAGES_MAX: usize = 2;
 /// Damaged keys that are remembered at a time; more damage than this is found again by the next pass.
-pub(crate) const DAMAGED_KEYS_MAX: usize = 1_000;
+pub(crate) const CORRUPT_KEYS_MAX: usize = 1_000;
 
 /// A request without a deadline gets this one.
 pub(crate) const TIMEOUT_DEFAULT: Duration = Duration::from_secs(5);

@@ -10,7 +10,7 @@ use std::path::Path;
 pub const MEMORY_BUDGET_BYTES_MIN: u64 = 128 << 20;
 /// The default is this part of the available memory. The rest serves as the kernel's page cache,
 /// and covers the queues of an overloaded node.
-const DEFAULT_PART: u64 = 4;
+const DEFAULT_DIVISOR: u64 = 4;
 /// Assumed where the kernel reports no size.
 const UNKNOWN_MEMORY_BYTES: u64 = 2 << 30;
 
@@ -19,7 +19,7 @@ const UNKNOWN_MEMORY_BYTES: u64 = 2 << 30;
 #[must_use]
 pub fn default_memory_budget() -> u64 {
     let available = available_bytes(|path| std::fs::read_to_string(path).ok());
-    (available.unwrap_or(UNKNOWN_MEMORY_BYTES) / DEFAULT_PART).max(MEMORY_BUDGET_BYTES_MIN)
+    (available.unwrap_or(UNKNOWN_MEMORY_BYTES) / DEFAULT_DIVISOR).max(MEMORY_BUDGET_BYTES_MIN)
 }
 
 fn available_bytes(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
@@ -61,7 +61,7 @@ mod tests {
     }
 
     #[test]
-    fn the_smallest_of_the_machine_and_all_enclosing_cgroups_counts() {
+    fn smallest_limit_of_machine_and_cgroups_wins() {
         assert_eq!(available(&[]), Some(8192));
         let v2 = [
             ("/proc/self/cgroup", "0::/system.slice/catena.service\n"),

@@ -40,9 +40,9 @@ pub(crate) struct Metrics {
     /// Rows that were damaged or wrong and are repaired.
     pub(crate) repaired: Counter,
     /// Bytes that the search for damage has gone through.
-    pub(crate) searched: Counter,
+    pub(crate) scrubbed_bytes: Counter,
     pub(crate) unrepaired: Gauge,
-    pub(crate) copies_waiting: Gauge,
+    pub(crate) transfers_waiting: Gauge,
     /// Bytes of the log on disk.
     pub(crate) log_bytes: Gauge,
     pub(crate) engine_reads_pending: Gauge,
@@ -108,7 +108,7 @@ impl Default for Metrics {
             Unit::Bytes,
             state_live_bytes.clone(),
         );
-        let (repaired, searched) = (Counter::default(), Counter::default());
+        let (repaired, scrubbed_bytes) = (Counter::default(), Counter::default());
         registry.register(
             "rows_repaired",
             "Rows that were damaged or wrong, and were repaired from a fellow",
@@ -118,7 +118,7 @@ impl Default for Metrics {
             "searched_for_damage",
             "State that was gone through in search of damage",
             Unit::Bytes,
-            searched.clone(),
+            scrubbed_bytes.clone(),
         );
         let unrepaired = Gauge::default();
         registry.register(
@@ -126,11 +126,11 @@ impl Default for Metrics {
             "Rows that are damaged or differ from a fellow's, and could not be repaired so far",
             unrepaired.clone(),
         );
-        let copies_waiting = Gauge::default();
+        let transfers_waiting = Gauge::default();
         registry.register(
             "copies_waiting",
             "Replicas that wait for their turn to copy a state",
-            copies_waiting.clone(),
+            transfers_waiting.clone(),
         );
         let (config_version, config_effective_version) = (Gauge::default(), Gauge::default());
         let master_connected = Gauge::default();
@@ -156,34 +156,35 @@ impl Default for Metrics {
             "Shards that are followed for clients' watches",
             watches.clone(),
         );
-        let mut of_node = |name: &str, help: &str| {
+        let mut node_gauge = |name: &str, help: &str| {
             let gauge: Gauge = Gauge::default();
             registry.register(name, help, gauge.clone());
             gauge
         };
-        let engine_reads_pending = of_node(
+        let engine_reads_pending = node_gauge(
             "engine_reads_pending",
             "Jobs queued or running in the read pool",
         );
-        let disk_free_bytes = of_node("disk_free_bytes", "Free space on the node's disk");
-        let disk_total_bytes = of_node("disk_total_bytes", "Size of the node's disk");
-        let disk_space_level = of_node("disk_space_level", "0 ok, 1 low, 2 full");
-        let mut by_shard = |name: &str, help: &str| {
+        let disk_free_bytes = node_gauge("disk_free_bytes", "Free space on the node's disk");
+        let disk_total_bytes = node_gauge("disk_total_bytes", "Size of the node's disk");
+        let disk_space_level = node_gauge("disk_space_level", "0 ok, 1 low, 2 full");
+        let mut shard_gauge = |name: &str, help: &str| {
             let family = Family::<ShardLabel, Gauge>::default();
             registry.register(name, help, family.clone());
             family
         };
-        let last = by_shard("replica_last_seq", "End of the replica's log");
-        let commit = by_shard("replica_commit_seq", "Commit point of the replica");
-        let applied = by_shard("replica_applied_seq", "Position of the replica's state");
-        let epoch = by_shard("replica_epoch", "Epoch in force on the replica");
-        let in_sync = by_shard("replica_in_sync", "1 if the replica is in sync (rule S2)");
-        let pending_bytes = by_shard("replica_pending_bytes", "Bytes logged and not yet applied");
-        let copied_log_bytes = by_shard(
+        let last = shard_gauge("replica_last_seq", "End of the replica's log");
+        let commit = shard_gauge("replica_commit_seq", "Commit point of the replica");
+        let applied = shard_gauge("replica_applied_seq", "Position of the replica's state");
+        let epoch = shard_gauge("replica_epoch", "Epoch in force on the replica");
+        let in_sync = shard_gauge("replica_in_sync", "1 if the replica is in sync (rule S2)");
+        let pending_bytes =
+            shard_gauge("replica_pending_bytes", "Bytes logged and not yet applied");
+        let copied_log_bytes = shard_gauge(
             "replica_copied_log_bytes",
             "Records that the replica had missed and caught up on since the start",
         );
-        let copied_state_bytes = by_shard(
+        let copied_state_bytes = shard_gauge(
             "replica_copied_state_bytes",
             "State that the replica copied since the start, because no log reached back",
         );
@@ -195,9 +196,9 @@ impl Default for Metrics {
             writes,
             refusals,
             repaired,
-            searched,
+            scrubbed_bytes,
             unrepaired,
-            copies_waiting,
+            transfers_waiting,
             log_bytes,
             engine_reads_pending,
             disk_free_bytes,
@@ -225,7 +226,7 @@ impl Default for Metrics {
 }
 
 impl Metrics {
-    pub(crate) fn refused(&self, reason: &'static str) {
+    pub(crate) fn record_refusal(&self, reason: &'static str) {
         self.refusals.get_or_create(&ReasonLabel { reason }).inc();
     }
 
@@ -253,7 +254,7 @@ impl Metrics {
         text
     }
 
-    pub(crate) fn logged(&self, bytes: u64) {
+    pub(crate) fn record_logged(&self, bytes: u64) {
         self.logged_bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 }

@@ -8,9 +8,9 @@ use catena_proto::stats::{LATENCY_BUCKETS, Latencies, RequestStats};
 
 /// One kind of request, by how long it took.
 #[derive(Debug, Default)]
-struct Counts([AtomicU64; LATENCY_BUCKETS]);
+struct LatencyCounts([AtomicU64; LATENCY_BUCKETS]);
 
-impl Counts {
+impl LatencyCounts {
     fn add(&self, count: u64, took: Duration) {
         self.0[Latencies::bucket(took)].fetch_add(count, Ordering::Relaxed);
     }
@@ -25,24 +25,24 @@ impl Counts {
 #[derive(Debug, Default)]
 pub(crate) struct StatsRecorder {
     failed: AtomicU64,
-    reads: Counts,
-    writes: Counts,
+    reads: LatencyCounts,
+    writes: LatencyCounts,
 }
 
 impl StatsRecorder {
     /// Linearizable reads were answered.
-    pub(crate) fn read(&self, count: u64, took: Duration) {
+    pub(crate) fn record_reads(&self, count: u64, took: Duration) {
         self.reads.add(count, took);
     }
 
     /// Writes were answered.
-    pub(crate) fn wrote(&self, count: u64, took: Duration) {
+    pub(crate) fn record_writes(&self, count: u64, took: Duration) {
         self.writes.add(count, took);
     }
 
     /// A request was refused. It counts if the fault lies here, and not with the request or its route.
-    pub(crate) fn refused(&self, reason: Reason) {
-        let is_ours = matches!(
+    pub(crate) fn record_refusal(&self, reason: Reason) {
+        let is_node_fault = matches!(
             reason,
             Reason::NotReady
                 | Reason::Overloaded
@@ -51,12 +51,12 @@ impl StatsRecorder {
                 | Reason::ReadOnly
                 | Reason::Internal
         );
-        if is_ours {
+        if is_node_fault {
             self.failed.fetch_add(1, Ordering::Relaxed);
         }
     }
 
-    pub(crate) fn figures(&self) -> RequestStats {
+    pub(crate) fn snapshot(&self) -> RequestStats {
         RequestStats {
             failed: self.failed.load(Ordering::Relaxed),
             reads: self.reads.read(),

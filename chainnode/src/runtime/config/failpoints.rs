@@ -9,15 +9,15 @@ use crate::runtime::state::lifecycle::Lifecycle;
 
 /// How much longer a request is to take.
 #[cfg(feature = "testing")]
-fn slowness(settings: &SettingsStore) -> Option<Duration> {
-    let harm = settings.current().get().faults;
+fn injected_delay(settings: &SettingsStore) -> Option<Duration> {
+    let faults = settings.current().get().faults;
     let age = || settings.age(crate::runtime::base::clock::now());
-    let begun = harm.slow_ms > 0 && age() >= Duration::from_millis(harm.slow_after_ms);
-    begun.then(|| Duration::from_millis(harm.slow_ms))
+    let begun = faults.slow_ms > 0 && age() >= Duration::from_millis(faults.slow_after_ms);
+    begun.then(|| Duration::from_millis(faults.slow_ms))
 }
 
 #[cfg(not(feature = "testing"))]
-const fn slowness(_: &SettingsStore) -> Option<Duration> {
+const fn injected_delay(_: &SettingsStore) -> Option<Duration> {
     None
 }
 
@@ -46,7 +46,7 @@ pub(crate) struct Slowdown {
 impl Slowdown {
     /// Returns the delay to add to a request, if any.
     pub(crate) fn delay(&self) -> Option<Duration> {
-        slowness(&self.settings)
+        injected_delay(&self.settings)
     }
 
     /// Sleeps for [`Self::delay`].

@@ -19,38 +19,38 @@ use crate::runtime::storage::reserve::Reserve;
 
 const FILE: &str = "settings.json";
 /// How often it is looked whether a probation is over.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+const CHECK_EVERY: Duration = Duration::from_millis(200);
 
 /// The settings in force on this node.
 #[derive(Debug)]
 pub(crate) struct SettingsStore {
-    folder: PathBuf,
+    dir: PathBuf,
     reserve: Arc<Reserve>,
     /// One change at a time; a disk that hangs holds up no report.
     gate: Mutex<()>,
-    probation: Mutex<CrashLoopGuard>,
+    guard: Mutex<CrashLoopGuard>,
     current: Arc<CurrentSettings>,
 }
 
 impl SettingsStore {
-    /// A process starts on its folder; `told` is what its config says.
-    pub(crate) fn start(folder: &Path, reserve: Arc<Reserve>, told: &Settings) -> Self {
-        let mut probation = read(folder);
-        probation.start(clock::now(), &boot_id(), told);
-        let report = probation.report(clock::now());
+    /// A process starts on its folder; `configured` is what its config says.
+    pub(crate) fn start(dir: &Path, reserve: Arc<Reserve>, configured: &Settings) -> Self {
+        let mut guard = read(dir);
+        guard.start(clock::now(), &boot_id(), configured);
+        let report = guard.report(clock::now());
         if let Some((version, why)) = report.refused {
             tracing::error!(%version, why, "this node does without settings that it was told to take");
         }
         // A disk without room keeps no node from starting; only a crash now would not be counted.
-        if let Err(why) = reserve.lend_to_file(|| write(folder, &probation)) {
+        if let Err(why) = reserve.lend_to_file(|| write(dir, &guard)) {
             tracing::warn!(%why, "{FILE} cannot be written");
         }
         Self {
-            folder: folder.to_owned(),
+            dir: dir.to_owned(),
             reserve,
             gate: Mutex::new(()),
-            current: Arc::new(CurrentSettings::new(present(&probation))),
-            probation: Mutex::new(probation),
+            current: Arc::new(CurrentSettings::new(in_force_of(&guard))),
+            guard: Mutex::new(guard),
         }
     }
 
@@ -63,14 +63,14 @@ impl SettingsStore {
     ///
     /// # Errors
     /// It cannot be kept on disk: the node acts as before.
-    pub(crate) fn take(&self, told: &Settings) -> std::io::Result<()> {
-        self.change(|probation| probation.adopt(clock::now(), told))
+    pub(crate) fn adopt(&self, configured: &Settings) -> std::io::Result<()> {
+        self.change(|guard| guard.adopt(clock::now(), configured))
     }
 
     /// The process was asked to stop: this is no crash. Blocks on the disk.
     pub(crate) fn stop(&self) {
-        let stopped = self.change(|probation| {
-            probation.stop();
+        let stopped = self.change(|guard| {
+            guard.stop();
             true
         });
         if let Err(why) = stopped {
@@ -81,20 +81,20 @@ impl SettingsStore {
     /// How long this process has acted by its settings.
     #[cfg(feature = "testing")]
     pub(crate) fn age(&self, now: Mono) -> Duration {
-        self.probation.lock().age(now)
+        self.guard.lock().age(now)
     }
 
     pub(crate) fn report(&self, now: Mono) -> SettingsReport {
-        self.probation.lock().report(now)
+        self.guard.lock().report(now)
     }
 
     fn change(&self, change: impl FnOnce(&mut CrashLoopGuard) -> bool) -> std::io::Result<()> {
         let _one_at_a_time = self.gate.lock();
-        let mut next = self.probation.lock().clone();
+        let mut next = self.guard.lock().clone();
         if change(&mut next) {
-            self.reserve.lend_to_file(|| write(&self.folder, &next))?;
-            self.current.set(present(&next));
-            *self.probation.lock() = next;
+            self.reserve.lend_to_file(|| write(&self.dir, &next))?;
+            self.current.set(in_force_of(&next));
+            *self.guard.lock() = next;
         }
         Ok(())
     }
@@ -109,13 +109,13 @@ pub(crate) async fn watch(
     while !lifecycle.is_stopping() {
         #[cfg(feature = "testing")]
         super::failpoints::crash_if_due(&settings);
-        if settings.probation.lock().is_soaked(clock::now()) {
+        if settings.guard.lock().is_soaked(clock::now()) {
             let (settings, storage) = (Arc::clone(&settings), Arc::clone(&storage));
             let mark_good = move || {
                 // Keeps the data directory locked during the write.
                 let _storage = storage;
-                settings.change(|probation| {
-                    probation.mark_good();
+                settings.change(|guard| {
+                    guard.mark_good();
                     true
                 })
             };
@@ -124,17 +124,17 @@ pub(crate) async fn watch(
                 tracing::warn!(%why, "{FILE} cannot be written");
             }
         }
-        lifecycle.sleep(clock::until_next(LOOK_EVERY)).await;
+        lifecycle.sleep(clock::until_next(CHECK_EVERY)).await;
     }
 }
 
-fn present(probation: &CrashLoopGuard) -> Arc<Settings> {
-    Arc::new(probation.in_force().cloned().unwrap_or_default())
+fn in_force_of(guard: &CrashLoopGuard) -> Arc<Settings> {
+    Arc::new(guard.in_force().cloned().unwrap_or_default())
 }
 
 /// What the folder remembers; nothing if it is new or damaged: then the settings that the node is told are good.
-fn read(folder: &Path) -> CrashLoopGuard {
-    let Ok(text) = std::fs::read(folder.join(FILE)) else {
+fn read(dir: &Path) -> CrashLoopGuard {
+    let Ok(text) = std::fs::read(dir.join(FILE)) else {
         return CrashLoopGuard::default();
     };
     serde_json::from_slice(&text).unwrap_or_else(|why| {
@@ -143,9 +143,9 @@ fn read(folder: &Path) -> CrashLoopGuard {
     })
 }
 
-fn write(folder: &Path, probation: &CrashLoopGuard) -> std::io::Result<()> {
-    let text = serde_json::to_vec_pretty(probation).map_err(std::io::Error::other)?;
-    replace(folder, FILE, &text)
+fn write(dir: &Path, guard: &CrashLoopGuard) -> std::io::Result<()> {
+    let text = serde_json::to_vec_pretty(guard).map_err(std::io::Error::other)?;
+    replace(dir, FILE, &text)
 }
 
 /// The name of this run of the machine.

@@ -34,12 +34,12 @@ use crate::runtime::storage::data_dir::replace;
 const POLL_EVERY: Duration = Duration::from_secs(1);
 const POLL_CREATING_EVERY: Duration = Duration::from_millis(100);
 /// Beside the configs, while the node waits for restored masters: the generation that they go on beyond.
-const TESTIMONY_FILE: &str = "testimony";
+const RESTORE_FENCE_FILE: &str = "testimony";
 
 /// The newest config on the node's own disk that is whole; damaged ones are passed over, and said.
-pub(crate) fn newest_on_disk(folder: &Path, cluster: ClusterId) -> Option<ClusterConfig> {
-    for name in kept(folder).into_iter().rev() {
-        let Ok(bytes) = std::fs::read(folder.join(&name)) else {
+pub(crate) fn load_newest_config(dir: &Path, cluster: ClusterId) -> Option<ClusterConfig> {
+    for name in stored_names(dir).into_iter().rev() {
+        let Ok(bytes) = std::fs::read(dir.join(&name)) else {
             continue;
         };
         match snapshot::decode(&bytes.into(), Some(cluster)) {
@@ -53,29 +53,29 @@ pub(crate) fn newest_on_disk(folder: &Path, cluster: ClusterId) -> Option<Cluste
 /// Returns the address that the newest config in a data directory records for its node.
 #[must_use]
 pub fn stored_address(dir: &Path, cluster: ClusterId, node: NodeId) -> Option<String> {
-    let config = newest_on_disk(&dir.join("config"), cluster)?;
+    let config = load_newest_config(&dir.join("config"), cluster)?;
     config.nodes.get(&node).map(|info| info.addr.clone())
 }
 
 /// What the process before had promised to restored masters, unless the config that is `held` is theirs.
-pub(crate) fn testimony_on_disk(folder: &Path, held: ConfigPosition) -> RestoreFence {
-    let (now, mut testimony) = (clock::now(), RestoreFence::default());
-    if let Ok(text) = std::fs::read_to_string(folder.join(TESTIMONY_FILE)) {
+pub(crate) fn load_restore_fence(dir: &Path, held: ConfigPosition) -> RestoreFence {
+    let (now, mut fence) = (clock::now(), RestoreFence::default());
+    if let Ok(text) = std::fs::read_to_string(dir.join(RESTORE_FENCE_FILE)) {
         // A damaged one admits nothing, until masters ask anew or its time is over.
-        testimony.engage(now, Generation::new(text.parse().unwrap_or(u64::MAX)));
-        testimony.on_config_accepted(now, held);
+        fence.engage(now, Generation::new(text.parse().unwrap_or(u64::MAX)));
+        fence.on_config_accepted(now, held);
     }
-    testimony
+    fence
 }
 
-fn keep_testimony(folder: &Path, beyond: Generation) -> std::io::Result<()> {
-    std::fs::create_dir_all(folder)?;
-    replace(folder, TESTIMONY_FILE, beyond.get().to_string().as_bytes())
+fn store_restore_fence(dir: &Path, beyond: Generation) -> std::io::Result<()> {
+    std::fs::create_dir_all(dir)?;
+    replace(dir, RESTORE_FENCE_FILE, beyond.get().to_string().as_bytes())
 }
 
 /// Names of the kept configs, oldest first.
-fn kept(folder: &Path) -> Vec<String> {
-    let mut names: Vec<String> = std::fs::read_dir(folder)
+fn stored_names(dir: &Path) -> Vec<String> {
+    let mut names: Vec<String> = std::fs::read_dir(dir)
         .into_iter()
         .flatten()
         .filter_map(|e| e.ok()?.file_name().into_string().ok())
@@ -86,8 +86,8 @@ fn kept(folder: &Path) -> Vec<String> {
 }
 
 /// Persists a config, and keeps the last few.
-fn keep(folder: &Path, config: &ClusterConfig) -> std::io::Result<()> {
-    std::fs::create_dir_all(folder)?;
+fn store_config(dir: &Path, config: &ClusterConfig) -> std::io::Result<()> {
+    std::fs::create_dir_all(dir)?;
     let bytes = snapshot::encode(config);
     if bytes.len() > limits::CONFIG_BYTES_MAX {
         // It could never be read again.
@@ -97,14 +97,14 @@ fn keep(folder: &Path, config: &ClusterConfig) -> std::io::Result<()> {
             limits::CONFIG_BYTES_MAX
         )));
     }
-    replace(folder, &snapshot::name(config.position), &bytes)?;
-    let names = kept(folder);
+    replace(dir, &snapshot::name(config.position), &bytes)?;
+    let names = stored_names(dir);
     for old in names
         .iter()
         .take(names.len().saturating_sub(limits::CONFIGS_KEPT))
     {
         // An old copy that stays does no harm.
-        let _ = std::fs::remove_file(folder.join(old));
+        let _ = std::fs::remove_file(dir.join(old));
     }
     Ok(())
 }
@@ -124,7 +124,7 @@ pub(crate) struct ConfigContext {
 /// Where configs are accepted: one place, whatever their source.
 pub(crate) struct ConfigStore {
     ctx: ConfigContext,
-    folder: PathBuf,
+    dir: PathBuf,
     pub(crate) fault_switch: FaultSwitch,
     /// One source at a time: between the check and the change nothing else comes (FAULTS 5).
     gate: Mutex<()>,
@@ -133,7 +133,7 @@ pub(crate) struct ConfigStore {
 impl ConfigStore {
     pub(crate) fn new(ctx: ConfigContext) -> Self {
         Self {
-            folder: ctx.storage.data_dir.config_dir(),
+            dir: ctx.storage.data_dir.config_dir(),
             ctx,
             fault_switch: FaultSwitch::default(),
             gate: Mutex::new(()),
@@ -168,7 +168,7 @@ impl ConfigStore {
         }
         let held = self.ctx.topology.config();
         let decision = self.rules(&held).full(offered)?;
-        self.carry_out(decision, source).map(drop)
+        self.apply_decision(decision, source).map(drop)
     }
 
     /// Takes a delta that a master pushed: each item by itself, persisted before it is used. Blocks on the disk.
@@ -194,7 +194,7 @@ impl ConfigStore {
             // A replica that does not follow the config gets it again.
             self.ctx.inbox.push(Work::Config(held));
         }
-        self.carry_out(decision, "push")
+        self.apply_decision(decision, "push")
     }
 
     fn rules<'a>(&self, held: &'a ClusterConfig) -> acceptor::Acceptor<'a> {
@@ -207,7 +207,7 @@ impl ConfigStore {
     }
 
     /// Carries out a decision; returns its refused items.
-    fn carry_out(
+    fn apply_decision(
         &self,
         decision: Decision,
         source: &'static str,
@@ -226,10 +226,13 @@ impl ConfigStore {
 
     /// Tells restored masters what this node holds, with the chains that a replica or a fellow knows better. From then on
     /// it takes no config of the masters before. Blocks while another config is being taken.
-    pub(crate) fn testify(&self, beyond: Generation) -> std::io::Result<Box<ClusterConfig>> {
+    pub(crate) fn report_held_configs(
+        &self,
+        beyond: Generation,
+    ) -> std::io::Result<Box<ClusterConfig>> {
         let _one_at_a_time = self.gate.lock();
         let reserve = self.ctx.storage.data_dir.reserve();
-        reserve.lend_to_file(|| keep_testimony(&self.folder, beyond))?;
+        reserve.lend_to_file(|| store_restore_fence(&self.dir, beyond))?;
         // First: what a replica hears of a fellow meanwhile is told as well, or not taken.
         self.ctx.restore_fence.lock().engage(clock::now(), beyond);
         let mut config = (*self.ctx.topology.config()).clone();
@@ -247,7 +250,7 @@ impl ConfigStore {
     ///
     /// # Errors
     /// [`AcceptError::Persist`]; what is held stays.
-    pub(crate) fn readdress(
+    pub(crate) fn update_address(
         &self,
         node: NodeId,
         addr: &str,
@@ -275,10 +278,10 @@ impl ConfigStore {
         let not_persisted = |why: std::io::Error| AcceptError::Persist(why.to_string());
         let reserve = self.ctx.storage.data_dir.reserve();
         reserve
-            .lend_to_file(|| keep(&self.folder, &next))
+            .lend_to_file(|| store_config(&self.dir, &next))
             .map_err(not_persisted)?;
         let settings = next.settings_of(self.ctx.identity.node);
-        self.ctx.settings.take(settings).map_err(not_persisted)?;
+        self.ctx.settings.adopt(settings).map_err(not_persisted)?;
         tracing::info!(version = %next.position.version, source, "config accepted");
         *self.ctx.topology.config_source.lock() = source;
         if self
@@ -288,7 +291,7 @@ impl ConfigStore {
             .on_config_accepted(clock::now(), next.position)
         {
             // One that stays means nothing beside a newer config.
-            let _ = std::fs::remove_file(self.folder.join(TESTIMONY_FILE));
+            let _ = std::fs::remove_file(self.dir.join(RESTORE_FENCE_FILE));
         }
         let next = Arc::new(next);
         *self.ctx.topology.config.write() = Arc::clone(&next);
@@ -301,25 +304,25 @@ impl ConfigStore {
 
     /// While no master is connected, the store is the only source of newer configs: it is looked at slowly.
     pub(crate) async fn follow_store(self: Arc<Self>, store: SnapshotStore) {
-        let mut said = false;
+        let mut has_logged = false;
         while !self.ctx.lifecycle.is_stopping() {
             let config = self.ctx.topology.config();
             let creating = config
                 .chains
                 .values()
                 .any(|c| c.phase == ChainPhase::Creating);
-            let young = creating || config.chains.is_empty();
+            let is_bootstrapping = creating || config.chains.is_empty();
             if !self.ctx.signals.master_connected.load(Ordering::Relaxed) {
                 match self.read_store(&store).await {
-                    Ok(_) => said = false,
-                    Err(why) if !said => {
-                        said = true;
+                    Ok(_) => has_logged = false,
+                    Err(why) if !has_logged => {
+                        has_logged = true;
                         tracing::warn!(why, "serving goes on with the config that is held");
                     }
                     Err(_) => {}
                 }
             }
-            let pause = match young {
+            let pause = match is_bootstrapping {
                 true => store.poll_every_min().max(POLL_CREATING_EVERY),
                 false => POLL_EVERY,
             };
@@ -339,7 +342,7 @@ impl ConfigStore {
         let found = store.newest(self.ctx.identity.cluster, held).await;
         match found.map_err(|why| why.to_string())? {
             None => Ok(false),
-            Some(newer) => self.accept_off_the_runtime(newer, "snapshot").await,
+            Some(newer) => self.accept_async(newer, "snapshot").await,
         }
     }
 
@@ -354,13 +357,13 @@ impl ConfigStore {
     ///
     /// # Errors
     /// In words: why not. One that was overtaken meanwhile is no error.
-    pub(crate) async fn accept_off_the_runtime(
+    pub(crate) async fn accept_async(
         self: &Arc<Self>,
         offered: ClusterConfig,
         source: &'static str,
     ) -> Result<bool, String> {
-        let acceptor = Arc::clone(self);
-        let accepting = tokio::task::spawn_blocking(move || acceptor.accept(&offered, source));
+        let configs = Arc::clone(self);
+        let accepting = tokio::task::spawn_blocking(move || configs.accept(&offered, source));
         match accepting.await {
             Ok(Ok(())) => Ok(true),
             Ok(Err(AcceptError::Older { .. })) => Ok(false),
@@ -375,18 +378,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_restored_masters_were_told_binds_the_next_start_too() {
-        let folder = tempfile::tempdir().expect("a folder");
+    fn restore_fence_survives_a_restart() {
+        let dir = tempfile::tempdir().expect("a folder");
         let of = |generation| ConfigPosition {
             generation: Generation::new(generation),
             ..ConfigPosition::default()
         };
         let now = clock::now();
-        assert!(testimony_on_disk(folder.path(), of(1)).admits(now, of(2)));
-        keep_testimony(folder.path(), Generation::new(50)).expect("it is written");
-        assert!(!testimony_on_disk(folder.path(), of(1)).admits(now, of(2)));
+        assert!(load_restore_fence(dir.path(), of(1)).admits(now, of(2)));
+        store_restore_fence(dir.path(), Generation::new(50)).expect("it is written");
+        assert!(!load_restore_fence(dir.path(), of(1)).admits(now, of(2)));
         assert_eq!(
-            testimony_on_disk(folder.path(), of(51)),
+            load_restore_fence(dir.path(), of(51)),
             RestoreFence::default()
         );
     }

@@ -10,7 +10,7 @@ use crate::runtime::storage::disk_space::{SpaceLevel, SpaceState};
 /// Returns the alarms that are not about a single replica's protocol state.
 ///
 /// The disk alarm comes first, so that the limit on alarms in a report never drops it.
-pub(crate) fn of_node(space: &SpaceState, corruption: &CorruptRows) -> Vec<Alarm> {
+pub(crate) fn node_alarms(space: &SpaceState, corruption: &CorruptRows) -> Vec<Alarm> {
     let disk = disk(space).into_iter();
     disk.chain(corruption.alarms()).collect()
 }

@@ -7,26 +7,26 @@ use catena_proto::config::MasterInfo;
 use catena_proto::limits;
 
 /// The shortest pause before another try; the longest at first, and at last.
-const PAUSE_MIN: Duration = Duration::from_millis(50);
-const PAUSE_MAX_FIRST: Duration = Duration::from_millis(500);
-const PAUSE_MAX: Duration = Duration::from_secs(2);
+const BACKOFF_MIN: Duration = Duration::from_millis(50);
+const BACKOFF_MAX_INITIAL: Duration = Duration::from_millis(500);
+const BACKOFF_MAX: Duration = Duration::from_secs(2);
 /// The pause after a master that said what makes no sense here.
-const PAUSE_SENSELESS: Duration = Duration::from_secs(5);
+const BACKOFF_PROTOCOL_ERROR: Duration = Duration::from_secs(5);
 /// Masters that name each other as the leader are not followed for ever without a pause.
-const FOLLOWED_MAX: u32 = 3;
+const REDIRECTS_MAX: u32 = 3;
 
 /// The masters that a node knows, and the pace at which they are asked.
 #[derive(Debug)]
 pub struct MasterSelector {
     /// As the node was started with them: old ones, maybe, but all that a new node knows.
-    started_with: Vec<String>,
+    configured: Vec<String>,
     /// Whom to ask in turn.
     addrs: Vec<String>,
     at: usize,
     /// Where the last one sent us; it may be one that we were not started with.
     hint: Option<String>,
-    followed: u32,
-    pause_max: Duration,
+    redirects: u32,
+    backoff_max: Duration,
 }
 
 impl MasterSelector {
@@ -36,19 +36,19 @@ impl MasterSelector {
         let at = usize::try_from(random()).unwrap_or(0);
         Self {
             at,
-            started_with: addrs.clone(),
+            configured: addrs.clone(),
             addrs,
             hint: None,
-            followed: 0,
-            pause_max: PAUSE_MAX_FIRST,
+            redirects: 0,
+            backoff_max: BACKOFF_MAX_INITIAL,
         }
     }
 
     /// The present masters, by the newest config: the start-up file may name others (they are asked too).
-    pub fn update(&mut self, present: &[MasterInfo]) {
-        let present = present.iter().map(|info| &info.addr);
+    pub fn update(&mut self, current: &[MasterInfo]) {
+        let current = current.iter().map(|info| &info.addr);
         let mut addrs: Vec<String> = Vec::new();
-        for addr in present.chain(&self.started_with) {
+        for addr in current.chain(&self.configured) {
             if !addrs.contains(addr) {
                 addrs.push(addr.clone());
             }
@@ -74,17 +74,17 @@ impl MasterSelector {
 
     /// A subscription was of use: pauses begin anew.
     pub fn reset_backoff(&mut self) {
-        self.pause_max = PAUSE_MAX_FIRST;
-        self.followed = 0;
+        self.backoff_max = BACKOFF_MAX_INITIAL;
+        self.redirects = 0;
     }
 
     /// Another master leads: it is asked next. How long to wait before.
     pub fn follow_redirect(&mut self, leader: String) -> Duration {
-        self.followed += 1;
+        self.redirects += 1;
         if leader.len() <= limits::ADDR_BYTES_MAX {
             self.hint = Some(leader);
         }
-        if self.followed <= FOLLOWED_MAX {
+        if self.redirects <= REDIRECTS_MAX {
             return Duration::ZERO;
         }
         self.backoff()
@@ -93,7 +93,7 @@ impl MasterSelector {
     /// The same master is asked next. How long to wait before.
     pub fn reconnect(&mut self, addr: String) -> Duration {
         self.hint = Some(addr);
-        jitter(Duration::ZERO, PAUSE_MIN)
+        jitter(Duration::ZERO, BACKOFF_MIN)
     }
 
     /// The same master is asked next, after a pause.
@@ -104,20 +104,20 @@ impl MasterSelector {
 
     /// How long to wait before the next try; longer from try to try.
     pub fn backoff(&mut self) -> Duration {
-        let pause = jitter(PAUSE_MIN, self.pause_max);
-        self.pause_max = (self.pause_max * 2).min(PAUSE_MAX);
-        pause
+        let delay = jitter(BACKOFF_MIN, self.backoff_max);
+        self.backoff_max = (self.backoff_max * 2).min(BACKOFF_MAX);
+        delay
     }
 
     /// A master said when to come again: not sooner, and not all at once.
-    pub fn backoff_after(&mut self, span: Duration) -> Duration {
-        span + self.backoff()
+    pub fn backoff_after(&mut self, retry_after: Duration) -> Duration {
+        retry_after + self.backoff()
     }
 
     /// A master made no sense: it, or this node, is wrongly set up, and hurry mends nothing.
     pub fn long_backoff(&mut self) -> Duration {
-        self.pause_max = PAUSE_MAX;
-        jitter(PAUSE_SENSELESS / 2, PAUSE_SENSELESS)
+        self.backoff_max = BACKOFF_MAX;
+        jitter(BACKOFF_PROTOCOL_ERROR / 2, BACKOFF_PROTOCOL_ERROR)
     }
 }
 
@@ -137,20 +137,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_leader_that_is_named_is_asked_at_once_but_not_for_ever() {
+    fn redirects_are_followed_at_once_up_to_a_limit() {
         let mut masters = MasterSelector::new(vec!["a:1".to_owned(), "b:1".to_owned()]);
-        for _ in 0..FOLLOWED_MAX {
+        for _ in 0..REDIRECTS_MAX {
             assert_eq!(masters.follow_redirect("c:1".to_owned()), Duration::ZERO);
             assert_eq!(masters.next().as_deref(), Some("c:1"));
         }
-        assert!(masters.follow_redirect("c:1".to_owned()) >= PAUSE_MIN);
+        assert!(masters.follow_redirect("c:1".to_owned()) >= BACKOFF_MIN);
         masters.next();
-        let asked = [masters.next(), masters.next()].map(Option::unwrap_or_default);
-        assert!(asked.contains(&"a:1".to_owned()) && asked.contains(&"b:1".to_owned()));
+        let tried = [masters.next(), masters.next()].map(Option::unwrap_or_default);
+        assert!(tried.contains(&"a:1".to_owned()) && tried.contains(&"b:1".to_owned()));
     }
 
     #[test]
-    fn present_masters_are_asked_besides_those_of_the_start_up_file() {
+    fn current_masters_are_tried_with_the_configured_ones() {
         let mut masters = MasterSelector::new(vec!["old:1".to_owned(), "b:1".to_owned()]);
         let info = |addr: &str| MasterInfo {
             master: catena_proto::ids::MasterId::new(1),
@@ -158,21 +158,21 @@ mod tests {
             http: String::new(),
         };
         masters.update(&[info("b:1"), info("new:1")]);
-        let mut asked: Vec<String> = (0..3).filter_map(|_| masters.next()).collect();
-        asked.sort();
-        assert_eq!(asked, ["b:1", "new:1", "old:1"]);
+        let mut tried: Vec<String> = (0..3).filter_map(|_| masters.next()).collect();
+        tried.sort();
+        assert_eq!(tried, ["b:1", "new:1", "old:1"]);
     }
 
     #[test]
-    fn pauses_grow_to_their_bound_and_begin_anew() {
+    fn backoff_grows_to_its_limit_and_resets() {
         let mut masters = MasterSelector::new(Vec::new());
         assert_eq!(masters.next(), None);
         for _ in 0..10 {
-            let pause = masters.backoff();
-            assert!(pause >= PAUSE_MIN && pause <= PAUSE_MAX);
+            let delay = masters.backoff();
+            assert!(delay >= BACKOFF_MIN && delay <= BACKOFF_MAX);
         }
-        assert_eq!(masters.pause_max, PAUSE_MAX);
+        assert_eq!(masters.backoff_max, BACKOFF_MAX);
         masters.reset_backoff();
-        assert!(masters.backoff() <= PAUSE_MAX_FIRST);
+        assert!(masters.backoff() <= BACKOFF_MAX_INITIAL);
     }
 }

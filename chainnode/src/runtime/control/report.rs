@@ -42,7 +42,7 @@ pub(crate) struct ReportContext {
 pub(crate) struct Reporter {
     ctx: ReportContext,
     no: u64,
-    said: Option<Report>,
+    last_sent: Option<Report>,
 }
 
 impl Reporter {
@@ -50,39 +50,39 @@ impl Reporter {
         Self {
             ctx,
             no: 0,
-            said: None,
+            last_sent: None,
         }
     }
 
     /// The next report, for sure.
     pub(crate) fn next(&mut self, now: Mono) -> Report {
         let report = self.build(now);
-        self.say(report)
+        self.record_sent(report)
     }
 
-    /// The next report, if it says anything new. `happened`: replicas may have changed since the last look.
-    pub(crate) fn news(&mut self, now: Mono, happened: bool) -> Option<Report> {
+    /// The next report, if it says anything new. `had_event`: replicas may have changed since the last look.
+    pub(crate) fn next_if_changed(&mut self, now: Mono, had_event: bool) -> Option<Report> {
         let few = self.ctx.topology.shards.read().len() <= FEW_REPLICAS;
         let links = self.links(now);
         let alive = |links: &[LinkReport]| -> Vec<_> {
             links.iter().map(|l| (l.fellow, l.alive)).collect()
         };
-        let moved = self
-            .said
+        let links_changed = self
+            .last_sent
             .as_ref()
-            .is_none_or(|said| alive(&said.links) != alive(&links));
-        if !(few || happened || moved) {
+            .is_none_or(|last_sent| alive(&last_sent.links) != alive(&links));
+        if !(few || had_event || links_changed) {
             return None;
         }
         let report = self.build(now);
-        let old = self.said.as_ref().map(essence);
-        (old.as_ref() != Some(&essence(&report))).then(|| self.say(report))
+        let old = self.last_sent.as_ref().map(stable_part);
+        (old.as_ref() != Some(&stable_part(&report))).then(|| self.record_sent(report))
     }
 
-    fn say(&mut self, mut report: Report) -> Report {
+    fn record_sent(&mut self, mut report: Report) -> Report {
         self.no += 1;
         report.no = self.no;
-        self.said = Some(report.clone());
+        self.last_sent = Some(report.clone());
         report
     }
 
@@ -102,7 +102,7 @@ impl Reporter {
             let why = truncate(format!("shard {}: {}", r.shard, r.why));
             (FENCED.to_owned(), why)
         });
-        let alarms = alarms::of_node(&ctx.space, &ctx.corruption)
+        let alarms = alarms::node_alarms(&ctx.space, &ctx.corruption)
             .into_iter()
             .map(|alarm| (alarm.name.to_owned(), truncate(alarm.detail)))
             .chain(fenced)
@@ -118,7 +118,7 @@ impl Reporter {
             read_only: ctx.space.measured().level == SpaceLevel::Full,
             uptime: now.since(ctx.lifecycle.started),
             alarms,
-            figures: ctx.metrics.stats.figures(),
+            figures: ctx.metrics.stats.snapshot(),
             settings: ctx.settings.report(now),
             leaving: ctx.lifecycle.leaving.load(Ordering::SeqCst),
         }
@@ -126,22 +126,22 @@ impl Reporter {
 }
 
 /// A report without what changes all the time.
-fn essence(report: &Report) -> Report {
-    let mut essence = report.clone();
-    essence.no = 0;
-    essence.uptime = Duration::ZERO;
-    essence.figures = RequestStats::default();
-    for (name, detail) in &mut essence.alarms {
+fn stable_part(report: &Report) -> Report {
+    let mut stable_part = report.clone();
+    stable_part.no = 0;
+    stable_part.uptime = Duration::ZERO;
+    stable_part.figures = RequestStats::default();
+    for (name, detail) in &mut stable_part.alarms {
         if is_disk_alarm(name) {
             // The number of free bytes changes with every write.
             detail.clear();
         }
     }
-    for link in &mut essence.links {
+    for link in &mut stable_part.links {
         link.silent = None;
         link.pace = PeerLatency::default();
     }
-    for replica in &mut essence.replicas {
+    for replica in &mut stable_part.replicas {
         for seq in [
             &mut replica.last,
             &mut replica.durable,
@@ -153,7 +153,7 @@ fn essence(report: &Report) -> Report {
         replica.serving_reads = false;
         replica.why = String::new();
     }
-    essence
+    stable_part
 }
 
 fn replica(shard: &Shard, now: Mono) -> Option<ReplicaReport> {

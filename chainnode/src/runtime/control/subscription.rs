@@ -43,17 +43,17 @@ use crate::runtime::state::work::DriverInbox;
 use crate::runtime::storage::disk_watch::DiskWatch;
 
 /// A master says something each second; one that is silent for this long is left.
-const SILENCE: Duration = Duration::from_secs(3);
+const MASTER_TIMEOUT: Duration = Duration::from_secs(3);
 /// A report is sent at least this often, changed or not.
 const REPORT_EVERY: Duration = Duration::from_secs(1);
 /// Changes within this time share a report.
 const COALESCE: Duration = Duration::from_millis(20);
 /// How often the links are looked at: silence makes no event.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const CHECK_EVERY: Duration = Duration::from_millis(100);
 /// After an event, what follows from it (a metadata record that becomes durable) is looked for so long.
-const AFTERMATH: Duration = Duration::from_millis(500);
+const SETTLE_TIME: Duration = Duration::from_millis(500);
 /// Longest answer to a fetch of the whole config.
-const FETCH_WITHIN: Duration = Duration::from_secs(10);
+const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 /// Largest frame of a master: a delta from nothing, or the whole state, and its envelope.
 const FRAME_BYTES_MAX: usize = limits::CONFIG_BYTES_MAX + (1 << 20);
 
@@ -74,7 +74,7 @@ pub(crate) struct ControlContext {
 /// The task that keeps the subscription.
 pub(crate) struct Control {
     pub(crate) ctx: Arc<ControlContext>,
-    pub(crate) acceptor: Arc<ConfigStore>,
+    pub(crate) configs: Arc<ConfigStore>,
     pub(crate) store: Option<SnapshotStore>,
     pub(crate) masters: MasterSelector,
     pub(crate) reporter: Reporter,
@@ -93,9 +93,9 @@ enum Ended {
     /// A newer config was read elsewhere: the same master, at once.
     CaughtUp,
     /// Told when to come again.
-    Later(Duration, String),
+    RetryAfter(Duration, String),
     /// It said what makes no sense here: again, but slowly.
-    Senseless(String),
+    ProtocolError(String),
     /// Another process holds this node's identity (C6).
     Duplicate(String),
 }
@@ -108,24 +108,24 @@ impl Control {
     /// Subscribes again and again, until the node stops.
     pub(crate) async fn run(mut self) {
         // Each reason is said once, and again after a subscription was of use.
-        let mut said = String::new();
+        let mut last_logged = String::new();
         let ctx = Arc::clone(&self.ctx);
-        self.boot().await;
+        self.load_first_config().await;
         while !ctx.lifecycle.is_stopping() {
             self.masters.update(&ctx.topology.config().masters);
             let Some(addr) = self.masters.next() else {
                 return;
             };
             let ended = tokio::select! {
-                ended = self.meet(&addr) => ended,
-                () = ctx.disk.hangs() => Ended::Lost("the disk of this node hangs".to_owned()),
+                ended = self.connect(&addr) => ended,
+                () = ctx.disk.wait_hung() => Ended::Lost("the disk of this node hangs".to_owned()),
                 () = ctx.lifecycle.closed() => return,
             };
             if ctx.signals.master_connected.swap(false, Ordering::Relaxed) {
-                said.clear();
+                last_logged.clear();
                 self.masters.reset_backoff();
             }
-            let (pause, why) = match ended {
+            let (delay, why) = match ended {
                 Ended::NotLeader(Some(leader)) => {
                     (self.masters.follow_redirect(leader), String::new())
                 }
@@ -138,35 +138,35 @@ impl Control {
                 }
                 Ended::Missed(why) => (self.masters.retry(addr.clone()), why),
                 Ended::Lost(why) => (self.masters.backoff(), why),
-                Ended::Later(span, why) => (self.masters.backoff_after(span), why),
-                Ended::Senseless(why) => (self.masters.long_backoff(), why),
+                Ended::RetryAfter(span, why) => (self.masters.backoff_after(span), why),
+                Ended::ProtocolError(why) => (self.masters.long_backoff(), why),
                 Ended::Duplicate(why) => {
-                    return duplicates::give_up(&ctx.duplicates, &ctx.lifecycle, why);
+                    return duplicates::exit_as_duplicate(&ctx.duplicates, &ctx.lifecycle, why);
                 }
             };
-            if !why.is_empty() && said != why {
+            if !why.is_empty() && last_logged != why {
                 tracing::warn!(
                     master = addr,
                     why,
                     "no master is connected; serving goes on"
                 );
-                said = why;
+                last_logged = why;
             }
-            ctx.lifecycle.sleep(pause).await;
+            ctx.lifecycle.sleep(delay).await;
             tokio::select! {
-                () = ctx.disk.answers() => {}
+                () = ctx.disk.wait_responsive() => {}
                 () = ctx.lifecycle.closed() => return,
             }
         }
     }
 
     /// A node without a config reads the store before it asks a master: that costs the master nothing (DESIGN §4.2).
-    async fn boot(&self) {
+    async fn load_first_config(&self) {
         let new = self.ctx.topology.config().position == ConfigPosition::default();
         let Some(store) = self.store.as_ref().filter(|_| new) else {
             return;
         };
-        let reading = self.acceptor.try_store(store);
+        let reading = self.configs.try_store(store);
         tokio::select! {
             read = reading => if let Err(why) = read {
                 tracing::warn!(why, "the first config has to come from a master");
@@ -176,7 +176,7 @@ impl Control {
     }
 
     /// Connects to one master, subscribes, and catches up in another way if it says so.
-    async fn meet(&mut self, addr: &str) -> Ended {
+    async fn connect(&mut self, addr: &str) -> Ended {
         let channel = match grpc::connect(addr).await {
             Ok(channel) => channel,
             Err(why) => return Ended::Lost(format!("no connection: {why}")),
@@ -202,22 +202,22 @@ impl Control {
             let _ = frames.try_send(frame.into());
         }
         let opening = client.subscribe(ReceiverStream::new(waiting));
-        match tokio::time::timeout(SILENCE, opening).await {
+        match tokio::time::timeout(MASTER_TIMEOUT, opening).await {
             Err(_) => Ended::Lost("it does not answer".to_owned()),
             Ok(Err(status)) => ended_by(&status),
-            Ok(Ok(down)) => {
+            Ok(Ok(inbound)) => {
                 let session = Session {
                     control: self,
                     addr,
                     frames,
-                    down: down.into_inner(),
+                    inbound: inbound.into_inner(),
                     accepting: None,
-                    telling: None,
+                    held_report: None,
                     next: None,
-                    heard: now,
+                    last_frame: now,
                     reported: now,
-                    looked: now,
-                    aftermath: now.plus(AFTERMATH),
+                    last_check: now,
+                    settle_until: now.plus(SETTLE_TIME),
                 };
                 session.run().await
             }
@@ -225,24 +225,24 @@ impl Control {
     }
 
     fn open(&self) -> NodeOpen {
-        let (me, myself) = (self.ctx.identity, &self.ctx.advertised);
+        let (me, advertised) = (self.ctx.identity, &self.ctx.advertised);
         NodeOpen {
             cluster: me.cluster,
             node: me.node,
             disk: me.disk,
             incarnation: me.incarnation,
-            addr: myself.addr.clone(),
-            http: myself.http.clone(),
-            zone: myself.zone.clone(),
+            addr: advertised.addr.clone(),
+            http: advertised.http.clone(),
+            zone: advertised.zone.clone(),
             position: self.ctx.topology.config().position,
-            speaks: myself.speaks.clone(),
+            speaks: advertised.speaks.clone(),
         }
     }
 
     /// The history does not reach back to us: the store first, which costs the master nothing, then the master.
     async fn catch_up(&self, client: &mut Client) -> Ended {
         if let Some(store) = &self.store {
-            match self.acceptor.try_store(store).await {
+            match self.configs.try_store(store).await {
                 Ok(true) => return Ended::CaughtUp,
                 Ok(false) => {
                     tracing::info!("the snapshot store holds nothing newer: asking the master");
@@ -255,22 +255,22 @@ impl Control {
             cluster_id: Bytes::copy_from_slice(&me.cluster.to_bytes()),
             node_id: me.node.get(),
         };
-        let fetched = tokio::time::timeout(FETCH_WITHIN, client.fetch_config(request)).await;
+        let fetched = tokio::time::timeout(FETCH_TIMEOUT, client.fetch_config(request)).await;
         let config = match fetched {
             Err(_) => return Ended::Lost("it does not hand out its config".to_owned()),
             Ok(Err(status)) => return ended_by(&status),
-            Ok(Ok(answer)) => answer.into_inner().config,
+            Ok(Ok(response)) => response.into_inner().config,
         };
         let parsed = match config.map(catena_proto::config::ClusterConfig::try_from) {
-            None => return Ended::Senseless("it handed out no config".to_owned()),
-            Some(Err(why)) => return Ended::Senseless(format!("its config is refused: {why}")),
+            None => return Ended::ProtocolError("it handed out no config".to_owned()),
+            Some(Err(why)) => return Ended::ProtocolError(format!("its config is refused: {why}")),
             Some(Ok(parsed)) => parsed,
         };
-        match self.acceptor.accept_off_the_runtime(parsed, "push").await {
+        match self.configs.accept_async(parsed, "push").await {
             Ok(true) => Ended::CaughtUp,
             // Asked again at once, it would send us in a circle.
-            Ok(false) => Ended::Senseless("its whole config is no newer than ours".to_owned()),
-            Err(why) => Ended::Senseless(format!("its config is refused: {why}")),
+            Ok(false) => Ended::ProtocolError("its whole config is no newer than ours".to_owned()),
+            Err(why) => Ended::ProtocolError(format!("its config is refused: {why}")),
         }
     }
 }
@@ -280,26 +280,26 @@ struct Session<'a> {
     control: &'a mut Control,
     addr: &'a str,
     frames: mpsc::Sender<wire::NodeFrame>,
-    down: Streaming<wire::MasterFrame>,
+    inbound: Streaming<wire::MasterFrame>,
     accepting: Option<Accepting>,
     /// It was asked what it holds, by restored masters.
-    telling: Option<JoinHandle<()>>,
+    held_report: Option<JoinHandle<()>>,
     /// A push that came before the last one was judged.
     next: Option<ParsedDelta>,
-    heard: Mono,
+    last_frame: Mono,
     reported: Mono,
-    looked: Mono,
+    last_check: Mono,
     /// Replicas are looked at each time until then.
-    aftermath: Mono,
+    settle_until: Mono,
 }
 
 impl Session<'_> {
     async fn run(mut self) -> Ended {
         let ctx = Arc::clone(&self.control.ctx);
-        let mut look_at = self.looked.plus(LOOK_EVERY);
+        let mut check_at = self.last_check.plus(CHECK_EVERY);
         loop {
             tokio::select! {
-                frame = self.down.message() => {
+                frame = self.inbound.message() => {
                     let ended = match frame {
                         Ok(Some(frame)) => self.on_frame(frame),
                         Ok(None) => Some(Ended::Lost("it ended the subscription".to_owned())),
@@ -313,7 +313,7 @@ impl Session<'_> {
                     self.accepting = None;
                     let ended = match accepted {
                         Ok((pushed, verdict)) => self.on_accepted(&pushed, verdict).await,
-                        Err(panicked) => Some(Ended::Senseless(panicked.to_string())),
+                        Err(panicked) => Some(Ended::ProtocolError(panicked.to_string())),
                     };
                     if let Some(ended) = ended {
                         return ended;
@@ -323,33 +323,33 @@ impl Session<'_> {
                     }
                 }
                 () = ctx.signals.report_wanted.notified() => {
-                    self.aftermath = clock::now().plus(AFTERMATH);
-                    look_at = look_at.min(self.looked.plus(COALESCE));
+                    self.settle_until = clock::now().plus(SETTLE_TIME);
+                    check_at = check_at.min(self.last_check.plus(COALESCE));
                 }
                 () = ctx.signals.resubscribe.notified() => {
                     return Ended::CaughtUp;
                 }
-                () = tokio::time::sleep(clock::until(look_at)) => {
+                () = tokio::time::sleep(clock::until(check_at)) => {
                     let now = clock::now();
-                    if now.since(self.heard) >= SILENCE {
+                    if now.since(self.last_frame) >= MASTER_TIMEOUT {
                         return Ended::Lost("it is silent".to_owned());
                     }
-                    self.look(now);
-                    look_at = now.plus(clock::until_next(LOOK_EVERY));
+                    self.report_if_due(now);
+                    check_at = now.plus(clock::until_next(CHECK_EVERY));
                 }
             }
         }
     }
 
     /// Reports if there is news, or once a second.
-    fn look(&mut self, now: Mono) {
-        self.looked = now;
+    fn report_if_due(&mut self, now: Mono) {
+        self.last_check = now;
         self.control.ctx.peers.tick(now);
         let reporter = &mut self.control.reporter;
         let due = now.since(self.reported) >= REPORT_EVERY;
         let report = match due {
             true => Some(reporter.next(now)),
-            false => reporter.news(now, now < self.aftermath),
+            false => reporter.next_if_changed(now, now < self.settle_until),
         };
         if let Some(report) = report {
             self.reported = now;
@@ -363,22 +363,22 @@ impl Session<'_> {
     fn on_frame(&mut self, frame: wire::MasterFrame) -> Option<Ended> {
         let pushed = match Pushed::try_from(frame) {
             Ok(pushed) => pushed,
-            Err(why) => return Some(Ended::Senseless(format!("a frame is refused: {why}"))),
+            Err(why) => return Some(Ended::ProtocolError(format!("a frame is refused: {why}"))),
         };
         let now = clock::now();
         if matches!(pushed, Pushed::Delta(_)) {
             // They have thawed.
-            self.telling = None;
+            self.held_report = None;
         }
-        if self.telling.is_some() && now.since(self.heard) >= SILENCE {
+        if self.held_report.is_some() && now.since(self.last_frame) >= MASTER_TIMEOUT {
             // Its word may have run out: on a new subscription it is asked again.
             return Some(Ended::Lost("this node stood still".to_owned()));
         }
-        let stood_still = now.since(self.heard) >= SILENCE;
-        self.heard = now;
+        let was_stalled = now.since(self.last_frame) >= MASTER_TIMEOUT;
+        self.last_frame = now;
         let ctx = &self.control.ctx;
-        if self.telling.is_some() {
-            ctx.restore_fence.lock().renew(self.heard);
+        if self.held_report.is_some() {
+            ctx.restore_fence.lock().renew(self.last_frame);
         }
         if !ctx.signals.master_connected.swap(true, Ordering::Relaxed) {
             tracing::info!(master = self.addr, "a master is connected");
@@ -386,7 +386,7 @@ impl Session<'_> {
         match pushed {
             Pushed::Alive => None,
             // The frame may be old, and the members lost since. The master repeats what still holds.
-            Pushed::Delete(_) if stood_still => None,
+            Pushed::Delete(_) if was_stalled => None,
             Pushed::Delete(deletions) => {
                 for Deletion { shard, epoch } in deletions {
                     ctx.inbox.send_input(shard, Input::Delete { epoch });
@@ -394,11 +394,11 @@ impl Session<'_> {
                 None
             }
             Pushed::Tell(beyond) => {
-                self.testify(beyond);
+                self.report_held_configs(beyond);
                 None
             }
             Pushed::ReadSnapshot(_) => Some(Ended::ReadSnapshot),
-            Pushed::Delta(_) if self.control.acceptor.fault_switch.mode() == Mode::Silent => None,
+            Pushed::Delta(_) if self.control.configs.fault_switch.mode() == Mode::Silent => None,
             Pushed::Delta(pushed) if self.accepting.is_some() => {
                 // The master lost patience; the newest push is the one that it waits for.
                 self.next = Some(pushed);
@@ -412,14 +412,18 @@ impl Session<'_> {
     }
 
     /// Says what this node holds, once no config is being taken any more.
-    fn testify(&mut self, beyond: Generation) {
-        if self.telling.as_ref().is_some_and(|it| !it.is_finished()) {
+    fn report_held_configs(&mut self, beyond: Generation) {
+        if self
+            .held_report
+            .as_ref()
+            .is_some_and(|it| !it.is_finished())
+        {
             return;
         }
-        let acceptor = Arc::clone(&self.control.acceptor);
+        let configs = Arc::clone(&self.control.configs);
         let frames = self.frames.clone();
-        self.telling = Some(tokio::task::spawn_blocking(move || {
-            match acceptor.testify(beyond) {
+        self.held_report = Some(tokio::task::spawn_blocking(move || {
+            match configs.report_held_configs(beyond) {
                 // A full queue is no loss: it asks again.
                 Ok(held) => drop(frames.try_send(NodeFrame::Held(held).into())),
                 Err(why) => {
@@ -430,9 +434,9 @@ impl Session<'_> {
     }
 
     fn accept(&mut self, pushed: ParsedDelta) {
-        let acceptor = Arc::clone(&self.control.acceptor);
+        let configs = Arc::clone(&self.control.configs);
         self.accepting = Some(tokio::task::spawn_blocking(move || {
-            let verdict = acceptor.accept_delta(&pushed);
+            let verdict = configs.accept_delta(&pushed);
             (pushed, verdict)
         }));
     }
@@ -450,10 +454,10 @@ impl Session<'_> {
         let outcome = match respond(pushed.delta.to, items, verdict) {
             Response::Outcome(outcome) => NodeFrame::Outcome(outcome),
             Response::Resubscribe(why) => return Some(Ended::Missed(why)),
-            Response::Leave(why) => return Some(Ended::Senseless(why)),
+            Response::Leave(why) => return Some(Ended::ProtocolError(why)),
         };
         let sending = self.frames.send(outcome.into());
-        match tokio::time::timeout(SILENCE, sending).await {
+        match tokio::time::timeout(MASTER_TIMEOUT, sending).await {
             Ok(Ok(())) => None,
             Ok(Err(_)) => Some(Ended::Lost("it ended the subscription".to_owned())),
             Err(_) => Some(Ended::Lost("it does not read".to_owned())),
@@ -480,7 +484,7 @@ fn ended_by(status: &Status) -> Ended {
     let why = status.message().to_owned();
     match (refusal.retry_after, status.code()) {
         (_, tonic::Code::AlreadyExists) => Ended::Duplicate(why),
-        (Some(span), _) => Ended::Later(span, why),
+        (Some(span), _) => Ended::RetryAfter(span, why),
         (
             None,
             tonic::Code::Unavailable
@@ -489,6 +493,6 @@ fn ended_by(status: &Status) -> Ended {
             | tonic::Code::DeadlineExceeded
             | tonic::Code::Aborted,
         ) => Ended::Lost(why),
-        _ => Ended::Senseless(why),
+        _ => Ended::ProtocolError(why),
     }
 }

@@ -26,7 +26,7 @@ const WAIT_MAX: Duration = Duration::from_millis(20);
 const RETURN_WITHIN: Duration = Duration::from_millis(2);
 /// Those that wait have to be ahead by this part, or two equal halves of the clients would take turns for ever. A few
 /// requests need no lead.
-const LEAD_PART: u64 = 16;
+const LEAD_DIVISOR: u64 = 16;
 /// More requests than this do not wait.
 const COUNT_MAX: usize = 4096;
 /// Nor more bytes than this.
@@ -36,12 +36,12 @@ const BYTES_MAX: usize = 1 << 20;
 #[derive(Debug, Default)]
 pub(crate) struct WriteBatcher {
     /// As they came.
-    waiting: Vec<Vec<(ShardId, Request)>>,
+    queued: Vec<Vec<(ShardId, Request)>>,
     count: usize,
     bytes: usize,
     /// When the first of them came.
     since: Mono,
-    left: BTreeMap<ShardId, Left>,
+    in_flight: BTreeMap<ShardId, InFlight>,
     /// Requests that were answered lately, without those that came since.
     returning: u64,
     /// From then on nobody waits for them.
@@ -50,7 +50,7 @@ pub(crate) struct WriteBatcher {
 
 /// Requests of one shard that have left.
 #[derive(Debug)]
-struct Left {
+struct InFlight {
     /// Those that were under way when the latest left, and these.
     count: u64,
     /// When the first of them did, or some were committed.
@@ -60,7 +60,7 @@ struct Left {
 impl WriteBatcher {
     /// Adds requests, in order.
     pub(crate) fn add(&mut self, requests: Vec<(ShardId, Request)>, now: Mono) {
-        if self.waiting.is_empty() {
+        if self.queued.is_empty() {
             self.since = now;
         }
         self.count += requests.len();
@@ -69,7 +69,7 @@ impl WriteBatcher {
             .iter()
             .map(|(_, r)| request_bytes(r))
             .sum::<usize>();
-        self.waiting.push(requests);
+        self.queued.push(requests);
     }
 
     /// Takes all requests if they should wait no longer. `uncommitted` tells the records of a shard that are on their way.
@@ -80,19 +80,19 @@ impl WriteBatcher {
     ) -> BTreeMap<ShardId, Vec<Request>> {
         // Also when nobody waits: an answer counts from the moment when it went.
         let expected = self.expected(now, uncommitted);
-        if self.waiting.is_empty() {
+        if self.queued.is_empty() {
             return BTreeMap::new();
         }
         let is_due =
             self.count >= COUNT_MAX || self.bytes >= BYTES_MAX || now >= self.since.plus(WAIT_MAX);
-        if !is_due && (self.count as u64) < expected + expected / LEAD_PART {
+        if !is_due && (self.count as u64) < expected + expected / LEAD_DIVISOR {
             return BTreeMap::new();
         }
-        let ready = by_shard(std::mem::take(&mut self.waiting));
+        let ready = by_shard(std::mem::take(&mut self.queued));
         for (shard, requests) in &ready {
-            let left = self.left.entry(*shard);
-            let left = left.or_insert(Left { count: 0, at: now });
-            left.count += requests.len() as u64;
+            let in_flight = self.in_flight.entry(*shard);
+            let in_flight = in_flight.or_insert(InFlight { count: 0, at: now });
+            in_flight.count += requests.len() as u64;
         }
         (self.count, self.bytes) = (0, 0);
         ready
@@ -105,19 +105,19 @@ impl WriteBatcher {
             self.returning = 0;
         }
         let (mut sum, mut committed) = (0, 0);
-        self.left.retain(|shard, left| {
-            let under_way = uncommitted(*shard);
-            if under_way < left.count {
-                committed += left.count - under_way;
-                *left = Left {
-                    count: under_way,
+        self.in_flight.retain(|shard, in_flight| {
+            let remaining = uncommitted(*shard);
+            if remaining < in_flight.count {
+                committed += in_flight.count - remaining;
+                *in_flight = InFlight {
+                    count: remaining,
                     at: now,
                 };
-            } else if now >= left.at.plus(WAIT_MAX) {
+            } else if now >= in_flight.at.plus(WAIT_MAX) {
                 return false;
             }
-            sum += left.count;
-            left.count > 0
+            sum += in_flight.count;
+            in_flight.count > 0
         });
         if committed > 0 {
             self.returning += committed;
@@ -128,7 +128,7 @@ impl WriteBatcher {
 
     /// Nobody waits.
     pub(crate) fn is_empty(&self) -> bool {
-        self.waiting.is_empty()
+        self.queued.is_empty()
     }
 
     /// When they may have waited long enough.
@@ -138,7 +138,7 @@ impl WriteBatcher {
             0 => longest,
             _ => longest.min(self.returning_until),
         };
-        (!self.waiting.is_empty()).then_some(next)
+        (!self.queued.is_empty()).then_some(next)
     }
 }
 
@@ -193,67 +193,67 @@ mod tests {
     }
 
     /// How many requests of each shard leave, when so many records of each are uncommitted.
-    fn taken(company: &mut WriteBatcher, now: Mono, uncommitted: u64) -> Vec<(ShardId, usize)> {
-        let taken = company.take_ready(now, |_| uncommitted);
+    fn taken(batcher: &mut WriteBatcher, now: Mono, uncommitted: u64) -> Vec<(ShardId, usize)> {
+        let taken = batcher.take_ready(now, |_| uncommitted);
         let counts = taken.iter().map(|(shard, all)| (*shard, all.len()));
         counts.collect()
     }
 
     #[test]
-    fn a_lone_request_never_waits() {
-        let mut company = WriteBatcher::default();
-        company.add(requests(ONE, 1, 1), NOW);
-        assert_eq!(taken(&mut company, NOW, 0), [(ONE, 1)]);
-        assert_eq!(taken(&mut company, NOW, 0), []);
-        assert_eq!(company.next_at(), None);
+    fn single_request_is_not_delayed() {
+        let mut batcher = WriteBatcher::default();
+        batcher.add(requests(ONE, 1, 1), NOW);
+        assert_eq!(taken(&mut batcher, NOW, 0), [(ONE, 1)]);
+        assert_eq!(taken(&mut batcher, NOW, 0), []);
+        assert_eq!(batcher.next_at(), None);
     }
 
     #[test]
-    fn requests_wait_until_they_are_as_many_as_are_on_their_way() {
-        let mut company = WriteBatcher::default();
-        company.add(requests(ONE, 8, 1), NOW);
-        assert_eq!(taken(&mut company, NOW, 0), [(ONE, 8)]);
-        company.add(requests(ONE, 7, 1), NOW);
-        assert_eq!(taken(&mut company, NOW, 8), []);
-        company.add(requests(ONE, 1, 1), NOW);
-        assert_eq!(taken(&mut company, NOW, 8), [(ONE, 8)]);
+    fn requests_wait_until_they_match_the_number_in_flight() {
+        let mut batcher = WriteBatcher::default();
+        batcher.add(requests(ONE, 8, 1), NOW);
+        assert_eq!(taken(&mut batcher, NOW, 0), [(ONE, 8)]);
+        batcher.add(requests(ONE, 7, 1), NOW);
+        assert_eq!(taken(&mut batcher, NOW, 8), []);
+        batcher.add(requests(ONE, 1, 1), NOW);
+        assert_eq!(taken(&mut batcher, NOW, 8), [(ONE, 8)]);
     }
 
     #[test]
-    fn clients_that_were_answered_are_waited_for_but_not_for_long() {
-        let answered = || {
-            let mut company = WriteBatcher::default();
-            company.add(requests(ONE, 8, 1), NOW);
-            assert_eq!(taken(&mut company, NOW, 0), [(ONE, 8)]);
-            assert_eq!(taken(&mut company, NOW, 0), [], "all are committed");
-            company.add(requests(ONE, 1, 1), NOW);
-            assert_eq!(taken(&mut company, NOW, 0), [], "seven more may come");
-            company
+    fn returning_clients_are_awaited_briefly() {
+        let after_commit = || {
+            let mut batcher = WriteBatcher::default();
+            batcher.add(requests(ONE, 8, 1), NOW);
+            assert_eq!(taken(&mut batcher, NOW, 0), [(ONE, 8)]);
+            assert_eq!(taken(&mut batcher, NOW, 0), [], "all are committed");
+            batcher.add(requests(ONE, 1, 1), NOW);
+            assert_eq!(taken(&mut batcher, NOW, 0), [], "seven more may come");
+            batcher
         };
-        let mut company = answered();
-        company.add(requests(ONE, 3, 1), NOW);
-        assert_eq!(taken(&mut company, NOW, 0), [(ONE, 4)], "half of them did");
+        let mut batcher = after_commit();
+        batcher.add(requests(ONE, 3, 1), NOW);
+        assert_eq!(taken(&mut batcher, NOW, 0), [(ONE, 4)], "half of them did");
 
-        let mut company = answered();
+        let mut batcher = after_commit();
         let later = NOW.plus(RETURN_WITHIN);
-        assert_eq!(company.next_at(), Some(later));
-        assert_eq!(taken(&mut company, later, 0), [(ONE, 1)], "they stay away");
+        assert_eq!(batcher.next_at(), Some(later));
+        assert_eq!(taken(&mut batcher, later, 0), [(ONE, 1)], "they stay away");
     }
 
     #[test]
     fn one_half_of_many_clients_waits_for_the_other() {
-        let mut company = WriteBatcher::default();
-        company.add(requests(ONE, 64, 1), NOW);
-        assert_eq!(taken(&mut company, NOW, 0), [(ONE, 64)]);
-        company.add(requests(ONE, 64, 1), NOW);
-        assert_eq!(taken(&mut company, NOW, 64), []);
-        assert_eq!(taken(&mut company, NOW, 0), [], "the others are answered");
-        company.add(requests(ONE, 64, 1), NOW);
-        assert_eq!(taken(&mut company, NOW, 0), [(ONE, 128)]);
+        let mut batcher = WriteBatcher::default();
+        batcher.add(requests(ONE, 64, 1), NOW);
+        assert_eq!(taken(&mut batcher, NOW, 0), [(ONE, 64)]);
+        batcher.add(requests(ONE, 64, 1), NOW);
+        assert_eq!(taken(&mut batcher, NOW, 64), []);
+        assert_eq!(taken(&mut batcher, NOW, 0), [], "the others are answered");
+        batcher.add(requests(ONE, 64, 1), NOW);
+        assert_eq!(taken(&mut batcher, NOW, 0), [(ONE, 128)]);
     }
 
     #[test]
-    fn the_requests_of_a_shard_keep_their_order() {
+    fn requests_of_a_shard_keep_their_order() {
         let list = |of: [(ShardId, usize); 2]| {
             of.into_iter()
                 .flat_map(|(shard, bytes)| requests(shard, 1, bytes))
@@ -265,50 +265,50 @@ mod tests {
     }
 
     #[test]
-    fn requests_of_all_shards_leave_together() {
-        let mut company = WriteBatcher::default();
-        company.add(requests(ONE, 8, 1), NOW);
-        assert_eq!(taken(&mut company, NOW, 0), [(ONE, 8)]);
-        company.add(requests(TWO, 4, 1), NOW);
-        assert_eq!(taken(&mut company, NOW, 8), []);
-        company.add(requests(ONE, 4, 1), NOW);
-        assert_eq!(taken(&mut company, NOW, 8), [(ONE, 4), (TWO, 4)]);
+    fn requests_of_all_shards_are_released_together() {
+        let mut batcher = WriteBatcher::default();
+        batcher.add(requests(ONE, 8, 1), NOW);
+        assert_eq!(taken(&mut batcher, NOW, 0), [(ONE, 8)]);
+        batcher.add(requests(TWO, 4, 1), NOW);
+        assert_eq!(taken(&mut batcher, NOW, 8), []);
+        batcher.add(requests(ONE, 4, 1), NOW);
+        assert_eq!(taken(&mut batcher, NOW, 8), [(ONE, 4), (TWO, 4)]);
     }
 
     #[test]
-    fn a_chain_that_stands_still_holds_up_the_others_no_more_than_a_busy_one() {
+    fn stalled_chain_delays_others_no_more_than_a_busy_one() {
         let stuck = |shard| if shard == ONE { 100_000 } else { 0 };
-        let mut company = WriteBatcher::default();
-        company.add(requests(ONE, 4, 1), NOW);
-        assert_eq!(company.take_ready(NOW, stuck).len(), 1);
-        company.add(requests(TWO, 3, 1), NOW);
-        assert_eq!(company.take_ready(NOW, stuck).len(), 0);
-        company.add(requests(TWO, 1, 1), NOW);
-        assert_eq!(company.take_ready(NOW, stuck).len(), 1);
-        assert_eq!(company.take_ready(NOW, stuck).len(), 0);
+        let mut batcher = WriteBatcher::default();
+        batcher.add(requests(ONE, 4, 1), NOW);
+        assert_eq!(batcher.take_ready(NOW, stuck).len(), 1);
+        batcher.add(requests(TWO, 3, 1), NOW);
+        assert_eq!(batcher.take_ready(NOW, stuck).len(), 0);
+        batcher.add(requests(TWO, 1, 1), NOW);
+        assert_eq!(batcher.take_ready(NOW, stuck).len(), 1);
+        assert_eq!(batcher.take_ready(NOW, stuck).len(), 0);
         // What it was given long ago is forgotten.
         let later = NOW.plus(WAIT_MAX);
-        company.add(requests(TWO, 1, 1), later);
-        assert_eq!(company.take_ready(later, stuck).len(), 1);
+        batcher.add(requests(TWO, 1, 1), later);
+        assert_eq!(batcher.take_ready(later, stuck).len(), 1);
     }
 
     #[test]
-    fn nobody_waits_longer_than_the_limit_nor_with_more_than_the_limit() {
-        let mut company = WriteBatcher::default();
-        company.add(requests(ONE, 100, 1), NOW);
-        assert_eq!(taken(&mut company, NOW, 0), [(ONE, 100)]);
-        company.add(requests(ONE, 1, 1), NOW);
-        assert_eq!(company.next_at(), Some(NOW.plus(WAIT_MAX)));
-        assert_eq!(taken(&mut company, NOW, 100), []);
+    fn time_count_and_byte_limits_release_the_batch() {
+        let mut batcher = WriteBatcher::default();
+        batcher.add(requests(ONE, 100, 1), NOW);
+        assert_eq!(taken(&mut batcher, NOW, 0), [(ONE, 100)]);
+        batcher.add(requests(ONE, 1, 1), NOW);
+        assert_eq!(batcher.next_at(), Some(NOW.plus(WAIT_MAX)));
+        assert_eq!(taken(&mut batcher, NOW, 100), []);
         assert_eq!(
-            taken(&mut company, NOW.plus(WAIT_MAX), 100),
+            taken(&mut batcher, NOW.plus(WAIT_MAX), 100),
             [(ONE, 1)],
             "a chain that does not commit is still asked"
         );
         let now = NOW.plus(WAIT_MAX);
-        company.add(requests(ONE, COUNT_MAX, 1), now);
-        assert_eq!(taken(&mut company, now, u64::MAX), [(ONE, COUNT_MAX)]);
-        company.add(requests(ONE, 1, BYTES_MAX), now);
-        assert_eq!(taken(&mut company, now, u64::MAX), [(ONE, 1)]);
+        batcher.add(requests(ONE, COUNT_MAX, 1), now);
+        assert_eq!(taken(&mut batcher, now, u64::MAX), [(ONE, COUNT_MAX)]);
+        batcher.add(requests(ONE, 1, BYTES_MAX), now);
+        assert_eq!(taken(&mut batcher, now, u64::MAX), [(ONE, 1)]);
     }
 }

@@ -6,21 +6,21 @@ use tokio::sync::oneshot;
 
 use crate::replica::{Refusal, Reply, Request};
 use crate::runtime::base::limits::INBOX_BYTES_MAX;
-use crate::runtime::state::work::{Writes, request_bytes};
+use crate::runtime::state::work::{WriteMode, request_bytes};
 
 /// Writes that wait for another head, and who waits for the driver to be done with the others.
 #[derive(Debug, Default)]
-pub(crate) struct Leaving {
-    pub(crate) writes: Writes,
+pub(crate) struct WriteDrain {
+    pub(crate) mode: WriteMode,
     held: Vec<(ShardId, Vec<Request>)>,
     bytes: usize,
     waiting: Vec<oneshot::Sender<()>>,
 }
 
-impl Leaving {
+impl WriteDrain {
     /// Changes what becomes of writes; `done` is told when all that were taken before are answered.
-    pub(crate) fn begin(&mut self, writes: Writes, done: oneshot::Sender<()>) {
-        self.writes = writes;
+    pub(crate) fn begin(&mut self, mode: WriteMode, done: oneshot::Sender<()>) {
+        self.mode = mode;
         self.waiting.push(done);
     }
 
@@ -50,7 +50,7 @@ impl Leaving {
             .into_iter()
             .partition(|(shard, _)| heads(*shard));
         self.held = stay;
-        if self.writes == Writes::Refused {
+        if self.mode == WriteMode::Refuse {
             for (shard, requests) in self.held.drain(..) {
                 let why = "its head is stopping";
                 refuse(&requests, &Refusal::NotReady { shard, why }, replies);
@@ -63,7 +63,7 @@ impl Leaving {
     }
 
     /// Tells whoever waits, once all answers have been handed out.
-    pub(crate) fn settle(&mut self, has_pending_writes: impl FnOnce() -> bool) {
+    pub(crate) fn notify_if_drained(&mut self, has_pending_writes: impl FnOnce() -> bool) {
         if !self.waiting.is_empty() && !has_pending_writes() {
             for done in self.waiting.drain(..) {
                 // Whoever gave up waiting needs no word.
@@ -108,30 +108,30 @@ mod tests {
     }
 
     #[test]
-    fn writes_wait_for_another_head_and_are_refused_when_none_comes() {
-        let mut leaving = Leaving::default();
+    fn writes_wait_for_a_new_head_and_are_refused_without_one() {
+        let mut drain = WriteDrain::default();
         let mut replies = Vec::new();
-        let (done, mut answered) = oneshot::channel();
-        leaving.begin(Writes::HeldBack, done);
-        leaving.hold(ONE, request(1), &mut replies);
-        leaving.hold(TWO, request(2), &mut replies);
-        assert!(leaving.take_ready(|_| true, &mut replies).is_empty());
-        leaving.settle(|| true);
-        assert!(answered.try_recv().is_err(), "an answer is still owed");
-        leaving.settle(|| false);
-        assert_eq!(answered.try_recv(), Ok(()));
+        let (done, mut drained) = oneshot::channel();
+        drain.begin(WriteMode::Hold, done);
+        drain.hold(ONE, request(1), &mut replies);
+        drain.hold(TWO, request(2), &mut replies);
+        assert!(drain.take_ready(|_| true, &mut replies).is_empty());
+        drain.notify_if_drained(|| true);
+        assert!(drained.try_recv().is_err(), "an answer is still owed");
+        drain.notify_if_drained(|| false);
+        assert_eq!(drained.try_recv(), Ok(()));
 
         // Shard 2 has another head: its replica says so.
-        let ready = leaving.take_ready(|shard| shard == ONE, &mut replies);
+        let ready = drain.take_ready(|shard| shard == ONE, &mut replies);
         assert_eq!(ready.first().map(|(shard, _)| *shard), Some(TWO));
         assert_eq!((ready.len(), replies.len()), (1, 0));
 
-        leaving.begin(Writes::Refused, oneshot::channel().0);
-        assert!(leaving.take_ready(|_| true, &mut replies).is_empty());
+        drain.begin(WriteMode::Refuse, oneshot::channel().0);
+        assert!(drain.take_ready(|_| true, &mut replies).is_empty());
         let [reply] = &replies[..] else {
             panic!("one is refused: {replies:?}");
         };
         assert!(matches!(reply.result, Err(Refusal::NotReady { .. })));
-        assert_eq!(leaving.bytes, 0);
+        assert_eq!(drain.bytes, 0);
     }
 }

@@ -116,7 +116,7 @@ impl Collector {
     /// Takes one step; returns the number of entries removed.
     async fn step(&mut self, ctx: &Arc<ExpiryContext>, shard: &Shard, applied: Seq) -> usize {
         self.gc
-            .add_garbage(shard.index_debt.swap(0, Ordering::Relaxed));
+            .add_garbage(shard.index_garbage.swap(0, Ordering::Relaxed));
         let (id, mut gc) = (shard.id, self.gc.clone());
         let step = move |engine: &dyn Engine| Ok((gc.step(engine, id)?, gc));
         self.done_at = Some(applied);

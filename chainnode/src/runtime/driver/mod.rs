@@ -24,14 +24,14 @@ use foldhash::fast::FixedState;
 use parking_lot::Mutex;
 
 use self::batcher::{WriteBatcher, by_shard};
-use self::drain::Leaving;
+use self::drain::WriteDrain;
 use self::expiry::ExpiryContext;
 use crate::control::restore_fence::RestoreFence;
 use crate::repair::TransferSlots;
 use crate::replica::{
     Apply, Event, Input, MemoryBudget, Outputs, Recovered, Replica, Reply, Timer,
 };
-use crate::runtime::base::clock::{self, Alarm};
+use crate::runtime::base::clock::{self, ReusableTimer};
 use crate::runtime::base::identity::NodeIdentity;
 use crate::runtime::peer::liveness::{self, Peers};
 use crate::runtime::peer::outbound::Links;
@@ -40,7 +40,7 @@ use crate::runtime::state::replies::ReplyRouter;
 use crate::runtime::state::settings::CurrentSettings;
 use crate::runtime::state::signals::ControlSignals;
 use crate::runtime::state::topology::{Shard, Topology};
-use crate::runtime::state::work::{DriverInbox, Work, Writes};
+use crate::runtime::state::work::{DriverInbox, Work, WriteMode};
 use crate::runtime::storage::apply_thread::{ApplyQueue, ApplyWork};
 use crate::runtime::storage::corruption::CorruptRows;
 use crate::runtime::storage::disk_space::{SpaceLevel, SpaceState};
@@ -74,14 +74,14 @@ pub(crate) struct Driver {
     armed: BTreeMap<(ShardId, Timer), Mono>,
     shards: HashMap<ShardId, Arc<Shard>, FixedState>,
     /// Requests that wait to share a group.
-    company: WriteBatcher,
+    batcher: WriteBatcher,
     /// Which replicas copy a state now.
-    turns: TransferSlots,
+    transfer_slots: TransferSlots,
     /// Requests that wait for another head.
-    leaving: Leaving,
+    drain: WriteDrain,
     round: Round,
     /// A chain changed in this round: so may have the node's fellows.
-    chains_moved: bool,
+    chains_changed: bool,
 }
 
 impl Drop for Driver {
@@ -117,11 +117,11 @@ impl Driver {
             timers: BTreeSet::new(),
             armed: BTreeMap::new(),
             shards: HashMap::default(),
-            company: WriteBatcher::default(),
-            turns: TransferSlots::default(),
-            leaving: Leaving::default(),
+            batcher: WriteBatcher::default(),
+            transfer_slots: TransferSlots::default(),
+            drain: WriteDrain::default(),
             round: Round::default(),
-            chains_moved: false,
+            chains_changed: false,
         }
     }
 
@@ -132,22 +132,22 @@ impl Driver {
         }
         let config = self.ctx.topology.config();
         self.on_config(&config);
-        self.hand_out();
+        self.dispatch();
         let inbox = Arc::clone(&self.ctx.inbox);
-        let (mut taken, mut alarm) = (Vec::new(), Alarm::new());
+        let (mut taken, mut wakeup) = (Vec::new(), ReusableTimer::new());
         loop {
-            self.wait(&mut alarm).await;
+            self.wait(&mut wakeup).await;
             if !inbox.take(&mut taken, Some(Duration::ZERO)) {
                 break;
             }
             let mut stop = false;
             for work in taken.drain(..) {
                 match work {
-                    Work::Requests(requests) => match self.leaving.writes {
-                        Writes::Taken => self.company.add(requests, clock::now()),
-                        Writes::HeldBack | Writes::Refused => {
+                    Work::Requests(requests) => match self.drain.mode {
+                        WriteMode::Accept => self.batcher.add(requests, clock::now()),
+                        WriteMode::Hold | WriteMode::Refuse => {
                             for (shard, requests) in by_shard(vec![requests]) {
-                                self.leaving.hold(shard, requests, &mut self.round.replies);
+                                self.drain.hold(shard, requests, &mut self.round.replies);
                             }
                         }
                     },
@@ -164,20 +164,20 @@ impl Driver {
                     Work::LinkLost { to } => self.step_all(|| Input::LinkLost { to }),
                     Work::Config(config) => self.on_config(&config),
                     Work::DiskSpace => self.on_disk_space(),
-                    Work::Leave(writes, done) => self.leaving.begin(writes, done),
+                    Work::Leave(mode, done) => self.drain.begin(mode, done),
                     Work::Stop => stop = true,
                 }
             }
-            self.decide();
+            self.release_batch();
             self.fire_timers();
-            let waiting = self.turns.waiting();
-            let told = &self.ctx.throttle.copies_waiting;
-            told.store(waiting, Ordering::Relaxed);
-            self.pass_on();
-            self.hand_out();
-            self.leaving.settle(|| {
+            let waiting = self.transfer_slots.waiting();
+            let gauge = &self.ctx.throttle.transfers_waiting;
+            gauge.store(waiting, Ordering::Relaxed);
+            self.release_drained();
+            self.dispatch();
+            self.drain.notify_if_drained(|| {
                 let mut shards = self.shards.values();
-                !self.company.is_empty() || shards.any(|s| s.replica.read().has_pending_writes())
+                !self.batcher.is_empty() || shards.any(|s| s.replica.read().has_pending_writes())
             });
             if stop {
                 break;
@@ -186,43 +186,43 @@ impl Driver {
     }
 
     /// Waits for work or a timer.
-    async fn wait(&self, alarm: &mut Alarm) {
+    async fn wait(&self, wakeup: &mut ReusableTimer) {
         let timer = self.timers.first().map(|(at, ..)| *at);
-        let next = timer.into_iter().chain(self.company.next_at()).min();
+        let next = timer.into_iter().chain(self.batcher.next_at()).min();
         tokio::select! {
             biased;
-            () = self.ctx.inbox.fills() => {}
-            () = alarm.rings_by(next) => {}
+            () = self.ctx.inbox.wait_non_empty() => {}
+            () = wakeup.wait_until(next) => {}
         }
-        others_first().await;
+        yield_to_ready_tasks().await;
     }
 
     /// Hands the replicas the requests that wait no longer.
-    fn decide(&mut self) {
+    fn release_batch(&mut self) {
         let now = clock::now();
         let shards = &self.shards;
         let uncommitted = |shard| {
-            shards.get(&shard).map_or(0, |held: &Arc<Shard>| {
-                let replica = held.replica.read();
+            shards.get(&shard).map_or(0, |handle: &Arc<Shard>| {
+                let replica = handle.replica.read();
                 replica.last().get().saturating_sub(replica.commit().get())
             })
         };
-        for (shard, requests) in self.company.take_ready(now, uncommitted) {
+        for (shard, requests) in self.batcher.take_ready(now, uncommitted) {
             self.step(shard, Input::Requests(requests));
         }
     }
 
     /// While the node leaves: writes that waited for another head are refused by the replica, which names it.
-    fn pass_on(&mut self) {
-        if self.leaving.writes == Writes::Taken {
+    fn release_drained(&mut self) {
+        if self.drain.mode == WriteMode::Accept {
             return;
         }
         let (shards, me) = (&self.shards, self.ctx.identity.node);
         let heads = |shard| {
-            let held = shards.get(&shard);
-            held.is_some_and(|held| drain::heads(held.replica.read().chain(), me))
+            let handle = shards.get(&shard);
+            handle.is_some_and(|handle| drain::heads(handle.replica.read().chain(), me))
         };
-        let ready = self.leaving.take_ready(heads, &mut self.round.replies);
+        let ready = self.drain.take_ready(heads, &mut self.round.replies);
         for (shard, requests) in ready {
             self.step(shard, Input::Requests(requests));
         }
@@ -232,13 +232,13 @@ impl Driver {
         let id = self.ctx.identity.replica_identity(shard);
         let settings = self.ctx.settings.for_replica();
         let replica = Replica::recover(id, settings, recovered, clock::now(), &mut self.round.out);
-        let held = Arc::new(Shard::new(shard, replica));
+        let handle = Arc::new(Shard::new(shard, replica));
         self.ctx
             .topology
             .shards
             .write()
-            .insert(shard, Arc::clone(&held));
-        self.shards.insert(shard, held);
+            .insert(shard, Arc::clone(&handle));
+        self.shards.insert(shard, handle);
         self.collect(shard);
     }
 
@@ -266,7 +266,7 @@ impl Driver {
         self.step_all(|| Input::Room(room));
         self.step_all(|| Input::Level(config.level));
         self.on_disk_space();
-        self.chains_moved = true;
+        self.chains_changed = true;
     }
 
     fn on_disk_space(&mut self) {
@@ -296,7 +296,7 @@ impl Driver {
         };
         let (moved, commit) = {
             let mut replica = shard.replica.write();
-            if self.is_old_news(&replica, &input) {
+            if self.is_blocked_by_restore_fence(&replica, &input) {
                 return;
             }
             let mark = |r: &Replica| (r.commit(), r.chain().map(|c| c.epoch));
@@ -314,13 +314,13 @@ impl Driver {
 
     /// Whoever has told restored masters what it holds hears no news of the masters before (DESIGN §4.1). Looked at while
     /// the replica is locked: what it has taken by then is told.
-    fn is_old_news(&self, replica: &Replica, input: &Input) -> bool {
+    fn is_blocked_by_restore_fence(&self, replica: &Replica, input: &Input) -> bool {
         let Input::Message { from, message } = input else {
             return false;
         };
         matches!(message.body, Body::Refuse(_)) && {
-            let testimony = *self.ctx.restore_fence.lock();
-            !testimony.admits_peer_config(clock::now(), *from, replica.newest_config())
+            let fence = *self.ctx.restore_fence.lock();
+            !fence.admits_peer_config(clock::now(), *from, replica.newest_config())
         }
     }
 
@@ -338,7 +338,7 @@ impl Driver {
             }
             let (throttle, log) = (Arc::clone(&self.ctx.throttle), Arc::clone(&self.log));
             essential::spawn("log read", async move {
-                throttle.wait_to_copy().await;
+                throttle.wait_for_budget().await;
                 log.push(vec![LogWork::Read(id, read)]);
             });
         }
@@ -358,7 +358,7 @@ impl Driver {
         }
         for send in out.send.drain(..) {
             if matches!(send.message.body, Body::PullPage(_))
-                && !self.turns.try_acquire(id, clock::now())
+                && !self.transfer_slots.try_acquire(id, clock::now())
             {
                 // It asks again.
                 continue;
@@ -398,7 +398,7 @@ impl Driver {
         }
         for event in out.events.drain(..) {
             if event == (Event::Scan { done: true }) {
-                self.turns.release(id);
+                self.transfer_slots.release(id);
             }
             if let (Event::Fenced { .. }, Some(shard)) = (&event, self.shards.get(&id)) {
                 let since = &shard.fenced_since_ms;
@@ -409,14 +409,14 @@ impl Driver {
                 self.ctx.transfer_sender.transfers.forget(id);
             }
             if let Event::EpochEntered { epoch } = event {
-                self.chains_moved = true;
+                self.chains_changed = true;
                 let config = self.ctx.topology.config();
                 if config.chains.get(&id).is_none_or(|c| c.epoch < epoch) {
                     // C3: a fellow's refusal brought it, and no master so far.
                     *self.ctx.topology.config_source.lock() = "peer";
                 }
             }
-            tell(id, &event);
+            log_event(id, &event);
         }
     }
 
@@ -428,8 +428,8 @@ impl Driver {
             }
             self.timers.remove(&(at, shard, timer));
             self.armed.remove(&(shard, timer));
-            let was_read = |held: &Arc<Shard>| held.was_read();
-            if timer == Timer::Round && self.shards.get(&shard).is_some_and(was_read) {
+            let take_read_mark = |handle: &Arc<Shard>| handle.take_read_mark();
+            if timer == Timer::Round && self.shards.get(&shard).is_some_and(take_read_mark) {
                 self.step(shard, Input::Asked);
             }
             self.step(shard, Input::Timer(timer));
@@ -437,12 +437,12 @@ impl Driver {
     }
 
     /// Who shares a chain with this node, by the config and by what is in force: either may be newer.
-    fn renew_fellows(&self) {
+    fn update_peers(&self) {
         let config = self.ctx.topology.config();
         let me = self.ctx.identity;
         let mut found = BTreeSet::new();
         let mut add = |chain: &ChainConfig| {
-            liveness::of_chain(&mut found, chain, &config.learners, me.node, me.disk);
+            liveness::add_chain_peers(&mut found, chain, &config.learners, me.node, me.disk);
         };
         config.chains.values().for_each(&mut add);
         for shard in self.shards.values() {
@@ -450,13 +450,13 @@ impl Driver {
                 add(chain);
             }
         }
-        self.ctx.peers.renew(found);
+        self.ctx.peers.set_peers(found);
         self.ctx.signals.report_wanted.notify_one();
     }
 
-    fn hand_out(&mut self) {
-        if std::mem::take(&mut self.chains_moved) {
-            self.renew_fellows();
+    fn dispatch(&mut self) {
+        if std::mem::take(&mut self.chains_changed) {
+            self.update_peers();
         }
         let round = &mut self.round;
         for (to, messages) in &mut round.messages {
@@ -475,19 +475,19 @@ impl Driver {
 }
 
 /// What was gathered; the next round finds room for as much.
-fn take_all<T>(gathered: &mut Vec<T>) -> Vec<T> {
-    let room = Vec::with_capacity(gathered.len());
-    std::mem::replace(gathered, room)
+fn take_all<T>(items: &mut Vec<T>) -> Vec<T> {
+    let room = Vec::with_capacity(items.len());
+    std::mem::replace(items, room)
 }
 
 /// Lets tasks that are ready run once: they may have something for this round too.
 ///
 /// `tokio::task::yield_now` would leave the driver to this very thread, however long that is busy with reads; so it goes
 /// to the end of the queue, from which another thread may take it.
-async fn others_first() {
-    let mut are_done = false;
+async fn yield_to_ready_tasks() {
+    let mut has_yielded = false;
     std::future::poll_fn(|context| {
-        if std::mem::replace(&mut are_done, true) {
+        if std::mem::replace(&mut has_yielded, true) {
             return Poll::Ready(());
         }
         context.waker().wake_by_ref();
@@ -497,7 +497,7 @@ async fn others_first() {
 }
 
 /// One line per event that an operator would want.
-fn tell(shard: ShardId, event: &Event) {
+fn log_event(shard: ShardId, event: &Event) {
     let shard = shard.get();
     match event {
         Event::EpochEntered { epoch } => tracing::info!(shard, %epoch, "epoch entered"),

@@ -14,7 +14,7 @@ use crate::runtime::base::limits::INBOX_BYTES_MAX;
 use crate::runtime::base::metrics::Metrics;
 use crate::runtime::config::failpoints::Slowdown;
 use crate::runtime::config::settings::SettingsStore;
-use crate::runtime::config::store::{ConfigContext, ConfigStore, testimony_on_disk};
+use crate::runtime::config::store::{ConfigContext, ConfigStore, load_restore_fence};
 use crate::runtime::driver::expiry::ExpiryContext;
 use crate::runtime::peer::PeerContext;
 use crate::runtime::peer::duplicates::Duplicates;
@@ -81,7 +81,7 @@ impl Components {
         let (log, prev_values) = (Arc::new(LogQueue::new()), Arc::default());
         let watches = Watches::new(Arc::clone(&log), Arc::clone(&prev_values));
         let restore_fence =
-            testimony_on_disk(&storage.data_dir.config_dir(), topology.config().position);
+            load_restore_fence(&storage.data_dir.config_dir(), topology.config().position);
         Self {
             identity,
             advertised,

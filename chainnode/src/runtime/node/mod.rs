@@ -22,8 +22,8 @@ use tokio::sync::{mpsc, watch};
 use self::components::Components;
 use self::shutdown::ShutdownContext;
 use self::startup::{
-    advertised_info, check_level, first_config, identity, listen, local, open_engine, open_log,
-    refuse_duplicate, take_folder,
+    advertised_info, check_level, check_no_duplicate, first_config, identity, listen, local,
+    lock_data_dir, open_engine, open_log,
 };
 use crate::engine::{EngineError, EngineKind};
 use crate::runtime::base::clock;
@@ -35,7 +35,7 @@ use crate::runtime::storage::Storage;
 use crate::runtime::storage::data_dir::DataDirError;
 
 /// How long a stopping node waits for its threads and connections.
-const STOP_WITHIN: Duration = Duration::from_secs(5);
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What a node is started with; everything else is a setting of the cluster.
 #[derive(Clone, Debug)]
@@ -170,7 +170,7 @@ impl Node {
         config: NodeConfig,
         limits: NodeOptions,
     ) -> Result<RunningNode, StartError> {
-        let mut folder = take_folder(&config).await?;
+        let mut data_dir = lock_data_dir(&config).await?;
         // R4: the process before is gone, and its promises run out while this one reads its log.
         let started = clock::now();
         let store = config
@@ -178,22 +178,25 @@ impl Node {
             .as_deref()
             .map(SnapshotStore::open)
             .transpose()?;
-        let first = first_config(&folder, &config, store.as_ref()).await;
-        refuse_duplicate(&folder, &config, &first.0).await?;
+        let first = first_config(&data_dir, &config, store.as_ref()).await;
+        check_no_duplicate(&data_dir, &config, &first.0).await?;
         let grpc = listen(config.listen).await?;
-        let pages = listen(config.http).await?;
-        let (addr, http) = (local(&grpc, config.listen)?, local(&pages, config.http)?);
+        let http_socket = listen(config.http).await?;
+        let (addr, http) = (
+            local(&grpc, config.listen)?,
+            local(&http_socket, config.http)?,
+        );
         check_level(first.0.level, &config.speaks)?;
         let settings = SettingsStore::start(
             &config.dir,
-            Arc::clone(folder.reserve()),
+            Arc::clone(data_dir.reserve()),
             first.0.settings_of(config.node),
         );
-        let (log, found, options) = open_log(&mut folder)?;
-        let me = identity(&folder, &config);
+        let (log, found, options) = open_log(&mut data_dir)?;
+        let me = identity(&data_dir, &config);
         tracing::info!(node = %me.node, disk = %me.disk, incarnation = %me.incarnation, %addr, "starting");
         let engine = open_engine(
-            &mut folder,
+            &mut data_dir,
             config.engine,
             &found,
             limits.memory_budget_bytes,
@@ -201,7 +204,7 @@ impl Node {
         let (alive, gone) = mpsc::channel(1);
         let advertised = advertised_info(&config, addr, http);
         let topology = Topology::new(first.0, first.1);
-        let storage = Storage::new(engine, folder, alive.clone());
+        let storage = Storage::new(engine, data_dir, alive.clone());
         let parts = Components::new(me, advertised, started, topology, settings, storage, alive);
         let mut threads = tasks::start_data_path(
             &parts,
@@ -215,7 +218,7 @@ impl Node {
         tasks::start_background(&parts, &configs, store, config.masters.clone());
 
         let (stop, stopping) = watch::channel(false);
-        let health = services::start_http(&parts, &configs, pages, stopping.clone()).await?;
+        let health = services::start_http(&parts, &configs, http_socket, stopping.clone()).await?;
         let server = services::serve_grpc(&parts, configs, config.masters, grpc, health, stopping);
         let server = essential::spawn("grpc server", server);
         threads.push(tasks::start_spare_thread(&parts, options)?);
@@ -251,8 +254,11 @@ impl RunningNode {
 
     /// Whether the node failed on a corrupt state that its next start rebuilds from healthy peers.
     #[must_use]
-    pub fn restart_repairs(&self) -> bool {
-        self.ctx.lifecycle.restart_repairs.load(Ordering::SeqCst)
+    pub fn restart_rebuilds_state(&self) -> bool {
+        self.ctx
+            .lifecycle
+            .restart_rebuilds_state
+            .load(Ordering::SeqCst)
     }
 
     /// Returns the evidence if the node failed because another process has its identity (status 5).
@@ -275,22 +281,22 @@ impl RunningNode {
         self.ctx.lifecycle.close();
         self.ctx.inbox.push(Work::Stop);
         let ctx = self.ctx;
-        let noted = tokio::task::spawn_blocking(move || ctx.record_clean_exit());
+        let recorded = tokio::task::spawn_blocking(move || ctx.record_clean_exit());
         let ended = async {
-            drop(noted.await);
+            drop(recorded.await);
             let threads = self.threads;
             // A thread that panicked has said so.
             let join = move || threads.into_iter().for_each(|t| drop(t.join()));
             drop(tokio::task::spawn_blocking(join).await);
             // Connections end by themselves once their streams have.
-            let server = tokio::time::timeout(STOP_WITHIN / 5, &mut self.server);
+            let server = tokio::time::timeout(STOP_TIMEOUT / 5, &mut self.server);
             if server.await.is_err() {
                 self.server.abort();
             }
             // Then the engine is closed and the folder is free.
             self.gone.recv().await
         };
-        if tokio::time::timeout(STOP_WITHIN, ended).await.is_err() {
+        if tokio::time::timeout(STOP_TIMEOUT, ended).await.is_err() {
             tracing::warn!("something did not end in time; the next start replays the log");
         }
     }

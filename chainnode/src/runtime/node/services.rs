@@ -80,7 +80,7 @@ pub(super) fn serve_grpc(
 ) -> impl Future<Output = Result<(), tonic::transport::Error>> + Send + use<> {
     let metrics = Arc::clone(&parts.metrics);
     let admission = Admission::new(format!("node {}", parts.identity.node), move || {
-        metrics.refused(Reason::Overloaded.as_str());
+        metrics.record_refusal(Reason::Overloaded.as_str());
     });
     let ctx = parts.server_context();
     let pipe = PipeService(Arc::clone(&ctx));

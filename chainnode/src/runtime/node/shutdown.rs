@@ -25,15 +25,15 @@ use crate::runtime::peer::duplicates::Duplicates;
 use crate::runtime::state::lifecycle::Lifecycle;
 use crate::runtime::state::signals::ControlSignals;
 use crate::runtime::state::topology::Topology;
-use crate::runtime::state::work::{DriverInbox, Work, Writes};
+use crate::runtime::state::work::{DriverInbox, Work, WriteMode};
 use crate::runtime::storage::Storage;
 
 /// The longest that a stop waits for others to take over. A change of a chain takes some commits of the masters; whoever
 /// has a thousand chains needs more, and the rest of them are found without their member. Clients wait for an answer for
 /// two seconds, and would have to call a write unknown that was held back for longer.
-const WITHIN: Duration = Duration::from_millis(1_500);
+const HANDOVER_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// How often it is looked whether they have.
-const LOOK_EVERY: Duration = Duration::from_millis(2);
+const POLL_EVERY: Duration = Duration::from_millis(2);
 
 /// The state that a running node needs in order to fail, leave its chains and stop.
 pub(crate) struct ShutdownContext {
@@ -59,15 +59,15 @@ impl ShutdownContext {
 /// Hands over what this node does for its chains, within a bound; then it may stop.
 pub(crate) async fn leave(ctx: &ShutdownContext) {
     let began = clock::now();
-    let late = || clock::now().since(began) >= WITHIN;
-    turn_writes(ctx, Writes::HeldBack).await;
-    let heard = ctx.signals.master_connected.load(Ordering::Relaxed);
+    let late = || clock::now().since(began) >= HANDOVER_TIMEOUT;
+    set_write_mode(ctx, WriteMode::Hold).await;
+    let is_connected = ctx.signals.master_connected.load(Ordering::Relaxed);
     // Masters of the first release do not hear that a node leaves.
-    if heard && ctx.topology.config().level >= Level::RELEASE_0_2 && is_needed(ctx) {
+    if is_connected && ctx.topology.config().level >= Level::RELEASE_0_2 && is_needed(ctx) {
         ctx.lifecycle.leaving.store(true, Ordering::SeqCst);
         ctx.signals.report_wanted.notify_one();
         while is_needed(ctx) && !late() && ctx.signals.master_connected.load(Ordering::Relaxed) {
-            ctx.lifecycle.sleep(LOOK_EVERY).await;
+            ctx.lifecycle.sleep(POLL_EVERY).await;
         }
         let took = clock::now().since(began);
         if is_needed(ctx) {
@@ -81,15 +81,15 @@ pub(crate) async fn leave(ctx: &ShutdownContext) {
             ctx.lifecycle.sleep(Duration::from_millis(lease)).await;
         }
     }
-    turn_writes(ctx, Writes::Refused).await;
+    set_write_mode(ctx, WriteMode::Refuse).await;
 }
 
 /// Waits until the driver acts by it, and has answered what came before.
-async fn turn_writes(ctx: &ShutdownContext, writes: Writes) {
-    let (done, answered) = oneshot::channel();
-    ctx.inbox.push(Work::Leave(writes, done));
+async fn set_write_mode(ctx: &ShutdownContext, mode: WriteMode) {
+    let (done, drained) = oneshot::channel();
+    ctx.inbox.push(Work::Leave(mode, done));
     // A chain that does not commit answers nothing: its clients are told by the end of their connections.
-    let _ = tokio::time::timeout(WITHIN / 4, answered).await;
+    let _ = tokio::time::timeout(HANDOVER_TIMEOUT / 4, drained).await;
 }
 
 /// Whether somebody could take this node's place in a chain, and has not done so yet.

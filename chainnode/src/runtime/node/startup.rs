@@ -16,7 +16,7 @@ use crate::node_log::{LogContents, NodeLog};
 use crate::replica::{Meta, Recovered, StateProgress, TransferCursor};
 use crate::runtime::base::clock;
 use crate::runtime::base::identity::{AdvertisedInfo, NodeIdentity};
-use crate::runtime::config::store::newest_on_disk;
+use crate::runtime::config::store::load_newest_config;
 use crate::runtime::peer::duplicates;
 use crate::runtime::peer::state_transfer::session_state;
 use crate::runtime::storage::data_dir::{DataDir, DataDirError};
@@ -24,40 +24,42 @@ use crate::runtime::storage::spare_segment::SPARE_NAME;
 
 /// How long a start waits for another process that holds its folder or addresses: one that was
 /// killed keeps them until its last write to the disk returns, and whoever killed it cannot tell.
-const COPY_ENDS_WITHIN: Duration = Duration::from_secs(3);
+const PREDECESSOR_EXIT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Pause between two tries to take them.
-const COPY_LOOK_EVERY: Duration = Duration::from_millis(20);
+const RETRY_EVERY: Duration = Duration::from_millis(20);
 
-/// Takes the folder; a process that still holds it gets [`COPY_ENDS_WITHIN`] to end.
-pub(crate) async fn take_folder(config: &NodeConfig) -> Result<DataDir, DataDirError> {
+/// Takes the folder; a process that still holds it gets [`PREDECESSOR_EXIT_TIMEOUT`] to end.
+pub(crate) async fn lock_data_dir(config: &NodeConfig) -> Result<DataDir, DataDirError> {
     let began = clock::now();
     loop {
         match DataDir::open(&config.dir, config.cluster, config.node) {
-            Err(DataDirError::InUse { .. }) if clock::now().since(began) < COPY_ENDS_WITHIN => {
-                tokio::time::sleep(COPY_LOOK_EVERY).await;
+            Err(DataDirError::InUse { .. })
+                if clock::now().since(began) < PREDECESSOR_EXIT_TIMEOUT =>
+            {
+                tokio::time::sleep(RETRY_EVERY).await;
             }
             taken => return taken,
         }
     }
 }
 
-/// Returns the identity of the process that has taken `folder`.
-pub(crate) const fn identity(folder: &DataDir, config: &NodeConfig) -> NodeIdentity {
+/// Returns the identity of the process that has taken `data_dir`.
+pub(crate) const fn identity(data_dir: &DataDir, config: &NodeConfig) -> NodeIdentity {
     NodeIdentity {
         cluster: config.cluster,
         node: config.node,
-        disk: folder.disk,
-        incarnation: folder.incarnation,
+        disk: data_dir.disk,
+        incarnation: data_dir.incarnation,
     }
 }
 
 /// Fails if another process runs on a copy of this directory (C6).
-pub(crate) async fn refuse_duplicate(
-    folder: &DataDir,
+pub(crate) async fn check_no_duplicate(
+    data_dir: &DataDir,
     config: &NodeConfig,
     stored: &ClusterConfig,
 ) -> Result<(), DataDirError> {
-    let me = identity(folder, config);
+    let me = identity(data_dir, config);
     let advertised = config.advertise.clone();
     let advertised = advertised.unwrap_or_else(|| config.listen.to_string());
     let Some(addr) = duplicates::find_at_start(me, &advertised, stored, &config.masters).await
@@ -80,9 +82,9 @@ pub(crate) async fn listen(addr: SocketAddr) -> Result<TcpListener, StartError> 
         match catena_transport::bind(addr) {
             Err(why)
                 if why.kind() == std::io::ErrorKind::AddrInUse
-                    && clock::now().since(began) < COPY_ENDS_WITHIN =>
+                    && clock::now().since(began) < PREDECESSOR_EXIT_TIMEOUT =>
             {
-                tokio::time::sleep(COPY_LOOK_EVERY).await;
+                tokio::time::sleep(RETRY_EVERY).await;
             }
             bound => return bound.map_err(|why| StartError::Listen { addr, why }),
         }
@@ -95,8 +97,8 @@ pub(crate) fn local(listener: &TcpListener, addr: SocketAddr) -> Result<SocketAd
         .map_err(|why| StartError::Listen { addr, why })
 }
 
-fn open_disk(folder: &DataDir) -> Result<RealDisk, StartError> {
-    RealDisk::open(&folder.log_dir()).map_err(|e| StartError::Log(LogError::Broken(e)))
+fn open_disk(data_dir: &DataDir) -> Result<RealDisk, StartError> {
+    RealDisk::open(&data_dir.log_dir()).map_err(|e| StartError::Log(LogError::Broken(e)))
 }
 
 /// Whoever can read only what an older release wrote would take newer records for damage.
@@ -113,13 +115,13 @@ pub(crate) fn check_level(level: Level, speaks: &ProtocolRange) -> Result<(), St
 
 /// Opens the log. One that is lost makes the folder another disk, before anything is promised in its name (C4).
 pub(crate) fn open_log(
-    folder: &mut DataDir,
+    data_dir: &mut DataDir,
 ) -> Result<(NodeLog<RealDisk>, LogContents, LogOptions), StartError> {
     loop {
-        let mut options = LogOptions::new(folder.disk.get());
+        let mut options = LogOptions::new(data_dir.disk.get());
         // The log thread applies the setting `log_retained_bytes`, which can change at any time.
         options.retained_bytes = u64::MAX;
-        let (log, found) = NodeLog::open(open_disk(folder)?, options)?;
+        let (log, found) = NodeLog::open(open_disk(data_dir)?, options)?;
         if let Tail::Torn { segment, offset } = found.tail {
             tracing::warn!(
                 segment,
@@ -128,17 +130,17 @@ pub(crate) fn open_log(
             );
         }
         if found.has_meta() {
-            folder.mark_log_used()?;
-        } else if folder.is_log_used() {
+            data_dir.mark_log_used()?;
+        } else if data_dir.is_log_used() {
             drop(log);
-            folder.reset_as_new_disk()?;
+            data_dir.reset_as_new_disk()?;
             tracing::error!(
-                disk = %folder.disk,
+                disk = %data_dir.disk,
                 "the log is lost: this folder is a new disk now, and has to be added to its chains again"
             );
             continue;
         }
-        restore_spare(folder, &log, &options)?;
+        restore_spare(data_dir, &log, &options)?;
         return Ok((log, found, options));
     }
 }
@@ -146,17 +148,17 @@ pub(crate) fn open_log(
 /// Gives a log of one segment its spare at once if space is short. Opening the log has removed a
 /// half-made spare, and the reserve would otherwise take a part of that space.
 fn restore_spare(
-    folder: &DataDir,
+    data_dir: &DataDir,
     log: &NodeLog<RealDisk>,
     options: &LogOptions,
 ) -> Result<(), StartError> {
     let segment_bytes = u64::from(options.segment_bytes);
-    let disk = folder.reserve().file_system_bytes();
+    let disk = data_dir.reserve().file_system_bytes();
     let is_short = disk.is_some_and(|(free, _)| free < 2 * segment_bytes);
     if !is_short || log.usage().total_bytes > segment_bytes {
         return Ok(());
     }
-    match catena_wal::make_spare(&mut open_disk(folder)?, SPARE_NAME, options.segment_bytes) {
+    match catena_wal::make_spare(&mut open_disk(data_dir)?, SPARE_NAME, options.segment_bytes) {
         Ok(_) | Err(DiskError::Full { .. }) => Ok(()),
         Err(why) => Err(StartError::Log(LogError::Broken(why))),
     }
@@ -164,27 +166,27 @@ fn restore_spare(
 
 /// Opens the engine, and keeps catena 0.2 away from a state that it would take for an empty one.
 pub(crate) fn open_engine(
-    folder: &mut DataDir,
+    data_dir: &mut DataDir,
     kind: EngineKind,
     log: &LogContents,
     memory_budget_bytes: Option<u64>,
 ) -> Result<SharedEngine, StartError> {
     if kind == EngineKind::Memory {
-        return open_or_rebuild(folder, kind, log, memory_budget_bytes);
+        return open_or_rebuild(data_dir, kind, log, memory_budget_bytes);
     }
     // Before the migration, so that no crash leaves a migrated state without the mark.
-    folder.set_requires_0_3(true)?;
-    let opened = open_or_rebuild(folder, kind, log, memory_budget_bytes);
+    data_dir.set_requires_0_3(true)?;
+    let opened = open_or_rebuild(data_dir, kind, log, memory_budget_bytes);
     // A migration that failed, for example for lack of space, leaves the way back open.
-    if opened.is_err() && engine::open::needs_migration(kind, &folder.state_dir()) {
-        folder.set_requires_0_3(false)?;
+    if opened.is_err() && engine::open::needs_migration(kind, &data_dir.state_dir()) {
+        data_dir.set_requires_0_3(false)?;
     }
     opened
 }
 
 /// Opens the engine. Files that cannot be read are put aside: log and fellows rebuild the state.
 fn open_or_rebuild(
-    folder: &DataDir,
+    data_dir: &DataDir,
     kind: EngineKind,
     log: &LogContents,
     memory_budget_bytes: Option<u64>,
@@ -194,7 +196,7 @@ fn open_or_rebuild(
     let options = EngineOptions::for_budget(budget_bytes);
     tracing::info!(budget_bytes, ?options, "memory budget");
     let open = || -> Result<SharedEngine, EngineError> {
-        let engine = engine::open::open(kind, &folder.state_dir(), options)?;
+        let engine = engine::open::open(kind, &data_dir.state_dir(), options)?;
         let view = engine.view()?;
         for shard in log.shards() {
             view.progress(shard)?;
@@ -203,16 +205,16 @@ fn open_or_rebuild(
         drop(view);
         Ok(engine)
     };
-    if folder.is_state_marked_corrupt() {
-        let aside = folder.quarantine(&folder.state_dir())?;
-        folder.clear_state_corrupt_mark()?;
-        tracing::error!(aside = %aside.display(), "the state was found damaged: it is put aside and rebuilt");
+    if data_dir.is_state_marked_corrupt() {
+        let quarantined = data_dir.quarantine(&data_dir.state_dir())?;
+        data_dir.clear_state_corrupt_mark()?;
+        tracing::error!(quarantined = %quarantined.display(), "the state was found damaged: it is put aside and rebuilt");
     }
-    let open = || folder.reserve().lend_to_engine(0, open);
+    let open = || data_dir.reserve().lend_to_engine(0, open);
     match open() {
         Err(why @ (EngineError::Unusable { .. } | EngineError::Damaged { .. })) => {
-            let aside = folder.quarantine(&folder.state_dir())?;
-            tracing::error!(%why, aside = %aside.display(), "the state is put aside and rebuilt");
+            let quarantined = data_dir.quarantine(&data_dir.state_dir())?;
+            tracing::error!(%why, quarantined = %quarantined.display(), "the state is put aside and rebuilt");
             Ok(open()?)
         }
         opened => Ok(opened?),
@@ -267,11 +269,11 @@ pub(super) fn advertised_info(
 
 /// Disk, then store; a node that finds neither waits for one with an empty config.
 pub(super) async fn first_config(
-    folder: &DataDir,
+    data_dir: &DataDir,
     config: &NodeConfig,
     store: Option<&SnapshotStore>,
 ) -> (ClusterConfig, &'static str) {
-    if let Some(found) = newest_on_disk(&folder.config_dir(), config.cluster) {
+    if let Some(found) = load_newest_config(&data_dir.config_dir(), config.cluster) {
         return (found, "disk");
     }
     if store.is_none() {

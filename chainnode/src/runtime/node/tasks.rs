@@ -25,11 +25,11 @@ use crate::runtime::peer::state_transfer::{TransferSender, Transfers};
 use crate::runtime::peer::{duplicates, liveness};
 use crate::runtime::read::probe;
 use crate::runtime::repair::scrub;
-use crate::runtime::storage::apply_thread::{ApplyQueue, ApplyThread, News};
+use crate::runtime::storage::apply_thread::{ApplyQueue, ApplyThread, PendingInputs};
 use crate::runtime::storage::disk_space::{MonitorContext, SpaceMonitor};
 use crate::runtime::storage::epoch_file::{self, EpochFiles};
 use crate::runtime::storage::log_thread::{self, LogThread};
-use crate::runtime::storage::spare_segment::keep_spare;
+use crate::runtime::storage::spare_segment;
 
 /// Recovers every shard from the log and the engine, then starts the storage threads and the driver.
 pub(super) fn start_data_path(
@@ -53,24 +53,24 @@ pub(super) fn start_data_path(
     // Measure before the first request, and before the log can allocate another segment.
     monitor.step();
 
-    let (engine, folder) = (&parts.storage.engine, &parts.storage.data_dir);
+    let (engine, data_dir) = (&parts.storage.engine, &parts.storage.data_dir);
     let mut replicas = BTreeMap::new();
-    let mut witness = EpochFiles::new(folder.epochs_dir(), Arc::clone(folder.reserve()));
+    let mut epoch_files = EpochFiles::new(data_dir.epochs_dir(), Arc::clone(data_dir.reserve()));
     let (mut progress, mut flushed) = (BTreeMap::new(), BTreeMap::new());
     let mut shards: BTreeSet<ShardId> = found.shards().collect();
-    shards.extend(epoch_file::shards(&folder.epochs_dir()));
+    shards.extend(epoch_file::shards(&data_dir.epochs_dir()));
     for shard in shards {
         if let Some(damage) = found.corruption(shard) {
             tracing::error!(shard = shard.get(), damage, "the log is damaged");
         }
-        let kept = epoch_file::read(&folder.epochs_dir(), shard);
+        let kept = epoch_file::read(&data_dir.epochs_dir(), shard);
         let known = kept.as_ref().map(|meta| meta.chain.epoch);
         let mut replica = recover_shard(engine, &log, found, shard, kept)?;
         replica.held_since = Some(parts.lifecycle.started);
         // The previous process may have exited between the log sync and the epoch file.
         let newer = replica.meta.iter().find(|m| Some(m.chain.epoch) > known);
         if let Some(meta) = newer {
-            witness.keep(shard, meta);
+            epoch_files.store(shard, meta);
         }
         let view = engine.view()?;
         let state = view.progress(shard)?;
@@ -102,7 +102,7 @@ pub(super) fn start_data_path(
         throttle: Arc::clone(&parts.throttle),
         queue: Arc::clone(&parts.log),
         log,
-        witness,
+        epoch_files,
     };
     let apply_thread = ApplyThread {
         lifecycle: Arc::clone(&parts.lifecycle),
@@ -116,7 +116,7 @@ pub(super) fn start_data_path(
         progress,
         flushed,
         unflushed_bytes: 0,
-        news: News::default(),
+        pending_inputs: PendingInputs::default(),
         waiting: BTreeMap::new(),
     };
     let mut threads = vec![
@@ -192,7 +192,7 @@ pub(super) fn start_background(
         while !lifecycle.is_stopping() {
             let now = clock::now();
             peers.tick(now);
-            disk.look(now);
+            disk.check(now);
             lifecycle
                 .sleep(clock::until_next(liveness::TICK_EVERY))
                 .await;
@@ -230,7 +230,7 @@ fn new_control(
     });
     Control {
         ctx: Arc::new(ctx),
-        acceptor: Arc::clone(configs),
+        configs: Arc::clone(configs),
         store,
         masters: MasterSelector::new(masters),
         reporter,
@@ -243,7 +243,7 @@ fn update_own_address(parts: &Components, configs: &ConfigStore) {
     let (me, advertised) = (parts.identity, &parts.advertised);
     let known = parts.topology.config().nodes.get(&me.node).cloned();
     if known.is_some_and(|info| info.disk == me.disk)
-        && let Err(why) = configs.readdress(me.node, &advertised.addr, &advertised.http)
+        && let Err(why) = configs.update_address(me.node, &advertised.addr, &advertised.http)
     {
         tracing::warn!(%why, "clients may be told the old address of this node");
     }
@@ -256,7 +256,7 @@ pub(super) fn start_spare_thread(
     let lifecycle = Arc::clone(&parts.lifecycle);
     let (storage, space) = (Arc::clone(&parts.storage), Arc::clone(&parts.space));
     spawn("catena-spare", move || {
-        keep_spare(&lifecycle, &storage, &space, options)
+        spare_segment::run(&lifecycle, &storage, &space, options)
     })
 }
 

@@ -24,18 +24,18 @@ use crate::runtime::base::identity::NodeIdentity;
 use crate::runtime::state::lifecycle::{Fatal, Lifecycle};
 
 /// Bound of each question in a start at the usual address, which a dead host must hardly delay.
-const RESTART_ASK_WITHIN: Duration = Duration::from_millis(150);
+const RESTART_QUERY_TIMEOUT: Duration = Duration::from_millis(150);
 /// Bound of a connection attempt, and of every other question.
-const ASK_WITHIN: Duration = Duration::from_secs(1);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Bound of the wait for a process that accepts connections at another address of this node but
 /// does not respond. It is most likely the original, paused or still replaying its log.
-const SILENT_WITHIN: Duration = Duration::from_secs(15);
+const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Mean pause between two questions to one address.
-const ASK_EVERY: Duration = Duration::from_millis(200);
+const QUERY_EVERY: Duration = Duration::from_millis(200);
 /// Time for which a moved node without peers or masters watches its former address.
 const WATCH_FOR: Duration = Duration::from_secs(600);
 /// Other nodes that a start asks for this node's address.
-const NODES_ASKED_MAX: usize = 4;
+const NODES_QUERIED_MAX: usize = 4;
 
 /// Metadata of a `NodeStatus` response: the process is about to end, so nobody may yield to it.
 const YIELDING: &str = "catena-yielding";
@@ -76,7 +76,7 @@ impl Duplicates {
     /// process was slow to respond, this one may have taken over and acknowledged writes.
     async fn is_suspected_again(&self, addr: &str) -> bool {
         self.suspect.lock().take();
-        let next = timeout(ASK_WITHIN, self.next_suspect()).await;
+        let next = timeout(QUERY_TIMEOUT, self.next_suspect()).await;
         next.is_ok_and(|next| next == addr)
     }
 
@@ -111,7 +111,7 @@ pub(crate) fn on_status(
 }
 
 /// Ends this process as a duplicate.
-pub(crate) fn give_up(duplicates: &Duplicates, lifecycle: &Lifecycle, reason: String) {
+pub(crate) fn exit_as_duplicate(duplicates: &Duplicates, lifecycle: &Lifecycle, reason: String) {
     tracing::error!(reason, "this process is a duplicate and stops");
     *duplicates.verdict.lock() = Some(reason);
     lifecycle.fail(Fatal::Bug);
@@ -126,7 +126,7 @@ struct Duplicate {
 async fn connect(addr: &str) -> Option<wire::admin_client::AdminClient<Channel>> {
     // Without keepalive, which would cut the wait for a paused process short.
     let endpoint = Endpoint::from_shared(format!("http://{addr}")).ok()?;
-    let channel = timeout(ASK_WITHIN, catena_transport::connect(&endpoint))
+    let channel = timeout(QUERY_TIMEOUT, catena_transport::connect(&endpoint))
         .await
         .ok()?
         .ok()?;
@@ -135,7 +135,7 @@ async fn connect(addr: &str) -> Option<wire::admin_client::AdminClient<Channel>>
 }
 
 /// Asks who runs at `addr`. With `senior`, tells that process to yield to the one at this address.
-async fn ask(me: NodeIdentity, addr: &str, senior: Option<&str>) -> Option<Duplicate> {
+async fn query(me: NodeIdentity, addr: &str, senior: Option<&str>) -> Option<Duplicate> {
     let mut request = tonic::Request::new(wire::NodeStatusRequest::default());
     if let Some(Ok(senior)) = senior.map(str::parse) {
         request.metadata_mut().insert(DUPLICATE_AT, senior);
@@ -152,8 +152,12 @@ async fn ask(me: NodeIdentity, addr: &str, senior: Option<&str>) -> Option<Dupli
     })
 }
 
-async fn ask_briefly(me: NodeIdentity, addr: &str, senior: Option<&str>) -> Option<Duplicate> {
-    timeout(ASK_WITHIN, ask(me, addr, senior)).await.ok()?
+async fn query_with_timeout(
+    me: NodeIdentity,
+    addr: &str,
+    senior: Option<&str>,
+) -> Option<Duplicate> {
+    timeout(QUERY_TIMEOUT, query(me, addr, senior)).await.ok()?
 }
 
 /// Returns the address of a running duplicate, before this process listens on `advertised`.
@@ -166,9 +170,9 @@ pub(crate) async fn find_at_start(
     let stored = config.nodes.get(&me.node).filter(|n| n.disk == me.disk)?;
     let has_moved = stored.addr != advertised;
     let within = if has_moved {
-        ASK_WITHIN
+        QUERY_TIMEOUT
     } else {
-        RESTART_ASK_WITHIN
+        RESTART_QUERY_TIMEOUT
     };
     let elsewhere = async {
         let mut addrs = BTreeSet::from([stored.addr.clone()]);
@@ -178,8 +182,10 @@ pub(crate) async fn find_at_start(
             addrs.extend(addresses_known_to_others(me, config, masters, within).await);
         }
         addrs.remove(advertised);
-        let asked = addrs.iter().map(|addr| runs_at(me, addr, SILENT_WITHIN));
-        join_all(asked).await.into_iter().flatten().next()
+        let queries = addrs
+            .iter()
+            .map(|addr| runs_at(me, addr, UNRESPONSIVE_TIMEOUT));
+        join_all(queries).await.into_iter().flatten().next()
     };
     // A cloned machine keeps its name, which may still lead to the original.
     let (elsewhere, here) = tokio::join!(elsewhere, runs_at(me, advertised, within));
@@ -188,14 +194,14 @@ pub(crate) async fn find_at_start(
 
 /// Returns `addr` if a duplicate runs there. Waits for one that is ending.
 async fn runs_at(me: NodeIdentity, addr: &str, within: Duration) -> Option<String> {
-    let asking = async {
-        while ask(me, addr, None).await?.is_yielding {
-            tokio::time::sleep(ASK_EVERY).await;
+    let querying = async {
+        while query(me, addr, None).await?.is_yielding {
+            tokio::time::sleep(QUERY_EVERY).await;
         }
         Some(addr.to_owned())
     };
-    timeout(within, asking).await.unwrap_or_else(|_| {
-        if within == SILENT_WITHIN {
+    timeout(within, querying).await.unwrap_or_else(|_| {
+        if within == UNRESPONSIVE_TIMEOUT {
             tracing::warn!(
                 addr,
                 "a process at this node's former address does not respond; if it is this node, kill it"
@@ -220,15 +226,18 @@ async fn addresses_known_to_others(
     let mut nodes: Vec<_> = config.nodes.values().collect();
     nodes.retain(|info| info.node != me.node);
     nodes.sort_by_key(|info| !peers.contains(&info.node));
-    let nodes = nodes.iter().take(NODES_ASKED_MAX).map(|n| (&n.addr, false));
+    let nodes = nodes
+        .iter()
+        .take(NODES_QUERIED_MAX)
+        .map(|n| (&n.addr, false));
     let masters = config.masters.iter().map(|m| &m.addr).chain(masters);
     let others: BTreeSet<_> = nodes.chain(masters.map(|addr| (addr, true))).collect();
-    let mut asked = Vec::new();
+    let mut queries = Vec::new();
     for (addr, is_master) in others {
-        asked.push(timeout(within, address_known_at(me, addr, is_master)));
+        queries.push(timeout(within, address_known_at(me, addr, is_master)));
     }
-    let answers = join_all(asked).await;
-    answers.into_iter().flatten().flatten().collect()
+    let responses = join_all(queries).await;
+    responses.into_iter().flatten().flatten().collect()
 }
 
 async fn address_known_at(me: NodeIdentity, addr: &str, is_master: bool) -> Option<String> {
@@ -262,11 +271,13 @@ async fn check_suspects(ctx: Arc<PeerContext>) {
     let checking = async {
         loop {
             let addr = duplicates.next_suspect().await;
-            if ask_briefly(ctx.identity, &addr, None).await.is_some()
+            if query_with_timeout(ctx.identity, &addr, None)
+                .await
+                .is_some()
                 && duplicates.is_suspected_again(&addr).await
             {
                 duplicates.is_yielding.store(true, Ordering::SeqCst);
-                let other = ask_briefly(ctx.identity, &addr, None).await;
+                let other = query_with_timeout(ctx.identity, &addr, None).await;
                 if other.is_some_and(|other| !other.is_yielding) {
                     return addr;
                 }
@@ -274,11 +285,11 @@ async fn check_suspects(ctx: Arc<PeerContext>) {
             }
             // Jitter separates two processes that keep yielding to each other.
             let percent = 50 + clock::now().as_nanos() / 1_000 % 100;
-            tokio::time::sleep(ASK_EVERY * percent as u32 / 100).await;
+            tokio::time::sleep(QUERY_EVERY * percent as u32 / 100).await;
         }
     };
     tokio::select! {
-        addr = checking => give_up(duplicates, &ctx.lifecycle, format!("the other process runs at {addr}")),
+        addr = checking => exit_as_duplicate(duplicates, &ctx.lifecycle, format!("the other process runs at {addr}")),
         () = ctx.lifecycle.closed() => {}
     }
 }
@@ -288,13 +299,13 @@ async fn check_suspects(ctx: Arc<PeerContext>) {
 async fn watch_former_address(ctx: Arc<PeerContext>, addr: String) {
     let watching = async {
         loop {
-            tokio::time::sleep(ASK_EVERY).await;
+            tokio::time::sleep(QUERY_EVERY).await;
             if !ctx.peers.is_empty() || ctx.signals.master_connected.load(Ordering::Relaxed) {
                 continue;
             }
-            match ask_briefly(ctx.identity, &addr, None).await {
+            match query_with_timeout(ctx.identity, &addr, None).await {
                 Some(other) if other.uptime < clock::now().since(ctx.lifecycle.started) => {
-                    ask_briefly(ctx.identity, &addr, Some(&ctx.advertised.addr)).await;
+                    query_with_timeout(ctx.identity, &addr, Some(&ctx.advertised.addr)).await;
                 }
                 Some(_) => ctx.duplicates.suspect(&addr),
                 None => {}

@@ -24,14 +24,14 @@ use crate::control::peer_identity::{IdentityHolder, IdentityInUse, Process};
 use crate::runtime::base::clock;
 use crate::runtime::config::store::ConfigStore;
 use crate::runtime::repair::RepairContext;
-use crate::runtime::repair::digests::{self, CopyError};
+use crate::runtime::repair::digests::{self, DigestError};
 use crate::runtime::state::misrouted::{check_cluster, check_cluster_id};
 use crate::runtime::state::work::Work;
 use crate::runtime::storage::log_thread::{LogQueue, LogWork};
 use crate::runtime::storage::read_pool::Lane;
 
 /// The first frame comes with the stream; who does not say who it is holds no place.
-const OPEN_WITHIN: Duration = Duration::from_secs(2);
+const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a full inbox is waited for before it is looked at again.
 const BACK_PRESSURE: Duration = Duration::from_millis(1);
 
@@ -39,7 +39,7 @@ const BACK_PRESSURE: Duration = Duration::from_millis(1);
 #[derive(Clone)]
 pub(crate) struct ChainService {
     ctx: Arc<PeerContext>,
-    acceptor: Arc<ConfigStore>,
+    configs: Arc<ConfigStore>,
     repair: Arc<RepairContext>,
     log: Arc<LogQueue>,
     /// The process that is listened to for each peer (C6).
@@ -68,9 +68,9 @@ impl wire::chain_server::Chain for ChainService {
         let call = CompareCall::try_from(request).map_err(|e| invalid(&e.to_string()))?;
         let repair = Arc::clone(&self.repair);
         let (compared, bytes) =
-            answer(&self.repair, move || digests::compare(&repair, &call)).await?;
+            in_pool(&self.repair, move || digests::compare(&repair, &call)).await?;
         // What is read for others counts as well.
-        self.repair.throttle.pay_for_search(bytes).await;
+        self.repair.throttle.charge_scrub(bytes).await;
         Ok(Response::new(compared.into()))
     }
 
@@ -83,15 +83,15 @@ impl wire::chain_server::Chain for ChainService {
             .map_err(|r| r.to_status())?;
         let call = FetchRowCall::try_from(request).map_err(|e| invalid(&e.to_string()))?;
         let repair = Arc::clone(&self.repair);
-        let fetched = answer(&self.repair, move || digests::fetch(&repair, &call)).await?;
+        let fetched = in_pool(&self.repair, move || digests::fetch(&repair, &call)).await?;
         Ok(Response::new(fetched.into()))
     }
 }
 
 /// Reads a copy on a thread that may wait for the disk.
-async fn answer<T: Send + 'static>(
+async fn in_pool<T: Send + 'static>(
     repair: &RepairContext,
-    read: impl FnOnce() -> Result<T, CopyError> + Send + 'static,
+    read: impl FnOnce() -> Result<T, DigestError> + Send + 'static,
 ) -> Result<T, Status> {
     let read = repair
         .storage
@@ -105,13 +105,13 @@ async fn answer<T: Send + 'static>(
 impl ChainService {
     pub(crate) fn new(
         ctx: Arc<PeerContext>,
-        acceptor: Arc<ConfigStore>,
+        configs: Arc<ConfigStore>,
         repair: Arc<RepairContext>,
         log: Arc<LogQueue>,
     ) -> Self {
         Self {
             ctx,
-            acceptor,
+            configs,
             repair,
             log,
             holders: Arc::default(),
@@ -121,12 +121,12 @@ impl ChainService {
     /// The same as `Chain.Link`, on a connection that does not begin as HTTP/2 does.
     pub(crate) async fn link_on_tcp(self, mut connection: Connection) {
         // Also while the disk hangs, or this node would be taken for one that speaks gRPC alone.
-        let greets = tokio::select! {
+        let is_greeted = tokio::select! {
             biased;
-            greets = tcp::greet(&mut connection) => greets,
-            () = self.ctx.lifecycle.sleep(OPEN_WITHIN) => false,
+            is_greeted = tcp::greet(&mut connection) => is_greeted,
+            () = self.ctx.lifecycle.sleep(OPEN_TIMEOUT) => false,
         };
-        if !greets {
+        if !is_greeted {
             return;
         }
         let (service, mut frames) = (self.clone(), Receiver::new(connection));
@@ -154,14 +154,14 @@ impl ChainService {
         tokio::select! {
             biased;
             () = self.ctx.lifecycle.closed() => Ok(()),
-            () = self.ctx.disk.hangs() => Err(Refusal::new(Reason::NotReady, "the disk of this node hangs").to_status()),
+            () = self.ctx.disk.wait_hung() => Err(Refusal::new(Reason::NotReady, "the disk of this node hangs").to_status()),
             Some(ended) = received => ended.map_err(|why| Status::internal(why.to_string()))?,
         }
     }
 
     /// Hands frames to the driver, until the stream ends or a newer one takes its place.
     async fn receive(&self, frames: &mut impl Incoming) -> Result<(), Status> {
-        let first = tokio::time::timeout(OPEN_WITHIN, frames.frame()).await;
+        let first = tokio::time::timeout(OPEN_TIMEOUT, frames.frame()).await;
         let first = first.map_err(|_| invalid("no first frame came"))?;
         let first = first?.and_then(|f| f.open);
         let open = *first.ok_or_else(|| invalid("the first frame must name its sender"))?;
@@ -175,13 +175,13 @@ impl ChainService {
             invalid(&duplicates::refusal(&held.addr))
         })?;
         // However the stream ends, even if this call is dropped, the link is broken from then on.
-        let _open = Open {
+        let _open = OpenStream {
             service: self,
             from,
             stream,
         };
-        self.find_again(open).await;
-        self.hand_over(from, stream, frames).await
+        self.update_peer_address(open).await;
+        self.forward_frames(from, stream, frames).await
     }
 
     /// Returns the number of the new stream, unless another process holds the sender's identity.
@@ -207,7 +207,7 @@ impl ChainService {
     }
 
     /// Records that the sender of `stream` is alive. Returns false if a newer stream has replaced it.
-    fn hear(&self, now: Mono, from: NodeId, stream: u64) -> bool {
+    fn on_frame(&self, now: Mono, from: NodeId, stream: u64) -> bool {
         let mut holders = self.holders.lock();
         holders
             .get_mut(&from)
@@ -215,46 +215,46 @@ impl ChainService {
     }
 
     /// A fellow that has moved is found where it says that it is: its disk was checked, and it holds the identity.
-    async fn find_again(&self, open: LinkOpen) {
+    async fn update_peer_address(&self, open: LinkOpen) {
         let known = self.ctx.topology.config().nodes.get(&open.node).cloned();
         if open.addr.is_empty() || known.is_none_or(|info| info.addr == open.addr) {
             return;
         }
-        let acceptor = Arc::clone(&self.acceptor);
+        let configs = Arc::clone(&self.configs);
         let moved = tokio::task::spawn_blocking(move || {
-            acceptor.readdress(open.node, &open.addr, &open.http)
+            configs.update_address(open.node, &open.addr, &open.http)
         });
         if let Ok(Err(why)) = moved.await {
             tracing::warn!(%why, "the new address of a fellow is not used");
         }
     }
 
-    async fn hand_over(
+    async fn forward_frames(
         &self,
         from: NodeId,
         stream: u64,
         frames: &mut impl Incoming,
     ) -> Result<(), Status> {
         let link = self.ctx.peers.link(from);
-        if link.hear(clock::now()) {
+        if link.on_frame(clock::now()) {
             self.ctx.signals.report_wanted.notify_one();
         }
-        let tell = |why: &Status| {
+        let log_invalid = |why: &Status| {
             if why.code() == Code::InvalidArgument {
                 tracing::warn!(%from, why = why.message(), "a frame of a fellow is refused");
             }
         };
-        while let Some(frame) = frames.frame().await.inspect_err(tell)? {
+        while let Some(frame) = frames.frame().await.inspect_err(log_invalid)? {
             // What an older stream still holds must not fall between the frames of a newer one.
             let now = clock::now();
-            if !self.hear(now, from, stream) {
+            if !self.on_frame(now, from, stream) {
                 return Err(invalid("a newer stream has taken its place"));
             }
-            if link.hear(now) {
+            if link.on_frame(now) {
                 self.ctx.signals.report_wanted.notify_one();
             }
             if let Some(pulse) = &frame.pulse
-                && link.pulse.comes(clock::now(), pulse)
+                && link.rtt.on_receive(clock::now(), pulse)
             {
                 let observer = Arc::clone(&link);
                 self.log.push(vec![LogWork::Barrier(observer)]);
@@ -264,7 +264,7 @@ impl ChainService {
                 continue;
             }
             let mut messages = frame.messages;
-            if !self.acceptor.fault_switch.is_off() {
+            if !self.configs.fault_switch.is_off() {
                 // A test wants no newer config here, not even one that a fellow teaches (C3).
                 messages.retain(|m| !matches!(m.body, Body::Refuse(_)));
             }
@@ -273,11 +273,11 @@ impl ChainService {
             while let Err(full) = self.ctx.inbox.offer(work, weight) {
                 work = full.0;
                 tokio::time::sleep(BACK_PRESSURE).await;
-                if !frames.stays().await || !self.hear(clock::now(), from, stream) {
+                if !frames.is_sender_alive().await || !self.on_frame(clock::now(), from, stream) {
                     return Ok(());
                 }
                 // A full inbox here says nothing about the fellow.
-                link.hear(clock::now());
+                link.on_frame(clock::now());
             }
         }
         Ok(())
@@ -288,9 +288,14 @@ impl ChainService {
         let me = self.ctx.identity;
         check_cluster(self.ctx.identity.cluster, Some(open.cluster))?;
         let refused = |why: String| Err(Refusal::new(Reason::Invalid, why));
-        let who = format!("node {}", open.node);
+        let sender = format!("node {}", open.node);
         let level = self.ctx.topology.config().level;
-        if let Err(why) = self.ctx.advertised.speaks.check(level, who, &open.speaks) {
+        if let Err(why) = self
+            .ctx
+            .advertised
+            .speaks
+            .check(level, sender, &open.speaks)
+        {
             return refused(why.to_string());
         }
         if open.to != me.node {
@@ -322,7 +327,7 @@ trait Incoming: Send {
     fn frame(&mut self) -> impl Future<Output = Result<Option<LinkFrame>, Status>> + Send;
 
     /// Asked often while no frame is taken: whether the sender is still there.
-    fn stays(&mut self) -> impl Future<Output = bool> + Send;
+    fn is_sender_alive(&mut self) -> impl Future<Output = bool> + Send;
 }
 
 impl Incoming for Streaming<wire::LinkFrame> {
@@ -332,7 +337,7 @@ impl Incoming for Streaming<wire::LinkFrame> {
     }
 
     /// HTTP/2 answers pings by itself, and drops the call of one that is gone.
-    async fn stays(&mut self) -> bool {
+    async fn is_sender_alive(&mut self) -> bool {
         true
     }
 }
@@ -349,19 +354,19 @@ impl Incoming for Receiver<Connection> {
         }
     }
 
-    async fn stays(&mut self) -> bool {
+    async fn is_sender_alive(&mut self) -> bool {
         self.hold().await.is_ok()
     }
 }
 
 /// A stream that is open.
-struct Open<'a> {
+struct OpenStream<'a> {
     service: &'a ChainService,
     from: NodeId,
     stream: u64,
 }
 
-impl Drop for Open<'_> {
+impl Drop for OpenStream<'_> {
     fn drop(&mut self) {
         let ctx = &self.service.ctx;
         let mut holders = self.service.holders.lock();
@@ -369,7 +374,7 @@ impl Drop for Open<'_> {
             .get_mut(&self.from)
             .is_some_and(|holder| holder.close(self.stream));
         drop(holders);
-        if was_newest && ctx.peers.lose(self.from) {
+        if was_newest && ctx.peers.on_stream_lost(self.from) {
             ctx.signals.report_wanted.notify_one();
         }
     }

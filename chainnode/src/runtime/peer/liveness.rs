@@ -18,109 +18,109 @@ use catena_proto::time::Mono;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::rtt::Pulse;
+use super::rtt::RttProbe;
 use crate::runtime::storage::log_thread::SyncObserver;
 
 /// An idle link carries this many frames within the silence that counts as broken, so that most may be late.
-const BEATS_IN_SILENCE: u64 = 4;
+const HEARTBEATS_PER_TIMEOUT: u64 = 4;
 /// A frame a link more often than this would be work without use.
-const BEAT_EVERY_MIN: Duration = Duration::from_millis(10);
+const HEARTBEAT_INTERVAL_MIN: Duration = Duration::from_millis(10);
 
 /// How often this process notes that it runs, and the gap after which it was not running.
 pub(crate) const TICK_EVERY: Duration = Duration::from_millis(100);
-const STALL: Duration = Duration::from_millis(200);
+const STALL_MIN: Duration = Duration::from_millis(200);
 /// What waited in the sockets meanwhile is read within this.
-const SOCKETS_READ_WITHIN: Duration = Duration::from_millis(100);
+const RESUME_GRACE: Duration = Duration::from_millis(100);
 
 /// What is known of one link.
 #[derive(Debug, Default)]
 pub(crate) struct LinkHealth {
     /// When the last frame came, in nanoseconds of the node's clock; 0 before the first.
-    heard: AtomicU64,
+    last_frame: AtomicU64,
     /// A stream broke, either way, and nothing was heard since.
     broken: AtomicBool,
     /// How fast the fellow is.
-    pub(crate) pulse: Pulse,
+    pub(crate) rtt: RttProbe,
 }
 
 impl LinkHealth {
     /// A frame came. True if the link had been broken, or this is the first.
-    pub(crate) fn hear(&self, now: Mono) -> bool {
-        let before = self.heard.swap(now.as_nanos(), Ordering::Relaxed);
+    pub(crate) fn on_frame(&self, now: Mono) -> bool {
+        let before = self.last_frame.swap(now.as_nanos(), Ordering::Relaxed);
         self.broken.swap(false, Ordering::Relaxed) || before == 0
     }
 
-    fn report(&self, fellow: NodeId, now: Mono, silence: Duration, sleep: Sleep) -> LinkReport {
-        let heard = Mono::from_nanos(self.heard.load(Ordering::Relaxed));
-        let silent = (heard > Mono::ZERO).then(|| now.since(heard));
+    fn report(&self, peer: NodeId, now: Mono, silence: Duration, stall: Stall) -> LinkReport {
+        let last_frame = Mono::from_nanos(self.last_frame.load(Ordering::Relaxed));
+        let silent = (last_frame > Mono::ZERO).then(|| now.since(last_frame));
         // Just awake, this process takes a link for what it was before.
-        let just_awake = now.since(sleep.awake) <= SOCKETS_READ_WITHIN;
+        let just_resumed = now.since(stall.resumed) <= RESUME_GRACE;
         let recent = silent.is_some_and(|silent| {
-            silent <= silence || (just_awake && sleep.began.since(heard) <= silence)
+            silent <= silence || (just_resumed && stall.began.since(last_frame) <= silence)
         });
         LinkReport {
-            fellow,
+            fellow: peer,
             alive: recent && !self.broken.load(Ordering::Relaxed),
             silent,
-            pace: self.pulse.pace(now),
+            pace: self.rtt.latency(now),
         }
     }
 }
 
 impl SyncObserver for LinkHealth {
     fn on_synced(&self, now: Mono) {
-        self.pulse.logged(now);
+        self.rtt.on_log_synced(now);
     }
 }
 
 /// The node's fellows and their links.
 #[derive(Debug, Default)]
 pub(crate) struct Peers {
-    present: watch::Sender<Arc<BTreeSet<NodeId>>>,
+    current: watch::Sender<Arc<BTreeSet<NodeId>>>,
     /// Of every node that ever opened a stream; only registered ones may, so there are few.
     links: Mutex<BTreeMap<NodeId, Arc<LinkHealth>>>,
-    sleep: Mutex<Sleep>,
+    stall: Mutex<Stall>,
 }
 
 /// When this process last found that it had not been running.
 #[derive(Clone, Copy, Debug, Default)]
-struct Sleep {
+struct Stall {
     /// When it last knew that it runs.
-    looked: Mono,
+    last_tick: Mono,
     /// When it last knew that, before it stood still.
     began: Mono,
     /// When it found out.
-    awake: Mono,
+    resumed: Mono,
 }
 
 impl Peers {
     /// Learns who the fellows are.
-    pub(crate) fn renew(&self, fellows: BTreeSet<NodeId>) {
-        self.present.send_if_modified(|present| {
-            let is_news = **present != fellows;
-            if is_news {
-                *present = Arc::new(fellows);
+    pub(crate) fn set_peers(&self, peers: BTreeSet<NodeId>) {
+        self.current.send_if_modified(|current| {
+            let has_changed = **current != peers;
+            if has_changed {
+                *current = Arc::new(peers);
             }
-            is_news
+            has_changed
         });
     }
 
     /// Whether this node is a fellow: only such a link is kept busy.
     pub(crate) fn contains(&self, node: NodeId) -> bool {
-        self.present.borrow().contains(&node)
+        self.current.borrow().contains(&node)
     }
 
     /// Returns true if this node shares no chain with another one.
     pub(crate) fn is_empty(&self) -> bool {
-        self.present.borrow().is_empty()
+        self.current.borrow().is_empty()
     }
 
     /// Resolves when this node is a fellow, or at once if it is.
-    pub(crate) fn joins(&self, node: NodeId) -> impl Future<Output = ()> + Send + use<> {
-        let mut present = self.present.subscribe();
+    pub(crate) fn wait_for_peer(&self, node: NodeId) -> impl Future<Output = ()> + Send + use<> {
+        let mut current = self.current.subscribe();
         async move {
-            if present
-                .wait_for(|fellows| fellows.contains(&node))
+            if current
+                .wait_for(|peers| peers.contains(&node))
                 .await
                 .is_err()
             {
@@ -136,10 +136,10 @@ impl Peers {
     }
 
     /// A stream from or to this node broke. True if that is news.
-    pub(crate) fn lose(&self, node: NodeId) -> bool {
+    pub(crate) fn on_stream_lost(&self, node: NodeId) -> bool {
         let link = self.links.lock().get(&node).cloned();
         if let Some(link) = &link {
-            link.pulse.lost();
+            link.rtt.reset();
         }
         link.is_some_and(|link| !link.broken.swap(true, Ordering::Relaxed)) && self.contains(node)
     }
@@ -147,34 +147,35 @@ impl Peers {
     /// Says that this process runs. One that was stopped finds every fellow silent when it goes on, while what they
     /// sent meanwhile waits in its sockets: it blames nobody before it has read that.
     pub(crate) fn tick(&self, now: Mono) {
-        let mut sleep = self.sleep.lock();
-        if now.since(sleep.looked) >= STALL {
-            (sleep.began, sleep.awake) = (sleep.looked, now);
+        let mut stall = self.stall.lock();
+        if now.since(stall.last_tick) >= STALL_MIN {
+            (stall.began, stall.resumed) = (stall.last_tick, now);
         }
-        sleep.looked = sleep.looked.max(now);
+        stall.last_tick = stall.last_tick.max(now);
     }
 
     /// The links with all fellows, by node.
     pub(crate) fn report(&self, now: Mono, silence: Duration) -> Vec<LinkReport> {
-        let present = Arc::clone(&self.present.borrow());
+        let current = Arc::clone(&self.current.borrow());
         let links = self.links.lock();
         let never = LinkHealth::default();
-        let sleep = *self.sleep.lock();
+        let stall = *self.stall.lock();
         let of = |node: &NodeId| links.get(node).map_or(&never, |link| &**link);
-        present
+        current
             .iter()
-            .map(|node| of(node).report(*node, now, silence, sleep))
+            .map(|node| of(node).report(*node, now, silence, stall))
             .collect()
     }
 }
 
 /// How often an idle link to a fellow carries an empty frame.
-pub(crate) fn beat_every(settings: &Settings) -> Duration {
-    Duration::from_millis(settings.link_silence_ms / BEATS_IN_SILENCE).max(BEAT_EVERY_MIN)
+pub(crate) fn heartbeat_interval(settings: &Settings) -> Duration {
+    Duration::from_millis(settings.link_silence_ms / HEARTBEATS_PER_TIMEOUT)
+        .max(HEARTBEAT_INTERVAL_MIN)
 }
 
 /// Adds the fellows that a node has in one chain.
-pub(crate) fn of_chain(
+pub(crate) fn add_chain_peers(
     into: &mut BTreeSet<NodeId>,
     chain: &ChainConfig,
     learners: &[Learner],
@@ -200,56 +201,56 @@ mod tests {
     const TWO: NodeId = NodeId::new(2);
     const SILENCE: Duration = Duration::from_millis(400);
 
-    fn fellows() -> Peers {
-        let fellows = Peers::default();
-        fellows.renew(BTreeSet::from([TWO]));
-        fellows
+    fn peers() -> Peers {
+        let peers = Peers::default();
+        peers.set_peers(BTreeSet::from([TWO]));
+        peers
     }
 
-    fn alive(fellows: &Peers, now: Mono) -> bool {
-        fellows.report(now, SILENCE)[0].alive
-    }
-
-    #[test]
-    fn a_link_lives_while_it_is_heard_and_not_before() {
-        let fellows = fellows();
-        let now = Mono::from_millis(1000);
-        assert_eq!(fellows.report(now, SILENCE)[0].silent, None);
-        assert!(!alive(&fellows, now));
-        assert!(fellows.link(TWO).hear(now), "the first frame is news");
-        assert!(alive(&fellows, now.plus(SILENCE)));
-        assert!(!alive(&fellows, now.plus(SILENCE * 2)));
-        assert!(!fellows.link(TWO).hear(now.plus(SILENCE * 2)));
-        assert!(alive(&fellows, now.plus(SILENCE * 2)));
+    fn alive(peers: &Peers, now: Mono) -> bool {
+        peers.report(now, SILENCE)[0].alive
     }
 
     #[test]
-    fn a_process_that_was_stopped_blames_no_fellow_when_it_goes_on() {
-        let fellows = fellows();
+    fn link_is_alive_only_while_frames_arrive() {
+        let peers = peers();
         let now = Mono::from_millis(1000);
-        fellows.tick(now);
-        fellows.link(TWO).hear(now);
+        assert_eq!(peers.report(now, SILENCE)[0].silent, None);
+        assert!(!alive(&peers, now));
+        assert!(peers.link(TWO).on_frame(now), "the first frame is news");
+        assert!(alive(&peers, now.plus(SILENCE)));
+        assert!(!alive(&peers, now.plus(SILENCE * 2)));
+        assert!(!peers.link(TWO).on_frame(now.plus(SILENCE * 2)));
+        assert!(alive(&peers, now.plus(SILENCE * 2)));
+    }
+
+    #[test]
+    fn resumed_process_does_not_report_its_peers_dead() {
+        let peers = peers();
+        let now = Mono::from_millis(1000);
+        peers.tick(now);
+        peers.link(TWO).on_frame(now);
         let resumed = now.plus(SILENCE * 10);
-        assert!(!alive(&fellows, resumed));
-        fellows.tick(resumed);
-        assert!(alive(&fellows, resumed));
+        assert!(!alive(&peers, resumed));
+        peers.tick(resumed);
+        assert!(alive(&peers, resumed));
         // Nothing had come, it turns out; and the next stall does not make up for it.
-        let later = resumed.plus(SOCKETS_READ_WITHIN * 2);
-        assert!(!alive(&fellows, later));
-        fellows.tick(later);
-        fellows.tick(later.plus(STALL));
-        assert!(!alive(&fellows, later.plus(STALL)));
+        let later = resumed.plus(RESUME_GRACE * 2);
+        assert!(!alive(&peers, later));
+        peers.tick(later);
+        peers.tick(later.plus(STALL_MIN));
+        assert!(!alive(&peers, later.plus(STALL_MIN)));
     }
 
     #[test]
-    fn a_stream_that_breaks_is_told_at_once_and_a_frame_mends_it() {
-        let fellows = fellows();
+    fn broken_stream_is_dead_at_once_and_next_frame_revives_it() {
+        let peers = peers();
         let now = Mono::from_millis(1000);
-        fellows.link(TWO).hear(now);
-        assert!(fellows.lose(TWO));
-        assert!(!fellows.lose(TWO), "said once");
-        assert!(!alive(&fellows, now));
-        assert!(fellows.link(TWO).hear(now));
-        assert!(alive(&fellows, now));
+        peers.link(TWO).on_frame(now);
+        assert!(peers.on_stream_lost(TWO));
+        assert!(!peers.on_stream_lost(TWO), "said once");
+        assert!(!alive(&peers, now));
+        assert!(peers.link(TWO).on_frame(now));
+        assert!(alive(&peers, now));
     }
 }

@@ -19,23 +19,23 @@ use super::queue::{Frames, LinkQueue};
 use super::tcp::{self, LinkError};
 use super::{PeerContext, liveness};
 use crate::runtime::base::clock;
-use crate::runtime::base::grpc::{self, CONNECT_WITHIN};
+use crate::runtime::base::grpc::{self, CONNECT_TIMEOUT};
 use crate::runtime::state::work::Work;
 
 /// The first pause before another try, and the longest: a fellow that comes back is met within it.
 const RETRY_MIN: Duration = Duration::from_millis(20);
 const RETRY_MAX: Duration = Duration::from_millis(320);
 /// A stream that lived this long was not refused: a refusal comes with the first answer.
-const STREAM_OF_USE: Duration = Duration::from_secs(1);
+const STREAM_STABLE_AFTER: Duration = Duration::from_secs(1);
 /// And it greets within this one, unless it is still recovering; then it is dialled again.
-const GREETS_WITHIN: Duration = Duration::from_secs(4);
+const GREETING_TIMEOUT: Duration = Duration::from_secs(4);
 
-struct Peer {
+struct Route {
     addr: String,
     queue: Arc<LinkQueue>,
 }
 
-impl Drop for Peer {
+impl Drop for Route {
     fn drop(&mut self) {
         self.queue.end();
     }
@@ -44,7 +44,7 @@ impl Drop for Peer {
 /// The streams to all fellows; owned by the driver.
 pub(crate) struct Links {
     ctx: Arc<PeerContext>,
-    peers: BTreeMap<NodeId, Peer>,
+    peers: BTreeMap<NodeId, Route>,
 }
 
 impl Links {
@@ -65,7 +65,7 @@ impl Links {
                 continue;
             }
             let queue = Arc::new(LinkQueue::default());
-            let peer = Peer {
+            let peer = Route {
                 addr: info.addr.clone(),
                 queue: Arc::clone(&queue),
             };
@@ -103,22 +103,22 @@ struct Outgoing {
 impl Outgoing {
     /// Connects and sends, again and again, until the node stops or the fellow moves.
     async fn run(self) {
-        let mut pause = RETRY_MIN;
+        let mut backoff = RETRY_MIN;
         // Each reason is said once, and again after it was over.
-        let (mut said, mut was_grpc) = (String::new(), false);
+        let (mut last_logged, mut was_grpc) = (String::new(), false);
         while !self.ctx.lifecycle.is_stopping() && !self.queue.has_ended() {
             // In a large cluster most nodes share no chain with this one, and need no connection of it.
             tokio::select! {
-                () = self.ctx.peers.joins(self.to) => {}
-                () = self.queue.is_wanted() => {}
+                () = self.ctx.peers.wait_for_peer(self.to) => {}
+                () = self.queue.wait_until_needed() => {}
                 () = self.ctx.lifecycle.closed() => return,
             }
-            let answering = async {
-                self.ctx.disk.answers().await;
+            let connecting = async {
+                self.ctx.disk.wait_responsive().await;
                 Connection::to(&self.addr).await
             };
             let connected = tokio::select! {
-                connected = answering => connected,
+                connected = connecting => connected,
                 () = self.ctx.lifecycle.closed() => return,
             };
             let why = match connected {
@@ -135,34 +135,34 @@ impl Outgoing {
                     }
                     // A fellow that connects and then refuses is no better than one that is away:
                     // only a stream that was of use starts the pauses over.
-                    if clock::now().since(began) >= STREAM_OF_USE {
-                        (pause, said) = (RETRY_MIN, String::new());
+                    if clock::now().since(began) >= STREAM_STABLE_AFTER {
+                        (backoff, last_logged) = (RETRY_MIN, String::new());
                     }
                     why
                 }
                 Err(why) => why,
             };
-            if said != why {
+            if last_logged != why {
                 tracing::info!(to = %self.to, addr = self.addr, why, "no stream to a fellow; trying again");
-                said = why;
+                last_logged = why;
             }
             // Jitter, so that nodes that lost each other at once do not try at once.
             let jitter = clock::now().as_nanos() % 50;
             self.ctx
                 .lifecycle
-                .sleep(pause * (75 + jitter as u32) / 100)
+                .sleep(backoff * (75 + jitter as u32) / 100)
                 .await;
-            pause = (pause * 2).min(RETRY_MAX);
+            backoff = (backoff * 2).min(RETRY_MAX);
         }
     }
 
     /// Keeps the link of a fellow busy, so that silence means something.
-    async fn beat(&self) -> std::convert::Infallible {
+    async fn heartbeat(&self) -> std::convert::Infallible {
         loop {
-            let every = liveness::beat_every(&self.ctx.settings.get());
+            let every = liveness::heartbeat_interval(&self.ctx.settings.get());
             tokio::time::sleep(clock::until_next(every)).await;
             if self.ctx.peers.contains(self.to) {
-                self.queue.beat();
+                self.queue.heartbeat();
             }
         }
     }
@@ -186,13 +186,13 @@ impl Outgoing {
             self.ctx.inbox.push(Work::LinkLost { to });
         }
         let why = tokio::select! {
-            why = connection.carry(frames) => why,
+            why = connection.send_frames(frames) => why,
             () = self.ctx.lifecycle.closed() => return "the node stops".to_owned(),
-            () = self.ctx.disk.hangs() => "the disk of this node hangs".to_owned(),
-            never = self.beat() => match never {},
+            () = self.ctx.disk.wait_hung() => "the disk of this node hangs".to_owned(),
+            never = self.heartbeat() => match never {},
         };
         self.queue.disconnect();
-        if self.ctx.peers.lose(to) {
+        if self.ctx.peers.on_stream_lost(to) {
             self.ctx.signals.report_wanted.notify_one();
         }
         self.ctx.inbox.push(Work::LinkLost { to });
@@ -211,12 +211,12 @@ impl Connection {
     /// The cheaper one, if the other end knows it; or why there is none.
     async fn to(addr: &str) -> Result<Self, String> {
         let silent = |_| LinkError::Silent.to_string();
-        let socket = timeout(CONNECT_WITHIN, catena_transport::connect_tcp(addr))
+        let socket = timeout(CONNECT_TIMEOUT, catena_transport::connect_tcp(addr))
             .await
             .map_err(silent)?;
         let mut socket = socket.map_err(|why| why.to_string())?;
         socket.set_nodelay(true).map_err(|why| why.to_string())?;
-        if timeout(GREETS_WITHIN, tcp::greet(&mut socket))
+        if timeout(GREETING_TIMEOUT, tcp::greet(&mut socket))
             .await
             .map_err(silent)?
         {
@@ -230,7 +230,7 @@ impl Connection {
     }
 
     /// Sends frames until that is over; why it is.
-    async fn carry(self, frames: Frames) -> String {
+    async fn send_frames(self, frames: Frames) -> String {
         match self {
             Self::Tcp(socket) => {
                 let (receipts, socket) = socket.into_split();
@@ -239,7 +239,7 @@ impl Connection {
                 sending.spawn(tcp::send(socket, frames));
                 tokio::select! {
                     biased;
-                    Err(why) = tcp::hear_receipts(receipts) => why.to_string(),
+                    Err(why) = tcp::read_receipts(receipts) => why.to_string(),
                     Some(ended) = sending.join_next() => match ended {
                         Ok(Err(why)) => why.to_string(),
                         Err(why) => why.to_string(),
@@ -266,7 +266,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn who_greets_back_is_not_spoken_to_by_grpc() {
+    async fn peer_that_returns_the_greeting_gets_plain_tcp() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let addr = listener.local_addr().expect("an address").to_string();
         let greets = async { tcp::greet(&mut listener.accept().await.expect("a caller").0).await };

@@ -30,14 +30,14 @@ struct Queue {
     bytes: usize,
     /// The number of the present stream; `None` while there is none.
     stream: Option<u64>,
-    streams_made: u64,
+    last_stream: u64,
     /// Something was dropped since the fellow was last told from the beginning.
     lost: bool,
     ended: bool,
     /// Something was sent since the last beat.
     busy: bool,
     /// An empty frame is due.
-    beat: bool,
+    heartbeat: bool,
     writer: Option<Waker>,
 }
 
@@ -45,7 +45,7 @@ impl Queue {
     fn clear(&mut self) {
         self.messages.clear();
         self.bytes = 0;
-        self.beat = false;
+        self.heartbeat = false;
     }
 
     /// What goes into the next frame: at least one message, if any waits.
@@ -65,7 +65,7 @@ impl Queue {
             .collect()
     }
 
-    fn break_down(&mut self) -> Option<Waker> {
+    fn reset(&mut self) -> Option<Waker> {
         self.clear();
         self.stream = None;
         self.writer.take()
@@ -92,7 +92,7 @@ impl LinkQueue {
             queue.writer.take()
         } else {
             queue.lost = true;
-            queue.break_down()
+            queue.reset()
         };
         drop(queue);
         if let Some(writer) = woken {
@@ -112,11 +112,11 @@ impl LinkQueue {
         link: Arc<LinkHealth>,
     ) -> (Frames, bool) {
         let mut queue = self.0.lock();
-        queue.streams_made += 1;
-        queue.stream = Some(queue.streams_made);
+        queue.last_stream += 1;
+        queue.stream = Some(queue.last_stream);
         let frames = Frames {
             queue: Arc::clone(self),
-            stream: queue.streams_made,
+            stream: queue.last_stream,
             opening: Some(open),
             link,
         };
@@ -125,19 +125,19 @@ impl LinkQueue {
 
     /// The stream is gone, and what was on it.
     pub(crate) fn disconnect(&self) {
-        let woken = self.0.lock().break_down();
+        let woken = self.0.lock().reset();
         if let Some(writer) = woken {
             writer.wake();
         }
     }
 
     /// Sends an empty frame if nothing else was sent since the last beat, and nothing waits.
-    pub(crate) fn beat(&self) {
+    pub(crate) fn heartbeat(&self) {
         let mut queue = self.0.lock();
         if std::mem::take(&mut queue.busy) || !queue.messages.is_empty() {
             return;
         }
-        queue.beat = true;
+        queue.heartbeat = true;
         let woken = queue.writer.take();
         drop(queue);
         if let Some(writer) = woken {
@@ -149,7 +149,7 @@ impl LinkQueue {
     pub(crate) fn end(&self) {
         let mut queue = self.0.lock();
         queue.ended = true;
-        let woken = queue.break_down();
+        let woken = queue.reset();
         drop(queue);
         if let Some(writer) = woken {
             writer.wake();
@@ -158,7 +158,7 @@ impl LinkQueue {
     }
 
     /// Resolves when there is something to send, or to tell, or nobody will send any more.
-    pub(crate) async fn is_wanted(&self) {
+    pub(crate) async fn wait_until_needed(&self) {
         loop {
             {
                 let queue = self.0.lock();
@@ -201,13 +201,13 @@ impl Stream for Frames {
         if queue.stream != Some(this.stream) {
             return Poll::Ready(None);
         }
-        if !std::mem::take(&mut queue.beat) && queue.messages.is_empty() {
+        if !std::mem::take(&mut queue.heartbeat) && queue.messages.is_empty() {
             queue.writer = Some(context.waker().clone());
             return Poll::Pending;
         }
         frame.messages = queue.pack();
         drop(queue);
-        frame.pulse = this.link.pulse.leaves(clock::now());
+        frame.pulse = this.link.rtt.on_send(clock::now());
         Poll::Ready(Some(frame))
     }
 }
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn what_waits_shares_frames_up_to_their_size() {
+    fn queued_messages_share_frames_up_to_the_target_size() {
         let queue = Arc::new(LinkQueue::default());
         assert!(queue.push(vec![message(1), message(2)]));
         let (mut frames, lost) = queue.connect(open(), Arc::default());
@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fellow_that_does_not_keep_up_loses_its_stream_and_is_told_from_the_beginning() {
+    fn full_queue_resets_the_stream_and_reports_the_loss() {
         let queue = Arc::new(LinkQueue::default());
         let (mut frames, _) = queue.connect(open(), Arc::default());
         assert_eq!(next(&mut frames), Some(Some(0)));
@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_stream_only_a_little_waits_and_the_loss_is_told_later() {
+    fn overflow_without_a_stream_is_reported_on_connect() {
         let queue = Arc::new(LinkQueue::default());
         for _ in 0..=LINK_QUEUE_UNCONNECTED_MAX {
             assert!(queue.push(vec![message(1)]));

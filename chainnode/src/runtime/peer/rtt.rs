@@ -17,41 +17,41 @@ use catena_proto::wire;
 use parking_lot::Mutex;
 
 /// A fellow is asked this often: nine answers come in some two seconds.
-const ASK_EVERY: Duration = Duration::from_millis(250);
+const PROBE_EVERY: Duration = Duration::from_millis(250);
 /// Answers that count. The middle one is reported, so that a few late ones mean nothing.
-const ANSWERS: usize = 9;
+const SAMPLES: usize = 9;
 /// A question that is not answered for this long counts as an answer that took as long: the log may hang.
 const OVERDUE: Duration = Duration::from_secs(1);
 
 /// The latest answers, each as how long it took.
 #[derive(Debug, Default)]
-struct Answers {
-    took: [Duration; ANSWERS],
+struct Samples {
+    took: [Duration; SAMPLES],
     count: usize,
 }
 
-impl Answers {
+impl Samples {
     const fn add(&mut self, took: Duration) {
-        self.took[self.count % ANSWERS] = took;
+        self.took[self.count % SAMPLES] = took;
         self.count += 1;
     }
 
-    fn middle(&self) -> Option<Duration> {
-        let mut held = self.took;
-        let held = &mut held[..self.count.min(ANSWERS)];
-        held.sort_unstable();
-        held.get(held.len() / 2).copied()
+    fn median(&self) -> Option<Duration> {
+        let mut sorted = self.took;
+        let sorted = &mut sorted[..self.count.min(SAMPLES)];
+        sorted.sort_unstable();
+        sorted.get(sorted.len() / 2).copied()
     }
 }
 
 /// A question of the fellow's that is to go back: its time, and when it was ready to.
 #[derive(Clone, Copy, Debug)]
-struct Owed {
-    asked: u64,
+struct Echo {
+    sent_at: u64,
     since: Mono,
 }
 
-impl Owed {
+impl Echo {
     fn kept_us(self, now: Mono) -> u32 {
         u32::try_from(now.since(self.since).as_micros()).unwrap_or(u32::MAX)
     }
@@ -59,48 +59,48 @@ impl Owed {
 
 #[derive(Debug, Default)]
 struct State {
-    asked: Mono,
-    link: Answers,
-    log: Answers,
+    sent_at: Mono,
+    link: Samples,
+    log: Samples,
     /// The oldest question that the fellow's log has not answered.
     log_waits_for: Option<Mono>,
-    owed: Option<Owed>,
-    log_owed: Option<Owed>,
+    echo: Option<Echo>,
+    log_echo: Option<Echo>,
 }
 
 /// Both sides of the questions between this node and one fellow.
 #[derive(Debug, Default)]
-pub(crate) struct Pulse {
+pub(crate) struct RttProbe {
     state: Mutex<State>,
     /// The fellow's question that waits for this node's log: one at a time.
     at_log: AtomicU64,
 }
 
-impl Pulse {
+impl RttProbe {
     /// What goes with a frame that leaves now.
-    pub(crate) fn leaves(&self, now: Mono) -> Option<wire::Pulse> {
+    pub(crate) fn on_send(&self, now: Mono) -> Option<wire::Pulse> {
         let mut state = self.state.lock();
-        let asks = now.since(state.asked) >= ASK_EVERY;
-        if !asks && state.owed.is_none() && state.log_owed.is_none() {
+        let is_probe_due = now.since(state.sent_at) >= PROBE_EVERY;
+        if !is_probe_due && state.echo.is_none() && state.log_echo.is_none() {
             return None;
         }
         let mut pulse = wire::Pulse::default();
-        if asks {
-            state.asked = now;
+        if is_probe_due {
+            state.sent_at = now;
             state.log_waits_for.get_or_insert(now);
             pulse.asked = now.as_nanos();
         }
-        if let Some(owed) = state.owed.take() {
-            (pulse.returned, pulse.kept_us) = (owed.asked, owed.kept_us(now));
+        if let Some(echo) = state.echo.take() {
+            (pulse.returned, pulse.kept_us) = (echo.sent_at, echo.kept_us(now));
         }
-        if let Some(owed) = state.log_owed.take() {
-            (pulse.log_returned, pulse.log_kept_us) = (owed.asked, owed.kept_us(now));
+        if let Some(echo) = state.log_echo.take() {
+            (pulse.log_returned, pulse.log_kept_us) = (echo.sent_at, echo.kept_us(now));
         }
         Some(pulse)
     }
 
     /// A frame brought a pulse. True if its question is to go through the log.
-    pub(crate) fn comes(&self, now: Mono, pulse: &wire::Pulse) -> bool {
+    pub(crate) fn on_receive(&self, now: Mono, pulse: &wire::Pulse) -> bool {
         let mut state = self.state.lock();
         let took = |returned: u64, kept_us: u32| {
             let kept = Duration::from_micros(kept_us.into());
@@ -112,16 +112,16 @@ impl Pulse {
         }
         if pulse.log_returned > 0 {
             let took = took(pulse.log_returned, pulse.log_kept_us);
-            let link = state.link.middle().unwrap_or_default();
+            let link = state.link.median().unwrap_or_default();
             state.log.add(took.saturating_sub(link));
-            let newest = state.asked;
+            let newest = state.sent_at;
             state.log_waits_for = (newest.as_nanos() > pulse.log_returned).then_some(newest);
         }
         if pulse.asked == 0 {
             return false;
         }
-        state.owed = Some(Owed {
-            asked: pulse.asked,
+        state.echo = Some(Echo {
+            sent_at: pulse.asked,
             since: now,
         });
         let idle =
@@ -131,31 +131,34 @@ impl Pulse {
     }
 
     /// Everything that was before the fellow's question in this node's log is durable.
-    pub(crate) fn logged(&self, now: Mono) {
-        let asked = self.at_log.swap(0, Ordering::Relaxed);
-        if asked > 0 {
-            self.state.lock().log_owed = Some(Owed { asked, since: now });
+    pub(crate) fn on_log_synced(&self, now: Mono) {
+        let sent_at = self.at_log.swap(0, Ordering::Relaxed);
+        if sent_at > 0 {
+            self.state.lock().log_echo = Some(Echo {
+                sent_at,
+                since: now,
+            });
         }
     }
 
     /// The stream broke: nothing that was asked comes back.
-    pub(crate) fn lost(&self) {
+    pub(crate) fn reset(&self) {
         let mut state = self.state.lock();
         state.log_waits_for = None;
-        (state.owed, state.log_owed) = (None, None);
+        (state.echo, state.log_echo) = (None, None);
         // The next process may be of another release.
         (state.link, state.log) = Default::default();
     }
 
     /// How fast the fellow is, as far as that is known.
-    pub(crate) fn pace(&self, now: Mono) -> PeerLatency {
+    pub(crate) fn latency(&self, now: Mono) -> PeerLatency {
         let state = self.state.lock();
-        let overdue = state.log_waits_for.map(|asked| now.since(asked));
+        let overdue = state.log_waits_for.map(|sent_at| now.since(sent_at));
         // Who never answers runs a release that knows no such questions.
-        let overdue = overdue.filter(|waits| *waits >= OVERDUE && state.link.middle().is_some());
+        let overdue = overdue.filter(|waits| *waits >= OVERDUE && state.link.median().is_some());
         PeerLatency {
-            link: state.link.middle(),
-            log: state.log.middle().max(overdue),
+            link: state.link.median(),
+            log: state.log.median().max(overdue),
         }
     }
 }
@@ -168,52 +171,52 @@ mod tests {
         Duration::from_millis(ms)
     }
 
-    /// Two nodes whose clocks have nothing in common, a link that takes `way` each way, and a log that takes `log`.
-    fn after_a_while(way: Duration, log: Duration) -> (PeerLatency, PeerLatency) {
-        let (a, b) = (Pulse::default(), Pulse::default());
+    /// Two nodes whose clocks have nothing in common, a link that takes `delay` each way, and a log that takes `log`.
+    fn simulate(delay: Duration, log: Duration) -> (PeerLatency, PeerLatency) {
+        let (a, b) = (RttProbe::default(), RttProbe::default());
         let (clock_a, clock_b) = (Mono::from_millis(1_000), Mono::from_millis(900_000));
-        for beat in 0..40 {
-            let at = ms(beat * 100);
-            let (to_b, to_a) = (a.leaves(clock_a.plus(at)), b.leaves(clock_b.plus(at)));
-            let arrived = at + way;
+        for step in 0..40 {
+            let at = ms(step * 100);
+            let (to_b, to_a) = (a.on_send(clock_a.plus(at)), b.on_send(clock_b.plus(at)));
+            let arrived = at + delay;
             if let Some(pulse) = to_b
-                && b.comes(clock_b.plus(arrived), &pulse)
+                && b.on_receive(clock_b.plus(arrived), &pulse)
             {
-                b.logged(clock_b.plus(arrived + log));
+                b.on_log_synced(clock_b.plus(arrived + log));
             }
             if let Some(pulse) = to_a
-                && a.comes(clock_a.plus(arrived), &pulse)
+                && a.on_receive(clock_a.plus(arrived), &pulse)
             {
-                a.logged(clock_a.plus(arrived));
+                a.on_log_synced(clock_a.plus(arrived));
             }
         }
         (
-            a.pace(clock_a.plus(ms(4_000))),
-            b.pace(clock_b.plus(ms(4_000))),
+            a.latency(clock_a.plus(ms(4_000))),
+            b.latency(clock_b.plus(ms(4_000))),
         )
     }
 
     #[test]
-    fn neighbours_measure_link_and_log_without_comparing_clocks() {
-        let (of_b, of_a) = after_a_while(ms(7), ms(30));
+    fn link_and_log_latency_are_measured_without_comparing_clocks() {
+        let (of_b, of_a) = simulate(ms(7), ms(30));
         assert_eq!((of_b.link, of_b.log), (Some(ms(14)), Some(ms(30))));
         assert_eq!((of_a.link, of_a.log), (Some(ms(14)), Some(ms(0))));
     }
 
     #[test]
-    fn a_log_that_does_not_answer_is_as_slow_as_it_is_silent() {
-        let (a, start) = (Pulse::default(), Mono::from_millis(1_000));
-        let asked = a.leaves(start).expect("a question").asked;
+    fn overdue_log_probe_counts_as_its_waiting_time() {
+        let (a, start) = (RttProbe::default(), Mono::from_millis(1_000));
+        let sent_at = a.on_send(start).expect("a question").asked;
         // A release that knows no such questions answers none, and is not slow.
-        assert_eq!(a.pace(start.plus(ms(3_000))), PeerLatency::default());
+        assert_eq!(a.latency(start.plus(ms(3_000))), PeerLatency::default());
         let link_only = wire::Pulse {
-            returned: asked,
+            returned: sent_at,
             ..Default::default()
         };
-        a.comes(start.plus(ms(10)), &link_only);
-        assert_eq!(a.pace(start.plus(ms(500))).log, None);
-        assert_eq!(a.pace(start.plus(ms(3_000))).log, Some(ms(3_000)));
-        a.lost();
-        assert_eq!(a.pace(start.plus(ms(3_000))), PeerLatency::default());
+        a.on_receive(start.plus(ms(10)), &link_only);
+        assert_eq!(a.latency(start.plus(ms(500))).log, None);
+        assert_eq!(a.latency(start.plus(ms(3_000))).log, Some(ms(3_000)));
+        a.reset();
+        assert_eq!(a.latency(start.plus(ms(3_000))), PeerLatency::default());
     }
 }

@@ -20,7 +20,7 @@ use crate::runtime::storage::throttle::RepairThrottle;
 use crate::runtime::storage::{Storage, measure};
 
 /// Pages that are counted for each one that is sent, until it is known what the copy will be.
-const COUNTED_PAGES: usize = 8;
+const CHUNKS_MEASURED_PER_CHUNK: usize = 8;
 
 /// The sending side of state transfers.
 pub(crate) struct TransferSender {
@@ -32,37 +32,37 @@ pub(crate) struct TransferSender {
 }
 
 /// A page: shard, follower, link and number.
-type PageNo = (ShardId, NodeId, u64, u64);
+type ChunkId = (ShardId, NodeId, u64, u64);
 
 /// A page that is on its way to a follower, until this is dropped.
-struct UnderWay<'a> {
-    held: &'a Transfers,
-    page: PageNo,
+struct InFlightChunk<'a> {
+    transfers: &'a Transfers,
+    page: ChunkId,
 }
 
-impl Drop for UnderWay<'_> {
+impl Drop for InFlightChunk<'_> {
     fn drop(&mut self) {
-        self.held.pages.lock().remove(&self.page);
+        self.transfers.chunks.lock().remove(&self.page);
     }
 }
 
 /// Bytes of a whole copy, as they were counted last.
 #[derive(Clone, Debug)]
-enum Size {
-    All(u64),
+enum StateSize {
+    Complete(u64),
     /// This part of it is still to be counted.
-    Part {
+    Partial {
         bytes: u64,
         rest: KeyRange,
     },
 }
 
-impl Size {
+impl StateSize {
     /// 0 while it is not known.
     const fn known(&self) -> u64 {
         match self {
-            Self::All(bytes) => *bytes,
-            Self::Part { .. } => 0,
+            Self::Complete(bytes) => *bytes,
+            Self::Partial { .. } => 0,
         }
     }
 }
@@ -71,23 +71,26 @@ impl Size {
 #[derive(Debug, Default)]
 pub(crate) struct Transfers {
     /// The chunks that are being read.
-    pages: Mutex<BTreeSet<PageNo>>,
-    sizes: Mutex<BTreeMap<ShardId, Size>>,
+    chunks: Mutex<BTreeSet<ChunkId>>,
+    sizes: Mutex<BTreeMap<ShardId, StateSize>>,
 }
 
 impl Transfers {
     /// A page of a copy is being read for a follower; `None` if that very page is already.
-    fn begin_page(&self, shard: ShardId, read: &ChunkRead) -> Option<UnderWay<'_>> {
+    fn begin_chunk(&self, shard: ShardId, read: &ChunkRead) -> Option<InFlightChunk<'_>> {
         let page = (shard, read.to, read.link.no, read.page_no);
-        let is_new = self.pages.lock().insert(page);
-        is_new.then_some(UnderWay { held: self, page })
+        let is_new = self.chunks.lock().insert(page);
+        is_new.then_some(InFlightChunk {
+            transfers: self,
+            page,
+        })
     }
 
-    fn size(&self, shard: ShardId) -> Option<Size> {
+    fn size(&self, shard: ShardId) -> Option<StateSize> {
         self.sizes.lock().get(&shard).cloned()
     }
 
-    fn note_size(&self, shard: ShardId, size: Size) {
+    fn set_size(&self, shard: ShardId, size: StateSize) {
         self.sizes.lock().insert(shard, size);
     }
 
@@ -105,12 +108,12 @@ pub(crate) async fn serve(
     read: ChunkRead,
 ) {
     // A follower that waits asks again: the page that is on its way is the answer to that too.
-    let Some(_under_way) = sender.transfers.begin_page(shard, &read) else {
+    let Some(_in_flight) = sender.transfers.begin_chunk(shard, &read) else {
         return;
     };
-    sender.throttle.wait_to_copy().await;
-    let (reader, asked) = (Arc::clone(&sender), read.clone());
-    let page = move || read_page(&reader, shard, &range, &asked);
+    sender.throttle.wait_for_budget().await;
+    let (reader, request) = (Arc::clone(&sender), read.clone());
+    let page = move || read_chunk(&reader, shard, &range, &request);
     match sender
         .storage
         .read_pool
@@ -123,7 +126,7 @@ pub(crate) async fn serve(
                 rows: page.rows.len() as u64,
                 bytes: bytes.sum::<usize>() as u64,
             };
-            sender.throttle.copied(shard, amount);
+            sender.throttle.charge_transfer(shard, amount);
             let input = Input::PageRead {
                 to: read.to,
                 page: Box::new(page),
@@ -144,24 +147,27 @@ fn size(sender: &TransferSender, shard: ShardId, range: &KeyRange, is_first: boo
     // What was counted for an earlier copy may be long ago.
     let counted = sender.transfers.size(shard).filter(|_| !is_first);
     let (before, rest) = match counted {
-        Some(Size::All(bytes)) => return bytes,
-        Some(Size::Part { bytes, rest }) if rest.end == range.end => (bytes, rest),
+        Some(StateSize::Complete(bytes)) => return bytes,
+        Some(StateSize::Partial { bytes, rest }) if rest.end == range.end => (bytes, rest),
         _ => (0, range.clone()),
     };
-    let mut pages = 1..COUNTED_PAGES;
+    let mut chunks = 1..CHUNKS_MEASURED_PER_CHUNK;
     // Whoever sends the page will tell of damage.
-    let Ok((bytes, rest)) = measure::measure(&sender.storage, rest, || pages.next().is_some())
+    let Ok((bytes, rest)) = measure::measure(&sender.storage, rest, || chunks.next().is_some())
     else {
         return 0;
     };
     let bytes = before + bytes;
-    let size = rest.map_or(Size::All(bytes), |rest| Size::Part { bytes, rest });
+    let size = rest.map_or(StateSize::Complete(bytes), |rest| StateSize::Partial {
+        bytes,
+        rest,
+    });
     let known = size.known();
-    sender.transfers.note_size(shard, size);
+    sender.transfers.set_size(shard, size);
     known
 }
 
-fn read_page(
+fn read_chunk(
     sender: &TransferSender,
     shard: ShardId,
     range: &KeyRange,

@@ -34,11 +34,11 @@ const RECEIPT_EVERY: Duration = Duration::from_millis(1_500);
 /// While nothing is read only a write that fails tells of the sender's death: two of them, well within a link's silence.
 const RECEIPT_EVERY_HELD: Duration = Duration::from_millis(50);
 /// Without one the sender dials anew: TCP by itself takes minutes to give up, and seconds to find a healed network.
-const RECEIPT_WITHIN: Duration = Duration::from_secs(4);
+const RECEIPT_TIMEOUT: Duration = Duration::from_secs(4);
 /// A silent sender gives its place back after this long.
-const SILENCE_MAX: Duration = Duration::from_secs(20);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Who is refused has so long to hear why.
-const REFUSAL_WITHIN: Duration = Duration::from_secs(1);
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(1);
 /// A reason is a sentence or two.
 const REFUSAL_BYTES_MAX: u64 = 1 << 10;
 /// The first frame names its sender and no more: a stranger gets no memory to speak of.
@@ -47,7 +47,7 @@ const OPENING_BYTES_MAX: usize = 16 << 10;
 const BUFFER_BYTES: usize = 64 << 10;
 
 const _: () =
-    assert!(PING_AFTER.as_millis() + RECEIPT_EVERY.as_millis() < RECEIPT_WITHIN.as_millis());
+    assert!(PING_AFTER.as_millis() + RECEIPT_EVERY.as_millis() < RECEIPT_TIMEOUT.as_millis());
 const _: () = assert!(LINK_FRAME_BYTES_MAX < PING as usize);
 
 /// Why a stream is over; its sender dials again.
@@ -71,10 +71,10 @@ pub(crate) async fn greet(socket: &mut (impl AsyncRead + AsyncWrite + Unpin)) ->
     if socket.write_all(GREETING).await.is_err() {
         return false;
     }
-    let (mut expected, mut heard) = (&GREETING[..], [0; GREETING.len()]);
+    let (mut expected, mut received) = (&GREETING[..], [0; GREETING.len()]);
     while !expected.is_empty() {
-        match socket.read(&mut heard[..expected.len()]).await {
-            Ok(bytes @ 1..) if expected.starts_with(&heard[..bytes]) => {
+        match socket.read(&mut received[..expected.len()]).await {
+            Ok(bytes @ 1..) if expected.starts_with(&received[..bytes]) => {
                 expected = &expected[bytes..]
             }
             _ => return false,
@@ -121,13 +121,13 @@ async fn write(socket: &mut (impl AsyncWrite + Unpin), frame: &Frame) -> io::Res
 }
 
 /// Listens to the receiver for as long as it gives receipts.
-pub(crate) async fn hear_receipts(
+pub(crate) async fn read_receipts(
     mut socket: impl AsyncRead + Unpin,
 ) -> Result<Infallible, LinkError> {
-    let (mut said, mut waited) = (vec![RECEIPT], Duration::ZERO);
-    while said == [RECEIPT] {
+    let (mut received, mut waited) = (vec![RECEIPT], Duration::ZERO);
+    while received == [RECEIPT] {
         // In steps: however long this process stood still, and sent nothing, it counts as one of them.
-        waited = match timeout(PING_AFTER, socket.read(&mut said))
+        waited = match timeout(PING_AFTER, socket.read(&mut received))
             .await
             .ok()
             .transpose()?
@@ -136,18 +136,18 @@ pub(crate) async fn hear_receipts(
             Some(_) => Duration::ZERO,
             None => waited + PING_AFTER,
         };
-        if waited >= RECEIPT_WITHIN {
+        if waited >= RECEIPT_TIMEOUT {
             return Err(LinkError::Silent);
         }
     }
     // Half a reason is better than none.
     let _ = timeout(
-        REFUSAL_WITHIN,
-        socket.take(REFUSAL_BYTES_MAX).read_to_end(&mut said),
+        REFUSAL_TIMEOUT,
+        socket.take(REFUSAL_BYTES_MAX).read_to_end(&mut received),
     )
     .await;
     Err(LinkError::Refused(
-        String::from_utf8_lossy(&said).into_owned(),
+        String::from_utf8_lossy(&received).into_owned(),
     ))
 }
 
@@ -166,7 +166,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Receiver<S> {
             socket: BufReader::with_capacity(BUFFER_BYTES, socket),
             frame_bytes_max: OPENING_BYTES_MAX,
             receipt_at: Instant::now(),
-            silence: Box::pin(sleep(SILENCE_MAX)),
+            silence: Box::pin(sleep(IDLE_TIMEOUT)),
         }
     }
 
@@ -200,22 +200,22 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Receiver<S> {
                 },
                 () = &mut self.silence => return Err(LinkError::Silent),
             }
-            self.give_receipt(RECEIPT_EVERY).await?;
+            self.send_receipt(RECEIPT_EVERY).await?;
         }
         Ok(())
     }
 
     /// To be called often by who has no room for more: the sender waits, and one that is gone is found out.
     pub(crate) async fn hold(&mut self) -> Result<(), LinkError> {
-        self.give_receipt(RECEIPT_EVERY_HELD).await
+        self.send_receipt(RECEIPT_EVERY_HELD).await
     }
 
-    async fn give_receipt(&mut self, every: Duration) -> Result<(), LinkError> {
+    async fn send_receipt(&mut self, every: Duration) -> Result<(), LinkError> {
         let now = Instant::now();
         if now >= self.receipt_at + every {
             self.receipt_at = now;
-            self.silence.as_mut().reset(now + SILENCE_MAX);
-            let given = timeout(SILENCE_MAX, self.socket.write_u8(RECEIPT)).await;
+            self.silence.as_mut().reset(now + IDLE_TIMEOUT);
+            let given = timeout(IDLE_TIMEOUT, self.socket.write_u8(RECEIPT)).await;
             given.map_err(|_| LinkError::Silent)??;
         }
         Ok(())
@@ -228,13 +228,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Receiver<S> {
 
     /// Tells the sender why it is over, if it listens.
     pub(crate) async fn refuse(mut self, why: &str) {
-        let told = async {
+        let sending = async {
             self.socket.write_all(why.as_bytes()).await?;
             self.socket.shutdown().await?;
             // Closing with bytes unread resets the connection, and the words may be lost.
             tokio::io::copy_buf(&mut self.socket, &mut tokio::io::sink()).await
         };
-        let _ = timeout(REFUSAL_WITHIN, told).await;
+        let _ = timeout(REFUSAL_TIMEOUT, sending).await;
     }
 }
 
@@ -249,7 +249,7 @@ mod tests {
     use super::*;
 
     /// Hardly anything is written at once.
-    fn line() -> (DuplexStream, DuplexStream) {
+    fn pair() -> (DuplexStream, DuplexStream) {
         duplex(61)
     }
 
@@ -281,13 +281,13 @@ mod tests {
         let (receipts, socket) = split(socket);
         tokio::select! {
             Err(why) = send(socket, stream::iter(frames).chain(stream::pending())) => why,
-            Err(why) = hear_receipts(receipts) => why,
+            Err(why) = read_receipts(receipts) => why,
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn frames_come_whole_and_in_order_and_a_stream_without_any_lives_on() {
-        let (mut near, mut far) = line();
+    async fn frames_arrive_intact_and_in_order_and_idle_stream_stays_open() {
+        let (mut near, mut far) = pair();
         assert_eq!(
             tokio::join!(greet(&mut near), greet(&mut far)),
             (true, true)
@@ -303,17 +303,17 @@ mod tests {
         for frame in frames {
             assert_eq!(receiver.read().await.expect("a frame"), frame);
         }
-        timeout(3 * SILENCE_MAX, receiver.read())
+        timeout(3 * IDLE_TIMEOUT, receiver.read())
             .await
             .expect_err("a ping is no frame");
         assert!(!sending.is_finished());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_frame_may_take_longer_than_any_silence_while_its_bytes_come() {
-        let (near, far) = line();
+    async fn slow_frame_does_not_time_out_while_bytes_arrive() {
+        let (near, far) = pair();
         let (receipts, mut near) = split(near);
-        let listening = tokio::spawn(hear_receipts(receipts));
+        let listening = tokio::spawn(read_receipts(receipts));
         let reading = tokio::spawn(async { Receiver::new(far).read().await });
         let (mut encoded, mut bytes) = (Frame::default(), Vec::new());
         frame(50).put(&mut encoded);
@@ -327,8 +327,8 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_receiver_without_room_keeps_its_sender_and_learns_of_its_end() {
-        let (near, far) = line();
+    async fn backpressure_keeps_the_sender_and_detects_its_exit() {
+        let (near, far) = pair();
         let sending = tokio::spawn(sender(near, vec![frame(999)]));
         let mut receiver = Receiver::new(far);
         let mut holding = pin!(async {
@@ -336,7 +336,7 @@ mod tests {
                 sleep(RECEIPT_EVERY_HELD).await;
             }
         });
-        timeout(2 * SILENCE_MAX, &mut holding)
+        timeout(2 * IDLE_TIMEOUT, &mut holding)
             .await
             .expect_err("the sender waits");
         sending.abort();
@@ -346,30 +346,30 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_sender_that_stood_still_does_not_blame_its_receiver() {
-        let (near, _far) = line();
-        let mut listening = pin!(hear_receipts(near));
+    async fn stalled_sender_does_not_time_out_its_receiver() {
+        let (near, _far) = pair();
+        let mut listening = pin!(read_receipts(near));
         assert!(futures::poll!(&mut listening).is_pending());
-        sleep(2 * RECEIPT_WITHIN).await;
+        sleep(2 * RECEIPT_TIMEOUT).await;
         timeout(PING_AFTER, listening)
             .await
             .expect_err("a receipt has time to come");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn each_end_gives_up_one_that_stands_still() {
-        let (near, _far) = line();
-        let why = timeout(2 * RECEIPT_WITHIN, sender(near, vec![frame(999)])).await;
+    async fn each_end_times_out_a_stalled_peer() {
+        let (near, _far) = pair();
+        let why = timeout(2 * RECEIPT_TIMEOUT, sender(near, vec![frame(999)])).await;
         assert!(matches!(why, Ok(LinkError::Silent)), "{why:?}");
-        let (_near, far) = line();
-        let why = timeout(2 * SILENCE_MAX, Receiver::new(far).read()).await;
+        let (_near, far) = pair();
+        let why = timeout(2 * IDLE_TIMEOUT, Receiver::new(far).read()).await;
         assert!(matches!(why, Ok(Err(LinkError::Silent))), "{why:?}");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_frame_beyond_its_bound_is_refused_unread_and_the_sender_hears_why() {
+    async fn oversized_frame_is_refused_unread_with_a_reason() {
         for (before, max) in [(0, OPENING_BYTES_MAX), (1, LINK_FRAME_BYTES_MAX)] {
-            let (mut near, far) = line();
+            let (mut near, far) = pair();
             let mut receiver = Receiver::new(far);
             for _ in 0..before {
                 near.write_u32(0).await.expect("written");
@@ -378,8 +378,8 @@ mod tests {
             near.write_u32(max as u32 + 1).await.expect("written");
             let why = receiver.read().await.expect_err("refused").to_string();
             assert!(why.contains(&format!("at most {max}")), "{why}");
-            let ((), Err(heard)) = tokio::join!(receiver.refuse(&why), hear_receipts(near));
-            assert_eq!(heard.to_string(), why);
+            let ((), Err(received)) = tokio::join!(receiver.refuse(&why), read_receipts(near));
+            assert_eq!(received.to_string(), why);
         }
     }
 }

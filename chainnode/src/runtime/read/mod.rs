@@ -56,7 +56,7 @@ impl ReadPath {
                 PoolError::Deadline => Refusal::new(Reason::Deadline, why.to_string()),
                 PoolError::Aborted => Refusal::new(Reason::NotReady, why.to_string()),
             };
-            self.metrics.refused(refusal.reason.as_str());
+            self.metrics.record_refusal(refusal.reason.as_str());
             Err(refusal)
         })
     }

@@ -30,7 +30,7 @@ pub(crate) enum Source {
 }
 
 /// What a first look at a key finds.
-pub(crate) enum Look {
+pub(crate) enum Lookup {
     /// The answer, under the view that admitted it.
     Found(Option<Row>),
     /// Something newer is pending: wait until this position is committed.
@@ -64,12 +64,12 @@ impl ReadPath {
         deadline: Mono,
     ) -> Result<Option<Row>, Refusal> {
         self.metrics.reads.inc();
-        shard.note_read();
-        self.ask(shard, key, deadline).await
+        shard.mark_read();
+        self.timed_get(shard, key, deadline).await
     }
 
     /// The same for anybody, with its time or its failure counted.
-    pub(crate) async fn ask(
+    pub(crate) async fn timed_get(
         self: &Arc<Self>,
         shard: &Arc<Shard>,
         key: &Bytes,
@@ -79,8 +79,11 @@ impl ReadPath {
         self.slowdown.apply().await;
         let read = self.read(shard, key, deadline).await;
         match &read {
-            Ok(_) => self.metrics.stats.read(1, clock::now().since(began)),
-            Err(refusal) => self.metrics.stats.refused(refusal.reason),
+            Ok(_) => self
+                .metrics
+                .stats
+                .record_reads(1, clock::now().since(began)),
+            Err(refusal) => self.metrics.stats.record_refusal(refusal.reason),
         }
         read
     }
@@ -96,13 +99,13 @@ impl ReadPath {
         let mut attempt = self.try_read(shard, key, waited_for, Source::Memory)?;
         loop {
             attempt = match attempt {
-                (Look::Found(row), _) => return Ok(row),
-                (Look::Wait(seq), view) => {
-                    let committed = self.committed(shard, view, seq, deadline).await?;
+                (Lookup::Found(row), _) => return Ok(row),
+                (Lookup::Wait(seq), view) => {
+                    let committed = self.wait_for_commit(shard, view, seq, deadline).await?;
                     waited_for = committed.then_some(seq);
                     self.try_read(shard, key, waited_for, Source::Memory)?
                 }
-                (Look::Miss, _) => {
+                (Lookup::Miss, _) => {
                     let (shard, key) = (Arc::clone(shard), key.clone());
                     let read =
                         move |reads: &Self| reads.try_read(&shard, &key, waited_for, Source::Disk);
@@ -119,48 +122,48 @@ impl ReadPath {
         key: &[u8],
         waited_for: Option<Seq>,
         source: Source,
-    ) -> Result<(Look, ReadView), Refusal> {
+    ) -> Result<(Lookup, ReadView), Refusal> {
         let (view, state) = {
             let replica = shard.replica.read();
             (replica.read_view(), state_after(&replica, key, waited_for))
         };
-        self.admitted(shard, &view)?;
-        let look = self.look(key, state, &view, source)?;
-        if matches!(look, Look::Found(_)) {
-            self.verified(shard, &view)?;
+        self.admit(shard, &view)?;
+        let lookup = self.lookup(key, state, &view, source)?;
+        if matches!(lookup, Lookup::Found(_)) {
+            self.verify(shard, &view)?;
         }
-        Ok((look, view))
+        Ok((lookup, view))
     }
 
     /// What the overlay or the engine says.
-    pub(crate) fn look(
+    pub(crate) fn lookup(
         &self,
         key: &[u8],
         state: KeyState,
         view: &ReadView,
         source: Source,
-    ) -> Result<Look, Refusal> {
-        let pieces = match state {
-            KeyState::WaitFor(seq) => return Ok(Look::Wait(seq)),
-            KeyState::Committed(row) => return Ok(Look::Found(row)),
+    ) -> Result<Lookup, Refusal> {
+        let deltas = match state {
+            KeyState::WaitFor(seq) => return Ok(Lookup::Wait(seq)),
+            KeyState::Committed(row) => return Ok(Lookup::Found(row)),
             KeyState::InEngine => None,
-            KeyState::Pieces(pieces) => Some(pieces),
+            KeyState::Pieces(deltas) => Some(deltas),
         };
         let mut row = None;
-        if pieces.as_ref().is_none_or(AppendDeltas::needs_row) {
-            let Some(stored) = self.stored(key, source)? else {
-                return Ok(Look::Miss);
+        if deltas.as_ref().is_none_or(AppendDeltas::needs_row) {
+            let Some(stored) = self.engine_row(key, source)? else {
+                return Ok(Lookup::Miss);
             };
             row = stored.map(|row| row.into_row(view.log_time));
         }
-        if let Some(pieces) = pieces {
-            row = pieces.resolve(row).map_err(|why| torn(&why))?;
+        if let Some(deltas) = deltas {
+            row = deltas.resolve(row).map_err(|why| missing_base(&why))?;
         }
-        Ok(Look::Found(row))
+        Ok(Lookup::Found(row))
     }
 
     /// The engine's row, or `None` if `source` does not have the result.
-    pub(crate) fn stored(
+    pub(crate) fn engine_row(
         &self,
         key: &[u8],
         source: Source,
@@ -172,19 +175,19 @@ impl ReadPath {
                 .engine
                 .get(key)
                 .map(Some)
-                .map_err(|e| self.engine_failed(&e)),
+                .map_err(|e| self.on_engine_error(&e)),
         }
     }
 
     /// A read without a lease: the newest committed effect that this replica has, once it has come as far as the reader.
-    pub(crate) async fn get_stale_after(
+    pub(crate) async fn wait_and_get_stale(
         self: &Arc<Self>,
         shard: &Arc<Shard>,
         key: &Bytes,
         bound: StaleBound,
         deadline: Mono,
     ) -> Result<(Option<Row>, Freshness), Refusal> {
-        self.come_as_far(shard, bound, deadline).await?;
+        self.wait_for_seen(shard, bound, deadline).await?;
         let mut attempt = self.get_stale(shard, key, bound, Source::Memory)?;
         loop {
             if let Some(found) = attempt {
@@ -197,7 +200,7 @@ impl ReadPath {
     }
 
     /// Waits until everything is committed here that the reader has seen (its own writes, as a rule).
-    pub(crate) async fn come_as_far(
+    pub(crate) async fn wait_for_seen(
         &self,
         shard: &Shard,
         bound: StaleBound,
@@ -206,7 +209,8 @@ impl ReadPath {
         let view = shard.replica.read().read_view();
         if view.commit < bound.seen {
             // What was acknowledged is in every member's log. Who lacks it is told so by the look that follows.
-            self.committed(shard, view, bound.seen, deadline).await?;
+            self.wait_for_commit(shard, view, bound.seen, deadline)
+                .await?;
         }
         Ok(())
     }
@@ -223,16 +227,16 @@ impl ReadPath {
             let replica = shard.replica.read();
             (replica.read_view(), replica.committed_state(key))
         };
-        let mut freshness = self.admitted_stale(shard, &view, bound)?;
-        let row = match self.look(key, state, &view, source)? {
-            Look::Found(row) => row,
+        let mut freshness = self.admit_stale(shard, &view, bound)?;
+        let row = match self.lookup(key, state, &view, source)? {
+            Lookup::Found(row) => row,
             // Pending effects were left out.
-            Look::Wait(_) => None,
-            Look::Miss => return Ok(None),
+            Lookup::Wait(_) => None,
+            Lookup::Miss => return Ok(None),
         };
         if source == Source::Disk {
             // The state may have been wiped while the read waited for the disk.
-            self.still_whole(shard, &view)?;
+            self.check_still_synced(shard, &view)?;
         }
         self.metrics.reads.inc();
         // The engine may have gone on since the view was taken.
@@ -242,7 +246,7 @@ impl ReadPath {
     }
 
     /// Checks that the replica has had its whole state ever since `view` was taken (rule S1).
-    pub(crate) fn still_whole(&self, shard: &Shard, view: &ReadView) -> Result<(), Refusal> {
+    pub(crate) fn check_still_synced(&self, shard: &Shard, view: &ReadView) -> Result<(), Refusal> {
         let after = shard.replica.read().read_view();
         let checked = match after.epoch == view.epoch {
             true => view.admit_stale().and(after.admit_stale()),
@@ -252,7 +256,7 @@ impl ReadPath {
     }
 
     /// What a read without a lease is told of its age, if that is within its bound.
-    pub(crate) fn admitted_stale(
+    pub(crate) fn admit_stale(
         &self,
         shard: &Shard,
         view: &ReadView,
@@ -287,31 +291,31 @@ impl ReadPath {
         })
     }
 
-    pub(crate) fn admitted(&self, shard: &Shard, view: &ReadView) -> Result<(), Refusal> {
+    pub(crate) fn admit(&self, shard: &Shard, view: &ReadView) -> Result<(), Refusal> {
         view.admit(clock::now())
             .map_err(|why| self.unreadable(shard, why))
     }
 
     /// R2: checked after the state was read, with a fresh view and a fresh clock.
-    pub(crate) fn verified(&self, shard: &Shard, view: &ReadView) -> Result<(), Refusal> {
+    pub(crate) fn verify(&self, shard: &Shard, view: &ReadView) -> Result<(), Refusal> {
         let after = shard.replica.read().read_view();
         view.verify(&after, clock::now())
             .map_err(|why| self.unreadable(shard, why))
     }
 
     fn unreadable(&self, shard: &Shard, why: ReadRefusal) -> Refusal {
-        let said = Refusal::new(
+        let refusal = Refusal::new(
             Reason::NotReady,
             format!("shard {}: {why}; ask another member", shard.id),
         );
-        self.metrics.refused(Reason::NotReady.as_str());
+        self.metrics.record_refusal(Reason::NotReady.as_str());
         self.topology
-            .routed(shard.id, said)
+            .with_route(shard.id, refusal)
             .retry_after(Duration::from_millis(20))
     }
 
     /// Waits until a position is committed: true; false if the epoch changed, or the log was cut, meanwhile.
-    pub(crate) async fn committed(
+    pub(crate) async fn wait_for_commit(
         &self,
         shard: &Shard,
         view: ReadView,
@@ -340,7 +344,7 @@ impl ReadPath {
     }
 
     /// An engine that cannot read is a fault of this node: another member may answer, and this one is mended.
-    pub(crate) fn engine_failed(&self, why: &EngineError) -> Refusal {
+    pub(crate) fn on_engine_error(&self, why: &EngineError) -> Refusal {
         tracing::error!(%why, "the state cannot be read");
         self.corruption.suspect(why);
         Refusal::new(Reason::NotReady, format!("{why}; ask another member"))
@@ -348,7 +352,7 @@ impl ReadPath {
 }
 
 /// A value of which a part is missing is a fault of this node: another member may answer.
-pub(crate) fn torn(why: &MissingBase) -> Refusal {
+pub(crate) fn missing_base(why: &MissingBase) -> Refusal {
     tracing::error!(%why, "the state does not fit the log");
     Refusal::new(Reason::NotReady, format!("{why}; ask another member"))
 }

@@ -13,13 +13,13 @@ use crate::replica::{self, KeyState, PrereadRows};
 use crate::runtime::storage::read_pool::Lane;
 
 /// The reason why the rows of a write were not read.
-pub(crate) enum Unread {
-    /// A row is not in memory: [`prior_from_disk`] reads it.
+pub(crate) enum PrereadError {
+    /// A row is not in memory: [`preread_from_disk`] reads it.
     Miss,
     Refused(Refusal),
 }
 
-impl From<replica::Refusal> for Unread {
+impl From<replica::Refusal> for PrereadError {
     fn from(refusal: replica::Refusal) -> Self {
         Self::Refused(refusal.into())
     }
@@ -28,44 +28,44 @@ impl From<replica::Refusal> for Unread {
 /// Reads the rows that decide a command from the engine's memory.
 ///
 /// A single key in the overlay needs no row: the head looks there first. If it has
-/// left the overlay by then, the head asks again, and `surely` reads the row in any case.
-pub(crate) fn prior_from_memory(
+/// left the overlay by then, the head asks again, and `force` reads the row in any case.
+pub(crate) fn preread_from_memory(
     reads: &ReadPath,
     shard: ShardId,
     command: &Command,
-    surely: bool,
-) -> Result<Option<PrereadRows>, Unread> {
-    read(reads, shard, command, surely, Source::Memory)
+    force: bool,
+) -> Result<Option<PrereadRows>, PrereadError> {
+    read(reads, shard, command, force, Source::Memory)
 }
 
 /// Reads the rows that decide a command. Blocks.
-pub(crate) fn prior_from_disk(
+pub(crate) fn preread_from_disk(
     reads: &ReadPath,
     shard: ShardId,
     command: &Command,
 ) -> Result<Option<PrereadRows>, Refusal> {
     match read(reads, shard, command, true, Source::Disk) {
-        Ok(prior) => Ok(prior),
-        Err(Unread::Refused(refusal)) => Err(refusal),
+        Ok(preread) => Ok(preread),
+        Err(PrereadError::Refused(refusal)) => Err(refusal),
         // The disk has every row. Without them the head would ask for the read again.
-        Err(Unread::Miss) => Ok(None),
+        Err(PrereadError::Miss) => Ok(None),
     }
 }
 
 /// Reads the rows that decide a command from memory, or else in the read pool.
-pub(crate) async fn prior(
+pub(crate) async fn preread(
     reads: &Arc<ReadPath>,
     shard: ShardId,
     command: &Command,
-    surely: bool,
+    force: bool,
     deadline: Mono,
 ) -> Result<Option<PrereadRows>, Refusal> {
-    match prior_from_memory(reads, shard, command, surely) {
-        Ok(prior) => Ok(prior),
-        Err(Unread::Refused(refusal)) => Err(refusal),
-        Err(Unread::Miss) => {
+    match preread_from_memory(reads, shard, command, force) {
+        Ok(preread) => Ok(preread),
+        Err(PrereadError::Refused(refusal)) => Err(refusal),
+        Err(PrereadError::Miss) => {
             let command = command.clone();
-            let read = move |reads: &ReadPath| prior_from_disk(reads, shard, &command);
+            let read = move |reads: &ReadPath| preread_from_disk(reads, shard, &command);
             reads.in_pool(Lane::Point, deadline, read).await
         }
     }
@@ -75,20 +75,20 @@ fn read(
     reads: &ReadPath,
     shard: ShardId,
     command: &Command,
-    surely: bool,
+    force: bool,
     source: Source,
-) -> Result<Option<PrereadRows>, Unread> {
+) -> Result<Option<PrereadRows>, PrereadError> {
     if !command.needs_prior() {
         return Ok(None);
     }
-    let Some(held) = reads.topology.shard(shard) else {
+    let Some(handle) = reads.topology.shard(shard) else {
         return Ok(None);
     };
     // The position first, the rows second: they are at least as new as the position says.
     let (as_of, full_value_max) = {
-        let replica = held.replica.read();
+        let replica = handle.replica.read();
         if let Command::Write { key, .. } = command
-            && !surely
+            && !force
             && !matches!(replica.key_state(key), KeyState::InEngine)
         {
             return Ok(None);
@@ -96,9 +96,11 @@ fn read(
         (replica.applied(), replica.full_value_max())
     };
     PrereadRows::read(command, as_of, full_value_max, |key| {
-        let row = reads.stored(key, source).map_err(Unread::Refused)?;
+        let row = reads
+            .engine_row(key, source)
+            .map_err(PrereadError::Refused)?;
         Ok(row
-            .ok_or(Unread::Miss)?
+            .ok_or(PrereadError::Miss)?
             .map(|row| row.with_key(key.clone())))
     })
 }

@@ -19,25 +19,25 @@ use crate::runtime::state::topology::Topology;
 
 /// Twenty a second: enough for a judgement within three seconds, and less than a thousandth of a core. They go in pairs,
 /// so that they wake the process no more often than its links do.
-const ASK_EVERY: Duration = Duration::from_millis(100);
-const ASKED_TOGETHER: usize = 2;
+const PROBE_EVERY: Duration = Duration::from_millis(100);
+const PROBES_PER_TICK: usize = 2;
 /// A question without an answer by then has failed.
-const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Asks until the node stops.
 pub(crate) async fn run(reads: Arc<ReadPath>, me: NodeIdentity, lifecycle: Arc<Lifecycle>) {
     let mut last = ShardId::ZERO;
     // As many as fit into the time of an answer: each ends by itself.
-    let mut under_way = JoinSet::new();
+    let mut in_flight = JoinSet::new();
     while !lifecycle.is_stopping() {
-        for _ in 0..ASKED_TOGETHER {
+        for _ in 0..PROBES_PER_TICK {
             if let Some(shard) = next(&reads.topology, me, last) {
                 last = shard;
-                under_way.spawn(ask(Arc::clone(&reads), shard));
+                in_flight.spawn(probe(Arc::clone(&reads), shard));
             }
         }
-        while under_way.try_join_next().is_some() {}
-        lifecycle.sleep(clock::until_next(ASK_EVERY)).await;
+        while in_flight.try_join_next().is_some() {}
+        lifecycle.sleep(clock::until_next(PROBE_EVERY)).await;
     }
 }
 
@@ -54,7 +54,7 @@ fn next(topology: &Topology, me: NodeIdentity, last: ShardId) -> Option<ShardId>
     all.into_iter().find(serves)
 }
 
-async fn ask(reads: Arc<ReadPath>, id: ShardId) {
+async fn probe(reads: Arc<ReadPath>, id: ShardId) {
     let began = clock::now();
     let Some(shard) = reads.topology.shard(id) else {
         return;
@@ -62,5 +62,7 @@ async fn ask(reads: Arc<ReadPath>, id: ShardId) {
     let start = shard.replica.read().chain().map(|c| c.range.start.clone());
     let key = key_after(&start.unwrap_or_default());
     // Both outcomes are counted on the way.
-    let _ = reads.ask(&shard, &key, began.plus(ANSWER_WITHIN)).await;
+    let _ = reads
+        .timed_get(&shard, &key, began.plus(PROBE_TIMEOUT))
+        .await;
 }

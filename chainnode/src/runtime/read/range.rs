@@ -9,7 +9,7 @@ use catena_proto::errors::{Reason, Refusal};
 use catena_proto::time::Mono;
 
 use super::ReadPath;
-use super::point::torn;
+use super::point::missing_base;
 use crate::engine::View;
 use crate::replica::{KeyState, PageLimit, ReadPage, ReadView, merge_through, rows_to_read};
 use crate::runtime::base::clock;
@@ -34,7 +34,7 @@ struct Snapshot<'a> {
 impl ReadPath {
     /// Waits until the records that are pending in a range now are committed, and for nothing
     /// newer. Returns the view that admitted the read.
-    pub(crate) async fn pending_committed(
+    pub(crate) async fn wait_for_pending(
         &self,
         shard: &Shard,
         range: &KeyRange,
@@ -45,9 +45,9 @@ impl ReadPath {
                 let replica = shard.replica.read();
                 (replica.read_view(), replica.range_wait(range))
             };
-            self.admitted(shard, &view)?;
+            self.admit(shard, &view)?;
             let Some(seq) = wait else { return Ok(view) };
-            if self.committed(shard, view, seq, deadline).await? {
+            if self.wait_for_commit(shard, view, seq, deadline).await? {
                 return Ok(view);
             }
         }
@@ -65,7 +65,7 @@ impl ReadPath {
                 .storage
                 .engine
                 .view()
-                .map_err(|e| self.engine_failed(&e))?;
+                .map_err(|e| self.on_engine_error(&e))?;
             let (view, overlay) = {
                 let replica = shard.replica.read();
                 let covers = replica.overlay_covers(before.applied);
@@ -74,7 +74,7 @@ impl ReadPath {
                     covers.then(|| replica.overlay_range(range)),
                 )
             };
-            self.still_whole(shard, &before)?;
+            self.check_still_synced(shard, &before)?;
             if let Some(overlay) = overlay {
                 return Ok(Snapshot {
                     view,
@@ -87,24 +87,24 @@ impl ReadPath {
         Err(Refusal::new(Reason::NotReady, why))
     }
 
-    /// Hands `give` all pages of a range at one moment, until it returns false. Holds a view of
-    /// the engine all that time, and blocks. `admitted` is from [`Self::pending_committed`].
-    pub(crate) fn pages_of_one_moment(
+    /// Hands `emit` all pages of a range at one moment, until it returns false. Holds a view of
+    /// the engine all that time, and blocks. `admitted` is from [`Self::wait_for_pending`].
+    pub(crate) fn scan_snapshot(
         &self,
         shard: &Shard,
         admitted: &ReadView,
         range: &KeyRange,
         limit: PageLimit,
-        mut give: impl FnMut(ReadPage) -> bool,
+        mut emit: impl FnMut(ReadPage) -> bool,
     ) -> Result<(), Refusal> {
-        shard.note_read();
+        shard.mark_read();
         let Snapshot {
             view,
             mut overlay,
             engine,
         } = self.snapshot(shard, range)?;
         // R2: whatever is read later is of this moment, and the lease is valid after it.
-        self.verified(shard, admitted)?;
+        self.verify(shard, admitted)?;
         let mut rest = range.clone();
         loop {
             let page = engine.page_step(
@@ -113,17 +113,17 @@ impl ReadPath {
                 false,
                 PAGE_TOMBSTONES_MAX,
             );
-            let page = page.map_err(|e| self.engine_failed(&e))?;
-            let laid = page.resume.as_ref().map_or(overlay.len(), |last| {
+            let page = page.map_err(|e| self.on_engine_error(&e))?;
+            let covered = page.resume.as_ref().map_or(overlay.len(), |last| {
                 overlay.partition_point(|(key, _)| key <= last)
             });
-            let laid = overlay[..laid].to_vec();
+            let covered = overlay[..covered].to_vec();
             let rows = page.rows.into_iter();
             let rows = rows.map(|(key, row)| (key, row.into_row(view.log_time)));
-            let page = merge_through(rows.collect(), page.resume, laid, limit, false);
-            let page = page.map_err(|why| torn(&why))?;
+            let page = merge_through(rows.collect(), page.resume, covered, limit, false);
+            let page = page.map_err(|why| missing_base(&why))?;
             let resume = page.resume.clone();
-            if !give(page) {
+            if !emit(page) {
                 return Ok(());
             }
             let Some(last) = resume else { return Ok(()) };
@@ -146,11 +146,11 @@ impl ReadPath {
         deadline: Mono,
     ) -> Result<(ReadPage, Freshness), Refusal> {
         self.metrics.reads.inc();
-        shard.note_read();
+        shard.mark_read();
         let mut admitted = None;
         match stale {
-            Some(bound) => self.come_as_far(shard, bound, deadline).await?,
-            None => admitted = Some(self.pending_committed(shard, range, deadline).await?),
+            Some(bound) => self.wait_for_seen(shard, bound, deadline).await?,
+            None => admitted = Some(self.wait_for_pending(shard, range, deadline).await?),
         }
         let (shard, range) = (Arc::clone(shard), range.clone());
         let read = move |reads: &Self| {
@@ -160,20 +160,20 @@ impl ReadPath {
                 engine,
             } = reads.snapshot(&shard, &range)?;
             let freshness = match stale {
-                Some(bound) => reads.admitted_stale(&shard, &view, bound)?,
+                Some(bound) => reads.admit_stale(&shard, &view, bound)?,
                 None => Freshness::default(),
             };
             let to_read = rows_to_read(limit, &overlay);
             let page = engine.page_step(&range, to_read, reverse, PAGE_TOMBSTONES_MAX);
             drop(engine);
-            let page = page.map_err(|e| reads.engine_failed(&e))?;
+            let page = page.map_err(|e| reads.on_engine_error(&e))?;
             if let Some(admitted) = admitted {
-                reads.verified(&shard, &admitted)?;
+                reads.verify(&shard, &admitted)?;
             }
             let rows = page.rows.into_iter();
             let rows = rows.map(|(key, row)| (key, row.into_row(view.log_time)));
             let page = merge_through(rows.collect(), page.resume, overlay, limit, reverse);
-            Ok((page.map_err(|why| torn(&why))?, freshness))
+            Ok((page.map_err(|why| missing_base(&why))?, freshness))
         };
         // A scan streams past its call's deadline for as long as its client reads.
         let deadline = deadline.max(clock::now().plus(TIMEOUT_DEFAULT));

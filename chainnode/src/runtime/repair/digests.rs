@@ -10,95 +10,100 @@ use super::RepairContext;
 use crate::engine::{self, EngineError, PageLimit, RowDigests, View};
 
 /// What the search looks at at once.
-pub(crate) const STRETCH: PageLimit = PageLimit {
+pub(crate) const RANGE_LIMIT: PageLimit = PageLimit {
     rows: limits::SCAN_PAGE_ROWS_MAX,
     bytes: limits::SCAN_PAGE_BYTES_MAX,
 };
 /// A fellow may hold more in the same range for a moment, since it is at another position.
 const COMPARED_MAX: PageLimit = PageLimit {
-    rows: 2 * STRETCH.rows,
-    bytes: 2 * STRETCH.bytes,
+    rows: 2 * RANGE_LIMIT.rows,
+    bytes: 2 * RANGE_LIMIT.bytes,
 };
 
 /// Why a copy is not looked at.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum CopyError {
+pub(crate) enum DigestError {
     /// It is none now: another epoch, a replica that is not synced, a state that has not come far enough.
     #[error("{0}")]
-    NotNow(&'static str),
+    Unavailable(&'static str),
     /// The engine's own words.
     #[error(transparent)]
     Engine(#[from] EngineError),
 }
 
-impl CopyError {
+impl DigestError {
     pub(crate) fn refusal(&self) -> Refusal {
         Refusal::new(Reason::NotReady, format!("{self}; ask another member"))
     }
 }
 
 /// The chain that a shard's replica is a whole copy for (S1), if it is one.
-pub(crate) fn chain_of(ctx: &RepairContext, shard: ShardId) -> Option<ChainConfig> {
-    let held = ctx.topology.shard(shard)?;
-    let replica = held.replica.read();
+pub(crate) fn synced_chain(ctx: &RepairContext, shard: ShardId) -> Option<ChainConfig> {
+    let handle = ctx.topology.shard(shard)?;
+    let replica = handle.replica.read();
     replica.synced_chain().cloned()
 }
 
 /// Looks at a copy at one moment; says at which position. Blocks on the disk.
-pub(crate) fn look<T>(
+pub(crate) fn with_view<T>(
     ctx: &RepairContext,
     of: ReplicaRef,
     read: impl FnOnce(&dyn View) -> Result<T, EngineError>,
-) -> Result<(Seq, T), CopyError> {
-    let is_copy = || chain_of(ctx, of.shard).is_some_and(|chain| chain.epoch == of.epoch);
+) -> Result<(Seq, T), DigestError> {
+    let is_synced = || synced_chain(ctx, of.shard).is_some_and(|chain| chain.epoch == of.epoch);
     let view = ctx.storage.engine.view()?;
     let progress = view.progress(of.shard)?;
     if progress.scan.is_some() || progress.merge_until > progress.applied {
-        return Err(CopyError::NotNow("the copy is not settled yet"));
+        return Err(DigestError::Unavailable("the copy is not settled yet"));
     }
     if progress.applied < of.as_of {
-        return Err(CopyError::NotNow("the state has not come so far"));
+        return Err(DigestError::Unavailable("the state has not come so far"));
     }
     let found = read(&*view)?;
     drop(view);
     // Afterwards: whoever is a copy of this epoch now was one when the view was taken.
-    if !is_copy() {
-        return Err(CopyError::NotNow("this is no whole copy of that epoch"));
+    if !is_synced() {
+        return Err(DigestError::Unavailable(
+            "this is no whole copy of that epoch",
+        ));
     }
     Ok((progress.applied, found))
 }
 
 /// The prints of a range, at one moment.
-pub(crate) fn prints(
+pub(crate) fn row_digests(
     ctx: &RepairContext,
     of: ReplicaRef,
     range: &KeyRange,
-) -> Result<(Seq, RowDigests), CopyError> {
-    look(ctx, of, |view| view.prints(range, STRETCH))
+) -> Result<(Seq, RowDigests), DigestError> {
+    with_view(ctx, of, |view| view.prints(range, RANGE_LIMIT))
 }
 
 /// Answers a fellow that compares.
 pub(crate) fn compare(
     ctx: &RepairContext,
     call: &CompareCall,
-) -> Result<(Comparison, usize), CopyError> {
-    let (applied, prints) = look(ctx, call.of, |view| view.prints(&call.range, COMPARED_MAX))?;
-    if prints.more {
-        return Err(CopyError::NotNow("there is far more in that range here"));
+) -> Result<(Comparison, usize), DigestError> {
+    let (applied, digests) =
+        with_view(ctx, call.of, |view| view.prints(&call.range, COMPARED_MAX))?;
+    if digests.more {
+        return Err(DigestError::Unavailable(
+            "there is far more in that range here",
+        ));
     }
-    let is_same = engine::digest(&prints.rows) == call.digest;
-    let rows = (!is_same).then_some(prints.rows);
+    let is_same = engine::digest(&digests.rows) == call.digest;
+    let rows = (!is_same).then_some(digests.rows);
     let compared = Comparison {
         applied,
         rows,
-        vouches: ctx.corruption.is_nothing_open(),
+        vouches: ctx.corruption.is_empty(),
     };
-    Ok((compared, prints.bytes))
+    Ok((compared, digests.bytes))
 }
 
 /// Answers a fellow whose row is damaged.
-pub(crate) fn fetch(ctx: &RepairContext, call: &FetchRowCall) -> Result<FetchedRow, CopyError> {
-    let (applied, row) = look(ctx, call.of, |view| view.get(&call.key))?;
+pub(crate) fn fetch(ctx: &RepairContext, call: &FetchRowCall) -> Result<FetchedRow, DigestError> {
+    let (applied, row) = with_view(ctx, call.of, |view| view.get(&call.key))?;
     let row = row.map(|row| row.with_key(call.key.clone()));
     Ok(FetchedRow { applied, row })
 }

@@ -21,30 +21,30 @@ use tonic::Request;
 use tonic::transport::Channel;
 
 use super::RepairContext;
-use super::digests::{self, CopyError};
+use super::digests::{self, DigestError};
 use crate::engine::{self, EngineError, RepairOutcome, RowDigests, RowRepair, StoredRow};
 use crate::repair::{KeyDigest, Verdict, differences, resolve};
 use crate::runtime::base::{clock, grpc};
 use crate::runtime::state::lifecycle::Fatal;
-use crate::runtime::storage::corruption::Open;
+use crate::runtime::storage::corruption::RowFault;
 use crate::runtime::storage::read_pool::Lane;
 
 /// A small state is gone through this often, and not more.
 const PASS_EVERY: Duration = Duration::from_secs(5);
 /// What a look at a shard costs besides its rows, in bytes of the budget: so many empty shards are not looked at in a rush.
-const LOOK_BYTES: usize = 32 << 10;
+const VISIT_COST_BYTES: usize = 32 << 10;
 /// The same for one that is empty, or small and unchanged since it was last looked at: only the disk can have damaged it,
 /// and a cluster of many such shards is to be quiet.
-const LOOK_AGAIN_BYTES: usize = 128 << 10;
+const IDLE_VISIT_COST_BYTES: usize = 128 << 10;
 /// So many such looks are paid for together: most of what one takes is waking up.
-const LOOKS_AGAIN_TOGETHER: usize = 8;
+const IDLE_VISITS_PER_CHARGE: usize = 8;
 /// A fellow that does not answer by then is asked again later.
-const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+const RPC_TIMEOUT: Duration = Duration::from_secs(2);
 /// Records that a fellow has applied come here within this, or the key is looked at later.
-const CATCH_UP_WITHIN: Duration = Duration::from_secs(2);
-const CATCH_UP_LOOK: Duration = Duration::from_millis(5);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
+const CATCH_UP_POLL: Duration = Duration::from_millis(5);
 /// Keys of one stretch that are settled at once; more are found again by the next pass.
-const SETTLED_AT_ONCE: usize = 1000;
+const REPAIRS_PER_RANGE_MAX: usize = 1000;
 /// What could not be mended is tried again after this.
 const RETRY_EVERY: Duration = Duration::from_secs(1);
 
@@ -54,37 +54,37 @@ type Client = wire::chain_client::ChainClient<Channel>;
 pub(crate) async fn run(ctx: Arc<RepairContext>) {
     let closed = ctx.lifecycle.closed();
     tokio::select! {
-        () = search(ctx) => {}
+        () = scrub_forever(ctx) => {}
         () = closed => {}
     }
 }
 
-async fn search(ctx: Arc<RepairContext>) {
+async fn scrub_forever(ctx: Arc<RepairContext>) {
     let mut scrub = Scrub {
         ctx: Arc::clone(&ctx),
         clients: BTreeMap::new(),
         retried: clock::now(),
         seen: BTreeMap::new(),
-        unpaid_bytes: 0,
+        uncharged_bytes: 0,
     };
-    let mut place: Option<Place> = None;
+    let mut cursor: Option<Cursor> = None;
     let mut began = clock::now();
     while !ctx.lifecycle.is_stopping() {
-        let next = place.take().or_else(|| scrub.after(None));
-        place = match next {
+        let next = cursor.take().or_else(|| scrub.next_shard(None));
+        cursor = match next {
             Some(next) => scrub.step(next).await,
             None => None,
         };
-        if place.is_none() {
+        if cursor.is_none() {
             let passed = clock::now().since(began);
-            scrub.rest(PASS_EVERY.saturating_sub(passed)).await;
+            scrub.idle(PASS_EVERY.saturating_sub(passed)).await;
             began = clock::now();
         }
     }
 }
 
 /// Where the search is.
-struct Place {
+struct Cursor {
     shard: ShardId,
     /// The key that it goes on from; `None` is the shard's first.
     from: Option<Bytes>,
@@ -98,90 +98,93 @@ struct Scrub {
     /// Where each shard stood when it was last looked at.
     seen: BTreeMap<ShardId, Seq>,
     /// Of the budget, for looks that are over.
-    unpaid_bytes: usize,
+    uncharged_bytes: usize,
 }
 
 /// What was looked at.
-struct Stretch {
+struct ScrubbedRange {
     /// The key behind it; `None` is the shard's end.
     next: Option<Bytes>,
     bytes: usize,
     /// It is the whole shard, and there is nothing new in it.
-    again: bool,
+    is_idle: bool,
 }
 
 impl Scrub {
     /// The first shard behind this one.
-    fn after(&self, shard: Option<ShardId>) -> Option<Place> {
+    fn next_shard(&self, shard: Option<ShardId>) -> Option<Cursor> {
         use std::ops::Bound::{Excluded, Unbounded};
         let from = shard.map_or(Unbounded, Excluded);
         let shards = self.ctx.topology.shards.read();
         let next = shards.range((from, Unbounded)).next();
-        next.map(|(shard, _)| Place {
+        next.map(|(shard, _)| Cursor {
             shard: *shard,
             from: None,
         })
     }
 
     /// Looks at one stretch; gives the next place, or `None` behind the last shard.
-    async fn step(&mut self, place: Place) -> Option<Place> {
-        let Some(stretch) = self.stretch(place.shard, place.from).await else {
-            self.pay(LOOK_BYTES).await;
-            return self.after(Some(place.shard));
+    async fn step(&mut self, cursor: Cursor) -> Option<Cursor> {
+        let Some(scrubbed) = self.scrub_range(cursor.shard, cursor.from).await else {
+            self.charge(VISIT_COST_BYTES).await;
+            return self.next_shard(Some(cursor.shard));
         };
-        self.ctx.metrics.searched.inc_by(stretch.bytes as u64);
-        let look = if stretch.again {
-            LOOK_AGAIN_BYTES
+        self.ctx
+            .metrics
+            .scrubbed_bytes
+            .inc_by(scrubbed.bytes as u64);
+        let visit_cost = if scrubbed.is_idle {
+            IDLE_VISIT_COST_BYTES
         } else {
-            LOOK_BYTES
+            VISIT_COST_BYTES
         };
-        self.unpaid_bytes += look + stretch.bytes;
-        let goes_on = stretch.again && self.after(Some(place.shard)).is_some();
-        if !goes_on || self.unpaid_bytes >= LOOKS_AGAIN_TOGETHER * LOOK_AGAIN_BYTES {
-            let bytes = std::mem::take(&mut self.unpaid_bytes);
-            self.pay(bytes).await;
+        self.uncharged_bytes += visit_cost + scrubbed.bytes;
+        let can_batch = scrubbed.is_idle && self.next_shard(Some(cursor.shard)).is_some();
+        if !can_batch || self.uncharged_bytes >= IDLE_VISITS_PER_CHARGE * IDLE_VISIT_COST_BYTES {
+            let bytes = std::mem::take(&mut self.uncharged_bytes);
+            self.charge(bytes).await;
         }
-        match stretch.next {
-            Some(from) => Some(Place {
-                shard: place.shard,
+        match scrubbed.next {
+            Some(from) => Some(Cursor {
+                shard: cursor.shard,
                 from: Some(from),
             }),
             None => {
-                self.ctx.corruption.passed(place.shard);
-                self.after(Some(place.shard))
+                self.ctx.corruption.on_scrub_pass(cursor.shard);
+                self.next_shard(Some(cursor.shard))
             }
         }
     }
 
     /// Checks and compares a stretch.
-    async fn stretch(&mut self, shard: ShardId, from: Option<Bytes>) -> Option<Stretch> {
-        let chain = digests::chain_of(&self.ctx, shard)?;
+    async fn scrub_range(&mut self, shard: ShardId, from: Option<Bytes>) -> Option<ScrubbedRange> {
+        let chain = digests::synced_chain(&self.ctx, shard)?;
         let is_first = from.is_none();
         let mut range = chain.range.clone();
         range.start = from.unwrap_or(range.start);
-        let (applied, mine) = match self.mine(&chain, Seq::ZERO, &range).await {
+        let (applied, local) = match self.local_digests(&chain, Seq::ZERO, &range).await {
             Ok(found) => found,
             Err(why) => {
-                self.cannot_look(&chain, &range, &why).await;
+                self.on_read_error(&chain, &range, &why).await;
                 return None;
             }
         };
-        let last = mine.rows.last().map(|(key, _)| key);
-        let next = last.filter(|_| mine.more).map(|key| key_after(key));
+        let last = local.rows.last().map(|(key, _)| key);
+        let next = last.filter(|_| local.more).map(|key| key_after(key));
         if next.is_some() {
             range.end.clone_from(&next);
         }
-        let damaged = mine.rows.iter().filter(|(_, print)| print.damaged);
-        let mut doubtful: Vec<Bytes> = damaged.map(|(key, _)| key.clone()).collect();
-        doubtful.extend(self.compare(&chain, &range, applied, &mine).await);
-        for key in doubtful.iter().take(SETTLED_AT_ONCE) {
-            self.settle(shard, key).await;
+        let corrupt = local.rows.iter().filter(|(_, digest)| digest.damaged);
+        let mut suspects: Vec<Bytes> = corrupt.map(|(key, _)| key.clone()).collect();
+        suspects.extend(self.compare(&chain, &range, applied, &local).await);
+        for key in suspects.iter().take(REPAIRS_PER_RANGE_MAX) {
+            self.check_key(shard, key).await;
         }
         let before = self.seen.insert(shard, applied);
-        Some(Stretch {
-            again: is_first && next.is_none() && (mine.bytes == 0 || before == Some(applied)),
+        Some(ScrubbedRange {
+            is_idle: is_first && next.is_none() && (local.bytes == 0 || before == Some(applied)),
             next,
-            bytes: mine.bytes,
+            bytes: local.bytes,
         })
     }
 
@@ -191,61 +194,61 @@ impl Scrub {
         chain: &ChainConfig,
         range: &KeyRange,
         applied: Seq,
-        mine: &RowDigests,
+        local: &RowDigests,
     ) -> Vec<Bytes> {
         let me = self.ctx.identity.node;
         let at = chain.position(me).unwrap_or(0);
-        let fellow = chain.members[(at + 1) % chain.members.len()];
-        if fellow.node == me {
+        let peer = chain.members[(at + 1) % chain.members.len()];
+        if peer.node == me {
             return Vec::new();
         }
         let call = CompareCall {
             of: copy_of(chain, applied),
             range: range.clone(),
-            digest: engine::digest(&mine.rows),
+            digest: engine::digest(&local.rows),
         };
         let Some(Comparison {
             applied: there,
             rows: Some(theirs),
             ..
-        }) = self.ask(fellow, call).await
+        }) = self.request_compare(peer, call).await
         else {
             return Vec::new();
         };
         // What was written here between the two looks is no difference: they were of different moments.
-        let Some((_, again)) = self.mine_at(chain, there, range).await else {
+        let Some((_, again)) = self.local_digests_at(chain, there, range).await else {
             return Vec::new();
         };
-        let stayed = |key: &Bytes, held: KeyDigest| {
-            let before = mine.rows.binary_search_by(|(other, _)| other.cmp(key));
-            before.ok().map(|at| mine.rows[at].1) == held
+        let is_unchanged = |key: &Bytes, held: KeyDigest| {
+            let before = local.rows.binary_search_by(|(other, _)| other.cmp(key));
+            before.ok().map(|at| local.rows[at].1) == held
         };
-        let is_damaged = |held: KeyDigest| held.is_some_and(|print| print.damaged);
+        let is_corrupt = |held: KeyDigest| held.is_some_and(|digest| digest.damaged);
         differences(&again.rows, &theirs)
             .into_iter()
             .filter(|(key, held, other)| {
-                stayed(key, *held) && !is_damaged(*held) && !is_damaged(*other)
+                is_unchanged(key, *held) && !is_corrupt(*held) && !is_corrupt(*other)
             })
             .map(|(key, ..)| key)
             .collect()
     }
 
     /// Waits until so many bytes are paid.
-    async fn pay(&mut self, bytes: usize) {
-        let wait = self.ctx.throttle.price_of_search(bytes);
-        self.rest(wait).await;
-        self.ctx.throttle.pay_for_search(bytes).await;
+    async fn charge(&mut self, bytes: usize) {
+        let wait = self.ctx.throttle.scrub_delay(bytes);
+        self.idle(wait).await;
+        self.ctx.throttle.charge_scrub(bytes).await;
     }
 
     /// Lets so much time pass. What a read finds damaged is not kept waiting by it, nor what could not be mended before.
-    async fn rest(&mut self, span: Duration) {
+    async fn idle(&mut self, span: Duration) {
         let end = clock::now().plus(span);
         loop {
-            self.look_at_suspects().await;
+            self.repair_suspects().await;
             if clock::now().since(self.retried) >= RETRY_EVERY {
                 self.retried = clock::now();
-                for (shard, key) in self.ctx.corruption.open() {
-                    self.settle(shard, &key).await;
+                for (shard, key) in self.ctx.corruption.unrepaired_keys() {
+                    self.check_key(shard, &key).await;
                 }
             }
             if clock::now() >= end || self.ctx.lifecycle.is_stopping() {
@@ -256,74 +259,74 @@ impl Scrub {
         }
     }
 
-    async fn look_at_suspects(&mut self) {
+    async fn repair_suspects(&mut self) {
         for key in self.ctx.corruption.take_suspects() {
             let shard = self.ctx.topology.chain_of(&key).map(|chain| chain.shard);
             if let Some(shard) = shard {
-                self.settle(shard, &key).await;
+                self.check_key(shard, &key).await;
             }
         }
     }
 
     /// Asks all members about a key, mends this copy if they say so, and notes what could not be done.
-    async fn settle(&mut self, shard: ShardId, key: &Bytes) {
-        let Some(chain) = digests::chain_of(&self.ctx, shard) else {
+    async fn check_key(&mut self, shard: ShardId, key: &Bytes) {
+        let Some(chain) = digests::synced_chain(&self.ctx, shard) else {
             // No copy any more, or not yet: whoever makes it whole replaces the row.
-            return self.ctx.corruption.note(shard, key, None);
+            return self.ctx.corruption.set_fault(shard, key, None);
         };
-        match self.judged(&chain, key).await {
-            Ok(open) => self.ctx.corruption.note(shard, key, open),
-            Err(why) => self.cannot_look(&chain, &only(key), &why).await,
+        match self.resolve_key(&chain, key).await {
+            Ok(fault) => self.ctx.corruption.set_fault(shard, key, fault),
+            Err(why) => self.on_read_error(&chain, &single_key(key), &why).await,
         }
     }
 
     /// What stays open about a key.
-    async fn judged(
+    async fn resolve_key(
         &mut self,
         chain: &ChainConfig,
         key: &Bytes,
-    ) -> Result<Option<Open>, CopyError> {
-        let range = only(key);
+    ) -> Result<Option<RowFault>, DigestError> {
+        let range = single_key(key);
         let wipes = self.ctx.storage.engine.wipes();
         let (ctx, looked_at) = (Arc::clone(&self.ctx), key.clone());
-        blocking(&self.ctx, move || {
+        in_pool(&self.ctx, move || {
             ctx.storage.engine.look_at(&looked_at);
             Ok(())
         })
         .await?;
-        let (applied, mine) = self.mine(chain, Seq::ZERO, &range).await?;
-        let held: KeyDigest = mine.rows.first().map(|(_, print)| *print);
+        let (applied, local) = self.local_digests(chain, Seq::ZERO, &range).await?;
+        let held: KeyDigest = local.rows.first().map(|(_, digest)| *digest);
         let (mut newest, mut others) = (applied, Vec::new());
         let me = self.ctx.identity.node;
         for member in chain.members.iter().filter(|m| m.node != me) {
             let call = CompareCall {
                 of: copy_of(chain, applied),
                 range: range.clone(),
-                digest: engine::digest(&mine.rows),
+                digest: engine::digest(&local.rows),
             };
-            if let Some(compared) = self.ask(*member, call).await {
+            if let Some(compared) = self.request_compare(*member, call).await {
                 newest = newest.max(compared.applied);
                 let theirs = match compared.rows {
                     None => held,
-                    Some(rows) => rows.first().map(|(_, print)| *print),
+                    Some(rows) => rows.first().map(|(_, digest)| *digest),
                 };
                 others.push((*member, theirs));
             }
         }
-        let again = self.mine_at(chain, newest, &range).await;
-        let stayed = again.map(|_| self.ctx.storage.engine.is_untouched(key));
-        let is_damaged = held.is_some_and(|print| print.damaged);
-        match stayed {
+        let again = self.local_digests_at(chain, newest, &range).await;
+        let is_unchanged = again.map(|_| self.ctx.storage.engine.is_untouched(key));
+        let is_corrupt = held.is_some_and(|digest| digest.damaged);
+        match is_unchanged {
             Some(true) => {}
             // It was written meanwhile, with a checksum of its own.
             Some(false) => return Ok(None),
-            None => return Ok(is_damaged.then_some(Open::Damaged)),
+            None => return Ok(is_corrupt.then_some(RowFault::Corrupt)),
         }
-        let said: Vec<KeyDigest> = others.iter().map(|(_, held)| *held).collect();
-        Ok(match resolve(held, &said, chain.members.len()) {
+        let peer_digests: Vec<KeyDigest> = others.iter().map(|(_, held)| *held).collect();
+        Ok(match resolve(held, &peer_digests, chain.members.len()) {
             Verdict::Keep => None,
-            Verdict::Wait => is_damaged.then_some(Open::Damaged),
-            Verdict::Tie => Some(Open::Differs),
+            Verdict::Wait => is_corrupt.then_some(RowFault::Corrupt),
+            Verdict::Tie => Some(RowFault::Diverged),
             Verdict::Take(right) => {
                 let from = others.iter().filter(|(_, other)| *other == right);
                 for (member, _) in from {
@@ -335,62 +338,67 @@ impl Scrub {
                     else {
                         continue;
                     };
-                    let mend = RowRepair {
+                    let repair = RowRepair {
                         key: key.clone(),
                         found: held,
                         row: row.map(stored),
                         as_of: applied,
                         wipes,
                     };
-                    let is_right = mend.row.as_ref().map(engine::row_digest) == right;
-                    if is_right && self.mend(chain.shard, mend, member.node).await? {
+                    let is_right = repair.row.as_ref().map(engine::row_digest) == right;
+                    if is_right && self.repair(chain.shard, repair, member.node).await? {
                         return Ok(None);
                     }
                 }
-                Some(Open::Damaged)
+                Some(RowFault::Corrupt)
             }
         })
     }
 
     /// Puts a fellow's row in the place of this copy's; true if nothing is wrong with the key any more.
-    async fn mend(&self, shard: ShardId, mend: RowRepair, from: NodeId) -> Result<bool, CopyError> {
+    async fn repair(
+        &self,
+        shard: ShardId,
+        repair: RowRepair,
+        from: NodeId,
+    ) -> Result<bool, DigestError> {
         let began = clock::now();
         loop {
-            let (ctx, one) = (Arc::clone(&self.ctx), mend.clone());
-            match blocking(&self.ctx, move || {
+            let (ctx, one) = (Arc::clone(&self.ctx), repair.clone());
+            match in_pool(&self.ctx, move || {
                 Ok(ctx.storage.engine.mend(shard, &one)?)
             })
             .await?
             {
                 RepairOutcome::Done => {
                     self.ctx.metrics.repaired.inc();
-                    let (shard, key) = (shard.get(), mend.key.escape_ascii());
+                    let (shard, key) = (shard.get(), repair.key.escape_ascii());
                     tracing::warn!(shard, %key, %from, "a row was damaged or wrong: it is repaired from a fellow");
                     return Ok(true);
                 }
                 RepairOutcome::Overtaken => return Ok(true),
-                RepairOutcome::TooEarly if clock::now().since(began) >= CATCH_UP_WITHIN => {
+                RepairOutcome::TooEarly if clock::now().since(began) >= CATCH_UP_TIMEOUT => {
                     return Ok(false);
                 }
-                RepairOutcome::TooEarly => self.ctx.lifecycle.sleep(CATCH_UP_LOOK).await,
+                RepairOutcome::TooEarly => self.ctx.lifecycle.sleep(CATCH_UP_POLL).await,
             }
         }
     }
 
     /// This copy's prints at a position, or later.
-    async fn mine(
+    async fn local_digests(
         &self,
         chain: &ChainConfig,
         as_of: Seq,
         range: &KeyRange,
-    ) -> Result<(Seq, RowDigests), CopyError> {
+    ) -> Result<(Seq, RowDigests), DigestError> {
         let (ctx, range) = (Arc::clone(&self.ctx), range.clone());
         let of = copy_of(chain, as_of);
-        blocking(&self.ctx, move || digests::prints(&ctx, of, &range)).await
+        in_pool(&self.ctx, move || digests::row_digests(&ctx, of, &range)).await
     }
 
     /// The same, once the state has come so far; `None` if that takes too long.
-    async fn mine_at(
+    async fn local_digests_at(
         &self,
         chain: &ChainConfig,
         as_of: Seq,
@@ -398,27 +406,27 @@ impl Scrub {
     ) -> Option<(Seq, RowDigests)> {
         let began = clock::now();
         loop {
-            match self.mine(chain, as_of, range).await {
+            match self.local_digests(chain, as_of, range).await {
                 Ok(found) => return Some(found),
-                Err(_) if clock::now().since(began) >= CATCH_UP_WITHIN => return None,
-                Err(_) => self.ctx.lifecycle.sleep(CATCH_UP_LOOK).await,
+                Err(_) if clock::now().since(began) >= CATCH_UP_TIMEOUT => return None,
+                Err(_) => self.ctx.lifecycle.sleep(CATCH_UP_POLL).await,
             }
         }
     }
 
     /// A fellow's answer, if it has one now.
-    async fn ask(&mut self, fellow: Member, call: CompareCall) -> Option<Comparison> {
+    async fn request_compare(&mut self, peer: Member, call: CompareCall) -> Option<Comparison> {
         let mut request = Request::new(call.to_wire(self.ctx.identity.cluster));
-        request.set_timeout(ANSWER_WITHIN);
-        let answer = self.client(fellow.node)?.compare(request).await.ok()?;
-        answer.into_inner().try_into().ok()
+        request.set_timeout(RPC_TIMEOUT);
+        let response = self.client(peer.node)?.compare(request).await.ok()?;
+        response.into_inner().try_into().ok()
     }
 
-    async fn fetch(&mut self, fellow: Member, call: FetchRowCall) -> Option<FetchedRow> {
+    async fn fetch(&mut self, peer: Member, call: FetchRowCall) -> Option<FetchedRow> {
         let mut request = Request::new(call.to_wire(self.ctx.identity.cluster));
-        request.set_timeout(ANSWER_WITHIN);
-        let answer = self.client(fellow.node)?.fetch_row(request).await.ok()?;
-        answer.into_inner().try_into().ok()
+        request.set_timeout(RPC_TIMEOUT);
+        let response = self.client(peer.node)?.fetch_row(request).await.ok()?;
+        response.into_inner().try_into().ok()
     }
 
     fn client(&mut self, node: NodeId) -> Option<Client> {
@@ -439,38 +447,39 @@ impl Scrub {
     ///
     /// The whole state has to be made anew, by a new start. That is done when the masters live, who give the chains
     /// of an unsynced head another one, and when a fellow has these rows; else the rest is served on.
-    async fn cannot_look(&mut self, chain: &ChainConfig, range: &KeyRange, why: &CopyError) {
-        let CopyError::Engine(EngineError::Damaged { .. }) = why else {
+    async fn on_read_error(&mut self, chain: &ChainConfig, range: &KeyRange, why: &DigestError) {
+        let DigestError::Engine(EngineError::Damaged { .. }) = why else {
             tracing::debug!(shard = chain.shard.get(), %why, "a copy is not searched now");
             return;
         };
-        let open = Some(Open::Unreadable);
-        let place = &chain.range.start;
+        let fault = Some(RowFault::Unreadable);
+        let cursor = &chain.range.start;
         // Before anybody is asked: two that want to give up their states at once do not vouch for each other.
-        self.ctx.corruption.note(chain.shard, place, open);
+        self.ctx.corruption.set_fault(chain.shard, cursor, fault);
         // One engine holds the state of every chain: each of them needs another copy, the damaged one of these rows.
-        let mut spared = self.is_spared(chain, &range.start).await;
+        let mut is_replicated = self.has_healthy_peer(chain, &range.start).await;
         let held: Vec<ShardId> = self.ctx.topology.shards.read().keys().copied().collect();
         for shard in held {
-            if let Some(other) = digests::chain_of(&self.ctx, shard) {
-                spared = spared && self.is_spared(&other, &other.range.start).await;
+            if let Some(other) = digests::synced_chain(&self.ctx, shard) {
+                is_replicated =
+                    is_replicated && self.has_healthy_peer(&other, &other.range.start).await;
             }
         }
-        if spared && self.ctx.signals.master_connected.load(Ordering::Relaxed) {
+        if is_replicated && self.ctx.signals.master_connected.load(Ordering::Relaxed) {
             tracing::error!(%why, "the state cannot be read: the node restarts and rebuilds it");
             let ctx = Arc::clone(&self.ctx);
-            let condemn = move || {
+            let mark_corrupt = move || {
                 ctx.storage
                     .data_dir
                     .mark_state_corrupt()
                     .map_err(|why| why.to_string())
             };
-            let condemned = tokio::task::spawn_blocking(condemn).await;
-            match condemned.unwrap_or_else(|why| Err(why.to_string())) {
+            let marked = tokio::task::spawn_blocking(mark_corrupt).await;
+            match marked.unwrap_or_else(|why| Err(why.to_string())) {
                 Ok(()) => self
                     .ctx
                     .lifecycle
-                    .restart_repairs
+                    .restart_rebuilds_state
                     .store(true, Ordering::SeqCst),
                 Err(why) => {
                     tracing::error!(%why, "the next start will not know that the state is damaged");
@@ -483,15 +492,15 @@ impl Scrub {
     }
 
     /// Whether a fellow answers for a chain's rows, and knows of no damage of its own.
-    async fn is_spared(&mut self, chain: &ChainConfig, key: &Bytes) -> bool {
+    async fn has_healthy_peer(&mut self, chain: &ChainConfig, key: &Bytes) -> bool {
         let me = self.ctx.identity.node;
         for member in chain.members.iter().filter(|m| m.node != me) {
             let call = CompareCall {
                 of: copy_of(chain, Seq::ZERO),
-                range: only(key),
+                range: single_key(key),
                 digest: 0,
             };
-            let compared = self.ask(*member, call).await;
+            let compared = self.request_compare(*member, call).await;
             if compared.is_some_and(|compared| compared.vouches) {
                 return true;
             }
@@ -517,7 +526,7 @@ const fn copy_of(chain: &ChainConfig, as_of: Seq) -> ReplicaRef {
 }
 
 /// The range of one key.
-fn only(key: &Bytes) -> KeyRange {
+fn single_key(key: &Bytes) -> KeyRange {
     KeyRange {
         start: key.clone(),
         end: Some(key_after(key)),
@@ -525,14 +534,14 @@ fn only(key: &Bytes) -> KeyRange {
 }
 
 /// Reads the disk on a thread that may wait for it.
-async fn blocking<T: Send + 'static>(
+async fn in_pool<T: Send + 'static>(
     ctx: &RepairContext,
-    read: impl FnOnce() -> Result<T, CopyError> + Send + 'static,
-) -> Result<T, CopyError> {
+    read: impl FnOnce() -> Result<T, DigestError> + Send + 'static,
+) -> Result<T, DigestError> {
     let read = ctx
         .storage
         .read_pool
         .run_background(Lane::Repair, read)
         .await;
-    read.unwrap_or(Err(CopyError::NotNow("the read pool is busy")))
+    read.unwrap_or(Err(DigestError::Unavailable("the read pool is busy")))
 }

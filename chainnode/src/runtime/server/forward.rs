@@ -16,7 +16,7 @@ use tokio::sync::mpsc;
 use tonic::transport::Channel;
 use tonic::{Request, Status};
 
-use super::scans::hand_on;
+use super::scans::send_page;
 use crate::runtime::base::{clock, grpc};
 use crate::runtime::state::topology::Topology;
 
@@ -26,15 +26,15 @@ type Client = wire::kv_client::KvClient<Channel>;
 #[derive(Clone)]
 pub(crate) struct Forwarder {
     topology: Arc<Topology>,
-    channels: Arc<Mutex<BTreeMap<Way, Channel>>>,
+    channels: Arc<Mutex<BTreeMap<ChannelKey, Channel>>>,
 }
 
 /// To which node, at which address, and what for.
-type Way = (NodeId, String, Use);
+type ChannelKey = (NodeId, String, Purpose);
 
 /// What a connection is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Use {
+enum Purpose {
     /// Calls that end soon.
     Calls,
     /// Watches: one that is not read must not hold up what shares its connection.
@@ -50,15 +50,15 @@ impl Forwarder {
     }
 
     fn client(&self, node: NodeId) -> Result<Client, Status> {
-        self.client_for(node, Use::Calls)
+        self.client_for(node, Purpose::Calls)
     }
 
     /// For watches at another node.
-    pub(crate) fn watcher(&self, node: NodeId) -> Result<Client, Status> {
-        self.client_for(node, Use::Watches)
+    pub(crate) fn watch_client(&self, node: NodeId) -> Result<Client, Status> {
+        self.client_for(node, Purpose::Watches)
     }
 
-    fn client_for(&self, node: NodeId, what_for: Use) -> Result<Client, Status> {
+    fn client_for(&self, node: NodeId, purpose: Purpose) -> Result<Client, Status> {
         let info = self
             .topology
             .config()
@@ -72,15 +72,15 @@ impl Forwarder {
         let mut channels = self.channels.lock();
         // A node that has moved is not reached where it was.
         channels.retain(|(known, addr, _), _| *known != node || *addr == info.addr);
-        let key = (node, info.addr, what_for);
+        let key = (node, info.addr, purpose);
         let channel = match channels.get(&key) {
             Some(channel) => channel.clone(),
             None => {
                 let endpoint = grpc::endpoint(&key.1)
                     .map_err(|e| Refusal::new(Reason::NotReady, e.to_string()).to_status())?;
-                let endpoint = match what_for {
-                    Use::Calls => endpoint,
-                    Use::Watches => endpoint
+                let endpoint = match purpose {
+                    Purpose::Calls => endpoint,
+                    Purpose::Watches => endpoint
                         .initial_stream_window_size(limits::WATCH_WINDOW_BYTES)
                         .initial_connection_window_size(limits::WATCH_CONNECTION_WINDOW_BYTES),
                 };
@@ -109,7 +109,7 @@ impl Forwarder {
     ) -> Result<wire::WriteResponse, Status> {
         let mut client = self.client(to)?;
         call.header.forwarded = true;
-        let answer = match UnaryWrite::from(call) {
+        let response = match UnaryWrite::from(call) {
             UnaryWrite::Put(m) => client.put(Self::request(m, deadline)).await,
             UnaryWrite::Delete(m) => client.delete(Self::request(m, deadline)).await,
             UnaryWrite::CompareAndSwap(m) => {
@@ -118,9 +118,9 @@ impl Forwarder {
             UnaryWrite::Increment(m) => client.increment(Self::request(m, deadline)).await,
             UnaryWrite::Append(m) => client.append(Self::request(m, deadline)).await,
         };
-        answer
+        response
             .map(tonic::Response::into_inner)
-            .map_err(|status| Self::passed_on(to, status))
+            .map_err(|status| Self::relay_error(to, status))
     }
 
     /// A batch goes to the head like any other write.
@@ -132,14 +132,14 @@ impl Forwarder {
     ) -> Result<wire::WriteResponse, Status> {
         let mut client = self.client(to)?;
         call.header.forwarded = true;
-        let answer = client.batch(Self::request(call.into(), deadline)).await;
-        answer
+        let response = client.batch(Self::request(call.into(), deadline)).await;
+        response
             .map(tonic::Response::into_inner)
-            .map_err(|status| Self::passed_on(to, status))
+            .map_err(|status| Self::relay_error(to, status))
     }
 
     /// The owner's own answer is passed on; what the transport says is put in words.
-    fn passed_on(to: NodeId, status: Status) -> Status {
+    fn relay_error(to: NodeId, status: Status) -> Status {
         let refusal = Refusal::from_status(&status);
         let message = format!("node {to}: {}", refusal.message);
         Refusal { message, ..refusal }.to_status()
@@ -153,11 +153,11 @@ impl Forwarder {
     ) -> Result<GetResponse, Status> {
         let mut client = self.client(to)?;
         call.header.forwarded = true;
-        let answer = client.get(Self::request(call.into(), deadline)).await;
-        let answer = answer
-            .map_err(|status| Self::passed_on(to, status))?
+        let response = client.get(Self::request(call.into(), deadline)).await;
+        let response = response
+            .map_err(|status| Self::relay_error(to, status))?
             .into_inner();
-        answer
+        response
             .try_into()
             .map_err(|e: catena_proto::conversion::ParseError| {
                 Refusal::new(Reason::Internal, e.to_string()).to_status()
@@ -181,7 +181,10 @@ impl Forwarder {
         let mut sent = 0;
         while let Some(page) = stream.message().await? {
             sent += page.rows.len() as u64;
-            if !hand_on(pages, page).await.map_err(|why| why.to_status())? {
+            if !send_page(pages, page)
+                .await
+                .map_err(|why| why.to_status())?
+            {
                 return Ok(None);
             }
         }

@@ -29,13 +29,13 @@ use super::forward::Forwarder;
 use crate::replica::{Refusal as ReplicaRefusal, Request as ReplicaRequest};
 use crate::runtime::base::clock;
 use crate::runtime::base::limits::{TIMEOUT_DEFAULT, TIMEOUT_MAX};
-use crate::runtime::read::preread::prior;
+use crate::runtime::read::preread::preread;
 use crate::runtime::state::misrouted::check_cluster;
 use crate::runtime::state::topology::Shard;
 use crate::runtime::state::work::{Work, request_bytes};
 
 /// Reads of one call for several keys that are under way at once.
-const GETS_AT_ONCE: usize = 64;
+const CONCURRENT_GETS_MAX: usize = 64;
 /// Chains in one page of routes.
 const ROUTES_MAX: usize = 256;
 const READ_AGAIN_MAX: usize = 16;
@@ -102,12 +102,12 @@ impl KvService {
                 return Err(self
                     .ctx
                     .refusals
-                    .explain(shard, &ReplicaRefusal::NotReady { shard, why }));
+                    .for_client(shard, &ReplicaRefusal::NotReady { shard, why }));
             }
-            let prior = prior(&self.ctx.reads, shard, &command, attempt > 0, deadline).await?;
-            let mut expected = self.ctx.replies.expect_unary();
+            let prior = preread(&self.ctx.reads, shard, &command, attempt > 0, deadline).await?;
+            let mut pending = self.ctx.replies.register_unary();
             let request = ReplicaRequest {
-                reply_to: expected.to,
+                reply_to: pending.to,
                 id,
                 command: command.clone(),
                 prior,
@@ -119,19 +119,22 @@ impl KvService {
                 return Err(self
                     .ctx
                     .refusals
-                    .explain(shard, &ReplicaRefusal::Overloaded { shard }));
+                    .for_client(shard, &ReplicaRefusal::Overloaded { shard }));
             }
             let left = clock::until(deadline);
-            let reply = tokio::time::timeout(left, &mut expected.answer).await;
+            let reply = tokio::time::timeout(left, &mut pending.reply).await;
             match reply.map(|reply| reply.map(|reply| (reply.result, reply.found))) {
                 Ok(Ok((Ok(outcome), found))) => {
                     self.ctx.metrics.writes.inc();
-                    self.ctx.metrics.stats.wrote(1, clock::now().since(began));
+                    self.ctx
+                        .metrics
+                        .stats
+                        .record_writes(1, clock::now().since(began));
                     return Ok((outcome, found));
                 }
                 Ok(Ok((Err(ReplicaRefusal::ReadAgain), _))) => {}
                 Ok(Ok((Err(refusal), _))) => {
-                    return Err(self.ctx.refusals.explain(shard, &refusal));
+                    return Err(self.ctx.refusals.for_client(shard, &refusal));
                 }
                 Ok(Err(_)) => return Err(Refusal::interrupted("the node is stopping")),
                 Err(_) => {
@@ -143,17 +146,17 @@ impl KvService {
         Err(self
             .ctx
             .refusals
-            .explain(shard, &ReplicaRefusal::Overloaded { shard }))
+            .for_client(shard, &ReplicaRefusal::Overloaded { shard }))
     }
 
     /// Who decides about a write of `key`: the shard, if this node does, or the head to send it to.
-    fn decider(&self, header: Header, key: &[u8]) -> Result<Result<ShardId, NodeId>, Status> {
+    fn route_write(&self, header: Header, key: &[u8]) -> Result<Result<ShardId, NodeId>, Status> {
         self.check(header.cluster)?;
-        self.in_charge(&self.chain_of(key)?, header.forwarded)
+        self.route_to_head(&self.chain_of(key)?, header.forwarded)
     }
 
     /// The shard, if this node is the head of its chain, or the head to send a request to that was not forwarded yet.
-    fn in_charge(
+    fn route_to_head(
         &self,
         chain: &ChainConfig,
         forwarded: bool,
@@ -161,12 +164,12 @@ impl KvService {
         match chain.head().map(|m| m.node) {
             Some(head) if head == self.ctx.identity.node => Ok(Ok(chain.shard)),
             Some(head) if !forwarded => Ok(Err(head)),
-            _ => Err(self.ctx.refusals.not_here(chain.shard).to_status()),
+            _ => Err(self.ctx.refusals.wrong_chain(chain.shard).to_status()),
         }
     }
 
     async fn write(&self, call: WriteCall, deadline: Mono) -> Result<wire::WriteResponse, Status> {
-        match self.decider(call.header, &call.key)? {
+        match self.route_write(call.header, &call.key)? {
             Ok(shard) => {
                 let WriteCall { key, op, .. } = call;
                 let command = Command::Write { key, op };
@@ -176,13 +179,13 @@ impl KvService {
         }
     }
 
-    pub(crate) async fn batch_of(
+    pub(crate) async fn write_batch(
         &self,
         call: BatchCall,
         deadline: Mono,
     ) -> Result<wire::WriteResponse, Status> {
         let first = call.batch.first_key().cloned().unwrap_or_default();
-        match self.decider(call.header, &first)? {
+        match self.route_write(call.header, &first)? {
             Ok(shard) => {
                 let command = Command::Batch(call.batch);
                 self.decide(shard, call.request, command, deadline).await
@@ -208,15 +211,15 @@ impl KvService {
     ) -> Result<wire::WriteResponse, Status> {
         let done = self.execute(shard, request, command, deadline).await;
         let (outcome, found) = done.map_err(|refusal| {
-            self.ctx.metrics.stats.refused(refusal.reason);
+            self.ctx.metrics.stats.record_refusal(refusal.reason);
             refusal.to_status()
         })?;
-        let answer = WriteResponse {
+        let response = WriteResponse {
             shard,
             outcome,
             found,
         };
-        Ok(answer.into())
+        Ok(response.into())
     }
 
     /// A write as it comes in: parsed and bounded, then done here or at the head.
@@ -229,11 +232,11 @@ impl KvService {
     {
         let deadline = deadline(&request);
         let call = WriteOrBatch::try_from(request.into_inner()).map_err(invalid)?;
-        let answer = match call {
+        let response = match call {
             WriteOrBatch::Write(call) => self.write(call, deadline).await,
-            WriteOrBatch::Batch(call) => self.batch_of(call, deadline).await,
+            WriteOrBatch::Batch(call) => self.write_batch(call, deadline).await,
         };
-        answer.map(Response::new)
+        response.map(Response::new)
     }
 
     /// The shard, if this node is a member of its chain.
@@ -244,7 +247,7 @@ impl KvService {
     }
 
     /// A member that may answer a read in this node's place: the tail, or its neighbour.
-    pub(crate) fn reader(&self, chain: &ChainConfig) -> Option<catena_proto::ids::NodeId> {
+    pub(crate) fn read_fallback(&self, chain: &ChainConfig) -> Option<catena_proto::ids::NodeId> {
         chain
             .members
             .iter()
@@ -257,14 +260,14 @@ impl KvService {
         self.check(call.header.cluster)?;
         let chain = self.chain_of(&call.key)?;
         let refused = match self.local(&chain) {
-            None => self.ctx.refusals.not_here(chain.shard),
+            None => self.ctx.refusals.wrong_chain(chain.shard),
             Some(shard) => {
-                let answer = match call.stale {
+                let response = match call.stale {
                     Some(bound) => {
                         let read = self
                             .ctx
                             .reads
-                            .get_stale_after(&shard, &call.key, bound, deadline);
+                            .wait_and_get_stale(&shard, &call.key, bound, deadline);
                         read.await
                     }
                     None => {
@@ -272,7 +275,7 @@ impl KvService {
                         row.map(|row| (row, Freshness::default()))
                     }
                 };
-                match answer {
+                match response {
                     Ok((row, freshness)) => {
                         return Ok(GetResponse {
                             shard: chain.shard,
@@ -289,7 +292,7 @@ impl KvService {
             Reason::WrongChain | Reason::NotReady | Reason::TooStale
         );
         match self
-            .reader(&chain)
+            .read_fallback(&chain)
             .filter(|_| elsewhere && !call.header.forwarded)
         {
             Some(node) => self.forwarder.get(node, call, deadline).await,
@@ -308,7 +311,7 @@ impl KvService {
             let why = format!("there is no shard {shard}");
             return Err(Refusal::new(Reason::WrongChain, why).to_status());
         };
-        if let Err(head) = self.in_charge(&self.ctx.topology.newest(chain), forwarded)? {
+        if let Err(head) = self.route_to_head(&self.ctx.topology.newest_chain(chain), forwarded)? {
             return Ok(Err(head));
         }
         let done = self.execute(shard, None, command, deadline).await;
@@ -341,16 +344,16 @@ impl wire::kv_server::Kv for KvService {
         &self,
         request: Request<wire::DeleteRequest>,
     ) -> Result<Response<wire::WriteResponse>, Status> {
-        let mut answer = self.parsed_write(request).await?;
+        let mut response = self.parsed_write(request).await?;
         // With what was there before it was a batch of one condition: the caller knows nothing of that.
-        if let Some(outcome) = &mut answer.get_mut().outcome {
+        if let Some(outcome) = &mut response.get_mut().outcome {
             match outcome.kind() {
                 wire::OutcomeKind::Written => outcome.set_kind(wire::OutcomeKind::Deleted),
                 wire::OutcomeKind::ConditionFailed => outcome.set_kind(wire::OutcomeKind::NotFound),
                 _ => {}
             }
         }
-        Ok(answer)
+        Ok(response)
     }
 
     async fn get_many(
@@ -360,7 +363,7 @@ impl wire::kv_server::Kv for KvService {
         let deadline = deadline(&request);
         let calls = get_calls(request.into_inner()).map_err(invalid)?;
         let reads = calls.into_iter().map(|call| self.get_one(call, deadline));
-        let mut reads = futures::stream::iter(reads).buffered(GETS_AT_ONCE);
+        let mut reads = futures::stream::iter(reads).buffered(CONCURRENT_GETS_MAX);
         let (mut rows, mut bytes) = (Vec::new(), 0);
         while let Some(row) = reads.next().await {
             let row = row?;
@@ -383,21 +386,23 @@ impl wire::kv_server::Kv for KvService {
         let deadline = deadline(&request);
         let call = DeleteRangeCall::try_from(request.into_inner()).map_err(invalid)?;
         self.check(call.header.cluster)?;
-        self.remove(call, deadline).await.map(Response::new)
+        self.delete_first_keys(call, deadline)
+            .await
+            .map(Response::new)
     }
 
     async fn compare_and_swap(
         &self,
         request: Request<wire::CompareAndSwapRequest>,
     ) -> Result<Response<wire::WriteResponse>, Status> {
-        let mut answer = self.parsed_write(request).await?;
+        let mut response = self.parsed_write(request).await?;
         // With a time to live it was a batch of one condition: the caller knows nothing of that.
-        if let Some(outcome) = &mut answer.get_mut().outcome
+        if let Some(outcome) = &mut response.get_mut().outcome
             && outcome.kind() == wire::OutcomeKind::ConditionFailed
         {
             outcome.set_kind(wire::OutcomeKind::CasFailed);
         }
-        Ok(answer)
+        Ok(response)
     }
 
     async fn increment(
@@ -511,7 +516,7 @@ impl wire::kv_server::Kv for KvService {
         chains.truncate(most);
         let chains: Vec<ChainConfig> = chains
             .into_iter()
-            .map(|c| self.ctx.topology.newest(c.clone()))
+            .map(|c| self.ctx.topology.newest_chain(c.clone()))
             .collect();
         let mut nodes: Vec<_> = chains
             .iter()

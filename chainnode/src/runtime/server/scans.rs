@@ -28,7 +28,7 @@ use crate::runtime::base::limits::SCAN_PAGES_MAX;
 use crate::runtime::state::topology::Shard;
 
 /// Who finds no place for another scan comes again after this long: most are done in it.
-const COME_AGAIN: Duration = Duration::from_millis(100);
+const RETRY_AFTER: Duration = Duration::from_millis(100);
 
 /// What a scan is answered, page by page; if it ends early the last word says why.
 pub(crate) type Pages = BoxStream<'static, Result<wire::ScanResponse, Status>>;
@@ -38,7 +38,10 @@ type PageSender = mpsc::Sender<wire::ScanResponse>;
 ///
 /// # Errors
 /// It has read nothing for too long, and what is kept for it is wanted by others.
-pub(crate) async fn hand_on(pages: &PageSender, page: wire::ScanResponse) -> Result<bool, Refusal> {
+pub(crate) async fn send_page(
+    pages: &PageSender,
+    page: wire::ScanResponse,
+) -> Result<bool, Refusal> {
     match pages.send_timeout(page, limits::WATCH_STALL_MAX).await {
         Ok(()) => Ok(true),
         Err(SendTimeoutError::Closed(_)) => Ok(false),
@@ -69,14 +72,14 @@ impl Default for ScanPermits {
 }
 
 /// What is left of one chain's part of a scan.
-struct Rest {
+struct ShardScan {
     range: KeyRange,
     rows: u64,
     /// Nothing of it has been sent yet.
     fresh: bool,
 }
 
-impl Rest {
+impl ShardScan {
     fn limit(&self) -> PageLimit {
         let rows = usize::try_from(self.rows).unwrap_or(usize::MAX);
         PageLimit {
@@ -127,37 +130,37 @@ impl Rest {
 }
 
 /// Whether a node of 0.1 does all that is asked: what it does not know of it leaves out, and nobody would notice.
-fn is_known_to_0_1(call: &ScanCall) -> bool {
+fn is_supported_by_0_1(call: &ScanCall) -> bool {
     !call.one_moment && call.stale.is_none_or(|bound| bound.seen == Seq::ZERO)
 }
 
 impl KvService {
     /// Begins a scan: a task that reads ahead by no more than some pages.
     pub(crate) fn begin_scan(&self, call: ScanCall, deadline: Mono) -> Result<Pages, Status> {
-        let Ok(place) = Arc::clone(&self.ctx.scan_permits.scans).try_acquire_owned() else {
+        let Ok(permit) = Arc::clone(&self.ctx.scan_permits.scans).try_acquire_owned() else {
             let most = limits::SCANS_PER_NODE_MAX;
             let why = format!("{most} scans are under way: come again");
-            return Err(self.full(why).to_status());
+            return Err(self.overloaded(why).to_status());
         };
         let (pages, stream) = mpsc::channel(SCAN_PAGES_MAX);
         // It finds a way also when no page does any more.
-        let (last_word, end) = oneshot::channel();
+        let (final_status, end) = oneshot::channel();
         let scan = self.clone().scan_all(call, deadline, pages);
         tokio::spawn(async move {
             if let Err(why) = scan.await {
                 // The client may have gone as well.
-                let _ = last_word.send(why);
+                let _ = final_status.send(why);
             }
-            drop(place);
+            drop(permit);
         });
         let end = futures::stream::once(end);
         let end = end.filter_map(|why| std::future::ready(why.ok().map(Err)));
         Ok(ReceiverStream::new(stream).map(Ok).chain(end).boxed())
     }
 
-    fn full(&self, why: String) -> Refusal {
-        self.ctx.metrics.refused(Reason::Overloaded.as_str());
-        Refusal::new(Reason::Overloaded, why).retry_after(COME_AGAIN)
+    fn overloaded(&self, why: String) -> Refusal {
+        self.ctx.metrics.record_refusal(Reason::Overloaded.as_str());
+        Refusal::new(Reason::Overloaded, why).retry_after(RETRY_AFTER)
     }
 
     /// One chain's part of a scan, page by page. False if the client has gone.
@@ -165,16 +168,16 @@ impl KvService {
         &self,
         call: &ScanCall,
         chain: &ChainConfig,
-        rest: &mut Rest,
+        rest: &mut ShardScan,
         deadline: Mono,
         pages: &PageSender,
     ) -> Result<bool, Refusal> {
         let Some(shard) = self.local(chain) else {
-            return Err(self.ctx.refusals.not_here(chain.shard));
+            return Err(self.ctx.refusals.wrong_chain(chain.shard));
         };
         if call.one_moment {
             return self
-                .scan_moment(call, chain, shard, rest, deadline, pages)
+                .scan_chain_snapshot(call, chain, shard, rest, deadline, pages)
                 .await;
         }
         loop {
@@ -189,7 +192,7 @@ impl KvService {
             };
             let (message, more) = rest.take(call, chain, page);
             if let Some(message) = message
-                && !hand_on(pages, message).await?
+                && !send_page(pages, message).await?
             {
                 return Ok(false);
             }
@@ -200,44 +203,44 @@ impl KvService {
     }
 
     /// The same, all of one moment: on a thread that holds a view of the engine until the last page is sent.
-    async fn scan_moment(
+    async fn scan_chain_snapshot(
         &self,
         call: &ScanCall,
         chain: &ChainConfig,
         shard: Arc<Shard>,
-        rest: &mut Rest,
+        rest: &mut ShardScan,
         deadline: Mono,
         pages: &PageSender,
     ) -> Result<bool, Refusal> {
-        let Ok(place) = Arc::clone(&self.ctx.scan_permits.snapshots).try_acquire_owned() else {
+        let Ok(permit) = Arc::clone(&self.ctx.scan_permits.snapshots).try_acquire_owned() else {
             let most = limits::SNAPSHOT_SCANS_PER_NODE_MAX;
             let why =
                 format!("{most} scans of one moment are under way at this node, as many as may be");
-            return Err(self.full(why));
+            return Err(self.overloaded(why));
         };
         let admitted = self
             .ctx
             .reads
-            .pending_committed(&shard, &rest.range, deadline)
+            .wait_for_pending(&shard, &rest.range, deadline)
             .await?;
         let (ctx, pages) = (Arc::clone(&self.ctx), pages.clone());
         let (call, chain) = (call.clone(), chain.clone());
-        let mut left = Rest {
+        let mut left = ShardScan {
             range: rest.range.clone(),
             ..*rest
         };
         let handle = tokio::runtime::Handle::current();
         let read = tokio::task::spawn_blocking(move || {
-            let _place = place;
+            let _permit = permit;
             let limit = left.limit();
             let mut sent = Ok(true);
             let range = left.range.clone();
             let done = ctx
                 .reads
-                .pages_of_one_moment(&shard, &admitted, &range, limit, |page| {
+                .scan_snapshot(&shard, &admitted, &range, limit, |page| {
                     let (message, more) = left.take(&call, &chain, (page, Freshness::default()));
                     if let Some(message) = message {
-                        sent = handle.block_on(hand_on(&pages, message));
+                        sent = handle.block_on(send_page(&pages, message));
                     }
                     more && matches!(sent, Ok(true))
                 });
@@ -256,7 +259,7 @@ impl KvService {
         deadline: Mono,
         pages: PageSender,
     ) -> Result<(), Status> {
-        let chains = self.ctx.topology.chains_over(&call.range);
+        let chains = self.ctx.topology.chains_covering(&call.range);
         let mut chains = chains.map_err(|refusal| refusal.to_status())?;
         if call.reverse {
             chains.reverse();
@@ -267,7 +270,7 @@ impl KvService {
             let Some(range) = chain.range.overlap(&call.range).filter(|_| left > 0) else {
                 continue;
             };
-            let mut rest = Rest {
+            let mut rest = ShardScan {
                 range,
                 rows: left,
                 fresh: true,
@@ -276,27 +279,32 @@ impl KvService {
             let here = here.await;
             left = rest.rows;
             // Another member goes on where this one stopped; of a moment there is no other half.
-            let may_go_on = !call.header.forwarded
+            let may_forward = !call.header.forwarded
                 && (rest.fresh || !call.one_moment)
-                && (level >= Level::RELEASE_0_2 || is_known_to_0_1(&call));
-            let goes_on = match &here {
-                Err(why) if why.reason != Reason::TooSlow && may_go_on => self.reader(&chain),
+                && (level >= Level::RELEASE_0_2 || is_supported_by_0_1(&call));
+            let forward_to = match &here {
+                Err(why) if why.reason != Reason::TooSlow && may_forward => {
+                    self.read_fallback(&chain)
+                }
                 _ => None,
             };
-            let stays = match goes_on {
+            let has_client = match forward_to {
                 None => here.map_err(|refusal| refusal.to_status())?,
                 Some(node) => {
-                    let part = ScanCall {
+                    let remainder = ScanCall {
                         range: rest.range,
                         limit: Some(left),
                         ..call.clone()
                     };
-                    let sent = self.forwarder.scan(node, part, deadline, &pages).await?;
+                    let sent = self
+                        .forwarder
+                        .scan(node, remainder, deadline, &pages)
+                        .await?;
                     left = left.saturating_sub(sent.unwrap_or(0));
                     sent.is_some()
                 }
             };
-            if !stays {
+            if !has_client {
                 return Ok(());
             }
         }
@@ -304,7 +312,7 @@ impl KvService {
     }
 
     /// Removes the first keys of a range: those that a scan finds, a record for each of its pages.
-    pub(crate) async fn remove(
+    pub(crate) async fn delete_first_keys(
         &self,
         call: DeleteRangeCall,
         deadline: Mono,
@@ -345,7 +353,7 @@ impl KvService {
                     request,
                     batch,
                 };
-                self.batch_of(removal, deadline).await?;
+                self.write_batch(removal, deadline).await?;
                 deleted += rows.len() as u64;
                 last = rows.last().map(|row| row.key.clone());
             }

@@ -30,13 +30,13 @@ use crate::replica::{WATCH_READ_BYTES, Watch, WatchEnd, WatchStep};
 use crate::runtime::base::clock;
 use crate::runtime::base::limits::WATCH_MESSAGES_MAX;
 use crate::runtime::state::topology::Shard;
-use crate::runtime::storage::log_thread::{LogQueue, LogWork, ReadBack};
+use crate::runtime::storage::log_thread::{LogQueue, LogWork, WatchRead};
 use crate::runtime::storage::prev_values::PrevValues;
 
 /// Whoever waits for the state to come as far as the log looks again after this long.
-const APPLIED_SOON: Duration = Duration::from_millis(5);
+const APPLY_POLL: Duration = Duration::from_millis(5);
 /// Who finds no room for another watch comes again after this long.
-const COME_AGAIN: Duration = Duration::from_secs(1);
+const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// The answer to a watch: it ends with a status that says why, or with its client.
 pub(crate) type WatchStream =
@@ -46,44 +46,44 @@ pub(crate) type WatchStream =
 #[derive(Debug)]
 pub(crate) struct Watches {
     /// One for each shard that a watch follows.
-    places: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
     /// One read of the log's files at a time, however many want to: a group commit waits for one at most.
     reading: Semaphore,
     /// For watches that want previous values.
-    earlier: Arc<PrevValues>,
+    prev_values: Arc<PrevValues>,
     log: Arc<LogQueue>,
 }
 
 impl Watches {
-    pub(crate) fn new(log: Arc<LogQueue>, earlier: Arc<PrevValues>) -> Self {
+    pub(crate) fn new(log: Arc<LogQueue>, prev_values: Arc<PrevValues>) -> Self {
         Self {
-            places: Arc::new(Semaphore::new(limits::WATCHES_PER_NODE_MAX)),
+            permits: Arc::new(Semaphore::new(limits::WATCHES_PER_NODE_MAX)),
             reading: Semaphore::new(1),
-            earlier,
+            prev_values,
             log,
         }
     }
 
     /// How many shards are followed for watches.
     pub(crate) fn count(&self) -> usize {
-        limits::WATCHES_PER_NODE_MAX.saturating_sub(self.places.available_permits())
+        limits::WATCHES_PER_NODE_MAX.saturating_sub(self.permits.available_permits())
     }
 }
 
 /// The part of a watch that lies in one shard.
-struct Part {
+struct ShardWatch {
     shard: ShardId,
     range: KeyRange,
-    reader: Reader,
+    subscriber: Subscriber,
 }
 
 /// Who reads the messages, and how far those reach that are on their way.
-struct Reader {
+struct Subscriber {
     to: mpsc::Sender<wire::WatchResponse>,
     at: Option<WatchPosition>,
 }
 
-impl Reader {
+impl Subscriber {
     /// Hands on a message; a reader that takes nothing for too long is given up, and told where to go on.
     async fn send(&mut self, message: wire::WatchResponse) -> Result<(), Refusal> {
         let position = message.position.map(WatchPosition::from);
@@ -111,21 +111,21 @@ impl KvService {
     pub(crate) fn begin_watch(&self, call: WatchCall) -> Result<WatchStream, Refusal> {
         let (to, messages) = mpsc::channel(WATCH_MESSAGES_MAX);
         let parts = self.parts(&call, &to)?;
-        let places = u32::try_from(parts.len()).unwrap_or(u32::MAX);
-        let free = Arc::clone(&self.ctx.watches.places).try_acquire_many_owned(places);
-        let Ok(places) = free else {
+        let permits = u32::try_from(parts.len()).unwrap_or(u32::MAX);
+        let free = Arc::clone(&self.ctx.watches.permits).try_acquire_many_owned(permits);
+        let Ok(permits) = free else {
             let why = format!(
                 "node {} follows {} shards for watches, as many as it may: ask another node, or come again",
                 self.ctx.identity.node,
                 self.ctx.watches.count()
             );
-            self.ctx.metrics.refused(Reason::Overloaded.as_str());
-            return Err(Refusal::new(Reason::Overloaded, why).retry_after(COME_AGAIN));
+            self.ctx.metrics.record_refusal(Reason::Overloaded.as_str());
+            return Err(Refusal::new(Reason::Overloaded, why).retry_after(RETRY_AFTER));
         };
-        let (last_word, end) = oneshot::channel();
+        let (final_status, end) = oneshot::channel();
         let service = self.clone();
         tokio::spawn(async move {
-            let _places = places;
+            let _permits = permits;
             let parts = parts.into_iter().map(|part| service.follow(&call, part));
             let mut parts: FuturesUnordered<_> = parts.collect();
             let refusal = tokio::select! {
@@ -135,10 +135,10 @@ impl KvService {
             };
             if refusal.reason != Reason::WrongChain {
                 // That one has been counted.
-                service.ctx.metrics.refused(refusal.reason.as_str());
+                service.ctx.metrics.record_refusal(refusal.reason.as_str());
             }
             // The client may have gone as well.
-            let _ = last_word.send(refusal.to_status());
+            let _ = final_status.send(refusal.to_status());
         });
         let end = futures::stream::once(end);
         let end = end.filter_map(|status| future::ready(status.ok().map(Err)));
@@ -150,11 +150,11 @@ impl KvService {
         &self,
         call: &WatchCall,
         to: &mpsc::Sender<wire::WatchResponse>,
-    ) -> Result<Vec<Part>, Refusal> {
+    ) -> Result<Vec<ShardWatch>, Refusal> {
         if call.range.is_empty() {
             return Err(Refusal::new(Reason::Invalid, "no key lies in the range"));
         }
-        let chains = self.ctx.topology.chains_over(&call.range)?;
+        let chains = self.ctx.topology.chains_covering(&call.range)?;
         if matches!(call.from, WatchFrom::Seq(_)) && chains.len() > 1 {
             let why = format!(
                 "the range lies in {} shards, and a seq is a place in one: begin after positions",
@@ -173,10 +173,10 @@ impl KvService {
                 }),
             };
             let to = to.clone();
-            Some(Part {
+            Some(ShardWatch {
                 shard,
                 range: chain.range.overlap(&call.range)?,
-                reader: Reader { to, at },
+                subscriber: Subscriber { to, at },
             })
         };
         Ok(chains.iter().filter_map(part).collect())
@@ -184,40 +184,47 @@ impl KvService {
 
     /// Follows one shard, here if this node is a member, else at one that is; it goes on at another when one cannot,
     /// and ends when none can. Who routes by itself is followed here only.
-    async fn follow(&self, call: &WatchCall, part: Part) -> Refusal {
-        let Part {
+    async fn follow(&self, call: &WatchCall, part: ShardWatch) -> Refusal {
+        let ShardWatch {
             shard,
             range,
-            mut reader,
+            mut subscriber,
         } = part;
         let me = self.ctx.identity.node;
         // Who has refused since the watch last got on.
         let mut refused: BTreeMap<NodeId, Refusal> = BTreeMap::new();
         loop {
             let known = self.ctx.topology.config().chains.get(&shard).cloned();
-            let chain = known.map(|chain| self.ctx.topology.newest(chain));
+            let chain = known.map(|chain| self.ctx.topology.newest_chain(chain));
             let local = chain.as_ref().and_then(|chain| self.local(chain));
             if call.header.forwarded {
                 return match local {
-                    Some(shard) => self.watch_here(call, &shard, &range, &mut reader).await,
-                    None => self.ctx.refusals.not_here(shard),
+                    Some(shard) => {
+                        self.watch_local(call, &shard, &range, &mut subscriber)
+                            .await
+                    }
+                    None => self.ctx.refusals.wrong_chain(shard),
                 };
             }
             let members = chain.iter().flat_map(|chain| chain.members.iter().rev());
             let others = members.map(|m| m.node).filter(|node| *node != me);
-            let mut asked = local.iter().map(|_| me).chain(others);
-            let Some(node) = asked.find(|node| !refused.contains_key(node)) else {
-                return last_word(refused).unwrap_or_else(|| self.ctx.refusals.not_here(shard));
+            let mut candidates = local.iter().map(|_| me).chain(others);
+            let Some(node) = candidates.find(|node| !refused.contains_key(node)) else {
+                return final_refusal(refused)
+                    .unwrap_or_else(|| self.ctx.refusals.wrong_chain(shard));
             };
-            let before = reader.at;
+            let before = subscriber.at;
             let refusal = match local.filter(|_| node == me) {
-                Some(shard) => self.watch_here(call, &shard, &range, &mut reader).await,
-                None => self.watch_at(node, call, &range, &mut reader).await,
+                Some(shard) => {
+                    self.watch_local(call, &shard, &range, &mut subscriber)
+                        .await
+                }
+                None => self.watch_remote(node, call, &range, &mut subscriber).await,
             };
-            if !may_go_on_elsewhere(refusal.reason) {
+            if !can_fail_over(refusal.reason) {
                 return refusal;
             }
-            if reader.at != before {
+            if subscriber.at != before {
                 refused.clear();
             }
             refused.insert(node, refusal);
@@ -225,24 +232,24 @@ impl KvService {
     }
 
     /// Follows a shard at its replica here.
-    async fn watch_here(
+    async fn watch_local(
         &self,
         call: &WatchCall,
         shard: &Shard,
         range: &KeyRange,
-        reader: &mut Reader,
+        subscriber: &mut Subscriber,
     ) -> Refusal {
-        let earlier = &self.ctx.watches.earlier;
-        let wish = call
+        let prev_values = &self.ctx.watches.prev_values;
+        let registration = call
             .previous_wanted
-            .then(|| earlier.want(shard.id, range.clone()));
-        let mut watch = Watch::new(shard.id, range.clone(), reader.at);
+            .then(|| prev_values.register(shard.id, range.clone()));
+        let mut watch = Watch::new(shard.id, range.clone(), subscriber.at);
         let mut moved = shard.moved.subscribe();
         loop {
             // First this, then the look: what moves in between is not missed.
             moved.mark_unchanged();
-            let look = watch.poll(&shard.replica.read(), clock::now());
-            let made = match look {
+            let step = watch.poll(&shard.replica.read(), clock::now());
+            let made = match step {
                 WatchStep::Records(groups) => watch.consume(&groups, clock::now()),
                 WatchStep::Stored { after, commit } => {
                     match self.read_back(shard.id, after).await {
@@ -267,15 +274,15 @@ impl KvService {
                     // Whoever looks for a few changes in a long log is not the only one at work.
                     tokio::task::yield_now().await;
                     for batch in batches {
-                        if let Err(refusal) = check_known(call, &batch) {
+                        if let Err(refusal) = check_client_support(call, &batch) {
                             return refusal;
                         }
-                        let told = match wish {
+                        let result = match registration {
                             Some(_) => self.with_previous(shard, batch).await,
                             None => vec![batch],
                         };
-                        for batch in told {
-                            if let Err(refusal) = reader.send(batch.into()).await {
+                        for batch in result {
+                            if let Err(refusal) = subscriber.send(batch.into()).await {
                                 return refusal;
                             }
                         }
@@ -285,10 +292,10 @@ impl KvService {
                     if matches!(end, WatchEnd::Damaged { .. }) {
                         tracing::error!(shard = shard.id.get(), why = %end, "a watch cannot go on here: another member may have the record whole");
                     }
-                    let told = end.to_client_error(shard.id, shard.replica.read().commit());
-                    return match told.reason {
-                        Reason::NotReady => self.ctx.topology.routed(shard.id, told),
-                        _ => told,
+                    let result = end.to_client_error(shard.id, shard.replica.read().commit());
+                    return match result.reason {
+                        Reason::NotReady => self.ctx.topology.with_route(shard.id, result),
+                        _ => result,
                     };
                 }
             }
@@ -305,12 +312,12 @@ impl KvService {
         while shard.replica.read().applied() < newest
             && clock::now().since(began) < limits::WATCH_PROGRESS_INTERVAL
         {
-            tokio::time::sleep(APPLIED_SOON).await;
+            tokio::time::sleep(APPLY_POLL).await;
         }
         let log_time = shard.replica.read().log_time();
-        let earlier = &self.ctx.watches.earlier;
+        let prev_values = &self.ctx.watches.prev_values;
         add_previous(batch, |change| {
-            let row = earlier.row(shard.id, change.seq, &change.key);
+            let row = prev_values.row(shard.id, change.seq, &change.key);
             row.map(|row| row.map(|row| row.into_row(log_time)))
         })
     }
@@ -318,37 +325,37 @@ impl KvService {
     /// Has the log thread read records that are in memory no more.
     async fn read_back(&self, shard: ShardId, after: Seq) -> Result<Vec<Group>, WatchEnd> {
         let stopping = || WatchEnd::Unreadable("the node is stopping".into());
-        let turn = self.ctx.watches.reading.acquire().await;
-        let _turn = turn.map_err(|_| stopping())?;
-        let (answer, read) = oneshot::channel();
-        let work = ReadBack {
+        let permit = self.ctx.watches.reading.acquire().await;
+        let _permit = permit.map_err(|_| stopping())?;
+        let (response, read) = oneshot::channel();
+        let work = WatchRead {
             shard,
             after,
             bytes_max: WATCH_READ_BYTES,
-            answer,
+            response,
         };
-        self.ctx.watches.log.push(vec![LogWork::ReadBack(work)]);
+        self.ctx.watches.log.push(vec![LogWork::WatchRead(work)]);
         // It may have been trimmed since the replica was looked at.
         Ok(read.await.map_err(|_| stopping())??)
     }
 
     /// Passes on what another member sends.
-    async fn watch_at(
+    async fn watch_remote(
         &self,
         node: NodeId,
         call: &WatchCall,
         range: &KeyRange,
-        reader: &mut Reader,
+        subscriber: &mut Subscriber,
     ) -> Refusal {
         let mut call = WatchCall {
             header: call.header,
             range: range.clone(),
-            from: WatchFrom::Positions(reader.at.into_iter().collect()),
+            from: WatchFrom::Positions(subscriber.at.into_iter().collect()),
             previous_wanted: call.previous_wanted,
             appends_known: call.appends_known,
         };
         call.header.forwarded = true;
-        let mut client = match self.forwarder.watcher(node) {
+        let mut client = match self.forwarder.watch_client(node) {
             Ok(client) => client,
             Err(status) => return Refusal::from_status(&status),
         };
@@ -359,8 +366,8 @@ impl KvService {
                 format!("node {node} said nothing for {after:?}"),
             )
         };
-        let asked = client.watch(Request::new(call.into()));
-        let mut messages = match tokio::time::timeout(limits::WATCH_SILENCE_MAX, asked).await {
+        let opening = client.watch(Request::new(call.into()));
+        let mut messages = match tokio::time::timeout(limits::WATCH_SILENCE_MAX, opening).await {
             Ok(Ok(response)) => response.into_inner(),
             Ok(Err(status)) => return Refusal::from_status(&status),
             Err(_) => return silent(),
@@ -373,7 +380,7 @@ impl KvService {
                 Ok(Err(status)) => return Refusal::from_status(&status),
                 Err(_) => return silent(),
             };
-            if let Err(refusal) = reader.send(message).await {
+            if let Err(refusal) = subscriber.send(message).await {
                 return refusal;
             }
         }
@@ -392,8 +399,8 @@ fn add_previous(
     let (mut part, mut part_bytes): (Vec<WatchChange>, usize) = (Vec::new(), 0);
     for record in changes.chunk_by(|a, b| a.seq == b.seq) {
         let mut record = record.to_vec();
-        let told = record.iter().map(|change| change.now.value_bytes());
-        let mut bytes: usize = told.sum();
+        let result = record.iter().map(|change| change.now.value_bytes());
+        let mut bytes: usize = result.sum();
         for change in &mut record {
             let row = known(change);
             let more = row
@@ -426,7 +433,7 @@ fn add_previous(
 }
 
 /// A program of 0.1 would take a change that it cannot read for a broken connection, and ask for it again for ever.
-fn check_known(call: &WatchCall, batch: &WatchBatch) -> Result<(), Refusal> {
+fn check_client_support(call: &WatchCall, batch: &WatchBatch) -> Result<(), Refusal> {
     let is_append = |change: &&WatchChange| matches!(change.now, KeyChange::Longer { .. });
     let append = batch.changes.iter().find(is_append);
     match append.filter(|_| !call.appends_known) {
@@ -442,7 +449,7 @@ fn check_known(call: &WatchCall, batch: &WatchBatch) -> Result<(), Refusal> {
 }
 
 /// Whether another member may go on where one could not.
-const fn may_go_on_elsewhere(reason: Reason) -> bool {
+const fn can_fail_over(reason: Reason) -> bool {
     matches!(
         reason,
         Reason::WrongChain
@@ -454,7 +461,7 @@ const fn may_go_on_elsewhere(reason: Reason) -> bool {
 }
 
 /// What a client is told whom every member has refused: that changes are gone only if all say so.
-fn last_word(refused: BTreeMap<NodeId, Refusal>) -> Option<Refusal> {
+fn final_refusal(refused: BTreeMap<NodeId, Refusal>) -> Option<Refusal> {
     let (gone, other): (Vec<_>, Vec<_>) = refused
         .into_values()
         .partition(|refusal| refusal.reason == Reason::Compacted);
@@ -470,7 +477,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_does_not_know_appends_is_told_to_upgrade_and_gets_everything_else() {
+    fn client_without_append_support_is_refused_only_at_an_append() {
         let batch = |now| WatchBatch {
             position: WatchPosition {
                 shard: ShardId::new(1),
@@ -494,16 +501,16 @@ mod tests {
             previous_wanted: false,
             appends_known: false,
         };
-        assert_eq!(check_known(&call, &put), Ok(()));
-        let refusal = check_known(&call, &append).expect_err("it would not be read");
-        assert!(!may_go_on_elsewhere(refusal.reason), "{refusal}");
+        assert_eq!(check_client_support(&call, &put), Ok(()));
+        let refusal = check_client_support(&call, &append).expect_err("it would not be read");
+        assert!(!can_fail_over(refusal.reason), "{refusal}");
         assert!(refusal.message.contains("upgrade"), "{refusal}");
         call.appends_known = true;
-        assert_eq!(check_known(&call, &append), Ok(()));
+        assert_eq!(check_client_support(&call, &append), Ok(()));
     }
 
     #[test]
-    fn large_rows_of_before_come_in_messages_of_their_own() {
+    fn large_previous_values_split_the_batch() {
         let change = |seq: u64| WatchChange {
             seq: Seq::new(seq),
             key: Bytes::from(format!("{seq}")),
@@ -522,31 +529,34 @@ mod tests {
         };
         // Record 3 removed three keys: one row more than a message has room for.
         let changes = [1, 2, 3, 3, 3, 4].map(change).to_vec();
-        let told = add_previous(WatchBatch { position, changes }, |_| {
+        let result = add_previous(WatchBatch { position, changes }, |_| {
             Some(Some(row.clone()))
         });
-        let ends: Vec<u64> = told.iter().map(|batch| batch.position.seq.get()).collect();
+        let ends: Vec<u64> = result
+            .iter()
+            .map(|batch| batch.position.seq.get())
+            .collect();
         assert_eq!(ends, [2, 3, 9]);
-        let known = told.iter().flat_map(|batch| &batch.changes);
+        let known = result.iter().flat_map(|batch| &batch.changes);
         let known: Vec<bool> = known.map(|change| change.previous.is_some()).collect();
         assert_eq!(known, [true, true, true, true, false, true]);
     }
 
     #[test]
-    fn changes_are_gone_only_if_every_member_says_so_and_then_the_oldest_position_is_told() {
+    fn compacted_is_returned_only_if_all_members_agree_with_the_oldest_position() {
         let gone = |oldest| {
             let oldest = Seq::new(oldest);
             WatchEnd::Compacted { oldest }.to_client_error(ShardId::new(1), oldest)
         };
         let all = [(1, gone(30)), (2, gone(20))].map(|(n, r)| (NodeId::new(n), r));
         let mut refused = BTreeMap::from(all);
-        let told = last_word(refused.clone()).and_then(|r| r.position);
-        assert_eq!(told.map(|at| at.seq), Some(Seq::new(20)));
+        let result = final_refusal(refused.clone()).and_then(|r| r.position);
+        assert_eq!(result.map(|at| at.seq), Some(Seq::new(20)));
         refused.insert(
             NodeId::new(3),
             WatchEnd::Behind.to_client_error(ShardId::new(1), Seq::ZERO),
         );
-        let told = last_word(refused).map(|r| r.reason);
-        assert_eq!(told, Some(Reason::NotReady));
+        let result = final_refusal(refused).map(|r| r.reason);
+        assert_eq!(result, Some(Reason::NotReady));
     }
 }

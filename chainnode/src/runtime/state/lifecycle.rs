@@ -28,7 +28,7 @@ pub(crate) struct Lifecycle {
     /// Set once a graceful shutdown has asked the masters to remove this node from its chains.
     pub(crate) leaving: AtomicBool,
     /// Set if the node fails on a corrupt state that the next start rebuilds from its peers.
-    pub(crate) restart_repairs: AtomicBool,
+    pub(crate) restart_rebuilds_state: AtomicBool,
     pub(crate) fatal: watch::Sender<Option<Fatal>>,
     stopping: AtomicBool,
     /// The same as `stopping`, for tasks that await it.
@@ -45,7 +45,7 @@ impl Lifecycle {
         Self {
             started,
             leaving: AtomicBool::new(false),
-            restart_repairs: AtomicBool::new(false),
+            restart_rebuilds_state: AtomicBool::new(false),
             fatal: watch::Sender::new(None),
             stopping: AtomicBool::new(false),
             closing: watch::Sender::new(false),

@@ -34,7 +34,7 @@ pub(crate) fn check_cluster_id(ours: ClusterId, id: &[u8]) -> Result<(), Refusal
 }
 
 /// Clients need a level in common with this node, whatever the cluster has risen to: what they send is old enough.
-pub(crate) fn check_speaks(
+pub(crate) fn check_protocol_range(
     ours: &ProtocolRange,
     theirs: Option<wire::Speaks>,
 ) -> Result<(), Refusal> {
@@ -52,23 +52,23 @@ pub(crate) struct Refusals {
 
 impl Refusals {
     /// The shard is not on this node.
-    pub(crate) fn not_here(&self, shard: ShardId) -> Refusal {
+    pub(crate) fn wrong_chain(&self, shard: ShardId) -> Refusal {
         let why = format!(
             "shard {shard}, or the key in it, is not on node {}",
             self.node
         );
-        self.metrics.refused(Reason::WrongChain.as_str());
+        self.metrics.record_refusal(Reason::WrongChain.as_str());
         self.topology
-            .routed(shard, Refusal::new(Reason::WrongChain, why))
+            .with_route(shard, Refusal::new(Reason::WrongChain, why))
     }
 
     /// A replica's refusal as clients see it, with the route that they lack.
-    pub(crate) fn explain(&self, shard: ShardId, refusal: &replica::Refusal) -> Refusal {
-        let said = refusal.to_client_error();
-        self.metrics.refused(said.reason.as_str());
-        match said.reason {
-            Reason::WrongChain | Reason::NotReady => self.topology.routed(shard, said),
-            _ => said,
+    pub(crate) fn for_client(&self, shard: ShardId, refusal: &replica::Refusal) -> Refusal {
+        let refusal = refusal.to_client_error();
+        self.metrics.record_refusal(refusal.reason.as_str());
+        match refusal.reason {
+            Reason::WrongChain | Reason::NotReady => self.topology.with_route(shard, refusal),
+            _ => refusal,
         }
     }
 }

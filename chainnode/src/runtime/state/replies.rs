@@ -30,16 +30,16 @@ impl ReplyQueue {
 }
 
 /// A unary call that waits for its answer.
-type Unary = oneshot::Sender<Reply>;
+type UnarySender = oneshot::Sender<Reply>;
 
 /// An answer that a unary call waits for. A caller that goes away leaves nothing behind.
-pub(crate) struct Expected<'a> {
+pub(crate) struct PendingReply<'a> {
     router: &'a ReplyRouter,
     pub(crate) to: ReplyTo,
-    pub(crate) answer: oneshot::Receiver<Reply>,
+    pub(crate) reply: oneshot::Receiver<Reply>,
 }
 
-impl Drop for Expected<'_> {
+impl Drop for PendingReply<'_> {
     fn drop(&mut self) {
         self.router.unary.lock().remove(&self.to.request);
     }
@@ -50,15 +50,15 @@ impl Drop for Expected<'_> {
 pub(crate) struct ReplyRouter {
     connections: RwLock<BTreeMap<u64, Arc<ReplyQueue>>>,
     /// The last connection number issued. Pipes are numbered from 1, after [`UNARY`].
-    connections_made: AtomicU64,
-    unary: Mutex<BTreeMap<u64, Unary>>,
-    unary_made: AtomicU64,
+    last_connection: AtomicU64,
+    unary: Mutex<BTreeMap<u64, UnarySender>>,
+    last_unary: AtomicU64,
 }
 
 impl ReplyRouter {
     /// A new connection's queue of answers.
     pub(crate) fn connect(&self) -> (u64, Arc<ReplyQueue>) {
-        let number = self.connections_made.fetch_add(1, Ordering::Relaxed) + 1;
+        let number = self.last_connection.fetch_add(1, Ordering::Relaxed) + 1;
         let queue = Arc::new(ReplyQueue::default());
         self.connections.write().insert(number, Arc::clone(&queue));
         (number, queue)
@@ -73,18 +73,18 @@ impl ReplyRouter {
     }
 
     /// Names a unary call; its answer comes through what is returned.
-    pub(crate) fn expect_unary(&self) -> Expected<'_> {
-        let request = self.unary_made.fetch_add(1, Ordering::Relaxed) + 1;
-        let (sender, answer) = oneshot::channel();
+    pub(crate) fn register_unary(&self) -> PendingReply<'_> {
+        let request = self.last_unary.fetch_add(1, Ordering::Relaxed) + 1;
+        let (sender, reply) = oneshot::channel();
         self.unary.lock().insert(request, sender);
         let to = ReplyTo {
             connection: UNARY,
             request,
         };
-        Expected {
+        PendingReply {
             router: self,
             to,
-            answer,
+            reply,
         }
     }
 
@@ -108,12 +108,12 @@ impl ReplyRouter {
             let Some(queue) = connections.get(&number) else {
                 continue;
             };
-            let mut held = queue.replies.lock();
-            held.push(first);
+            let mut queued = queue.replies.lock();
+            queued.push(first);
             while let Some(next) = rest.next_if(|r| r.to.connection == number) {
-                held.push(next);
+                queued.push(next);
             }
-            drop(held);
+            drop(queued);
             queue.owner.wake();
         }
     }

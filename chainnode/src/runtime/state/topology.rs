@@ -23,11 +23,11 @@ pub(crate) struct Shard {
     /// Moves when the commit point, the epoch or the lease may let a waiting read go on.
     pub(crate) moved: watch::Sender<Seq>,
     /// Applied writes that the expiry index's garbage collector has not counted yet.
-    pub(crate) index_debt: AtomicU64,
+    pub(crate) index_garbage: AtomicU64,
     /// Unix time in milliseconds since which this process has known a fenced replica to be so.
     pub(crate) fenced_since_ms: AtomicU64,
     /// A client has read here since the last lease round.
-    asked: AtomicBool,
+    has_been_read: AtomicBool,
 }
 
 impl Shard {
@@ -37,23 +37,23 @@ impl Shard {
             id,
             replica: RwLock::new(replica),
             moved,
-            index_debt: AtomicU64::new(0),
+            index_garbage: AtomicU64::new(0),
             fenced_since_ms: AtomicU64::new(clock::wall_ms()),
-            asked: AtomicBool::new(false),
+            has_been_read: AtomicBool::new(false),
         }
     }
 
     /// A client reads. What the node asks itself does not count.
-    pub(crate) fn note_read(&self) {
+    pub(crate) fn mark_read(&self) {
         // Most find it so, and need not write to what all threads look at.
-        if !self.asked.load(Ordering::Relaxed) {
-            self.asked.store(true, Ordering::Relaxed);
+        if !self.has_been_read.load(Ordering::Relaxed) {
+            self.has_been_read.store(true, Ordering::Relaxed);
         }
     }
 
     /// Whether a client has read since the last call.
-    pub(crate) fn was_read(&self) -> bool {
-        self.asked.swap(false, Ordering::Relaxed)
+    pub(crate) fn take_read_mark(&self) -> bool {
+        self.has_been_read.swap(false, Ordering::Relaxed)
     }
 }
 
@@ -90,30 +90,31 @@ impl Topology {
     /// The chain that holds a key, as newest known: a replica's own config counts if it is newer.
     pub(crate) fn chain_of(&self, key: &[u8]) -> Option<ChainConfig> {
         let chain = self.config().chain_of(key).cloned()?;
-        Some(self.newest(chain))
+        Some(self.newest_chain(chain))
     }
 
     /// The newest config of a chain that this node knows.
-    pub(crate) fn newest(&self, chain: ChainConfig) -> ChainConfig {
-        let held = self
+    pub(crate) fn newest_chain(&self, chain: ChainConfig) -> ChainConfig {
+        let local = self
             .shard(chain.shard)
             .and_then(|s| s.replica.read().chain().cloned());
-        held.filter(|held| held.epoch > chain.epoch)
+        local
+            .filter(|local| local.epoch > chain.epoch)
             .unwrap_or(chain)
     }
 
     /// The chains that hold a range, in order, as newest known.
     ///
     /// A node that is new, or came back with an empty folder, refuses: keys that it knows nothing of are not absent.
-    pub(crate) fn chains_over(&self, range: &KeyRange) -> Result<Vec<ChainConfig>, Refusal> {
+    pub(crate) fn chains_covering(&self, range: &KeyRange) -> Result<Vec<ChainConfig>, Refusal> {
         let config = self.config();
         let chains = config.chains.values();
         let mut chains: Vec<ChainConfig> = chains
             .filter(|chain| chain.range.overlap(range).is_some())
-            .map(|chain| self.newest(chain.clone()))
+            .map(|chain| self.newest_chain(chain.clone()))
             .collect();
         chains.sort_by(|a, b| a.range.start.cmp(&b.range.start));
-        if cover(&chains, range) {
+        if covers(&chains, range) {
             return Ok(chains);
         }
         let why = "this node does not know yet who holds all of the range: ask another one";
@@ -130,11 +131,11 @@ impl Topology {
     }
 
     /// Adds the newest config of a shard's chain.
-    pub(crate) fn routed(&self, shard: ShardId, refusal: Refusal) -> Refusal {
+    pub(crate) fn with_route(&self, shard: ShardId, refusal: Refusal) -> Refusal {
         let known = self.config().chains.get(&shard).cloned();
         match known {
             Some(chain) => {
-                let chain = self.newest(chain);
+                let chain = self.newest_chain(chain);
                 let nodes = self.nodes_of(&chain);
                 refusal.route(chain, nodes)
             }
@@ -147,16 +148,16 @@ impl Topology {
     /// It is a lower bound: a state that was overtaken before it was in force everywhere is never named.
     pub(crate) fn effective_position(&self, me: NodeId) -> ConfigPosition {
         let config = self.config();
-        let held = self.shards.read();
+        let local = self.shards.read();
         let in_force = config.chains.values().all(|chain| {
-            let replica = held.get(&chain.shard);
+            let replica = local.get(&chain.shard);
             if replica.is_none() && chain.position(me).is_none() {
                 return true;
             }
             let epoch = replica.and_then(|s| s.replica.read().chain().map(|c| c.epoch));
             epoch.is_some_and(|epoch| epoch >= chain.epoch)
         });
-        drop(held);
+        drop(local);
         let mut effective = self.effective.lock();
         if in_force && config.position > *effective {
             *effective = config.position;
@@ -165,9 +166,9 @@ impl Topology {
     }
 }
 
-/// Whether chains, in the order of their ranges, leave out no key of `wanted`.
-fn cover(chains: &[ChainConfig], wanted: &KeyRange) -> bool {
-    let mut next = Some(&wanted.start);
+/// Whether chains, in the order of their ranges, leave out no key of `range`.
+fn covers(chains: &[ChainConfig], range: &KeyRange) -> bool {
+    let mut next = Some(&range.start);
     for chain in chains {
         match next {
             Some(key) if chain.range.start > *key => return false,
@@ -175,7 +176,7 @@ fn cover(chains: &[ChainConfig], wanted: &KeyRange) -> bool {
             None => return true,
         }
     }
-    match (next, &wanted.end) {
+    match (next, &range.end) {
         (None, _) => true,
         (Some(next), Some(end)) => next >= end,
         (Some(_), None) => false,

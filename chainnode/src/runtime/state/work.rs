@@ -33,21 +33,21 @@ pub(crate) enum Work {
     /// The disk space plan admits other writes than before.
     DiskSpace,
     /// The node was asked to stop: what becomes of new writes; told when those before are answered.
-    Leave(Writes, oneshot::Sender<()>),
+    Leave(WriteMode, oneshot::Sender<()>),
     /// End.
     Stop,
 }
 
 /// What becomes of new writes for chains that this node heads.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Writes {
+pub(crate) enum WriteMode {
     /// They are executed.
     #[default]
-    Taken,
+    Accept,
     /// They wait for another head.
-    HeldBack,
+    Hold,
     /// They are refused: there will be none in time.
-    Refused,
+    Refuse,
 }
 
 impl DriverInbox {
@@ -59,8 +59,8 @@ impl DriverInbox {
 
 /// Bytes that a request takes in queues.
 pub(crate) fn request_bytes(request: &Request) -> usize {
-    let prior = request.prior.as_ref().map_or(0, PrereadRows::bytes);
-    let fixed = size_of::<Request>() + prior;
+    let preread = request.prior.as_ref().map_or(0, PrereadRows::bytes);
+    let fixed = size_of::<Request>() + preread;
     match &request.command {
         Command::Write { key, op } => {
             let value = match op {

@@ -10,32 +10,32 @@ use tokio::sync::Notify;
 
 use crate::engine::EngineError;
 use crate::runtime::base::clock;
-use crate::runtime::base::limits::DAMAGED_KEYS_MAX;
+use crate::runtime::base::limits::CORRUPT_KEYS_MAX;
 
 /// Why a row is not mended yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Open {
+pub(crate) enum RowFault {
     /// No fellow has told what belongs there.
-    Damaged,
+    Corrupt,
     /// Copies differ, and nothing says which one is right.
-    Differs,
+    Diverged,
     /// The engine cannot read a stretch of its files.
     Unreadable,
 }
 
-impl Open {
+impl RowFault {
     const fn alarm(self) -> &'static str {
         match self {
-            Self::Damaged => "ROWS_DAMAGED",
-            Self::Differs => "COPIES_DIFFER",
+            Self::Corrupt => "ROWS_DAMAGED",
+            Self::Diverged => "COPIES_DIFFER",
             Self::Unreadable => "STATE_UNREADABLE",
         }
     }
 
-    const fn means(self) -> &'static str {
+    const fn description(self) -> &'static str {
         match self {
-            Self::Damaged => "damaged, not served, and no fellow can tell what belongs there",
-            Self::Differs => "whole here and at a fellow, and not the same: nothing is copied",
+            Self::Corrupt => "damaged, not served, and no fellow can tell what belongs there",
+            Self::Diverged => "whole here and at a fellow, and not the same: nothing is copied",
             Self::Unreadable => "in a part of the engine's files that cannot be read",
         }
     }
@@ -56,7 +56,7 @@ pub(crate) struct CorruptRows {
     suspects: Mutex<BTreeSet<Bytes>>,
     suspected: Notify,
     /// What could not be mended, with the wall time of the first try.
-    open: Mutex<BTreeMap<(ShardId, Bytes), (Open, u64)>>,
+    faults: Mutex<BTreeMap<(ShardId, Bytes), (RowFault, u64)>>,
 }
 
 impl CorruptRows {
@@ -64,7 +64,7 @@ impl CorruptRows {
     pub(crate) fn suspect(&self, why: &EngineError) {
         if let EngineError::Damaged { row: Some(key), .. } = why {
             let mut suspects = self.suspects.lock();
-            if suspects.len() < DAMAGED_KEYS_MAX {
+            if suspects.len() < CORRUPT_KEYS_MAX {
                 suspects.insert(key.clone());
                 self.suspected.notify_one();
             }
@@ -82,66 +82,67 @@ impl CorruptRows {
     }
 
     /// Notes what became of a key: nothing is open any more, or this.
-    pub(crate) fn note(&self, shard: ShardId, key: &Bytes, open: Option<Open>) {
-        let mut held = self.open.lock();
-        let place = (shard, key.clone());
-        match open {
-            None => drop(held.remove(&place)),
-            Some(open) if held.len() < DAMAGED_KEYS_MAX || held.contains_key(&place) => {
-                held.entry(place).or_insert((open, clock::wall_ms())).0 = open;
+    pub(crate) fn set_fault(&self, shard: ShardId, key: &Bytes, fault: Option<RowFault>) {
+        let mut faults = self.faults.lock();
+        let id = (shard, key.clone());
+        match fault {
+            None => drop(faults.remove(&id)),
+            Some(fault) if faults.len() < CORRUPT_KEYS_MAX || faults.contains_key(&id) => {
+                faults.entry(id).or_insert((fault, clock::wall_ms())).0 = fault;
             }
             Some(_) => {}
         }
     }
 
     /// Rows that are to be looked at again.
-    pub(crate) fn open(&self) -> Vec<(ShardId, Bytes)> {
-        let held = self.open.lock();
-        let rows = held
+    pub(crate) fn unrepaired_keys(&self) -> Vec<(ShardId, Bytes)> {
+        let faults = self.faults.lock();
+        let rows = faults
             .iter()
-            .filter(|(_, (open, _))| *open != Open::Unreadable);
-        rows.map(|(place, _)| place.clone()).collect()
+            .filter(|(_, (fault, _))| *fault != RowFault::Unreadable);
+        rows.map(|(id, _)| id.clone()).collect()
     }
 
     /// Whether no damage is known that is not mended. Who knows of some may hold the last good copy of one row, and is
     /// about to give up another.
-    pub(crate) fn is_nothing_open(&self) -> bool {
-        self.open.lock().is_empty()
+    pub(crate) fn is_empty(&self) -> bool {
+        self.faults.lock().is_empty()
     }
 
     /// One alarm for each shard and reason.
     pub(crate) fn alarms(&self) -> Vec<Alarm> {
-        let mut found: BTreeMap<(ShardId, Open), (usize, u64, Bytes)> = BTreeMap::new();
-        for ((shard, key), (open, since)) in &*self.open.lock() {
+        let mut found: BTreeMap<(ShardId, RowFault), (usize, u64, Bytes)> = BTreeMap::new();
+        for ((shard, key), (fault, since)) in &*self.faults.lock() {
             let entry = found
-                .entry((*shard, *open))
+                .entry((*shard, *fault))
                 .or_insert((0, *since, key.clone()));
             entry.0 += 1;
             entry.1 = entry.1.min(*since);
         }
-        let alarm = |((shard, open), (count, since_ms, key)): ((_, Open), (usize, _, Bytes))| {
-            let shown = key[..key.len().min(64)].escape_ascii();
-            Alarm {
-                name: open.alarm(),
-                since_ms,
-                detail: format!(
-                    "shard {shard}: {count} rows, \"{shown}\" among them, are {}",
-                    open.means()
-                ),
-            }
-        };
+        let alarm =
+            |((shard, fault), (count, since_ms, key)): ((_, RowFault), (usize, _, Bytes))| {
+                let shown = key[..key.len().min(64)].escape_ascii();
+                Alarm {
+                    name: fault.alarm(),
+                    since_ms,
+                    detail: format!(
+                        "shard {shard}: {count} rows, \"{shown}\" among them, are {}",
+                        fault.description()
+                    ),
+                }
+            };
         found.into_iter().map(alarm).collect()
     }
 
     /// Drops the alarms and the size of a deleted replica.
     pub(crate) fn forget(&self, shard: ShardId) {
-        self.open.lock().retain(|(other, _), _| *other != shard);
+        self.faults.lock().retain(|(other, _), _| *other != shard);
     }
 
     /// A pass has read all of a copy.
-    pub(crate) fn passed(&self, shard: ShardId) {
-        let mut held = self.open.lock();
-        held.retain(|(other, _), (open, _)| *other != shard || *open != Open::Unreadable);
+    pub(crate) fn on_scrub_pass(&self, shard: ShardId) {
+        let mut faults = self.faults.lock();
+        faults.retain(|(other, _), (fault, _)| *other != shard || *fault != RowFault::Unreadable);
     }
 }
 
@@ -150,14 +151,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn whatever_is_not_mended_yet_is_open() {
-        let repairs = CorruptRows::default();
+    fn every_unrepaired_fault_is_tracked() {
+        let rows = CorruptRows::default();
         let (shard, key) = (ShardId::new(1), Bytes::from_static(b"k"));
-        for open in [Open::Damaged, Open::Differs, Open::Unreadable] {
-            assert!(repairs.is_nothing_open());
-            repairs.note(shard, &key, Some(open));
-            assert!(!repairs.is_nothing_open());
-            repairs.note(shard, &key, None);
+        for fault in [RowFault::Corrupt, RowFault::Diverged, RowFault::Unreadable] {
+            assert!(rows.is_empty());
+            rows.set_fault(shard, &key, Some(fault));
+            assert!(!rows.is_empty());
+            rows.set_fault(shard, &key, None);
         }
     }
 }

@@ -21,7 +21,7 @@ const FORMAT_0_2: u32 = 1;
 /// The format of a directory whose state catena 0.2 would overlook. That release refuses it.
 const FORMAT_0_3: u32 = 2;
 /// While this file is there, the state must not be used.
-const CONDEMNED: &str = "state.condemned";
+const STATE_CORRUPT_MARK: &str = "state.condemned";
 
 /// What the identity file says.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -51,7 +51,7 @@ impl IdentityFile {
         }
     }
 
-    fn sum(&self) -> u32 {
+    fn compute_checksum(&self) -> u32 {
         let text = format!(
             "{} {} {} {} {} {}",
             self.format,
@@ -252,7 +252,7 @@ impl DataDir {
     /// # Errors
     /// [`DataDirError::Failed`].
     pub fn mark_state_corrupt(&self) -> Result<(), DataDirError> {
-        let write = || replace(&self.dir, CONDEMNED, b"");
+        let write = || replace(&self.dir, STATE_CORRUPT_MARK, b"");
         self.reserve
             .lend_to_file(write)
             .map_err(|why| self.failed(why))
@@ -261,7 +261,7 @@ impl DataDir {
     /// Whether that was said, and the state is still in its place.
     #[must_use]
     pub fn is_state_marked_corrupt(&self) -> bool {
-        self.dir.join(CONDEMNED).exists()
+        self.dir.join(STATE_CORRUPT_MARK).exists()
     }
 
     /// Takes it back: another state is in its place.
@@ -269,7 +269,7 @@ impl DataDir {
     /// # Errors
     /// [`DataDirError::Failed`].
     pub fn clear_state_corrupt_mark(&self) -> Result<(), DataDirError> {
-        std::fs::remove_file(self.dir.join(CONDEMNED)).map_err(|why| self.failed(why))
+        std::fs::remove_file(self.dir.join(STATE_CORRUPT_MARK)).map_err(|why| self.failed(why))
     }
 
     fn failed(&self, why: std::io::Error) -> DataDirError {
@@ -284,35 +284,35 @@ impl DataDir {
     ///
     /// # Errors
     /// [`DataDirError::Failed`].
-    pub fn quarantine(&self, part: &Path) -> Result<PathBuf, DataDirError> {
-        let aside = part.with_extension(format!("lost-{}", self.incarnation));
+    pub fn quarantine(&self, subdir: &Path) -> Result<PathBuf, DataDirError> {
+        let quarantined = subdir.with_extension(format!("lost-{}", self.incarnation));
         let name = |path: &Path| path.file_name().map(|n| n.to_string_lossy().into_owned());
-        let older = name(&part.with_extension("lost-")).unwrap_or_default();
+        let older = name(&subdir.with_extension("lost-")).unwrap_or_default();
         for entry in std::fs::read_dir(&self.dir).map_err(|why| self.failed(why))? {
             let path = entry.map_err(|why| self.failed(why))?.path();
-            if part.exists() && name(&path).is_some_and(|n| n.starts_with(&older)) {
+            if subdir.exists() && name(&path).is_some_and(|n| n.starts_with(&older)) {
                 std::fs::remove_dir_all(&path).map_err(|why| self.failed(why))?;
             }
         }
-        match std::fs::rename(part, &aside) {
+        match std::fs::rename(subdir, &quarantined) {
             Err(why) if why.kind() != std::io::ErrorKind::NotFound => Err(DataDirError::Failed {
-                dir: part.to_owned(),
+                dir: subdir.to_owned(),
                 why,
             }),
-            _ => Ok(aside),
+            _ => Ok(quarantined),
         }
     }
 
     /// Deletes everything that [`Self::quarantine`] has kept; returns the deleted directories.
     pub(crate) fn remove_quarantined(&self) -> Vec<PathBuf> {
-        let is_aside = |path: &PathBuf| {
+        let is_quarantined = |path: &PathBuf| {
             let name = path.file_name().and_then(|name| name.to_str());
             let parts = name.and_then(|name| name.split_once(".lost-"));
-            parts.is_some_and(|(part, _)| ["log", "state", "epochs"].contains(&part))
+            parts.is_some_and(|(subdir, _)| ["log", "state", "epochs"].contains(&subdir))
         };
         let entries = std::fs::read_dir(&self.dir).into_iter().flatten().flatten();
-        let aside = entries.map(|entry| entry.path()).filter(is_aside);
-        aside
+        let quarantined = entries.map(|entry| entry.path()).filter(is_quarantined);
+        quarantined
             .filter(|path| std::fs::remove_dir_all(path).is_ok())
             .collect()
     }
@@ -354,8 +354,8 @@ impl DataDir {
 /// Higher than the last one on this disk, and unlikely to repeat even on an older copy of it (rule L1).
 fn next_incarnation(last: Incarnation, random: u128) -> Incarnation {
     let seconds = clock::wall_ms() / 1000;
-    let drawn = (seconds << 20) | (random as u64 & 0xf_ffff);
-    Incarnation::new(drawn.max(last.get() + 1))
+    let candidate = (seconds << 20) | (random as u64 & 0xf_ffff);
+    Incarnation::new(candidate.max(last.get() + 1))
 }
 
 fn random(dir: &Path) -> Result<u128, DataDirError> {
@@ -368,19 +368,19 @@ fn random(dir: &Path) -> Result<u128, DataDirError> {
 /// Reads the identity; a folder without the first file has none, whatever else is in it.
 fn read(dir: &Path) -> Result<Option<IdentityFile>, DataDirError> {
     match read_file(dir, IDENTITY) {
-        Err(DataDirError::Damaged { dir: folder, why }) => match read_file(dir, IDENTITY_COPY) {
+        Err(DataDirError::Damaged { dir: data_dir, why }) => match read_file(dir, IDENTITY_COPY) {
             Ok(Some(copy)) => {
                 tracing::error!(file = IDENTITY, %why, "the folder's identity is read from its copy");
                 Ok(Some(copy))
             }
-            _ => Err(DataDirError::Damaged { dir: folder, why }),
+            _ => Err(DataDirError::Damaged { dir: data_dir, why }),
         },
         read => read,
     }
 }
 
 fn read_file(dir: &Path, name: &str) -> Result<Option<IdentityFile>, DataDirError> {
-    let damaged = |why: String| DataDirError::Damaged {
+    let corrupt = |why: String| DataDirError::Damaged {
         dir: dir.to_owned(),
         why,
     };
@@ -395,15 +395,15 @@ fn read_file(dir: &Path, name: &str) -> Result<Option<IdentityFile>, DataDirErro
         }
     };
     let found: IdentityFile =
-        serde_json::from_slice(&text).map_err(|e| damaged(format!("is damaged ({e})")))?;
+        serde_json::from_slice(&text).map_err(|e| corrupt(format!("is damaged ({e})")))?;
     if !(FORMAT_0_2..=FORMAT_0_3).contains(&found.format) {
-        return Err(damaged(format!(
+        return Err(corrupt(format!(
             "has format {}, this build reads up to {FORMAT_0_3}",
             found.format
         )));
     }
-    if found.checksum != found.sum() {
-        return Err(damaged("does not match its checksum".into()));
+    if found.checksum != found.compute_checksum() {
+        return Err(corrupt("does not match its checksum".into()));
     }
     Ok(Some(found))
 }
@@ -425,7 +425,7 @@ fn check(
 }
 
 fn write(dir: &Path, mut file: IdentityFile) -> Result<(), DataDirError> {
-    file.checksum = file.sum();
+    file.checksum = file.compute_checksum();
     let text = serde_json::to_vec_pretty(&file).unwrap_or_default();
     for name in [IDENTITY_COPY, IDENTITY] {
         let written = match replace(dir, name, &text) {
@@ -473,7 +473,7 @@ mod tests {
     const NODE: NodeId = NodeId::new(1);
 
     #[test]
-    fn each_start_has_a_higher_incarnation_on_the_same_disk() {
+    fn incarnation_increases_with_each_start() {
         let dir = tempfile::tempdir().expect("a folder");
         let disk = format(dir.path(), CLUSTER, NODE).expect("formatted");
         let first = DataDir::open(dir.path(), CLUSTER, NODE).expect("opened");
@@ -489,7 +489,7 @@ mod tests {
     }
 
     #[test]
-    fn a_foreign_or_damaged_folder_is_refused_and_an_emptied_one_is_a_new_disk() {
+    fn foreign_or_corrupt_directory_is_refused_and_emptied_one_gets_new_disk_id() {
         let dir = tempfile::tempdir().expect("a folder");
         let disk = format(dir.path(), CLUSTER, NODE).expect("formatted");
         let other = DataDir::open(dir.path(), ClusterId::new(6), NODE);
@@ -506,8 +506,8 @@ mod tests {
         for name in [IDENTITY, IDENTITY_COPY] {
             std::fs::write(dir.path().join(name), &text).expect("written");
         }
-        let damaged = DataDir::open(dir.path(), CLUSTER, NODE);
-        assert!(matches!(damaged, Err(DataDirError::Damaged { .. })));
+        let corrupt = DataDir::open(dir.path(), CLUSTER, NODE);
+        assert!(matches!(corrupt, Err(DataDirError::Damaged { .. })));
         std::fs::remove_file(&path).expect("removed");
         let emptied = DataDir::open(dir.path(), CLUSTER, NODE).expect("opened");
         assert!(emptied.fresh && emptied.disk != disk);
@@ -523,39 +523,41 @@ mod tests {
         );
     }
     #[test]
-    fn a_lost_log_makes_another_disk_and_what_is_left_is_put_aside() {
+    fn lost_log_gives_new_disk_id_and_quarantines_the_rest() {
         let dir = tempfile::tempdir().expect("a folder");
         let disk = format(dir.path(), CLUSTER, NODE).expect("formatted");
-        let mut folder = DataDir::open(dir.path(), CLUSTER, NODE).expect("opened");
-        std::fs::create_dir(folder.log_dir()).expect("a log");
-        std::fs::create_dir(folder.state_dir()).expect("a state");
-        assert!(!folder.is_log_used());
-        folder.mark_log_used().expect("noted");
-        drop(folder);
-        folder = DataDir::open(dir.path(), CLUSTER, NODE).expect("opened");
-        assert!(folder.disk == disk && folder.is_log_used());
-        folder.reset_as_new_disk().expect("renewed");
-        let renewed = folder.disk;
-        assert!(renewed != disk && !folder.is_log_used());
-        assert!(!folder.log_dir().exists() && !folder.state_dir().exists());
-        drop(folder);
+        let mut data_dir = DataDir::open(dir.path(), CLUSTER, NODE).expect("opened");
+        std::fs::create_dir(data_dir.log_dir()).expect("a log");
+        std::fs::create_dir(data_dir.state_dir()).expect("a state");
+        assert!(!data_dir.is_log_used());
+        data_dir.mark_log_used().expect("noted");
+        drop(data_dir);
+        data_dir = DataDir::open(dir.path(), CLUSTER, NODE).expect("opened");
+        assert!(data_dir.disk == disk && data_dir.is_log_used());
+        data_dir.reset_as_new_disk().expect("renewed");
+        let renewed = data_dir.disk;
+        assert!(renewed != disk && !data_dir.is_log_used());
+        assert!(!data_dir.log_dir().exists() && !data_dir.state_dir().exists());
+        drop(data_dir);
         // Of what was put aside the newest is kept, and a state that was condemned stays so over a start.
-        folder = DataDir::open(dir.path(), CLUSTER, NODE).expect("opened");
-        std::fs::create_dir(folder.state_dir()).expect("a state");
-        folder.mark_state_corrupt().expect("said");
-        drop(folder);
-        folder = DataDir::open(dir.path(), CLUSTER, NODE).expect("opened");
-        assert!(folder.is_state_marked_corrupt());
-        let aside = folder.quarantine(&folder.state_dir()).expect("put aside");
-        folder.clear_state_corrupt_mark().expect("taken back");
-        assert!(!folder.is_state_marked_corrupt());
+        data_dir = DataDir::open(dir.path(), CLUSTER, NODE).expect("opened");
+        std::fs::create_dir(data_dir.state_dir()).expect("a state");
+        data_dir.mark_state_corrupt().expect("said");
+        drop(data_dir);
+        data_dir = DataDir::open(dir.path(), CLUSTER, NODE).expect("opened");
+        assert!(data_dir.is_state_marked_corrupt());
+        let quarantined = data_dir
+            .quarantine(&data_dir.state_dir())
+            .expect("put aside");
+        data_dir.clear_state_corrupt_mark().expect("taken back");
+        assert!(!data_dir.is_state_marked_corrupt());
         let kept = std::fs::read_dir(dir.path()).expect("a folder");
         let kept = kept.map(|e| e.expect("an entry").path());
         let lost = |path: &PathBuf| path.display().to_string().contains("state.lost-");
-        assert_eq!(kept.filter(lost).collect::<Vec<_>>(), [aside]);
-        drop(folder);
+        assert_eq!(kept.filter(lost).collect::<Vec<_>>(), [quarantined]);
+        drop(data_dir);
         std::fs::create_dir(dir.path().join("log")).expect("a new log");
-        folder = DataDir::open(dir.path(), CLUSTER, NODE).expect("opened");
-        assert!(folder.disk == renewed && !folder.is_log_used());
+        data_dir = DataDir::open(dir.path(), CLUSTER, NODE).expect("opened");
+        assert!(data_dir.disk == renewed && !data_dir.is_log_used());
     }
 }

@@ -15,19 +15,19 @@ use crate::runtime::base::clock;
 
 /// One call to the disk that takes longer hangs. Disks that are merely busy have been seen to take two seconds, and an
 /// exclusion costs a catch-up; with what the masters need on top, the chain stands still for six seconds.
-const HANGS_AFTER: Duration = Duration::from_secs(4);
+const HANG_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// What is known of the disk.
 #[derive(Debug, Default)]
 pub(crate) struct DiskWatch {
     /// When the call that is under way began, in nanoseconds of the node's clock; 0 without one.
     since: AtomicU64,
-    hangs: watch::Sender<bool>,
+    hung: watch::Sender<bool>,
 }
 
 impl DiskWatch {
     /// Does something that needs the disk.
-    pub(crate) fn during<T>(&self, act: impl FnOnce() -> T) -> T {
+    pub(crate) fn track<T>(&self, act: impl FnOnce() -> T) -> T {
         let began = clock::now().as_nanos().max(1);
         self.since.store(began, Ordering::Relaxed);
         let done = act();
@@ -36,15 +36,15 @@ impl DiskWatch {
     }
 
     /// Looks at it from outside; called often, from a thread that does not use the disk.
-    pub(crate) fn look(&self, now: Mono) {
+    pub(crate) fn check(&self, now: Mono) {
         let since = self.since.load(Ordering::Relaxed);
-        let hangs = since != 0 && now.since(Mono::from_nanos(since)) >= HANGS_AFTER;
-        let changed = self.hangs.send_if_modified(|known| {
-            let changed = *known != hangs;
-            *known = hangs;
+        let hung = since != 0 && now.since(Mono::from_nanos(since)) >= HANG_TIMEOUT;
+        let changed = self.hung.send_if_modified(|known| {
+            let changed = *known != hung;
+            *known = hung;
             changed
         });
-        if changed && hangs {
+        if changed && hung {
             tracing::error!("the disk hangs: this node falls silent until it answers");
         } else if changed {
             tracing::info!("the disk answers again");
@@ -53,23 +53,23 @@ impl DiskWatch {
 
     /// Returns whether a call to the disk hangs now.
     pub(crate) fn is_hung(&self) -> bool {
-        *self.hangs.borrow()
+        *self.hung.borrow()
     }
 
     /// Resolves when the disk hangs, or at once if it does.
-    pub(crate) fn hangs(&self) -> impl Future<Output = ()> + Send + use<> {
-        self.becomes(true)
+    pub(crate) fn wait_hung(&self) -> impl Future<Output = ()> + Send + use<> {
+        self.wait_for_state(true)
     }
 
     /// Resolves when the disk answers, or at once if it does.
-    pub(crate) fn answers(&self) -> impl Future<Output = ()> + Send + use<> {
-        self.becomes(false)
+    pub(crate) fn wait_responsive(&self) -> impl Future<Output = ()> + Send + use<> {
+        self.wait_for_state(false)
     }
 
-    fn becomes(&self, wanted: bool) -> impl Future<Output = ()> + Send + use<> {
-        let mut hangs = self.hangs.subscribe();
+    fn wait_for_state(&self, wanted: bool) -> impl Future<Output = ()> + Send + use<> {
+        let mut hung = self.hung.subscribe();
         async move {
-            if hangs.wait_for(|hangs| *hangs == wanted).await.is_err() {
+            if hung.wait_for(|hung| *hung == wanted).await.is_err() {
                 // The node is gone, and nobody waits for its disk.
                 std::future::pending::<()>().await;
             }
@@ -82,18 +82,18 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_call_that_does_not_return_is_found_from_outside_and_so_is_its_end() {
+    async fn hung_call_and_its_recovery_are_detected() {
         let disk = DiskWatch::default();
-        disk.answers().await;
-        disk.during(|| {
+        disk.wait_responsive().await;
+        disk.track(|| {
             let now = clock::now();
-            disk.look(now);
-            assert!(!*disk.hangs.borrow(), "it has only begun");
-            disk.look(now.plus(HANGS_AFTER));
-            assert!(*disk.hangs.borrow());
+            disk.check(now);
+            assert!(!*disk.hung.borrow(), "it has only begun");
+            disk.check(now.plus(HANG_TIMEOUT));
+            assert!(*disk.hung.borrow());
         });
-        disk.hangs().await;
-        disk.look(clock::now());
-        disk.answers().await;
+        disk.wait_hung().await;
+        disk.check(clock::now());
+        disk.wait_responsive().await;
     }
 }

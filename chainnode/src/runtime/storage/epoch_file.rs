@@ -23,36 +23,40 @@ const PREFIX: &str = "shard-";
 /// Where the copies are: a file a shard.
 #[derive(Debug)]
 pub(crate) struct EpochFiles {
-    folder: PathBuf,
+    dir: PathBuf,
     reserve: Arc<Reserve>,
-    held: BTreeMap<ShardId, Epoch>,
+    stored: BTreeMap<ShardId, Epoch>,
 }
 
 impl EpochFiles {
-    pub(crate) const fn new(folder: PathBuf, reserve: Arc<Reserve>) -> Self {
+    pub(crate) const fn new(dir: PathBuf, reserve: Arc<Reserve>) -> Self {
         Self {
-            folder,
+            dir,
             reserve,
-            held: BTreeMap::new(),
+            stored: BTreeMap::new(),
         }
     }
 
     /// Writes the metadata down if it is of a newer epoch. A disk without room keeps the older copy: that does no harm
     /// as long as the log is whole.
-    pub(crate) fn keep(&mut self, shard: ShardId, meta: &Meta) {
+    pub(crate) fn store(&mut self, shard: ShardId, meta: &Meta) {
         let epoch = meta.chain.epoch;
-        if self.held.get(&shard).is_some_and(|held| *held >= epoch) {
+        if self
+            .stored
+            .get(&shard)
+            .is_some_and(|stored| *stored >= epoch)
+        {
             return;
         }
         let mut bytes = meta.encode().to_vec();
         bytes.extend_from_slice(&crc32fast::hash(&bytes).to_le_bytes());
         let written = self.reserve.lend_to_file(|| {
-            std::fs::create_dir_all(&self.folder)?;
-            replace(&self.folder, &name(shard), &bytes)
+            std::fs::create_dir_all(&self.dir)?;
+            replace(&self.dir, &name(shard), &bytes)
         });
         match written {
             Ok(()) => {
-                self.held.insert(shard, epoch);
+                self.stored.insert(shard, epoch);
             }
             Err(why) => tracing::warn!(shard = shard.get(), %why, "the epoch is in the log only"),
         }
@@ -60,17 +64,17 @@ impl EpochFiles {
 }
 
 /// The copy of a shard's metadata, if there is a whole one.
-pub(crate) fn read(folder: &Path, shard: ShardId) -> Option<Meta> {
-    let bytes = Bytes::from(std::fs::read(folder.join(name(shard))).ok()?);
+pub(crate) fn read(dir: &Path, shard: ShardId) -> Option<Meta> {
+    let bytes = Bytes::from(std::fs::read(dir.join(name(shard))).ok()?);
     let end = bytes.len().checked_sub(CHECKSUM_BYTES)?;
-    let whole = crc32fast::hash(&bytes[..end]).to_le_bytes() == bytes[end..];
-    let meta = Meta::decode(bytes.slice(..end)).ok().filter(|_| whole);
+    let is_intact = crc32fast::hash(&bytes[..end]).to_le_bytes() == bytes[end..];
+    let meta = Meta::decode(bytes.slice(..end)).ok().filter(|_| is_intact);
     meta.filter(|meta| meta.chain.shard == shard)
 }
 
 /// The shards of which there is a copy: damage may have taken all that the log held of one.
-pub(crate) fn shards(folder: &Path) -> Vec<ShardId> {
-    let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
+pub(crate) fn shards(dir: &Path) -> Vec<ShardId> {
+    let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
     let shard = |name: &str| name.strip_prefix(PREFIX)?.parse().ok().map(ShardId::new);
     entries
         .filter_map(|entry| shard(entry.file_name().to_str()?))
@@ -111,23 +115,23 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_epoch_is_kept_and_a_damaged_copy_says_nothing() {
+    fn newest_epoch_is_kept_and_corrupt_file_is_ignored() {
         let dir = tempfile::tempdir().expect("a folder");
-        let folder = dir.path().join("epochs");
+        let epochs = dir.path().join("epochs");
         let shard = ShardId::new(4);
-        assert_eq!(read(&folder, shard), None);
-        let mut witness = EpochFiles::new(folder.clone(), Arc::new(Reserve::new(dir.path())));
-        witness.keep(shard, &meta(5));
-        witness.keep(shard, &meta(3));
-        assert_eq!(read(&folder, shard), Some(meta(5)));
-        assert_eq!(read(&folder, ShardId::new(5)), None);
-        assert_eq!(shards(&folder), [shard]);
-        let file = folder.join(name(shard));
+        assert_eq!(read(&epochs, shard), None);
+        let mut epoch_files = EpochFiles::new(epochs.clone(), Arc::new(Reserve::new(dir.path())));
+        epoch_files.store(shard, &meta(5));
+        epoch_files.store(shard, &meta(3));
+        assert_eq!(read(&epochs, shard), Some(meta(5)));
+        assert_eq!(read(&epochs, ShardId::new(5)), None);
+        assert_eq!(shards(&epochs), [shard]);
+        let file = epochs.join(name(shard));
         let mut bytes = std::fs::read(&file).expect("written");
         bytes[9] ^= 1;
         std::fs::write(&file, &bytes).expect("changed");
-        assert_eq!(read(&folder, shard), None);
+        assert_eq!(read(&epochs, shard), None);
         std::fs::write(&file, [1]).expect("changed");
-        assert_eq!(read(&folder, shard), None);
+        assert_eq!(read(&epochs, shard), None);
     }
 }

@@ -38,7 +38,7 @@ pub(crate) enum LogWork {
     /// Read back for a follower.
     Read(ShardId, LogRead),
     /// Read back for a watch.
-    ReadBack(ReadBack),
+    WatchRead(WatchRead),
     /// A fellow asks how long one waits here.
     Barrier(Arc<dyn SyncObserver>),
 }
@@ -51,13 +51,13 @@ pub(crate) trait SyncObserver: std::fmt::Debug + Send + Sync {
 
 /// Records that somebody outside of the chain wants to see again.
 #[derive(Debug)]
-pub(crate) struct ReadBack {
+pub(crate) struct WatchRead {
     pub(crate) shard: ShardId,
     /// Records after this position.
     pub(crate) after: Seq,
     /// Bytes, about, but at least one group.
     pub(crate) bytes_max: usize,
-    pub(crate) answer: oneshot::Sender<Result<Vec<Group>, ReadError>>,
+    pub(crate) response: oneshot::Sender<Result<Vec<Group>, ReadError>>,
 }
 
 /// The queue of the log thread: batches in order.
@@ -96,7 +96,7 @@ pub(crate) struct LogThread {
     pub(crate) throttle: Arc<RepairThrottle>,
     pub(crate) queue: Arc<LogQueue>,
     pub(crate) log: NodeLog<RealDisk>,
-    pub(crate) witness: EpochFiles,
+    pub(crate) epoch_files: EpochFiles,
 }
 
 impl LogThread {
@@ -133,26 +133,26 @@ impl LogThread {
     }
 
     fn work(&mut self, batch: Vec<LogWork>) -> Result<(), LogError> {
-        let mut asked = Vec::with_capacity(batch.len());
-        let (mut reads, mut wanted, mut barriers) = (Vec::new(), Vec::new(), Vec::new());
+        let mut persists = Vec::with_capacity(batch.len());
+        let (mut reads, mut watch_reads, mut barriers) = (Vec::new(), Vec::new(), Vec::new());
         for work in batch {
             match work {
-                LogWork::Persist(shard, persist) => asked.push((shard, persist)),
+                LogWork::Persist(shard, persist) => persists.push((shard, persist)),
                 LogWork::Read(shard, read) => reads.push((shard, read)),
-                LogWork::ReadBack(read) => wanted.push(read),
+                LogWork::WatchRead(read) => watch_reads.push(read),
                 LogWork::Barrier(observer) => barriers.push(observer),
             }
         }
-        let mut asked = &asked[..];
-        while !asked.is_empty() {
-            let batch = self.append(asked)?;
-            asked = &asked[batch.len()..];
+        let mut persists = &persists[..];
+        while !persists.is_empty() {
+            let batch = self.append(persists)?;
+            persists = &persists[batch.len()..];
             let bytes = batch.records().map(|(_, amount)| amount.bytes);
-            self.metrics.logged(bytes.sum());
-            self.throttle.note_writes(&batch);
+            self.metrics.record_logged(bytes.sum());
+            self.throttle.record_writes(&batch);
             let (groups, metas) = (batch.len(), batch.metas().clone());
             let begun = clock::now();
-            let told = self.disk.during(|| self.log.sync(batch))?;
+            let inputs = self.disk.track(|| self.log.sync(batch))?;
             let metrics = &self.metrics;
             metrics
                 .sync_seconds
@@ -164,9 +164,9 @@ impl LogThread {
                     LogError::Open(format!("the folder's identity cannot be written: {why}"))
                 })?;
             }
-            self.tell(told);
+            self.notify_driver(inputs);
             for (shard, meta) in &metas {
-                self.witness.keep(*shard, meta);
+                self.epoch_files.store(*shard, meta);
             }
         }
         for observer in barriers {
@@ -175,25 +175,25 @@ impl LogThread {
         for (shard, read) in reads {
             self.read(shard, read);
         }
-        for read in wanted {
+        for read in watch_reads {
             let found = self.log.read(read.shard, read.after, read.bytes_max);
             // Whoever asked may have gone.
-            let _ = read.answer.send(found);
+            let _ = read.response.send(found);
         }
         Ok(())
     }
 
-    fn tell(&self, told: Vec<(ShardId, Input)>) {
-        if !told.is_empty() {
-            self.inbox.push(Work::Inputs(told));
+    fn notify_driver(&self, inputs: Vec<(ShardId, Input)>) {
+        if !inputs.is_empty() {
+            self.inbox.push(Work::Inputs(inputs));
         }
     }
 
-    /// Appends as much of `asked` as fits, waiting until some of it does: a full disk loses nothing.
-    fn append(&mut self, asked: &[(ShardId, Persist)]) -> Result<Batch, LogError> {
+    /// Appends as much of `persists` as fits, waiting until some of it does: a full disk loses nothing.
+    fn append(&mut self, persists: &[(ShardId, Persist)]) -> Result<Batch, LogError> {
         let mut is_stalled = false;
         loop {
-            match self.disk.during(|| self.log.append_prefix(asked)) {
+            match self.disk.track(|| self.log.append_prefix(persists)) {
                 Err(LogError::Full { .. }) if !self.lifecycle.is_stopping() => {
                     if std::mem::replace(&mut is_stalled, true) {
                         self.space.log_stalled.store(true, Ordering::Relaxed);
@@ -229,7 +229,7 @@ impl LogThread {
         if read.learner {
             for group in &groups {
                 let amount = Volume::of_records(group.first, group.last, group.records.len());
-                self.throttle.copied(shard, amount);
+                self.throttle.charge_transfer(shard, amount);
             }
         }
         let input = Input::LogRead {
@@ -247,8 +247,8 @@ impl LogThread {
             .iter()
             .map(|(id, shard)| (*id, shard.replica.read().log_floor()))
             .collect();
-        let told = self.disk.during(|| self.log.trim(&floors))?;
-        self.tell(told);
+        let inputs = self.disk.track(|| self.log.trim(&floors))?;
+        self.notify_driver(inputs);
         publish_usage(&self.log, &self.disk, &self.metrics, &self.space);
         Ok(())
     }
@@ -261,7 +261,7 @@ pub(crate) fn publish_usage(
     metrics: &Metrics,
     space: &SpaceState,
 ) {
-    let usage = disk.during(|| log.usage());
+    let usage = disk.track(|| log.usage());
     let total = i64::try_from(usage.total_bytes).unwrap_or(i64::MAX);
     metrics.log_bytes.set(total);
     *space.log.lock() = LogSpace {

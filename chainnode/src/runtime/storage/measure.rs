@@ -15,7 +15,7 @@ use crate::runtime::base::clock;
 use crate::runtime::state::topology::Topology;
 
 /// The longest that one question reads: the disk has other work.
-const WITHIN_MAX: Duration = Duration::from_secs(5);
+const DURATION_MAX: Duration = Duration::from_secs(5);
 
 /// The size of each replica that is asked for and here, in the time given for all of them.
 pub(crate) fn replicas(
@@ -23,7 +23,7 @@ pub(crate) fn replicas(
     storage: &Storage,
     request: &wire::MeasureReplicasRequest,
 ) -> Result<Vec<wire::ReplicaSize>, EngineError> {
-    let within = Duration::from_millis(u64::from(request.within_ms)).min(WITHIN_MAX);
+    let within = Duration::from_millis(u64::from(request.within_ms)).min(DURATION_MAX);
     let end = clock::now().plus(within);
     let mut sizes = Vec::new();
     let mut left = u32::try_from(request.shard_ids.len()).unwrap_or(u32::MAX);
@@ -46,11 +46,11 @@ pub(crate) fn replicas(
     Ok(sizes)
 }
 
-/// Bytes of keys and values in `range`, a page at least and as long as `goes_on` says so; and what is left of the range.
+/// Bytes of keys and values in `range`, a page at least and as long as `should_continue` says so; and what is left of the range.
 pub(crate) fn measure(
     storage: &Storage,
     mut range: KeyRange,
-    mut goes_on: impl FnMut() -> bool,
+    mut should_continue: impl FnMut() -> bool,
 ) -> Result<(u64, Option<KeyRange>), EngineError> {
     let limit = PageLimit {
         rows: limits::SCAN_PAGE_ROWS_MAX,
@@ -60,16 +60,16 @@ pub(crate) fn measure(
     loop {
         // A view a page: the engine need not keep what is overwritten meanwhile.
         let page = storage.engine.view()?.page(&range, limit, false)?;
-        let of_rows = page
+        let row_bytes = page
             .rows
             .iter()
             .map(|(key, row)| key.len() + row.value.len());
-        bytes += of_rows.sum::<usize>() as u64;
+        bytes += row_bytes.sum::<usize>() as u64;
         match page.rows.last() {
             Some((key, _)) if page.more => range.start = key_after(key),
             _ => return Ok((bytes, None)),
         }
-        if !goes_on() {
+        if !should_continue() {
             return Ok((bytes, Some(range)));
         }
     }

@@ -22,21 +22,21 @@ type Change = (ShardId, Seq, Bytes);
 #[derive(Debug, Default)]
 pub(crate) struct PrevValues {
     /// How many watches want it: without any, applying costs a look at this number.
-    wanted: AtomicUsize,
-    kept: Mutex<Kept>,
+    watchers: AtomicUsize,
+    cache: Mutex<Cache>,
 }
 
 #[derive(Debug, Default)]
-struct Kept {
+struct Cache {
     ranges: BTreeMap<u64, (ShardId, KeyRange)>,
-    made: u64,
+    last_id: u64,
     rows: BTreeMap<Change, Option<StoredRow>>,
     /// The oldest first.
     order: VecDeque<Change>,
     bytes: usize,
 }
 
-impl Kept {
+impl Cache {
     fn weight(key: &Bytes, row: Option<&StoredRow>) -> usize {
         size_of::<Change>() + key.len() + row.map_or(0, |row| row.value.len())
     }
@@ -52,42 +52,45 @@ impl Kept {
 
 /// A watch that wants previous values, for as long as it lives.
 #[derive(Debug)]
-pub(crate) struct Wish<'a> {
-    earlier: &'a PrevValues,
+pub(crate) struct Registration<'a> {
+    prev_values: &'a PrevValues,
     number: u64,
 }
 
-impl Drop for Wish<'_> {
+impl Drop for Registration<'_> {
     fn drop(&mut self) {
-        let mut kept = self.earlier.kept.lock();
-        kept.ranges.remove(&self.number);
-        if kept.ranges.is_empty() {
-            *kept = Kept {
-                made: kept.made,
-                ..Kept::default()
+        let mut cache = self.prev_values.cache.lock();
+        cache.ranges.remove(&self.number);
+        if cache.ranges.is_empty() {
+            *cache = Cache {
+                last_id: cache.last_id,
+                ..Cache::default()
             };
         }
-        self.earlier.wanted.fetch_sub(1, Ordering::SeqCst);
+        self.prev_values.watchers.fetch_sub(1, Ordering::SeqCst);
     }
 }
 
 impl PrevValues {
     /// From now on the rows of these keys are kept when they are replaced.
-    pub(crate) fn want(&self, shard: ShardId, range: KeyRange) -> Wish<'_> {
-        let mut kept = self.kept.lock();
-        kept.made += 1;
-        let number = kept.made;
-        kept.ranges.insert(number, (shard, range));
-        self.wanted.fetch_add(1, Ordering::SeqCst);
-        let earlier = self;
-        Wish { earlier, number }
+    pub(crate) fn register(&self, shard: ShardId, range: KeyRange) -> Registration<'_> {
+        let mut cache = self.cache.lock();
+        cache.last_id += 1;
+        let number = cache.last_id;
+        cache.ranges.insert(number, (shard, range));
+        self.watchers.fetch_add(1, Ordering::SeqCst);
+        let prev_values = self;
+        Registration {
+            prev_values,
+            number,
+        }
     }
 
     /// Whether anybody wants to know what this key held.
     pub(crate) fn is_wanted(&self, shard: ShardId, key: &[u8]) -> bool {
-        self.wanted.load(Ordering::SeqCst) > 0
+        self.watchers.load(Ordering::SeqCst) > 0
             && self
-                .kept
+                .cache
                 .lock()
                 .ranges
                 .values()
@@ -96,20 +99,20 @@ impl PrevValues {
 
     /// The record at `seq` replaces this row.
     pub(crate) fn keep(&self, shard: ShardId, seq: Seq, key: Bytes, row: Option<StoredRow>) {
-        let mut kept = self.kept.lock();
-        kept.bytes += Kept::weight(&key, row.as_ref());
+        let mut cache = self.cache.lock();
+        cache.bytes += Cache::weight(&key, row.as_ref());
         let change = (shard, seq, key);
-        kept.order.push_back(change.clone());
-        kept.rows.insert(change, row);
-        while kept.bytes > limits::PREV_VALUES_BYTES_MAX && kept.order.len() > 1 {
-            kept.drop_oldest();
+        cache.order.push_back(change.clone());
+        cache.rows.insert(change, row);
+        while cache.bytes > limits::PREV_VALUES_BYTES_MAX && cache.order.len() > 1 {
+            cache.drop_oldest();
         }
     }
 
     /// What the record at `seq` replaced; `None` if that is not known (any more).
     pub(crate) fn row(&self, shard: ShardId, seq: Seq, key: &Bytes) -> Option<Option<StoredRow>> {
-        let kept = self.kept.lock();
-        kept.rows.get(&(shard, seq, key.clone())).cloned()
+        let cache = self.cache.lock();
+        cache.rows.get(&(shard, seq, key.clone())).cloned()
     }
 }
 
@@ -128,19 +131,19 @@ mod tests {
     }
 
     #[test]
-    fn rows_are_kept_while_somebody_wants_them_and_never_too_many() {
-        let earlier = PrevValues::default();
-        assert!(!earlier.is_wanted(SHARD, b"a"));
-        let wish = earlier.want(SHARD, KeyRange::all());
-        assert!(earlier.is_wanted(SHARD, b"a"));
-        assert!(!earlier.is_wanted(ShardId::new(2), b"a"));
+    fn rows_are_kept_only_while_registered_and_within_the_limit() {
+        let prev_values = PrevValues::default();
+        assert!(!prev_values.is_wanted(SHARD, b"a"));
+        let registration = prev_values.register(SHARD, KeyRange::all());
+        assert!(prev_values.is_wanted(SHARD, b"a"));
+        assert!(!prev_values.is_wanted(ShardId::new(2), b"a"));
         let half = limits::PREV_VALUES_BYTES_MAX / 2;
         for seq in 1..=3 {
-            earlier.keep(SHARD, Seq::new(seq), "a".into(), row(half));
+            prev_values.keep(SHARD, Seq::new(seq), "a".into(), row(half));
         }
-        let known = |seq| earlier.row(SHARD, Seq::new(seq), &"a".into()).is_some();
+        let known = |seq| prev_values.row(SHARD, Seq::new(seq), &"a".into()).is_some();
         assert_eq!([1, 2, 3].map(known), [false, false, true]);
-        drop(wish);
-        assert!(!known(3) && !earlier.is_wanted(SHARD, b"a"));
+        drop(registration);
+        assert!(!known(3) && !prev_values.is_wanted(SHARD, b"a"));
     }
 }

@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn a_small_file_gets_what_it_needs_and_the_reserve_does_not_grow_meanwhile() {
+    fn small_file_borrows_what_it_needs_and_reserve_does_not_grow_meanwhile() {
         let (_dir, reserve) = reserve();
         let written = reserve.lend_to_file(|| {
             reserve.resize(|_| HELD_BYTES)?;
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn an_engine_that_never_has_enough_leaves_a_quarter_and_returns_its_loan() {
+    fn failing_engine_call_leaves_a_quarter_and_returns_its_loan() {
         let (_dir, reserve) = reserve();
         let (engine, what, mut least) = ("test", "flush", HELD_BYTES);
         let flushed = reserve.lend_to_engine(0, || {

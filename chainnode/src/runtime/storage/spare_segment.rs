@@ -14,26 +14,26 @@ use crate::runtime::state::lifecycle::{Fatal, Lifecycle};
 pub(crate) const SPARE_NAME: &str = "spare.new";
 
 /// A full disk is looked at again after this long.
-const ROOM_EVERY: Duration = Duration::from_millis(200);
+const CHECK_EVERY: Duration = Duration::from_millis(200);
 
 /// The same while nobody has needed a new segment for some time: far less than it takes to fill one.
-const ROOM_EVERY_IDLE: Duration = Duration::from_millis(500);
+const CHECK_EVERY_IDLE: Duration = Duration::from_millis(500);
 
 const IDLE_AFTER: Duration = Duration::from_secs(10);
 
 /// Where segments last no longer than this, large groups make them, each of which hides what its sync costs; the zeros
 /// of a filled one would be a third of all that the disk has to write.
-const USED_FAST: Duration = Duration::from_secs(1);
+const SKIP_ZEROING_WITHIN: Duration = Duration::from_secs(1);
 
 /// Keeps a file ready to become the next segment, so that no append waits for one to be made.
-pub(crate) fn keep_spare(
+pub(crate) fn run(
     lifecycle: &Lifecycle,
     storage: &Storage,
     space: &SpaceState,
     options: LogOptions,
 ) {
-    let folder = storage.data_dir.log_dir();
-    let (Ok(reserving), Ok(filling)) = (RealDisk::open(&folder), RealDisk::open(&folder)) else {
+    let dir = storage.data_dir.log_dir();
+    let (Ok(reserving), Ok(filling)) = (RealDisk::open(&dir), RealDisk::open(&dir)) else {
         return;
     };
     let (mut reserving, mut filling) = (reserving, filling.with_zero_fill());
@@ -41,7 +41,7 @@ pub(crate) fn keep_spare(
     let mut ready_at: Option<Mono> = None;
     while !lifecycle.is_stopping() {
         let disk = match ready_at {
-            Some(at) if clock::now().since(at) < USED_FAST => &mut reserving,
+            Some(at) if clock::now().since(at) < SKIP_ZEROING_WITHIN => &mut reserving,
             _ => &mut filling,
         };
         let made = match space.plan().log_may_grow {
@@ -61,9 +61,9 @@ pub(crate) fn keep_spare(
         }
         let is_idle = clock::now().since(ready_at.unwrap_or(lifecycle.started)) >= IDLE_AFTER;
         std::thread::sleep(if is_idle && !full {
-            ROOM_EVERY_IDLE
+            CHECK_EVERY_IDLE
         } else {
-            ROOM_EVERY
+            CHECK_EVERY
         });
     }
 }

@@ -18,20 +18,20 @@ use crate::runtime::state::settings::CurrentSettings;
 /// The search for damage takes this part of the budget: it never ends. At the default of 128 KiB a second it costs some
 /// thousandths of a core here and at a fellow (with 2 MiB a second it was a twelfth of what puts take), and goes through
 /// 1 GiB in two and a half hours.
-const SEARCH_PART: u64 = 256;
+const SCRUB_SHARE_DIVISOR: u64 = 256;
 
 /// The rate limiters for background reads of a node.
 pub(crate) struct RepairThrottle {
     lifecycle: Arc<Lifecycle>,
     settings: Arc<CurrentSettings>,
     /// Limits state transfer relative to the foreground writes.
-    beside: Mutex<TransferThrottle>,
+    transfer: Mutex<TransferThrottle>,
     /// The whole budget.
-    all: Mutex<RateLimiter>,
+    total: Mutex<RateLimiter>,
     /// The scrub's share of the budget.
-    search: Mutex<RateLimiter>,
+    scrub: Mutex<RateLimiter>,
     /// Number of replicas that wait for a state transfer slot; a metric.
-    pub(crate) copies_waiting: AtomicUsize,
+    pub(crate) transfers_waiting: AtomicUsize,
 }
 
 impl RepairThrottle {
@@ -39,26 +39,26 @@ impl RepairThrottle {
         Self {
             lifecycle,
             settings,
-            beside: Mutex::default(),
-            all: Mutex::default(),
-            search: Mutex::default(),
-            copies_waiting: AtomicUsize::new(0),
+            transfer: Mutex::default(),
+            total: Mutex::default(),
+            scrub: Mutex::default(),
+            transfers_waiting: AtomicUsize::new(0),
         }
     }
 
     /// These were logged just now.
-    pub(crate) fn note_writes(&self, batch: &Batch) {
-        self.beside
+    pub(crate) fn record_writes(&self, batch: &Batch) {
+        self.transfer
             .lock()
             .record_writes(clock::now(), batch.records());
     }
 
     /// Waits until all that was copied before is paid.
-    pub(crate) async fn wait_to_copy(&self) {
+    pub(crate) async fn wait_for_budget(&self) {
         while !self.lifecycle.is_stopping() {
             let now = clock::now();
-            let wait = self.all.lock().wait(now);
-            let wait = wait.max(self.beside.lock().wait(now));
+            let wait = self.total.lock().wait(now);
+            let wait = wait.max(self.transfer.lock().wait(now));
             if wait.is_zero() {
                 return;
             }
@@ -67,32 +67,32 @@ impl RepairThrottle {
     }
 
     /// So much of a shard's state or old log was read for a copy: whoever comes next waits for it.
-    pub(crate) fn copied(&self, shard: ShardId, amount: Volume) {
+    pub(crate) fn charge_transfer(&self, shard: ShardId, amount: Volume) {
         let now = clock::now();
         let needed = {
-            let mut beside = self.beside.lock();
-            beside.record_transfer(now, shard, amount);
-            beside.min_bytes_per_s(now)
+            let mut transfer = self.transfer.lock();
+            transfer.record_transfer(now, shard, amount);
+            transfer.min_bytes_per_s(now)
         };
         // A copy that is slower than what is written would never be whole.
         let budget = self.settings.get().repair_bytes_per_s.max(needed);
-        self.all.lock().take(now, amount.bytes, budget);
+        self.total.lock().take(now, amount.bytes, budget);
     }
 
     /// Waits until so many bytes are paid that the search for damage reads, here or for a fellow.
-    pub(crate) async fn pay_for_search(&self, bytes: usize) {
+    pub(crate) async fn charge_scrub(&self, bytes: usize) {
         let budget = self.settings.get().repair_bytes_per_s;
         let (now, bytes) = (clock::now(), bytes as u64);
-        let wait = self.all.lock().take(now, bytes, budget);
+        let wait = self.total.lock().take(now, bytes, budget);
         if !wait.is_zero() {
             self.lifecycle.sleep(wait).await;
         }
     }
 
     /// Takes so many bytes for the search for damage, which has a small part of the budget; how long it has to wait for them.
-    pub(crate) fn price_of_search(&self, bytes: usize) -> Duration {
-        let rate = self.settings.get().repair_bytes_per_s / SEARCH_PART;
-        let mut search = self.search.lock();
-        search.take(clock::now(), bytes as u64, rate)
+    pub(crate) fn scrub_delay(&self, bytes: usize) -> Duration {
+        let rate = self.settings.get().repair_bytes_per_s / SCRUB_SHARE_DIVISOR;
+        let mut scrub = self.scrub.lock();
+        scrub.take(clock::now(), bytes as u64, rate)
     }
 }

@@ -13,9 +13,9 @@ use crate::runtime::config::failpoints::Slowdown;
 
 /// A frame of a pipe that is taken longer over.
 #[derive(Default)]
-pub(crate) struct HeldUp(Option<(Mono, Bytes, BoxFuture<'static, ()>)>);
+pub(crate) struct FrameDelay(Option<(Mono, Bytes, BoxFuture<'static, ()>)>);
 
-impl HeldUp {
+impl FrameDelay {
     /// The next frame and when it came; `None` after the last one.
     pub(crate) fn poll_next(
         &mut self,

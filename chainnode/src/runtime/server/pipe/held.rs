@@ -12,15 +12,15 @@ use catena_proto::limits;
 use catena_proto::op::Command;
 
 use super::misses::Preread;
-use super::{Connection, HOLD_OFF};
+use super::{Connection, RETRY_AFTER};
 use crate::replica::{PrereadRows, Request};
-use crate::runtime::read::preread::prior_from_memory;
+use crate::runtime::read::preread::preread_from_memory;
 use crate::runtime::state::work::request_bytes;
 
 /// Memory of one connection's held writes, with the rows that were read for them.
 const HELD_BYTES_MAX: usize = 2 * limits::BATCH_BYTES_MAX;
 
-struct Held {
+struct HeldWrite {
     shard: ShardId,
     request: Request,
     is_reading: bool,
@@ -29,7 +29,7 @@ struct Held {
 /// Held writes in order of arrival.
 #[derive(Default)]
 pub(super) struct HeldWrites {
-    writes: BTreeMap<u64, Held>,
+    writes: BTreeMap<u64, HeldWrite>,
     arrivals: u64,
     /// The keys of `writes`.
     keys: BTreeSet<Bytes>,
@@ -42,7 +42,7 @@ impl HeldWrites {
         !self.keys.is_empty() && keys_of(command).any(|key| self.keys.contains(key))
     }
 
-    fn insert(&mut self, number: u64, held: Held) {
+    fn insert(&mut self, number: u64, held: HeldWrite) {
         self.keys.extend(keys_of(&held.request.command).cloned());
         self.bytes += request_bytes(&held.request);
         self.writes.insert(number, held);
@@ -79,7 +79,7 @@ impl Connection {
     /// its rows have been read from disk.
     pub(super) fn hold(&mut self, shard: ShardId, request: Request, is_reading: bool) {
         if self.held.bytes >= HELD_BYTES_MAX {
-            return self.refuse_write(&request, self.too_much_held());
+            return self.refuse_write(&request, self.held_limit_exceeded());
         }
         self.held.arrivals += 1;
         let number = self.held.arrivals;
@@ -93,7 +93,7 @@ impl Connection {
         }
         self.held.insert(
             number,
-            Held {
+            HeldWrite {
                 shard,
                 request,
                 is_reading,
@@ -118,7 +118,7 @@ impl Connection {
                 self.held.bytes += bytes;
                 self.held.writes.insert(number, held);
             }
-            Ok(_) => self.refuse_write(&held.request, self.too_much_held()),
+            Ok(_) => self.refuse_write(&held.request, self.held_limit_exceeded()),
             Err(refusal) => self.refuse_write(&held.request, refusal),
         }
     }
@@ -128,16 +128,17 @@ impl Connection {
         let mut ready = self.held.take_ready();
         for (shard, request) in &mut ready {
             // The head would return rows that are too old, and later writes of the key would pass.
-            if let Ok(prior) = prior_from_memory(&self.ctx.reads, *shard, &request.command, true) {
+            if let Ok(prior) = preread_from_memory(&self.ctx.reads, *shard, &request.command, true)
+            {
                 request.prior = prior;
             }
         }
         self.submit(ready);
     }
 
-    fn too_much_held(&self) -> Refusal {
-        self.ctx.metrics.refused(Reason::Overloaded.as_str());
+    fn held_limit_exceeded(&self) -> Refusal {
+        self.ctx.metrics.record_refusal(Reason::Overloaded.as_str());
         let why = "too many writes of this connection are waiting for the disk; retry later";
-        Refusal::new(Reason::Overloaded, why).retry_after(HOLD_OFF)
+        Refusal::new(Reason::Overloaded, why).retry_after(RETRY_AFTER)
     }
 }

@@ -16,12 +16,12 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 
 use super::reads::{CommitWait, READS_AT_ONCE, Reader};
-use super::{Answers, Connection, Get, refuse_oversized};
+use super::{Connection, Get, ResponseQueue, refuse_oversized};
 use crate::replica::PrereadRows;
 use crate::runtime::base::clock;
 use crate::runtime::read::ReadPath;
 use crate::runtime::read::point::Source;
-use crate::runtime::read::preread::prior_from_disk;
+use crate::runtime::read::preread::preread_from_disk;
 use crate::runtime::storage::read_pool::Lane;
 
 /// Jobs of one connection in the pool: a quarter of the threads for point reads.
@@ -41,18 +41,18 @@ pub(super) struct Preread {
     pub(super) deadline: Mono,
 }
 
-type PriorResult = Result<Option<PrereadRows>, Refusal>;
+type PrereadResult = Result<Option<PrereadRows>, Refusal>;
 
 /// A batch, and the results for a prefix of it or the reason why there are none.
 enum Finished {
-    Gets(Arc<[Get]>, Result<Gotten, Refusal>),
-    Prereads(Arc<[Preread]>, Result<Vec<PriorResult>, Refusal>),
+    Gets(Arc<[Get]>, Result<GetResults, Refusal>),
+    Prereads(Arc<[Preread]>, Result<Vec<PrereadResult>, Refusal>),
 }
 
-struct Gotten {
+struct GetResults {
     /// Gets that were answered or have to wait for a commit.
     count: usize,
-    answers: Answers,
+    responses: ResponseQueue,
     waits: Vec<CommitWait>,
 }
 
@@ -94,7 +94,7 @@ const fn weight(get: &Get) -> usize {
 impl Connection {
     /// Starts jobs and takes their results, while there is room for responses.
     pub(super) fn poll_misses(&mut self, context: &mut Context<'_>) {
-        while !self.misses.is_empty() && self.answers.bytes < limits::PIPE_RESPONSES_BYTES_MAX {
+        while !self.misses.is_empty() && self.responses.bytes < limits::PIPE_RESPONSES_BYTES_MAX {
             self.start_jobs();
             match self.misses.jobs.poll_next_unpin(context) {
                 Poll::Ready(Some(Finished::Gets(gets, result))) => self.on_gets(&gets, result),
@@ -129,9 +129,9 @@ impl Connection {
         }
     }
 
-    fn on_gets(&mut self, gets: &[Get], result: Result<Gotten, Refusal>) {
-        let gotten = match result {
-            Ok(gotten) => gotten,
+    fn on_gets(&mut self, gets: &[Get], result: Result<GetResults, Refusal>) {
+        let results = match result {
+            Ok(results) => results,
             Err(refusal) => {
                 for get in gets {
                     self.refuse(get.call, refusal.clone());
@@ -139,25 +139,25 @@ impl Connection {
                 return;
             }
         };
-        for (call, answer) in gotten.answers.queue {
-            self.answers.push(call, answer);
+        for (call, response) in results.responses.queue {
+            self.responses.push(call, response);
         }
-        self.wait_for_commits(gotten.waits);
-        for get in gets[gotten.count..].iter().rev() {
+        self.wait_for_commits(results.waits);
+        for get in gets[results.count..].iter().rev() {
             self.misses.gets_bytes += weight(get);
             self.misses.gets.push_front(get.clone());
         }
     }
 
-    fn on_prereads(&mut self, reads: &[Preread], result: Result<Vec<PriorResult>, Refusal>) {
-        let priors = result.unwrap_or_else(|refusal| vec![Err(refusal); reads.len()]);
-        for read in reads[priors.len()..].iter().rev() {
+    fn on_prereads(&mut self, reads: &[Preread], result: Result<Vec<PrereadResult>, Refusal>) {
+        let prereads = result.unwrap_or_else(|refusal| vec![Err(refusal); reads.len()]);
+        for read in reads[prereads.len()..].iter().rev() {
             let command = read.command.clone();
             self.misses
                 .prereads
                 .push_front(Preread { command, ..*read });
         }
-        for (read, prior) in reads.iter().zip(priors) {
+        for (read, prior) in reads.iter().zip(prereads) {
             self.on_preread(read.number, prior);
         }
         self.release_writes();
@@ -168,24 +168,24 @@ async fn get_job(path: Arc<ReadPath>, gets: Arc<[Get]>) -> Finished {
     let deadline = gets.iter().map(|get| get.deadline).max();
     let batch = Arc::clone(&gets);
     let read = move |path: &ReadPath| {
-        let mut answers = Answers::default();
+        let mut responses = ResponseQueue::default();
         let mut reader = Reader {
             path,
             source: Source::Disk,
-            answers: &mut answers,
-            answers_bytes_max: JOB_BYTES_MAX,
+            responses: &mut responses,
+            response_bytes_max: JOB_BYTES_MAX,
             waits: Vec::new(),
             misses: Vec::new(),
         };
         let count = reader.read(&batch);
         let waits = reader.waits;
         // The last value may exceed the job's limit by megabytes, which no frame would carry.
-        if let Some((call, answer)) = answers.pop_back() {
-            answers.push(call, refuse_oversized(answer));
+        if let Some((call, response)) = responses.pop_back() {
+            responses.push(call, refuse_oversized(response));
         }
-        Ok(Gotten {
+        Ok(GetResults {
             count,
-            answers,
+            responses,
             waits,
         })
     };
@@ -197,12 +197,12 @@ async fn preread_job(path: Arc<ReadPath>, reads: Arc<[Preread]>) -> Finished {
     let deadline = reads.iter().map(|read| read.deadline).max();
     let batch = Arc::clone(&reads);
     let read = move |path: &ReadPath| {
-        let (mut priors, mut bytes) = (Vec::new(), 0);
+        let (mut prereads, mut bytes) = (Vec::new(), 0);
         for read in batch.iter() {
             let prior = if clock::now() < read.deadline {
-                prior_from_disk(path, read.shard, &read.command)
+                preread_from_disk(path, read.shard, &read.command)
             } else {
-                path.metrics.refused(Reason::Deadline.as_str());
+                path.metrics.record_refusal(Reason::Deadline.as_str());
                 let why = "the deadline passed while the write waited for this node's disk";
                 Err(Refusal::new(Reason::Deadline, why))
             };
@@ -211,12 +211,12 @@ async fn preread_job(path: Arc<ReadPath>, reads: Arc<[Preread]>) -> Finished {
                 .flatten()
                 .map(PrereadRows::bytes)
                 .sum::<usize>();
-            priors.push(prior);
+            prereads.push(prior);
             if bytes >= JOB_BYTES_MAX {
                 break;
             }
         }
-        Ok(priors)
+        Ok(prereads)
     };
     let result = path.in_pool(Lane::Point, deadline.unwrap_or(Mono::ZERO), read);
     Finished::Prereads(reads, result.await)

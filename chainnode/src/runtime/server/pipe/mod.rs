@@ -36,18 +36,18 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt, Stream};
 use tonic::{Status, Streaming};
 
-use self::delay::HeldUp;
+use self::delay::FrameDelay;
 use self::held::HeldWrites;
 use self::misses::Misses;
-use self::pending::{Waiting, WaitingList};
-use self::queue_delay::Transit;
+use self::pending::{PendingWrite, PendingWrites};
+use self::queue_delay::QueueDelay;
 use super::ServerContext;
 use crate::replica::{PrereadRows, Refusal as ReplicaRefusal, Reply, ReplyTo, Request};
 use crate::runtime::base::clock;
 use crate::runtime::base::inbox::Full;
-use crate::runtime::base::limits::{PIPE_UNDER_WAY_MAX, TIMEOUT_DEFAULT, TIMEOUT_MAX};
-use crate::runtime::read::preread::{Unread, prior_from_memory};
-use crate::runtime::state::misrouted::{check_cluster_id, check_speaks};
+use crate::runtime::base::limits::{PIPE_IN_FLIGHT_MAX, TIMEOUT_DEFAULT, TIMEOUT_MAX};
+use crate::runtime::read::preread::{PrereadError, preread_from_memory};
+use crate::runtime::state::misrouted::{check_cluster_id, check_protocol_range};
 use crate::runtime::state::replies::ReplyQueue;
 use crate::runtime::state::work::{Work, request_bytes};
 
@@ -56,8 +56,8 @@ pub(crate) use self::service::PipeService;
 /// Frames that are read before what is ready is sent.
 const FRAMES_AT_ONCE: usize = 4;
 /// What an answer takes in a frame beside its value, at most.
-const ANSWER_BYTES: usize = 64;
-const HOLD_OFF: Duration = Duration::from_millis(50);
+const RESPONSE_OVERHEAD_BYTES: usize = 64;
+const RETRY_AFTER: Duration = Duration::from_millis(50);
 
 /// A read of a frame.
 #[derive(Clone)]
@@ -75,22 +75,22 @@ struct Get {
 
 /// Responses that wait to be sent.
 #[derive(Default)]
-struct Answers {
+struct ResponseQueue {
     queue: VecDeque<(CallId, CallResponse)>,
     /// Bytes of the values among them.
     bytes: usize,
 }
 
-impl Answers {
-    fn push(&mut self, id: CallId, answer: CallResponse) {
-        self.bytes += value_bytes(&answer);
-        self.queue.push_back((id, answer));
+impl ResponseQueue {
+    fn push(&mut self, id: CallId, response: CallResponse) {
+        self.bytes += value_bytes(&response);
+        self.queue.push_back((id, response));
     }
 
     fn pop_back(&mut self) -> Option<(CallId, CallResponse)> {
-        let (id, answer) = self.queue.pop_back()?;
-        self.bytes -= value_bytes(&answer);
-        Some((id, answer))
+        let (id, response) = self.queue.pop_back()?;
+        self.bytes -= value_bytes(&response);
+        Some((id, response))
     }
 }
 
@@ -111,17 +111,17 @@ pub(crate) struct Connection {
     queue: Arc<ReplyQueue>,
     /// `None` once the client sends no more.
     inbound: Option<Streaming<Bytes>>,
-    held_up: HeldUp,
-    transit: Transit,
-    waiting: WaitingList,
+    frame_delay: FrameDelay,
+    queue_delay: QueueDelay,
+    pending: PendingWrites,
     /// Reads that wait until there is room for their answers; meanwhile no frame is read.
     reads: Vec<Get>,
     /// Reads that wait for a commit; they hold up nobody else.
-    late: FuturesUnordered<BoxFuture<'static, (Get, Result<(), Refusal>)>>,
+    commit_waits: FuturesUnordered<BoxFuture<'static, (Get, Result<(), Refusal>)>>,
     misses: Misses,
     held: HeldWrites,
     replies: Vec<Reply>,
-    answers: Answers,
+    responses: ResponseQueue,
     /// Why the stream ends, once all that was taken has been answered: what has no answer then was not done.
     ended: Option<Refusal>,
     /// The first frame came: it says which cluster is meant, and what the client speaks.
@@ -145,17 +145,20 @@ impl Stream for Connection {
         this.take_replies(context);
         if this.closing {
             // What is done is told: an answer that is left behind would be an unknown write.
-            let last = (!this.answers.queue.is_empty()).then(|| Ok(this.pack()));
+            let last = (!this.responses.queue.is_empty()).then(|| Ok(this.pack()));
             return Poll::Ready(last);
         }
-        this.take_late(context);
+        this.poll_commit_waits(context);
         this.resume_reads();
         let mut frames = 0;
         while frames < FRAMES_AT_ONCE && this.has_room() {
             let Some(inbound) = &mut this.inbound else {
                 break;
             };
-            match this.held_up.poll_next(&this.ctx.slowdown, inbound, context) {
+            match this
+                .frame_delay
+                .poll_next(&this.ctx.slowdown, inbound, context)
+            {
                 Poll::Pending => break,
                 Poll::Ready(Some((now, frame))) => {
                     frames += 1;
@@ -173,12 +176,13 @@ impl Stream for Connection {
         let was_full = this.misses.is_full();
         this.poll_misses(context);
         // Reads that have just begun to wait are polled once, so that they are woken.
-        this.take_late(context);
-        if !this.answers.queue.is_empty() {
+        this.poll_commit_waits(context);
+        if !this.responses.queue.is_empty() {
             return Poll::Ready(Some(Ok(this.pack())));
         }
-        let is_reading = !(this.reads.is_empty() && this.late.is_empty() && this.misses.is_empty());
-        if this.inbound.is_none() && this.waiting.is_empty() && !is_reading {
+        let is_reading =
+            !(this.reads.is_empty() && this.commit_waits.is_empty() && this.misses.is_empty());
+        if this.inbound.is_none() && this.pending.is_empty() && !is_reading {
             return Poll::Ready(this.ended.take().map(|why| Err(why.to_status())));
         }
         let has_room_again = was_full && !this.misses.is_full();
@@ -201,13 +205,13 @@ impl Connection {
             number,
             queue,
             inbound: Some(inbound),
-            held_up: HeldUp::default(),
-            transit: Transit::default(),
+            frame_delay: FrameDelay::default(),
+            queue_delay: QueueDelay::default(),
             reads: Vec::new(),
-            waiting: WaitingList::default(),
-            late: FuturesUnordered::new(),
+            pending: PendingWrites::default(),
+            commit_waits: FuturesUnordered::new(),
             replies: Vec::new(),
-            answers: Answers::default(),
+            responses: ResponseQueue::default(),
             misses: Misses::default(),
             held: HeldWrites::default(),
             ended: None,
@@ -221,13 +225,13 @@ impl Connection {
         let (frame, calls) = Calls::of(frame).map_err(invalid)?;
         check_cluster_id(self.ctx.identity.cluster, &frame.cluster_id)?;
         if !std::mem::replace(&mut self.opened, true) {
-            check_speaks(&self.ctx.speaks, frame.speaks)?;
+            check_protocol_range(&self.ctx.speaks, frame.speaks)?;
         }
         let sent = frame.sent_ms.map(Duration::from_millis);
-        let late = sent.map_or(Duration::ZERO, |sent| self.transit.late(now, sent));
+        let delay = sent.map_or(Duration::ZERO, |sent| self.queue_delay.observe(now, sent));
         let mut gets: Vec<Get> = Vec::new();
         let mut writes: Vec<(ShardId, Request)> = Vec::new();
-        let mut prior_bytes = 0;
+        let mut preread_bytes = 0;
         let count = calls.len();
         let mut read = Ok(());
         for call in calls {
@@ -243,11 +247,11 @@ impl Connection {
                 }
             };
             let timeout = call.timeout.unwrap_or(TIMEOUT_DEFAULT).min(TIMEOUT_MAX);
-            if timeout <= late {
-                self.refuse(id, self.expired(late));
+            if timeout <= delay {
+                self.refuse(id, self.expired(delay));
                 continue;
             }
-            let deadline = now.plus(timeout - late);
+            let deadline = now.plus(timeout - delay);
             let shard = call.shard;
             match call.body {
                 CallBody::Get { key, stale } => {
@@ -271,7 +275,7 @@ impl Connection {
                     self.refuse(id, Refusal::new(Reason::UseUnary, why));
                 }
                 CallBody::Command { request, command } => {
-                    if self.waiting.len() >= PIPE_UNDER_WAY_MAX {
+                    if self.pending.len() >= PIPE_IN_FLIGHT_MAX {
                         self.refuse(id, self.overloaded("writes are under way"));
                         continue;
                     }
@@ -284,13 +288,13 @@ impl Connection {
                         deadline,
                     };
                     if let Some(write) = self.prepare(write, false) {
-                        prior_bytes += write.prior.as_ref().map_or(0, PrereadRows::bytes);
+                        preread_bytes += write.prior.as_ref().map_or(0, PrereadRows::bytes);
                         writes.reserve(count - writes.len());
                         writes.push((shard, write));
                     }
-                    if prior_bytes > limits::BATCH_BYTES_MAX {
+                    if preread_bytes > limits::BATCH_BYTES_MAX {
                         // A small frame may bring many large rows along: before there are more, these find room or do not.
-                        prior_bytes = 0;
+                        preread_bytes = 0;
                         self.submit(std::mem::take(&mut writes));
                     }
                 }
@@ -303,33 +307,33 @@ impl Connection {
     }
 
     fn refuse(&mut self, id: CallId, refusal: Refusal) {
-        self.answers.push(id, CallResponse::Refused(refusal));
+        self.responses.push(id, CallResponse::Refused(refusal));
     }
 
     /// Refuses a write that has not reached the driver.
     fn refuse_write(&mut self, write: &Request, refusal: Refusal) {
-        if let Some(waiting) = self.waiting.remove(write.reply_to.request) {
+        if let Some(waiting) = self.pending.remove(write.reply_to.request) {
             self.refuse(waiting.call, refusal);
         }
     }
 
     /// It was not looked at: whoever asked has given it up.
-    fn expired(&self, late: Duration) -> Refusal {
-        self.ctx.metrics.refused(Reason::Deadline.as_str());
-        let why = format!("its time was over before it was looked at; it had waited for {late:?}");
+    fn expired(&self, delay: Duration) -> Refusal {
+        self.ctx.metrics.record_refusal(Reason::Deadline.as_str());
+        let why = format!("its time was over before it was looked at; it had waited for {delay:?}");
         Refusal::new(Reason::Deadline, why)
     }
 
     /// Whether another frame may be read.
     fn has_room(&self) -> bool {
         self.reads.is_empty()
-            && self.answers.bytes < limits::PIPE_RESPONSES_BYTES_MAX
+            && self.responses.bytes < limits::PIPE_RESPONSES_BYTES_MAX
             && !self.misses.is_full()
     }
 
     /// Makes the driver's request for a write; `None` if the write was refused or is held.
-    /// `surely` reads its row even if the key is in the overlay.
-    fn prepare(&mut self, write: Write, surely: bool) -> Option<Request> {
+    /// `force` reads its row even if the key is in the overlay.
+    fn prepare(&mut self, write: Write, force: bool) -> Option<Request> {
         let Write {
             call,
             shard,
@@ -338,23 +342,23 @@ impl Connection {
             since,
             deadline,
         } = write;
-        let (prior, is_miss) = match prior_from_memory(&self.ctx.reads, shard, &command, surely) {
+        let (prior, is_miss) = match preread_from_memory(&self.ctx.reads, shard, &command, force) {
             Ok(prior) => (prior, false),
-            Err(Unread::Miss) => (None, true),
-            Err(Unread::Refused(refusal)) => {
+            Err(PrereadError::Miss) => (None, true),
+            Err(PrereadError::Refused(refusal)) => {
                 self.refuse(call, refusal);
                 return None;
             }
         };
         // A write that is decided by what there is may have to be handed in again.
-        let again = command
+        let retry = command
             .needs_prior()
             .then(|| Box::new((id, command.clone(), deadline)));
-        let request = self.waiting.add(Waiting {
+        let request = self.pending.add(PendingWrite {
             call,
             shard,
             since,
-            again,
+            retry,
         });
         let request = Request {
             reply_to: self.reply_to(request),
@@ -378,9 +382,9 @@ impl Connection {
     }
 
     fn overloaded(&self, what: &str) -> Refusal {
-        self.ctx.metrics.refused(Reason::Overloaded.as_str());
-        let why = format!("{PIPE_UNDER_WAY_MAX} {what} on this connection: retry later");
-        Refusal::new(Reason::Overloaded, why).retry_after(HOLD_OFF)
+        self.ctx.metrics.record_refusal(Reason::Overloaded.as_str());
+        let why = format!("{PIPE_IN_FLIGHT_MAX} {what} on this connection: retry later");
+        Refusal::new(Reason::Overloaded, why).retry_after(RETRY_AFTER)
     }
 
     fn submit(&mut self, mut writes: Vec<(ShardId, Request)>) {
@@ -396,7 +400,7 @@ impl Connection {
         };
         for (shard, write) in writes {
             let refusal = ReplicaRefusal::Overloaded { shard };
-            self.refuse_write(&write, self.ctx.refusals.explain(shard, &refusal));
+            self.refuse_write(&write, self.ctx.refusals.for_client(shard, &refusal));
         }
     }
 
@@ -412,7 +416,7 @@ impl Connection {
                 self.ctx
                     .metrics
                     .stats
-                    .wrote(same.len() as u64, now.since(same[0]));
+                    .record_writes(same.len() as u64, now.since(same[0]));
             }
             self.ctx.metrics.writes.inc_by(done.len() as u64);
         }
@@ -421,12 +425,12 @@ impl Connection {
 
     /// When the write came, if it is done now.
     fn on_reply(&mut self, reply: Reply) -> Option<Mono> {
-        let waiting = self.waiting.remove(reply.to.request)?;
+        let waiting = self.pending.remove(reply.to.request)?;
         let done = reply.result.is_ok().then_some(waiting.since);
-        let answer = match (reply.result, waiting.again) {
+        let response = match (reply.result, waiting.retry) {
             (Ok(outcome), _) => CallResponse::Outcome(outcome),
-            (Err(ReplicaRefusal::ReadAgain), Some(again)) => {
-                let (id, command, deadline) = *again;
+            (Err(ReplicaRefusal::ReadAgain), Some(retry)) => {
+                let (id, command, deadline) = *retry;
                 let (call, shard, since) = (waiting.call, waiting.shard, waiting.since);
                 let write = Write {
                     call,
@@ -443,59 +447,60 @@ impl Connection {
                 return None;
             }
             (Err(refusal), _) => {
-                CallResponse::Refused(self.ctx.refusals.explain(waiting.shard, &refusal))
+                CallResponse::Refused(self.ctx.refusals.for_client(waiting.shard, &refusal))
             }
         };
-        self.answers.push(waiting.call, answer);
+        self.responses.push(waiting.call, response);
         done
     }
 
     /// One frame of what is ready; the rest stays for the next one.
     fn pack(&mut self) -> Frame {
-        let count = self.answers.queue.len();
-        let room = count * ANSWER_BYTES + self.answers.bytes.min(count * Frame::COPIED_BYTES_MAX);
+        let count = self.responses.queue.len();
+        let room = count * RESPONSE_OVERHEAD_BYTES
+            + self.responses.bytes.min(count * Frame::COPIED_BYTES_MAX);
         let mut frame = Frame::with_capacity(room.min(limits::PIPE_FRAME_BYTES_MAX));
         let mut bytes = 0;
-        while let Some((call, answer)) = self.answers.queue.pop_front() {
-            self.answers.bytes -= value_bytes(&answer);
-            let answer = refuse_oversized(answer);
-            let weight = answer_weight(&answer);
+        while let Some((call, response)) = self.responses.queue.pop_front() {
+            self.responses.bytes -= value_bytes(&response);
+            let response = refuse_oversized(response);
+            let weight = response_bytes(&response);
             if bytes + weight > limits::PIPE_FRAME_BYTES_MAX && bytes > 0 {
-                self.answers.bytes += value_bytes(&answer);
-                self.answers.queue.push_front((call, answer));
+                self.responses.bytes += value_bytes(&response);
+                self.responses.queue.push_front((call, response));
                 break;
             }
-            if let CallResponse::Refused(refusal) = &answer {
-                self.ctx.metrics.stats.refused(refusal.reason);
+            if let CallResponse::Refused(refusal) = &response {
+                self.ctx.metrics.stats.record_refusal(refusal.reason);
             }
             bytes += weight;
-            put_response(&mut frame, call, &answer);
+            put_response(&mut frame, call, &response);
         }
         frame
     }
 }
 
 /// Replaces a response that is too large for a frame with the refusal that says so.
-fn refuse_oversized(answer: CallResponse) -> CallResponse {
-    if answer_weight(&answer) <= limits::PIPE_FRAME_BYTES_MAX / 2 {
-        return answer;
+fn refuse_oversized(response: CallResponse) -> CallResponse {
+    if response_bytes(&response) <= limits::PIPE_FRAME_BYTES_MAX / 2 {
+        return response;
     }
     let why = "the value exceeds a frame of the pipe: ask by the unary call";
     CallResponse::Refused(Refusal::new(Reason::UseUnary, why))
 }
 
 /// What an answer holds of a value.
-fn value_bytes(answer: &CallResponse) -> usize {
-    match answer {
+fn value_bytes(response: &CallResponse) -> usize {
+    match response {
         CallResponse::Row { row, .. } => row.value.len(),
         CallResponse::Refused(_) | CallResponse::Absent { .. } | CallResponse::Outcome(_) => 0,
     }
 }
 
 /// Bytes that an answer takes in a frame, at most.
-fn answer_weight(answer: &CallResponse) -> usize {
-    match answer {
-        CallResponse::Row { row, .. } => row.value.len() + ANSWER_BYTES,
+fn response_bytes(response: &CallResponse) -> usize {
+    match response {
+        CallResponse::Row { row, .. } => row.value.len() + RESPONSE_OVERHEAD_BYTES,
         CallResponse::Refused(refusal) => {
             let nodes = refusal
                 .nodes
@@ -507,6 +512,6 @@ fn answer_weight(answer: &CallResponse) -> usize {
             });
             128 + refusal.message.len() + chain + nodes.sum::<usize>()
         }
-        CallResponse::Absent { .. } | CallResponse::Outcome(_) => ANSWER_BYTES,
+        CallResponse::Absent { .. } | CallResponse::Outcome(_) => RESPONSE_OVERHEAD_BYTES,
     }
 }

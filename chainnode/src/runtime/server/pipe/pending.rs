@@ -6,52 +6,52 @@ use catena_proto::op::{Command, RequestId};
 use catena_proto::time::Mono;
 
 /// Bits of a request's number that name its place; the rest count how often the place was used.
-const PLACE_BITS: u32 = 32;
+const SLOT_BITS: u32 = 32;
 
 /// A write that waits for its answer.
-pub(crate) struct Waiting {
+pub(crate) struct PendingWrite {
     pub(crate) call: CallId,
     pub(crate) shard: ShardId,
     /// When it came.
     pub(crate) since: Mono,
     /// For writes that are decided by the key's row, in case it was read too early.
-    pub(crate) again: Option<Box<(Option<RequestId>, Command, Mono)>>,
+    pub(crate) retry: Option<Box<(Option<RequestId>, Command, Mono)>>,
 }
 
 /// Writes by number. A number is used once, so that an answer never meets another write.
 #[derive(Default)]
-pub(crate) struct WaitingList {
-    places: Vec<(u32, Option<Waiting>)>,
+pub(crate) struct PendingWrites {
+    slots: Vec<(u32, Option<PendingWrite>)>,
     vacant: Vec<u32>,
 }
 
-impl WaitingList {
+impl PendingWrites {
     /// Adds a write, and gives it its number.
-    pub(crate) fn add(&mut self, waiting: Waiting) -> u64 {
+    pub(crate) fn add(&mut self, pending: PendingWrite) -> u64 {
         let at = self.vacant.pop().unwrap_or_else(|| {
-            self.places.push((0, None));
-            self.places.len() as u32 - 1
+            self.slots.push((0, None));
+            self.slots.len() as u32 - 1
         });
-        let (uses, place) = &mut self.places[at as usize];
-        *place = Some(waiting);
-        u64::from(*uses) << PLACE_BITS | u64::from(at)
+        let (generation, slot) = &mut self.slots[at as usize];
+        *slot = Some(pending);
+        u64::from(*generation) << SLOT_BITS | u64::from(at)
     }
 
     /// Takes the write with this number out, if it still waits.
-    pub(crate) fn remove(&mut self, number: u64) -> Option<Waiting> {
+    pub(crate) fn remove(&mut self, number: u64) -> Option<PendingWrite> {
         let at = number as u32;
-        let (uses, place) = self.places.get_mut(at as usize)?;
-        if u64::from(*uses) != number >> PLACE_BITS {
+        let (generation, slot) = self.slots.get_mut(at as usize)?;
+        if u64::from(*generation) != number >> SLOT_BITS {
             return None;
         }
-        let waiting = place.take()?;
-        *uses = uses.wrapping_add(1);
+        let pending = slot.take()?;
+        *generation = generation.wrapping_add(1);
         self.vacant.push(at);
-        Some(waiting)
+        Some(pending)
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.places.len() - self.vacant.len()
+        self.slots.len() - self.vacant.len()
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -63,22 +63,22 @@ impl WaitingList {
 mod tests {
     use super::*;
 
-    fn waiting(call: u64) -> Waiting {
-        Waiting {
+    fn pending(call: u64) -> PendingWrite {
+        PendingWrite {
             call: CallId::new(call),
             shard: ShardId::new(1),
             since: Mono::ZERO,
-            again: None,
+            retry: None,
         }
     }
 
     #[test]
-    fn an_answer_meets_its_own_write_once_and_no_later_one_in_the_same_place() {
-        let mut list = WaitingList::default();
-        let (a, b) = (list.add(waiting(1)), list.add(waiting(2)));
+    fn reply_matches_its_write_once_and_never_a_later_write_in_the_slot() {
+        let mut list = PendingWrites::default();
+        let (a, b) = (list.add(pending(1)), list.add(pending(2)));
         assert_eq!(list.remove(a).map(|w| w.call), Some(CallId::new(1)));
         assert!(list.remove(a).is_none());
-        let c = list.add(waiting(3));
+        let c = list.add(pending(3));
         assert!(list.remove(a).is_none());
         assert_eq!(list.len(), 2);
         assert_eq!(list.remove(c).map(|w| w.call), Some(CallId::new(3)));

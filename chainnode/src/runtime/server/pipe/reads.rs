@@ -13,12 +13,12 @@ use catena_proto::limits;
 use catena_proto::op::Row;
 use futures::{FutureExt, StreamExt};
 
-use super::{Answers, Connection, Get, value_bytes};
+use super::{Connection, Get, ResponseQueue, value_bytes};
 use crate::replica::ReadView;
 use crate::runtime::base::clock;
-use crate::runtime::base::limits::PIPE_UNDER_WAY_MAX;
+use crate::runtime::base::limits::PIPE_IN_FLIGHT_MAX;
 use crate::runtime::read::ReadPath;
-use crate::runtime::read::point::{Look, Source, state_after};
+use crate::runtime::read::point::{Lookup, Source, state_after};
 use crate::runtime::state::topology::Shard;
 
 /// Reads that share a look at their replica.
@@ -36,9 +36,9 @@ pub(super) struct CommitWait {
 pub(super) struct Reader<'a> {
     pub(super) path: &'a ReadPath,
     pub(super) source: Source,
-    pub(super) answers: &'a mut Answers,
-    /// The pass ends when the values in `answers` reach this size.
-    pub(super) answers_bytes_max: usize,
+    pub(super) responses: &'a mut ResponseQueue,
+    /// The pass ends when the values in `responses` reach this size.
+    pub(super) response_bytes_max: usize,
     pub(super) waits: Vec<CommitWait>,
     /// Reads that need the disk.
     pub(super) misses: Vec<Get>,
@@ -64,8 +64,8 @@ impl Connection {
     }
 
     /// Moves reads whose wait for a commit is over to the postponed ones.
-    pub(super) fn take_late(&mut self, context: &mut Context<'_>) {
-        while let Poll::Ready(Some((get, waited))) = self.late.poll_next_unpin(context) {
+    pub(super) fn poll_commit_waits(&mut self, context: &mut Context<'_>) {
+        while let Poll::Ready(Some((get, waited))) = self.commit_waits.poll_next_unpin(context) {
             match waited {
                 Ok(()) => self.reads.push(get),
                 Err(refusal) => self.refuse(get.call, refusal),
@@ -83,8 +83,8 @@ impl Connection {
         let mut reader = Reader {
             path: &self.ctx.reads,
             source: Source::Memory,
-            answers: &mut self.answers,
-            answers_bytes_max: limits::PIPE_RESPONSES_BYTES_MAX,
+            responses: &mut self.responses,
+            response_bytes_max: limits::PIPE_RESPONSES_BYTES_MAX,
             waits: Vec::new(),
             misses: Vec::new(),
         };
@@ -103,20 +103,20 @@ impl Connection {
                 view,
                 seq,
             } = wait;
-            if self.late.len() >= PIPE_UNDER_WAY_MAX {
+            if self.commit_waits.len() >= PIPE_IN_FLIGHT_MAX {
                 let refusal = self.overloaded("reads wait for a commit");
                 self.refuse(get.call, refusal);
                 continue;
             }
             let path = Arc::clone(&self.ctx.reads);
             let wait = async move {
-                let committed = path.committed(&shard, view, seq, get.deadline).await;
+                let committed = path.wait_for_commit(&shard, view, seq, get.deadline).await;
                 // A stale read waits once: a replica that still lacks the record refuses it.
                 let is_over = matches!(committed, Ok(true)) || get.stale.is_some();
                 get.waited_for = is_over.then_some(seq);
                 (get, committed.map(drop))
             };
-            self.late.push(wait.boxed());
+            self.commit_waits.push(wait.boxed());
         }
     }
 }
@@ -140,11 +140,12 @@ impl Reader<'_> {
     }
 
     const fn has_room(&self) -> bool {
-        self.answers.bytes < self.answers_bytes_max
+        self.responses.bytes < self.response_bytes_max
     }
 
     fn refuse(&mut self, get: &Get, refusal: Refusal) {
-        self.answers.push(get.call, CallResponse::Refused(refusal));
+        self.responses
+            .push(get.call, CallResponse::Refused(refusal));
     }
 
     fn wait(&mut self, get: &Get, shard: &Arc<Shard>, view: ReadView, seq: Seq) {
@@ -159,14 +160,16 @@ impl Reader<'_> {
 
     fn stale(&mut self, get: &Get, bound: StaleBound) {
         let Some(shard) = self.path.topology.shard(get.shard) else {
-            return self.refuse(get, self.path.refusals.not_here(get.shard));
+            return self.refuse(get, self.path.refusals.wrong_chain(get.shard));
         };
         if get.waited_for.is_none() && shard.replica.read().commit() < bound.seen {
             let view = shard.replica.read().read_view();
             return self.wait(get, &shard, view, bound.seen);
         }
         match self.path.get_stale(&shard, &get.key, bound, self.source) {
-            Ok(Some((row, freshness))) => self.answers.push(get.call, read_answer(row, freshness)),
+            Ok(Some((row, freshness))) => {
+                self.responses.push(get.call, read_response(row, freshness))
+            }
             Ok(None) => self.misses.push(get.clone()),
             Err(refusal) => self.refuse(get, refusal),
         }
@@ -177,11 +180,11 @@ impl Reader<'_> {
         let id = batch[0].shard;
         let Some(shard) = self.path.topology.shard(id) else {
             for get in batch {
-                self.refuse(get, self.path.refusals.not_here(id));
+                self.refuse(get, self.path.refusals.wrong_chain(id));
             }
             return batch.len();
         };
-        shard.note_read();
+        shard.mark_read();
         let (view, states) = {
             let replica = shard.replica.read();
             let here = |get: &Get| replica.chain().is_some_and(|c| c.range.contains(&get.key));
@@ -191,13 +194,13 @@ impl Reader<'_> {
                 .collect();
             (replica.read_view(), states)
         };
-        if let Err(refusal) = self.path.admitted(&shard, &view) {
+        if let Err(refusal) = self.path.admit(&shard, &view) {
             for get in batch {
                 self.refuse(get, refusal.clone());
             }
             return batch.len();
         }
-        let first = self.answers.queue.len();
+        let first = self.responses.queue.len();
         let mut done = 0;
         for (get, state) in batch.iter().zip(states) {
             if !self.has_room() {
@@ -205,35 +208,37 @@ impl Reader<'_> {
             }
             done += 1;
             let Some(state) = state else {
-                self.refuse(get, self.path.refusals.not_here(id));
+                self.refuse(get, self.path.refusals.wrong_chain(id));
                 continue;
             };
-            match self.path.look(&get.key, state, &view, self.source) {
-                Ok(Look::Found(row)) => self.answers.push(get.call, read_answer(row, CURRENT)),
-                Ok(Look::Wait(seq)) => self.wait(get, &shard, view, seq),
-                Ok(Look::Miss) => self.misses.push(get.clone()),
+            match self.path.lookup(&get.key, state, &view, self.source) {
+                Ok(Lookup::Found(row)) => {
+                    self.responses.push(get.call, read_response(row, CURRENT))
+                }
+                Ok(Lookup::Wait(seq)) => self.wait(get, &shard, view, seq),
+                Ok(Lookup::Miss) => self.misses.push(get.clone()),
                 Err(refusal) => self.refuse(get, refusal),
             }
         }
-        let answered = self.answers.queue.len() - first;
-        self.path.metrics.reads.inc_by(answered as u64);
-        let verified = self.path.verified(&shard, &view);
+        let responded = self.responses.queue.len() - first;
+        self.path.metrics.reads.inc_by(responded as u64);
+        let verified = self.path.verify(&shard, &view);
         let mut count = 0;
-        for (_, answer) in self.answers.queue.range_mut(first..) {
+        for (_, response) in self.responses.queue.range_mut(first..) {
             if matches!(
-                answer,
+                response,
                 CallResponse::Row { .. } | CallResponse::Absent { .. }
             ) {
                 count += 1;
                 if let Err(refusal) = &verified {
-                    self.answers.bytes -= value_bytes(answer);
-                    *answer = CallResponse::Refused(refusal.clone());
+                    self.responses.bytes -= value_bytes(response);
+                    *response = CallResponse::Refused(refusal.clone());
                 }
             }
         }
         if verified.is_ok() && count > 0 {
             let took = clock::now().since(batch[0].since);
-            self.path.metrics.stats.read(count, took);
+            self.path.metrics.stats.record_reads(count, took);
         }
         done
     }
@@ -245,7 +250,7 @@ const CURRENT: Freshness = Freshness {
     lag_ms: 0,
 };
 
-fn read_answer(row: Option<Row>, freshness: Freshness) -> CallResponse {
+fn read_response(row: Option<Row>, freshness: Freshness) -> CallResponse {
     match row {
         Some(row) => CallResponse::Row { row, freshness },
         None => CallResponse::Absent { freshness },

@@ -69,9 +69,9 @@ impl ApplyQueue {
 const BATCH_BYTES: usize = 4 << 20;
 /// Records wait this long for others to share a batch with: a batch has a price of its own, and of the same
 /// key or slot only the newest change is written. Nobody waits for it: reads find what is not applied in the overlay.
-const GATHER_FOR: Duration = Duration::from_millis(150);
+const BATCH_DELAY: Duration = Duration::from_millis(150);
 /// They are looked at this often meanwhile, so that large ones do not pile up.
-const GATHER_STEP: Duration = Duration::from_millis(10);
+const BATCH_POLL: Duration = Duration::from_millis(10);
 /// The state is made durable this often while it changes, so that a restart replays little. Meanwhile an engine merges
 /// what it has in memory: the longer, the fewer of the changes of a busy key reach the disk.
 const FLUSH_EVERY: Duration = Duration::from_secs(5);
@@ -98,22 +98,22 @@ pub(crate) struct ApplyThread {
     pub(crate) flushed: BTreeMap<ShardId, Seq>,
     /// Bytes of records that were written since the last flush.
     pub(crate) unflushed_bytes: usize,
-    pub(crate) news: News,
+    pub(crate) pending_inputs: PendingInputs,
     /// Work that waits for disk space, by shard. It is bounded like the queue.
     pub(crate) waiting: BTreeMap<ShardId, VecDeque<ApplyWork>>,
 }
 
 /// What replicas hear of the engine: many small batches wake the driver once.
 #[derive(Default)]
-pub(crate) struct News {
-    untold: Vec<(ShardId, Input)>,
+pub(crate) struct PendingInputs {
+    inputs: Vec<(ShardId, Input)>,
     /// Bytes of the records that it is about.
     bytes: usize,
 }
 
 /// Records of one shard that become one batch.
 #[derive(Default)]
-struct Gathered {
+struct BatchBuilder {
     rows: NewestRows,
     /// Rows whose value cannot be known here, with the newest record about them.
     unknown: BTreeMap<Bytes, Seq>,
@@ -122,12 +122,12 @@ struct Gathered {
     sessions: Vec<SessionRowChange>,
     bytes: usize,
     /// See [`index_gc::garbage_weight`].
-    index_debt: u64,
+    index_garbage: u64,
     merge: bool,
 }
 
-impl Gathered {
-    fn with_room_for(work: &VecDeque<ApplyWork>) -> Self {
+impl BatchBuilder {
+    fn with_capacity_for(work: &VecDeque<ApplyWork>) -> Self {
         /// About as many small rows fill a batch.
         const ROWS_MAX: u64 = 32 << 10;
         let records = work.iter().map(|item| match &item.apply {
@@ -149,10 +149,10 @@ impl ApplyThread {
         }
         let mut taken = Vec::new();
         let mut flushed_at = clock::now();
-        while self.queue.0.take(&mut taken, Some(self.patience())) {
+        while self.queue.0.take(&mut taken, Some(self.idle_timeout())) {
             let mut work: Vec<ApplyWork> = taken.drain(..).flatten().collect();
             if !work.is_empty() {
-                self.gather_more(&mut work, &mut taken);
+                self.wait_for_more(&mut work, &mut taken);
             }
             let done = self.work(work).and_then(|()| {
                 let space = &self.space;
@@ -189,8 +189,8 @@ impl ApplyThread {
     }
 
     /// Waits for more records, as long as there is nothing but records and they fill no batch.
-    fn gather_more(&self, work: &mut Vec<ApplyWork>, taken: &mut Vec<Vec<ApplyWork>>) {
-        let until = clock::now().plus(GATHER_FOR);
+    fn wait_for_more(&self, work: &mut Vec<ApplyWork>, taken: &mut Vec<Vec<ApplyWork>>) {
+        let until = clock::now().plus(BATCH_DELAY);
         let (mut seen, mut bytes) = (0, 0);
         loop {
             for item in &work[seen..] {
@@ -203,7 +203,7 @@ impl ApplyThread {
             if bytes >= BATCH_BYTES || clock::now() >= until {
                 return;
             }
-            std::thread::sleep(GATHER_STEP);
+            std::thread::sleep(BATCH_POLL);
             if !self.queue.0.take(taken, Some(Duration::ZERO)) {
                 return;
             }
@@ -212,7 +212,7 @@ impl ApplyThread {
     }
 
     /// Returns how long the thread may wait for more work.
-    fn patience(&self) -> Duration {
+    fn idle_timeout(&self) -> Duration {
         let has_failed = self.space.flush_failed.load(Ordering::Relaxed);
         match self.unflushed_bytes > 0 || has_failed || !self.waiting.is_empty() {
             true => FLUSH_EVERY_TIGHT,
@@ -220,12 +220,12 @@ impl ApplyThread {
         }
     }
 
-    fn gather(
+    fn add_group(
         &mut self,
         shard: ShardId,
         group: &Group,
         merge_until: Seq,
-        into: &mut Gathered,
+        into: &mut BatchBuilder,
     ) -> Result<(), EngineError> {
         let merge = group.first <= merge_until;
         if into.bytes >= BATCH_BYTES || into.merge != merge {
@@ -238,11 +238,11 @@ impl ApplyThread {
         for view in group.views() {
             let (seq, record) = (view.seq, view.header);
             for effect in view.effects() {
-                into.index_debt += index_gc::garbage_weight(&effect);
-                let earlier = &self.prev_values;
+                into.index_garbage += index_gc::garbage_weight(&effect);
+                let prev_values = &self.prev_values;
                 // After a copy the engine may be past this record: what it holds is not what was replaced.
                 if !merge
-                    && earlier.is_wanted(shard, &effect.key)
+                    && prev_values.is_wanted(shard, &effect.key)
                     && !into.unknown.contains_key(&effect.key)
                 {
                     let row = match into.rows.get_mut(&effect.key) {
@@ -251,14 +251,14 @@ impl ApplyThread {
                     };
                     // What cannot be read is not known; whoever reads the key finds the damage.
                     if let Ok(row) = row {
-                        earlier.keep(shard, seq, effect.key.clone(), row);
+                        prev_values.keep(shard, seq, effect.key.clone(), row);
                     }
                 }
                 let value = match effect.value {
                     NewValue::Gone => None,
                     NewValue::Whole(value) => Some(value),
-                    NewValue::Longer(end) => {
-                        match self.apply_delta(&effect.key, seq, &end, into)? {
+                    NewValue::Longer(delta) => {
+                        match self.apply_delta(&effect.key, seq, &delta, into)? {
                             Some(value) => Some(value),
                             None => continue,
                         }
@@ -311,8 +311,8 @@ impl ApplyThread {
         &self,
         key: &Bytes,
         seq: Seq,
-        end: &AppendDelta,
-        into: &mut Gathered,
+        delta: &AppendDelta,
+        into: &mut BatchBuilder,
     ) -> Result<Option<Bytes>, EngineError> {
         if let Some(newest) = into.unknown.get_mut(key) {
             *newest = seq;
@@ -320,82 +320,83 @@ impl ApplyThread {
         }
         let row = match into.rows.get_mut(key).map(|change| &mut change.row) {
             // Taken out, so that nobody else holds it and it grows in place.
-            Some(Some(row)) if row.version == end.base => {
-                into.bytes += end.suffix.len();
+            Some(Some(row)) if row.version == delta.base => {
+                into.bytes += delta.suffix.len();
                 Some((std::mem::take(&mut row.value), row.version))
             }
             Some(row) => row.as_ref().map(|row| (row.value.clone(), row.version)),
             None => match self.storage.engine.get(key) {
                 Ok(row) => {
-                    into.bytes += end.bytes();
+                    into.bytes += delta.bytes();
                     row.map(|row| (row.value, row.version))
                 }
                 Err(why @ EngineError::Damaged { .. }) => {
-                    self.cannot_know(key, seq, &why, into);
+                    self.mark_unknown(key, seq, &why, into);
                     return Ok(None);
                 }
                 Err(why) => return Err(why),
             },
         };
-        match replica::apply_delta(seq, end, row, into.merge) {
+        match replica::apply_delta(seq, delta, row, into.merge) {
             Ok(value) => Ok(value),
-            Err(torn) => {
+            Err(missing) => {
                 let why = EngineError::Damaged {
-                    key: format!("key \"{}\": {torn}", key.escape_ascii()),
+                    key: format!("key \"{}\": {missing}", key.escape_ascii()),
                     row: Some(key.clone()),
                 };
-                self.cannot_know(key, seq, &why, into);
+                self.mark_unknown(key, seq, &why, into);
                 Ok(None)
             }
         }
     }
 
-    fn cannot_know(&self, key: &Bytes, seq: Seq, why: &EngineError, into: &mut Gathered) {
+    fn mark_unknown(&self, key: &Bytes, seq: Seq, why: &EngineError, into: &mut BatchBuilder) {
         tracing::error!(%why, "what an addition was made to is not there: the row has to come from a fellow");
         into.unknown.insert(key.clone(), seq);
         self.corruption.suspect(why);
     }
 
-    fn write(&mut self, shard: ShardId, gathered: Gathered) -> Result<(), EngineError> {
-        if gathered.bytes == 0 {
+    fn write(&mut self, shard: ShardId, builder: BatchBuilder) -> Result<(), EngineError> {
+        if builder.bytes == 0 {
             return Ok(());
         }
         let progress = self.progress.get(&shard).cloned().unwrap_or_default();
         let applied = progress.applied;
-        let mut sessions = gathered.sessions;
+        let mut sessions = builder.sessions;
         sessions.extend(
-            gathered
+            builder
                 .used
                 .into_iter()
                 .map(|(id, at)| SessionRowChange::Used(id, at)),
         );
-        sessions.extend(gathered.slots.into_values().map(SessionRowChange::Slot));
-        let mut rows = gathered.rows.into_rows();
-        if !gathered.unknown.is_empty() {
-            rows.retain(|change| !gathered.unknown.contains_key(&change.key));
+        sessions.extend(builder.slots.into_values().map(SessionRowChange::Slot));
+        let mut rows = builder.rows.into_rows();
+        if !builder.unknown.is_empty() {
+            rows.retain(|change| !builder.unknown.contains_key(&change.key));
         }
-        self.unflushed_bytes += gathered.bytes;
+        self.unflushed_bytes += builder.bytes;
         let batch = Batch {
             rows,
-            unknown: gathered.unknown.into_iter().collect(),
+            unknown: builder.unknown.into_iter().collect(),
             sessions,
             progress,
-            merge: gathered.merge,
+            merge: builder.merge,
         };
         self.storage.engine.apply(shard, batch)?;
-        if let Some(held) = self.topology.shard(shard) {
-            held.index_debt
-                .fetch_add(gathered.index_debt, Ordering::Relaxed);
+        if let Some(handle) = self.topology.shard(shard) {
+            handle
+                .index_garbage
+                .fetch_add(builder.index_garbage, Ordering::Relaxed);
         }
-        self.note(shard, applied);
-        self.news.bytes += gathered.bytes;
-        if self.news.bytes >= BATCH_BYTES {
-            self.tell();
+        self.queue_applied(shard, applied);
+        self.pending_inputs.bytes += builder.bytes;
+        if self.pending_inputs.bytes >= BATCH_BYTES {
+            self.notify_driver();
         }
         Ok(())
     }
 
-    fn page(
+    fn apply_chunk(
         &mut self,
         shard: ShardId,
         rows: Vec<StateRow>,
@@ -451,7 +452,7 @@ impl ApplyThread {
         self.storage.engine.apply(shard, batch)
     }
 
-    fn note(&mut self, shard: ShardId, applied: Seq) {
+    fn queue_applied(&mut self, shard: ShardId, applied: Seq) {
         let flushed = self
             .flushed
             .get(&shard)
@@ -459,13 +460,13 @@ impl ApplyThread {
             .unwrap_or(Seq::ZERO)
             .min(applied);
         let input = Input::Applied { applied, flushed };
-        self.news.untold.push((shard, input));
+        self.pending_inputs.inputs.push((shard, input));
     }
 
-    fn tell(&mut self) {
-        let News { untold, .. } = std::mem::take(&mut self.news);
-        if !untold.is_empty() {
-            self.inbox.push(Work::Inputs(untold));
+    fn notify_driver(&mut self) {
+        let PendingInputs { inputs, .. } = std::mem::take(&mut self.pending_inputs);
+        if !inputs.is_empty() {
+            self.inbox.push(Work::Inputs(inputs));
         }
     }
 
@@ -479,9 +480,9 @@ impl ApplyThread {
             .map(|(shard, p)| (*shard, p.applied))
             .collect();
         // Nobody counts on a copy that is not whole, but one that survives a power cut goes on from there.
-        let is_copying = self.progress.values().any(|p| p.scan.is_some());
+        let is_transferring = self.progress.values().any(|p| p.scan.is_some());
         let failed = &self.space.flush_failed;
-        if behind.is_empty() && !is_copying && !failed.load(Ordering::Relaxed) {
+        if behind.is_empty() && !is_transferring && !failed.load(Ordering::Relaxed) {
             return Ok(());
         }
         let reserve = self.storage.data_dir.reserve();
@@ -495,9 +496,9 @@ impl ApplyThread {
         self.unflushed_bytes = 0;
         for (shard, applied) in behind {
             self.flushed.insert(shard, applied);
-            self.note(shard, applied);
+            self.queue_applied(shard, applied);
         }
-        self.tell();
+        self.notify_driver();
         Ok(())
     }
 }

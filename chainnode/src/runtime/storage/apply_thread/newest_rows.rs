@@ -12,20 +12,20 @@ use crate::engine::RowChange;
 #[derive(Default)]
 pub(crate) struct NewestRows {
     rows: Vec<RowChange>,
-    places: HashTable<u32>,
+    index: HashTable<u32>,
 }
 
 impl NewestRows {
     pub(crate) fn with_capacity(rows: usize) -> Self {
         Self {
             rows: Vec::with_capacity(rows),
-            places: HashTable::with_capacity(rows),
+            index: HashTable::with_capacity(rows),
         }
     }
 
     pub(crate) fn get_mut(&mut self, key: &[u8]) -> Option<&mut RowChange> {
         let at = self
-            .places
+            .index
             .find(hash(key), |at| self.rows[*at as usize].key == key)?;
         Some(&mut self.rows[*at as usize])
     }
@@ -34,12 +34,12 @@ impl NewestRows {
         let key = |at: &u32| &self.rows[*at as usize].key;
         let is_same = |at: &u32| *key(at) == change.key;
         match self
-            .places
+            .index
             .entry(hash(&change.key), is_same, |at| hash(key(at)))
         {
-            Entry::Occupied(place) => self.rows[*place.get() as usize] = change,
-            Entry::Vacant(place) => {
-                place.insert(self.rows.len() as u32);
+            Entry::Occupied(entry) => self.rows[*entry.get() as usize] = change,
+            Entry::Vacant(entry) => {
+                entry.insert(self.rows.len() as u32);
                 self.rows.push(change);
             }
         }

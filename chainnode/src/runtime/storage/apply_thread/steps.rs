@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use catena_proto::config::KeyRange;
 use catena_proto::ids::ShardId;
 
-use super::{ApplyThread, ApplyWork, Gathered};
+use super::{ApplyThread, ApplyWork, BatchBuilder};
 use crate::engine::{EngineError, Progress};
 use crate::replica::{Apply, Input};
 
@@ -18,7 +18,7 @@ impl ApplyThread {
             by_shard.entry(item.shard).or_default().push_back(item);
         }
         for (shard, mut items) in by_shard {
-            match self.work_off(shard, &mut items) {
+            match self.process_shard(shard, &mut items) {
                 Err(EngineError::Full { .. }) => self.rewind(shard, &mut items)?,
                 done => done?,
             }
@@ -26,12 +26,12 @@ impl ApplyThread {
                 self.waiting.insert(shard, items);
             }
         }
-        self.tell();
+        self.notify_driver();
         Ok(())
     }
 
     /// Removes from `items` what it has completed.
-    fn work_off(
+    fn process_shard(
         &mut self,
         shard: ShardId,
         items: &mut VecDeque<ApplyWork>,
@@ -42,7 +42,7 @@ impl ApplyThread {
                 return Ok(());
             };
             // No news waits for what may take long.
-            self.tell();
+            self.notify_driver();
             match apply {
                 Apply::Groups { .. } => continue,
                 Apply::Wipe => {
@@ -63,7 +63,7 @@ impl ApplyThread {
                     progress,
                     page_no,
                 } => {
-                    self.page(shard, rows.clone(), sessions.clone(), progress)?;
+                    self.apply_chunk(shard, rows.clone(), sessions.clone(), progress)?;
                     // If the flush finds no space, only the flush is repeated.
                     (*rows, *sessions) = (Vec::new(), None);
                     if progress.scan.is_none() {
@@ -71,10 +71,10 @@ impl ApplyThread {
                         self.flush()?;
                     }
                     let page_no = *page_no;
-                    self.news
-                        .untold
+                    self.pending_inputs
+                        .inputs
                         .push((shard, Input::PageApplied { page_no }));
-                    self.tell();
+                    self.notify_driver();
                 }
             }
             items.pop_front();
@@ -87,7 +87,7 @@ impl ApplyThread {
         shard: ShardId,
         items: &mut VecDeque<ApplyWork>,
     ) -> Result<(), EngineError> {
-        let mut gathered = Gathered::with_room_for(items);
+        let mut builder = BatchBuilder::with_capacity_for(items);
         let mut count = 0;
         while let Some(Apply::Groups {
             groups,
@@ -95,11 +95,11 @@ impl ApplyThread {
         }) = items.get(count).map(|item| &item.apply)
         {
             for group in groups {
-                self.gather(shard, group, *merge_until, &mut gathered)?;
+                self.add_group(shard, group, *merge_until, &mut builder)?;
             }
             count += 1;
         }
-        self.write(shard, gathered)?;
+        self.write(shard, builder)?;
         items.drain(..count);
         Ok(())
     }
