@@ -1,4 +1,4 @@
-//! The links in the reports: told at once when a stream breaks, within the limit when a fellow falls silent.
+//! Link state in reports: a broken stream is reported at once, and a silent peer after the timeout.
 
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ fn alive(report: &Report) -> Vec<(u64, bool)> {
     report.links.iter().map(link).collect()
 }
 
-/// Node 1 of a chain of two.
+/// Starts node 1 of a chain of two, whose other member is at `addr`.
 async fn start_with_peer_at(addr: &str, master: &mut Master) -> (Nodes, Session) {
     let mut nodes = Nodes::new(2);
     nodes.masters = vec![master.addr];
@@ -35,7 +35,7 @@ async fn start_with_peer_at(addr: &str, master: &mut Master) -> (Nodes, Session)
     (nodes, session)
 }
 
-/// Three nodes in one chain, each with a subscription.
+/// Starts three nodes in one chain, each with a subscription.
 async fn three(master: &mut Master, settings: Settings) -> (Nodes, Vec<Session>) {
     let mut nodes = Nodes::new(3);
     nodes.masters = vec![master.addr];
@@ -69,13 +69,13 @@ async fn three(master: &mut Master, settings: Settings) -> (Nodes, Vec<Session>)
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn broken_stream_is_reported_before_the_silence_timeout() {
     let mut master = Master::start().await;
-    // Only the broken stream can tell it in this test's time.
+    // With this timeout, only the broken stream can reveal the failure.
     let long_timeout = Settings {
         link_silence_ms: 60_000,
         ..Settings::default()
     };
     let (mut nodes, mut sessions) = three(&mut master, long_timeout).await;
-    // A report that is not the one of the second comes sooner after the last.
+    // A report that an event triggers follows the previous one in less than a second.
     let mut sooner = 0;
     for _ in 0..3 {
         let mut before = Vec::new();
@@ -100,19 +100,20 @@ async fn broken_stream_is_reported_before_the_silence_timeout() {
             session.report_where(is_healthy).await;
         }
     }
-    assert!(sooner > 0, "each change waited for the second's report");
+    assert!(sooner > 0, "every change waited for the periodic report");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn heartbeats_keep_idle_links_alive() {
     let mut master = Master::start().await;
     let (_nodes, mut sessions) = three(&mut master, Settings::default()).await;
-    // Each second brings a report; four of them take several times the silence limit.
+    // Reports come once a second, so four of them span several silence timeouts.
     for _ in 0..4 {
         for session in &mut sessions {
             let report = session.report().await;
             assert_eq!(alive(&report).len(), 2);
-            // A machine that stalls may make a link look silent; nothing but a beat keeps head and tail in touch.
+            // A stall of the machine may make a link look silent. Only heartbeats connect head and
+            // tail.
             session
                 .report_where(|r| r.links.iter().all(|l| l.alive))
                 .await;
@@ -125,10 +126,10 @@ async fn silent_peer_on_an_open_stream_is_reported_dead() {
     let mut master = Master::start().await;
     let (nodes, mut session) = start_with_peer_at("127.0.0.1:1", &mut master).await;
     let report = session.effective(at(1)).await;
-    assert_eq!(alive(&report), [(2, false)], "never heard");
+    assert_eq!(alive(&report), [(2, false)], "no frame has arrived");
     assert_eq!(report.links[0].silent, None);
 
-    // The test is node 2: it says who it is, beats a few times, and then nothing more.
+    // The test acts as node 2: it opens a stream, sends a few heartbeats, and falls silent.
     let endpoint = tonic::transport::Endpoint::from_shared(format!("http://{}", nodes.addr(1)));
     let channel = endpoint
         .expect("an address")
@@ -159,14 +160,14 @@ async fn silent_peer_on_an_open_stream_is_reported_dead() {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     let report = session.report_where(|r| alive(r) == [(2, false)]).await;
-    let silent = report.links[0].silent.expect("it was heard");
+    let silent = report.links[0].silent.expect("a frame has arrived");
     assert!(silent >= Duration::from_millis(400), "{silent:?}");
     assert!(!link.is_finished(), "the stream is open");
     frames.send(wire::LinkFrame::default()).await.expect("sent");
     session.report_where(|r| alive(r) == [(2, true)]).await;
 }
 
-/// As a node of release 0.1: it passes on the frames that come by gRPC.
+/// A peer without plain TCP links, like release 0.1. It passes received frames to the test.
 struct GrpcOnlyPeer(mpsc::Sender<wire::LinkFrame>);
 
 type RpcResult<T> = Result<Response<T>, Status>;

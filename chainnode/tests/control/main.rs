@@ -1,4 +1,5 @@
-//! A node and its master, as the node sees it: subscriptions, pushes, reports, and what happens without any.
+//! Tests of real nodes against a scripted master: subscriptions, pushes, reports, and running
+//! without a master.
 #![allow(
     clippy::disallowed_methods,
     reason = "these tests run real nodes: threads, files, sockets, time-outs"

@@ -1,4 +1,4 @@
-//! A master that does what a test tells it.
+//! A scripted master for tests.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -15,22 +15,22 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::nodes::TIMEOUT;
 
-/// How often the master says that it lives.
+/// Interval between the master's heartbeats.
 const ALIVE_EVERY: Duration = Duration::from_millis(500);
 
 type Down = mpsc::Sender<Result<wire::MasterFrame, Status>>;
 
-/// What the master answers with.
+/// The scripted responses.
 #[derive(Default)]
 struct Script {
-    /// Subscriptions are refused with this.
+    /// If set, subscriptions are refused with this status.
     refusal: Option<Status>,
-    /// Fetches are answered with these, in turn; the last one stays.
+    /// The responses to config fetches, in order. The last one repeats.
     fetches: Vec<Result<ClusterConfig, Status>>,
     fetched: usize,
 }
 
-/// The master; it goes away when it is dropped.
+/// A mock master, which stops when dropped.
 pub(crate) struct Master {
     pub(crate) addr: SocketAddr,
     script: Arc<Mutex<Script>>,
@@ -69,13 +69,13 @@ impl Master {
         }
     }
 
-    /// The next subscription that a node opens.
+    /// Returns the next subscription that a node opens.
     pub(crate) async fn session(&mut self) -> Session {
         let opened = tokio::time::timeout(TIMEOUT, self.sessions.recv()).await;
         opened.expect("a node subscribes in time").expect("served")
     }
 
-    /// The next subscription of this node; others that come meanwhile are dropped.
+    /// Returns the next subscription of node `n`, dropping those of other nodes.
     pub(crate) async fn session_of(&mut self, n: u64) -> Session {
         loop {
             let session = self.session().await;
@@ -134,7 +134,7 @@ impl wire::control_server::Control for Service {
         let alive = down.downgrade();
         tokio::spawn(async move {
             while let Some(down) = alive.upgrade() {
-                // A node that went away hears nothing.
+                // The node may have disconnected.
                 let _ = down.send(Ok(MasterFrame::Alive.into())).await;
                 drop(down);
                 tokio::time::sleep(ALIVE_EVERY).await;
@@ -146,7 +146,7 @@ impl wire::control_server::Control for Service {
             received,
             reports: 0,
         };
-        // A test that ended wants no more of them.
+        // The test may have ended.
         let _ = self.opened.send(session).await;
         Ok(Response::new(ReceiverStream::new(waiting)))
     }
@@ -179,7 +179,7 @@ impl Session {
         self.down.send(Ok(frame)).await.expect("the node listens");
     }
 
-    /// Pushes, and waits for what became of it.
+    /// Pushes a delta and waits for its outcome.
     pub(crate) async fn push(&mut self, delta: &Delta) -> PushOutcome {
         self.send(MasterFrame::Push(delta.clone()).into()).await;
         self.outcome().await
@@ -196,22 +196,22 @@ impl Session {
             match self.frame().await {
                 NodeFrame::Outcome(outcome) => return outcome,
                 NodeFrame::Report(report) => self.count(&report),
-                NodeFrame::Open(_) | NodeFrame::Held(_) => panic!("nobody asked for that"),
+                NodeFrame::Open(_) | NodeFrame::Held(_) => panic!("unexpected frame"),
             }
         }
     }
 
-    /// The next report; no push is answered before it.
+    /// Returns the next report. Panics if a push outcome arrives first.
     pub(crate) async fn report(&mut self) -> Report {
         let frame = self.frame().await;
         let NodeFrame::Report(report) = frame else {
-            panic!("no push is to be answered: {frame:?}");
+            panic!("expected a report: {frame:?}");
         };
         self.count(&report);
         *report
     }
 
-    /// The first report that is as wanted.
+    /// Returns the first report that matches `wanted`.
     pub(crate) async fn report_where(&mut self, wanted: impl Fn(&Report) -> bool) -> Report {
         let mut last = None;
         let found = tokio::time::timeout(TIMEOUT, async {
@@ -224,20 +224,20 @@ impl Session {
             }
         })
         .await;
-        found.unwrap_or_else(|_| panic!("no report is as wanted; the last one: {last:?}"))
+        found.unwrap_or_else(|_| panic!("no report matched; the last one: {last:?}"))
     }
 
     pub(crate) async fn effective(&mut self, position: ConfigPosition) -> Report {
         self.report_where(|r| r.effective == position).await
     }
 
-    /// Whether the node ended the subscription, or does within this time. What it still says is lost.
+    /// Returns true if the node ends the subscription within `span`. Discards its frames meanwhile.
     pub(crate) async fn ends_within(&mut self, span: Duration) -> bool {
         let ended = async { while self.received.recv().await.is_some() {} };
         tokio::time::timeout(span, ended).await.is_ok()
     }
 
-    /// Reports are counted from the start of the incarnation, and only those that were left out are missing.
+    /// Checks that report numbers increase. Gaps are allowed, since a node may drop reports.
     fn count(&mut self, report: &Report) {
         assert!(
             report.no > self.reports,

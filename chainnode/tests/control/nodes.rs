@@ -1,4 +1,4 @@
-//! Nodes in this process, and the states that a master would lead them through.
+//! In-process nodes, and builders for the configs that a master would push to them.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -15,7 +15,7 @@ use catena_proto::{snapshot, wire};
 
 pub(crate) const CLUSTER: ClusterId = ClusterId::new(0xca7);
 pub(crate) const SHARD: ShardId = ShardId::new(1);
-/// Generous: a condition that does not come about in this time never will.
+/// A generous timeout: a condition that does not hold by then never will.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(crate) const fn at(version: u64) -> ConfigPosition {
@@ -25,7 +25,7 @@ pub(crate) const fn at(version: u64) -> ConfigPosition {
     }
 }
 
-/// Formatted folders for some nodes, and the nodes that run on them.
+/// Initialized data directories, and the nodes that run on them.
 pub(crate) struct Nodes {
     dir: tempfile::TempDir,
     disks: Vec<DiskId>,
@@ -38,7 +38,7 @@ pub(crate) struct Nodes {
 
 impl Nodes {
     pub(crate) fn new(count: u64) -> Self {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a directory");
         std::fs::create_dir(dir.path().join("store")).expect("the store");
         let any = SocketAddr::from(([127, 0, 0, 1], 0));
         let format = |n| {
@@ -59,7 +59,7 @@ impl Nodes {
         self.dir.path().join("store")
     }
 
-    /// Starts a node on its folder and at its address.
+    /// Starts node `n` on its data directory, at its previous address if it had one.
     pub(crate) async fn start(&mut self, n: u64) {
         let at = n as usize - 1;
         let (listen, http) = self.addrs[at];
@@ -111,7 +111,7 @@ impl Nodes {
         }
     }
 
-    /// A chain of these nodes over the whole key space; serving from epoch 2 on.
+    /// Returns a chain of `members` over the whole key space. It is serving from epoch 2.
     pub(crate) fn chain(&self, members: &[u64], epoch: u64) -> ChainConfig {
         let member = |n: &u64| Member {
             node: NodeId::new(*n),
@@ -131,7 +131,7 @@ impl Nodes {
         }
     }
 
-    /// The state at this version: all nodes, and a chain of these members in this epoch.
+    /// Returns a config at `version` with all started nodes and one chain.
     pub(crate) fn state(&self, version: u64, members: &[u64], epoch: u64) -> ClusterConfig {
         let mut config = ClusterConfig::empty(CLUSTER);
         config.position = at(version);
@@ -144,12 +144,12 @@ impl Nodes {
         config
     }
 
-    /// The first delta: from nothing to this state.
+    /// Returns the delta from an empty config to `state`.
     pub(crate) fn first_delta(&self, state: &ClusterConfig) -> Delta {
         ClusterConfig::empty(CLUSTER).delta_to(state)
     }
 
-    /// Puts a state into the snapshot store.
+    /// Writes a config to the snapshot store.
     pub(crate) fn publish(&self, state: &ClusterConfig) {
         let staging = self.store().join("beside");
         std::fs::write(&staging, snapshot::encode(state)).expect("written");
@@ -157,7 +157,7 @@ impl Nodes {
         std::fs::rename(staging, self.store().join(name)).expect("renamed");
     }
 
-    /// What a node says of itself; `None` while it does not answer.
+    /// Returns a node's status, or `None` if it does not respond.
     pub(crate) async fn status(&self, n: u64) -> Option<wire::NodeStatusResponse> {
         let addr = format!("http://{}", self.addr(n));
         let endpoint = tonic::transport::Endpoint::from_shared(addr).expect("an address");
@@ -167,7 +167,7 @@ impl Nodes {
         Some(status.ok()?.into_inner())
     }
 
-    /// Waits until a node says what is wanted.
+    /// Waits until a node's status matches `wanted`.
     pub(crate) async fn until(
         &self,
         n: u64,
@@ -182,17 +182,17 @@ impl Nodes {
             }
         };
         let found = tokio::time::timeout(TIMEOUT, polling).await;
-        found.unwrap_or_else(|_| panic!("node {n} is not as wanted"))
+        found.unwrap_or_else(|_| panic!("node {n} did not reach the expected state"))
     }
 }
 
-/// The version of the state that a node holds.
+/// Returns the version of a node's config.
 pub(crate) fn version(status: &wire::NodeStatusResponse) -> u64 {
     let position = status.config.as_ref().and_then(|c| c.position);
     position.map_or(0, |p| p.version)
 }
 
-/// A delta between two versions.
+/// Returns a delta between two versions.
 pub(crate) fn delta(base: u64, to: u64, items: Vec<DeltaItem>) -> Delta {
     Delta {
         cluster: CLUSTER,

@@ -1,4 +1,4 @@
-//! What is pushed: accepted item by item, persisted before it is used, never backwards.
+//! Config pushes: accepted item by item, persisted before use, and never rolled back.
 
 use std::time::Duration;
 
@@ -59,7 +59,7 @@ async fn new_node_registers_by_subscribing_and_persists_pushed_configs() {
     assert_eq!(
         session.open.position,
         at(2),
-        "only what came since is wanted"
+        "the node subscribes from its stored position"
     );
     assert!(session.open.incarnation > first.incarnation);
 }
@@ -75,7 +75,7 @@ async fn invalid_item_is_refused_by_index_and_the_others_apply() {
         .push(&nodes.first_delta(&nodes.state(1, &[1], 1)))
         .await;
 
-    // Unreadable, out of bounds, in contradiction to its sibling, and good.
+    // The items are: unparsable, valid, out of range, overlapping the valid chain, and valid.
     let mut twin = nodes.chain(&[1], 1);
     (twin.shard, twin.range) = (ShardId::new(9), KeyRange::all());
     let settings = Settings {
@@ -106,7 +106,7 @@ async fn invalid_item_is_refused_by_index_and_the_others_apply() {
     assert!(outcome.refused[2].reason.contains("overlap"));
     session.report_where(|r| r.effective == at(2)).await;
 
-    // The master says everything once more, on top of what the node holds: what is good by now is taken.
+    // The master pushes again on top of the node's position. Items that are valid now are accepted.
     let valid = Settings {
         lease_ms: 300,
         ..Settings::default()
@@ -121,7 +121,7 @@ async fn invalid_item_is_refused_by_index_and_the_others_apply() {
     );
     assert_eq!(session.push(&again).await.refused, Vec::new());
 
-    // What was kept can be read again.
+    // The accepted config survives a restart.
     nodes.stop(1).await;
     nodes.start(1).await;
     assert_eq!(master.session().await.open.position, at(2));
@@ -143,7 +143,11 @@ async fn missed_delta_causes_resubscription_and_older_delta_is_refused() {
     let first = nodes.first_delta(&nodes.state(5, &[1], 1));
     session.push(&first).await;
     let again = session.push(&first).await;
-    assert_eq!(again.refused, Vec::new(), "a doubled one is acknowledged");
+    assert_eq!(
+        again.refused,
+        Vec::new(),
+        "a repeated delta is acknowledged"
+    );
     let older = delta(3, 4, vec![DeltaItem::Chain(nodes.chain(&[1], 7))]);
     let outcome = session.push(&older).await;
     assert_eq!((outcome.to, outcome.refused.len()), (at(4), 1));
@@ -155,7 +159,7 @@ async fn missed_delta_causes_resubscription_and_older_delta_is_refused() {
         "an older generation"
     );
 
-    // The one from 5 to 6 never came.
+    // The delta from 5 to 6 is missing.
     let later = delta(6, 7, vec![DeltaItem::Chain(nodes.chain(&[1], 3))]);
     session.send(MasterFrame::Push(later).into()).await;
     let mut session = master.session().await;
@@ -215,7 +219,7 @@ async fn invalid_master_frame_ends_the_subscription_with_a_long_backoff() {
         session.send(frame).await;
         assert!(session.ends_within(TIMEOUT).await);
         let soon = tokio::time::timeout(Duration::from_secs(1), master.session()).await;
-        assert!(soon.is_err(), "it comes again in no hurry");
+        assert!(soon.is_err(), "the node backs off");
     }
     let mut session = master.session().await;
     session

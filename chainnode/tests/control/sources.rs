@@ -1,4 +1,4 @@
-//! Where a config comes from when it is not pushed, and which master is asked.
+//! Config sources other than pushes, and the choice of the master.
 
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ async fn node_without_config_refuses_scans() {
         Ok(pages) => pages.into_inner().message().await,
         Err(refused) => Err(refused),
     };
-    let refused = response.expect_err("nothing is known, which is not nothing");
+    let refused = response.expect_err("an unknown range is not an empty one");
     assert_eq!(refused.code(), tonic::Code::Unavailable, "{refused}");
 }
 
@@ -35,7 +35,7 @@ async fn lagging_node_catches_up_from_the_snapshot_store() {
     (nodes.masters, nodes.with_store) = (vec![master.addr], true);
     nodes.start(1).await;
     let session = master.session().await;
-    // While a master is connected, the store is left alone; give the last look before that time to end.
+    // The store is not polled while a master is connected. Let a poll that began earlier finish.
     nodes.until(1, |s| version(s) == 0).await;
     nodes.publish(&nodes.state(40, &[1], 1));
     session.send(MasterFrame::ReadSnapshot(at(40)).into()).await;
@@ -54,7 +54,7 @@ async fn without_a_snapshot_the_config_is_fetched_after_the_retry_delay() {
         let mut nodes = Nodes::new(1);
         (nodes.masters, nodes.with_store) = (vec![master.addr], with_store);
         nodes.start(1).await;
-        // A store that is there and holds only garbage is as good as none.
+        // A store that holds only garbage counts as no store.
         std::fs::write(nodes.store().join("snapshot-x"), b"garbage").expect("written");
         let busy = Refusal::new(Reason::Overloaded, "too many fetch at once");
         let busy = busy.retry_after(Duration::from_millis(700)).to_status();
@@ -62,7 +62,7 @@ async fn without_a_snapshot_the_config_is_fetched_after_the_retry_delay() {
         let session = master.session().await;
         session.send(MasterFrame::ReadSnapshot(at(8)).into()).await;
         let soon = tokio::time::timeout(Duration::from_millis(700), master.session()).await;
-        assert!(soon.is_err(), "it was told when to come again");
+        assert!(soon.is_err(), "the node respects the retry delay");
         let session = master.session().await;
         assert_eq!(master.fetched(), 1);
         session.send(MasterFrame::ReadSnapshot(at(8)).into()).await;
@@ -99,7 +99,7 @@ async fn snapshot_store_is_polled_while_the_master_is_unresponsive() {
     let master = Master::start().await;
     let mut nodes = Nodes::new(1);
     (nodes.masters, nodes.with_store) = (vec![master.addr], true);
-    // It takes connections and says nothing at all.
+    // This master accepts connections and never responds.
     let unresponsive = tokio::net::TcpListener::bind("127.0.0.1:0")
         .await
         .expect("a port");
@@ -142,6 +142,6 @@ async fn refused_subscriptions_do_not_affect_serving() {
         assert_eq!(version(&status), 2);
         master.refuse(None);
         let found = tokio::time::timeout(TIMEOUT, master.session()).await;
-        session = found.expect("it comes again");
+        session = found.expect("the node resubscribes");
     }
 }

@@ -1,4 +1,4 @@
-//! The switch that makes a node refuse configs, whatever their source.
+//! The fault switch that makes a node refuse configs from any source.
 
 use catena_proto::config::DeltaItem;
 use catena_proto::report::{MasterFrame, Report};
@@ -15,11 +15,11 @@ async fn switch(nodes: &Nodes, n: u64, query: &str) {
     );
     stream.write_all(request.as_bytes()).await.expect("sent");
     let mut text = String::new();
-    stream.read_to_string(&mut text).await.expect("an answer");
+    stream.read_to_string(&mut text).await.expect("a response");
     assert!(text.starts_with("HTTP/1.1 200"), "{text}");
 }
 
-/// Two nodes in one chain, in epoch 2 at version 2.
+/// Starts two nodes in one chain, in epoch 2 at version 2.
 async fn two(master: &mut Master) -> (Nodes, Session, Session) {
     let mut nodes = Nodes::new(2);
     nodes.masters = vec![master.addr];
@@ -58,7 +58,7 @@ async fn node_keeps_its_epoch_until_the_fault_switch_is_off() {
         let outcome = two.push(&next).await;
         assert_eq!(outcome.refused.len(), refused);
         one.report_where(|r| epoch(r) == 3).await;
-        // The head of the newer epoch refuses the old one's frames and teaches it (C3), again and again.
+        // The head keeps refusing frames of the old epoch, each time with the new config (C3).
         for _ in 0..3 {
             let report = two.report().await;
             assert_eq!((epoch(&report), report.effective), (2, at(2)));
@@ -83,7 +83,7 @@ async fn silent_mode_ignores_pushes_and_still_reports() {
     let next = delta(2, 3, vec![DeltaItem::Chain(nodes.chain(&[1, 2], 3))]);
     two.send(MasterFrame::Push(next).into()).await;
     for _ in 0..3 {
-        // Panics if the push is answered.
+        // Panics if the node responds to the push.
         assert_eq!(two.report().await.acked, at(2));
     }
 }

@@ -1,4 +1,4 @@
-//! Three nodes in this process, on ephemeral ports, with the test in the master's place.
+//! Three in-process nodes on ephemeral ports. The test publishes configs in place of a master.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -20,7 +20,7 @@ use tonic::transport::Channel;
 
 pub(crate) const CLUSTER: ClusterId = ClusterId::new(0xca7);
 pub(crate) const SHARD: ShardId = ShardId::new(1);
-/// Generous: a condition that does not come about in this time never will.
+/// A generous timeout: a condition that does not hold by then never will.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A cluster of three nodes with one shard; the chain is 1, 2, 3.
@@ -34,9 +34,10 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    /// Formats three folders, starts the nodes, and takes the shard from `creating` to `serving`.
+    /// Initializes three data directories, starts the nodes, and takes the shard from `creating` to
+    /// `serving`.
     pub(crate) async fn start(engine: EngineKind) -> Self {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a directory");
         std::fs::create_dir(dir.path().join("store")).expect("the store");
         let any = SocketAddr::from(([127, 0, 0, 1], 0));
         let mut cluster = Self {
@@ -86,20 +87,20 @@ impl Cluster {
         self.dir.path().join("store")
     }
 
-    /// Starts a node on its folder and at its address.
+    /// Starts node `n` on its data directory, at its previous address if it had one.
     pub(crate) async fn start_node(&mut self, n: u64) {
         let node = Node::start(self.config(n)).await.expect("started");
         self.addrs[n as usize - 1] = (node.addr, node.http);
         self.nodes[n as usize - 1] = Some(node);
     }
 
-    /// Stops a node; its folder and address stay.
+    /// Stops a node, keeping its data directory and address.
     pub(crate) async fn stop_node(&mut self, n: u64) {
         let node = self.nodes[n as usize - 1].take().expect("it runs");
         node.shutdown().await;
     }
 
-    /// Puts the next state into the snapshot store.
+    /// Writes the next config to the snapshot store.
     pub(crate) fn publish(&mut self, epoch: Epoch, phase: ChainPhase) {
         self.version += 1;
         let mut config = ClusterConfig::empty(CLUSTER);
@@ -144,7 +145,7 @@ impl Cluster {
         self.addrs[n as usize - 1].1
     }
 
-    /// What a node says of its replica; `None` while it does not answer.
+    /// Returns the status of a node's replica, or `None` if the node does not respond.
     pub(crate) async fn replica(&self, n: u64) -> Option<wire::ReplicaStatus> {
         let channel = channel(self.addr(n)).await?;
         let mut admin = wire::admin_client::AdminClient::new(channel);
@@ -152,7 +153,7 @@ impl Cluster {
         status.ok()?.into_inner().replicas.pop()
     }
 
-    /// Waits until every running member's replica is as wanted.
+    /// Waits until the replica of every running node matches `wanted`.
     pub(crate) async fn until(&self, wanted: impl Fn(&wire::ReplicaStatus) -> bool) {
         let running = (1..=3).filter(|n| self.nodes[*n as usize - 1].is_some());
         for n in running {
@@ -160,15 +161,16 @@ impl Cluster {
         }
     }
 
-    /// Waits until one node's replica is as wanted.
+    /// Waits until the replica of node `n` matches `wanted`.
     pub(crate) async fn until_node(&self, n: u64, wanted: impl Fn(&wire::ReplicaStatus) -> bool) {
-        eventually(&format!("node {n} is not as wanted"), async || {
-            self.replica(n).await.filter(&wanted)
-        })
+        eventually(
+            &format!("node {n} did not reach the expected state"),
+            async || self.replica(n).await.filter(&wanted),
+        )
         .await;
     }
 
-    /// A pipe to a node.
+    /// Opens a pipe to a node.
     pub(crate) async fn pipe(&self, n: u64) -> Pipe {
         Pipe::open(self.addr(n)).await
     }
@@ -183,13 +185,13 @@ impl Cluster {
     }
 }
 
-/// A connection to a node; `None` if it does not listen.
+/// Connects to a node. Returns `None` if it is not listening.
 pub(crate) async fn channel(addr: SocketAddr) -> Option<Channel> {
     let endpoint = Channel::from_shared(format!("http://{addr}")).expect("an address");
     endpoint.connect().await.ok()
 }
 
-/// Writes an object whole.
+/// Writes a config to the snapshot store atomically.
 pub(crate) fn put(store: &Path, config: &ClusterConfig) {
     let name = snapshot::name(config.position);
     let staging = store.join("beside");
@@ -197,7 +199,7 @@ pub(crate) fn put(store: &Path, config: &ClusterConfig) {
     std::fs::rename(staging, store.join(name)).expect("renamed");
 }
 
-/// Asks again and again until there is an answer; the test fails if none comes.
+/// Calls `poll` until it returns a value. Panics with `what` on timeout.
 pub(crate) async fn eventually<T>(what: &str, mut poll: impl AsyncFnMut() -> Option<T>) -> T {
     let polling = async {
         loop {
@@ -212,7 +214,7 @@ pub(crate) async fn eventually<T>(what: &str, mut poll: impl AsyncFnMut() -> Opt
         .unwrap_or_else(|_| panic!("{what}"))
 }
 
-/// A client's pipe, one frame at a time.
+/// A client's pipe that sends one frame at a time.
 pub(crate) struct Pipe {
     frames: mpsc::Sender<wire::PipeRequest>,
     responses: Streaming<wire::PipeResponse>,
@@ -232,7 +234,7 @@ impl Pipe {
         }
     }
 
-    /// Sends one frame, and gives the answers in the order of the calls.
+    /// Sends one frame, and returns the responses in the order of the calls.
     pub(crate) async fn call(&mut self, bodies: Vec<CallBody>) -> Vec<CallResponse> {
         let first = self.next;
         let count = bodies.len();
@@ -259,7 +261,7 @@ impl Pipe {
             let frame = frame
                 .expect("in time")
                 .expect("a frame")
-                .expect("the stream goes on");
+                .expect("the stream is open");
             for response in frame.responses {
                 let at = (response.id - first) as usize;
                 responses[at] = Some(pipe::parse_response(response.result).expect("well formed"));
@@ -268,7 +270,7 @@ impl Pipe {
         responses.into_iter().flatten().collect()
     }
 
-    /// Writes until it is done; refusals that say "nothing was done" are tried again.
+    /// Executes a write, retrying after definite refusals.
     pub(crate) async fn write(&mut self, key: &str, op: WriteOp) -> Outcome {
         for _ in 0..1000 {
             match self.call(vec![write(key, op.clone())]).await.remove(0) {

@@ -1,4 +1,5 @@
-//! A chain of three nodes as clients and fellows meet it: over real sockets, on real folders.
+//! Tests of a three-node chain through its client and peer interfaces, with real sockets and
+//! directories.
 #![allow(
     clippy::disallowed_methods,
     reason = "these tests run real nodes: threads, files, sockets, time-outs"
@@ -71,7 +72,7 @@ async fn every_request_of_a_frame_gets_its_own_response() {
         let value = format!("{i}").into();
         bodies.push(write(&format!("k{i:04}"), WriteOp::Put { value }));
     }
-    // A counter that is changed within one frame: each change sees the one before it.
+    // Each increment within one frame sees the previous one.
     bodies.extend((0..10).map(|_| write("n", WriteOp::Incr { by: 1 })));
     bodies.push(write("k0000", WriteOp::Incr { by: 1 }));
     let responses = head.call(bodies).await;
@@ -124,7 +125,7 @@ async fn any_node_serves_unary_calls_and_scan_returns_each_row_once() {
             wire::OutcomeKind::Written
         );
     }
-    // The overlay takes rows away from the engine's pages: the scan must not end at an empty page.
+    // Deletes in the overlay can empty a page of the engine. The scan must continue past it.
     for i in 0..290 {
         let delete = wire::DeleteRequest {
             key: format!("k{i:03}").into(),
@@ -161,7 +162,7 @@ async fn http_endpoints_report_liveness_readiness_and_metrics() {
         let request = format!("GET {path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n");
         stream.write_all(request.as_bytes()).await.expect("sent");
         let mut text = String::new();
-        stream.read_to_string(&mut text).await.expect("an answer");
+        stream.read_to_string(&mut text).await.expect("a response");
         text
     };
     assert!(page("/livez").await.starts_with("HTTP/1.1 200"));
@@ -181,7 +182,7 @@ async fn http_endpoints_report_liveness_readiness_and_metrics() {
     .await;
 }
 
-/// A scan's first page. A member whose lease ran out on a busy machine refuses for a moment, as it should.
+/// Returns the first page of a scan. Retries, because on a busy machine a lease may briefly expire.
 async fn first_page(channel: tonic::transport::Channel) -> Option<wire::ScanResponse> {
     let mut scanner = wire::kv_client::KvClient::new(channel);
     for _ in 0..1000 {
@@ -200,16 +201,16 @@ async fn first_page(channel: tonic::transport::Channel) -> Option<wire::ScanResp
     panic!("a scan was refused again and again");
 }
 
-/// A refusal names the chain, and asks the replica for it. Whoever did that while he held the replica's lock waited for
-/// himself as soon as the driver wanted it too, and the node was dead for good.
+/// Building a refusal locks the replica to read its chain config. Doing so with that lock already
+/// held would deadlock as soon as the driver waits for the write lock.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn refused_scans_do_not_deadlock_the_node() {
     let mut cluster = Cluster::start(EngineKind::Memory).await;
-    // Without its fellows the head's lease ends, and its rounds go on.
+    // Without its peers the head loses its lease, while its lease rounds continue.
     cluster.stop_node(2).await;
     cluster.stop_node(3).await;
     cluster.until_node(1, |r| !r.serving_reads).await;
-    let node = channel(cluster.addr(1)).await.expect("it lives");
+    let node = channel(cluster.addr(1)).await.expect("connected");
     let scans = (0..16).map(|_| {
         let mut scanner = wire::kv_client::KvClient::new(node.clone());
         tokio::spawn(async move {
@@ -234,8 +235,8 @@ async fn refused_scans_do_not_deadlock_the_node() {
     let scans = futures::future::try_join_all(scans);
     let scans = tokio::time::timeout(std::time::Duration::from_secs(60), scans).await;
     let Ok(scans) = scans else {
-        // A panic would wait for the node's threads, and they for ever.
-        eprintln!("the node does not answer any more: its threads wait for each other");
+        // A panic would wait for the deadlocked threads forever.
+        eprintln!("the node is deadlocked");
         std::process::abort();
     };
     scans.expect("no panic");
@@ -304,7 +305,7 @@ async fn lost_state_is_rebuilt_and_lost_log_ends_membership() {
     cluster
         .until_node(3, |r| r.role == "none" && r.why.contains("rule C4"))
         .await;
-    // Nobody commits without the member that the chain names.
+    // The chain cannot commit without one of its members.
     cluster.until_node(1, |r| !r.serving_reads).await;
 }
 
@@ -390,7 +391,8 @@ async fn malformed_frame_ends_the_pipe_after_responding_to_executed_writes() {
         };
         Frame::of(&request).to_bytes()
     };
-    // It has any bytes where a frame has its requests.
+    // `GetManyRequest.keys` has the field number of a frame's requests, and accepts arbitrary
+    // bytes.
     let frame = |keys| {
         Frame::of(&wire::GetManyRequest {
             keys,
@@ -409,7 +411,7 @@ async fn malformed_frame_ends_the_pipe_after_responding_to_executed_writes() {
             .message()
             .await
             .transpose()
-            .expect("it says why it ends")
+            .expect("the stream ends with a status")
         {
             Ok(frame) => responded.extend(Responses::of(&frame).flatten().map(|(id, _)| id.get())),
             Err(status) => break status,
@@ -425,7 +427,8 @@ async fn malformed_frame_ends_the_pipe_after_responding_to_executed_writes() {
     }
 }
 
-/// What a node says, behind its greeting, to a stream on plain TCP that begins so. The bytes are those of `docs/internals/protocol.md`.
+/// Opens a plain TCP link with `first` as its first frame, and returns what the node sends after
+/// its greeting.
 async fn link_on_tcp(addr: std::net::SocketAddr, first: &wire::LinkFrame) -> String {
     const GREETING: &str = "catena.v1.Chain/Link\r\n\r\n";
     let frame = Frame::of(first).to_bytes();
@@ -441,5 +444,8 @@ async fn link_on_tcp(addr: std::net::SocketAddr, first: &wire::LinkFrame) -> Str
     socket.write_all(&bytes).await.expect("written");
     let mut reason = String::new();
     socket.read_to_string(&mut reason).await.expect("words");
-    reason.strip_prefix(GREETING).expect("it greets").to_owned()
+    reason
+        .strip_prefix(GREETING)
+        .expect("a greeting")
+        .to_owned()
 }

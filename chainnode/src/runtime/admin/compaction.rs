@@ -70,7 +70,7 @@ impl wire::maintenance_server::Maintenance for MaintenanceService {
             let result = reserve.lend_to_engine(headroom_bytes, || storage.engine.compact(report));
             if let Err(why @ EngineError::Failed { .. }) = &result {
                 // A compaction begins with a flush, and a failed fsync must not be retried.
-                tracing::error!(%why, "compaction failed; the process ends with status 4");
+                tracing::error!(%why, "compaction failed; exiting with status 4");
                 lifecycle.fail(Fatal::Disk);
             }
             result

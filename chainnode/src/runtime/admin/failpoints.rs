@@ -51,7 +51,7 @@ pub(crate) fn routes(
         .merge(catena_daemon::failpoints::routes())
 }
 
-/// `POST /debug/testing/refuse-configs?on=true|false&mode=nack|ignore|silent`.
+/// Handles `POST /debug/testing/refuse-configs?on=true|false&mode=nack|ignore|silent`.
 fn set_fault_mode(configs: &ConfigStore, query: &str) -> Result<String, String> {
     let value = |name: &str| {
         query
@@ -64,14 +64,15 @@ fn set_fault_mode(configs: &ConfigStore, query: &str) -> Result<String, String> 
         (Some("true"), "nack") => Mode::Nack,
         (Some("true"), "ignore") => Mode::Ignore,
         (Some("true"), "silent") => Mode::Silent,
-        _ => return Err("ask with ?on=true|false and mode=nack|ignore|silent".to_owned()),
+        _ => return Err("expected ?on=true|false and mode=nack|ignore|silent".to_owned()),
     };
-    tracing::warn!(?mode, "TESTING: the switch that refuses configs is set");
+    tracing::warn!(?mode, "TESTING: config fault switch set");
     configs.set_fault_mode(mode);
     Ok(format!("{mode:?}\n"))
 }
 
-/// `POST /debug/testing/harm-row?key=K` flips a bit of a row, and with `&value=V` it is whole and another one.
+/// Handles `POST /debug/testing/harm-row?key=K`, which flips a bit of the row. With `&value=V` it
+/// replaces the value instead, with a valid checksum.
 fn inject_row_fault(storage: &Storage, topology: &Topology, query: &str) -> Result<(), String> {
     use crate::engine::{RepairOutcome, RowRepair, StoredRow, row_digest};
 
@@ -82,7 +83,7 @@ fn inject_row_fault(storage: &Storage, topology: &Topology, query: &str) -> Resu
         let mut named = pairs.filter(|(key, _)| *key == name);
         named.next().map(|(_, value)| value.to_owned())
     };
-    let key = value("key").ok_or("name a ?key=")?;
+    let key = value("key").ok_or("the query parameter `key` is required")?;
     let why = |error: crate::engine::EngineError| error.to_string();
     let absent = || format!("{key} is not in the state");
     let Some(other) = value("value") else {
@@ -90,7 +91,7 @@ fn inject_row_fault(storage: &Storage, topology: &Topology, query: &str) -> Resu
         return if corrupted { Ok(()) } else { Err(absent()) };
     };
     let row = Bytes::from(key.clone());
-    // The search for damage may look at another key at the same moment.
+    // The scrub may be tracking another key at the same time.
     for _ in 0..TRIES {
         storage.engine.look_at(&row);
         let stored = storage.engine.get(&row).map_err(why)?;
@@ -110,5 +111,5 @@ fn inject_row_fault(storage: &Storage, topology: &Topology, query: &str) -> Resu
             return Ok(());
         }
     }
-    Err(format!("{key} is written all the time"))
+    Err(format!("{key} keeps being overwritten"))
 }

@@ -35,7 +35,7 @@ fn gauge(value: u64) -> i64 {
     i64::try_from(value).unwrap_or(i64::MAX)
 }
 
-/// The node's metrics in the Prometheus text format.
+/// Samples the gauges and returns all metrics as text.
 fn render(ctx: &MetricsContext) -> String {
     let metrics = &ctx.metrics;
     let pending = ctx.storage.read_pool.pending() as u64;

@@ -25,7 +25,7 @@ pub(crate) struct ReadinessContext {
     pub(crate) disk: Arc<DiskWatch>,
 }
 
-/// Checks whether the node is ready. The error says what it waits for.
+/// Checks whether the node is ready. The error describes what it is waiting for.
 pub(crate) fn check(ctx: &ReadinessContext) -> Result<(), String> {
     if ctx.lifecycle.leaving.load(Ordering::SeqCst) || ctx.lifecycle.is_stopping() {
         return Err("the node is stopping".to_owned());

@@ -1,4 +1,4 @@
-//! The `Admin` service of a node, and its HTTP pages.
+//! The node's `Admin` service: status and replica sizes. Requests meant for a master are refused.
 
 use std::sync::Arc;
 
@@ -35,7 +35,7 @@ pub(crate) struct AdminContext {
 /// The `Admin` service.
 pub(crate) struct AdminService {
     pub(crate) ctx: Arc<AdminContext>,
-    /// As the node was started with them.
+    /// The master addresses that the node was started with.
     pub(crate) masters: Vec<String>,
 }
 
@@ -207,7 +207,9 @@ impl wire::admin_server::Admin for AdminService {
 impl AdminService {
     fn not_a_master(&self) -> Status {
         let node = self.ctx.identity.node;
-        Status::unimplemented(format!("this is node {node}: a master answers that"))
+        Status::unimplemented(format!(
+            "this is node {node}, not a master: send the request to a master"
+        ))
     }
 }
 

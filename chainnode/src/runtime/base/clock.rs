@@ -1,4 +1,4 @@
-//! The one clock of a node (rule R2).
+//! The node's only clock (rule R2), and a reusable timer.
 
 use std::pin::Pin;
 use std::time::Duration;
@@ -7,7 +7,7 @@ use catena_proto::time::Mono;
 use rustix::time::{ClockId, clock_gettime};
 use tokio::time::{Instant, Sleep};
 
-/// `CLOCK_BOOTTIME`: monotonic, and it counts suspend.
+/// Returns `CLOCK_BOOTTIME`, which is monotonic and includes time spent suspended.
 pub(crate) fn now() -> Mono {
     let time = clock_gettime(ClockId::Boottime);
     let seconds = u64::try_from(time.tv_sec).unwrap_or(0);
@@ -15,18 +15,19 @@ pub(crate) fn now() -> Mono {
     Mono::from_nanos(seconds.saturating_mul(1_000_000_000).saturating_add(nanos))
 }
 
-/// How long from now until `at`; zero if it has passed.
+/// Returns the time until `at`, or zero if it has passed.
 pub(crate) fn until(at: Mono) -> Duration {
     at.since(now())
 }
 
-/// How long from now until [`Mono::next`].
+/// Returns the time until [`Mono::next`]. Periodic tasks use it to share their wake-ups.
 pub(crate) fn until_next(span: Duration) -> Duration {
     let now = now();
     now.next(span).since(now)
 }
 
-/// One timer for a task that waits thousands of times a second: setting one anew each time would wake the runtime.
+/// A timer for a task that waits thousands of times a second. Registering a new timer for each wait
+/// would wake the runtime.
 pub(crate) struct ReusableTimer {
     sleep: Pin<Box<Sleep>>,
     set_to: Option<Mono>,
@@ -40,7 +41,8 @@ impl ReusableTimer {
         }
     }
 
-    /// Resolves at `latest`, or at an earlier moment that was asked for before; never for `None`. Cancel-safe.
+    /// Resolves at `latest`, or at an earlier time that a previous call set. Never resolves for
+    /// `None`. Cancel-safe.
     pub(crate) async fn wait_until(&mut self, latest: Option<Mono>) {
         let Some(latest) = latest else {
             return std::future::pending().await;
@@ -54,7 +56,7 @@ impl ReusableTimer {
     }
 }
 
-/// The wall clock in milliseconds since 1970: for people and for names that should not repeat, never for the protocol.
+/// Returns Unix time in milliseconds, for display and for unique ids. The protocol never uses it.
 pub(crate) fn wall_ms() -> u64 {
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
     now.map_or(0, |d| u64::try_from(d.as_millis()).unwrap_or(u64::MAX))

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tonic::transport::{Channel, Endpoint};
 
-/// A node accepts a connection within this time: the kernel does, however busy the process is.
+/// Connect timeout. The kernel accepts a connection however busy the process is.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Timeouts of gRPC connections to peers and masters. The leader sends a heartbeat every second, so
@@ -15,15 +15,15 @@ const KEEPALIVE: catena_transport::Keepalive = catena_transport::Keepalive {
     timeout: Duration::from_secs(2),
 };
 
-/// HTTP/2 windows: a link carries frames of a mebibyte and more at once.
+/// The HTTP/2 window size. A link sends frames of a mebibyte and more.
 pub(crate) const WINDOW_BYTES: u32 = 16 << 20;
 
-/// A connection for gRPC to another process.
+/// Opens a gRPC connection to another process.
 pub(crate) async fn connect(addr: &str) -> Result<Channel, tonic::transport::Error> {
     catena_transport::connect(&endpoint(addr)?).await
 }
 
-/// How nodes reach each other.
+/// Returns the gRPC endpoint for `addr`, with keepalive and window sizes.
 pub(crate) fn endpoint(addr: &str) -> Result<Endpoint, tonic::transport::Error> {
     Ok(catena_transport::endpoint(addr, KEEPALIVE)?
         .initial_stream_window_size(WINDOW_BYTES)

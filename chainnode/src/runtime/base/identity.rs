@@ -5,7 +5,7 @@ use catena_proto::level::ProtocolRange;
 
 use crate::replica::Identity;
 
-/// Who this process is.
+/// The identity of this process.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct NodeIdentity {
     pub(crate) cluster: ClusterId,
@@ -25,7 +25,7 @@ impl NodeIdentity {
     }
 }
 
-/// How this process presents itself: where it is reached, and what it can speak.
+/// The addresses, zone and protocol versions that this process advertises.
 #[derive(Clone, Debug)]
 pub(crate) struct AdvertisedInfo {
     pub(crate) addr: String,

@@ -1,4 +1,4 @@
-//! A queue from many producers to one thread or task that takes everything at once.
+//! A multi-producer queue whose single consumer, a thread or a task, takes all items at once.
 
 use std::task::Poll;
 use std::time::Duration;
@@ -6,13 +6,13 @@ use std::time::Duration;
 use futures::task::AtomicWaker;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
-/// A queue whose only consumer swaps the whole of it out.
+/// A batch queue, bounded by the total weight of its items.
 #[derive(Debug)]
 pub(crate) struct Inbox<T> {
     queue: Mutex<Queue<T>>,
-    /// For a thread that waits.
+    /// Wakes a consumer that is a thread.
     filled: Condvar,
-    /// For a task that waits.
+    /// Wakes a consumer that is a task.
     waker: AtomicWaker,
     weight_max: usize,
 }
@@ -24,12 +24,12 @@ struct Queue<T> {
     closed: bool,
 }
 
-/// The queue holds as much as it may; the item is given back.
+/// The error of a full queue; it returns the item.
 #[derive(Debug)]
 pub(crate) struct Full<T>(pub(crate) T);
 
 impl<T> Inbox<T> {
-    /// A queue that refuses new work beyond this weight.
+    /// Creates a queue that refuses offers beyond `weight_max`.
     pub(crate) const fn new(weight_max: usize) -> Self {
         Self {
             queue: Mutex::new(Queue {
@@ -43,7 +43,7 @@ impl<T> Inbox<T> {
         }
     }
 
-    /// Adds work that may be refused.
+    /// Adds an item unless the queue is full. An empty queue accepts any item.
     pub(crate) fn offer(&self, item: T, weight: usize) -> Result<(), Full<T>> {
         let queue = self.queue.lock();
         if queue.weight.saturating_add(weight) > self.weight_max && !queue.items.is_empty() {
@@ -53,7 +53,7 @@ impl<T> Inbox<T> {
         Ok(())
     }
 
-    /// Adds work that is bounded elsewhere (completions of what this side asked for).
+    /// Adds an item unconditionally. For work that is bounded elsewhere, such as completions.
     pub(crate) fn push(&self, item: T) {
         self.add(self.queue.lock(), item, 0);
     }
@@ -62,7 +62,7 @@ impl<T> Inbox<T> {
         let was_empty = queue.items.is_empty();
         queue.items.push(item);
         queue.weight += weight;
-        // Who is woken may take this very core, and would find the lock held.
+        // Unlock before waking: the consumer may preempt this thread and would find the lock held.
         drop(queue);
         if was_empty {
             self.filled.notify_one();
@@ -70,9 +70,10 @@ impl<T> Inbox<T> {
         }
     }
 
-    /// Takes everything, waiting at most `timeout` for the first item; false once closed and empty.
+    /// Takes all items, waiting at most `timeout` for the first. Returns false once the queue is
+    /// closed and empty.
     pub(crate) fn take(&self, into: &mut Vec<T>, timeout: Option<Duration>) -> bool {
-        debug_assert!(into.is_empty(), "what was taken is worked off first");
+        debug_assert!(into.is_empty(), "the previous items have been processed");
         let mut queue = self.queue.lock();
         if queue.items.is_empty() && !queue.closed {
             match timeout {
@@ -88,7 +89,7 @@ impl<T> Inbox<T> {
         !(queue.closed && into.is_empty())
     }
 
-    /// Waits until there is something to take, as a task; one at a time may. Cancel-safe.
+    /// Waits until the queue is non-empty or closed. Only one task may wait at a time. Cancel-safe.
     pub(crate) async fn wait_non_empty(&self) {
         std::future::poll_fn(|context| {
             self.waker.register(context.waker());
@@ -101,7 +102,7 @@ impl<T> Inbox<T> {
         .await;
     }
 
-    /// No more work comes; the consumer ends once it has taken the rest.
+    /// Closes the queue. The consumer ends after taking the remaining items.
     pub(crate) fn close(&self) {
         self.queue.lock().closed = true;
         self.filled.notify_all();

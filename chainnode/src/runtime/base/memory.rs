@@ -8,8 +8,8 @@ use std::path::Path;
 
 /// The smallest budget: below it nothing is left for the block cache.
 pub const MEMORY_BUDGET_BYTES_MIN: u64 = 128 << 20;
-/// The default is this part of the available memory. The rest serves as the kernel's page cache,
-/// and covers the queues of an overloaded node.
+/// The default budget is the available memory divided by this. The rest serves as the kernel's page
+/// cache, and covers the queues of an overloaded node.
 const DEFAULT_DIVISOR: u64 = 4;
 /// Assumed where the kernel reports no size.
 const UNKNOWN_MEMORY_BYTES: u64 = 2 << 30;

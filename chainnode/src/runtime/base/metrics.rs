@@ -1,4 +1,4 @@
-//! What a node counts, as Prometheus text.
+//! The registry of a node's Prometheus metrics. They are listed in `docs/reference/metrics.md`.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -24,22 +24,22 @@ pub(crate) struct ShardLabel {
     pub(crate) shard: u64,
 }
 
-/// The counters of a node; each is cheap enough for every batch.
+/// The metrics of a node. Each update is cheap enough for every batch.
 #[derive(Debug)]
 pub(crate) struct Metrics {
     registry: Mutex<Registry>,
-    /// Time of a group sync of the log.
+    /// Duration of one fsync of the log.
     pub(crate) sync_seconds: Histogram,
-    /// Records in one group sync.
+    /// Groups per fsync.
     pub(crate) sync_groups: Histogram,
-    /// Linearizable and stale reads answered.
+    /// Linearizable and stale reads served.
     pub(crate) reads: Counter,
-    /// Writes answered.
+    /// Writes completed.
     pub(crate) writes: Counter,
     refusals: Family<ReasonLabel, Counter>,
-    /// Rows that were damaged or wrong and are repaired.
+    /// Corrupt or diverged rows that were repaired.
     pub(crate) repaired: Counter,
-    /// Bytes that the search for damage has gone through.
+    /// Bytes that the scrub has checked.
     pub(crate) scrubbed_bytes: Counter,
     pub(crate) unrepaired: Gauge,
     pub(crate) transfers_waiting: Gauge,
@@ -64,7 +64,7 @@ pub(crate) struct Metrics {
     pub(crate) pending_bytes: Family<ShardLabel, Gauge>,
     pub(crate) copied_log_bytes: Family<ShardLabel, Gauge>,
     pub(crate) copied_state_bytes: Family<ShardLabel, Gauge>,
-    /// Bytes handed to the log, for figures per operation.
+    /// Bytes appended to the log.
     pub(crate) logged_bytes: AtomicU64,
     /// Request latencies and failures for the reports to the masters; not part of `/metrics`.
     pub(crate) stats: StatsRecorder,
@@ -81,13 +81,17 @@ impl Default for Metrics {
         let (log_bytes, connections) = (Gauge::default(), Gauge::default());
         registry.register_with_unit(
             "log_sync",
-            "Time of one group sync of the log",
+            "Duration of one fsync of the log",
             Unit::Seconds,
             sync_seconds.clone(),
         );
-        registry.register("log_sync_groups", "Groups in one sync", sync_groups.clone());
-        registry.register("reads", "Reads answered", reads.clone());
-        registry.register("writes", "Writes answered", writes.clone());
+        registry.register(
+            "log_sync_groups",
+            "Record groups per fsync of the log",
+            sync_groups.clone(),
+        );
+        registry.register("reads", "Reads served", reads.clone());
+        registry.register("writes", "Writes completed", writes.clone());
         registry.register("refusals", "Requests refused, by reason", refusals.clone());
         registry.register_with_unit(
             "log",
@@ -111,49 +115,49 @@ impl Default for Metrics {
         let (repaired, scrubbed_bytes) = (Counter::default(), Counter::default());
         registry.register(
             "rows_repaired",
-            "Rows that were damaged or wrong, and were repaired from a fellow",
+            "Corrupt or diverged rows that were repaired from a peer",
             repaired.clone(),
         );
         registry.register_with_unit(
             "searched_for_damage",
-            "State that was gone through in search of damage",
+            "State checked by the scrub",
             Unit::Bytes,
             scrubbed_bytes.clone(),
         );
         let unrepaired = Gauge::default();
         registry.register(
             "rows_damaged",
-            "Rows that are damaged or differ from a fellow's, and could not be repaired so far",
+            "Corrupt or diverged rows that have not been repaired yet",
             unrepaired.clone(),
         );
         let transfers_waiting = Gauge::default();
         registry.register(
             "copies_waiting",
-            "Replicas that wait for their turn to copy a state",
+            "Replicas waiting to start a state transfer",
             transfers_waiting.clone(),
         );
         let (config_version, config_effective_version) = (Gauge::default(), Gauge::default());
         let master_connected = Gauge::default();
         registry.register(
             "config_version",
-            "Version of the cluster state that is accepted and persisted",
+            "Version of the newest cluster config that the node has accepted and persisted",
             config_version.clone(),
         );
         registry.register(
             "config_effective_version",
-            "Version of the cluster state that is in force on every replica that it names",
+            "Version of the newest cluster config that is in force on all of the node's replicas",
             config_effective_version.clone(),
         );
         registry.register(
             "master_connected",
-            "1 while a master's subscription is open",
+            "1 while the node has an open subscription to a master",
             master_connected.clone(),
         );
         registry.register("connections", "Open client pipes", connections.clone());
         let watches = Gauge::default();
         registry.register(
             "watches",
-            "Shards that are followed for clients' watches",
+            "Active watches, counted once per shard",
             watches.clone(),
         );
         let mut node_gauge = |name: &str, help: &str| {
@@ -173,20 +177,26 @@ impl Default for Metrics {
             registry.register(name, help, family.clone());
             family
         };
-        let last = shard_gauge("replica_last_seq", "End of the replica's log");
+        let last = shard_gauge(
+            "replica_last_seq",
+            "Last sequence number in the replica's log",
+        );
         let commit = shard_gauge("replica_commit_seq", "Commit point of the replica");
-        let applied = shard_gauge("replica_applied_seq", "Position of the replica's state");
+        let applied = shard_gauge(
+            "replica_applied_seq",
+            "Last sequence number applied to the replica's state",
+        );
         let epoch = shard_gauge("replica_epoch", "Epoch in force on the replica");
         let in_sync = shard_gauge("replica_in_sync", "1 if the replica is in sync (rule S2)");
         let pending_bytes =
             shard_gauge("replica_pending_bytes", "Bytes logged and not yet applied");
         let copied_log_bytes = shard_gauge(
             "replica_copied_log_bytes",
-            "Records that the replica had missed and caught up on since the start",
+            "Bytes of log records received for catch-up since the node started",
         );
         let copied_state_bytes = shard_gauge(
             "replica_copied_state_bytes",
-            "State that the replica copied since the start, because no log reached back",
+            "Bytes received by state transfer since the node started",
         );
         Self {
             registry: Mutex::new(registry),

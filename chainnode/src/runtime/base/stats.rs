@@ -1,4 +1,4 @@
-//! How this node serves, counted for the master's reports: what a roll-out is judged by.
+//! Request latencies and failures. Reports carry them to the masters, which judge rollouts by them.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use catena_proto::errors::Reason;
 use catena_proto::stats::{LATENCY_BUCKETS, Latencies, RequestStats};
 
-/// One kind of request, by how long it took.
+/// A latency histogram for one kind of request.
 #[derive(Debug, Default)]
 struct LatencyCounts([AtomicU64; LATENCY_BUCKETS]);
 
@@ -21,7 +21,7 @@ impl LatencyCounts {
     }
 }
 
-/// The counts of one node since its start; each is cheap enough for every batch.
+/// Request statistics since the node started. Each update is cheap enough for every batch.
 #[derive(Debug, Default)]
 pub(crate) struct StatsRecorder {
     failed: AtomicU64,
@@ -30,17 +30,17 @@ pub(crate) struct StatsRecorder {
 }
 
 impl StatsRecorder {
-    /// Linearizable reads were answered.
+    /// Records `count` linearizable reads that each took `took`.
     pub(crate) fn record_reads(&self, count: u64, took: Duration) {
         self.reads.add(count, took);
     }
 
-    /// Writes were answered.
+    /// Records `count` writes that each took `took`.
     pub(crate) fn record_writes(&self, count: u64, took: Duration) {
         self.writes.add(count, took);
     }
 
-    /// A request was refused. It counts if the fault lies here, and not with the request or its route.
+    /// Counts a refusal as a failure if the node is at fault, and not the request or its route.
     pub(crate) fn record_refusal(&self, reason: Reason) {
         let is_node_fault = matches!(
             reason,

@@ -1,5 +1,6 @@
-//! The harm that some settings do on purpose, so that a roll-out has something to find. Only with the feature `testing`:
-//! in every other build [`slowness`] is a constant, and the code that asks for it folds away.
+//! Failpoints that settings trigger (delays and crashes), so that rollout tests have a regression
+//! to detect. Without the feature `testing`, [`injected_delay`] is a constant and its callers
+//! compile to nothing.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,7 +8,7 @@ use std::time::Duration;
 use super::settings::SettingsStore;
 use crate::runtime::state::lifecycle::Lifecycle;
 
-/// How much longer a request is to take.
+/// Returns the delay to add to each request, if any.
 #[cfg(feature = "testing")]
 fn injected_delay(settings: &SettingsStore) -> Option<Duration> {
     let faults = settings.current().get().faults;
@@ -21,16 +22,16 @@ const fn injected_delay(_: &SettingsStore) -> Option<Duration> {
     None
 }
 
-/// Ends the process as a crash would, when it is time.
+/// Kills the process once the settings have been in force for `crash_ms`.
 #[cfg(feature = "testing")]
 pub(crate) fn crash_if_due(settings: &SettingsStore) {
     let crash_ms = settings.current().get().faults.crash_ms;
     if crash_ms > 0
         && settings.age(crate::runtime::base::clock::now()) >= Duration::from_millis(crash_ms)
     {
-        tracing::error!("TESTING: this node crashes because a setting says so");
+        tracing::error!("TESTING: crashing as a setting requests");
         catena_daemon::stderr::flush();
-        // The system ends this process; there is nothing to do about it if it does not.
+        // Nothing can be done if the signal fails.
         let _ =
             rustix::process::kill_process(rustix::process::getpid(), rustix::process::Signal::KILL);
     }

@@ -1,29 +1,29 @@
-//! A fault switch for tests: a node that accepts no newer config. Only with the feature `testing`.
+//! A fault switch that makes a node reject or ignore newer configs, for tests.
 //!
-//! In every other build the mode is a constant, and the code that asks for it folds away.
+//! Without the feature `testing` the mode is a constant, and the checks compile to nothing.
 
-/// Whether this build has the switch; `catena version` says so.
+/// True if this build has the fault switches. `catena version` shows it.
 pub const TESTING: bool = cfg!(feature = "testing");
 
-/// What a node does with newer configs, from whatever source.
+/// The treatment of newer configs from any source.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[cfg_attr(
     not(feature = "testing"),
     allow(dead_code, reason = "only tests switch it")
 )]
 pub(crate) enum Mode {
-    /// Takes them.
+    /// Accept them normally.
     #[default]
     Off,
-    /// Refuses each item that is pushed; holds what it held.
+    /// Refuse every pushed item.
     Nack,
-    /// Takes and acknowledges what is pushed, and does not put it in force.
+    /// Persist and acknowledge pushes, but do not put them in force.
     Ignore,
-    /// Does not answer pushes at all.
+    /// Do not respond to pushes.
     Silent,
 }
 
-/// The switch of one node.
+/// The fault switch of one node.
 #[derive(Debug, Default)]
 pub(crate) struct FaultSwitch {
     #[cfg(feature = "testing")]
@@ -31,20 +31,20 @@ pub(crate) struct FaultSwitch {
 }
 
 impl FaultSwitch {
-    /// The mode.
+    /// Returns the current mode.
     #[cfg(feature = "testing")]
     pub(crate) fn mode(&self) -> Mode {
         *self.mode.lock()
     }
 
-    /// The mode.
+    /// Returns the current mode.
     #[cfg(not(feature = "testing"))]
     #[allow(clippy::unused_self, reason = "the same call as with the feature")]
     pub(crate) const fn mode(&self) -> Mode {
         Mode::Off
     }
 
-    /// Whether configs are taken as always.
+    /// Returns true if configs are accepted normally.
     pub(crate) fn is_off(&self) -> bool {
         matches!(self.mode(), Mode::Off)
     }

@@ -1,4 +1,5 @@
-//! The settings that this node acts by, and what its folder remembers of them (`crate::control::crash_loop`).
+//! Persistence of the node's settings in `settings.json`, with the fallback to the last good
+//! settings in a crash loop. `crate::control::crash_loop` makes the decisions.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -18,32 +19,33 @@ use crate::runtime::storage::data_dir::replace;
 use crate::runtime::storage::reserve::Reserve;
 
 const FILE: &str = "settings.json";
-/// How often it is looked whether a probation is over.
+/// Interval between checks whether new settings have completed their soak time.
 const CHECK_EVERY: Duration = Duration::from_millis(200);
 
-/// The settings in force on this node.
+/// The durable settings state of a node.
 #[derive(Debug)]
 pub(crate) struct SettingsStore {
     dir: PathBuf,
     reserve: Arc<Reserve>,
-    /// One change at a time; a disk that hangs holds up no report.
+    /// Serializes changes. It is separate from `guard`, so that a hung disk does not block reports.
     gate: Mutex<()>,
     guard: Mutex<CrashLoopGuard>,
     current: Arc<CurrentSettings>,
 }
 
 impl SettingsStore {
-    /// A process starts on its folder; `configured` is what its config says.
+    /// Loads the state from `dir` and records this start. `configured` are the settings in the
+    /// node's config.
     pub(crate) fn start(dir: &Path, reserve: Arc<Reserve>, configured: &Settings) -> Self {
         let mut guard = read(dir);
         guard.start(clock::now(), &boot_id(), configured);
         let report = guard.report(clock::now());
         if let Some((version, why)) = report.refused {
-            tracing::error!(%version, why, "this node does without settings that it was told to take");
+            tracing::error!(%version, why, "not using the configured settings");
         }
-        // A disk without room keeps no node from starting; only a crash now would not be counted.
+        // A full disk must not prevent the start. At worst, the next crash is not counted.
         if let Err(why) = reserve.lend_to_file(|| write(dir, &guard)) {
-            tracing::warn!(%why, "{FILE} cannot be written");
+            tracing::warn!(%why, "cannot write {FILE}");
         }
         Self {
             dir: dir.to_owned(),
@@ -54,31 +56,31 @@ impl SettingsStore {
         }
     }
 
-    /// The settings that the node acts by.
+    /// Returns the cell with the settings in force.
     pub(crate) const fn current(&self) -> &Arc<CurrentSettings> {
         &self.current
     }
 
-    /// The node is told to act by these; what it does is durable before it is in force. Blocks on the disk.
+    /// Adopts new settings, and persists the decision before it takes effect. Blocks on the disk.
     ///
     /// # Errors
-    /// It cannot be kept on disk: the node acts as before.
+    /// The file cannot be written; the previous settings stay in force.
     pub(crate) fn adopt(&self, configured: &Settings) -> std::io::Result<()> {
         self.change(|guard| guard.adopt(clock::now(), configured))
     }
 
-    /// The process was asked to stop: this is no crash. Blocks on the disk.
+    /// Records a clean exit, so that the next start does not count a crash. Blocks on the disk.
     pub(crate) fn stop(&self) {
         let stopped = self.change(|guard| {
             guard.stop();
             true
         });
         if let Err(why) = stopped {
-            tracing::warn!(%why, "{FILE} cannot be written: the next start takes this end for a crash");
+            tracing::warn!(%why, "cannot write {FILE}; the next start will count this exit as a crash");
         }
     }
 
-    /// How long this process has acted by its settings.
+    /// Returns the time for which this process has used its current settings.
     #[cfg(feature = "testing")]
     pub(crate) fn age(&self, now: Mono) -> Duration {
         self.guard.lock().age(now)
@@ -100,7 +102,7 @@ impl SettingsStore {
     }
 }
 
-/// Ends probations, until the node stops.
+/// Marks settings as good once they have soaked, until the node stops.
 pub(crate) async fn watch(
     settings: Arc<SettingsStore>,
     lifecycle: Arc<Lifecycle>,
@@ -119,9 +121,9 @@ pub(crate) async fn watch(
                     true
                 })
             };
-            // One that fails is tried again: until then the settings stay on probation.
+            // After a failure the settings stay unconfirmed, and the next check retries.
             if let Ok(Err(why)) = tokio::task::spawn_blocking(mark_good).await {
-                tracing::warn!(%why, "{FILE} cannot be written");
+                tracing::warn!(%why, "cannot write {FILE}");
             }
         }
         lifecycle.sleep(clock::until_next(CHECK_EVERY)).await;
@@ -132,13 +134,14 @@ fn in_force_of(guard: &CrashLoopGuard) -> Arc<Settings> {
     Arc::new(guard.in_force().cloned().unwrap_or_default())
 }
 
-/// What the folder remembers; nothing if it is new or damaged: then the settings that the node is told are good.
+/// Reads the stored state. A missing or corrupt file gives the default, which trusts the configured
+/// settings.
 fn read(dir: &Path) -> CrashLoopGuard {
     let Ok(text) = std::fs::read(dir.join(FILE)) else {
         return CrashLoopGuard::default();
     };
     serde_json::from_slice(&text).unwrap_or_else(|why| {
-        tracing::warn!(%why, "{FILE} is damaged: the node begins anew with the settings that it is told");
+        tracing::warn!(%why, "{FILE} is corrupt; starting over with the configured settings");
         CrashLoopGuard::default()
     })
 }
@@ -148,7 +151,7 @@ fn write(dir: &Path, guard: &CrashLoopGuard) -> std::io::Result<()> {
     replace(dir, FILE, &text)
 }
 
-/// The name of this run of the machine.
+/// Returns the kernel's boot id, which changes with each reboot.
 fn boot_id() -> String {
     let id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id");
     id.map(|id| id.trim().to_owned()).unwrap_or_default()

@@ -1,7 +1,8 @@
-//! The cluster config of a node: its own disk first, then the snapshot store, then the master (DESIGN §4.2).
+//! Accepting and persisting cluster configs. At startup the sources are the node's own disk, then
+//! the snapshot store, then the masters.
 //!
-//! What is kept here routes, addresses and settings; the epoch of a chain is
-//! also kept beside the replica's data, and only that one counts (C1).
+//! The stored config provides routes, addresses and settings. A chain's epoch is also stored with
+//! the replica's data, and only that copy is authoritative (C1).
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -30,13 +31,15 @@ use crate::runtime::state::work::{DriverInbox, Work};
 use crate::runtime::storage::Storage;
 use crate::runtime::storage::data_dir::replace;
 
-/// How often the store is looked at while no master is connected, and while a shard is being created.
+/// Intervals for polling the snapshot store while no master is connected: normally, and while a
+/// shard is being created.
 const POLL_EVERY: Duration = Duration::from_secs(1);
 const POLL_CREATING_EVERY: Duration = Duration::from_millis(100);
-/// Beside the configs, while the node waits for restored masters: the generation that they go on beyond.
+/// The file that holds the restore fence: the generation beyond which the restored masters
+/// continue. It exists only while the node waits for their first config.
 const RESTORE_FENCE_FILE: &str = "testimony";
 
-/// The newest config on the node's own disk that is whole; damaged ones are passed over, and said.
+/// Returns the newest intact config in `dir`. Corrupt files are logged and skipped.
 pub(crate) fn load_newest_config(dir: &Path, cluster: ClusterId) -> Option<ClusterConfig> {
     for name in stored_names(dir).into_iter().rev() {
         let Ok(bytes) = std::fs::read(dir.join(&name)) else {
@@ -44,7 +47,7 @@ pub(crate) fn load_newest_config(dir: &Path, cluster: ClusterId) -> Option<Clust
         };
         match snapshot::decode(&bytes.into(), Some(cluster)) {
             Ok(config) => return Some(config),
-            Err(why) => tracing::warn!(name, %why, "a kept config is passed over"),
+            Err(why) => tracing::warn!(name, %why, "skipping an unreadable stored config"),
         }
     }
     None
@@ -57,11 +60,13 @@ pub fn stored_address(dir: &Path, cluster: ClusterId, node: NodeId) -> Option<St
     config.nodes.get(&node).map(|info| info.addr.clone())
 }
 
-/// What the process before had promised to restored masters, unless the config that is `held` is theirs.
+/// Loads the restore fence of the previous process. `held` lifts it if that config comes from the
+/// restored masters.
 pub(crate) fn load_restore_fence(dir: &Path, held: ConfigPosition) -> RestoreFence {
     let (now, mut fence) = (clock::now(), RestoreFence::default());
     if let Ok(text) = std::fs::read_to_string(dir.join(RESTORE_FENCE_FILE)) {
-        // A damaged one admits nothing, until masters ask anew or its time is over.
+        // A corrupt file admits no config until the masters query the node again or the fence
+        // expires.
         fence.engage(now, Generation::new(text.parse().unwrap_or(u64::MAX)));
         fence.on_config_accepted(now, held);
     }
@@ -73,7 +78,7 @@ fn store_restore_fence(dir: &Path, beyond: Generation) -> std::io::Result<()> {
     replace(dir, RESTORE_FENCE_FILE, beyond.get().to_string().as_bytes())
 }
 
-/// Names of the kept configs, oldest first.
+/// Returns the file names of the stored configs, oldest first.
 fn stored_names(dir: &Path) -> Vec<String> {
     let mut names: Vec<String> = std::fs::read_dir(dir)
         .into_iter()
@@ -85,14 +90,14 @@ fn stored_names(dir: &Path) -> Vec<String> {
     names
 }
 
-/// Persists a config, and keeps the last few.
+/// Persists a config and deletes all but the newest few.
 fn store_config(dir: &Path, config: &ClusterConfig) -> std::io::Result<()> {
     std::fs::create_dir_all(dir)?;
     let bytes = snapshot::encode(config);
     if bytes.len() > limits::CONFIG_BYTES_MAX {
-        // It could never be read again.
+        // A larger file could not be read back.
         return Err(std::io::Error::other(format!(
-            "it takes {} bytes; {} are allowed",
+            "the config has {} bytes; the limit is {}",
             bytes.len(),
             limits::CONFIG_BYTES_MAX
         )));
@@ -103,7 +108,7 @@ fn store_config(dir: &Path, config: &ClusterConfig) -> std::io::Result<()> {
         .iter()
         .take(names.len().saturating_sub(limits::CONFIGS_KEPT))
     {
-        // An old copy that stays does no harm.
+        // A leftover old config is harmless.
         let _ = std::fs::remove_file(dir.join(old));
     }
     Ok(())
@@ -121,12 +126,12 @@ pub(crate) struct ConfigContext {
     pub(crate) restore_fence: Arc<Mutex<RestoreFence>>,
 }
 
-/// Where configs are accepted: one place, whatever their source.
+/// The single entry point for new configs, whatever their source.
 pub(crate) struct ConfigStore {
     ctx: ConfigContext,
     dir: PathBuf,
     pub(crate) fault_switch: FaultSwitch,
-    /// One source at a time: between the check and the change nothing else comes (FAULTS 5).
+    /// Serializes the sources, so that no other config arrives between a check and its change.
     gate: Mutex<()>,
 }
 
@@ -153,10 +158,11 @@ impl ConfigStore {
         }
     }
 
-    /// Takes a newer config: item by item, never backwards, persisted before it is used (C1). Blocks on the disk.
+    /// Accepts a newer full config item by item, never going backwards, and persists it before use
+    /// (C1). Blocks on the disk.
     ///
     /// # Errors
-    /// [`AcceptError`]; what is held stays.
+    /// [`AcceptError`]; the current config is unchanged.
     pub(crate) fn accept(
         &self,
         offered: &ClusterConfig,
@@ -171,11 +177,11 @@ impl ConfigStore {
         self.apply_decision(decision, source).map(drop)
     }
 
-    /// Takes a delta that a master pushed: each item by itself, persisted before it is used. Blocks on the disk.
-    /// One that was taken before is acknowledged again (FAULTS 28). Returns what was refused.
+    /// Accepts a delta that a master pushed, item by item, and persists it before use. A repeated
+    /// delta is acknowledged again. Returns the refused items. Blocks on the disk.
     ///
     /// # Errors
-    /// [`AcceptError`]: the delta as a whole; what is held stays.
+    /// [`AcceptError`] if the whole delta is refused; the current config is unchanged.
     pub(crate) fn accept_delta(
         &self,
         pushed: &ParsedDelta,
@@ -191,7 +197,7 @@ impl ConfigStore {
             .rules(&held)
             .push(&pushed.delta, unreadable.collect())?;
         if decision.next.is_none() && self.fault_switch.is_off() {
-            // A replica that does not follow the config gets it again.
+            // Send the config again to any replica that has not adopted it.
             self.ctx.inbox.push(Work::Config(held));
         }
         self.apply_decision(decision, "push")
@@ -206,7 +212,7 @@ impl ConfigStore {
         }
     }
 
-    /// Carries out a decision; returns its refused items.
+    /// Applies the acceptor's decision and returns the refused items.
     fn apply_decision(
         &self,
         decision: Decision,
@@ -216,7 +222,7 @@ impl ConfigStore {
             self.ctx.inbox.send_input(chain.shard, Input::Config(chain));
         }
         for ItemRefused { index, reason } in &decision.refused {
-            tracing::warn!(index, reason, source, "an item of a config is refused");
+            tracing::warn!(index, reason, source, "config item refused");
         }
         if let Some(next) = decision.next {
             self.adopt(next, source)?;
@@ -224,8 +230,9 @@ impl ConfigStore {
         Ok(decision.refused)
     }
 
-    /// Tells restored masters what this node holds, with the chains that a replica or a fellow knows better. From then on
-    /// it takes no config of the masters before. Blocks while another config is being taken.
+    /// Returns this node's config for restored masters, including newer chain configs that its
+    /// replicas hold. Engages the restore fence, so that configs of the previous masters are
+    /// refused from now on. Blocks on the disk, and while another config is being accepted.
     pub(crate) fn report_held_configs(
         &self,
         beyond: Generation,
@@ -233,7 +240,8 @@ impl ConfigStore {
         let _one_at_a_time = self.gate.lock();
         let reserve = self.ctx.storage.data_dir.reserve();
         reserve.lend_to_file(|| store_restore_fence(&self.dir, beyond))?;
-        // First: what a replica hears of a fellow meanwhile is told as well, or not taken.
+        // Engage the fence first: a config that a replica learns from a peer meanwhile is then
+        // either included below or refused.
         self.ctx.restore_fence.lock().engage(clock::now(), beyond);
         let mut config = (*self.ctx.topology.config()).clone();
         for shard in self.ctx.topology.shards.read().values() {
@@ -244,12 +252,12 @@ impl ConfigStore {
         Ok(Box::new(config))
     }
 
-    /// A node says itself where it is reached. The masters tell it too, if there are any; until then its fellows would look
-    /// for it in vain, and clients be sent to where it was. The caller knows that it is that node, with that disk. Blocks on
-    /// the disk: a restart remembers it.
+    /// Records the address that a node advertises for itself. The masters distribute it too, but
+    /// until they do, peers and clients would use the old address. The caller must have verified
+    /// the node's id and disk id. Blocks on the disk, because the address survives a restart.
     ///
     /// # Errors
-    /// [`AcceptError::Persist`]; what is held stays.
+    /// [`AcceptError::Persist`]; the current config is unchanged.
     pub(crate) fn update_address(
         &self,
         node: NodeId,
@@ -261,7 +269,7 @@ impl ConfigStore {
         let Some(info) = held.nodes.get(&node).filter(|info| info.addr != addr) else {
             return Ok(());
         };
-        tracing::info!(%node, from = info.addr, to = addr, "a node has moved");
+        tracing::info!(%node, from = info.addr, to = addr, "node address changed");
         let info = NodeInfo {
             addr: addr.to_owned(),
             http: http.to_owned(),
@@ -273,7 +281,7 @@ impl ConfigStore {
         self.adopt(next, source)
     }
 
-    /// Persists, then uses.
+    /// Persists `next`, then puts it in force.
     fn adopt(&self, next: ClusterConfig, source: &'static str) -> Result<(), AcceptError> {
         let not_persisted = |why: std::io::Error| AcceptError::Persist(why.to_string());
         let reserve = self.ctx.storage.data_dir.reserve();
@@ -290,7 +298,7 @@ impl ConfigStore {
             .lock()
             .on_config_accepted(clock::now(), next.position)
         {
-            // One that stays means nothing beside a newer config.
+            // A leftover file has no effect once a newer config is stored.
             let _ = std::fs::remove_file(self.dir.join(RESTORE_FENCE_FILE));
         }
         let next = Arc::new(next);
@@ -302,7 +310,8 @@ impl ConfigStore {
         Ok(())
     }
 
-    /// While no master is connected, the store is the only source of newer configs: it is looked at slowly.
+    /// Polls the snapshot store, which is the only source of newer configs while no master is
+    /// connected.
     pub(crate) async fn follow_store(self: Arc<Self>, store: SnapshotStore) {
         let mut has_logged = false;
         while !self.ctx.lifecycle.is_stopping() {
@@ -317,7 +326,10 @@ impl ConfigStore {
                     Ok(_) => has_logged = false,
                     Err(why) if !has_logged => {
                         has_logged = true;
-                        tracing::warn!(why, "serving goes on with the config that is held");
+                        tracing::warn!(
+                            why,
+                            "cannot read the snapshot store; serving with the current config"
+                        );
                     }
                     Err(_) => {}
                 }
@@ -330,10 +342,10 @@ impl ConfigStore {
         }
     }
 
-    /// Looks for a newer config in the store, and takes it. True if there was one.
+    /// Accepts the store's newest config. Returns true if it was newer than the current one.
     ///
     /// # Errors
-    /// In words: the store does not answer, or what it holds is not taken. No effect on serving.
+    /// A message if the store is unreachable or its config is refused. Serving is not affected.
     pub(crate) async fn read_store(
         self: &Arc<Self>,
         store: &SnapshotStore,
@@ -346,17 +358,18 @@ impl ConfigStore {
         }
     }
 
-    /// Like [`ConfigStore::read_store`], for a caller that asks a master next: it gives up early.
+    /// Like [`ConfigStore::read_store`] with a short timeout, for a caller that falls back to a
+    /// master.
     pub(crate) async fn try_store(self: &Arc<Self>, store: &SnapshotStore) -> Result<bool, String> {
         let read = tokio::time::timeout(store.head_start(), self.read_store(store));
         let slow = |_| catena_snapshots::StoreError::Slow(store.head_start()).to_string();
         read.await.map_err(slow)?
     }
 
-    /// [`ConfigStore::accept`], on a thread that may wait for the disk. True if it was taken.
+    /// Runs [`ConfigStore::accept`] on a blocking thread. Returns true if the config was accepted.
     ///
     /// # Errors
-    /// In words: why not. One that was overtaken meanwhile is no error.
+    /// A message with the reason. A config that has been superseded meanwhile is not an error.
     pub(crate) async fn accept_async(
         self: &Arc<Self>,
         offered: ClusterConfig,
@@ -379,14 +392,14 @@ mod tests {
 
     #[test]
     fn restore_fence_survives_a_restart() {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a directory");
         let of = |generation| ConfigPosition {
             generation: Generation::new(generation),
             ..ConfigPosition::default()
         };
         let now = clock::now();
         assert!(load_restore_fence(dir.path(), of(1)).admits(now, of(2)));
-        store_restore_fence(dir.path(), Generation::new(50)).expect("it is written");
+        store_restore_fence(dir.path(), Generation::new(50)).expect("written");
         assert!(!load_restore_fence(dir.path(), of(1)).admits(now, of(2)));
         assert_eq!(
             load_restore_fence(dir.path(), of(51)),

@@ -1,4 +1,4 @@
-//! The alarms of a node, as its report and its status list them.
+//! The node's alarms, as listed in its reports and its status.
 
 use std::sync::atomic::Ordering;
 

@@ -1,36 +1,37 @@
-//! Which master is asked next, and when: in turn, with jitter, so that a fleet that lost them together does not come
-//! back together (FAULTS 26).
+//! Master selection and reconnect backoff. Masters are tried round-robin with jitter, so that nodes
+//! that lost them together do not reconnect together.
 
 use std::time::Duration;
 
 use catena_proto::config::MasterInfo;
 use catena_proto::limits;
 
-/// The shortest pause before another try; the longest at first, and at last.
+/// The shortest backoff; then its initial and its final upper bound.
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX_INITIAL: Duration = Duration::from_millis(500);
 const BACKOFF_MAX: Duration = Duration::from_secs(2);
-/// The pause after a master that said what makes no sense here.
+/// The backoff after a protocol error.
 const BACKOFF_PROTOCOL_ERROR: Duration = Duration::from_secs(5);
-/// Masters that name each other as the leader are not followed for ever without a pause.
+/// Redirects followed without a backoff, in case masters name each other as the leader.
 const REDIRECTS_MAX: u32 = 3;
 
-/// The masters that a node knows, and the pace at which they are asked.
+/// The choice of the next master to connect to, and of the delay before that.
 #[derive(Debug)]
 pub struct MasterSelector {
-    /// As the node was started with them: old ones, maybe, but all that a new node knows.
+    /// The addresses that the node was started with. They may be outdated, but a new node has no
+    /// others.
     configured: Vec<String>,
-    /// Whom to ask in turn.
+    /// The addresses to try round-robin.
     addrs: Vec<String>,
     at: usize,
-    /// Where the last one sent us; it may be one that we were not started with.
+    /// The address to try next, for example from a redirect. It need not be in `addrs`.
     hint: Option<String>,
     redirects: u32,
     backoff_max: Duration,
 }
 
 impl MasterSelector {
-    /// These masters, from any of them on.
+    /// Creates a selector that starts at a random one of `addrs`.
     #[must_use]
     pub fn new(addrs: Vec<String>) -> Self {
         let at = usize::try_from(random()).unwrap_or(0);
@@ -44,7 +45,7 @@ impl MasterSelector {
         }
     }
 
-    /// The present masters, by the newest config: the start-up file may name others (they are asked too).
+    /// Sets the masters from the newest config. The addresses given at startup remain candidates.
     pub fn update(&mut self, current: &[MasterInfo]) {
         let current = current.iter().map(|info| &info.addr);
         let mut addrs: Vec<String> = Vec::new();
@@ -56,10 +57,10 @@ impl MasterSelector {
         self.addrs = addrs;
     }
 
-    /// The master to be asked now; `None` if there is none at all.
+    /// Returns the master to try next, or `None` if none is known.
     #[allow(
         clippy::should_implement_trait,
-        reason = "asking is no iteration: it goes on for ever"
+        reason = "the selection never ends, so it is not an iterator"
     )]
     pub fn next(&mut self) -> Option<String> {
         if let Some(hint) = self.hint.take() {
@@ -72,13 +73,13 @@ impl MasterSelector {
         self.addrs.get(self.at).cloned()
     }
 
-    /// A subscription was of use: pauses begin anew.
+    /// Resets the backoff after a successful subscription.
     pub fn reset_backoff(&mut self) {
         self.backoff_max = BACKOFF_MAX_INITIAL;
         self.redirects = 0;
     }
 
-    /// Another master leads: it is asked next. How long to wait before.
+    /// Selects `leader` as the next master. Returns the delay before connecting.
     pub fn follow_redirect(&mut self, leader: String) -> Duration {
         self.redirects += 1;
         if leader.len() <= limits::ADDR_BYTES_MAX {
@@ -90,44 +91,45 @@ impl MasterSelector {
         self.backoff()
     }
 
-    /// The same master is asked next. How long to wait before.
+    /// Selects `addr` again. Returns a short random delay.
     pub fn reconnect(&mut self, addr: String) -> Duration {
         self.hint = Some(addr);
         jitter(Duration::ZERO, BACKOFF_MIN)
     }
 
-    /// The same master is asked next, after a pause.
+    /// Selects `addr` again. Returns the next backoff delay.
     pub fn retry(&mut self, addr: String) -> Duration {
         self.hint = Some(addr);
         self.backoff()
     }
 
-    /// How long to wait before the next try; longer from try to try.
+    /// Returns a random delay whose upper bound doubles with each call.
     pub fn backoff(&mut self) -> Duration {
         let delay = jitter(BACKOFF_MIN, self.backoff_max);
         self.backoff_max = (self.backoff_max * 2).min(BACKOFF_MAX);
         delay
     }
 
-    /// A master said when to come again: not sooner, and not all at once.
+    /// Returns a master's retry delay plus a backoff, so that nodes do not all retry at once.
     pub fn backoff_after(&mut self, retry_after: Duration) -> Duration {
         retry_after + self.backoff()
     }
 
-    /// A master made no sense: it, or this node, is wrongly set up, and hurry mends nothing.
+    /// Returns a long delay for use after a protocol error. One side is misconfigured, and a fast
+    /// retry would not help.
     pub fn long_backoff(&mut self) -> Duration {
         self.backoff_max = BACKOFF_MAX;
         jitter(BACKOFF_PROTOCOL_ERROR / 2, BACKOFF_PROTOCOL_ERROR)
     }
 }
 
-/// A random span between two.
+/// Returns a random duration between `from` and `to`.
 fn jitter(from: Duration, to: Duration) -> Duration {
     let nanos = u64::try_from(to.saturating_sub(from).as_nanos()).unwrap_or(u64::MAX);
     from + Duration::from_nanos(random() % nanos.max(1))
 }
 
-/// Without the system's randomness the clock has to do: nothing rests on it but the spread.
+/// Returns a random number for jitter. The clock is a sufficient fallback for that.
 fn random() -> u64 {
     getrandom::u64().unwrap_or_else(|_| crate::runtime::base::clock::now().as_nanos())
 }

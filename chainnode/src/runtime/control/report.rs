@@ -1,4 +1,4 @@
-//! What the node says of itself to the master (DESIGN §4.3, *monitor*).
+//! The node's reports to the masters: replica positions, link state, alarms and request statistics.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -21,9 +21,9 @@ use crate::runtime::state::topology::{Shard, Topology};
 use crate::runtime::storage::corruption::CorruptRows;
 use crate::runtime::storage::disk_space::{SpaceLevel, SpaceState};
 
-/// The name of the alarm of a replica that stopped (C2, L2).
+/// The alarm of a fenced replica (C2, L2).
 const FENCED: &str = "REPLICA_FENCED";
-/// With at most so many replicas, all of them are looked at each time; with more, only when something happened.
+/// Up to this many replicas are inspected at every check; more only after an event.
 const FEW_REPLICAS: usize = 16;
 
 /// The sources of a report.
@@ -38,7 +38,7 @@ pub(crate) struct ReportContext {
     pub(crate) peers: Arc<Peers>,
 }
 
-/// Makes the reports of one incarnation, and knows which of them are news.
+/// The builder of one incarnation's reports, which also detects whether anything changed.
 pub(crate) struct Reporter {
     ctx: ReportContext,
     no: u64,
@@ -54,13 +54,14 @@ impl Reporter {
         }
     }
 
-    /// The next report, for sure.
+    /// Returns the next report unconditionally.
     pub(crate) fn next(&mut self, now: Mono) -> Report {
         let report = self.build(now);
         self.record_sent(report)
     }
 
-    /// The next report, if it says anything new. `had_event`: replicas may have changed since the last look.
+    /// Returns the next report if it differs from the last one. `had_event` is true if replicas may
+    /// have changed since the last call.
     pub(crate) fn next_if_changed(&mut self, now: Mono, had_event: bool) -> Option<Report> {
         let few = self.ctx.topology.shards.read().len() <= FEW_REPLICAS;
         let links = self.links(now);
@@ -125,7 +126,7 @@ impl Reporter {
     }
 }
 
-/// A report without what changes all the time.
+/// Returns a report without the fields that change constantly, for comparison.
 fn stable_part(report: &Report) -> Report {
     let mut stable_part = report.clone();
     stable_part.no = 0;

@@ -1,7 +1,7 @@
-//! The node's end of the control plane: one subscription, to the leader of the masters (DESIGN §4.2, §4.3).
+//! The node's subscription to the leader of the masters: config pushes come in, reports go out.
 //!
-//! Everything here may fail for ever without any effect on serving: no request,
-//! lease or start waits for it.
+//! Any of this may fail indefinitely without affecting serving. No request, lease or startup may
+//! wait for it.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -42,19 +42,20 @@ use crate::runtime::state::topology::Topology;
 use crate::runtime::state::work::DriverInbox;
 use crate::runtime::storage::disk_watch::DiskWatch;
 
-/// A master says something each second; one that is silent for this long is left.
+/// Time without a frame after which the subscription is dropped. A master sends one every second.
 const MASTER_TIMEOUT: Duration = Duration::from_secs(3);
-/// A report is sent at least this often, changed or not.
+/// The longest interval between reports, even if nothing changed.
 const REPORT_EVERY: Duration = Duration::from_secs(1);
 /// Changes within this time share a report.
 const COALESCE: Duration = Duration::from_millis(20);
-/// How often the links are looked at: silence makes no event.
+/// Interval between checks of the peer links, since a silent link raises no event.
 const CHECK_EVERY: Duration = Duration::from_millis(100);
-/// After an event, what follows from it (a metadata record that becomes durable) is looked for so long.
+/// Time after an event during which the replicas are checked for its consequences, such as a
+/// metadata record becoming durable.
 const SETTLE_TIME: Duration = Duration::from_millis(500);
-/// Longest answer to a fetch of the whole config.
+/// Timeout for fetching the full config.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
-/// Largest frame of a master: a delta from nothing, or the whole state, and its envelope.
+/// The largest frame from a master: a full config or a delta of that size, plus its envelope.
 const FRAME_BYTES_MAX: usize = limits::CONFIG_BYTES_MAX + (1 << 20);
 
 /// The state that the subscription uses.
@@ -71,7 +72,7 @@ pub(crate) struct ControlContext {
     pub(crate) duplicates: Arc<Duplicates>,
 }
 
-/// The task that keeps the subscription.
+/// The task that maintains the subscription.
 pub(crate) struct Control {
     pub(crate) ctx: Arc<ControlContext>,
     pub(crate) configs: Arc<ConfigStore>,
@@ -80,34 +81,35 @@ pub(crate) struct Control {
     pub(crate) reporter: Reporter,
 }
 
-/// Why a subscription ended.
+/// The reason why a subscription ended, which decides where and when to reconnect.
 enum Ended {
-    /// It broke or fell silent: the next one.
+    /// The stream broke or timed out; try the next master.
     Lost(String),
-    /// This master does not lead; the leader's address, if it knows one.
+    /// This master is not the leader. Holds the leader's address, if known.
     NotLeader(Option<String>),
-    /// A delta does not start where we are: the same master, with the position held.
+    /// A delta does not start at this node's position; resubscribe at the same master.
     Missed(String),
-    /// The history does not reach back to us.
+    /// The master's delta history does not reach back to this node's position.
     ReadSnapshot,
-    /// A newer config was read elsewhere: the same master, at once.
+    /// A newer config came from another source; resubscribe at the same master at once.
     CaughtUp,
-    /// Told when to come again.
+    /// The master sent a retry delay.
     RetryAfter(Duration, String),
-    /// It said what makes no sense here: again, but slowly.
+    /// The master sent something invalid; retry after a long backoff.
     ProtocolError(String),
     /// Another process holds this node's identity (C6).
     Duplicate(String),
 }
 
 type Client = wire::control_client::ControlClient<Channel>;
-/// A push that is being accepted, off the runtime: a hung disk must not stop the reports.
+/// A push that is being accepted on a blocking thread, so that a hung disk does not stop the
+/// reports.
 type Accepting = JoinHandle<(ParsedDelta, Result<Vec<ItemRefused>, AcceptError>)>;
 
 impl Control {
-    /// Subscribes again and again, until the node stops.
+    /// Subscribes, and resubscribes after each failure, until the node stops.
     pub(crate) async fn run(mut self) {
-        // Each reason is said once, and again after a subscription was of use.
+        // Log each reason once, and again after a successful subscription.
         let mut last_logged = String::new();
         let ctx = Arc::clone(&self.ctx);
         self.load_first_config().await;
@@ -118,7 +120,7 @@ impl Control {
             };
             let ended = tokio::select! {
                 ended = self.connect(&addr) => ended,
-                () = ctx.disk.wait_hung() => Ended::Lost("the disk of this node hangs".to_owned()),
+                () = ctx.disk.wait_hung() => Ended::Lost("this node's disk is hung".to_owned()),
                 () = ctx.lifecycle.closed() => return,
             };
             if ctx.signals.master_connected.swap(false, Ordering::Relaxed) {
@@ -148,7 +150,7 @@ impl Control {
                 tracing::warn!(
                     master = addr,
                     why,
-                    "no master is connected; serving goes on"
+                    "no master is connected; serving continues"
                 );
                 last_logged = why;
             }
@@ -160,7 +162,7 @@ impl Control {
         }
     }
 
-    /// A node without a config reads the store before it asks a master: that costs the master nothing (DESIGN §4.2).
+    /// Reads the snapshot store if the node has no config yet, which takes load off the masters.
     async fn load_first_config(&self) {
         let new = self.ctx.topology.config().position == ConfigPosition::default();
         let Some(store) = self.store.as_ref().filter(|_| new) else {
@@ -169,17 +171,18 @@ impl Control {
         let reading = self.configs.try_store(store);
         tokio::select! {
             read = reading => if let Err(why) = read {
-                tracing::warn!(why, "the first config has to come from a master");
+                tracing::warn!(why, "cannot read the first config from the snapshot store; requesting it from a master");
             },
             () = self.ctx.lifecycle.closed() => {}
         }
     }
 
-    /// Connects to one master, subscribes, and catches up in another way if it says so.
+    /// Connects to one master and subscribes. Catches up from a full config if the master requires
+    /// it.
     async fn connect(&mut self, addr: &str) -> Ended {
         let channel = match grpc::connect(addr).await {
             Ok(channel) => channel,
-            Err(why) => return Ended::Lost(format!("no connection: {why}")),
+            Err(why) => return Ended::Lost(format!("cannot connect: {why}")),
         };
         let mut client = Client::new(channel)
             .max_decoding_message_size(FRAME_BYTES_MAX)
@@ -198,12 +201,12 @@ impl Control {
             NodeFrame::Open(self.open()),
             NodeFrame::Report(Box::new(first)),
         ] {
-            // There is room for the first two.
+            // The new channel has room for both frames.
             let _ = frames.try_send(frame.into());
         }
         let opening = client.subscribe(ReceiverStream::new(waiting));
         match tokio::time::timeout(MASTER_TIMEOUT, opening).await {
-            Err(_) => Ended::Lost("it does not answer".to_owned()),
+            Err(_) => Ended::Lost("the subscription request timed out".to_owned()),
             Ok(Err(status)) => ended_by(&status),
             Ok(Ok(inbound)) => {
                 let session = Session {
@@ -239,15 +242,21 @@ impl Control {
         }
     }
 
-    /// The history does not reach back to us: the store first, which costs the master nothing, then the master.
+    /// Loads a full config: from the snapshot store if possible, to spare the master, else from the
+    /// master.
     async fn catch_up(&self, client: &mut Client) -> Ended {
         if let Some(store) = &self.store {
             match self.configs.try_store(store).await {
                 Ok(true) => return Ended::CaughtUp,
                 Ok(false) => {
-                    tracing::info!("the snapshot store holds nothing newer: asking the master");
+                    tracing::info!(
+                        "the snapshot store has no newer config; fetching it from the master"
+                    );
                 }
-                Err(why) => tracing::warn!(why, "asking the master for the whole config"),
+                Err(why) => tracing::warn!(
+                    why,
+                    "cannot read the snapshot store; fetching the config from the master"
+                ),
             }
         }
         let me = self.ctx.identity;
@@ -257,39 +266,43 @@ impl Control {
         };
         let fetched = tokio::time::timeout(FETCH_TIMEOUT, client.fetch_config(request)).await;
         let config = match fetched {
-            Err(_) => return Ended::Lost("it does not hand out its config".to_owned()),
+            Err(_) => return Ended::Lost("the config fetch timed out".to_owned()),
             Ok(Err(status)) => return ended_by(&status),
             Ok(Ok(response)) => response.into_inner().config,
         };
         let parsed = match config.map(catena_proto::config::ClusterConfig::try_from) {
-            None => return Ended::ProtocolError("it handed out no config".to_owned()),
-            Some(Err(why)) => return Ended::ProtocolError(format!("its config is refused: {why}")),
+            None => return Ended::ProtocolError("the master returned no config".to_owned()),
+            Some(Err(why)) => {
+                return Ended::ProtocolError(format!("the master's config is refused: {why}"));
+            }
             Some(Ok(parsed)) => parsed,
         };
         match self.configs.accept_async(parsed, "push").await {
             Ok(true) => Ended::CaughtUp,
-            // Asked again at once, it would send us in a circle.
-            Ok(false) => Ended::ProtocolError("its whole config is no newer than ours".to_owned()),
-            Err(why) => Ended::ProtocolError(format!("its config is refused: {why}")),
+            // Resubscribing at once would loop.
+            Ok(false) => Ended::ProtocolError(
+                "the master's full config is not newer than this node's".to_owned(),
+            ),
+            Err(why) => Ended::ProtocolError(format!("the master's config is refused: {why}")),
         }
     }
 }
 
-/// One subscription that was opened.
+/// One open subscription.
 struct Session<'a> {
     control: &'a mut Control,
     addr: &'a str,
     frames: mpsc::Sender<wire::NodeFrame>,
     inbound: Streaming<wire::MasterFrame>,
     accepting: Option<Accepting>,
-    /// It was asked what it holds, by restored masters.
+    /// The task that reports this node's configs; set while restored masters are collecting them.
     held_report: Option<JoinHandle<()>>,
-    /// A push that came before the last one was judged.
+    /// A push that arrived while the previous one was being accepted.
     next: Option<ParsedDelta>,
     last_frame: Mono,
     reported: Mono,
     last_check: Mono,
-    /// Replicas are looked at each time until then.
+    /// Until this time every check also inspects the replicas.
     settle_until: Mono,
 }
 
@@ -302,7 +315,7 @@ impl Session<'_> {
                 frame = self.inbound.message() => {
                     let ended = match frame {
                         Ok(Some(frame)) => self.on_frame(frame),
-                        Ok(None) => Some(Ended::Lost("it ended the subscription".to_owned())),
+                        Ok(None) => Some(Ended::Lost("the master ended the subscription".to_owned())),
                         Err(status) => Some(ended_by(&status)),
                     };
                     if let Some(ended) = ended {
@@ -332,7 +345,7 @@ impl Session<'_> {
                 () = tokio::time::sleep(clock::until(check_at)) => {
                     let now = clock::now();
                     if now.since(self.last_frame) >= MASTER_TIMEOUT {
-                        return Ended::Lost("it is silent".to_owned());
+                        return Ended::Lost("the master stopped sending heartbeats".to_owned());
                     }
                     self.report_if_due(now);
                     check_at = now.plus(clock::until_next(CHECK_EVERY));
@@ -341,7 +354,7 @@ impl Session<'_> {
         }
     }
 
-    /// Reports if there is news, or once a second.
+    /// Sends a report if something changed, and at least once a second.
     fn report_if_due(&mut self, now: Mono) {
         self.last_check = now;
         self.control.ctx.peers.tick(now);
@@ -353,7 +366,7 @@ impl Session<'_> {
         };
         if let Some(report) = report {
             self.reported = now;
-            // A master that does not read gets the next one.
+            // If the master is not reading, drop this report; it gets a later one.
             let _ = self
                 .frames
                 .try_send(NodeFrame::Report(Box::new(report)).into());
@@ -363,16 +376,16 @@ impl Session<'_> {
     fn on_frame(&mut self, frame: wire::MasterFrame) -> Option<Ended> {
         let pushed = match Pushed::try_from(frame) {
             Ok(pushed) => pushed,
-            Err(why) => return Some(Ended::ProtocolError(format!("a frame is refused: {why}"))),
+            Err(why) => return Some(Ended::ProtocolError(format!("invalid frame: {why}"))),
         };
         let now = clock::now();
         if matches!(pushed, Pushed::Delta(_)) {
-            // They have thawed.
+            // A delta means that the restored masters have thawed.
             self.held_report = None;
         }
         if self.held_report.is_some() && now.since(self.last_frame) >= MASTER_TIMEOUT {
-            // Its word may have run out: on a new subscription it is asked again.
-            return Some(Ended::Lost("this node stood still".to_owned()));
+            // The restore fence may have expired. A new subscription makes the masters query again.
+            return Some(Ended::Lost("this node was stalled".to_owned()));
         }
         let was_stalled = now.since(self.last_frame) >= MASTER_TIMEOUT;
         self.last_frame = now;
@@ -381,11 +394,12 @@ impl Session<'_> {
             ctx.restore_fence.lock().renew(self.last_frame);
         }
         if !ctx.signals.master_connected.swap(true, Ordering::Relaxed) {
-            tracing::info!(master = self.addr, "a master is connected");
+            tracing::info!(master = self.addr, "connected to a master");
         }
         match pushed {
             Pushed::Alive => None,
-            // The frame may be old, and the members lost since. The master repeats what still holds.
+            // The frame may be stale, and members may have been lost since. The master repeats
+            // deletions that are still valid.
             Pushed::Delete(_) if was_stalled => None,
             Pushed::Delete(deletions) => {
                 for Deletion { shard, epoch } in deletions {
@@ -400,7 +414,7 @@ impl Session<'_> {
             Pushed::ReadSnapshot(_) => Some(Ended::ReadSnapshot),
             Pushed::Delta(_) if self.control.configs.fault_switch.mode() == Mode::Silent => None,
             Pushed::Delta(pushed) if self.accepting.is_some() => {
-                // The master lost patience; the newest push is the one that it waits for.
+                // The master timed out on the earlier push and now waits for this one.
                 self.next = Some(pushed);
                 None
             }
@@ -411,7 +425,7 @@ impl Session<'_> {
         }
     }
 
-    /// Says what this node holds, once no config is being taken any more.
+    /// Sends this node's configs to restored masters, once no other config is being accepted.
     fn report_held_configs(&mut self, beyond: Generation) {
         if self
             .held_report
@@ -424,10 +438,10 @@ impl Session<'_> {
         let frames = self.frames.clone();
         self.held_report = Some(tokio::task::spawn_blocking(move || {
             match configs.report_held_configs(beyond) {
-                // A full queue is no loss: it asks again.
+                // If the queue is full, the master repeats its query.
                 Ok(held) => drop(frames.try_send(NodeFrame::Held(held).into())),
                 Err(why) => {
-                    tracing::warn!(%why, "the folder cannot be written: restored masters are told nothing")
+                    tracing::warn!(%why, "cannot write the restore fence; not reporting configs to the restored masters")
                 }
             }
         }));
@@ -441,14 +455,14 @@ impl Session<'_> {
         }));
     }
 
-    /// Answers a push, or leaves when there is nothing to answer it with.
+    /// Sends the outcome of a push. Returns the reason if the subscription has to end instead.
     async fn on_accepted(
         &mut self,
         pushed: &ParsedDelta,
         verdict: Result<Vec<ItemRefused>, AcceptError>,
     ) -> Option<Ended> {
         if let Err(why) = &verdict {
-            tracing::warn!(%why, "a push is refused");
+            tracing::warn!(%why, "config push refused");
         }
         let items = pushed.delta.items.len() + pushed.refused.len();
         let outcome = match respond(pushed.delta.to, items, verdict) {
@@ -459,13 +473,15 @@ impl Session<'_> {
         let sending = self.frames.send(outcome.into());
         match tokio::time::timeout(MASTER_TIMEOUT, sending).await {
             Ok(Ok(())) => None,
-            Ok(Err(_)) => Some(Ended::Lost("it ended the subscription".to_owned())),
-            Err(_) => Some(Ended::Lost("it does not read".to_owned())),
+            Ok(Err(_)) => Some(Ended::Lost("the master ended the subscription".to_owned())),
+            Err(_) => Some(Ended::Lost(
+                "the master is not reading the subscription".to_owned(),
+            )),
         }
     }
 }
 
-/// Resolves when the push under way was judged; never without one.
+/// Resolves when the current push has been accepted or refused; never if there is none.
 async fn accepted(
     accepting: &mut Option<Accepting>,
 ) -> Result<(ParsedDelta, Result<Vec<ItemRefused>, AcceptError>), tokio::task::JoinError> {
@@ -475,7 +491,7 @@ async fn accepted(
     }
 }
 
-/// What a master's refusal asks for.
+/// Maps a master's error status to the way of reconnecting.
 fn ended_by(status: &Status) -> Ended {
     if let Some(leader) = redirect::leader_of(status) {
         return Ended::NotLeader(leader.filter(|addr| !addr.is_empty()));

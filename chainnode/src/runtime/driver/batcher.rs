@@ -1,13 +1,12 @@
-//! Which requests wait for company before their replicas decide them.
+//! Adaptive write batching, after Nagle's algorithm (RFC 896) with the commit as the
+//! acknowledgment.
 //!
-//! A group costs every member a frame, a sync and several wake-ups, whatever
-//! its size, and groups of several shards share these. So requests that come
-//! while others are on their way wait until all that wait, of whatever shard,
-//! are worth a trip of their own: at least as many as are uncommitted. Clients that
-//! were answered a moment ago are about to come back, and count as well until
-//! they do. So a lone client never waits, and many clients settle into few full
-//! trips. (The idea is Nagle's, RFC 896, with the commit as the acknowledgement;
-//! figures in `docs/decisions/034-clients-that-come-back.md`.)
+//! A group of records costs every member a frame, an fsync and several wake-ups regardless of its
+//! size, and groups of different shards share that cost. So while earlier writes are uncommitted,
+//! new writes of all shards are queued until at least as many are queued as are in flight. Writes
+//! that have just committed count as in flight a little longer, because their clients are about to
+//! send again. A single client is never delayed, and many clients converge on a few large batches.
+//! See `docs/internals/data-path.md`.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
@@ -19,46 +18,47 @@ use foldhash::fast::RandomState;
 use crate::replica::Request;
 use crate::runtime::state::work::request_bytes;
 
-/// Requests wait this long at most: a chain that does not commit still gets, or refuses, what is asked of it. On cores that
-/// are all busy a commit may take half of it.
+/// The longest delay of a request, so that a chain that does not commit still receives or refuses
+/// its requests. With all cores busy, a commit can take half of this.
 const WAIT_MAX: Duration = Duration::from_millis(20);
-/// A client that has its answer comes back within this time, or not soon: a few round trips inside a data centre.
+/// Time within which a busy client sends its next write after a response: a few round trips inside
+/// a data center.
 const RETURN_WITHIN: Duration = Duration::from_millis(2);
-/// Those that wait have to be ahead by this part, or two equal halves of the clients would take turns for ever. A few
-/// requests need no lead.
+/// The queued requests must exceed the expected ones by 1/16. Otherwise two equal halves of the
+/// clients would alternate forever. Small counts need no lead.
 const LEAD_DIVISOR: u64 = 16;
-/// More requests than this do not wait.
+/// Number of queued requests that releases the batch at once.
 const COUNT_MAX: usize = 4096;
-/// Nor more bytes than this.
+/// Bytes of queued requests that release the batch at once.
 const BYTES_MAX: usize = 1 << 20;
 
-/// The requests of all shards that wait, and what has left lately.
+/// The queued writes of all shards, and the counts of recently released ones.
 #[derive(Debug, Default)]
 pub(crate) struct WriteBatcher {
-    /// As they came.
+    /// Requests in arrival order.
     queued: Vec<Vec<(ShardId, Request)>>,
     count: usize,
     bytes: usize,
-    /// When the first of them came.
+    /// The arrival time of the oldest queued request.
     since: Mono,
     in_flight: BTreeMap<ShardId, InFlight>,
-    /// Requests that were answered lately, without those that came since.
+    /// Clients expected to send again: recently committed requests, minus the arrivals since.
     returning: u64,
-    /// From then on nobody waits for them.
+    /// The time after which `returning` no longer counts.
     returning_until: Mono,
 }
 
-/// Requests of one shard that have left.
+/// The released requests of one shard that are not committed yet.
 #[derive(Debug)]
 struct InFlight {
-    /// Those that were under way when the latest left, and these.
+    /// Number of such requests.
     count: u64,
-    /// When the first of them did, or some were committed.
+    /// The time of the first release or of the latest commit.
     at: Mono,
 }
 
 impl WriteBatcher {
-    /// Adds requests, in order.
+    /// Queues requests, in order.
     pub(crate) fn add(&mut self, requests: Vec<(ShardId, Request)>, now: Mono) {
         if self.queued.is_empty() {
             self.since = now;
@@ -72,13 +72,14 @@ impl WriteBatcher {
         self.queued.push(requests);
     }
 
-    /// Takes all requests if they should wait no longer. `uncommitted` tells the records of a shard that are on their way.
+    /// Returns all queued requests if the batch is due, and none otherwise. `uncommitted` returns a
+    /// shard's number of uncommitted records.
     pub(crate) fn take_ready(
         &mut self,
         now: Mono,
         uncommitted: impl Fn(ShardId) -> u64,
     ) -> BTreeMap<ShardId, Vec<Request>> {
-        // Also when nobody waits: an answer counts from the moment when it went.
+        // Update even with an empty queue: the return window starts at the commit.
         let expected = self.expected(now, uncommitted);
         if self.queued.is_empty() {
             return BTreeMap::new();
@@ -98,8 +99,9 @@ impl WriteBatcher {
         ready
     }
 
-    /// What left lately and is not committed, and who is about to come back. A chain that stands still is forgotten after
-    /// a while, and then counts with what it is given from then on, so that it does not hold up the others.
+    /// Returns the number of requests in flight plus the returning clients. The count of a chain
+    /// that makes no progress is dropped after [`WAIT_MAX`], so that it does not delay the other
+    /// chains.
     fn expected(&mut self, now: Mono, uncommitted: impl Fn(ShardId) -> u64) -> u64 {
         if now >= self.returning_until {
             self.returning = 0;
@@ -126,12 +128,12 @@ impl WriteBatcher {
         sum + self.returning
     }
 
-    /// Nobody waits.
+    /// Returns true if no request is queued.
     pub(crate) fn is_empty(&self) -> bool {
         self.queued.is_empty()
     }
 
-    /// When they may have waited long enough.
+    /// Returns the next time at which the queued requests may become due.
     pub(crate) fn next_at(&self) -> Option<Mono> {
         let longest = self.since.plus(WAIT_MAX);
         let next = match self.returning {
@@ -142,9 +144,10 @@ impl WriteBatcher {
     }
 }
 
-/// The requests of each shard, in order. They are counted first, since requests are large and a list that grows moves them.
+/// Groups requests by shard, keeping their order. Counts them first, because requests are large and
+/// a growing vector would move them.
 pub(crate) fn by_shard(lists: Vec<Vec<(ShardId, Request)>>) -> BTreeMap<ShardId, Vec<Request>> {
-    // Clients choose these numbers.
+    // Clients choose the shard ids, so the hasher is randomized.
     let mut shards: HashMap<ShardId, (usize, Vec<Request>), RandomState> = HashMap::default();
     for (shard, _) in lists.iter().flatten() {
         shards.entry(*shard).or_default().0 += 1;
@@ -192,7 +195,7 @@ mod tests {
         vec![(shard, request); count]
     }
 
-    /// How many requests of each shard leave, when so many records of each are uncommitted.
+    /// Returns the number of requests released per shard, given `uncommitted` records in each.
     fn taken(batcher: &mut WriteBatcher, now: Mono, uncommitted: u64) -> Vec<(ShardId, usize)> {
         let taken = batcher.take_ready(now, |_| uncommitted);
         let counts = taken.iter().map(|(shard, all)| (*shard, all.len()));
@@ -232,12 +235,20 @@ mod tests {
         };
         let mut batcher = after_commit();
         batcher.add(requests(ONE, 3, 1), NOW);
-        assert_eq!(taken(&mut batcher, NOW, 0), [(ONE, 4)], "half of them did");
+        assert_eq!(
+            taken(&mut batcher, NOW, 0),
+            [(ONE, 4)],
+            "half of them came back"
+        );
 
         let mut batcher = after_commit();
         let later = NOW.plus(RETURN_WITHIN);
         assert_eq!(batcher.next_at(), Some(later));
-        assert_eq!(taken(&mut batcher, later, 0), [(ONE, 1)], "they stay away");
+        assert_eq!(
+            taken(&mut batcher, later, 0),
+            [(ONE, 1)],
+            "the others did not come back"
+        );
     }
 
     #[test]
@@ -247,7 +258,11 @@ mod tests {
         assert_eq!(taken(&mut batcher, NOW, 0), [(ONE, 64)]);
         batcher.add(requests(ONE, 64, 1), NOW);
         assert_eq!(taken(&mut batcher, NOW, 64), []);
-        assert_eq!(taken(&mut batcher, NOW, 0), [], "the others are answered");
+        assert_eq!(
+            taken(&mut batcher, NOW, 0),
+            [],
+            "the other half has committed"
+        );
         batcher.add(requests(ONE, 64, 1), NOW);
         assert_eq!(taken(&mut batcher, NOW, 0), [(ONE, 128)]);
     }
@@ -286,7 +301,7 @@ mod tests {
         batcher.add(requests(TWO, 1, 1), NOW);
         assert_eq!(batcher.take_ready(NOW, stuck).len(), 1);
         assert_eq!(batcher.take_ready(NOW, stuck).len(), 0);
-        // What it was given long ago is forgotten.
+        // The stalled chain's old requests no longer count.
         let later = NOW.plus(WAIT_MAX);
         batcher.add(requests(TWO, 1, 1), later);
         assert_eq!(batcher.take_ready(later, stuck).len(), 1);
@@ -303,7 +318,7 @@ mod tests {
         assert_eq!(
             taken(&mut batcher, NOW.plus(WAIT_MAX), 100),
             [(ONE, 1)],
-            "a chain that does not commit is still asked"
+            "a chain that does not commit still gets its requests"
         );
         let now = NOW.plus(WAIT_MAX);
         batcher.add(requests(ONE, COUNT_MAX, 1), now);

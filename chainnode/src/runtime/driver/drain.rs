@@ -8,7 +8,8 @@ use crate::replica::{Refusal, Reply, Request};
 use crate::runtime::base::limits::INBOX_BYTES_MAX;
 use crate::runtime::state::work::{WriteMode, request_bytes};
 
-/// Writes that wait for another head, and who waits for the driver to be done with the others.
+/// The writes that are held for a new head, and the callers that wait for earlier writes to
+/// complete.
 #[derive(Debug, Default)]
 pub(crate) struct WriteDrain {
     pub(crate) mode: WriteMode,
@@ -18,13 +19,13 @@ pub(crate) struct WriteDrain {
 }
 
 impl WriteDrain {
-    /// Changes what becomes of writes; `done` is told when all that were taken before are answered.
+    /// Sets the write mode. `done` fires once all previously accepted writes have their replies.
     pub(crate) fn begin(&mut self, mode: WriteMode, done: oneshot::Sender<()>) {
         self.mode = mode;
         self.waiting.push(done);
     }
 
-    /// Holds writes back; answers those that there is no room for.
+    /// Holds writes back, or refuses them if the held writes would exceed the inbox limit.
     pub(crate) fn hold(
         &mut self,
         shard: ShardId,
@@ -39,8 +40,8 @@ impl WriteDrain {
         self.held.push((shard, requests));
     }
 
-    /// Those that wait no longer: their chain has another head, which the replica names; or nobody waits any more, and
-    /// they are answered.
+    /// Returns the held writes whose chain has a new head; their replica refuses them with the new
+    /// route. In [`WriteMode::Refuse`], also refuses all the others.
     pub(crate) fn take_ready(
         &mut self,
         heads: impl Fn(ShardId) -> bool,
@@ -62,11 +63,11 @@ impl WriteDrain {
         ready
     }
 
-    /// Tells whoever waits, once all answers have been handed out.
+    /// Notifies the waiting callers once no write is pending.
     pub(crate) fn notify_if_drained(&mut self, has_pending_writes: impl FnOnce() -> bool) {
         if !self.waiting.is_empty() && !has_pending_writes() {
             for done in self.waiting.drain(..) {
-                // Whoever gave up waiting needs no word.
+                // The caller may have timed out.
                 let _ = done.send(());
             }
         }
@@ -78,7 +79,7 @@ fn refuse(requests: &[Request], refusal: &Refusal, replies: &mut Vec<Reply>) {
     replies.extend(requests.iter().map(refused));
 }
 
-/// Whether `node` takes the writes of a chain.
+/// Returns true if `node` is the head of `chain`.
 pub(crate) fn heads(chain: Option<&ChainConfig>, node: NodeId) -> bool {
     let head = chain.and_then(ChainConfig::head);
     head.is_some_and(|head| head.node == node)
@@ -117,11 +118,11 @@ mod tests {
         drain.hold(TWO, request(2), &mut replies);
         assert!(drain.take_ready(|_| true, &mut replies).is_empty());
         drain.notify_if_drained(|| true);
-        assert!(drained.try_recv().is_err(), "an answer is still owed");
+        assert!(drained.try_recv().is_err(), "a write is still pending");
         drain.notify_if_drained(|| false);
         assert_eq!(drained.try_recv(), Ok(()));
 
-        // Shard 2 has another head: its replica says so.
+        // Shard 2 has a new head, so its replica refuses the write.
         let ready = drain.take_ready(|shard| shard == ONE, &mut replies);
         assert_eq!(ready.first().map(|(shard, _)| *shard), Some(TWO));
         assert_eq!((ready.len(), replies.len()), (1, 0));
@@ -129,7 +130,7 @@ mod tests {
         drain.begin(WriteMode::Refuse, oneshot::channel().0);
         assert!(drain.take_ready(|_| true, &mut replies).is_empty());
         let [reply] = &replies[..] else {
-            panic!("one is refused: {replies:?}");
+            panic!("expected one refusal: {replies:?}");
         };
         assert!(matches!(reply.result, Err(Refusal::NotReady { .. })));
         assert_eq!(drain.bytes, 0);

@@ -1,4 +1,5 @@
-//! The expiry index: searches for the head, and garbage collection on every member.
+//! TTL expiry: searches of the expiry index for the head, and its garbage collection on every
+//! member.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -35,7 +36,7 @@ pub(crate) struct ExpiryContext {
     pub(crate) storage: Arc<Storage>,
 }
 
-/// Runs a head's search and hands it the result.
+/// Runs a head's search and sends the result to its replica.
 pub(crate) async fn serve(ctx: Arc<ExpiryContext>, shard: ShardId, read: ExpiryRequest) {
     let search = read.search();
     let search = move |engine: &dyn Engine| engine.search_expiry_index(shard, &search);

@@ -1,9 +1,9 @@
-//! The driver: one task that steps every replica of the node.
+//! The driver: the one task that steps every replica of the node.
 //!
-//! It takes its whole inbox at once, and what comes out of a round is one
-//! append for the log, one batch a fellow, one batch of answers a connection.
-//! It runs among the tasks that read and write the sockets, so that a message
-//! finds its way from one to the other without waking a thread.
+//! Each round takes the whole inbox and produces at most one log batch, one message batch per peer
+//! and one reply batch per connection. The driver runs on the same async workers as the socket
+//! tasks, so a message passes between them without waking a thread. It must never block, and it
+//! makes no protocol decisions.
 
 mod batcher;
 mod drain;
@@ -64,7 +64,7 @@ pub(crate) struct DriverContext {
     pub(crate) expiry: Arc<ExpiryContext>,
 }
 
-/// Everything that the driver owns.
+/// The driver task and the state that only it uses.
 pub(crate) struct Driver {
     ctx: DriverContext,
     links: Links,
@@ -73,26 +73,26 @@ pub(crate) struct Driver {
     timers: BTreeSet<(Mono, ShardId, Timer)>,
     armed: BTreeMap<(ShardId, Timer), Mono>,
     shards: HashMap<ShardId, Arc<Shard>, FixedState>,
-    /// Requests that wait to share a group.
     batcher: WriteBatcher,
-    /// Which replicas copy a state now.
+    /// Limits how many replicas receive a state transfer at once.
     transfer_slots: TransferSlots,
-    /// Requests that wait for another head.
+    /// Holds writes back during a graceful shutdown.
     drain: WriteDrain,
     round: Round,
-    /// A chain changed in this round: so may have the node's fellows.
+    /// True if a chain changed in this round, so that the set of peers may have changed.
     chains_changed: bool,
 }
 
 impl Drop for Driver {
-    /// However it ends, nobody else has work for these threads.
+    /// Closes the queues of the storage threads, which have no other producer that keeps them
+    /// running.
     fn drop(&mut self) {
         self.log.close();
         self.apply.close();
     }
 }
 
-/// What one round has to hand out.
+/// The outputs of one round, by destination.
 #[derive(Default)]
 struct Round {
     out: Outputs,
@@ -125,7 +125,7 @@ impl Driver {
         }
     }
 
-    /// Starts the replicas that the log holds, then works until it is told to stop.
+    /// Starts the recovered replicas, then runs until [`Work::Stop`].
     pub(crate) async fn run(mut self, recovered: BTreeMap<ShardId, Recovered>) {
         for (shard, recovered) in recovered {
             self.start(shard, recovered);
@@ -197,7 +197,7 @@ impl Driver {
         yield_to_ready_tasks().await;
     }
 
-    /// Hands the replicas the requests that wait no longer.
+    /// Passes the batched writes to their replicas if the batch is due.
     fn release_batch(&mut self) {
         let now = clock::now();
         let shards = &self.shards;
@@ -212,7 +212,8 @@ impl Driver {
         }
     }
 
-    /// While the node leaves: writes that waited for another head are refused by the replica, which names it.
+    /// During shutdown, passes held writes to replicas that are no longer head. Those refuse them
+    /// with the new route.
     fn release_drained(&mut self) {
         if self.drain.mode == WriteMode::Accept {
             return;
@@ -242,7 +243,7 @@ impl Driver {
         self.collect(shard);
     }
 
-    /// Every chain config goes through the replica's own acceptance (C1), whatever its source.
+    /// Passes each chain config to its replica, which applies its own acceptance rule (C1).
     fn on_config(&mut self, config: &ClusterConfig) {
         self.links.route(config);
         let me = self.ctx.identity.node;
@@ -284,7 +285,8 @@ impl Driver {
 
     fn step(&mut self, id: ShardId, input: Input) {
         let Some(shard) = self.shards.get(&id) else {
-            // A fellow may know of a shard that this node has not heard of: nothing is lost.
+            // A peer may know of a shard before this node does. Dropping its messages loses
+            // nothing.
             if let Input::Requests(requests) = input {
                 let refusal = crate::replica::Refusal::NotInCharge { shard: id };
                 let refused = requests
@@ -302,7 +304,7 @@ impl Driver {
             let mark = |r: &Replica| (r.commit(), r.chain().map(|c| c.epoch));
             let (before, last) = (mark(&replica), replica.last());
             replica.step(clock::now(), input, &mut self.round.out);
-            // A log that is cut may never commit what a read waits for.
+            // After a truncation, the record that a read waits for may never commit.
             let moved = mark(&replica) != before || replica.last() < last;
             (moved, replica.commit())
         };
@@ -312,8 +314,9 @@ impl Driver {
         self.collect(id);
     }
 
-    /// Whoever has told restored masters what it holds hears no news of the masters before (DESIGN §4.1). Looked at while
-    /// the replica is locked: what it has taken by then is told.
+    /// Returns true for a peer's refusal whose config the restore fence blocks. Must be called with
+    /// the replica locked, so that every config that it has accepted is reported to the restored
+    /// masters.
     fn is_blocked_by_restore_fence(&self, replica: &Replica, input: &Input) -> bool {
         let Input::Message { from, message } = input else {
             return false;
@@ -324,7 +327,7 @@ impl Driver {
         }
     }
 
-    /// Sorts a step's outputs by where they go.
+    /// Sorts the outputs of a step by destination.
     fn collect(&mut self, id: ShardId) {
         let round = &mut self.round;
         let out = &mut round.out;
@@ -360,7 +363,7 @@ impl Driver {
             if matches!(send.message.body, Body::PullPage(_))
                 && !self.transfer_slots.try_acquire(id, clock::now())
             {
-                // It asks again.
+                // No transfer slot is free. The replica repeats its request.
                 continue;
             }
             round
@@ -412,7 +415,7 @@ impl Driver {
                 self.chains_changed = true;
                 let config = self.ctx.topology.config();
                 if config.chains.get(&id).is_none_or(|c| c.epoch < epoch) {
-                    // C3: a fellow's refusal brought it, and no master so far.
+                    // C3: the epoch came with a peer's refusal, before any master sent it.
                     *self.ctx.topology.config_source.lock() = "peer";
                 }
             }
@@ -436,7 +439,8 @@ impl Driver {
         }
     }
 
-    /// Who shares a chain with this node, by the config and by what is in force: either may be newer.
+    /// Recomputes the set of peers from both the cluster config and the replicas' configs, since
+    /// either may be newer.
     fn update_peers(&self) {
         let config = self.ctx.topology.config();
         let me = self.ctx.identity;
@@ -474,16 +478,17 @@ impl Driver {
     }
 }
 
-/// What was gathered; the next round finds room for as much.
+/// Takes the items, and leaves a vector with capacity for as many.
 fn take_all<T>(items: &mut Vec<T>) -> Vec<T> {
     let room = Vec::with_capacity(items.len());
     std::mem::replace(items, room)
 }
 
-/// Lets tasks that are ready run once: they may have something for this round too.
+/// Yields once, so that ready tasks can add work to this round.
 ///
-/// `tokio::task::yield_now` would leave the driver to this very thread, however long that is busy with reads; so it goes
-/// to the end of the queue, from which another thread may take it.
+/// `tokio::task::yield_now` would keep the driver on this worker, however long that is busy with
+/// reads. Waking itself puts the driver at the end of the run queue, where another worker can steal
+/// it.
 async fn yield_to_ready_tasks() {
     let mut has_yielded = false;
     std::future::poll_fn(|context| {
@@ -496,7 +501,7 @@ async fn yield_to_ready_tasks() {
     .await;
 }
 
-/// One line per event that an operator would want.
+/// Logs a replica event for operators.
 fn log_event(shard: ShardId, event: &Event) {
     let shard = shard.get();
     match event {
@@ -509,14 +514,14 @@ fn log_event(shard: ShardId, event: &Event) {
             tracing::info!(shard, %epoch, %joined_epoch, "in sync");
         }
         Event::DebtsPaid { epoch } => {
-            tracing::info!(shard, %epoch, "leases of older epochs are over")
+            tracing::info!(shard, %epoch, "leases of older epochs have expired")
         }
         Event::LogCut { from, to } => {
-            tracing::info!(shard, %from, %to, "log cut to what the predecessor has")
+            tracing::info!(shard, %from, %to, "log truncated to match the predecessor")
         }
         Event::LinkUp { to, learner } => tracing::info!(shard, %to, learner, "link up"),
         Event::Scan { done } => {
-            tracing::info!(shard, done, "copying the state from the predecessor")
+            tracing::info!(shard, done, "state transfer from the predecessor")
         }
         Event::Deleting => tracing::info!(shard, "deleting the removed replica (rule M5)"),
         Event::PeerRefused { from, why } => tracing::warn!(shard, %from, why, "message refused"),
@@ -524,21 +529,21 @@ fn log_event(shard: ShardId, event: &Event) {
             tracing::error!(
                 shard,
                 evidence,
-                "ALARM: the replica stops and keeps everything"
+                "ALARM: the replica is fenced; it stops serving and keeps its data"
             );
         }
         Event::Unfenced { evidence } => {
             tracing::warn!(
                 shard,
                 evidence,
-                "an operator chose this replica's data: the alarm is over"
+                "the replica is no longer fenced: an operator selected its data"
             );
         }
         Event::Damaged { what } => {
             tracing::error!(
                 shard,
                 what,
-                "damaged: the replica is unsynced until a fellow has repaired it"
+                "corrupt data: the replica is unsynced until it is repaired from a peer"
             );
         }
     }

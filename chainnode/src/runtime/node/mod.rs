@@ -1,4 +1,5 @@
-//! A node: its folder, log, engine, threads and services, from start to stop.
+//! Startup and shutdown of a node. This is the only group that knows all the others: it creates
+//! their state and gives each one its handles.
 
 mod components;
 mod services;
@@ -34,36 +35,36 @@ use crate::runtime::state::work::Work;
 use crate::runtime::storage::Storage;
 use crate::runtime::storage::data_dir::DataDirError;
 
-/// How long a stopping node waits for its threads and connections.
+/// The longest wait for threads and connections during shutdown.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What a node is started with; everything else is a setting of the cluster.
+/// The startup configuration of a node. Everything else is a cluster setting.
 #[derive(Clone, Debug)]
 pub struct NodeConfig {
-    /// The cluster that it belongs to.
+    /// The cluster that the node belongs to.
     pub cluster: ClusterId,
-    /// Its number.
+    /// The node's id.
     pub node: NodeId,
-    /// Its folder.
+    /// The data directory.
     pub dir: PathBuf,
-    /// The gRPC address to listen on; port 0 takes any.
+    /// The gRPC address to listen on; port 0 selects a free port.
     pub listen: SocketAddr,
-    /// The HTTP address to listen on; port 0 takes any.
+    /// The HTTP address to listen on; port 0 selects a free port.
     pub http: SocketAddr,
-    /// The gRPC address that others reach it at, `host:port`; the address it listens on if `None`.
+    /// The gRPC address that others connect to, as `host:port`. Defaults to the listen address.
     pub advertise: Option<String>,
-    /// The HTTP address that others reach it at, `host:port`; if `None`, the address it listens on, with the host
-    /// of `advertise` when it listens on all.
+    /// The HTTP address that others connect to, as `host:port`. Defaults to the listen address,
+    /// with the host of `advertise` if that is a wildcard address.
     pub http_advertise: Option<String>,
-    /// Its failure domain; empty when unset.
+    /// The node's failure domain; empty if unset.
     pub zone: String,
-    /// The masters; none is fine.
+    /// The addresses of the masters; may be empty.
     pub masters: Vec<String>,
-    /// Where snapshots of the cluster's state are, if anywhere.
+    /// The URL of the snapshot store for cluster configs, if there is one.
     pub snapshot_store: Option<String>,
-    /// What keeps the state on disk.
+    /// The storage engine.
     pub engine: EngineKind,
-    /// What this node can speak, and the version of its program.
+    /// The protocol versions that the node supports, and its program version.
     pub speaks: ProtocolRange,
 }
 
@@ -78,48 +79,50 @@ pub struct NodeOptions {
     pub disk_warn_bytes: Option<u64>,
 }
 
-/// Why a node does not start.
+/// The reason why a node did not start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// The folder is foreign, damaged or in use.
+    /// The data directory belongs to another node, is corrupt, is in use or cannot be accessed.
     #[error(transparent)]
     Folder(#[from] DataDirError),
-    /// An address cannot be listened on.
-    #[error("{addr} cannot be listened on: {why}")]
+    /// A listen address cannot be bound.
+    #[error("cannot listen on {addr}: {why}")]
     Listen {
         /// The address.
         addr: SocketAddr,
-        /// The system's own words.
+        /// The I/O error.
         why: std::io::Error,
     },
     /// The log cannot be opened.
-    #[error("the log cannot be opened: {0}")]
+    #[error("cannot open the log: {0}")]
     Log(#[from] LogError),
     /// The engine cannot be opened.
-    #[error("the state cannot be opened: {0}")]
+    #[error("cannot open the state: {0}")]
     Engine(#[from] EngineError),
-    /// The snapshot store's address makes no sense.
+    /// The snapshot store's URL is invalid.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// The cluster has risen above what this program can read.
+    /// The cluster's protocol level is newer than this program supports.
     #[error(
-        "the folder is of a cluster at level {level}, and catena {program} speaks up to {newest}: start the release that ran here before, or a newer one"
+        "the data directory belongs to a cluster at level {level}, but catena {program} \
+         supports only up to {newest}: start the release that ran here before, or a newer one"
     )]
     TooOld {
         /// The cluster's level.
         level: Level,
         /// The version of this program.
         program: String,
-        /// Its newest level.
+        /// The newest level that this program supports.
         newest: Level,
     },
-    /// The system gives no thread.
-    #[error("a thread cannot be started: {0}")]
+    /// The operating system refused to create a thread.
+    #[error("cannot start a thread: {0}")]
     Thread(std::io::Error),
 }
 
 impl StartError {
-    /// The exit status of the process (INTERFACE, "Processes").
+    /// Returns the process exit status: 2 for invalid configuration, 3 for an unusable data
+    /// directory, 4 for an I/O failure, 5 for a duplicate process.
     #[must_use]
     pub const fn exit_status(&self) -> u8 {
         match self {
@@ -127,7 +130,7 @@ impl StartError {
             Self::Folder(DataDirError::NotOurs { .. } | DataDirError::Damaged { .. })
             | Self::Log(LogError::Open(_))
             | Self::TooOld { .. }
-            // Another build's: no restart of this one helps.
+            // The files are from another build, so restarting this one cannot help.
             | Self::Engine(EngineError::Format { .. }) => 3,
             Self::Listen { .. } | Self::Store(_) => 2,
             Self::Folder(_) | Self::Log(_) | Self::Engine(_) | Self::Thread(_) => 4,
@@ -135,29 +138,30 @@ impl StartError {
     }
 }
 
-/// Namespace of [`Node::start`].
+/// The namespace of [`Node::start`].
 #[derive(Debug)]
 pub struct Node;
 
-/// A node that runs.
+/// A handle to a running node.
 pub struct RunningNode {
     ctx: ShutdownContext,
-    /// Its gRPC address.
+    /// The bound gRPC address.
     pub addr: SocketAddr,
-    /// Its HTTP address.
+    /// The bound HTTP address.
     pub http: SocketAddr,
     stop: watch::Sender<bool>,
     threads: Vec<std::thread::JoinHandle<()>>,
     server: tokio::task::JoinHandle<Result<(), tonic::transport::Error>>,
-    /// Ends when the last thread and task of the node has.
+    /// Closes when the node's threads and tasks have ended and the data directory is unlocked.
     gone: mpsc::Receiver<std::convert::Infallible>,
 }
 
 impl Node {
-    /// Starts a node on its folder: recovers, listens, and serves as soon as the rules allow.
+    /// Starts a node: recovers from its data directory, listens, and serves as soon as the protocol
+    /// allows.
     ///
     /// # Errors
-    /// [`StartError`]; nothing was changed that a later start would miss.
+    /// [`StartError`]. A failed start loses nothing that a later start needs.
     pub async fn start(config: NodeConfig) -> Result<RunningNode, StartError> {
         Self::start_with(config, NodeOptions::default()).await
     }
@@ -171,7 +175,7 @@ impl Node {
         limits: NodeOptions,
     ) -> Result<RunningNode, StartError> {
         let mut data_dir = lock_data_dir(&config).await?;
-        // R4: the process before is gone, and its promises run out while this one reads its log.
+        // R4: the previous process has exited, so its leases expire while this one replays the log.
         let started = clock::now();
         let store = config
             .snapshot_store
@@ -235,7 +239,7 @@ impl Node {
 }
 
 impl RunningNode {
-    /// Resolves when the node cannot go on; the reason was logged.
+    /// Resolves when the node has failed. The cause has been logged.
     ///
     /// Cancel-safe.
     pub async fn failed(&self) -> Fatal {
@@ -245,14 +249,15 @@ impl RunningNode {
                 return why;
             }
             tokio::select! {
-                // The sender is in `self.shared`.
+                // The channel cannot close, because `self` keeps its sender alive.
                 _ = fatal.changed() => {}
                 _ = essential::panicked() => self.ctx.lifecycle.fail(Fatal::Bug),
             }
         }
     }
 
-    /// Whether the node failed on a corrupt state that its next start rebuilds from healthy peers.
+    /// Returns true if the node failed on a corrupt state that its next start rebuilds from healthy
+    /// peers.
     #[must_use]
     pub fn restart_rebuilds_state(&self) -> bool {
         self.ctx
@@ -267,15 +272,17 @@ impl RunningNode {
         self.ctx.duplicates.verdict.lock().clone()
     }
 
-    /// Hands over what this node does for its chains, so that nobody has to miss it; within a bound, and at once if
-    /// there is nobody to take over. [`RunningNode::shutdown`] follows.
+    /// Hands the node's chains over to their other members, so that clients see no outage. Returns
+    /// within a time limit, and at once if no member can take over. Call [`RunningNode::shutdown`]
+    /// afterwards.
     ///
-    /// Cancel-safe: it may be cut short at any time.
+    /// Cancel-safe.
     pub async fn leave(&self) {
         shutdown::leave(&self.ctx).await;
     }
 
-    /// Stops: no more connections, queues are worked off, the state is flushed; within a bound.
+    /// Stops the node within a time limit: closes connections, drains the queues and flushes the
+    /// state.
     pub async fn shutdown(mut self) {
         self.stop.send_replace(true);
         self.ctx.lifecycle.close();
@@ -285,19 +292,19 @@ impl RunningNode {
         let ended = async {
             drop(recorded.await);
             let threads = self.threads;
-            // A thread that panicked has said so.
+            // A panic has already been logged.
             let join = move || threads.into_iter().for_each(|t| drop(t.join()));
             drop(tokio::task::spawn_blocking(join).await);
-            // Connections end by themselves once their streams have.
+            // Connections close once their streams have ended.
             let server = tokio::time::timeout(STOP_TIMEOUT / 5, &mut self.server);
             if server.await.is_err() {
                 self.server.abort();
             }
-            // Then the engine is closed and the folder is free.
+            // Wait until the engine is closed and the data directory is unlocked.
             self.gone.recv().await
         };
         if tokio::time::timeout(STOP_TIMEOUT, ended).await.is_err() {
-            tracing::warn!("something did not end in time; the next start replays the log");
+            tracing::warn!("shutdown timed out; the next start replays the log");
         }
     }
 }

@@ -24,7 +24,8 @@ use crate::runtime::server::kv::KvService;
 use crate::runtime::server::listener;
 use crate::runtime::server::pipe::PipeService;
 
-/// A frame of a pipe, or a usual one of a link, is one frame of HTTP/2: each of those is a write to the socket.
+/// The HTTP/2 frame size. Each HTTP/2 frame is one socket write, so a pipe frame or a typical link
+/// frame should fit into one.
 const HTTP2_FRAME_BYTES: u32 = limits::PIPE_FRAME_BYTES_MAX as u32;
 
 /// Starts the HTTP server, and returns the health state that the gRPC server shares with it.
@@ -133,7 +134,7 @@ pub(super) fn serve_grpc(
         {
             Ok(reflection) => server.add_service(reflection),
             Err(why) => {
-                tracing::warn!(%why, "no reflection; serving goes on");
+                tracing::warn!(%why, "cannot start gRPC reflection; continuing without it");
                 server
             }
         };
@@ -146,8 +147,8 @@ pub(super) fn serve_grpc(
     }
 }
 
-/// Resolves when the node is asked to stop.
+/// Resolves when `stop` is set.
 async fn stopped(mut stop: watch::Receiver<bool>) {
-    // The sender lives as long as the node; if it is gone, so is the node.
+    // A dropped sender means that the node is gone, which also stops the server.
     let _ = stop.wait_for(|stop| *stop).await;
 }

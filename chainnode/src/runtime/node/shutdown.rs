@@ -1,15 +1,15 @@
-//! A stop that was asked for: others take over before this node ends.
+//! Graceful shutdown: other members take over before this node exits.
 //!
-//! 1. Writes that are in hand are finished and answered; new ones are held back.
-//! 2. The node tells the masters that it leaves, and they take it out of its chains: a removal
-//!    of a live member, which waits for no lease (DESIGN §3.5).
-//! 3. What was held back is refused as soon as its chain has another head, with the way to it.
-//!    A client sends it there at once, and has waited for the change and nothing else.
-//! 4. Links and connections stay for one lease more: until then fellows may count on our word
-//!    (R3), and whoever comes with an old route learns the new one.
+//! 1. Writes in flight complete; new writes are held back.
+//! 2. The node reports that it is leaving, and the masters remove it from its chains. Removing a
+//!    live member does not wait for a lease to expire.
+//! 3. Held writes are refused, with the new route, as soon as their chain has a new head. Clients
+//!    retry there at once, so they wait only for the reconfiguration.
+//! 4. Links and connections stay open for one more lease. Peers may rely on this node's promises
+//!    until then (R3), and clients with an old route learn the new one.
 //!
-//! Without a master, or when nobody could take over, only the first step happens. What is held
-//! back then ends as *not done*: nothing is unknown because a node was stopped.
+//! Without a master, or without another member, only the first step happens. Held writes then fail
+//! definitely, so a shutdown causes no unknown outcomes.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -28,11 +28,11 @@ use crate::runtime::state::topology::Topology;
 use crate::runtime::state::work::{DriverInbox, Work, WriteMode};
 use crate::runtime::storage::Storage;
 
-/// The longest that a stop waits for others to take over. A change of a chain takes some commits of the masters; whoever
-/// has a thousand chains needs more, and the rest of them are found without their member. Clients wait for an answer for
-/// two seconds, and would have to call a write unknown that was held back for longer.
+/// The longest wait for other members to take over. A chain change takes a few Raft commits; a node
+/// with a thousand chains needs longer, and the masters handle the rest as failures. Clients time
+/// out after two seconds, and a write held for longer would have an unknown outcome.
 const HANDOVER_TIMEOUT: Duration = Duration::from_millis(1_500);
-/// How often it is looked whether they have.
+/// Interval between checks whether the handover is complete.
 const POLL_EVERY: Duration = Duration::from_millis(2);
 
 /// The state that a running node needs in order to fail, leave its chains and stop.
@@ -56,13 +56,13 @@ impl ShutdownContext {
     }
 }
 
-/// Hands over what this node does for its chains, within a bound; then it may stop.
+/// Hands this node's chains over to the other members, within a time limit. The node may then stop.
 pub(crate) async fn leave(ctx: &ShutdownContext) {
     let began = clock::now();
     let late = || clock::now().since(began) >= HANDOVER_TIMEOUT;
     set_write_mode(ctx, WriteMode::Hold).await;
     let is_connected = ctx.signals.master_connected.load(Ordering::Relaxed);
-    // Masters of the first release do not hear that a node leaves.
+    // Masters of release 0.1 ignore the `leaving` flag.
     if is_connected && ctx.topology.config().level >= Level::RELEASE_0_2 && is_needed(ctx) {
         ctx.lifecycle.leaving.store(true, Ordering::SeqCst);
         ctx.signals.report_wanted.notify_one();
@@ -73,10 +73,10 @@ pub(crate) async fn leave(ctx: &ShutdownContext) {
         if is_needed(ctx) {
             tracing::warn!(
                 ?took,
-                "this node stops as a member of its chains: they wait for it, or do without it"
+                "stopping while still a chain member; the chains wait for this node or exclude it"
             );
         } else {
-            tracing::info!(?took, "others have taken over");
+            tracing::info!(?took, "handover complete");
             let lease = ctx.settings.current().get().lease_ms;
             ctx.lifecycle.sleep(Duration::from_millis(lease)).await;
         }
@@ -84,15 +84,15 @@ pub(crate) async fn leave(ctx: &ShutdownContext) {
     set_write_mode(ctx, WriteMode::Refuse).await;
 }
 
-/// Waits until the driver acts by it, and has answered what came before.
+/// Sets the driver's write mode, and waits until earlier writes have their replies.
 async fn set_write_mode(ctx: &ShutdownContext, mode: WriteMode) {
     let (done, drained) = oneshot::channel();
     ctx.inbox.push(Work::Leave(mode, done));
-    // A chain that does not commit answers nothing: its clients are told by the end of their connections.
+    // A chain that does not commit never replies. Its clients see their connections close.
     let _ = tokio::time::timeout(HANDOVER_TIMEOUT / 4, drained).await;
 }
 
-/// Whether somebody could take this node's place in a chain, and has not done so yet.
+/// Returns true if this node is still in a chain that has another member to take over.
 fn is_needed(ctx: &ShutdownContext) -> bool {
     let me = ctx.identity.node;
     let shards = ctx.topology.shards.read();

@@ -1,4 +1,5 @@
-//! What a start takes and opens: the folder, the addresses, the log and the state, with what can be saved of a damaged one.
+//! The steps of startup: locking the data directory, binding addresses, and opening the log and the
+//! engine, with recovery from corruption.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -22,13 +23,13 @@ use crate::runtime::peer::state_transfer::session_state;
 use crate::runtime::storage::data_dir::{DataDir, DataDirError};
 use crate::runtime::storage::spare_segment::SPARE_NAME;
 
-/// How long a start waits for another process that holds its folder or addresses: one that was
-/// killed keeps them until its last write to the disk returns, and whoever killed it cannot tell.
+/// The longest wait for another process to release the data directory or an address. A killed
+/// process keeps them until its last disk write returns, which its supervisor cannot see.
 const PREDECESSOR_EXIT_TIMEOUT: Duration = Duration::from_secs(3);
-/// Pause between two tries to take them.
+/// Interval between attempts during that wait.
 const RETRY_EVERY: Duration = Duration::from_millis(20);
 
-/// Takes the folder; a process that still holds it gets [`PREDECESSOR_EXIT_TIMEOUT`] to end.
+/// Locks the data directory, waiting up to [`PREDECESSOR_EXIT_TIMEOUT`] for its previous holder.
 pub(crate) async fn lock_data_dir(config: &NodeConfig) -> Result<DataDir, DataDirError> {
     let began = clock::now();
     loop {
@@ -43,7 +44,7 @@ pub(crate) async fn lock_data_dir(config: &NodeConfig) -> Result<DataDir, DataDi
     }
 }
 
-/// Returns the identity of the process that has taken `data_dir`.
+/// Returns the identity of the process that has locked `data_dir`.
 pub(crate) const fn identity(data_dir: &DataDir, config: &NodeConfig) -> NodeIdentity {
     NodeIdentity {
         cluster: config.cluster,
@@ -75,7 +76,7 @@ pub(crate) async fn check_no_duplicate(
     })
 }
 
-/// Listens; the sockets of a process that is ending are still taken for a moment.
+/// Binds `addr`, retrying while an exiting process still holds it.
 pub(crate) async fn listen(addr: SocketAddr) -> Result<TcpListener, StartError> {
     let began = clock::now();
     loop {
@@ -101,7 +102,8 @@ fn open_disk(data_dir: &DataDir) -> Result<RealDisk, StartError> {
     RealDisk::open(&data_dir.log_dir()).map_err(|e| StartError::Log(LogError::Broken(e)))
 }
 
-/// Whoever can read only what an older release wrote would take newer records for damage.
+/// Fails if the cluster's level is too new for this program, which would misread newer records as
+/// corrupt.
 pub(crate) fn check_level(level: Level, speaks: &ProtocolRange) -> Result<(), StartError> {
     match level <= speaks.newest {
         true => Ok(()),
@@ -113,7 +115,8 @@ pub(crate) fn check_level(level: Level, speaks: &ProtocolRange) -> Result<(), St
     }
 }
 
-/// Opens the log. One that is lost makes the folder another disk, before anything is promised in its name (C4).
+/// Opens the log. If it is lost, assigns a new disk id before anything is acknowledged under the
+/// old one (C4).
 pub(crate) fn open_log(
     data_dir: &mut DataDir,
 ) -> Result<(NodeLog<RealDisk>, LogContents, LogOptions), StartError> {
@@ -126,7 +129,7 @@ pub(crate) fn open_log(
             tracing::warn!(
                 segment,
                 offset,
-                "a torn end of the log was cut: it was never acknowledged"
+                "truncated a torn write at the end of the log; it was never acknowledged"
             );
         }
         if found.has_meta() {
@@ -136,7 +139,8 @@ pub(crate) fn open_log(
             data_dir.reset_as_new_disk()?;
             tracing::error!(
                 disk = %data_dir.disk,
-                "the log is lost: this folder is a new disk now, and has to be added to its chains again"
+                "the log is lost: the data directory has a new disk id, and the node must be \
+                 added to its chains again"
             );
             continue;
         }
@@ -164,7 +168,8 @@ fn restore_spare(
     }
 }
 
-/// Opens the engine, and keeps catena 0.2 away from a state that it would take for an empty one.
+/// Opens the engine, and marks the directory so that catena 0.2, which would see an empty state,
+/// refuses it.
 pub(crate) fn open_engine(
     data_dir: &mut DataDir,
     kind: EngineKind,
@@ -177,14 +182,15 @@ pub(crate) fn open_engine(
     // Before the migration, so that no crash leaves a migrated state without the mark.
     data_dir.set_requires_0_3(true)?;
     let opened = open_or_rebuild(data_dir, kind, log, memory_budget_bytes);
-    // A migration that failed, for example for lack of space, leaves the way back open.
+    // If the migration failed, for example for lack of space, a downgrade must remain possible.
     if opened.is_err() && engine::open::needs_migration(kind, &data_dir.state_dir()) {
         data_dir.set_requires_0_3(false)?;
     }
     opened
 }
 
-/// Opens the engine. Files that cannot be read are put aside: log and fellows rebuild the state.
+/// Opens the engine. A state that is unreadable or marked as corrupt is quarantined, and then
+/// rebuilt from the log and from peers.
 fn open_or_rebuild(
     data_dir: &DataDir,
     kind: EngineKind,
@@ -208,20 +214,20 @@ fn open_or_rebuild(
     if data_dir.is_state_marked_corrupt() {
         let quarantined = data_dir.quarantine(&data_dir.state_dir())?;
         data_dir.clear_state_corrupt_mark()?;
-        tracing::error!(quarantined = %quarantined.display(), "the state was found damaged: it is put aside and rebuilt");
+        tracing::error!(quarantined = %quarantined.display(), "the state is marked as corrupt: quarantined it; rebuilding");
     }
     let open = || data_dir.reserve().lend_to_engine(0, open);
     match open() {
         Err(why @ (EngineError::Unusable { .. } | EngineError::Damaged { .. })) => {
             let quarantined = data_dir.quarantine(&data_dir.state_dir())?;
-            tracing::error!(%why, quarantined = %quarantined.display(), "the state is put aside and rebuilt");
+            tracing::error!(%why, quarantined = %quarantined.display(), "cannot open the state: quarantined it; rebuilding");
             Ok(open()?)
         }
         opened => Ok(opened?),
     }
 }
 
-/// What the log and the engine hold of a shard.
+/// Combines what the log and the engine hold of a shard into a replica's recovered state.
 pub(crate) fn recover_shard(
     engine: &SharedEngine,
     log: &NodeLog<RealDisk>,
@@ -246,7 +252,7 @@ pub(crate) fn recover_shard(
     Ok(log.recovered(found, shard, kept, state, sessions))
 }
 
-/// How the node says that it is reached.
+/// Returns the addresses that the node advertises, given the ones that it has bound.
 pub(super) fn advertised_info(
     config: &NodeConfig,
     addr: SocketAddr,
@@ -267,7 +273,7 @@ pub(super) fn advertised_info(
     }
 }
 
-/// Disk, then store; a node that finds neither waits for one with an empty config.
+/// Returns the newest config on disk and its source, or an empty config if there is none.
 pub(super) async fn first_config(
     data_dir: &DataDir,
     config: &NodeConfig,
@@ -279,6 +285,6 @@ pub(super) async fn first_config(
     if store.is_none() {
         tracing::warn!("no config on disk and no snapshot store: waiting for a master");
     }
-    // The store is read by `follow_store`, through the one place where configs are accepted.
+    // `follow_store` reads the snapshot store later, so that its config passes the usual checks.
     (ClusterConfig::empty(config.cluster), "none")
 }

@@ -61,7 +61,7 @@ pub(super) fn start_data_path(
     shards.extend(epoch_file::shards(&data_dir.epochs_dir()));
     for shard in shards {
         if let Some(damage) = found.corruption(shard) {
-            tracing::error!(shard = shard.get(), damage, "the log is damaged");
+            tracing::error!(shard = shard.get(), damage, "the log is corrupt");
         }
         let kept = epoch_file::read(&data_dir.epochs_dir(), shard);
         let known = kept.as_ref().map(|meta| meta.chain.epoch);
@@ -245,7 +245,7 @@ fn update_own_address(parts: &Components, configs: &ConfigStore) {
     if known.is_some_and(|info| info.disk == me.disk)
         && let Err(why) = configs.update_address(me.node, &advertised.addr, &advertised.http)
     {
-        tracing::warn!(%why, "clients may be told the old address of this node");
+        tracing::warn!(%why, "cannot store this node's new address; clients may be routed to the old one");
     }
 }
 

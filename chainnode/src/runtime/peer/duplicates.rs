@@ -1,6 +1,6 @@
-//! Finds another process with this node's identity, and ends one of the two (rule C6).
+//! Detection of another process with this node's identity; one of the two then exits (rule C6).
 //!
-//! A process gives up only on the word of a live duplicate or of the masters. Silence proves
+//! A process exits only on a response from a live duplicate or from the masters. Silence proves
 //! nothing, and neither does a peer's refusal: the holder that it names may be dead.
 
 use std::collections::BTreeSet;
@@ -23,21 +23,23 @@ use crate::runtime::base::clock;
 use crate::runtime::base::identity::NodeIdentity;
 use crate::runtime::state::lifecycle::{Fatal, Lifecycle};
 
-/// Bound of each question in a start at the usual address, which a dead host must hardly delay.
+/// Timeout of each query during a restart at the usual address, which a dead host must barely
+/// delay.
 const RESTART_QUERY_TIMEOUT: Duration = Duration::from_millis(150);
-/// Bound of a connection attempt, and of every other question.
+/// Timeout of a connection attempt and of every other query.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
-/// Bound of the wait for a process that accepts connections at another address of this node but
-/// does not respond. It is most likely the original, paused or still replaying its log.
+/// Timeout for a process that accepts connections at another address of this node but does not
+/// respond. It is most likely the original, paused or still replaying its log.
 const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(15);
-/// Mean pause between two questions to one address.
+/// Mean interval between two queries to one address.
 const QUERY_EVERY: Duration = Duration::from_millis(200);
 /// Time for which a moved node without peers or masters watches its former address.
 const WATCH_FOR: Duration = Duration::from_secs(600);
-/// Other nodes that a start asks for this node's address.
+/// Number of other nodes that are queried for this node's address at startup.
 const NODES_QUERIED_MAX: usize = 4;
 
-/// Metadata of a `NodeStatus` response: the process is about to end, so nobody may yield to it.
+/// Metadata of a `NodeStatus` response: the process is about to exit, so no duplicate may yield to
+/// it.
 const YIELDING: &str = "catena-yielding";
 /// Metadata of a `NodeStatus` request: the address of a duplicate that has run for longer.
 const DUPLICATE_AT: &str = "catena-duplicate-at";
@@ -50,7 +52,7 @@ pub(crate) struct Duplicates {
     /// The address to check next.
     suspect: Mutex<Option<String>>,
     suspected: Notify,
-    /// Set from before the last question to a duplicate until the exit. Of two processes that ask
+    /// Set from before the last query to a duplicate until the exit. Of two processes that query
     /// each other, at least one therefore sees the other's flag and stays.
     is_yielding: AtomicBool,
     /// The reason for which this process ends as a duplicate.
@@ -134,7 +136,8 @@ async fn connect(addr: &str) -> Option<wire::admin_client::AdminClient<Channel>>
     Some(client.max_decoding_message_size(2 * limits::CONFIG_BYTES_MAX))
 }
 
-/// Asks who runs at `addr`. With `senior`, tells that process to yield to the one at this address.
+/// Returns the duplicate that runs at `addr`, if any. With `senior`, requests that it yield to the
+/// process at that address.
 async fn query(me: NodeIdentity, addr: &str, senior: Option<&str>) -> Option<Duplicate> {
     let mut request = tonic::Request::new(wire::NodeStatusRequest::default());
     if let Some(Ok(senior)) = senior.map(str::parse) {
@@ -176,7 +179,7 @@ pub(crate) async fn find_at_start(
     };
     let elsewhere = async {
         let mut addrs = BTreeSet::from([stored.addr.clone()]);
-        // In a longer chain the peers refuse a duplicate. A solo member has to ask.
+        // In a longer chain the peers refuse a duplicate. A solo member has to query.
         let mut chains = config.chains.values();
         if has_moved || chains.any(|c| c.members.len() == 1 && c.position(me.node).is_some()) {
             addrs.extend(addresses_known_to_others(me, config, masters, within).await);
@@ -211,7 +214,7 @@ async fn runs_at(me: NodeIdentity, addr: &str, within: Duration) -> Option<Strin
     })
 }
 
-/// Asks the masters and a few nodes, chain peers first, where they believe this node to be.
+/// Returns the addresses that the masters and a few nodes, chain peers first, have for this node.
 async fn addresses_known_to_others(
     me: NodeIdentity,
     config: &ClusterConfig,
@@ -294,8 +297,8 @@ async fn check_suspects(ctx: Arc<PeerContext>) {
     }
 }
 
-/// Watches the address that this node has moved from, while neither a peer nor a master could tell
-/// two processes apart. The one that started later yields.
+/// Watches the address that this node has moved from, while it has no peer or master that could
+/// detect a duplicate. The process that started later yields.
 async fn watch_former_address(ctx: Arc<PeerContext>, addr: String) {
     let watching = async {
         loop {

@@ -1,4 +1,5 @@
-//! Streams from fellows.
+//! Inbound peer links: validates each stream's sender and passes its messages to the driver. Also
+//! serves the scrub requests of peers.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,9 +31,9 @@ use crate::runtime::state::work::Work;
 use crate::runtime::storage::log_thread::{LogQueue, LogWork};
 use crate::runtime::storage::read_pool::Lane;
 
-/// The first frame comes with the stream; who does not say who it is holds no place.
+/// Timeout for the first frame, so that an unidentified connection does not keep its permit.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a full inbox is waited for before it is looked at again.
+/// Interval between retries while the driver's inbox is full.
 const BACK_PRESSURE: Duration = Duration::from_millis(1);
 
 /// The `Chain` service.
@@ -42,7 +43,7 @@ pub(crate) struct ChainService {
     configs: Arc<ConfigStore>,
     repair: Arc<RepairContext>,
     log: Arc<LogQueue>,
-    /// The process that is listened to for each peer (C6).
+    /// The one process per peer whose streams are accepted (C6).
     holders: Arc<Mutex<BTreeMap<NodeId, IdentityHolder>>>,
 }
 
@@ -69,7 +70,7 @@ impl wire::chain_server::Chain for ChainService {
         let repair = Arc::clone(&self.repair);
         let (compared, bytes) =
             in_pool(&self.repair, move || digests::compare(&repair, &call)).await?;
-        // What is read for others counts as well.
+        // Reads for a peer's scrub count against this node's budget too.
         self.repair.throttle.charge_scrub(bytes).await;
         Ok(Response::new(compared.into()))
     }
@@ -88,7 +89,7 @@ impl wire::chain_server::Chain for ChainService {
     }
 }
 
-/// Reads a copy on a thread that may wait for the disk.
+/// Runs a read for a peer's scrub in the read pool.
 async fn in_pool<T: Send + 'static>(
     repair: &RepairContext,
     read: impl FnOnce() -> Result<T, DigestError> + Send + 'static,
@@ -118,9 +119,10 @@ impl ChainService {
         }
     }
 
-    /// The same as `Chain.Link`, on a connection that does not begin as HTTP/2 does.
+    /// Serves the equivalent of `Chain.Link` on a plain TCP connection.
     pub(crate) async fn link_on_tcp(self, mut connection: Connection) {
-        // Also while the disk hangs, or this node would be taken for one that speaks gRPC alone.
+        // Greet even while the disk is hung, or the peer would conclude that this node supports
+        // only gRPC.
         let is_greeted = tokio::select! {
             biased;
             is_greeted = tcp::greet(&mut connection) => is_greeted,
@@ -136,16 +138,16 @@ impl ChainService {
             }
             Ok(())
         };
-        // The sender finds its connection closed.
+        // The sender sees its connection close.
         let _ = self.while_serving(receiving).await;
     }
 
-    /// Receives until the node stops or its disk hangs.
+    /// Runs `receiving` until the node stops or its disk hangs.
     async fn while_serving(
         &self,
         receiving: impl Future<Output = Result<(), Status>> + Send + 'static,
     ) -> Result<(), Status> {
-        // A task of its own, which ends with this call: a frame wakes nothing else.
+        // A separate task that is aborted with this call, so that a frame wakes nothing else.
         let mut task = JoinSet::new();
         let received = async {
             task.spawn(receiving);
@@ -154,27 +156,28 @@ impl ChainService {
         tokio::select! {
             biased;
             () = self.ctx.lifecycle.closed() => Ok(()),
-            () = self.ctx.disk.wait_hung() => Err(Refusal::new(Reason::NotReady, "the disk of this node hangs").to_status()),
+            () = self.ctx.disk.wait_hung() => Err(Refusal::new(Reason::NotReady, "this node's disk is hung").to_status()),
             Some(ended) = received => ended.map_err(|why| Status::internal(why.to_string()))?,
         }
     }
 
-    /// Hands frames to the driver, until the stream ends or a newer one takes its place.
+    /// Passes frames to the driver until the stream ends or a newer one replaces it.
     async fn receive(&self, frames: &mut impl Incoming) -> Result<(), Status> {
         let first = tokio::time::timeout(OPEN_TIMEOUT, frames.frame()).await;
-        let first = first.map_err(|_| invalid("no first frame came"))?;
+        let first = first.map_err(|_| invalid("timed out waiting for the first frame"))?;
         let first = first?.and_then(|f| f.open);
         let open = *first.ok_or_else(|| invalid("the first frame must name its sender"))?;
         if let Err(refusal) = self.check(&open) {
-            tracing::warn!(from = %open.node, why = refusal.message, "a stream is refused");
+            tracing::warn!(from = %open.node, why = refusal.message, "peer stream refused");
             return Err(refusal.to_status());
         }
         let from = open.node;
         let stream = self.admit(&open).map_err(|held| {
-            tracing::debug!(%from, holder = held.addr, "a stream of another process is refused");
+            tracing::debug!(%from, holder = held.addr, "stream from a duplicate process refused");
             invalid(&duplicates::refusal(&held.addr))
         })?;
-        // However the stream ends, even if this call is dropped, the link is broken from then on.
+        // The guard marks the link as broken however the stream ends, even if this future is
+        // dropped.
         let _open = OpenStream {
             service: self,
             from,
@@ -214,7 +217,8 @@ impl ChainService {
             .is_some_and(|holder| holder.on_frame(now, stream))
     }
 
-    /// A fellow that has moved is found where it says that it is: its disk was checked, and it holds the identity.
+    /// Adopts the address that a peer advertises. Its disk id has been checked, and it holds the
+    /// identity.
     async fn update_peer_address(&self, open: LinkOpen) {
         let known = self.ctx.topology.config().nodes.get(&open.node).cloned();
         if open.addr.is_empty() || known.is_none_or(|info| info.addr == open.addr) {
@@ -225,7 +229,7 @@ impl ChainService {
             configs.update_address(open.node, &open.addr, &open.http)
         });
         if let Ok(Err(why)) = moved.await {
-            tracing::warn!(%why, "the new address of a fellow is not used");
+            tracing::warn!(%why, "cannot store a peer's new address");
         }
     }
 
@@ -241,14 +245,14 @@ impl ChainService {
         }
         let log_invalid = |why: &Status| {
             if why.code() == Code::InvalidArgument {
-                tracing::warn!(%from, why = why.message(), "a frame of a fellow is refused");
+                tracing::warn!(%from, why = why.message(), "invalid frame from a peer");
             }
         };
         while let Some(frame) = frames.frame().await.inspect_err(log_invalid)? {
-            // What an older stream still holds must not fall between the frames of a newer one.
+            // Frames still queued on an older stream must not interleave with those of a newer one.
             let now = clock::now();
             if !self.on_frame(now, from, stream) {
-                return Err(invalid("a newer stream has taken its place"));
+                return Err(invalid("a newer stream has replaced this one"));
             }
             if link.on_frame(now) {
                 self.ctx.signals.report_wanted.notify_one();
@@ -260,12 +264,12 @@ impl ChainService {
                 self.log.push(vec![LogWork::Barrier(observer)]);
             }
             if frame.messages.is_empty() {
-                // It only says that the fellow lives.
+                // A heartbeat.
                 continue;
             }
             let mut messages = frame.messages;
             if !self.configs.fault_switch.is_off() {
-                // A test wants no newer config here, not even one that a fellow teaches (C3).
+                // The fault switch also blocks configs that arrive with a peer's refusal (C3).
                 messages.retain(|m| !matches!(m.body, Body::Refuse(_)));
             }
             let weight = messages.iter().map(weight).sum();
@@ -276,14 +280,14 @@ impl ChainService {
                 if !frames.is_sender_alive().await || !self.on_frame(clock::now(), from, stream) {
                     return Ok(());
                 }
-                // A full inbox here says nothing about the fellow.
+                // Local backpressure is no evidence that the peer is dead.
                 link.on_frame(clock::now());
             }
         }
         Ok(())
     }
 
-    /// Refuses strangers before anything is looked at (FAULTS 22).
+    /// Refuses a stream from another cluster, an incompatible release, or an unknown node or disk.
     fn check(&self, open: &LinkOpen) -> Result<(), Refusal> {
         let me = self.ctx.identity;
         check_cluster(self.ctx.identity.cluster, Some(open.cluster))?;
@@ -310,9 +314,10 @@ impl ChainService {
                 if info.disk == open.disk {
                     return Ok(());
                 }
-                // C4, C5: it speaks for the disk that the cluster knows, or for none.
+                // C4, C5: only the registered disk may act for a node.
                 refused(format!(
-                    "node {} is known with disk {}, the sender has disk {}: it has to be registered anew",
+                    "node {} is registered with disk {}, but the sender has disk {}: register \
+                     the node again",
                     open.node, info.disk, open.disk
                 ))
             }
@@ -321,12 +326,12 @@ impl ChainService {
     }
 }
 
-/// Where a fellow's frames come from.
+/// A source of a peer's frames: gRPC or plain TCP.
 trait Incoming: Send {
-    /// `None` behind the last one. Not cancel-safe.
+    /// Returns the next frame, or `None` at the end of the stream. Not cancel-safe.
     fn frame(&mut self) -> impl Future<Output = Result<Option<LinkFrame>, Status>> + Send;
 
-    /// Asked often while no frame is taken: whether the sender is still there.
+    /// Returns true if the sender is still connected. Call it often while no frames are being read.
     fn is_sender_alive(&mut self) -> impl Future<Output = bool> + Send;
 }
 
@@ -336,7 +341,7 @@ impl Incoming for Streaming<wire::LinkFrame> {
         frame.transpose().map_err(|why| invalid(&why.to_string()))
     }
 
-    /// HTTP/2 answers pings by itself, and drops the call of one that is gone.
+    /// HTTP/2 handles pings itself, and drops the call when the sender is gone.
     async fn is_sender_alive(&mut self) -> bool {
         true
     }
@@ -359,7 +364,7 @@ impl Incoming for Receiver<Connection> {
     }
 }
 
-/// A stream that is open.
+/// A guard that marks a link as broken when its stream ends.
 struct OpenStream<'a> {
     service: &'a ChainService,
     from: NodeId,

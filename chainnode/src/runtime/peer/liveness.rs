@@ -1,10 +1,10 @@
-//! The links with the fellows of this node's chains: who they are, and when each was last heard.
+//! Failure detection for peer links: the set of peers, and the time of the last frame from each.
 //!
-//! A fellow is every other member, and every learner, of a chain that this node
-//! is in or follows. Lease rounds and commits pass only between neighbours, and
-//! stop when a member is away; so each node sends every fellow an empty frame
-//! while it has nothing else for it, four times within the silence that counts
-//! as broken. A link is then judged by itself, whatever the rest of its chain does.
+//! A peer is any other member or learner of a chain that this node is in or follows. Lease rounds
+//! and commits pass only between neighbors and stop when a member is down. So each node sends every
+//! peer an empty frame as a heartbeat while the link is idle, four times per `link_silence_ms`, and
+//! each link is judged independently of its chain. The node only reports link state; the masters
+//! decide on exclusion.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,30 +21,30 @@ use tokio::sync::watch;
 use super::rtt::RttProbe;
 use crate::runtime::storage::log_thread::SyncObserver;
 
-/// An idle link carries this many frames within the silence that counts as broken, so that most may be late.
+/// Heartbeats on an idle link per silence timeout, so that most of them may be late.
 const HEARTBEATS_PER_TIMEOUT: u64 = 4;
-/// A frame a link more often than this would be work without use.
+/// The shortest heartbeat interval; more frequent ones would be wasted work.
 const HEARTBEAT_INTERVAL_MIN: Duration = Duration::from_millis(10);
 
-/// How often this process notes that it runs, and the gap after which it was not running.
+/// The interval of [`Peers::tick`], and the gap between ticks that counts as a stall of this
+/// process.
 pub(crate) const TICK_EVERY: Duration = Duration::from_millis(100);
 const STALL_MIN: Duration = Duration::from_millis(200);
-/// What waited in the sockets meanwhile is read within this.
+/// Time after a stall within which the frames queued in the sockets are read.
 const RESUME_GRACE: Duration = Duration::from_millis(100);
 
-/// What is known of one link.
+/// The liveness and latency of one link.
 #[derive(Debug, Default)]
 pub(crate) struct LinkHealth {
-    /// When the last frame came, in nanoseconds of the node's clock; 0 before the first.
+    /// Arrival of the last frame, in nanoseconds of the node's clock; 0 before the first.
     last_frame: AtomicU64,
-    /// A stream broke, either way, and nothing was heard since.
+    /// True if a stream broke in either direction and no frame has arrived since.
     broken: AtomicBool,
-    /// How fast the fellow is.
     pub(crate) rtt: RttProbe,
 }
 
 impl LinkHealth {
-    /// A frame came. True if the link had been broken, or this is the first.
+    /// Records a frame. Returns true if it is the first one or the link was broken.
     pub(crate) fn on_frame(&self, now: Mono) -> bool {
         let before = self.last_frame.swap(now.as_nanos(), Ordering::Relaxed);
         self.broken.swap(false, Ordering::Relaxed) || before == 0
@@ -53,7 +53,7 @@ impl LinkHealth {
     fn report(&self, peer: NodeId, now: Mono, silence: Duration, stall: Stall) -> LinkReport {
         let last_frame = Mono::from_nanos(self.last_frame.load(Ordering::Relaxed));
         let silent = (last_frame > Mono::ZERO).then(|| now.since(last_frame));
-        // Just awake, this process takes a link for what it was before.
+        // Just after a stall, a link keeps the state that it had before.
         let just_resumed = now.since(stall.resumed) <= RESUME_GRACE;
         let recent = silent.is_some_and(|silent| {
             silent <= silence || (just_resumed && stall.began.since(last_frame) <= silence)
@@ -73,28 +73,29 @@ impl SyncObserver for LinkHealth {
     }
 }
 
-/// The node's fellows and their links.
+/// The node's peers and their links.
 #[derive(Debug, Default)]
 pub(crate) struct Peers {
     current: watch::Sender<Arc<BTreeSet<NodeId>>>,
-    /// Of every node that ever opened a stream; only registered ones may, so there are few.
+    /// One entry per node that ever opened a stream. Only registered nodes can, which bounds the
+    /// map.
     links: Mutex<BTreeMap<NodeId, Arc<LinkHealth>>>,
     stall: Mutex<Stall>,
 }
 
-/// When this process last found that it had not been running.
+/// The most recent stall of this process.
 #[derive(Clone, Copy, Debug, Default)]
 struct Stall {
-    /// When it last knew that it runs.
+    /// The time of the latest tick.
     last_tick: Mono,
-    /// When it last knew that, before it stood still.
+    /// The last tick before the stall.
     began: Mono,
-    /// When it found out.
+    /// The first tick after the stall.
     resumed: Mono,
 }
 
 impl Peers {
-    /// Learns who the fellows are.
+    /// Replaces the set of peers.
     pub(crate) fn set_peers(&self, peers: BTreeSet<NodeId>) {
         self.current.send_if_modified(|current| {
             let has_changed = **current != peers;
@@ -105,7 +106,7 @@ impl Peers {
         });
     }
 
-    /// Whether this node is a fellow: only such a link is kept busy.
+    /// Returns true if `node` is a peer. Only links to peers carry heartbeats.
     pub(crate) fn contains(&self, node: NodeId) -> bool {
         self.current.borrow().contains(&node)
     }
@@ -115,7 +116,7 @@ impl Peers {
         self.current.borrow().is_empty()
     }
 
-    /// Resolves when this node is a fellow, or at once if it is.
+    /// Resolves when `node` is a peer; at once if it already is.
     pub(crate) fn wait_for_peer(&self, node: NodeId) -> impl Future<Output = ()> + Send + use<> {
         let mut current = self.current.subscribe();
         async move {
@@ -124,18 +125,19 @@ impl Peers {
                 .await
                 .is_err()
             {
-                // The node is gone, and its links with it.
+                // This node has stopped, so the set never changes.
                 std::future::pending::<()>().await;
             }
         }
     }
 
-    /// The link with this node.
+    /// Returns the state of the link with `node`.
     pub(crate) fn link(&self, node: NodeId) -> Arc<LinkHealth> {
         Arc::clone(self.links.lock().entry(node).or_default())
     }
 
-    /// A stream from or to this node broke. True if that is news.
+    /// Records that a stream from or to `node` broke. Returns true if that changes a peer's link
+    /// state.
     pub(crate) fn on_stream_lost(&self, node: NodeId) -> bool {
         let link = self.links.lock().get(&node).cloned();
         if let Some(link) = &link {
@@ -144,8 +146,8 @@ impl Peers {
         link.is_some_and(|link| !link.broken.swap(true, Ordering::Relaxed)) && self.contains(node)
     }
 
-    /// Says that this process runs. One that was stopped finds every fellow silent when it goes on, while what they
-    /// sent meanwhile waits in its sockets: it blames nobody before it has read that.
+    /// Records that this process is running. After a stall every peer looks silent while its frames
+    /// wait in the sockets, so no link is reported dead until they have been read.
     pub(crate) fn tick(&self, now: Mono) {
         let mut stall = self.stall.lock();
         if now.since(stall.last_tick) >= STALL_MIN {
@@ -154,7 +156,7 @@ impl Peers {
         stall.last_tick = stall.last_tick.max(now);
     }
 
-    /// The links with all fellows, by node.
+    /// Returns the state of the link with each peer, in node order.
     pub(crate) fn report(&self, now: Mono, silence: Duration) -> Vec<LinkReport> {
         let current = Arc::clone(&self.current.borrow());
         let links = self.links.lock();
@@ -168,13 +170,13 @@ impl Peers {
     }
 }
 
-/// How often an idle link to a fellow carries an empty frame.
+/// Returns the interval between heartbeats on an idle link.
 pub(crate) fn heartbeat_interval(settings: &Settings) -> Duration {
     Duration::from_millis(settings.link_silence_ms / HEARTBEATS_PER_TIMEOUT)
         .max(HEARTBEAT_INTERVAL_MIN)
 }
 
-/// Adds the fellows that a node has in one chain.
+/// Adds the peers that node `me` has in one chain.
 pub(crate) fn add_chain_peers(
     into: &mut BTreeSet<NodeId>,
     chain: &ChainConfig,
@@ -217,7 +219,10 @@ mod tests {
         let now = Mono::from_millis(1000);
         assert_eq!(peers.report(now, SILENCE)[0].silent, None);
         assert!(!alive(&peers, now));
-        assert!(peers.link(TWO).on_frame(now), "the first frame is news");
+        assert!(
+            peers.link(TWO).on_frame(now),
+            "the first frame changes the state"
+        );
         assert!(alive(&peers, now.plus(SILENCE)));
         assert!(!alive(&peers, now.plus(SILENCE * 2)));
         assert!(!peers.link(TWO).on_frame(now.plus(SILENCE * 2)));
@@ -234,7 +239,7 @@ mod tests {
         assert!(!alive(&peers, resumed));
         peers.tick(resumed);
         assert!(alive(&peers, resumed));
-        // Nothing had come, it turns out; and the next stall does not make up for it.
+        // No frame was queued after all, and a second stall does not extend the grace period.
         let later = resumed.plus(RESUME_GRACE * 2);
         assert!(!alive(&peers, later));
         peers.tick(later);
@@ -248,7 +253,7 @@ mod tests {
         let now = Mono::from_millis(1000);
         peers.link(TWO).on_frame(now);
         assert!(peers.on_stream_lost(TWO));
-        assert!(!peers.on_stream_lost(TWO), "said once");
+        assert!(!peers.on_stream_lost(TWO), "reported once");
         assert!(!alive(&peers, now));
         assert!(peers.link(TWO).on_frame(now));
         assert!(alive(&peers, now));

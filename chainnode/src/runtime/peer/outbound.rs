@@ -1,4 +1,5 @@
-//! Streams to fellows, and to whom else there is something to say: one a node, all shards together.
+//! Outbound peer links: one stream per node, shared by all shards, with reconnection and
+//! heartbeats.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,12 +23,12 @@ use crate::runtime::base::clock;
 use crate::runtime::base::grpc::{self, CONNECT_TIMEOUT};
 use crate::runtime::state::work::Work;
 
-/// The first pause before another try, and the longest: a fellow that comes back is met within it.
+/// The initial and the longest reconnect backoff. A returning peer is reached within the latter.
 const RETRY_MIN: Duration = Duration::from_millis(20);
 const RETRY_MAX: Duration = Duration::from_millis(320);
-/// A stream that lived this long was not refused: a refusal comes with the first answer.
+/// A stream that lasted this long was not refused, since a refusal is the first response.
 const STREAM_STABLE_AFTER: Duration = Duration::from_secs(1);
-/// And it greets within this one, unless it is still recovering; then it is dialled again.
+/// Timeout for the peer's greeting. A peer that is still recovering misses it and is dialed again.
 const GREETING_TIMEOUT: Duration = Duration::from_secs(4);
 
 struct Route {
@@ -41,7 +42,7 @@ impl Drop for Route {
     }
 }
 
-/// The streams to all fellows; owned by the driver.
+/// The outbound streams to other nodes; owned by the driver.
 pub(crate) struct Links {
     ctx: Arc<PeerContext>,
     peers: BTreeMap<NodeId, Route>,
@@ -55,7 +56,7 @@ impl Links {
         }
     }
 
-    /// Learns where fellows are.
+    /// Updates the addresses, and starts a task for each new or moved node.
     pub(crate) fn route(&mut self, config: &ClusterConfig) {
         let me = self.ctx.identity.node;
         self.peers
@@ -80,14 +81,15 @@ impl Links {
         }
     }
 
-    /// Sends messages, or tells the replicas that they are lost.
+    /// Queues messages for a node. If the queue overflows, notifies the replicas that the link is
+    /// lost.
     pub(crate) fn send(&self, to: NodeId, messages: Vec<Message>) {
-        // A node whose address is not known is as good as one that does not answer.
+        // A node without a known address is treated as unreachable.
         let Some(peer) = self.peers.get(&to) else {
             return;
         };
         if !peer.queue.push(messages) {
-            tracing::warn!(%to, "a fellow does not keep up: its links begin anew");
+            tracing::warn!(%to, "peer send queue is full; resetting its links");
             self.ctx.inbox.push(Work::LinkLost { to });
         }
     }
@@ -101,13 +103,13 @@ struct Outgoing {
 }
 
 impl Outgoing {
-    /// Connects and sends, again and again, until the node stops or the fellow moves.
+    /// Connects and sends, with backoff after failures, until this node stops or the peer moves.
     async fn run(self) {
         let mut backoff = RETRY_MIN;
-        // Each reason is said once, and again after it was over.
+        // Log each reason once, and again after a stable stream.
         let (mut last_logged, mut was_grpc) = (String::new(), false);
         while !self.ctx.lifecycle.is_stopping() && !self.queue.has_ended() {
-            // In a large cluster most nodes share no chain with this one, and need no connection of it.
+            // In a large cluster most nodes share no chain with this one and need no connection.
             tokio::select! {
                 () = self.ctx.peers.wait_for_peer(self.to) => {}
                 () = self.queue.wait_until_needed() => {}
@@ -125,16 +127,17 @@ impl Outgoing {
                 Ok(connection) => {
                     let is_grpc = matches!(connection, Connection::Grpc(_));
                     if !std::mem::replace(&mut was_grpc, is_grpc) && is_grpc {
-                        tracing::info!(to = %self.to, addr = self.addr, "a fellow is reached by gRPC alone, which is slower: an older release, or a proxy");
+                        tracing::info!(to = %self.to, addr = self.addr, "peer link uses gRPC, which is slower than plain TCP: the peer runs \
+                         an older release or is behind a proxy");
                     }
                     let began = clock::now();
                     let why = self.stream(connection).await;
-                    // Other nodes hear too little of this one to know which process is live.
+                    // Only peers receive frames often enough to know which process is live.
                     if self.ctx.peers.contains(self.to) {
                         self.ctx.duplicates.on_stream_ended(&why);
                     }
-                    // A fellow that connects and then refuses is no better than one that is away:
-                    // only a stream that was of use starts the pauses over.
+                    // Only a stable stream resets the backoff, so that a peer that connects and
+                    // then refuses is treated like one that is down.
                     if clock::now().since(began) >= STREAM_STABLE_AFTER {
                         (backoff, last_logged) = (RETRY_MIN, String::new());
                     }
@@ -143,10 +146,10 @@ impl Outgoing {
                 Err(why) => why,
             };
             if last_logged != why {
-                tracing::info!(to = %self.to, addr = self.addr, why, "no stream to a fellow; trying again");
+                tracing::info!(to = %self.to, addr = self.addr, why, "no stream to a peer; retrying");
                 last_logged = why;
             }
-            // Jitter, so that nodes that lost each other at once do not try at once.
+            // Jitter keeps nodes that lost each other together from retrying together.
             let jitter = clock::now().as_nanos() % 50;
             self.ctx
                 .lifecycle
@@ -156,7 +159,7 @@ impl Outgoing {
         }
     }
 
-    /// Keeps the link of a fellow busy, so that silence means something.
+    /// Sends heartbeats on an idle link, so that the peer can treat silence as a failure.
     async fn heartbeat(&self) -> std::convert::Infallible {
         loop {
             let every = liveness::heartbeat_interval(&self.ctx.settings.get());
@@ -167,7 +170,7 @@ impl Outgoing {
         }
     }
 
-    /// One stream, until it breaks; why it did.
+    /// Runs one stream until it breaks, and returns the reason.
     async fn stream(&self, connection: Connection) -> String {
         let me = self.ctx.identity;
         let open = LinkOpen {
@@ -187,8 +190,8 @@ impl Outgoing {
         }
         let why = tokio::select! {
             why = connection.send_frames(frames) => why,
-            () = self.ctx.lifecycle.closed() => return "the node stops".to_owned(),
-            () = self.ctx.disk.wait_hung() => "the disk of this node hangs".to_owned(),
+            () = self.ctx.lifecycle.closed() => return "the node is stopping".to_owned(),
+            () = self.ctx.disk.wait_hung() => "this node's disk is hung".to_owned(),
             never = self.heartbeat() => match never {},
         };
         self.queue.disconnect();
@@ -200,15 +203,16 @@ impl Outgoing {
     }
 }
 
-/// What a stream travels on.
+/// The transport of a stream.
 enum Connection {
     Tcp(TcpStream),
-    /// To a node of an older release, or through a proxy for gRPC.
+    /// For a node of an older release, or through a gRPC proxy.
     Grpc(Channel),
 }
 
 impl Connection {
-    /// The cheaper one, if the other end knows it; or why there is none.
+    /// Connects with plain TCP, which is cheaper, and falls back to gRPC if the peer does not
+    /// support it.
     async fn to(addr: &str) -> Result<Self, String> {
         let silent = |_| LinkError::Silent.to_string();
         let socket = timeout(CONNECT_TIMEOUT, catena_transport::connect_tcp(addr))
@@ -229,12 +233,13 @@ impl Connection {
             .map_err(|why| why.to_string())
     }
 
-    /// Sends frames until that is over; why it is.
+    /// Sends frames until the stream ends, and returns the reason.
     async fn send_frames(self, frames: Frames) -> String {
         match self {
             Self::Tcp(socket) => {
                 let (receipts, socket) = socket.into_split();
-                // A task of its own, which ends with this call: a frame wakes nothing else.
+                // A separate task that is aborted with this call, so that a frame wakes nothing
+                // else.
                 let mut sending = JoinSet::new();
                 sending.spawn(tcp::send(socket, frames));
                 tokio::select! {
@@ -249,7 +254,7 @@ impl Connection {
             Self::Grpc(channel) => {
                 let mut client = wire::chain_client::ChainClient::new(channel)
                     .max_encoding_message_size(limits::LINK_FRAME_BYTES_MAX);
-                // The answer never comes while the stream lives.
+                // The response arrives only when the stream ends.
                 match client.link(frames.map(wire::LinkFrame::from)).await {
                     Ok(_) => LinkError::Closed.to_string(),
                     Err(status) => status.message().to_owned(),

@@ -1,4 +1,4 @@
-//! What waits for one fellow, and the stream that the transport takes it from, frame by frame.
+//! The send queue for one peer, and the stream of frames that the transport drains from it.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -20,7 +20,7 @@ use crate::runtime::base::limits::{
     LINK_QUEUE_BYTES_MAX, LINK_QUEUE_MESSAGES_MAX, LINK_QUEUE_UNCONNECTED_MAX,
 };
 
-/// The messages for one fellow.
+/// The bounded queue of messages for one peer.
 #[derive(Debug, Default)]
 pub(crate) struct LinkQueue(Mutex<Queue>, Notify);
 
@@ -28,15 +28,15 @@ pub(crate) struct LinkQueue(Mutex<Queue>, Notify);
 struct Queue {
     messages: VecDeque<(Message, usize)>,
     bytes: usize,
-    /// The number of the present stream; `None` while there is none.
+    /// The number of the current stream, or `None` while disconnected.
     stream: Option<u64>,
     last_stream: u64,
-    /// Something was dropped since the fellow was last told from the beginning.
+    /// True if messages were dropped since the links were last reset.
     lost: bool,
     ended: bool,
-    /// Something was sent since the last beat.
+    /// True if a message was sent since the last heartbeat tick.
     busy: bool,
-    /// An empty frame is due.
+    /// True if an empty frame is due.
     heartbeat: bool,
     writer: Option<Waker>,
 }
@@ -48,7 +48,8 @@ impl Queue {
         self.heartbeat = false;
     }
 
-    /// What goes into the next frame: at least one message, if any waits.
+    /// Takes the messages for the next frame: up to the target size, and at least one if any is
+    /// queued.
     fn pack(&mut self) -> Vec<Message> {
         let (mut count, mut bytes) = (0, 0);
         for (_, weight) in &self.messages {
@@ -73,7 +74,8 @@ impl Queue {
 }
 
 impl LinkQueue {
-    /// Adds messages; false if the fellow does not keep up: its stream is broken then, and everything is lost.
+    /// Queues messages. Returns false on overflow, which ends the stream and drops everything
+    /// queued.
     pub(crate) fn push(&self, messages: Vec<Message>) -> bool {
         let mut queue = self.0.lock();
         for message in messages {
@@ -101,11 +103,12 @@ impl LinkQueue {
         if !connected {
             self.1.notify_one();
         }
-        // Without a stream, the loss is told when there is one.
+        // Without a stream, the next `connect` reports the loss.
         fits || !connected
     }
 
-    /// A stream is there. True if something was lost before it: the links begin anew.
+    /// Starts a new stream. Also returns true if messages were lost before it, so the links must be
+    /// reset.
     pub(crate) fn connect(
         self: &Arc<Self>,
         open: LinkOpen,
@@ -123,7 +126,7 @@ impl LinkQueue {
         (frames, std::mem::take(&mut queue.lost))
     }
 
-    /// The stream is gone, and what was on it.
+    /// Ends the current stream and drops its queued messages.
     pub(crate) fn disconnect(&self) {
         let woken = self.0.lock().reset();
         if let Some(writer) = woken {
@@ -131,7 +134,7 @@ impl LinkQueue {
         }
     }
 
-    /// Sends an empty frame if nothing else was sent since the last beat, and nothing waits.
+    /// Sends an empty frame if nothing was sent since the last call and nothing is queued.
     pub(crate) fn heartbeat(&self) {
         let mut queue = self.0.lock();
         if std::mem::take(&mut queue.busy) || !queue.messages.is_empty() {
@@ -145,7 +148,7 @@ impl LinkQueue {
         }
     }
 
-    /// Nobody will send to this fellow at this address any more.
+    /// Closes the queue permanently, because the peer has moved or is gone.
     pub(crate) fn end(&self) {
         let mut queue = self.0.lock();
         queue.ended = true;
@@ -157,7 +160,7 @@ impl LinkQueue {
         self.1.notify_one();
     }
 
-    /// Resolves when there is something to send, or to tell, or nobody will send any more.
+    /// Resolves when there is a message to send or a loss to report, or the queue has ended.
     pub(crate) async fn wait_until_needed(&self) {
         loop {
             {
@@ -166,12 +169,12 @@ impl LinkQueue {
                     return;
                 }
             }
-            // One who was notified in between finds its permit here.
+            // A notification since the check above has left a permit.
             self.1.notified().await;
         }
     }
 
-    /// Whether [`LinkQueue::end`] was called.
+    /// Returns true if [`LinkQueue::end`] was called.
     pub(crate) fn has_ended(&self) -> bool {
         self.0.lock().ended
     }
@@ -183,7 +186,7 @@ pub(crate) struct Frames {
     queue: Arc<LinkQueue>,
     stream: u64,
     opening: Option<LinkOpen>,
-    /// Whose frames also ask how fast the fellow is.
+    /// The link whose RTT probes travel with these frames.
     link: Arc<LinkHealth>,
 }
 
@@ -212,7 +215,7 @@ impl Stream for Frames {
     }
 }
 
-/// Bytes that a message takes in queues and frames, roughly.
+/// Returns the approximate bytes that a message occupies in queues and frames.
 pub(crate) fn weight(message: &Message) -> usize {
     const FIXED: usize = 96;
     FIXED
@@ -274,8 +277,12 @@ mod tests {
         let queue = Arc::new(LinkQueue::default());
         assert!(queue.push(vec![message(1), message(2)]));
         let (mut frames, lost) = queue.connect(open(), Arc::default());
-        assert!(!lost, "what waited for the stream is sent");
-        assert_eq!(next(&mut frames), Some(Some(0)), "the opening goes alone");
+        assert!(!lost, "messages queued before the stream are sent");
+        assert_eq!(
+            next(&mut frames),
+            Some(Some(0)),
+            "the opening frame has no messages"
+        );
         assert_eq!(next(&mut frames), Some(Some(2)));
         assert_eq!(next(&mut frames), None);
         let large = limits::LINK_FRAME_BYTES_TARGET - 200;

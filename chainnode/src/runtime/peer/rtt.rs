@@ -1,12 +1,11 @@
-//! How fast a fellow is, measured by this node (FAULTS 16).
+//! Measurement of a peer's round-trip time (RTT) and log latency, for the detection of slow
+//! members.
 //!
-//! A member that becomes slow does not say so: its own clock runs, and its own
-//! queues look short to it. So its neighbours measure it. Frames carry a pulse: a
-//! question, which is the sender's own time, and the fellow's question given back
-//! with how long it was kept. That gives the link's way there and back, and no two
-//! clocks are compared. The same question also goes through the fellow's log
-//! thread, and comes back once everything that waited there before it was appended
-//! and synced: so long would a record have waited.
+//! A slow member cannot be relied on to notice that it is slow, so its peers measure it. A frame
+//! carries a probe, which is the sender's timestamp, and echoes the peer's last probe with the time
+//! for which it was held. That yields the RTT without comparing clocks. Each probe also passes
+//! through the peer's log thread and is echoed again once everything queued before it is fsynced,
+//! which is the latency that a record would have seen.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -16,14 +15,15 @@ use catena_proto::time::Mono;
 use catena_proto::wire;
 use parking_lot::Mutex;
 
-/// A fellow is asked this often: nine answers come in some two seconds.
+/// Interval between probes, which fills the sample window in about two seconds.
 const PROBE_EVERY: Duration = Duration::from_millis(250);
-/// Answers that count. The middle one is reported, so that a few late ones mean nothing.
+/// The size of the sample window. The median is reported, so a few outliers have no effect.
 const SAMPLES: usize = 9;
-/// A question that is not answered for this long counts as an answer that took as long: the log may hang.
+/// After this time an unanswered log probe counts with its waiting time, because the log may be
+/// hung.
 const OVERDUE: Duration = Duration::from_secs(1);
 
-/// The latest answers, each as how long it took.
+/// A ring buffer of the latest latencies.
 #[derive(Debug, Default)]
 struct Samples {
     took: [Duration; SAMPLES],
@@ -44,7 +44,7 @@ impl Samples {
     }
 }
 
-/// A question of the fellow's that is to go back: its time, and when it was ready to.
+/// A peer's probe that waits to be echoed: its timestamp, and the time since which it is ready.
 #[derive(Clone, Copy, Debug)]
 struct Echo {
     sent_at: u64,
@@ -62,22 +62,22 @@ struct State {
     sent_at: Mono,
     link: Samples,
     log: Samples,
-    /// The oldest question that the fellow's log has not answered.
+    /// The oldest probe that the peer's log has not echoed.
     log_waits_for: Option<Mono>,
     echo: Option<Echo>,
     log_echo: Option<Echo>,
 }
 
-/// Both sides of the questions between this node and one fellow.
+/// The probe state for both directions between this node and one peer.
 #[derive(Debug, Default)]
 pub(crate) struct RttProbe {
     state: Mutex<State>,
-    /// The fellow's question that waits for this node's log: one at a time.
+    /// The peer's probe that is in this node's log queue, or 0. There is at most one.
     at_log: AtomicU64,
 }
 
 impl RttProbe {
-    /// What goes with a frame that leaves now.
+    /// Returns the probe and echoes to attach to a frame that is sent now.
     pub(crate) fn on_send(&self, now: Mono) -> Option<wire::Pulse> {
         let mut state = self.state.lock();
         let is_probe_due = now.since(state.sent_at) >= PROBE_EVERY;
@@ -99,7 +99,8 @@ impl RttProbe {
         Some(pulse)
     }
 
-    /// A frame brought a pulse. True if its question is to go through the log.
+    /// Handles the probe and echoes of a received frame. Returns true if the probe must pass
+    /// through the log.
     pub(crate) fn on_receive(&self, now: Mono, pulse: &wire::Pulse) -> bool {
         let mut state = self.state.lock();
         let took = |returned: u64, kept_us: u32| {
@@ -130,7 +131,7 @@ impl RttProbe {
         idle.is_ok()
     }
 
-    /// Everything that was before the fellow's question in this node's log is durable.
+    /// Records that everything queued in the log before the peer's probe is durable.
     pub(crate) fn on_log_synced(&self, now: Mono) {
         let sent_at = self.at_log.swap(0, Ordering::Relaxed);
         if sent_at > 0 {
@@ -141,20 +142,20 @@ impl RttProbe {
         }
     }
 
-    /// The stream broke: nothing that was asked comes back.
+    /// Resets the state after the stream broke, since no outstanding probe will be echoed.
     pub(crate) fn reset(&self) {
         let mut state = self.state.lock();
         state.log_waits_for = None;
         (state.echo, state.log_echo) = (None, None);
-        // The next process may be of another release.
+        // The peer's next process may run another release.
         (state.link, state.log) = Default::default();
     }
 
-    /// How fast the fellow is, as far as that is known.
+    /// Returns the peer's median RTT and log latency, where known.
     pub(crate) fn latency(&self, now: Mono) -> PeerLatency {
         let state = self.state.lock();
         let overdue = state.log_waits_for.map(|sent_at| now.since(sent_at));
-        // Who never answers runs a release that knows no such questions.
+        // A peer that has never echoed runs a release without probes.
         let overdue = overdue.filter(|waits| *waits >= OVERDUE && state.link.median().is_some());
         PeerLatency {
             link: state.link.median(),
@@ -171,7 +172,8 @@ mod tests {
         Duration::from_millis(ms)
     }
 
-    /// Two nodes whose clocks have nothing in common, a link that takes `delay` each way, and a log that takes `log`.
+    /// Simulates two nodes with unrelated clocks, a one-way `delay`, and a log latency of `log` on
+    /// the second.
     fn simulate(delay: Duration, log: Duration) -> (PeerLatency, PeerLatency) {
         let (a, b) = (RttProbe::default(), RttProbe::default());
         let (clock_a, clock_b) = (Mono::from_millis(1_000), Mono::from_millis(900_000));
@@ -206,8 +208,8 @@ mod tests {
     #[test]
     fn overdue_log_probe_counts_as_its_waiting_time() {
         let (a, start) = (RttProbe::default(), Mono::from_millis(1_000));
-        let sent_at = a.on_send(start).expect("a question").asked;
-        // A release that knows no such questions answers none, and is not slow.
+        let sent_at = a.on_send(start).expect("a probe").asked;
+        // A release without probes echoes none, and must not count as slow.
         assert_eq!(a.latency(start.plus(ms(3_000))), PeerLatency::default());
         let link_only = wire::Pulse {
             returned: sent_at,

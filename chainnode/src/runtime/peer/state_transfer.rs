@@ -1,4 +1,5 @@
-//! Pages of this node's state for a follower that scans (rule M4).
+//! The sending side of a state transfer (rule M4): reads chunks of the engine's state for a
+//! follower that the log cannot catch up.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,7 +20,7 @@ use crate::runtime::storage::read_pool::Lane;
 use crate::runtime::storage::throttle::RepairThrottle;
 use crate::runtime::storage::{Storage, measure};
 
-/// Pages that are counted for each one that is sent, until it is known what the copy will be.
+/// Chunks measured for each chunk sent, until the total size of the transfer is known.
 const CHUNKS_MEASURED_PER_CHUNK: usize = 8;
 
 /// The sending side of state transfers.
@@ -31,10 +32,10 @@ pub(crate) struct TransferSender {
     pub(crate) transfers: Transfers,
 }
 
-/// A page: shard, follower, link and number.
+/// The id of a chunk: shard, follower, link and chunk number.
 type ChunkId = (ShardId, NodeId, u64, u64);
 
-/// A page that is on its way to a follower, until this is dropped.
+/// A guard that marks a chunk as in flight.
 struct InFlightChunk<'a> {
     transfers: &'a Transfers,
     page: ChunkId,
@@ -46,11 +47,11 @@ impl Drop for InFlightChunk<'_> {
     }
 }
 
-/// Bytes of a whole copy, as they were counted last.
+/// The measured size of a shard's state in bytes.
 #[derive(Clone, Debug)]
 enum StateSize {
     Complete(u64),
-    /// This part of it is still to be counted.
+    /// `bytes` are measured, and `rest` is still to be scanned.
     Partial {
         bytes: u64,
         rest: KeyRange,
@@ -58,7 +59,7 @@ enum StateSize {
 }
 
 impl StateSize {
-    /// 0 while it is not known.
+    /// Returns the size, or 0 while the measurement is incomplete.
     const fn known(&self) -> u64 {
         match self {
             Self::Complete(bytes) => *bytes,
@@ -76,7 +77,7 @@ pub(crate) struct Transfers {
 }
 
 impl Transfers {
-    /// A page of a copy is being read for a follower; `None` if that very page is already.
+    /// Marks a chunk as in flight. Returns `None` if it already is.
     fn begin_chunk(&self, shard: ShardId, read: &ChunkRead) -> Option<InFlightChunk<'_>> {
         let page = (shard, read.to, read.link.no, read.page_no);
         let is_new = self.chunks.lock().insert(page);
@@ -100,14 +101,14 @@ impl Transfers {
     }
 }
 
-/// Reads a page from one view of the engine and hands it to the replica as soon as the budget allows.
+/// Waits for the throttle, reads one chunk from a single engine view, and passes it to the replica.
 pub(crate) async fn serve(
     sender: Arc<TransferSender>,
     shard: ShardId,
     range: KeyRange,
     read: ChunkRead,
 ) {
-    // A follower that waits asks again: the page that is on its way is the answer to that too.
+    // A waiting follower repeats its request. The chunk in flight serves the repetition too.
     let Some(_in_flight) = sender.transfers.begin_chunk(shard, &read) else {
         return;
     };
@@ -134,17 +135,19 @@ pub(crate) async fn serve(
             sender.inbox.send_input(shard, input);
         }
         Ok(Err(why)) => {
-            // The follower asks again, and the row is mended meanwhile.
-            tracing::error!(shard = shard.get(), %why, "a page of the state cannot be read");
+            // The follower repeats its request, and the row is repaired meanwhile.
+            tracing::error!(shard = shard.get(), %why, "cannot read a state transfer chunk");
             sender.corruption.suspect(&why);
         }
-        Err(why) => tracing::error!(shard = shard.get(), %why, "a page of the state was not read"),
+        Err(why) => {
+            tracing::error!(shard = shard.get(), %why, "the read of a state transfer chunk did not run")
+        }
     }
 }
 
-/// What all of a shard's pages will be, about; 0 while it is not known.
+/// Advances the measurement of a shard's size. Returns the approximate bytes, or 0 while unknown.
 fn size(sender: &TransferSender, shard: ShardId, range: &KeyRange, is_first: bool) -> u64 {
-    // What was counted for an earlier copy may be long ago.
+    // A size from an earlier transfer may be outdated.
     let counted = sender.transfers.size(shard).filter(|_| !is_first);
     let (before, rest) = match counted {
         Some(StateSize::Complete(bytes)) => return bytes,
@@ -152,7 +155,7 @@ fn size(sender: &TransferSender, shard: ShardId, range: &KeyRange, is_first: boo
         _ => (0, range.clone()),
     };
     let mut chunks = 1..CHUNKS_MEASURED_PER_CHUNK;
-    // Whoever sends the page will tell of damage.
+    // Reading the chunk itself reports any corruption.
     let Ok((bytes, rest)) = measure::measure(&sender.storage, rest, || chunks.next().is_some())
     else {
         return 0;
@@ -211,7 +214,7 @@ fn read_chunk(
     })
 }
 
-/// A session as replicas exchange it.
+/// Converts a stored session to the form that replicas exchange.
 pub(crate) fn session_state(stored: StoredSession) -> SessionState {
     SessionState {
         session: stored.session,

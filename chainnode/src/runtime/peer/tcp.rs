@@ -1,11 +1,12 @@
-//! A fellow's stream on a TCP connection of its own, without HTTP/2 (`docs/decisions/046-links-on-plain-tcp.md`).
+//! The peer link protocol on plain TCP, without HTTP/2. See `docs/internals/data-path.md`.
 //!
 //! ```text
-//! sender    GREETING, then for each frame its length (four bytes, big-endian) and its bytes; or PING
-//! receiver  GREETING, then a RECEIPT now and then while bytes come; at last, maybe, why it refuses, in words
+//! sender    GREETING, then per frame its length (4 bytes, big-endian) and its bytes; or PING
+//! receiver  GREETING, then a RECEIPT at intervals while bytes arrive; on refusal, the reason
 //! ```
 //!
-//! It comes to the gRPC port. Whoever does not greet back is sent the same frames by `Chain.Link`.
+//! It shares the gRPC port. A peer that does not return the greeting gets the same frames through
+//! `Chain.Link`.
 
 use std::convert::Infallible;
 use std::io::{self, IoSlice};
@@ -21,52 +22,57 @@ use futures::{Stream, StreamExt};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::time::{Instant, Sleep, sleep, timeout};
 
-/// As long as HTTP/2's preface, so that a server that expects that one refuses at once; the first byte tells them apart.
+/// The first bytes in each direction. As long as the HTTP/2 preface, so that a gRPC-only server
+/// rejects it at once; the first byte distinguishes the two.
 pub(crate) const GREETING: &[u8; 24] = b"catena.v1.Chain/Link\r\n\r\n";
-/// In the place of a length: no frame, only something to give a receipt for.
+/// A length value that stands for no frame and only prompts a receipt.
 const PING: u32 = u32::MAX;
 const RECEIPT: u8 = 0;
 
-/// A sender without frames is heard after this long.
+/// Idle time after which the sender pings.
 const PING_AFTER: Duration = Duration::from_secs(1);
-/// Receipts are for bytes and not for frames, so that a large frame may take its time on a slow line.
+/// Interval between receipts. They acknowledge bytes, not frames, so that a large frame can cross a
+/// slow network.
 const RECEIPT_EVERY: Duration = Duration::from_millis(1_500);
-/// While nothing is read only a write that fails tells of the sender's death: two of them, well within a link's silence.
+/// The receipt interval under backpressure. While nothing is read, only a failed write reveals a
+/// dead sender. That takes two writes, which must fit well within the link's silence timeout.
 const RECEIPT_EVERY_HELD: Duration = Duration::from_millis(50);
-/// Without one the sender dials anew: TCP by itself takes minutes to give up, and seconds to find a healed network.
+/// Time without a receipt after which the sender reconnects. TCP alone takes minutes to give up,
+/// and seconds to notice a healed network.
 const RECEIPT_TIMEOUT: Duration = Duration::from_secs(4);
-/// A silent sender gives its place back after this long.
+/// Time without bytes after which the receiver closes the connection and frees its permit.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
-/// Who is refused has so long to hear why.
+/// Time allowed for delivering the reason for a refusal.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(1);
-/// A reason is a sentence or two.
+/// The longest reason that is read; it is a sentence or two.
 const REFUSAL_BYTES_MAX: u64 = 1 << 10;
-/// The first frame names its sender and no more: a stranger gets no memory to speak of.
+/// The limit for the first frame, which only names the sender. It bounds the memory that an
+/// unidentified connection can claim.
 const OPENING_BYTES_MAX: usize = 16 << 10;
-/// What each end keeps from frame to frame: a group of some hundred small records.
+/// The buffer that each end reuses between frames: a group of a few hundred small records.
 const BUFFER_BYTES: usize = 64 << 10;
 
 const _: () =
     assert!(PING_AFTER.as_millis() + RECEIPT_EVERY.as_millis() < RECEIPT_TIMEOUT.as_millis());
 const _: () = assert!(LINK_FRAME_BYTES_MAX < PING as usize);
 
-/// Why a stream is over; its sender dials again.
+/// The reason why a stream ended. The sender then reconnects.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum LinkError {
-    #[error("it was closed")]
+    #[error("the connection was closed")]
     Closed,
-    #[error("the other end is silent")]
+    #[error("the peer is not responding")]
     Silent,
-    /// In the receiver's words.
+    /// The receiver refused the stream with this message.
     #[error("{0}")]
     Refused(String),
-    #[error("a frame is refused: {0}")]
+    #[error("invalid frame: {0}")]
     Frame(#[from] ParseError),
     #[error(transparent)]
     Io(#[from] io::Error),
 }
 
-/// Greets the other end; whether it does the same.
+/// Sends the greeting. Returns true if the other end sends it too.
 pub(crate) async fn greet(socket: &mut (impl AsyncRead + AsyncWrite + Unpin)) -> bool {
     if socket.write_all(GREETING).await.is_err() {
         return false;
@@ -83,7 +89,8 @@ pub(crate) async fn greet(socket: &mut (impl AsyncRead + AsyncWrite + Unpin)) ->
     true
 }
 
-/// Writes frames as they come, until there are no more. Not cancel-safe: the connection ends with it.
+/// Writes frames until their stream ends. Not cancel-safe: the connection must be closed
+/// afterwards.
 pub(crate) async fn send(
     mut socket: impl AsyncWrite + Unpin,
     mut frames: impl Stream<Item = LinkFrame> + Unpin,
@@ -103,7 +110,7 @@ pub(crate) async fn send(
     }
 }
 
-/// Records go to the socket from where they lie.
+/// Writes one frame with vectored I/O, without copying its records.
 async fn write(socket: &mut (impl AsyncWrite + Unpin), frame: &Frame) -> io::Result<()> {
     let length = u32::try_from(frame.bytes())
         .map_err(io::Error::other)?
@@ -120,13 +127,14 @@ async fn write(socket: &mut (impl AsyncWrite + Unpin), frame: &Frame) -> io::Res
     Ok(())
 }
 
-/// Listens to the receiver for as long as it gives receipts.
+/// Reads receipts until they time out, the connection closes or a refusal arrives.
 pub(crate) async fn read_receipts(
     mut socket: impl AsyncRead + Unpin,
 ) -> Result<Infallible, LinkError> {
     let (mut received, mut waited) = (vec![RECEIPT], Duration::ZERO);
     while received == [RECEIPT] {
-        // In steps: however long this process stood still, and sent nothing, it counts as one of them.
+        // Wait in steps, so that a stall of this process, during which it sent nothing, counts as
+        // only one step.
         waited = match timeout(PING_AFTER, socket.read(&mut received))
             .await
             .ok()
@@ -140,7 +148,7 @@ pub(crate) async fn read_receipts(
             return Err(LinkError::Silent);
         }
     }
-    // Half a reason is better than none.
+    // On a timeout or error, keep the part of the reason that has arrived.
     let _ = timeout(
         REFUSAL_TIMEOUT,
         socket.take(REFUSAL_BYTES_MAX).read_to_end(&mut received),
@@ -151,11 +159,11 @@ pub(crate) async fn read_receipts(
     ))
 }
 
-/// The end at which frames come, after the greetings.
+/// The receiving end of a link, after the greetings.
 pub(crate) struct Receiver<S> {
     socket: BufReader<S>,
     frame_bytes_max: usize,
-    /// When the latest one was given; the greeting is the first.
+    /// The time of the latest receipt; the greeting counts as the first.
     receipt_at: Instant,
     silence: Pin<Box<Sleep>>,
 }
@@ -170,7 +178,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Receiver<S> {
         }
     }
 
-    /// The next frame, in memory of its own. Not cancel-safe.
+    /// Reads the next frame into its own allocation. Not cancel-safe.
     pub(crate) async fn read(&mut self) -> Result<LinkFrame, LinkError> {
         let mut length = PING.to_be_bytes();
         while length == PING.to_be_bytes() {
@@ -179,7 +187,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Receiver<S> {
         let bytes = u32::from_be_bytes(length) as usize;
         let max = std::mem::replace(&mut self.frame_bytes_max, LINK_FRAME_BYTES_MAX);
         if bytes > max {
-            let why = format!("it has {bytes} bytes, at most {max} are taken");
+            let why = format!("it has {bytes} bytes, at most {max} are allowed");
             return Err(ParseError::Invalid {
                 field: "frame",
                 why,
@@ -205,7 +213,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Receiver<S> {
         Ok(())
     }
 
-    /// To be called often by who has no room for more: the sender waits, and one that is gone is found out.
+    /// Keeps the sender waiting under backpressure, and fails if it is gone. Must be called often.
     pub(crate) async fn hold(&mut self) -> Result<(), LinkError> {
         self.send_receipt(RECEIPT_EVERY_HELD).await
     }
@@ -221,17 +229,17 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Receiver<S> {
         Ok(())
     }
 
-    /// Not to be read from, or written to.
+    /// Returns the socket. The caller must not read from it or write to it.
     pub(crate) fn socket(&mut self) -> &mut S {
         self.socket.get_mut()
     }
 
-    /// Tells the sender why it is over, if it listens.
+    /// Sends the reason for a refusal, best effort, and closes the connection.
     pub(crate) async fn refuse(mut self, why: &str) {
         let sending = async {
             self.socket.write_all(why.as_bytes()).await?;
             self.socket.shutdown().await?;
-            // Closing with bytes unread resets the connection, and the words may be lost.
+            // Closing with unread bytes resets the connection, which may discard the reason.
             tokio::io::copy_buf(&mut self.socket, &mut tokio::io::sink()).await
         };
         let _ = timeout(REFUSAL_TIMEOUT, sending).await;
@@ -248,7 +256,7 @@ mod tests {
 
     use super::*;
 
-    /// Hardly anything is written at once.
+    /// Returns a connection with a tiny buffer, so that most writes are partial.
     fn pair() -> (DuplexStream, DuplexStream) {
         duplex(61)
     }
@@ -276,7 +284,7 @@ mod tests {
         }
     }
 
-    /// Sends these and stays.
+    /// Sends `frames` and keeps the connection open.
     async fn sender(socket: DuplexStream, frames: Vec<LinkFrame>) -> LinkError {
         let (receipts, socket) = split(socket);
         tokio::select! {

@@ -29,20 +29,21 @@ pub(crate) enum Source {
     Disk,
 }
 
-/// What a first look at a key finds.
+/// The result of looking up a key.
 pub(crate) enum Lookup {
-    /// The answer, under the view that admitted it.
+    /// The row, or `None` if the key is absent, as of the view that admitted the read.
     Found(Option<Row>),
-    /// Something newer is pending: wait until this position is committed.
+    /// A newer write is pending. The read must wait until this position is committed.
     Wait(Seq),
     /// The row is not in memory.
     Miss,
 }
 
-/// The overlay's state of a key, for a read that may already have waited for a pending record.
+/// Returns the overlay's state of a key, for a read that may already have waited for a pending
+/// record.
 ///
-/// Records that arrived after the read are not waited for, or a key that is written all the time
-/// could never be read: every write acknowledged before the read began is at or below `waited_for`.
+/// A read does not wait for records that arrived after it, or a hot key could never be read. This
+/// is safe because every write acknowledged before the read began is at or below `waited_for`.
 pub(crate) fn state_after(replica: &Replica, key: &[u8], waited_for: Option<Seq>) -> KeyState {
     match waited_for {
         Some(seq) if replica.commit() >= seq => replica.committed_state(key),
@@ -56,7 +57,7 @@ impl ReadPath {
         self.storage.engine.prefetch(keys);
     }
 
-    /// A client's linearizable read of one key.
+    /// Serves a client's linearizable read of one key.
     pub(crate) async fn get(
         self: &Arc<Self>,
         shard: &Arc<Shard>,
@@ -68,7 +69,7 @@ impl ReadPath {
         self.timed_get(shard, key, deadline).await
     }
 
-    /// The same for anybody, with its time or its failure counted.
+    /// Performs a linearizable read for a client or the probe, and records its latency or failure.
     pub(crate) async fn timed_get(
         self: &Arc<Self>,
         shard: &Arc<Shard>,
@@ -88,7 +89,7 @@ impl ReadPath {
         read
     }
 
-    /// Waits for a pending record and for the disk if need be.
+    /// Performs a linearizable read, waiting for a pending record and for the disk as needed.
     async fn read(
         self: &Arc<Self>,
         shard: &Arc<Shard>,
@@ -115,7 +116,7 @@ impl ReadPath {
         }
     }
 
-    /// One attempt at a linearizable read, with the view that admitted it.
+    /// Makes one attempt at a linearizable read. Also returns the view that admitted it.
     fn try_read(
         &self,
         shard: &Shard,
@@ -135,7 +136,7 @@ impl ReadPath {
         Ok((lookup, view))
     }
 
-    /// What the overlay or the engine says.
+    /// Resolves a key from its overlay state and, if needed, the engine.
     pub(crate) fn lookup(
         &self,
         key: &[u8],
@@ -162,7 +163,8 @@ impl ReadPath {
         Ok(Lookup::Found(row))
     }
 
-    /// The engine's row, or `None` if `source` does not have the result.
+    /// Reads a key from the engine. The outer `None` is a miss in `source`; the inner one an absent
+    /// key.
     pub(crate) fn engine_row(
         &self,
         key: &[u8],
@@ -179,7 +181,8 @@ impl ReadPath {
         }
     }
 
-    /// A read without a lease: the newest committed effect that this replica has, once it has come as far as the reader.
+    /// Serves a stale read, which needs no lease: waits until the replica has committed what the
+    /// client has seen, then returns the newest committed row.
     pub(crate) async fn wait_and_get_stale(
         self: &Arc<Self>,
         shard: &Arc<Shard>,
@@ -199,7 +202,8 @@ impl ReadPath {
         }
     }
 
-    /// Waits until everything is committed here that the reader has seen (its own writes, as a rule).
+    /// Waits until this replica has committed everything that the client has seen, usually its own
+    /// writes.
     pub(crate) async fn wait_for_seen(
         &self,
         shard: &Shard,
@@ -208,14 +212,16 @@ impl ReadPath {
     ) -> Result<(), Refusal> {
         let view = shard.replica.read().read_view();
         if view.commit < bound.seen {
-            // What was acknowledged is in every member's log. Who lacks it is told so by the look that follows.
+            // Every member's log has all acknowledged writes. If this one lacks them, the read that
+            // follows is refused.
             self.wait_for_commit(shard, view, bound.seen, deadline)
                 .await?;
         }
         Ok(())
     }
 
-    /// A stale read that waits for no commit; `None` if the row is not in `source`.
+    /// Attempts a stale read without waiting for a commit. Returns `None` if the row is not in
+    /// `source`.
     pub(crate) fn get_stale(
         &self,
         shard: &Shard,
@@ -230,7 +236,7 @@ impl ReadPath {
         let mut freshness = self.admit_stale(shard, &view, bound)?;
         let row = match self.lookup(key, state, &view, source)? {
             Lookup::Found(row) => row,
-            // Pending effects were left out.
+            // Unreachable in practice: the committed state has no pending effects.
             Lookup::Wait(_) => None,
             Lookup::Miss => return Ok(None),
         };
@@ -239,13 +245,13 @@ impl ReadPath {
             self.check_still_synced(shard, &view)?;
         }
         self.metrics.reads.inc();
-        // The engine may have gone on since the view was taken.
+        // The engine may have advanced since the view was taken.
         let version = row.as_ref().map_or(Seq::ZERO, |row| row.version);
         freshness.applied = freshness.applied.max(version);
         Ok(Some((row, freshness)))
     }
 
-    /// Checks that the replica has had its whole state ever since `view` was taken (rule S1).
+    /// Checks that the replica has stayed synced since `view` was taken (rule S1).
     pub(crate) fn check_still_synced(&self, shard: &Shard, view: &ReadView) -> Result<(), Refusal> {
         let after = shard.replica.read().read_view();
         let checked = match after.epoch == view.epoch {
@@ -255,7 +261,7 @@ impl ReadPath {
         checked.map_err(|why| self.unreadable(shard, why))
     }
 
-    /// What a read without a lease is told of its age, if that is within its bound.
+    /// Checks a stale read against its bound, and returns the freshness to report.
     pub(crate) fn admit_stale(
         &self,
         shard: &Shard,
@@ -266,21 +272,20 @@ impl ReadPath {
             .map_err(|why| self.unreadable(shard, why))?;
         let lag = view.lag(clock::now());
         let lag_ms = lag.map_or(Freshness::LAG_UNKNOWN, |lag| {
-            // Up to the next one: what is told is never too little.
+            // Round up, so that the lag is never understated.
             u64::try_from(lag.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
         });
         if bound.lag_ms_max.is_some_and(|max| lag_ms > max) {
             let why = match lag {
-                Some(_) => format!("the replica may lack the last {lag_ms} ms; ask another member"),
-                None => {
-                    "the replica was never up to date since its start; ask another member".into()
-                }
+                Some(_) => format!("the replica may lack the last {lag_ms} ms; try another member"),
+                None => "the replica has not been up to date since it started; try another member"
+                    .into(),
             };
             return Err(Refusal::new(Reason::TooStale, why));
         }
         if view.commit < bound.seen {
             let why = format!(
-                "the replica is at seq {}, the reader has seen {}; ask another member",
+                "the replica is at seq {}, but the client has seen {}; try another member",
                 view.commit, bound.seen
             );
             return Err(Refusal::new(Reason::TooStale, why));
@@ -296,7 +301,7 @@ impl ReadPath {
             .map_err(|why| self.unreadable(shard, why))
     }
 
-    /// R2: checked after the state was read, with a fresh view and a fresh clock.
+    /// Checks the lease again after the state was read, with a fresh view and clock (R2).
     pub(crate) fn verify(&self, shard: &Shard, view: &ReadView) -> Result<(), Refusal> {
         let after = shard.replica.read().read_view();
         view.verify(&after, clock::now())
@@ -306,7 +311,7 @@ impl ReadPath {
     fn unreadable(&self, shard: &Shard, why: ReadRefusal) -> Refusal {
         let refusal = Refusal::new(
             Reason::NotReady,
-            format!("shard {}: {why}; ask another member", shard.id),
+            format!("shard {}: {why}; try another member", shard.id),
         );
         self.metrics.record_refusal(Reason::NotReady.as_str());
         self.topology
@@ -314,7 +319,8 @@ impl ReadPath {
             .retry_after(Duration::from_millis(20))
     }
 
-    /// Waits until a position is committed: true; false if the epoch changed, or the log was cut, meanwhile.
+    /// Waits until `seq` is committed. Returns false if the epoch changes or the log is truncated
+    /// first.
     pub(crate) async fn wait_for_commit(
         &self,
         shard: &Shard,
@@ -322,7 +328,7 @@ impl ReadPath {
         seq: Seq,
         deadline: Mono,
     ) -> Result<bool, Refusal> {
-        // First the subscription, then the look: what moves in between is not missed.
+        // Subscribe before checking, so that no change in between is missed.
         let mut moved = shard.moved.subscribe();
         loop {
             let (now_view, last) = {
@@ -343,16 +349,18 @@ impl ReadPath {
         }
     }
 
-    /// An engine that cannot read is a fault of this node: another member may answer, and this one is mended.
+    /// Queues a repair for a failed engine read, and returns a refusal that sends the client to
+    /// another member.
     pub(crate) fn on_engine_error(&self, why: &EngineError) -> Refusal {
-        tracing::error!(%why, "the state cannot be read");
+        tracing::error!(%why, "cannot read the state");
         self.corruption.suspect(why);
-        Refusal::new(Reason::NotReady, format!("{why}; ask another member"))
+        Refusal::new(Reason::NotReady, format!("{why}; try another member"))
     }
 }
 
-/// A value of which a part is missing is a fault of this node: another member may answer.
+/// Returns the refusal for an append whose base value is missing. The fault is local, so another
+/// member can serve the read.
 pub(crate) fn missing_base(why: &MissingBase) -> Refusal {
-    tracing::error!(%why, "the state does not fit the log");
-    Refusal::new(Reason::NotReady, format!("{why}; ask another member"))
+    tracing::error!(%why, "the state is inconsistent with the log");
+    Refusal::new(Reason::NotReady, format!("{why}; try another member"))
 }

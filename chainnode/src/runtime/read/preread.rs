@@ -1,4 +1,5 @@
-//! The rows that decide a write, read before the write reaches the driver.
+//! Prereads: the rows that decide a write are read before it reaches the driver, which must not
+//! block.
 
 use std::sync::Arc;
 
@@ -27,8 +28,9 @@ impl From<replica::Refusal> for PrereadError {
 
 /// Reads the rows that decide a command from the engine's memory.
 ///
-/// A single key in the overlay needs no row: the head looks there first. If it has
-/// left the overlay by then, the head asks again, and `force` reads the row in any case.
+/// A single key that is in the overlay needs no row, because the head checks the overlay first. If
+/// the key has left it by then, the head sends the write back, and `force` reads the row
+/// regardless.
 pub(crate) fn preread_from_memory(
     reads: &ReadPath,
     shard: ShardId,
@@ -47,7 +49,7 @@ pub(crate) fn preread_from_disk(
     match read(reads, shard, command, true, Source::Disk) {
         Ok(preread) => Ok(preread),
         Err(PrereadError::Refused(refusal)) => Err(refusal),
-        // The disk has every row. Without them the head would ask for the read again.
+        // A disk read never misses. If it did, the head would send the write back for another read.
         Err(PrereadError::Miss) => Ok(None),
     }
 }
@@ -84,7 +86,7 @@ fn read(
     let Some(handle) = reads.topology.shard(shard) else {
         return Ok(None);
     };
-    // The position first, the rows second: they are at least as new as the position says.
+    // Read the position before the rows, so that the rows are at least as new as the position.
     let (as_of, full_value_max) = {
         let replica = handle.replica.read();
         if let Command::Write { key, .. } = command

@@ -1,8 +1,7 @@
-//! The node asks itself: a linearizable read of each chain that it is a member of, in turn, all the time.
+//! The self-probe: continuous linearizable reads of the node's own chains, round-robin.
 //!
-//! So a cluster without clients has figures too, and whoever judges this node
-//! (a roll-out's gate) never takes silence for health. A question takes the way of a
-//! client's: lease, overlay, engine, and the lease again.
+//! They give an idle cluster request statistics, so that a rollout gate never mistakes silence for
+//! health. A probe takes the same path as a client's read: lease, overlay, engine, lease again.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,17 +16,18 @@ use crate::runtime::base::identity::NodeIdentity;
 use crate::runtime::state::lifecycle::Lifecycle;
 use crate::runtime::state::topology::Topology;
 
-/// Twenty a second: enough for a judgement within three seconds, and less than a thousandth of a core. They go in pairs,
-/// so that they wake the process no more often than its links do.
+/// Twenty probes a second are enough for a verdict within three seconds, and cost less than a
+/// thousandth of a core. They run in pairs, so that they wake the process no more often than
+/// heartbeats do.
 const PROBE_EVERY: Duration = Duration::from_millis(100);
 const PROBES_PER_TICK: usize = 2;
-/// A question without an answer by then has failed.
+/// Time after which a probe counts as failed.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Asks until the node stops.
+/// Probes until the node stops.
 pub(crate) async fn run(reads: Arc<ReadPath>, me: NodeIdentity, lifecycle: Arc<Lifecycle>) {
     let mut last = ShardId::ZERO;
-    // As many as fit into the time of an answer: each ends by itself.
+    // The timeout bounds the number of probes in flight.
     let mut in_flight = JoinSet::new();
     while !lifecycle.is_stopping() {
         for _ in 0..PROBES_PER_TICK {
@@ -41,7 +41,7 @@ pub(crate) async fn run(reads: Arc<ReadPath>, me: NodeIdentity, lifecycle: Arc<L
     }
 }
 
-/// The member's shard after this one, round and round.
+/// Returns the next serving shard after `last` of which this node is a member, wrapping around.
 fn next(topology: &Topology, me: NodeIdentity, last: ShardId) -> Option<ShardId> {
     let config = topology.config();
 
@@ -61,7 +61,7 @@ async fn probe(reads: Arc<ReadPath>, id: ShardId) {
     };
     let start = shard.replica.read().chain().map(|c| c.range.start.clone());
     let key = key_after(&start.unwrap_or_default());
-    // Both outcomes are counted on the way.
+    // `timed_get` records both success and failure.
     let _ = reads
         .timed_get(&shard, &key, began.plus(PROBE_TIMEOUT))
         .await;

@@ -1,4 +1,4 @@
-//! Pages of scans: the overlay laid over a view of the engine, both of one moment.
+//! Range reads for scans: the overlay merged over an engine view of the same point in time.
 
 use std::sync::Arc;
 
@@ -24,7 +24,7 @@ const SNAPSHOT_ATTEMPTS_MAX: usize = 16;
 /// and stops when its client has gone.
 const PAGE_TOMBSTONES_MAX: usize = 16 << 10;
 
-/// The committed state of a range at one moment.
+/// The committed state of a range at one point in time.
 struct Snapshot<'a> {
     view: ReadView,
     overlay: Vec<(Bytes, KeyState)>,
@@ -83,12 +83,12 @@ impl ReadPath {
                 });
             }
         }
-        let why = "the state changes faster than a view of it can be taken; ask another member";
+        let why = "cannot take a snapshot because the state changes too fast; try another member";
         Err(Refusal::new(Reason::NotReady, why))
     }
 
-    /// Hands `emit` all pages of a range at one moment, until it returns false. Holds a view of
-    /// the engine all that time, and blocks. `admitted` is from [`Self::wait_for_pending`].
+    /// Passes all pages of a snapshot of `range` to `emit`, until that returns false. Blocks, and
+    /// holds an engine view throughout. `admitted` is from [`Self::wait_for_pending`].
     pub(crate) fn scan_snapshot(
         &self,
         shard: &Shard,
@@ -103,7 +103,8 @@ impl ReadPath {
             mut overlay,
             engine,
         } = self.snapshot(shard, range)?;
-        // R2: whatever is read later is of this moment, and the lease is valid after it.
+        // R2: all later reads come from this snapshot, and the lease is still valid after it was
+        // taken.
         self.verify(shard, admitted)?;
         let mut rest = range.clone();
         loop {

@@ -1,4 +1,5 @@
-//! This node's copies, as its fellows and its own search for damage look at them.
+//! Row digests and single rows of local replicas, for the local scrub and for peers that compare
+//! with it.
 
 use catena_proto::config::{ChainConfig, KeyRange};
 use catena_proto::errors::{Reason, Refusal};
@@ -9,42 +10,44 @@ use catena_proto::repair::{CompareCall, Comparison, FetchRowCall, FetchedRow, Re
 use super::RepairContext;
 use crate::engine::{self, EngineError, PageLimit, RowDigests, View};
 
-/// What the search looks at at once.
+/// The size of the key range that the scrub checks in one step.
 pub(crate) const RANGE_LIMIT: PageLimit = PageLimit {
     rows: limits::SCAN_PAGE_ROWS_MAX,
     bytes: limits::SCAN_PAGE_BYTES_MAX,
 };
-/// A fellow may hold more in the same range for a moment, since it is at another position.
+/// The limit for a peer's range. The two replicas are at different positions, so this one may
+/// briefly hold more rows in it.
 const COMPARED_MAX: PageLimit = PageLimit {
     rows: 2 * RANGE_LIMIT.rows,
     bytes: 2 * RANGE_LIMIT.bytes,
 };
 
-/// Why a copy is not looked at.
+/// The reason why a replica's rows cannot be compared.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum DigestError {
-    /// It is none now: another epoch, a replica that is not synced, a state that has not come far enough.
+    /// The replica is in another epoch, is not synced, or has not applied far enough.
     #[error("{0}")]
     Unavailable(&'static str),
-    /// The engine's own words.
+    /// The engine failed.
     #[error(transparent)]
     Engine(#[from] EngineError),
 }
 
 impl DigestError {
     pub(crate) fn refusal(&self) -> Refusal {
-        Refusal::new(Reason::NotReady, format!("{self}; ask another member"))
+        Refusal::new(Reason::NotReady, format!("{self}; try another member"))
     }
 }
 
-/// The chain that a shard's replica is a whole copy for (S1), if it is one.
+/// Returns the chain config of a shard if the local replica is synced for it (S1).
 pub(crate) fn synced_chain(ctx: &RepairContext, shard: ShardId) -> Option<ChainConfig> {
     let handle = ctx.topology.shard(shard)?;
     let replica = handle.replica.read();
     replica.synced_chain().cloned()
 }
 
-/// Looks at a copy at one moment; says at which position. Blocks on the disk.
+/// Runs `read` on a snapshot of a synced replica, and returns the snapshot's applied position with
+/// the result. Blocks on the disk.
 pub(crate) fn with_view<T>(
     ctx: &RepairContext,
     of: ReplicaRef,
@@ -54,23 +57,28 @@ pub(crate) fn with_view<T>(
     let view = ctx.storage.engine.view()?;
     let progress = view.progress(of.shard)?;
     if progress.scan.is_some() || progress.merge_until > progress.applied {
-        return Err(DigestError::Unavailable("the copy is not settled yet"));
+        return Err(DigestError::Unavailable(
+            "the replica is still completing a state transfer",
+        ));
     }
     if progress.applied < of.as_of {
-        return Err(DigestError::Unavailable("the state has not come so far"));
+        return Err(DigestError::Unavailable(
+            "the replica has not applied the requested position",
+        ));
     }
     let found = read(&*view)?;
     drop(view);
-    // Afterwards: whoever is a copy of this epoch now was one when the view was taken.
+    // Check afterwards: a replica that is synced in this epoch now also was when the view was
+    // taken.
     if !is_synced() {
         return Err(DigestError::Unavailable(
-            "this is no whole copy of that epoch",
+            "the replica is not synced in the requested epoch",
         ));
     }
     Ok((progress.applied, found))
 }
 
-/// The prints of a range, at one moment.
+/// Returns the row digests of a range from one snapshot, with its applied position.
 pub(crate) fn row_digests(
     ctx: &RepairContext,
     of: ReplicaRef,
@@ -79,7 +87,7 @@ pub(crate) fn row_digests(
     with_view(ctx, of, |view| view.prints(range, RANGE_LIMIT))
 }
 
-/// Answers a fellow that compares.
+/// Handles a peer's `Compare` request. Also returns the number of bytes read.
 pub(crate) fn compare(
     ctx: &RepairContext,
     call: &CompareCall,
@@ -88,7 +96,7 @@ pub(crate) fn compare(
         with_view(ctx, call.of, |view| view.prints(&call.range, COMPARED_MAX))?;
     if digests.more {
         return Err(DigestError::Unavailable(
-            "there is far more in that range here",
+            "the range has too many rows on this replica",
         ));
     }
     let is_same = engine::digest(&digests.rows) == call.digest;
@@ -101,7 +109,7 @@ pub(crate) fn compare(
     Ok((compared, digests.bytes))
 }
 
-/// Answers a fellow whose row is damaged.
+/// Handles a peer's request for a row that it needs for a repair.
 pub(crate) fn fetch(ctx: &RepairContext, call: &FetchRowCall) -> Result<FetchedRow, DigestError> {
     let (applied, row) = with_view(ctx, call.of, |view| view.get(&call.key))?;
     let row = row.map(|row| row.with_key(call.key.clone()));

@@ -1,9 +1,9 @@
-//! The search for damage: this node goes through its copies, all the time and slowly, and mends what is wrong with
-//! them from its fellows (DESIGN §4.5, FAULTS 13).
+//! The scrub (anti-entropy): continuously checks the local replicas at a low rate, and repairs bad
+//! rows from peers.
 //!
-//! Each stretch is checked row by row and compared with the next member's. What
-//! follows from a difference is decided by `crate::repair`. A read that meets a
-//! damaged row is refused, and that row is looked at here at once.
+//! Each key range is verified row by row and compared with the next member's. `crate::repair`
+//! decides what follows from a difference. A read that hits a corrupt row is refused, and the scrub
+//! handles that row at once.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,28 +29,30 @@ use crate::runtime::state::lifecycle::Fatal;
 use crate::runtime::storage::corruption::RowFault;
 use crate::runtime::storage::read_pool::Lane;
 
-/// A small state is gone through this often, and not more.
+/// The shortest interval between two passes, which matters for a small state.
 const PASS_EVERY: Duration = Duration::from_secs(5);
-/// What a look at a shard costs besides its rows, in bytes of the budget: so many empty shards are not looked at in a rush.
+/// The fixed cost of visiting a shard, in bytes of the budget, so that many empty shards are still
+/// rate limited.
 const VISIT_COST_BYTES: usize = 32 << 10;
-/// The same for one that is empty, or small and unchanged since it was last looked at: only the disk can have damaged it,
-/// and a cluster of many such shards is to be quiet.
+/// The cost of visiting a shard that is empty, or small and unchanged. Only the disk can have
+/// corrupted it, and a cluster of many such shards should stay idle.
 const IDLE_VISIT_COST_BYTES: usize = 128 << 10;
-/// So many such looks are paid for together: most of what one takes is waking up.
+/// Idle visits that are charged together, because most of their cost is the wake-up.
 const IDLE_VISITS_PER_CHARGE: usize = 8;
-/// A fellow that does not answer by then is asked again later.
+/// Timeout of a request to a peer. A later pass repeats it.
 const RPC_TIMEOUT: Duration = Duration::from_secs(2);
-/// Records that a fellow has applied come here within this, or the key is looked at later.
+/// The longest wait for this replica to apply what a peer has applied. After that the key is
+/// retried later.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 const CATCH_UP_POLL: Duration = Duration::from_millis(5);
-/// Keys of one stretch that are settled at once; more are found again by the next pass.
+/// Keys repaired per range. The next pass finds the others again.
 const REPAIRS_PER_RANGE_MAX: usize = 1000;
-/// What could not be mended is tried again after this.
+/// Interval between retries of unrepaired keys.
 const RETRY_EVERY: Duration = Duration::from_secs(1);
 
 type Client = wire::chain_client::ChainClient<Channel>;
 
-/// Searches until the node stops: whatever is waited for then is not worth it.
+/// Scrubs until the node stops, which cancels any wait.
 pub(crate) async fn run(ctx: Arc<RepairContext>) {
     let closed = ctx.lifecycle.closed();
     tokio::select! {
@@ -83,35 +85,35 @@ async fn scrub_forever(ctx: Arc<RepairContext>) {
     }
 }
 
-/// Where the search is.
+/// The position of the scrub.
 struct Cursor {
     shard: ShardId,
-    /// The key that it goes on from; `None` is the shard's first.
+    /// The key to resume from; `None` is the start of the shard.
     from: Option<Bytes>,
 }
 
 struct Scrub {
     ctx: Arc<RepairContext>,
     clients: BTreeMap<NodeId, (String, Client)>,
-    /// When what is open was last looked at.
+    /// The time at which unrepaired keys were last retried.
     retried: Mono,
-    /// Where each shard stood when it was last looked at.
+    /// Each shard's applied position at its last visit.
     seen: BTreeMap<ShardId, Seq>,
-    /// Of the budget, for looks that are over.
+    /// The cost of finished visits that has not been charged yet.
     uncharged_bytes: usize,
 }
 
-/// What was looked at.
+/// The result of scrubbing one key range.
 struct ScrubbedRange {
-    /// The key behind it; `None` is the shard's end.
+    /// The key after the range; `None` at the end of the shard.
     next: Option<Bytes>,
     bytes: usize,
-    /// It is the whole shard, and there is nothing new in it.
+    /// True if the range is the whole shard, and is empty or unchanged.
     is_idle: bool,
 }
 
 impl Scrub {
-    /// The first shard behind this one.
+    /// Returns the start of the first shard after `shard`.
     fn next_shard(&self, shard: Option<ShardId>) -> Option<Cursor> {
         use std::ops::Bound::{Excluded, Unbounded};
         let from = shard.map_or(Unbounded, Excluded);
@@ -123,7 +125,7 @@ impl Scrub {
         })
     }
 
-    /// Looks at one stretch; gives the next place, or `None` behind the last shard.
+    /// Scrubs one range. Returns the next position, or `None` after the last shard.
     async fn step(&mut self, cursor: Cursor) -> Option<Cursor> {
         let Some(scrubbed) = self.scrub_range(cursor.shard, cursor.from).await else {
             self.charge(VISIT_COST_BYTES).await;
@@ -156,7 +158,7 @@ impl Scrub {
         }
     }
 
-    /// Checks and compares a stretch.
+    /// Verifies a range, compares it with the next member and repairs its bad rows.
     async fn scrub_range(&mut self, shard: ShardId, from: Option<Bytes>) -> Option<ScrubbedRange> {
         let chain = digests::synced_chain(&self.ctx, shard)?;
         let is_first = from.is_none();
@@ -188,7 +190,8 @@ impl Scrub {
         })
     }
 
-    /// The keys of a range on which the next member's whole rows differ from this copy's at one moment.
+    /// Returns the keys of a range whose intact rows differ between this replica and the next
+    /// member.
     async fn compare(
         &mut self,
         chain: &ChainConfig,
@@ -215,7 +218,8 @@ impl Scrub {
         else {
             return Vec::new();
         };
-        // What was written here between the two looks is no difference: they were of different moments.
+        // The two replicas were read at different positions. Ignore keys that were written in
+        // between.
         let Some((_, again)) = self.local_digests_at(chain, there, range).await else {
             return Vec::new();
         };
@@ -233,14 +237,14 @@ impl Scrub {
             .collect()
     }
 
-    /// Waits until so many bytes are paid.
+    /// Charges `bytes` to the scrub's budget and waits as required.
     async fn charge(&mut self, bytes: usize) {
         let wait = self.ctx.throttle.scrub_delay(bytes);
         self.idle(wait).await;
         self.ctx.throttle.charge_scrub(bytes).await;
     }
 
-    /// Lets so much time pass. What a read finds damaged is not kept waiting by it, nor what could not be mended before.
+    /// Waits for `span`, meanwhile repairing keys that reads report and retrying unrepaired ones.
     async fn idle(&mut self, span: Duration) {
         let end = clock::now().plus(span);
         loop {
@@ -268,10 +272,10 @@ impl Scrub {
         }
     }
 
-    /// Asks all members about a key, mends this copy if they say so, and notes what could not be done.
+    /// Checks one key against all members, repairs it if possible, and records any remaining fault.
     async fn check_key(&mut self, shard: ShardId, key: &Bytes) {
         let Some(chain) = digests::synced_chain(&self.ctx, shard) else {
-            // No copy any more, or not yet: whoever makes it whole replaces the row.
+            // The replica is not synced. Syncing it replaces the row.
             return self.ctx.corruption.set_fault(shard, key, None);
         };
         match self.resolve_key(&chain, key).await {
@@ -280,7 +284,7 @@ impl Scrub {
         }
     }
 
-    /// What stays open about a key.
+    /// Compares a key with the other members and repairs it. Returns the fault that remains.
     async fn resolve_key(
         &mut self,
         chain: &ChainConfig,
@@ -318,7 +322,7 @@ impl Scrub {
         let is_corrupt = held.is_some_and(|digest| digest.damaged);
         match is_unchanged {
             Some(true) => {}
-            // It was written meanwhile, with a checksum of its own.
+            // The key was overwritten meanwhile, with a new checksum.
             Some(false) => return Ok(None),
             None => return Ok(is_corrupt.then_some(RowFault::Corrupt)),
         }
@@ -355,7 +359,7 @@ impl Scrub {
         })
     }
 
-    /// Puts a fellow's row in the place of this copy's; true if nothing is wrong with the key any more.
+    /// Replaces the local row with a peer's. Returns true if the key is healthy afterwards.
     async fn repair(
         &self,
         shard: ShardId,
@@ -373,7 +377,7 @@ impl Scrub {
                 RepairOutcome::Done => {
                     self.ctx.metrics.repaired.inc();
                     let (shard, key) = (shard.get(), repair.key.escape_ascii());
-                    tracing::warn!(shard, %key, %from, "a row was damaged or wrong: it is repaired from a fellow");
+                    tracing::warn!(shard, %key, %from, "repaired a corrupt or diverged row from a peer");
                     return Ok(true);
                 }
                 RepairOutcome::Overtaken => return Ok(true),
@@ -385,7 +389,7 @@ impl Scrub {
         }
     }
 
-    /// This copy's prints at a position, or later.
+    /// Returns the local digests of a range, as of `as_of` or later.
     async fn local_digests(
         &self,
         chain: &ChainConfig,
@@ -397,7 +401,8 @@ impl Scrub {
         in_pool(&self.ctx, move || digests::row_digests(&ctx, of, &range)).await
     }
 
-    /// The same, once the state has come so far; `None` if that takes too long.
+    /// Like [`Self::local_digests`], but waits for the replica to apply `as_of`. Returns `None` on
+    /// timeout.
     async fn local_digests_at(
         &self,
         chain: &ChainConfig,
@@ -414,7 +419,7 @@ impl Scrub {
         }
     }
 
-    /// A fellow's answer, if it has one now.
+    /// Sends a `Compare` request to a peer. Returns `None` on any failure.
     async fn request_compare(&mut self, peer: Member, call: CompareCall) -> Option<Comparison> {
         let mut request = Request::new(call.to_wire(self.ctx.identity.cluster));
         request.set_timeout(RPC_TIMEOUT);
@@ -443,20 +448,24 @@ impl Scrub {
         }
     }
 
-    /// The engine's own files are damaged: nobody knows which rows they held, and no row can be put in their place.
+    /// Handles a failed read. If the engine's files are corrupt, the affected keys are unknown and
+    /// cannot be repaired one by one.
     ///
-    /// The whole state has to be made anew, by a new start. That is done when the masters live, who give the chains
-    /// of an unsynced head another one, and when a fellow has these rows; else the rest is served on.
+    /// The whole state must then be rebuilt by a restart. The node does so only if a master is
+    /// connected, which can replace an unsynced head, and if healthy peers hold all its shards.
+    /// Otherwise it keeps serving the readable rows.
     async fn on_read_error(&mut self, chain: &ChainConfig, range: &KeyRange, why: &DigestError) {
         let DigestError::Engine(EngineError::Damaged { .. }) = why else {
-            tracing::debug!(shard = chain.shard.get(), %why, "a copy is not searched now");
+            tracing::debug!(shard = chain.shard.get(), %why, "skipping a replica in this scrub pass");
             return;
         };
         let fault = Some(RowFault::Unreadable);
         let cursor = &chain.range.start;
-        // Before anybody is asked: two that want to give up their states at once do not vouch for each other.
+        // Record the fault before querying peers, so that two corrupt nodes never count each other
+        // as healthy.
         self.ctx.corruption.set_fault(chain.shard, cursor, fault);
-        // One engine holds the state of every chain: each of them needs another copy, the damaged one of these rows.
+        // One engine holds all shards, so every chain needs a healthy peer. For the corrupt chain,
+        // the peer must be able to read these rows.
         let mut is_replicated = self.has_healthy_peer(chain, &range.start).await;
         let held: Vec<ShardId> = self.ctx.topology.shards.read().keys().copied().collect();
         for shard in held {
@@ -466,7 +475,7 @@ impl Scrub {
             }
         }
         if is_replicated && self.ctx.signals.master_connected.load(Ordering::Relaxed) {
-            tracing::error!(%why, "the state cannot be read: the node restarts and rebuilds it");
+            tracing::error!(%why, "the state is unreadable: exiting, so that the next start rebuilds it");
             let ctx = Arc::clone(&self.ctx);
             let mark_corrupt = move || {
                 ctx.storage
@@ -482,16 +491,16 @@ impl Scrub {
                     .restart_rebuilds_state
                     .store(true, Ordering::SeqCst),
                 Err(why) => {
-                    tracing::error!(%why, "the next start will not know that the state is damaged");
+                    tracing::error!(%why, "cannot mark the state as corrupt; the next start will not rebuild it");
                 }
             }
             self.ctx.lifecycle.fail(Fatal::Disk);
             return;
         }
-        tracing::error!(shard = chain.shard.get(), %why, "a part of the state cannot be read: it is not served");
+        tracing::error!(shard = chain.shard.get(), %why, "a part of the state is unreadable and is not served");
     }
 
-    /// Whether a fellow answers for a chain's rows, and knows of no damage of its own.
+    /// Returns true if another member can read `key` and knows of no corruption of its own.
     async fn has_healthy_peer(&mut self, chain: &ChainConfig, key: &Bytes) -> bool {
         let me = self.ctx.identity.node;
         for member in chain.members.iter().filter(|m| m.node != me) {
@@ -525,7 +534,7 @@ const fn copy_of(chain: &ChainConfig, as_of: Seq) -> ReplicaRef {
     }
 }
 
-/// The range of one key.
+/// Returns the range that contains only `key`.
 fn single_key(key: &Bytes) -> KeyRange {
     KeyRange {
         start: key.clone(),
@@ -533,7 +542,7 @@ fn single_key(key: &Bytes) -> KeyRange {
     }
 }
 
-/// Reads the disk on a thread that may wait for it.
+/// Runs an engine call in the read pool.
 async fn in_pool<T: Send + 'static>(
     ctx: &RepairContext,
     read: impl FnOnce() -> Result<T, DigestError> + Send + 'static,

@@ -1,4 +1,5 @@
-//! One hop to the node that is in charge, for clients that know only one address.
+//! Forwarding of unary calls by one hop to the responsible node, for clients that know only one
+//! address.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,22 +23,22 @@ use crate::runtime::state::topology::Topology;
 
 type Client = wire::kv_client::KvClient<Channel>;
 
-/// Connections to other nodes for forwarded calls, made when first needed.
+/// Lazily created connections to other nodes, for forwarded calls.
 #[derive(Clone)]
 pub(crate) struct Forwarder {
     topology: Arc<Topology>,
     channels: Arc<Mutex<BTreeMap<ChannelKey, Channel>>>,
 }
 
-/// To which node, at which address, and what for.
+/// The node, its address and the purpose of a connection.
 type ChannelKey = (NodeId, String, Purpose);
 
-/// What a connection is for.
+/// The traffic that a connection carries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Purpose {
-    /// Calls that end soon.
+    /// Short calls.
     Calls,
-    /// Watches: one that is not read must not hold up what shares its connection.
+    /// Watches. They have their own connection, so that an unread watch does not block other calls.
     Watches,
 }
 
@@ -53,7 +54,7 @@ impl Forwarder {
         self.client_for(node, Purpose::Calls)
     }
 
-    /// For watches at another node.
+    /// Returns a client for watches on another node.
     pub(crate) fn watch_client(&self, node: NodeId) -> Result<Client, Status> {
         self.client_for(node, Purpose::Watches)
     }
@@ -70,7 +71,7 @@ impl Forwarder {
                 Refusal::new(Reason::NotReady, why).to_status()
             })?;
         let mut channels = self.channels.lock();
-        // A node that has moved is not reached where it was.
+        // Drop connections to a node's former address.
         channels.retain(|(known, addr, _), _| *known != node || *addr == info.addr);
         let key = (node, info.addr, purpose);
         let channel = match channels.get(&key) {
@@ -100,7 +101,8 @@ impl Forwarder {
         request
     }
 
-    /// A write goes to the head; its lost answer is unknown, and it is never sent again from here.
+    /// Forwards a write to the head. If the response is lost the outcome is unknown, so the write
+    /// is never retried from here.
     pub(crate) async fn write(
         &self,
         to: NodeId,
@@ -123,7 +125,7 @@ impl Forwarder {
             .map_err(|status| Self::relay_error(to, status))
     }
 
-    /// A batch goes to the head like any other write.
+    /// Forwards a batch to the head, like [`Self::write`].
     pub(crate) async fn batch(
         &self,
         to: NodeId,
@@ -138,7 +140,7 @@ impl Forwarder {
             .map_err(|status| Self::relay_error(to, status))
     }
 
-    /// The owner's own answer is passed on; what the transport says is put in words.
+    /// Converts the remote node's error, or the transport's, to a refusal that names the node.
     fn relay_error(to: NodeId, status: Status) -> Status {
         let refusal = Refusal::from_status(&status);
         let message = format!("node {to}: {}", refusal.message);
@@ -164,7 +166,8 @@ impl Forwarder {
             })
     }
 
-    /// Relays another node's pages; the number of rows, or `None` if the client has gone.
+    /// Relays the pages of a scan on another node. Returns the number of rows, or `None` if the
+    /// client has disconnected.
     pub(crate) async fn scan(
         &self,
         to: NodeId,

@@ -1,6 +1,6 @@
-//! The unary `Kv` service: for any language, one address is enough.
+//! The unary `Kv` service, with which a client in any language needs only one node's address.
 //!
-//! What this node does not hold, or is not in charge of, it forwards one hop.
+//! Requests that this node cannot serve are forwarded by one hop.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,7 +34,7 @@ use crate::runtime::state::misrouted::check_cluster;
 use crate::runtime::state::topology::Shard;
 use crate::runtime::state::work::{Work, request_bytes};
 
-/// Reads of one call for several keys that are under way at once.
+/// Concurrent reads of one `GetMany` call.
 const CONCURRENT_GETS_MAX: usize = 64;
 /// Chains in one page of routes.
 const ROUTES_MAX: usize = 256;
@@ -47,7 +47,7 @@ pub(crate) struct KvService {
     pub(crate) forwarder: Forwarder,
 }
 
-/// When a call is worth nothing any more.
+/// Returns the deadline of a call, from its `grpc-timeout` header.
 fn deadline<T>(request: &Request<T>) -> Mono {
     let text = request
         .metadata()
@@ -86,7 +86,7 @@ impl KvService {
         })
     }
 
-    /// Hands a write to the driver and waits for its outcome.
+    /// Submits a write to the driver and waits for its outcome.
     async fn execute(
         &self,
         shard: ShardId,
@@ -138,7 +138,7 @@ impl KvService {
                 }
                 Ok(Err(_)) => return Err(Refusal::interrupted("the node is stopping")),
                 Err(_) => {
-                    let why = "the deadline passed while the write was under way: it may or may not take effect";
+                    let why = "the deadline passed while the write was in flight: it may or may not take effect";
                     return Err(Refusal::interrupted(why));
                 }
             }
@@ -149,13 +149,14 @@ impl KvService {
             .for_client(shard, &ReplicaRefusal::Overloaded { shard }))
     }
 
-    /// Who decides about a write of `key`: the shard, if this node does, or the head to send it to.
+    /// Routes a write of `key`: `Ok(shard)` if this node is the head, `Err(head)` to forward it.
     fn route_write(&self, header: Header, key: &[u8]) -> Result<Result<ShardId, NodeId>, Status> {
         self.check(header.cluster)?;
         self.route_to_head(&self.chain_of(key)?, header.forwarded)
     }
 
-    /// The shard, if this node is the head of its chain, or the head to send a request to that was not forwarded yet.
+    /// Returns `Ok(shard)` if this node is the chain's head, or `Err(head)` if the request may
+    /// still be forwarded.
     fn route_to_head(
         &self,
         chain: &ChainConfig,
@@ -194,7 +195,7 @@ impl KvService {
                 if self.ctx.topology.config().level < Level::RELEASE_0_2
                     && !(call.batch.otherwise.is_empty() && call.batch.reads.is_empty()) =>
             {
-                // A head of 0.1 would leave out what it does not know.
+                // A head of release 0.1 would silently drop the fields that it does not know.
                 let why = "batches that read, or have an `else`, need catena 0.2 on every node and master";
                 Err(Refusal::new(Reason::NotReady, why).to_status())
             }
@@ -222,7 +223,7 @@ impl KvService {
         Ok(response.into())
     }
 
-    /// A write as it comes in: parsed and bounded, then done here or at the head.
+    /// Parses and validates a write, then executes it here or forwards it to the head.
     async fn parsed_write<T>(
         &self,
         request: Request<T>,
@@ -239,14 +240,15 @@ impl KvService {
         response.map(Response::new)
     }
 
-    /// The shard, if this node is a member of its chain.
+    /// Returns the local replica if this node is a member of the chain.
     pub(crate) fn local(&self, chain: &ChainConfig) -> Option<Arc<Shard>> {
         let me = self.ctx.identity;
         chain.member(me.node, me.disk)?;
         self.ctx.topology.shard(chain.shard)
     }
 
-    /// A member that may answer a read in this node's place: the tail, or its neighbour.
+    /// Returns the member to which a read is forwarded: the tail, or its predecessor if this node
+    /// is the tail.
     pub(crate) fn read_fallback(&self, chain: &ChainConfig) -> Option<catena_proto::ids::NodeId> {
         chain
             .members
@@ -345,7 +347,8 @@ impl wire::kv_server::Kv for KvService {
         request: Request<wire::DeleteRequest>,
     ) -> Result<Response<wire::WriteResponse>, Status> {
         let mut response = self.parsed_write(request).await?;
-        // With what was there before it was a batch of one condition: the caller knows nothing of that.
+        // A delete that returns the previous value ran as a conditional batch. Map its outcome
+        // back.
         if let Some(outcome) = &mut response.get_mut().outcome {
             match outcome.kind() {
                 wire::OutcomeKind::Written => outcome.set_kind(wire::OutcomeKind::Deleted),
@@ -371,7 +374,7 @@ impl wire::kv_server::Kv for KvService {
             if bytes > limits::BATCH_BYTES_MAX {
                 let most = limits::BATCH_BYTES_MAX;
                 return Err(invalid(format_args!(
-                    "the values have more than {most} bytes: read fewer keys with one call"
+                    "the values exceed {most} bytes: read fewer keys per call"
                 )));
             }
             rows.push(row.into());
@@ -396,7 +399,7 @@ impl wire::kv_server::Kv for KvService {
         request: Request<wire::CompareAndSwapRequest>,
     ) -> Result<Response<wire::WriteResponse>, Status> {
         let mut response = self.parsed_write(request).await?;
-        // With a time to live it was a batch of one condition: the caller knows nothing of that.
+        // A compare-and-swap with a TTL ran as a conditional batch. Map its outcome back.
         if let Some(outcome) = &mut response.get_mut().outcome
             && outcome.kind() == wire::OutcomeKind::ConditionFailed
         {
@@ -434,7 +437,7 @@ impl wire::kv_server::Kv for KvService {
         let call = ScanCall::try_from(request.into_inner()).map_err(invalid)?;
         self.check(call.header.cluster)?;
         if call.one_moment && call.reverse {
-            return Err(invalid("a scan of one moment goes forwards"));
+            return Err(invalid("a snapshot scan cannot run in reverse"));
         }
         self.begin_scan(call, deadline).map(Response::new)
     }
@@ -469,7 +472,7 @@ impl wire::kv_server::Kv for KvService {
                 }))
             }
             Ok(_) => Err(Status::internal(
-                "a session was asked for and something else was decided",
+                "opening a session returned an unexpected outcome",
             )),
             Err(head) => self
                 .forwarder

@@ -13,7 +13,7 @@ use tokio::net::TcpListener;
 use crate::runtime::base::limits::{HTTP_CONNECTIONS_MAX, OVERFLOW_CONNECTIONS_MAX};
 use crate::runtime::peer::tcp::GREETING;
 
-/// Returns the gRPC connections. Peers' streams on plain TCP go to `links` instead.
+/// Returns the incoming gRPC connections. Peer links on plain TCP are passed to `links` instead.
 pub(crate) fn grpc(
     listener: TcpListener,
     links: impl Fn(Connection),

@@ -1,4 +1,4 @@
-//! Ranges of keys for the unary service: scans over shards, page by page, and the removal of all that one finds.
+//! Scans and range deletes of the unary service, across shards and page by page.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,17 +27,17 @@ use crate::replica::ReadPage;
 use crate::runtime::base::limits::SCAN_PAGES_MAX;
 use crate::runtime::state::topology::Shard;
 
-/// Who finds no place for another scan comes again after this long: most are done in it.
+/// The retry delay for a scan that gets no permit. Most scans finish within it.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 
-/// What a scan is answered, page by page; if it ends early the last word says why.
+/// The response stream of a scan. If the scan fails, its last item is the error.
 pub(crate) type Pages = BoxStream<'static, Result<wire::ScanResponse, Status>>;
 type PageSender = mpsc::Sender<wire::ScanResponse>;
 
-/// Hands a page to the scan's reader; false if it has gone.
+/// Sends a page to the client. Returns false if the client has disconnected.
 ///
 /// # Errors
-/// It has read nothing for too long, and what is kept for it is wanted by others.
+/// The client has not read for too long, and the scan's resources must be released.
 pub(crate) async fn send_page(
     pages: &PageSender,
     page: wire::ScanResponse,
@@ -47,7 +47,9 @@ pub(crate) async fn send_page(
         Err(SendTimeoutError::Closed(_)) => Ok(false),
         Err(SendTimeoutError::Timeout(_)) => {
             let after = limits::WATCH_STALL_MAX;
-            let why = format!("nothing was read for {after:?}; go on behind the last key");
+            let why = format!(
+                "the client read nothing for {after:?}; resume the scan after the last key"
+            );
             Err(Refusal::new(Reason::TooSlow, why))
         }
     }
@@ -71,11 +73,11 @@ impl Default for ScanPermits {
     }
 }
 
-/// What is left of one chain's part of a scan.
+/// The remainder of a scan within one chain.
 struct ShardScan {
     range: KeyRange,
     rows: u64,
-    /// Nothing of it has been sent yet.
+    /// True until the first page is sent.
     fresh: bool,
 }
 
@@ -88,7 +90,7 @@ impl ShardScan {
         }
     }
 
-    /// Takes a page off; the message for its rows, if it has some, and whether there is more to read.
+    /// Advances past a page. Returns the message for its rows, if any, and whether more remains.
     fn take(
         &mut self,
         call: &ScanCall,
@@ -129,26 +131,27 @@ impl ShardScan {
     }
 }
 
-/// Whether a node of 0.1 does all that is asked: what it does not know of it leaves out, and nobody would notice.
+/// Returns true if a node of release 0.1 supports all options of `call`. It would silently ignore
+/// others.
 fn is_supported_by_0_1(call: &ScanCall) -> bool {
     !call.one_moment && call.stale.is_none_or(|bound| bound.seen == Seq::ZERO)
 }
 
 impl KvService {
-    /// Begins a scan: a task that reads ahead by no more than some pages.
+    /// Starts a scan on a task that reads a bounded number of pages ahead.
     pub(crate) fn begin_scan(&self, call: ScanCall, deadline: Mono) -> Result<Pages, Status> {
         let Ok(permit) = Arc::clone(&self.ctx.scan_permits.scans).try_acquire_owned() else {
             let most = limits::SCANS_PER_NODE_MAX;
-            let why = format!("{most} scans are under way: come again");
+            let why = format!("{most} scans are in progress on this node; retry later");
             return Err(self.overloaded(why).to_status());
         };
         let (pages, stream) = mpsc::channel(SCAN_PAGES_MAX);
-        // It finds a way also when no page does any more.
+        // The error has its own channel, so that it is delivered even if the page channel is full.
         let (final_status, end) = oneshot::channel();
         let scan = self.clone().scan_all(call, deadline, pages);
         tokio::spawn(async move {
             if let Err(why) = scan.await {
-                // The client may have gone as well.
+                // The client may have disconnected.
                 let _ = final_status.send(why);
             }
             drop(permit);
@@ -163,7 +166,7 @@ impl KvService {
         Refusal::new(Reason::Overloaded, why).retry_after(RETRY_AFTER)
     }
 
-    /// One chain's part of a scan, page by page. False if the client has gone.
+    /// Scans the local replica of one chain. Returns false if the client has disconnected.
     async fn scan_chain(
         &self,
         call: &ScanCall,
@@ -202,7 +205,8 @@ impl KvService {
         }
     }
 
-    /// The same, all of one moment: on a thread that holds a view of the engine until the last page is sent.
+    /// Scans a snapshot of one chain, on a thread that holds an engine view until the last page is
+    /// sent.
     async fn scan_chain_snapshot(
         &self,
         call: &ScanCall,
@@ -214,8 +218,7 @@ impl KvService {
     ) -> Result<bool, Refusal> {
         let Ok(permit) = Arc::clone(&self.ctx.scan_permits.snapshots).try_acquire_owned() else {
             let most = limits::SNAPSHOT_SCANS_PER_NODE_MAX;
-            let why =
-                format!("{most} scans of one moment are under way at this node, as many as may be");
+            let why = format!("{most} snapshot scans are in progress on this node; retry later");
             return Err(self.overloaded(why));
         };
         let admitted = self
@@ -278,7 +281,8 @@ impl KvService {
             let here = self.scan_chain(&call, &chain, &mut rest, deadline, &pages);
             let here = here.await;
             left = rest.rows;
-            // Another member goes on where this one stopped; of a moment there is no other half.
+            // Another member can resume where this one stopped, but not in the middle of a
+            // snapshot.
             let may_forward = !call.header.forwarded
                 && (rest.fresh || !call.one_moment)
                 && (level >= Level::RELEASE_0_2 || is_supported_by_0_1(&call));
@@ -311,7 +315,7 @@ impl KvService {
         Ok(())
     }
 
-    /// Removes the first keys of a range: those that a scan finds, a record for each of its pages.
+    /// Deletes the first keys of a range by scanning it and writing one batch for each page.
     pub(crate) async fn delete_first_keys(
         &self,
         call: DeleteRangeCall,
@@ -337,7 +341,7 @@ impl KvService {
         let mut deleted = 0;
         let mut last = None;
         while let Some(page) = found.next().await {
-            // A page is of one shard.
+            // A page never spans shards.
             for rows in page?.rows.chunks(limits::BATCH_OPS_MAX) {
                 let changes = rows.iter().map(|row| Change {
                     key: row.key.clone(),

@@ -1,8 +1,9 @@
-//! Watches: committed changes for whoever wants to hear of them, off the path of writes.
+//! Watches: streams of committed changes, off the write path.
 //!
-//! A call costs one task, and nothing while nobody watches. The driver wakes it when a commit point has moved; it takes
-//! records from the replica's memory, or has the log thread read them back, and never has more of them than one read.
-//! What may be shown, and when, is decided by [`Watch`]; here it is carried out.
+//! Each call has one task, and there is no cost without watches. The driver wakes the task when a
+//! commit point advances. The task takes records from the replica's memory or has the log thread
+//! read them, and holds at most one such read at a time. [`Watch`] decides what may be sent and
+//! when; this module does the I/O.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -33,23 +34,22 @@ use crate::runtime::state::topology::Shard;
 use crate::runtime::storage::log_thread::{LogQueue, LogWork, WatchRead};
 use crate::runtime::storage::prev_values::PrevValues;
 
-/// Whoever waits for the state to come as far as the log looks again after this long.
+/// Interval between checks while waiting for committed records to be applied.
 const APPLY_POLL: Duration = Duration::from_millis(5);
-/// Who finds no room for another watch comes again after this long.
+/// The retry delay for a watch that gets no permit.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
-/// The answer to a watch: it ends with a status that says why, or with its client.
+/// The response stream of a watch. It ends with an error status or when the client disconnects.
 pub(crate) type WatchStream =
     Pin<Box<dyn Stream<Item = Result<wire::WatchResponse, Status>> + Send>>;
 
-/// What all watches of a node share.
+/// The state that all watches of a node share.
 #[derive(Debug)]
 pub(crate) struct Watches {
-    /// One for each shard that a watch follows.
+    /// One permit for each shard that a watch follows.
     permits: Arc<Semaphore>,
-    /// One read of the log's files at a time, however many want to: a group commit waits for one at most.
+    /// Allows one log read at a time, so that a group commit waits for at most one.
     reading: Semaphore,
-    /// For watches that want previous values.
     prev_values: Arc<PrevValues>,
     log: Arc<LogQueue>,
 }
@@ -64,7 +64,7 @@ impl Watches {
         }
     }
 
-    /// How many shards are followed for watches.
+    /// Returns the number of active watches, counted once per shard.
     pub(crate) fn count(&self) -> usize {
         limits::WATCHES_PER_NODE_MAX.saturating_sub(self.permits.available_permits())
     }
@@ -77,14 +77,15 @@ struct ShardWatch {
     subscriber: Subscriber,
 }
 
-/// Who reads the messages, and how far those reach that are on their way.
+/// The channel to a watch's client, and the position of the last message sent.
 struct Subscriber {
     to: mpsc::Sender<wire::WatchResponse>,
     at: Option<WatchPosition>,
 }
 
 impl Subscriber {
-    /// Hands on a message; a reader that takes nothing for too long is given up, and told where to go on.
+    /// Sends a message. A client that does not read for too long is refused with the position to
+    /// resume from.
     async fn send(&mut self, message: wire::WatchResponse) -> Result<(), Refusal> {
         let position = message.position.map(WatchPosition::from);
         match self.to.send_timeout(message, limits::WATCH_STALL_MAX).await {
@@ -94,20 +95,24 @@ impl Subscriber {
             }
             Err(SendTimeoutError::Timeout(_)) => {
                 let after = limits::WATCH_STALL_MAX;
-                let why = format!("nothing was read for {after:?}; go on from the position");
+                let why = format!(
+                    "the client read nothing for {after:?}; resume the watch from the returned position"
+                );
                 let refusal = Refusal::new(Reason::TooSlow, why);
                 Err(match self.at {
                     Some(at) => refusal.position(at),
                     None => refusal,
                 })
             }
-            Err(SendTimeoutError::Closed(_)) => Err(Refusal::interrupted("the client has gone")),
+            Err(SendTimeoutError::Closed(_)) => {
+                Err(Refusal::interrupted("the client has disconnected"))
+            }
         }
     }
 }
 
 impl KvService {
-    /// Begins a watch: a task that follows every shard of the range until one cannot be followed any more.
+    /// Starts a watch on a task that follows every shard of the range until one of them fails.
     pub(crate) fn begin_watch(&self, call: WatchCall) -> Result<WatchStream, Refusal> {
         let (to, messages) = mpsc::channel(WATCH_MESSAGES_MAX);
         let parts = self.parts(&call, &to)?;
@@ -115,7 +120,7 @@ impl KvService {
         let free = Arc::clone(&self.ctx.watches.permits).try_acquire_many_owned(permits);
         let Ok(permits) = free else {
             let why = format!(
-                "node {} follows {} shards for watches, as many as it may: ask another node, or come again",
+                "node {} already serves its limit of {} shard watches; try another node or retry later",
                 self.ctx.identity.node,
                 self.ctx.watches.count()
             );
@@ -134,10 +139,10 @@ impl KvService {
                 () = to.closed() => return,
             };
             if refusal.reason != Reason::WrongChain {
-                // That one has been counted.
+                // `wrong_chain` has already counted its refusals.
                 service.ctx.metrics.record_refusal(refusal.reason.as_str());
             }
-            // The client may have gone as well.
+            // The client may have disconnected.
             let _ = final_status.send(refusal.to_status());
         });
         let end = futures::stream::once(end);
@@ -145,19 +150,19 @@ impl KvService {
         Ok(Box::pin(ReceiverStream::new(messages).map(Ok).chain(end)))
     }
 
-    /// The shards of a watch, each with the place where it begins.
+    /// Splits a watch by shard, each part with its start position.
     fn parts(
         &self,
         call: &WatchCall,
         to: &mpsc::Sender<wire::WatchResponse>,
     ) -> Result<Vec<ShardWatch>, Refusal> {
         if call.range.is_empty() {
-            return Err(Refusal::new(Reason::Invalid, "no key lies in the range"));
+            return Err(Refusal::new(Reason::Invalid, "the range is empty"));
         }
         let chains = self.ctx.topology.chains_covering(&call.range)?;
         if matches!(call.from, WatchFrom::Seq(_)) && chains.len() > 1 {
             let why = format!(
-                "the range lies in {} shards, and a seq is a place in one: begin after positions",
+                "the range spans {} shards, but a seq is a position in one: start from positions instead",
                 chains.len()
             );
             return Err(Refusal::new(Reason::Invalid, why));
@@ -182,8 +187,9 @@ impl KvService {
         Ok(chains.iter().filter_map(part).collect())
     }
 
-    /// Follows one shard, here if this node is a member, else at one that is; it goes on at another when one cannot,
-    /// and ends when none can. Who routes by itself is followed here only.
+    /// Follows one shard, locally if this node is a member and otherwise through one. Fails over
+    /// between members, and ends when all have refused. A call that is marked as forwarded is
+    /// served only locally.
     async fn follow(&self, call: &WatchCall, part: ShardWatch) -> Refusal {
         let ShardWatch {
             shard,
@@ -191,7 +197,7 @@ impl KvService {
             mut subscriber,
         } = part;
         let me = self.ctx.identity.node;
-        // Who has refused since the watch last got on.
+        // The members that have refused since the watch last made progress.
         let mut refused: BTreeMap<NodeId, Refusal> = BTreeMap::new();
         loop {
             let known = self.ctx.topology.config().chains.get(&shard).cloned();
@@ -231,7 +237,7 @@ impl KvService {
         }
     }
 
-    /// Follows a shard at its replica here.
+    /// Follows a shard on the local replica.
     async fn watch_local(
         &self,
         call: &WatchCall,
@@ -246,7 +252,7 @@ impl KvService {
         let mut watch = Watch::new(shard.id, range.clone(), subscriber.at);
         let mut moved = shard.moved.subscribe();
         loop {
-            // First this, then the look: what moves in between is not missed.
+            // Mark before polling, so that no change in between is missed.
             moved.mark_unchanged();
             let step = watch.poll(&shard.replica.read(), clock::now());
             let made = match step {
@@ -259,7 +265,7 @@ impl KvService {
                 }
                 WatchStep::Mark(mark) => Ok(vec![mark]),
                 WatchStep::Wait(until) => {
-                    // Either way the replica is looked at again.
+                    // The replica is polled again in either case.
                     drop(tokio::time::timeout(clock::until(until), moved.changed()).await);
                     continue;
                 }
@@ -271,7 +277,7 @@ impl KvService {
             };
             match made {
                 Ok(batches) => {
-                    // Whoever looks for a few changes in a long log is not the only one at work.
+                    // Yield, so that filtering a long log does not starve other tasks.
                     tokio::task::yield_now().await;
                     for batch in batches {
                         if let Err(refusal) = check_client_support(call, &batch) {
@@ -290,7 +296,7 @@ impl KvService {
                 }
                 Err(end) => {
                     if matches!(end, WatchEnd::Damaged { .. }) {
-                        tracing::error!(shard = shard.id.get(), why = %end, "a watch cannot go on here: another member may have the record whole");
+                        tracing::error!(shard = shard.id.get(), why = %end, "a watch hit a corrupt log record; another member may have it intact");
                     }
                     let result = end.to_client_error(shard.id, shard.replica.read().commit());
                     return match result.reason {
@@ -302,12 +308,13 @@ impl KvService {
         }
     }
 
-    /// Tells of each change what the key held before, as far as this node knows it and a message has room for it.
+    /// Adds the previous value to each change, where it is cached and fits into a message.
     async fn with_previous(&self, shard: &Shard, batch: WatchBatch) -> Vec<WatchBatch> {
         let Some(newest) = batch.changes.last().map(|change| change.seq) else {
             return vec![batch];
         };
-        // What is committed is applied some milliseconds later; a state that is copied anew may skip it.
+        // Records are applied shortly after their commit, but a state transfer may skip them, so
+        // the wait is bounded.
         let began = clock::now();
         while shard.replica.read().applied() < newest
             && clock::now().since(began) < limits::WATCH_PROGRESS_INTERVAL
@@ -322,7 +329,7 @@ impl KvService {
         })
     }
 
-    /// Has the log thread read records that are in memory no more.
+    /// Reads records that are no longer in memory, through the log thread.
     async fn read_back(&self, shard: ShardId, after: Seq) -> Result<Vec<Group>, WatchEnd> {
         let stopping = || WatchEnd::Unreadable("the node is stopping".into());
         let permit = self.ctx.watches.reading.acquire().await;
@@ -335,11 +342,11 @@ impl KvService {
             response,
         };
         self.ctx.watches.log.push(vec![LogWork::WatchRead(work)]);
-        // It may have been trimmed since the replica was looked at.
+        // The log may have been trimmed since the replica was polled.
         Ok(read.await.map_err(|_| stopping())??)
     }
 
-    /// Passes on what another member sends.
+    /// Relays a watch from another member.
     async fn watch_remote(
         &self,
         node: NodeId,
@@ -363,7 +370,7 @@ impl KvService {
             let after = limits::WATCH_SILENCE_MAX;
             Refusal::new(
                 Reason::NotReady,
-                format!("node {node} said nothing for {after:?}"),
+                format!("node {node} sent nothing for {after:?}"),
             )
         };
         let opening = client.watch(Request::new(call.into()));
@@ -376,7 +383,9 @@ impl KvService {
             let message = tokio::time::timeout(limits::WATCH_SILENCE_MAX, messages.message());
             let message = match message.await {
                 Ok(Ok(Some(message))) => message,
-                Ok(Ok(None)) => return Refusal::interrupted(format!("node {node} has ended it")),
+                Ok(Ok(None)) => {
+                    return Refusal::interrupted(format!("node {node} ended the watch"));
+                }
                 Ok(Err(status)) => return Refusal::from_status(&status),
                 Err(_) => return silent(),
             };
@@ -387,8 +396,8 @@ impl KvService {
     }
 }
 
-/// Adds what `known` says of each change to it. Records whose rows do not fit into one message get one each; of a single
-/// record, what does not fit counts as not known.
+/// Adds the previous values from `known`, and splits the batch between records to respect the
+/// message limit. Within one record, values that do not fit are reported as unknown.
 fn add_previous(
     batch: WatchBatch,
     known: impl Fn(&WatchChange) -> Option<Option<Row>>,
@@ -432,7 +441,8 @@ fn add_previous(
     made
 }
 
-/// A program of 0.1 would take a change that it cannot read for a broken connection, and ask for it again for ever.
+/// Refuses a batch with an append unless the client supports those. A client of release 0.1 would
+/// treat the change as a broken connection and retry forever.
 fn check_client_support(call: &WatchCall, batch: &WatchBatch) -> Result<(), Refusal> {
     let is_append = |change: &&WatchChange| matches!(change.now, KeyChange::Longer { .. });
     let append = batch.changes.iter().find(is_append);
@@ -440,15 +450,16 @@ fn check_client_support(call: &WatchCall, batch: &WatchBatch) -> Result<(), Refu
         None => Ok(()),
         Some(WatchChange { seq, .. }) => {
             let why = format!(
-                "at seq {seq} a long value was added to, and this program does not know such changes: upgrade it to \
-                 catena 0.2; one of its own making reads APPEND and sets `appends_known`"
+                "the change at seq {seq} is an append, which this client does not support: \
+                 upgrade it to catena 0.2, or in a custom client handle APPEND and set \
+                 `appends_known`"
             );
             Err(Refusal::new(Reason::Invalid, why))
         }
     }
 }
 
-/// Whether another member may go on where one could not.
+/// Returns true if another member may be able to continue a watch that was refused for `reason`.
 const fn can_fail_over(reason: Reason) -> bool {
     matches!(
         reason,
@@ -460,7 +471,8 @@ const fn can_fail_over(reason: Reason) -> bool {
     )
 }
 
-/// What a client is told whom every member has refused: that changes are gone only if all say so.
+/// Selects the refusal to return after all members have refused. It is `Compacted` only if all of
+/// them said so, and then carries the oldest available position.
 fn final_refusal(refused: BTreeMap<NodeId, Refusal>) -> Option<Refusal> {
     let (gone, other): (Vec<_>, Vec<_>) = refused
         .into_values()
@@ -502,7 +514,7 @@ mod tests {
             appends_known: false,
         };
         assert_eq!(check_client_support(&call, &put), Ok(()));
-        let refusal = check_client_support(&call, &append).expect_err("it would not be read");
+        let refusal = check_client_support(&call, &append).expect_err("appends are not supported");
         assert!(!can_fail_over(refusal.reason), "{refusal}");
         assert!(refusal.message.contains("upgrade"), "{refusal}");
         call.appends_known = true;
@@ -527,7 +539,7 @@ mod tests {
             version: Seq::new(1),
             ttl: None,
         };
-        // Record 3 removed three keys: one row more than a message has room for.
+        // Record 3 deleted three keys, and one of their rows does not fit into the message.
         let changes = [1, 2, 3, 3, 3, 4].map(change).to_vec();
         let result = add_previous(WatchBatch { position, changes }, |_| {
             Some(Some(row.clone()))

@@ -10,13 +10,13 @@ use tokio::sync::{mpsc, watch};
 
 use super::replies::ReplyRouter;
 
-/// Why the process has to end.
+/// The reason why a node must exit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fatal {
     /// The disk failed (status 4).
     Disk,
-    /// A thread of the node panicked: an invariant does not hold, and going on could do harm.
-    /// Also the end of a duplicate: see [`crate::runtime::RunningNode::duplicate`].
+    /// A thread or task panicked, so an invariant is broken and continuing is unsafe. Also used for
+    /// a duplicate process: see [`crate::runtime::RunningNode::duplicate`].
     Bug,
 }
 
@@ -59,30 +59,30 @@ impl Lifecycle {
         self.stopping.load(Ordering::SeqCst)
     }
 
-    /// Streams of clients and fellows end now.
+    /// Begins the stop: all client and peer streams end, and background loops exit.
     pub(crate) fn close(&self) {
         self.stopping.store(true, Ordering::SeqCst);
         self.closing.send_replace(true);
-        // Whoever still waits learns that the node stops.
+        // Pending unary calls fail, instead of waiting for their deadlines.
         self.replies.cancel_unary();
     }
 
-    /// Resolves when streams have to end.
+    /// Resolves when [`Self::close`] has been called.
     pub(crate) fn closed(&self) -> impl Future<Output = ()> + Send + use<> {
         let mut closing = self.closing.subscribe();
         async move {
-            // The sender is in `self`: if it is gone, so is the node.
+            // A dropped sender means that the node is gone, which counts as closed.
             let _ = closing.wait_for(|closing| *closing).await;
         }
     }
 
-    /// Waits a while, or until streams have to end.
+    /// Sleeps for `span`, or until the node stops.
     pub(crate) async fn sleep(&self, span: Duration) {
-        // Either way the caller looks at what it waits for.
+        // The caller checks its own condition in either case.
         let _ = tokio::time::timeout(span, self.closed()).await;
     }
 
-    /// The process must end; the reason was logged.
+    /// Stops the node with a fatal error. The caller has logged the cause.
     pub(crate) fn fail(&self, why: Fatal) {
         self.close();
         self.fatal.send_replace(Some(why));

@@ -1,5 +1,5 @@
-//! Who has come to the wrong node: with a request for another cluster, for a shard that is elsewhere, or from a release that
-//! is too far away. It is refused before anything is looked at (FAULTS 22), and told where to go.
+//! Refusals of misrouted requests: for another cluster, from an incompatible release, or for a
+//! shard that is on other nodes. They are checked before any data is touched.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use super::topology::Topology;
 use crate::replica;
 use crate::runtime::base::metrics::Metrics;
 
-/// A foreign cluster's request; clients may leave the id out.
+/// Refuses a request for another cluster. Clients may omit the cluster id.
 pub(crate) fn check_cluster(ours: ClusterId, theirs: Option<ClusterId>) -> Result<(), Refusal> {
     match theirs.filter(|theirs| *theirs != ours) {
         None => Ok(()),
@@ -25,7 +25,7 @@ pub(crate) fn check_cluster(ours: ClusterId, theirs: Option<ClusterId>) -> Resul
     }
 }
 
-/// The same with the id as a message has it.
+/// Like [`check_cluster`], for an id in its wire form.
 pub(crate) fn check_cluster_id(ours: ClusterId, id: &[u8]) -> Result<(), Refusal> {
     match cluster_id(id) {
         Ok(theirs) => check_cluster(ours, theirs),
@@ -33,7 +33,8 @@ pub(crate) fn check_cluster_id(ours: ClusterId, id: &[u8]) -> Result<(), Refusal
     }
 }
 
-/// Clients need a level in common with this node, whatever the cluster has risen to: what they send is old enough.
+/// Refuses a client that has no protocol version in common with this node. The cluster's level does
+/// not matter, since client requests are valid at every level.
 pub(crate) fn check_protocol_range(
     ours: &ProtocolRange,
     theirs: Option<wire::Speaks>,
@@ -51,7 +52,7 @@ pub(crate) struct Refusals {
 }
 
 impl Refusals {
-    /// The shard is not on this node.
+    /// Returns the refusal for a shard or key that this node does not hold.
     pub(crate) fn wrong_chain(&self, shard: ShardId) -> Refusal {
         let why = format!(
             "shard {shard}, or the key in it, is not on node {}",
@@ -62,7 +63,8 @@ impl Refusals {
             .with_route(shard, Refusal::new(Reason::WrongChain, why))
     }
 
-    /// A replica's refusal as clients see it, with the route that they lack.
+    /// Converts a replica's refusal to the client's form, with the current route if the client
+    /// needs one.
     pub(crate) fn for_client(&self, shard: ShardId, refusal: &replica::Refusal) -> Refusal {
         let refusal = refusal.to_client_error();
         self.metrics.record_refusal(refusal.reason.as_str());

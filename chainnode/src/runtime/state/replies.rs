@@ -14,7 +14,7 @@ use crate::replica::{Reply, ReplyTo};
 /// The connection number of unary calls.
 const UNARY: u64 = 0;
 
-/// Answers that wait for one connection.
+/// The replies that wait for one pipe.
 #[derive(Debug, Default)]
 pub(crate) struct ReplyQueue {
     replies: Mutex<Vec<Reply>>,
@@ -22,17 +22,18 @@ pub(crate) struct ReplyQueue {
 }
 
 impl ReplyQueue {
-    /// Moves what is there into `into`, which is empty; the caller's task is woken when there is more.
+    /// Moves the queued replies to `into`, which must be empty, and registers `owner` to be woken
+    /// by the next one.
     pub(crate) fn take(&self, into: &mut Vec<Reply>, owner: &Waker) {
         self.owner.register(owner);
         std::mem::swap(&mut *self.replies.lock(), into);
     }
 }
 
-/// A unary call that waits for its answer.
+/// The reply channel of a unary call.
 type UnarySender = oneshot::Sender<Reply>;
 
-/// An answer that a unary call waits for. A caller that goes away leaves nothing behind.
+/// The reply that a unary call waits for. Dropping it unregisters the call.
 pub(crate) struct PendingReply<'a> {
     router: &'a ReplyRouter,
     pub(crate) to: ReplyTo,
@@ -56,7 +57,7 @@ pub(crate) struct ReplyRouter {
 }
 
 impl ReplyRouter {
-    /// A new connection's queue of answers.
+    /// Registers a pipe, and returns its connection number and reply queue.
     pub(crate) fn connect(&self) -> (u64, Arc<ReplyQueue>) {
         let number = self.last_connection.fetch_add(1, Ordering::Relaxed) + 1;
         let queue = Arc::new(ReplyQueue::default());
@@ -72,7 +73,7 @@ impl ReplyRouter {
         self.connections.read().len()
     }
 
-    /// Names a unary call; its answer comes through what is returned.
+    /// Registers a unary call, and returns its reply address and receiver.
     pub(crate) fn register_unary(&self) -> PendingReply<'_> {
         let request = self.last_unary.fetch_add(1, Ordering::Relaxed) + 1;
         let (sender, reply) = oneshot::channel();
@@ -88,7 +89,7 @@ impl ReplyRouter {
         }
     }
 
-    /// Hands answers to their connections: one lock and one wake-up a connection.
+    /// Delivers replies, with one lock and one wake-up per connection.
     pub(crate) fn deliver(&self, replies: &mut Vec<Reply>) {
         if replies.is_empty() {
             return;
@@ -100,7 +101,7 @@ impl ReplyRouter {
             let number = first.to.connection;
             if number == UNARY {
                 if let Some(waiting) = self.unary.lock().remove(&first.to.request) {
-                    // The caller may have gone; then nobody wants the answer.
+                    // The caller may have been canceled.
                     let _ = waiting.send(first);
                 }
                 continue;

@@ -15,18 +15,19 @@ use tokio::sync::watch;
 use crate::replica::Replica;
 use crate::runtime::base::clock;
 
-/// One replica and what hangs on it.
+/// A replica with its lock, and the per-shard state that the runtime keeps for it.
 #[derive(Debug)]
 pub(crate) struct Shard {
     pub(crate) id: ShardId,
     pub(crate) replica: RwLock<Replica>,
-    /// Moves when the commit point, the epoch or the lease may let a waiting read go on.
+    /// Signaled when the commit point or the epoch changes or the log is truncated, to wake waiting
+    /// reads and watches.
     pub(crate) moved: watch::Sender<Seq>,
     /// Applied writes that the expiry index's garbage collector has not counted yet.
     pub(crate) index_garbage: AtomicU64,
-    /// Unix time in milliseconds since which this process has known a fenced replica to be so.
+    /// Unix time in milliseconds at which this process first saw the replica fenced, if it is.
     pub(crate) fenced_since_ms: AtomicU64,
-    /// A client has read here since the last lease round.
+    /// True if a client has read since the last lease round.
     has_been_read: AtomicBool,
 }
 
@@ -43,15 +44,15 @@ impl Shard {
         }
     }
 
-    /// A client reads. What the node asks itself does not count.
+    /// Records a client's read. The self-probe does not count.
     pub(crate) fn mark_read(&self) {
-        // Most find it so, and need not write to what all threads look at.
+        // The flag is usually set already. Skipping the store avoids contention on its cache line.
         if !self.has_been_read.load(Ordering::Relaxed) {
             self.has_been_read.store(true, Ordering::Relaxed);
         }
     }
 
-    /// Whether a client has read since the last call.
+    /// Returns true if a client has read since the last call.
     pub(crate) fn take_read_mark(&self) -> bool {
         self.has_been_read.swap(false, Ordering::Relaxed)
     }
@@ -87,13 +88,13 @@ impl Topology {
         self.shards.read().get(&shard).cloned()
     }
 
-    /// The chain that holds a key, as newest known: a replica's own config counts if it is newer.
+    /// Returns the newest known config of the chain that holds `key`.
     pub(crate) fn chain_of(&self, key: &[u8]) -> Option<ChainConfig> {
         let chain = self.config().chain_of(key).cloned()?;
         Some(self.newest_chain(chain))
     }
 
-    /// The newest config of a chain that this node knows.
+    /// Returns `chain`, or the local replica's config of it if that is newer.
     pub(crate) fn newest_chain(&self, chain: ChainConfig) -> ChainConfig {
         let local = self
             .shard(chain.shard)
@@ -103,9 +104,10 @@ impl Topology {
             .unwrap_or(chain)
     }
 
-    /// The chains that hold a range, in order, as newest known.
+    /// Returns the newest known configs of the chains that cover a range, in key order.
     ///
-    /// A node that is new, or came back with an empty folder, refuses: keys that it knows nothing of are not absent.
+    /// Fails if the known chains leave a gap, as on a new or emptied node: keys that the node knows
+    /// nothing about must not be reported as absent.
     pub(crate) fn chains_covering(&self, range: &KeyRange) -> Result<Vec<ChainConfig>, Refusal> {
         let config = self.config();
         let chains = config.chains.values();
@@ -117,7 +119,7 @@ impl Topology {
         if covers(&chains, range) {
             return Ok(chains);
         }
-        let why = "this node does not know yet who holds all of the range: ask another one";
+        let why = "this node does not know the chains for the whole range yet; try another node";
         Err(Refusal::new(Reason::NotReady, why))
     }
 
@@ -130,7 +132,7 @@ impl Topology {
             .collect()
     }
 
-    /// Adds the newest config of a shard's chain.
+    /// Attaches the newest config of a shard's chain to a refusal.
     pub(crate) fn with_route(&self, shard: ShardId, refusal: Refusal) -> Refusal {
         let known = self.config().chains.get(&shard).cloned();
         match known {
@@ -143,9 +145,10 @@ impl Topology {
         }
     }
 
-    /// The newest state whose every chain that concerns this node is in force on its replica.
+    /// Returns the newest config position whose chains are all in force on this node's replicas.
     ///
-    /// It is a lower bound: a state that was overtaken before it was in force everywhere is never named.
+    /// This is a lower bound: a config that was superseded before it was fully in force is never
+    /// returned.
     pub(crate) fn effective_position(&self, me: NodeId) -> ConfigPosition {
         let config = self.config();
         let local = self.shards.read();
@@ -166,7 +169,7 @@ impl Topology {
     }
 }
 
-/// Whether chains, in the order of their ranges, leave out no key of `range`.
+/// Returns true if `chains`, sorted by range, cover every key of `range`.
 fn covers(chains: &[ChainConfig], range: &KeyRange) -> bool {
     let mut next = Some(&range.start);
     for chain in chains {

@@ -14,50 +14,52 @@ use crate::runtime::base::inbox::Inbox;
 /// The queue of the driver task.
 pub(crate) type DriverInbox = Inbox<Work>;
 
-/// What the driver is asked to do.
+/// An item in the driver's inbox.
 #[derive(Debug)]
 pub(crate) enum Work {
-    /// Messages of one fellow, in order.
+    /// Messages from one peer, in order.
     Messages {
         from: NodeId,
         messages: Vec<catena_proto::message::Message>,
     },
-    /// Clients' requests, each with its shard.
+    /// Client writes, each with its shard.
     Requests(Vec<(ShardId, Request)>),
-    /// Any other inputs; they share a round.
+    /// Other replica inputs, which are processed in one round.
     Inputs(Vec<(ShardId, Input)>),
-    /// The stream to a fellow broke.
+    /// The stream to a peer broke.
     LinkLost { to: NodeId },
-    /// A newer cluster config was accepted by the node.
+    /// The node accepted a newer cluster config.
     Config(Arc<ClusterConfig>),
-    /// The disk space plan admits other writes than before.
+    /// The disk space plan changed which writes are admitted.
     DiskSpace,
-    /// The node was asked to stop: what becomes of new writes; told when those before are answered.
+    /// A graceful shutdown sets the write mode. The sender fires once earlier writes have their
+    /// replies.
     Leave(WriteMode, oneshot::Sender<()>),
-    /// End.
+    /// Ends the driver.
     Stop,
 }
 
-/// What becomes of new writes for chains that this node heads.
+/// The treatment of new writes for chains that this node heads.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum WriteMode {
-    /// They are executed.
+    /// Execute them.
     #[default]
     Accept,
-    /// They wait for another head.
+    /// Hold them until their chain has a new head.
     Hold,
-    /// They are refused: there will be none in time.
+    /// Refuse them, because no new head will be ready in time.
     Refuse,
 }
 
 impl DriverInbox {
-    /// Hands a replica the outcome of something that it asked for, or that is bounded in another way.
+    /// Sends an input to a replica, bypassing the inbox limit. For completions and other inputs
+    /// that are bounded elsewhere.
     pub(crate) fn send_input(&self, shard: ShardId, input: Input) {
         self.push(Work::Inputs(vec![(shard, input)]));
     }
 }
 
-/// Bytes that a request takes in queues.
+/// Returns the bytes that a request occupies in queues.
 pub(crate) fn request_bytes(request: &Request) -> usize {
     let preread = request.prior.as_ref().map_or(0, PrereadRows::bytes);
     let fixed = size_of::<Request>() + preread;

@@ -1,4 +1,5 @@
-//! What the threads and tasks of a node share about repairs: the budget, rows that were found damaged, sizes of copies.
+//! The registry of corrupt rows: keys that await the scrub, and faults that it could not repair,
+//! which raise alarms.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -12,14 +13,14 @@ use crate::engine::EngineError;
 use crate::runtime::base::clock;
 use crate::runtime::base::limits::CORRUPT_KEYS_MAX;
 
-/// Why a row is not mended yet.
+/// The reason why a row is still unrepaired.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum RowFault {
-    /// No fellow has told what belongs there.
+    /// The row is corrupt, and no peer has supplied the correct one.
     Corrupt,
-    /// Copies differ, and nothing says which one is right.
+    /// The replicas differ, and no majority decides which one is right.
     Diverged,
-    /// The engine cannot read a stretch of its files.
+    /// The engine cannot read a part of its files.
     Unreadable,
 }
 
@@ -34,9 +35,9 @@ impl RowFault {
 
     const fn description(self) -> &'static str {
         match self {
-            Self::Corrupt => "damaged, not served, and no fellow can tell what belongs there",
-            Self::Diverged => "whole here and at a fellow, and not the same: nothing is copied",
-            Self::Unreadable => "in a part of the engine's files that cannot be read",
+            Self::Corrupt => "corrupt and not served; no peer has supplied a replacement",
+            Self::Diverged => "intact but different from a peer's; neither is overwritten",
+            Self::Unreadable => "in an unreadable part of the engine's files",
         }
     }
 }
@@ -49,18 +50,18 @@ pub(crate) struct Alarm {
     pub(crate) detail: String,
 }
 
-/// The node's repairs.
+/// The known corruption of a node.
 #[derive(Debug, Default)]
 pub(crate) struct CorruptRows {
-    /// Keys that a read found damaged.
+    /// Keys whose read failed a checksum.
     suspects: Mutex<BTreeSet<Bytes>>,
     suspected: Notify,
-    /// What could not be mended, with the wall time of the first try.
+    /// Unrepaired keys, with the Unix time in milliseconds of the first attempt.
     faults: Mutex<BTreeMap<(ShardId, Bytes), (RowFault, u64)>>,
 }
 
 impl CorruptRows {
-    /// A read met damage: it is looked at now, and not when the search comes by.
+    /// Queues the key of a corruption error for immediate repair, ahead of the regular scrub.
     pub(crate) fn suspect(&self, why: &EngineError) {
         if let EngineError::Damaged { row: Some(key), .. } = why {
             let mut suspects = self.suspects.lock();
@@ -75,13 +76,14 @@ impl CorruptRows {
         std::mem::take(&mut self.suspects.lock())
     }
 
-    /// Waits for a suspect, or so long.
+    /// Waits until a key is queued, or for `span` at most.
     pub(crate) async fn wait(&self, span: Duration) {
-        // Either way the caller looks at what there is.
+        // The caller checks the queue in either case.
         let _ = tokio::time::timeout(span, self.suspected.notified()).await;
     }
 
-    /// Notes what became of a key: nothing is open any more, or this.
+    /// Records the result of a repair attempt: the remaining fault, or `None` if the key is
+    /// healthy.
     pub(crate) fn set_fault(&self, shard: ShardId, key: &Bytes, fault: Option<RowFault>) {
         let mut faults = self.faults.lock();
         let id = (shard, key.clone());
@@ -94,7 +96,7 @@ impl CorruptRows {
         }
     }
 
-    /// Rows that are to be looked at again.
+    /// Returns the keys whose repair should be retried.
     pub(crate) fn unrepaired_keys(&self) -> Vec<(ShardId, Bytes)> {
         let faults = self.faults.lock();
         let rows = faults
@@ -103,13 +105,14 @@ impl CorruptRows {
         rows.map(|(id, _)| id.clone()).collect()
     }
 
-    /// Whether no damage is known that is not mended. Who knows of some may hold the last good copy of one row, and is
-    /// about to give up another.
+    /// Returns true if no unrepaired fault is known. A node with a fault must not count as a
+    /// healthy copy: it may hold the last good copy of one row and be about to discard its state
+    /// over another.
     pub(crate) fn is_empty(&self) -> bool {
         self.faults.lock().is_empty()
     }
 
-    /// One alarm for each shard and reason.
+    /// Returns one alarm for each shard and kind of fault.
     pub(crate) fn alarms(&self) -> Vec<Alarm> {
         let mut found: BTreeMap<(ShardId, RowFault), (usize, u64, Bytes)> = BTreeMap::new();
         for ((shard, key), (fault, since)) in &*self.faults.lock() {
@@ -134,12 +137,12 @@ impl CorruptRows {
         found.into_iter().map(alarm).collect()
     }
 
-    /// Drops the alarms and the size of a deleted replica.
+    /// Drops the faults of a deleted replica.
     pub(crate) fn forget(&self, shard: ShardId) {
         self.faults.lock().retain(|(other, _), _| *other != shard);
     }
 
-    /// A pass has read all of a copy.
+    /// Clears a shard's unreadable ranges after a scrub pass has read all of it.
     pub(crate) fn on_scrub_pass(&self, shard: ShardId) {
         let mut faults = self.faults.lock();
         faults.retain(|(other, _), (fault, _)| *other != shard || *fault != RowFault::Unreadable);

@@ -1,4 +1,6 @@
-//! A node's folder: whose it is, that only one process uses it, and which start this is.
+//! A node's data directory: its identity file, its lock and the incarnation of each start.
+//!
+//! The files are listed in `docs/reference/data-directory.md`.
 
 use std::fs::{File, TryLockError};
 use std::io::Write;
@@ -14,25 +16,27 @@ use super::reserve::{Reserve, is_full};
 use crate::runtime::base::clock;
 
 const IDENTITY: &str = "identity.json";
-/// The same once more, for when a bit of the first one flips: written before it, so that it is never the older one.
+/// A backup of the identity file, in case of bit rot. It is written first, so it is never the older
+/// one.
 const IDENTITY_COPY: &str = "identity.copy.json";
 /// The format of a directory that catena 0.2 can use.
 const FORMAT_0_2: u32 = 1;
 /// The format of a directory whose state catena 0.2 would overlook. That release refuses it.
 const FORMAT_0_3: u32 = 2;
-/// While this file is there, the state must not be used.
+/// A marker file: while it exists, the engine's state must not be used.
 const STATE_CORRUPT_MARK: &str = "state.condemned";
 
-/// What the identity file says.
+/// The contents of the identity file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct IdentityFile {
     format: u32,
     cluster_id: ClusterId,
     node_id: NodeId,
     disk_id: DiskId,
-    /// The newest start that was begun; the next one is higher.
+    /// The incarnation of the latest start; the next one is higher.
     incarnation: Incarnation,
-    /// The log has held a replica's metadata: without any in it, the disk is another one (rule C4).
+    /// True once the log has held a replica's metadata. A log without any is then a lost one, and
+    /// the directory needs a new disk id (rule C4).
     log_used: bool,
     /// CRC-32 of the other fields, in this order, as text.
     checksum: u32,
@@ -65,57 +69,63 @@ impl IdentityFile {
     }
 }
 
-/// Why a folder cannot be used.
+/// The reason why a data directory cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum DataDirError {
-    /// Another process uses it, or a copy of it.
-    #[error("{dir}, or a copy of it, is in use by another process: a copy of this node is running")]
+    /// Another process uses the directory or a copy of it.
+    #[error(
+        "data directory {dir}, or a copy of it, is in use by another process: stop one of the two"
+    )]
     InUse {
-        /// The folder.
+        /// The data directory.
         dir: PathBuf,
     },
-    /// It belongs to another node or cluster.
-    #[error("{dir} belongs to node {node} of cluster {cluster}: point this node at its own folder")]
+    /// The directory belongs to another node or cluster.
+    #[error(
+        "data directory {dir} belongs to node {node} of cluster {cluster}: start this node with \
+     its own directory"
+    )]
     NotOurs {
-        /// The folder.
+        /// The data directory.
         dir: PathBuf,
-        /// Whose node it is.
+        /// The node that owns the directory.
         node: NodeId,
-        /// Of which cluster.
+        /// The cluster of that node.
         cluster: ClusterId,
     },
-    /// Its identity file cannot be trusted.
+    /// Both copies of the identity file are corrupt or of an unknown format.
     #[error(
-        "{dir}/identity.json {why}, and so is its copy: restore one, or empty the folder, and the node comes back with a new disk id"
+        "{dir}/identity.json {why}, and its copy is unusable too: restore one of them, or \
+         empty the directory to rejoin with a new disk id"
     )]
     Damaged {
-        /// The folder.
+        /// The data directory.
         dir: PathBuf,
-        /// What is wrong.
+        /// The defect of the file.
         why: String,
     },
-    /// The system refused.
-    #[error("{dir} cannot be used: {why}")]
+    /// A file system call failed.
+    #[error("cannot use data directory {dir}: {why}")]
     Failed {
-        /// The folder.
+        /// The data directory.
         dir: PathBuf,
-        /// The system's own words.
+        /// The I/O error.
         why: std::io::Error,
     },
-    /// No randomness for a new disk id.
-    #[error("the system gives no random bytes for a disk id: {0}")]
+    /// The operating system provided no random bytes.
+    #[error("cannot get random bytes for a disk id: {0}")]
     Randomness(String),
 }
 
-/// A node's folder, held by this process.
+/// A node's data directory, locked by this process.
 #[derive(Debug)]
 pub struct DataDir {
     dir: PathBuf,
-    /// The disk's id.
+    /// The disk id, which identifies this directory's contents to the cluster.
     pub disk: DiskId,
-    /// This start.
+    /// The incarnation of this start.
     pub incarnation: Incarnation,
-    /// The folder was new: nothing was ever promised from it.
+    /// True if the directory had no identity yet, so it has never acknowledged anything.
     pub fresh: bool,
     cluster: ClusterId,
     node: NodeId,
@@ -125,10 +135,11 @@ pub struct DataDir {
     _lock: File,
 }
 
-/// Prepares an empty folder for a node, and gives it a disk id; a folder that has one keeps it.
+/// Initializes a data directory for a node and returns its disk id. An initialized directory keeps
+/// its id.
 ///
 /// # Errors
-/// [`DataDirError`].
+/// [`DataDirError`] if the directory belongs to another node, is corrupt or cannot be written.
 pub fn format(dir: &Path, cluster: ClusterId, node: NodeId) -> Result<DiskId, DataDirError> {
     let failed = |why| DataDirError::Failed {
         dir: dir.to_owned(),
@@ -145,7 +156,8 @@ pub fn format(dir: &Path, cluster: ClusterId, node: NodeId) -> Result<DiskId, Da
 }
 
 impl DataDir {
-    /// Takes the folder for this start. An empty one gets a new disk id (rule C4).
+    /// Locks the directory and starts a new incarnation. An empty directory gets a new disk id
+    /// (rule C4).
     ///
     /// # Errors
     /// [`DataDirError`].
@@ -170,8 +182,9 @@ impl DataDir {
         let mut identity = match found {
             Some(found) => {
                 check(dir, &found, cluster, node)?;
-                // Config and log both gone: what this disk promised is gone too, so it is another disk.
-                // (A first start that was killed before it promised anything has neither yet.)
+                // With both config and log gone, everything that this disk acknowledged is gone, so
+                // it needs a new id. A first start that was killed early has neither yet, but
+                // `log_used` is false then.
                 let emptied =
                     found.log_used && !dir.join("log").exists() && !dir.join("config").exists();
                 if emptied {
@@ -206,13 +219,14 @@ impl DataDir {
         &self.reserve
     }
 
-    /// Whether the log has ever held a replica's metadata.
+    /// Returns true if the log has ever held a replica's metadata.
     #[must_use]
     pub fn is_log_used(&self) -> bool {
         self.log_used.load(Ordering::SeqCst)
     }
 
-    /// Notes that the log holds a replica's metadata, durably; from now on a log without any is a lost one.
+    /// Records durably that the log holds a replica's metadata. From now on a log without any
+    /// counts as lost.
     ///
     /// # Errors
     /// [`DataDirError::Failed`].
@@ -233,8 +247,8 @@ impl DataDir {
         write(&self.dir, self.identity(self.is_log_used()))
     }
 
-    /// The log is lost, and what the disk promised with it: it is another disk now (rule C4).
-    /// What is left of log and state is put aside.
+    /// Assigns a new disk id after the log was lost (rule C4), and quarantines the remains of the
+    /// log, the state and the epoch files.
     ///
     /// # Errors
     /// [`DataDirError`].
@@ -247,7 +261,8 @@ impl DataDir {
         write(&self.dir, self.identity(false))
     }
 
-    /// Says that the state was found damaged: the next start puts it aside, or it would meet the same again.
+    /// Marks the engine's state as corrupt, so that the next start quarantines it instead of
+    /// failing again.
     ///
     /// # Errors
     /// [`DataDirError::Failed`].
@@ -258,13 +273,13 @@ impl DataDir {
             .map_err(|why| self.failed(why))
     }
 
-    /// Whether that was said, and the state is still in its place.
+    /// Returns true if the state is marked as corrupt and has not been replaced yet.
     #[must_use]
     pub fn is_state_marked_corrupt(&self) -> bool {
         self.dir.join(STATE_CORRUPT_MARK).exists()
     }
 
-    /// Takes it back: another state is in its place.
+    /// Removes the corruption mark, after the state has been replaced.
     ///
     /// # Errors
     /// [`DataDirError::Failed`].
@@ -279,8 +294,8 @@ impl DataDir {
         }
     }
 
-    /// Renames a folder of this one, so that nobody uses it; returns its new place. Of what was put aside earlier
-    /// only this is kept: a disk that fails again and again must not fill up with it.
+    /// Renames a subdirectory to `<name>.lost-<incarnation>` and returns the new path. Deletes
+    /// earlier quarantined versions of it, so that repeated failures do not fill the disk.
     ///
     /// # Errors
     /// [`DataDirError::Failed`].
@@ -326,32 +341,33 @@ impl DataDir {
         }
     }
 
-    /// The folder of the log.
+    /// Returns the directory of the log.
     #[must_use]
     pub fn log_dir(&self) -> PathBuf {
         self.dir.join("log")
     }
 
-    /// The folder of accepted configs.
+    /// Returns the directory of the accepted configs.
     #[must_use]
     pub fn config_dir(&self) -> PathBuf {
         self.dir.join("config")
     }
 
-    /// The folder of what speaks for the log (`super::epoch_file`).
+    /// Returns the directory with a redundant copy of each replica's newest epoch.
     #[must_use]
     pub fn epochs_dir(&self) -> PathBuf {
         self.dir.join("epochs")
     }
 
-    /// The folder of the engine's files.
+    /// Returns the directory of the engine's files.
     #[must_use]
     pub fn state_dir(&self) -> PathBuf {
         self.dir.join("state")
     }
 }
 
-/// Higher than the last one on this disk, and unlikely to repeat even on an older copy of it (rule L1).
+/// Returns an incarnation that is higher than `last` and unlikely to repeat even on an older copy
+/// of this directory (rule L1).
 fn next_incarnation(last: Incarnation, random: u128) -> Incarnation {
     let seconds = clock::wall_ms() / 1000;
     let candidate = (seconds << 20) | (random as u64 & 0xf_ffff);
@@ -365,12 +381,13 @@ fn random(dir: &Path) -> Result<u128, DataDirError> {
     Ok(u128::from_be_bytes(bytes))
 }
 
-/// Reads the identity; a folder without the first file has none, whatever else is in it.
+/// Reads the identity, from its copy if the primary file is corrupt. Without the primary file the
+/// directory has no identity, whatever else it contains.
 fn read(dir: &Path) -> Result<Option<IdentityFile>, DataDirError> {
     match read_file(dir, IDENTITY) {
         Err(DataDirError::Damaged { dir: data_dir, why }) => match read_file(dir, IDENTITY_COPY) {
             Ok(Some(copy)) => {
-                tracing::error!(file = IDENTITY, %why, "the folder's identity is read from its copy");
+                tracing::error!(file = IDENTITY, %why, "the identity file is corrupt; using its copy");
                 Ok(Some(copy))
             }
             _ => Err(DataDirError::Damaged { dir: data_dir, why }),
@@ -395,7 +412,7 @@ fn read_file(dir: &Path, name: &str) -> Result<Option<IdentityFile>, DataDirErro
         }
     };
     let found: IdentityFile =
-        serde_json::from_slice(&text).map_err(|e| corrupt(format!("is damaged ({e})")))?;
+        serde_json::from_slice(&text).map_err(|e| corrupt(format!("is corrupt ({e})")))?;
     if !(FORMAT_0_2..=FORMAT_0_3).contains(&found.format) {
         return Err(corrupt(format!(
             "has format {}, this build reads up to {FORMAT_0_3}",
@@ -452,7 +469,7 @@ fn overwrite(path: &Path, json: &[u8]) -> std::io::Result<()> {
     file.sync_all()
 }
 
-/// Writes a file whole and durable, then puts it in the old one's place.
+/// Replaces a file atomically and durably: write, fsync, rename, fsync the directory.
 pub(crate) fn replace(dir: &Path, name: &str, bytes: &[u8]) -> std::io::Result<()> {
     let new = dir.join(format!("{name}.new"));
     let mut file = File::create(&new)?;
@@ -474,7 +491,7 @@ mod tests {
 
     #[test]
     fn incarnation_increases_with_each_start() {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a directory");
         let disk = format(dir.path(), CLUSTER, NODE).expect("formatted");
         let first = DataDir::open(dir.path(), CLUSTER, NODE).expect("opened");
         assert_eq!(first.disk, disk);
@@ -490,7 +507,7 @@ mod tests {
 
     #[test]
     fn foreign_or_corrupt_directory_is_refused_and_emptied_one_gets_new_disk_id() {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a directory");
         let disk = format(dir.path(), CLUSTER, NODE).expect("formatted");
         let other = DataDir::open(dir.path(), ClusterId::new(6), NODE);
         assert!(matches!(other, Err(DataDirError::NotOurs { .. })));
@@ -511,7 +528,7 @@ mod tests {
         std::fs::remove_file(&path).expect("removed");
         let emptied = DataDir::open(dir.path(), CLUSTER, NODE).expect("opened");
         assert!(emptied.fresh && emptied.disk != disk);
-        // It was used, and its log and config are gone: again another disk.
+        // A used directory without its log and config also gets a new disk id.
         let second = emptied.disk;
         emptied.mark_log_used().expect("noted");
         drop(emptied);
@@ -524,7 +541,7 @@ mod tests {
     }
     #[test]
     fn lost_log_gives_new_disk_id_and_quarantines_the_rest() {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a directory");
         let disk = format(dir.path(), CLUSTER, NODE).expect("formatted");
         let mut data_dir = DataDir::open(dir.path(), CLUSTER, NODE).expect("opened");
         std::fs::create_dir(data_dir.log_dir()).expect("a log");
@@ -539,7 +556,8 @@ mod tests {
         assert!(renewed != disk && !data_dir.is_log_used());
         assert!(!data_dir.log_dir().exists() && !data_dir.state_dir().exists());
         drop(data_dir);
-        // Of what was put aside the newest is kept, and a state that was condemned stays so over a start.
+        // Only the newest quarantined directory is kept, and the corruption mark survives a
+        // restart.
         data_dir = DataDir::open(dir.path(), CLUSTER, NODE).expect("opened");
         std::fs::create_dir(data_dir.state_dir()).expect("a state");
         data_dir.mark_state_corrupt().expect("said");
@@ -548,10 +566,10 @@ mod tests {
         assert!(data_dir.is_state_marked_corrupt());
         let quarantined = data_dir
             .quarantine(&data_dir.state_dir())
-            .expect("put aside");
-        data_dir.clear_state_corrupt_mark().expect("taken back");
+            .expect("quarantined");
+        data_dir.clear_state_corrupt_mark().expect("cleared");
         assert!(!data_dir.is_state_marked_corrupt());
-        let kept = std::fs::read_dir(dir.path()).expect("a folder");
+        let kept = std::fs::read_dir(dir.path()).expect("a directory");
         let kept = kept.map(|e| e.expect("an entry").path());
         let lost = |path: &PathBuf| path.display().to_string().contains("state.lost-");
         assert_eq!(kept.filter(lost).collect::<Vec<_>>(), [quarantined]);

@@ -77,7 +77,7 @@ impl SpaceState {
         self.latest.lock().1
     }
 
-    /// Whether the log depends on prompt flushes and trims for its room.
+    /// Returns true if the log depends on prompt flushes and trims for its space.
     pub(crate) fn is_tight(&self) -> bool {
         let plan = self.plan();
         plan.level == SpaceLevel::Full || plan.log_full || !plan.log_may_grow
@@ -186,7 +186,7 @@ fn publish(ctx: &MonitorContext, (free_bytes, total_bytes): (u64, u64), plan: Pl
     match (before.level, level) {
         (_, SpaceLevel::Full) => tracing::error!(
             free_bytes,
-            "the disk is full: writes are refused, reads go on, and so do deletes"
+            "the disk is full: writes are refused; reads and deletes continue"
         ),
         (SpaceLevel::Full, _) => {
             tracing::info!(free_bytes, "the disk has room again: writes are accepted");
@@ -196,7 +196,7 @@ fn publish(ctx: &MonitorContext, (free_bytes, total_bytes): (u64, u64), plan: Pl
     }
 }
 
-/// Deletes the directories that were put aside as corrupt or lost, once they cannot be the last
+/// Deletes the directories that were quarantined as corrupt or lost, once they cannot be the last
 /// copy of a shard: this node has rebuilt every replica that a chain expects of it.
 fn remove_replaced_data(ctx: &MonitorContext) {
     let (config, me) = (ctx.topology.config(), ctx.identity.node);

@@ -1,9 +1,8 @@
-//! Whether the disk answers, judged by who does not use it (FAULTS 15).
+//! Detection of a hung disk, by a task that does no disk I/O itself.
 //!
-//! A disk that hangs gives no error: the log's thread stands still, and all the
-//! others go on, so that fellows and masters would see a healthy node. One that
-//! finds its disk hanging therefore falls silent itself: it ends its streams to
-//! them, is excluded as one that is cut off, and comes back when the disk does.
+//! A hung disk returns no error. The log thread blocks while everything else keeps running, so
+//! peers and masters would see a healthy node. A node that detects a hang therefore closes its
+//! streams to them. It is excluded like a partitioned node and rejoins when the disk recovers.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -13,20 +12,21 @@ use tokio::sync::watch;
 
 use crate::runtime::base::clock;
 
-/// One call to the disk that takes longer hangs. Disks that are merely busy have been seen to take two seconds, and an
-/// exclusion costs a catch-up; with what the masters need on top, the chain stands still for six seconds.
+/// Duration after which a disk call counts as hung. Busy disks have been seen to take two seconds,
+/// and an exclusion costs a catch-up. With the masters' own detection time, the chain stalls for
+/// six seconds.
 const HANG_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// What is known of the disk.
+/// The watchdog for the log's disk calls.
 #[derive(Debug, Default)]
 pub(crate) struct DiskWatch {
-    /// When the call that is under way began, in nanoseconds of the node's clock; 0 without one.
+    /// The start of the current call, in nanoseconds of the node's clock; 0 if there is none.
     since: AtomicU64,
     hung: watch::Sender<bool>,
 }
 
 impl DiskWatch {
-    /// Does something that needs the disk.
+    /// Runs a disk call under the watchdog.
     pub(crate) fn track<T>(&self, act: impl FnOnce() -> T) -> T {
         let began = clock::now().as_nanos().max(1);
         self.since.store(began, Ordering::Relaxed);
@@ -35,7 +35,7 @@ impl DiskWatch {
         done
     }
 
-    /// Looks at it from outside; called often, from a thread that does not use the disk.
+    /// Updates the hung state. Must be called often, from a thread that does no disk I/O.
     pub(crate) fn check(&self, now: Mono) {
         let since = self.since.load(Ordering::Relaxed);
         let hung = since != 0 && now.since(Mono::from_nanos(since)) >= HANG_TIMEOUT;
@@ -45,23 +45,25 @@ impl DiskWatch {
             changed
         });
         if changed && hung {
-            tracing::error!("the disk hangs: this node falls silent until it answers");
+            tracing::error!(
+                "the disk is hung: disconnecting from peers and masters until it responds"
+            );
         } else if changed {
-            tracing::info!("the disk answers again");
+            tracing::info!("the disk responds again");
         }
     }
 
-    /// Returns whether a call to the disk hangs now.
+    /// Returns true if a disk call is hung now.
     pub(crate) fn is_hung(&self) -> bool {
         *self.hung.borrow()
     }
 
-    /// Resolves when the disk hangs, or at once if it does.
+    /// Resolves when the disk is hung; at once if it already is.
     pub(crate) fn wait_hung(&self) -> impl Future<Output = ()> + Send + use<> {
         self.wait_for_state(true)
     }
 
-    /// Resolves when the disk answers, or at once if it does.
+    /// Resolves when the disk is not hung; at once if it already is not.
     pub(crate) fn wait_responsive(&self) -> impl Future<Output = ()> + Send + use<> {
         self.wait_for_state(false)
     }
@@ -70,7 +72,7 @@ impl DiskWatch {
         let mut hung = self.hung.subscribe();
         async move {
             if hung.wait_for(|hung| *hung == wanted).await.is_err() {
-                // The node is gone, and nobody waits for its disk.
+                // The node is gone, so the state never changes.
                 std::future::pending::<()>().await;
             }
         }
@@ -88,7 +90,7 @@ mod tests {
         disk.track(|| {
             let now = clock::now();
             disk.check(now);
-            assert!(!*disk.hung.borrow(), "it has only begun");
+            assert!(!*disk.hung.borrow(), "the call has only just started");
             disk.check(now.plus(HANG_TIMEOUT));
             assert!(*disk.hung.borrow());
         });

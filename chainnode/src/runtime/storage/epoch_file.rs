@@ -1,9 +1,9 @@
-//! The newest epoch of each replica once more, outside the log.
+//! A redundant copy of each replica's newest epoch, outside the log.
 //!
-//! Damage may take the newest metadata out of the log and leave an older one.
-//! A replica that acted on that would go back to an epoch that its fellows know
-//! it has left (C1): there it could repair itself from, and serve with, members
-//! that were removed. Here is what speaks against it.
+//! Corruption may remove the newest metadata from the log and leave an older version. A replica
+//! that trusted it would return to an epoch that its peers know it has left (C1), where it could
+//! repair from and serve with removed members. Recovery checks the log against these files to
+//! prevent that.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -17,10 +17,10 @@ use super::reserve::Reserve;
 use crate::replica::Meta;
 
 const CHECKSUM_BYTES: usize = 4;
-/// What a copy's name begins with; the shard's number follows.
+/// The prefix of each file name; the shard id follows.
 const PREFIX: &str = "shard-";
 
-/// Where the copies are: a file a shard.
+/// The writer of the epoch files, one per shard.
 #[derive(Debug)]
 pub(crate) struct EpochFiles {
     dir: PathBuf,
@@ -37,8 +37,8 @@ impl EpochFiles {
         }
     }
 
-    /// Writes the metadata down if it is of a newer epoch. A disk without room keeps the older copy: that does no harm
-    /// as long as the log is whole.
+    /// Stores `meta` if its epoch is newer. On a full disk the older file stays, which is safe
+    /// while the log is intact.
     pub(crate) fn store(&mut self, shard: ShardId, meta: &Meta) {
         let epoch = meta.chain.epoch;
         if self
@@ -58,12 +58,14 @@ impl EpochFiles {
             Ok(()) => {
                 self.stored.insert(shard, epoch);
             }
-            Err(why) => tracing::warn!(shard = shard.get(), %why, "the epoch is in the log only"),
+            Err(why) => {
+                tracing::warn!(shard = shard.get(), %why, "cannot write the epoch file; the epoch is only in the log")
+            }
         }
     }
 }
 
-/// The copy of a shard's metadata, if there is a whole one.
+/// Returns a shard's stored metadata if its file is intact.
 pub(crate) fn read(dir: &Path, shard: ShardId) -> Option<Meta> {
     let bytes = Bytes::from(std::fs::read(dir.join(name(shard))).ok()?);
     let end = bytes.len().checked_sub(CHECKSUM_BYTES)?;
@@ -72,7 +74,8 @@ pub(crate) fn read(dir: &Path, shard: ShardId) -> Option<Meta> {
     meta.filter(|meta| meta.chain.shard == shard)
 }
 
-/// The shards of which there is a copy: damage may have taken all that the log held of one.
+/// Returns the shards that have an epoch file. Corruption may have removed a shard from the log
+/// entirely.
 pub(crate) fn shards(dir: &Path) -> Vec<ShardId> {
     let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
     let shard = |name: &str| name.strip_prefix(PREFIX)?.parse().ok().map(ShardId::new);
@@ -116,7 +119,7 @@ mod tests {
 
     #[test]
     fn newest_epoch_is_kept_and_corrupt_file_is_ignored() {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a directory");
         let epochs = dir.path().join("epochs");
         let shard = ShardId::new(4);
         assert_eq!(read(&epochs, shard), None);

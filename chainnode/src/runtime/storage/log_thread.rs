@@ -1,7 +1,7 @@
-//! The log thread: group commit without a delay.
+//! The log thread: group commit without an added delay.
 //!
-//! It drains its queue, appends everything in one write, syncs once, and says
-//! so in one message a shard. While it syncs, the next batch gathers.
+//! Each iteration drains the queue, appends everything in one write, fsyncs once, and sends one
+//! completion per shard. The next batch accumulates during the fsync.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,16 +30,16 @@ use crate::runtime::state::settings::CurrentSettings;
 use crate::runtime::state::topology::Topology;
 use crate::runtime::state::work::{DriverInbox, Work};
 
-/// What the log thread is asked to do.
+/// An item in the log thread's queue.
 #[derive(Debug)]
 pub(crate) enum LogWork {
-    /// Make something durable.
+    /// Append and fsync records or metadata.
     Persist(ShardId, Persist),
-    /// Read back for a follower.
+    /// Read records for a follower.
     Read(ShardId, LogRead),
-    /// Read back for a watch.
+    /// Read records for a watch.
     WatchRead(WatchRead),
-    /// A fellow asks how long one waits here.
+    /// Notify the observer after the fsync of this batch. Peers measure log latency with it.
     Barrier(Arc<dyn SyncObserver>),
 }
 
@@ -49,13 +49,13 @@ pub(crate) trait SyncObserver: std::fmt::Debug + Send + Sync {
     fn on_synced(&self, now: Mono);
 }
 
-/// Records that somebody outside of the chain wants to see again.
+/// A watch's request for records that are no longer in memory.
 #[derive(Debug)]
 pub(crate) struct WatchRead {
     pub(crate) shard: ShardId,
-    /// Records after this position.
+    /// The read starts after this position.
     pub(crate) after: Seq,
-    /// Bytes, about, but at least one group.
+    /// The approximate size limit in bytes. At least one group is returned.
     pub(crate) bytes_max: usize,
     pub(crate) response: oneshot::Sender<Result<Vec<Group>, ReadError>>,
 }
@@ -65,7 +65,7 @@ pub(crate) struct WatchRead {
 pub(crate) struct LogQueue(Inbox<Vec<LogWork>>);
 
 impl LogQueue {
-    /// An empty queue. What is in it is bounded by what replicas may have uncommitted.
+    /// Creates an empty queue. The replicas' limit on uncommitted data bounds it.
     pub(crate) const fn new() -> Self {
         Self(Inbox::new(usize::MAX))
     }
@@ -79,9 +79,9 @@ impl LogQueue {
     }
 }
 
-/// The log is trimmed at most this often.
+/// The shortest interval between trims of the log.
 const TRIM_EVERY: Duration = Duration::from_secs(1);
-/// The same while trimming is the log's only source of room.
+/// The trim interval while trimming is the log's only source of space.
 const TRIM_EVERY_TIGHT: Duration = Duration::from_millis(100);
 
 pub(crate) struct LogThread {
@@ -100,7 +100,7 @@ pub(crate) struct LogThread {
 }
 
 impl LogThread {
-    /// Works until the queue is closed, or the disk fails.
+    /// Runs until the queue is closed or the disk fails.
     pub(crate) fn run(mut self) {
         let mut taken = Vec::new();
         let mut trimmed = clock::now();
@@ -124,7 +124,7 @@ impl LogThread {
                 // The node is stopping. No record that was still waiting has been acknowledged.
                 Err(LogError::Full { .. }) if self.lifecycle.is_stopping() => return,
                 Err(why) => {
-                    tracing::error!(%why, "the log failed; the process ends with status 4");
+                    tracing::error!(%why, "the log failed; exiting with status 4");
                     self.lifecycle.fail(Fatal::Disk);
                     return;
                 }
@@ -159,9 +159,10 @@ impl LogThread {
                 .observe(clock::now().since(begun).as_secs_f64());
             metrics.sync_groups.observe(groups as f64);
             if !metas.is_empty() && !self.storage.data_dir.is_log_used() {
-                // Before the replica acts on it: a log without it is a lost one from now on (C4).
+                // Record this before the replica acts on the metadata: from now on an empty log is
+                // a lost one (C4).
                 self.storage.data_dir.mark_log_used().map_err(|why| {
-                    LogError::Open(format!("the folder's identity cannot be written: {why}"))
+                    LogError::Open(format!("cannot write the identity file: {why}"))
                 })?;
             }
             self.notify_driver(inputs);
@@ -177,7 +178,7 @@ impl LogThread {
         }
         for read in watch_reads {
             let found = self.log.read(read.shard, read.after, read.bytes_max);
-            // Whoever asked may have gone.
+            // The watch may have ended.
             let _ = read.response.send(found);
         }
         Ok(())
@@ -189,7 +190,8 @@ impl LogThread {
         }
     }
 
-    /// Appends as much of `persists` as fits, waiting until some of it does: a full disk loses nothing.
+    /// Appends the longest prefix of `persists` that fits. On a full disk it waits for space and
+    /// drops nothing.
     fn append(&mut self, persists: &[(ShardId, Persist)]) -> Result<Batch, LogError> {
         let mut is_stalled = false;
         loop {
@@ -223,7 +225,7 @@ impl LogThread {
     fn read(&self, shard: ShardId, read: LogRead) {
         let groups = self.log.read(shard, read.after, read.bytes_max);
         let groups = groups.unwrap_or_else(|why| {
-            tracing::warn!(shard = shard.get(), %why, "a follower wants what the log cannot give");
+            tracing::warn!(shard = shard.get(), %why, "cannot read the log for a follower");
             Vec::new()
         });
         if read.learner {

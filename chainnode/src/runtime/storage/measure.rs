@@ -1,7 +1,7 @@
-//! How much replicas hold, for an operator who plans to copy them.
+//! Measurement of replica sizes, for operators who plan a move and for state transfer progress.
 //!
-//! Nobody keeps count, since a write would have to read what it replaces. So the
-//! rows are gone through, page by page, for as long as the operator waits.
+//! Sizes are not tracked, because every write would have to read the row that it replaces. They are
+//! measured by scanning the rows for a limited time.
 
 use std::time::Duration;
 
@@ -14,10 +14,10 @@ use crate::engine::{EngineError, PageLimit};
 use crate::runtime::base::clock;
 use crate::runtime::state::topology::Topology;
 
-/// The longest that one question reads: the disk has other work.
+/// The longest scan for one request, to leave the disk to other work.
 const DURATION_MAX: Duration = Duration::from_secs(5);
 
-/// The size of each replica that is asked for and here, in the time given for all of them.
+/// Measures the requested replicas that this node holds, within one time budget for all of them.
 pub(crate) fn replicas(
     topology: &Topology,
     storage: &Storage,
@@ -30,7 +30,7 @@ pub(crate) fn replicas(
     for id in &request.shard_ids {
         let shard = topology.shards.read().get(&ShardId::new(*id)).cloned();
         let range = shard.and_then(|s| s.replica.read().chain().map(|c| c.range.clone()));
-        // What is small leaves its time to the others.
+        // A small replica leaves its unused time to the others.
         let now = clock::now();
         let until = now.plus(end.since(now) / left.max(1));
         left = left.saturating_sub(1);
@@ -46,7 +46,8 @@ pub(crate) fn replicas(
     Ok(sizes)
 }
 
-/// Bytes of keys and values in `range`, a page at least and as long as `should_continue` says so; and what is left of the range.
+/// Returns the bytes of keys and values in `range`, and the part of the range that was not scanned.
+/// Scans at least one page, and more while `should_continue` returns true.
 pub(crate) fn measure(
     storage: &Storage,
     mut range: KeyRange,
@@ -58,7 +59,7 @@ pub(crate) fn measure(
     };
     let mut bytes = 0;
     loop {
-        // A view a page: the engine need not keep what is overwritten meanwhile.
+        // One view per page, so that the engine need not retain overwritten rows.
         let page = storage.engine.view()?.page(&range, limit, false)?;
         let row_bytes = page
             .rows

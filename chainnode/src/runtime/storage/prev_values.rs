@@ -1,8 +1,9 @@
-//! What keys held before they were changed, for watches that want to be told.
+//! Previous values of changed keys, for watches that request them.
 //!
-//! The log has only what became of a key. So while such a watch is open, the apply thread looks at the row that it is
-//! about to replace and keeps it for a while. What was applied before the watch came to this node, or has been dropped
-//! since, is not known; the watch says so (as etcd does when a revision is compacted).
+//! The log holds only new values. While such a watch is open, the apply thread reads each row
+//! before replacing it and caches it here. The previous value is unknown for changes that were
+//! applied before the watch reached this node or that have been evicted; the watch then reports it
+//! as unknown, as etcd does for a compacted revision.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -15,13 +16,13 @@ use parking_lot::Mutex;
 
 use crate::engine::StoredRow;
 
-/// A change of a key.
+/// The id of one change to one key.
 type Change = (ShardId, Seq, Bytes);
 
-/// See the module.
+/// A bounded cache of replaced rows.
 #[derive(Debug, Default)]
 pub(crate) struct PrevValues {
-    /// How many watches want it: without any, applying costs a look at this number.
+    /// Number of registered watches. At zero, applying a record only loads this counter.
     watchers: AtomicUsize,
     cache: Mutex<Cache>,
 }
@@ -31,7 +32,7 @@ struct Cache {
     ranges: BTreeMap<u64, (ShardId, KeyRange)>,
     last_id: u64,
     rows: BTreeMap<Change, Option<StoredRow>>,
-    /// The oldest first.
+    /// The keys of `rows`, oldest first.
     order: VecDeque<Change>,
     bytes: usize,
 }
@@ -50,7 +51,7 @@ impl Cache {
     }
 }
 
-/// A watch that wants previous values, for as long as it lives.
+/// A watch's interest in previous values, which ends when this is dropped.
 #[derive(Debug)]
 pub(crate) struct Registration<'a> {
     prev_values: &'a PrevValues,
@@ -72,7 +73,7 @@ impl Drop for Registration<'_> {
 }
 
 impl PrevValues {
-    /// From now on the rows of these keys are kept when they are replaced.
+    /// Starts caching the replaced rows of a range.
     pub(crate) fn register(&self, shard: ShardId, range: KeyRange) -> Registration<'_> {
         let mut cache = self.cache.lock();
         cache.last_id += 1;
@@ -86,7 +87,7 @@ impl PrevValues {
         }
     }
 
-    /// Whether anybody wants to know what this key held.
+    /// Returns true if a watch needs the previous values of `key`.
     pub(crate) fn is_wanted(&self, shard: ShardId, key: &[u8]) -> bool {
         self.watchers.load(Ordering::SeqCst) > 0
             && self
@@ -97,7 +98,7 @@ impl PrevValues {
                 .any(|(of, range)| *of == shard && range.contains(key))
     }
 
-    /// The record at `seq` replaces this row.
+    /// Caches the row that the record at `seq` replaces.
     pub(crate) fn keep(&self, shard: ShardId, seq: Seq, key: Bytes, row: Option<StoredRow>) {
         let mut cache = self.cache.lock();
         cache.bytes += Cache::weight(&key, row.as_ref());
@@ -109,7 +110,7 @@ impl PrevValues {
         }
     }
 
-    /// What the record at `seq` replaced; `None` if that is not known (any more).
+    /// Returns the row that the record at `seq` replaced, or `None` if it is not cached.
     pub(crate) fn row(&self, shard: ShardId, seq: Seq, key: &Bytes) -> Option<Option<StoredRow>> {
         let cache = self.cache.lock();
         cache.rows.get(&(shard, seq, key.clone())).cloned()

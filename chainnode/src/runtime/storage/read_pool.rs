@@ -1,8 +1,9 @@
-//! Threads for engine calls that may wait for the disk, so that async workers never do.
+//! The read pool: threads for engine calls that may wait for the disk, so that async workers never
+//! do.
 //!
 //! Each kind of work has its own queue and its own share of tokio's blocking threads, so no kind
-//! can starve another. Threads pull jobs from the queue: a caller that is not being polled, such
-//! as the pipe of a client that has stopped reading, holds no thread.
+//! can starve another. Threads pull jobs from the queue: a caller that is not being polled, such as
+//! the pipe of a client that has stopped reading, holds no thread.
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -73,7 +74,7 @@ pub(crate) enum PoolError {
     Full,
     #[error("the deadline passed while the read waited for this node's disk")]
     Deadline,
-    #[error("the read was aborted; ask another member")]
+    #[error("the read was aborted; try another member")]
     Aborted,
 }
 
@@ -155,7 +156,7 @@ impl ReadPool {
         self.run(lane, deadline, job).await
     }
 
-    /// Jobs that are queued or running.
+    /// Returns the number of jobs that are queued or running.
     pub(crate) fn pending(&self) -> usize {
         let queues = self.0.iter().map(|queue| queue.lock());
         queues.map(|queue| queue.jobs.len() + queue.threads).sum()

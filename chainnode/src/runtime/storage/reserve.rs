@@ -31,7 +31,7 @@ pub(crate) struct Reserve {
     loans: Mutex<usize>,
 }
 
-/// Whether an error means that the disk or a quota is full.
+/// Returns true if an error means that the disk or a quota is full.
 pub(crate) fn is_full(error: &io::Error) -> bool {
     matches!(
         error.kind(),

@@ -13,19 +13,20 @@ use crate::runtime::state::lifecycle::{Fatal, Lifecycle};
 
 pub(crate) const SPARE_NAME: &str = "spare.new";
 
-/// A full disk is looked at again after this long.
+/// Interval between checks for a missing spare, which is also the retry interval on a full disk.
 const CHECK_EVERY: Duration = Duration::from_millis(200);
 
-/// The same while nobody has needed a new segment for some time: far less than it takes to fill one.
+/// The check interval once no segment has been needed for [`IDLE_AFTER`]. Filling a segment takes
+/// far longer.
 const CHECK_EVERY_IDLE: Duration = Duration::from_millis(500);
 
 const IDLE_AFTER: Duration = Duration::from_secs(10);
 
-/// Where segments last no longer than this, large groups make them, each of which hides what its sync costs; the zeros
-/// of a filled one would be a third of all that the disk has to write.
+/// If segments fill faster than this, spares are allocated without zeroing. Such a load has large
+/// groups that amortize a slower fsync, and the zeros would be a third of all disk writes.
 const SKIP_ZEROING_WITHIN: Duration = Duration::from_secs(1);
 
-/// Keeps a file ready to become the next segment, so that no append waits for one to be made.
+/// Keeps a spare file ready to become the next segment, until the node stops.
 pub(crate) fn run(
     lifecycle: &Lifecycle,
     storage: &Storage,
@@ -37,7 +38,7 @@ pub(crate) fn run(
         return;
     };
     let (mut reserving, mut filling) = (reserving, filling.with_zero_fill());
-    // When the latest one was there.
+    // The time at which the latest spare was completed.
     let mut ready_at: Option<Mono> = None;
     while !lifecycle.is_stopping() {
         let disk = match ready_at {
@@ -54,7 +55,7 @@ pub(crate) fn run(
             Ok(true) => ready_at = Some(clock::now()),
             Ok(false) | Err(DiskError::Full { .. }) => {}
             Err(why) => {
-                tracing::error!(%why, "the log's next segment cannot be made; the process ends with status 4");
+                tracing::error!(%why, "cannot create the next log segment; exiting with status 4");
                 lifecycle.fail(Fatal::Disk);
                 return;
             }

@@ -15,9 +15,9 @@ use crate::runtime::base::clock;
 use crate::runtime::state::lifecycle::Lifecycle;
 use crate::runtime::state::settings::CurrentSettings;
 
-/// The search for damage takes this part of the budget: it never ends. At the default of 128 KiB a second it costs some
-/// thousandths of a core here and at a fellow (with 2 MiB a second it was a twelfth of what puts take), and goes through
-/// 1 GiB in two and a half hours.
+/// The scrub runs continuously, so it gets only 1/256 of the budget. At the default of 128 KiB/s it
+/// costs a few thousandths of a core here and on a peer, and covers 1 GiB in two and a half hours.
+/// At 2 MiB/s it cost a twelfth of the CPU time of puts.
 const SCRUB_SHARE_DIVISOR: u64 = 256;
 
 /// The rate limiters for background reads of a node.
@@ -46,14 +46,14 @@ impl RepairThrottle {
         }
     }
 
-    /// These were logged just now.
+    /// Records foreground writes that were just appended to the log.
     pub(crate) fn record_writes(&self, batch: &Batch) {
         self.transfer
             .lock()
             .record_writes(clock::now(), batch.records());
     }
 
-    /// Waits until all that was copied before is paid.
+    /// Waits until the rate limits allow the next read for a state transfer or catch-up.
     pub(crate) async fn wait_for_budget(&self) {
         while !self.lifecycle.is_stopping() {
             let now = clock::now();
@@ -66,7 +66,7 @@ impl RepairThrottle {
         }
     }
 
-    /// So much of a shard's state or old log was read for a copy: whoever comes next waits for it.
+    /// Charges a read of state or old log for a learner. The next read waits for it.
     pub(crate) fn charge_transfer(&self, shard: ShardId, amount: Volume) {
         let now = clock::now();
         let needed = {
@@ -74,12 +74,12 @@ impl RepairThrottle {
             transfer.record_transfer(now, shard, amount);
             transfer.min_bytes_per_s(now)
         };
-        // A copy that is slower than what is written would never be whole.
+        // A transfer that is slower than the shard's writes would never finish.
         let budget = self.settings.get().repair_bytes_per_s.max(needed);
         self.total.lock().take(now, amount.bytes, budget);
     }
 
-    /// Waits until so many bytes are paid that the search for damage reads, here or for a fellow.
+    /// Charges scrub reads, local or for a peer, against the total budget, and waits as required.
     pub(crate) async fn charge_scrub(&self, bytes: usize) {
         let budget = self.settings.get().repair_bytes_per_s;
         let (now, bytes) = (clock::now(), bytes as u64);
@@ -89,7 +89,7 @@ impl RepairThrottle {
         }
     }
 
-    /// Takes so many bytes for the search for damage, which has a small part of the budget; how long it has to wait for them.
+    /// Charges reads against the scrub's share of the budget, and returns the time to wait.
     pub(crate) fn scrub_delay(&self, bytes: usize) -> Duration {
         let rate = self.settings.get().repair_bytes_per_s / SCRUB_SHARE_DIVISOR;
         let mut scrub = self.scrub.lock();

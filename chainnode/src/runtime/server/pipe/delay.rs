@@ -11,12 +11,12 @@ use tonic::Streaming;
 use crate::runtime::base::clock;
 use crate::runtime::config::failpoints::Slowdown;
 
-/// A frame of a pipe that is taken longer over.
+/// A frame that is being delayed, with its arrival time and its timer.
 #[derive(Default)]
 pub(crate) struct FrameDelay(Option<(Mono, Bytes, BoxFuture<'static, ()>)>);
 
 impl FrameDelay {
-    /// The next frame and when it came; `None` after the last one.
+    /// Polls for the next frame and its arrival time. Returns `None` at the end of the stream.
     pub(crate) fn poll_next(
         &mut self,
         slowdown: &Slowdown,

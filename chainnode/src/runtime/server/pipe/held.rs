@@ -37,7 +37,7 @@ pub(super) struct HeldWrites {
 }
 
 impl HeldWrites {
-    /// Whether `command` shares a key with a held write.
+    /// Returns true if `command` shares a key with a held write.
     pub(super) fn blocks(&self, command: &Command) -> bool {
         !self.keys.is_empty() && keys_of(command).any(|key| self.keys.contains(key))
     }
@@ -48,7 +48,7 @@ impl HeldWrites {
         self.writes.insert(number, held);
     }
 
-    /// Removes the writes that wait for nothing any more, in order.
+    /// Removes and returns the writes that are no longer blocked, in order.
     fn take_ready(&mut self) -> Vec<(ShardId, Request)> {
         self.keys.clear();
         self.bytes = 0;
@@ -75,7 +75,7 @@ fn keys_of(command: &Command) -> impl Iterator<Item = &Bytes> {
 }
 
 impl Connection {
-    /// Holds a write until the earlier writes of its keys have left and, if `is_reading`, until
+    /// Holds a write until the earlier writes of its keys are submitted and, if `is_reading`, until
     /// its rows have been read from disk.
     pub(super) fn hold(&mut self, shard: ShardId, request: Request, is_reading: bool) {
         if self.held.bytes >= HELD_BYTES_MAX {
@@ -123,11 +123,12 @@ impl Connection {
         }
     }
 
-    /// Hands the driver the held writes that wait for nothing any more.
+    /// Submits the held writes that are no longer blocked to the driver.
     pub(super) fn release_writes(&mut self) {
         let mut ready = self.held.take_ready();
         for (shard, request) in &mut ready {
-            // The head would return rows that are too old, and later writes of the key would pass.
+            // Refresh the rows. The head would send back a write with outdated ones, and later
+            // writes of the key would overtake it.
             if let Ok(prior) = preread_from_memory(&self.ctx.reads, *shard, &request.command, true)
             {
                 request.prior = prior;

@@ -1,5 +1,5 @@
-//! Requests of a pipe that need the disk. They go to the read pool in batches, while the
-//! connection goes on with its other requests.
+//! Cache misses of a pipe. They go to the read pool in batches, while the connection serves its
+//! other requests.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -50,7 +50,7 @@ enum Finished {
 }
 
 struct GetResults {
-    /// Gets that were answered or have to wait for a commit.
+    /// Number of gets that have a response or wait for a commit.
     count: usize,
     responses: ResponseQueue,
     waits: Vec<CommitWait>,
@@ -64,7 +64,7 @@ pub(super) struct Misses {
     /// Bounded by the limits on held writes.
     pub(super) prereads: VecDeque<Preread>,
     jobs: FuturesUnordered<BoxFuture<'static, Finished>>,
-    /// Gets and prereads take turns while both wait.
+    /// Gets and prereads alternate while both are queued.
     prereads_next: bool,
 }
 

@@ -1,11 +1,10 @@
-//! The SDK's pipe: frames of requests in, frames of answers out.
+//! The pipe, the SDK's bidirectional stream: frames of requests in, frames of responses out.
 //!
-//! One task a connection does all of it, as the transport asks for the next
-//! frame: it takes the replies that are there, reads what the client sent,
-//! answers the reads with one lock a shard before and one after, hands writes to
-//! the driver as one batch, and packs whatever is ready. A client that
-//! does not read is thus not read from either. The task never waits for the disk: requests that
-//! need it are set aside (`misses`, `held`).
+//! One task per connection does all the work whenever the transport polls for the next frame. It
+//! collects replies from the driver, parses incoming frames, serves reads with two lock
+//! acquisitions per shard, submits writes to the driver as one batch, and packs the ready
+//! responses. This gives backpressure: a client that does not read is not read from. The task never
+//! waits for the disk; requests that need it go to `misses` and `held`.
 
 mod delay;
 mod held;
@@ -53,19 +52,19 @@ use crate::runtime::state::work::{Work, request_bytes};
 
 pub(crate) use self::service::PipeService;
 
-/// Frames that are read before what is ready is sent.
+/// Incoming frames processed before the ready responses are sent.
 const FRAMES_AT_ONCE: usize = 4;
-/// What an answer takes in a frame beside its value, at most.
+/// The most bytes that a response adds to a frame besides its value.
 const RESPONSE_OVERHEAD_BYTES: usize = 64;
 const RETRY_AFTER: Duration = Duration::from_millis(50);
 
-/// A read of a frame.
+/// A pending get.
 #[derive(Clone)]
 struct Get {
     shard: ShardId,
     call: CallId,
     key: Bytes,
-    /// For a read that may be stale.
+    /// The staleness bound; `None` for a linearizable read.
     stale: Option<StaleBound>,
     /// The record whose commit the read has already waited for.
     waited_for: Option<Seq>,
@@ -104,27 +103,28 @@ struct Write {
     deadline: Mono,
 }
 
-/// One pipe, as the stream of its answers.
+/// One pipe, implemented as the stream of its response frames.
 pub(crate) struct Connection {
     ctx: Arc<ServerContext>,
     number: u64,
     queue: Arc<ReplyQueue>,
-    /// `None` once the client sends no more.
+    /// The request stream; `None` once it has ended.
     inbound: Option<Streaming<Bytes>>,
     frame_delay: FrameDelay,
     queue_delay: QueueDelay,
     pending: PendingWrites,
-    /// Reads that wait until there is room for their answers; meanwhile no frame is read.
+    /// Reads that wait for room in the response queue. No frame is read meanwhile.
     reads: Vec<Get>,
-    /// Reads that wait for a commit; they hold up nobody else.
+    /// Reads that wait for a commit. They block no other request.
     commit_waits: FuturesUnordered<BoxFuture<'static, (Get, Result<(), Refusal>)>>,
     misses: Misses,
     held: HeldWrites,
     replies: Vec<Reply>,
     responses: ResponseQueue,
-    /// Why the stream ends, once all that was taken has been answered: what has no answer then was not done.
+    /// The error that ends the stream once every accepted request has its response. A request
+    /// without a response was therefore not executed.
     ended: Option<Refusal>,
-    /// The first frame came: it says which cluster is meant, and what the client speaks.
+    /// True after the first frame, which carries the client's protocol versions.
     opened: bool,
     closed: BoxFuture<'static, ()>,
     closing: bool,
@@ -144,7 +144,7 @@ impl Stream for Connection {
         this.closing = this.closing || this.closed.poll_unpin(context).is_ready();
         this.take_replies(context);
         if this.closing {
-            // What is done is told: an answer that is left behind would be an unknown write.
+            // Send the last responses: a dropped one would leave its write's outcome unknown.
             let last = (!this.responses.queue.is_empty()).then(|| Ok(this.pack()));
             return Poll::Ready(last);
         }
@@ -163,19 +163,19 @@ impl Stream for Connection {
                 Poll::Ready(Some((now, frame))) => {
                     frames += 1;
                     match this.on_frame(now, &frame) {
-                        // The driver waits for this thread, and reads would hold it up.
+                        // The driver is waiting for this worker, and further reads would delay it.
                         Ok(Wrote(true)) => frames = FRAMES_AT_ONCE,
                         Ok(Wrote(false)) => {}
                         Err(why) => (this.inbound, this.ended) = (None, Some(why)),
                     }
                 }
-                // What is under way is still answered.
+                // Requests in flight still get their responses.
                 Poll::Ready(None) => this.inbound = None,
             }
         }
         let was_full = this.misses.is_full();
         this.poll_misses(context);
-        // Reads that have just begun to wait are polled once, so that they are woken.
+        // Poll the reads that have just started to wait, to register their wakers.
         this.poll_commit_waits(context);
         if !this.responses.queue.is_empty() {
             return Poll::Ready(Some(Ok(this.pack())));
@@ -193,7 +193,7 @@ impl Stream for Connection {
     }
 }
 
-/// A frame had writes in it, which are with the driver now.
+/// True if a frame contained writes, which are now in the driver's inbox.
 struct Wrote(bool);
 
 impl Connection {
@@ -270,13 +270,14 @@ impl Connection {
                     command: Command::Batch(batch),
                     ..
                 } if !batch.reads.is_empty() => {
-                    // Before it is done, while that can still be said: rows may not fit a frame.
-                    let why = "a batch that reads rows goes by the unary call";
+                    // The rows may not fit into a frame. Refuse now, while the batch has not been
+                    // executed.
+                    let why = "a batch that reads rows must use the unary call";
                     self.refuse(id, Refusal::new(Reason::UseUnary, why));
                 }
                 CallBody::Command { request, command } => {
                     if self.pending.len() >= PIPE_IN_FLIGHT_MAX {
-                        self.refuse(id, self.overloaded("writes are under way"));
+                        self.refuse(id, self.overloaded("writes are in flight"));
                         continue;
                     }
                     let write = Write {
@@ -293,7 +294,8 @@ impl Connection {
                         writes.push((shard, write));
                     }
                     if preread_bytes > limits::BATCH_BYTES_MAX {
-                        // A small frame may bring many large rows along: before there are more, these find room or do not.
+                        // A small frame may preread many large rows. Submit now, so that the inbox
+                        // limit bounds their memory.
                         preread_bytes = 0;
                         self.submit(std::mem::take(&mut writes));
                     }
@@ -317,21 +319,23 @@ impl Connection {
         }
     }
 
-    /// It was not looked at: whoever asked has given it up.
+    /// Returns the refusal for a request whose deadline passed before it was processed.
     fn expired(&self, delay: Duration) -> Refusal {
         self.ctx.metrics.record_refusal(Reason::Deadline.as_str());
-        let why = format!("its time was over before it was looked at; it had waited for {delay:?}");
+        let why = format!(
+            "the deadline passed before the request was processed; it had waited for {late:?}"
+        );
         Refusal::new(Reason::Deadline, why)
     }
 
-    /// Whether another frame may be read.
+    /// Returns true if another frame may be read.
     fn has_room(&self) -> bool {
         self.reads.is_empty()
             && self.responses.bytes < limits::PIPE_RESPONSES_BYTES_MAX
             && !self.misses.is_full()
     }
 
-    /// Makes the driver's request for a write; `None` if the write was refused or is held.
+    /// Builds the driver's request for a write. Returns `None` if the write was refused or is held.
     /// `force` reads its row even if the key is in the overlay.
     fn prepare(&mut self, write: Write, force: bool) -> Option<Request> {
         let Write {
@@ -350,7 +354,7 @@ impl Connection {
                 return None;
             }
         };
-        // A write that is decided by what there is may have to be handed in again.
+        // A write that depends on the current row may have to be submitted again.
         let retry = command
             .needs_prior()
             .then(|| Box::new((id, command.clone(), deadline)));
@@ -391,7 +395,7 @@ impl Connection {
         if writes.is_empty() {
             return;
         }
-        // Room that other calls of their frame have left would wait in the inbox uncounted.
+        // Unused capacity would sit in the inbox without being counted.
         writes.shrink_to_fit();
         let weight = writes.iter().map(|(_, write)| request_bytes(write)).sum();
         let offered = self.ctx.inbox.offer(Work::Requests(writes), weight);
@@ -409,7 +413,7 @@ impl Connection {
         self.queue.take(&mut replies, context.waker());
         if !replies.is_empty() {
             let now = clock::now();
-            // Those that came in one frame have taken the same time, and are counted together.
+            // Writes from one frame have the same latency and are recorded together.
             let mut done = Vec::with_capacity(replies.len());
             done.extend(replies.drain(..).filter_map(|reply| self.on_reply(reply)));
             for same in done.chunk_by(Mono::eq) {
@@ -423,7 +427,7 @@ impl Connection {
         self.replies = replies;
     }
 
-    /// When the write came, if it is done now.
+    /// Handles a reply from the driver. Returns the write's arrival time if it has completed.
     fn on_reply(&mut self, reply: Reply) -> Option<Mono> {
         let waiting = self.pending.remove(reply.to.request)?;
         let done = reply.result.is_ok().then_some(waiting.since);
@@ -440,7 +444,7 @@ impl Connection {
                     since,
                     deadline,
                 };
-                // The key's row was read too early, or not at all: it is read now.
+                // The key's row was read too early or not at all. Read it now.
                 if let Some(request) = self.prepare(write, true) {
                     self.submit(vec![(shard, request)]);
                 }
@@ -454,7 +458,7 @@ impl Connection {
         done
     }
 
-    /// One frame of what is ready; the rest stays for the next one.
+    /// Packs ready responses into one frame. Those that do not fit stay queued.
     fn pack(&mut self) -> Frame {
         let count = self.responses.queue.len();
         let room = count * RESPONSE_OVERHEAD_BYTES
@@ -485,11 +489,11 @@ fn refuse_oversized(response: CallResponse) -> CallResponse {
     if response_bytes(&response) <= limits::PIPE_FRAME_BYTES_MAX / 2 {
         return response;
     }
-    let why = "the value exceeds a frame of the pipe: ask by the unary call";
+    let why = "the value is too large for a pipe frame: use the unary call";
     CallResponse::Refused(Refusal::new(Reason::UseUnary, why))
 }
 
-/// What an answer holds of a value.
+/// Returns the size of the value in a response.
 fn value_bytes(response: &CallResponse) -> usize {
     match response {
         CallResponse::Row { row, .. } => row.value.len(),
@@ -497,7 +501,7 @@ fn value_bytes(response: &CallResponse) -> usize {
     }
 }
 
-/// Bytes that an answer takes in a frame, at most.
+/// Returns an upper bound on the bytes that a response takes in a frame.
 fn response_bytes(response: &CallResponse) -> usize {
     match response {
         CallResponse::Row { row, .. } => row.value.len() + RESPONSE_OVERHEAD_BYTES,

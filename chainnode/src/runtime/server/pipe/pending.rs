@@ -1,24 +1,25 @@
-//! The writes of one connection that wait for their answers.
+//! The pending writes of one pipe, in a slab with generation counters.
 
 use catena_proto::call::CallId;
 use catena_proto::ids::ShardId;
 use catena_proto::op::{Command, RequestId};
 use catena_proto::time::Mono;
 
-/// Bits of a request's number that name its place; the rest count how often the place was used.
+/// The low bits of a request number hold the slot index; the high bits hold the slot's generation.
 const SLOT_BITS: u32 = 32;
 
-/// A write that waits for its answer.
+/// A write that waits for its reply.
 pub(crate) struct PendingWrite {
     pub(crate) call: CallId,
     pub(crate) shard: ShardId,
-    /// When it came.
+    /// The arrival time.
     pub(crate) since: Mono,
-    /// For writes that are decided by the key's row, in case it was read too early.
+    /// The data for resubmitting a write that depends on its key's row, if that was read too early.
     pub(crate) retry: Option<Box<(Option<RequestId>, Command, Mono)>>,
 }
 
-/// Writes by number. A number is used once, so that an answer never meets another write.
+/// Pending writes by request number. Numbers are not reused, so a reply never matches another
+/// write.
 #[derive(Default)]
 pub(crate) struct PendingWrites {
     slots: Vec<(u32, Option<PendingWrite>)>,
@@ -26,7 +27,7 @@ pub(crate) struct PendingWrites {
 }
 
 impl PendingWrites {
-    /// Adds a write, and gives it its number.
+    /// Adds a write and returns its request number.
     pub(crate) fn add(&mut self, pending: PendingWrite) -> u64 {
         let at = self.vacant.pop().unwrap_or_else(|| {
             self.slots.push((0, None));
@@ -37,7 +38,7 @@ impl PendingWrites {
         u64::from(*generation) << SLOT_BITS | u64::from(at)
     }
 
-    /// Takes the write with this number out, if it still waits.
+    /// Removes and returns the write with this number, if it is still pending.
     pub(crate) fn remove(&mut self, number: u64) -> Option<PendingWrite> {
         let at = number as u32;
         let (generation, slot) = self.slots.get_mut(at as usize)?;

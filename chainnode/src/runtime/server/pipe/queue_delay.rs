@@ -1,45 +1,47 @@
-//! How long a frame of a pipe was on its way, though no two clocks are compared.
+//! Estimation of a frame's queueing delay, without comparing clocks.
 //!
-//! A time-out says what is left of it when the frame is made. While this process
-//! stands still, frames wait in its sockets, and when it goes on, each would get
-//! its whole time again: work for callers who have gone, at the worst moment
-//! (FAULTS 33). So a frame also says when it was made, counted from the opening of
-//! its pipe. What it took longer than the fastest one has been taken off its time.
+//! A request's timeout is relative to the creation of its frame. While this process is stalled,
+//! frames wait in its sockets. On resuming, each would get its full timeout again, and the node
+//! would work for clients that have given up, just when it is most overloaded. So a frame carries
+//! its send time relative to the opening of the pipe, and its delay beyond that of the fastest
+//! frame is subtracted from its timeouts.
 
 use std::time::Duration;
 
 use catena_proto::time::Mono;
 
-/// The fastest frame is looked for in this span and the one before it, so that clocks that run differently
-/// (ρ is a thousandth at most) do not add up: to some 30 ms at worst, which [`DELAY_MIN`] covers.
+/// The fastest frame is tracked over this window and the previous one. That limits the error from
+/// clock drift (ρ ≤ 0.001) to about 30 ms, which [`DELAY_MIN`] covers.
 const WINDOW: Duration = Duration::from_secs(10);
-/// A delay below this is the network's or the scheduler's, and nobody's stall.
+/// Smaller delays are network or scheduler jitter and count as zero.
 const DELAY_MIN: Duration = Duration::from_millis(50);
 
-/// Frames that keep their distance for this long were not held up.
+/// Frames that keep a constant offset for this long were not queued.
 const STEADY: Duration = Duration::from_millis(100);
 
-/// The shortest way seen, as the difference of two clocks: only differences of it mean anything.
+/// The delay estimator of one pipe. It tracks offsets between the two clocks; only differences
+/// between offsets are meaningful.
 #[derive(Debug, Default)]
 pub(crate) struct QueueDelay {
     since: Mono,
-    /// In the span that began at `since`, and in the one before.
+    /// The smallest offset in the window that began at `since`, and in the previous window.
     least: Option<Duration>,
     least_before: Option<Duration>,
-    /// A frame, and when it was made, that took as long as all since.
+    /// The offset and send time of the first frame in the current run of similar offsets.
     steady: Option<(Duration, Duration)>,
 }
 
 impl QueueDelay {
-    /// How much longer than the fastest one a frame took, that came `now` and was made `sent` after its pipe was opened.
+    /// Returns the queueing delay of a frame that arrived at `now` and was created `sent` after the
+    /// pipe was opened.
     pub(crate) fn observe(&mut self, now: Mono, sent: Duration) -> Duration {
         let offset = now.since(Mono::ZERO).saturating_sub(sent);
         if self.least.is_none() || now.since(self.since) >= WINDOW {
             self.least_before = self.least.take();
             self.since = now;
         }
-        // Frames that waited together come at once, each later by less. If they keep their distance, nothing waited: the
-        // client's clock stood still meanwhile, as in a machine that was suspended.
+        // Queued frames arrive in a burst, each with a smaller offset. A constant offset means
+        // instead that the client's clock was stopped, as on a suspended machine.
         match self.steady {
             Some((first, made)) if first.abs_diff(offset) < DELAY_MIN => {
                 if sent.saturating_sub(made) >= STEADY {
@@ -76,7 +78,7 @@ mod tests {
         let opened = Mono::from_millis(70_000);
         assert_eq!(queue_delay.observe(opened.plus(ms(3)), ms(0)), ms(0));
         assert_eq!(queue_delay.observe(opened.plus(ms(1001)), ms(1000)), ms(0));
-        // It stands still for 30 s, longer than any span.
+        // The process stalls for 30 s, longer than both windows.
         let resumed = opened.plus(ms(31_001));
         assert_eq!(queue_delay.observe(resumed, ms(1100)), ms(29_900));
         assert_eq!(queue_delay.observe(resumed, ms(21_000)), ms(10_000));
@@ -96,7 +98,8 @@ mod tests {
     }
 
     proptest! {
-        /// Clocks whose rates differ by ρ, and a network that takes up to 5 ms: no frame is ever late.
+        /// With clock rates that differ by ρ and up to 5 ms of network latency, no frame counts as
+        /// delayed.
         #[test]
         fn clock_drift_causes_no_delay(
             faster in any::<bool>(),
@@ -111,7 +114,7 @@ mod tests {
             }
         }
 
-        /// However long it stood still, and whatever came before, a frame is late by that, give or take its way.
+        /// For any sequence of stalls, the estimate never exceeds the frame's real transit time.
         #[test]
         fn delay_never_exceeds_the_transit_time(
             steps in prop::collection::vec((1..3_000_u64, 0..60_000_u64), 1..50),

@@ -1,7 +1,8 @@
-//! The reads of a pipe's frames: one look at a replica answers all that are for its shard.
+//! Batched reads of a pipe: all gets of one shard share one view of its replica and one lease
+//! check.
 //!
-//! A read is first tried from memory, on the connection's task. If it needs the disk, the same
-//! code repeats it from the start in the read pool (`misses`).
+//! A read is first tried from memory, on the connection's task. If it needs the disk, the same code
+//! repeats it from the start in the read pool (`misses`).
 
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -21,7 +22,7 @@ use crate::runtime::read::ReadPath;
 use crate::runtime::read::point::{Lookup, Source, state_after};
 use crate::runtime::state::topology::Shard;
 
-/// Reads that share a look at their replica.
+/// The most reads that share one view of their replica.
 pub(super) const READS_AT_ONCE: usize = 256;
 
 /// A read that waits until `seq` is committed.
@@ -45,7 +46,7 @@ pub(super) struct Reader<'a> {
 }
 
 impl Connection {
-    /// Goes on with reads that were postponed; whose time is over by now is not looked at.
+    /// Resumes the postponed reads, and refuses those whose deadline has passed.
     pub(super) fn resume_reads(&mut self) {
         if self.reads.is_empty() {
             return;
@@ -73,7 +74,8 @@ impl Connection {
         }
     }
 
-    /// All reads of a frame: one lock and one check a shard, before and after. What finds no room any more is postponed.
+    /// Serves the reads of a frame, with one lock and lease check per shard before and after. Reads
+    /// are postponed once the response queue is full.
     pub(super) fn get_all(&mut self, mut gets: Vec<Get>) {
         gets.sort_by_key(|get| (get.stale.is_some(), get.shard));
         if gets.len() > 1 {
@@ -122,7 +124,7 @@ impl Connection {
 }
 
 impl Reader<'_> {
-    /// Goes through `gets` until the answers are full; returns how many were dealt with.
+    /// Processes `gets` until the response queue is full. Returns the number processed.
     pub(super) fn read(&mut self, gets: &[Get]) -> usize {
         let mut rest = gets;
         while let Some(first) = rest.first().filter(|_| self.has_room()) {
@@ -175,7 +177,7 @@ impl Reader<'_> {
         }
     }
 
-    /// Reads of one shard; how many of them have been dealt with.
+    /// Processes linearizable reads of one shard. Returns the number processed.
     fn get_shard(&mut self, batch: &[Get]) -> usize {
         let id = batch[0].shard;
         let Some(shard) = self.path.topology.shard(id) else {

@@ -18,10 +18,10 @@ use tonic::{Request, Status, Streaming};
 use super::Connection;
 use crate::runtime::server::ServerContext;
 
-/// Senders only estimate what a frame takes.
+/// The gRPC message limit: twice the frame limit, because senders only estimate a frame's size.
 const MESSAGE_BYTES_MAX: usize = 2 * limits::PIPE_FRAME_BYTES_MAX;
 
-/// See the module.
+/// The `KvStream` service.
 #[derive(Clone)]
 pub(crate) struct PipeService(pub(crate) Arc<ServerContext>);
 
@@ -51,7 +51,7 @@ impl Service<http::Request<Body>> for PipeService {
     }
 }
 
-/// Its one method.
+/// The `Pipe` method.
 struct Pipe(Arc<ServerContext>);
 
 impl StreamingService<Bytes> for Pipe {

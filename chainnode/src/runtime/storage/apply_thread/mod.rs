@@ -1,8 +1,7 @@
-//! The apply thread: committed records into the engine, off the path of acknowledgements.
+//! The apply thread: writes committed records to the engine, off the path of acknowledgments.
 //!
-//! What is queued is merged: of a key or a session's slot only the newest
-//! change of a batch is written, so results are persisted with the state's
-//! batches and not per request (DESIGN §3.4).
+//! Queued records are coalesced: a batch holds only the newest change of each key and of each
+//! session slot. Request results are therefore persisted per batch, not per request.
 
 mod newest_rows;
 mod steps;
@@ -37,11 +36,11 @@ use crate::runtime::state::lifecycle::{Fatal, Lifecycle};
 use crate::runtime::state::topology::Topology;
 use crate::runtime::state::work::{DriverInbox, Work};
 
-/// Something for the engine.
+/// One unit of work for the engine.
 #[derive(Debug)]
 pub(crate) struct ApplyWork {
     pub(crate) shard: ShardId,
-    /// The shard's keys, for a wipe.
+    /// The shard's key range; set for a wipe.
     pub(crate) range: Option<Box<KeyRange>>,
     pub(crate) apply: Apply,
 }
@@ -51,7 +50,8 @@ pub(crate) struct ApplyWork {
 pub(crate) struct ApplyQueue(Inbox<Vec<ApplyWork>>);
 
 impl ApplyQueue {
-    /// An empty queue. What is in it is bounded: followers stop acknowledging, heads stop accepting.
+    /// Creates an empty queue. Backpressure bounds it: when too much is unapplied, followers stop
+    /// acknowledging and heads stop accepting writes.
     pub(crate) const fn new() -> Self {
         Self(Inbox::new(usize::MAX))
     }
@@ -65,23 +65,26 @@ impl ApplyQueue {
     }
 }
 
-/// Bytes of records that go into the engine as one batch.
+/// Bytes of records after which an engine batch is written.
 const BATCH_BYTES: usize = 4 << 20;
-/// Records wait this long for others to share a batch with: a batch has a price of its own, and of the same
-/// key or slot only the newest change is written. Nobody waits for it: reads find what is not applied in the overlay.
+/// Time for which records wait to share a batch. Each batch has a fixed cost, and a larger one
+/// coalesces more changes. No request is delayed, since reads find unapplied records in the
+/// overlay.
 const BATCH_DELAY: Duration = Duration::from_millis(150);
-/// They are looked at this often meanwhile, so that large ones do not pile up.
+/// Interval at which the queue is checked during that wait, so that large records do not pile up.
 const BATCH_POLL: Duration = Duration::from_millis(10);
-/// The state is made durable this often while it changes, so that a restart replays little. Meanwhile an engine merges
-/// what it has in memory: the longer, the fewer of the changes of a busy key reach the disk.
+/// Interval between flushes while the state changes. It bounds the log replay of a restart. The
+/// engine coalesces in memory between flushes, so a longer interval writes fewer versions of a hot
+/// key.
 const FLUSH_EVERY: Duration = Duration::from_secs(5);
-/// The same while the log needs flushes to make room, and the interval of retries on a full disk.
+/// The flush interval while the log needs flushes to free space, and the retry interval on a full
+/// disk.
 const FLUSH_EVERY_TIGHT: Duration = Duration::from_millis(300);
-/// Or after so many bytes of records, which the log keeps until then.
+/// Bytes of records that trigger a flush early. The log must retain them until then.
 const FLUSH_BYTES: usize = 48 << 20;
 
-/// Others get twice as much time where all want a core, since nobody waits for this thread: with it their slowest
-/// requests take a tenth less.
+/// The thread's nice value. No request waits for this thread, so under CPU contention the others
+/// get twice its share, which lowers their tail latency by about a tenth.
 const NICENESS: i32 = 4;
 
 pub(crate) struct ApplyThread {
@@ -93,29 +96,29 @@ pub(crate) struct ApplyThread {
     pub(crate) corruption: Arc<CorruptRows>,
     pub(crate) prev_values: Arc<PrevValues>,
     pub(crate) queue: Arc<ApplyQueue>,
-    /// The engine's progress by shard, and what of it is flushed.
+    /// The engine's progress by shard. `flushed` has the part of it that is durable.
     pub(crate) progress: BTreeMap<ShardId, Progress>,
     pub(crate) flushed: BTreeMap<ShardId, Seq>,
-    /// Bytes of records that were written since the last flush.
+    /// Bytes of records applied since the last flush.
     pub(crate) unflushed_bytes: usize,
     pub(crate) pending_inputs: PendingInputs,
     /// Work that waits for disk space, by shard. It is bounded like the queue.
     pub(crate) waiting: BTreeMap<ShardId, VecDeque<ApplyWork>>,
 }
 
-/// What replicas hear of the engine: many small batches wake the driver once.
+/// Progress inputs for the replicas, collected so that many small batches wake the driver once.
 #[derive(Default)]
 pub(crate) struct PendingInputs {
     inputs: Vec<(ShardId, Input)>,
-    /// Bytes of the records that it is about.
+    /// Bytes of the records that `inputs` covers.
     bytes: usize,
 }
 
-/// Records of one shard that become one batch.
+/// The records of one shard that become one engine batch.
 #[derive(Default)]
 struct BatchBuilder {
     rows: NewestRows,
-    /// Rows whose value cannot be known here, with the newest record about them.
+    /// Keys whose value cannot be computed locally, with the seq of the newest record for each.
     unknown: BTreeMap<Bytes, Seq>,
     used: HashMap<SessionId, LogTime, FixedState>,
     slots: HashMap<(SessionId, SlotNo), SlotRow, FixedState>,
@@ -128,7 +131,7 @@ struct BatchBuilder {
 
 impl BatchBuilder {
     fn with_capacity_for(work: &VecDeque<ApplyWork>) -> Self {
-        /// About as many small rows fill a batch.
+        /// Roughly the number of small rows in a full batch.
         const ROWS_MAX: u64 = 32 << 10;
         let records = work.iter().map(|item| match &item.apply {
             Apply::Groups { groups, .. } => groups.iter().map(Group::count).sum(),
@@ -142,10 +145,10 @@ impl BatchBuilder {
 }
 
 impl ApplyThread {
-    /// Works until the queue is closed, or the engine fails.
+    /// Runs until the queue is closed or the engine fails.
     pub(crate) fn run(mut self) {
         if let Err(why) = setpriority_process(Some(gettid()), NICENESS) {
-            tracing::warn!(%why, "the thread that applies records keeps its priority");
+            tracing::warn!(%why, "cannot lower the priority of the apply thread");
         }
         let mut taken = Vec::new();
         let mut flushed_at = clock::now();
@@ -168,27 +171,28 @@ impl ApplyThread {
                 }
                 Ok(())
             });
-            // Nothing is lost on a full disk, and a later round tries again.
+            // A full disk loses nothing, and a later iteration retries.
             if let Err(why) = done
                 && !matches!(why, EngineError::Full { .. })
             {
-                tracing::error!(%why, "the state cannot be written; the process ends with status 4");
+                tracing::error!(%why, "cannot write the state; exiting with status 4");
                 if matches!(why, EngineError::Damaged { .. })
                     && let Err(why) = self.storage.data_dir.mark_state_corrupt()
                 {
-                    tracing::error!(%why, "the next start will not know that the state is damaged");
+                    tracing::error!(%why, "cannot mark the state as corrupt; the next start will not rebuild it");
                 }
                 self.lifecycle.fail(Fatal::Disk);
                 return;
             }
         }
-        // A clean stop leaves nothing to replay.
+        // After a clean stop there is nothing to replay.
         if let Err(why) = self.flush() {
-            tracing::warn!(%why, "the state was not flushed; the next start replays the log");
+            tracing::warn!(%why, "cannot flush the state; the next start replays the log");
         }
     }
 
-    /// Waits for more records, as long as there is nothing but records and they fill no batch.
+    /// Waits up to [`BATCH_DELAY`] for more records. Returns early at a full batch or at other
+    /// work.
     fn wait_for_more(&self, work: &mut Vec<ApplyWork>, taken: &mut Vec<Vec<ApplyWork>>) {
         let until = clock::now().plus(BATCH_DELAY);
         let (mut seen, mut bytes) = (0, 0);
@@ -233,14 +237,15 @@ impl ApplyThread {
             into.merge = merge;
         }
         into.bytes += group.weight();
-        // The group was checked when it entered the log: it is whole.
+        // The group was validated when it entered the log.
         let mut log_time = LogTime::ZERO;
         for view in group.views() {
             let (seq, record) = (view.seq, view.header);
             for effect in view.effects() {
                 into.index_garbage += index_gc::garbage_weight(&effect);
                 let prev_values = &self.prev_values;
-                // After a copy the engine may be past this record: what it holds is not what was replaced.
+                // After a state transfer the engine may be past this record, so its row is not the
+                // previous value.
                 if !merge
                     && prev_values.is_wanted(shard, &effect.key)
                     && !into.unknown.contains_key(&effect.key)
@@ -249,7 +254,8 @@ impl ApplyThread {
                         Some(change) => Ok(change.row.clone()),
                         None => self.storage.engine.get(&effect.key),
                     };
-                    // What cannot be read is not known; whoever reads the key finds the damage.
+                    // An unreadable row stays unknown. The next read of the key reports the
+                    // corruption.
                     if let Ok(row) = row {
                         prev_values.keep(shard, seq, effect.key.clone(), row);
                     }
@@ -305,8 +311,8 @@ impl ApplyThread {
         Ok(())
     }
 
-    /// The value that a piece makes of what is there. `None`: a later record has the last word on the key, or what is
-    /// there is damaged, and the row has to be mended from a fellow.
+    /// Returns the value that results from an append delta. Returns `None` if a later record
+    /// supersedes it, or if the base row is corrupt and must be repaired from a peer.
     fn apply_delta(
         &self,
         key: &Bytes,
@@ -319,7 +325,7 @@ impl ApplyThread {
             return Ok(None);
         }
         let row = match into.rows.get_mut(key).map(|change| &mut change.row) {
-            // Taken out, so that nobody else holds it and it grows in place.
+            // Take the value out, so that it has one owner and grows in place.
             Some(Some(row)) if row.version == delta.base => {
                 into.bytes += delta.suffix.len();
                 Some((std::mem::take(&mut row.value), row.version))
@@ -351,7 +357,7 @@ impl ApplyThread {
     }
 
     fn mark_unknown(&self, key: &Bytes, seq: Seq, why: &EngineError, into: &mut BatchBuilder) {
-        tracing::error!(%why, "what an addition was made to is not there: the row has to come from a fellow");
+        tracing::error!(%why, "cannot apply an append: its base value is missing; the row will be repaired from a peer");
         into.unknown.insert(key.clone(), seq);
         self.corruption.suspect(why);
     }
@@ -474,12 +480,13 @@ impl ApplyThread {
         let behind: Vec<(ShardId, Seq)> = self
             .progress
             .iter()
-            // A copy that is not whole does not survive as anything (S2).
+            // An incomplete state transfer has no flushed position (S2).
             .filter(|(_, p)| p.scan.is_none())
             .filter(|(shard, p)| self.flushed.get(shard).is_none_or(|f| *f < p.applied))
             .map(|(shard, p)| (*shard, p.applied))
             .collect();
-        // Nobody counts on a copy that is not whole, but one that survives a power cut goes on from there.
+        // Nothing depends on an incomplete transfer, but flushing it lets it resume after a power
+        // loss.
         let is_transferring = self.progress.values().any(|p| p.scan.is_some());
         let failed = &self.space.flush_failed;
         if behind.is_empty() && !is_transferring && !failed.load(Ordering::Relaxed) {

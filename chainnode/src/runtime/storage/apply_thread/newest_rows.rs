@@ -1,4 +1,4 @@
-//! The newest change of each key among the records that become one batch for the engine.
+//! Coalescing of row changes: the newest change of each key in one engine batch.
 
 use std::hash::BuildHasher;
 
@@ -8,7 +8,8 @@ use hashbrown::hash_table::Entry;
 
 use crate::engine::RowChange;
 
-/// Changes stay in the order of the log, which is that of their bytes in memory; the table only holds their places.
+/// Row changes, at most one per key. They stay in log order, which is the order of their bytes in
+/// memory; the hash table holds only indexes.
 #[derive(Default)]
 pub(crate) struct NewestRows {
     rows: Vec<RowChange>,

@@ -1,5 +1,5 @@
-//! The order of the apply thread's work. A step that finds the disk full stays first in its
-//! shard's queue and is repeated, while the other shards go on.
+//! The order of the apply thread's work. A step that finds the disk full stays first in its shard's
+//! queue and is retried, while the other shards continue.
 
 use std::collections::VecDeque;
 
@@ -30,7 +30,7 @@ impl ApplyThread {
         Ok(())
     }
 
-    /// Removes from `items` what it has completed.
+    /// Processes one shard's work, and removes the completed items from `items`.
     fn process_shard(
         &mut self,
         shard: ShardId,
@@ -41,7 +41,7 @@ impl ApplyThread {
             let Some(ApplyWork { range, apply, .. }) = items.front_mut() else {
                 return Ok(());
             };
-            // No news waits for what may take long.
+            // Report progress before a step that may take long.
             self.notify_driver();
             match apply {
                 Apply::Groups { .. } => continue,
@@ -67,7 +67,7 @@ impl ApplyThread {
                     // If the flush finds no space, only the flush is repeated.
                     (*rows, *sessions) = (Vec::new(), None);
                     if progress.scan.is_none() {
-                        // S2: a copied state counts once it has survived a flush.
+                        // S2: a transferred state counts only once it is flushed.
                         self.flush()?;
                     }
                     let page_no = *page_no;
@@ -104,7 +104,8 @@ impl ApplyThread {
         Ok(())
     }
 
-    /// Returns to the engine's position after a failed step, and drops the records it has taken.
+    /// Resets the progress to the engine's position after a failed step, and drops the records that
+    /// the engine already has.
     fn rewind(
         &mut self,
         shard: ShardId,
