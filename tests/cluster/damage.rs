@@ -8,8 +8,8 @@ use crate::harness::{Cluster, post, wait_until};
 
 /// Keys in the tests' data, each in a frame of its own.
 const KEYS: usize = 200;
-const TORN: &str = "a torn end of the log was cut";
-const DAMAGED: &str = "damaged: the replica is unsynced until a fellow has repaired it";
+const TORN: &str = "truncated a torn write at the end of the log";
+const DAMAGED: &str = "corrupt data: the replica is unsynced until it is repaired from a peer";
 
 /// A cluster with data, and the same one's node of a role, killed.
 fn with_killed(role: &str) -> (Cluster, Contents, u64) {
@@ -245,8 +245,8 @@ fn a_node_with_a_corrupt_table_rebuilds_its_state_without_a_supervisor() {
     }
     assert!(corrupted > 0);
     cluster.restart(id);
-    cluster.wait_logged(id, "the node restarts and rebuilds it");
-    cluster.wait_logged(id, "put aside and rebuilt");
+    cluster.wait_logged(id, "so that the next start rebuilds it");
+    cluster.wait_logged(id, "quarantined it; rebuilding");
     cluster.wait_healthy();
     contents.check(&cluster);
 }

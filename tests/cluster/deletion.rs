@@ -77,5 +77,8 @@ fn a_drained_node_deletes_its_replica_and_rejoins_with_the_right_contents() {
         cluster.run(&["get", "gone"]).ended(3);
     }
     let log = cluster.log(node);
-    assert!(!log.contains("damaged"), "{log}");
+    assert!(
+        !log.contains("corrupt") && !log.contains("damaged"),
+        "{log}"
+    );
 }

@@ -13,7 +13,9 @@ fn a_second_process_on_a_folder_ends_with_status_5_and_the_first_serves_on() {
     let cluster = Cluster::start(&["--engine", "memory"]);
     let second = finish(&mut cluster.restart_command(2), b"").ended(5);
     assert!(
-        second.stderr.contains("a copy of this node is running"),
+        second
+            .stderr
+            .contains("or a copy of it, is in use by another process"),
         "{second:?}"
     );
     cluster.json(&["put", "k", "v"]);
@@ -51,7 +53,7 @@ fn a_node_of_another_cluster_that_connects_is_refused_and_both_keep_their_data()
     theirs.kill(2);
     let place = theirs.node(2).addr.clone();
     ours.restart_changed(2, &[("--listen", &place), ("--advertise", &place)]);
-    ours.wait_logged(2, "a stream is refused");
+    ours.wait_logged(2, "peer stream refused");
     ours.wait_logged(
         2,
         &format!("the request is for {}", theirs.ready().cluster_id),

@@ -103,7 +103,7 @@ fn upgrade(cluster: &mut Cluster, from: Level) {
         cluster.upgrade(id);
         cluster.wait_healthy();
         load.wait_progress(SOME);
-        assert!(!cluster.log(id).contains("put aside"), "node {id}");
+        assert!(!cluster.log(id).contains("quarantined"), "node {id}");
     }
     wait_level(cluster, Level::NEWEST);
     load.wait_progress(SOME);

@@ -23,7 +23,7 @@ fn daemons_start_serve_and_stop_while_the_snapshot_store_hangs() {
     cluster.restart_master_among(1, &store, &[]);
     cluster.restart_changed(1, &store);
     wait_until("calls hang", || disk.blocked_calls() > 0);
-    cluster.wait_logged(1, "the first config has to come from a master");
+    cluster.wait_logged(1, "cannot read the first config from the snapshot store");
     cluster.wait_healthy();
     cluster.wait_control_plane();
     cluster.json(&["put", "k", "v"]);

@@ -42,10 +42,7 @@ fn a_node_alone_keeps_every_acknowledged_write_through_power_cuts() {
     load.wait_progress(20);
     assert!(load.finish() > 0);
     let log = cluster.log(1);
-    assert!(
-        !log.contains("is corrupt") && !log.contains("is corrupt"),
-        "{log}"
-    );
+    assert!(!log.contains("corrupt"), "{log}");
     drop(disk);
 }
 
@@ -72,7 +69,7 @@ fn a_state_whose_files_do_not_fit_together_is_put_aside_and_rebuilt_without_an_o
         contents.check(&cluster);
     }
     let log = cluster.log(1);
-    assert!(log.contains("put aside and rebuilt"), "{log}");
+    assert!(log.contains("quarantined it; rebuilding"), "{log}");
     let kept = std::fs::read_dir(&dir).expect("a folder").filter(|entry| {
         let name = entry.as_ref().expect("an entry").file_name();
         name.to_string_lossy().contains("lost-")
@@ -111,7 +108,7 @@ fn a_full_disk_refuses_writes_and_the_node_goes_on_by_itself_when_there_is_room(
     let contents = Contents::write(&cluster, "d/", KEYS);
     let pid = cluster.pid(1);
     disk.set(DiskFault::Full);
-    cluster.wait_logged(1, "writes are refused, reads go on");
+    cluster.wait_logged(1, "writes are refused; reads and deletes continue");
     let put = ["put", "x", "y", "--timeout", "1s"];
     let mut refused = None;
     wait_until("writes are refused", || {

@@ -289,7 +289,7 @@ impl Pipe {
         self.write(key, WriteOp::Put { value }).await
     }
 
-    /// Reads until there is an answer.
+    /// Reads a key, retrying after refusals.
     pub(crate) async fn get(&mut self, key: &str) -> Option<String> {
         for _ in 0..1000 {
             match self.call(vec![get(key)]).await.remove(0) {

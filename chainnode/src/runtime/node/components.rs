@@ -1,6 +1,7 @@
 //! Construction of the state that more than one group uses.
 //!
-//! [`Components`] exists only during startup. No task holds it: each gets the handles that it needs.
+//! [`Components`] exists only during startup. No task holds it: each gets the handles that it
+//! needs.
 
 use std::sync::Arc;
 

@@ -31,7 +31,8 @@ use crate::runtime::storage::epoch_file::{self, EpochFiles};
 use crate::runtime::storage::log_thread::{self, LogThread};
 use crate::runtime::storage::spare_segment;
 
-/// Recovers every shard from the log and the engine, then starts the storage threads and the driver.
+/// Recovers every shard from the log and the engine, then starts the storage threads and the
+/// driver.
 pub(super) fn start_data_path(
     parts: &Components,
     log: NodeLog<RealDisk>,
@@ -70,7 +71,7 @@ pub(super) fn start_data_path(
         // The previous process may have exited between the log sync and the epoch file.
         let newer = replica.meta.iter().find(|m| Some(m.chain.epoch) > known);
         if let Some(meta) = newer {
-            epoch_files.store(shard, meta);
+            epoch_files.persist(shard, meta);
         }
         let view = engine.view()?;
         let state = view.progress(shard)?;
@@ -156,7 +157,8 @@ fn new_driver(parts: &Components, apply_queue: Arc<ApplyQueue>) -> Driver {
     Driver::new(ctx, links, Arc::clone(&parts.log), apply_queue)
 }
 
-/// Starts the tasks that follow the masters, check for duplicates, probe, scrub and collect garbage.
+/// Starts the tasks that follow the masters, check for duplicates, probe, scrub and collect
+/// garbage.
 pub(super) fn start_background(
     parts: &Components,
     configs: &Arc<ConfigStore>,

@@ -209,7 +209,8 @@ impl ChainService {
         holder.open(clock::now(), process)
     }
 
-    /// Records that the sender of `stream` is alive. Returns false if a newer stream has replaced it.
+    /// Records that the sender of `stream` is alive. Returns false if a newer stream has replaced
+    /// it.
     fn on_frame(&self, now: Mono, from: NodeId, stream: u64) -> bool {
         let mut holders = self.holders.lock();
         holders

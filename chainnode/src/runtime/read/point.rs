@@ -236,7 +236,7 @@ impl ReadPath {
         let mut freshness = self.admit_stale(shard, &view, bound)?;
         let row = match self.lookup(key, state, &view, source)? {
             Lookup::Found(row) => row,
-            // Unreachable in practice: the committed state has no pending effects.
+            // The committed state leaves out pending effects, so there is no wait.
             Lookup::Wait(_) => None,
             Lookup::Miss => return Ok(None),
         };

@@ -471,8 +471,8 @@ const fn can_fail_over(reason: Reason) -> bool {
     )
 }
 
-/// Selects the refusal to return after all members have refused. It is `Compacted` only if all of
-/// them said so, and then carries the oldest available position.
+/// Selects the refusal to return after all members have refused. It is `Compacted` only if all
+/// their refusals are, and then carries the oldest available position.
 fn final_refusal(refused: BTreeMap<NodeId, Refusal>) -> Option<Refusal> {
     let (gone, other): (Vec<_>, Vec<_>) = refused
         .into_values()

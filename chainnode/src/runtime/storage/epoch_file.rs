@@ -39,7 +39,7 @@ impl EpochFiles {
 
     /// Stores `meta` if its epoch is newer. On a full disk the older file stays, which is safe
     /// while the log is intact.
-    pub(crate) fn store(&mut self, shard: ShardId, meta: &Meta) {
+    pub(crate) fn persist(&mut self, shard: ShardId, meta: &Meta) {
         let epoch = meta.chain.epoch;
         if self
             .stored
@@ -124,8 +124,8 @@ mod tests {
         let shard = ShardId::new(4);
         assert_eq!(read(&epochs, shard), None);
         let mut epoch_files = EpochFiles::new(epochs.clone(), Arc::new(Reserve::new(dir.path())));
-        epoch_files.store(shard, &meta(5));
-        epoch_files.store(shard, &meta(3));
+        epoch_files.persist(shard, &meta(5));
+        epoch_files.persist(shard, &meta(3));
         assert_eq!(read(&epochs, shard), Some(meta(5)));
         assert_eq!(read(&epochs, ShardId::new(5)), None);
         assert_eq!(shards(&epochs), [shard]);

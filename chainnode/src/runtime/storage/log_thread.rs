@@ -167,7 +167,7 @@ impl LogThread {
             }
             self.notify_driver(inputs);
             for (shard, meta) in &metas {
-                self.epoch_files.store(*shard, meta);
+                self.epoch_files.persist(*shard, meta);
             }
         }
         for observer in barriers {

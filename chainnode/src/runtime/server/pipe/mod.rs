@@ -484,7 +484,7 @@ impl Connection {
     }
 }
 
-/// Replaces a response that is too large for a frame with the refusal that says so.
+/// Replaces a response that is too large for a frame with a `UseUnary` refusal.
 fn refuse_oversized(response: CallResponse) -> CallResponse {
     if response_bytes(&response) <= limits::PIPE_FRAME_BYTES_MAX / 2 {
         return response;

@@ -47,7 +47,8 @@ impl ApplyThread {
                 Apply::Groups { .. } => continue,
                 Apply::Wipe => {
                     let range = range.as_deref().cloned().unwrap_or_else(KeyRange::all);
-                    // Without an entry the next flush makes the wipe durable, even if no record follows.
+                    // Without an entry the next flush makes the wipe durable, even if no record
+                    // follows.
                     self.flushed.remove(&shard);
                     let wipe = || self.storage.engine.wipe(shard, &range, Progress::default());
                     self.storage.data_dir.reserve().lend_to_engine(0, wipe)?;
