@@ -14,7 +14,6 @@
 //! Only `engine` and `runtime` do I/O. See `docs/internals/architecture.md`.
 
 mod compat;
-mod compat;
 pub mod control;
 pub mod engine;
 pub mod node_log;

@@ -56,7 +56,7 @@ async fn in_pool<T: Send + 'static>(
     job: impl FnOnce(&dyn Engine) -> Result<T, EngineError> + Send + 'static,
 ) -> Result<T, String> {
     let owner = Arc::clone(ctx);
-    let job = move || job(&*owner.engine).map_err(|why| why.to_string());
+    let job = move || job(&*owner.storage.engine).map_err(|why| why.to_string());
     let done = ctx
         .storage
         .read_pool

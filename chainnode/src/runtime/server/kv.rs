@@ -26,6 +26,7 @@ use tonic::{Request, Response, Status};
 
 use super::ServerContext;
 use super::forward::Forwarder;
+use super::watch::WatchStream;
 use crate::replica::{Refusal as ReplicaRefusal, Request as ReplicaRequest};
 use crate::runtime::base::clock;
 use crate::runtime::base::limits::{TIMEOUT_DEFAULT, TIMEOUT_MAX};

@@ -323,7 +323,7 @@ impl Connection {
     fn expired(&self, delay: Duration) -> Refusal {
         self.ctx.metrics.record_refusal(Reason::Deadline.as_str());
         let why = format!(
-            "the deadline passed before the request was processed; it had waited for {late:?}"
+            "the deadline passed before the request was processed; it had waited for {delay:?}"
         );
         Refusal::new(Reason::Deadline, why)
     }
