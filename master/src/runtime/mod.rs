@@ -312,7 +312,7 @@ async fn serve(
     limits: ConnectionLimits,
     health: Health,
     inbox: mpsc::Sender<LeaderEvent>,
-    speaks: Speaks,
+    speaks: ProtocolRange,
 ) -> Result<(), tonic::transport::Error> {
     let control = ControlService::new(Arc::clone(&context), inbox.clone(), speaks);
     let control = wire::control_server::ControlServer::new(control)
