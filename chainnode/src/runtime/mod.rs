@@ -14,12 +14,12 @@
 //!
 //! | layer | group | purpose |
 //! |--:|---|---|
-//! | 8 | `node` | startup and shutdown; the only group that knows all others |
-//! | 7 | `admin` | status, compaction, metrics and readiness for operators |
-//! | 6 | `driver` | the task that steps the replicas; write batching; TTL expiry |
-//! | 6 | `control` | the subscription to the masters; reports and alarms |
+//! | 7 | `node` | startup and shutdown; the only group that knows all others |
+//! | 6 | `admin` | status, compaction, metrics and readiness for operators |
+//! | 5 | `driver` | the task that steps the replicas; write batching; TTL expiry |
+//! | 5 | `control` | the subscription to the masters; reports and alarms |
 //! | 5 | `server` | client services and admission control |
-//! | 5 | `peer` | links between nodes; failure detection; state transfer |
+//! | 4 | `peer` | links between nodes; failure detection; state transfer |
 //! | 4 | `read` | the read path |
 //! | 3 | `config` | accepting and persisting configs and settings |
 //! | 3 | `repair` | scrub and row repair |

@@ -38,12 +38,12 @@ type ChunkId = (ShardId, NodeId, u64, u64);
 /// A guard that marks a chunk as in flight.
 struct InFlightChunk<'a> {
     transfers: &'a Transfers,
-    page: ChunkId,
+    id: ChunkId,
 }
 
 impl Drop for InFlightChunk<'_> {
     fn drop(&mut self) {
-        self.transfers.chunks.lock().remove(&self.page);
+        self.transfers.chunks.lock().remove(&self.id);
     }
 }
 
@@ -79,11 +79,11 @@ pub(crate) struct Transfers {
 impl Transfers {
     /// Marks a chunk as in flight. Returns `None` if it already is.
     fn begin_chunk(&self, shard: ShardId, read: &ChunkRead) -> Option<InFlightChunk<'_>> {
-        let page = (shard, read.to, read.link.no, read.page_no);
-        let is_new = self.chunks.lock().insert(page);
+        let id = (shard, read.to, read.link.no, read.page_no);
+        let is_new = self.chunks.lock().insert(id);
         is_new.then_some(InFlightChunk {
             transfers: self,
-            page,
+            id,
         })
     }
 

@@ -206,7 +206,7 @@ impl Scrub {
             return Vec::new();
         }
         let call = CompareCall {
-            of: copy_of(chain, applied),
+            of: replica_ref(chain, applied),
             range: range.clone(),
             digest: engine::digest(&local.rows),
         };
@@ -292,9 +292,9 @@ impl Scrub {
     ) -> Result<Option<RowFault>, DigestError> {
         let range = single_key(key);
         let wipes = self.ctx.storage.engine.wipes();
-        let (ctx, looked_at) = (Arc::clone(&self.ctx), key.clone());
+        let (ctx, tracked) = (Arc::clone(&self.ctx), key.clone());
         in_pool(&self.ctx, move || {
-            ctx.storage.engine.look_at(&looked_at);
+            ctx.storage.engine.look_at(&tracked);
             Ok(())
         })
         .await?;
@@ -304,7 +304,7 @@ impl Scrub {
         let me = self.ctx.identity.node;
         for member in chain.members.iter().filter(|m| m.node != me) {
             let call = CompareCall {
-                of: copy_of(chain, applied),
+                of: replica_ref(chain, applied),
                 range: range.clone(),
                 digest: engine::digest(&local.rows),
             };
@@ -335,7 +335,7 @@ impl Scrub {
                 let from = others.iter().filter(|(_, other)| *other == right);
                 for (member, _) in from {
                     let wanted = FetchRowCall {
-                        of: copy_of(chain, newest),
+                        of: replica_ref(chain, newest),
                         key: key.clone(),
                     };
                     let Some(FetchedRow { applied, row }) = self.fetch(*member, wanted).await
@@ -397,7 +397,7 @@ impl Scrub {
         range: &KeyRange,
     ) -> Result<(Seq, RowDigests), DigestError> {
         let (ctx, range) = (Arc::clone(&self.ctx), range.clone());
-        let of = copy_of(chain, as_of);
+        let of = replica_ref(chain, as_of);
         in_pool(&self.ctx, move || digests::row_digests(&ctx, of, &range)).await
     }
 
@@ -460,10 +460,10 @@ impl Scrub {
             return;
         };
         let fault = Some(RowFault::Unreadable);
-        let cursor = &chain.range.start;
+        let key = &chain.range.start;
         // Record the fault before querying peers, so that two corrupt nodes never count each other
         // as healthy.
-        self.ctx.corruption.set_fault(chain.shard, cursor, fault);
+        self.ctx.corruption.set_fault(chain.shard, key, fault);
         // One engine holds all shards, so every chain needs a healthy peer. For the corrupt chain,
         // the peer must be able to read these rows.
         let mut is_replicated = self.has_healthy_peer(chain, &range.start).await;
@@ -505,7 +505,7 @@ impl Scrub {
         let me = self.ctx.identity.node;
         for member in chain.members.iter().filter(|m| m.node != me) {
             let call = CompareCall {
-                of: copy_of(chain, Seq::ZERO),
+                of: replica_ref(chain, Seq::ZERO),
                 range: single_key(key),
                 digest: 0,
             };
@@ -526,7 +526,7 @@ fn stored(row: StateRow) -> StoredRow {
     }
 }
 
-const fn copy_of(chain: &ChainConfig, as_of: Seq) -> ReplicaRef {
+const fn replica_ref(chain: &ChainConfig, as_of: Seq) -> ReplicaRef {
     ReplicaRef {
         shard: chain.shard,
         epoch: chain.epoch,

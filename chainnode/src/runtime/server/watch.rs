@@ -258,7 +258,7 @@ impl KvService {
             let made = match step {
                 WatchStep::Records(groups) => watch.consume(&groups, clock::now()),
                 WatchStep::Stored { after, commit } => {
-                    match self.read_back(shard.id, after).await {
+                    match self.read_from_log(shard.id, after).await {
                         Ok(groups) => watch.consume_stored(&groups, commit, clock::now()),
                         Err(end) => Err(end),
                     }
@@ -330,7 +330,7 @@ impl KvService {
     }
 
     /// Reads records that are no longer in memory, through the log thread.
-    async fn read_back(&self, shard: ShardId, after: Seq) -> Result<Vec<Group>, WatchEnd> {
+    async fn read_from_log(&self, shard: ShardId, after: Seq) -> Result<Vec<Group>, WatchEnd> {
         let stopping = || WatchEnd::Unreadable("the node is stopping".into());
         let permit = self.ctx.watches.reading.acquire().await;
         let _permit = permit.map_err(|_| stopping())?;
@@ -402,7 +402,7 @@ fn add_previous(
     batch: WatchBatch,
     known: impl Fn(&WatchChange) -> Option<Option<Row>>,
 ) -> Vec<WatchBatch> {
-    const MOST: usize = limits::BATCH_BYTES_MAX;
+    const BYTES_MAX: usize = limits::BATCH_BYTES_MAX;
     let WatchBatch { position, changes } = batch;
     let mut made = Vec::new();
     let (mut part, mut part_bytes): (Vec<WatchChange>, usize) = (Vec::new(), 0);
@@ -417,12 +417,12 @@ fn add_previous(
                 .flatten()
                 .map(|row| row.value.len())
                 .sum::<usize>();
-            if bytes + more <= MOST {
+            if bytes + more <= BYTES_MAX {
                 bytes += more;
                 change.previous = row;
             }
         }
-        if let Some(last) = part.last().filter(|_| part_bytes + bytes > MOST) {
+        if let Some(last) = part.last().filter(|_| part_bytes + bytes > BYTES_MAX) {
             let position = WatchPosition {
                 seq: last.seq,
                 ..position

@@ -25,7 +25,7 @@ pub enum Fatal {
 pub(crate) struct Lifecycle {
     /// The time at which this process locked the data directory.
     pub(crate) started: Mono,
-    /// Set once a graceful shutdown has asked the masters to remove this node from its chains.
+    /// Set during a graceful shutdown. Reports then request this node's removal from its chains.
     pub(crate) leaving: AtomicBool,
     /// Set if the node fails on a corrupt state that the next start rebuilds from its peers.
     pub(crate) restart_rebuilds_state: AtomicBool,
