@@ -186,7 +186,7 @@ mod tests {
             assert!(disk.state.rows.is_empty() && disk.state.sessions.is_empty());
             assert_eq!((disk.durable(), disk.epoch()), (Seq::ZERO, Epoch::new(3)));
             assert_eq!(replica(&world).report(world.now), None, "{step:?}");
-            assert!(!world.take_transcript().contains("damaged"), "{step:?}");
+            assert!(!world.take_transcript().contains("corrupt"), "{step:?}");
             assert_eq!(world.oracle.violation(), None);
         }
     }
