@@ -27,7 +27,6 @@
 mod clients;
 mod cluster;
 mod config_source;
-pub(crate) mod dice;
 mod disk_faults;
 mod failure;
 mod fault_kinds;
