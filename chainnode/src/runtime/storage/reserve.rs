@@ -93,7 +93,7 @@ impl Reserve {
             // An attempt that must fail would only waste its writes.
             let free = self.file_system_bytes().map_or(bytes, |(free, _)| free);
             if free < bytes {
-                self.release(bytes - free, floor);
+                self.shrink_file(bytes - free, floor);
             }
             call()
         };
@@ -117,7 +117,7 @@ impl Reserve {
         *self.loans.lock() += 1;
         let result = loop {
             match write() {
-                Err(why) if is_full(&why) && self.release(bytes, floor) => bytes *= 4,
+                Err(why) if is_full(&why) && self.shrink_file(bytes, floor) => bytes *= 4,
                 result => break result,
             }
         };
@@ -126,7 +126,7 @@ impl Reserve {
     }
 
     /// Shrinks the file by up to `bytes`; returns false if it has nothing to give.
-    fn release(&self, bytes: u64, floor: u64) -> bool {
+    fn shrink_file(&self, bytes: u64, floor: u64) -> bool {
         let _loans = self.loans.lock();
         let held = self.held_bytes();
         let shrink = |file: File| file.set_len(held.saturating_sub(bytes).max(floor));
