@@ -6,11 +6,11 @@
 pub(crate) mod check_history {
     use bytes::Bytes;
 
-    use crate::check::history::{BatchOutcome, History};
+    use crate::check::history::{BatchCompletion, History};
     use crate::check::operation::Process;
 
-    #[deprecated(note = "renamed to `BatchOutcome`")]
-    pub type BatchEnd = BatchOutcome;
+    #[deprecated(note = "renamed to `BatchCompletion`")]
+    pub type BatchEnd = BatchCompletion;
 
     #[doc(hidden)]
     impl History {

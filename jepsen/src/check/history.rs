@@ -76,7 +76,7 @@ struct Expiring {
 
 /// The outcome of a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum BatchOutcome {
+pub enum BatchCompletion {
     /// All changes were applied, with this version if it is known.
     Written(Option<Seq>),
     /// A condition failed, so nothing changed. Holds the index of the change with that condition
@@ -201,7 +201,7 @@ impl History {
     pub fn complete_batch(
         &mut self,
         process: Process,
-        end: BatchOutcome,
+        end: BatchCompletion,
         time_ns: Option<u64>,
     ) -> Result<(), HistoryError> {
         self.expire(time_ns)?;
@@ -214,7 +214,7 @@ impl History {
             operation.end_time_ns = time_ns;
             let has_condition = matches!(operation.op, Op::Cas { .. });
             operation.outcome = match end {
-                BatchOutcome::Written(version) => Outcome::Ok(match operation.op {
+                BatchCompletion::Written(version) => Outcome::Ok(match operation.op {
                     Op::Delete => Response::Deleted {
                         existed: None,
                         version: None,
@@ -225,11 +225,11 @@ impl History {
                     },
                     _ => Response::Written { version },
                 }),
-                BatchOutcome::Mismatch(Some(which), version) if which == at && has_condition => {
+                BatchCompletion::Mismatch(Some(which), version) if which == at && has_condition => {
                     Outcome::Ok(Response::Mismatch { version })
                 }
-                BatchOutcome::Mismatch(..) | BatchOutcome::Failed => Outcome::Failed,
-                BatchOutcome::Unknown => Outcome::Unknown,
+                BatchCompletion::Mismatch(..) | BatchCompletion::Failed => Outcome::Failed,
+                BatchCompletion::Unknown => Outcome::Unknown,
             };
         }
         Ok(())

@@ -12,7 +12,7 @@
 use bytes::Bytes;
 use serde_json::{Map, Value, json};
 
-use super::history::BatchOutcome;
+use super::history::BatchCompletion;
 use super::json_lines::{Fields, finish, op_fields};
 use super::operation::{Op, Process};
 use super::parse::LineError;
@@ -35,21 +35,23 @@ pub fn batch_invoke_line(
 #[must_use]
 pub fn batch_end_line(
     process: Process,
-    end: BatchOutcome,
+    end: BatchCompletion,
     error: Option<&str>,
     time_ns: Option<u64>,
 ) -> String {
     let kind = match end {
-        BatchOutcome::Written(_) | BatchOutcome::Mismatch(..) => "ok",
-        BatchOutcome::Failed => "fail",
-        BatchOutcome::Unknown => "info",
+        BatchCompletion::Written(_) | BatchCompletion::Mismatch(..) => "ok",
+        BatchCompletion::Failed => "fail",
+        BatchCompletion::Unknown => "info",
     };
     let mut event = json!({ "type": kind, "process": process.get(), "op": "batch" });
-    if let BatchOutcome::Mismatch(which, _) = end {
+    if let BatchCompletion::Mismatch(which, _) = end {
         event["matched"] = json!(false);
         event["condition"] = json!(which);
     }
-    if let BatchOutcome::Written(Some(version)) | BatchOutcome::Mismatch(_, Some(version)) = end {
+    if let BatchCompletion::Written(Some(version)) | BatchCompletion::Mismatch(_, Some(version)) =
+        end
+    {
         event["version"] = json!(version);
     }
     if let Some(error) = error {
@@ -86,15 +88,15 @@ pub(super) fn changes(event: &Map<String, Value>) -> Result<Vec<(Bytes, Op)>, Li
 }
 
 /// Parses the outcome of a batch from its completion, whose `type` is `kind`.
-pub(super) fn end(kind: &str, fields: &Fields<'_>) -> Result<BatchOutcome, LineError> {
+pub(super) fn end(kind: &str, fields: &Fields<'_>) -> Result<BatchCompletion, LineError> {
     let version = fields.version()?;
     Ok(match kind {
-        "fail" => BatchOutcome::Failed,
-        "info" => BatchOutcome::Unknown,
+        "fail" => BatchCompletion::Failed,
+        "info" => BatchCompletion::Unknown,
         _ if fields.flag("matched")? == Some(false) => {
             let which = fields.count("condition")?;
-            BatchOutcome::Mismatch(which.and_then(|which| usize::try_from(which).ok()), version)
+            BatchCompletion::Mismatch(which.and_then(|which| usize::try_from(which).ok()), version)
         }
-        _ => BatchOutcome::Written(version),
+        _ => BatchCompletion::Written(version),
     })
 }

@@ -15,7 +15,7 @@ use catena_client::{Batch, BatchOutcome, Error, ScanRange};
 use super::keys::Keys;
 use super::scan::scan;
 use super::worker::{Worker, condition};
-use crate::check::history::BatchOutcome;
+use crate::check::history::BatchCompletion;
 use crate::check::json_batch::{batch_end_line, batch_invoke_line};
 use crate::check::operation::{Expect, Op, Outcome, Response};
 use crate::live::timeline::OpOutcome;
@@ -99,7 +99,7 @@ async fn batch(worker: &mut Worker, changes: &[(Bytes, Op)]) {
     let response = client.batch(to_batch(changes)).await;
     let (end, why) = match response.map(|response| response.done) {
         Ok(BatchOutcome::Written(done) | BatchOutcome::Otherwise { written: done, .. }) => {
-            (BatchOutcome::Written(Some(done.version)), None)
+            (BatchCompletion::Written(Some(done.version)), None)
         }
         Ok(BatchOutcome::Mismatch {
             condition, actual, ..
@@ -112,20 +112,20 @@ async fn batch(worker: &mut Worker, changes: &[(Bytes, Op)]) {
                 .filter(conditional)
                 .nth(condition);
             (
-                BatchOutcome::Mismatch(which.map(|(at, _)| at), actual),
+                BatchCompletion::Mismatch(which.map(|(at, _)| at), actual),
                 None,
             )
         }
-        Err(Error::Failed(why)) => (BatchOutcome::Failed, Some(why.to_string())),
-        Err(Error::Unknown(why)) => (BatchOutcome::Unknown, Some(why.to_string())),
+        Err(Error::Failed(why)) => (BatchCompletion::Failed, Some(why.to_string())),
+        Err(Error::Unknown(why)) => (BatchCompletion::Unknown, Some(why.to_string())),
     };
     let now = Some(shared.recorder.now_ns());
     let line = batch_end_line(worker.process, end, why.as_deref(), now);
     shared.recorder.line(&line);
     let done = match end {
-        BatchOutcome::Written(_) | BatchOutcome::Mismatch(..) => OpOutcome::Ok,
-        BatchOutcome::Failed => OpOutcome::Failed,
-        BatchOutcome::Unknown => {
+        BatchCompletion::Written(_) | BatchCompletion::Mismatch(..) => OpOutcome::Ok,
+        BatchCompletion::Failed => OpOutcome::Failed,
+        BatchCompletion::Unknown => {
             let keys = changes.iter().map(|(key, _)| key.clone());
             shared.uncertain.lock().extend(keys);
             OpOutcome::Unknown
