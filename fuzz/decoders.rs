@@ -129,7 +129,7 @@ pub fn link_frame(data: &[u8]) {
 pub fn pipe_frame(data: &[u8]) {
     let frame = Bytes::copy_from_slice(data);
     pipe_calls(&frame);
-    pipe_answers(&frame);
+    pipe_responses(&frame);
 }
 
 fn pipe_calls(frame: &Bytes) {
@@ -152,19 +152,19 @@ fn pipe_calls(frame: &Bytes) {
     }
 }
 
-fn pipe_answers(frame: &Bytes) {
+fn pipe_responses(frame: &Bytes) {
     let read = |frame: &Bytes| Responses::of(frame).collect::<Result<Vec<_>, _>>().ok();
     let generated = wire::PipeResponse::decode(&frame[..]).ok().map(|frame| {
-        let answer =
+        let convert =
             |value: wire::Response| (CallId::new(value.id), pipe::parse_response(value.result));
-        frame.responses.into_iter().map(answer).collect::<Vec<_>>()
+        frame.responses.into_iter().map(convert).collect::<Vec<_>>()
     });
     assert_eq!(read(frame), generated);
-    for (id, answer) in generated.unwrap_or_default() {
-        let Ok(answer) = answer else { continue };
+    for (id, response) in generated.unwrap_or_default() {
+        let Ok(response) = response else { continue };
         let mut again = Frame::default();
-        put_response(&mut again, id, &answer);
-        assert_eq!(read(&again.to_bytes()), Some(vec![(id, Ok(answer))]));
+        put_response(&mut again, id, &response);
+        assert_eq!(read(&again.to_bytes()), Some(vec![(id, Ok(response))]));
     }
 }
 

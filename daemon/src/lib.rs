@@ -2,15 +2,20 @@
 //!
 //! - [`stderr`]: log output that never blocks or fails its caller;
 //! - [`essential`]: tasks and threads whose panic ends the process;
-//! - [`health`], [`http`]: liveness and readiness, over gRPC and HTTP.
+//! - [`health`], [`http`]: liveness and readiness, over gRPC and HTTP;
+//! - [`data_dir`], [`atomic_file`]: the lock of a data directory, and durable file replacement;
+//! - [`clock`]: monotonic and wall-clock time.
 //!
 //! This crate knows nothing about chains or Raft.
 
 #![allow(
     clippy::disallowed_methods,
-    reason = "runtime: threads, tasks and timers are its subject"
+    reason = "runtime: threads, tasks, clocks and files are its subject"
 )]
 
+pub mod atomic_file;
+pub mod clock;
+pub mod data_dir;
 pub mod essential;
 #[cfg(feature = "testing")]
 pub mod failpoints;

@@ -12,11 +12,12 @@
 //! DIR/node-N.log     what node N says
 //! ```
 
-use std::fs::{File, TryLockError};
+use std::fs::File;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use catena_daemon::data_dir::{DirLock, try_lock};
 use catena_proto::ids::ClusterId;
 use serde::{Deserialize, Serialize};
 
@@ -79,7 +80,7 @@ pub(crate) struct NodeEntry {
 pub(crate) struct Layout {
     dir: PathBuf,
     /// Closed when the process ends, however it ends; that is what gives the lock back.
-    _lock: File,
+    _lock: DirLock,
     /// A temporary folder is removed when this is dropped.
     temporary: Option<tempfile::TempDir>,
 }
@@ -106,21 +107,20 @@ impl Layout {
         std::fs::create_dir_all(&dir).map_err(|why| failed(&dir, &why))?;
         // The daemons get absolute paths, so that their command lines work from anywhere.
         let dir = dir.canonicalize().map_err(|why| failed(&dir, &why))?;
-        let lock = File::create(dir.join("lock")).map_err(|why| failed(&dir, &why))?;
         let began = Instant::now();
-        let mut locked = lock.try_lock();
-        while matches!(locked, Err(TryLockError::WouldBlock)) && began.elapsed() < LOCK_TIMEOUT {
+        let mut locked = try_lock(&dir);
+        while matches!(locked, Ok(None)) && began.elapsed() < LOCK_TIMEOUT {
             std::thread::sleep(LOCK_RETRY);
-            locked = lock.try_lock();
+            locked = try_lock(&dir);
         }
         match locked {
-            Ok(()) => Ok(Self {
+            Ok(Some(lock)) => Ok(Self {
                 dir,
                 _lock: lock,
                 temporary,
             }),
-            Err(TryLockError::Error(why)) => Err(failed(&dir, &why)),
-            Err(TryLockError::WouldBlock) => Err(Failure::local(
+            Err(why) => Err(failed(&dir, &why)),
+            Ok(None) => Err(Failure::local(
                 what(&dir),
                 "another `catena dev` runs on it",
                 "stop that one, or name another folder",

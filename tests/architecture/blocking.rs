@@ -30,6 +30,8 @@ const BLOCKING_PATHS: &[&str] = &[
     "std::io::stdin",
     "object_store::local::",
     "catena_wal::RealDisk::",
+    "catena_daemon::atomic_file::",
+    "catena_daemon::data_dir::",
     "catena_daemon::stderr::flush",
 ];
 /// Methods that block, whatever their receiver.

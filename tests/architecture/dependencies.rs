@@ -12,7 +12,7 @@ const ARROWS: &[(&str, &str, &[&str])] = &[
     ("catena-input", "input", &[]),
     ("catena-proto", "proto", &[]),
     ("catena-wal", "wal", &["catena-proto"]),
-    ("catena-daemon", "daemon", &[]),
+    ("catena-daemon", "daemon", &["catena-proto"]),
     ("catena-snapshots", "snapshots", &["catena-proto"]),
     ("catena-transport", "transport", &["catena-proto"]),
     (

@@ -107,6 +107,11 @@ pub(crate) const BOUNDARIES: &[Boundary] = &[
         because: "it names the real disk for whoever opens a folder, and uses nothing of it",
     },
     Boundary {
+        prefix: "wal/src/compat.rs",
+        may_use: &["crate::RealDisk"],
+        because: "it keeps a released method name of the real disk",
+    },
+    Boundary {
         prefix: "wal/src/lib.rs",
         may_use: &["self::disk::RealDisk"],
         because: "it names the real disk for whoever opens a folder, and uses nothing of it",

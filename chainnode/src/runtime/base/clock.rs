@@ -3,17 +3,9 @@
 use std::pin::Pin;
 use std::time::Duration;
 
+pub(crate) use catena_daemon::clock::{now, wall_ms};
 use catena_proto::time::Mono;
-use rustix::time::{ClockId, clock_gettime};
 use tokio::time::{Instant, Sleep};
-
-/// Returns `CLOCK_BOOTTIME`, which is monotonic and includes time spent suspended.
-pub(crate) fn now() -> Mono {
-    let time = clock_gettime(ClockId::Boottime);
-    let seconds = u64::try_from(time.tv_sec).unwrap_or(0);
-    let nanos = u64::try_from(time.tv_nsec).unwrap_or(0);
-    Mono::from_nanos(seconds.saturating_mul(1_000_000_000).saturating_add(nanos))
-}
 
 /// Returns the time until `at`, or zero if it has passed.
 pub(crate) fn until(at: Mono) -> Duration {
@@ -54,10 +46,4 @@ impl ReusableTimer {
         self.sleep.as_mut().await;
         self.set_to = None;
     }
-}
-
-/// Returns Unix time in milliseconds, for display and for unique ids. The protocol never uses it.
-pub(crate) fn wall_ms() -> u64 {
-    let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
-    now.map_or(0, |d| u64::try_from(d.as_millis()).unwrap_or(u64::MAX))
 }

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use catena_daemon::atomic_file::replace;
 use catena_proto::config::Settings;
 use catena_proto::report::SettingsReport;
 use catena_proto::time::Mono;
@@ -15,7 +16,6 @@ use crate::runtime::base::clock;
 use crate::runtime::state::lifecycle::Lifecycle;
 use crate::runtime::state::settings::CurrentSettings;
 use crate::runtime::storage::Storage;
-use crate::runtime::storage::data_dir::replace;
 use crate::runtime::storage::reserve::Reserve;
 
 const FILE: &str = "settings.json";

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use catena_daemon::atomic_file::replace;
 use catena_proto::config::{ChainPhase, ClusterConfig, ConfigPosition, NodeInfo};
 use catena_proto::conversion::config::ParsedDelta;
 use catena_proto::ids::{ClusterId, Generation, NodeId};
@@ -29,7 +30,6 @@ use crate::runtime::state::signals::ControlSignals;
 use crate::runtime::state::topology::Topology;
 use crate::runtime::state::work::{DriverInbox, Work};
 use crate::runtime::storage::Storage;
-use crate::runtime::storage::data_dir::replace;
 
 /// Intervals for polling the snapshot store while no master is connected: normally, and while a
 /// shard is being created.

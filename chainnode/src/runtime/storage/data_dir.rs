@@ -2,20 +2,20 @@
 //!
 //! The files are listed in `docs/reference/data-directory.md`.
 
-use std::fs::{File, TryLockError};
-use std::io::Write;
+use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use catena_daemon::atomic_file::replace;
+use catena_daemon::data_dir::{DirLock, IDENTITY_FILE, random_u128, read_if_exists, try_lock};
 use catena_proto::ids::{ClusterId, DiskId, Incarnation, NodeId};
 use serde::{Deserialize, Serialize};
 
 use super::reserve::{Reserve, is_full};
 use crate::runtime::base::clock;
 
-const IDENTITY: &str = "identity.json";
 /// A backup of the identity file, in case of bit rot. It is written first, so it is never the older
 /// one.
 const IDENTITY_COPY: &str = "identity.copy.json";
@@ -132,7 +132,7 @@ pub struct DataDir {
     format: u32,
     log_used: AtomicBool,
     reserve: Arc<Reserve>,
-    _lock: File,
+    _lock: DirLock,
 }
 
 /// Initializes a data directory for a node and returns its disk id. An initialized directory keeps
@@ -150,7 +150,7 @@ pub fn format(dir: &Path, cluster: ClusterId, node: NodeId) -> Result<DiskId, Da
         check(dir, &found, cluster, node)?;
         return Ok(found.disk_id);
     }
-    let disk = DiskId::new(random(dir)?);
+    let disk = DiskId::new(random()?);
     write(dir, IdentityFile::new(cluster, node, disk))?;
     Ok(disk)
 }
@@ -166,17 +166,11 @@ impl DataDir {
             dir: dir.to_owned(),
             why,
         };
-        std::fs::create_dir_all(dir).map_err(failed)?;
-        let lock = File::create(dir.join("lock")).map_err(failed)?;
-        match lock.try_lock() {
-            Ok(()) => {}
-            Err(TryLockError::WouldBlock) => {
-                return Err(DataDirError::InUse {
-                    dir: dir.to_owned(),
-                });
-            }
-            Err(TryLockError::Error(why)) => return Err(failed(why)),
-        }
+        let Some(lock) = try_lock(dir).map_err(failed)? else {
+            return Err(DataDirError::InUse {
+                dir: dir.to_owned(),
+            });
+        };
         let found = read(dir)?;
         let fresh = found.is_none();
         let mut identity = match found {
@@ -190,15 +184,15 @@ impl DataDir {
                 if emptied {
                     IdentityFile {
                         incarnation: found.incarnation,
-                        ..IdentityFile::new(cluster, node, DiskId::new(random(dir)?))
+                        ..IdentityFile::new(cluster, node, DiskId::new(random()?))
                     }
                 } else {
                     found
                 }
             }
-            None => IdentityFile::new(cluster, node, DiskId::new(random(dir)?)),
+            None => IdentityFile::new(cluster, node, DiskId::new(random()?)),
         };
-        identity.incarnation = next_incarnation(identity.incarnation, random(dir)?);
+        identity.incarnation = next_incarnation(identity.incarnation, random()?);
         write(dir, identity.clone())?;
         Ok(Self {
             dir: dir.to_owned(),
@@ -256,7 +250,7 @@ impl DataDir {
         self.quarantine(&self.log_dir())?;
         self.quarantine(&self.state_dir())?;
         self.quarantine(&self.epochs_dir())?;
-        self.disk = DiskId::new(random(&self.dir)?);
+        self.disk = DiskId::new(random()?);
         self.log_used = AtomicBool::new(false);
         write(&self.dir, self.identity(false))
     }
@@ -374,20 +368,17 @@ fn next_incarnation(last: Incarnation, random: u128) -> Incarnation {
     Incarnation::new(candidate.max(last.get() + 1))
 }
 
-fn random(dir: &Path) -> Result<u128, DataDirError> {
-    let mut bytes = [0; 16];
-    let _ = dir;
-    getrandom::fill(&mut bytes).map_err(|e| DataDirError::Randomness(e.to_string()))?;
-    Ok(u128::from_be_bytes(bytes))
+fn random() -> Result<u128, DataDirError> {
+    random_u128().map_err(|why| DataDirError::Randomness(why.to_string()))
 }
 
 /// Reads the identity, from its copy if the primary file is corrupt. Without the primary file the
 /// directory has no identity, whatever else it contains.
 fn read(dir: &Path) -> Result<Option<IdentityFile>, DataDirError> {
-    match read_file(dir, IDENTITY) {
+    match read_file(dir, IDENTITY_FILE) {
         Err(DataDirError::Damaged { dir: data_dir, why }) => match read_file(dir, IDENTITY_COPY) {
             Ok(Some(copy)) => {
-                tracing::error!(file = IDENTITY, %why, "the identity file is corrupt; using its copy");
+                tracing::error!(file = IDENTITY_FILE, %why, "the identity file is corrupt; using its copy");
                 Ok(Some(copy))
             }
             _ => Err(DataDirError::Damaged { dir: data_dir, why }),
@@ -401,9 +392,9 @@ fn read_file(dir: &Path, name: &str) -> Result<Option<IdentityFile>, DataDirErro
         dir: dir.to_owned(),
         why,
     };
-    let text = match std::fs::read(dir.join(name)) {
-        Ok(text) => text,
-        Err(why) if why.kind() == std::io::ErrorKind::NotFound => return Ok(None),
+    let text = match read_if_exists(dir, name) {
+        Ok(Some(text)) => text,
+        Ok(None) => return Ok(None),
         Err(why) => {
             return Err(DataDirError::Failed {
                 dir: dir.to_owned(),
@@ -444,7 +435,7 @@ fn check(
 fn write(dir: &Path, mut file: IdentityFile) -> Result<(), DataDirError> {
     file.checksum = file.compute_checksum();
     let text = serde_json::to_vec_pretty(&file).unwrap_or_default();
-    for name in [IDENTITY_COPY, IDENTITY] {
+    for name in [IDENTITY_COPY, IDENTITY_FILE] {
         let written = match replace(dir, name, &text) {
             Err(why) if is_full(&why) && dir.join(name).exists() => {
                 overwrite(&dir.join(name), &text)
@@ -467,19 +458,6 @@ fn overwrite(path: &Path, json: &[u8]) -> std::io::Result<()> {
     padded.resize(json.len().max(file.metadata()?.len() as usize), b' ');
     file.write_all_at(&padded, 0)?;
     file.sync_all()
-}
-
-/// Replaces a file atomically and durably: write, fsync, rename, fsync the directory.
-pub(crate) fn replace(dir: &Path, name: &str, bytes: &[u8]) -> std::io::Result<()> {
-    let new = dir.join(format!("{name}.new"));
-    let mut file = File::create(&new)?;
-    if let Err(why) = file.write_all(bytes).and_then(|()| file.sync_all()) {
-        // The partial file would keep its space forever. The first error is the one to report.
-        let _ = std::fs::remove_file(&new);
-        return Err(why);
-    }
-    std::fs::rename(&new, dir.join(name))?;
-    File::open(dir)?.sync_all()
 }
 
 #[cfg(test)]
@@ -513,14 +491,14 @@ mod tests {
         assert!(matches!(other, Err(DataDirError::NotOurs { .. })));
         let other = DataDir::open(dir.path(), CLUSTER, NodeId::new(2));
         assert!(matches!(other, Err(DataDirError::NotOurs { .. })));
-        let path = dir.path().join(IDENTITY);
+        let path = dir.path().join(IDENTITY_FILE);
         let text = std::fs::read_to_string(&path).expect("text");
         let text = text.replace("\"node_id\": 1", "\"node_id\": 2");
         std::fs::write(&path, &text).expect("written");
         let read = DataDir::open(dir.path(), CLUSTER, NODE).expect("there is a copy");
         assert_eq!(read.disk, disk);
         drop(read);
-        for name in [IDENTITY, IDENTITY_COPY] {
+        for name in [IDENTITY_FILE, IDENTITY_COPY] {
             std::fs::write(dir.path().join(name), &text).expect("written");
         }
         let corrupt = DataDir::open(dir.path(), CLUSTER, NODE);

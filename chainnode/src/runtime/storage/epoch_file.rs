@@ -10,9 +10,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use catena_daemon::atomic_file::replace;
 use catena_proto::ids::{Epoch, ShardId};
 
-use super::data_dir::replace;
 use super::reserve::Reserve;
 use crate::replica::Meta;
 

@@ -216,7 +216,7 @@ async fn send(
         Op::Expire { .. } => return (Outcome::Failed, None),
     };
     match result {
-        Ok(answer) => (Outcome::Ok(answer), None),
+        Ok(response) => (Outcome::Ok(response), None),
         Err(Error::Failed(why)) => (Outcome::Failed, Some(why.to_string())),
         Err(Error::Unknown(why)) => (Outcome::Unknown, Some(why.to_string())),
     }

@@ -1,15 +1,15 @@
 //! A master's folder: whose it is, that only one process uses it, and whether it was ever used.
 
-use std::fs::{File, TryLockError};
-use std::io::{self, Write};
+use std::io;
 use std::path::{Path, PathBuf};
 
+use catena_daemon::atomic_file::replace;
+use catena_daemon::data_dir::{DirLock, IDENTITY_FILE, random_u128, read_if_exists, try_lock};
 use catena_proto::ids::{ClusterId, DiskId, MasterId};
 use serde::{Deserialize, Serialize};
 
 use crate::raft::StartError;
 
-const IDENTITY: &str = "identity.json";
 const FORMAT: u32 = 1;
 
 /// What the identity file says.
@@ -41,7 +41,7 @@ impl IdentityFile {
 pub(crate) struct DataDir {
     dir: PathBuf,
     identity: IdentityFile,
-    _lock: File,
+    _lock: DirLock,
 }
 
 impl DataDir {
@@ -54,17 +54,11 @@ impl DataDir {
         may_initialize: bool,
     ) -> Result<Self, StartError> {
         let failed = |error| StartError::disk(dir, &error);
-        std::fs::create_dir_all(dir).map_err(failed)?;
-        let lock = File::create(dir.join("lock")).map_err(failed)?;
-        match lock.try_lock() {
-            Ok(()) => {}
-            Err(TryLockError::WouldBlock) => {
-                return Err(StartError::InUse {
-                    dir: dir.to_owned(),
-                });
-            }
-            Err(TryLockError::Error(error)) => return Err(failed(error)),
-        }
+        let Some(lock) = try_lock(dir).map_err(failed)? else {
+            return Err(StartError::InUse {
+                dir: dir.to_owned(),
+            });
+        };
         let found = read(dir)?;
         if let Some(found) = &found
             && (found.cluster_id != cluster || found.master_id != me)
@@ -126,17 +120,16 @@ impl DataDir {
 /// Whether a master was started on this folder before.
 #[must_use]
 pub fn is_used(dir: &Path) -> bool {
-    dir.join(IDENTITY).exists()
+    dir.join(IDENTITY_FILE).exists()
 }
 
 fn fresh(dir: &Path, cluster: ClusterId, me: MasterId) -> Result<IdentityFile, StartError> {
-    let mut random = [0; 16];
-    getrandom::fill(&mut random).map_err(|error| StartError::disk(dir, &error))?;
+    let random = random_u128().map_err(|error| StartError::disk(dir, &error))?;
     let mut identity = IdentityFile {
         format: FORMAT,
         cluster_id: cluster,
         master_id: me,
-        disk_id: DiskId::new(u128::from_be_bytes(random)),
+        disk_id: DiskId::new(random),
         log_used: false,
         checksum: 0,
     };
@@ -146,13 +139,12 @@ fn fresh(dir: &Path, cluster: ClusterId, me: MasterId) -> Result<IdentityFile, S
 
 fn read(dir: &Path) -> Result<Option<IdentityFile>, StartError> {
     let corrupt = |why: String| StartError::Damaged {
-        what: dir.join(IDENTITY),
+        what: dir.join(IDENTITY_FILE),
         why,
     };
-    let text = match std::fs::read(dir.join(IDENTITY)) {
-        Ok(text) => text,
-        Err(why) if why.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(why) => return Err(StartError::disk(dir, &why)),
+    let text = read_if_exists(dir, IDENTITY_FILE).map_err(|why| StartError::disk(dir, &why))?;
+    let Some(text) = text else {
+        return Ok(None);
     };
     let found: IdentityFile =
         serde_json::from_slice(&text).map_err(|why| corrupt(why.to_string()))?;
@@ -170,20 +162,5 @@ fn read(dir: &Path) -> Result<Option<IdentityFile>, StartError> {
 
 fn write(dir: &Path, file: &mut IdentityFile) -> io::Result<()> {
     file.checksum = file.sum();
-    replace(dir, IDENTITY, &serde_json::to_vec_pretty(file)?)
-}
-
-/// Returns the path at which [`replace`] writes a file before it renames it.
-pub(crate) fn temporary(dir: &Path, name: &str) -> PathBuf {
-    dir.join(format!("{name}.new"))
-}
-
-/// Writes a file whole and durable, then puts it in the old one's place.
-pub(crate) fn replace(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
-    let new = temporary(dir, name);
-    let mut file = File::create(&new)?;
-    file.write_all(bytes)?;
-    file.sync_all()?;
-    std::fs::rename(&new, dir.join(name))?;
-    File::open(dir)?.sync_all()
+    replace(dir, IDENTITY_FILE, &serde_json::to_vec_pretty(file)?)
 }

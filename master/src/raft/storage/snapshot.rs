@@ -8,13 +8,13 @@ use std::io::Cursor;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use catena_daemon::atomic_file;
 use catena_proto::ids::{ClusterId, MasterId};
 use openraft::Snapshot;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use super::data_dir::{replace, temporary};
 use crate::backup::envelope;
 use crate::raft::StartError;
 use crate::raft::fatal::FatalSignal;
@@ -106,7 +106,7 @@ pub(crate) fn adopt_unrenamed(
     cluster: ClusterId,
     purged: Option<LogId>,
 ) -> std::io::Result<bool> {
-    let path = temporary(dir, FILE);
+    let path = atomic_file::temporary_path(dir, FILE);
     let bytes = match std::fs::read(&path) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(false),
         read => read?,
@@ -115,8 +115,7 @@ pub(crate) fn adopt_unrenamed(
         return Ok(false);
     }
     std::fs::File::open(&path)?.sync_all()?;
-    std::fs::rename(&path, dir.join(FILE))?;
-    std::fs::File::open(dir)?.sync_all()?;
+    atomic_file::commit(dir, FILE)?;
     Ok(true)
 }
 
@@ -233,7 +232,8 @@ impl Snapshots {
             .as_ref()
             .is_none_or(|held| held.last_log_id < meta.last_log_id);
         if newer {
-            replace(&self.dir, FILE, &bytes).inspect_err(|error| self.fatal_signal.disk(error))?;
+            atomic_file::replace_keeping_temporary(&self.dir, FILE, &bytes)
+                .inspect_err(|error| self.fatal_signal.disk(error))?;
             current.meta = Some(meta.clone());
             self.durable
                 .send_modify(|durable| durable.covers = meta.last_log_id);

@@ -1,0 +1,23 @@
+//! The clocks of a daemon: a monotonic one for decisions, and the wall clock for people.
+
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use catena_proto::time::Mono;
+use rustix::time::{ClockId, clock_gettime};
+
+/// Reads `CLOCK_BOOTTIME`. It is monotonic and, unlike [`std::time::Instant`], keeps counting
+/// during a suspend, which leases depend on (rule R2).
+#[must_use]
+pub fn now() -> Mono {
+    let time = clock_gettime(ClockId::Boottime);
+    let seconds = u64::try_from(time.tv_sec).unwrap_or(0);
+    let nanos = u64::try_from(time.tv_nsec).unwrap_or(0);
+    Mono::from_nanos(seconds.saturating_mul(1_000_000_000).saturating_add(nanos))
+}
+
+/// Reads the wall clock, in milliseconds since 1970. It can jump, so safety must not depend on it.
+#[must_use]
+pub fn wall_ms() -> u64 {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH);
+    now.map_or(0, |d| u64::try_from(d.as_millis()).unwrap_or(u64::MAX))
+}
