@@ -1,9 +1,16 @@
-//! Catena's control plane: it decides which nodes form which chain, in which order, at which epoch.
+//! Catena's control plane: decides which nodes form each chain, in which order and at which epoch.
 //!
-//! [`state`], [`leader`], [`control`], [`rollout`] and [`push`] are pure: values in, values out. [`bootstrap`] makes the
-//! very first cluster state; every later one is a change of the one before. [`backup`] is a
-//! file with all of it, [`weight`] says how large that is. [`raft`] keeps the masters' states the same;
-//! [`runtime`] is the process around them.
+//! | module | purpose | pure |
+//! |---|---|---|
+//! | [`state`] | the replicated state machine: commands in, config deltas and events out | yes |
+//! | [`control`] | the control loop: failure detection, membership and placement | yes |
+//! | [`rollout`] | staged rollout of settings, with automatic rollback | yes |
+//! | [`leader`] | one term of leadership: subscriptions, control loop and config push | yes |
+//! | [`raft`] | replication of the state between masters | no |
+//! | [`runtime`] | the master process: gRPC services, timers and the snapshot store | no |
+//! | [`backup`], [`size`] | the state as a file; measurements of its size | no I/O |
+//!
+//! See `docs/internals/control-plane.md` for an overview.
 
 pub mod backup;
 mod compat;

@@ -1,7 +1,8 @@
-//! What the masters' state weighs, and what one change of it costs: counted, so that it is the same on every machine.
+//! Measures the size of the master state and the cost of one change. Both are counted rather than
+//! timed, so they are the same on every machine.
 //!
-//! A cluster may grow as long as these figures do not: `master/tests/state/weight.rs` holds them to it, and
-//! `catena jepsen crowd` tells them of a state that real masters made.
+//! The cost of a change must not grow with the cluster. `master/tests/state/size.rs` checks this,
+//! and `catena jepsen crowd` reports the measurements for real masters.
 
 use catena_proto::report::MasterFrame;
 use catena_proto::wire;
@@ -10,30 +11,33 @@ use serde::Serialize;
 
 use crate::state::{Applied, ChainStep, Change, Command, Controller, MasterState, WallMs};
 
-/// What a state weighs. Bytes of the masters are those of their snapshots, as JSON; in memory it is about as much.
+/// The size of a master state. Sizes on the masters are those of the JSON snapshot; memory use is
+/// similar.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct StateSize {
-    /// Registered nodes.
+    /// The number of registered nodes.
     pub nodes: usize,
-    /// Chains.
+    /// The number of chains.
     pub chains: usize,
-    /// All that the masters keep, with the history of changes and the event log, which are bounded.
+    /// The size of the complete state, including the bounded delta history and event log.
     pub state_bytes: usize,
-    /// Of it for each chain, on average.
+    /// The average size of one chain and its shard record.
     pub chain_bytes: usize,
-    /// Of it for each node, on average.
+    /// The average size of one node's entry.
     pub node_bytes: usize,
-    /// What each node holds of the cluster, as it travels: it grows with chains and nodes.
+    /// The encoded size of the cluster config that every node holds. It grows with the number of
+    /// chains and nodes.
     pub held_bytes: usize,
-    /// One change of one chain: in each master's log, without some hundred bytes of Raft's own.
+    /// The size of one chain change in the Raft log, excluding a few hundred bytes of Raft
+    /// overhead.
     pub change_log_bytes: usize,
-    /// The same: what is pushed to each node.
+    /// The size of the push that each node receives for one chain change.
     pub change_push_bytes: usize,
-    /// The same: entries of the state that a master copies.
+    /// The number of state entries that a master copies to apply one chain change.
     pub change_entries: usize,
 }
 
-/// Weighs a state; `None` before it has a chain.
+/// Measures a state. Returns `None` if it has no chains yet.
 #[must_use]
 pub fn measure(state: &MasterState) -> Option<StateSize> {
     let config = state.config()?;
@@ -44,7 +48,7 @@ pub fn measure(state: &MasterState) -> Option<StateSize> {
     let command = Command {
         at: WallMs::default(),
         by: Controller::Operator,
-        cause: "an operator asked for it".to_owned(),
+        cause: "requested by an operator".to_owned(),
         change: Change::ReconfigureChain {
             shard: chain.shard,
             expected_epoch: chain.epoch,
@@ -68,7 +72,7 @@ pub fn measure(state: &MasterState) -> Option<StateSize> {
     })
 }
 
-/// Bytes of a value in a snapshot; 0 for one that cannot be written, which none is.
+/// Returns the JSON size of a value, or 0 if serialization fails, which it never does.
 fn json<T: Serialize>(value: &T) -> usize {
     serde_json::to_vec(value).map_or(0, |json| json.len())
 }

@@ -1,15 +1,15 @@
-//! Bytes that say whose they are and whether they are whole: one line of JSON, then what it speaks of.
+//! The checksummed envelope of backups and Raft snapshots: a JSON header line, then the body.
 //!
 //! ```text
-//! {"format":1,"cluster":"…","bytes":1234,"checksum":99}\n      <- one line
-//! {…}                                                           <- what the line speaks of
+//! {"format":1,"cluster":"…","bytes":1234,"checksum":99}\n      <- header
+//! {…}                                                           <- body
 //! ```
 
 use catena_proto::ids::ClusterId;
 use serde::{Deserialize, Serialize};
 
 const FORMAT: u32 = 1;
-/// Longest first line.
+/// The maximum length of the header line.
 const HEADER_BYTES_MAX: usize = 1 << 10;
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -17,14 +17,14 @@ struct Header {
     format: u32,
     cluster: ClusterId,
     bytes: usize,
-    /// CRC-32 of those bytes.
+    /// The CRC-32 of the body.
     checksum: u32,
 }
 
-/// Puts `body` into an envelope of `cluster`.
+/// Serializes `body` and prepends a header for `cluster`.
 ///
 /// # Errors
-/// It cannot be written as JSON: a defect.
+/// `body` cannot be serialized as JSON, which is a bug.
 pub(crate) fn seal(cluster: ClusterId, body: &impl Serialize) -> serde_json::Result<Vec<u8>> {
     let body = serde_json::to_vec(body)?;
     let header = Header {
@@ -39,33 +39,33 @@ pub(crate) fn seal(cluster: ClusterId, body: &impl Serialize) -> serde_json::Res
     Ok(bytes)
 }
 
-/// Whose it is, and what is in it.
+/// Verifies the header and checksum. Returns the cluster ID and the body.
 ///
 /// # Errors
-/// In words: why it is not whole.
+/// A description of the corruption.
 pub(crate) fn open(bytes: &[u8]) -> Result<(ClusterId, &[u8]), String> {
     let line = bytes
         .iter()
         .take(HEADER_BYTES_MAX)
         .position(|b| *b == b'\n')
-        .ok_or("it has no first line")?;
+        .ok_or("the header line is missing")?;
     let (header, body) = (&bytes[..line], &bytes[line + 1..]);
     let header: Header = serde_json::from_slice(header).map_err(|error| error.to_string())?;
     if header.format != FORMAT {
         return Err(format!(
-            "it has format {}, this build reads {FORMAT}",
+            "unsupported format {}; this build reads format {FORMAT}",
             header.format
         ));
     }
     if header.bytes != body.len() {
         return Err(format!(
-            "it has {} bytes, {} were written",
+            "the body has {} bytes, but the header specifies {}",
             body.len(),
             header.bytes
         ));
     }
     if header.checksum != crc32fast::hash(body) {
-        return Err("it does not match its checksum".to_owned());
+        return Err("checksum mismatch".to_owned());
     }
     Ok((header.cluster, body))
 }

@@ -1,4 +1,5 @@
-//! Backups of the masters' whole state: one file, written by `catena backup create`, restored by a new set of masters.
+//! The backup file format: the complete master state, written by `catena backup create` and
+//! restored by a new set of masters.
 
 pub(crate) mod envelope;
 
@@ -9,40 +10,41 @@ use serde::{Deserialize, Serialize};
 
 use crate::state::{MasterState, WallMs};
 
-/// The state at one moment.
+/// A point-in-time copy of the master state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Backup {
-    /// When it was taken, by the leader's wall clock.
+    /// The time of the backup, by the leader's wall clock.
     pub taken_at: WallMs,
-    /// Everything that the masters had agreed on.
+    /// The replicated state.
     pub state: MasterState,
 }
 
-/// Why bytes are no backup.
+/// An error in reading or writing a backup.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BackupError {
-    /// Cut short, flipped, or something else altogether.
-    #[error("it is no whole backup: {0}")]
+    /// The data is truncated, corrupt, or not a backup.
+    #[error("the backup is corrupt or incomplete: {0}")]
     Damaged(String),
-    /// The masters had no cluster yet.
-    #[error("it holds no cluster")]
+    /// The state contains no cluster yet.
+    #[error("the backup contains no cluster")]
     Empty,
 }
 
 impl Backup {
-    /// The bytes of the file.
+    /// Encodes the backup as the contents of a file.
     ///
     /// # Errors
-    /// [`BackupError::Empty`] before there is a cluster.
+    /// [`BackupError::Empty`] if the cluster has not been created yet.
     pub fn to_bytes(&self) -> Result<Vec<u8>, BackupError> {
         let cluster = self.state.cluster().ok_or(BackupError::Empty)?;
         envelope::seal(cluster, self).map_err(|error| BackupError::Damaged(error.to_string()))
     }
 
-    /// Reads a backup, or an object of the snapshot store: that has what nodes see, and no history.
+    /// Decodes a backup file, or an object from the snapshot store. The latter contains only the
+    /// cluster config, without history or events.
     ///
     /// # Errors
-    /// [`BackupError`]; nothing may be done with such bytes.
+    /// [`BackupError`] if the data is corrupt or contains no cluster.
     pub fn read(bytes: &[u8]) -> Result<Self, BackupError> {
         let corrupt = |error: String| BackupError::Damaged(error);
         match snapshot::decode(&bytes::Bytes::copy_from_slice(bytes), None) {
@@ -67,14 +69,14 @@ impl Backup {
         config.check().map_err(|error| corrupt(error.to_string()))?;
         if config.cluster != cluster {
             return Err(corrupt(format!(
-                "it names clusters {cluster} and {}",
+                "its header names cluster {cluster}, but its state names cluster {}",
                 config.cluster
             )));
         }
         Ok(backup)
     }
 
-    /// Whose it is.
+    /// Returns the ID of the cluster that the backup belongs to.
     #[must_use]
     pub fn cluster(&self) -> Option<ClusterId> {
         self.state.cluster()

@@ -1,4 +1,5 @@
-//! Holds and alarms: what the loop sees and does not act on, said once when it begins and once when it is over.
+//! Holds and alarms: conditions that the control loop reports instead of acting on. Each is logged
+//! once when it begins and once when it ends.
 
 use std::collections::BTreeMap;
 
@@ -6,8 +7,8 @@ use super::limits::ALARM_DURATION_MIN;
 use super::observe::history::{AlarmKind, History, wall_distance};
 use crate::state::{Change, WallMs};
 
-/// The notes that this turn finds true, each with its cause. One a subject and word: what changes while it lasts is
-/// in the discrepancies, not in the log.
+/// The holds and alarms that apply in this round, each with its cause. There is one per kind and
+/// subject, so a cause that changes while the condition lasts is not logged again.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Alarms {
     wanted: BTreeMap<(AlarmKind, String), String>,
@@ -26,7 +27,8 @@ impl Alarms {
             .or_insert(cause);
     }
 
-    /// What is to be written at `wall`: what began, then what is over. Each with its cause.
+    /// Returns the events to log, each with its cause: first the conditions that began, then those
+    /// that ended.
     pub(super) fn settle(self, history: &History, wall: WallMs) -> Vec<(String, Change)> {
         let ended: Vec<(AlarmKind, String)> = history
             .open
@@ -48,7 +50,7 @@ impl Alarms {
         let begun =
             begun.map(|((kind, subject), cause)| (cause, alarm(subject, kind.begin_action())));
         let ended = ended.into_iter().map(|(kind, subject)| {
-            let cause = "what it was about is not so any more".to_owned();
+            let cause = "the condition has cleared".to_owned();
             (cause, alarm(subject, kind.end_action()))
         });
         begun.chain(ended).collect()

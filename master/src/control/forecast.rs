@@ -1,4 +1,4 @@
-//! What emptying a node would lead to, chain by chain: what a dry run tells.
+//! Predicts the effect of draining a node on each of its chains, for dry runs.
 
 use std::collections::BTreeSet;
 
@@ -12,20 +12,21 @@ use super::reconcile::compare;
 use super::round::Round;
 use crate::state::{MasterState, WallMs};
 
-/// What becomes of one chain.
+/// The predicted change to one chain.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Forecast {
     /// The shard.
     pub shard: ShardId,
-    /// The members now, head first.
+    /// The current members, head first.
     pub before: Vec<NodeId>,
-    /// The members then.
+    /// The members after the drain.
     pub after: Vec<NodeId>,
-    /// Why nobody can take the node's place as things are.
+    /// The reason why no node can currently replace the drained one, if so.
     pub blocked: Option<String>,
 }
 
-/// What becomes of the chains of `node`, which `desired` wants to be empty. Budgets only say when, so they are left aside.
+/// Predicts the chains of `node` after its drain, which `desired` must already request. Budgets
+/// only delay the result, so they are ignored.
 #[must_use]
 pub fn forecast(
     desired: &MasterState,

@@ -1,16 +1,12 @@
-//! The closed loop of the master: *monitor*, *compare*, *act* (DESIGN §4.3).
+//! The control loop: observe the nodes, compare with the desired state, and act on the differences.
 //!
-//! Everything here is pure. [`Observed`] keeps what the leader was told;
-//! [`compare`] says where that differs from the desired state; [`act`] turns
-//! differences into commands, within budgets. The runtime feeds the first and
-//! proposes what the last gives out; time is an argument of both.
+//! Everything here is pure, and time is an argument. [`Observed`] records what nodes report,
+//! [`compare`] lists the discrepancies, and [`act`] turns them into commands within budgets. Two
+//! controllers act, and each can be paused: `membership` keeps chains at their desired length, and
+//! `placement` drains nodes and balances load.
 //!
-//! Safety before liveness: a command that goes wrong here is caught when it is
-//! applied (M1–M3 are checked there again), and whatever is doubtful becomes a
-//! hold that people can see, never an exclusion.
-//!
-//! Two controllers act, each with a switch of its own: *membership* keeps every
-//! chain whole, `placement` sees to it that the right nodes are in it.
+//! Safety comes before liveness. Rules M1 to M3 are checked again when a command is applied, and a
+//! doubtful case raises a hold for operators instead of excluding a node.
 
 mod alarms;
 mod discrepancy;

@@ -11,8 +11,8 @@ use super::restore;
 use super::round::{Action, Round};
 use crate::state::{Controller, MasterState, WallMs};
 
-/// Every difference between `desired` and `observed` at `now`; none before there is a cluster. Nodes come first,
-/// then the links between them, then chains in order.
+/// Returns all discrepancies between `desired` and `observed`: those of nodes first, then links,
+/// then chains. Returns none before the cluster exists.
 #[must_use]
 pub fn compare(desired: &MasterState, observed: &Observed, now: Mono) -> Vec<Discrepancy> {
     let Some(config) = desired.config() else {
@@ -27,11 +27,12 @@ pub fn compare(desired: &MasterState, observed: &Observed, now: Mono) -> Vec<Dis
     found
 }
 
-/// What follows from `found`. `ages` has taken `found` in; `now` and `wall` are the same moment on two clocks.
+/// Returns the actions for the discrepancies in `found`, which `ages` must have recorded. `now` and
+/// `wall` are the same moment on two clocks.
 ///
-/// The same arguments give the same actions, and a state in which they were applied gives none of them again. At most
-/// one node is excluded and each shard is reconfigured at most once a call. While the controller [`MEMBERSHIP`] is
-/// paused only what nodes report about themselves is taken over, and what [`PLACEMENT`] wants is not brought in.
+/// The result is deterministic, and applied actions are not returned again. One call excludes at
+/// most one node and reconfigures each shard at most once. While [`MEMBERSHIP`] is paused, sync
+/// status is still recorded, but no node joins a chain, not even for [`PLACEMENT`].
 #[must_use]
 pub fn act(
     desired: &MasterState,

@@ -1,15 +1,18 @@
-//! What nodes tell masters that were restored from a backup, and what follows from it (DESIGN §4.1).
+//! Reconciliation after a restore: the leader collects the configs that nodes hold, adopts the
+//! newest, and thaws.
 //!
-//! A chain's newest config is the newest that any node holds, once every member
-//! that *it* names has told: whichever config came after one is held by a member
-//! that both have, since it could commit nothing without it. So members are waited
-//! for, chain by chain, until no newer config turns up. Then everything thaws at once.
+//! The newest config that any node holds for a chain is the latest one once every member that it
+//! lists has responded. Any successor that could commit a write shares a member with it, and that
+//! member would have returned the successor. The leader therefore waits for the members of each
+//! chain until no newer config appears, and then thaws all chains at once.
 //!
-//! Whoever has told takes no newer config of the old masters after that, for as long as it hears from these: the word
-//! of a node that was silent for half of that time counts no more, nor one given on an earlier subscription.
+//! A node that has responded refuses newer configs from the old masters while it stays in contact
+//! with the restored ones (the restore fence). A response no longer counts after the node has been
+//! silent for half of the fence's duration, or has subscribed again.
 //!
-//! Other nodes have a moment to tell as well. One that had heard of an earlier restore, in whose chains nobody acts yet,
-//! spreads them along the links as soon as it likes (rule C3).
+//! Nodes outside the chains get a short time to respond too. One of them may hold the chains of an
+//! earlier restore that no member has acted on yet, and could spread them over its links at any
+//! time (rule C3).
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -25,15 +28,16 @@ use super::observe::Observed;
 use super::round::Round;
 use crate::state::{Change, Frozen, Mutant};
 
-/// A node that was asked what it holds is asked again after this.
+/// The time after which a request for a node's config is repeated.
 const QUERY_RETRY_AFTER: Duration = Duration::from_secs(2);
-/// Chains that one command adopts: it stays far below the largest that Raft takes.
+/// The maximum number of chains, and of nodes, in one `Adopt` command. This keeps it far below
+/// Raft's size limit.
 const ADOPTED_PER_COMMAND_MAX: usize = 1_000;
-/// What the hold of a frozen state is about.
+/// The subject of the hold that a frozen state raises.
 const SUBJECT: &str = "restore";
 
-/// Nodes that are to be asked what they hold: those that have not told, and those that report an epoch which nobody
-/// has told of.
+/// Returns the nodes whose configs the leader should request: those that have not responded, and
+/// those that report an epoch newer than any returned config.
 #[must_use]
 pub fn nodes_to_query(observed: &Observed, now: Mono) -> Vec<NodeId> {
     let held_configs = observed.held_configs();
@@ -56,7 +60,8 @@ pub fn nodes_to_query(observed: &Observed, now: Mono) -> Vec<NodeId> {
         .collect()
 }
 
-/// *Compare*, for a frozen state: members of each chain's newest config that have not told, with the disk it names.
+/// Compares a frozen state: returns the members of each chain's newest config that have not
+/// responded with the listed disk.
 pub(super) fn compare(config: &ClusterConfig, observed: &Observed, now: Mono) -> Vec<Discrepancy> {
     let held_configs = observed.held_configs();
     let mut chains = config.chains.clone();
@@ -79,7 +84,8 @@ pub(super) fn compare(config: &ClusterConfig, observed: &Observed, now: Mono) ->
         .collect()
 }
 
-/// *Act*, for a frozen state: takes in what was told, then goes on; or says who is waited for.
+/// Acts on a frozen state: adopts newer configs, then thaws, or raises a hold that names the
+/// missing nodes.
 pub(super) fn act(round: &mut Round<'_>, frozen: Frozen) {
     let held_configs = round.observed.held_configs();
     let held = &round.config.chains;
@@ -101,7 +107,7 @@ pub(super) fn act(round: &mut Round<'_>, frozen: Frozen) {
         .take(ADOPTED_PER_COMMAND_MAX);
     let nodes: Vec<NodeInfo> = nodes.cloned().collect();
     if !(chains.is_empty() && nodes.is_empty()) {
-        let cause = "nodes hold what the backup has never seen".to_owned();
+        let cause = "nodes hold configs that are newer than the backup".to_owned();
         round.propose(cause, Change::Adopt { chains, nodes });
         return;
     }
@@ -113,8 +119,11 @@ pub(super) fn act(round: &mut Round<'_>, frozen: Frozen) {
     let all_responded = missing.is_empty() && !awaits_others && !round.config.chains.is_empty();
     if all_responded || frozen == Frozen::UntilNow || skips_wait {
         let cause = match missing.is_empty() {
-            true => "every member of every chain has told what it holds".to_owned(),
-            false => format!("an operator goes on without node {}", named(&missing)),
+            true => "every member of every chain has returned its config".to_owned(),
+            false => format!(
+                "an operator chose to continue without node {}",
+                named(&missing)
+            ),
         };
         let seen = ConfigPosition {
             generation: held_configs
@@ -136,7 +145,8 @@ pub(super) fn act(round: &mut Round<'_>, frozen: Frozen) {
     let age = round.found.iter().map(|d| round.age(d)).max();
     if age.is_some_and(|age| age >= ALARM_AFTER) {
         let cause = format!(
-            "nothing is changed or pushed after the restore before node {} has told what it holds: start what is missing, or `catena master thaw`",
+            "after the restore, nothing is changed or pushed until node {} has returned its \
+             config: start the missing nodes, or run `catena master thaw`",
             named(&missing)
         );
         round.alarms.hold(SUBJECT.to_owned(), cause);

@@ -1,4 +1,4 @@
-//! *Act*: discrepancies become commands, within budgets, mildest first.
+//! One round of the control loop: its inputs, and the actions decided so far.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,16 +17,16 @@ use crate::state::{
     ChainStep, Change, Command, Controller, MasterState, Mutant, ShardRecord, WallMs,
 };
 
-/// What the leader is to do.
+/// An action for the leader to carry out.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Propose this to the masters.
+    /// Propose this command to Raft.
     Propose(Command),
-    /// Send the node what it has not accepted, once more.
+    /// Push the config to this node again.
     PushAgain(NodeId),
 }
 
-/// One call's view of everything.
+/// The inputs and accumulated actions of one call of `act`.
 pub(super) struct Round<'a> {
     pub(super) desired: &'a MasterState,
     pub(super) config: &'a ClusterConfig,
@@ -36,23 +36,22 @@ pub(super) struct Round<'a> {
     pub(super) history: History,
     pub(super) now: Mono,
     pub(super) wall: WallMs,
-    /// What has been decided in this call.
     actions: Vec<Action>,
-    /// Shards that are reconfigured in this call: one change a shard.
+    /// The shards reconfigured in this round. Each is reconfigured at most once.
     changed: BTreeSet<ShardId>,
     pub(super) alarms: Alarms,
-    /// Who acts.
+    /// The controller that new commands are attributed to.
     pub(super) by: Controller,
-    /// Nodes that are a member of any chain.
+    /// The nodes that are a member of any chain.
     pub(super) serving: BTreeSet<NodeId>,
-    /// Nodes that refuse, or are behind for longer than a push takes.
+    /// The nodes that refuse a push, or have been stale for longer than a push takes.
     late: BTreeSet<NodeId>,
-    /// Nodes whose disks are full, and for how long they have been.
+    /// The nodes with full disks, each with the time for which it has been full.
     pub(super) full: BTreeMap<NodeId, Duration>,
 }
 
 impl<'a> Round<'a> {
-    /// The view of one call; `None` before there is a cluster.
+    /// Starts a round. Returns `None` before the cluster exists.
     pub(super) fn new(
         desired: &'a MasterState,
         observed: &'a Observed,
@@ -96,7 +95,7 @@ impl<'a> Round<'a> {
         })
     }
 
-    /// A shard's chain, and what the masters remember of it.
+    /// Returns the chain and the record of a shard.
     pub(super) fn shard(&self, shard: ShardId) -> Option<(&'a ChainConfig, &'a ShardRecord)> {
         let chain = self.config.chains.get(&shard);
         chain.zip(self.desired.shard(shard))
@@ -136,7 +135,8 @@ impl<'a> Round<'a> {
         self.changed.contains(&shard)
     }
 
-    /// Proposes a chain's change, at the epoch that this call sees; one a shard.
+    /// Proposes a reconfiguration at the chain's current epoch, unless the shard has one in this
+    /// round.
     pub(super) fn reconfigure(&mut self, shard: ShardId, cause: String, step: ChainStep) {
         let Some(chain) = self.config.chains.get(&shard) else {
             return;
@@ -171,8 +171,8 @@ impl<'a> Round<'a> {
         !self.is_short_of_space(node) && self.history.times_full(node, self.wall) < FULL_TIMES_MAX
     }
 
-    /// Whether a node could be counted on: it reports, with the registered disk, takes writes, stays, and is not behind
-    /// for longer than a push takes.
+    /// Returns true if a node is reliable: it reports with its registered disk, accepts writes, is
+    /// not shutting down, and has not been stale for longer than a push takes.
     pub(super) fn is_healthy(&self, node: NodeId) -> bool {
         let Some(seen) = self.observed.node(node) else {
             return false;

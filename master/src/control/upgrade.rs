@@ -1,4 +1,4 @@
-//! The cluster's level: what every process can read, and so what any of them may write.
+//! Raises the cluster's protocol level, which determines the formats that processes may write.
 
 use catena_proto::config::ClusterConfig;
 use catena_proto::level::Level;
@@ -7,13 +7,15 @@ use catena_proto::time::Mono;
 use super::observe::Observed;
 use crate::state::{Change, Command, Controller, MasterState, WallMs};
 
-/// Who holds the level back when it is switched off: new records are rolled out like new settings.
+/// The controller that holds the level while it is paused. New formats are treated like new
+/// settings.
 const ROLLOUT: &str = "rollout";
 
-/// Raises the level to what all masters (`masters`) and every registered node can speak, if that is more than now.
+/// Returns the command that raises the level to the highest one that all masters (`masters`) and
+/// all registered nodes support, if that exceeds the current level.
 ///
-/// A node that is away holds it back: nobody knows what it will come back with. While the controller `rollout` is
-/// paused the level stays, so that a release can be tried and taken back.
+/// An unreachable node holds the level, since it may return with any release. The level also stays
+/// while the `rollout` controller is paused, so that a release can be tried and rolled back.
 #[must_use]
 pub fn raise_level(
     desired: &MasterState,
@@ -30,12 +32,13 @@ pub fn raise_level(
     (level > config.level).then(|| Command {
         at,
         by: Controller::System,
-        cause: format!("every master and every node speaks level {level}"),
+        cause: format!("every master and every node supports level {level}"),
         change: Change::RaiseLevel { level },
     })
 }
 
-/// What all registered nodes speak; `None` while one of them is away, or there is none.
+/// Returns the highest level that all registered nodes support, or `None` if one is unreachable or
+/// there are none.
 fn of_nodes(config: &ClusterConfig, observed: &Observed, now: Mono) -> Option<Level> {
     let levels = config.nodes.values().map(|info| {
         let seen = observed.node(info.node)?;

@@ -13,7 +13,7 @@ use crate::control;
 use crate::leader::push_tracker::{DuePush, catch_up_delta, full_delta};
 use crate::state::{MasterState, WallMs};
 
-/// A subscription without other frames gets a heartbeat in the first turn after this.
+/// A subscription without other frames gets a heartbeat in the first step after this time.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Leader {
@@ -63,7 +63,7 @@ impl Leader {
         }
     }
 
-    /// Asks nodes for their configs. A frozen state is not pushed, since nodes hold newer ones.
+    /// Requests the nodes' configs. A frozen state is not pushed, since nodes may hold newer ones.
     pub(super) fn request_configs(
         &mut self,
         now: Mono,

@@ -27,10 +27,10 @@ use crate::control::{self, Action, Discrepancy, DiscrepancyAges, Observed};
 use crate::rollout::RolloutController;
 use crate::state::{Change, Command, Controller, MasterState, WallMs};
 
-/// The interval between turns while there is work: a tenth of the shortest timeout that the leader
-/// judges by, the silence of a link.
+/// The interval between steps while there is work: a tenth of the shortest timeout that the leader
+/// depends on, the link silence.
 pub const TICK: Duration = Duration::from_millis(40);
-/// The longest interval between turns: less than half of the silence after which nodes leave.
+/// The longest interval between steps: less than half of the silence after which nodes unsubscribe.
 const HEARTBEAT_WITHIN: Duration = Duration::from_millis(1_400);
 
 /// The leader's connections to the nodes.
@@ -46,13 +46,14 @@ pub trait Transport {
 pub enum Sent {
     /// The frame is queued.
     Queued,
-    /// The rate limit is reached; the frame is due again in the next turn. Never for heartbeats.
+    /// The rate limit is reached; the frame is due again in the next step. Heartbeats are never
+    /// throttled.
     Throttled,
     /// The node does not read its stream.
     Failed,
 }
 
-/// The inputs of one turn.
+/// The inputs of one step.
 #[derive(Clone, Copy, Debug)]
 pub struct StepInput<'a> {
     /// The applied state.
@@ -67,18 +68,18 @@ pub struct StepInput<'a> {
     pub voters: &'a [MasterInfo],
     /// The newest level that every master supports.
     pub masters_level: Level,
-    /// Commands of an earlier turn are not applied yet, so this turn proposes none.
+    /// True if the commands of an earlier step are not applied yet. This step then proposes none.
     pub is_proposing: bool,
 }
 
-/// The result of one turn.
+/// The result of one step.
 #[derive(Debug)]
 pub struct StepOutput {
     /// Commands to propose, in order.
     pub commands: Vec<Command>,
     /// The differences between the desired and the observed state.
     pub found: Vec<Discrepancy>,
-    /// The time of the next turn, unless a frame arrives or the state changes first.
+    /// The time of the next step, unless a frame arrives or the state changes first.
     pub next_at: Mono,
 }
 
@@ -89,7 +90,7 @@ pub struct Leader {
     ages: DiscrepancyAges,
     subscribers: Subscribers,
     pushes: PushTracker,
-    /// The node that got the last push. A throttled turn is continued after it.
+    /// The node that got the last push. After throttling, pushes resume with the next node.
     pushed_last: NodeId,
     rollout: RolloutController,
     rollback: Rollback,
@@ -121,7 +122,7 @@ impl Leader {
         &self.observed
     }
 
-    /// Returns the age of each discrepancy, as of the last turn.
+    /// Returns the age of each discrepancy, as of the last step.
     #[must_use]
     pub const fn ages(&self) -> &DiscrepancyAges {
         &self.ages
@@ -172,7 +173,7 @@ impl Leader {
         Ok(())
     }
 
-    /// Takes a frame that follows `Open`. Frames of a replaced subscription are ignored.
+    /// Handles a frame that follows `Open`. Frames of a replaced subscription are ignored.
     pub fn on_frame(&mut self, now: Mono, id: SubscriptionId, node: NodeId, frame: NodeFrame) {
         let Some(subscriber) = self.subscribers.get_mut(node).filter(|s| s.id == id) else {
             return;
@@ -197,7 +198,7 @@ impl Leader {
         }
     }
 
-    /// Takes the end of a subscription's stream.
+    /// Handles the end of a subscription's stream.
     pub fn on_closed(
         &mut self,
         now: Mono,
@@ -231,7 +232,7 @@ impl Leader {
         }
         let found = control::compare(state, &self.observed, now);
         self.ages.record_observed(&found, &self.observed, now);
-        // An outdated state decides nothing, is pushed to nobody, and allows no deletion.
+        // An outdated state leads to no commands, pushes or deletions.
         let is_current = matches!(rollback, Verdict::Current);
         let commands = match rollback {
             _ if input.is_proposing => Vec::new(),
@@ -287,7 +288,7 @@ impl Leader {
         for action in control::act(state, &self.observed, found, &self.ages, now, wall) {
             match action {
                 Action::Propose(command) => commands.push(command),
-                // If many nodes are late, this master is slow. Each gets its delta in turn; a
+                // If many nodes are late, this master is slow. Each node still gets its delta; a
                 // large full config for each would slow the master further.
                 Action::PushAgain(node)
                     if is_large_config && !self.pushes.has_responded(node, newest) => {}
@@ -319,7 +320,7 @@ impl Leader {
         if config.masters != input.voters {
             let masters = input.voters.to_vec();
             let ids: Vec<String> = masters.iter().map(|m| m.master.to_string()).collect();
-            let cause = format!("the masters that vote are {}", ids.join(", "));
+            let cause = format!("the voting masters are {}", ids.join(", "));
             commands.push(by_system(cause, Change::SetMasters { masters }));
         }
         let level = input.masters_level;

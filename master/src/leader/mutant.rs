@@ -1,6 +1,6 @@
-//! Bugs that the simulation plants in the leader, to show that it would find them.
+//! Mutants of the leader: deliberate bugs that show that the simulation detects them.
 
-/// A planted bug. It has an effect only in builds with the `mutants` feature.
+/// A deliberate bug. It has an effect only in builds with the `mutants` feature.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Mutant {

@@ -1,6 +1,7 @@
-//! Which node is owed which push: at most one unacknowledged each, newer ones coalesce (DESIGN §4.2).
+//! Flow control for config pushes: at most one unacknowledged push per node, with newer changes
+//! coalesced into the next.
 //!
-//! Pure: the leader asks what is due, sends it, and tells what came of it. The runtime and the simulation drive this code.
+//! This module is pure. The leader queries what is due, sends it, and records the responses.
 
 use std::collections::BTreeMap;
 
@@ -10,42 +11,45 @@ use catena_proto::level::Level;
 
 use crate::state::MasterState;
 
-/// Items of a push, as long as the snapshot store knows most of them: bulk is read there (DESIGN §4.2). So many are some
-/// tens of kilobytes, less than a node's own reports of a minute.
+/// The largest delta, in items, that is pushed if the snapshot store has most of it. A node reads a
+/// larger one from the store. This many items take tens of kilobytes, less than a minute of the
+/// node's own reports.
 const ITEMS_MAX: usize = 500;
 
-/// One node's subscription.
+/// The push state of one subscription.
 #[derive(Clone, Debug, Default)]
 struct PushState {
-    /// What it has accepted and persisted.
+    /// The position that the node has accepted and persisted.
     acked: ConfigPosition,
-    /// The push that is not acknowledged yet.
+    /// The target position of the unacknowledged push.
     in_flight: Option<ConfigPosition>,
-    /// Everything is to be sent once more, whatever it says it has.
+    /// True if the full config must be sent, regardless of `acked`.
     resend_all: bool,
-    /// The newest push that it refused, in whole or in part. Only [`PushTracker::again`] repeats it.
+    /// The newest push that the node refused, fully or in part. Only [`PushTracker::resend`]
+    /// repeats it.
     refused: Option<ConfigPosition>,
-    /// A refusal does not say whether the node moved, so the next push waits for a report.
+    /// True after a refusal, which does not reveal the node's position. The next push waits for a
+    /// report.
     awaits_report: bool,
 }
 
-/// All subscriptions of this leader.
+/// The push state of all subscriptions of this leader.
 #[derive(Clone, Debug, Default)]
 pub struct PushTracker {
     nodes: BTreeMap<NodeId, PushState>,
 }
 
-/// What a node gets next.
+/// The next push for a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DuePush {
-    /// What changed since the state that it holds.
+    /// The changes since this position, which the node holds.
     Since(ConfigPosition),
-    /// Every chain and the settings, on top of what it holds: it refused something, or does not act on it.
+    /// The full config, on top of this position. The node has refused an item or does not apply it.
     Anew(ConfigPosition),
 }
 
 impl PushTracker {
-    /// A node subscribed, and holds this.
+    /// Records a new subscription of a node that holds `held`.
     pub fn on_open(&mut self, node: NodeId, held: ConfigPosition) {
         let state = PushState {
             acked: held,
@@ -54,12 +58,12 @@ impl PushTracker {
         self.nodes.insert(node, state);
     }
 
-    /// Its subscription is over.
+    /// Records the end of a node's subscription.
     pub fn on_close(&mut self, node: NodeId) {
         self.nodes.remove(&node);
     }
 
-    /// What is due to each node with nothing under way, members of the state's newest changes or not: in order of ids.
+    /// Returns the push that is due for each node without one in flight, ordered by node ID.
     #[must_use]
     pub fn due(&self, newest: ConfigPosition) -> Vec<(NodeId, DuePush)> {
         self.nodes
@@ -75,7 +79,7 @@ impl PushTracker {
             .collect()
     }
 
-    /// A push left.
+    /// Records that a push to position `to` was sent.
     pub fn on_sent(&mut self, node: NodeId, to: ConfigPosition) {
         if let Some(state) = self.nodes.get_mut(&node) {
             state.in_flight = Some(to);
@@ -83,7 +87,7 @@ impl PushTracker {
         }
     }
 
-    /// The node answered a push; an answer to none that is under way says nothing.
+    /// Records an acknowledgment. It is ignored unless it matches the push in flight.
     pub fn on_ack(&mut self, node: NodeId, to: ConfigPosition) {
         let state = self.nodes.get_mut(&node);
         if let Some(state) = state.filter(|d| d.in_flight == Some(to)) {
@@ -92,7 +96,8 @@ impl PushTracker {
         }
     }
 
-    /// The node refused some or all of a push. That is no acknowledgement.
+    /// Records that the node refused some or all of a push, which does not count as an
+    /// acknowledgment.
     pub fn on_refusal(&mut self, node: NodeId, to: ConfigPosition) {
         let state = self.nodes.get_mut(&node);
         if let Some(state) = state.filter(|d| d.in_flight == Some(to)) {
@@ -102,7 +107,7 @@ impl PushTracker {
         }
     }
 
-    /// The node reported the position that it has persisted.
+    /// Records the persisted position from a node's report.
     pub fn on_report(&mut self, node: NodeId, acked: ConfigPosition) {
         if let Some(state) = self.nodes.get_mut(&node) {
             state.acked = state.acked.max(acked);
@@ -110,7 +115,8 @@ impl PushTracker {
         }
     }
 
-    /// Whether the node has answered the push of this state: what it lacks then, no ordinary push brings.
+    /// Returns true if the node has accepted or refused the push of `newest`. No ordinary push
+    /// would then bring it anything.
     #[must_use]
     pub fn has_responded(&self, node: NodeId, newest: ConfigPosition) -> bool {
         let state = self.nodes.get(&node);
@@ -119,7 +125,7 @@ impl PushTracker {
         })
     }
 
-    /// The loop wants everything sent to this node once more, also if a push to it is still without an answer.
+    /// Schedules a push of the full config, even if another push is unacknowledged.
     pub fn resend(&mut self, node: NodeId) {
         if let Some(state) = self.nodes.get_mut(&node) {
             state.in_flight = None;
@@ -128,8 +134,9 @@ impl PushTracker {
     }
 }
 
-/// The delta that leads from `held` to the newest state. `None` if there is none, or if the snapshot store has most of a
-/// long one: the node reads it there, and comes back for the rest.
+/// Returns the delta from `held` to the newest position. Returns `None` if the history does not
+/// reach back, or if the delta is large and the snapshot store has most of it. The node then reads
+/// the snapshot and subscribes again for the rest.
 #[must_use]
 pub fn catch_up_delta(state: &MasterState, held: ConfigPosition) -> Option<Delta> {
     let items = state.items_since(held)?;
@@ -140,14 +147,15 @@ pub fn catch_up_delta(state: &MasterState, held: ConfigPosition) -> Option<Delta
     state.delta_since(held)
 }
 
-/// Whether saying everything once more is bulk: too much for a node that is only waiting for its turn.
+/// Returns true if the full config is too large to resend to a node that is merely waiting for its
+/// push.
 #[must_use]
 pub fn is_large_config(config: &ClusterConfig) -> bool {
     config.chains.len() > ITEMS_MAX
 }
 
-/// The delta that says everything once more: each item is accepted or refused by itself, and what the node has
-/// already is "the same" to it (C1).
+/// Returns a delta with every item of the config. A node accepts or refuses each item separately,
+/// and ignores those that it already has (C1).
 #[must_use]
 pub fn full_delta(config: &ClusterConfig, base: ConfigPosition) -> Delta {
     let chains = config.chains.values().cloned().map(DeltaItem::Chain);
@@ -157,7 +165,7 @@ pub fn full_delta(config: &ClusterConfig, base: ConfigPosition) -> Delta {
         DeltaItem::Candidate(config.candidate.clone()),
         DeltaItem::Masters(config.masters.clone()),
     ];
-    // Nodes of the first release cannot read this item, and would refuse it for ever.
+    // Nodes of the first release cannot read this item, and would refuse it forever.
     let level = (config.level > Level::RELEASE_0_1).then_some(DeltaItem::Level(config.level));
     let learners = config
         .chains
@@ -197,12 +205,16 @@ mod tests {
         assert_eq!(pushes.due(at(1)), vec![]);
         assert_eq!(pushes.due(at(2)), vec![(NODE, DuePush::Since(at(1)))]);
         pushes.on_sent(NODE, at(2));
-        assert_eq!(pushes.due(at(5)), vec![], "one is under way");
+        assert_eq!(pushes.due(at(5)), vec![], "a push is in flight");
         pushes.on_ack(NODE, at(4));
-        assert_eq!(pushes.due(at(5)), vec![], "that was no answer to it");
+        assert_eq!(
+            pushes.due(at(5)),
+            vec![],
+            "the acknowledgment was for another push"
+        );
         assert!(
             !pushes.has_responded(NODE, at(2)),
-            "it may have it, and has not said so"
+            "the push is not acknowledged yet"
         );
         pushes.on_ack(NODE, at(2));
         assert_eq!(pushes.due(at(5)), vec![(NODE, DuePush::Since(at(2)))]);
@@ -234,6 +246,6 @@ mod tests {
         assert_eq!(pushes.due(at(3)), vec![]);
         pushes.resend(NODE);
         pushes.on_close(NODE);
-        assert_eq!(pushes.due(at(9)), vec![], "nobody is there");
+        assert_eq!(pushes.due(at(9)), vec![], "no node is subscribed");
     }
 }

@@ -1,8 +1,8 @@
-//! The leader's subscriptions: one process for each node id.
+//! The leader's subscriptions: one process for each node ID.
 //!
-//! The process that is subscribed and reporting keeps the id. Another one is told to retry, since
-//! it may be a restart whose predecessor's stream has not closed yet. It is declared a duplicate
-//! only after the holder has kept reporting through several of its attempts.
+//! The process that is subscribed and reporting keeps the ID. Another one must retry, since it may
+//! be a restart whose predecessor's stream has not closed yet. It is declared a duplicate only
+//! after the holder has kept reporting through several of its attempts.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -31,11 +31,12 @@ pub struct SubscriptionId(pub u64);
 pub enum Rejection {
     /// A process with another disk reports under this node id.
     #[error(
-        "node {0} is here already, with another disk: give this process a node id of its own, or stop the other one"
+        "node {0} is already subscribed with another disk: give this process its own node id, \
+         or stop the other one"
     )]
     OtherDisk(NodeId),
     /// Another incarnation is still subscribed; the caller should retry.
-    #[error("another process is still subscribed as node {node}, from {addr}: trying again")]
+    #[error("another process is still subscribed as node {node}, from {addr}: retrying")]
     Contested {
         /// The node id.
         node: NodeId,

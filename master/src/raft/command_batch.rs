@@ -8,8 +8,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::state::Command;
 
-/// What one entry of the log holds: commands that are applied one after the other. Written as a list, and a single
-/// one as itself.
+/// The commands of one log entry, applied in order. Serialized as a list, except that a single
+/// command is serialized as itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CommandBatch(pub(crate) Vec<Command>);
 
@@ -35,7 +35,7 @@ impl<'de> Deserialize<'de> for CommandBatch {
             type Value = CommandBatch;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("a command, or a list of them")
+                f.write_str("a command or a list of commands")
             }
 
             fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<CommandBatch, A::Error> {

@@ -1,4 +1,4 @@
-//! Why a master does not start, and why a command was not taken.
+//! The errors of starting Raft and of proposing a command.
 
 use std::path::{Path, PathBuf};
 
@@ -6,70 +6,76 @@ use catena_proto::ids::{ClusterId, MasterId};
 
 use super::types::COMMAND_BYTES_MAX;
 
-/// Why a master's Raft does not start.
+/// The reason why a master's Raft cannot start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// The folder holds nothing, and nothing says that the cluster is new.
+    /// The data directory is empty, and no `InitMode` was given.
     #[error(
-        "{dir} is empty: start with --bootstrap if the cluster is new, with --join if this master is; if it had another folder, point it there, since one that forgot its votes must not vote again"
+        "data directory {dir} is empty: use --bootstrap to create a cluster, --join to add \
+         this master to one, or --dir to select its existing directory"
     )]
     EmptyFolder {
-        /// The folder.
+        /// The data directory.
         dir: PathBuf,
     },
-    /// It belongs to another master or cluster.
+    /// The data directory belongs to another master or cluster.
     #[error(
-        "{dir} belongs to master {master} of cluster {cluster}: point this master at its own folder"
+        "data directory {dir} belongs to master {master} of cluster {cluster}: start this \
+         master with its own directory"
     )]
     NotOurs {
-        /// The folder.
+        /// The data directory.
         dir: PathBuf,
-        /// Whose it is.
+        /// The master that owns the directory.
         master: MasterId,
-        /// Of which cluster.
+        /// The cluster of that master.
         cluster: ClusterId,
     },
-    /// Another process uses it, or a copy of it.
+    /// Another process uses the data directory, or a copy of it.
     #[error(
-        "{dir}, or a copy of it, is in use by another process: a copy of this master is running"
+        "data directory {dir}, or a copy of it, is in use by another process: a copy of this \
+         master is running"
     )]
     InUse {
-        /// The folder.
+        /// The data directory.
         dir: PathBuf,
     },
-    /// Something that this master promised or agreed to is lost. It is never taken for an empty folder.
+    /// Durable Raft state is corrupt or missing. Such a directory is never treated as empty.
     #[error(
-        "{what} is damaged: {why}; replace this master: `catena master remove ID`, empty its directory, start it with --join, then `catena master add ID HOST:PORT`; if no majority of the masters is left, start them from a backup with --restore"
+        "{what} is corrupt: {why}; replace this master: `catena master remove ID`, empty its \
+         directory, start it with --join, then `catena master add ID HOST:PORT`; if no \
+         majority of the masters is left, start them from a backup with --restore"
     )]
     Damaged {
-        /// The file or folder.
+        /// The file or directory.
         what: PathBuf,
-        /// What was found.
+        /// A description of the corruption.
         why: String,
     },
-    /// The system refused.
-    #[error("{what} cannot be used: {why}; free or replace the disk")]
+    /// An I/O operation failed.
+    #[error("cannot use {what}: {why}; free space on the disk or replace it")]
     Disk {
-        /// The file or folder.
+        /// The file or directory.
         what: PathBuf,
-        /// The system's own words.
+        /// The error from the operating system.
         why: String,
     },
-    /// This master is not among those that were listed.
+    /// A new cluster's list of masters does not include this master.
     #[error(
-        "master {me} is not in the list of masters: a new cluster needs all of them, this one too; to add a master to one that is there, start it with --join"
+        "master {me} is not in the list of masters: a new cluster must list all of them, \
+         including this one; to join an existing cluster, use --join"
     )]
     NotListed {
         /// This master.
         me: MasterId,
     },
-    /// Raft did not begin: a defect.
-    #[error("Raft does not start: {0}; report this")]
+    /// openraft failed to start, which is a bug.
+    #[error("cannot start Raft: {0}; please report this bug")]
     Raft(String),
 }
 
 impl StartError {
-    /// The exit status of the process (INTERFACE, "Processes").
+    /// Returns the exit status of the process for this error.
     #[must_use]
     pub const fn exit_status(&self) -> u8 {
         match self {
@@ -96,36 +102,36 @@ impl StartError {
     }
 }
 
-/// Why a command was not applied, as far as is known.
+/// The reason why a proposal failed, or has an unknown outcome.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
-    /// This master does not lead: nothing was done and nothing will be. Ask the leader.
+    /// This master is not the leader. The command was not applied; send it to the leader.
     #[error("this master is not the leader{}", at(leader.as_ref()))]
     NotLeader {
         /// The leader and its gRPC address, if known.
         leader: Option<(MasterId, String)>,
     },
-    /// Too many commands are under way: nothing was done and nothing will be. Try again.
-    #[error("too many commands wait for the masters: try again")]
+    /// Too many proposals are in flight. The command was not applied; retry it.
+    #[error("too many commands are queued on the master: try again")]
     Busy,
-    /// It is larger than a command may be: nothing was done and nothing will be. Give up.
+    /// The command exceeds [`COMMAND_BYTES_MAX`]. It was not applied, and a retry will fail too.
     #[error("the command has {bytes} bytes, at most {COMMAND_BYTES_MAX} are allowed: split it")]
     TooLarge {
-        /// Its size as JSON.
+        /// The size of the command as JSON.
         bytes: usize,
     },
-    /// No majority answered in time, or this master stops: the command may have been applied, or may be yet.
-    /// Look at the state before trying again.
-    #[error("no majority of the masters answered: the change may or may not be made; {why}")]
+    /// No majority responded in time, or this master is shutting down. The command may have been
+    /// applied, or may be applied later: check the state before retrying.
+    #[error("no majority of the masters responded, so the change may or may not be applied: {why}")]
     Unavailable {
-        /// What happened.
+        /// The underlying failure.
         why: String,
     },
 }
 
 fn at(leader: Option<&(MasterId, String)>) -> String {
     leader.map_or_else(
-        || ", and none is known: try again".to_owned(),
-        |(id, addr)| format!(": ask master {id} at {addr}"),
+        || ", and no leader is known: try again".to_owned(),
+        |(id, addr)| format!(": the leader is master {id} at {addr}"),
     )
 }

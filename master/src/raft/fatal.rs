@@ -1,34 +1,35 @@
-//! What a master cannot go on after, and how its process hears of it.
+//! Fatal errors of a master, and the signal that reports them to the process.
 
 use std::sync::Arc;
 
 use tokio::sync::watch;
 
-/// A master cannot go on: its process ends, and what it holds is recovered at the next start.
+/// An error after which the master must exit. The next start recovers its state from disk.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Fatal {
-    /// A write or sync failed, or the disk has no room. It is not tried again: what the disk holds now is not known
-    /// (FAULTS 11).
+    /// A write or fsync failed, or the disk is full. It is never retried, because the contents of
+    /// the disk are unknown after such a failure.
     #[error(
-        "the disk failed, this master stops: {why}; free or replace the disk, then start it again"
+        "stopping after a disk failure: {why}; free space on the disk or replace it, then \
+         restart this master"
     )]
     Disk {
-        /// What failed.
+        /// The failure.
         why: String,
     },
-    /// Raft itself ended: a defect.
-    #[error("Raft ended, this master stops: {why}; start it again, and report this")]
+    /// openraft stopped unexpectedly, which is a bug.
+    #[error("Raft stopped unexpectedly: {why}; restart this master, and please report this bug")]
     Raft {
-        /// Its last words.
+        /// The error from openraft.
         why: String,
     },
-    /// The other masters do not count this one as theirs.
+    /// This master is not a member of the Raft group: it was removed, or has lost its votes.
     #[error("{0}")]
     Outside(String),
 }
 
 impl Fatal {
-    /// The exit status of the process (INTERFACE, "Processes").
+    /// Returns the exit status of the process for this error.
     #[must_use]
     pub const fn exit_status(&self) -> u8 {
         match self {
@@ -39,7 +40,7 @@ impl Fatal {
     }
 }
 
-/// Where a failure is reported; the first one counts.
+/// A shared slot for the first [`Fatal`] error. Later errors are ignored.
 #[derive(Clone, Debug)]
 pub struct FatalSignal(Arc<watch::Sender<Option<Fatal>>>);
 
@@ -50,7 +51,7 @@ impl Default for FatalSignal {
 }
 
 impl FatalSignal {
-    /// Reports a failure of the disk.
+    /// Reports a disk failure.
     pub(super) fn disk(&self, why: impl ToString) {
         self.raise(Fatal::Disk {
             why: why.to_string(),
@@ -61,20 +62,20 @@ impl FatalSignal {
         self.0.send_if_modified(|first| {
             let fresh = first.is_none();
             if fresh {
-                tracing::error!(%fatal, "a master cannot go on");
+                tracing::error!(%fatal, "fatal error; this master is stopping");
                 *first = Some(fatal);
             }
             fresh
         });
     }
 
-    /// What was reported first, if anything.
+    /// Returns the first reported error, if any.
     #[must_use]
     pub fn raised(&self) -> Option<Fatal> {
         self.0.borrow().clone()
     }
 
-    /// Resolves when something was reported; else never. Cancel-safe.
+    /// Waits until an error is reported. Cancel-safe.
     pub async fn wait(&self) -> Fatal {
         let mut seen = self.0.subscribe();
         match seen.wait_for(Option::is_some).await.as_deref() {

@@ -1,10 +1,9 @@
-//! Whether this master leads, with a state that is caught up.
+//! Publishes whether this master is the leader and its state is up to date.
 //!
-//! Raft's word that it leads is not enough. A new leader's state may lack what
-//! the old one committed: the barrier of a linearizable read makes sure that it
-//! does not. And a leader that is cut off hears of its end last: one that no
-//! majority answers stops to count itself as one (an old leader acts on nothing
-//! in any case, since its commands need that majority).
+//! Raft's leader role is not enough. A new leader may not have applied everything that its
+//! predecessor committed, so it first passes a linearizable read barrier. A partitioned leader does
+//! not learn that it was replaced, so it stops counting as leader when no majority responds. That
+//! is not needed for safety, since its commands need a majority anyway.
 
 use openraft::metrics::RaftMetrics;
 use openraft::{Raft, ServerState};
@@ -17,7 +16,7 @@ use catena_proto::ids::MasterId;
 
 type Metrics = RaftMetrics<MasterId, MasterNode>;
 
-/// The term in which this master leads by Raft's word, answered by a majority.
+/// Returns the current term if this master is Raft's leader and a majority has responded recently.
 fn leads(metrics: &Metrics, timing: Timing) -> Option<Term> {
     let silence = metrics.millis_since_quorum_ack?;
     let responded = u128::from(silence) <= timing.silence_max().as_millis();
@@ -25,7 +24,7 @@ fn leads(metrics: &Metrics, timing: Timing) -> Option<Term> {
     (responded && leads).then(|| Term::new(metrics.current_term))
 }
 
-/// Keeps the signal true until Raft ends.
+/// Keeps `leadership` up to date until Raft stops.
 pub(super) async fn watch(
     raft: Raft<MasterRaft>,
     leadership: watch::Sender<Option<Term>>,
@@ -41,7 +40,7 @@ pub(super) async fn watch(
         if let Some(why) = ended {
             leadership.send_replace(None);
             if !matches!(why, openraft::error::Fatal::Stopped) {
-                // If storage was the reason, it was reported before, and that counts.
+                // If a storage error caused this, it was reported first and takes precedence.
                 fatal_signal.raise(Fatal::Raft {
                     why: why.to_string(),
                 });
@@ -60,13 +59,13 @@ pub(super) async fn watch(
             continue;
         };
         match raft.ensure_linearizable().await {
-            // Whether it still leads in that term is seen in the next turn.
+            // The next iteration checks that it still leads in this term.
             Ok(_) if leads(&metrics.borrow(), timing) == Some(term) => {
                 leadership.send_replace(Some(term));
             }
             Ok(_) => {}
             Err(why) => {
-                tracing::debug!(%why, %term, "not a leader yet");
+                tracing::debug!(%why, %term, "leadership barrier failed; retrying");
                 tokio::time::sleep(BARRIER_RETRY).await;
             }
         }

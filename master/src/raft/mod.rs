@@ -1,20 +1,19 @@
-//! Raft for the masters: what they agree on, and who of them leads.
+//! Raft replication of the master state, and leader election, on top of openraft.
 //!
 //! ```text
-//! commands ─▶ openraft ─▶ log_store ─▶ log_thread ─▶ catena-wal
+//! proposals ─▶ openraft ─▶ storage::log_store ─▶ catena-wal
 //!               │  ▲
-//!      network ─┘  └─ service           (JSON over gRPC, master to master)
+//!    transport ◀┘  └─ transport::service     (JSON over gRPC, master to master)
 //!               ▼
-//!        state_machine ─▶ snapshot      ─▶ states(), leadership()
+//!    storage::state_machine ─▶ snapshot      ─▶ states(), leadership()
 //!
-//! beginning, acquaintance               who has a part, and with which folder
-//! timers, timing, peers                 heartbeats, elections, connections
-//! members, operator                     who votes, changed while the cluster runs
+//! membership                                 bootstrap, join, add and remove masters
+//! timers, timing                             heartbeats and elections
 //! ```
 //!
-//! openraft decides; what is here gives it a disk, a network and a state, and
-//! keeps it from what it must not do: vote with a memory that has holes, take a
-//! damaged file for an empty one, or go on after a failed sync (FAULTS 11).
+//! openraft implements the protocol; this module supplies its storage, transport and state machine.
+//! It also ensures that a master never votes with an incomplete log, treats a corrupt file as
+//! empty, or continues after a failed fsync.
 
 #![allow(
     clippy::disallowed_methods,
@@ -82,42 +81,43 @@ use crate::state::{Applied, Command, MasterState};
 #[doc(hidden)]
 pub use crate::compat::raft::*;
 
-/// What a master's Raft is started with.
+/// The startup configuration of a master's Raft.
 #[derive(Clone, Debug)]
 pub struct RaftConfig {
-    /// The cluster.
+    /// The cluster ID.
     pub cluster: ClusterId,
-    /// This master.
+    /// This master's ID.
     pub me: MasterId,
-    /// The gRPC address that others reach it at.
+    /// The gRPC address at which other processes reach this master.
     pub addr: String,
-    /// Its HTTP address.
+    /// The HTTP address.
     pub http: String,
-    /// Masters and their gRPC addresses, as the start-up config lists them: every one for a new cluster, later only
-    /// where to look for those that there are.
+    /// The masters and their gRPC addresses from the startup config. For a new cluster these are
+    /// all members; later they are only addresses to contact.
     pub listed: BTreeMap<MasterId, String>,
-    /// This master's folder.
+    /// This master's data directory.
     pub dir: PathBuf,
-    /// What an empty folder is for; without it, an empty one is refused. A used one ignores it.
+    /// The way to initialize an empty data directory, which is refused if this is `None`. Ignored
+    /// for a directory that has been used.
     pub beginning: Option<InitMode>,
-    /// What this master can speak.
+    /// The protocol levels that this master supports.
     pub speaks: ProtocolRange,
 }
 
-/// What is known of Raft here and now: for status and metrics, never for decisions.
+/// A snapshot of the local Raft status, for display and metrics. Never use it for decisions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RaftStatus {
     /// `leader`, `follower`, `candidate`, `learner` or `stopped`.
     pub role: &'static str,
     /// The newest term that this master knows.
     pub term: u64,
-    /// Index of the last applied entry; 0 also before the first.
+    /// The index of the last applied entry; 0 if there is none.
     pub applied: u64,
     /// The leader that this master knows, with its gRPC address.
     pub leader: Option<(MasterId, String)>,
 }
 
-/// A master's part in Raft, running.
+/// A running Raft instance of one master.
 pub struct RaftHandle {
     cluster: ClusterId,
     me: MasterId,
@@ -134,16 +134,16 @@ pub struct RaftHandle {
     commands: mpsc::Sender<Proposal>,
     log: LogStopper,
     snapshots: Arc<SnapshotStopper>,
-    /// Until it has stopped: the folder, and the tasks around Raft.
+    /// The locked data directory and the background tasks; `None` after shutdown.
     running: Mutex<Option<(DataDir, Vec<JoinHandle<()>>)>>,
 }
 
 impl RaftHandle {
-    /// Recovers what this master holds, and takes part: it votes, follows, and leads when it is elected. What it
-    /// answers to others goes through [`RaftHandle::service`].
+    /// Recovers the state from disk and joins the Raft group. The caller must serve
+    /// [`RaftHandle::service`], so that other masters can reach this one.
     ///
     /// # Errors
-    /// [`StartError`]; nothing was changed that a later start would miss.
+    /// [`StartError`]. A failed start loses nothing that a later one needs.
     pub async fn start(config: RaftConfig) -> Result<Self, StartError> {
         Self::start_with_timing(config, Timing::default()).await
     }
@@ -277,12 +277,14 @@ impl RaftHandle {
         })
     }
 
-    /// Replicates a command and applies it; what it did. When this returns, [`RaftHandle::states`] shows it.
+    /// Replicates and applies a command, and returns the result. [`RaftHandle::states`] reflects it
+    /// by the time this returns.
     ///
-    /// Bounded in time. Dropping it may take the command back, or not.
+    /// The wait is bounded. If the future is dropped, the command may or may not be applied.
     ///
     /// # Errors
-    /// [`ProposeError`]: after `Unavailable` the command may have been applied, after the others it was not.
+    /// [`ProposeError`]. After `Unavailable` the command may have been applied; after any other
+    /// error it was not.
     pub async fn propose(&self, command: Command) -> Result<Applied, ProposeError> {
         let bytes = serde_json::to_vec(&command).map_or(usize::MAX, |json| json.len());
         if bytes > COMMAND_BYTES_MAX {
@@ -299,7 +301,7 @@ impl RaftHandle {
             bytes,
             done,
         };
-        // There is room, but for those that were given up and are not passed over yet.
+        // The permit guarantees space, unless abandoned proposals are still queued.
         if self.commands.try_send(waiting).is_err() {
             return Err(ProposeError::Busy);
         }
@@ -308,8 +310,8 @@ impl RaftHandle {
             Ok(Ok(Ok(applied))) => Ok(applied),
             Ok(Ok(Err(ProposalFailure::NotLeader))) => Err(self.not_leading()),
             Ok(Ok(Err(ProposalFailure::Unavailable(why)))) => Err(unavailable(why)),
-            Ok(Err(_)) => Err(unavailable("this master stops".to_owned())),
-            Err(_) => Err(unavailable(format!("waited for {timeout:?}"))),
+            Ok(Err(_)) => Err(unavailable("this master is shutting down".to_owned())),
+            Err(_) => Err(unavailable(format!("timed out after {timeout:?}"))),
         }
     }
 
@@ -319,19 +321,20 @@ impl RaftHandle {
         }
     }
 
-    /// The newest applied state.
+    /// Returns the newest applied state.
     #[must_use]
     pub fn states(&self) -> watch::Receiver<Arc<MasterState>> {
         self.states.clone()
     }
 
-    /// The term in which this master leads, with a state that holds everything committed before; `None` else.
+    /// Returns a watch of the term in which this master leads and has applied all earlier commits.
+    /// The value is `None` otherwise.
     #[must_use]
     pub fn leadership(&self) -> watch::Receiver<Option<Term>> {
         self.leadership.clone()
     }
 
-    /// What is known of Raft here and now.
+    /// Returns the current Raft status.
     #[must_use]
     pub fn metrics(&self) -> RaftStatus {
         let metrics = self.raft.metrics();
@@ -373,7 +376,7 @@ impl RaftHandle {
             .collect()
     }
 
-    /// The masters that vote, for nodes and clients.
+    /// Returns the voting masters, in the form that nodes and clients get.
     #[must_use]
     pub fn voters(&self) -> Vec<MasterInfo> {
         let metrics = self.raft.metrics();
@@ -391,7 +394,8 @@ impl RaftHandle {
         voters.into_iter().filter_map(info).collect()
     }
 
-    /// What every master can read, as far as they told this one: Raft gives each of them every command.
+    /// Returns the newest protocol level that all masters are known to support. Learners count too,
+    /// since they apply every command.
     #[must_use]
     pub fn level(&self) -> Level {
         let metrics = self.raft.metrics();
@@ -404,7 +408,8 @@ impl RaftHandle {
         levels.min().unwrap_or_default()
     }
 
-    /// Every master, those that are being added too; before there is a cluster, those that it shall have.
+    /// Returns all masters, including learners. Before the group exists, returns the configured
+    /// ones.
     #[must_use]
     pub fn members(&self) -> Vec<wire::MasterInfo> {
         let metrics = self.raft.metrics();
@@ -428,7 +433,7 @@ impl RaftHandle {
         }
     }
 
-    /// The service that other masters call; its messages are bounded.
+    /// Returns the gRPC service that other masters call, with limits on message size.
     #[must_use]
     pub fn service(&self) -> RaftServer<RaftService> {
         let service = RaftService::new(self.cluster, self.local.clone(), self.book.clone());
@@ -437,25 +442,26 @@ impl RaftHandle {
             .max_encoding_message_size(RAFT_MESSAGE_BYTES_MAX)
     }
 
-    /// The random name of this master's folder.
+    /// Returns the random ID of this master's data directory.
     #[must_use]
     pub const fn disk_id(&self) -> DiskId {
         self.local.node.folder
     }
 
-    /// Resolves when this master cannot go on: its process must end, with the status that it names. Cancel-safe.
+    /// Waits for a fatal error. The process must then exit with the error's status. Cancel-safe.
     pub async fn failed(&self) -> Fatal {
         self.fatal_signal.wait().await
     }
 
-    /// Stops taking part. When it returns, the files are closed and the folder may be opened again.
+    /// Stops Raft. When this returns, all files are closed and the data directory can be opened
+    /// again.
     pub async fn shutdown(&self) {
         if let Err(error) = self.raft.shutdown().await {
-            tracing::warn!(%error, "Raft did not end in order");
+            tracing::warn!(%error, "Raft did not shut down cleanly");
         }
         self.log.stop().await;
         let snapshots = Arc::clone(&self.snapshots);
-        // It waits for a snapshot that is being written.
+        // This blocks while a snapshot is being written.
         let _ = tokio::task::spawn_blocking(move || snapshots.stop()).await;
         let running = self.running.lock().take();
         if let Some((data_dir, tasks)) = running {

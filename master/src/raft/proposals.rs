@@ -1,9 +1,9 @@
-//! Commands on their way into the log: those that wait are written together.
+//! Batches proposals into Raft log entries (group commit).
 //!
-//! Raft syncs entry by entry. When a node dies that is in a thousand chains, the
-//! loop has a thousand commands, and with an entry for each the last chain would
-//! wait for a thousand syncs. So one entry holds all that came while the one before
-//! was written. A command that comes alone waits for nobody.
+//! openraft syncs each entry separately. The failure of a node in a thousand chains causes a
+//! thousand commands, and with one entry each the last chain would wait for a thousand fsyncs. So
+//! an entry holds the commands that arrived while the previous one was being written. A lone
+//! command is never delayed.
 
 use openraft::Raft;
 use openraft::error::{ClientWriteError, RaftError};
@@ -14,25 +14,26 @@ use super::timing::{COMMANDS_PER_ENTRY_MAX, Timing};
 use super::types::{COMMAND_BYTES_MAX, MasterRaft};
 use crate::state::{Applied, Command};
 
-/// Why Raft did not take a command, or did not say.
+/// The reason why a proposal was not confirmed.
 #[derive(Clone, Debug)]
 pub(super) enum ProposalFailure {
-    /// Another master leads: nothing was done.
+    /// This master is not the leader; the command was not applied.
     NotLeader,
-    /// Its fate is unknown.
+    /// The outcome is unknown.
     Unavailable(String),
 }
 
-/// A command that waits to be written.
+/// A command that is queued for the log.
 pub(super) struct Proposal {
     pub(super) command: Command,
-    /// Its size as JSON.
+    /// The size of the command as JSON.
     pub(super) bytes: usize,
-    /// What it did. Nobody listens any more: it was given up, its fate counts as unknown, and it need not be written.
+    /// Receives the result. If the receiver is dropped, the proposer treats the outcome as unknown,
+    /// and the command may be skipped.
     pub(super) done: oneshot::Sender<Result<Applied, ProposalFailure>>,
 }
 
-/// Writes what comes in, in order, until nobody can send anything any more.
+/// Writes queued commands to the log, in order, until all senders are dropped.
 pub(super) async fn write(
     raft: Raft<MasterRaft>,
     mut inbox: mpsc::Receiver<Proposal>,
@@ -69,7 +70,7 @@ pub(super) async fn write(
     }
 }
 
-/// All that is there and fits into one entry, and the first that does not.
+/// Returns the queued commands that fit into one entry, and the first one that does not.
 fn next_batch(
     first: Proposal,
     mut next: impl FnMut() -> Option<Proposal>,
@@ -82,7 +83,7 @@ fn next_batch(
             return (group, Some(one));
         }
         if !one.done.is_closed() {
-            // And a comma.
+            // One more byte for the comma.
             bytes += one.bytes + 1;
             group.push(one);
         }
@@ -104,7 +105,7 @@ async fn commit_batch(
         }
         Ok(Err(error)) => Err(ProposalFailure::Unavailable(error.to_string())),
         Err(_) => {
-            let error = format!("waited for {timeout:?}");
+            let error = format!("timed out after {timeout:?}");
             Err(ProposalFailure::Unavailable(error))
         }
     }
@@ -147,12 +148,12 @@ mod tests {
         let (mut responses, mut waiting) = (Vec::new(), Vec::new());
         for (subject, bytes) in [
             ("a", 10),
-            ("given up", 10),
+            ("abandoned", 10),
             ("b", 10),
             ("c", COMMAND_BYTES_MAX),
         ] {
             let (done, response) = oneshot::channel();
-            if subject != "given up" {
+            if subject != "abandoned" {
                 responses.push(response);
             }
             let command = command(subject);

@@ -29,7 +29,8 @@ pub(super) async fn heartbeats(raft: Raft<MasterRaft>, timing: Timing, paused: A
     }
 }
 
-/// Starts an election whenever no leader was heard for the election delay. Returns when Raft stops.
+/// Starts an election whenever the leader has been silent for the election delay. Returns when Raft
+/// stops.
 pub(super) async fn elections(raft: Raft<MasterRaft>, timing: Timing, peers: Peers) {
     let draw = || timing.election_delay(getrandom::u32().unwrap_or(0));
     let mut delay = draw();

@@ -19,31 +19,35 @@ const ELECTION_TIMEOUT_RANGE: RangeInclusive<Duration> =
 const HEARTBEAT_INTERVAL_MIN: Duration = Duration::from_millis(10);
 /// Heartbeats that must fit into the election timeout, so that a late one causes no election.
 const HEARTBEATS_MIN: u32 = 3;
-/// A barrier that failed is tried again after this.
+/// The delay before a failed leadership barrier is retried.
 pub(super) const BARRIER_RETRY: Duration = Duration::from_millis(50);
-/// Commands that are proposed at once; more of them wait. Those that wait are written together (see `commands`).
+/// The maximum number of proposals in flight; further ones wait. Queued proposals are batched (see
+/// `proposals`).
 pub(super) const PROPOSALS_MAX: usize = 256;
-/// Commands in one entry: enough that the disk's syncs hold up nobody, and few enough that the entries which are kept
-/// in memory, and replayed by a start, stay below a hundred thousand commands.
+/// The maximum number of commands in one entry. It amortizes fsyncs, and keeps the entries that are
+/// cached and replayed at a start below 100,000 commands.
 pub(super) const COMMANDS_PER_ENTRY_MAX: usize = 32;
-/// A master that could not be reached is tried again after this: sooner than an election.
+/// The delay before an unreachable master is retried. It is shorter than an election.
 pub(super) const UNREACHABLE_BACKOFF: Duration = Duration::from_millis(100);
-/// Entries after which the state is stored, and entries that are kept for masters that are a little behind: a start
-/// replays at most their sum, and memory holds no more (see `log_store`).
+/// The number of entries between snapshots. `ENTRIES_KEPT` more are retained for masters that are
+/// slightly behind. Their sum bounds the replay at a start and the cache of `log_store`.
 const SNAPSHOT_INTERVAL_ENTRIES: u64 = 2_000;
 const ENTRIES_KEPT: u64 = 500;
-/// Entries in one message; they are small (see `COMMAND_BYTES_MAX`), and one that gets too large is halved.
+/// The maximum number of entries in one message. Entries are usually small, and a message that is
+/// too large is halved.
 const ENTRIES_PER_MESSAGE: u64 = 64;
 /// Bytes above which a message of several entries is halved: it has to cross a slow link within one
 /// election timeout, and no heartbeat overtakes it.
 pub(super) const ENTRIES_BYTES_TARGET: usize = 256 << 10;
-/// A master without a leader asks the others again after this: it waits for a person, or for an election.
+/// The interval between handshakes of a master without a leader, which waits for an operator or an
+/// election.
 pub(super) const HANDSHAKE_INTERVAL: Duration = Duration::from_secs(1);
-/// The same while there is no cluster yet: its processes come up together, and everybody waits for the last.
+/// The interval between handshakes during bootstrap. The masters start together, and all wait for
+/// the last one.
 pub(super) const BOOTSTRAP_HANDSHAKE_INTERVAL: Duration = Duration::from_millis(50);
-/// A master that is being added votes once it lacks no more entries than this: a moment's.
+/// The lag in entries within which a learner is promoted to voter.
 pub(super) const LEARNER_LAG_MAX: u64 = 64;
-/// A change of the members that failed is tried again after this.
+/// The delay before a failed membership change is retried.
 pub(super) const MEMBERSHIP_CHANGE_RETRY: Duration = Duration::from_millis(200);
 
 /// The heartbeat interval and election timeout of a master. All masters should use the same.

@@ -1,4 +1,5 @@
-//! The words of Raft as masters use them: what is replicated, by whom, and what they call a term.
+//! The openraft type configuration of the masters, and the size limits of commands, messages and
+//! snapshots.
 
 use std::fmt;
 use std::io::Cursor;
@@ -9,35 +10,35 @@ use serde::{Deserialize, Serialize};
 use super::command_batch::CommandBatch;
 use crate::state::Applied;
 
-/// Largest command, and most of several in one entry, in bytes of their JSON. The largest is the cluster's creation, whose split keys take four bytes
-/// each byte; everything else is far below a kilobyte.
+/// The maximum JSON size of a command, and of a batch in one entry. The largest is `CreateCluster`,
+/// with up to four bytes per byte of split keys; other commands are typically below a kilobyte.
 pub const COMMAND_BYTES_MAX: usize = 4 << 20;
-/// Largest message between masters that is encoded or decoded, in bytes: one largest command and its envelope.
+/// The maximum size of a message between masters. It fits the largest command with its envelope.
 pub const RAFT_MESSAGE_BYTES_MAX: usize = 8 << 20;
-/// Bytes of a snapshot that one message carries. JSON writes a byte in at most four characters.
+/// The size of a snapshot chunk. JSON encodes each byte in at most four characters.
 pub(super) const SNAPSHOT_CHUNK_BYTES: usize = 1 << 20;
-/// Largest snapshot of the masters' state that is written or received: the cluster's largest configuration with as
-/// much again, and twice that, for its history and events.
+/// The maximum size of a Raft snapshot: four times the largest cluster config, to leave space for
+/// the history and the events.
 pub const SNAPSHOT_BYTES_MAX: usize = 4 * catena_proto::limits::CONFIG_BYTES_MAX;
 
 const _: () = assert!(COMMAND_BYTES_MAX + (1 << 20) <= RAFT_MESSAGE_BYTES_MAX);
 const _: () = assert!(4 * SNAPSHOT_CHUNK_BYTES + (1 << 20) <= RAFT_MESSAGE_BYTES_MAX);
 const _: () = assert!(COMMAND_BYTES_MAX + (64 << 10) <= catena_wal::ENTRY_BYTES_MAX);
 
-/// A master as the others know it: a number with a certain folder, and where it is reached.
+/// A master's entry in the Raft membership: its addresses and the ID of its data directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MasterNode {
-    /// Its gRPC address.
+    /// The gRPC address.
     pub addr: String,
-    /// Its HTTP address; empty if it is not known.
+    /// The HTTP address; empty if it is unknown.
     pub http: String,
-    /// The random name of its folder. Its votes and its log are in there: with another folder it is another master,
-    /// whatever its number says.
+    /// The random ID of the data directory, which holds the master's votes and log. With another
+    /// directory it is a different master, even under the same master ID.
     pub folder: DiskId,
 }
 
 impl Default for MasterNode {
-    /// For openraft, which asks for one and makes none.
+    /// Required by openraft, which never calls it.
     fn default() -> Self {
         Self {
             addr: String::new(),
@@ -47,18 +48,18 @@ impl Default for MasterNode {
     }
 }
 
-/// A term of leadership: at most one master leads in it, and a later one is higher.
+/// A Raft term. Each has at most one leader, and later terms are higher.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Term(u64);
 
 impl Term {
-    /// Wraps a raw number; for conversion at a boundary.
+    /// Wraps a raw term number.
     #[must_use]
     pub const fn new(raw: u64) -> Self {
         Self(raw)
     }
 
-    /// The raw number; for conversion at a boundary.
+    /// Returns the raw term number.
     #[must_use]
     pub const fn get(self) -> u64 {
         self.0
@@ -78,7 +79,7 @@ impl fmt::Debug for Term {
 }
 
 openraft::declare_raft_types!(
-    /// What openraft replicates for us.
+    /// The openraft type configuration of the masters.
     pub MasterRaft:
         D = CommandBatch,
         R = Vec<Applied>,
@@ -92,13 +93,13 @@ openraft::declare_raft_types!(
 pub type Entry = openraft::Entry<MasterRaft>;
 /// An entry's term, leader and index.
 pub type LogId = openraft::LogId<MasterId>;
-/// What a master voted for.
+/// A master's vote: a term and a candidate.
 pub type Vote = openraft::Vote<MasterId>;
-/// Who votes, and since which entry.
+/// The Raft membership, with the log entry that established it.
 pub type Membership = openraft::StoredMembership<MasterId, MasterNode>;
-/// What a snapshot holds.
+/// The log position and membership that a snapshot covers.
 pub type SnapshotMeta = openraft::SnapshotMeta<MasterId, MasterNode>;
-/// Why storage failed; openraft stops on any.
+/// A storage failure. openraft stops on any.
 pub type StorageError = openraft::StorageError<MasterId>;
-/// The same, in openraft's inner form.
+/// The I/O variant of [`StorageError`].
 pub(super) type StorageIoError = openraft::StorageIOError<MasterId>;

@@ -1,4 +1,5 @@
-//! What speaks against settings at once, without any figures: refusals, crashes, nodes that are gone.
+//! The health checks that fail a rollout at once, without statistics: refusals, crashes and lost
+//! nodes.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +11,7 @@ use super::limits::{AFFECTED_ONE_IN, CRASHES_MIN, LOST_AFTER};
 use crate::control::{Observed, ObservedNode};
 use crate::state::rollout::Rollout;
 
-/// Why the settings have to go, if something says so.
+/// Returns the reason to roll back, if there is one.
 pub(super) fn failure(
     config: &ClusterConfig,
     rollout: &Rollout,
@@ -32,22 +33,23 @@ pub(super) fn failure(
     if let Some(node) = crashed {
         let times = crashes(&node);
         return Some(format!(
-            "node {node} has them, and has crashed {times} times since"
+            "node {node} has crashed {times} times since it applied the new settings"
         ));
     }
     let is_lost = |node: &NodeId| {
         !observed.is_reporting(*node, now) && now.since(observed.last_sign(*node)) >= LOST_AFTER
     };
-    // Who sees most nodes gone is cut off itself (FAULTS 20).
+    // If most nodes are unreachable, this leader is probably the partitioned one.
     let lost = config.nodes.keys().filter(|node| is_lost(node)).count();
     if lost * 2 > config.nodes.len() {
         return None;
     }
-    anomalous_node(config, candidate, is_lost)
-        .map(|node| format!("node {node} has them, and is gone for {LOST_AFTER:?}"))
+    anomalous_node(config, candidate, is_lost).map(|node| {
+        format!("node {node} has the new settings and has been unreachable for {LOST_AFTER:?}")
+    })
 }
 
-/// A node that does not take them, whether it was to act by them yet or not (FAULTS 27).
+/// Describes a node's refusal of the candidate, whether or not its wave has started.
 fn refusal(
     rollout: &Rollout,
     candidate: &Candidate,
@@ -56,14 +58,17 @@ fn refusal(
 ) -> Option<String> {
     let version = candidate.settings.version;
     if let Some(refusal) = seen.refusal.as_ref().filter(|r| r.to >= rollout.told) {
-        return Some(format!("node {node} refuses them: {}", refusal.reason));
+        return Some(format!(
+            "node {node} refuses the new settings: {}",
+            refusal.reason
+        ));
     }
     let (refused, why) = seen.last.as_ref()?.report.settings.refused.as_ref()?;
-    (*refused == version).then(|| format!("node {node} does without them: {why}"))
+    (*refused == version).then(|| format!("node {node} fell back to the previous settings: {why}"))
 }
 
-/// A node of those that have the settings to which this happened, if it happened to enough of them, and to a larger
-/// part than of the others.
+/// Returns a node with the new settings to which `happened` applies, if it applies to enough of
+/// them, and to a larger fraction than of the other nodes.
 fn anomalous_node(
     config: &ClusterConfig,
     candidate: &Candidate,

@@ -1,4 +1,5 @@
-//! The gate on figures: are requests to the nodes that have the settings worse off?
+//! The health gate of a rollout: compares the error rate and latency of nodes with the new settings
+//! against the other nodes and against the baseline.
 
 use std::time::Duration;
 
@@ -12,31 +13,32 @@ use super::limits::{
 #[doc(hidden)]
 pub use crate::compat::rollout_gate::*;
 
-/// What one window says.
+/// The result of the health gate for one window.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// Nothing is worse.
+    /// No regression was found.
     Good,
-    /// There is too little to judge by, and why: that is not health.
+    /// There is too little data, for this reason. That does not count as healthy.
     Unknown(String),
-    /// It is worse, and how.
+    /// A regression was found, with its description.
     Bad(String),
 }
 
-/// What is compared.
+/// The request statistics that the gate compares.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Comparison {
-    /// The nodes that have the settings.
+    /// The statistics of the nodes that have the new settings.
     pub having: RequestStats,
-    /// Those and whoever shares a chain with them: a slow member is felt by its whole chain.
+    /// The statistics of those nodes and their chain peers, since a slow member delays its whole
+    /// chain.
     pub near: RequestStats,
-    /// The nodes that have not got them; `None` if none of those serves.
+    /// The statistics of the nodes with the old settings; `None` if none of them is in a chain.
     pub rest: Option<RequestStats>,
-    /// Every node, before the first wave.
+    /// The baseline: the statistics of all nodes before the first wave.
     pub before: RequestStats,
 }
 
-/// Judges one window.
+/// Evaluates the gate for one window.
 #[must_use]
 pub fn evaluate(comparison: &Comparison) -> Verdict {
     let Comparison {
@@ -46,31 +48,33 @@ pub fn evaluate(comparison: &Comparison) -> Verdict {
         before,
     } = comparison;
     let all = [
-        ("that have them", Some(having)),
-        ("that have not got them", rest.as_ref()),
+        ("with the new settings", Some(having)),
+        ("with the old settings", rest.as_ref()),
     ];
     for (who, figures) in all {
         let requests = figures.map(RequestStats::requests);
         if let Some(requests) = requests.filter(|requests| *requests < REQUESTS_MIN) {
             return Verdict::Unknown(format!(
-                "the nodes {who} were asked {requests} times within {WINDOW:?}: that says nothing"
+                "the nodes {who} served only {requests} requests within {WINDOW:?}: too few to evaluate"
             ));
         }
     }
     let versus_control = rest
         .as_ref()
         .and_then(|rest| worse(having, rest, &VERSUS_CONTROL))
-        .map(|how| format!("the nodes that have them {how} of the others at the same time"));
+        .map(|how| format!("the nodes with the new settings {how} on the other nodes"));
     let since = || {
-        worse(near, before, &VERSUS_BASELINE)
-            .map(|how| format!("the nodes that have them, and their chains, {how} before"))
+        worse(near, before, &VERSUS_BASELINE).map(|how| {
+            format!("the nodes with the new settings, and their chains, {how} before the rollout")
+        })
     };
     versus_control
         .or_else(since)
         .map_or(Verdict::Good, Verdict::Bad)
 }
 
-/// In what way `these` are worse than `those`; the words end before whose the last figure is.
+/// Describes how `these` are worse than `those`, if they are. The caller appends the name of
+/// `those`.
 fn worse(these: &RequestStats, those: &RequestStats, by: &RegressionThreshold) -> Option<String> {
     if those.requests() < REQUESTS_MIN {
         return None;
@@ -86,7 +90,7 @@ fn worse(these: &RequestStats, those: &RequestStats, by: &RegressionThreshold) -
         let (slow, usual) = slower(these, those, by)?;
         let part = 100 - 100 / by.one_of;
         Some(format!(
-            "take {slow:.1?} for {kind} (p{part}), against {usual:.1?}"
+            "take {slow:.1?} for {kind} (p{part}), compared with {usual:.1?}"
         ))
     })
 }
@@ -105,14 +109,14 @@ fn fails_more(
     let is_more = these.failed >= FAILED_MIN && beyond && bad >= usual * u128::from(by.times);
     is_more.then(|| {
         format!(
-            "fail {} % of their requests, against {} %",
+            "fail {} % of their requests, compared with {} %",
             bad / 100,
             usual / 100
         )
     })
 }
 
-/// Both times, if the first is so much longer.
+/// Returns both latencies if the first exceeds the second by the threshold.
 fn slower(
     these: &Latencies,
     those: &Latencies,
@@ -161,9 +165,9 @@ mod tests {
             versus_control(figures(60, 100, 0), usual),
             Verdict::Bad(_)
         ));
-        // Sixteen times as slow, and nobody would notice.
+        // Sixteen times slower, but below the absolute threshold.
         assert_eq!(versus_control(figures(60, 16, 0), usual), Verdict::Good);
-        // Slow among the slow: the machine is crowded.
+        // All nodes are slow: the machine is overloaded.
         assert_eq!(
             versus_control(figures(60, 400, 0), figures(60, 200, 0)),
             Verdict::Good
@@ -180,14 +184,14 @@ mod tests {
         assert_eq!(
             versus_control(figures(60, 1, 4), usual),
             Verdict::Good,
-            "four are few"
+            "four failures are too few"
         );
         assert_eq!(
             versus_control(figures(1_000, 1, 20), usual),
             Verdict::Good,
             "2 %"
         );
-        // Everybody fails: that is not theirs.
+        // All nodes fail, so the settings are not the cause.
         let down = figures(60, 1, 30);
         assert_eq!(versus_control(figures(50, 1, 30), down), Verdict::Good);
     }
@@ -197,7 +201,7 @@ mod tests {
         let (few, enough) = (figures(19, 1, 0), figures(60, 500, 0));
         assert!(matches!(versus_control(few, enough), Verdict::Unknown(_)));
         assert!(matches!(versus_control(enough, few), Verdict::Unknown(_)));
-        // Nobody is left to compare with, and before it was no better.
+        // No control group is left, and the baseline is no better.
         let alone = Comparison {
             having: enough,
             near: enough,
@@ -216,7 +220,7 @@ mod tests {
             before: figures(180, 1, 0),
         };
         assert!(matches!(evaluate(&comparison), Verdict::Bad(_)));
-        // A crowded machine is three times as slow as before, and nobody is blamed.
+        // An overloaded machine is three times slower than the baseline, which is no regression.
         let comparison = Comparison {
             having: figures(60, 300, 1),
             near: figures(120, 300, 3),

@@ -1,55 +1,61 @@
-//! What a roll-out judges by, each with its reason.
+//! The thresholds of a rollout's health checks, each with its reason.
 
 use std::time::Duration;
 
 #[doc(hidden)]
 pub use crate::compat::rollout_limits::*;
 
-/// Figures are compared over so long. Reports come each second, so that their edges blur a third of it at most.
+/// The window over which request statistics are compared. Reports arrive every second, so their
+/// timing blurs at most a third of it.
 pub const WINDOW: Duration = Duration::from_secs(3);
-/// So many windows in a row have to look harmful: a compiler, a backup or a neighbour's load spoils one or two.
+/// The number of consecutive bad windows that cause a rollback. A build, a backup or a noisy
+/// neighbor can spoil one or two.
 pub const BAD_WINDOWS: u32 = 4;
-/// Fewer requests in a window say nothing. Nodes ask themselves twenty times a second each, so that an idle cluster has
-/// figures too.
+/// The minimum number of requests for a window to count. Each node probes itself twenty times a
+/// second, so an idle cluster has enough.
 pub const REQUESTS_MIN: u64 = 20;
-/// A time counts as that of the slowest part only if so many requests took as long: among few, a single hiccup is the
-/// slowest hundredth.
+/// The minimum number of requests at or above a latency percentile. In a small sample, a single
+/// outlier would be the p99.
 pub const SLOW_MIN: u64 = 5;
-/// Failures that are fewer say nothing, whatever their share.
+/// The minimum number of failed requests for a regression, regardless of the error rate.
 pub const FAILED_MIN: u64 = 5;
-/// A node that crashed so often since it took the settings did not do so by chance; one kill may be anything.
+/// The number of crashes since a node applied the settings that causes a rollback. A single one may
+/// be unrelated.
 pub const CRASHES_MIN: u32 = 2;
-/// A node that has the settings and is gone for this long is not merely restarting.
+/// The time after which an unreachable node with the new settings counts as lost rather than
+/// restarting.
 pub const LOST_AFTER: Duration = Duration::from_secs(60);
-/// Crashed or lost nodes count when they are one of so many that have the settings: among a thousand, some machine
-/// always breaks.
+/// Crashed or lost nodes count only if they are at least one in this many of the nodes with the new
+/// settings. Among a thousand machines, one is always failing.
 pub const AFFECTED_ONE_IN: usize = 10;
-/// What a roll-out waits for is written down once it has waited so long.
+/// The time for which a rollout must be stalled before a hold is logged.
 pub const HOLD_AFTER: Duration = Duration::from_secs(10);
 
-/// How much worse figures have to be, in times *and* beyond a floor: times alone condemn 200 µs beside 50, a floor
-/// alone condemns whoever was slow before.
+/// The relative and absolute thresholds that a regression must both exceed. A ratio alone would
+/// flag 200 µs against 50 µs, and a difference alone would flag nodes that were already slow.
 #[derive(Clone, Copy, Debug)]
 pub struct RegressionThreshold {
-    /// So many times the share of failures, or the time.
+    /// The minimum ratio of error rates, or of latencies.
     pub times: u32,
-    /// The time that one of so many requests takes: 100 for the p99.
+    /// The latency percentile, as "the slowest one in this many": 100 is the p99.
     pub one_of: u64,
-    /// And so many more failures of a hundred requests.
+    /// The minimum increase of the error rate, in percentage points.
     pub failed_percent: u64,
-    /// And so much longer.
+    /// The minimum increase of the latency.
     pub slower_by: Duration,
 }
 
-/// Against the nodes that have not got the settings, at the same time: load and noise meet both.
+/// The thresholds against the nodes with the old settings in the same window. Load and noise affect
+/// both groups.
 pub const VERSUS_CONTROL: RegressionThreshold = RegressionThreshold {
     times: 4,
     one_of: 100,
     failed_percent: 5,
     slower_by: Duration::from_millis(50),
 };
-/// Against the time before the roll-out. Much may have changed since, so that only what nobody would call noise counts;
-/// it finds what harms whole chains, others' members too, and what is left to compare with when all have the settings.
+/// The thresholds against the baseline from before the rollout. They are high, since the load may
+/// have changed. They catch regressions that affect whole chains, and are the only comparison once
+/// all nodes have the new settings.
 pub const VERSUS_BASELINE: RegressionThreshold = RegressionThreshold {
     times: 8,
     one_of: 4,

@@ -1,14 +1,14 @@
-//! Rolls settings out: one node, then waves, each after the one before has done well for a while (DESIGN §4.4).
+//! The rollout controller: applies new settings to one node, then to growing waves, each after the
+//! previous one has been healthy for its soak time.
 //!
-//! Pure, like the membership loop, and a controller of its own beside it:
-//! [`RolloutController::context`] is given the desired state, what the leader has observed,
-//! and the time, and gives out commands. Its rules:
+//! It is pure: [`RolloutController::step`] takes the desired state, the observed state and the
+//! time, and returns a command. Its rules:
 //!
-//! - Every node gets to know the settings before anybody acts by them: one that refuses them stops it all.
-//! - No data is not health: without enough figures nothing goes on (FAULTS 30).
-//! - The gates judge also while the roll-out is paused.
-//! - What does harm goes back by itself, as a new version with the old values.
-//! - A new leader has seen nothing: the wave that is under way has to do well for its whole time again.
+//! - Every node receives the settings before any node applies them. One refusal ends the rollout.
+//! - Missing data is not health: without enough requests, the rollout does not advance.
+//! - The health checks keep running while the rollout is paused.
+//! - A regression is rolled back automatically, as a new version with the old values.
+//! - A new leader has no observations, so the current wave's soak starts again.
 
 mod evidence;
 pub mod gate;
@@ -34,28 +34,29 @@ use crate::state::{Change, Command, Controller, MasterState, Mutant, WallMs};
 #[doc(hidden)]
 pub use crate::compat::rollout::*;
 
-/// The name by which the loop is switched off: then no wave begins, and the gates go on.
+/// The name under which the rollout controller is paused. No wave starts then, but the health
+/// checks continue.
 pub const ROLLOUT: &str = "rollout";
-/// The word of an event that says what a roll-out waits for.
+/// The action of the event that records why a rollout is stalled.
 pub const HOLD: &str = "rollout-hold";
 
-/// What this leader has seen of the roll-out that is under way; nothing, at first.
+/// This leader's progress on the current rollout. It is not replicated.
 #[derive(Clone, Debug, Default)]
 pub struct RolloutController {
-    /// What the rest is about: settings, and the wave.
+    /// The settings version and wave that the other fields refer to.
     about: Option<(SettingsVersion, usize)>,
     window: Option<Window>,
-    /// How long the wave has done well, and the starts of its nodes in that time.
+    /// The time for which the wave has been healthy without a restart of its nodes.
     soaked: Duration,
-    /// And how long it has to.
+    /// The time for which the wave must be healthy.
     soak: Duration,
     incarnations: BTreeMap<NodeId, Incarnation>,
-    /// Windows in a row that looked harmful.
+    /// The number of consecutive bad windows.
     bad: u32,
     waits: Option<Wait>,
 }
 
-/// What a roll-out waits for.
+/// The reason why a rollout is stalled.
 #[derive(Clone, Debug)]
 struct Wait {
     since: Mono,
@@ -63,7 +64,7 @@ struct Wait {
     is_logged: bool,
 }
 
-/// One call's view of everything.
+/// The inputs of one step.
 struct RolloutContext<'a> {
     desired: &'a MasterState,
     config: &'a ClusterConfig,
@@ -74,7 +75,8 @@ struct RolloutContext<'a> {
 }
 
 impl RolloutController {
-    /// What is to be done now; nothing while nothing is rolled out. `now` and `wall` are the same moment on two clocks.
+    /// Returns the next command for the current rollout, if one is due. `now` and `wall` are the
+    /// same moment on two clocks.
     pub fn step(
         &mut self,
         desired: &MasterState,
@@ -111,25 +113,25 @@ impl RolloutController {
         })
     }
 
-    /// How long the present wave has done well.
+    /// Returns the time for which the current wave has been healthy.
     #[must_use]
     pub const fn soaked(&self) -> Duration {
         self.soaked
     }
 
-    /// How long it has to; zero before that is known.
+    /// Returns the soak time of the current wave, or zero if it is not known yet.
     #[must_use]
     pub const fn soak(&self) -> Duration {
         self.soak
     }
 
-    /// What it waits for beside time; `None` if for nothing.
+    /// Returns the reason why the rollout is stalled, or `None` if it is only soaking.
     #[must_use]
     pub fn waits_for(&self) -> Option<&str> {
         self.waits.as_ref().map(|waits| waits.why.as_str())
     }
 
-    /// Since when it waits for that, if it does so for long enough to be told of.
+    /// Returns the time at which the rollout stalled, once that has lasted long enough to report.
     #[must_use]
     pub fn holds_since(&self, now: Mono) -> Option<Mono> {
         let waits = self.waits.as_ref()?;
@@ -187,7 +189,7 @@ impl RolloutController {
         }
     }
 
-    /// Whoever started anew has not done well for long.
+    /// Restarts the soak if a node with the new settings has restarted.
     fn reset_soak_on_restart(&mut self, context: &RolloutContext<'_>) {
         for node in &context.candidate.nodes {
             let Some(seen) = context.observed.node(*node) else {
@@ -209,7 +211,7 @@ impl RolloutController {
         });
     }
 
-    /// Writes down what it waits for, once, when it has waited for long.
+    /// Logs a hold, once, when the rollout has been stalled for long enough.
     fn note(&mut self, context: &RolloutContext<'_>) -> Option<(String, Change)> {
         let waits = self.waits.as_mut()?;
         if waits.is_logged || context.now.since(waits.since) < HOLD_AFTER {
@@ -233,11 +235,12 @@ impl RolloutContext<'_> {
     fn verdict(&self, seen: &WindowStats) -> Verdict {
         let having = &self.candidate.nodes;
         let Some(before) = &self.rollout.before else {
-            // Before the first wave there is nothing to judge, but something to remember.
+            // Before the first wave, the window only provides the baseline.
             return match seen.all().requests() {
                 REQUESTS_MIN.. => Verdict::Good,
                 few => Verdict::Unknown(format!(
-                    "all nodes together were asked {few} times within {WINDOW:?}: there is nothing to compare with later"
+                    "all nodes together served only {few} requests within {WINDOW:?}: too few \
+                     for a baseline"
                 )),
             };
         };
@@ -246,7 +249,7 @@ impl RolloutContext<'_> {
             .find(|node| !self.applies_candidate(**node, seen))
         {
             return Verdict::Unknown(format!(
-                "node {node} is to act by them, and did not report that it does for the last {WINDOW:?}"
+                "node {node} has not reported the new settings throughout the last {WINDOW:?}"
             ));
         }
         let rest: BTreeSet<NodeId> = self.config.nodes.keys().copied().collect();
@@ -260,7 +263,8 @@ impl RolloutContext<'_> {
         })
     }
 
-    /// Whether a node acted by the settings all through the window; one that is gone among many others does not count.
+    /// Returns true if the node applied the candidate throughout the window. A lost node passes,
+    /// because `evidence` has found it to be one of few.
     fn applies_candidate(&self, node: NodeId, seen: &WindowStats) -> bool {
         let report = self.observed.node(node).and_then(|seen| seen.last.as_ref());
         let version = report.map(|last| last.report.settings.version);
@@ -269,7 +273,7 @@ impl RolloutContext<'_> {
         (acts && seen.has(node)) || lost
     }
 
-    /// The nodes that have the settings, and their fellows.
+    /// Returns the nodes with the new settings and their chain peers.
     fn near(&self) -> BTreeSet<NodeId> {
         let having = &self.candidate.nodes;
         let chains = self.config.chains.values().filter(|chain| {
@@ -285,7 +289,7 @@ impl RolloutContext<'_> {
         waves::next(self.config, rollout, candidate, self.observed, self.now)
     }
 
-    /// The next wave, or the end, unless somebody paused it.
+    /// Starts the next wave or finishes the rollout, unless it is paused.
     fn advance(
         &self,
         next: Option<Wave>,
@@ -299,8 +303,8 @@ impl RolloutContext<'_> {
         let version = candidate.settings.version;
         let Some(Wave { nodes, is_last }) = next else {
             let count = candidate.nodes.len();
-            let reason = format!("{count} nodes did well with them for {soaked:?}");
-            // Nobody reports: there was no first wave yet, and there is none now.
+            let reason = format!("{count} nodes were healthy with the new settings for {soaked:?}");
+            // If no node reports, no wave has started, and the rollout cannot finish.
             return (count > 0)
                 .then_some((reason, Change::Rollout(RolloutStep::Finish { version })));
         };

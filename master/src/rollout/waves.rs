@@ -1,4 +1,4 @@
-//! Who comes next.
+//! Selects the nodes of the next wave.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,14 +9,15 @@ use catena_proto::time::Mono;
 use crate::control::Observed;
 use crate::state::rollout::{Rollout, WaveSize};
 
-/// Who comes in together.
+/// The nodes that start to apply the new settings together.
 pub(super) struct Wave {
     pub(super) nodes: BTreeSet<NodeId>,
     pub(super) is_last: bool,
 }
 
-/// The next wave, which is the last one if it has whoever reports now; `None` if that has begun. Who is away, or comes
-/// later, gets the settings when they are known to be good.
+/// Returns the next wave, or `None` if the final one has started. The final wave is the one that
+/// includes every reporting node. Absent and later nodes get the settings when the rollout
+/// finishes.
 pub(super) fn next(
     config: &ClusterConfig,
     rollout: &Rollout,
@@ -45,7 +46,8 @@ pub(super) fn next(
     for head in config.chains.values().filter_map(ChainConfig::head) {
         *heads.entry(head.node).or_default() += 1;
     }
-    // What is at stake: one that heads no chain comes first, one that serves nothing last, since it shows nothing.
+    // Lowest risk first: nodes that head the fewest chains. Spares come last, since they yield no
+    // statistics.
     left.sort_by_key(|node| {
         let heads = heads.get(node).copied().unwrap_or(0);
         (!serving.contains(node), heads, *node)
@@ -58,7 +60,7 @@ pub(super) fn next(
     })
 }
 
-/// Nodes that are members of a chain, and so have figures; one comes once for each chain.
+/// Returns the members of all chains, once per chain. Only they have request statistics.
 pub(super) fn members(config: &ClusterConfig) -> impl Iterator<Item = NodeId> {
     let chains = config.chains.values();
     chains.flat_map(|chain| chain.members.iter().map(|member| member.node))

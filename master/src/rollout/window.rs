@@ -1,4 +1,4 @@
-//! How nodes served between two moments, from the counts in their reports.
+//! Request statistics over a time window, computed from the cumulative counters in node reports.
 
 use std::collections::BTreeMap;
 
@@ -9,14 +9,14 @@ use catena_proto::time::Mono;
 use super::limits::WINDOW;
 use crate::control::Observed;
 
-/// The counts of every node that reports, at one moment.
+/// An open window: the counters of every reporting node at its start.
 #[derive(Clone, Debug)]
 pub(super) struct Window {
     began: Mono,
     samples: BTreeMap<NodeId, Sample>,
 }
 
-/// What a node said at one moment, and as whom.
+/// A node's counters at one moment, with the incarnation and settings that they belong to.
 #[derive(Clone, Copy, Debug)]
 struct Sample {
     incarnation: Incarnation,
@@ -24,7 +24,8 @@ struct Sample {
     figures: RequestStats,
 }
 
-/// What a window has seen: of nodes that reported at both ends, in one incarnation and with the same settings.
+/// The statistics of a closed window, for the nodes that reported at both ends with the same
+/// incarnation and settings.
 #[derive(Clone, Debug, Default)]
 pub(super) struct WindowStats(BTreeMap<NodeId, RequestStats>);
 
@@ -70,13 +71,13 @@ impl WindowStats {
         self.0.contains_key(&node)
     }
 
-    /// The figures of these nodes together.
+    /// Returns the combined statistics of `nodes`.
     pub(super) fn of<'a>(&self, nodes: impl IntoIterator<Item = &'a NodeId>) -> RequestStats {
         let figures = nodes.into_iter().filter_map(|node| self.0.get(node));
         figures.fold(RequestStats::default(), |sum, figures| sum.plus(figures))
     }
 
-    /// The figures of all nodes together.
+    /// Returns the combined statistics of all nodes.
     pub(super) fn all(&self) -> RequestStats {
         self.of(self.0.keys())
     }

@@ -11,28 +11,29 @@ use tonic::Status;
 use crate::raft::{ProposeError, RaftHandle};
 use crate::state::MasterState;
 
-/// What all tasks of a master share.
+/// The state shared by all tasks of a master.
 pub(crate) struct MasterContext {
     pub(crate) cluster: ClusterId,
     pub(crate) me: MasterId,
     pub(crate) raft: RaftHandle,
-    /// A fault switch for tests: no node reaches this master. Never set in builds without the feature `testing`.
+    /// A failpoint that disconnects all nodes from this master. Only builds with the `testing`
+    /// feature set it.
     pub(crate) cut_nodes: watch::Sender<bool>,
     pub(crate) stop: watch::Sender<bool>,
 }
 
 impl MasterContext {
-    /// The newest applied state.
+    /// Returns the newest applied state.
     pub(crate) fn state(&self) -> Arc<MasterState> {
         Arc::clone(&self.raft.states().borrow())
     }
 
-    /// Whether this master leads, with a state that is caught up.
+    /// Returns true if this master is the leader and its state is up to date.
     pub(crate) fn is_leading(&self) -> bool {
         self.raft.leadership().borrow().is_some()
     }
 
-    /// Sends whoever wants the leader there.
+    /// Fails with a redirect to the leader, unless this master leads.
     pub(crate) fn check_leading(&self) -> Result<(), Status> {
         if self.is_leading() {
             return Ok(());
@@ -40,23 +41,23 @@ impl MasterContext {
         Err(self.not_leader())
     }
 
-    /// "Ask the leader."
+    /// Returns the status that redirects a client to the leader.
     pub(crate) fn not_leader(&self) -> Status {
         let leader = self.raft.metrics().leader;
         let elsewhere = leader.filter(|(id, _)| *id != self.me);
         redirect::not_leader(elsewhere.as_ref().map(|(_, addr)| addr.as_str()))
     }
 
-    /// Resolves when the master is asked to stop.
+    /// Returns a future that resolves when shutdown begins.
     pub(crate) fn stopped(&self) -> impl Future<Output = ()> + Send + 'static {
         let mut stop = self.stop.subscribe();
         async move {
-            // The sender lives as long as the master; if it is gone, so is the master.
+            // The sender is dropped only when the master is gone.
             let _ = stop.wait_for(|stop| *stop).await;
         }
     }
 
-    /// A request of another cluster is refused before it is looked at.
+    /// Rejects a request that is meant for another cluster.
     pub(crate) fn check_cluster(&self, theirs: ClusterId) -> Result<(), Status> {
         if theirs == self.cluster {
             return Ok(());
@@ -68,7 +69,7 @@ impl MasterContext {
         Err(Refusal::new(Reason::ForeignCluster, reason).to_status())
     }
 
-    /// The same where the id may be left out.
+    /// Like [`MasterContext::check_cluster`], for an encoded ID. An empty one is accepted.
     pub(crate) fn check_cluster_bytes(&self, theirs: &[u8]) -> Result<(), Status> {
         if theirs.is_empty() {
             return Ok(());
@@ -78,7 +79,7 @@ impl MasterContext {
         self.check_cluster(theirs)
     }
 
-    /// What a client hears when a command was not proposed.
+    /// Returns the gRPC status for a failed proposal.
     pub(crate) fn propose_error_status(&self, why: &ProposeError) -> Status {
         match why {
             ProposeError::NotLeader { .. } => self.not_leader(),

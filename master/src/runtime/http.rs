@@ -1,4 +1,4 @@
-//! Readiness and metrics of a master.
+//! The HTTP endpoints of a master: readiness and metrics.
 
 use std::sync::Arc;
 
@@ -56,14 +56,15 @@ pub(crate) fn routes(context: &Arc<MasterContext>, inbox: mpsc::Sender<LeaderEve
     router
 }
 
-/// One of the three versions of a node.
+/// The labels of `node_config_version`. `kind` is `sent`, `acked` or `effective`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct VersionLabel {
     node: u64,
     kind: &'static str,
 }
 
-/// Per node the version sent, acked and effective, and whether it refuses something.
+/// Registers each node's sent, acknowledged and effective config version, and the number of
+/// refusing nodes.
 fn register_nodes(view: &LeaderView, registry: &mut Registry) {
     let versions = Family::<VersionLabel, Gauge>::default();
     let refusing = view.nodes.iter().filter(|node| !node.refusal.is_empty());
@@ -84,12 +85,13 @@ fn register_nodes(view: &LeaderView, registry: &mut Registry) {
     }
     registry.register(
         "node_config_version",
-        "Version of the cluster state that each node was sent, has acked, and has in force; only on the leader",
+        "Config version that was sent to each node, that it acknowledged, and that is in \
+         effect; only on the leader",
         versions,
     );
     registry.register(
         "nodes_refusing",
-        "Nodes that refuse an item of their config; only on the leader",
+        "Number of nodes that refuse an item of their config; only on the leader",
         refusals,
     );
 }
@@ -105,40 +107,36 @@ fn metrics(context: &MasterContext, view: &LeaderView) -> String {
     let (raft, state) = (context.raft.metrics(), context.state());
     gauge(
         "is_leader",
-        "1 if this master leads",
+        "1 if this master is the leader, otherwise 0",
         u64::from(context.is_leading()),
     );
-    gauge("raft_term", "Raft term", raft.term);
+    gauge("raft_term", "Current Raft term", raft.term);
     gauge(
         "raft_applied",
-        "Raft index that the state has reached",
+        "Index of the last applied Raft log entry",
         raft.applied,
     );
     gauge(
         "config_version",
-        "Version of the cluster state",
+        "Version of the cluster config",
         state.position().version.get(),
     );
     gauge(
         "peers_unreachable",
-        "Masters that do not respond to this one; only on the leader",
+        "Number of masters that do not respond to this one; only on the leader",
         context.raft.unreachable().len() as u64,
     );
     let nodes = state.config().map_or(0, |c| c.nodes.len());
     let chains = state.config().map_or(0, |c| c.chains.len());
-    gauge("nodes", "Registered nodes", nodes as u64);
+    gauge("nodes", "Number of registered nodes", nodes as u64);
     gauge("chains", "Chains", chains as u64);
     let alarms = super::view::alarms(&state).len();
-    gauge(
-        "alarms",
-        "Alarms and holds that are raised now",
-        alarms as u64,
-    );
+    gauge("alarms", "Number of open alarms and holds", alarms as u64);
     if context.is_leading() {
         register_nodes(view, &mut registry);
     }
     let mut text = String::new();
-    // Writing into a string does not fail.
+    // Writing to a `String` cannot fail.
     let _ = encode(&mut text, &registry);
     text
 }

@@ -14,30 +14,30 @@ use super::view::LeaderView;
 use crate::control::{Explanation, Target};
 use crate::leader::SubscriptionId;
 
-/// The leader's loop answers within this time, or is not the leader any more.
+/// The time within which the leader task responds, unless it has lost leadership.
 pub(super) const LEADER_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Where a subscription's frames go.
+/// The sender of a subscription's outgoing frames.
 pub(crate) type Outgoing = mpsc::Sender<Result<wire::MasterFrame, Status>>;
 
-/// What the leader's loop hears.
+/// A message to the leader task.
 #[derive(Debug)]
 pub(crate) enum LeaderEvent {
     /// A node subscribed.
     Opened(SubscriptionId, NodeOpen, Outgoing),
-    /// A frame followed on its stream.
+    /// A frame arrived on a subscription.
     Frame(SubscriptionId, NodeId, NodeFrame),
-    /// The stream is over.
+    /// A subscription's stream ended.
     Closed(SubscriptionId, NodeId),
-    /// An operator wants something.
+    /// An operator requests a change.
     ChangeRequest(ChangeRequest),
-    /// Somebody wants to know why a thing is as it is.
+    /// A request for `catena why`.
     Explain(Target, oneshot::Sender<Option<Explanation>>),
-    /// Somebody wants to see what the leader sees.
+    /// A request for the leader's view of the cluster.
     View(oneshot::Sender<LeaderView>),
 }
 
-/// What the leader sees; nothing on a master that does not lead.
+/// Requests the leader task's view. Returns an empty one if this master is not the leader.
 pub(super) async fn request_view(
     context: &MasterContext,
     inbox: &mpsc::Sender<LeaderEvent>,

@@ -23,18 +23,20 @@ use crate::control::{self, Explanation, Target};
 use crate::leader::{self, StepInput, TICK};
 use crate::state::{Applied, Change, Command, MasterState};
 
-/// Frames that the loop takes before it looks at the whole again.
+/// The maximum number of additional inbox events handled before the next step.
 const EVENTS_PER_STEP_MAX: usize = 512;
-/// After a turn the loop rests for so many times as long as the turn took, so that however large the cluster is, a
-/// master has most of a core for Raft and its connections; but for no longer than `REST_MAX`.
+/// The ratio of the pause after a step to the step's duration, capped by `REST_MAX`. However large
+/// the cluster, most of a core remains for Raft and the connections.
 const REST_FACTOR: u32 = 3;
 const REST_MAX: Duration = Duration::from_millis(250);
-/// Commands of one turn that are proposed together: Raft takes them in order and syncs them in batches.
+/// The number of a step's commands that are proposed concurrently. Raft keeps their order and
+/// batches them.
 const PROPOSALS_IN_FLIGHT_MAX: usize = 64;
-/// Nodes find a new leader within this time; until then a change is not refused for want of evidence.
+/// The time for which a new leader postpones a change that it cannot plan, instead of refusing it.
+/// Nodes find a new leader within this time.
 const EVIDENCE_WAIT: Duration = control::limits::NEW_LEADER_GRACE;
 
-/// The loop's own things, for all terms.
+/// The state of the leader task that outlives a term.
 pub(crate) struct LeaderTask {
     context: Arc<MasterContext>,
     inbox: mpsc::Receiver<LeaderEvent>,
@@ -42,17 +44,17 @@ pub(crate) struct LeaderTask {
     store: Option<SnapshotStore>,
 }
 
-/// What one term of leadership has.
+/// The state of the leader task during one term.
 struct TermState {
     context: Arc<MasterContext>,
     began: Mono,
     leader: leader::Leader,
     streams: Streams,
-    /// What operators asked before this leader had heard from the nodes.
+    /// Operator requests that wait for the first reports of the nodes.
     postponed: Vec<ChangeRequest>,
-    /// Who wants to see what the leader sees, at the end of the turn.
+    /// Requests for a [`LeaderView`], which are served at the end of the step.
     viewers: Vec<oneshot::Sender<LeaderView>>,
-    /// Commands that are being proposed; the loop acts again when they are applied.
+    /// The task that proposes the last step's commands. No further ones are proposed until it ends.
     proposing: Option<JoinHandle<()>>,
 }
 
@@ -71,7 +73,7 @@ impl LeaderTask {
         }
     }
 
-    /// Leads whenever this master is the leader, until it stops.
+    /// Runs a term whenever this master is the leader, until shutdown.
     pub(crate) async fn run(mut self) {
         let context = Arc::clone(&self.context);
         let stopped = context.stopped();
@@ -87,7 +89,7 @@ impl LeaderTask {
             }
             tokio::select! {
                 changed = leading.changed() => if changed.is_err() { return },
-                // Whoever reaches a master that does not lead is sent away: dropping ends the stream.
+                // A follower drops the event, which ends the sender's stream or request.
                 event = self.inbox.recv() => if event.is_none() { return },
                 () = &mut stopped => return,
             }
@@ -96,7 +98,7 @@ impl LeaderTask {
 
     async fn lead(&mut self, mut leading: watch::Receiver<Option<crate::raft::Term>>) {
         let term = *leading.borrow();
-        tracing::info!(?term, "this master leads");
+        tracing::info!(?term, "became the leader");
         let now = clock::now();
         let mut active = TermState::new(Arc::clone(&self.context), now);
         let mut states = self.context.raft.states();
@@ -139,7 +141,7 @@ impl LeaderTask {
             rest_until = ended.plus(REST_MAX.min(ended.since(began) * REST_FACTOR));
         }
         drop(snapshots);
-        tracing::info!(?term, "this master leads no more");
+        tracing::info!(?term, "lost leadership");
     }
 }
 
@@ -164,11 +166,11 @@ impl TermState {
                     (open.node, open.incarnation, open.position.version);
                 match self.leader.on_open(now, id, open, &mut self.streams) {
                     Ok(()) => {
-                        tracing::info!(%node, %incarnation, %version, "a node subscribed");
+                        tracing::info!(%node, %incarnation, %version, "node subscribed");
                         self.streams.insert(id, out);
                     }
                     Err(why) => {
-                        tracing::warn!(%node, %incarnation, %why, "a second process with this node's id is turned away");
+                        tracing::warn!(%node, %incarnation, %why, "rejected a second process with the same node id");
                         let _ = out.try_send(Err(streams::status_of(&why)));
                     }
                 }
@@ -178,13 +180,13 @@ impl TermState {
                     && let Some(first) = outcome.refused.first()
                 {
                     let items = outcome.refused.len();
-                    tracing::warn!(%node, items, item = first.index, why = first.reason, "a node refused an item of a push");
+                    tracing::warn!(%node, items, item = first.index, why = first.reason, "node refused an item of a push");
                 }
                 self.leader.on_frame(now, id, node, frame);
             }
             LeaderEvent::Closed(id, node) => {
                 if self.leader.is_current(node, id) {
-                    tracing::info!(%node, "a node's subscription is over");
+                    tracing::info!(%node, "node subscription ended");
                 }
                 self.leader.on_closed(now, id, node, &mut self.streams);
             }
@@ -196,7 +198,7 @@ impl TermState {
         }
     }
 
-    /// Runs one turn of the leader; returns the time of the next one.
+    /// Runs one step of the leader, and returns the time of the next.
     fn step(&mut self, state: &Arc<MasterState>, bootstrap: Option<&Bootstrap>) -> Mono {
         let now = clock::now();
         let bootstrap = bootstrap.filter(|_| state.config().is_none());
@@ -271,7 +273,7 @@ impl TermState {
         self.postponed.extend(later);
     }
 
-    /// Answers a question and carries out what is planned; or gives the question back, to be looked at again.
+    /// Executes the plan and responds. Returns the request instead if it must be retried later.
     fn respond<Q, R: HasPosition + Send + 'static>(
         &self,
         request: PendingRequest<Q, R>,
@@ -279,7 +281,7 @@ impl TermState {
         dry_run: bool,
     ) -> Option<PendingRequest<Q, R>> {
         let reply = match plan {
-            // A new leader has no evidence yet (M2): it hears from the nodes first.
+            // A new leader has no evidence (M2) until the nodes have reported.
             Err(_) if clock::now().since(self.began) < EVIDENCE_WAIT => return Some(request),
             Ok(plan) if !dry_run => {
                 let context = Arc::clone(&self.context);
@@ -317,22 +319,22 @@ impl TermState {
 impl Drop for TermState {
     fn drop(&mut self) {
         let led = clock::now().since(self.began);
-        tracing::debug!(?led, "a term ends");
+        tracing::debug!(?led, "term ended");
     }
 }
 
-/// Proposes one command and tells what came of it; false if Raft did not take it.
+/// Proposes one command and logs the result. Returns false if the proposal failed.
 async fn propose(context: &MasterContext, command: Command) -> bool {
     let cause = command.cause.clone();
     let change = format!("{:?}", command.change);
     match context.raft.propose(command).await {
         Ok(Applied::Refused(error)) => {
-            tracing::debug!(%error, cause, change, "a command was refused");
+            tracing::debug!(%error, cause, change, "command refused");
         }
         Ok(Applied::Changed(_)) => tracing::info!(cause, change, "done"),
         Ok(Applied::Kept) => tracing::debug!(cause, change, "kept"),
         Err(error) => {
-            tracing::warn!(%error, cause, change, "a command was not proposed");
+            tracing::warn!(%error, cause, change, "proposal failed");
             return false;
         }
     }
@@ -354,7 +356,7 @@ async fn execute<R: HasPosition>(context: &MasterContext, plan: Plan<R>) -> Resu
     Ok(response)
 }
 
-/// A task that ends with its owner.
+/// A task that is aborted when its handle is dropped.
 struct AbortOnDrop(JoinHandle<()>);
 
 impl Drop for AbortOnDrop {

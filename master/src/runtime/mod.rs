@@ -1,14 +1,16 @@
-//! The runtime of a master: Raft, the leader's loop, services and pages. Thin on purpose.
+//! The master process: connects Raft and the pure leader to sockets, timers and the snapshot store.
 //!
 //! ```text
-//! nodes ──Subscribe──▶ subscriptions ─┐                  ┌─▶ pushes (a queue a node)
-//! operators ──Admin──▶ changes ───────┼─▶ leader's loop ─┼─▶ raft ─▶ state
-//! time ───────────────────────────────┘   (control)      └─▶ snapshot store
+//! nodes ─────▶ subscriptions ─┐                        ┌─▶ streams to nodes
+//! operators ─▶ admin ─────────┼─▶ inbox ─▶ leader task ┼─▶ Raft ─▶ state
+//! scrapers ──▶ http ──────────┘           (plan, view) └─▶ snapshot store
 //! ```
+//!
+//! It makes no control decisions; those belong to `crate::leader` and `crate::control`.
 
 #![allow(
     clippy::disallowed_methods,
-    reason = "the runtime is where clocks, files, sockets and tasks are"
+    reason = "the runtime owns the clocks, files, sockets and tasks"
 )]
 
 mod admin;
@@ -54,93 +56,95 @@ use crate::state::MasterState;
 #[doc(hidden)]
 pub use crate::compat::runtime::*;
 
-/// Frames of all nodes that wait for the leader's loop; beyond it their streams wait.
+/// The capacity of the leader task's inbox. When it is full, the nodes' streams get backpressure.
 const INBOX_MAX: usize = 4096;
-/// How long a stopping master waits for its connections.
+/// The time for which a stopping master waits for its connections to close.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a start waits for another process that holds its addresses and is ending.
+/// The time for which a start waits for an exiting process to release the listen addresses.
 const BIND_TIMEOUT: Duration = Duration::from_secs(3);
 const BIND_RETRY: Duration = Duration::from_millis(20);
 
-/// What a master is started with; everything else is a setting of the cluster.
+/// The startup configuration of a master. Everything else is a cluster setting.
 #[derive(Clone, Debug)]
 pub struct MasterConfig {
-    /// The cluster that it belongs to.
+    /// The cluster ID.
     pub cluster: ClusterId,
-    /// Its number: its place in `masters`, from 1.
+    /// This master's ID: its position in `masters`, starting at 1.
     pub master: MasterId,
-    /// Its folder.
+    /// The data directory.
     pub dir: PathBuf,
     /// The gRPC address to listen on.
     pub listen: SocketAddr,
-    /// The HTTP address to listen on; port 0 takes any.
+    /// The HTTP address to listen on; port 0 picks a free one.
     pub http: SocketAddr,
-    /// The gRPC address that others reach it at.
+    /// The gRPC address at which other processes reach this master.
     pub advertise: String,
-    /// The gRPC addresses of all masters of a new cluster, in the order of their numbers, from 1; later only places
-    /// to look for the masters that there are.
+    /// The gRPC addresses of the masters, ordered by ID. For a new cluster these are all members;
+    /// later they are only addresses to contact.
     pub masters: Vec<String>,
-    /// Where snapshots of the cluster's state go, if anywhere.
+    /// The URL of the store for config snapshots, if any.
     pub snapshot_store: Option<String>,
-    /// What an empty folder is for; without it, an empty one is refused. A used one ignores it.
+    /// The way to initialize an empty data directory, which is refused if this is `None`. Ignored
+    /// for a directory that has been used.
     pub beginning: Option<StartMode>,
-    /// What this master can speak.
+    /// The protocol levels that this master supports.
     pub speaks: ProtocolRange,
 }
 
-/// What a master with an empty folder is started for.
+/// The way in which a master with an empty data directory starts.
 #[derive(Clone, Debug)]
 pub enum StartMode {
-    /// A new cluster.
+    /// Create a new cluster.
     New(Bootstrap),
-    /// A cluster that is there, and that this master will be added to.
+    /// Wait to be added to an existing cluster.
     Join,
-    /// A cluster whose masters are lost: from this backup.
+    /// Restore the masters of a cluster from this backup file.
     Restore(PathBuf),
 }
 
-/// What a new cluster shall look like.
+/// The parameters of a new cluster.
 #[derive(Clone, Debug)]
 pub struct Bootstrap {
-    /// Where one shard ends and the next begins: rising, none empty.
+    /// The shard boundaries: ascending and non-empty.
     pub split_keys: Vec<Bytes>,
-    /// Members wanted in each chain.
+    /// The desired number of members per chain.
     pub replicas: usize,
-    /// Chains are created once so many nodes have registered, and at least `replicas`.
+    /// The number of nodes to wait for. Chains are created once this many, and at least `replicas`,
+    /// have registered.
     pub nodes: usize,
-    /// The settings in force from the start.
+    /// The initial settings.
     pub settings: Settings,
 }
 
-/// Why a master does not start.
+/// The reason why a master cannot start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// The backup that the cluster shall be restored from cannot be used.
-    #[error("{file} cannot be restored: {why}")]
+    /// The backup to restore from is unusable.
+    #[error("cannot restore from {file}: {why}")]
     Backup {
-        /// The file.
+        /// The backup file.
         file: PathBuf,
-        /// What is wrong with it.
+        /// The problem with the file.
         why: String,
     },
-    /// An address cannot be listened on.
-    #[error("{addr} cannot be listened on: {why}")]
+    /// A listen address cannot be bound.
+    #[error("cannot listen on {addr}: {why}")]
     Listen {
         /// The address.
         addr: SocketAddr,
-        /// The system's own words.
+        /// The error from the operating system.
         why: std::io::Error,
     },
-    /// The snapshot store's address makes no sense.
+    /// The URL of the snapshot store is invalid.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// Raft, its folder or its log.
+    /// Raft or its storage failed to start.
     #[error(transparent)]
     Raft(#[from] crate::raft::StartError),
 }
 
 impl StartError {
-    /// The exit status of the process (INTERFACE, "Processes").
+    /// Returns the exit status of the process for this error.
     #[must_use]
     pub const fn exit_status(&self) -> u8 {
         match self {
@@ -150,26 +154,26 @@ impl StartError {
     }
 }
 
-/// Namespace of [`Master::start`].
+/// The namespace of [`Master::start`].
 #[derive(Debug)]
 pub struct Master;
 
-/// A master that runs.
+/// The handle of a running master.
 pub struct RunningMaster {
     context: Arc<MasterContext>,
-    /// Its gRPC address.
+    /// The gRPC address.
     pub addr: SocketAddr,
-    /// Its HTTP address.
+    /// The HTTP address.
     pub http: SocketAddr,
     server: tokio::task::JoinHandle<Result<(), tonic::transport::Error>>,
     leader: tokio::task::JoinHandle<()>,
 }
 
 impl Master {
-    /// Starts a master on its folder: recovers, listens, votes, and leads when it is elected.
+    /// Starts a master: recovers its state, listens, joins Raft, and leads whenever it is elected.
     ///
     /// # Errors
-    /// [`StartError`]; nothing was changed that a later start would miss.
+    /// [`StartError`]. A failed start loses nothing that a later one needs.
     pub async fn start(config: MasterConfig) -> Result<RunningMaster, StartError> {
         Self::start_with_timing(config, Timing::default()).await
     }
@@ -248,7 +252,8 @@ impl Master {
     }
 }
 
-/// What Raft begins with, and how the cluster is created if it is new.
+/// Splits the start mode into Raft's `InitMode` and the parameters of a new cluster. Reads the
+/// backup, if there is one.
 fn resolve_start_mode(
     config: &MasterConfig,
 ) -> Result<(Option<raft::InitMode>, Option<Bootstrap>), StartError> {
@@ -260,7 +265,7 @@ fn resolve_start_mode(
     };
     match read_backup(file, config.cluster) {
         Ok(state) => Ok((Some(raft::InitMode::Restored(Arc::new(state))), None)),
-        // It was needed for the first start only, and may be gone by now.
+        // The backup is needed only for the first start, and may have been deleted since.
         Err(_) if raft::is_used(&config.dir) => Ok((None, None)),
         Err(why) => Err(StartError::Backup {
             file: file.clone(),
@@ -275,7 +280,8 @@ fn read_backup(file: &Path, cluster: ClusterId) -> Result<MasterState, String> {
     let backup = Backup::read(&bytes).map_err(|error| error.to_string())?;
     match backup.cluster() {
         Some(theirs) if theirs != cluster => Err(format!(
-            "it is of cluster {theirs}, and this master of {cluster}: set `cluster_id`, or name the right file"
+            "it belongs to cluster {theirs}, but this master to cluster {cluster}: set \
+             `cluster_id`, or use the right file"
         )),
         _ => backup
             .state
@@ -284,7 +290,7 @@ fn read_backup(file: &Path, cluster: ClusterId) -> Result<MasterState, String> {
     }
 }
 
-/// Listens; the sockets of a process that is ending are still taken for a moment.
+/// Binds `addr`, and retries briefly while an exiting process still holds it.
 async fn listen(addr: SocketAddr) -> Result<TcpListener, StartError> {
     let began = clock::now();
     loop {
@@ -317,7 +323,7 @@ async fn serve(
     let control = ControlService::new(Arc::clone(&context), inbox.clone(), speaks);
     let control = wire::control_server::ControlServer::new(control)
         .max_encoding_message_size(catena_proto::limits::CONFIG_BYTES_MAX)
-        // A report of a node with every shard.
+        // A node's report may list every shard.
         .max_decoding_message_size(catena_proto::limits::CONFIG_BYTES_MAX);
     let admin = wire::admin_server::AdminServer::new(AdminService {
         context: Arc::clone(&context),
@@ -340,7 +346,7 @@ async fn serve(
     {
         Ok(reflection) => server.add_service(reflection),
         Err(error) => {
-            tracing::warn!(%error, "no reflection; serving goes on");
+            tracing::warn!(%error, "gRPC reflection is unavailable; continuing without it");
             server
         }
     };
@@ -351,14 +357,12 @@ async fn serve(
 }
 
 impl RunningMaster {
-    /// Resolves when the master cannot go on; the reason was logged.
-    ///
-    /// Cancel-safe.
+    /// Waits for a fatal error, which has already been logged. Cancel-safe.
     pub async fn failed(&self) -> Fatal {
         self.context.raft.failed().await
     }
 
-    /// Stops: gives up leading, ends the connections; within a bound.
+    /// Stops the leader task and Raft, and closes the connections, within a timeout.
     pub async fn shutdown(mut self) {
         self.context.stop.send_replace(true);
         let ended = async {

@@ -1,4 +1,5 @@
-//! The leader's snapshots of the whole state, which nodes and clients read without asking any master.
+//! Writes the cluster config to the snapshot store, where nodes and clients can read it without a
+//! master.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,13 +12,14 @@ use super::clock;
 use super::context::MasterContext;
 use crate::state::{Change, Command, Controller};
 
-/// The whole state is written this often (DESIGN §4.5): a node that boots from it is behind by little, which a
-/// delta makes up, and a write of a few MiB every ten seconds is nothing to any store.
+/// The interval at which an unchanged config is written again. A few MiB every ten seconds is
+/// negligible for any store.
 const SNAPSHOT_INTERVAL: Duration = Duration::from_secs(10);
-/// A snapshot of a newer state is not written sooner than this after the last one.
+/// The minimum interval between two snapshots.
 const SNAPSHOT_PAUSE: Duration = Duration::from_secs(1);
 
-/// Writes the whole state at a fixed pace; a newer one sooner, so that the store is never far behind a quiet cluster.
+/// Writes the config periodically, and sooner after a change, so that the store is never far
+/// behind.
 pub(super) async fn write(context: Arc<MasterContext>, store: SnapshotStore) {
     let mut stored = ConfigPosition::default();
     let mut written: Option<Mono> = None;
@@ -33,14 +35,14 @@ pub(super) async fn write(context: Arc<MasterContext>, store: SnapshotStore) {
             match done {
                 Ok(()) => {
                     if is_failing {
-                        tracing::info!("the snapshot store is written again");
+                        tracing::info!("the snapshot store is writable again");
                         is_failing = false;
                     }
                     record_stored(&context, config, &mut stored).await;
                 }
                 Err(error) if !is_failing => {
                     is_failing = true;
-                    tracing::warn!(%error, "no snapshot was written");
+                    tracing::warn!(%error, "cannot write to the snapshot store");
                 }
                 Err(_) => {}
             }
@@ -49,7 +51,7 @@ pub(super) async fn write(context: Arc<MasterContext>, store: SnapshotStore) {
     }
 }
 
-/// Tells the state how far a snapshot reaches, once for each position: its history may be trimmed up to there.
+/// Proposes the stored position, once for each, so that the delta history can be trimmed up to it.
 async fn record_stored(
     context: &MasterContext,
     config: &ClusterConfig,
@@ -64,7 +66,8 @@ async fn record_stored(
         cause: "a snapshot was written".to_owned(),
         change: Change::SnapshotStored(config.position),
     };
-    // Another leader says it as well; until then the history is longer.
+    // After a failure, this or the next leader proposes it again. Until then the history is just
+    // longer.
     if context.raft.propose(command).await.is_ok() {
         *stored = config.position;
     }

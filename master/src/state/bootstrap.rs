@@ -1,12 +1,12 @@
-//! The first cluster state: which node holds which range before anything has happened.
+//! The initial cluster config: the assignment of key ranges to nodes in a new cluster.
 //!
-//! Pure: the caller draws ids and addresses. What comes out is an ordinary
-//! [`ClusterConfig`], so that a new cluster takes the acceptance path that every
-//! later change takes, and no code exists for "the first time" on a node.
+//! This module is pure; the caller chooses IDs and addresses. The result is an ordinary
+//! [`ClusterConfig`], so nodes accept it like any later change and need no special case for their
+//! first start.
 //!
-//! A shard begins in a `creating` epoch in which nobody serves (rule C4): only
-//! there may a replica be in sync and empty. [`serving_config`] is the step out of it,
-//! taken once every member has reported in sync.
+//! A shard starts in a `creating` epoch, in which it serves no requests (rule C4). Only in that
+//! epoch may a replica be both in sync and empty. [`serving_config`] leaves it, once every member
+//! has reported in sync.
 
 use std::collections::BTreeMap;
 
@@ -18,67 +18,69 @@ use catena_proto::config::{
 use catena_proto::ids::{ClusterId, ConfigVersion, Epoch, Generation, ShardId};
 use catena_proto::limits;
 
-/// Most ranges that [`even_split_keys`] can cut: its boundaries have four hex digits.
+/// The maximum number of shards for [`even_split_keys`], whose boundaries have four hex digits.
 pub const EVEN_SHARDS_MAX: usize = 1 << 16;
 
 /// The epoch in which every chain of a new cluster is created (rule C4).
 const FIRST_EPOCH: Epoch = Epoch::ZERO.next();
 
-/// What a new cluster shall look like.
+/// The layout of a new cluster.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// Its name, drawn at random by the caller.
+    /// The cluster ID, chosen at random by the caller.
     pub cluster: ClusterId,
-    /// Every node with its disk id and addresses; the order decides who heads which chain.
+    /// All nodes, with their disk IDs and addresses. Their order determines the head of each chain.
     pub nodes: Vec<NodeInfo>,
-    /// Where one shard ends and the next begins: rising, none empty. `n` keys make `n + 1` shards.
+    /// The shard boundaries: ascending and non-empty. `n` keys make `n + 1` shards.
     pub split_keys: Vec<Bytes>,
-    /// Members of each chain, at most as many as there are nodes.
+    /// The number of members per chain; at most the number of nodes.
     pub replicas: usize,
-    /// The settings in force from the start.
+    /// The initial settings.
     pub settings: Settings,
 }
 
-/// Why no cluster can be made from a plan.
+/// The reason why a [`Plan`] is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BootstrapError {
-    /// More copies than nodes, or none at all.
+    /// The number of replicas is zero, or exceeds the number of nodes or the chain length limit.
     #[error(
-        "{replicas} replicas on {nodes} nodes: each copy needs a node of its own; ask for 1 to {most}"
+        "cannot place {replicas} replicas on {nodes} nodes: each replica needs its own node; \
+         choose 1 to {most}"
     )]
     Replicas {
-        /// Copies asked for.
+        /// The requested number of replicas.
         replicas: usize,
-        /// Nodes there are.
+        /// The number of nodes.
         nodes: usize,
-        /// Most copies possible with these nodes.
+        /// The largest possible number of replicas.
         most: usize,
     },
-    /// Two nodes have the same id.
-    #[error("node {0} is named twice: give each node its own id")]
+    /// Two nodes have the same ID.
+    #[error("node {0} is listed twice: give each node its own id")]
     NodeTwice(catena_proto::ids::NodeId),
-    /// A split key is empty, or not above the one before it.
+    /// A split key is empty, or not greater than the previous one.
     #[error(
-        "split key {at} is empty or not above the one before it: give them in rising order, each once"
+        "split key {at} is empty or not greater than the previous one: list the keys in \
+         ascending order, without duplicates"
     )]
     SplitKeys {
-        /// Which one, from 1.
+        /// The position of the key in the list, starting at 1.
         at: usize,
     },
-    /// More even ranges than four hex digits can tell apart.
-    #[error("{0} shards cannot be cut evenly: 1 to {EVEN_SHARDS_MAX} can")]
+    /// The number of shards is zero or exceeds [`EVEN_SHARDS_MAX`].
+    #[error("cannot split the key space evenly into {0} shards: choose 1 to {EVEN_SHARDS_MAX}")]
     EvenShards(usize),
-    /// The result breaks a limit.
+    /// The resulting config exceeds a limit.
     #[error(transparent)]
     Config(#[from] ConfigError),
 }
 
-/// The split keys that cut the space of hex-prefixed keys into `shards` even ranges.
+/// Returns the split keys that divide hex-prefixed keys into `shards` equal ranges.
 ///
-/// They are prefixes of at most four lower-case hex digits: `2` gives `8`, `3` gives `5555` and `aaaa`.
+/// Each key has at most four lowercase hex digits: 2 shards give `8`, and 3 give `5555` and `aaaa`.
 ///
 /// # Errors
-/// [`BootstrapError::EvenShards`] for 0 and for more than [`EVEN_SHARDS_MAX`].
+/// [`BootstrapError::EvenShards`] if `shards` is 0 or exceeds [`EVEN_SHARDS_MAX`].
 pub fn even_split_keys(shards: usize) -> Result<Vec<Bytes>, BootstrapError> {
     if shards == 0 || shards > EVEN_SHARDS_MAX {
         return Err(BootstrapError::EvenShards(shards));
@@ -86,21 +88,20 @@ pub fn even_split_keys(shards: usize) -> Result<Vec<Bytes>, BootstrapError> {
     Ok((1..shards)
         .map(|i| {
             let digits = format!("{:04x}", i * EVEN_SHARDS_MAX / shards);
-            // A shorter boundary is the same cut for hex keys, and easier to read.
+            // For hex keys, trailing zeros do not change the boundary.
             Bytes::from(digits.trim_end_matches('0').to_owned())
         })
         .collect())
 }
 
-/// The first state of a new cluster: version 1, every chain `creating` in epoch 1.
+/// Returns the initial config of a new cluster: version 1, with every chain `creating` in epoch 1.
 ///
-/// Chain `i` begins with node `i` (modulo their number) and takes the nodes that
-/// follow, so that heads and tails, which work most, are spread. Nodes are gone
-/// round zone by zone, and one whose zone the chain has is passed over as long as
-/// there are others.
+/// Nodes form a ring that alternates between zones. Chain `i` starts at node `i` of the ring and
+/// takes the following nodes, which spreads the heads and tails, the busiest roles. A node whose
+/// zone is already in the chain is skipped while other nodes remain.
 ///
 /// # Errors
-/// Names the part of the plan that makes no cluster.
+/// [`BootstrapError`] names the invalid part of the plan.
 pub fn initial_config(plan: Plan) -> Result<ClusterConfig, BootstrapError> {
     let most = plan.nodes.len().min(limits::CHAIN_MEMBERS_MAX);
     if plan.replicas == 0 || plan.replicas > most {
@@ -148,8 +149,8 @@ pub fn initial_config(plan: Plan) -> Result<ClusterConfig, BootstrapError> {
     Ok(config)
 }
 
-/// The nodes in such an order that neighbours are of different zones, as far as that goes: the first of each zone, then
-/// the second of each, and so on. A node without a zone is a zone of its own.
+/// Orders the nodes so that neighbors are in different zones where possible: the first node of each
+/// zone, then the second of each, and so on. A node without a zone counts as its own zone.
 fn ring(nodes: &[NodeInfo]) -> Vec<&NodeInfo> {
     let mut seen: BTreeMap<&str, usize> = BTreeMap::new();
     let ranked = nodes.iter().map(|info| {
@@ -164,12 +165,12 @@ fn ring(nodes: &[NodeInfo]) -> Vec<&NodeInfo> {
         (rank, info)
     });
     let mut ranked: Vec<(usize, &NodeInfo)> = ranked.collect();
-    // Stable: whoever was named first stays before.
+    // The sort is stable, so nodes of equal rank keep the order of the plan.
     ranked.sort_by_key(|(rank, _)| *rank);
     ranked.into_iter().map(|(_, info)| info).collect()
 }
 
-/// `count` nodes from `at` on round the ring, of different zones while there are any, head first.
+/// Picks `count` nodes from the ring, head first, starting at `at` and preferring distinct zones.
 fn spread_over_zones<'a>(ring: &[&'a NodeInfo], at: usize, count: usize) -> Vec<&'a NodeInfo> {
     let round = || (0..ring.len()).map(|place| ring[(at + place) % ring.len()]);
     let mut chosen: Vec<&NodeInfo> = Vec::with_capacity(count);
@@ -190,8 +191,8 @@ fn spread_over_zones<'a>(ring: &[&'a NodeInfo], at: usize, count: usize) -> Vec<
     chosen
 }
 
-/// The state that follows once every member of every `creating` chain has reported in sync:
-/// the same chains one epoch on, serving. `None` if no chain is being created.
+/// Returns the config in which every `creating` chain serves, one epoch later. Use it once all
+/// members have reported in sync. Returns `None` if no chain is being created.
 #[must_use]
 pub fn serving_config(config: &ClusterConfig) -> Option<ClusterConfig> {
     let mut next = config.clone();
@@ -205,8 +206,8 @@ pub fn serving_config(config: &ClusterConfig) -> Option<ClusterConfig> {
     changed.then_some(next)
 }
 
-/// The chain that follows a `creating` one once all its members are in sync: one epoch on, serving (rule C4).
-/// `None` if it serves already.
+/// Returns the serving epoch that follows a `creating` one (rule C4), or `None` if the chain
+/// already serves.
 pub(crate) fn next_serving_epoch(chain: &ChainConfig) -> Option<ChainConfig> {
     (chain.phase == ChainPhase::Creating).then(|| ChainConfig {
         epoch: chain.epoch.next(),
@@ -215,7 +216,7 @@ pub(crate) fn next_serving_epoch(chain: &ChainConfig) -> Option<ChainConfig> {
     })
 }
 
-/// The ranges that the split keys cut, in order.
+/// Returns the key ranges between the split keys, in order.
 pub(crate) fn ranges(split_keys: &[Bytes]) -> Result<Vec<KeyRange>, BootstrapError> {
     let mut ranges = Vec::with_capacity(split_keys.len() + 1);
     let mut start = Bytes::new();
@@ -277,7 +278,7 @@ mod tests {
         assert_eq!(orders, [2, 3, 1]);
     }
 
-    /// The members of each chain, of nodes 1, 2 … in these zones.
+    /// Returns the members of each chain, for nodes 1, 2, ... in the given zones.
     fn chains(zones: &[&str], shards: usize, replicas: usize) -> Vec<Vec<u64>> {
         let mut plan = plan(zones.len() as u64, shards, replicas);
         for (info, zone) in plan.nodes.iter_mut().zip(zones) {
@@ -294,9 +295,10 @@ mod tests {
         assert_eq!(even[..2], [[1, 3, 5], [3, 5, 2]]);
         for node in 1..=6 {
             let carried = even.iter().filter(|chain| chain.contains(&node)).count();
-            assert_eq!(carried, 3, "every node carries as much: {even:?}");
+            assert_eq!(carried, 3, "every node is in as many chains: {even:?}");
         }
-        // One node makes a zone: it is in every chain. Two zones for three members: one is shared.
+        // A node that is alone in its zone is in every chain. With two zones for three members, one
+        // zone is shared.
         for chain in chains(&["a", "a", "a", "b", "c"], 5, 3) {
             assert!(chain.contains(&4) && chain.contains(&5), "{chain:?}");
         }
@@ -322,7 +324,7 @@ mod tests {
                 (chain.epoch, chain.phase),
                 (Epoch::new(2), ChainPhase::Serving)
             );
-            // Same stints: what `synced_for` names (rule S1) still holds.
+            // The membership periods are unchanged, so `synced_for` (rule S1) still applies.
             assert_eq!(chain.members, first.chains[shard].members);
         }
         assert_eq!(serving_config(&second), None);

@@ -1,4 +1,5 @@
-//! What happens to one shard: confirmations, changes of its chain, learners, and what operators want.
+//! Commands that change one shard: sync status, reconfiguration, learners, and the members that
+//! operators want or do not want.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,9 +12,11 @@ use super::command::{Applied, ChainStep, Command, Controller, Evidence, Refused,
 use super::reconfigure::{self, StepContext};
 use super::{MasterState, Mutant, ShardRecord};
 
-/// Learners of one shard, an operator's included: a source serves no more than that (`chainnode/src/replica/downlink.rs`).
+/// The maximum number of learners per shard, including those that operators add. A source replica
+/// serves no more than this.
 pub const LEARNERS_PER_SHARD_MAX: usize = 4;
-/// Learners of one shard that the membership loop adds: one copy at a time is what a chain is slowed down by least.
+/// The maximum number of learners per shard that the membership controller adds. One state transfer
+/// at a time slows the chain least.
 pub const LEARNERS_PER_SHARD_BY_LOOP: usize = 1;
 
 impl MasterState {
@@ -30,7 +33,7 @@ impl MasterState {
         Ok(delta)
     }
 
-    /// M2: counts only if epoch, stint and disk are the newest.
+    /// M2: a confirmation counts only for the current epoch, membership period and disk.
     pub(super) fn confirm_in_sync(
         &mut self,
         command: &Command,
@@ -48,8 +51,9 @@ impl MasterState {
             return Err(reconfigure::rule(
                 "M2",
                 format!(
-                    "node {node} with disk {} and a stint from epoch {} is no member of shard {shard} now: it reports \
-                     again once it is in sync for its newest stint",
+                    "node {node} with disk {} and joined epoch {} is not a current member of \
+                     shard {shard}: it reports again once it is in sync in its current \
+                     membership period",
                     period.0, period.1
                 ),
             ));
@@ -108,8 +112,9 @@ impl MasterState {
             learners: config.learners_of(shard),
         };
         let next = match step {
-            // From level 3 on, an entry with the node's former disk is no obstacle: the shard then
-            // starts empty. Below it, masters of 0.2 refuse that, and all must decide alike.
+            // From level 3 on, an entry with the node's former disk does not block recovery: the
+            // shard then starts empty. Masters of 0.2 refuse this, and all masters must decide
+            // alike.
             ChainStep::Recover { node } if config.level >= Level::RELEASE_0_3 => {
                 let mut unlisted = chain.clone();
                 unlisted.members.retain(|member| member.node != *node);
@@ -138,7 +143,8 @@ impl MasterState {
             }
             ChainStep::Reissue => self.log(command, "reissue", &format!("shard {shard}")),
             ChainStep::Recover { node } => {
-                // M3: in sync by decree: its data counts from now on, and no step may leave it out (M2).
+                // M3: the node is declared in sync. Its data is authoritative from now on, and M2
+                // forbids removing it.
                 let record = self.record_mut(shard)?;
                 record.in_sync.insert(*node);
                 record.wanted.remove(node);
@@ -176,7 +182,8 @@ impl MasterState {
         };
         if learners.len() >= most {
             return Err(Refused::Invalid(format!(
-                "shard {shard} has {} learners, of at most {most}: wait until one is a member, or drop one",
+                "shard {shard} already has {} learners, and the limit is {most}: wait until \
+                 one becomes a member, or drop one",
                 learners.len()
             )));
         }
@@ -238,7 +245,8 @@ impl MasterState {
         Ok(Applied::Kept)
     }
 
-    /// The loop does not bring back by itself what an operator removed, whatever it has on its way.
+    /// Refuses a controller's command that would bring back a node that an operator removed. The
+    /// command may have been in flight at the time.
     pub(super) fn check_unwanted(
         &self,
         command: &Command,
@@ -247,13 +255,15 @@ impl MasterState {
     ) -> Result<(), Refused> {
         if command.by != Controller::Operator && self.record(shard)?.unwanted.contains(&node) {
             return Err(Refused::Invalid(format!(
-                "an operator removed node {node} from shard {shard}: `catena chain add-member {shard} {node}` takes that back"
+                "an operator removed node {node} from shard {shard}: to add it again, run \
+                 `catena chain add-member {shard} {node}`"
             )));
         }
         Ok(())
     }
 
-    /// C1: puts the next config of a chain in force; whoever stays in the same stint stays in sync.
+    /// C1: publishes the next config of a chain. Members whose membership period continues stay in
+    /// sync.
     fn replace_chain(
         &mut self,
         next: ChainConfig,
@@ -298,7 +308,7 @@ impl MasterState {
         self.shards.get_mut(&shard).ok_or(Refused::NoShard(shard))
     }
 
-    /// Changes the records that are `affected`, and copies no others.
+    /// Applies `change` to the `affected` records, without copying the others.
     pub(super) fn change_records(
         &mut self,
         affected: impl Fn(&ShardRecord) -> bool,
@@ -323,7 +333,7 @@ impl MasterState {
         self.log(command, action, &format!("shard {shard} node {node}"));
     }
 
-    /// The log says what the removal rested on: whoever asks why has it all in one line.
+    /// Logs a removal together with its evidence, so that one event explains it.
     fn log_removal(&mut self, command: &Command, shard: ShardId, removal: &Removal) {
         let evidence = match &removal.evidence {
             Evidence::SeemsDead {

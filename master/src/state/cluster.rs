@@ -1,4 +1,5 @@
-//! The cluster as a whole: its beginnings, its nodes, settings, switches and notes.
+//! Commands that change the cluster as a whole: creation, node registration, the list of masters,
+//! the protocol level, controller switches, and holds and alarms.
 
 use std::sync::Arc;
 
@@ -23,12 +24,13 @@ impl MasterState {
         settings: &Settings,
     ) -> Result<Applied, Refused> {
         if let Some(ours) = self.cluster() {
-            // Names are drawn at random: the same one is the same command, proposed twice.
+            // Cluster IDs are random, so the same ID means that the command was proposed twice.
             return if ours == cluster {
                 Ok(Applied::Kept)
             } else {
                 Err(Refused::Invalid(format!(
-                    "the masters have cluster {ours} already: use that, or start new masters in empty folders"
+                    "the masters already have cluster {ours}: use that cluster, or start new \
+                     masters with empty data directories"
                 )))
             };
         }
@@ -36,20 +38,20 @@ impl MasterState {
         let (replicas, split_keys) = (plan.replicas, &plan.split_keys);
         if replicas == 0 || replicas > limits::CHAIN_MEMBERS_MAX {
             return invalid(format!(
-                "{replicas} replicas: a chain has 1 to {} members",
+                "invalid replica count {replicas}: a chain has 1 to {} members",
                 limits::CHAIN_MEMBERS_MAX
             ));
         }
         if plan.nodes > limits::NODES_MAX {
             return invalid(format!(
-                "{} nodes to wait for: a cluster has at most {}",
+                "cannot wait for {} nodes: a cluster has at most {}",
                 plan.nodes,
                 limits::NODES_MAX
             ));
         }
         if split_keys.len() >= limits::SHARDS_MAX {
             return invalid(format!(
-                "{} split keys: a cluster has at most {} shards",
+                "too many split keys ({}): a cluster has at most {} shards",
                 split_keys.len(),
                 limits::SHARDS_MAX
             ));
@@ -103,7 +105,7 @@ impl MasterState {
         let (action, new_disk) = match held {
             None if config.nodes.len() >= limits::NODES_MAX => {
                 return Err(Refused::Invalid(format!(
-                    "{} nodes are registered, the most that a cluster may have: forget one first",
+                    "the cluster already has the maximum of {} nodes: forget one first",
                     config.nodes.len()
                 )));
             }
@@ -121,8 +123,9 @@ impl MasterState {
         let mut items = Vec::new();
         let mut left = Vec::new();
         if new_disk {
-            // C4: it is a stranger to whatever names its old disk. The member entries stay, for whoever removes them
-            // needs evidence like for any other; but what that disk held is gone, so that it is in sync nowhere.
+            // C4: entries that name the old disk no longer refer to this node. The member entries
+            // stay, because removing them needs evidence like any removal. The old disk's data is
+            // gone, so the node is not in sync anywhere.
             left = self.learner_shards(node);
             items.extend(left.iter().map(|s| self.learners_without(*s, node)));
             self.change_records(
@@ -148,9 +151,9 @@ impl MasterState {
             );
         }
         if !chains.is_empty() {
-            // Nobody needs the cuts any more, and each later version of the state would carry them.
+            // The split keys are no longer needed, and every later snapshot would contain them.
             self.plan.split_keys = Vec::new();
-            // One line for all of them: a cluster of many shards would push everything else out of the log.
+            // One event for all chains: one per shard would push everything else out of the log.
             let annotated = command.with_cause(&format!(
                 "nodes registered: {}, as many as were waited for; chains made: {}",
                 self.created_config().nodes.len(),
@@ -161,7 +164,8 @@ impl MasterState {
         Ok(Applied::Changed(delta))
     }
 
-    /// C4: with this node there are as many as were waited for: all chains, creating in epoch 1.
+    /// C4: returns all chains, `creating` in epoch 1, if `last` is the last node that the cluster
+    /// waits for. Otherwise returns none.
     fn first_chains(&self, last: &NodeInfo) -> Result<Vec<ChainConfig>, Refused> {
         let config = self.created_config();
         if !config.chains.is_empty() || self.frozen.is_some() {
@@ -184,7 +188,7 @@ impl MasterState {
         Ok(first.chains.values().cloned().collect())
     }
 
-    /// Shards that the node follows.
+    /// Returns the shards in which the node is a learner.
     pub(super) fn learner_shards(&self, node: NodeId) -> Vec<ShardId> {
         let learners = self.created_config().learners.iter();
         learners
@@ -193,7 +197,7 @@ impl MasterState {
             .collect()
     }
 
-    /// The learners of one shard without this node, as nodes are told.
+    /// Returns the delta item that removes `node` from the learners of `shard`.
     pub(super) fn learners_without(&self, shard: ShardId, node: NodeId) -> DeltaItem {
         let learners = self.created_config().learners_of(shard).iter();
         let stay = |l: &&Learner| l.node != node;
@@ -210,7 +214,7 @@ impl MasterState {
         }
         if masters.is_empty() || masters.len() > limits::MASTERS_MAX {
             return Err(Refused::Invalid(format!(
-                "{} masters: a cluster has 1 to {}",
+                "invalid number of masters ({}): a cluster has 1 to {}",
                 masters.len(),
                 limits::MASTERS_MAX
             )));
@@ -224,7 +228,8 @@ impl MasterState {
         Ok(Applied::Changed(delta))
     }
 
-    /// Never down: what was written at a level is read for as long as the cluster lives.
+    /// Raises the protocol level. It never falls, because data written at a level must stay
+    /// readable.
     pub(super) fn raise_level(&mut self, command: &Command, level: Level) -> Applied {
         if level <= self.created_config().level {
             return Applied::Kept;
@@ -242,7 +247,7 @@ impl MasterState {
     ) -> Result<Applied, Refused> {
         if !CONTROLLERS.contains(&name) {
             return Err(Refused::Invalid(format!(
-                "there is no controller of that name, only: {}",
+                "unknown controller; the controllers are: {}",
                 CONTROLLERS.join(", ")
             )));
         }
@@ -265,12 +270,13 @@ impl MasterState {
         Applied::Kept
     }
 
-    /// No event: snapshots are stored all the time, and would push what happened out of the log.
+    /// Logs no event: snapshots are frequent and would push other events out of the log.
     pub(super) fn snapshot_stored(&mut self, position: ConfigPosition) -> Result<Applied, Refused> {
         let now = self.position();
         if position > now {
             return Err(Refused::Invalid(format!(
-                "a snapshot of version {} is ahead of version {}: it is of another history",
+                "snapshot version {} is ahead of the current version {}: the snapshot belongs \
+                 to a different history",
                 position.version, now.version
             )));
         }
@@ -285,7 +291,7 @@ fn check_settings(settings: &Settings) -> Result<(), Refused> {
         .map_err(|error| Refused::Invalid(error.to_string()))
 }
 
-/// Nodes refuse an item that breaks these (FAULTS 27); so does the master, before it tells anybody.
+/// Checks the limits that nodes enforce, so that the master never pushes an item that they refuse.
 fn check_info(info: &NodeInfo) -> Result<(), Refused> {
     let what = format!("node {}", info.node);
     check_addresses(&what, &info.addr, &info.http)?;
@@ -319,5 +325,5 @@ fn check_addresses(what: &str, addr: &str, http: &str) -> Result<(), Refused> {
 }
 
 fn config_error(what: &str, why: &str) -> Refused {
-    Refused::Invalid(format!("{what}: its {why}: mend its configuration"))
+    Refused::Invalid(format!("{what}: {why}; fix its configuration"))
 }

@@ -1,8 +1,8 @@
-//! What can be asked of the master's state, and what comes of it.
+//! The commands that change the master state, and their results.
 //!
-//! Commands are what Raft replicates: self-contained, with the evidence that
-//! they rest on, so that applying one is pure and gives the same on every
-//! master. They are stored as JSON: a new field needs a serde default.
+//! Raft replicates commands. Each carries the evidence that it relies on, so applying it is pure
+//! and gives the same result on every master. Commands are stored as JSON: a new field needs a
+//! serde default, and a renamed one needs `#[serde(rename)]`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,30 +15,31 @@ use serde::{Deserialize, Serialize};
 use super::placement::DesiredNodeState;
 use super::rollout::RolloutStep;
 
-/// A reading of the wall clock, milliseconds since 1970: for people and for budgets, never for safety.
+/// Wall-clock time in milliseconds since the Unix epoch. Used for display and budgets, never for
+/// safety.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 #[serde(transparent)]
 pub struct WallMs(pub u64);
 
-/// Who wants something done.
+/// The originator of a command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Controller {
-    /// The membership loop.
+    /// The membership controller.
     Membership,
-    /// The placement loop.
+    /// The placement controller.
     Placement,
-    /// The one that rolls settings out.
+    /// The rollout controller.
     Rollout,
-    /// A person, by the CLI.
+    /// An operator, through the admin API.
     Operator,
-    /// What processes ask for themselves: registration, creation, leaving before a stop.
+    /// A request of a process itself: registration, cluster creation, or leaving before a shutdown.
     System,
 }
 
 impl Controller {
-    /// The word used in JSON and tables.
+    /// Returns the name used in JSON output and tables.
     #[must_use]
     pub const fn as_str(&self) -> &'static str {
         match self {
@@ -51,21 +52,24 @@ impl Controller {
     }
 }
 
-/// One command with its cause; the cause goes into the event log.
+/// A change with its originator and cause, which go into the event log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Command {
-    /// When the leader proposed it.
+    /// The time at which the leader proposed the command.
     pub at: WallMs,
-    /// Who wants it.
+    /// The originator.
     pub by: Controller,
-    /// Why, in words for an operator.
+    /// The reason for the change, as text for operators.
     pub cause: String,
-    /// What.
+    /// The change to apply.
     pub change: Change,
 }
 
 impl Command {
-    /// The same command with other words for the event log.
+    /// Returns a copy of the command with another cause.
+    ///
+    /// The result is stored in the event log, which is replicated state. Masters of all releases
+    /// must produce the same text from the same command, so callers must not reword it.
     pub(super) fn with_cause(&self, cause: &str) -> Self {
         Self {
             cause: cause.to_owned(),
@@ -74,298 +78,316 @@ impl Command {
     }
 }
 
-/// A change of the state.
+/// A change to the master state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Change {
-    /// The cluster's first command: its name, how its key space is cut, how many copies it wants.
-    /// Refused when the state has a cluster of another name already; the same one was only proposed twice.
+    /// Creates the cluster; the first command. It is refused if a cluster with another ID exists,
+    /// and does nothing if the ID is the same.
     CreateCluster {
-        /// Its name.
+        /// The cluster ID.
         cluster: ClusterId,
-        /// Where one shard ends and the next begins: rising, none empty.
+        /// The shard boundaries: ascending and non-empty.
         split_keys: Vec<bytes::Bytes>,
-        /// Members wanted in each chain.
+        /// The desired number of members per chain.
         replicas: usize,
-        /// The chains are created (C4), and spread over all nodes, once so many have registered; never with fewer than
-        /// `replicas`.
+        /// The number of nodes to wait for. The chains are created (C4) and spread over all nodes
+        /// once this many, and at least `replicas`, have registered.
         #[serde(default)]
         nodes: usize,
-        /// Settings in force from the start.
+        /// The initial settings.
         settings: Settings,
     },
-    /// A node says who and where it is. A new disk id makes it a stranger to the chains that name the old one (C4).
+    /// Registers a node, or updates its addresses. With a new disk ID, the node is no longer the
+    /// member that chains list with the old one (C4).
     RegisterNode {
         /// The node.
         node: NodeId,
-        /// The disk its folder has now.
+        /// The disk ID of the node's data directory.
         disk: DiskId,
-        /// Its gRPC address.
+        /// The gRPC address.
         addr: String,
-        /// Its HTTP address.
+        /// The HTTP address.
         http: String,
-        /// Its failure domain.
+        /// The node's failure domain.
         zone: String,
     },
-    /// Every member of a creating chain is confirmed in sync: the next epoch serves (C4). Refused otherwise.
+    /// Moves a `creating` chain to its first serving epoch (C4). Refused unless every member is
+    /// confirmed in sync.
     BeginServing {
         /// The shard.
         shard: ShardId,
-        /// Refused if the epoch moved.
+        /// The command is refused if the chain is in another epoch.
         expected_epoch: Epoch,
     },
-    /// A member has passed S2. Counts only if all three are the newest (M2).
+    /// Records that a member is in sync (S2). Refused unless the epoch, membership period and disk
+    /// are all current (M2).
     ConfirmInSync {
         /// The shard.
         shard: ShardId,
         /// The member.
         node: NodeId,
-        /// The epoch in which it is in sync.
+        /// The epoch in which the member is in sync.
         epoch: Epoch,
-        /// Its stint.
+        /// The epoch in which the member joined, which identifies its membership period.
         joined_epoch: Epoch,
-        /// Its disk.
+        /// The node's disk ID.
         disk: DiskId,
     },
-    /// A confirmed member reports that it is not synced for its present stint any more: its replica was damaged (S1).
-    /// It counts as in sync nowhere until it is confirmed again; done already if stint or disk are not the newest.
-    /// Whoever proposes this and `ConfirmInSync` keeps the order of the node's reports.
+    /// Records that a confirmed member is no longer synced, because its replica was corrupt (S1).
+    /// It does not count as in sync until it is confirmed again.
+    ///
+    /// Does nothing if the membership period or disk is not current. The proposer must keep this
+    /// and `ConfirmInSync` in the order of the node's reports.
     LoseSync {
         /// The shard.
         shard: ShardId,
         /// The member.
         node: NodeId,
-        /// Its stint.
+        /// The epoch in which the member joined, which identifies its membership period.
         joined_epoch: Epoch,
-        /// Its disk.
+        /// The node's disk ID.
         disk: DiskId,
     },
-    /// Rules M1 to M3.
+    /// Moves a chain to its next epoch, subject to rules M1 to M3.
     ReconfigureChain {
         /// The shard.
         shard: ShardId,
-        /// Refused at apply if the epoch moved.
+        /// The command is refused if the chain is in another epoch when it is applied.
         expected_epoch: Epoch,
         /// The change.
         step: ChainStep,
     },
-    /// A node follows the chain from outside (M4).
+    /// Adds a learner, which follows the chain without being a member (M4).
     AddLearner {
         /// The shard.
         shard: ShardId,
-        /// The node; with the disk that it registered.
+        /// The node. The learner entry gets its registered disk.
         node: NodeId,
     },
-    /// It follows no more.
+    /// Removes a learner.
     DropLearner {
         /// The shard.
         shard: ShardId,
         /// The node.
         node: NodeId,
     },
-    /// An operator asked for this node as a member: the loop appends it once it has caught up.
+    /// Records that an operator wants this node as a member. The membership controller appends it
+    /// once it has caught up.
     WantMember {
         /// The shard.
         shard: ShardId,
         /// The node.
         node: NodeId,
     },
-    /// An operator removed this node from the chain: the loop does not bring it back by itself.
+    /// Records that an operator removed this node from the chain, so that no controller adds it
+    /// again.
     UnwantMember {
         /// The shard.
         shard: ShardId,
         /// The node.
         node: NodeId,
     },
-    /// What is wanted of a node's place; `None`: nothing special any more.
+    /// Sets the desired state of a node: drain, decommission, or return to service.
     WishNode {
         /// The node.
         node: NodeId,
-        /// The wish.
+        /// The desired state; `None` clears it.
         wish: Option<DesiredNodeState>,
     },
-    /// One member is to give its place to a node outside: that one joins first. `to: None` takes it back.
+    /// Requests that a member be replaced by another node, which joins before the member leaves.
     MoveMember {
         /// The shard.
         shard: ShardId,
-        /// The member that is to leave.
+        /// The member to replace.
         from: NodeId,
-        /// Who is to take its place.
+        /// The replacement; `None` cancels the move.
         to: Option<NodeId>,
     },
-    /// The members are to stand in this order, head first; empty: any will do.
+    /// Sets the desired order of a chain's members.
     OrderChain {
         /// The shard.
         shard: ShardId,
-        /// Every member, each once.
+        /// Every member once, head first. An empty list cancels the reordering.
         order: Vec<NodeId>,
     },
-    /// A node that is in no chain is known no more. If it comes back, it registers anew.
+    /// Unregisters a node that is in no chain. If it comes back, it registers again.
     ForgetNode {
         /// The node.
         node: NodeId,
     },
-    /// Other values for some settings, by name, on every node at once; the rest stays as it is when this is applied.
-    /// All together are judged. A roll-out that is under way ends.
+    /// Changes settings on every node at once, and aborts a rollout in progress. The new values are
+    /// validated together with the unchanged ones at the time of apply.
     SetSettings {
-        /// The new values.
+        /// The new values, by setting name.
         values: BTreeMap<String, u64>,
     },
-    /// The same by and by.
+    /// Starts, advances or ends a staged rollout of settings.
     Rollout(RolloutStep),
-    /// Who votes among the masters: what their Raft agreed on, for nodes and clients.
+    /// Publishes the voting masters, as agreed in Raft, to nodes and clients.
     SetMasters {
-        /// All of them, by id.
+        /// All voters, ordered by ID.
         masters: Vec<MasterInfo>,
     },
-    /// Switches a controller off or on.
+    /// Pauses or resumes a controller.
     SwitchController {
-        /// Its name, one of [`super::CONTROLLERS`].
+        /// The controller's name, one of [`super::CONTROLLERS`].
         name: String,
-        /// Off?
+        /// True to pause, false to resume.
         paused: bool,
     },
-    /// The loop saw something that it does not act on (a hold, an alarm), or that is over.
+    /// Logs the start or end of a hold or alarm. Changes nothing else.
     Note {
-        /// What it is about.
+        /// The subject of the event, such as `node 3`.
         subject: String,
-        /// Such as `hold`, `hold-over`, `alarm`, `alarm-over`.
+        /// The action of the event, such as `hold`, `hold-over`, `alarm` or `alarm-over`.
         what: String,
     },
-    /// A snapshot of this position is safe in the store: the delta history may be trimmed up to it.
+    /// Records that the snapshot store has this position, so the delta history may be trimmed up to
+    /// it.
     SnapshotStored(ConfigPosition),
-    /// What nodes hold and a restored state has never heard of: each chain's newest config, and unknown nodes.
+    /// Merges into a restored state what nodes hold and the state lacks: newer chain configs and
+    /// unknown nodes.
     Adopt {
-        /// Older ones than the state's are left out.
+        /// The chain configs. Those that are not newer than the state's are ignored.
         chains: Vec<ChainConfig>,
-        /// Those that have not registered with these masters.
+        /// The nodes. Those that are already registered are ignored.
         nodes: Vec<NodeInfo>,
     },
-    /// An operator says that a restored state has waited long enough for those who have not told yet.
+    /// Records an operator's decision that a restored state stops waiting for missing nodes.
     StopWaiting,
-    /// Every process speaks this level: what came with it may be used from now on. Masters of the first release cannot read
-    /// this command; it is proposed when none is left.
+    /// Raises the cluster's protocol level, which enables the features of that level. Masters of
+    /// the first release cannot read this command, so it is proposed only once every process
+    /// supports the level.
     RaiseLevel {
-        /// The level.
+        /// The new level.
         level: Level,
     },
-    /// A restored state goes on, beyond everything that was seen.
+    /// Unfreezes a restored state, with a generation, epochs and a settings version above all that
+    /// nodes have seen.
     Thaw {
-        /// The newest position that any node holds.
+        /// The newest config position that any node holds.
         seen: ConfigPosition,
-        /// The newest settings that any node holds.
+        /// The newest settings version that any node holds.
         settings_seen: SettingsVersion,
     },
     /// A node is ahead of this state, so the masters were rolled back: the state freezes like a
     /// restored one. It is proposed only when every master supports level 3.
     Freeze {
-        /// The position that the node was ahead of; at any other one the command does nothing.
+        /// The position that the node was ahead of. At any other position the command does nothing.
         expected: ConfigPosition,
     },
 }
 
-/// How a chain changes (M1).
+/// One reconfiguration of a chain (M1).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ChainStep {
-    /// Takes members out; a subset of any size, as long as M2 holds for each.
+    /// Removes any number of members, provided that M2 holds for each.
     Remove(Vec<Removal>),
-    /// Appends the learner as tail, for a new stint. The previous joiner must be in sync.
+    /// Appends a learner as the tail, which starts a new membership period. The previous joiner
+    /// must be in sync.
     Append {
         /// The node.
         node: NodeId,
-        /// The disk that was seen to catch up; refused if another is registered by now.
+        /// The disk that caught up. The step is refused if the node has registered another since.
         disk: DiskId,
     },
-    /// The same members in a newer epoch: what a stale last member is brought along with (DESIGN §4.3).
+    /// Keeps the members and raises the epoch, to prompt a stale last in-sync member to catch up.
     Reissue,
-    /// An operator's way out when every in-sync member is gone (M3): the chain becomes this member alone, in a new
-    /// stint that counts as in sync by decree, and what only the others had is lost. Never automatic.
+    /// Recovers a chain that has lost every in-sync member (M3). Only an operator may do this. The
+    /// chosen node becomes the only member and is declared in sync; data that only other nodes had
+    /// is lost.
     ///
-    /// The chain config carries the epoch as `recovered`. The chosen member takes that as its decree together with the
-    /// config; everybody else's log and state count for nothing until they have copied the chain's state anew
-    /// (`obey_decree` in `chainnode/src/replica/epochs.rs`). That it is a *new* stint matters: no earlier confirmation
-    /// of the member, and no earlier epoch of whoever lost its place, can be taken for one of this.
+    /// The chain config records the epoch in `recovered`, from which the chosen node learns that it
+    /// is in sync. Every other node must discard its log and state and receive a state transfer.
+    /// The node starts a new membership period, so that no earlier confirmation, and no earlier
+    /// epoch of a former member, can be mistaken for one of the recovered chain.
     Recover {
-        /// The member whose data shall count.
+        /// The node whose data becomes authoritative.
         node: NodeId,
     },
 }
 
-/// One member to be removed, and why that is safe (M2).
+/// A member to remove, with the evidence that its removal is safe (M2).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Removal {
     /// The member.
     pub node: NodeId,
-    /// What allows it.
+    /// The evidence that allows the removal.
     pub evidence: Evidence,
 }
 
-/// What a removal rests on. Times are the proposing leader's monotonic clock, as spans since it became leader:
-/// they are compared with each other only.
+/// The evidence for a removal (M2). Times are offsets from the start of the proposing leader's
+/// term, and are only compared with each other.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Evidence {
-    /// It seems dead: a member that is in sync and stays has reported since its last sign of life.
+    /// The member seems dead, and an in-sync member that stays has reported since its last contact.
     SeemsDead {
-        /// The member that stays and is in sync.
+        /// The in-sync member that stays.
         survivor: NodeId,
-        /// When that one's last report came.
+        /// The time of the survivor's latest report.
         survivor_reported: Duration,
-        /// The suspect's last sign of life.
+        /// The time of the last contact with the member that seems dead.
         last_sign: Duration,
-        /// Who says that its link to the suspect is broken.
+        /// The confirming peer: a node that reports a broken link to that member.
         witness: NodeId,
     },
-    /// It lives (stale, drained, by hand): a fellow that stays and is in sync has reported the current epoch.
+    /// The member may be alive (stale, drained or removed by an operator), and an in-sync peer that
+    /// stays has reported the current epoch.
     Lives {
-        /// The fellow.
+        /// The in-sync peer that stays.
         fellow: NodeId,
-        /// The epoch that it reported; must be the current one.
+        /// The epoch that the peer reported, which must be the current one.
         epoch: Epoch,
-        /// The start of the fellow that reported.
+        /// The incarnation of the peer that sent the report.
         incarnation: Incarnation,
     },
-    /// It is not in sync: such a member may always be removed.
+    /// The member is not in sync, so it may always be removed.
     Unsynced,
 }
 
-/// What a command did.
+/// The result of applying a command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Applied {
-    /// It changed what nodes see: the way from the state before.
+    /// The cluster config changed by this delta.
     Changed(Delta),
-    /// It changed only what masters keep, or nothing (it was done already).
+    /// The cluster config is unchanged: the command changed only master-internal state, or had
+    /// already been applied.
     Kept,
-    /// It was refused; the state is as before.
+    /// The command was refused, and the state is unchanged.
     Refused(Refused),
 }
 
-/// Why a command was refused: names the rule and what would help.
+/// The reason why a command was refused. Its message names the rule and the remedy.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Refused {
-    /// The chain moved on since the command was made.
-    #[error("shard {shard} is at epoch {held}, the command expected {expected}: look again")]
+    /// The chain's epoch changed after the command was built.
+    #[error(
+        "shard {shard} is at epoch {held}, but the command expected epoch {expected}: check the \
+     chain and retry"
+    )]
     EpochMoved {
         /// The shard.
         shard: ShardId,
-        /// The epoch it has.
+        /// The chain's current epoch.
         held: Epoch,
-        /// The epoch that was expected.
+        /// The epoch that the command expected.
         expected: Epoch,
     },
-    /// No such shard.
+    /// The shard does not exist.
     #[error("there is no shard {0}: see `catena chain list`")]
     NoShard(ShardId),
-    /// No such node.
+    /// The node is not registered.
     #[error("node {0} is not registered: see `catena node list`")]
     NoNode(NodeId),
-    /// Not allowed by a rule.
+    /// A protocol rule forbids the command.
     #[error("{rule} forbids it: {why}")]
     Rule {
-        /// Such as `M2`.
+        /// The rule, such as `M2`.
         rule: String,
-        /// What would break, and what would help.
+        /// The violation and its remedy.
         why: String,
     },
-    /// It makes no sense in this state.
+    /// The command is invalid in the current state.
     #[error("{0}")]
     Invalid(String),
 }

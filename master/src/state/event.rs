@@ -1,4 +1,7 @@
-//! The event log: what the control plane saw and did, and why.
+//! The event log: a bounded, replicated record of what the control plane did and why.
+//!
+//! The control loop derives its budgets and open alarms from `action` and `subject`, so their
+//! formats must not change.
 
 use std::sync::Arc;
 
@@ -8,42 +11,50 @@ use serde::{Deserialize, Serialize};
 
 use super::command::{Command, Controller, WallMs};
 
-/// Lines that the log keeps; older ones go. A hundred changes a day fill it in a quarter of a year.
+/// The number of events kept. At a hundred changes a day, this covers about three months.
 pub const EVENTS_MAX: usize = 10_000;
-/// A longer cause or subject is cut: causes may quote what a node reported.
+/// The length at which a cause or subject is truncated. Causes may quote text from a node.
 pub const EVENT_TEXT_BYTES_MAX: usize = 1_024;
 
-/// One line of the log.
+/// One entry of the event log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Event {
-    /// Counts all events of the cluster from 1.
+    /// The sequence number, starting at 1.
     pub no: u64,
-    /// When the leader proposed it.
+    /// The time at which the leader proposed the command.
     pub at: WallMs,
-    /// Who wanted it.
+    /// The originator of the command.
     pub by: Controller,
-    /// Why, in words.
+    /// The reason, as text for operators.
     pub cause: String,
-    /// What was done: `create-cluster`, `register`, `readdress`, `new-disk`, `create-chains`, `serve`,
-    /// `confirm-in-sync`, `lose-sync`, `remove-member`, `append-member`, `reissue`, `recover`, `add-learner`,
-    /// `drop-learner`, `want-member`, `unwant-member`, `drain`, `decommission`, `undrain`, `settle`, `forget`,
-    /// `move-member`, `keep-member`, `order`, `order-over`, `set`, `set-masters`, `raise-level`, `pause`, `resume`, `restore`, `adopt`,
-    /// `stop-waiting`, `thaw`, `rollout` and what becomes of it (`rollout-wave`, `-pause`, `-resume`, `-done`, `-back`,
-    /// `-abort`); and the words of notes, such as `hold`, `hold-over`, `alarm`, `alarm-over`.
+    /// The action, one of:
+    ///
+    /// - cluster: `create-cluster`, `create-chains`, `set-masters`, `raise-level`, `pause`,
+    ///   `resume`;
+    /// - nodes: `register`, `readdress`, `new-disk`, `drain`, `decommission`, `undrain`, `settle`,
+    ///   `forget`;
+    /// - chains: `serve`, `confirm-in-sync`, `lose-sync`, `remove-member`, `append-member`,
+    ///   `reissue`, `recover`, `add-learner`, `drop-learner`, `want-member`, `unwant-member`,
+    ///   `move-member`, `keep-member`, `order`, `order-over`;
+    /// - settings: `set`, `rollout`, `rollout-wave`, `rollout-pause`, `rollout-resume`,
+    ///   `rollout-done`, `rollout-back`, `rollout-abort`;
+    /// - restore: `restore`, `adopt`, `stop-waiting`, `thaw`;
+    /// - the action of a [`super::Change::Note`], such as `hold`, `hold-over`, `alarm`,
+    ///   `alarm-over`.
     pub action: String,
-    /// What it was done to: `shard 1 node 3`, `node 2`, `cluster`.
+    /// The object of the action, such as `shard 1 node 3`, `node 2` or `cluster`.
     pub subject: String,
-    /// The state that it led to.
+    /// The config version after the event.
     pub version: ConfigVersion,
 }
 
-/// The newest events, oldest first, their numbers dense.
+/// The newest events, oldest first, with consecutive numbers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct EventLog {
-    /// By number; written as a list.
+    /// The events by number; serialized as a list.
     #[serde(with = "list")]
     lines: SharedMap<u64, Arc<Event>>,
-    /// The number of the newest event; events before the oldest kept one are forgotten.
+    /// The number of the newest event.
     newest: u64,
 }
 
@@ -56,7 +67,7 @@ impl EventLog {
         self.lines.copied_since(&earlier.lines)
     }
 
-    /// The number of the newest event; 0 if there never was one.
+    /// Returns the number of the newest event, or 0 if there has been none.
     pub(super) const fn newest(&self) -> u64 {
         self.newest
     }
@@ -84,7 +95,7 @@ impl EventLog {
         }
     }
 
-    /// Whether the newest event about `subject` says exactly this: then saying it again tells nobody anything.
+    /// Returns true if the newest event about `subject` has this action and cause.
     pub(super) fn is_repeat(&self, action: &str, subject: &str, cause: &str) -> bool {
         self.lines()
             .rev()
@@ -100,12 +111,12 @@ impl EventLog {
         assert_eq!(
             self.newest + 1 - first,
             self.lines.len() as u64,
-            "event numbers are dense"
+            "event numbers are consecutive"
         );
     }
 }
 
-/// Events as a list in a snapshot, as in a backup that people look at.
+/// Serializes the events as a list, which keeps backups readable.
 mod list {
     use std::sync::Arc;
 
@@ -126,7 +137,7 @@ mod list {
     }
 }
 
-/// A text as the log keeps it.
+/// Truncates `text` to [`EVENT_TEXT_BYTES_MAX`], at a character boundary.
 pub(super) fn truncate(text: &str) -> &str {
     &text[..text.floor_char_boundary(EVENT_TEXT_BYTES_MAX)]
 }

@@ -1,4 +1,4 @@
-//! The ways between the newest cluster states: what a node that is behind is brought along with.
+//! The delta history: recent config changes, from which a node that is behind catches up.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,20 +8,23 @@ use catena_proto::ids::ConfigVersion;
 use catena_proto::shared_map::SharedMap;
 use serde::{Deserialize, Serialize};
 
-/// Deltas kept even when a stored snapshot covers them: a node that was away for a while still needs no snapshot.
+/// The number of deltas kept even if a stored snapshot covers them, so that a node that was briefly
+/// down needs no snapshot.
 pub const HISTORY_DELTAS_KEPT: usize = 1_000;
-/// Deltas kept at most. Beyond [`HISTORY_DELTAS_KEPT`] only what a stored snapshot covers is dropped, since otherwise a
-/// node behind the gap could be told nothing but the whole state; but a store that is down for this many changes must
-/// not fill the masters' memory, and such a node can still fetch.
+/// The hard limit on kept deltas. Between [`HISTORY_DELTAS_KEPT`] and this limit, only deltas that
+/// a stored snapshot covers are dropped, because a node behind the gap needs the full config. The
+/// limit bounds memory while the snapshot store is down; such a node then fetches the config from a
+/// master.
 pub const HISTORY_DELTAS_MAX: usize = 10_000;
 
-/// The deltas of the newest changes; each starts where the one before ends.
+/// The most recent deltas. Each starts at the position where the previous one ends.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct History {
-    /// By the version that each starts from: versions rise by one, whatever the generation. Written as a list.
+    /// The deltas by base version, which rises by one regardless of the generation. Serialized as a
+    /// list.
     #[serde(with = "list")]
     deltas: Deltas,
-    /// The newest state that is safe in the snapshot store.
+    /// The newest position that is durable in the snapshot store.
     stored: ConfigPosition,
 }
 
@@ -43,7 +46,7 @@ impl History {
         self.trim();
     }
 
-    /// A snapshot of `position` is safe. False if nothing changed.
+    /// Records that a snapshot of `position` is stored. Returns false if that is not newer.
     pub(super) fn store(&mut self, position: ConfigPosition) -> bool {
         if position <= self.stored {
             return false;
@@ -53,7 +56,7 @@ impl History {
         true
     }
 
-    /// Only the newest delta stays: a planted bug.
+    /// Drops all deltas but the newest. Only a mutant calls this.
     pub(super) fn forget(&mut self) {
         while self.deltas.len() > 1 {
             self.deltas.pop_first();
@@ -71,7 +74,8 @@ impl History {
         }
     }
 
-    /// The way from `held` to the newest state in one delta; `None` if `held` is none of the states that this reaches.
+    /// Returns one merged delta from `held` to the newest position, or `None` if no kept delta
+    /// starts at `held`.
     pub(super) fn since(&self, held: ConfigPosition) -> Option<Delta> {
         let merged = self.merged(held)?;
         let (_, last) = self.deltas.last()?;
@@ -83,7 +87,7 @@ impl History {
         })
     }
 
-    /// How many things that way names; it is not made.
+    /// Returns the number of items in that delta, without building it.
     pub(super) fn items_since(&self, held: ConfigPosition) -> Option<usize> {
         self.merged(held).map(|merged| merged.len())
     }
@@ -110,7 +114,8 @@ impl History {
     }
 }
 
-/// Of each thing the newest item: items are whole values, so that one alone counts. They come newest first.
+/// The newest item for each chain, node and setting. Items are complete values, so older ones are
+/// redundant. They must be added newest first.
 #[derive(Default)]
 struct Merged<'a> {
     chains: BTreeMap<u64, &'a DeltaItem>,
@@ -151,13 +156,13 @@ impl<'a> Merged<'a> {
         self.items().count()
     }
 
-    /// Chains first, settings last (DESIGN §4.2).
+    /// Returns the items with chains first and settings after them.
     fn into_items(self) -> Vec<DeltaItem> {
         self.items().cloned().collect()
     }
 }
 
-/// Deltas as a list in a snapshot, oldest first.
+/// Serializes the deltas as a list, oldest first.
 mod list {
     use std::sync::Arc;
 

@@ -1,22 +1,21 @@
-//! What holds after each command.
+//! The invariants of the master state, checked after each command in debug builds.
 //!
-//! All of it is checked after every command of a state as small as those of tests
-//! and simulations. In a larger one a command is held to what it touched, and the
-//! whole is looked at every so often: otherwise each change would cost as much as
-//! the cluster is large.
+//! Small states, as in tests and simulations, are checked completely. In a large state only the
+//! parts that a command touched are checked, with a periodic complete check. Otherwise the cost of
+//! a command would grow with the cluster.
 
 use catena_proto::config::{ChainConfig, ClusterConfig, Learner};
 use catena_proto::ids::{NodeId, ShardId};
 
 use super::{Change, MasterState, ShardRecord};
 
-/// Chains up to which every command is followed by a check of everything.
+/// The largest number of chains for which every command is followed by a complete check.
 const CHAINS_SMALL: usize = 256;
-/// Of a larger state, everything is checked after each of so many events.
+/// The number of events between complete checks of a larger state.
 const EVENTS_BETWEEN: u64 = 1_024;
 
 impl MasterState {
-    /// Checks what `change` can have broken; `apply` asserts it in debug builds.
+    /// Checks the invariants that `change` could have broken.
     ///
     /// # Panics
     /// As [`MasterState::check_invariants`].
@@ -33,17 +32,21 @@ impl MasterState {
         }
     }
 
-    /// Checks everything that holds after each command. It takes a look at each chain.
+    /// Checks all invariants. The cost is linear in the number of chains.
     ///
     /// # Panics
-    /// With the rule or bound that is broken: a bug of ours.
+    /// If a rule or bound is violated, which is a bug.
     pub fn check_invariants(&self) {
         self.check_cluster();
         let Some(config) = &self.config else { return };
-        assert_eq!(config.check(), Ok(()), "a config that nodes would refuse");
+        assert_eq!(
+            config.check(),
+            Ok(()),
+            "the config must be one that nodes accept"
+        );
         assert!(
             config.chains.keys().eq(self.shards.keys()),
-            "every chain has a record, and nothing else has"
+            "chains and shard records correspond one to one"
         );
         for (shard, record) in &self.shards {
             check_record(config, &config.chains[shard], record);
@@ -52,18 +55,18 @@ impl MasterState {
             self.desired_states
                 .keys()
                 .all(|n| config.nodes.contains_key(n)),
-            "wishes are about registered nodes"
+            "only registered nodes have a desired state"
         );
         assert!(
             config.learners.is_sorted(),
-            "learners are in order, so that those of a shard are found"
+            "learners are sorted, for lookup by shard"
         );
         for learner in &config.learners {
             check_learner(config, learner);
         }
     }
 
-    /// What is about the cluster as a whole, and costs the same in any.
+    /// Checks the cluster-wide invariants, in constant time.
     fn check_cluster(&self) {
         self.events.check_invariants();
         let Some(config) = &self.config else { return };
@@ -72,12 +75,12 @@ impl MasterState {
         assert_eq!(
             newest.map(|entry| &entry.settings),
             candidate.or(Some(&config.settings)),
-            "the newest version of the settings is in force, or being rolled out"
+            "the newest settings are in effect or being rolled out"
         );
         assert_eq!(
             candidate.is_some(),
             self.rollouts.present.is_some(),
-            "nodes know of a roll-out, and so do the masters"
+            "the config has a candidate exactly while a rollout is in progress"
         );
     }
 
@@ -87,10 +90,14 @@ impl MasterState {
         assert_eq!(
             chain.is_some(),
             self.shards.contains_key(&shard),
-            "every chain has a record, and nothing else has"
+            "chains and shard records correspond one to one"
         );
         if let Some((chain, record)) = chain.zip(self.shards.get(&shard)) {
-            assert_eq!(chain.check(), Ok(()), "a chain that nodes would refuse");
+            assert_eq!(
+                chain.check(),
+                Ok(()),
+                "the chain must be one that nodes accept"
+            );
             check_record(config, chain, record);
         }
         for learner in config.learners_of(shard) {
@@ -110,12 +117,12 @@ fn check_record(config: &ClusterConfig, chain: &ChainConfig, record: &ShardRecor
     );
     assert!(
         record.wanted.is_disjoint(&record.unwanted),
-        "an operator wants a node or not: {record:?}"
+        "no node is both wanted and unwanted: {record:?}"
     );
     let mut joining = record.moves.values();
     assert!(
         joining.all(|to| !record.unwanted.contains(to)),
-        "nobody takes a place that an operator keeps it from: {record:?}"
+        "no move targets an unwanted node: {record:?}"
     );
 }
 
@@ -133,7 +140,7 @@ fn check_learner(config: &ClusterConfig, learner: &Learner) {
     );
 }
 
-/// How far a change reaches.
+/// The part of the state that a change can affect.
 enum Touched<'a> {
     /// Neither chains nor nodes.
     Nothing,

@@ -1,20 +1,19 @@
-//! The master's state: a pure machine, commands in, deltas and events out (DESIGN §4.1).
+//! The replicated state machine of the masters: commands in, config deltas and events out.
 //!
-//! [`MasterState::apply`] is the only way to change it. It has no clock and no
-//! choice: what a decision rests on is in the command, so that every master
-//! that applies the same log holds the same state. Nodes and clients see the
-//! [`ClusterConfig`] in it; the rest (who is in sync, what operators want, the
-//! ways between versions, the event log) is the masters' own.
+//! [`MasterState::apply`] is the only way to change the state. It uses no clock and makes no
+//! decisions: commands carry their evidence, so masters that apply the same log hold the same
+//! state, even across releases. Nodes and clients see only the [`ClusterConfig`]. Sync status,
+//! operator requests, the delta history and the event log are internal to the masters.
 //!
-//! - `cluster`: the cluster's beginnings, its nodes, switches and notes;
-//! - `settings`: what the settings are and were;
-//! - `restored`: a state from a backup, frozen at first;
-//! - [`rollout`]: how they reach the nodes;
-//! - `chains`: what happens to one shard;
-//! - [`placement`]: where members are to be, and which nodes are to be emptied;
-//! - [`shape`]: the next shape of a chain, the table in `docs/internals/protocol.md`;
-//! - [`shard`], [`history`], [`event`]: what is remembered;
-//! - `invariants`: what holds after each command.
+//! - [`command`]: the commands and their results;
+//! - `cluster`, [`bootstrap`]: cluster creation, node registration and controller switches;
+//! - [`chains`], [`shard`]: the commands and the record of one shard;
+//! - [`reconfigure`]: the rules for a chain's next config;
+//! - [`placement`]: drains, moves and chain orders;
+//! - `settings`, [`rollout`]: settings versions and their rollout;
+//! - `restore`: freezing and thawing a restored state;
+//! - [`history`], [`event`]: the delta history and the event log;
+//! - `invariants`: the checks after each command.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -55,42 +54,44 @@ pub use shard::ShardRecord;
 #[doc(hidden)]
 pub use crate::compat::state::*;
 
-/// Controllers that can be switched off, by name.
+/// The names of the controllers that can be paused.
 pub const CONTROLLERS: &[&str] = &["membership", "placement", "rollout"];
 
-/// Everything that the masters agree on. Starts without a cluster; `CreateCluster` is its first command.
+/// The state that the masters replicate. It starts without a cluster; the first command is
+/// `CreateCluster`.
 ///
-/// Whoever looks at a state holds a version of its own, and each change makes another: what grows with the cluster is
-/// kept so that versions share it ([`SharedMap`]), and a change costs as much as it changes.
+/// Readers hold immutable versions, and each change creates a new one. Collections that grow with
+/// the cluster are shared between versions ([`SharedMap`]), so the cost of a change depends only on
+/// what it changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MasterState {
-    /// What nodes and clients see; `None` before the first command.
+    /// The cluster config that nodes and clients see; `None` before the first command.
     #[serde(with = "shared")]
     config: Option<Arc<ClusterConfig>>,
-    /// What the chains are to be cut like, from the first command.
+    /// The shard layout, from the first command.
     plan: CreationPlan,
-    /// A record for each chain of the config, under the same key.
+    /// One record for each chain of the config.
     shards: SharedMap<ShardId, ShardRecord>,
-    /// What is wanted of nodes' places.
+    /// The nodes that are being drained, decommissioned or returned to service.
     #[serde(default, rename = "wishes")]
     desired_states: BTreeMap<NodeId, DesiredNodeState>,
-    /// Controllers that are switched off.
+    /// The names of the paused controllers.
     paused: BTreeSet<String>,
     settings: settings::SettingsLog,
     #[serde(default)]
     rollouts: rollout::Rollouts,
     history: history::History,
     events: event::EventLog,
-    /// Of a restored state: what it waits for.
+    /// Set while a restored state waits for the nodes.
     #[serde(default)]
     frozen: Option<Frozen>,
-    /// See [`mutant`]; never in a build that serves.
+    /// The enabled mutant. Production builds do not have this field.
     #[cfg(feature = "mutants")]
     #[serde(skip)]
     mutant: Option<Mutant>,
 }
 
-/// How the chains are made once enough nodes have registered.
+/// The parameters for creating the chains once enough nodes have registered.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct CreationPlan {
     split_keys: Vec<bytes::Bytes>,
@@ -100,13 +101,14 @@ struct CreationPlan {
 }
 
 impl MasterState {
-    /// A state without a cluster.
+    /// Returns a state without a cluster.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// As [`MasterState::new`], with a bug planted on purpose in builds with the `mutants` feature; others ignore it.
+    /// Like [`MasterState::new`], with a mutant enabled. Builds without the `mutants` feature
+    /// ignore it.
     #[must_use]
     pub fn with_mutant(mutant: Option<Mutant>) -> Self {
         #[cfg(feature = "mutants")]
@@ -122,7 +124,7 @@ impl MasterState {
         state
     }
 
-    /// Whether a bug was planted; constantly false in ordinary builds.
+    /// Returns true if `mutant` is enabled. Always false without the `mutants` feature.
     pub(crate) fn has_mutant(&self, mutant: Mutant) -> bool {
         #[cfg(feature = "mutants")]
         let has_mutant = self.mutant == Some(mutant);
@@ -134,24 +136,31 @@ impl MasterState {
         has_mutant
     }
 
-    /// Applies one command of the log. The same commands give the same state, on every master.
+    /// Applies one command from the log, deterministically.
     ///
-    /// A command that was done already is [`Applied::Kept`] or refused because the epoch moved: proposing one twice
-    /// does no harm.
+    /// Proposing a command twice is harmless: the second one returns [`Applied::Kept`], or is
+    /// refused because the epoch has changed.
     pub fn apply(&mut self, command: &Command) -> Applied {
         let before = self.position();
         let outcome = self.change(command);
         let applied = outcome.unwrap_or_else(Applied::Refused);
         match &applied {
             Applied::Changed(delta) => {
-                assert_eq!(delta.base, before, "a delta starts at the state before");
-                assert_eq!(delta.to, self.position(), "and ends at the state after");
+                assert_eq!(
+                    delta.base, before,
+                    "a delta starts at the previous position"
+                );
+                assert_eq!(
+                    delta.to,
+                    self.position(),
+                    "a delta ends at the new position"
+                );
             }
             Applied::Kept | Applied::Refused(_) => {
                 assert_eq!(
                     before,
                     self.position(),
-                    "what nodes see changes with a delta only"
+                    "the config changes only with a delta"
                 );
             }
         }
@@ -246,30 +255,30 @@ impl MasterState {
         }
     }
 
-    /// The cluster's name; `None` before the first command.
+    /// Returns the cluster ID, or `None` before the first command.
     #[must_use]
     pub fn cluster(&self) -> Option<ClusterId> {
         self.config.as_ref().map(|config| config.cluster)
     }
 
-    /// What nodes and clients see; `None` before the first command.
+    /// The cluster config that nodes and clients see; `None` before the first command.
     #[must_use]
     pub const fn config(&self) -> Option<&Arc<ClusterConfig>> {
         self.config.as_ref()
     }
 
-    /// The place of [`MasterState::config`] in the history; zero before the first command.
+    /// Returns the position of [`MasterState::config`], or zero before the first command.
     #[must_use]
     pub fn position(&self) -> ConfigPosition {
         let config = self.config.as_ref();
         config.map(|config| config.position).unwrap_or_default()
     }
 
-    /// The way from `held` to now in one delta, without items if nothing happened since.
+    /// Returns one delta from `held` to the current position. It has no items if they are equal.
     ///
-    /// `None` if no way is known: the history does not reach back, the generation is another one, or `held` lies in
-    /// the future. Zero, the position of a node that holds nothing, is in the history while that reaches back to the
-    /// first command.
+    /// Returns `None` if the history does not reach back to `held`, or if `held` belongs to another
+    /// generation or is ahead. The zero position of a node without a config works while the history
+    /// reaches back to the first command.
     #[must_use]
     pub fn delta_since(&self, held: ConfigPosition) -> Option<Delta> {
         let config = self.config.as_ref()?;
@@ -284,7 +293,7 @@ impl MasterState {
         self.history.since(held)
     }
 
-    /// How many items [`MasterState::delta_since`] has for `held`, without making it.
+    /// Returns the number of items in [`MasterState::delta_since`], without building the delta.
     #[must_use]
     pub fn items_since(&self, held: ConfigPosition) -> Option<usize> {
         match held == self.position() {
@@ -293,42 +302,42 @@ impl MasterState {
         }
     }
 
-    /// What is known of one shard; `None` before its chain was created.
+    /// Returns the record of a shard, or `None` if its chain does not exist.
     #[must_use]
     pub fn shard(&self, shard: ShardId) -> Option<&ShardRecord> {
         self.shards.get(&shard)
     }
 
-    /// What is known of every shard, in order.
+    /// Returns the records of all shards, ordered by ID.
     pub fn shards(&self) -> impl Iterator<Item = (&ShardId, &ShardRecord)> {
         self.shards.iter()
     }
 
-    /// The newest events, oldest first; at most [`event::EVENTS_MAX`].
+    /// Returns the newest events, oldest first; at most [`event::EVENTS_MAX`].
     pub fn events(&self) -> impl DoubleEndedIterator<Item = &Event> {
         self.events.lines()
     }
 
-    /// Whether this controller is switched off. See [`CONTROLLERS`] for the names.
+    /// Returns true if the controller is paused. See [`CONTROLLERS`] for the names.
     #[must_use]
     pub fn is_paused(&self, controller: &str) -> bool {
         self.paused.contains(controller)
     }
 
-    /// Members wanted in each chain; 0 before the first command.
+    /// Returns the desired number of members per chain, or 0 before the first command.
     #[must_use]
     pub const fn replicas_wanted(&self) -> usize {
         self.plan.replicas
     }
 
-    /// The newest state that is known to be safe in the snapshot store; zero if none is.
+    /// Returns the newest position known to be in the snapshot store, or zero if there is none.
     #[must_use]
     pub const fn snapshot_position(&self) -> ConfigPosition {
         self.history.stored()
     }
 
-    /// Entries (chains, nodes, records, deltas, events) that this state does not share with an earlier one: what the
-    /// commands between them copied.
+    /// Returns the number of entries (chains, nodes, records, deltas and events) that this state
+    /// does not share with `earlier`. The commands in between copied these.
     #[must_use]
     pub fn copied_since(&self, earlier: &Self) -> usize {
         let configs = self.config.as_ref().zip(earlier.config.as_ref());
@@ -340,7 +349,7 @@ impl MasterState {
             + self.events.copied_since(&earlier.events)
     }
 
-    /// The cluster config, in a command that needs a cluster; [`MasterState::change`] has looked.
+    /// Returns the cluster config. [`MasterState::change`] has checked that it exists.
     fn created_config(&self) -> &Arc<ClusterConfig> {
         self.config
             .as_ref()
@@ -352,15 +361,15 @@ impl MasterState {
         chain.ok_or(Refused::NoShard(shard))
     }
 
-    /// The one place where what nodes see changes: one version on, by the items that nodes get.
+    /// Applies `items` to the cluster config as its next version, and returns the delta.
     ///
-    /// The items go through the very function that nodes apply them with, so that a delta cannot say anything else
-    /// than what happened here.
+    /// The items pass through the same function that nodes apply them with, so the delta cannot
+    /// differ from what happened here.
     fn publish(&mut self, items: Vec<DeltaItem>) -> Delta {
         self.publish_in(self.position().generation, items)
     }
 
-    /// The same, with the generation that begins with it.
+    /// Like [`MasterState::publish`], and moves the config to `generation`.
     fn publish_in(&mut self, generation: Generation, items: Vec<DeltaItem>) -> Delta {
         let config = self
             .config
@@ -382,7 +391,7 @@ impl MasterState {
             .is_ok_and(|all| all.iter().all(|one| *one == Ok(Acceptance::Newer)));
         assert!(
             taken,
-            "C1: nodes take every item of a delta as a newer one: {verdicts:?}"
+            "C1: every item of a delta is newer than what it replaces: {verdicts:?}"
         );
         self.history.push(delta.clone());
         if self.has_mutant(Mutant::HistoryForgotten) {
@@ -397,7 +406,7 @@ impl MasterState {
     }
 }
 
-/// The config as JSON: shared in memory, a plain value in a snapshot.
+/// Serializes the config as a plain value, without its `Arc`.
 mod shared {
     use std::sync::Arc;
 

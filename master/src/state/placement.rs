@@ -1,8 +1,7 @@
-//! Where members are to be: nodes that are to be emptied, members that move, orders of chains.
+//! Desired placement: nodes to drain, members to move, and chain orders.
 //!
-//! It is desired state, so that whoever leads next goes on with it. Nothing here
-//! changes a chain: the loops do, step by step, each step by the rules M
-//! (`control/placement`).
+//! These requests are replicated, so a new leader continues them. Nothing here changes a chain;
+//! `control::placement` does that step by step, under rules M1 to M4.
 
 use std::collections::BTreeSet;
 
@@ -18,29 +17,30 @@ use super::{MasterState, Mutant, ShardRecord};
 #[doc(hidden)]
 pub use crate::compat::state_placement::*;
 
-/// What is wanted of a node's place.
+/// The state that an operator has requested for a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DesiredNodeState {
-    /// It is to leave every chain, and joins none.
+    /// The node leaves every chain and joins none.
     Drain,
-    /// The same for good: its process is to end, and the node to be forgotten.
+    /// Like `Drain`, but permanent: the node will be stopped and forgotten.
     Decommission,
-    /// It was to be emptied, and is to have its share of the chains again.
+    /// The node was drained or decommissioned, and gets its share of the chains again.
     Return,
 }
 
 impl DesiredNodeState {
-    /// Whether the node is to be in no chain.
+    /// Returns true if the node is drained or decommissioned, whether or not it has left its chains
+    /// yet.
     #[must_use]
     pub const fn is_draining(self) -> bool {
         matches!(self, Self::Drain | Self::Decommission)
     }
 }
 
-/// M1: a new order is made by members that leave and come back as tail, one after the other. This is the next one to
-/// do so on the way from `members` to `order`; `None` when they stand in that order.
+/// Returns the next member that must leave and rejoin as the tail to turn `members` into `order`,
+/// or `None` if they are in that order. M1 allows no other way to reorder a chain.
 ///
-/// The longest beginning of `order` that the members have already, whoever stands between, stays where it is.
+/// The longest prefix of `order` that is a subsequence of `members` stays in place.
 #[must_use]
 pub fn next_to_rejoin(members: &[NodeId], order: &[NodeId]) -> Option<NodeId> {
     let mut rest = members;
@@ -54,20 +54,21 @@ pub fn next_to_rejoin(members: &[NodeId], order: &[NodeId]) -> Option<NodeId> {
 }
 
 impl MasterState {
-    /// What is wanted of this node's place, if anything special is.
+    /// Returns the desired state of a node, if an operator has set one.
     #[must_use]
     pub fn desired_state(&self, node: NodeId) -> Option<DesiredNodeState> {
         self.desired_states.get(&node).copied()
     }
 
-    /// Every node of whose place something special is wanted.
+    /// Returns all nodes that have a desired state.
     pub fn desired_states(&self) -> impl Iterator<Item = (NodeId, DesiredNodeState)> {
         self.desired_states
             .iter()
             .map(|(node, wish)| (*node, *wish))
     }
 
-    /// Whether the node is to be in no chain.
+    /// Returns true if the node is drained or decommissioned, whether or not it has left its chains
+    /// yet.
     #[must_use]
     pub fn is_draining(&self, node: NodeId) -> bool {
         self.desired_state(node)
@@ -78,15 +79,15 @@ impl MasterState {
         self.is_draining(node) && !self.has_mutant(Mutant::DrainedJoins)
     }
 
-    /// Whether the node is to be no member of this chain.
+    /// Returns true if the node is draining, or is being moved out of this shard.
     #[must_use]
     pub fn must_leave(&self, shard: ShardId, node: NodeId) -> bool {
         let record = self.shards.get(&shard);
         self.is_barred(node) || record.is_some_and(|r| r.moves.contains_key(&node))
     }
 
-    /// Whether a member counts for its chain's length: not one that is to be emptied, for which anybody may come, nor
-    /// one whose successor is in the chain.
+    /// Returns true if a member counts toward the chain's length. A draining member does not, nor
+    /// does one whose replacement has joined.
     #[must_use]
     pub fn is_staying(&self, chain: &ChainConfig, record: &ShardRecord, member: NodeId) -> bool {
         let to = record.moves.get(&member);
@@ -94,7 +95,7 @@ impl MasterState {
         !followed && !self.is_draining(member)
     }
 
-    /// Members that stay.
+    /// Returns the number of members that count toward the chain's length.
     #[must_use]
     pub fn staying_count(&self, chain: &ChainConfig, record: &ShardRecord) -> usize {
         let members = chain.members.iter();
@@ -103,7 +104,8 @@ impl MasterState {
             .count()
     }
 
-    /// Whether nobody is needed in a moving member's place: it is gone, and the chain has its length without it.
+    /// Returns true if the move of `from` needs no replacement: `from` has left, and the chain has
+    /// its desired length without it.
     #[must_use]
     pub fn is_move_obsolete(
         &self,
@@ -131,7 +133,7 @@ impl MasterState {
             Some(DesiredNodeState::Decommission) => "decommission",
             Some(DesiredNodeState::Return) if !self.is_draining(node) => {
                 return Err(Refused::Invalid(format!(
-                    "node {node} is neither drained nor decommissioned: there is nothing to take back"
+                    "node {node} is neither drained nor decommissioned: there is nothing to undo"
                 )));
             }
             Some(DesiredNodeState::Return) => "undrain",
@@ -154,24 +156,27 @@ impl MasterState {
         Ok(Applied::Kept)
     }
 
-    /// Nothing new goes to a node that is being emptied.
+    /// Refuses to add a draining node to a chain.
     pub(super) fn check_not_draining(&self, node: NodeId) -> Result<(), Refused> {
         if self.is_barred(node) {
             return Err(Refused::Invalid(format!(
-                "node {node} is to be in no chain: `catena node undrain {node}` takes that back"
+                "node {node} is drained or decommissioned: to use it again, run \
+                 `catena node undrain {node}`"
             )));
         }
         Ok(())
     }
 
-    /// The placement loop takes a member out of a chain that can do without it, or for an order in which it comes back
-    /// (DESIGN §4.4). An operator may have taken the order back while the removal was on its way.
+    /// Checks a removal by the placement controller: the chain must have a surplus member, or a
+    /// pending reordering. An operator may have canceled the reordering while the removal was in
+    /// flight.
     pub(super) fn check_placement_removal(
         &self,
         command: &Command,
         chain: &ChainConfig,
     ) -> Result<(), Refused> {
-        // Masters of the first release do not ask, and all have to come to the same state.
+        // Masters of the first release do not check this, and all masters must reach the same
+        // state.
         let asks = self.created_config().level >= Level::RELEASE_0_2;
         let is_spare = chain.members.len() > self.replicas_wanted();
         let in_order = !self.record(chain.shard)?.order.is_empty();
@@ -180,7 +185,7 @@ impl MasterState {
             return Ok(());
         }
         Err(Refused::Invalid(format!(
-            "the new order of shard {} was taken back: every member stays",
+            "the reordering of shard {} was canceled: no member is removed",
             chain.shard
         )))
     }
@@ -218,7 +223,7 @@ impl MasterState {
         let record = self.record_mut(shard)?;
         if record.moves.values().any(|taken| *taken == to) {
             return Err(Refused::Invalid(format!(
-                "node {to} takes another member's place in shard {shard} already"
+                "node {to} is already replacing another member of shard {shard}"
             )));
         }
         record.unwanted.remove(&to);
@@ -254,13 +259,13 @@ impl MasterState {
         let each_once = |nodes: &[NodeId]| nodes.iter().copied().collect::<BTreeSet<_>>();
         if order.len() != members.len() || each_once(order) != each_once(&members) {
             return Err(Refused::Invalid(format!(
-                "shard {shard} has the members {}: name each of them once",
+                "the members of shard {shard} are {}: list each of them exactly once",
                 join_ids(&members)
             )));
         }
         if !record.moves.is_empty() {
             return Err(Refused::Invalid(format!(
-                "a member of shard {shard} is moving: wait until it has"
+                "a member of shard {shard} is being moved: wait until the move is complete"
             )));
         }
         self.record_mut(shard)?.order = order.to_vec();
@@ -270,8 +275,8 @@ impl MasterState {
         Ok(Applied::Kept)
     }
 
-    /// What is reached is wanted no more: a move when its member is out and the other one in, an order when the
-    /// members stand in it, in sync.
+    /// Clears completed requests: a move once the old member is out and the new one in, and an
+    /// order once the members are in that order and in sync.
     pub(super) fn clear_completed_placement(&mut self, shard: ShardId) {
         let Ok(chain) = self.chain(shard).cloned() else {
             return;
@@ -303,7 +308,7 @@ impl MasterState {
             .collect();
         if !held.is_empty() {
             return Err(Refused::Invalid(format!(
-                "node {node} is a member of shard {}: `catena node decommission {node}` first",
+                "node {node} is a member of shard {}: run `catena node decommission {node}` first",
                 held.join(", ")
             )));
         }
@@ -340,7 +345,7 @@ fn check_serves(chain: &ChainConfig) -> Result<(), Refused> {
     Ok(())
 }
 
-/// A chain's members, head first.
+/// Returns the members of a chain, head first.
 fn nodes(chain: &ChainConfig) -> Vec<NodeId> {
     chain.members.iter().map(|m| m.node).collect()
 }
@@ -354,7 +359,7 @@ fn join_ids(nodes: &[NodeId]) -> String {
 mod tests {
     use super::*;
 
-    /// The members after each step, until they stand in the order.
+    /// Returns the members after each step of the reordering.
     fn steps(members: &[u64], order: &[u64]) -> Vec<Vec<u64>> {
         let ids =
             |nodes: &[u64]| -> Vec<NodeId> { nodes.iter().copied().map(NodeId::new).collect() };

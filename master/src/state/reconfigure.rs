@@ -1,10 +1,8 @@
-//! A chain's next shape: a pure function of the chain, the facts and the step.
+//! The reconfiguration rules: a chain's next config as a pure function of the chain and the step.
 //!
-//! This is the table in `docs/internals/protocol.md`, "The next shape of a chain": a test
-//! evaluates every cell of it (`master/tests/state_table.rs`), and fails when
-//! page and code part. Whether the step was made for the present epoch, and
-//! whether an operator wants the node at all, is looked at before
-//! (`state/chains.rs`): here is only what rules M1 to M4 and C4 say.
+//! This module implements rules M1 to M4 and C4, as tabulated in `docs/internals/protocol.md`.
+//! `master/tests/state/table.rs` evaluates every cell of that table. The expected epoch and the
+//! operators' requests are checked earlier, in `chains.rs`.
 
 use std::collections::BTreeSet;
 
@@ -16,24 +14,24 @@ use catena_proto::shared_map::SharedMap;
 use super::command::{ChainStep, Controller, Evidence, Refused, Removal};
 use crate::state::bootstrap;
 
-/// What a step is judged by, besides the chain itself.
+/// The state that a step is checked against, besides the chain itself.
 #[derive(Clone, Copy, Debug)]
 pub struct StepContext<'a> {
-    /// Members in sync for their present stint.
+    /// The members that are in sync in their current membership period.
     pub in_sync: &'a BTreeSet<NodeId>,
-    /// Who wants the step.
+    /// The originator of the step.
     pub by: &'a Controller,
-    /// The registered nodes: their disks count (C4).
+    /// The registered nodes, with their current disks (C4).
     pub nodes: &'a SharedMap<NodeId, NodeInfo>,
-    /// Who follows which chain (M4).
+    /// The learners (M4).
     pub learners: &'a [Learner],
 }
 
-/// What becomes of `chain` by `step`: one epoch on, with another list of members.
+/// Returns the config of `chain` after `step`, in the next epoch.
 ///
 /// # Errors
-/// [`Refused::Rule`] with the rule that forbids it, [`Refused::NoNode`], or [`Refused::Invalid`] for a step that makes
-/// no sense with this chain.
+/// [`Refused::Rule`] if a rule forbids the step, [`Refused::NoNode`] for an unregistered node, or
+/// [`Refused::Invalid`] if the step does not fit the chain.
 pub fn next_chain_config(
     chain: &ChainConfig,
     step: &ChainStep,
@@ -58,17 +56,18 @@ pub fn next_chain_config(
     })
 }
 
-/// C4: the serving epoch that follows a `creating` one.
+/// Returns the serving epoch that follows a `creating` one (C4).
 ///
 /// # Errors
-/// [`Refused::Rule`] while a member is not confirmed, [`Refused::Invalid`] if the chain serves already.
+/// [`Refused::Rule`] if a member is not confirmed in sync, or [`Refused::Invalid`] if the chain
+/// already serves.
 pub fn begin_serving(
     chain: &ChainConfig,
     in_sync: &BTreeSet<NodeId>,
 ) -> Result<ChainConfig, Refused> {
     let next = bootstrap::next_serving_epoch(chain).ok_or_else(|| {
         Refused::Invalid(format!(
-            "shard {} serves already, in epoch {}",
+            "shard {} is already serving, in epoch {}",
             chain.shard, chain.epoch
         ))
     })?;
@@ -77,7 +76,8 @@ pub fn begin_serving(
         return Err(rule(
             "C4",
             format!(
-                "not everybody of the creating epoch is confirmed, {} missing: start what is missing, or remove it",
+                "not every member of the new chain is confirmed in sync ({} missing): start \
+                 or remove the missing members",
                 named(&missing)
             ),
         ));
@@ -85,7 +85,7 @@ pub fn begin_serving(
     Ok(next)
 }
 
-/// M1, M2: any subset may go, as long as somebody in sync stays and every removal has its evidence.
+/// M1, M2: any subset may be removed if an in-sync member stays and each removal has evidence.
 fn remove(
     chain: &ChainConfig,
     removals: &[Removal],
@@ -94,7 +94,7 @@ fn remove(
     let gone: BTreeSet<NodeId> = removals.iter().map(|r| r.node).collect();
     if gone.is_empty() || gone.len() != removals.len() {
         return Err(Refused::Invalid(
-            "a removal names at least one member, and each once".into(),
+            "a removal must name at least one member, and no member twice".into(),
         ));
     }
     for node in &gone {
@@ -115,17 +115,18 @@ fn remove(
         ));
     }
     if chain.phase == ChainPhase::Creating {
-        // C4: nobody has ever served, so there is nothing that a removal could lose and no evidence to ask for. The
-        // next epoch is a creating one again, in which those that stay have to be confirmed, all of them. Without this
-        // a node that dies between its registration and its first report would block its shards for ever.
+        // C4: the chain has never served, so a removal loses nothing and needs no evidence. The
+        // next epoch is `creating` again, and all remaining members must be confirmed. Otherwise a
+        // node that died between its registration and its first report would block its shards
+        // forever.
         return Ok(stay);
     }
     if context.in_sync.is_empty() {
         return Err(rule(
             "M3",
             format!(
-                "no member is in sync: the chain waits for one of them to come back; `catena why chain/{}` shows \
-                 the way out that loses data",
+                "no member is in sync, so the chain waits for one to come back; \
+                 `catena why chain/{}` shows how to recover with data loss",
                 chain.shard
             ),
         ));
@@ -134,7 +135,7 @@ fn remove(
         return Err(rule(
             "M2",
             format!(
-                "no member in sync would be left, of {}: wait until another one is",
+                "no in-sync member would be left (in sync: {}): wait until another member is in sync",
                 named(context.in_sync)
             ),
         ));
@@ -147,7 +148,7 @@ fn remove(
     Ok(stay)
 }
 
-/// M2: what a removal rests on.
+/// M2: checks the evidence for one removal.
 fn check_evidence(
     chain: &ChainConfig,
     removal: &Removal,
@@ -165,16 +166,16 @@ fn check_evidence(
         } => {
             if !stays_in_sync(survivor) {
                 return refuse(format!(
-                    "node {survivor} does not stay as a member in sync: name one that does"
+                    "node {survivor} is not an in-sync member that stays: name one that is"
                 ));
             }
             if *witness == node {
-                return refuse("nobody bears witness to its own death: name another node".into());
+                return refuse("a node cannot confirm its own failure: name another node".into());
             }
             if survivor_reported <= last_sign {
                 return refuse(format!(
-                    "its last sign of life is not older than the last report of node {survivor}: it may be the one \
-                     that lives; wait for a newer report"
+                    "its last contact is not older than the last report of node {survivor}, \
+                     so it may be the one that is alive: wait for a newer report"
                 ));
             }
         }
@@ -185,26 +186,29 @@ fn check_evidence(
         } => {
             if !stays_in_sync(peer) {
                 return refuse(format!(
-                    "node {peer} does not stay as a member in sync: name one that does"
+                    "node {peer} is not an in-sync member that stays: name one that is"
                 ));
             }
             if *epoch != chain.epoch {
                 return refuse(format!(
-                    "node {peer} reported epoch {epoch} and the chain is at {}: wait until it has taken that",
+                    "node {peer} reported epoch {epoch}, but the chain is at epoch {}: wait \
+                     until it has caught up",
                     chain.epoch
                 ));
             }
         }
         Evidence::Unsynced => {
             if in_sync.contains(&node) {
-                return refuse("it is in sync: say that it seems dead, or that it lives".into());
+                return refuse(
+                    "it is in sync, so the removal needs evidence that it is dead or alive".into(),
+                );
             }
         }
     }
     Ok(())
 }
 
-/// M1, M4: one tail, once everybody before it is in sync; it has followed with this very disk.
+/// M1, M4: appends one tail, if all members are in sync and the node is a learner with this disk.
 fn append(
     chain: &ChainConfig,
     node: NodeId,
@@ -224,14 +228,15 @@ fn append(
     if chain.members.len() >= limits::CHAIN_MEMBERS_MAX {
         return Err(full(chain));
     }
-    // M1 says "the previous joiner", the last member. Any member that is not in sync is, or follows, a joiner whose
-    // records come through it, and a damaged one (S1) repairs from the same predecessor: so it is all of them.
+    // M1 names only the previous joiner, the last member. But any member that is not in sync either
+    // is a joiner or precedes one that depends on it for records, and a corrupt member (S1) repairs
+    // from its predecessor in the same way. So all members must be in sync.
     let missing = outside(chain, context.in_sync);
     if !missing.is_empty() {
         return Err(rule(
             "M1",
             format!(
-                "not every member is in sync, {} missing: wait, or remove what is missing",
+                "not every member is in sync ({} missing): wait, or remove the missing members",
                 named(&missing)
             ),
         ));
@@ -239,14 +244,16 @@ fn append(
     if info.disk != disk {
         return Err(rule(
             "C4",
-            format!("node {node} has another disk by now: let it follow with that one"),
+            format!(
+                "node {node} has registered another disk: it must catch up as a learner with that disk"
+            ),
         ));
     }
     let follows = |l: &Learner| (l.shard, l.node, l.disk) == (chain.shard, node, disk);
     if !context.learners.iter().any(follows) {
         return Err(rule(
             "M4",
-            format!("node {node} does not follow the chain: add it as a learner first"),
+            format!("node {node} is not a learner of the chain: add it as a learner first"),
         ));
     }
     let mut members = chain.members.clone();
@@ -258,7 +265,7 @@ fn append(
     Ok(members)
 }
 
-/// M3: by an operator only; the member alone, in a new stint.
+/// M3: only an operator may recover. The node becomes the only member, in a new membership period.
 fn recover(
     chain: &ChainConfig,
     node: NodeId,
@@ -282,10 +289,13 @@ fn recover(
     {
         return Err(rule(
             "C4",
-            format!("node {node} has another disk by now: what it held as a member is gone"),
+            format!(
+                "node {node} has registered another disk: the data that it had as a member is gone"
+            ),
         ));
     }
-    // A former member may be the one that still has the data: one that was removed just before the rest was lost.
+    // The node need not be a member: one that was removed just before the others were lost may
+    // still have the data.
     Ok(vec![Member {
         node,
         disk: info.disk,
@@ -293,11 +303,11 @@ fn recover(
     }])
 }
 
-/// Why a node that has a member entry cannot follow or be appended (C4).
+/// Returns the refusal for adding a node that already has a member entry (C4).
 pub(super) fn entry_exists(chain: &ChainConfig, info: &NodeInfo) -> Refused {
     match chain.member(info.node, info.disk) {
         Some(_) => Refused::Invalid(format!(
-            "node {} is a member of shard {} already",
+            "node {} is already a member of shard {}",
             info.node, chain.shard
         )),
         None => rule(
@@ -312,7 +322,7 @@ pub(super) fn entry_exists(chain: &ChainConfig, info: &NodeInfo) -> Refused {
 
 pub(super) fn full(chain: &ChainConfig) -> Refused {
     Refused::Invalid(format!(
-        "shard {} has {} members, the most that a chain may have: remove one first",
+        "shard {} already has the maximum of {} members: remove one first",
         chain.shard,
         chain.members.len()
     ))
@@ -332,7 +342,7 @@ pub(super) fn no_member(chain: &ChainConfig, node: NodeId) -> Refused {
     ))
 }
 
-/// Members that are not in sync.
+/// Returns the members that are not in sync.
 fn outside(chain: &ChainConfig, in_sync: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
     let nodes = chain.members.iter().map(|m| m.node);
     nodes.filter(|n| !in_sync.contains(n)).collect()

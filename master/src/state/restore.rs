@@ -1,11 +1,10 @@
-//! A state that comes from a backup: frozen until the nodes have said what happened since (DESIGN §4.1).
+//! Restoring the state from a backup. It stays frozen until the nodes have returned their configs.
 //!
-//! Nodes went on without their masters, and with configs that the backup has never
-//! seen. What they hold counts: the newest config of each chain is adopted, and
-//! then everything goes on *beyond* it. Epochs are skipped, so that one which only
-//! an absent node has heard of is never given out twice (C2); the generation rises
-//! above every one that a node has seen, so that each takes the restored state for
-//! newer. Settings are the backup's, as a new version.
+//! Nodes may hold configs that are newer than the backup. The newest config of each chain is
+//! adopted, and the thaw then moves past it. Epochs are skipped, so that an epoch known only to an
+//! absent node is never issued twice (C2). The generation rises above any that a node has seen, so
+//! that every node accepts the restored state as newer. The backup's settings become a new settings
+//! version.
 
 use std::sync::Arc;
 
@@ -20,31 +19,31 @@ use super::command::{Applied, Command, Controller, Refused, WallMs};
 use super::history::History;
 use super::{Change, CreationPlan, MasterState, Mutant, ShardRecord};
 
-/// Epochs that each chain leaves out when a restored state is thawed: more than masters give out in a lifetime of
-/// trouble between the last report of a chain's members and their own end.
+/// The number of epochs that each chain skips at a thaw. It exceeds what the old masters could have
+/// issued after the last config that the chain's members received.
 const EPOCHS_SKIPPED: u64 = 1_000;
 
-/// What a restored state waits for.
+/// The condition on which a restored state thaws.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Frozen {
-    /// Every member of every chain says what it holds.
+    /// Every member of every chain must return its config first.
     UntilAllHaveTold,
-    /// An operator says that those who are missing stay away: whoever has told by now is enough.
+    /// An operator has given up on the missing nodes; the configs received so far suffice.
     UntilNow,
 }
 
-/// Why a backup cannot be restored.
+/// The error for restoring a backup that contains no chain.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the backup holds no chain: there is nothing to restore; begin a new cluster with --bootstrap"
+    "the backup contains no chain, so there is nothing to restore: create a new cluster with --bootstrap"
 )]
 pub struct NothingToRestore;
 
 impl MasterState {
-    /// The state that a cluster goes on with whose masters are lost: this one, frozen.
+    /// Returns a frozen copy of this state, from which new masters take over the cluster.
     ///
     /// # Errors
-    /// [`NothingToRestore`].
+    /// [`NothingToRestore`] if the state has no chain.
     pub fn restored(&self, at: WallMs) -> Result<Self, NothingToRestore> {
         if self.config.as_ref().is_none_or(|c| c.chains.is_empty()) {
             return Err(NothingToRestore);
@@ -91,7 +90,7 @@ impl MasterState {
         self.shards = records.map(|(s, record)| (*s, afresh(record))).collect();
         self.history = History::default();
         self.frozen = Some(Frozen::UntilAllHaveTold);
-        // Settings that were being rolled out are unproven.
+        // Settings that were being rolled out are not known to be good.
         if config.candidate.take().is_some() {
             self.rollouts.present = None;
             config.settings = self.settings.write(command, &config.settings);
@@ -99,7 +98,8 @@ impl MasterState {
         self.log(command, "restore", "cluster");
     }
 
-    /// A state made of what nodes see: of a snapshot object, where no backup is left.
+    /// Builds a state from a cluster config, to restore from the snapshot store when no backup
+    /// exists.
     #[must_use]
     pub fn from_config(config: ClusterConfig) -> Self {
         let replicas = config.chains.values().map(|c| c.members.len()).max();
@@ -118,7 +118,7 @@ impl MasterState {
         let command = Command {
             at: WallMs::default(),
             by: Controller::Operator,
-            cause: "as a snapshot has them".to_owned(),
+            cause: "restored from a config snapshot".to_owned(),
             change: Change::StopWaiting,
         };
         let mut config = config;
@@ -128,13 +128,13 @@ impl MasterState {
         state
     }
 
-    /// What this state waits for before anything is done with it; `None` for all but restored ones.
+    /// Returns the condition for thawing, or `None` if the state is not frozen.
     #[must_use]
     pub const fn frozen(&self) -> Option<Frozen> {
         self.frozen
     }
 
-    /// While frozen, the state takes in what is so; it changes nothing.
+    /// Refuses every change to a frozen state, except those that record facts or end the freeze.
     pub(super) fn check_frozen(&self, change: &Change) -> Result<(), Refused> {
         let takes_in = matches!(
             change,
@@ -150,7 +150,9 @@ impl MasterState {
             return Ok(());
         }
         Err(Refused::Invalid(
-            "the masters were restored from a backup and wait until every member of every chain has told what it holds: `catena status` says who is missing; if they stay away, `catena master thaw` goes on without them"
+            "the masters were restored from a backup and are waiting for every chain member \
+             to return its config: `catena status` lists the missing nodes; to continue \
+             without them, run `catena master thaw`"
                 .to_owned(),
         ))
     }
@@ -163,7 +165,7 @@ impl MasterState {
     ) -> Result<Applied, Refused> {
         if self.frozen.is_none() {
             return Err(Refused::Invalid(
-                "only a restored state adopts what nodes hold".to_owned(),
+                "only a restored state can adopt configs from nodes".to_owned(),
             ));
         }
         let held = self.created_config();
@@ -172,7 +174,7 @@ impl MasterState {
             held.is_none_or(|held| chain.epoch > held.epoch)
         };
         let chains: Vec<ChainConfig> = chains.iter().filter(newer).cloned().collect();
-        // Whoever has registered speaks for itself.
+        // A node's own registration takes precedence.
         let unknown = |info: &&NodeInfo| !held.nodes.contains_key(&info.node);
         let nodes: Vec<NodeInfo> = nodes.iter().filter(unknown).cloned().collect();
         if chains.is_empty() && nodes.is_empty() {
@@ -215,7 +217,8 @@ impl MasterState {
         Applied::Kept
     }
 
-    /// Goes on, beyond everything that a node has seen.
+    /// Unfreezes the state, above every generation, epoch and settings version that nodes have
+    /// seen.
     pub(super) fn thaw(
         &mut self,
         command: &Command,
@@ -226,7 +229,8 @@ impl MasterState {
             return Applied::Kept;
         }
         let held = Arc::clone(self.created_config());
-        // Masters of the first release count on from what was told, and all have to come to the same state.
+        // Masters of the first release do not use the time, and all masters must reach the same
+        // state.
         let moment = match held.level >= Level::RELEASE_0_2 {
             true => command.at,
             false => WallMs::default(),
@@ -252,15 +256,16 @@ impl MasterState {
     }
 }
 
-/// An epoch that no node has seen, not even one that is away and had taken the state of an earlier restore of the same
-/// backup: as with generations, it is the moment at which it began. Masters give out far fewer than one a millisecond.
+/// Returns an epoch that no node has seen, including an absent node that accepted an earlier
+/// restore of the same backup. It is at least the Unix time in milliseconds; masters issue far
+/// fewer than one epoch per millisecond.
 fn epoch_after_restore(reported: Epoch, at: WallMs) -> Epoch {
     Epoch::new(reported.get().saturating_add(EPOCHS_SKIPPED).max(at.0))
 }
 
-/// A generation that no node has seen: neither one that told, nor one that was away and had taken the state of an
-/// earlier restore. Nobody can ask the latter; so a generation is the moment at which it began, in milliseconds, and
-/// only a clock that went back (FAULTS 17) leaves it at what was told.
+/// Returns a generation that no node has seen. An absent node may hold the generation of an earlier
+/// restore and cannot be queried, so the generation is at least the Unix time in milliseconds. Only
+/// if the clock went backward does it depend on the reported generations alone.
 fn generation_after_restore(ours: Generation, seen: Generation, at: WallMs) -> Generation {
     ours.max(seen.next()).max(Generation::new(at.0))
 }
@@ -272,7 +277,7 @@ mod tests {
 
     use super::*;
 
-    /// The chain's epoch after this backup was restored at that moment.
+    /// Returns the chain's epoch after restoring `backup` at the time `ms`.
     fn restored_at(backup: &MasterState, ms: u64) -> Epoch {
         let at = WallMs(ms);
         let mut state = backup.restored(at).expect("it holds a chain");
@@ -312,7 +317,7 @@ mod tests {
         let backup = MasterState::from_config(config);
         let epochs = [1_800_000, 1_801_000].map(|ms| restored_at(&backup, ms));
         assert!(epochs[0] < epochs[1], "{epochs:?}");
-        // A clock that went back is of no use.
+        // With a clock that went backward, only the skipped epochs remain.
         assert_eq!(restored_at(&backup, 0), Epoch::new(1005));
     }
 }

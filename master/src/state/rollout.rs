@@ -1,9 +1,8 @@
-//! Settings on their way through the cluster: how far they are, and how the last ones fared.
+//! The replicated state of the current and the most recent settings rollout.
 //!
-//! Which node acts by which settings is part of what nodes see ([`Candidate`]).
-//! Here is what only the masters need: the plan, the wave, the figures from
-//! before it. When the next wave is due, and whether it may be, is for
-//! [`crate::rollout`] to say; a new leader goes on from here.
+//! The cluster config specifies which nodes apply the new settings ([`Candidate`]). This module
+//! holds what only the masters need: the plan, the current wave and the baseline statistics, from
+//! which a new leader continues. [`crate::rollout`] decides when to advance or roll back.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,32 +20,34 @@ use super::settings::changes;
 #[doc(hidden)]
 pub use crate::compat::state_rollout::*;
 
-/// Waves of a plan; more would be a wave a node in a small cluster, and days in a large one.
+/// The maximum number of waves in a plan. More would mean one wave per node in a small cluster, and
+/// take days in a large one.
 pub const WAVES_MAX: usize = 16;
-/// How long a wave does well before the next one: longer than the minute after which a leak or a timer bites.
+/// The default time for which a wave must be healthy before the next starts. It exceeds the minute
+/// or so that a leak or a timer needs to show.
 pub const SOAK: Duration = Duration::from_secs(2 * 60);
-/// How long all nodes do well before settings count as good (DESIGN §4.5).
+/// The default time for which all nodes must be healthy before the settings count as good.
 pub const LAST_SOAK: Duration = Duration::from_secs(10 * 60);
-/// A soak beyond a day is a mistake in the unit.
+/// The longest soak. A longer one is probably a mistake in the unit.
 pub const SOAK_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// How many nodes have the new settings after a wave.
+/// The total number of nodes that apply the new settings after a wave.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WaveSize {
-    /// So many.
+    /// An absolute number of nodes.
     Nodes(u32),
-    /// So many of a hundred.
+    /// A percentage of the nodes.
     Percent(u32),
 }
 
-/// In which steps settings reach the nodes. After the last wave all have them.
+/// The schedule of a rollout. A final wave with all remaining nodes follows the listed ones.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RolloutPlan {
-    /// The waves; each takes in one node more at least.
+    /// The waves. Each adds at least one node.
     pub waves: Vec<WaveSize>,
-    /// How long each wave has to do well.
+    /// The time for which each wave must be healthy.
     pub soak: Duration,
-    /// And all nodes, before the settings count as good.
+    /// The time for which the final wave must be healthy before the settings count as good.
     pub last_soak: Duration,
 }
 
@@ -69,96 +70,99 @@ impl RolloutPlan {
         let invalid = |reason: String| Err(Refused::Invalid(reason));
         if self.waves.len() > WAVES_MAX {
             let count = self.waves.len();
-            return invalid(format!("{count} waves: {WAVES_MAX} are allowed"));
+            return invalid(format!(
+                "too many waves ({count}): the limit is {WAVES_MAX}"
+            ));
         }
         let bad =
             |share: &&WaveSize| !matches!(share, WaveSize::Nodes(1..) | WaveSize::Percent(1..=100));
         if let Some(share) = self.waves.iter().find(bad) {
             return invalid(format!(
-                "a wave of {share:?}: it is 1 node or more, or 1 to 100 percent"
+                "invalid wave size {share:?}: use at least 1 node, or 1 to 100 percent"
             ));
         }
         if self.soak.max(self.last_soak) > SOAK_MAX {
-            return invalid("a soak of more than a day: take a shorter one".into());
+            return invalid("the soak time exceeds one day: choose a shorter one".into());
         }
         Ok(())
     }
 }
 
-/// What happens to a roll-out. Each names the version that it means, but for the first.
+/// A transition of a rollout. Every step but `Begin` names the settings version that it applies to.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RolloutStep {
-    /// Every node gets to know other values for some settings; nobody acts by them yet.
+    /// Distributes new settings to every node as a candidate, which no node applies yet.
     Begin {
-        /// The new values; the rest stays as it is when this is applied.
+        /// The new values, by setting name. Other settings keep the values that they have at apply.
         values: BTreeMap<String, u64>,
-        /// The way.
+        /// The waves and soak times.
         plan: RolloutPlan,
     },
-    /// The next wave: these nodes act by them too.
+    /// Starts the next wave.
     Widen {
-        /// The settings.
+        /// The version of the candidate settings.
         version: SettingsVersion,
-        /// Who comes in.
+        /// The nodes that start to apply the candidate.
         nodes: BTreeSet<NodeId>,
-        /// How the cluster served before the first wave; only with that one.
+        /// The baseline request statistics of the cluster. Set only for the first wave.
         before: Option<Box<RequestStats>>,
-        /// It is the last one: whoever comes later gets the settings when they are known to be good.
+        /// True for the final wave. Nodes that appear later get the settings when the rollout
+        /// finishes.
         is_last: bool,
     },
-    /// They are known to be good: every node acts by them from now on, also those that come later.
+    /// Makes the candidate the cluster's settings, for all current and future nodes.
     Finish {
-        /// The settings.
+        /// The version of the candidate settings.
         version: SettingsVersion,
     },
-    /// Back to the ones that are known to be good, as a new version.
+    /// Rolls back to the last known good settings, under a new version.
     Back {
-        /// The settings.
+        /// The version of the candidate settings.
         version: SettingsVersion,
     },
-    /// No further wave begins; or it goes on.
+    /// Pauses or resumes the rollout. While it is paused, no wave starts.
     Pause {
-        /// The settings.
+        /// The version of the candidate settings.
         version: SettingsVersion,
-        /// Pause?
+        /// True to pause, false to resume.
         paused: bool,
     },
 }
 
-/// The roll-out that is under way.
+/// A rollout in progress.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rollout {
-    /// The way.
+    /// The waves and soak times.
     pub plan: RolloutPlan,
-    /// Waves that have begun.
+    /// The number of waves that have started.
     pub wave: usize,
-    /// None follows.
+    /// True if the current wave is the final one.
     pub is_last: bool,
-    /// An operator paused it.
+    /// True if an operator has paused the rollout.
     pub paused: bool,
-    /// The cluster state with which nodes were told of it.
+    /// The config position that first contained the candidate.
     pub told: ConfigPosition,
-    /// How the cluster served before the first wave.
+    /// The baseline request statistics of the cluster, from before the first wave.
     pub before: Option<RequestStats>,
-    /// When it began.
+    /// The start time.
     pub began: WallMs,
-    /// Why.
+    /// The reason.
     pub cause: String,
 }
 
-/// How a roll-out ended.
+/// The outcome of a rollout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RolloutEnd {
-    /// Its settings are known to be good.
+    /// The settings were healthy and now apply everywhere.
     Done,
-    /// They did harm, or were refused.
+    /// The settings caused a regression, or a node refused them.
     RolledBack,
-    /// An operator did not want it any more, or changed settings at once.
+    /// An operator aborted the rollout, or changed settings without a rollout.
     Aborted,
 }
 
 impl RolloutEnd {
-    /// The word used in JSON and tables.
+    /// Returns the name used in JSON output and tables.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -169,24 +173,24 @@ impl RolloutEnd {
     }
 }
 
-/// The last roll-out that ended.
+/// The most recently ended rollout.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RolloutEnded {
-    /// How far it had come.
+    /// The state of the rollout when it ended.
     pub rollout: Rollout,
-    /// The settings that were known to be good.
+    /// The last known good settings before the rollout.
     pub before: Settings,
-    /// The ones that were rolled out.
+    /// The settings that were rolled out.
     pub candidate: Candidate,
-    /// How.
+    /// The outcome.
     pub how: RolloutEnd,
-    /// When.
+    /// The end time.
     pub at: WallMs,
-    /// Why.
+    /// The reason.
     pub why: String,
 }
 
-/// The one that is under way, and the last one.
+/// The rollout in progress, and the most recently ended one.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Rollouts {
     pub(super) present: Option<Rollout>,
@@ -194,14 +198,14 @@ pub(super) struct Rollouts {
 }
 
 impl MasterState {
-    /// The roll-out that is under way, and its settings.
+    /// Returns the rollout in progress and its candidate settings.
     #[must_use]
     pub fn rollout(&self) -> Option<(&Rollout, &Candidate)> {
         let candidate = self.config()?.candidate.as_ref()?;
         Some((self.rollouts.present.as_ref()?, candidate))
     }
 
-    /// The last roll-out that ended.
+    /// The most recently ended rollout.
     #[must_use]
     pub const fn rollout_ended(&self) -> Option<&RolloutEnded> {
         self.rollouts.last.as_ref()
@@ -268,7 +272,8 @@ impl MasterState {
         plan.check()?;
         if let Some((_, candidate)) = self.rollout() {
             return Err(Refused::Invalid(format!(
-                "settings {} are being rolled out: `catena rollout status` says how far; wait, or abort that first",
+                "settings {} are being rolled out (see `catena rollout status`): wait for \
+                 that rollout, or abort it first",
                 candidate.settings.version
             )));
         }
@@ -337,7 +342,7 @@ impl MasterState {
         Ok(self.publish_rollout(command, items, "rollout-wave", version))
     }
 
-    /// What is being rolled out, if it is still this version.
+    /// Returns the candidate settings, if they still have this version.
     fn candidate(&self, version: SettingsVersion) -> Result<&Candidate, Refused> {
         let candidate = self.created_config().candidate.as_ref();
         let meant = candidate.filter(|candidate| candidate.settings.version == version);
@@ -348,7 +353,8 @@ impl MasterState {
         })
     }
 
-    /// Remembers how the present roll-out ends, if there is one; what nodes are told of it.
+    /// Records the outcome of the current rollout, if any. Returns the item that clears the
+    /// candidate.
     pub(super) fn end_rollout(&mut self, command: &Command, how: RolloutEnd) -> DeltaItem {
         let config = Arc::clone(self.created_config());
         if let (Some(rollout), Some(candidate)) = (self.rollouts.present.take(), &config.candidate)
@@ -378,7 +384,7 @@ impl MasterState {
     }
 }
 
-/// How events name settings.
+/// Returns the event subject for a settings version.
 pub(super) fn subject(version: SettingsVersion) -> String {
     format!("settings {version}")
 }

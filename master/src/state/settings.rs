@@ -1,7 +1,7 @@
-//! What the cluster's settings are and were: every change makes a new version.
+//! The versions of the cluster's settings. Every change creates a new version.
 //!
-//! Only settings may go back (C1 is about chains), and going back is a change
-//! like any other, so that versions only rise.
+//! Unlike chain configs (C1), settings can be rolled back. A rollback is a change like any other,
+//! so version numbers only rise.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -15,23 +15,24 @@ use super::MasterState;
 use super::command::{Applied, Command, Controller, Refused, WallMs};
 use super::rollout::RolloutEnd;
 
-/// Versions that the history keeps. People change settings a few times a month; a page of them is what one looks at.
+/// The number of versions kept. Settings change a few times a month, and operators look at only the
+/// recent ones.
 pub const SETTINGS_VERSIONS_MAX: usize = 100;
 
-/// One version of the settings, and how it came to be.
+/// One version of the settings, with its origin.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SettingsEntry {
     /// The values.
     pub settings: Settings,
-    /// When the leader proposed it.
+    /// The time at which the leader proposed the command.
     pub at: WallMs,
-    /// Who wanted it.
+    /// The originator of the command.
     pub by: Controller,
-    /// Why, in words.
+    /// The reason, as text for operators.
     pub cause: String,
 }
 
-/// The newest versions, oldest first; the last one is the newest that was made.
+/// The newest settings versions, oldest first.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct SettingsLog {
     entries: VecDeque<SettingsEntry>,
@@ -42,13 +43,13 @@ impl SettingsLog {
         self.entries.iter()
     }
 
-    /// The number that the next version gets.
+    /// Returns the number of the next version.
     fn next(&self) -> SettingsVersion {
         let newest = self.entries.back().map(|entry| entry.settings.version);
         newest.unwrap_or_default().next()
     }
 
-    /// Keeps `values` as a new version, and gives it back with its number.
+    /// Stores `values` as a new version, and returns them with that version number.
     pub(super) fn write(&mut self, command: &Command, values: &Settings) -> Settings {
         let settings = Settings {
             version: self.next(),
@@ -66,7 +67,7 @@ impl SettingsLog {
         settings
     }
 
-    /// The same, with a number above `seen` too.
+    /// Like [`SettingsLog::write`], with a version number that also exceeds `seen`.
     pub(super) fn write_after(
         &mut self,
         command: &Command,
@@ -83,7 +84,7 @@ impl SettingsLog {
 }
 
 impl MasterState {
-    /// The newest versions of the settings, oldest first; at most [`SETTINGS_VERSIONS_MAX`].
+    /// Returns the newest settings versions, oldest first; at most [`SETTINGS_VERSIONS_MAX`].
     pub fn settings_versions(&self) -> impl DoubleEndedIterator<Item = &SettingsEntry> {
         self.settings.entries()
     }
@@ -97,7 +98,7 @@ impl MasterState {
         let rolling = self.rollout().is_some();
         let next = match changed(&held, self.created_config().level, values)? {
             Some(next) => next,
-            // Some nodes may act by others: then this is a change for them.
+            // Some nodes may be applying the candidate, so this is a change for them.
             None if rolling => held.clone(),
             None => return Ok(Applied::Kept),
         };
@@ -116,9 +117,10 @@ impl MasterState {
     }
 }
 
-/// The settings with these values; `None` if they have them already.
+/// Returns `held` with `values` applied, or `None` if that changes nothing.
 ///
-/// What older masters refuse is refused here too, or one log would make different states.
+/// Settings that older masters refuse are refused here too, or one log would lead to different
+/// states.
 pub(super) fn changed(
     held: &Settings,
     level: Level,
@@ -138,7 +140,7 @@ pub(super) fn changed(
     Ok((next != *held).then_some(next))
 }
 
-/// What differs between two settings, for the event log.
+/// Describes the differences between two settings. The text is replicated state; do not reword it.
 pub(super) fn changes(held: &Settings, next: &Settings) -> String {
     let words: Vec<String> = held
         .changes_to(next)

@@ -1,4 +1,4 @@
-//! What the masters know of a shard beyond what nodes see: who is in sync, and whom an operator wants.
+//! The per-shard state that nodes do not see: sync status and operator requests.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,69 +6,68 @@ use catena_proto::config::ChainConfig;
 use catena_proto::ids::NodeId;
 use serde::{Deserialize, Serialize};
 
-/// A shard's record. Its chain and its learners are in the cluster config.
+/// The masters' record of a shard. Its chain and learners are in the cluster config.
 ///
 /// # Why "in sync" outlives an epoch
 ///
-/// A member is confirmed once, for a stint (disk and `joined_epoch`), and stays
-/// so in every later epoch in which that stint goes on. That is safe: at the
-/// moment of S2 its log was durable up to a point that covers all that was
-/// committed, and a commit in any epoch since needed every member of that epoch,
-/// itself among them, to be durable; L2 never cuts at or below what is
-/// committed. So it holds all that is committed for as long as its disk does and
-/// its stint lasts. The model (`jepsen/src/model`) takes the same notion:
-/// there, too, a stint is synced, not an epoch.
+/// A member is confirmed once per membership period (its disk and `joined_epoch`), and stays in
+/// sync in every later epoch of that period. This is safe. At the moment of S2, its durable log
+/// covered everything committed. Every commit since then required all members of its epoch,
+/// including this one, to be durable, and L2 never truncates committed records. So the member holds
+/// every committed record for as long as its disk and its membership last. The model checker uses
+/// the same definition.
 ///
-/// Three things end it: the stint (a removal), the disk (a registration with
-/// another one, C4), and a report that the replica is damaged (S1, `LoseSync`).
+/// Three things end the status: removal from the chain, registration with another disk (C4), and a
+/// report that the replica is corrupt (S1, `LoseSync`).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShardRecord {
-    /// Members confirmed in sync for their present stint (M2); a subset of the chain's members.
+    /// The members confirmed in sync in their current membership period (M2).
     pub(super) in_sync: BTreeSet<NodeId>,
-    /// Removed by an operator: the loop does not bring these back. Never shares a node with `wanted`.
+    /// The nodes that an operator removed, which no controller adds again. Disjoint from `wanted`.
     pub(super) unwanted: BTreeSet<NodeId>,
-    /// Asked for by an operator and not appended yet.
+    /// The nodes that an operator asked to add and that are not members yet.
     pub(super) wanted: BTreeSet<NodeId>,
-    /// Members that are to leave, each with the node that takes its place first.
+    /// The pending moves: each member to replace, with its replacement.
     #[serde(default)]
     pub(super) moves: BTreeMap<NodeId, NodeId>,
-    /// The order in which the members are to stand; empty when any will do.
+    /// The desired order of the members, head first; empty if no reordering is pending.
     #[serde(default)]
     pub(super) order: Vec<NodeId>,
 }
 
 impl ShardRecord {
-    /// Members that are in sync for their present stint (M2).
+    /// Returns the members that are in sync in their current membership period (M2).
     #[must_use]
     pub const fn in_sync(&self) -> &BTreeSet<NodeId> {
         &self.in_sync
     }
 
-    /// Nodes that an operator removed: the membership loop leaves them out.
+    /// Returns the nodes that an operator removed, which no controller adds again.
     #[must_use]
     pub const fn unwanted(&self) -> &BTreeSet<NodeId> {
         &self.unwanted
     }
 
-    /// Nodes that an operator asked for and that are not members yet.
+    /// Returns the nodes that an operator asked to add and that are not members yet.
     #[must_use]
     pub const fn wanted(&self) -> &BTreeSet<NodeId> {
         &self.wanted
     }
 
-    /// Members that are to leave, each with the node that takes its place first.
+    /// The pending moves: each member to replace, with its replacement.
     #[must_use]
     pub const fn moves(&self) -> &BTreeMap<NodeId, NodeId> {
         &self.moves
     }
 
-    /// The order in which the members are to stand; empty when any will do.
+    /// The desired order of the members, head first; empty if no reordering is pending.
     #[must_use]
     pub fn order(&self) -> &[NodeId] {
         &self.order
     }
 
-    /// Takes over what still holds when `next` follows `held`: only stints that go on.
+    /// Keeps the sync status of the members whose membership period continues from `held` to
+    /// `next`.
     pub(super) fn carry_over(&mut self, held: &ChainConfig, next: &ChainConfig) {
         self.in_sync.retain(|node| {
             let period =

@@ -1,4 +1,4 @@
-//! Differences between what is desired and what is observed.
+//! The differences between the desired and the observed state, and their descriptions.
 
 mod rebalance;
 
@@ -10,49 +10,49 @@ use catena_proto::ids::{DiskId, Epoch, NodeId, ShardId};
 
 pub use self::rebalance::RebalanceStep;
 
-/// What the leader misses of a node that seems dead.
+/// The reason why a node seems dead to the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum AbsenceReason {
-    /// It never subscribed to this leader.
+    /// The node has never subscribed to this leader.
     NeverCame,
-    /// Its subscription broke.
+    /// The node's subscription ended.
     Broken,
-    /// It is connected and reports nothing.
+    /// The node is connected but sends no reports.
     Silent,
 }
 
 impl AbsenceReason {
-    /// As it stands in a cause, after "node 3".
+    /// Returns the text that follows "node 3" in an event's cause.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::NeverCame => "has not subscribed to this leader",
             Self::Broken => "has lost its subscription",
-            Self::Silent => "is connected and reports nothing",
+            Self::Silent => "is connected but not reporting",
         }
     }
 }
 
-/// What of a member is slow.
+/// The component of a member that is slow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum SlowComponent {
-    /// Appending to its log, or syncing it.
+    /// Appending to the log, including fsync.
     Log,
-    /// The way to it and back.
+    /// The network round trip to the member.
     Link,
 }
 
-/// One difference.
+/// One difference between the desired and the observed state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Discrepancy {
-    /// A creating chain is whole and in sync, and does not serve yet (C4).
+    /// All members of a `creating` chain are in sync, but it does not serve yet (C4).
     Created {
         /// The shard.
         shard: ShardId,
-        /// Its epoch.
+        /// The `creating` epoch.
         epoch: Epoch,
     },
-    /// A member reported in sync, and the state does not know (M2).
+    /// A member reports that it is in sync, which the state has not recorded yet (M2).
     InSyncUnconfirmed {
         /// The shard.
         shard: ShardId,
@@ -60,48 +60,50 @@ pub enum Discrepancy {
         node: NodeId,
         /// The epoch of the chain and of the report.
         epoch: Epoch,
-        /// Its stint.
+        /// The epoch in which the member joined, which identifies its membership period.
         joined_epoch: Epoch,
-        /// Its disk.
+        /// The node's disk ID.
         disk: DiskId,
     },
-    /// A member that counts as in sync reports that it is not, for the same stint: it found its data damaged (S1).
+    /// A member that is recorded as in sync reports that it is not, in the same membership period.
+    /// It has found its data corrupt (S1).
     SyncLost {
         /// The shard.
         shard: ShardId,
         /// The member.
         node: NodeId,
-        /// Its stint.
+        /// The epoch in which the member joined, which identifies its membership period.
         joined_epoch: Epoch,
-        /// Its disk.
+        /// The node's disk ID.
         disk: DiskId,
     },
-    /// A member gives no sign of life; whether it is dead needs a witness.
+    /// The leader has lost contact with a member. Excluding it needs confirmation from a peer.
     SeemsDead {
         /// The node.
         node: NodeId,
-        /// What is missed.
+        /// The kind of absence.
         sign: AbsenceReason,
     },
-    /// Neighbours that both report, of which at least one does not hear the other (FAULTS 19).
+    /// Two chain neighbors both report to the leader, but at least one cannot reach the other.
     LinkBroken {
-        /// The one with the lower id.
+        /// The node with the lower ID.
         low: NodeId,
-        /// The other.
+        /// The node with the higher ID.
         high: NodeId,
     },
-    /// A connected node holds, or has in force, an older state than the desired one.
+    /// A connected node's acknowledged or effective config is older than the desired one.
     Stale {
         /// The node.
         node: NodeId,
-        /// The desired state.
+        /// The desired config position.
         wanted: ConfigPosition,
-        /// What it has persisted.
+        /// The position that the node has persisted.
         acked: ConfigPosition,
-        /// What is in force there.
+        /// The position that is in effect on the node's replicas.
         effective: ConfigPosition,
     },
-    /// A connected member's replica is in an older epoch than its chain, whatever the node has acked.
+    /// A connected member's replica is in an older epoch than its chain, regardless of what the
+    /// node has acknowledged.
     ReplicaStale {
         /// The node.
         node: NodeId,
@@ -109,45 +111,47 @@ pub enum Discrepancy {
         shard: ShardId,
         /// The chain's epoch.
         wanted: Epoch,
-        /// The replica's; zero when the node reports no such replica.
+        /// The replica's epoch; zero if the node reports no such replica.
         held: Epoch,
     },
-    /// A connected node refuses what it is sent.
+    /// A connected node refuses a config push.
     Refusing {
         /// The node.
         node: NodeId,
-        /// The state that the push led to.
+        /// The target position of the push.
         to: ConfigPosition,
-        /// Its reason.
+        /// The reason that the node gave.
         reason: String,
     },
-    /// A member entry names a disk that its node has no more: it never comes back as it is (C4).
+    /// A member entry names a disk that its node no longer has, so that member can never return
+    /// (C4).
     WrongDisk {
         /// The shard.
         shard: ShardId,
         /// The node.
         node: NodeId,
-        /// The disk that the chain names.
+        /// The disk in the member entry.
         named: DiskId,
-        /// The disk that is registered.
+        /// The node's registered disk.
         registered: DiskId,
     },
-    /// The head is not synced and others are: it never becomes so by itself (S2), and the chain waits for it.
+    /// The head is not synced while other members are. It cannot recover by itself (S2), and blocks
+    /// the chain.
     HeadUnsynced {
         /// The shard.
         shard: ShardId,
         /// The head.
         node: NodeId,
     },
-    /// A member is slower than its fellows, and all of them say so (FAULTS 16).
+    /// A member is slower than its peers, according to all of them.
     Slow {
         /// The node.
         node: NodeId,
-        /// What of it.
+        /// The slow component.
         part: SlowComponent,
-        /// How long that takes, as the fellow says that sees it best.
+        /// The lowest latency that any peer measures for the node.
         took: Duration,
-        /// How long it takes with the others.
+        /// The median latency of its peers.
         others: Duration,
     },
     /// A node reports that it refuses writes for lack of disk space.
@@ -155,50 +159,50 @@ pub enum Discrepancy {
         /// The node.
         node: NodeId,
     },
-    /// A chain has fewer members than wanted.
+    /// A chain has fewer members than desired.
     Short {
         /// The shard.
         shard: ShardId,
-        /// Members it has and keeps.
+        /// The number of members that stay.
         members: usize,
-        /// Members that are to leave it.
+        /// The number of members that are due to leave.
         leaving: usize,
-        /// Members wanted.
+        /// The desired number of members.
         wanted: usize,
     },
-    /// Two members share a failure domain though a node of another one could take the place of the second.
+    /// Two members share a zone, although a node in another zone could replace one of them.
     SharedZone {
         /// The shard.
         shard: ShardId,
         /// The member that would move.
         from: NodeId,
-        /// The node that could take its place.
+        /// The node that could replace it.
         to: NodeId,
-        /// The zone that is shared.
+        /// The shared zone.
         zone: String,
     },
-    /// Some nodes carry more chains, heads or tails than others, and one change would make it more even.
+    /// Chains, heads or tails are spread unevenly, and one step would improve the balance.
     Uneven {
         /// The change.
         better: RebalanceStep,
-        /// A node waits for its share: nothing is gained by leaving the cluster in peace first.
+        /// True if an undrained node is waiting for its share, so the step skips the usual delay.
         at_once: bool,
     },
-    /// A node that was to be emptied once has its share of the chains again.
+    /// An undrained node has its share of the chains again.
     Returned {
         /// The node.
         node: NodeId,
     },
-    /// The node that is to take a member's place cannot.
+    /// A pending move cannot complete.
     MoveStuck {
         /// The shard.
         shard: ShardId,
         /// The member that would leave.
         from: NodeId,
-        /// The node that cannot come.
+        /// The replacement that cannot join.
         to: NodeId,
     },
-    /// A member was asked to stop, and wants to be out of its chains before it does.
+    /// A member is shutting down gracefully, and wants to leave its chains first.
     Leaving {
         /// The node.
         node: NodeId,
@@ -209,18 +213,18 @@ pub enum Discrepancy {
         shard: ShardId,
         /// The learner.
         node: NodeId,
-        /// Its disk.
+        /// The node's disk ID.
         disk: DiskId,
-        /// Records that it lacks, by the latest reports.
+        /// The number of records that the learner lacks, by the latest reports.
         lag: u64,
     },
-    /// A learner that will never be, or need not be, a member.
+    /// A learner that cannot, or need not, become a member.
     UselessLearner {
         /// The shard.
         shard: ShardId,
         /// The learner.
         node: NodeId,
-        /// Why.
+        /// The reason.
         why: DropReason,
     },
     /// A node stores a replica that rule M5 allows it to delete.
@@ -232,54 +236,54 @@ pub enum Discrepancy {
         /// The epoch of the chain and of the replica.
         epoch: Epoch,
     },
-    /// The last member in sync is stale or refuses: it is never excluded (DESIGN §4.3).
+    /// The last in-sync member is stale or refuses a push. It is never excluded.
     LastInSyncStale {
         /// The shard.
         shard: ShardId,
         /// The member.
         node: NodeId,
     },
-    /// A restored state waits for this member's word on what it holds.
+    /// A restored state is waiting for this member to return its config.
     Untold {
         /// The shard.
         shard: ShardId,
         /// The member.
         node: NodeId,
     },
-    /// No member in sync gives a sign of life: the chain waits for one (M3).
+    /// No in-sync member is reachable, so the chain waits for one to return (M3).
     Blocked {
         /// The shard.
         shard: ShardId,
     },
 }
 
-/// Why a learner makes no sense.
+/// The reason why a learner is dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DropReason {
-    /// Its node is not registered, or gives no sign of life.
+    /// The node is unregistered or unreachable.
     Gone,
-    /// Its disk is not the registered one.
+    /// The node has registered another disk.
     DiskChanged,
-    /// The chain has its length.
+    /// The chain has its desired length.
     ChainFull,
-    /// An operator removed it.
+    /// An operator removed the node from this chain.
     Unwanted,
-    /// It is to be in no chain, or not in this one.
+    /// The node is draining, or is being moved out of this chain.
     Leaves,
-    /// Its disk is full.
+    /// The node's disk is full.
     DiskFull,
 }
 
 impl DropReason {
-    /// As it stands in a cause.
+    /// Returns the text for an event's cause.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Gone => "its node is gone",
-            Self::DiskChanged => "its node has another disk by now",
-            Self::ChainFull => "the chain has all the members that it wants",
+            Self::DiskChanged => "its node has registered another disk",
+            Self::ChainFull => "the chain has its desired length",
             Self::Unwanted => "an operator removed it",
-            Self::Leaves => "its node is to leave",
+            Self::Leaves => "its node is draining or being moved out",
             Self::DiskFull => "its disk is full",
         }
     }
@@ -296,7 +300,7 @@ impl Discrepancy {
         }
     }
 
-    /// Its kind in a word, for tables and metrics.
+    /// Returns the name of the kind, for tables and metrics.
     #[must_use]
     pub const fn kind(&self) -> &'static str {
         match self {
@@ -327,7 +331,7 @@ impl Discrepancy {
         }
     }
 
-    /// The shard that it concerns, if it is one shard's.
+    /// Returns the shard that the discrepancy concerns, if it is specific to one.
     #[must_use]
     pub const fn shard(&self) -> Option<ShardId> {
         match self {
@@ -358,7 +362,7 @@ impl Discrepancy {
         }
     }
 
-    /// The node that it concerns, if it is one node's.
+    /// Returns the node that the discrepancy concerns, if it is specific to one.
     #[must_use]
     pub const fn node(&self) -> Option<NodeId> {
         match self {
@@ -402,11 +406,11 @@ impl fmt::Display for Discrepancy {
             } => write!(f, "node {node} is in sync in shard {shard}, epoch {epoch}"),
             Self::SyncLost { shard, node, .. } => write!(
                 f,
-                "node {node} reports that its replica of shard {shard} is not synced any more (S1)"
+                "node {node} reports that its replica of shard {shard} is no longer synced (S1)"
             ),
             Self::SeemsDead { node, sign } => write!(f, "node {node} {}", sign.as_str()),
             Self::LinkBroken { low, high } => {
-                write!(f, "the link of nodes {low} and {high} is broken")
+                write!(f, "the link between nodes {low} and {high} is broken")
             }
             Self::Stale {
                 node,
@@ -416,7 +420,7 @@ impl fmt::Display for Discrepancy {
                 ..
             } => write!(
                 f,
-                "node {node} stays behind: version {} is wanted, it has accepted {} and {} is in force",
+                "node {node} is stale: the desired version is {}, it has accepted {}, and {} is in effect",
                 wanted.version, acked.version, effective.version
             ),
             Self::ReplicaStale {
@@ -427,7 +431,8 @@ impl fmt::Display for Discrepancy {
                 ..
             } => write!(
                 f,
-                "node {node} stays behind: its replica of shard {shard} is in epoch {held}, the chain in {wanted}"
+                "node {node} is stale: its replica of shard {shard} is in epoch {held}, but \
+                 the chain is in epoch {wanted}"
             ),
             Self::Refusing { node, to, reason } => {
                 write!(f, "node {node} refuses version {}: {reason}", to.version)
@@ -439,11 +444,12 @@ impl fmt::Display for Discrepancy {
                 registered,
             } => write!(
                 f,
-                "node {node} has disk {registered} by now, shard {shard} names disk {named} (C4)"
+                "node {node} now has disk {registered}, but shard {shard} lists disk {named} (C4)"
             ),
             Self::HeadUnsynced { shard, node } => write!(
                 f,
-                "node {node} heads shard {shard} and is not synced: it has nobody to repair from (S2)"
+                "node {node} is the head of shard {shard} and is not synced: it has no \
+                 predecessor to repair from (S2)"
             ),
             Self::Short {
                 shard,
@@ -451,10 +457,10 @@ impl fmt::Display for Discrepancy {
                 leaving,
                 wanted,
             } => {
-                write!(f, "shard {shard} has {members} of {wanted} wanted members")?;
+                write!(f, "shard {shard} has {members} of {wanted} desired members")?;
                 match leaving {
                     0 => Ok(()),
-                    _ => write!(f, " and {leaving} that is to leave"),
+                    _ => write!(f, " and {leaving} leaving"),
                 }
             }
             Self::SharedZone {
@@ -464,7 +470,8 @@ impl fmt::Display for Discrepancy {
                 zone,
             } => write!(
                 f,
-                "node {from} shares zone {zone} with another member of shard {shard}, and node {to} is in one of its own"
+                "node {from} shares zone {zone} with another member of shard {shard}, and \
+                 node {to} is in an unused zone"
             ),
             Self::Slow {
                 node,
@@ -473,12 +480,12 @@ impl fmt::Display for Discrepancy {
                 others,
             } => {
                 let what = match part {
-                    SlowComponent::Log => "a record waits for its log for",
-                    SlowComponent::Link => "a frame to it and back takes",
+                    SlowComponent::Log => "its log latency is",
+                    SlowComponent::Link => "its round-trip time is",
                 };
                 write!(
                     f,
-                    "node {node} is slower than its fellows: {what} {} ms, with them {} ms",
+                    "node {node} is slower than its peers: {what} {} ms, theirs {} ms",
                     took.as_millis(),
                     others.as_millis()
                 )
@@ -488,34 +495,33 @@ impl fmt::Display for Discrepancy {
             Self::Returned { node } => {
                 write!(f, "node {node} has its share of the chains")
             }
-            Self::Leaving { node } => write!(f, "node {node} was asked to stop"),
-            Self::MoveStuck { shard, from, to } => write!(
-                f,
-                "node {to} cannot take the place of node {from} in shard {shard}"
-            ),
+            Self::Leaving { node } => write!(f, "node {node} is shutting down"),
+            Self::MoveStuck { shard, from, to } => {
+                write!(f, "node {to} cannot replace node {from} in shard {shard}")
+            }
             Self::CaughtUp {
                 shard, node, lag, ..
             } => write!(
                 f,
-                "learner {node} of shard {shard} has caught up to {lag} records"
+                "learner {node} of shard {shard} has caught up to within {lag} records"
             ),
             Self::UselessLearner { shard, node, why } => {
                 write!(f, "learner {node} of shard {shard}: {}", why.as_str())
             }
             Self::RedundantReplica { shard, node, .. } => write!(
                 f,
-                "the removed replica of shard {shard} on node {node} is to be deleted (M5)"
+                "the removed replica of shard {shard} on node {node} can be deleted (M5)"
             ),
             Self::LastInSyncStale { shard, node } => write!(
                 f,
-                "node {node} stays behind and is the last in-sync member of shard {shard}"
+                "node {node} is stale and is the last in-sync member of shard {shard}"
             ),
             Self::Untold { shard, node } => write!(
                 f,
-                "node {node} of shard {shard} has not told what it holds since the masters were restored"
+                "node {node} of shard {shard} has not returned its config since the masters were restored"
             ),
             Self::Blocked { shard } => {
-                write!(f, "no in-sync member of shard {shard} gives a sign of life")
+                write!(f, "no in-sync member of shard {shard} is reachable")
             }
         }
     }

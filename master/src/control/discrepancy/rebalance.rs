@@ -1,4 +1,4 @@
-//! One change that makes the load of a cluster more even.
+//! One rebalancing step: a change that spreads the cluster's load more evenly.
 
 use std::fmt;
 
@@ -6,29 +6,29 @@ use catena_proto::ids::{NodeId, ShardId};
 
 use crate::state::Change;
 
-/// A change of one chain.
+/// A change to one chain that improves placement.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RebalanceStep {
-    /// A member gives its place to a node that carries fewer chains, or is in a zone of its own.
+    /// Replaces a member with a node that is in fewer chains, or in an unused zone.
     Move {
         /// The shard.
         shard: ShardId,
-        /// The member.
+        /// The member to replace.
         from: NodeId,
-        /// The node.
+        /// The replacement.
         to: NodeId,
     },
-    /// The members stand in another order: others are head and tail.
+    /// Reorders the members, so that other nodes become head and tail.
     Order {
         /// The shard.
         shard: ShardId,
-        /// Head first.
+        /// The new order, head first.
         order: Vec<NodeId>,
     },
 }
 
 impl RebalanceStep {
-    /// Who has more to do afterwards.
+    /// Returns the node whose load the step increases.
     pub(crate) fn gaining_node(&self) -> Option<NodeId> {
         match self {
             Self::Move { to, .. } => Some(*to),
@@ -42,7 +42,7 @@ impl RebalanceStep {
         }
     }
 
-    /// The wish that brings it about.
+    /// Returns the change that requests this step.
     pub(crate) fn change(self) -> Change {
         match self {
             Self::Move { shard, from, to } => Change::MoveMember {
@@ -60,11 +60,11 @@ impl fmt::Display for RebalanceStep {
         match self {
             Self::Move { shard, from, to } => write!(
                 f,
-                "node {from} carries more chains than node {to}, which could take its place in shard {shard}"
+                "node {from} is in more chains than node {to}, which can replace it in shard {shard}"
             ),
             Self::Order { shard, .. } => write!(
                 f,
-                "heads and tails are more even with shard {shard} in another order"
+                "reordering shard {shard} spreads heads and tails more evenly"
             ),
         }
     }

@@ -1,4 +1,5 @@
-//! Admissions: spares and returning nodes follow as learners, and are appended when they have caught up (M4).
+//! Admission to chains: spares and returning nodes join as learners, and are appended once they
+//! have caught up (M4).
 
 use std::collections::BTreeSet;
 
@@ -12,16 +13,16 @@ use crate::control::limits::SPARE_AFTER;
 use crate::control::round::Round;
 use crate::state::{ChainStep, Change};
 
-/// What a new member is for: it decides who comes first when the budget is short.
+/// The purpose of a new member. Repairs take precedence when the transfer budget is short.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Need {
     /// The chain has lost a member.
     Repair,
-    /// It has all of them, and one is to leave.
+    /// The chain has its desired length, but a member has to leave.
     Move,
 }
 
-/// Drops learners that make no sense, appends those that have caught up, and looks for new ones where members lack.
+/// Drops useless learners, appends those that have caught up, and adds learners to short chains.
 pub(crate) fn run(round: &mut Round<'_>) {
     let dropped = drop_useless(round);
     append(round);
@@ -62,7 +63,7 @@ fn append(round: &mut Round<'_>) {
     }
 }
 
-/// Nodes that an operator asked for follow, whatever the chain's length.
+/// Adds the nodes that an operator requested as learners, regardless of the chain's length.
 fn wanted(round: &mut Round<'_>, budget: &mut TransferBudget) {
     let wanted: Vec<(ShardId, NodeId)> = round
         .desired
@@ -70,12 +71,12 @@ fn wanted(round: &mut Round<'_>, budget: &mut TransferBudget) {
         .flat_map(|(shard, record)| record.wanted().iter().map(|node| (*shard, *node)))
         .collect();
     for (shard, node) in wanted {
-        let cause = format!("an operator wants node {node} as a member of shard {shard}");
+        let cause = format!("an operator requested node {node} as a member of shard {shard}");
         follow(round, budget, shard, node, cause);
     }
 }
 
-/// Whoever is to take another one's place follows before that one leaves.
+/// Adds the target of each pending move as a learner, before the old member leaves.
 fn successors(round: &mut Round<'_>, budget: &mut TransferBudget) {
     let moves: Vec<(ShardId, NodeId, NodeId)> = round
         .desired
@@ -90,13 +91,13 @@ fn successors(round: &mut Round<'_>, budget: &mut TransferBudget) {
         .collect();
     for (shard, from, to) in moves {
         if budget.allows_move() {
-            let cause = format!("node {to} is to take the place of node {from} in shard {shard}");
+            let cause = format!("node {to} replaces node {from} in shard {shard}");
             follow(round, budget, shard, to, cause);
         }
     }
 }
 
-/// This very node follows, if it can and the budget allows.
+/// Adds `node` as a learner, if it is eligible and the budget allows.
 fn follow(
     round: &mut Round<'_>,
     budget: &mut TransferBudget,
@@ -117,10 +118,11 @@ fn follow(
     }
 }
 
-/// A node for each chain that lacks members: one that was there lately (its log is close), else a spare.
+/// Adds a learner to each short chain: a recent member if possible, since its log is nearly
+/// current, and otherwise a spare.
 fn fill(round: &mut Round<'_>, need: Need, budget: &mut TransferBudget) {
     for discrepancy in round.found {
-        // Chains may lack members by the thousand: nobody is looked for who would have to wait.
+        // Thousands of chains may be short. Skip the search once the budget is used up.
         if !budget.has_capacity() {
             return;
         }
@@ -143,7 +145,7 @@ fn fill(round: &mut Round<'_>, need: Need, budget: &mut TransferBudget) {
         if need == Need::Move && !budget.allows_move() {
             return;
         }
-        // Nobody is waited for when nobody was lost.
+        // The delay gives a lost member time to return, so it does not apply to moves.
         let spares_too = is_full_length
             || round.age(discrepancy) >= SPARE_AFTER
             || record.in_sync().len() < 2
@@ -152,7 +154,10 @@ fn fill(round: &mut Round<'_>, need: Need, budget: &mut TransferBudget) {
             continue;
         };
         budget.add(shard, node);
-        let cause = format!("{discrepancy}; node {node} reports and {}", reason.as_str());
+        let cause = format!(
+            "{discrepancy}; node {node} is healthy and {}",
+            reason.as_str()
+        );
         round.propose(cause, Change::AddLearner { shard, node });
     }
 }

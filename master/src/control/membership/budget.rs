@@ -1,4 +1,5 @@
-//! What is copied now, and the one budget for all of it, repairs and moves together (FAULTS 31).
+//! The budget for concurrent state transfers, shared by repairs and moves so that they cannot
+//! overload the cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,21 +8,21 @@ use catena_proto::ids::{NodeId, ShardId};
 use crate::control::limits::{LEARNERS_PER_NODE_MAX, moves_max, transfers_max};
 use crate::control::round::Round;
 
-/// Learners under way, with those that this call adds, and the chains that each node carries.
+/// The transfers in flight, including those started in this round, and the load of each node.
 #[derive(Clone, Debug)]
 pub(crate) struct TransferBudget {
-    /// Chains that a node is a member or a learner of.
+    /// The number of chains in which each node is a member or learner.
     chains: BTreeMap<NodeId, usize>,
-    /// Chains that it follows.
+    /// The number of chains in which each node is a learner.
     follows: BTreeMap<NodeId, usize>,
-    /// Shards that have a learner.
+    /// The shards that have a learner.
     begun: BTreeSet<ShardId>,
-    /// Learners that are dropped in this call: they are not taken again at once.
+    /// The learners dropped in this round, which must not be added again at once.
     dropped: BTreeSet<(ShardId, NodeId)>,
     in_flight: usize,
-    /// Registered nodes: the budget grows with them.
+    /// The number of registered nodes. The budget grows with it.
     nodes: usize,
-    /// For plans, the budget says only when.
+    /// True to ignore the limits. They only delay transfers, so forecasts leave them out.
     unbounded: bool,
 }
 
@@ -48,13 +49,13 @@ impl TransferBudget {
         budget
     }
 
-    /// The same load, with room for everything.
+    /// Returns the same load without any limit.
     pub(crate) fn without_budget(mut self) -> Self {
         self.unbounded = true;
         self
     }
 
-    /// `node` begins to follow `shard`.
+    /// Records that `node` becomes a learner of `shard`.
     pub(crate) fn add(&mut self, shard: ShardId, node: NodeId) {
         *self.chains.entry(node).or_default() += 1;
         *self.follows.entry(node).or_default() += 1;
@@ -62,12 +63,13 @@ impl TransferBudget {
         self.in_flight += 1;
     }
 
-    /// Chains that a node carries.
+    /// Returns the number of chains in which `node` is a member or learner.
     pub(crate) fn chains(&self, node: NodeId) -> usize {
         self.chains.get(&node).copied().unwrap_or(0)
     }
 
-    /// One copy at a time is what a chain is slowed down by least; the state holds the loops to it.
+    /// Returns true if the shard has a learner. The state machine allows controllers only one per
+    /// shard, which slows the chain least.
     pub(crate) fn has_learner(&self, shard: ShardId) -> bool {
         self.begun.contains(&shard)
     }
@@ -76,27 +78,29 @@ impl TransferBudget {
         self.dropped.contains(&(shard, node))
     }
 
-    /// Whether the budget has room for a repair on any node.
+    /// Returns true if the cluster-wide budget allows another repair.
     pub(crate) const fn has_capacity(&self) -> bool {
         self.in_flight < transfers_max(self.nodes) || self.unbounded
     }
 
-    /// Whether the budget has room for a repair on this node.
+    /// Returns true if the budget allows another repair on this node.
     pub(crate) fn allows_learner(&self, node: NodeId) -> bool {
         let follows = self.follows.get(&node).copied().unwrap_or(0);
         self.has_capacity() && (follows < LEARNERS_PER_NODE_MAX || self.unbounded)
     }
 
-    /// Whether the budget has room for a move: repairs come first, and leave a part of it free.
+    /// Returns true if the budget allows another move. Moves get only a fraction of it, since
+    /// repairs come first.
     pub(crate) fn allows_move(&self) -> bool {
         self.in_flight < moves_max(self.nodes) || self.unbounded
     }
 
-    /// The budget in words.
+    /// Describes the budget for operators.
     pub(crate) fn describe(&self) -> String {
         let (budget, moves) = (transfers_max(self.nodes), moves_max(self.nodes));
         format!(
-            "{} copies are under way: repairs begin while there are fewer than {budget}, moves while fewer than {moves}",
+            "{} state transfers are in progress: repairs start while there are fewer than \
+             {budget}, and moves while there are fewer than {moves}",
             self.in_flight
         )
     }

@@ -1,4 +1,4 @@
-//! Who could join a chain, who of them is the best, and why the others cannot.
+//! Selects the node that joins a chain, and explains why other nodes are ineligible.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -13,44 +13,44 @@ use super::budget::TransferBudget;
 use crate::control::round::Round;
 use crate::state::ShardRecord;
 
-/// Why a node cannot join a chain now.
+/// The reason why a node cannot join a chain now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Ineligible {
-    /// It is in the chain, or follows it; or nobody can join.
+    /// The node is already a member or learner, or the chain accepts no new member.
     NotFree,
-    /// It is to be emptied, or to leave this chain.
+    /// The node is draining, or is being moved out of this chain.
     ToLeave,
-    /// An operator removed it.
+    /// An operator removed the node from this chain.
     Unwanted,
-    /// It does not report, stays behind, or its disk is full.
+    /// The node does not report, is stale, or has a full disk.
     Unhealthy,
-    /// Its disk is almost full, and it would have to copy the shard.
+    /// The node's disk is almost full, and it would need a full state transfer.
     LowSpace,
-    /// It was excluded again and again, and waits (FAULTS 21).
+    /// The node was excluded repeatedly, and must wait for this long.
     Flapping(Duration),
-    /// It copies as many chains as it may, or the cluster does.
+    /// The transfer budget of the node or of the cluster is used up.
     Busy,
 }
 
 impl fmt::Display for Ineligible {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::NotFree => f.write_str("is in the chain already"),
-            Self::ToLeave => f.write_str("is to leave itself"),
-            Self::Unwanted => f.write_str("was removed from it by an operator"),
-            Self::Unhealthy => f.write_str("does not report, is behind or has a full disk"),
+            Self::NotFree => f.write_str("is already in the chain"),
+            Self::ToLeave => f.write_str("is draining or being moved out"),
+            Self::Unwanted => f.write_str("was removed from the chain by an operator"),
+            Self::Unhealthy => f.write_str("is not reporting, is stale or has a full disk"),
             Self::LowSpace => f.write_str("is low on disk space"),
             Self::Flapping(left) => write!(
                 f,
-                "was excluded again and again and waits {} s more",
+                "is flapping and must wait another {} s",
                 left.as_secs() + 1
             ),
-            Self::Busy => f.write_str("has to wait for the budget of copies"),
+            Self::Busy => f.write_str("is waiting for the state transfer budget"),
         }
     }
 }
 
-/// Why `node` cannot join; `None` if it can.
+/// Returns the reason why `node` cannot join, or `None` if it can.
 pub(crate) fn ineligibility(
     round: &Round<'_>,
     chain: &ChainConfig,
@@ -90,7 +90,7 @@ fn is_returning(
         && seen.is_some_and(|seen| seen.replica(chain.shard).is_some())
 }
 
-/// Why nobody can join the chain, node by node.
+/// Explains, node by node, why none can join the chain.
 pub(crate) fn describe_no_candidate(
     round: &Round<'_>,
     chain: &ChainConfig,
@@ -109,38 +109,39 @@ pub(crate) fn describe_no_candidate(
     let others: Vec<String> = others.take(LISTED_NODES_MAX).collect();
     if others.is_empty() {
         let all = round.config.nodes.len();
-        return format!("no node can take another place: all {all} that there are, are in it");
+        return format!("no node can join: all {all} registered nodes are already in the chain");
     }
-    format!("no node can take another place: {}", others.join("; "))
+    format!("no node can join: {}", others.join("; "))
 }
 
-/// Nodes that an explanation names: the first few say what is wrong with all of them.
+/// The maximum number of nodes in an explanation. The first few are representative.
 const LISTED_NODES_MAX: usize = 8;
 
-/// Why a node is chosen.
+/// The reason why a node is selected, in order of preference.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum SelectionReason {
-    /// The chain's order names it: it left to come back as tail.
+    /// The node left for a reordering and rejoins as the tail.
     Reordering,
-    /// It was a member lately: its log is close.
+    /// The node was a member recently, so its log is nearly current.
     RecentMember,
-    /// It is spare.
+    /// The node is a spare.
     Spare,
 }
 
 impl SelectionReason {
-    /// As it stands in a cause, after "node 3 reports and".
+    /// Returns the text that follows "node 3 is healthy and" in an event's cause.
     pub(crate) const fn as_str(self) -> &'static str {
         match self {
-            Self::Reordering => "comes back at its new place",
-            Self::RecentMember => "was a member lately",
-            Self::Spare => "is spare",
+            Self::Reordering => "rejoins in its new position",
+            Self::RecentMember => "was a member recently",
+            Self::Spare => "is a spare",
         }
     }
 }
 
-/// The best node for a place in the chain: one whose log is close, else the spare in another zone than the members
-/// that stay, if there is one, with the fewest chains. Nodes that are short of disk space come last.
+/// Selects the best node to join the chain. Recent members come first. Spares are ranked by whether
+/// they add a new zone, then by their number of chains. Nodes that are short of disk space come
+/// last.
 pub(crate) fn choose(
     round: &Round<'_>,
     chain: &ChainConfig,
@@ -182,7 +183,8 @@ pub(crate) fn choose(
     Some((node, reason))
 }
 
-/// Neither a member (under any disk) nor a learner of a chain that serves and has room.
+/// Returns true if the chain serves and can grow, and `node` is neither a learner nor a member
+/// under any disk.
 pub(crate) fn is_free(round: &Round<'_>, chain: &ChainConfig, node: NodeId) -> bool {
     let mut learners = round.config.learners_of(chain.shard).iter();
     chain.phase == ChainPhase::Serving

@@ -1,4 +1,5 @@
-//! *Compare*: the desired state and the observed one, and where they differ.
+//! Finds the discrepancies that concern membership: failed or stale nodes, broken links, changes of
+//! sync status, short chains, and the progress of learners.
 
 use std::collections::BTreeSet;
 
@@ -71,7 +72,7 @@ impl Comparison<'_> {
                 continue;
             };
             if seen.disk != registered.disk {
-                // It is about to be registered anew.
+                // The node is about to be registered again.
                 continue;
             }
             if seen.is_leaving() && seen.is_reporting(self.now) && serving.contains(&node) {
@@ -100,7 +101,8 @@ impl Comparison<'_> {
         }
     }
 
-    /// What is in force matters where the node is a member or a learner; a former one has nothing that could be.
+    /// Checks a node's config version. The effective version matters only for members and learners,
+    /// since other nodes have no replica to apply it to.
     fn versions(
         &self,
         node: NodeId,
@@ -120,7 +122,8 @@ impl Comparison<'_> {
         }
     }
 
-    /// What is in force counts, whatever the node says that it has accepted.
+    /// Checks the epoch that is in effect on a replica, regardless of what the node has
+    /// acknowledged.
     fn replica(
         &self,
         chain: &ChainConfig,
@@ -178,7 +181,8 @@ impl Comparison<'_> {
         }
     }
 
-    /// S2: a head that lost its data repairs from nobody, and blocks whoever is in sync below it.
+    /// S2: a head that lost its data has no predecessor to repair from, and blocks the in-sync
+    /// members after it.
     fn head_unsynced(
         &self,
         chain: &ChainConfig,
@@ -189,7 +193,7 @@ impl Comparison<'_> {
         let node = member.node;
         let is_head = chain.head() == Some(member) && chain.phase == ChainPhase::Serving;
         let others = record.in_sync().iter().any(|other| *other != node);
-        // An old report is no news of it: this master may be cut off (FAULTS 20).
+        // An old report proves nothing: this master may be partitioned from the node.
         let is_news = seen.is_reporting(self.now);
         let lost = is_news && replica.epoch == chain.epoch && !replica.synced;
         let counted = record.in_sync().contains(&node);
@@ -199,7 +203,8 @@ impl Comparison<'_> {
         })
     }
 
-    /// A report counts for the epoch, the stint and the disk that it is about (M2).
+    /// Compares the reported sync status with the recorded one. A report counts only for its epoch,
+    /// membership period and disk (M2).
     fn sync(
         &self,
         chain: &ChainConfig,
@@ -215,8 +220,9 @@ impl Comparison<'_> {
         }
         let (shard, node) = (chain.shard, member.node);
         let counted = record.in_sync().contains(&node);
-        // S1: what is persisted for this stint was in sync once, and whatever was committed since needed it. It may
-        // wait for a predecessor now, and be the very one that the chain has to go on with.
+        // S1: a replica that is persistently synced for this membership period was in sync once,
+        // and every later commit needed it. It may be waiting for a predecessor now, and still be
+        // the member that the chain has to continue with.
         let synced = replica.in_sync || (replica.synced && !replica.fenced);
         if synced && !counted {
             return Some(Discrepancy::InSyncUnconfirmed {
@@ -332,10 +338,11 @@ impl Comparison<'_> {
         self.now.since(gone_since) >= LEARNER_GONE_AFTER
     }
 
-    /// M4: the learner's lag if it is small and its node is up for longer than `L_max` (R4).
+    /// M4: returns the learner's lag in records if it is small enough, and the node has been up for
+    /// longer than `L_max` (R4).
     ///
-    /// Reports come a second apart, and under load a second is many records: both sides are compared at the moment
-    /// of the learner's report, by the rate at which the chain commits.
+    /// Reports are a second apart, which is many records under load. The chain's commit point is
+    /// therefore extrapolated to the time of the learner's report, using the commit rate.
     fn caught_up(&self, chain: &ChainConfig, node: NodeId, learner: &ObservedNode) -> Option<u64> {
         let shard = chain.shard;
         let replica = learner.replica(shard)?;
@@ -351,7 +358,8 @@ impl Comparison<'_> {
         {
             return None;
         }
-        // The tail is to be its predecessor: over a broken link it would never be in sync, and hold up every write.
+        // The tail will be its predecessor. Over a broken link it would never get in sync, and
+        // would block every write.
         let tail = chain.tail()?.node;
         if is_broken(self.observed, tail, node) {
             return None;

@@ -29,7 +29,7 @@ pub(crate) enum KeepReason {
     Behind,
     #[error("the replica is fenced, and its data is evidence")]
     Fenced,
-    #[error("the chain has fewer members than wanted")]
+    #[error("the chain has fewer members than desired")]
     Short,
     #[error("node {0} is not in sync in the newest epoch")]
     NotInSync(NodeId),
@@ -151,7 +151,7 @@ pub(crate) fn compare(desired: &MasterState, observed: &Observed, now: Mono) -> 
     found
 }
 
-/// Returns the permissions to send to each node. `ages` has taken `found` in.
+/// Returns the deletion permissions to send to each node. `ages` must have recorded `found`.
 ///
 /// There are none while the controller [`MEMBERSHIP`] is paused.
 #[must_use]

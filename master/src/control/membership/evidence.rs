@@ -1,4 +1,4 @@
-//! M2: what allows a member to be taken out, from what the leader has seen.
+//! Builds the evidence that rule M2 requires for removing a member, from the leader's observations.
 
 use catena_proto::config::ChainPhase;
 use catena_proto::ids::{Epoch, NodeId, ShardId};
@@ -8,23 +8,26 @@ use crate::control::observe::failure_detector::confirming_peer;
 use crate::control::observe::{Observed, ObservedNode};
 use crate::state::{Evidence, MasterState, Mutant};
 
-/// Why there is no evidence for a removal, and what would help.
+/// The reason why a removal has no evidence. Its message includes the remedy.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum NoEvidence {
-    #[error("node {node} is no member of shard {shard}: see `catena chain show {shard}`")]
+    #[error("node {node} is not a member of shard {shard}: see `catena chain show {shard}`")]
     NotMember { shard: ShardId, node: NodeId },
     #[error("node {node} is the only member of shard {shard}: append another one first")]
     OnlyMember { shard: ShardId, node: NodeId },
     #[error(
-        "M2 forbids it: node {node} is the last in-sync member of shard {shard}; append another one first, or wait until one is in sync"
+        "M2 forbids it: node {node} is the last in-sync member of shard {shard}; append \
+         another member first, or wait until one is in sync"
     )]
     LastInSync { shard: ShardId, node: NodeId },
     #[error(
-        "M3 forbids it: no member of shard {shard} is in sync; it waits for one; see `catena why chain/{shard}`"
+        "M3 forbids it: no member of shard {shard} is in sync, so the chain waits for one; \
+         see `catena why chain/{shard}`"
     )]
     NoneInSync { shard: ShardId },
     #[error(
-        "M2 forbids it now: no other in-sync member of shard {shard} has reported epoch {epoch} to this leader since node {node} was heard last; try again in a second"
+        "M2 forbids it for now: no other in-sync member of shard {shard} has reported epoch \
+         {epoch} to this leader since its last contact with node {node}; retry in a second"
     )]
     NoReport {
         shard: ShardId,
@@ -33,14 +36,15 @@ pub(crate) enum NoEvidence {
     },
 }
 
-/// What allows `node` to be removed from `shard` (M2), for the loop and for an operator alike.
+/// Returns the evidence that allows `node` to be removed from `shard` (M2). Controllers and
+/// operator requests both use it.
 ///
-/// A node that is gone and has a witness gives [`Evidence::SeemsDead`]; any other one that is in sync
-/// [`Evidence::Lives`], from a fellow that reports the current epoch just now. Whether it *should* be removed is
-/// another question: the loop excludes nobody without a witness.
+/// An unreachable node whose failure a peer confirms gives [`Evidence::SeemsDead`]. Any other
+/// in-sync node gives [`Evidence::Lives`], from a peer that currently reports the chain's epoch.
+/// The caller decides whether the node should be removed.
 ///
 /// # Errors
-/// The rule that forbids it, or the report that is missing, and what would help; for people.
+/// A message for operators with the violated rule or the missing report, and the remedy.
 pub fn removal_evidence(
     desired: &MasterState,
     observed: &Observed,
@@ -75,7 +79,7 @@ pub(crate) fn evidence(
         true => &all_members,
         false => record.in_sync(),
     };
-    // C4: nobody has served yet, so there is nothing to lose and nothing to prove.
+    // C4: the chain has never served, so there is nothing to lose or prove.
     if chain.phase == ChainPhase::Creating {
         return Ok(Evidence::Unsynced);
     }
@@ -94,7 +98,8 @@ pub(crate) fn evidence(
     let gone = seen.is_none_or(|seen| !seen.is_connected() || seen.is_silent(now));
     let is_current =
         |seen: &ObservedNode| seen.replica(shard).is_some_and(|r| r.epoch == chain.epoch);
-    // Whoever stays must be there, with the disk that the chain knows, and have spoken since a suspect that is gone.
+    // A survivor must be reporting with the disk in its member entry. If the suspect is
+    // unreachable, that report must be newer than the suspect's last contact.
     let staying: Vec<(NodeId, &ObservedNode)> = chain
         .members
         .iter()
@@ -102,7 +107,7 @@ pub(crate) fn evidence(
         .filter_map(|m| {
             let seen = observed.node(m.node)?;
             let newer = seen.last.as_ref().is_some_and(|r| r.at > last_sign);
-            // What it was confirmed for it may have lost since, and said so already.
+            // The survivor may have reported a loss of sync since it was confirmed.
             let ignored = desired.has_mutant(Mutant::LastInSyncRemoved)
                 || desired.has_mutant(Mutant::LostSyncIgnored);
             let synced = ignored || seen.replica(shard).is_some_and(|r| r.synced);
@@ -115,7 +120,7 @@ pub(crate) fn evidence(
 
     if gone
         && let Ok(witness) = confirming_peer(config, observed, node, now)
-        // One that is up to date rather than one that is not; either is in sync.
+        // Prefer a survivor in the current epoch; all of them are in sync.
         && let Some((survivor, seen)) = current.or_else(|| staying.first())
     {
         let reported = seen.last.as_ref().map_or(last_sign, |r| r.at);

@@ -1,4 +1,5 @@
-//! Exclusions: who is suspected, whether that is certain enough, and whether the budget allows it.
+//! Exclusion of failed members: finds suspects, requires enough certainty, and applies the rate and
+//! quantity budgets.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -19,22 +20,23 @@ use crate::control::observe::history::wall_distance;
 use crate::control::round::Round;
 use crate::state::{ChainStep, Evidence, Mutant, Removal};
 
-/// The words under which operators find a hold, and the way past it.
+/// The prefix of a hold's cause, by which operators find it.
 const HOLD: &str = "SUSPICION_HOLD";
 pub(crate) const OVERRIDE: &str = "`catena chain remove-member SHARD NODE` overrides this";
 
-/// A node that should go.
+/// A node that should be excluded.
 struct Suspect {
     node: NodeId,
-    /// Why, for the event log.
+    /// The cause, for the event log.
     why: String,
-    /// For how long.
+    /// The age of the discrepancy.
     age: Duration,
-    /// Only from these shards; `None` is all.
+    /// The shards to remove the node from; `None` means all.
     shards: Option<BTreeSet<ShardId>>,
 }
 
-/// Excludes at most one node, from every chain that can do without it; what is held is noted.
+/// Excludes at most one node, from every chain that can spare it. Raises a hold for each exclusion
+/// that is withheld.
 pub(crate) fn run(round: &mut Round<'_>) {
     let mut suspects = unrecoverable(round);
     suspects.extend(dead(round));
@@ -51,8 +53,8 @@ pub(crate) fn run(round: &mut Round<'_>) {
     }
 }
 
-/// C4, S2: an entry with a disk that is no more never comes back, nor does a head that lost its data. The node itself
-/// said so: no other witness is needed.
+/// Returns members that can never recover: entries with a replaced disk (C4), and heads that lost
+/// their data (S2). The node itself reported this, so no peer needs to confirm it.
 fn unrecoverable(round: &Round<'_>) -> Vec<Suspect> {
     let mut suspects: Vec<Suspect> = Vec::new();
     for discrepancy in round.found {
@@ -75,7 +77,7 @@ fn unrecoverable(round: &Round<'_>) -> Vec<Suspect> {
     suspects
 }
 
-/// Nodes that give no sign of life, and of which a fellow bears witness that they are dead.
+/// Returns the unreachable nodes whose failure a peer confirms.
 fn dead(round: &mut Round<'_>) -> Vec<Suspect> {
     if !is_grace_over(round) {
         return Vec::new();
@@ -89,12 +91,13 @@ fn dead(round: &mut Round<'_>) -> Vec<Suspect> {
         })
         .collect();
     let serving = round.serving.len();
-    // FAULTS 20: when most are gone at once, it is more likely this master that is cut off.
+    // If most nodes are unreachable at once, this master is more likely the partitioned one.
     if gone.len() * 2 > serving {
         if gone.iter().any(|(_, _, age)| *age >= ALARM_AFTER) {
             let nodes = join_ids(gone.iter().map(|(node, _, _)| *node));
             let cause = format!(
-                "{HOLD}: {} of {serving} nodes in service give this leader no sign of life ({nodes}): it may be cut off itself, and excludes none of them; {OVERRIDE}",
+                "{HOLD}: this leader cannot reach {} of {serving} nodes in service ({nodes}): \
+                 it may be partitioned itself, and excludes none of them; {OVERRIDE}",
                 gone.len()
             );
             round.alarms.hold("cluster".to_owned(), cause);
@@ -107,7 +110,7 @@ fn dead(round: &mut Round<'_>) -> Vec<Suspect> {
         match confirming_peer(round.config, round.observed, node, round.now) {
             Ok(by) => suspects.push(Suspect {
                 node,
-                why: format!("{missed}, and node {by} reports that its link to it is broken"),
+                why: format!("{missed}, and node {by} reports a broken link to it"),
                 age,
                 shards: None,
             }),
@@ -121,8 +124,8 @@ fn dead(round: &mut Round<'_>) -> Vec<Suspect> {
             }
             Err(why) if age >= ALARM_AFTER => {
                 let why = match why {
-                    Unconfirmed::StillReachable(by) => format!("node {by} still hears it"),
-                    Unconfirmed::NoPeer => "no node that reports bears witness".to_owned(),
+                    Unconfirmed::StillReachable(by) => format!("node {by} can still reach it"),
+                    Unconfirmed::NoPeer => "no peer confirms the failure".to_owned(),
                 };
                 let cause = format!("{HOLD}: {missed}, but {why}: it is not excluded; {OVERRIDE}");
                 round.alarms.hold(format!("node {node}"), cause);
@@ -133,14 +136,15 @@ fn dead(round: &mut Round<'_>) -> Vec<Suspect> {
     suspects
 }
 
-/// Whether this leader has been there long enough to call anybody dead.
+/// Returns true if this leader may declare nodes dead: its grace period is over, or all nodes have
+/// subscribed.
 fn is_grace_over(round: &Round<'_>) -> bool {
     let mut registered = round.config.nodes.keys();
     round.now.since(round.observed.leader_since()) >= NEW_LEADER_GRACE
         || registered.all(|node| round.observed.node(*node).is_some())
 }
 
-/// Nodes that reach this master and not their neighbours. Each broken link has two ends, and one of them goes.
+/// Returns one end of each link that is broken although both ends report to this master.
 fn partitioned(round: &Round<'_>) -> Vec<Suspect> {
     let age: Vec<(&Discrepancy, (NodeId, NodeId))> = round
         .found
@@ -158,7 +162,7 @@ fn partitioned(round: &Round<'_>) -> Vec<Suspect> {
         Suspect {
             node,
             why: format!(
-                "the link of nodes {node} and {stays} is broken though both report; node {node} {}",
+                "the link between nodes {node} and {stays} is broken although both report; node {node} {}",
                 end.reason
             ),
             age: round.age(discrepancy),
@@ -168,7 +172,7 @@ fn partitioned(round: &Round<'_>) -> Vec<Suspect> {
     suspects.collect()
 }
 
-/// Connected nodes that stay behind, or refuse, although they had their pushes.
+/// Returns the connected nodes that are stale or refuse pushes, after repeated attempts.
 fn stale(round: &mut Round<'_>) -> Vec<Suspect> {
     let mut suspects: Vec<Suspect> = Vec::new();
     for discrepancy in round.found {
@@ -189,12 +193,13 @@ fn stale(round: &mut Round<'_>) -> Vec<Suspect> {
             });
         }
     }
-    // When most of them refuse the same thing, the thing is bad, not the nodes.
+    // If most nodes fail to accept a push, the push is more likely at fault.
     let serving = round.serving.len();
     if suspects.len() * 2 > serving && serving > 1 {
         let nodes = join_ids(suspects.iter().map(|s| s.node));
         let cause = format!(
-            "{HOLD}: {} of {} nodes in service stay behind or refuse ({nodes}): what is pushed may be bad, and none of them is excluded; {OVERRIDE}",
+            "{HOLD}: {} of {} nodes in service are stale or refuse the config ({nodes}): the \
+             config may be at fault, so none of them is excluded; {OVERRIDE}",
             suspects.len(),
             serving
         );
@@ -204,7 +209,7 @@ fn stale(round: &mut Round<'_>) -> Vec<Suspect> {
     suspects
 }
 
-/// Members with full disks, in the chains that accept writes again without them.
+/// Returns the members with full disks, in the chains that accept writes again without them.
 fn full(round: &Round<'_>) -> Vec<Suspect> {
     let suspect = |(node, shards): (NodeId, BTreeSet<ShardId>)| {
         let full = Discrepancy::DiskFull { node };
@@ -221,8 +226,8 @@ fn full(round: &Round<'_>) -> Vec<Suspect> {
         .collect()
 }
 
-/// It reports, so that it could answer, and what it lacks was on its way for long enough: a master that is slow to
-/// push must not blame the node. A silent one is a matter for witnesses.
+/// Returns true if the node is reporting and has had enough time to accept its push. A master that
+/// is slow to push must not blame the node. Silent nodes are left to failure detection.
 fn had_time_to_accept(round: &Round<'_>, node: NodeId) -> bool {
     round.observed.node(node).is_some_and(|seen| {
         let has_it = seen.acked >= round.desired.position();
@@ -235,7 +240,8 @@ fn had_time_to_accept(round: &Round<'_>, node: NodeId) -> bool {
     })
 }
 
-/// Chains that wait for a member in sync (M3); nothing is said while most of the cluster is out of sight.
+/// Raises an alarm for each chain that waits for an in-sync member (M3), unless most of the cluster
+/// is unreachable.
 fn blocked(round: &mut Round<'_>) {
     if !is_grace_over(round) {
         return;
@@ -253,11 +259,13 @@ fn blocked(round: &mut Round<'_>) {
         let in_sync = in_sync.unwrap_or_default();
         let cause = if in_sync.is_empty() {
             format!(
-                "no member of shard {shard} is in sync (M3): it waits; `catena why chain/{shard}` shows the way out that loses data"
+                "no member of shard {shard} is in sync (M3), so it waits; \
+                 `catena why chain/{shard}` shows how to recover with data loss"
             )
         } else {
             format!(
-                "{discrepancy} (nodes {}): bring one of them back (M3); `catena why chain/{shard}` shows the way out that loses data",
+                "{discrepancy} (nodes {}): bring one of them back (M3); \
+                 `catena why chain/{shard}` shows how to recover with data loss",
                 join_ids(in_sync.into_iter())
             )
         };
@@ -265,7 +273,8 @@ fn blocked(round: &mut Round<'_>) {
     }
 }
 
-/// Takes one suspect out of every chain that can do without it. False if nothing was proposed.
+/// Removes a suspect from every chain that can spare it. Returns false if nothing was proposed.
+/// `another` is true if this round has already excluded a node.
 fn exclude(round: &mut Round<'_>, suspect: &Suspect, another: bool) -> bool {
     let node = suspect.node;
     let noted = suspect.age >= ALARM_AFTER;
@@ -288,7 +297,7 @@ fn exclude(round: &mut Round<'_>, suspect: &Suspect, another: bool) -> bool {
                     .alarms
                     .alarm(format!("shard {shard} node {node}"), cause);
             }
-            // Somebody's report is missing: it comes within a second.
+            // A report is missing; it arrives within a second.
             Err(_) => {}
         }
     }
@@ -296,7 +305,8 @@ fn exclude(round: &mut Round<'_>, suspect: &Suspect, another: bool) -> bool {
         return false;
     }
     let over = rate(round, node).and_then(|()| match out_of_service(round, node) {
-        // What is not in sync is no loss, and may be just what keeps its chain from healing: it may always go (M2).
+        // Removing a member that is not in sync loses nothing, and may be what lets the chain heal.
+        // It is always allowed (M2).
         Err(_) if removals.iter().any(|(_, e)| *e == Evidence::Unsynced) => {
             removals.retain(|(_, e)| *e == Evidence::Unsynced);
             Ok(())
@@ -314,7 +324,7 @@ fn exclude(round: &mut Round<'_>, suspect: &Suspect, another: bool) -> bool {
         return false;
     }
     if another {
-        // One node a call: in the next one the budget counts this call's.
+        // One node per round, so that the next round's budget includes this round's exclusion.
         return false;
     }
     for (shard, evidence) in removals {
@@ -325,7 +335,7 @@ fn exclude(round: &mut Round<'_>, suspect: &Suspect, another: bool) -> bool {
     true
 }
 
-/// What of the budget is used up.
+/// The exclusion budget that is used up.
 enum BudgetExceeded {
     Rate {
         node: NodeId,
@@ -345,15 +355,15 @@ impl BudgetExceeded {
                 EXCLUSION_INTERVAL.as_secs()
             ),
             Self::Half { of, out, max } => format!(
-                "out of service in {of} already: {}; the loop leaves at most {max} out at once",
+                "already out of service in {of}: {}; at most {max} may be out of service at once",
                 join_ids(out.iter().copied())
             ),
         }
     }
 }
 
-/// One node at once, then one each time that [`EXCLUSION_INTERVAL`] has passed: for dead, stale and refusing ones
-/// together, derived from the event log.
+/// Checks the rate budget: one exclusion at once, then one per [`EXCLUSION_INTERVAL`]. It covers
+/// dead, stale and refusing nodes together, and is derived from the event log.
 fn rate(round: &Round<'_>, node: NodeId) -> Result<(), BudgetExceeded> {
     let recent = round.history.exclusions.iter().rev().find(|e| {
         e.node != node
@@ -365,7 +375,7 @@ fn rate(round: &Round<'_>, node: NodeId) -> Result<(), BudgetExceeded> {
     })
 }
 
-/// Never past half of the cluster's nodes, nor of a zone's, without an operator.
+/// Checks that at most half of the cluster's nodes, and of the zone's, would be out of service.
 fn out_of_service(round: &Round<'_>, node: NodeId) -> Result<(), BudgetExceeded> {
     let zone = round.config.nodes.get(&node).map_or("", |info| &info.zone);
     half(round, node, "the cluster".to_owned(), |_| true)?;
@@ -405,16 +415,16 @@ fn half(
     }
 }
 
-/// In no chain because an operator wants it so: it may be switched off, and is no loss. One that died before others had
-/// taken its places is one all the same.
+/// Returns true if an operator has drained the node completely, so it may be shut down and does not
+/// count as lost. A node that died before it was replaced still counts.
 fn is_draining(round: &Round<'_>, node: NodeId) -> bool {
     round.desired.is_draining(node)
         && !round.history.out.contains(&node)
         && !round.serving.contains(&node)
 }
 
-/// Taken out by the loop and not made up for (`unhealed` have a chain that is not), or simply of no use: a dead spare
-/// counts as well.
+/// Returns true if the node is out of service: excluded and either unhealthy or not yet replaced
+/// (`unhealed`), or an unhealthy spare.
 fn is_out(round: &Round<'_>, unhealed: &BTreeSet<NodeId>, node: NodeId) -> bool {
     let well = round.is_healthy(node);
     let excluded = round.history.out.contains(&node);
@@ -422,7 +432,7 @@ fn is_out(round: &Round<'_>, unhealed: &BTreeSet<NodeId>, node: NodeId) -> bool 
     (excluded && (!well || unhealed.contains(&node))) || (!serving && !well)
 }
 
-/// The shard's chain has its wanted length again, all of it in sync: it could lose another member.
+/// Returns true if the chain has its desired length again, with every member in sync.
 fn has_healed(round: &Round<'_>, shard: ShardId) -> bool {
     round.shard(shard).is_none_or(|(chain, record)| {
         chain.members.len() >= round.desired.replicas_wanted()

@@ -35,7 +35,7 @@ pub(crate) enum Remedy {
     NoSpare,
 }
 
-/// The nodes that could replace a full member, in one turn.
+/// The nodes that could replace a full member in this round.
 pub(crate) struct Spares {
     nodes: Vec<NodeId>,
     budget: TransferBudget,
@@ -150,8 +150,7 @@ pub(crate) fn raise_alarms(round: &mut Round<'_>) {
     let nodes: Vec<NodeId> = age.map(|(node, _)| *node).chain(open).collect();
     for node in nodes {
         let cause = format!(
-            "{}, and chains that it is a member of refuse writes: free space on it, or start a \
-             spare node",
+            "{}, so its chains refuse writes: free space on it, or start a spare node",
             Discrepancy::DiskFull { node }
         );
         round.alarms.alarm(format!("{DISK_OF_NODE}{node}"), cause);

@@ -1,8 +1,8 @@
-//! Nodes that were asked to stop: they leave their chains first, so that nobody has to miss them.
+//! Graceful shutdown: a node that is stopping leaves its chains first, so that no failure has to be
+//! detected.
 //!
-//! Such a removal is planned, and no exclusion: the node lives and says so itself,
-//! the evidence is that of a live member (M2), and it costs no budget. It counts as
-//! having left lately, so that it follows again as soon as it is back.
+//! This removal is planned, not an exclusion. It uses the evidence for a live member (M2) and no
+//! budget. The node counts as a recent member, so it rejoins as soon as it is back.
 
 use std::collections::BTreeSet;
 
@@ -13,9 +13,9 @@ use crate::control::discrepancy::Discrepancy;
 use crate::control::round::Round;
 use crate::state::{ChainStep, Controller, Evidence, Removal};
 
-/// Takes every node that leaves out of every chain that two in sync stay in, or one if the chain has its wanted length.
-/// The others keep it: whoever stops one node after the other does not shrink a chain to one disk, and each comes back
-/// to what it was.
+/// Removes each stopping node from the chains that keep two in-sync members, or one if the chain
+/// has its desired length. Other chains keep the node, so that stopping nodes one after another
+/// does not shrink a chain to a single disk.
 pub(crate) fn run(round: &mut Round<'_>) {
     let leaving: BTreeSet<NodeId> = round.found.iter().filter_map(leaves).collect();
     if leaving.is_empty() {
@@ -36,7 +36,8 @@ pub(crate) fn run(round: &mut Round<'_>) {
                 stay >= 2 || (stay == 1 && is_full_length)
             })
             .filter_map(|chain| {
-                // What is missing comes with a fellow's next report, or the node stops without it.
+                // Missing evidence arrives with a peer's next report. Otherwise the node stops as a
+                // member.
                 let found = evidence(round.desired, round.observed, chain.shard, *node, round.now);
                 Some((chain.shard, found.ok()?))
             })
@@ -53,7 +54,7 @@ pub(crate) fn run(round: &mut Round<'_>) {
     round.by = by;
 }
 
-/// Whoever was asked to stop and is silent by now has stopped, and one that says nothing may have.
+/// Returns true if the node is reporting and not stopping. A silent node may have stopped already.
 fn stays(round: &Round<'_>, node: NodeId) -> bool {
     let seen = round.observed.node(node);
     let last = seen.and_then(|seen| seen.last.as_ref());

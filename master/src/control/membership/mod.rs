@@ -21,7 +21,7 @@ pub(super) mod sync;
 pub(super) use self::compare::compare;
 use super::round::Round;
 
-/// The name by which the membership loop is switched off.
+/// The name under which the membership controller is paused.
 pub const MEMBERSHIP: &str = "membership";
 
 /// Runs the controller for one round. The mildest remedies come first.

@@ -1,11 +1,11 @@
-//! Registration: whoever subscribed with a disk or an address that the state does not know.
+//! Registration of nodes that subscribe with an unknown ID, disk, address or zone.
 
 use catena_proto::config::{ClusterConfig, NodeInfo};
 use catena_proto::report::NodeOpen;
 
 use crate::state::{Change, Command, Controller, WallMs};
 
-/// The commands that make the state know everybody who is subscribed as they are now.
+/// Returns the commands that register each subscribed node whose entry is missing or outdated.
 pub fn registrations<'a>(
     config: &ClusterConfig,
     subscribed: impl Iterator<Item = &'a NodeOpen>,
@@ -21,7 +21,7 @@ pub fn registrations<'a>(
         .map(|open| Command {
             at,
             by: Controller::System,
-            cause: "it subscribed".to_owned(),
+            cause: "the node subscribed".to_owned(),
             change: Change::RegisterNode {
                 node: open.node,
                 disk: open.disk,

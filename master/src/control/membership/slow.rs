@@ -6,7 +6,7 @@ use crate::control::observe::history::AlarmKind;
 use crate::control::observe::slow::is_clearly_slow;
 use crate::control::round::Round;
 
-/// Says which node is slow, once it has been so for a while.
+/// Raises an alarm for each node that has been slow for long enough.
 pub(super) fn raise_alarms(round: &mut Round<'_>) {
     for discrepancy in round.found {
         let Discrepancy::Slow { node, .. } = discrepancy else {
@@ -20,7 +20,8 @@ pub(super) fn raise_alarms(round: &mut Round<'_>) {
         let long = round.age(discrepancy) >= SLOW_ALARM_AFTER;
         if is_raised || (long && is_clearly_slow(discrepancy)) {
             let cause = format!(
-                "{discrepancy}: writes of its chains wait for it; look at its disk, its processor and its network, or take it out (`catena node drain {node}`)"
+                "{discrepancy}: it delays the writes of its chains; check its disk, CPU and \
+                 network, or drain it (`catena node drain {node}`)"
             );
             round.alarms.alarm(subject, cause);
         }

@@ -10,7 +10,7 @@ use crate::control::observe::history::wall_distance;
 use crate::control::round::Round;
 use crate::state::ChainStep;
 
-/// The mildest thing to do about a node that is behind.
+/// Repeats the push to each stale node, which is the mildest remedy.
 pub(super) fn retry_pushes(round: &mut Round<'_>) {
     let late: BTreeSet<NodeId> = round
         .found
@@ -26,7 +26,8 @@ pub(super) fn retry_pushes(round: &mut Round<'_>) {
     }
 }
 
-/// A stale member that is the last in sync stays, gets the same chain as a newer epoch, and people are told.
+/// Handles a stale last in-sync member, which cannot be excluded: raises an alarm and reissues the
+/// chain in a new epoch.
 pub(super) fn reissue(round: &mut Round<'_>) {
     for discrepancy in round.found {
         let Discrepancy::LastInSyncStale { shard, node } = discrepancy else {
@@ -37,11 +38,12 @@ pub(super) fn reissue(round: &mut Round<'_>) {
         }
         let reason = describe_lag(round, *node);
         round.alarms.alarm(
-                format!("shard {shard} node {node}"),
-                format!(
-                    "{reason}; it is the last in-sync member of shard {shard} and is not excluded: mend or restart it"
-                ),
-            );
+            format!("shard {shard} node {node}"),
+            format!(
+                "{reason}; it is the last in-sync member of shard {shard} and is not \
+                     excluded: fix or restart it"
+            ),
+        );
         let recent = round.history.reissued.get(shard);
         if recent.is_some_and(|at| wall_distance(round.wall, *at) < REISSUE_INTERVAL) {
             continue;
@@ -51,7 +53,8 @@ pub(super) fn reissue(round: &mut Round<'_>) {
     }
 }
 
-/// In what way a node is behind, for a cause: a replica's epoch says more than a version.
+/// Describes how a node lags, for an event's cause. A refusal is the most specific description,
+/// then a replica's epoch, then the config version.
 pub(super) fn describe_lag(round: &Round<'_>, node: NodeId) -> String {
     let rank = |d: &Discrepancy| match d {
         Discrepancy::Refusing { .. } => 0,
@@ -63,5 +66,5 @@ pub(super) fn describe_lag(round: &Round<'_>, node: NodeId) -> String {
         .iter()
         .filter(|d| d.lagging_node() == Some(node));
     all.min_by_key(|d| rank(d))
-        .map_or_else(|| format!("node {node} stays behind"), ToString::to_string)
+        .map_or_else(|| format!("node {node} is stale"), ToString::to_string)
 }

@@ -7,7 +7,7 @@ use crate::control::limits::SYNC_UPDATES_MAX;
 use crate::control::round::Round;
 use crate::state::Change;
 
-/// What members say of themselves becomes what the masters know; a chain that is whole begins to serve.
+/// Proposes the sync changes that members report, and the serving epoch of complete new chains.
 pub(crate) fn run(round: &mut Round<'_>) {
     for discrepancy in round.found {
         if round.action_count() >= SYNC_UPDATES_MAX {

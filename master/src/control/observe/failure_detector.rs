@@ -1,4 +1,5 @@
-//! Who seems dead, who bears witness, and which end of a broken link goes (DESIGN §4.3).
+//! Failure detection: confirms a suspected failure with a peer's link report, finds broken links,
+//! and chooses the end of a broken link to exclude.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,7 +9,7 @@ use catena_proto::time::Mono;
 
 use super::observed::Observed;
 
-/// Nodes that are a member of any chain.
+/// Returns the nodes that are a member of any chain.
 pub(crate) fn in_service(config: &ClusterConfig) -> BTreeSet<NodeId> {
     let chains = config.chains.values();
     chains
@@ -16,19 +17,20 @@ pub(crate) fn in_service(config: &ClusterConfig) -> BTreeSet<NodeId> {
         .collect()
 }
 
-/// Why nobody can bear witness to a death.
+/// The reason why a suspected failure is not confirmed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Unconfirmed {
-    /// A fellow still hears it.
+    /// This peer can still reach the suspect.
     StillReachable(NodeId),
-    /// No fellow that reports knows it.
+    /// No reporting peer has a link to the suspect.
     NoPeer,
 }
 
-/// A fellow that reports, since the suspect's last sign of life, that its link to it is broken; if no fellow reports
-/// since then that it hears it.
+/// Returns a peer that has reported a broken link to the suspect since the suspect's last contact,
+/// provided that no peer has reported a live link since then.
 ///
-/// A link that never carried anything speaks only for neighbours: others need not have one.
+/// A link that has never carried a frame counts only between chain neighbors, since other nodes
+/// need not have one.
 pub(crate) fn confirming_peer(
     config: &ClusterConfig,
     observed: &Observed,
@@ -67,7 +69,8 @@ fn are_neighbors(config: &ClusterConfig, a: NodeId, b: NodeId) -> bool {
     })
 }
 
-/// Pairs of neighbours (lower id first) that both report, of which one at least says that the link is broken.
+/// Returns the pairs of chain neighbors, lower ID first, that both report and whose link at least
+/// one reports as broken.
 pub(crate) fn broken_links(
     config: &ClusterConfig,
     observed: &Observed,
@@ -82,7 +85,7 @@ pub(crate) fn broken_links(
     let report = |(a, b)| observed.is_reporting(a, now) && observed.is_reporting(b, now);
     broken.retain(|link| report(*link) && is_broken(observed, link.0, link.1));
     if broken.is_empty() {
-        // As a rule: then no chain has to be looked at.
+        // Fast path: usually no chain needs to be examined.
         return broken;
     }
     let pairs = config.chains.values().flat_map(|c| c.members.windows(2));
@@ -94,7 +97,7 @@ pub(crate) fn broken_links(
     broken
 }
 
-/// Whether one end at least says that it does not hear the other.
+/// Returns true if at least one end reports that it cannot reach the other.
 pub(crate) fn is_broken(observed: &Observed, a: NodeId, b: NodeId) -> bool {
     let reports_broken = |from: NodeId, to: NodeId| {
         let link = observed.node(from).and_then(|seen| seen.link(to));
@@ -103,14 +106,15 @@ pub(crate) fn is_broken(observed: &Observed, a: NodeId, b: NodeId) -> bool {
     reports_broken(a, b) || reports_broken(b, a)
 }
 
-/// The end of a broken link that goes, the one that stays, and why it is this way round.
+/// The end of a broken link to exclude, the end that stays, and the reason for the choice.
 pub(crate) struct LinkEnds {
     pub(crate) excluded: NodeId,
     pub(crate) stays: NodeId,
     pub(crate) reason: &'static str,
 }
 
-/// Of a broken link's two ends, the one with more broken links; ties, the later in a chain that has both.
+/// Chooses the end with more broken links for exclusion. On a tie, chooses the one that comes later
+/// in a chain that contains both.
 pub(crate) fn choose_link_end(
     config: &ClusterConfig,
     broken: &BTreeSet<(NodeId, NodeId)>,
@@ -130,7 +134,7 @@ pub(crate) fn choose_link_end(
     let excludes_a = of(a) > of(b) || (tie && a_later.unwrap_or(false));
     let (excluded, stays) = if excludes_a { (a, b) } else { (b, a) };
     let reason = if tie {
-        "is the later in the chain"
+        "is later in the chain"
     } else {
         "has more broken links"
     };

@@ -6,19 +6,19 @@ use catena_proto::config::{ChainConfig, ClusterConfig, ConfigPosition, NodeInfo}
 use catena_proto::ids::{DiskId, Generation, NodeId, SettingsVersion, ShardId};
 use catena_proto::time::Mono;
 
-/// What nodes hold, by their own words since this leader asked.
+/// The configs that nodes have returned to this leader, merged.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HeldConfigs {
-    /// Who has told, with the disk that it has.
+    /// The nodes that have responded, each with its disk.
     pub(crate) by: BTreeMap<NodeId, DiskId>,
     pub(crate) requested: BTreeMap<NodeId, Mono>,
     /// The newest config of each chain.
     pub(crate) chains: BTreeMap<ShardId, ChainConfig>,
-    /// Everybody that any of them knows, as the newest config has it.
+    /// Every node that any of the configs lists, with its entry from the newest one.
     pub(crate) nodes: BTreeMap<NodeId, NodeInfo>,
     pub(crate) newest: ConfigPosition,
     pub(crate) settings: SettingsVersion,
-    /// Nodes were promised that these masters go on beyond this generation.
+    /// The generation that these masters have promised the nodes to exceed.
     beyond: Option<Generation>,
 }
 
@@ -27,7 +27,8 @@ impl HeldConfigs {
         self.by.insert(node, disk);
         for chain in config.chains.values() {
             let held = self.chains.get(&chain.shard);
-            // Equal epochs are equal configs (C2); if two are not, their replicas have stopped by themselves.
+            // Equal epochs have equal configs (C2). If not, the replicas have already fenced
+            // themselves.
             if held.is_none_or(|held| held.epoch < chain.epoch) {
                 self.chains.insert(chain.shard, chain.clone());
             }
@@ -59,7 +60,7 @@ impl HeldConfigs {
         *self.beyond.get_or_insert(beyond)
     }
 
-    /// The node subscribes anew: its word may have run out meanwhile.
+    /// Discards a node's response when it subscribes again, since its fence may have expired.
     pub(super) fn forget(&mut self, node: NodeId) {
         self.by.remove(&node);
         self.requested.remove(&node);

@@ -1,9 +1,8 @@
-//! What the event log tells the loop: budgets, damping and open notes are derived from it, so that a change of
-//! leader resets none of them (DESIGN §4.3).
+//! The control loop's view of the event log. Exclusion budgets, flap damping and open alarms are
+//! derived from it, so they survive a change of leader.
 //!
-//! Times in the log are wall clocks of different masters, for budgets only. A
-//! clock that jumped (FAULTS 17) makes an event look hours away, on either side;
-//! that is never "just now".
+//! Event times come from the wall clocks of different masters, and are used only for budgets. After
+//! a clock jump in either direction, an event looks old rather than recent.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,12 +12,12 @@ use catena_proto::ids::{NodeId, ShardId};
 use crate::control::limits::{FLAP_WAIT_FIRST, FLAP_WAIT_MAX, FLAP_WINDOW, FLAPS_MIN, FULL_WINDOW};
 use crate::state::{Controller, Event, WallMs};
 
-/// What kind of note.
+/// The kind of condition that the control loop reports to operators.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum AlarmKind {
-    /// The loop would act, and must not (`SUSPICION_HOLD`).
+    /// The loop withholds an action that it would otherwise take (`SUSPICION_HOLD`).
     Hold,
-    /// Somebody should look.
+    /// A condition needs an operator's attention.
     Alarm,
 }
 
@@ -37,7 +36,7 @@ impl AlarmKind {
         }
     }
 
-    /// The word of an event's action, and whether it begins there or is over.
+    /// Parses an event's action. The flag is true if the condition begins, and false if it ends.
     pub(crate) fn parse(action: &str) -> Option<(Self, bool)> {
         [Self::Hold, Self::Alarm].into_iter().find_map(|kind| {
             let begins = action == kind.begin_action();
@@ -46,7 +45,7 @@ impl AlarmKind {
     }
 }
 
-/// One member that the loop took out.
+/// One removal of a member by the membership controller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Exclusion {
     pub(crate) at: WallMs,
@@ -54,29 +53,30 @@ pub(crate) struct Exclusion {
     pub(crate) shard: ShardId,
 }
 
-/// The event log as far as the loop cares.
+/// The facts that the control loop derives from the event log.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct History {
-    /// Exclusions, oldest first.
+    /// The exclusions, oldest first.
     pub(crate) exclusions: Vec<Exclusion>,
-    /// Nodes that were taken out and appended nowhere since.
+    /// The nodes that were excluded and have not been appended to any chain since.
     pub(crate) out: BTreeSet<NodeId>,
-    /// The number of the event with which a node left a shard last.
+    /// The number of the event in which a node last left a shard.
     pub(crate) left: BTreeMap<(ShardId, NodeId), u64>,
-    /// When a shard was reissued last.
+    /// The time at which each shard was last reissued.
     pub(crate) reissued: BTreeMap<ShardId, WallMs>,
-    /// Notes that began and are not over, and when they did.
+    /// The open holds and alarms, with their start times.
     pub(crate) open: BTreeMap<(AlarmKind, String), WallMs>,
-    /// The times at which a node went out of service, each once however many chains it was in.
+    /// The times at which each node went out of service, once per outage regardless of its number
+    /// of chains.
     outages: BTreeMap<NodeId, Vec<WallMs>>,
     /// The times at which an alarm about a node's full disk began.
     filled: BTreeMap<NodeId, Vec<WallMs>>,
 }
 
-/// The subject of the alarm about a full disk, up to the node's number.
+/// The subject of a full-disk alarm, without the node ID.
 pub(crate) const DISK_OF_NODE: &str = "disk of node ";
 
-/// The time between two wall clocks, whichever is ahead.
+/// Returns the absolute difference between two wall-clock times.
 pub(crate) fn wall_distance(a: WallMs, b: WallMs) -> Duration {
     Duration::from_millis(a.0.abs_diff(b.0))
 }
@@ -98,7 +98,7 @@ impl History {
                     return;
                 };
                 if event.by == Controller::Placement {
-                    // It gave its place away: the chain does not wait for it.
+                    // The node was moved out, so the chain does not wait for its return.
                     self.left.remove(&(shard, node));
                     return;
                 }
@@ -150,7 +150,7 @@ impl History {
             .count()
     }
 
-    /// How long a node that flaps must still wait before it is taken in again; `None` if it need not (FAULTS 21).
+    /// Returns the remaining backoff before a flapping node may rejoin, or `None` if there is none.
     pub(crate) fn flap_backoff(&self, node: NodeId, wall: WallMs) -> Option<Duration> {
         let outages = self.outages.get(&node)?.iter();
         let recent: Vec<WallMs> = outages
@@ -167,7 +167,7 @@ impl History {
     }
 }
 
-/// `shard 1 node 3`, as `state` writes it.
+/// Parses an event subject of the form `shard 1 node 3`.
 fn shard_and_node(subject: &str) -> Option<(ShardId, NodeId)> {
     let rest = subject.strip_prefix("shard ")?;
     let (shard, node) = rest.split_once(" node ")?;

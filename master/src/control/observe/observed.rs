@@ -1,8 +1,7 @@
-//! What the leader was told since it became leader: the *monitor* of the loop.
+//! The latest reports and subscription state of each node, as seen by this leader.
 //!
-//! It begins anew with each leader, on purpose: nobody's word is taken for what
-//! another master saw. Times are the leader's monotonic clock and are compared
-//! with each other only.
+//! Each leader starts empty, on purpose: it does not rely on what another master observed. Times
+//! are from the leader's monotonic clock, and are only compared with each other.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,47 +18,47 @@ use catena_proto::time::Mono;
 use super::held_configs::HeldConfigs;
 use crate::control::limits::{PUSH_RETRY_AFTER, RATE_SPAN_MIN, SILENT_AFTER};
 
-/// Everything that this leader has seen of the nodes; bounded by [`NODES_MAX`].
+/// The leader's observations of all nodes in its term; bounded by [`NODES_MAX`].
 #[derive(Clone, Debug)]
 pub struct Observed {
     leader_since: Mono,
     nodes: BTreeMap<NodeId, ObservedNode>,
-    /// Only of nodes that were asked: after a restore.
+    /// The configs that nodes returned after a restore.
     held_configs: HeldConfigs,
 }
 
-/// Whether a node's stream to this leader stands.
+/// The state of a node's stream to this leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Subscription {
-    /// It stands since then.
+    /// The stream is open.
     Connected {
-        /// When it was opened.
+        /// The time at which the stream was opened.
         since: Mono,
     },
-    /// It broke then.
+    /// The stream has ended.
     Broken {
-        /// When that was noticed.
+        /// The time at which the leader noticed the end.
         since: Mono,
     },
 }
 
-/// A report and when it came.
+/// A node's report with its arrival time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReceivedReport {
-    /// When it came.
+    /// The arrival time.
     pub at: Mono,
-    /// What it says.
+    /// The report.
     pub report: Report,
 }
 
-/// A push of which the node did not accept everything.
+/// A node's refusal of some or all items of a push.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PushRefusal {
-    /// When it said so.
+    /// The time at which the refusal arrived.
     pub at: Mono,
-    /// The state that the push led to.
+    /// The target position of the push.
     pub to: ConfigPosition,
-    /// The first reason it gave.
+    /// The reason for the first refused item.
     pub reason: String,
 }
 
@@ -71,57 +70,58 @@ impl PushRefusal {
     }
 }
 
-/// What was seen of one node.
+/// The leader's observations of one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ObservedNode {
-    /// Its stream.
+    /// The state of the node's stream.
     pub subscription: Subscription,
-    /// The disk that it has.
+    /// The disk ID with which the node subscribed.
     pub disk: DiskId,
-    /// Its present start.
+    /// The node's current incarnation.
     pub incarnation: Incarnation,
-    /// What it can speak, and the version of its program.
+    /// The protocol levels that the node supports, and its program version.
     pub speaks: ProtocolRange,
-    /// Its newest report of this incarnation; replicas by shard, links by fellow.
+    /// The newest report of this incarnation, with replicas sorted by shard and links by peer.
     pub last: Option<ReceivedReport>,
-    /// Commit points in an earlier report, for the rate of writes.
+    /// The commit points of an earlier report, for computing the commit rate.
     commits_before: Option<(Mono, BTreeMap<ShardId, Seq>)>,
-    /// The newest state that was pushed to it.
+    /// The newest config position pushed to the node.
     pub sent: ConfigPosition,
-    /// When.
+    /// The time of the latest push.
     pub sent_at: Option<Mono>,
-    /// Since when something that was pushed to it is not accepted; `None` when it has accepted all of it.
+    /// The time since which a push has been unacknowledged; `None` if the node has accepted
+    /// everything.
     pub unanswered_since: Option<Mono>,
     /// The position that it must accept to end `unanswered_since`.
     unanswered: ConfigPosition,
     /// Its first resubscription with a push unanswered. The node may have been down when the push
     /// left, so it gets time to answer, but only this once.
     resubscribed: Option<Mono>,
-    /// The newest state that it accepted and persisted.
+    /// The newest config position that the node has accepted and persisted.
     pub acked: ConfigPosition,
-    /// The newest state in force on every replica that it names.
+    /// The newest config position that is in effect on all of the node's replicas.
     pub effective: ConfigPosition,
-    /// What it refused, until it accepts something as new.
+    /// The node's latest refusal, until it accepts a config at least as new.
     pub refusal: Option<PushRefusal>,
-    /// When anything came from it.
+    /// The time of the last frame of any kind from the node.
     pub last_sign: Mono,
 }
 
 impl ObservedNode {
-    /// Whether its stream stands.
+    /// Returns true if the node's stream is open.
     #[must_use]
     pub const fn is_connected(&self) -> bool {
         matches!(self.subscription, Subscription::Connected { .. })
     }
 
-    /// Connected, and its newest report is not older than [`SILENT_AFTER`].
+    /// Returns true if the node is connected and has reported within [`SILENT_AFTER`].
     #[must_use]
     pub fn is_reporting(&self, now: Mono) -> bool {
         let fresh = |seen: &ReceivedReport| now.since(seen.at) < SILENT_AFTER;
         self.is_connected() && self.last.as_ref().is_some_and(fresh)
     }
 
-    /// It was asked to stop, and is there until it is out of its chains.
+    /// Returns true if the node is shutting down and waits to be removed from its chains.
     #[must_use]
     pub fn is_leaving(&self) -> bool {
         self.last.as_ref().is_some_and(|seen| seen.report.leaving)
@@ -140,13 +140,15 @@ impl ObservedNode {
         self.is_full() || alarms.any(|(name, _)| is_disk_alarm(name))
     }
 
-    /// Connected, and no report for [`SILENT_AFTER`]: stopped or hung (FAULTS 15).
+    /// Returns true if the node is connected but has not reported for [`SILENT_AFTER`], as when it
+    /// is stopped or hung.
     #[must_use]
     pub fn is_silent(&self, now: Mono) -> bool {
         self.silent_at().is_some_and(|at| at <= now)
     }
 
-    /// From when on it is silent, unless it reports before; `None` if it is not connected.
+    /// Returns the time at which the node becomes silent unless it reports, or `None` if it is not
+    /// connected.
     #[must_use]
     pub fn silent_at(&self) -> Option<Mono> {
         let Subscription::Connected { since } = self.subscription else {
@@ -171,7 +173,7 @@ impl ObservedNode {
         self.acked = acked;
     }
 
-    /// Its newest report's line on `shard`.
+    /// Returns the entry for `shard` in the newest report.
     #[must_use]
     pub fn replica(&self, shard: ShardId) -> Option<&ReplicaReport> {
         let report = &self.last.as_ref()?.report;
@@ -179,7 +181,7 @@ impl ObservedNode {
         report.replicas.get(at).filter(|r| r.shard == shard)
     }
 
-    /// Its newest report's line on the link to `peer`.
+    /// Returns the entry for the link to `peer` in the newest report.
     #[must_use]
     pub fn link(&self, peer: NodeId) -> Option<&LinkReport> {
         let report = &self.last.as_ref()?.report;
@@ -187,7 +189,8 @@ impl ObservedNode {
         report.links.get(at).filter(|l| l.fellow == peer)
     }
 
-    /// Records a second that `shard` committed between its two latest reports; 0 when they say nothing.
+    /// Returns the commit rate of `shard` in records per second, from two recent reports. Returns 0
+    /// if it is unknown.
     #[must_use]
     pub fn commits_per_second(&self, shard: ShardId) -> u64 {
         let (Some(last), Some((at, before))) = (&self.last, &self.commits_before) else {
@@ -206,7 +209,7 @@ impl ObservedNode {
 }
 
 impl Observed {
-    /// Nothing seen yet, by a master that leads since `leader_since`.
+    /// Returns empty observations for a term that began at `leader_since`.
     #[must_use]
     pub fn new(leader_since: Mono) -> Self {
         Self {
@@ -216,47 +219,47 @@ impl Observed {
         }
     }
 
-    /// Since when this master leads.
+    /// Returns the start time of this term.
     #[must_use]
     pub const fn leader_since(&self) -> Mono {
         self.leader_since
     }
 
-    /// `at` as evidence carries it: the span since this master became leader.
+    /// Returns `at` as an offset from the start of this term, the form that evidence uses.
     #[must_use]
     pub const fn time_in_term(&self, at: Mono) -> Duration {
         at.since(self.leader_since)
     }
 
-    /// What was seen of `node`; `None` if it never subscribed to this leader.
+    /// Returns the observations of `node`, or `None` if it has never subscribed to this leader.
     #[must_use]
     pub fn node(&self, node: NodeId) -> Option<&ObservedNode> {
         self.nodes.get(&node)
     }
 
-    /// All nodes that subscribed, by id.
+    /// Returns all nodes that have subscribed, ordered by ID.
     pub fn nodes(&self) -> impl Iterator<Item = (NodeId, &ObservedNode)> {
         self.nodes.iter().map(|(node, seen)| (*node, seen))
     }
 
-    /// Whether `node` is connected and reports.
+    /// Returns true if `node` is connected and has reported recently.
     #[must_use]
     pub fn is_reporting(&self, node: NodeId, now: Mono) -> bool {
         self.node(node).is_some_and(|seen| seen.is_reporting(now))
     }
 
-    /// When anything came from `node` last; the beginning of this leadership if nothing ever did.
+    /// Returns the time of the last frame from `node`, or the start of this term if there was none.
     #[must_use]
     pub fn last_sign(&self, node: NodeId) -> Mono {
         self.node(node)
             .map_or(self.leader_since, |seen| seen.last_sign)
     }
 
-    /// A node subscribed. A restart makes its earlier reports void; its unanswered pushes and its
-    /// refusal stay for as long as it has the same disk.
+    /// Records a subscription. A restart invalidates the node's earlier reports. Its unacknowledged
+    /// pushes and its refusal remain while it has the same disk.
     pub fn on_open(&mut self, now: Mono, open: &NodeOpen) {
         if self.nodes.len() >= NODES_MAX && !self.nodes.contains_key(&open.node) {
-            // More nodes cannot be registered either (limits), so nothing is lost by not seeing it.
+            // No further node could be registered either, so ignoring it loses nothing.
             return;
         }
         self.held_configs.forget(open.node);
@@ -299,7 +302,8 @@ impl Observed {
         self.nodes.insert(open.node, seen);
     }
 
-    /// A node reported. A report that is older than the one held counts as a sign of life only.
+    /// Records a report. One that is older than the current report only updates the time of last
+    /// contact.
     pub fn on_report(&mut self, now: Mono, node: NodeId, mut report: Report) {
         let Some(seen) = self.nodes.get_mut(&node) else {
             return;
@@ -324,13 +328,13 @@ impl Observed {
         if seen.refusal.as_ref().is_some_and(|r| report.acked > r.to) {
             seen.refusal = None;
         }
-        // A node may hold every shard: what it says of one is found without reading all.
+        // A node may hold every shard, so lookups use binary search.
         report.replicas.sort_by_key(|replica| replica.shard);
         report.links.sort_by_key(|link| link.fellow);
         seen.last = Some(ReceivedReport { at: now, report });
     }
 
-    /// A node said what became of a push.
+    /// Records a node's response to a push.
     pub fn on_outcome(&mut self, now: Mono, node: NodeId, outcome: PushOutcome) {
         let Some(seen) = self.nodes.get_mut(&node) else {
             return;
@@ -351,7 +355,7 @@ impl Observed {
         }
     }
 
-    /// What nodes have told of their configs.
+    /// Returns the configs that nodes have returned after a restore.
     #[must_use]
     pub const fn held_configs(&self) -> &HeldConfigs {
         &self.held_configs
@@ -362,8 +366,9 @@ impl Observed {
         self.held_configs = HeldConfigs::default();
     }
 
-    /// A node is asked for its config; returns the generation that it is told these masters go on beyond. That is the first
-    /// one offered here: a later one could be newer than that of a thaw which is under way.
+    /// Records a request for a node's config. Returns the generation that the masters promise to
+    /// exceed. That is always the first `beyond` passed in, since a later one could exceed the
+    /// generation of a thaw in flight.
     pub fn on_config_requested(
         &mut self,
         now: Mono,
@@ -373,7 +378,7 @@ impl Observed {
         self.held_configs.on_requested(now, node, beyond)
     }
 
-    /// It told.
+    /// Records the config that a node returned.
     pub fn on_config_received(&mut self, now: Mono, node: NodeId, config: ClusterConfig) {
         if let Some(seen) = self.nodes.get_mut(&node) {
             seen.last_sign = now;
@@ -381,14 +386,14 @@ impl Observed {
         }
     }
 
-    /// A node's stream broke.
+    /// Records the end of a node's stream.
     pub fn on_closed(&mut self, now: Mono, node: NodeId) {
         if let Some(seen) = self.nodes.get_mut(&node) {
             seen.subscription = Subscription::Broken { since: now };
         }
     }
 
-    /// Something was pushed to a node, up to the state at `to`.
+    /// Records a push to a node, up to position `to`.
     pub fn on_pushed(&mut self, now: Mono, node: NodeId, to: ConfigPosition) {
         if let Some(seen) = self.nodes.get_mut(&node) {
             seen.sent = seen.sent.max(to);

@@ -1,9 +1,9 @@
-//! Members that are slower than their fellows (FAULTS 16).
+//! Slow-node detection: finds members that are slower than their peers.
 //!
-//! A chain writes as fast as its slowest member, and that one does not know it:
-//! its neighbours measure it and report. It counts as slow only if *every* fellow
-//! that reports says so, or a slow link would put the blame on both its ends; and
-//! only beside the others, since in a busy cluster everybody is slower.
+//! A chain writes at the speed of its slowest member, which cannot detect that itself, so its peers
+//! measure and report it. A member is slow only if every reporting peer agrees; otherwise a slow
+//! link would blame both ends. Latency is compared with that of other nodes, since all nodes are
+//! slower in a busy cluster.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,7 +16,8 @@ use super::Observed;
 use crate::control::discrepancy::{Discrepancy, SlowComponent};
 use crate::control::limits::{SLOW_FACTOR, SLOW_LINK_MIN, SLOW_LOG_MIN};
 
-/// A node is slow no more once it is below half of what made it so: who stands at the border does not come and go.
+/// Hysteresis: a node stays slow until it falls below half of the thresholds, so that a borderline
+/// node does not flap.
 const HYSTERESIS_DIVISOR: u32 = 2;
 
 impl SlowComponent {
@@ -37,14 +38,14 @@ impl SlowComponent {
     }
 }
 
-/// What fellows say of each node: the least of it, and who said something.
+/// For each node, the lowest latency that a peer measured, and the peers that measured one.
 type PeerMeasurements = BTreeMap<NodeId, (Duration, Vec<NodeId>)>;
 
-/// Nodes that are slower than their fellows, each once, for the worse reason first.
+/// Returns the slow nodes, each once. A slow log takes precedence over a slow link.
 pub(crate) fn compare(observed: &Observed, now: Mono) -> Vec<Discrepancy> {
     let mut found: BTreeMap<NodeId, Discrepancy> = BTreeMap::new();
     for part in SlowComponent::ALL {
-        // As a rule nobody is: then no node is compared with any other.
+        // Fast path: usually no latency is high, and no comparison is needed.
         let links = || {
             let reporting = observed.nodes().filter(|(_, seen)| seen.is_reporting(now));
             reporting.flat_map(|(by, seen)| {
@@ -85,7 +86,8 @@ pub(crate) fn compare(observed: &Observed, now: Mono) -> Vec<Discrepancy> {
     found.into_values().collect()
 }
 
-/// Whether it is slow enough to be told or acted on, and not only to stay so.
+/// Returns true if the node exceeds the full thresholds for an alarm or a demotion, not just the
+/// lower ones for staying slow.
 pub(crate) fn is_clearly_slow(discrepancy: &Discrepancy) -> bool {
     match discrepancy {
         Discrepancy::Slow {

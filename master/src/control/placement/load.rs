@@ -1,8 +1,8 @@
-//! Who stands where, as it will be once what is wanted is done, and what would be better.
+//! The load model: the chains, heads and tails of each node after all pending moves, and the steps
+//! that would balance them.
 //!
-//! Every change that is found here lowers a number that cannot fall for ever:
-//! first the zones that chains share, then the squares of the chains that nodes
-//! carry, then the squares of their heads and tails. So the loop comes to rest.
+//! Every step lowers a bounded quantity: first the number of shared zones, then the sum of squares
+//! of chains per node, then that of heads and tails. Rebalancing therefore terminates.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,13 +15,13 @@ use crate::control::discrepancy::{Discrepancy, RebalanceStep};
 use crate::control::observe::{Observed, ObservedNode};
 use crate::state::{MasterState, ShardRecord};
 
-/// Nodes that carry least are looked at as new members, this many: beyond them little is gained, and a large cluster
-/// must not cost more a turn.
+/// The number of least loaded nodes that are considered as move targets. More gain little, and the
+/// cost of a round must not grow with the cluster.
 const TARGETS_MAX: usize = 8;
-/// A chain this long keeps two members while one changes its place.
+/// The shortest chain that is reordered automatically. It keeps two members while one rejoins.
 pub(super) const REORDER_LEN_MIN: usize = 3;
 
-/// What a node carries.
+/// The load of one node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Load {
     chains: i64,
@@ -29,15 +29,15 @@ struct Load {
     tails: i64,
 }
 
-/// All chains and nodes at one moment.
+/// The load of all nodes at one moment.
 pub(super) struct LoadModel<'a> {
     desired: &'a MasterState,
     config: &'a ClusterConfig,
     observed: &'a Observed,
     loads: BTreeMap<NodeId, Load>,
-    /// Nodes that could take another chain, those that carry least first.
+    /// The nodes that could join another chain, least loaded first.
     available: Vec<NodeId>,
-    /// Chains that are whole, in sync, and of which nothing else is wanted.
+    /// The chains that have their desired length, are in sync, and have no pending change.
     settled: Vec<&'a ChainConfig>,
     stable: bool,
 }
@@ -88,7 +88,7 @@ impl<'a> LoadModel<'a> {
         Some(model)
     }
 
-    /// Adds a chain as it will be.
+    /// Adds the load of a chain, as it will be after its pending changes.
     fn count(&mut self, chain: &ChainConfig, record: &ShardRecord) {
         let mut members: Vec<NodeId> = chain.members.iter().map(|m| m.node).collect();
         if !record.order().is_empty() {
@@ -115,19 +115,19 @@ impl<'a> LoadModel<'a> {
         self.loads.get(&node).copied().unwrap_or_default()
     }
 
-    /// The node's zone; `None` for one that names none: it shares it with nobody.
+    /// Returns the node's zone, or `None` if it has none. Such a node shares a zone with no other.
     fn zone(&self, node: NodeId) -> Option<&'a str> {
         let zone = self.config.nodes.get(&node)?.zone.as_str();
         (!zone.is_empty()).then_some(zone)
     }
 
-    /// Whether no chain lacks anything; what is only being moved does not count.
+    /// Returns true if no chain is being repaired. Chains with pending moves are ignored.
     pub(super) const fn is_stable(&self) -> bool {
         self.stable
     }
 
-    /// Moves whose new member cannot come, or is not needed any more; or that has come in a lost one's place, and
-    /// nobody else can.
+    /// Returns the moves that cannot complete: the replacement cannot join or is no longer needed,
+    /// or it has filled another member's gap and no further node can join.
     pub(super) fn stuck(&self) -> Vec<Discrepancy> {
         let mut found = Vec::new();
         for (shard, record) in self.desired.shards() {
@@ -156,7 +156,8 @@ impl<'a> LoadModel<'a> {
         found
     }
 
-    /// Members that share a zone, where a node of a zone that the chain has not could take the later one's place.
+    /// Returns the chains in which two members share a zone, and a node from an unused zone could
+    /// replace the later one.
     pub(super) fn shared_zones(&self) -> Vec<Discrepancy> {
         let settled = self.settled.iter();
         settled
@@ -196,7 +197,7 @@ impl<'a> LoadModel<'a> {
             && !seen.is_some_and(ObservedNode::is_short_of_space)
     }
 
-    /// Nodes that an operator wants back: the next chain for each, or that it has its share.
+    /// Returns, for each undrained node, its next move or the fact that it has its share.
     pub(super) fn returning(&self) -> Vec<Discrepancy> {
         let nodes = returning_nodes(self.desired).filter(|node| self.available.contains(node));
         let next = nodes.filter_map(|node| match self.balancing_move(&[node]) {
@@ -215,21 +216,22 @@ impl<'a> LoadModel<'a> {
         records.any(|(_, record)| record.moves().values().any(|to| *to == node))
     }
 
-    /// Whether it is still to leave a chain in which another node took its place.
+    /// Returns true if the node has yet to leave a chain in which it was replaced.
     fn is_surplus(&self, node: NodeId) -> bool {
         let wanted = self.desired.replicas_wanted();
         let mut chains = self.config.chains.values();
         chains.any(|c| c.members.len() > wanted && c.position(node).is_some())
     }
 
-    /// The next change that makes the load more even; `None` if there is none.
+    /// Returns the next step that evens out the load, or `None` if there is none.
     pub(super) fn next_step(&self) -> Option<RebalanceStep> {
         let least = self.available.len().min(TARGETS_MAX);
         self.balancing_move(&self.available[..least])
             .or_else(|| self.best_order())
     }
 
-    /// A chain for one of `targets`, from whoever carries most of those that carry two more than it.
+    /// Returns a move to one of `targets`, from the most loaded node that is in at least two more
+    /// chains than the target.
     fn balancing_move(&self, targets: &[NodeId]) -> Option<RebalanceStep> {
         let most = self.loads.values().map(|load| load.chains).max()?;
         targets.iter().copied().find_map(|to| {
@@ -250,7 +252,7 @@ impl<'a> LoadModel<'a> {
         })
     }
 
-    /// Whether `to` in the place of `from` shares no zone that was not shared before.
+    /// Returns true if replacing `from` with `to` creates no new shared zone.
     fn keeps_zones(&self, chain: &ChainConfig, from: NodeId, to: NodeId) -> bool {
         let Some(zone) = self.zone(to) else {
             return true;
@@ -259,7 +261,7 @@ impl<'a> LoadModel<'a> {
         self.zone(from) == Some(zone) || others.all(|m| self.zone(m.node) != Some(zone))
     }
 
-    /// The order of a chain that makes heads most even, and then tails.
+    /// Returns the reordering that best balances heads, and then tails.
     fn best_order(&self) -> Option<RebalanceStep> {
         let spread = |of: fn(&Load) -> i64| {
             let of_able = || self.available.iter().map(|node| of(&self.load(*node)));
@@ -287,11 +289,11 @@ impl<'a> LoadModel<'a> {
         (gain < (0, 0)).then_some(RebalanceStep::Order { shard, order })
     }
 
-    /// By how much the squares of heads, and those of tails, grow.
+    /// Returns the change in the sums of squares of heads and of tails. Negative is better.
     fn gain(&self, chain: &ChainConfig, reordering: Reordering) -> (i64, i64) {
         let last = chain.members.len() - 1;
         let load = |at: usize| self.load(chain.members[at].node);
-        // (a + 1)² − a² + (b − 1)² − b² for whoever wins one and whoever loses one.
+        // (a + 1)² − a² + (b − 1)² − b², where one node gains the role and another loses it.
         let passes = |wins: i64, loses: i64| 2 * (wins - loses + 1);
         let (head, tail) = match reordering {
             Reordering::Rotate(by) => (by, by - 1),
@@ -305,12 +307,12 @@ impl<'a> LoadModel<'a> {
     }
 }
 
-/// Another order of a chain; those that take fewer turns come first.
+/// A reordering of a chain. Those that need fewer rejoins sort first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Reordering {
-    /// The member at this place goes to the end; the head stays.
+    /// The member at this position moves to the tail; the head stays.
     MoveToTail(usize),
-    /// So many members go from the beginning to the end, in their order.
+    /// This many members move from the head to the tail, keeping their order.
     Rotate(usize),
 }
 

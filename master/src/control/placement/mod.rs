@@ -1,10 +1,9 @@
-//! The placement loop: the right nodes in each chain, in a good order (DESIGN §4.4).
+//! The placement controller: drains, moves, chain orders, zone spreading and load balancing.
 //!
-//! It says who is to take whose place, and takes out whoever is to leave once the
-//! chain can do without. Bringing somebody in is the membership loop's work, for
-//! moves as for repairs, so that there is one budget and one way in. A move adds
-//! first and removes then: no chain is shorter than wanted by one. Only a new
-//! order makes it so, for as long as a member takes to come back as tail (M1).
+//! It chooses replacements, and removes a leaving member once the chain can spare it. It never adds
+//! a node: the membership controller does that for moves and repairs alike, so that they share one
+//! budget. A move adds before it removes, so the chain never gets shorter than desired. Only a
+//! reordering shortens it, while a member rejoins as the tail (M1).
 
 mod load;
 
@@ -28,13 +27,13 @@ use crate::state::{
     ChainStep, Change, DesiredNodeState, MasterState, Mutant, Removal, ShardRecord, next_to_rejoin,
 };
 
-/// The epoch in which a new chain serves first.
+/// The first serving epoch of a new chain.
 const FIRST_SERVING_EPOCH: Epoch = Epoch::new(2);
 
-/// The name by which the placement loop is switched off.
+/// The name under which the placement controller is paused.
 pub const PLACEMENT: &str = "placement";
 
-/// Where chains stand worse than they could, and moves that get stuck.
+/// Returns the placements that could be improved, and the moves that are stuck.
 pub(super) fn compare(desired: &MasterState, observed: &Observed, now: Mono) -> Vec<Discrepancy> {
     let Some(model) = LoadModel::of(desired, observed, now) else {
         return Vec::new();
@@ -52,18 +51,18 @@ pub(super) fn compare(desired: &MasterState, observed: &Observed, now: Mono) -> 
     found
 }
 
-/// Takes out who is to leave, goes on with orders, gives up what cannot be, and begins what would be better.
+/// Removes replaced members, cancels stuck moves, advances reorderings, and starts new steps.
 pub(super) fn run(round: &mut Round<'_>) {
     remove_replaced(round);
     cancel_stuck_moves(round);
-    // Whoever leaves to come back has to be brought back.
+    // A reordering removes a member that only the membership controller can add again.
     if !round.desired.is_paused(MEMBERSHIP) {
         reorder(round);
         begin(round);
     }
 }
 
-/// A member that is to leave goes when the chain has its length without it, all of it in sync.
+/// Removes a leaving member once the chain has its desired length without it, all in sync.
 fn remove_replaced(round: &mut Round<'_>) {
     for chain in round.config.chains.values() {
         let Some(record) = round.desired.shard(chain.shard) else {
@@ -75,7 +74,7 @@ fn remove_replaced(round: &mut Round<'_>) {
         }
         let members = || chain.members.iter().map(|m| m.node);
         let leaves = members().find(|node| !round.desired.is_staying(chain, record, *node));
-        // Others took places of it before an operator wanted it back: it gets its share elsewhere.
+        // The node was replaced here before an operator undrained it. It gets its share elsewhere.
         let replaced = || {
             members()
                 .find(|node| round.desired.desired_state(*node) == Some(DesiredNodeState::Return))
@@ -84,14 +83,14 @@ fn remove_replaced(round: &mut Round<'_>) {
             continue;
         };
         let cause = match round.desired.is_draining(node) {
-            true => format!("node {node} is to be in no chain"),
-            false => format!("another node has taken the place of node {node}"),
+            true => format!("node {node} is draining"),
+            false => format!("node {node} has been replaced"),
         };
         remove(round, chain, node, cause);
     }
 }
 
-/// Removes a member from a chain that does not wait for anybody else, if M2 allows it now.
+/// Removes a member if all other members are in sync and M2 allows it now.
 fn remove(round: &mut Round<'_>, chain: &ChainConfig, node: NodeId, cause: String) {
     let shard = chain.shard;
     let Some(record) = round.desired.shard(shard) else {
@@ -107,20 +106,20 @@ fn remove(round: &mut Round<'_>, chain: &ChainConfig, node: NodeId, cause: Strin
     }
 }
 
-/// Whether every member is in sync, one of them left aside.
+/// Returns true if every member other than `except` is in sync.
 fn all_in_sync_except(chain: &ChainConfig, record: &ShardRecord, except: Option<NodeId>) -> bool {
     let mut members = chain.members.iter().filter(|m| Some(m.node) != except);
     members.all(|m| record.in_sync().contains(&m.node))
 }
 
-/// Moves finish or are undone (FAULTS 31): whose successor stays away keeps its place.
+/// Cancels the moves whose replacement cannot join, so that every move ends. The old member stays.
 fn cancel_stuck_moves(round: &mut Round<'_>) {
     for discrepancy in round.found {
         if let Discrepancy::MoveStuck { shard, from, .. } = discrepancy
             && round.age(discrepancy) >= MOVE_CANCELED_AFTER
         {
             let (shard, from) = (*shard, *from);
-            let cause = format!("{discrepancy}: it is given up");
+            let cause = format!("{discrepancy}: the move is canceled");
             let change = Change::MoveMember {
                 shard,
                 from,
@@ -131,7 +130,7 @@ fn cancel_stuck_moves(round: &mut Round<'_>) {
     }
 }
 
-/// The next step of each order that is wanted: one member goes, and comes back as tail.
+/// Takes the next step of each pending reordering: removes one member, which rejoins as the tail.
 fn reorder(round: &mut Round<'_>) {
     let orders: Vec<(ShardId, Vec<NodeId>)> = round
         .desired
@@ -146,7 +145,7 @@ fn reorder(round: &mut Round<'_>) {
         let is_full_length = chain.members.len() >= round.desired.replicas_wanted();
         if let Some(away) = order.iter().find(|n| chain.position(**n).is_none()) {
             if is_full_length {
-                let cause = format!("node {away} is no member of shard {shard} any more");
+                let cause = format!("node {away} is no longer a member of shard {shard}");
                 let order = Vec::new();
                 round.propose(cause, Change::OrderChain { shard, order });
             }
@@ -162,13 +161,13 @@ fn reorder(round: &mut Round<'_>) {
             && all_in_sync_except(chain, record, None)
             && round.config.learners.len() < moves_max(round.config.nodes.len())
         {
-            let cause = format!("node {node} goes to its new place in shard {shard}");
+            let cause = format!("node {node} moves to its new position in shard {shard}");
             remove(round, chain, node, cause);
         }
     }
 }
 
-/// What would be better, when it has been so for long enough; no more at once than the budget allows.
+/// Starts the rebalancing steps whose discrepancies have lasted long enough, within the budget.
 fn begin(round: &mut Round<'_>) {
     let busy = round.desired.shards().filter(|(shard, record)| {
         let follows = !round.config.learners_of(**shard).is_empty();
@@ -190,14 +189,15 @@ fn begin(round: &mut Round<'_>) {
                 shard, from, to, ..
             } => {
                 let (shard, from, to) = (*shard, *from, *to);
-                // It was made of the nodes that came first, and holds next to nothing.
+                // A new chain was built from the first nodes to register, and has almost no data to
+                // move.
                 let chain = round.config.chains.get(&shard);
                 let is_new = chain.is_some_and(|chain| chain.epoch <= FIRST_SERVING_EPOCH);
                 (RebalanceStep::Move { shard, from, to }, is_new)
             }
-            // One a call: the next one is found with this one counted in.
+            // One step per round, so that the next one accounts for it.
             Discrepancy::Uneven { .. } if rebalanced => continue,
-            // Who is slow gets no more to do.
+            // A slow node gets no additional load.
             Discrepancy::Uneven { better, .. }
                 if better.gaining_node().is_some_and(|n| slow.contains(&n)) =>
             {
@@ -224,7 +224,7 @@ fn begin(round: &mut Round<'_>) {
         }
         let is_due = at_once || round.age(discrepancy) >= REBALANCE_AFTER;
         let has_capacity = in_flight < moves_max(round.config.nodes.len());
-        // A chain that is reconfigured in this call may be without the member that this is about.
+        // A chain that is reconfigured in this round may no longer have the member in question.
         let settled = !round.is_changed(better.shard());
         if is_due && has_capacity && settled && begun.insert(better.shard()) {
             rebalanced |= matches!(discrepancy, Discrepancy::Uneven { .. });
@@ -235,8 +235,9 @@ fn begin(round: &mut Round<'_>) {
     }
 }
 
-/// A head decides every write and answers it: when it is slow, another one does so, and it comes back as tail. In any
-/// other place nothing would be gained by a turn: a write waits for every member.
+/// Returns the reordering that moves a slow head to the tail, since the head decides and
+/// acknowledges every write. Other positions gain nothing from a reordering, because a write waits
+/// for every member.
 fn demote_slow_head(round: &Round<'_>, slow: &Discrepancy, node: NodeId) -> Option<RebalanceStep> {
     if round.age(slow) < SLOW_HEAD_DEMOTED_AFTER || !is_clearly_slow(slow) {
         return None;
@@ -255,7 +256,7 @@ fn demote_slow_head(round: &Round<'_>, slow: &Discrepancy, node: NodeId) -> Opti
     });
     let demoted = |chain: &ChainConfig| {
         let mut order: Vec<NodeId> = chain.members.iter().map(|m| m.node).collect();
-        // To another slow node it would only go on from there.
+        // Skip other slow nodes, which would be demoted next.
         let next = order.iter().position(|n| !slow.contains(n))?;
         order.rotate_left(next);
         Some(RebalanceStep::Order {
@@ -266,7 +267,7 @@ fn demote_slow_head(round: &Round<'_>, slow: &Discrepancy, node: NodeId) -> Opti
     { headed }.find_map(demoted)
 }
 
-/// Nodes that are slower than their fellows.
+/// Returns the nodes that are slower than their peers.
 fn slow_nodes(round: &Round<'_>) -> BTreeSet<NodeId> {
     let slow = round.found.iter().filter_map(|d| match d {
         Discrepancy::Slow { node, .. } => Some(*node),
@@ -275,7 +276,7 @@ fn slow_nodes(round: &Round<'_>) -> BTreeSet<NodeId> {
     slow.collect()
 }
 
-/// Whether a node that an operator wants back is still waiting for its share.
+/// Returns the undrained nodes that are still waiting for their share of the chains.
 fn returning_nodes(desired: &MasterState) -> impl Iterator<Item = NodeId> {
     let wishes = desired.desired_states();
     wishes.filter_map(|(node, wish)| (wish == DesiredNodeState::Return).then_some(node))

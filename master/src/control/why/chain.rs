@@ -1,4 +1,4 @@
-//! Why a chain is as it is.
+//! Explains the state of a chain.
 
 use catena_proto::config::{ChainConfig, ChainPhase};
 use catena_proto::ids::ShardId;
@@ -26,14 +26,14 @@ pub(super) fn explain(
     let (wanted, in_sync) = (round.desired.replicas_wanted(), record.in_sync().len());
     let mut explanation = Explanation {
         state: format!(
-            "epoch {}, {} members of {wanted} wanted, {in_sync} in sync",
+            "epoch {}, {} of {wanted} desired members, {in_sync} in sync",
             chain.epoch,
             chain.members.len()
         ),
         ..Explanation::default()
     };
     if chain.phase == ChainPhase::Creating {
-        let line = "it is being created: every member has to be in sync first (C4)";
+        let line = "the chain is being created: every member must be in sync first (C4)";
         explanation.waits_for.push(line.to_owned());
     }
     full_disk::chain(round, budget, chain, record, &mut explanation);
@@ -61,12 +61,12 @@ pub(super) fn explain(
         }
     }
     for (from, to) in record.moves() {
-        let line = format!("node {to} is to take the place of node {from}");
+        let line = format!("node {to} will replace node {from}");
         explanation.waits_for.push(line);
     }
     if !record.order().is_empty() {
         let order: Vec<String> = record.order().iter().map(ToString::to_string).collect();
-        let line = format!("it is to have the order {}", order.join(" > "));
+        let line = format!("the chain is being reordered to {}", order.join(" > "));
         explanation.waits_for.push(line);
     }
     if !(explanation.waits_for.is_empty() && explanation.blocked_by.is_empty()) {
@@ -82,7 +82,7 @@ pub(super) fn explain(
     Some(explanation)
 }
 
-/// Adds the ways out for a chain without a running member that is in sync.
+/// Adds the remedies for a chain without a running in-sync member.
 fn recovery(
     round: &Round<'_>,
     chain: &ChainConfig,
@@ -100,8 +100,8 @@ fn recovery(
         now: round.now,
     };
     let Some((node, remains)) = recovery.best() else {
-        let line =
-            "if the data is lost permanently: start an empty node under a new id, and ask again";
+        let line = "if the data is lost permanently: start an empty node under a new id, and run \
+             this command again";
         return explanation.to_do.push(line.to_owned());
     };
     let loss = match remains {
@@ -116,7 +116,7 @@ fn recovery(
     ));
 }
 
-/// What a chain that lacks a member, or is to lose one, waits for until another one is in.
+/// Explains what delays the new member of a chain that is short or is losing a member.
 pub(super) fn explain_join(
     round: &Round<'_>,
     budget: &TransferBudget,
@@ -128,7 +128,7 @@ pub(super) fn explain_join(
     let shard = chain.shard;
     if let Some(learner) = round.config.learners_of(shard).first() {
         let line = format!(
-            "shard {shard}: node {} follows and catches up",
+            "shard {shard}: node {} is catching up as a learner",
             learner.node
         );
         explanation.waits_for.push(line);
@@ -146,7 +146,7 @@ pub(super) fn explain_join(
             &mut explanation.blocked_by,
             format!("shard {shard}: {line}"),
         );
-        let line = "start another node, or one that is away";
+        let line = "start another node, or one that is down";
         Explanation::add(&mut explanation.to_do, line.to_owned());
     } else if choose(round, chain, record, budget, true).is_none()
         || (is_full_length && !budget.allows_move())
@@ -157,7 +157,8 @@ pub(super) fn explain_join(
         && !has_lost_full_member(round, shard)
     {
         explanation.waits_for.push(format!(
-            "shard {shard}: the lost member has {} s to come back before another node copies everything",
+            "shard {shard}: the lost member has {} s to return before a state transfer to \
+             another node starts",
             SPARE_AFTER.as_secs()
         ));
     }

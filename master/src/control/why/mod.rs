@@ -1,8 +1,8 @@
-//! Why a thing is as it is: what it waits for, what blocks it, which budget is spent, and what to do.
+//! The explanations of `catena why`: what a chain, node or drain waits for, what blocks it, which
+//! budgets are used up, and what an operator can do.
 //!
-//! It looks at what the loops look at and changes nothing, so that an answer is
-//! never another one than theirs. A further kind of thing is a variant of
-//! [`Target`] and a file here.
+//! It reads the same state as the controllers, so it cannot disagree with them, and it changes
+//! nothing. A new kind of target needs a variant of [`Target`] and a file here.
 
 mod chain;
 mod full_disk;
@@ -27,16 +27,17 @@ use super::placement::PLACEMENT;
 use super::round::Round;
 use crate::state::{MasterState, WallMs};
 
-/// What can be asked about.
+/// The object that `catena why` explains.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Target {
     /// A shard's chain.
     Chain(ShardId),
     /// A node.
     Node(NodeId),
-    /// The emptying of a node.
+    /// The drain of a node.
     Drain(NodeId),
-    /// New settings on their way to the nodes; the roll-out's own loop answers.
+    /// The current or most recent settings rollout. [`explain`] does not handle it; the runtime
+    /// asks the rollout controller.
     Rollout,
 }
 
@@ -51,9 +52,9 @@ impl fmt::Display for Target {
     }
 }
 
-/// Nothing that can be asked about has this name.
+/// The error for text that does not name a [`Target`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("`{0}` is none of chain/SHARD, node/NODE, drain/NODE, rollout")]
+#[error("invalid target `{0}`: expected chain/SHARD, node/NODE, drain/NODE or rollout")]
 pub struct ParseTargetError(String);
 
 impl FromStr for Target {
@@ -75,23 +76,23 @@ impl FromStr for Target {
     }
 }
 
-/// The answer; every line is a sentence for people.
+/// The explanation of a target, as lines of text for operators.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Explanation {
-    /// How it is, in a line.
+    /// The current state, in one line.
     pub state: String,
-    /// What happens by itself, and is waited for.
+    /// The steps that are pending and will happen automatically.
     pub waits_for: Vec<String>,
-    /// What keeps it from going on.
+    /// The conditions that block progress.
     pub blocked_by: Vec<String>,
-    /// Budgets that are spent.
+    /// The budgets that are used up.
     pub budgets: Vec<String>,
-    /// What an operator can do.
+    /// The actions that an operator can take.
     pub to_do: Vec<String>,
 }
 
 impl Explanation {
-    /// The gravest line, for a table.
+    /// Returns the most important line, for tables.
     #[must_use]
     pub fn summary(&self) -> &str {
         let lines = [&self.blocked_by, &self.budgets, &self.waits_for];
@@ -108,7 +109,7 @@ impl Explanation {
     }
 }
 
-/// Answers from what a leader sees; `None` if there is no such thing.
+/// Explains `target` from the leader's observations. Returns `None` if it does not exist.
 #[must_use]
 pub fn explain(
     target: Target,
@@ -131,13 +132,13 @@ pub fn explain(
     let unheard =
         registered.any(|node| observed.node(*node).is_none_or(|seen| seen.last.is_none()));
     if unheard && now.since(observed.leader_since()) < NEW_LEADER_GRACE {
-        let line = "this leader is new, and hears from the nodes first";
+        let line = "the leader is new and is waiting for reports from the nodes";
         explanation.waits_for.push(line.to_owned());
     }
     Some(explanation)
 }
 
-/// Holds and alarms that are open about one of these subjects, or about everything.
+/// Adds the open holds and alarms whose subject matches `is_about` or is cluster-wide.
 fn add_open_alarms(
     round: &Round<'_>,
     explanation: &mut Explanation,
@@ -165,17 +166,14 @@ fn drop_overrides(explanation: &mut Explanation) {
         .retain(|line| !line.ends_with(OVERRIDE));
 }
 
-/// Loops that are switched off and would be needed.
+/// Adds the paused controllers, with the commands that resume them.
 fn add_paused_controllers(round: &Round<'_>, explanation: &mut Explanation) {
     for (name, does) in [
-        (MEMBERSHIP, "nobody is excluded or brought in"),
-        (
-            PLACEMENT,
-            "nobody is taken out to make room, and nothing moves",
-        ),
+        (MEMBERSHIP, "no member is excluded or added"),
+        (PLACEMENT, "no member is moved or drained"),
     ] {
         if round.desired.is_paused(name) {
-            let line = format!("the {name} loop is paused: {does}");
+            let line = format!("the {name} controller is paused: {does}");
             Explanation::add(&mut explanation.blocked_by, line);
             let line = format!("`catena controller resume {name}`");
             Explanation::add(&mut explanation.to_do, line);
@@ -183,7 +181,7 @@ fn add_paused_controllers(round: &Round<'_>, explanation: &mut Explanation) {
     }
 }
 
-/// A difference and for how long it has been there.
+/// Describes a discrepancy, with its age.
 fn with_age(round: &Round<'_>, discrepancy: &Discrepancy) -> String {
     match round.age(discrepancy).as_secs() {
         0 => discrepancy.to_string(),

@@ -1,4 +1,4 @@
-//! Why a node is as it is, and what its emptying waits for.
+//! Explains the state of a node, and the progress of its drain.
 
 use catena_proto::ids::{NodeId, ShardId};
 
@@ -27,8 +27,8 @@ pub(super) fn explain(round: &Round<'_>, node: NodeId) -> Option<Explanation> {
         .count();
     let lives = round.observed.is_reporting(node, round.now);
     let reports = match lives {
-        true => "it reports",
-        false => "it does not report",
+        true => "reporting",
+        false => "not reporting",
     };
     let mut explanation = Explanation {
         state: format!("{reports}; member of {member} chains, learner of {follows}"),
@@ -45,7 +45,7 @@ pub(super) fn explain(round: &Round<'_>, node: NodeId) -> Option<Explanation> {
     let flap_backoff = round.history.flap_backoff(node, round.wall);
     if let Some(left) = flap_backoff {
         explanation.budgets.push(format!(
-            "it was excluded again and again, and is taken in again in {} s at the earliest",
+            "it is flapping, and can rejoin in {} s at the earliest",
             left.as_secs() + 1
         ));
     }
@@ -53,7 +53,7 @@ pub(super) fn explain(round: &Round<'_>, node: NodeId) -> Option<Explanation> {
     match round.desired.desired_state(node) {
         _ if blocked.is_some() => {}
         Some(DesiredNodeState::Return) => {
-            let line = "it gets its share of the chains, as soon as all of them are whole";
+            let line = "it gets its share of the chains once all chains are healthy";
             explanation.waits_for.push(line.to_owned());
         }
         Some(_) => explanation.to_do.push(format!("`catena why drain/{node}`")),
@@ -65,7 +65,7 @@ pub(super) fn explain(round: &Round<'_>, node: NodeId) -> Option<Explanation> {
         )),
         None if round.is_short_of_space(node) => {}
         None if !round.serving.contains(&node) && follows == 0 && flap_backoff.is_none() => {
-            let line = "no chain lacks a member: it is spare";
+            let line = "no chain needs a member: it is a spare";
             explanation.waits_for.push(line.to_owned());
         }
         None => {}
@@ -105,7 +105,7 @@ fn blocked_shard_of(round: &Round<'_>, node: NodeId) -> Option<ShardId> {
         })
 }
 
-/// The chains that a node is still in, each with what it waits for.
+/// Explains a drain: the chains that the node is still in, and what each waits for.
 pub(super) fn drain(
     round: &Round<'_>,
     budget: &TransferBudget,
@@ -117,7 +117,7 @@ pub(super) fn drain(
         .filter(|chain| chain.position(node).is_some())
         .collect();
     let state = match (round.desired.is_draining(node), left.len()) {
-        (false, _) => format!("node {node} is not to be emptied"),
+        (false, _) => format!("node {node} is not being drained"),
         (true, 0) => format!("node {node} is in no chain: it is drained"),
         (true, 1) => format!("node {node} is still in 1 chain"),
         (true, count) => format!("node {node} is still in {count} chains"),
@@ -134,9 +134,9 @@ pub(super) fn drain(
             .to_do
             .push(match round.desired.desired_state(node) {
                 Some(DesiredNodeState::Decommission) => {
-                    format!("stop its process, then `catena node forget {node}`")
+                    format!("stop its process, then run `catena node forget {node}`")
                 }
-                _ => format!("do what it was drained for, then `catena node undrain {node}`"),
+                _ => format!("finish the maintenance, then run `catena node undrain {node}`"),
             });
         return Some(explanation);
     }
@@ -159,7 +159,7 @@ pub(super) fn drain(
         } else {
             let found = evidence(round.desired, round.observed, shard, node, round.now);
             explanation.waits_for.push(match found {
-                Ok(_) => format!("shard {shard}: node {node} is taken out"),
+                Ok(_) => format!("shard {shard}: node {node} is being removed"),
                 Err(rule) => rule.to_string(),
             });
         }

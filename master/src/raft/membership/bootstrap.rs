@@ -1,10 +1,9 @@
-//! How a master comes to have a part in a cluster: it begins one with the others, is added to one, or comes back.
+//! Bootstraps a new or restored Raft group, or waits to be added to an existing one.
 //!
-//! A new cluster begins once every master of the list is there and says that it
-//! has no part in any: then none of them can have forgotten one. The first of the
-//! list begins it, the others are brought along by its Raft. From then on a master
-//! that hears no leader asks the others who they are, and so learns that it was
-//! removed, or that its number votes with another folder.
+//! A group is initialized only when every listed master responds and none belongs to a group yet,
+//! so that none can have lost its votes. The first master of the list initializes it, and Raft
+//! replicates it to the others. Afterward, a master without a leader exchanges handshakes with its
+//! peers, and so learns if it was removed or its ID belongs to another data directory.
 
 use std::collections::BTreeMap;
 use std::io::Cursor;
@@ -26,23 +25,24 @@ use crate::raft::transport::network::PeerClient;
 use crate::raft::types::{LogId, MasterNode, MasterRaft, Membership, SnapshotMeta, Vote};
 use crate::state::MasterState;
 
-/// What a master with an empty folder is started for.
+/// The way in which a master with an empty data directory enters a Raft group.
 #[derive(Clone, Debug)]
 pub enum InitMode {
-    /// A new cluster, of every master that is listed.
+    /// Create a new group of all listed masters.
     New,
-    /// A cluster whose masters are lost: a new Raft, of every master that is listed, that starts from this state.
+    /// Create a new group of all listed masters that starts from this restored state.
     Restored(Arc<MasterState>),
-    /// A cluster that is there, and that it will be added to.
+    /// Wait to be added to an existing group.
     Join,
 }
 
-/// The task that looks after this master's part.
+/// The task that bootstraps the group and verifies this master's membership.
 pub(crate) struct BootstrapTask {
     pub(crate) cluster: ClusterId,
     pub(crate) local: LocalMaster,
     pub(crate) book: AddressBook,
-    /// Masters as the start-up config lists them: by number for a new cluster, later only places to ask at.
+    /// The masters in the startup config. They define a new group, and later serve only as
+    /// addresses to contact.
     pub(crate) listed: BTreeMap<MasterId, String>,
     pub(crate) beginning: Option<InitMode>,
     pub(crate) caller: PeerClient,
@@ -50,7 +50,7 @@ pub(crate) struct BootstrapTask {
 }
 
 impl BootstrapTask {
-    /// Runs until Raft ends, or this master turns out to be none of the cluster's.
+    /// Runs until Raft stops, or until this master turns out not to be a member.
     pub(crate) async fn run(self) {
         let mut logged = String::new();
         while let Some(me) = self.local.handshake().await {
@@ -85,7 +85,7 @@ impl BootstrapTask {
         }
     }
 
-    /// There is a leader, and everybody knows this master as it is.
+    /// Returns true if there is a leader and the membership has this master's current identity.
     fn is_known(&self, me: &Handshake) -> bool {
         let metrics = self.local.raft.metrics();
         let metrics = metrics.borrow();
@@ -93,7 +93,7 @@ impl BootstrapTask {
         metrics.current_leader.is_some() && members.get_node(&me.master) == Some(&me.node)
     }
 
-    /// Introduces this master wherever another one may be; who answered, by address.
+    /// Sends a handshake to every known address, and returns the results by address.
     async fn ask(&self, me: &Handshake) -> BTreeMap<String, Result<Handshake, String>> {
         let members = me.members.nodes();
         let members = members.map(|(id, node)| self.book.resolve(*id, node).addr);
@@ -111,14 +111,15 @@ impl BootstrapTask {
         join_all(requests).await.into_iter().collect()
     }
 
-    /// The cluster that is this master's to begin.
+    /// Returns the mode in which this master must initialize the group, if that is its job.
     fn mode_to_initialize(&self, me: &Handshake) -> Option<&InitMode> {
         let first = self.listed.keys().next() == Some(&me.master);
         let beginning = self.beginning.as_ref().filter(|_| first);
         beginning.filter(|beginning| !matches!(beginning, InitMode::Join))
     }
 
-    /// Begins the cluster, if that is this master's to do and everybody is there; else what is waited for.
+    /// Initializes the group if that is this master's job and all masters have responded. Otherwise
+    /// returns what it waits for.
     async fn begin(
         &self,
         me: &Handshake,
@@ -128,26 +129,27 @@ impl BootstrapTask {
             let there = handshakes.values().flatten().any(|other| !other.is_new());
             return Err(match there {
                 true => format!(
-                    "waits to be added: `catena master add {} {}`",
+                    "waiting to be added: run `catena master add {} {}`",
                     me.master, me.node.addr
                 ),
-                false => "waits for the masters of its cluster".to_owned(),
+                false => "waiting for the other masters".to_owned(),
             });
         };
         let members = initial_members(me, &self.listed, handshakes)?;
         match beginning {
             InitMode::Restored(state) => restore(self.cluster, &self.local.raft, members, state)
                 .await
-                .map_err(|error| format!("the cluster is not restored: {error}")),
+                .map_err(|error| format!("cannot restore the cluster: {error}")),
             InitMode::New | InitMode::Join => match self.local.raft.initialize(members).await {
                 Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
-                Err(error) => Err(format!("the cluster does not begin: {error}")),
+                Err(error) => Err(format!("cannot initialize the cluster: {error}")),
             },
         }
     }
 }
 
-/// Every listed master, if all are there and none has a part in a cluster; else who is missing.
+/// Returns all listed masters if each has responded and none belongs to a group. Otherwise
+/// describes the obstacle.
 fn initial_members(
     me: &Handshake,
     listed: &BTreeMap<MasterId, String>,
@@ -159,20 +161,26 @@ fn initial_members(
             Some(Ok(other)) => other,
             Some(Err(error)) => {
                 return Err(format!(
-                    "a cluster begins with all its masters: master {id} at {addr} is missing ({error})"
+                    "a new cluster needs all of its masters: master {id} at {addr} is missing ({error})"
                 ));
             }
-            None => return Err(format!("{addr} is listed for master {id} and for this one")),
+            None => {
+                return Err(format!(
+                    "{addr} is listed for both master {id} and this master"
+                ));
+            }
         };
         if other.master != *id {
             return Err(format!(
-                "{addr} is listed for master {id}, and master {} is there: check the order of `masters`",
+                "{addr} is listed for master {id}, but master {} responds there: check the \
+                 order of `masters`",
                 other.master
             ));
         }
         if !other.is_new() {
             return Err(format!(
-                "master {id} has a part in a cluster already: start this one with --join, or empty that one's folder"
+                "master {id} already belongs to a cluster: start this master with --join, or \
+                 empty the data directory of master {id}"
             ));
         }
         members.insert(*id, other.node.clone());
@@ -180,7 +188,8 @@ fn initial_members(
     Ok(members)
 }
 
-/// Begins a Raft as if a leader had sent its snapshot: everybody else gets it from here in the same way.
+/// Initializes Raft by installing `state` as if a leader had sent it as a snapshot. The other
+/// masters then receive that snapshot from this one.
 async fn restore(
     cluster: ClusterId,
     raft: &Raft<MasterRaft>,
@@ -198,7 +207,7 @@ async fn restore(
         meta,
         snapshot: Box::new(Cursor::new(bytes)),
     };
-    // From a leader before the first one: any vote that follows is higher.
+    // The vote has term 0, so every later vote is higher.
     let initial_vote = Vote::new_committed(0, MasterId::ZERO);
     let installed = raft.install_full_snapshot(initial_vote, snapshot).await;
     installed.map_err(|error| error.to_string())?;
@@ -208,14 +217,17 @@ async fn restore(
         .map_err(|error| error.to_string())
 }
 
-/// What a master hears that has no part in the cluster (any more).
+/// Returns the fatal error for a master that is not a member of the group.
 fn not_a_member(me: MasterId, membership_status: MembershipStatus) -> Fatal {
     Fatal::Outside(match membership_status {
         MembershipStatus::VotesLost => format!(
-            "master {me} votes with another folder, and this one does not remember its votes: put that folder back; if it is lost, `catena master remove {me}`, then start this master with --join and add it anew"
+            "master {me} is a member with another data directory, which holds its Raft votes: \
+             restore that directory; if it is lost, run `catena master remove {me}`, start \
+             this master with --join, and add it again"
         ),
         _ => format!(
-            "master {me} was removed from the cluster: delete its folder; to bring it back, start it with --join on an empty one and add it"
+            "master {me} was removed from the cluster: delete its data directory; to bring it \
+             back, start it with --join on an empty directory and add it again"
         ),
     })
 }

@@ -1,9 +1,8 @@
-//! Who votes: added, removed and looked after while the cluster runs.
+//! The rules for changing the set of masters, and the task that completes such changes.
 //!
-//! An operator changes one thing at a time. What follows from it is the leader's:
-//! a master that was added follows first and votes once it has caught up, a change
-//! that a lost leader left half done is finished, and a master that has moved is
-//! noted with its new address. A leader that takes over finds all that in Raft.
+//! Operators make one change at a time. The leader then promotes a learner once it has caught up,
+//! finishes a joint configuration that a previous leader left, and records the new address of a
+//! master that has moved. All of this derives from Raft's own state, so a new leader continues it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,43 +20,43 @@ use crate::raft::types::{MasterNode, MasterRaft, Term};
 type Metrics = RaftMetrics<MasterId, MasterNode>;
 type Change = ChangeMembers<MasterId, MasterNode>;
 
-/// What an operator wants of the masters.
+/// An operator's change to the Raft group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MembershipChange {
-    /// A master that was started with `--join`, at this address.
+    /// Add the master at this address, which was started with `--join`.
     Add(MasterId, String),
-    /// A master leaves for good.
+    /// Remove a master permanently.
     Remove(MasterId),
-    /// Another one leads: this one, or whoever is closest.
+    /// Transfer leadership to this master, or to the first other voter that responds.
     Transfer(Option<MasterId>),
 }
 
-/// The masters at one moment.
+/// The Raft membership at one moment, with the reachability of each master.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct RaftMembership {
-    /// Who votes.
     pub(crate) voters: BTreeSet<MasterId>,
-    /// Who follows, and does not vote yet.
+    /// The masters that replicate the log but do not vote yet.
     pub(crate) learners: BTreeSet<MasterId>,
-    /// Who answers, of both.
+    /// The voters and learners that respond.
     pub(crate) responsive: BTreeSet<MasterId>,
-    /// A change is half done.
+    /// True while Raft is in a joint configuration.
     pub(crate) changing: bool,
 }
 
-/// What a change would do.
+/// The predicted result of a membership change.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ChangePreview {
-    /// Who votes then.
+    /// The voters after the change.
     pub voters: BTreeSet<MasterId>,
-    /// For people, one sentence each.
+    /// The effects, as one sentence each for the operator.
     pub effects: Vec<String>,
-    /// What an operator has to accept first; empty if nothing.
+    /// A risk that the operator must accept first; empty if there is none.
     pub risk: String,
 }
 
 impl RaftMembership {
-    /// Masters that may still be lost while a majority answers; `None` without a majority.
+    /// Returns the number of further failures that the group tolerates, or `None` if it has no
+    /// majority.
     fn spare(&self) -> Option<usize> {
         let responsive = self.voters.intersection(&self.responsive).count();
         responsive.checked_sub(self.voters.len() / 2 + 1)
@@ -73,7 +72,8 @@ impl RaftMembership {
             (Some(1..), 0) => {
                 let all = after.voters.len();
                 format!(
-                    "with {all} masters left the loss of one more leaves no majority, and nothing changes hands until it is back"
+                    "with {all} masters left, one more failure leaves no majority, and no \
+                     chain can be repaired until that master is back"
                 )
             }
             _ => String::new(),
@@ -81,7 +81,7 @@ impl RaftMembership {
         ChangePreview {
             effects: vec![
                 effect,
-                format!("the masters then survive the loss of {spare} more"),
+                format!("the masters then tolerate the loss of {spare} more"),
             ],
             voters: after.voters,
             risk,
@@ -91,20 +91,22 @@ impl RaftMembership {
     fn check_no_change_pending(&self) -> Result<(), String> {
         if let Some(learner) = self.learners.first() {
             return Err(format!(
-                "master {learner} is being added: wait until it votes, or take it back with `catena master remove {learner}`"
+                "master {learner} is being added: wait until it votes, or cancel with \
+                 `catena master remove {learner}`"
             ));
         }
         match self.changing {
-            true => Err("another change of the masters is under way: try again".to_owned()),
+            true => Err("another membership change is in progress: try again".to_owned()),
             false => Ok(()),
         }
     }
 
-    /// What adding `master` would do; why it cannot be, and what would help.
+    /// Previews adding `master`. An error explains the obstacle and its remedy.
     pub(crate) fn add(&self, master: MasterId) -> Result<ChangePreview, String> {
         if self.voters.contains(&master) {
             return Err(format!(
-                "master {master} votes already: remove it first if it was replaced, or give the new one another number"
+                "master {master} is already a voter: remove it first if it was replaced, or \
+                 give the new master another id"
             ));
         }
         if !self.learners.contains(&master) {
@@ -112,23 +114,23 @@ impl RaftMembership {
         }
         if self.voters.len() >= MASTERS_MAX {
             return Err(format!(
-                "{} masters vote, the most that a cluster may have: remove one first",
+                "the cluster already has the maximum of {} voting masters: remove one first",
                 self.voters.len()
             ));
         }
         let mut voters = self.voters.clone();
         voters.insert(master);
-        let effect = format!("master {master} follows, and votes once it has caught up");
-        // It is added only if it answers.
+        let effect = format!("master {master} joins as a learner, and votes once it has caught up");
+        // A master is added only if it responds.
         let mut there = self.clone();
         there.responsive.insert(master);
         Ok(there.preview(voters, effect))
     }
 
-    /// The same for removing it.
+    /// Previews removing `master`. An error explains the obstacle and its remedy.
     pub(crate) fn remove(&self, master: MasterId) -> Result<ChangePreview, String> {
         if self.learners.contains(&master) {
-            let effect = format!("master {master} is not added; it never voted");
+            let effect = format!("adding master {master} is canceled; it never voted");
             return Ok(self.preview(self.voters.clone(), effect));
         }
         self.check_no_change_pending()?;
@@ -136,7 +138,7 @@ impl RaftMembership {
         voters.remove(&master);
         if voters.is_empty() {
             return Err(format!(
-                "master {master} is the only one: add another one first"
+                "master {master} is the only master: add another one first"
             ));
         }
         let after = Self {
@@ -147,20 +149,22 @@ impl RaftMembership {
             let silent = after.voters.difference(&after.responsive);
             let silent: Vec<String> = silent.map(ToString::to_string).collect();
             return Err(format!(
-                "no majority of those that stay would answer, since master {} does not: start it, or remove that one first",
+                "the remaining masters would have no majority, because master {} does not \
+                 respond: start it, or remove it first",
                 silent.join(", ")
             ));
         }
-        let effect = format!("master {master} votes no more; stop it and delete its folder");
+        let effect =
+            format!("master {master} no longer votes; stop it and delete its data directory");
         Ok(self.preview(after.voters, effect))
     }
 }
 
-/// What is to be done next so that every member votes, under its present address.
+/// Returns the next change needed for every member to be a voter at its current address.
 fn next_step(metrics: &Metrics, book: &AddressBook) -> Option<Change> {
     let members = metrics.membership_config.membership();
     if members.get_joint_config().len() > 1 {
-        // The second half of a change: towards whom the first half has named last.
+        // Leave the joint configuration for its newer set of voters.
         return Some(ChangeMembers::AddVoterIds(BTreeSet::new()));
     }
     let mut nodes = members.nodes();
@@ -181,7 +185,7 @@ fn next_step(metrics: &Metrics, book: &AddressBook) -> Option<Change> {
     Some(ChangeMembers::AddVoterIds(BTreeSet::from([learner])))
 }
 
-/// Does what is to be done whenever this master leads, until Raft ends.
+/// Applies the pending membership steps whenever this master leads, until Raft stops.
 pub(crate) async fn run(
     raft: Raft<MasterRaft>,
     book: AddressBook,
@@ -199,16 +203,16 @@ pub(crate) async fn run(
         };
         let what = format!("{step:?}");
         match raft.change_membership(step, false).await {
-            Ok(done) => tracing::info!(what, at = done.log_id.index, "the masters changed"),
+            Ok(done) => tracing::info!(what, at = done.log_id.index, "Raft membership changed"),
             Err(error) => {
-                tracing::debug!(what, %error, "the masters did not change yet");
+                tracing::debug!(what, %error, "Raft membership change failed; retrying");
                 tokio::time::sleep(MEMBERSHIP_CHANGE_RETRY).await;
             }
         }
     }
 }
 
-/// The change of Raft's members that takes a master out.
+/// Returns the openraft change that removes `master`.
 pub(crate) fn removal(membership: &RaftMembership, master: MasterId) -> Change {
     let ids = BTreeSet::from([master]);
     match membership.learners.contains(&master) {
@@ -217,7 +221,7 @@ pub(crate) fn removal(membership: &RaftMembership, master: MasterId) -> Change {
     }
 }
 
-/// Whether Raft did not even begin with a change.
+/// Returns true if Raft rejected the change without starting it.
 pub(crate) const fn was_refused(
     reason: &RaftError<MasterId, ClientWriteError<MasterId, MasterNode>>,
 ) -> bool {
@@ -249,16 +253,20 @@ mod tests {
         let all = membership(&[1, 2, 3], &[1, 2, 3]);
         let one_less = all.remove(id(3)).expect("two are left");
         assert_eq!(one_less.voters, ids(&[1, 2]));
-        assert!(!one_less.risk.is_empty(), "two masters survive no loss");
+        assert!(!one_less.risk.is_empty(), "two masters tolerate no failure");
         let five = membership(&[1, 2, 3, 4, 5], &[1, 2, 3, 4, 5]);
         assert_eq!(five.remove(id(5)).expect("four are left").risk, "");
 
         let one_dead = membership(&[1, 2, 3], &[1, 2]);
-        let dead = one_dead.remove(id(3)).expect("the dead one may go");
-        assert_eq!(dead.risk, "", "it is no worse than before");
+        let dead = one_dead
+            .remove(id(3))
+            .expect("the dead master can be removed");
+        assert_eq!(dead.risk, "", "the risk does not increase");
         let refused = one_dead.remove(id(2)).expect_err("1 alone is no majority");
         assert!(refused.contains("master 3 does not"), "{refused}");
-        let alone = membership(&[1], &[1]).remove(id(1)).expect_err("the last");
+        let alone = membership(&[1], &[1])
+            .remove(id(1))
+            .expect_err("the last master stays");
         assert!(alone.contains("add another one"), "{alone}");
     }
 
@@ -266,16 +274,19 @@ mod tests {
     fn masters_change_one_at_a_time_and_a_change_can_be_taken_back() {
         let id = MasterId::new;
         let mut membership = membership(&[1, 2, 3], &[1, 2, 3]);
-        let added = membership.add(id(4)).expect("there is room");
+        let added = membership.add(id(4)).expect("the limit is not reached");
         assert_eq!(
             (added.voters, added.risk),
             (ids(&[1, 2, 3, 4]), String::new())
         );
         membership.learners = ids(&[4]);
         assert!(membership.add(id(5)).is_err() && membership.remove(id(3)).is_err());
-        assert!(membership.add(id(4)).is_ok(), "asked for twice");
+        assert!(membership.add(id(4)).is_ok(), "adding is idempotent");
         assert_eq!(
-            membership.remove(id(4)).expect("taken back").voters,
+            membership
+                .remove(id(4))
+                .expect("the addition is canceled")
+                .voters,
             ids(&[1, 2, 3])
         );
         assert!(

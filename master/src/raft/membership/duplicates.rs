@@ -13,9 +13,10 @@ use tonic::transport::Endpoint;
 
 use crate::raft::types::MasterNode;
 
-/// Bound of a question in a start at the usual address, which a dead host must hardly delay.
+/// The timeout of a status request on a restart at the stored address. A dead host must hardly
+/// delay the start.
 const RESTART_QUERY_TIMEOUT: Duration = Duration::from_millis(150);
-/// Bound of a question that concerns another address of this master.
+/// The timeout of a status request when this master may be running at another address.
 const MOVE_QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Returns the address of a running duplicate: the one in the stored `members`, or one that another

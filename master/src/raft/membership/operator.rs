@@ -1,4 +1,4 @@
-//! What operators ask of the masters themselves: planned, then done, by the leader.
+//! Carries out an operator's membership changes and leadership transfers on the leader.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,16 +15,17 @@ use crate::raft::transport::network::PeerClient;
 use crate::raft::types::MasterNode;
 use crate::raft::{ProposeError, RaftHandle};
 
-/// Why the masters were not changed.
+/// The reason why a membership change failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MembershipError {
-    /// It makes no sense, or would leave no majority: nothing was done. The words name the mend.
+    /// The change is invalid or would leave no majority, and was not made. The message includes the
+    /// remedy.
     #[error("{0}")]
     Refused(String),
-    /// No master has that name: nothing was done.
+    /// No master has this ID; nothing was changed.
     #[error("there is no master {0}: see `catena master list`")]
     NoSuch(MasterId),
-    /// Not as far as is known.
+    /// Raft did not confirm the change; see [`ProposeError`] for whether it may still happen.
     #[error(transparent)]
     Propose(#[from] ProposeError),
 }
@@ -34,27 +35,29 @@ fn refused<T>(reason: String) -> Result<T, MembershipError> {
 }
 
 impl RaftHandle {
-    /// Changes the masters, or with `dry_run` says what would change. Only the leader can.
+    /// Changes the Raft membership, or only previews the change if `dry_run` is set. Only the
+    /// leader can do either.
     ///
-    /// It returns when the change is agreed on; a master that was added votes later, once it has caught up.
+    /// Returns when the change is committed. An added master becomes a voter later, once it has
+    /// caught up.
     ///
     /// # Errors
-    /// [`MembershipError::Refused`]: nothing was done. [`MembershipError::Propose`]: this master does not lead (any more), or
-    /// no majority answered.
+    /// [`MembershipError::Refused`] if nothing was changed. [`MembershipError::Propose`] if this
+    /// master is not the leader, or no majority responded.
     pub async fn change_membership(
         &self,
         change: &MembershipChange,
         dry_run: bool,
     ) -> Result<ChangePreview, MembershipError> {
         self.check_leading()?;
-        // The two halves of a change that is being finished are a moment apart, and so are what counts and what is agreed on.
+        // Wait briefly for a change in progress to leave its joint configuration and be applied.
         let settled = self.raft.wait(Some(self.timing.propose_timeout()));
         let is_settled = |m: &RaftMetrics<MasterId, MasterNode>| {
             let agreed = m.last_applied >= *m.membership_config.log_id();
             agreed && !is_joint(m.membership_config.membership())
         };
         let settled = settled.metrics(is_settled, "settled");
-        // If it stays so, that is what `membership` finds.
+        // On a timeout, the checks below report the pending change.
         let _ = settled.await;
         let (membership, nodes) = self.membership().await;
         match change {
@@ -76,7 +79,8 @@ impl RaftHandle {
                     return Ok(preview);
                 }
                 if *id == self.me {
-                    // Its successor takes it out: whoever asked goes on there.
+                    // The next leader removes this master: the client is redirected and retries
+                    // there.
                     self.transfer_leadership(&membership, &nodes, None).await?;
                     return Err(self.not_leading().into());
                 }
@@ -94,14 +98,14 @@ impl RaftHandle {
                 }
                 Ok(ChangePreview {
                     voters: membership.voters,
-                    effects: vec![format!("master {successor} leads")],
+                    effects: vec![format!("master {successor} becomes the leader")],
                     risk: String::new(),
                 })
             }
         }
     }
 
-    /// Who votes and follows, and who of them answers now.
+    /// Returns the current membership and addresses, after probing each master with a handshake.
     async fn membership(&self) -> (RaftMembership, BTreeMap<MasterId, MasterNode>) {
         let (mut membership, nodes) = {
             let metrics = self.raft.metrics();
@@ -136,13 +140,13 @@ impl RaftHandle {
         (membership, nodes)
     }
 
-    /// The master that is to be added, if it is there and has no past.
+    /// Returns the handshake of the master to add, if it responds and has never been in a group.
     async fn joiner(&self, id: MasterId, addr: &str) -> Result<Handshake, MembershipError> {
         let Some(me) = self.local.handshake().await else {
             return Err(self.not_leading().into());
         };
         let caller = PeerClient {
-            // There is no connection to it yet.
+            // Allow time to establish the connection.
             timeout: self.timing.silence_max(),
             ..self.caller()
         };
@@ -150,7 +154,7 @@ impl RaftHandle {
             Ok(joiner) => joiner,
             Err(error) => {
                 return refused(format!(
-                    "no master of this cluster answers at {addr} ({error}): start it with --join first"
+                    "no master of this cluster responds at {addr} ({error}): start it with --join first"
                 ));
             }
         };
@@ -159,7 +163,8 @@ impl RaftHandle {
         }
         if joiner.node.addr != addr {
             return refused(format!(
-                "master {id} says that it is reached at {}, not at {addr}: set `advertise` in its config, or name that address",
+                "master {id} advertises {}, not {addr}: set `advertise` in its config, or use \
+                 the advertised address",
                 joiner.node.addr
             ));
         }
@@ -167,18 +172,21 @@ impl RaftHandle {
         let known = members.membership().get_node(&id);
         if known.is_some_and(|known| known.folder != joiner.node.folder) {
             return refused(format!(
-                "master {id} is being added with another folder: `catena master remove {id}` first"
+                "master {id} is being added with another data directory: run \
+                 `catena master remove {id}` first"
             ));
         }
         if known.is_none() && !joiner.is_new() {
             return refused(format!(
-                "master {id} has had a part in a cluster: empty its folder, and start it with --join"
+                "master {id} has belonged to a cluster before: empty its data directory, and \
+                 start it with --join"
             ));
         }
         Ok(joiner)
     }
 
-    /// Lets another master lead: waits until a majority may vote, and asks it to start an election.
+    /// Transfers leadership: waits until a majority may vote, then has the successor start an
+    /// election.
     async fn transfer_leadership(
         &self,
         membership: &RaftMembership,
@@ -193,7 +201,7 @@ impl RaftHandle {
             return refused(format!("there is no master {to}"));
         };
         let unavailable = |why: String| ProposeError::Unavailable { why };
-        // Whoever is to win must lack nothing: nobody proposes until it is over.
+        // The successor needs the complete log to win, so block proposals until the transfer ends.
         let all = u32::try_from(PROPOSALS_MAX).unwrap_or(u32::MAX);
         let quiet = tokio::time::timeout(
             self.timing.propose_timeout(),
@@ -211,17 +219,18 @@ impl RaftHandle {
         sent.map_err(|why| unavailable(why.to_string()))?;
         tokio::time::sleep(self.timing.transfer_delay()).await;
         let requests = self.caller().take_over(to, node).await;
-        requests.map_err(|why| unavailable(format!("master {to} does not take over: {why}")))?;
+        requests
+            .map_err(|why| unavailable(format!("master {to} did not start an election: {why}")))?;
         let leads = self.raft.wait(Some(self.timing.transfer_timeout()));
         let leads = leads.metrics(|m| m.current_leader.is_some_and(|id| id != self.me), "");
         let metrics = leads
             .await
             .map_err(|_| unavailable(format!("master {to} was not elected: try again")))?;
-        tracing::info!(leader = ?metrics.current_leader, "handed over");
+        tracing::info!(leader = ?metrics.current_leader, "leadership transferred");
         Ok(())
     }
 
-    /// Waits for a change of the members, within a bound.
+    /// Waits for a membership change to commit, with a timeout.
     async fn finished<T>(
         &self,
         change: impl Future<
@@ -234,14 +243,14 @@ impl RaftHandle {
                 Err(self.not_leading().into())
             }
             Ok(Err(why)) if was_refused(&why) => refused(format!(
-                "another change of the masters is under way: try again ({why})"
+                "another membership change is in progress: try again ({why})"
             )),
             Ok(Err(why)) => Err(ProposeError::Unavailable {
                 why: why.to_string(),
             }
             .into()),
             Err(_) => Err(ProposeError::Unavailable {
-                why: format!("waited for {:?}", self.timing.propose_timeout()),
+                why: format!("timed out after {:?}", self.timing.propose_timeout()),
             }
             .into()),
         }
@@ -265,12 +274,13 @@ impl RaftHandle {
     }
 }
 
-/// Raft is between two sets of members.
+/// Returns true if Raft is in a joint configuration.
 fn is_joint(members: &openraft::Membership<MasterId, MasterNode>) -> bool {
     members.get_joint_config().len() > 1
 }
 
-/// Who leads next: whom the operator named, or the first that answers.
+/// Returns the next leader: the one that the operator named, or the first other voter that
+/// responds.
 fn successor(
     me: MasterId,
     membership: &RaftMembership,
@@ -281,13 +291,13 @@ fn successor(
     match to {
         Some(to) if votes(&to) => Ok(to),
         Some(to) if membership.voters.contains(&to) => refused(format!(
-            "master {to} does not answer: start it, or name another one"
+            "master {to} does not respond: start it, or choose another one"
         )),
         Some(to) => Err(MembershipError::NoSuch(to)),
         None => {
             let others = membership.voters.iter().filter(|id| **id != me);
             others.copied().find(votes).map_or_else(
-                || refused("no other master answers: start one first".into()),
+                || refused("no other master responds: start one first".into()),
                 Ok,
             )
         }

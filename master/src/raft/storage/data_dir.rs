@@ -1,4 +1,4 @@
-//! A master's folder: whose it is, that only one process uses it, and whether it was ever used.
+//! A master's data directory: its identity file, its lock, and the marker that it has been used.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -12,15 +12,17 @@ use crate::raft::StartError;
 
 const FORMAT: u32 = 1;
 
-/// What the identity file says.
+/// The contents of `identity.json`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct IdentityFile {
     format: u32,
     cluster_id: ClusterId,
     master_id: MasterId,
-    /// Names the folder: the log in it, so that segments of another one are refused, and its votes.
+    /// The random ID of the directory. It ties the log's segments and the master's votes to this
+    /// directory.
     disk_id: DiskId,
-    /// The log has held metadata: one without any is a lost one, and its votes with it.
+    /// True once the log has held metadata. An empty log then means that the log and its votes are
+    /// lost.
     log_used: bool,
     /// CRC-32 of the other fields, in this order, as text.
     checksum: u32,
@@ -36,7 +38,7 @@ impl IdentityFile {
     }
 }
 
-/// A master's folder, held by this process until it is dropped.
+/// A master's data directory, locked by this process until it is dropped.
 #[derive(Debug)]
 pub(crate) struct DataDir {
     dir: PathBuf,
@@ -45,8 +47,8 @@ pub(crate) struct DataDir {
 }
 
 impl DataDir {
-    /// Takes the folder. An empty one is prepared only when `may_initialize` says so: a master that forgot its votes must
-    /// not vote again.
+    /// Locks and opens the directory. An empty one is initialized only if `may_initialize` is true,
+    /// because a master that has lost its votes must not vote again.
     pub(crate) fn open(
         dir: &Path,
         cluster: ClusterId,
@@ -86,17 +88,17 @@ impl DataDir {
         })
     }
 
-    /// The folder's random name.
+    /// Returns the random ID of the directory.
     pub(crate) const fn disk(&self) -> DiskId {
         self.identity.disk_id
     }
 
-    /// The log has held metadata.
+    /// Returns true if the log has ever held metadata.
     pub(crate) const fn is_log_used(&self) -> bool {
         self.identity.log_used
     }
 
-    /// Notes that the log holds metadata, durably.
+    /// Durably records that the log holds metadata.
     pub(crate) fn mark_log_used(&mut self) -> Result<(), StartError> {
         if !self.identity.log_used {
             self.identity.log_used = true;
@@ -106,18 +108,18 @@ impl DataDir {
         Ok(())
     }
 
-    /// The folder of the log.
+    /// Returns the directory of the Raft log.
     pub(crate) fn log_dir(&self) -> PathBuf {
         self.dir.join("log")
     }
 
-    /// The folder of snapshots of the state.
+    /// Returns the directory of the Raft snapshot.
     pub(crate) fn snapshot_dir(&self) -> PathBuf {
         self.dir.join("state")
     }
 }
 
-/// Whether a master was started on this folder before.
+/// Returns true if a master has been started on this directory before.
 #[must_use]
 pub fn is_used(dir: &Path) -> bool {
     dir.join(IDENTITY_FILE).exists()
@@ -150,12 +152,12 @@ fn read(dir: &Path) -> Result<Option<IdentityFile>, StartError> {
         serde_json::from_slice(&text).map_err(|why| corrupt(why.to_string()))?;
     if found.format != FORMAT {
         return Err(corrupt(format!(
-            "it has format {}, this build reads {FORMAT}",
+            "unsupported format {}; this build reads format {FORMAT}",
             found.format
         )));
     }
     if found.checksum != found.sum() {
-        return Err(corrupt("it does not match its checksum".to_owned()));
+        return Err(corrupt("checksum mismatch".to_owned()));
     }
     Ok(Some(found))
 }

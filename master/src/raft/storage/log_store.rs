@@ -1,21 +1,20 @@
-//! Raft's log, votes and marks, kept in a [`catena_wal::Log`].
+//! The Raft log and vote, stored in a [`catena_wal::Log`].
 //!
-//! # How they lie in the log
-//! - The entry of Raft index `i` is a `Group` of the single record `i + 1`: Raft
-//!   counts from 0, the log from 1. Its bytes are the entry as JSON.
-//! - All groups have one origin: that of an entry is its term, inside.
-//! - A truncated suffix is a `Cut`; entries that follow a snapshot, and not the
-//!   log's end, begin with a `Reset`.
-//! - Vote, committed and purged id are the newest `Meta`, as JSON.
+//! # Layout
+//! - The entry with Raft index `i` is a `Group` with the single record `i + 1`, since Raft counts
+//!   from 0 and the log from 1. Its payload is the entry as JSON.
+//! - All groups have the same origin; the term is inside each entry.
+//! - A truncation is a `Cut`. Entries that follow a snapshot instead of the log's end start with a
+//!   `Reset`.
+//! - The vote and the committed and purged log IDs are the newest `Meta`, as JSON.
 //!
-//! # What is in memory
-//! Every entry that is not purged: replication reads them from here. Their number
-//! is bounded by the snapshots that Raft takes (see `timing`), and few are
-//! larger than a kilobyte.
+//! # Memory
+//! All unpurged entries are cached, and replication reads them from the cache. Raft snapshots bound
+//! their number (see `timing`), and few exceed a kilobyte.
 
 #![allow(
     clippy::result_large_err,
-    reason = "openraft's traits name the error, and it occurs once: before the end"
+    reason = "openraft's traits fix the error type, and it occurs only once, before shutdown"
 )]
 
 use std::collections::BTreeMap;
@@ -40,17 +39,17 @@ use crate::raft::StartError;
 use crate::raft::fatal::FatalSignal;
 use crate::raft::types::{Entry, LogId, MasterRaft, StorageError, StorageIoError, Vote};
 
-/// Length of a segment: twice the largest entry fits. It is filled with zeros when it is made.
+/// The size of a segment, which fits the largest entry twice. Segments are zero-filled on creation.
 const SEGMENT_BYTES: u32 = 12 << 20;
-/// The one origin of all records; entries say themselves who made them.
+/// The origin of all records. Each entry contains its own term and leader.
 const ORIGIN: Origin = Origin {
     epoch: Epoch::new(1),
     incarnation: Incarnation::new(1),
 };
-/// Since 2 an entry may hold several commands.
+/// The format of the log. Since format 2, an entry may hold several commands.
 const FORMAT: u32 = 2;
 
-/// What is known beside the entries.
+/// The Raft state besides the entries. Its JSON names are stored on disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct LogMetadata {
     format: u32,
@@ -59,13 +58,13 @@ struct LogMetadata {
     purged: Option<LogId>,
 }
 
-/// The log as Raft sees it. What is in here was given to the thread that writes it, in the same order.
+/// The in-memory log. Every change to it is submitted to the log thread in the same order.
 #[derive(Debug, Default)]
 struct View {
     metadata: LogMetadata,
-    /// By index, dense. All behind `metadata.purged`.
+    /// The entries after `metadata.purged`, by index, without gaps.
     entries: BTreeMap<u64, Entry>,
-    /// The last record in the log on the disk.
+    /// The last record in the log on disk.
     end: Seq,
 }
 
@@ -78,7 +77,7 @@ impl View {
     }
 }
 
-/// Raft's log.
+/// The durable Raft log, as openraft's log storage.
 #[derive(Debug)]
 pub struct LogStore {
     view: Arc<RwLock<View>>,
@@ -93,12 +92,12 @@ pub struct LogReader {
     view: Arc<RwLock<View>>,
 }
 
-/// Ends the log's thread.
+/// A handle that stops the log thread.
 #[derive(Debug)]
 pub struct LogStopper(mpsc::Sender<Job>);
 
 impl LogStopper {
-    /// Resolves when the log's files are closed and nothing will be written any more.
+    /// Waits until the log's files are closed. Nothing is written afterward.
     pub async fn stop(&self) {
         let (done, stopped) = oneshot::channel();
         if self.0.send(Job::Stop(done)).await.is_ok() {
@@ -108,15 +107,15 @@ impl LogStopper {
 }
 
 impl LogStore {
-    /// Opens the log in a folder, or makes an empty one. It blocks.
+    /// Opens the log in `dir`, or creates an empty one. Blocks.
     ///
     /// # Errors
-    /// [`StartError::Damaged`] when something durable is lost: a master must not vote with a memory that has holes.
-    /// [`StartError::Disk`].
+    /// [`StartError::Damaged`] if durable data is lost, since a master must not vote with an
+    /// incomplete log. [`StartError::Disk`] on an I/O error.
     pub fn open(dir: &Path, disk: DiskId, fatal_signal: &FatalSignal) -> Result<Self, StartError> {
         let options = LogOptions {
             segment_bytes: SEGMENT_BYTES,
-            // What a snapshot replaced is needed by nobody.
+            // Entries that a snapshot has replaced are never needed.
             retained_bytes: 0,
             ..LogOptions::new(disk.get())
         };
@@ -124,7 +123,7 @@ impl LogStore {
         Self::with_disk(real, dir, options, fatal_signal)
     }
 
-    /// The same on any disk; `dir` is for messages.
+    /// Like [`LogStore::open`], on any [`Disk`]. `dir` is used only in messages.
     ///
     /// # Errors
     /// As [`LogStore::open`].
@@ -154,16 +153,16 @@ impl LogStore {
         self.snapshots = Some(machine.durable());
     }
 
-    /// Whether the log has held anything at all.
+    /// Returns true if the log has ever held metadata.
     #[must_use]
     pub fn is_used(&self) -> bool {
         self.view.read().metadata.format > 0
     }
 
-    /// Makes the log one that was used, durably.
+    /// Durably marks the log as used.
     ///
     /// # Errors
-    /// The disk failed.
+    /// The write or fsync failed.
     pub async fn mark_used(&self) -> Result<(), StorageError> {
         let meta = {
             let mut view = self.view.write();
@@ -173,19 +172,19 @@ impl LogStore {
         self.write(vec![meta?], StorageIoError::write).await
     }
 
-    /// The last entry that a snapshot must contain.
+    /// Returns the last purged entry, which the snapshot must cover.
     #[must_use]
     pub fn purged(&self) -> Option<LogId> {
         self.view.read().metadata.purged
     }
 
-    /// The means to end the log's thread.
+    /// Returns a handle that stops the log thread.
     #[must_use]
     pub fn stopper(&self) -> LogStopper {
         LogStopper(self.jobs.clone())
     }
 
-    /// Writes and waits until it is durable.
+    /// Writes `entries` and waits until they are durable.
     async fn write(
         &self,
         entries: Vec<catena_wal::Entry>,
@@ -211,15 +210,15 @@ impl LogStore {
     }
 }
 
-const CLOSED: &str = "the log is closed: this master stops";
+const CLOSED: &str = "the log is closed: this master is shutting down";
 
-/// Reads what the log holds. It fails rather than forgets.
+/// Reads the log into memory. Fails if anything durable is missing.
 fn recover<D: Disk>(log: &Log<D>, recovered: &Recovered, dir: &Path) -> Result<View, StartError> {
     if let Tail::Torn { segment, offset } = recovered.tail {
         tracing::warn!(
             segment,
             offset,
-            "a torn end of Raft's log was cut: it was never acknowledged"
+            "truncated a torn, unacknowledged write at the end of the Raft log"
         );
     }
     if let Some(hole) = &recovered.hole {
@@ -238,7 +237,7 @@ fn recover<D: Disk>(log: &Log<D>, recovered: &Recovered, dir: &Path) -> Result<V
     };
     if metadata.format > FORMAT {
         let error = format!(
-            "it has format {}, this build reads {FORMAT}",
+            "unsupported format {}; this build reads format {FORMAT}",
             metadata.format
         );
         return Err(StartError::corrupt(dir, &error));
@@ -271,13 +270,13 @@ fn recover<D: Disk>(log: &Log<D>, recovered: &Recovered, dir: &Path) -> Result<V
         .map_or(purged, |i| seq(*i).prev());
     // Without a snapshot, an empty cluster's first entry has index 0.
     if first > purged && view.metadata.purged.is_some() {
-        let error = format!("entries from {} on are gone", purged.get());
+        let error = format!("the entries from index {} on are missing", purged.get());
         return Err(StartError::corrupt(dir, &error));
     }
     Ok(view)
 }
 
-/// Where an entry lies.
+/// Returns the record number of the entry with this Raft index.
 const fn seq(index: u64) -> Seq {
     Seq::new(index).next()
 }
@@ -316,7 +315,7 @@ impl RaftLogReader<MasterRaft> for LogReader {
     }
 }
 
-/// A map panics when asked for a range that ends before it begins.
+/// Returns true if the range is empty. `BTreeMap::range` panics if its end precedes its start.
 fn is_empty(bounds: (std::ops::Bound<u64>, std::ops::Bound<u64>)) -> bool {
     use std::ops::Bound::{Excluded, Included, Unbounded};
     match bounds {
@@ -366,7 +365,8 @@ impl RaftLogStorage<MasterRaft> for LogStore {
         Ok(self.view.read().metadata.vote)
     }
 
-    /// It saves a start some time, and is not waited for: a master that forgets it learns it again from the leader.
+    /// Saves the commit index without an fsync. It only speeds up a start; a master that loses it
+    /// learns it from the leader.
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), StorageError> {
         let meta = {
             let mut view = self.view.write();
@@ -405,7 +405,7 @@ impl RaftLogStorage<MasterRaft> for LogStore {
                         let reason = format!("entry {} does not follow {}", first, view.end);
                         return Err(StorageIoError::write_logs(AnyError::error(reason)).into());
                     }
-                    // It follows a snapshot, not what the log held.
+                    // The entry follows a snapshot, not the end of the log.
                     writes.push(catena_wal::Entry::Reset {
                         shard: RAFT,
                         base: first.prev(),
@@ -457,7 +457,7 @@ impl RaftLogStorage<MasterRaft> for LogStore {
             view.entries = view.entries.split_off(&log_id.index.saturating_add(1));
             meta(&view.metadata)
         };
-        // The mark is durable before anything goes: entries that miss without it are damage.
+        // The purge marker must be durable first: without it, missing entries look like corruption.
         self.write(vec![meta?], StorageIoError::write_logs).await?;
         self.submit(Job::Trim(seq(log_id.index))).await
     }

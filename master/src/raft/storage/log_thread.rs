@@ -1,8 +1,7 @@
-//! The thread that owns the log on the disk: no sync holds up the masters' tasks.
+//! The thread that writes the Raft log, so that no fsync blocks an async task.
 //!
-//! Jobs are done one by one, in the order in which they were given: Raft's votes
-//! and entries must reach the disk in that order. A failure is reported once and
-//! nothing is tried again; every later job fails (FAULTS 11).
+//! Jobs run one at a time in submission order, the order in which votes and entries must reach the
+//! disk. A failure is reported once and never retried; every later job fails too.
 
 use catena_proto::ids::{Seq, ShardId};
 use catena_wal::{Disk, Log, LogError};
@@ -12,18 +11,18 @@ use tokio::sync::{mpsc, oneshot};
 use crate::raft::fatal::FatalSignal;
 use crate::raft::types::MasterRaft;
 
-/// Jobs that wait for the disk. Raft waits for each of its own before it gives the next.
+/// The capacity of the job queue. Raft waits for each of its jobs before it submits the next.
 const JOBS_MAX: usize = 16;
-/// The one "shard" that the log holds: Raft's.
+/// The shard ID under which the Raft log is stored.
 pub(crate) const RAFT: ShardId = ShardId::new(1);
 
-/// Whom to tell when a job is done.
+/// The recipient of a job's result.
 pub(crate) enum Completion {
-    /// Raft, about appended entries.
+    /// openraft's callback for appended entries.
     Flushed(LogFlushed<MasterRaft>),
-    /// Whoever waits for it.
+    /// A task that waits for the result.
     Notify(oneshot::Sender<Result<(), String>>),
-    /// Nobody: it matters only once something later is durable.
+    /// No recipient: the write matters only once a later one is durable.
     Ignore,
 }
 
@@ -33,31 +32,29 @@ impl Completion {
             Self::Flushed(raft) => {
                 raft.log_io_completed(result.map_err(std::io::Error::other));
             }
-            // Whoever stopped waiting does not want to know.
+            // The task may have stopped waiting.
             Self::Notify(waiting) => drop(waiting.send(result)),
             Self::Ignore => {}
         }
     }
 }
 
-/// What the thread does.
+/// A request to the log thread.
 pub(crate) enum Job {
-    /// Appends, and syncs if asked to.
+    /// Appends entries, and optionally syncs them.
     Write {
-        /// In order.
         entries: Vec<catena_wal::Entry>,
-        /// Durable when it is done.
+        /// True to fsync before completing.
         sync: bool,
-        /// Whom to tell.
         done: Completion,
     },
-    /// From now on records up to here may go.
+    /// Allows the records up to this one to be deleted.
     Trim(Seq),
     /// Closes the log.
     Stop(oneshot::Sender<()>),
 }
 
-/// Starts the thread; it ends with `Stop`, or when nobody can give it jobs any more.
+/// Starts the thread. It ends on `Stop`, or when all senders are dropped.
 pub(crate) fn spawn<D: Disk + Send + 'static>(
     log: Log<D>,
     fatal_signal: FatalSignal,
@@ -104,7 +101,7 @@ fn write<D: Disk>(
     floor: Seq,
 ) -> Result<(), LogError> {
     match log.append(entries) {
-        // Nothing was written: what a snapshot replaced may make room, once.
+        // Nothing was written. Trimming purged entries may free space, so retry once.
         Err(LogError::Full { .. }) => {
             log.trim(|_| floor)?;
             log.append(entries)?;

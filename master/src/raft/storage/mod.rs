@@ -1,4 +1,5 @@
-//! Opens a master's data directory, and completes what a crash interrupted.
+//! Raft storage: the log, the snapshot and the state machine. This file opens a master's data
+//! directory and completes what a crash interrupted.
 //!
 //! The invariant between the two stores: the snapshot on disk covers every purged log entry.
 //! Installing a snapshot from the leader takes three durable steps, and a crash may follow each:
@@ -61,7 +62,7 @@ fn read(
     let data_dir = DataDir::open(dir, cluster, me, may_initialize)?;
     let mut log = LogStore::open(&data_dir.log_dir(), data_dir.disk(), fatal_signal)?;
     if data_dir.is_log_used() && !log.is_used() {
-        let error = "it is empty, and held votes before";
+        let error = "it is empty, but has held votes before";
         return Err(StartError::corrupt(&data_dir.log_dir(), &error));
     }
     let snapshots = data_dir.snapshot_dir();

@@ -1,8 +1,7 @@
-//! Snapshots of the masters' state: one file, replaced as a whole, never half believed.
+//! The Raft snapshot: one checksummed file that is replaced atomically.
 //!
-//! In the envelope (`envelope`) are the place in the log that it stands for, and the state.
-//! The same bytes travel to a master that is too far behind; it checks them as if
-//! they had come from its own disk.
+//! The envelope (`backup::envelope`) contains the log position and the state. The same bytes are
+//! sent to a master that is too far behind, which validates them like a file from its own disk.
 
 use std::io::Cursor;
 use std::path::{Path, PathBuf};
@@ -23,23 +22,23 @@ use crate::state::MasterState;
 
 const FILE: &str = "snapshot.json";
 
-/// Why a snapshot is not used.
+/// The reason why a snapshot cannot be read or stored.
 #[derive(Debug, thiserror::Error)]
 pub enum SnapshotError {
-    /// It is not whole, or not one.
-    #[error("the snapshot is damaged: {0}")]
+    /// The data is truncated, corrupt, or not a snapshot.
+    #[error("the snapshot is corrupt: {0}")]
     Damaged(String),
-    /// It is another cluster's.
+    /// The snapshot belongs to another cluster.
     #[error("the snapshot belongs to cluster {0}")]
     Foreign(ClusterId),
-    /// It is larger than any may be.
+    /// The snapshot exceeds [`SNAPSHOT_BYTES_MAX`].
     #[error("the snapshot has {0} bytes, at most {SNAPSHOT_BYTES_MAX} are allowed")]
     TooLarge(usize),
-    /// The system refused.
-    #[error("the snapshot cannot be stored or read: {0}")]
+    /// An I/O operation failed.
+    #[error("cannot read or write the snapshot: {0}")]
     Io(#[from] std::io::Error),
-    /// The master stops.
-    #[error("this master stops: nothing is stored any more")]
+    /// The master is shutting down.
+    #[error("the snapshot was not stored: this master is shutting down")]
     Closed,
 }
 
@@ -55,7 +54,7 @@ struct Body {
     state: MasterState,
 }
 
-/// A state with the place in the log that it stands for.
+/// A state with the log position and membership that it reflects.
 #[derive(Clone, Debug)]
 pub(crate) struct AppliedState {
     pub(crate) applied: Option<LogId>,
@@ -63,13 +62,13 @@ pub(crate) struct AppliedState {
     pub(crate) state: Arc<MasterState>,
 }
 
-/// A snapshot's bytes, judged.
+/// A validated and decoded snapshot.
 pub(crate) struct DecodedSnapshot {
     pub(crate) meta: SnapshotMeta,
     pub(crate) state: MasterState,
 }
 
-/// Reads a snapshot, whoever sent it.
+/// Validates and decodes a snapshot, from disk or from a leader.
 pub(crate) fn decode(cluster: ClusterId, bytes: &[u8]) -> Result<DecodedSnapshot, SnapshotError> {
     let corrupt = |error: &dyn ToString| SnapshotError::Damaged(error.to_string());
     if bytes.len() > SNAPSHOT_BYTES_MAX {
@@ -99,8 +98,8 @@ pub(crate) fn encode(
     Ok(bytes)
 }
 
-/// Puts in place a snapshot that was written but not renamed, if it is intact and covers the log up
-/// to `purged`. Returns whether there was one. It blocks.
+/// Renames a snapshot that was written but not renamed, if it is intact and covers the log up to
+/// `purged`. Returns true if there was one. Blocks.
 pub(crate) fn adopt_unrenamed(
     dir: &Path,
     cluster: ClusterId,
@@ -134,7 +133,7 @@ struct Current {
     closed: bool,
 }
 
-/// The one snapshot of a master. Its methods block.
+/// The store for a master's single snapshot. Its methods block.
 #[derive(Debug)]
 pub(crate) struct Snapshots {
     dir: PathBuf,
@@ -146,7 +145,7 @@ pub(crate) struct Snapshots {
 }
 
 impl Snapshots {
-    /// Opens the folder, and reads the snapshot if there is one.
+    /// Opens the directory, and reads the snapshot if there is one.
     pub(crate) fn open(
         dir: &Path,
         cluster: ClusterId,
@@ -182,7 +181,8 @@ impl Snapshots {
         Ok((snapshots, found))
     }
 
-    /// Stores a state, unless a newer one is stored already; what is stored then.
+    /// Stores a snapshot of `applied_state`, unless a newer one exists. Returns the stored
+    /// snapshot.
     pub(crate) fn build(
         &self,
         applied_state: &AppliedState,
@@ -194,14 +194,15 @@ impl Snapshots {
         let meta = SnapshotMeta {
             last_log_id: applied_state.applied,
             last_membership: applied_state.membership.clone(),
-            // Two masters' snapshots of one place are never mixed in a transfer.
+            // The master ID keeps chunks of two masters' snapshots from being mixed in one
+            // transfer.
             snapshot_id: format!("{at}-by-{}", self.me),
         };
         let bytes = encode(self.cluster, &meta, &applied_state.state)?;
         self.store(meta, bytes)
     }
 
-    /// Stores a snapshot that a leader sent; its state.
+    /// Stores a snapshot from the leader, and returns its state.
     pub(crate) fn install(
         &self,
         meta: &SnapshotMeta,
@@ -209,7 +210,7 @@ impl Snapshots {
     ) -> Result<MasterState, SnapshotError> {
         let decoded = decode(self.cluster, &bytes)?;
         if decoded.meta != *meta {
-            let reason = format!("it stands for {}, not for {meta}", decoded.meta);
+            let reason = format!("it covers {}, but was announced as {meta}", decoded.meta);
             return Err(SnapshotError::Damaged(reason));
         }
         self.store(decoded.meta, bytes)?;
@@ -223,10 +224,11 @@ impl Snapshots {
     ) -> Result<Snapshot<MasterRaft>, SnapshotError> {
         let mut current = self.current.lock();
         if current.closed {
-            // The folder may be another process's by now.
+            // Another process may own the directory by now.
             return Err(SnapshotError::Closed);
         }
-        // One that is being built while a newer one is installed must not replace it: the log behind it is gone.
+        // A snapshot that was built while a newer one was installed must not replace it, since the
+        // log in between is gone.
         let newer = current
             .meta
             .as_ref()
@@ -243,10 +245,10 @@ impl Snapshots {
             });
         }
         self.read(&current)?
-            .ok_or_else(|| SnapshotError::Damaged("it is gone".to_owned()))
+            .ok_or_else(|| SnapshotError::Damaged("the file is missing".to_owned()))
     }
 
-    /// The snapshot that is stored.
+    /// Returns the stored snapshot, if any.
     pub(crate) fn current(&self) -> Result<Option<Snapshot<MasterRaft>>, SnapshotError> {
         self.read(&self.current.lock())
     }
@@ -262,7 +264,7 @@ impl Snapshots {
         }))
     }
 
-    /// Nothing is stored from here on.
+    /// Refuses all further writes.
     pub(crate) fn close(&self) {
         self.current.lock().closed = true;
     }

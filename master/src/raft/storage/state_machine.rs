@@ -1,7 +1,6 @@
-//! What Raft applies its entries to: the masters' state, and nothing else.
+//! openraft's state machine: applies committed entries to the master state and publishes it.
 //!
-//! Only applied entries are ever visible: whoever looks at the published state
-//! sees what a majority has agreed on.
+//! Only applied entries are visible, so readers of the published state see only committed changes.
 
 use std::io::Cursor;
 use std::path::Path;
@@ -23,7 +22,7 @@ use crate::raft::types::{
 };
 use crate::state::{Applied, MasterState};
 
-/// The state with its place in the log, its snapshots, and those who watch it.
+/// The applied master state, with its log position and its snapshot store.
 #[derive(Debug)]
 pub struct StateMachine {
     current: AppliedState,
@@ -31,29 +30,29 @@ pub struct StateMachine {
     snapshots: Arc<Snapshots>,
 }
 
-/// Stores one state while newer entries are applied.
+/// Writes a snapshot of one version of the state while newer entries are applied.
 #[derive(Debug)]
 pub struct SnapshotBuilder {
     applied_state: AppliedState,
     snapshots: Arc<Snapshots>,
 }
 
-/// Ends the storing of snapshots.
+/// A handle that stops the writing of snapshots.
 #[derive(Debug)]
 pub struct SnapshotStopper(Arc<Snapshots>);
 
 impl SnapshotStopper {
-    /// Nothing is stored from here on; it waits for what is being stored. It blocks.
+    /// Waits for a write in progress, and refuses all further ones. Blocks.
     pub fn stop(&self) {
         self.0.close();
     }
 }
 
 impl StateMachine {
-    /// Opens the folder of snapshots and takes up the newest. It blocks.
+    /// Opens the snapshot directory and loads the snapshot, if any. Blocks.
     ///
     /// # Errors
-    /// [`StartError::Damaged`]: a snapshot that cannot be trusted is never taken for an empty one.
+    /// [`StartError::Damaged`] if the snapshot is corrupt. It is never treated as missing.
     pub fn open(
         dir: &Path,
         cluster: ClusterId,
@@ -80,19 +79,19 @@ impl StateMachine {
         })
     }
 
-    /// The newest applied state, for as long as anybody looks.
+    /// Returns a watch of the newest applied state.
     #[must_use]
     pub fn states(&self) -> watch::Receiver<Arc<MasterState>> {
         self.published.subscribe()
     }
 
-    /// The last applied entry.
+    /// Returns the ID of the last applied entry.
     #[must_use]
     pub const fn applied(&self) -> Option<LogId> {
         self.current.applied
     }
 
-    /// The means to end the storing of snapshots.
+    /// Returns a handle that stops the writing of snapshots.
     #[must_use]
     pub fn stopper(&self) -> SnapshotStopper {
         SnapshotStopper(Arc::clone(&self.snapshots))
@@ -107,7 +106,7 @@ impl StateMachine {
     }
 }
 
-/// Runs what blocks where blocking is allowed.
+/// Runs `work` on the blocking thread pool.
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, SnapshotError> + Send + 'static,
 ) -> Result<T, StorageError> {
@@ -154,7 +153,7 @@ impl RaftStateMachine<MasterRaft> for StateMachine {
                 EntryPayload::Blank => Vec::new(),
             });
         }
-        // Before Raft answers whoever proposed: they find what they did.
+        // Publish before Raft responds, so that a proposer sees its own change.
         self.publish();
         Ok(responses)
     }

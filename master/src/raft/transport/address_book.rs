@@ -12,10 +12,11 @@ use super::peers::Peers;
 use crate::raft::timing::Timing;
 use crate::raft::types::MasterNode;
 
-/// More than a cluster has masters, former ones and those to come.
+/// The maximum number of addresses; well above the current, former and future masters of a cluster.
 const ENTRIES_MAX: usize = 64;
 
-/// Where masters are by their own word, which is newer than what was agreed on when they were added; and what they speak.
+/// The addresses and protocol levels that masters have announced. An announced address is newer
+/// than the one in the Raft membership.
 #[derive(Clone, Debug, Default)]
 pub struct AddressBook {
     addresses: Arc<RwLock<BTreeMap<MasterId, MasterNode>>>,
@@ -25,7 +26,7 @@ pub struct AddressBook {
 }
 
 impl AddressBook {
-    /// A book that knows its owner.
+    /// Returns an address book that contains only the local master.
     pub(crate) fn of(master: MasterId, node: &MasterNode, timing: Timing) -> Self {
         let addresses = BTreeMap::from([(master, node.clone())]);
         Self {
@@ -37,33 +38,35 @@ impl AddressBook {
 
     pub(crate) fn record(&self, handshake: &Handshake) {
         let mut book = self.addresses.write();
-        // Whoever listens to strangers without a bound has no memory left one day.
+        // Any caller can send a handshake, so the number of entries needs a bound.
         if book.len() < ENTRIES_MAX || book.contains_key(&handshake.master) {
             book.insert(handshake.master, handshake.node.clone());
         }
     }
 
-    /// A member answered, and said what it speaks. Each answer counts: it may be of another release than the last one.
+    /// Records the protocol level in a member's response. Every response counts, since the member
+    /// may have restarted with another release.
     pub(crate) fn record_level(&self, master: MasterId, newest: Level) {
         if self.levels.read().get(&master) != Some(&newest) {
             self.levels.write().insert(master, newest);
         }
     }
 
-    /// A master does not answer.
+    /// Forgets the level of a master that does not respond.
     pub(crate) fn forget_level(&self, master: MasterId) {
         if self.levels.read().contains_key(&master) {
             self.levels.write().remove(&master);
         }
     }
 
-    /// The newest level that a master speaks, as far as it told this one.
+    /// Returns the newest level that a master has announced, or the oldest level if it is unknown.
     pub(crate) fn level(&self, master: MasterId) -> Level {
         let levels = self.levels.read();
         levels.get(&master).copied().unwrap_or_default()
     }
 
-    /// A member with the addresses that it gave itself last. Another folder's word does not count.
+    /// Returns `member` with the addresses that it announced last. Announcements from another data
+    /// directory are ignored.
     pub(crate) fn resolve(&self, master: MasterId, member: &MasterNode) -> MasterNode {
         let book = self.addresses.read();
         let announced = book

@@ -1,4 +1,5 @@
-//! Entries and heartbeats for one master, on a stream that stays open: a call for each keeps idle masters busy.
+//! Sends `AppendEntries` requests to one master over a long-lived stream. A unary call for each
+//! heartbeat would keep idle masters busy.
 
 use catena_proto::wire::raft_client::RaftClient;
 use catena_proto::wire::{RaftReply, RaftRequest};
@@ -8,28 +9,29 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
 
-/// How the next message goes.
+/// The state of the stream, which determines how the next request is sent.
 #[derive(Debug, Default)]
 pub(crate) enum Appends {
-    /// It opens a stream.
+    /// No stream is open; the next request opens one.
     #[default]
     Closed,
-    /// Everything that was sent on this one is answered.
+    /// The stream is open, and every request on it has had its response.
     Open(mpsc::Sender<RaftRequest>, Box<Streaming<RaftReply>>),
-    /// The other master's release knows no such stream.
+    /// The peer's release has no such stream, so requests use unary calls.
     Calls,
 }
 
 impl Appends {
-    /// Sends one message and waits for its answer.
+    /// Sends one request and waits for its response.
     ///
-    /// Cancel-safe: the stream goes with a call that fails or is given up, so a late answer is never taken for the next one's.
+    /// Cancel-safe: a failed or canceled call drops the stream, so a late response is never matched
+    /// to the next request.
     pub(crate) async fn call(
         &mut self,
         client: &mut RaftClient<Channel>,
         request: RaftRequest,
     ) -> Result<RaftReply, Status> {
-        let ended = || Status::unavailable("it ended the stream");
+        let ended = || Status::unavailable("the peer closed the stream");
         let (requests, mut replies) = match std::mem::take(self) {
             Self::Calls => return self.call_unary(client, request).await,
             Self::Open(requests, replies) => {
@@ -77,7 +79,7 @@ mod tests {
 
     use super::*;
 
-    /// Answers each message with its payload.
+    /// A server that echoes the payload of each request.
     struct Echo {
         has_streams: bool,
         streams_opened: AtomicUsize,

@@ -1,10 +1,9 @@
-//! Who is who among the masters, beside what Raft agrees on.
+//! The identity handshake between masters, which runs outside Raft.
 //!
-//! Raft counts votes by number. What makes a vote worth counting is the folder
-//! behind the number: it remembers. So masters introduce themselves with the
-//! random name of their folder, and with whom they know. That tells a master with
-//! an emptied folder that its number votes elsewhere, a removed one that it is
-//! removed, and everybody where a master that has moved is now.
+//! Raft counts votes by master ID, but a vote is valid only with the data directory that records
+//! it. Masters therefore exchange their directory IDs and the membership that they know. From this
+//! a master learns that its directory was wiped or that it was removed, and its peers learn its new
+//! address after a move.
 
 use std::sync::Arc;
 
@@ -17,21 +16,21 @@ use tokio::sync::watch;
 use crate::raft::types::{LogId, MasterNode, MasterRaft, Membership};
 use crate::state::MasterState;
 
-/// What a master says of itself.
+/// The message in which a master identifies itself. Its JSON names are part of the protocol.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Handshake {
-    /// Its number.
+    /// The master's ID.
     pub(crate) master: MasterId,
-    /// Its folder, and where it is reached.
+    /// The master's directory ID and addresses.
     pub(crate) node: MasterNode,
-    /// The generation of its state: a restore begins a higher one, in which Raft counts anew.
+    /// The generation of the master's state. A restore starts a higher one, with a new Raft log.
     pub(crate) generation: Generation,
-    /// The newest members that it knows to be agreed on; nobody on a master that has no part in a cluster yet.
+    /// The newest committed membership that the master knows; empty if it has not joined a cluster.
     pub(crate) members: Membership,
 }
 
 impl Handshake {
-    /// It has no part in a cluster yet.
+    /// Returns true if the master has not joined a cluster yet.
     pub(crate) fn is_new(&self) -> bool {
         self.members.nodes().next().is_none()
     }
@@ -41,20 +40,20 @@ impl Handshake {
     }
 }
 
-/// What a master is to the others.
+/// A master's status in the newest known membership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum MembershipStatus {
-    /// One of them, as far as anybody knows.
+    /// The master is a member.
     Member,
-    /// Not yet: they have to add it, or there is no cluster yet.
+    /// The master has yet to be added, or the cluster does not exist yet.
     NotYetAdded,
-    /// Its number is another folder's: this one does not remember what was voted with it.
+    /// The master's ID belongs to another data directory, so this one lacks its past votes.
     VotesLost,
-    /// It was one of them, and was removed.
+    /// The master was removed.
     Removed,
 }
 
-/// What `me` is to the others, by the newest members that anybody knows of.
+/// Returns the status of `me` in the newest membership among its own and its peers' handshakes.
 pub(crate) fn membership_status(me: &Handshake, handshakes: &[Handshake]) -> MembershipStatus {
     let all = handshakes.iter().chain([me]).filter(|one| !one.is_new());
     let Some(newest) = all.max_by_key(|one| one.age()) else {
@@ -68,7 +67,7 @@ pub(crate) fn membership_status(me: &Handshake, handshakes: &[Handshake]) -> Mem
     }
 }
 
-/// This master, as it introduces itself.
+/// This master's identity, and the handles needed to build its handshake.
 #[derive(Clone)]
 pub(crate) struct LocalMaster {
     pub(crate) master: MasterId,
@@ -79,7 +78,7 @@ pub(crate) struct LocalMaster {
 }
 
 impl LocalMaster {
-    /// What it says of itself now; `None` once Raft has ended.
+    /// Returns this master's current handshake, or `None` once Raft has stopped.
     pub(crate) async fn handshake(&self) -> Option<Handshake> {
         let agreed = self.raft.with_raft_state(|state| {
             let members = state.membership_state.committed();
@@ -112,7 +111,8 @@ mod tests {
         }
     }
 
-    /// A master that knows these members, agreed on in entry `index` of a generation.
+    /// Returns the handshake of a master that knows `members`, committed at `index` of a
+    /// generation.
     fn knows(
         master: u64,
         folder: u128,
@@ -167,7 +167,7 @@ mod tests {
             membership_status(&added_since, &without),
             MembershipStatus::Member
         );
-        // A restored cluster counts its entries anew, and is newer all the same.
+        // A restored cluster restarts its log indexes, but its generation is newer.
         let restored = [knows(1, 11, (2, 0), &[(1, 11)])];
         assert_eq!(
             membership_status(&added_since, &restored),

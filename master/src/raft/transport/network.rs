@@ -1,4 +1,4 @@
-//! One master calls another: openraft's messages as JSON over gRPC.
+//! The client side of the transport: sends openraft's requests to other masters as JSON over gRPC.
 
 use std::time::Duration;
 
@@ -30,20 +30,20 @@ use super::peers::Peers;
 use crate::raft::timing::{ENTRIES_BYTES_TARGET, UNREACHABLE_BACKOFF};
 use crate::raft::types::{MasterNode, MasterRaft, RAFT_MESSAGE_BYTES_MAX, SNAPSHOT_CHUNK_BYTES};
 
-/// Room that the envelope of a message needs beside its payload.
+/// The space reserved for the fields of a message other than its payload.
 const ENVELOPE_BYTES: usize = 64 << 10;
 const PAYLOAD_BYTES_MAX: usize = RAFT_MESSAGE_BYTES_MAX - ENVELOPE_BYTES;
 
-/// Makes the connections to other masters.
+/// The factory of openraft's clients for other masters.
 #[derive(Clone, Debug)]
 pub struct Network {
-    /// The cluster.
+    /// The cluster ID.
     pub cluster: ClusterId,
-    /// Who calls.
+    /// This master's ID.
     pub me: MasterId,
-    /// Where the masters are now, and what they speak.
+    /// The current addresses and protocol levels of the masters.
     pub book: AddressBook,
-    /// What this one speaks.
+    /// The protocol levels that this master supports.
     pub speaks: ProtocolRange,
 }
 
@@ -64,7 +64,7 @@ impl RaftNetworkFactory<MasterRaft> for Network {
     }
 }
 
-/// The connection to one master: made when it is first needed.
+/// openraft's client for one master. It connects on first use.
 #[derive(Debug)]
 pub struct Peer {
     cluster: ClusterId,
@@ -77,7 +77,7 @@ pub struct Peer {
     appends: Appends,
 }
 
-/// Why a call had no answer.
+/// The reason why a request got no usable response.
 enum Failure {
     TimedOut(RPCTypes, std::time::Duration),
     TooLarge(usize),
@@ -134,7 +134,7 @@ impl Peer {
             Err(_) => Err(Failure::TimedOut(kind, timeout)),
             Ok(response) => response.map(Response::into_inner).map_err(Failure::Refused),
         };
-        // Whoever is away may come back with another release.
+        // An unreachable master may return with another release.
         let response = response.inspect_err(|_| self.book.forget_level(self.target))?;
         self.book.peers.record_response(self.target);
         let theirs = protocol_range(response.speaks)
@@ -161,7 +161,10 @@ impl Peer {
                 PayloadTooLarge::new_entries_hint(entries as u64 / 2).into()
             }
             Failure::TooLarge(bytes) => {
-                let reason = format!("a message of {bytes} bytes to master {}", self.target);
+                let reason = format!(
+                    "a message of {bytes} bytes to master {} is too large",
+                    self.target
+                );
                 unreachable_because(reason).into()
             }
             Failure::Refused(status) => {
@@ -174,7 +177,7 @@ impl Peer {
     }
 }
 
-/// Calls outside of Raft: to whoever listens at an address, or to a certain master.
+/// The client for requests outside Raft: handshakes and leadership transfer.
 pub(crate) struct PeerClient {
     pub(crate) cluster: ClusterId,
     pub(crate) me: MasterId,
@@ -184,10 +187,10 @@ pub(crate) struct PeerClient {
 }
 
 impl PeerClient {
-    /// Tells whoever listens at `addr` who we are, and hears who it is.
+    /// Exchanges handshakes with the master at `addr`.
     ///
     /// # Errors
-    /// In words: why there is no answer.
+    /// A description of the failure.
     pub(crate) async fn introduce(
         &self,
         addr: &str,
@@ -200,10 +203,10 @@ impl PeerClient {
         serde_json::from_slice(&response.payload).map_err(|error| error.to_string())
     }
 
-    /// Asks a master to stand for election at once.
+    /// Requests that a master start an election at once.
     ///
     /// # Errors
-    /// In words: why there is no answer.
+    /// A description of the failure.
     pub(crate) async fn take_over(&self, to: MasterId, node: &MasterNode) -> Result<(), String> {
         let folder = Bytes::copy_from_slice(&node.folder.to_bytes());
         let request = self.request(to, folder, Bytes::new());
@@ -227,7 +230,7 @@ impl PeerClient {
         call: impl Future<Output = Result<Response<wire::RaftReply>, Status>>,
     ) -> Result<wire::RaftReply, String> {
         match tokio::time::timeout(self.timeout, call).await {
-            Err(_) => Err(format!("no answer within {:?}", self.timeout)),
+            Err(_) => Err(format!("no response within {:?}", self.timeout)),
             Ok(Err(status)) => Err(status.message().to_owned()),
             Ok(Ok(response)) => Ok(response.into_inner()),
         }
@@ -265,7 +268,7 @@ impl RaftNetwork<MasterRaft> for Peer {
     > {
         debug_assert!(
             rpc.data.len() <= SNAPSHOT_CHUNK_BYTES,
-            "pieces have the size that openraft was configured with"
+            "openraft uses the configured chunk size"
         );
         let called = self
             .call(RPCTypes::InstallSnapshot, &rpc, PAYLOAD_BYTES_MAX, &option)

@@ -1,7 +1,7 @@
-//! What one master asks of another, answered.
+//! The server side of the transport: the gRPC service that handles requests from other masters.
 //!
-//! Whom a message is meant for is checked before its payload is looked at: a
-//! master of another cluster, or a mixed-up address, changes nothing here.
+//! The addressee of a request is checked before its payload is parsed, so a request from another
+//! cluster or to a wrong address changes nothing.
 
 use std::io::Cursor;
 use std::sync::Arc;
@@ -26,20 +26,21 @@ use super::handshake::{Handshake, LocalMaster};
 use crate::raft::storage::snapshot;
 use crate::raft::types::{MasterRaft, SNAPSHOT_BYTES_MAX, SnapshotMeta};
 
-/// A snapshot of which pieces have come.
+/// A partly received snapshot.
 struct Receiving {
     meta: SnapshotMeta,
     bytes: Vec<u8>,
 }
 
-/// The `Raft` service of a master.
+/// The gRPC service `Raft` of a master.
 #[derive(Clone)]
 pub struct RaftService {
     cluster: ClusterId,
     local: LocalMaster,
     raft: Raft<MasterRaft>,
     book: AddressBook,
-    /// At most one: a leader sends one at a time, and another leader's replaces it.
+    /// The one snapshot being received. A leader sends one at a time, and a new leader's replaces
+    /// it.
     receiving: Arc<Mutex<Option<Receiving>>>,
 }
 
@@ -54,7 +55,7 @@ impl RaftService {
         }
     }
 
-    /// The message, if it is meant for this master, with this folder.
+    /// Parses a request, after checking that it is addressed to this master and data directory.
     fn open<Q: DeserializeOwned>(&self, request: Request<wire::RaftRequest>) -> Result<Q, Status> {
         let request = request.into_inner();
         self.check_cluster(&request)?;
@@ -74,8 +75,8 @@ impl RaftService {
         Err(Refusal::new(Reason::ForeignCluster, reason).to_status())
     }
 
-    /// Whoever counts this master's answer counts it for a number and a folder. With another folder it has forgotten
-    /// what it answered before.
+    /// Checks the addressee's master ID and directory ID. A response counts for both, and a master
+    /// with another directory has lost its earlier votes.
     fn check_me(&self, request: &wire::RaftRequest) -> Result<(), Status> {
         let me = self.local.master;
         if request.to_master_id != me.get() {
@@ -86,13 +87,15 @@ impl RaftService {
         }
         if request.to_folder_id != self.local.node.folder.to_bytes()[..] {
             return Err(invalid(format!(
-                "this master {me} has another folder than the one that votes: `catena master remove {me}`, then add it anew"
+                "master {me} is a member with another data directory: run \
+                 `catena master remove {me}`, then add it again"
             )));
         }
         Ok(())
     }
 
-    /// A master that cannot read what the cluster writes by now takes no part: it would neither apply nor pass it on.
+    /// Rejects a master that does not support the cluster's protocol level, since it could not
+    /// apply or replicate the log.
     fn check_level(&self, request: &wire::RaftRequest) -> Result<(), Status> {
         let theirs =
             protocol_range(request.speaks.clone()).map_err(|error| invalid(error.to_string()))?;
@@ -105,14 +108,14 @@ impl RaftService {
 
     fn reply<A: Serialize>(&self, response: &A) -> Result<Response<wire::RaftReply>, Status> {
         let payload = serde_json::to_vec(response)
-            .map_err(|error| Status::internal(format!("the answer cannot be written: {error}")))?;
+            .map_err(|error| Status::internal(format!("cannot serialize the response: {error}")))?;
         Ok(Response::new(wire::RaftReply {
             payload: Bytes::from(payload),
             speaks: Some((&self.local.speaks).into()),
         }))
     }
 
-    /// Takes in one piece; the whole after the last one.
+    /// Stores one chunk of a snapshot. Returns the complete snapshot after the last chunk.
     async fn receive(
         &self,
         chunk: InstallSnapshotRequest<MasterRaft>,
@@ -132,7 +135,7 @@ impl RaftService {
             .as_mut()
             .filter(|_| expected == Some(chunk.offset))
         else {
-            // Its sender begins anew.
+            // The sender restarts the transfer.
             let segment = |offset| SnapshotSegmentId {
                 id: chunk.meta.snapshot_id.clone(),
                 offset,
@@ -156,16 +159,16 @@ impl RaftService {
 
 fn read<Q: DeserializeOwned>(request: &wire::RaftRequest) -> Result<Q, Status> {
     serde_json::from_slice(&request.payload)
-        .map_err(|error| invalid(format!("the message cannot be read: {error}")))
+        .map_err(|error| invalid(format!("cannot parse the message: {error}")))
 }
 
 fn invalid(reason: String) -> Status {
     Refusal::new(Reason::Invalid, reason).to_status()
 }
 
-/// Raft ended: whoever asked comes again, to the process that follows.
+/// Returns the status for a request that arrives after Raft has stopped. The caller retries later.
 fn ended(reason: impl std::fmt::Display) -> Status {
-    Status::unavailable(format!("this master stops: {reason}"))
+    Status::unavailable(format!("this master is shutting down: {reason}"))
 }
 
 #[tonic::async_trait]
@@ -189,7 +192,7 @@ impl wire::raft_server::Raft for RaftService {
         &self,
         request: Request<Streaming<wire::RaftRequest>>,
     ) -> Result<Response<Self::AppendStreamStream>, Status> {
-        // A server that stops waits for its streams.
+        // End the stream when Raft stops, because a server waits for its streams at shutdown.
         let mut roles = self.raft.server_metrics();
         let raft_ends = async move { while roles.changed().await.is_ok() {} };
         let service = Arc::new(self.clone());
@@ -224,7 +227,7 @@ impl wire::raft_server::Raft for RaftService {
             .await
             .map_err(ended)?;
         if vote < mine {
-            // A leader that was replaced: it learns so from the vote.
+            // The sender is a deposed leader, and learns that from the vote.
             return self.reply(&Reply::Ok(InstallSnapshotResponse { vote: mine }));
         }
         self.book.peers.record_snapshot_chunk();
@@ -233,7 +236,7 @@ impl wire::raft_server::Raft for RaftService {
             Ok(None) => return self.reply(&Reply::Ok(InstallSnapshotResponse { vote: mine })),
             Ok(Some(complete)) => complete,
         };
-        // Raft ends on a snapshot that it cannot store, so that it never sees one that is not whole.
+        // Validate first: openraft stops on a snapshot that it cannot install.
         let (cluster, bytes) = (self.cluster, complete.bytes);
         let decoded = tokio::task::spawn_blocking(move || {
             snapshot::decode(cluster, &bytes).map(|decoded| (decoded.meta, bytes))
@@ -244,7 +247,7 @@ impl wire::raft_server::Raft for RaftService {
             Ok((meta, bytes)) if meta == complete.meta => bytes,
             Ok((meta, _)) => {
                 return Err(invalid(format!(
-                    "the snapshot stands for {meta}, not for {}",
+                    "the snapshot covers {meta}, but was announced as {}",
                     complete.meta
                 )));
             }
@@ -272,7 +275,7 @@ impl wire::raft_server::Raft for RaftService {
         let theirs: Handshake = read(&request)?;
         self.book.record(&theirs);
         let mine = self.local.handshake().await;
-        self.reply(&mine.ok_or_else(|| ended("Raft has ended"))?)
+        self.reply(&mine.ok_or_else(|| ended("Raft has stopped"))?)
     }
 
     async fn take_over(

@@ -1,4 +1,4 @@
-//! What operators ask about the masters themselves: who they are, and a backup of what they know.
+//! Admin requests about the masters themselves: membership changes, thawing and backups.
 
 use bytes::Bytes;
 use catena_proto::ids::MasterId;
@@ -13,7 +13,7 @@ use crate::runtime::context::MasterContext;
 use crate::runtime::plan::OPERATOR_CAUSE;
 use crate::state::{Applied, Change, Command, Controller};
 
-/// Bytes of a backup that one message carries.
+/// The size of one chunk of a backup stream.
 const CHUNK_BYTES: usize = 1 << 20;
 
 /// Returns an alarm for each master that does not respond to this leader.
@@ -29,22 +29,23 @@ pub(crate) fn unreachable_alarms(context: &MasterContext) -> Vec<wire::Alarm> {
     context.raft.unreachable().into_iter().map(alarm).collect()
 }
 
-/// Changes the masters, or only says what would change.
+/// Changes the set of masters, or previews the change in a dry run.
 pub(crate) async fn change(
     context: &MasterContext,
     request: wire::ChangeMastersRequest,
 ) -> Result<wire::ChangeMastersResponse, Status> {
     use wire::change_masters_request::Change as Wanted;
     let wanted = request.change;
-    let change = match wanted.ok_or_else(|| Status::invalid_argument("`change` is missing"))? {
-        Wanted::Add(info) if info.master_id == 0 => {
-            return Err(Status::invalid_argument("masters are numbered from 1"));
-        }
-        Wanted::Add(info) => MembershipChange::Add(MasterId::new(info.master_id), info.addr),
-        Wanted::RemoveMasterId(id) => MembershipChange::Remove(MasterId::new(id)),
-        Wanted::LeadMasterId(0) => MembershipChange::Transfer(None),
-        Wanted::LeadMasterId(id) => MembershipChange::Transfer(Some(MasterId::new(id))),
-    };
+    let change =
+        match wanted.ok_or_else(|| Status::invalid_argument("the field `change` is missing"))? {
+            Wanted::Add(info) if info.master_id == 0 => {
+                return Err(Status::invalid_argument("master ids start at 1"));
+            }
+            Wanted::Add(info) => MembershipChange::Add(MasterId::new(info.master_id), info.addr),
+            Wanted::RemoveMasterId(id) => MembershipChange::Remove(MasterId::new(id)),
+            Wanted::LeadMasterId(0) => MembershipChange::Transfer(None),
+            Wanted::LeadMasterId(id) => MembershipChange::Transfer(Some(MasterId::new(id))),
+        };
     let before = context.raft.voters();
     let before = before.iter().map(|master| master.master.get()).collect();
     let failed = |error: MembershipError| match error {
@@ -56,7 +57,7 @@ pub(crate) async fn change(
     if !request.dry_run {
         let planned = preview.map_err(failed)?;
         if !planned.risk.is_empty() && !request.accept_risk {
-            let error = format!("{}: say that you accept it", planned.risk);
+            let error = format!("{}: the request must accept this risk", planned.risk);
             return Err(change_refused(error));
         }
         preview = context.raft.change_membership(&change, false).await;
@@ -70,11 +71,12 @@ pub(crate) async fn change(
     })
 }
 
-/// Restored masters wait for nobody any more; with `dry_run` only whether they wait at all.
+/// Makes restored masters stop waiting for missing nodes. A dry run only checks that they are
+/// frozen.
 pub(crate) async fn thaw(context: &MasterContext, dry_run: bool) -> Result<(), Status> {
     if context.state().frozen().is_none() {
         return Err(change_refused(
-            "the masters wait for nobody: they were not restored, or have gone on already",
+            "the masters are not frozen: they were not restored, or have already thawed",
         ));
     }
     if dry_run {
@@ -93,7 +95,7 @@ pub(crate) async fn thaw(context: &MasterContext, dry_run: bool) -> Result<(), S
     }
 }
 
-/// The whole state as a file, in pieces.
+/// Returns a backup of the current state, in chunks.
 pub(crate) async fn backup(context: &MasterContext) -> Result<Vec<wire::BackupPiece>, Status> {
     let backup = Backup {
         taken_at: clock::wall(),

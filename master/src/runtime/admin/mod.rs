@@ -1,4 +1,4 @@
-//! The `Admin` service of a master.
+//! The gRPC service `Admin` of a master, which handles operators' requests.
 
 mod masters;
 mod propose;
@@ -25,10 +25,9 @@ use super::view::{self, LeaderView};
 use crate::control::{ParseTargetError, Target};
 use crate::state::{Applied, CONTROLLERS, Change, Command, Controller, Event};
 
-/// Events that wait for one follower.
+/// The number of events buffered for one client that follows the event log.
 const EVENTS_MAX: usize = 256;
 
-/// The `Admin` service.
 pub(crate) struct AdminService {
     pub(crate) context: Arc<MasterContext>,
     pub(crate) inbox: mpsc::Sender<LeaderEvent>,
@@ -44,7 +43,7 @@ impl wire::admin_server::Admin for AdminService {
     ) -> Result<Response<wire::NodeStatusResponse>, Status> {
         let master = self.context.me;
         Err(Status::unimplemented(format!(
-            "this is master {master}: a node answers that"
+            "this is master {master}: send this request to a node"
         )))
     }
 
@@ -117,7 +116,7 @@ impl wire::admin_server::Admin for AdminService {
             .parse()
             .map_err(|why: ParseTargetError| Status::invalid_argument(why.to_string()))?;
         let (reply, replied) = oneshot::channel();
-        let gone = || Status::unavailable("the master stops");
+        let gone = || Status::unavailable("the master is shutting down");
         let event = LeaderEvent::Explain(target, reply);
         self.inbox.send(event).await.map_err(|_| gone())?;
         let reply = tokio::time::timeout(LEADER_RESPONSE_TIMEOUT, replied).await;
@@ -140,7 +139,7 @@ impl wire::admin_server::Admin for AdminService {
     ) -> Result<Response<wire::MeasureReplicasResponse>, Status> {
         let master = self.context.me;
         Err(Status::unimplemented(format!(
-            "this is master {master}: a node answers that"
+            "this is master {master}: send this request to a node"
         )))
     }
 
@@ -200,7 +199,7 @@ impl wire::admin_server::Admin for AdminService {
         self.context.check_cluster_bytes(&request.cluster_id)?;
         if !CONTROLLERS.contains(&request.name.as_str()) {
             return Err(redirect::no_such(format!(
-                "there is no controller `{}`; there is: {}",
+                "there is no controller `{}`; the controllers are: {}",
                 request.name,
                 CONTROLLERS.join(", ")
             )));
@@ -317,7 +316,7 @@ impl wire::admin_server::Admin for AdminService {
 }
 
 impl AdminService {
-    /// Has the leader's loop plan and carry out what an operator wants.
+    /// Sends a change to the leader task, which plans and executes it, and waits for the result.
     async fn submit<Q, R>(
         &self,
         request: Q,
@@ -326,14 +325,15 @@ impl AdminService {
         self.context.check_leading()?;
         let (reply, replied) = oneshot::channel();
         let event = LeaderEvent::ChangeRequest(wrap(PendingRequest { request, reply }));
-        let gone = || Status::unavailable("the master stops");
+        let gone = || Status::unavailable("the master is shutting down");
         self.inbox.send(event).await.map_err(|_| gone())?;
         match tokio::time::timeout(LEADER_RESPONSE_TIMEOUT, replied).await {
             Ok(Ok(reply)) => reply.map(Response::new),
-            // The loop drops what was asked when another master took over.
+            // The leader task drops pending requests when it loses leadership.
             Ok(Err(_)) => Err(self.context.not_leader()),
             Err(_) => Err(Status::deadline_exceeded(
-                "no majority of the masters answered: the change may or may not be made; see `catena events`",
+                "no majority of the masters responded, so the change may or may not be \
+                 applied; see `catena events`",
             )),
         }
     }

@@ -10,13 +10,13 @@ use crate::runtime::context::MasterContext;
 use crate::runtime::plan::OPERATOR_CAUSE;
 use crate::state::{Applied, Change, Command, Controller, MasterState};
 
-/// Longest reason that an operator gives; the event log cuts it too.
+/// The maximum length of an operator's reason, at which the event log would truncate it.
 const CAUSE_BYTES_MAX: usize = crate::state::event::EVENT_TEXT_BYTES_MAX;
 
-/// What an operator asks for, with the reason that was given.
+/// Builds an operator's command with the given reason, or the default one if it is empty.
 pub(crate) fn operator_command(cause: &str, change: Change) -> Result<Command, Status> {
     if cause.len() > CAUSE_BYTES_MAX {
-        let reason = format!("the reason exceeds {CAUSE_BYTES_MAX} bytes: say it in fewer words");
+        let reason = format!("the reason exceeds {CAUSE_BYTES_MAX} bytes: shorten it");
         return Err(change_refused(reason));
     }
     let cause = match cause {
@@ -31,7 +31,8 @@ pub(crate) fn operator_command(cause: &str, change: Change) -> Result<Command, S
     })
 }
 
-/// The state after a command: proposed, or only tried on a copy.
+/// Proposes `command`, or applies it to a copy of the state in a dry run. Returns the resulting
+/// state.
 pub(crate) async fn propose_or_simulate(
     context: &MasterContext,
     command: Command,

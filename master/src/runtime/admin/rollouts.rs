@@ -1,4 +1,4 @@
-//! What operators ask about roll-outs, and see of them.
+//! Admin requests that pause, resume or abort a rollout, and the parsing of rollout plans.
 
 use std::time::Duration;
 
@@ -12,9 +12,10 @@ use crate::runtime::view::rollout::view;
 use crate::state::Change;
 use crate::state::rollout::{RolloutPlan, RolloutStep, WaveSize};
 
-const NONE: &str = "no settings are being rolled out: `catena settings set NAME VALUE` begins it";
+const NONE: &str =
+    "no settings are being rolled out: start a rollout with `catena settings set NAME VALUE`";
 
-/// The plan that is asked for; as usual where nothing is.
+/// Converts a requested plan, with defaults for the fields that are not set.
 pub(crate) fn plan(request: Option<&wire::RolloutPlan>) -> RolloutPlan {
     use wire::rollout_wave::Size;
     let mut plan = RolloutPlan::default();
@@ -24,7 +25,7 @@ pub(crate) fn plan(request: Option<&wire::RolloutPlan>) -> RolloutPlan {
     let wave_size = |wave: &wire::RolloutWave| match wave.size {
         Some(Size::Nodes(count)) => WaveSize::Nodes(count),
         Some(Size::Percent(part)) => WaveSize::Percent(part),
-        // Refused by the state, which judges the plan.
+        // The state machine refuses this size when it validates the plan.
         None => WaveSize::Nodes(0),
     };
     if !request.waves.is_empty() {
@@ -37,7 +38,7 @@ pub(crate) fn plan(request: Option<&wire::RolloutPlan>) -> RolloutPlan {
     plan
 }
 
-/// Pauses, resumes or aborts the roll-out that is under way, or only says what it would be then.
+/// Pauses, resumes or aborts the current rollout, or previews that in a dry run.
 pub(crate) async fn change(
     context: &MasterContext,
     request: wire::ChangeRolloutRequest,
@@ -57,7 +58,7 @@ pub(crate) async fn change(
         wire::RolloutChange::Abort => RolloutStep::Back { version },
         wire::RolloutChange::Unspecified => {
             return Err(change_refused(
-                "`change` says neither pause, resume nor abort",
+                "the field `change` must be pause, resume or abort",
             ));
         }
     };

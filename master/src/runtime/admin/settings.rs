@@ -1,4 +1,4 @@
-//! What operators ask about settings.
+//! Admin requests that list and change the cluster's settings.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ use crate::state::{Change, Command, MasterState, SettingsEntry};
 
 const NO_CLUSTER: &str = "the cluster is not created yet: start its nodes";
 
-/// The versions that are kept, newest first.
+/// Returns the kept settings versions, newest first.
 pub(crate) fn list(state: &MasterState) -> wire::ListSettingsResponse {
     wire::ListSettingsResponse {
         versions: state.settings_versions().rev().map(entry).collect(),
@@ -31,7 +31,7 @@ fn entry(entry: &SettingsEntry) -> wire::SettingsEntry {
     }
 }
 
-/// Makes a new version and begins to roll it out, or only says what it would be.
+/// Creates a new settings version, applied at once or by a rollout, or previews it in a dry run.
 pub(crate) async fn change(
     context: &MasterContext,
     request: wire::ChangeSettingsRequest,
@@ -52,12 +52,12 @@ fn command(request: &wire::ChangeSettingsRequest) -> Result<Command, Status> {
     let mut values = BTreeMap::new();
     for wire::SettingValue { name, value } in &request.values {
         if values.insert(name.clone(), *value).is_some() {
-            return Err(change_refused(format!("setting {name} is named twice")));
+            return Err(change_refused(format!("setting {name} is given twice")));
         }
     }
     if values.is_empty() {
         return Err(change_refused(
-            "no setting is named: there is nothing to do",
+            "no setting is given: there is nothing to change",
         ));
     }
     let change = match request.at_once {

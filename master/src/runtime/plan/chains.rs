@@ -1,7 +1,5 @@
-//! What an operator asks of a chain: planned on a copy of the state, then proposed.
-//!
-//! A dry run is the same plan without the proposal, so it cannot say anything
-//! else than what would happen.
+//! Plans an operator's change to a chain: removing, adding, moving or reordering members, or
+//! recovery.
 
 use catena_proto::config::{ChainConfig, ConfigPosition, Member};
 use catena_proto::ids::{Epoch, NodeId, ShardId};
@@ -21,7 +19,8 @@ impl HasPosition for wire::ChangeChainResponse {
     }
 }
 
-/// Plans a request on the state and on what the leader sees; or says why it cannot be.
+/// Plans a request against the state and the leader's observations, or returns the reason to refuse
+/// it.
 pub(crate) fn plan(
     state: &MasterState,
     observed: &Observed,
@@ -42,7 +41,8 @@ pub(crate) fn plan(
     let expected = Epoch::new(request.expected_epoch);
     if expected != Epoch::ZERO && expected != before.epoch {
         let reason = format!(
-            "shard {shard} is at epoch {}, the request expects {expected}: look again",
+            "shard {shard} is at epoch {}, but the request expects epoch {expected}: check \
+             the chain and retry",
             before.epoch
         );
         return Err(change_refused(reason));
@@ -50,7 +50,7 @@ pub(crate) fn plan(
     let wanted = request
         .change
         .as_ref()
-        .ok_or_else(|| Status::invalid_argument("`change` is missing"))?;
+        .ok_or_else(|| Status::invalid_argument("the field `change` is missing"))?;
     let (changes, effects) = match wanted {
         Wanted::RemoveNodeId(node) => removal(state, observed, before, NodeId::new(*node), now)?,
         Wanted::AddNodeId(node) => addition(state, before, NodeId::new(*node))?,
@@ -113,7 +113,7 @@ fn removal(
     let shard = chain.shard;
     if chain.position(node).is_none() {
         return Err(no_such(format!(
-            "node {node} is no member of shard {shard}: see `catena chain show {shard}`"
+            "node {node} is not a member of shard {shard}: see `catena chain show {shard}`"
         )));
     }
     let evidence =
@@ -127,9 +127,9 @@ fn removal(
     let unwanted = Change::UnwantMember { shard, node };
     let left = chain.members.len().saturating_sub(1);
     let effects = vec![
-        format!("node {node} leaves shard {shard}, and is not taken back by itself"),
+        format!("node {node} leaves shard {shard}, and is not added again automatically"),
         format!(
-            "{left} members stay: the shard then survives the loss of {} more",
+            "{left} members stay: the shard then tolerates the loss of {} more",
             left.saturating_sub(1)
         ),
     ];
@@ -150,14 +150,14 @@ fn addition(
     };
     if chain.member(node, registered.disk).is_some() {
         return Err(change_refused(format!(
-            "node {node} is a member of shard {shard} already"
+            "node {node} is already a member of shard {shard}"
         )));
     }
     let change = Change::WantMember { shard, node };
     let effects = vec![
-        format!("node {node} follows shard {shard} as a learner and copies what it lacks"),
+        format!("node {node} joins shard {shard} as a learner and catches up"),
         format!(
-            "once it has caught up it becomes the tail, with {} members then",
+            "once it has caught up it becomes the tail, for a total of {} members",
             chain.members.len() + 1
         ),
     ];
@@ -174,7 +174,8 @@ fn recovery(
     let (shard, node) = (chain.shard, NodeId::new(recover.node_id));
     if !recover.accept_data_loss {
         return Err(change_refused(format!(
-            "data loss: what only the other members of shard {shard} have would be gone; say that you accept it"
+            "data loss: writes that only the other members of shard {shard} have would be \
+             lost; the request must accept data loss"
         )));
     }
     let recovery = Recovery {
@@ -194,18 +195,18 @@ fn recovery(
     let cause = "an operator accepts data loss".to_owned();
     let others = chain.members.iter().any(|member| member.node != node);
     let lost = match others {
-        true => "writes that only others have are gone",
-        false => "what was damaged there is gone, and what came after it",
+        true => "writes that only other nodes have are lost",
+        false => "any corrupt records on it, and all later ones, are lost",
     };
     let mut effects = vec![match remains {
         RemainingData::Empty => format!(
             "DATA LOSS: shard {shard} starts EMPTY on node {node}: no running node has any of its data, and nodes that return later discard theirs"
         ),
-        _ => format!("DATA LOSS: shard {shard} goes on with what node {node} has; {lost}"),
+        _ => format!("DATA LOSS: shard {shard} continues with the data of node {node}; {lost}"),
     }];
     match remains {
         RemainingData::Data(_) if chain.position(node).is_none() => effects.push(format!(
-            "node {node} is no member now: what it has is as old as its removal"
+            "node {node} is not a member: its data is as old as its removal"
         )),
         RemainingData::Unknown => effects.push(format!(
             "node {node} does not report: the chain waits until it is started"
@@ -215,7 +216,7 @@ fn recovery(
     Ok((vec![(cause, change)], effects))
 }
 
-/// The chain as it will be once the node has caught up.
+/// Returns the chain as it will be once the node has been appended.
 fn appended(state: &MasterState, mut chain: ChainConfig, node: NodeId) -> ChainConfig {
     if let Some(info) = state.config().and_then(|c| c.nodes.get(&node)) {
         chain.epoch = chain.epoch.next();

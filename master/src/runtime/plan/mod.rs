@@ -14,31 +14,31 @@ use tonic::Status;
 
 use crate::state::{Change, Command};
 
-/// What the event log says of an operator's change.
-pub(crate) const OPERATOR_CAUSE: &str = "an operator asked for it";
+/// The event cause of an operator's change, if the operator gives none.
+pub(crate) const OPERATOR_CAUSE: &str = "requested by an operator";
 
-/// A request, and where its answer goes.
+/// An operator's request, with the channel for its response.
 #[derive(Debug)]
 pub(crate) struct PendingRequest<Q, R> {
     pub(crate) request: Q,
     pub(crate) reply: oneshot::Sender<Result<R, Status>>,
 }
 
-/// What an operator may ask for.
+/// An operator's change that the leader task must plan.
 #[derive(Debug)]
 pub(crate) enum ChangeRequest {
     Chain(PendingRequest<wire::ChangeChainRequest, wire::ChangeChainResponse>),
     Node(PendingRequest<wire::ChangeNodeRequest, wire::ChangeNodeResponse>),
 }
 
-/// What is to be proposed, and what it will do.
+/// The commands to propose, and the response that describes their effect.
 #[derive(Debug)]
 pub(crate) struct Plan<R> {
     pub(crate) commands: Vec<Command>,
     pub(crate) response: R,
 }
 
-/// An answer that names the state that the change led to.
+/// A response that carries the config position that the change led to.
 pub(crate) trait HasPosition {
     fn set_position(&mut self, position: ConfigPosition);
 }

@@ -1,4 +1,4 @@
-//! What an operator asks of the places in a chain: one member for another, and their order.
+//! Plans moves and reorderings of a chain's members.
 
 use catena_proto::config::ChainConfig;
 use catena_proto::ids::{Epoch, NodeId};
@@ -11,7 +11,7 @@ use super::{OPERATOR_CAUSE, PlannedChanges};
 use crate::control::Observed;
 use crate::state::{Change, MasterState, next_to_rejoin};
 
-/// A member gives its place to a node that joins first.
+/// Plans the replacement of a member by a node that joins first.
 pub(crate) fn plan_move(
     state: &MasterState,
     observed: &Observed,
@@ -26,7 +26,7 @@ pub(crate) fn plan_move(
     );
     if chain.position(from).is_none() {
         return Err(no_such(format!(
-            "node {from} is no member of shard {shard}: see `catena chain show {shard}`"
+            "node {from} is not a member of shard {shard}: see `catena chain show {shard}`"
         )));
     }
     let nodes = state.config().map(|c| &c.nodes);
@@ -38,13 +38,13 @@ pub(crate) fn plan_move(
     };
     if !observed.is_reporting(to, now) {
         return Err(change_refused(format!(
-            "node {to} does not report: start it, or look at `catena why node/{to}`"
+            "node {to} does not report: start it, or see `catena why node/{to}`"
         )));
     }
     let mut effects = vec![
-        format!("node {to} follows shard {shard}, copies what it lacks, and becomes the tail"),
+        format!("node {to} joins shard {shard} as a learner, catches up, and becomes the tail"),
         format!(
-            "node {from} leaves after that: there are {} members in sync at any time",
+            "node {from} then leaves: at least {} members stay in sync throughout",
             chain.members.len()
         ),
     ];
@@ -52,7 +52,8 @@ pub(crate) fn plan_move(
     let shares = others.find(|other| !its_zone.is_empty() && zone(*other) == Some(its_zone));
     if let Some(other) = shares {
         effects.push(format!(
-            "nodes {to} and {other} share zone {its_zone}: the placement loop parts them again when it can"
+            "nodes {to} and {other} share zone {its_zone}: the placement controller separates \
+             them when it can"
         ));
     }
     let to = Some(to);
@@ -60,15 +61,16 @@ pub(crate) fn plan_move(
     Ok((vec![(OPERATOR_CAUSE.to_owned(), change)], effects))
 }
 
-/// The members stand in another order.
+/// Plans a new order of the members.
 pub(crate) fn plan_order(chain: &ChainConfig, wanted: &wire::MemberOrder) -> PlannedChanges {
     let shard = chain.shard;
     let order = ids(wanted);
     let steps = rejoin_count(chain, &order);
     let effects = vec![match steps {
-        0 => format!("shard {shard} has this order already"),
+        0 => format!("shard {shard} already has this order"),
         _ => format!(
-            "{steps} times a member of shard {shard} leaves and comes back as tail, from its own log (M1); {} members stay meanwhile",
+            "{steps} times, a member of shard {shard} leaves and rejoins as the tail, \
+             catching up from its own log (M1); {} members stay meanwhile",
             chain.members.len() - 1
         ),
     }];
@@ -80,7 +82,7 @@ fn ids(order: &wire::MemberOrder) -> Vec<NodeId> {
     order.node_ids.iter().copied().map(NodeId::new).collect()
 }
 
-/// How many members change their place on the way to an order.
+/// Returns the number of members that must leave and rejoin to reach `order`.
 fn rejoin_count(chain: &ChainConfig, order: &[NodeId]) -> usize {
     let mut members: Vec<NodeId> = chain.members.iter().map(|m| m.node).collect();
     let mut rejoin_count = 0;
@@ -92,20 +94,20 @@ fn rejoin_count(chain: &ChainConfig, order: &[NodeId]) -> usize {
     rejoin_count
 }
 
-/// What could be lost on the way from one order to the other.
+/// Returns the risks of reordering `before` into `after`.
 pub(crate) fn risks(before: &ChainConfig, after: &ChainConfig) -> Vec<String> {
     let alone = before.members.len() == 2 && before.members != after.members;
-    let line = "while a member changes its place, only one node has what is written: if its disk is lost then, so is that";
+    let line = "while a member rejoins, only one node has new writes: if its disk fails then, they are lost";
     alone.then(|| line.to_owned()).into_iter().collect()
 }
 
-/// The chain without a member that has left, one epoch on.
+/// Updates a predicted chain for the removal of `node`, which takes one epoch.
 pub(crate) fn apply_removal(chain: &mut ChainConfig, node: NodeId) {
     chain.members.retain(|member| member.node != node);
     chain.epoch = chain.epoch.next();
 }
 
-/// The chain in its new order: two epochs on with each member that leaves and comes back.
+/// Updates a predicted chain for a new order. Each member that rejoins takes two epochs.
 pub(crate) fn apply_order(chain: &mut ChainConfig, order: &wire::MemberOrder) {
     let order = ids(order);
     let rejoin_count = u64::try_from(rejoin_count(chain, &order)).unwrap_or(u64::MAX);

@@ -1,4 +1,4 @@
-//! What an operator asks of a node's place: planned on a copy of the state, then proposed.
+//! Plans an operator's change to a node: drain, undrain, decommission or forget.
 
 use catena_proto::config::ConfigPosition;
 use catena_proto::ids::NodeId;
@@ -17,7 +17,8 @@ impl HasPosition for wire::ChangeNodeResponse {
     }
 }
 
-/// Plans a request on the state and on what the leader sees; or says why it cannot be.
+/// Plans a request against the state and the leader's observations, or returns the reason to refuse
+/// it.
 pub(crate) fn plan(
     state: &MasterState,
     observed: &Observed,
@@ -44,7 +45,9 @@ pub(crate) fn plan(
             check_gone(observed, node)?;
             Change::ForgetNode { node }
         }
-        NodeChange::Unspecified => return Err(Status::invalid_argument("`change` is missing")),
+        NodeChange::Unspecified => {
+            return Err(Status::invalid_argument("the field `change` is missing"));
+        }
     };
     let command = Command {
         at,
@@ -64,7 +67,7 @@ pub(crate) fn plan(
     if !blockers.is_empty()
         && now.since(observed.leader_since()) < control::limits::NEW_LEADER_GRACE
     {
-        // It may have heard of nobody yet; the question is looked at again.
+        // A new leader may have no reports yet. The leader task retries the request.
         return Err(change_refused(blockers.join("; ")));
     }
     Ok(Plan {
@@ -89,7 +92,7 @@ fn check_gone(observed: &Observed, node: NodeId) -> Result<(), Status> {
     let connected = observed.node(node).is_some_and(|seen| seen.is_connected());
     if connected {
         return Err(change_refused(format!(
-            "node {node} runs, and would register anew at once: stop its process first"
+            "node {node} is running and would register again at once: stop its process first"
         )));
     }
     Ok(())
@@ -109,7 +112,7 @@ fn forecast(forecast: Forecast) -> wire::ChainForecast {
     }
 }
 
-/// What happens, and what could still fail then.
+/// Describes the effects of the change, and the failures that the cluster then tolerates.
 fn effects(
     trial: &MasterState,
     observed: &Observed,
@@ -120,16 +123,17 @@ fn effects(
 ) -> Vec<String> {
     match change {
         NodeChange::Undrain => vec![format!(
-            "node {node} may be in chains again, and gets its share of them once all are whole"
+            "node {node} may join chains again, and gets its share once all chains are healthy"
         )],
         NodeChange::Forget => vec![format!(
-            "node {node} is known no more; if its process comes back, it registers anew"
+            "node {node} is forgotten; if its process comes back, it registers again"
         )],
         _ => {
             let mut effects = vec![match chains {
                 0 => format!("node {node} is in no chain, and joins none"),
                 _ => format!(
-                    "node {node} leaves {chains} chains, each after another node has joined it: none is shorter meanwhile"
+                    "node {node} leaves {chains} chains, each after a replacement has joined: \
+                     no chain gets shorter"
                 ),
             }];
             effects.push(describe_remaining(trial, observed, now));
@@ -138,7 +142,7 @@ fn effects(
     }
 }
 
-/// How many nodes could still be lost for good and be made up for.
+/// Describes how many more nodes could be lost permanently and still be replaced.
 fn describe_remaining(trial: &MasterState, observed: &Observed, now: Mono) -> String {
     let wanted = trial.replicas_wanted();
     let nodes = trial.config().into_iter().flat_map(|c| c.nodes.keys());
@@ -147,10 +151,12 @@ fn describe_remaining(trial: &MasterState, observed: &Observed, now: Mono) -> St
     match able.checked_sub(wanted) {
         None => format!("{able} nodes are left for chains of {wanted} members"),
         Some(0) => format!(
-            "{able} nodes are left for chains of {wanted} members: one that dies then is not replaced until it is back"
+            "{able} nodes are left for chains of {wanted} members: a node that fails cannot \
+             be replaced until it is back"
         ),
         Some(spare) => format!(
-            "{able} nodes are left for chains of {wanted} members: {spare} could be lost for good and be replaced"
+            "{able} nodes are left for chains of {wanted} members: {spare} could be lost \
+             permanently and be replaced"
         ),
     }
 }

@@ -1,8 +1,8 @@
-//! The `Control` service: nodes' subscriptions, and whole configs for those that find no snapshot store.
+//! The gRPC service `Control`: node subscriptions, and full configs for nodes without a snapshot
+//! store.
 //!
-//! A subscription's frames go to the leader's loop, which answers on the
-//! stream's own small queue: a node that does not read loses its subscription,
-//! never the loop's time.
+//! Incoming frames go to the leader task, which sends on a small queue per stream. A node that does
+//! not read loses its subscription and never blocks the leader.
 
 mod push_limiter;
 pub(super) mod streams;
@@ -29,23 +29,24 @@ use super::context::MasterContext;
 use super::inbox::LeaderEvent;
 use crate::leader::SubscriptionId;
 
-/// Frames that wait for one node: a push, and a sign of life behind it.
+/// The capacity of a node's outgoing queue, which holds a push and the heartbeats after it.
 const FRAMES_MAX: usize = 4;
-/// The first frame comes within this time.
+/// The time within which a subscription must send its first frame.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
-/// Subscriptions at once: every node, and its next start before the last one is found dead.
+/// The maximum number of subscriptions: two per node, since a node may restart before its old
+/// stream is found dead.
 const SUBSCRIPTIONS_MAX: usize = 2 * limits::NODES_MAX;
-/// Who comes too much comes again after this long.
+/// The retry-after delay for a request that is refused because of overload.
 const OVERLOADED_RETRY: Duration = Duration::from_secs(1);
 
-/// The `Control` service of a master.
+/// The gRPC service `Control` of a master.
 pub(crate) struct ControlService {
     context: Arc<MasterContext>,
     inbox: mpsc::Sender<LeaderEvent>,
     speaks: ProtocolRange,
     count: AtomicU64,
     open: Arc<tokio::sync::Semaphore>,
-    /// For whole configs: a node boots from the snapshot store as a rule.
+    /// The rate limit for full configs. Nodes normally start from the snapshot store.
     fetches: ByteBudget,
 }
 
@@ -78,17 +79,21 @@ impl wire::control_server::Control for ControlService {
         self.context.check_leading()?;
         let mut cut = self.context.cut_nodes.subscribe();
         if *cut.borrow_and_update() {
-            return Err(Status::unavailable("a test cuts nodes off this master"));
+            return Err(Status::unavailable(
+                "a failpoint disconnects nodes from this master",
+            ));
         }
         let permit = Arc::clone(&self.open).try_acquire_owned().map_err(|_| {
-            let error = format!("{SUBSCRIPTIONS_MAX} nodes are subscribed: come again later");
+            let error =
+                format!("the limit of {SUBSCRIPTIONS_MAX} subscriptions is reached: retry later");
             Refusal::new(Reason::Overloaded, error)
                 .retry_after(OVERLOADED_RETRY)
                 .to_status()
         })?;
         let mut frames = request.into_inner();
         let first = tokio::time::timeout(OPEN_TIMEOUT, frames.message()).await;
-        let first = first.map_err(|_| Status::deadline_exceeded("no first frame came"))??;
+        let first = first
+            .map_err(|_| Status::deadline_exceeded("timed out waiting for the first frame"))??;
         let first = first.ok_or_else(|| Status::invalid_argument("the stream is empty"))?;
         let NodeFrame::Open(open) = parse(first)? else {
             let error = "the first frame of a subscription must be `open`";
@@ -99,7 +104,7 @@ impl wire::control_server::Control for ControlService {
         let node = open.node;
         let id = SubscriptionId(self.count.fetch_add(1, Ordering::Relaxed));
         let (out, incoming) = mpsc::channel(FRAMES_MAX);
-        // The leader's loop alone holds the stream open: when it forgets the node, the stream ends.
+        // Only the leader task keeps the stream open, so it ends when the task drops the node.
         let weak = out.downgrade();
         self.forward(LeaderEvent::Opened(id, open, out)).await?;
         let inbox = self.inbox.clone();
@@ -107,11 +112,11 @@ impl wire::control_server::Control for ControlService {
         tokio::spawn(async move {
             let error = tokio::select! {
                 error = listen(&mut frames, id, node, &inbox) => error,
-                () = stopped => Status::unavailable("the master stops"),
-                _ = cut.wait_for(|cut| *cut) => Status::unavailable("a test cuts nodes off this master"),
+                () = stopped => Status::unavailable("the master is shutting down"),
+                _ = cut.wait_for(|cut| *cut) => Status::unavailable("a failpoint disconnects nodes from this master"),
             };
-            tracing::debug!(%node, %error, "a subscription is over");
-            // A full queue is no reason to forget that it is over.
+            tracing::debug!(%node, %error, "subscription ended");
+            // Wait for space in the inbox: this event must not be lost.
             let _ = inbox.send(LeaderEvent::Closed(id, node)).await;
             if let Some(out) = weak.upgrade() {
                 let _ = out.try_send(Err(error));
@@ -129,12 +134,13 @@ impl wire::control_server::Control for ControlService {
             .check_cluster_bytes(&request.get_ref().cluster_id)?;
         let state = self.context.state();
         if state.frozen().is_some() {
-            let reason = "the masters were restored and wait for the nodes: keep what you hold, and come again";
+            let reason = "the masters were restored and are waiting for the nodes: keep the current \
+             config, and retry later";
             return Err(Status::unavailable(reason));
         }
         let Some(config) = state.config() else {
             return Err(Status::unavailable(
-                "the cluster is not created yet: come again",
+                "the cluster is not created yet: retry later",
             ));
         };
         let reply = wire::FetchConfigResponse {
@@ -143,7 +149,8 @@ impl wire::control_server::Control for ControlService {
         if self.fetches.allows(reply.encoded_len()) {
             return Ok(Response::new(reply));
         }
-        let reason = "too many nodes fetch whole configs: come again, or mend the snapshot store";
+        let reason =
+            "too many nodes are fetching the full config: retry later, or fix the snapshot store";
         Err(Refusal::new(Reason::Overloaded, reason)
             .retry_after(OVERLOADED_RETRY)
             .to_status())
@@ -151,7 +158,8 @@ impl wire::control_server::Control for ControlService {
 }
 
 impl ControlService {
-    /// A node that cannot read what the others write by now does not come back: with an older release, it was upgraded before.
+    /// Rejects a node that does not support the cluster's protocol level, such as one that was
+    /// downgraded.
     fn check_level(&self, open: &NodeOpen) -> Result<(), Status> {
         let level = self.context.state().config().map(|config| config.level);
         let who = format!("node {}", open.node);
@@ -165,7 +173,7 @@ impl ControlService {
         self.inbox
             .send(event)
             .await
-            .map_err(|_| Status::unavailable("the master stops"))
+            .map_err(|_| Status::unavailable("the master is shutting down"))
     }
 }
 
@@ -173,7 +181,7 @@ fn parse(frame: wire::NodeFrame) -> Result<NodeFrame, Status> {
     NodeFrame::try_from(frame).map_err(|error: ParseError| Refusal::from(error).to_status())
 }
 
-/// Hands frames on until the stream ends; why it did.
+/// Forwards frames to the leader task until the stream ends. Returns the reason for the end.
 async fn listen(
     frames: &mut Streaming<wire::NodeFrame>,
     id: SubscriptionId,
@@ -183,21 +191,21 @@ async fn listen(
     loop {
         let frame = match frames.message().await {
             Ok(Some(frame)) => frame,
-            Ok(None) => return Status::ok("it was closed"),
+            Ok(None) => return Status::ok("the node closed the stream"),
             Err(error) => return error,
         };
         let event = match parse(frame) {
             Ok(NodeFrame::Open(_)) => {
-                return Status::invalid_argument("`open` comes once, as the first frame");
+                return Status::invalid_argument("`open` is allowed only as the first frame");
             }
             Ok(frame) => LeaderEvent::Frame(id, node, frame),
             Err(error) => {
-                tracing::warn!(%node, %error, "a frame of a node makes no sense");
+                tracing::warn!(%node, %error, "invalid frame from node");
                 return error;
             }
         };
         if inbox.send(event).await.is_err() {
-            return Status::unavailable("the master stops");
+            return Status::unavailable("the master is shutting down");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! How fast a master hands out configs, in messages and in bytes (DESIGN §4.2).
+//! Rate limiting of config pushes, in messages and bytes, with backoff under overload.
 
 use std::num::NonZeroU32;
 use std::time::Duration;
@@ -8,26 +8,28 @@ use governor::{DefaultDirectRateLimiter, Quota, RateLimiter};
 
 use crate::control::Observed;
 
-/// Pushes a second, and at once: deltas are small, and a change of every chain must not become a storm (FAULTS 26).
-const PUSHES_PER_SECOND: NonZeroU32 = NonZeroU32::new(500).expect("it is not 0");
-/// Bytes a second, and at once: what a master's network carries easily beside its own traffic. A single message may be
-/// larger, and uses up all of a second.
-const BYTES_PER_SECOND: NonZeroU32 = NonZeroU32::new(16 << 20).expect("it is not 0");
+/// The rate and burst limit of pushes. Deltas are small, but a change to every chain must not cause
+/// a push storm.
+const PUSHES_PER_SECOND: NonZeroU32 = NonZeroU32::new(500).expect("nonzero");
+/// The rate and burst limit in bytes, which a master's network carries easily. A larger message is
+/// allowed and uses one second's budget.
+const BYTES_PER_SECOND: NonZeroU32 = NonZeroU32::new(16 << 20).expect("nonzero");
 
-/// An answer that takes longer is late: a node persists what it accepts in some milliseconds.
+/// The time after which an acknowledgment is late. A node normally persists a push in milliseconds.
 const LATE_AFTER: Duration = Duration::from_secs(2);
-/// So many late answers, and one of so many nodes, are pressure; a few slow nodes are their own trouble.
+/// The minimum number of late nodes that indicates overload. They must also be one in
+/// `LATE_ONE_IN`, since a few slow nodes are not the master's fault.
 const LATE_MIN: usize = 3;
 const LATE_ONE_IN: usize = 20;
-/// A turn of the leader's loop that takes longer leaves Raft too little of the machine.
+/// The duration of a leader step that indicates overload, because it leaves Raft too little CPU.
 const STEP_DURATION_MAX: Duration = Duration::from_millis(200);
-/// The pace changes once in this time.
+/// The minimum interval between changes of the backoff factor.
 const BACKOFF_INTERVAL: Duration = Duration::from_secs(1);
-/// Pushes leave at a thirty-second of the pace at least: 15 a second.
-const BACKOFF_MAX: NonZeroU32 = NonZeroU32::new(32).expect("it is not 0");
+/// The maximum backoff factor. It still allows 15 pushes a second.
+const BACKOFF_MAX: NonZeroU32 = NonZeroU32::new(32).expect("nonzero");
 
-/// How many times slower than they could pushes leave: twice as slow with each second under pressure, twice as fast with
-/// each one without, as TCP and every overload control after it do.
+/// The factor by which pushes are slowed. It doubles with each second of overload, and halves with
+/// each second without.
 #[derive(Clone, Copy, Debug)]
 struct Backoff {
     times: NonZeroU32,
@@ -48,7 +50,7 @@ impl Backoff {
     }
 }
 
-/// Whether nodes answer pushes late, as a crowded network or machine makes them.
+/// Returns true if many nodes acknowledge pushes late, as on a congested network or machine.
 fn are_acks_late(observed: &Observed, now: Mono) -> bool {
     let (mut nodes, mut late) = (0, 0);
     for (_, seen) in observed.nodes().filter(|(_, seen)| seen.is_connected()) {
@@ -59,7 +61,7 @@ fn are_acks_late(observed: &Observed, now: Mono) -> bool {
     late >= LATE_MIN && late * LATE_ONE_IN >= nodes
 }
 
-/// A budget of bytes.
+/// A rate limiter for bytes.
 pub(crate) struct ByteBudget(DefaultDirectRateLimiter);
 
 impl ByteBudget {
@@ -67,7 +69,7 @@ impl ByteBudget {
         Self(RateLimiter::direct(Quota::per_second(BYTES_PER_SECOND)))
     }
 
-    /// Whether so many bytes may leave now; they count if they may.
+    /// Returns true, and consumes the budget, if `bytes` may be sent now.
     pub(crate) fn allows(&self, bytes: usize) -> bool {
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
         let weight = NonZeroU32::new(bytes).unwrap_or(NonZeroU32::MIN);
@@ -76,7 +78,7 @@ impl ByteBudget {
     }
 }
 
-/// The pace of pushes.
+/// The rate limiter for config pushes.
 pub(crate) struct PushLimiter {
     pushes: DefaultDirectRateLimiter,
     bytes: ByteBudget,
@@ -95,13 +97,13 @@ impl PushLimiter {
         }
     }
 
-    /// Slows down under pressure: answers that come late, or a loop whose last turn took long.
+    /// Updates the backoff factor. Late acknowledgments or a slow leader step indicate overload.
     pub(crate) fn adjust(&mut self, observed: &Observed, last_step: Duration, now: Mono) {
         let is_overloaded = last_step > STEP_DURATION_MAX || are_acks_late(observed, now);
         self.backoff.update(now, is_overloaded);
     }
 
-    /// Whether a push of so many bytes may leave now.
+    /// Returns true, and consumes the budget, if a push of `bytes` may be sent now.
     pub(crate) fn allows(&self, bytes: usize) -> bool {
         let times = self.backoff.times;
         let bytes = bytes.saturating_mul(usize::try_from(times.get()).unwrap_or(1));
@@ -134,7 +136,10 @@ mod tests {
         }
         assert_eq!(limiter.backoff.times, BACKOFF_MAX);
         let left = (0..1_000).filter(|_| limiter.allows(0)).count();
-        assert!((15..30).contains(&left), "{left} of 500 left");
+        assert!(
+            (15..30).contains(&left),
+            "{left} of 500 pushes were allowed"
+        );
         for second in 10..20 {
             limiter.adjust(&no_nodes, calm, at(second * 1_000));
         }

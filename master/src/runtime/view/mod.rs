@@ -1,4 +1,4 @@
-//! What the leader knows, as an operator sees it.
+//! Builds the leader's view of nodes, chains and alarms for `catena status` and the metrics.
 
 pub(super) mod rollout;
 
@@ -14,18 +14,19 @@ use crate::control::{self, Discrepancy, DiscrepancyAges, Observed, ObservedNode,
 use crate::rollout::RolloutController;
 use crate::state::{Controller, DesiredNodeState, Event, MasterState};
 
-/// Words of the event log that begin something an operator should know, and that end it.
+/// The event actions that open a hold or alarm, each with the alarm's name. With the suffix `OVER`
+/// they close it.
 const RAISED: &[(&str, &str)] = &[("hold", "SUSPICION_HOLD"), ("alarm", "CONTROL_ALARM")];
 const OVER: &str = "-over";
 
-/// One moment of the leader's view.
+/// The leader's view of the cluster at one moment.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LeaderView {
     pub(crate) nodes: Vec<wire::NodeView>,
     pub(crate) chains: Vec<wire::ChainView>,
-    /// The roll-out that is under way, or the last one.
+    /// The current or most recent rollout.
     pub(crate) rollout: Option<wire::Rollout>,
-    /// What it waits for, if it does so for long.
+    /// The alarm for a stalled rollout.
     pub(crate) rollout_hold: Option<wire::Alarm>,
 }
 
@@ -48,7 +49,7 @@ impl LeaderView {
                 _ => None,
             })
             .collect();
-        // Looked up for each node and chain: what is looked for among all of them is gathered once.
+        // Build these sets once, since they are looked up for every node and chain.
         let members = config.chains.values().flat_map(|chain| &chain.members);
         let members: BTreeSet<NodeId> = members.map(|member| member.node).collect();
         let follow: BTreeSet<NodeId> = config.learners.iter().map(|l| l.node).collect();
@@ -131,7 +132,7 @@ const fn explain_target(wish: DesiredNodeState, node: NodeId) -> Target {
     }
 }
 
-/// A node in no chain: a spare, or one that was taken out and is not back yet.
+/// Returns the status of a reporting node that is in no chain.
 fn idle_status(
     state: &MasterState,
     left: &BTreeMap<&str, &Controller>,
@@ -141,18 +142,18 @@ fn idle_status(
         return "drained";
     }
     match left.get(node.to_string().as_str()) {
-        // Who gave its place away is spare, like one that never had any; who left for a restart is on its way back.
+        // A node that was moved out is a spare, and one that left for a restart is about to rejoin.
         None | Some(Controller::Placement | Controller::System) => "up",
         Some(_) => "excluded",
     }
 }
 
-/// Who took each node out of a chain last, by the number of the node.
+/// Returns the controller that last removed each node from a chain, keyed by the node ID as text.
 fn last_removals(state: &MasterState) -> BTreeMap<&str, &Controller> {
     let removals = state.events().filter(|e| e.action == "remove-member");
     removals
         .filter_map(|event| {
-            // `shard 1 node 3`
+            // The subject has the form `shard 1 node 3`.
             let (_, node) = event.subject.rsplit_once("node ")?;
             Some((node, &event.by))
         })
@@ -185,7 +186,7 @@ fn node_view(node: NodeId, status: &str, seen: Option<&ObservedNode>, now: Mono)
     }
 }
 
-/// What a node refuses of what is pushed to it, or took and does without since.
+/// Describes what a node refuses: an item of a push, or settings that it has fallen back from.
 fn refusal(seen: &ObservedNode) -> String {
     let pushed = seen.refusal.as_ref().map(|r| r.reason.clone());
     let without = || {
@@ -196,7 +197,7 @@ fn refusal(seen: &ObservedNode) -> String {
     pushed.or_else(without).unwrap_or_default()
 }
 
-/// How far each learner's log is, against the newest commit point that any member reports.
+/// Returns the progress of each learner, relative to the newest commit point that a member reports.
 fn learners(
     config: &ClusterConfig,
     observed: &Observed,
@@ -217,7 +218,7 @@ fn learners(
             .map_or(0, |r| r.durable.get());
         let progress = match commit {
             0 => 1.0,
-            // Precision is no matter: it is drawn as a bar.
+            // Precision does not matter for a progress bar.
             commit => durable.min(commit) as f64 / commit as f64,
         };
         wire::LearnerView {
@@ -228,7 +229,7 @@ fn learners(
     .collect()
 }
 
-/// What each chain waits for: the gravest thing that the loop found about it.
+/// Returns the most severe discrepancy of each chain.
 fn most_severe(found: &[Discrepancy]) -> BTreeMap<ShardId, &Discrepancy> {
     let rank = |d: &Discrepancy| match d {
         Discrepancy::Blocked { .. } => 0,
@@ -252,7 +253,8 @@ fn most_severe(found: &[Discrepancy]) -> BTreeMap<ShardId, &Discrepancy> {
     most_severe
 }
 
-/// What is raised and not over, from the event log: it outlives a change of leader.
+/// Returns the open holds and alarms. They come from the event log, so they survive a change of
+/// leader.
 pub(crate) fn alarms(state: &MasterState) -> Vec<wire::Alarm> {
     let mut raised: BTreeMap<(String, String), &Event> = BTreeMap::new();
     for event in state.events() {

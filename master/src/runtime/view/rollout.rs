@@ -12,7 +12,7 @@ use crate::runtime::clock;
 use crate::state::MasterState;
 use crate::state::rollout::Rollout;
 
-/// The roll-out that is under way, or else the last one. Only the leader's loop knows the progress of a wave.
+/// Returns the current rollout, or else the most recent one. Only the leader task has `progress`.
 pub(crate) fn view(
     state: &MasterState,
     progress: Option<&RolloutController>,
@@ -41,7 +41,8 @@ pub(crate) fn view(
     })
 }
 
-/// Why a roll-out is where it is, or how the last one ended; `None` if there never was one.
+/// Explains the current rollout, or the outcome of the last one. Returns `None` if there has been
+/// none.
 pub(crate) fn explain(state: &MasterState, progress: &RolloutController) -> Option<Explanation> {
     let Some((rollout, candidate)) = state.rollout() else {
         let ended = state.rollout_ended()?;
@@ -53,7 +54,7 @@ pub(crate) fn explain(state: &MasterState, progress: &RolloutController) -> Opti
     };
     let mut why = Explanation {
         state: format!(
-            "settings {}: {} nodes act by them, in wave {}",
+            "settings {}: applied on {} nodes, in wave {}",
             candidate.settings.version,
             candidate.nodes.len(),
             rollout.wave
@@ -63,17 +64,17 @@ pub(crate) fn explain(state: &MasterState, progress: &RolloutController) -> Opti
     match progress.waits_for() {
         Some(waits) => why.blocked_by.push(waits.to_owned()),
         None => why.waits_for.push(format!(
-            "the wave has done well for {} s, of {} s",
+            "the wave has been healthy for {} s of {} s",
             progress.soaked().as_secs(),
             progress.soak().as_secs()
         )),
     }
     let is_off = state.is_paused(ROLLOUT);
     for (paused, what, command) in [
-        (rollout.paused, "it is", "catena rollout resume"),
+        (rollout.paused, "the rollout is", "catena rollout resume"),
         (
             is_off,
-            "all roll-outs are",
+            "the rollout controller is",
             "catena controller resume rollout",
         ),
     ] {
@@ -83,7 +84,7 @@ pub(crate) fn explain(state: &MasterState, progress: &RolloutController) -> Opti
         }
     }
     why.to_do
-        .push("`catena rollout abort` takes the old values back".to_owned());
+        .push("`catena rollout abort` restores the old values".to_owned());
     Some(why)
 }
 
@@ -94,7 +95,7 @@ fn to_wire(rollout: &Rollout, candidate: &Candidate, before: &Settings) -> wire:
         before: Some(before.into()),
         after: Some((&candidate.settings).into()),
         wave: count(rollout.wave),
-        // In a small cluster it takes fewer than planned; the last one has whoever is left.
+        // A small cluster needs fewer waves than planned. The final wave takes all remaining nodes.
         waves: match rollout.is_last {
             true => count(rollout.wave),
             false => count(rollout.plan.waves.len() + 1),
@@ -106,7 +107,7 @@ fn to_wire(rollout: &Rollout, candidate: &Candidate, before: &Settings) -> wire:
     }
 }
 
-/// What the roll-out waits for, as an alarm, once it has waited for long.
+/// Returns the alarm for a rollout that has been stalled for long enough.
 pub(crate) fn hold(
     state: &MasterState,
     progress: &RolloutController,
