@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_of_the_store_is_a_backup_of_what_nodes_see() {
+    fn a_config_snapshot_can_be_read_as_a_backup() {
         let config = state().config().expect("created").clone();
         let read = Backup::read(&snapshot::encode(&config)).expect("whole");
         let found = read.state.config().expect("a config");

@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn again_sends_everything_though_the_node_says_that_it_has_it() {
+    fn resend_sends_the_full_config_to_a_node_that_is_up_to_date() {
         let mut pushes = PushTracker::default();
         pushes.on_open(NODE, at(3));
         pushes.resend(NODE);

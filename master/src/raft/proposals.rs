@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_of_one_command_is_that_command() {
+    fn a_single_command_serializes_as_itself() {
         let one = command("one");
         let json = serde_json::to_string(&one).expect("JSON");
         assert_eq!(
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn what_waits_is_written_together_as_far_as_it_fits() {
+    fn queued_commands_are_batched_up_to_the_size_limit() {
         let (mut responses, mut waiting) = (Vec::new(), Vec::new());
         for (subject, bytes) in [
             ("a", 10),

@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn slow_is_what_is_slower_in_times_and_beyond_a_floor() {
+    fn a_latency_regression_must_exceed_both_thresholds() {
         let usual = figures(60, 1, 0);
         assert!(matches!(
             versus_control(figures(60, 100, 0), usual),
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn failures_count_in_number_and_in_share() {
+    fn an_error_regression_needs_both_count_and_rate() {
         let usual = figures(60, 1, 0);
         assert!(matches!(
             versus_control(figures(50, 1, 10), usual),
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn no_data_is_not_health_and_no_harm_either() {
+    fn too_little_data_is_neither_good_nor_bad() {
         let (few, enough) = (figures(19, 1, 0), figures(60, 500, 0));
         assert!(matches!(versus_control(few, enough), Verdict::Unknown(_)));
         assert!(matches!(versus_control(enough, few), Verdict::Unknown(_)));
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn what_harms_whole_chains_is_seen_against_the_time_before() {
+    fn a_regression_of_whole_chains_shows_against_the_baseline() {
         let comparison = Comparison {
             having: figures(60, 1, 30),
             near: figures(120, 1, 60),

@@ -347,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn a_plan_that_makes_no_cluster_is_refused() {
+    fn an_invalid_plan_is_refused() {
         assert!(matches!(
             initial_config(plan(2, 1, 3)),
             Err(BootstrapError::Replicas { most: 2, .. })

@@ -148,7 +148,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_log_forgets_the_oldest_and_cuts_long_words() {
+    fn the_log_drops_the_oldest_events_and_truncates_long_text() {
         let mut log = EventLog::default();
         let command = Command {
             at: WallMs(1),

@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn a_merged_delta_names_each_thing_once() {
+    fn a_merged_delta_contains_each_item_once() {
         let merged = history(5).since(at(1)).expect("in the history");
         assert_eq!((merged.base, merged.to), (at(1), at(5)));
         assert_eq!(merged.items.len(), 1);

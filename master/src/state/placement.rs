@@ -375,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn an_order_is_reached_by_as_few_turns_as_there_are() {
+    fn reordering_uses_the_fewest_rejoins() {
         assert_eq!(steps(&[1, 2, 3], &[1, 2, 3]), Vec::<Vec<u64>>::new());
         assert_eq!(steps(&[1, 2, 3], &[2, 3, 1]), [[2, 3, 1]]);
         assert_eq!(steps(&[1, 2, 3], &[1, 3, 2]), [[1, 3, 2]]);

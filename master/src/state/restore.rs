@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn what_an_earlier_restore_of_the_same_backup_gave_out_comes_never_again() {
+    fn a_second_restore_of_a_backup_reuses_no_epoch() {
         let mut config = ClusterConfig::empty(ClusterId::new(7));
         let member = Member {
             node: NodeId::new(1),

@@ -1,7 +1,7 @@
-//! The control loop in a small world: golden transcripts of what it does when things break, and properties.
+//! Tests of the control loop against simulated nodes: golden transcripts of failures, and
+//! properties.
 //!
-//! `UPDATE=1 cargo test -p catena-master --test control` rewrites the transcripts; whoever does so can explain the
-//! difference.
+//! `UPDATE=1 cargo test --workspace --test control` rewrites the transcripts. Review the diff.
 #![allow(
     clippy::disallowed_methods,
     missing_docs,
@@ -13,7 +13,7 @@ mod outbox;
 mod properties;
 mod restore;
 mod rules;
-mod stage;
+mod script;
 mod upgrade;
 mod world;
 
@@ -23,7 +23,7 @@ use std::path::Path;
 mod transcripts;
 
 #[test]
-fn every_scenario_gives_its_transcript() {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/control/scenarios");
-    transcripts::check(&folder, stage::play);
+fn every_scenario_matches_its_transcript() {
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/control/scenarios");
+    transcripts::check(&dir, script::play);
 }

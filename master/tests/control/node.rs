@@ -9,7 +9,7 @@ use catena_proto::level::Level;
 use catena_proto::report::{LinkReport, PeerLatency, ReplicaReport, ReplicaRole};
 use catena_proto::shared_map::SharedMap;
 
-use crate::world::{Manners, Space};
+use crate::world::{PushBehavior, Space};
 
 const LINK_SILENCE_MS: u64 = 400;
 
@@ -22,31 +22,31 @@ pub(super) struct Node {
     pub(super) up: bool,
     pub(super) stopped: bool,
     pub(super) started: u64,
-    /// When it subscribes; `None` while it is subscribed or cannot be.
+    /// The time at which it subscribes; `None` if it is subscribed or cannot subscribe.
     pub(super) opens_at: Option<u64>,
     pub(super) connected: bool,
     pub(super) master_cut: bool,
-    pub(super) manners: Manners,
+    pub(super) behavior: PushBehavior,
     pub(super) space: Space,
-    /// Shards of which it stores a replica, also after its removal.
+    /// The shards of which it stores a replica, including removed ones.
     pub(super) stored: BTreeSet<ShardId>,
-    /// It was asked to stop.
+    /// True during a graceful shutdown.
     pub(super) leaving: bool,
-    /// The newest level that its program speaks.
+    /// The newest protocol level that it supports.
     pub(super) newest: Level,
     pub(super) lag: u64,
-    /// Its initial copy from the source is still in progress.
+    /// True while its initial catch-up from the source is in progress.
     pub(super) copying: bool,
     pub(super) acked: ConfigPosition,
     pub(super) effective: ConfigPosition,
     pub(super) chains: SharedMap<ShardId, ChainConfig>,
     pub(super) learners: Vec<Learner>,
-    /// Stints that it is synced for, and since when it would be.
+    /// The membership periods for which it is synced.
     pub(super) synced: BTreeSet<(ShardId, Epoch)>,
-    pub(super) stint_began: BTreeMap<(ShardId, Epoch), u64>,
-    pub(super) heard: BTreeMap<NodeId, u64>,
+    pub(super) period_began: BTreeMap<(ShardId, Epoch), u64>,
+    pub(super) last_contact: BTreeMap<NodeId, u64>,
     pub(super) reports: u64,
-    pub(super) said: Option<(u64, Vec<String>)>,
+    pub(super) reported: Option<(u64, Vec<String>)>,
 }
 
 impl Node {
@@ -83,20 +83,20 @@ impl Node {
         mine.collect()
     }
 
-    /// S2, roughly: 0.3 s after a stint began, if the predecessor talks.
-    pub(super) fn come_in_sync(&mut self, now: u64) {
+    /// Approximates S2: a member is in sync 0.3 s after it joined, if it reaches its predecessor.
+    pub(super) fn update_sync(&mut self, now: u64) {
         for chain in self.chains.values() {
             let Some(member) = chain.member(self.id, self.disk) else {
                 continue;
             };
-            let stint = (chain.shard, member.joined_epoch);
-            let ripe = self
-                .stint_began
-                .get(&stint)
+            let period = (chain.shard, member.joined_epoch);
+            let is_due = self
+                .period_began
+                .get(&period)
                 .is_some_and(|at| now >= at + 300);
             let before = chain.predecessor(self.id).map(|m| m.node);
-            if ripe && before.is_none_or(|n| self.heard.get(&n) == Some(&now)) {
-                self.synced.insert(stint);
+            if is_due && before.is_none_or(|n| self.last_contact.get(&n) == Some(&now)) {
+                self.synced.insert(period);
             }
         }
     }
@@ -105,7 +105,7 @@ impl Node {
         &self,
         now: u64,
         logs: &BTreeMap<NodeId, u64>,
-        ways: &BTreeMap<NodeId, u64>,
+        round_trips: &BTreeMap<NodeId, u64>,
     ) -> Vec<LinkReport> {
         let mut peers = BTreeSet::new();
         for chain in self.chains.values() {
@@ -121,16 +121,17 @@ impl Node {
             }
         }
         peers.remove(&self.id);
-        // A slow link is as slow from either end.
-        let way = |node: NodeId| Duration::from_millis(ways.get(&node).copied().unwrap_or(1));
+        // A slow link is equally slow in both directions.
+        let round_trip =
+            |node: NodeId| Duration::from_millis(round_trips.get(&node).copied().unwrap_or(1));
         let link = |peer: NodeId| {
-            let silent = self.heard.get(&peer).map(|at| now - at);
+            let silent = self.last_contact.get(&peer).map(|at| now - at);
             LinkReport {
                 fellow: peer,
                 alive: silent.is_some_and(|ms| ms <= LINK_SILENCE_MS),
                 silent: silent.map(Duration::from_millis),
                 pace: PeerLatency {
-                    link: Some(way(self.id).max(way(peer))),
+                    link: Some(round_trip(self.id).max(round_trip(peer))),
                     log: Some(Duration::from_millis(logs.get(&peer).copied().unwrap_or(1))),
                 },
             }

@@ -1,5 +1,5 @@
-//! Random faults in the small world, and observations that no world would give: the rules hold, and what is healed
-//! comes back.
+//! Properties of the control loop under random faults and arbitrary observations: the rules always
+//! hold, and the cluster recovers once the faults end.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use catena_proto::time::Mono;
 use proptest::prelude::*;
 
 use crate::rules::Rules;
-use crate::world::{Manners, Space, World};
+use crate::world::{PushBehavior, Space, World};
 
 #[derive(Clone, Debug)]
 enum Fault {
@@ -26,7 +26,7 @@ enum Fault {
     CutAll,
     Cut(u64, u64),
     Heal(u64, u64),
-    Manners(u64, Manners),
+    PushBehavior(u64, PushBehavior),
     Space(u64, Space),
     Leader,
     Wall(i64),
@@ -41,11 +41,11 @@ enum Fault {
 
 fn fault(nodes: u64) -> impl Strategy<Value = Fault> {
     let n = || 1..=nodes;
-    let manners = prop_oneof![
-        3 => Just(Manners::Good),
-        1 => Just(Manners::Ignores),
-        1 => Just(Manners::Refuses("no".into())),
-        1 => Just(Manners::AcksOnly),
+    let behavior = prop_oneof![
+        3 => Just(PushBehavior::Good),
+        1 => Just(PushBehavior::Ignores),
+        1 => Just(PushBehavior::Refuses("no".into())),
+        1 => Just(PushBehavior::AcksOnly),
     ];
     prop_oneof![
         4 => n().prop_map(Fault::Kill),
@@ -60,7 +60,7 @@ fn fault(nodes: u64) -> impl Strategy<Value = Fault> {
         1 => Just(Fault::CutAll),
         2 => (n(), n()).prop_map(|(a, b)| Fault::Cut(a, b)),
         3 => (n(), n()).prop_map(|(a, b)| Fault::Heal(a, b)),
-        2 => (n(), manners).prop_map(|(n, m)| Fault::Manners(n, m)),
+        2 => (n(), behavior).prop_map(|(n, m)| Fault::PushBehavior(n, m)),
         1 => Just(Fault::Leader),
         1 => (-7_200..7_200_i64).prop_map(Fault::Wall),
         1 => Just(Fault::Touch),
@@ -73,7 +73,7 @@ fn fault(nodes: u64) -> impl Strategy<Value = Fault> {
     ]
 }
 
-fn inflict(world: &mut World, fault: &Fault) {
+fn inject(world: &mut World, fault: &Fault) {
     let id = |n: &u64| NodeId::new(*n);
     match fault {
         Fault::Kill(n) => world.kill(id(n)),
@@ -86,7 +86,7 @@ fn inflict(world: &mut World, fault: &Fault) {
         Fault::CutAll => world.ids().iter().for_each(|n| world.cut_master(*n, true)),
         Fault::Cut(a, b) => world.cut(id(a), id(b), true),
         Fault::Heal(a, b) => world.cut(id(a), id(b), false),
-        Fault::Manners(n, manners) => world.manners(id(n), manners.clone()),
+        Fault::PushBehavior(n, behavior) => world.behavior(id(n), behavior.clone()),
         Fault::Space(n, space) => world.set_space(id(n), *space),
         Fault::Leader => world.new_leader(),
         Fault::Wall(s) => world.shift_wall(s * 1_000),
@@ -95,8 +95,8 @@ fn inflict(world: &mut World, fault: &Fault) {
             name: "membership".into(),
             paused: *paused,
         }),
-        Fault::Drain(n) => wish(world, id(n), DesiredNodeState::Drain),
-        Fault::Undrain(n) => wish(world, id(n), DesiredNodeState::Return),
+        Fault::Drain(n) => set_desired_state(world, id(n), DesiredNodeState::Drain),
+        Fault::Undrain(n) => set_desired_state(world, id(n), DesiredNodeState::Return),
         Fault::Move(a, b) => world.propose(Change::MoveMember {
             shard: ShardId::new(1),
             from: id(a),
@@ -114,7 +114,7 @@ fn inflict(world: &mut World, fault: &Fault) {
     }
 }
 
-fn wish(world: &mut World, node: NodeId, wish: DesiredNodeState) {
+fn set_desired_state(world: &mut World, node: NodeId, wish: DesiredNodeState) {
     let wish = Some(wish);
     world.propose(Change::WishNode { node, wish });
 }
@@ -122,16 +122,16 @@ fn wish(world: &mut World, node: NodeId, wish: DesiredNodeState) {
 fn heal(world: &mut World) {
     for id in world.ids() {
         if world.state.is_draining(id) {
-            wish(world, id, DesiredNodeState::Return);
+            set_desired_state(world, id, DesiredNodeState::Return);
         }
         if world.is_leaving(id) {
-            // Whoever was asked to stop does.
+            // A node that is shutting down exits.
             world.kill(id);
         }
         world.start(id, false);
         world.stop(id, false);
         world.cut_master(id, false);
-        world.manners(id, Manners::Good);
+        world.behavior(id, PushBehavior::Good);
         world.set_space(id, Space::Ok);
         for other in world.ids() {
             world.cut(id, other, false);
@@ -147,7 +147,7 @@ fn survives(nodes: u64, replicas: usize, shards: usize, faults: &[Fault]) {
     let all: Vec<u64> = (1..=nodes).collect();
     let mut world = World::new(&all, replicas, shards);
     for fault in faults {
-        inflict(&mut world, fault);
+        inject(&mut world, fault);
     }
     heal(&mut world);
     let fills = |fault: &Fault| matches!(fault, Fault::Space(_, Space::Full));
@@ -156,36 +156,36 @@ fn survives(nodes: u64, replicas: usize, shards: usize, faults: &[Fault]) {
         world.run(2_000);
         world.shift_wall(365 * 24 * 3_600 * 1_000);
     }
-    // Long enough for the longest wait of a flapping node, and one exclusion each 10 s.
+    // Long enough for the longest flap backoff, and for one exclusion every 10 s.
     world.run(400_000);
     let config = world.state.config().expect("created");
     let mut waits = false;
     for chain in config.chains.values() {
         let in_sync = world.state.shard(chain.shard).expect("a record").in_sync();
         if in_sync.is_empty() {
-            waits = true; // M3: all that was in sync lost its disk.
+            waits = true; // M3: every in-sync member lost its disk.
             continue;
         }
         assert_eq!(
             (chain.members.len(), in_sync.len()),
             (replicas, replicas),
-            "what is healed is whole again:\n{}{}",
+            "chains recover their length after the faults end:\n{}{}",
             world.transcript,
             world.status()
         );
     }
     if waits {
-        return; // For an operator: until then its learners stay, and nothing is evened.
+        return; // The chain waits for an operator; its learners stay, and nothing is rebalanced.
     }
     assert!(
         config.learners.is_empty(),
-        "nobody follows for ever: {:?}",
+        "no learner remains: {:?}",
         config.learners
     );
     let mut records = world.state.shards();
     assert!(
         records.all(|(_, r)| r.moves().is_empty() && r.order().is_empty()),
-        "moves and orders finish or are given up:\n{}",
+        "moves and reorderings finish or are canceled:\n{}",
         world.transcript
     );
     let load = |of: &dyn Fn(&ChainConfig) -> Vec<NodeId>| {
@@ -216,11 +216,11 @@ proptest! {
     }
 }
 
-/// What one node may have said, true or not.
+/// An arbitrary, possibly inconsistent observation of one node.
 #[derive(Clone, Debug)]
-struct Said {
+struct Observation {
     connected: bool,
-    /// Milliseconds ago; `None`: it never came.
+    /// The age of the report in milliseconds; `None` if the node never subscribed.
     reported_ago: Option<u64>,
     epoch_back: u64,
     behind: bool,
@@ -229,9 +229,9 @@ struct Said {
     alive: Vec<Option<bool>>,
 }
 
-fn said(nodes: usize) -> impl Strategy<Value = Said> {
+fn observation(nodes: usize) -> impl Strategy<Value = Observation> {
     let alive = prop::option::weighted(0.6, any::<bool>());
-    // Most of them report, or there is nobody to act for.
+    // Most nodes report, or the loop would never act.
     let ago = prop_oneof![5 => 0..1_400_u64, 1 => 1_400..4_000_u64];
     (
         prop::bool::weighted(0.85),
@@ -243,7 +243,7 @@ fn said(nodes: usize) -> impl Strategy<Value = Said> {
         prop::collection::vec(alive, nodes),
     )
         .prop_map(
-            |(connected, reported_ago, epoch_back, behind, in_sync, leaving, alive)| Said {
+            |(connected, reported_ago, epoch_back, behind, in_sync, leaving, alive)| Observation {
                 connected,
                 reported_ago,
                 epoch_back,
@@ -255,18 +255,18 @@ fn said(nodes: usize) -> impl Strategy<Value = Said> {
         )
 }
 
-fn observe(world: &World, all: &[Said], now: u64) -> Observed {
+fn observe(world: &World, all: &[Observation], now: u64) -> Observed {
     let mut observed = Observed::new(Mono::from_millis(now - 20_000));
     let config = world.state.config().expect("created");
     let position = world.state.position();
-    for (at, said) in all.iter().enumerate() {
+    for (at, reported) in all.iter().enumerate() {
         let node = NodeId::new(at as u64 + 1);
-        let Some(ago) = said.reported_ago else {
+        let Some(ago) = reported.reported_ago else {
             continue;
         };
         let when = Mono::from_millis(now - ago);
         let mut held = position;
-        if said.behind {
+        if reported.behind {
             held.version = catena_proto::ids::ConfigVersion::new(held.version.get() - 1);
         }
         let disk = config.nodes.get(&node).map_or(DiskId::new(1), |i| i.disk);
@@ -288,11 +288,11 @@ fn observe(world: &World, all: &[Said], now: u64) -> Observed {
             let member = chain.member(node, disk)?;
             Some(ReplicaReport {
                 shard: chain.shard,
-                epoch: Epoch::new(chain.epoch.get().saturating_sub(said.epoch_back)),
+                epoch: Epoch::new(chain.epoch.get().saturating_sub(reported.epoch_back)),
                 joined_epoch: member.joined_epoch,
                 standing: ReplicaRole::Member(chain.role(node)?),
                 synced: true,
-                in_sync: said.in_sync,
+                in_sync: reported.in_sync,
                 last: Seq::new(1),
                 durable: Seq::new(1),
                 commit: Seq::new(1),
@@ -303,17 +303,21 @@ fn observe(world: &World, all: &[Said], now: u64) -> Observed {
                 why: String::new(),
             })
         });
-        let links = said.alive.iter().enumerate().filter_map(|(peer, alive)| {
-            let peer = NodeId::new(peer as u64 + 1);
-            let alive = (*alive)?;
-            let silent = Some(Duration::from_millis(if alive { 10 } else { 900 }));
-            (peer != node).then_some(LinkReport {
-                fellow: peer,
-                alive,
-                silent,
-                pace: PeerLatency::default(),
-            })
-        });
+        let links = reported
+            .alive
+            .iter()
+            .enumerate()
+            .filter_map(|(peer, alive)| {
+                let peer = NodeId::new(peer as u64 + 1);
+                let alive = (*alive)?;
+                let silent = Some(Duration::from_millis(if alive { 10 } else { 900 }));
+                (peer != node).then_some(LinkReport {
+                    fellow: peer,
+                    alive,
+                    silent,
+                    pace: PeerLatency::default(),
+                })
+            });
         observed.on_report(
             when,
             node,
@@ -329,10 +333,10 @@ fn observe(world: &World, all: &[Said], now: u64) -> Observed {
                 alarms: Vec::new(),
                 figures: Default::default(),
                 settings: Default::default(),
-                leaving: said.leaving,
+                leaving: reported.leaving,
             },
         );
-        if !said.connected {
+        if !reported.connected {
             observed.on_closed(Mono::from_millis(now), node);
         }
     }
@@ -343,9 +347,9 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 512, ..ProptestConfig::default() })]
 
     #[test]
-    fn whatever_is_observed_the_rules_hold(
-        first in prop::collection::vec(said(5), 5),
-        second in prop::collection::vec(said(5), 5),
+    fn the_rules_hold_for_arbitrary_observations(
+        first in prop::collection::vec(observation(5), 5),
+        second in prop::collection::vec(observation(5), 5),
         apart in 0..30_000_u64,
     ) {
         let mut world = World::new(&[1, 2, 3, 4, 5], 3, 2);
@@ -353,7 +357,7 @@ proptest! {
         let mut now = 100_000;
         for all in [first, second] {
             now += apart;
-            // Discrepancies have lasted for a while by the second look.
+            // The first comparison ages the discrepancies for the second.
             for ago in [8_000, 0] {
                 let observed = observe(&world, &all, now);
                 let (at, wall) = (Mono::from_millis(now - ago), WallMs(2_000_000_000 + now));

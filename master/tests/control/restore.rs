@@ -1,4 +1,5 @@
-//! Masters that were restored from a backup: what nodes hold is taken in, and nothing is done before all have told.
+//! Reconciliation after a restore: the nodes' configs are adopted, and nothing changes until all
+//! members have responded.
 
 use std::time::Duration;
 
@@ -15,16 +16,16 @@ use catena_proto::time::Mono;
 use crate::world::World;
 
 const SHARD: ShardId = ShardId::new(1);
-/// What nodes were promised: the restored masters go on in a later generation.
+/// The generation that the restored masters promise to exceed.
 const BEYOND: u64 = 1_000;
 
-/// A leader of restored masters, and the nodes that come to it.
+/// The leader of restored masters, with the nodes that subscribe to it.
 struct Restored {
     state: MasterState,
     observed: Observed,
     ages: DiscrepancyAges,
     now: Mono,
-    /// What the nodes held when the masters were lost.
+    /// The config that the nodes held when the masters were lost.
     held: ClusterConfig,
 }
 
@@ -33,7 +34,7 @@ impl Restored {
         Self::of(&World::new(&[1, 2, 3], 3, 1))
     }
 
-    /// The masters of `world` are lost, and their backup was made a moment ago.
+    /// Restores the masters of `world` from a current backup.
     fn of(world: &World) -> Self {
         let state = world.state.restored(WallMs(5)).expect("it has a chain");
         Self {
@@ -45,8 +46,8 @@ impl Restored {
         }
     }
 
-    /// Since the backup the chain has come to these members, in this epoch.
-    fn went_on(&mut self, epoch: u64, members: &[(u64, u128)]) {
+    /// Gives the nodes a chain config that is newer than the backup.
+    fn reconfigured(&mut self, epoch: u64, members: &[(u64, u128)]) {
         let chain = self.held.chains.get_mut(&SHARD).expect("the shard");
         *chain = ChainConfig {
             epoch: Epoch::new(epoch),
@@ -63,7 +64,7 @@ impl Restored {
         self.held.position.version = self.held.position.version.next();
     }
 
-    fn tells(&mut self, node: u64, disk: u128) {
+    fn returns_config(&mut self, node: u64, disk: u128) {
         let node = NodeId::new(node);
         let open = NodeOpen {
             cluster: self.held.cluster,
@@ -85,7 +86,7 @@ impl Restored {
         assert_eq!(nodes_to_query(&self.observed, self.now), []);
     }
 
-    /// The loop turns until it has nothing more to do; who is still waited for.
+    /// Runs the loop until it is idle. Returns the nodes that it still waits for.
     fn settle(&mut self) -> Vec<u64> {
         loop {
             let found = compare(&self.state, &self.observed, self.now);
@@ -113,11 +114,11 @@ impl Restored {
                 did |= before != self.state;
             }
             if !did || self.state.frozen().is_none() {
-                let untold = found.iter().filter_map(|d| match d {
+                let missing = found.iter().filter_map(|d| match d {
                     Discrepancy::Untold { node, .. } => Some(node.get()),
                     _ => None,
                 });
-                return untold.collect();
+                return missing.collect();
             }
         }
     }
@@ -129,48 +130,56 @@ impl Restored {
     }
 }
 
-/// The disk that `World` gives a node.
+/// Returns the disk that `World` gave a node.
 fn disk(state: &MasterState, node: u64) -> u128 {
     let config = state.config().expect("created");
     config.nodes[&NodeId::new(node)].disk.get()
 }
 
 #[test]
-fn a_chain_is_known_once_every_member_of_its_newest_config_has_told() {
+fn thaw_waits_for_every_member_of_the_newest_config() {
     let mut restored = Restored::new();
     let before = restored.epoch();
     assert_eq!(restored.settle(), [1, 2, 3]);
     let (one, two) = (disk(&restored.state, 1), disk(&restored.state, 2));
-    // Node 3 has left for good meanwhile, and node 4, which the backup has never heard of, has come.
-    restored.went_on(9, &[(1, one), (4, 400)]);
-    restored.tells(1, one);
-    assert_eq!(restored.settle(), [4], "its newest config names others");
+    // Since the backup, node 3 has left and node 4, which the backup does not know, has joined.
+    restored.reconfigured(9, &[(1, one), (4, 400)]);
+    restored.returns_config(1, one);
+    assert_eq!(
+        restored.settle(),
+        [4],
+        "the newest config lists other members"
+    );
     assert_eq!(restored.epoch(), 9);
-    restored.tells(2, two);
-    assert_eq!(restored.settle(), [4], "a former member says nothing more");
-    restored.tells(4, 401);
+    restored.returns_config(2, two);
+    assert_eq!(
+        restored.settle(),
+        [4],
+        "a former member's response changes nothing"
+    );
+    restored.returns_config(4, 401);
     assert_eq!(
         restored.settle(),
         [4],
         "C4: with another disk it is another node"
     );
-    // Whoever was asked a moment ago is asked again a little later.
+    // A request is repeated only after a delay.
     restored.now = restored.now.plus(Duration::from_secs(2));
-    restored.tells(4, 400);
+    restored.returns_config(4, 400);
     assert_eq!(restored.settle(), Vec::<u64>::new());
     let waits = Some(Frozen::UntilAllHaveTold);
     assert_eq!(
         restored.state.frozen(),
         waits,
-        "node 3 is in no chain, but may have news"
+        "node 3 is in no chain, but may hold a newer config"
     );
     restored.now = restored.now.plus(limits::NEW_LEADER_GRACE);
     assert_eq!(
         restored.settle(),
         [1],
-        "a node that is silent may have taken another config since"
+        "a silent node may have accepted another config since"
     );
-    restored.tells(1, one);
+    restored.returns_config(1, one);
     assert_eq!(restored.settle(), Vec::<u64>::new());
     assert_eq!(restored.state.frozen(), None);
     assert!(restored.epoch() > 1_000 && before < 9);
@@ -183,13 +192,14 @@ fn a_chain_is_known_once_every_member_of_its_newest_config_has_told() {
             .on_config_requested(restored.now, NodeId::new(3), position.generation);
     assert!(
         position.generation > late,
-        "who is asked during the thaw takes its config"
+        "a node that is queried during the thaw accepts the thawed config"
     );
 }
 
-/// Found by the simulation (seed 500627): nodes that had taken the first restored state held the newer one for old.
+/// Regression test (simulation seed 500627): nodes that had accepted the first restored state
+/// treated the second as older.
 #[test]
-fn a_second_restore_lies_beyond_the_first_though_nobody_tells_of_that_one() {
+fn a_second_restore_exceeds_an_unreported_first_generation() {
     let mut world = World::new(&[1, 2, 3], 3, 1);
     world.propose(Change::RaiseLevel {
         level: Level::RELEASE_0_2,
@@ -200,7 +210,7 @@ fn a_second_restore_lies_beyond_the_first_though_nobody_tells_of_that_one() {
         restored.now = Mono::from_millis(at);
         for node in [1, 2, 3] {
             let disk = disk(&restored.state, node);
-            restored.tells(node, disk);
+            restored.returns_config(node, disk);
         }
         assert_eq!(restored.settle(), Vec::<u64>::new());
         generations.push(restored.state.position().generation);
@@ -209,12 +219,12 @@ fn a_second_restore_lies_beyond_the_first_though_nobody_tells_of_that_one() {
 }
 
 #[test]
-fn who_is_missing_is_said_and_waited_for_until_an_operator_says_otherwise() {
+fn missing_nodes_raise_a_hold_until_an_operator_stops_waiting() {
     let mut restored = Restored::new();
     let epoch = restored.epoch();
     for node in [1, 2] {
         let disk = disk(&restored.state, node);
-        restored.tells(node, disk);
+        restored.returns_config(node, disk);
     }
     assert_eq!(restored.settle(), [3]);
     restored.now = restored.now.plus(limits::ALARM_AFTER);

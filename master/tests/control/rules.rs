@@ -1,5 +1,5 @@
-//! What the loop may never do, checked at every call of every scenario and property, from the observations and not
-//! from the loop's own words.
+//! The safety rules of the control loop, checked at every step of every scenario and property. They
+//! are derived from the observations, independently of the loop's own logic.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +12,7 @@ use catena_proto::ids::{NodeId, ShardId};
 use catena_proto::report::Deletion;
 use catena_proto::time::Mono;
 
-/// What must be remembered between calls.
+/// The checker's state between steps.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Rules {
     exclusions: Vec<(WallMs, NodeId, ShardId)>,
@@ -52,7 +52,7 @@ impl Rules {
                 copies += 1;
                 let seen = observed.node(*node);
                 assert!(seen.is_some_and(|s| !s.is_full()), "node {node} is full");
-                within_the_budget_of_copies(state, *shard, *node, copies);
+                assert_transfer_budget(state, *shard, *node, copies);
             }
             let Change::ReconfigureChain {
                 shard,
@@ -62,7 +62,10 @@ impl Rules {
             else {
                 continue;
             };
-            assert!(reconfigured.insert(*shard), "one change a shard");
+            assert!(
+                reconfigured.insert(*shard),
+                "at most one reconfiguration per shard"
+            );
             let chain = &state.config().expect("created").chains[shard];
             assert_eq!(*expected_epoch, chain.epoch);
             let ChainStep::Remove(removals) = step else {
@@ -70,13 +73,13 @@ impl Rules {
             };
             if command.by == Controller::Placement {
                 for removal in removals {
-                    gives_its_place(state, *shard, removal.node);
+                    assert_safe_placement_removal(state, *shard, removal.node);
                 }
                 continue;
             }
             if command.by == Controller::System {
                 for removal in removals {
-                    asked_to_leave(state, observed, now, *shard, removal);
+                    assert_shutting_down(state, observed, now, *shard, removal);
                 }
                 continue;
             }
@@ -84,13 +87,13 @@ impl Rules {
                 let node = removal.node;
                 gone.insert(node);
                 assert_ne!(command.cause, "");
-                never_the_last_in_sync(state, *shard, node);
-                witnessed(state, observed, now, *shard, node, &removal.evidence);
+                assert_not_last_in_sync(state, *shard, node);
+                assert_justified(state, observed, now, *shard, node, &removal.evidence);
                 self.within_budget(state, observed, (now, wall), node, &removal.evidence);
                 self.exclusions.push((wall, node, *shard));
             }
         }
-        assert!(gone.len() <= 1, "never two at once: {gone:?}");
+        assert!(gone.len() <= 1, "at most one exclusion per step: {gone:?}");
     }
 
     fn within_budget(
@@ -106,22 +109,22 @@ impl Rules {
             let config = state.config().expect("created");
             let chain = &config.chains[shard];
             let in_sync = state.shard(*shard).expect("a record").in_sync();
-            let whole = chain.members.len() >= state.replicas_wanted()
+            let is_healed = chain.members.len() >= state.replicas_wanted()
                 && chain.members.iter().all(|m| in_sync.contains(&m.node));
             assert!(
-                *other == node || !recent || whole,
-                "budget: node {node} goes while node {other} went lately from shard {shard}: {chain:?}"
+                *other == node || !recent || is_healed,
+                "budget: node {node} is excluded soon after node {other} left shard {shard}: {chain:?}"
             );
         }
         if *evidence == Evidence::Unsynced {
-            return; // It is no loss, and may be what keeps its chain from healing.
+            return; // Its removal loses nothing, and may be what lets the chain heal.
         }
         let config = state.config().expect("created");
         let serves = |n: &NodeId| config.chains.values().any(|c| c.position(*n).is_some());
-        // Once it is gone everywhere, at most half of the nodes (one in any case) may have been taken out for good.
+        // Including this node, at most half of the nodes (and at least one) may be out of service.
         let is_short = |c: &ChainConfig| c.members.len() < state.replicas_wanted();
         let taken: BTreeSet<NodeId> = self.exclusions.iter().map(|(_, n, _)| *n).collect();
-        // One that is back and well, and was made up for wherever it went, is as good as any spare.
+        // A node that is healthy again and was replaced everywhere counts as a spare.
         let is_missed = |node: &NodeId| {
             let mut went = self.exclusions.iter().filter(|(_, n, _)| n == node);
             let unhealed = went.any(|(_, _, shard)| is_short(&config.chains[shard]));
@@ -132,28 +135,31 @@ impl Rules {
         let unhealed = config.chains.values().any(is_short);
         assert!(
             !unhealed || out < limits::out_of_service_max(config.nodes.len()).max(1),
-            "budget: {out} nodes are out already, and node {node} would go as well"
+            "budget: {out} nodes are already out of service, and node {node} would be excluded too"
         );
     }
 }
 
-/// FAULTS 31: one budget for repairs and moves; moves leave most of it to repairs.
-fn within_the_budget_of_copies(state: &MasterState, shard: ShardId, node: NodeId, copies: usize) {
+/// Repairs and moves share one transfer budget, most of which is reserved for repairs.
+fn assert_transfer_budget(state: &MasterState, shard: ShardId, node: NodeId, copies: usize) {
     let config = state.config().expect("created");
     let nodes = config.nodes.len();
-    let whole = config.chains[&shard].members.len() >= state.replicas_wanted();
+    let is_healed = config.chains[&shard].members.len() >= state.replicas_wanted();
     let asked = state.shard(shard).expect("a record").wanted();
-    let most = match whole && !asked.contains(&node) {
+    let most = match is_healed && !asked.contains(&node) {
         true => limits::moves_max(nodes),
         false => limits::transfers_max(nodes),
     };
-    assert!(copies <= most, "{copies} copies at once, of {most}");
+    assert!(
+        copies <= most,
+        "{copies} concurrent transfers exceed the limit of {most}"
+    );
 }
 
-/// A move adds first and removes then; only a new order makes a chain shorter, and never takes its last copy but one
-/// by itself.
-fn gives_its_place(state: &MasterState, shard: ShardId, node: NodeId) {
-    never_the_last_in_sync(state, shard, node);
+/// A move adds before it removes. Only a reordering shortens a chain, and only while all other
+/// members are in sync.
+fn assert_safe_placement_removal(state: &MasterState, shard: ShardId, node: NodeId) {
+    assert_not_last_in_sync(state, shard, node);
     let chain = &state.config().expect("created").chains[&shard];
     let record = state.shard(shard).expect("a record");
     let mut others = chain.members.iter().filter(|m| m.node != node);
@@ -168,8 +174,8 @@ fn gives_its_place(state: &MasterState, shard: ShardId, node: NodeId) {
     );
 }
 
-/// It said so itself, and somebody who stays can take over.
-fn asked_to_leave(
+/// The node reported its own shutdown, and an in-sync member stays.
+fn assert_shutting_down(
     state: &MasterState,
     observed: &Observed,
     now: Mono,
@@ -179,22 +185,22 @@ fn asked_to_leave(
     let leaves = |node: NodeId| {
         let seen = observed.node(node);
         let last = seen.and_then(|seen| seen.last.as_ref());
-        last.is_some_and(|said| said.report.leaving)
+        last.is_some_and(|reported| reported.report.leaving)
     };
     let node = removal.node;
     assert!(
         leaves(node) && observed.is_reporting(node, now),
-        "node {node} never asked to leave shard {shard}"
+        "node {node} did not report a shutdown before it left shard {shard}"
     );
-    never_the_last_in_sync(state, shard, node);
+    assert_not_last_in_sync(state, shard, node);
     let in_sync = state.shard(shard).expect("a record").in_sync();
     assert!(
         in_sync.iter().any(|n| *n != node && !leaves(*n)),
-        "everybody in sync leaves shard {shard}: it stays as it is"
+        "all in-sync members of shard {shard} are shutting down, so the chain must not change"
     );
 }
 
-fn never_the_last_in_sync(state: &MasterState, shard: ShardId, node: NodeId) {
+fn assert_not_last_in_sync(state: &MasterState, shard: ShardId, node: NodeId) {
     let in_sync = state.shard(shard).expect("a record").in_sync();
     let chain = &state.config().expect("created").chains[&shard];
     let creating = chain.phase == catena_proto::config::ChainPhase::Creating;
@@ -205,9 +211,9 @@ fn never_the_last_in_sync(state: &MasterState, shard: ShardId, node: NodeId) {
     );
 }
 
-/// A node that is gone goes only with a witness and without a contradiction; one that reports only if a report (its
-/// own, or a fellow's about the link to it) shows what is wrong with it.
-fn witnessed(
+/// An unreachable node is excluded only if a peer confirms the failure and none contradicts it. A
+/// reporting node is excluded only if its own report, or a peer's link report, shows a fault.
+fn assert_justified(
     state: &MasterState,
     observed: &Observed,
     now: Mono,
@@ -223,7 +229,7 @@ fn witnessed(
         .iter()
         .any(|m| m.node == node && Some(m.disk) != registered)
     {
-        return; // C4: it said itself that it is another one by now.
+        return; // C4: the node itself registered another disk.
     }
     let about: Vec<bool> = observed
         .nodes()
@@ -244,18 +250,18 @@ fn witnessed(
             .is_some_and(|r| r.report.links.iter().any(|l| !l.alive));
         let cut = own || about.contains(&false);
         let refuses = seen.refusal.is_some();
-        // S2: a head that says that it lost its data repairs from nobody.
+        // S2: a head that lost its data has no predecessor to repair from.
         let is_head = chain.members.first().is_some_and(|m| m.node == node);
         let lost = is_head && seen.replica(shard).is_some_and(|r| !r.synced);
         let replaced = seen.is_full() && can_replace(state, observed, now, chain, node);
         assert!(
             behind || replica || cut || refuses || lost || replaced,
-            "node {node} is well and is excluded from shard {shard}"
+            "node {node} is healthy but is excluded from shard {shard}"
         );
     } else {
         assert!(
             about.contains(&false) && !about.contains(&true),
-            "node {node} is excluded without a witness, or against one: {about:?}"
+            "node {node} is excluded without a peer's confirmation, or against a peer's report: {about:?}"
         );
         let in_service: BTreeSet<NodeId> = config
             .chains
@@ -268,7 +274,7 @@ fn witnessed(
         });
         assert!(
             unseen.count() * 2 <= in_service.len(),
-            "FAULTS 20: most nodes are out of this leader's sight and it acts on node {node}"
+            "the leader cannot reach most nodes, but excludes node {node}"
         );
     }
     if let Evidence::SeemsDead {

@@ -1,5 +1,5 @@
-//! A small world for the loop: nodes that report and take configs, links that break, a leader that changes.
-//! Steps of 100 ms; no randomness of its own.
+//! A simulated cluster for the control loop: nodes that report and accept configs, links that
+//! break, and leader changes. Deterministic, in steps of 100 ms.
 
 mod describe;
 
@@ -26,17 +26,17 @@ use crate::rules::{Rules, may_delete};
 
 /// One step of time, in milliseconds.
 pub(crate) const STEP_MS: u64 = 100;
-/// The wall clock at the world's beginning.
+/// The wall-clock time at the start of a scenario.
 const WALL_START_MS: u64 = 1_000_000_000;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Manners {
+pub(crate) enum PushBehavior {
     Good,
-    /// Takes no newer config and says nothing.
+    /// Ignores pushes without a response.
     Ignores,
-    /// Takes none and says why.
+    /// Refuses pushes with this reason.
     Refuses(String),
-    /// Says that it took it; nothing comes into force.
+    /// Acknowledges pushes but does not apply them.
     AcksOnly,
 }
 
@@ -55,9 +55,9 @@ pub(crate) struct World {
     leader: Leader,
     nodes: BTreeMap<NodeId, Node>,
     cuts: BTreeSet<(NodeId, NodeId)>,
-    /// How long a record waits for a node's log, in milliseconds, where it is more than one.
+    /// The log latency of each slow node, in milliseconds. The default is 1.
     slow_logs: BTreeMap<NodeId, u64>,
-    /// How long a frame takes to a node and back.
+    /// The round-trip time to each slow node, in milliseconds.
     slow_links: BTreeMap<NodeId, u64>,
     rules: Rules,
     rate: u64,
@@ -135,7 +135,7 @@ impl World {
             opens_at: Some(self.now),
             connected: false,
             master_cut: false,
-            manners: Manners::Good,
+            behavior: PushBehavior::Good,
             space: Space::Ok,
             stored: BTreeSet::new(),
             leaving: false,
@@ -147,10 +147,10 @@ impl World {
             chains: SharedMap::new(),
             learners: Vec::new(),
             synced: BTreeSet::new(),
-            stint_began: BTreeMap::new(),
-            heard: BTreeMap::new(),
+            period_began: BTreeMap::new(),
+            last_contact: BTreeMap::new(),
             reports: 0,
-            said: None,
+            reported: None,
         };
         self.nodes.insert(id, node);
     }
@@ -162,7 +162,7 @@ impl World {
     pub(crate) fn kill(&mut self, id: NodeId) {
         self.node(id).up = false;
         self.node(id).stopped = false;
-        self.hang_up(id);
+        self.disconnect(id);
     }
 
     pub(crate) fn start(&mut self, id: NodeId, new_disk: bool) {
@@ -175,26 +175,26 @@ impl World {
         node.incarnation += 1;
         node.leaving = false;
         node.reports = 0;
-        node.said = None;
-        node.heard.clear();
+        node.reported = None;
+        node.last_contact.clear();
         if new_disk {
             node.disk = DiskId::new(node.disk.get() + 1);
             node.chains.clear();
             node.stored.clear();
             node.learners.clear();
             node.synced.clear();
-            node.stint_began.clear();
+            node.period_began.clear();
             (node.acked, node.effective) = Default::default();
         }
     }
 
-    /// The node starts again, and finds that its logs are damaged: it is synced for none of its present stints (S1).
+    /// Restarts the node with corrupt logs, so it is not synced in any of its chains (S1).
     pub(crate) fn damage(&mut self, id: NodeId) {
         self.kill(id);
         self.start(id, false);
         let node = self.node(id);
         node.synced.clear();
-        node.stint_began.clear();
+        node.period_began.clear();
     }
 
     pub(crate) fn stop(&mut self, id: NodeId, stopped: bool) {
@@ -205,7 +205,7 @@ impl World {
         let now = self.now;
         self.node(id).master_cut = cut;
         if cut {
-            self.hang_up(id);
+            self.disconnect(id);
         } else if self.nodes[&id].up && !self.nodes[&id].connected {
             self.node(id).opens_at = Some(now + 200);
         }
@@ -219,27 +219,28 @@ impl World {
         }
     }
 
-    pub(crate) fn manners(&mut self, id: NodeId, manners: Manners) {
-        self.node(id).manners = manners;
+    pub(crate) fn behavior(&mut self, id: NodeId, behavior: PushBehavior) {
+        self.node(id).behavior = behavior;
     }
 
     pub(crate) fn set_space(&mut self, id: NodeId, space: Space) {
         self.node(id).space = space;
     }
 
-    /// It says that it is about to stop; `kill` ends it.
+    /// Starts a graceful shutdown; `kill` completes it.
     pub(crate) fn leave(&mut self, id: NodeId) {
         self.node(id).leaving = true;
     }
 
-    /// It is started again with a program that speaks up to this level.
-    pub(crate) fn start_speaking(&mut self, id: NodeId, newest: Level) {
+    /// Restarts the node with a release that supports levels up to `newest`.
+    pub(crate) fn restart_with_level(&mut self, id: NodeId, newest: Level) {
         self.kill(id);
         self.node(id).newest = newest;
         self.start(id, false);
     }
 
-    /// The level that the leader would raise the cluster to, if all masters speak `masters`.
+    /// Returns the level that the leader would raise the cluster to, if all masters support
+    /// `masters`.
     pub(crate) fn raised(&self, masters: Level) -> Option<Level> {
         let now = self.mono();
         let command = raise_level(
@@ -283,14 +284,14 @@ impl World {
         self.wall_shift += ms;
     }
 
-    /// Another master leads: it has seen nothing, and nodes find it after 200 ms.
+    /// Starts a new leader without observations. Nodes subscribe to it after 200 ms.
     pub(crate) fn new_leader(&mut self) {
         self.leader = Leader::new(self.mono(), None);
         self.pushed.clear();
         let now = self.now;
         for node in self.nodes.values_mut() {
             node.connected = false;
-            node.said = None;
+            node.reported = None;
             node.opens_at = (node.up && !node.master_cut).then_some(now + 200);
         }
     }
@@ -299,7 +300,7 @@ impl World {
         self.nodes.keys().copied().collect()
     }
 
-    /// A change of a setting: something that every node has to take.
+    /// Changes a setting, which must be pushed to every node.
     pub(crate) fn touch(&mut self) {
         let kept = self
             .state
@@ -315,7 +316,7 @@ impl World {
         let command = Command {
             at: self.wall(),
             by: Controller::Operator,
-            cause: "asked for".into(),
+            cause: "requested".into(),
             change,
         };
         if let Applied::Refused(reason) = self.state.apply(&command) {
@@ -330,7 +331,7 @@ impl World {
         }
     }
 
-    fn hang_up(&mut self, id: NodeId) {
+    fn disconnect(&mut self, id: NodeId) {
         let now = self.mono();
         let node = self.node(id);
         node.opens_at = None;
@@ -353,7 +354,7 @@ impl World {
 
     fn step(&mut self) {
         self.now += STEP_MS;
-        self.hear();
+        self.exchange_heartbeats();
         let ids: Vec<NodeId> = self.nodes.keys().copied().collect();
         for id in &ids {
             self.open(*id);
@@ -368,8 +369,8 @@ impl World {
         self.control();
     }
 
-    fn hear(&mut self) {
-        let talks: BTreeSet<NodeId> = self
+    fn exchange_heartbeats(&mut self) {
+        let running: BTreeSet<NodeId> = self
             .nodes
             .values()
             .filter(|n| n.up && !n.stopped)
@@ -377,9 +378,9 @@ impl World {
             .collect();
         let (now, cuts) = (self.now, self.cuts.clone());
         for node in self.nodes.values_mut().filter(|n| n.up && !n.stopped) {
-            for from in &talks {
+            for from in &running {
                 if *from != node.id && !cuts.contains(&(*from, node.id)) {
-                    node.heard.insert(*from, now);
+                    node.last_contact.insert(*from, now);
                 }
             }
         }
@@ -392,7 +393,7 @@ impl World {
         if !due || !node.up || node.stopped || node.master_cut {
             return;
         }
-        (node.opens_at, node.connected, node.said) = (None, true, None);
+        (node.opens_at, node.connected, node.reported) = (None, true, None);
         let open = NodeOpen {
             cluster: ClusterId::new(7),
             node: id,
@@ -430,14 +431,14 @@ impl World {
         };
         let mut refused = Vec::new();
         let config = self.state.config().expect("created");
-        match &node.manners {
-            Manners::Ignores => return,
-            Manners::Refuses(reason) => refused.push(ItemRefused {
+        match &node.behavior {
+            PushBehavior::Ignores => return,
+            PushBehavior::Refuses(reason) => refused.push(ItemRefused {
                 index: 0,
                 reason: reason.clone(),
             }),
-            Manners::AcksOnly => node.acked = to,
-            Manners::Good => {
+            PushBehavior::AcksOnly => node.acked = to,
+            PushBehavior::Good => {
                 (node.acked, node.effective) = (to, to);
                 node.chains.clone_from(&config.chains);
                 node.learners.clone_from(&config.learners);
@@ -445,8 +446,8 @@ impl World {
         }
         for chain in node.chains.values() {
             if let Some(member) = chain.member(id, node.disk) {
-                let stint = (chain.shard, member.joined_epoch);
-                node.stint_began.entry(stint).or_insert(now);
+                let period = (chain.shard, member.joined_epoch);
+                node.period_began.entry(period).or_insert(now);
             }
         }
         let outcome = PushOutcome { to, refused };
@@ -456,32 +457,32 @@ impl World {
     fn report(&mut self, id: NodeId) {
         let now = self.now;
         let commit = Seq::new(self.rate * now / 1_000);
-        let (logs, ways) = (self.slow_logs.clone(), self.slow_links.clone());
+        let (logs, round_trips) = (self.slow_logs.clone(), self.slow_links.clone());
         let node = self.node(id);
         if !node.up || node.stopped || !node.connected {
             return;
         }
-        node.come_in_sync(now);
+        node.update_sync(now);
         let replicas = node.replicas(commit);
         node.stored.extend(replicas.iter().map(|r| r.shard));
-        let links = node.links(now, &logs, &ways);
-        let mut gist: Vec<String> = replicas
+        let links = node.links(now, &logs, &round_trips);
+        let mut digest: Vec<String> = replicas
             .iter()
             .map(|r| format!("{} {} {:?} {}", r.shard, r.epoch, r.standing, r.in_sync))
             .collect();
-        gist.extend(links.iter().map(|l| format!("{} {}", l.fellow, l.alive)));
-        gist.push(format!(
+        digest.extend(links.iter().map(|l| format!("{} {}", l.fellow, l.alive)));
+        digest.push(format!(
             "{:?} {:?} {} {:?}",
             node.acked, node.effective, node.leaving, node.space
         ));
         let due = node
-            .said
+            .reported
             .as_ref()
-            .is_none_or(|(at, said)| now >= at + 1_000 || *said != gist);
+            .is_none_or(|(at, reported)| now >= at + 1_000 || *reported != digest);
         if !due {
             return;
         }
-        node.said = Some((now, gist));
+        node.reported = Some((now, digest));
         node.reports += 1;
         let report = Report {
             no: node.reports,
@@ -517,26 +518,26 @@ impl World {
                 masters_level: Level::OLDEST,
                 is_proposing: false,
             };
-            let turn = self.leader.step(input, &mut outbox);
+            let output = self.leader.step(input, &mut outbox);
             assert!(outbox.closed.is_empty(), "the history reaches every node");
             self.rules.check(
                 &self.state,
                 self.leader.observed(),
                 now,
                 wall,
-                &turn.commands,
+                &output.commands,
             );
             for (node, frame) in outbox.frames {
                 self.deliver(node, frame);
             }
-            if turn.commands.is_empty() {
+            if output.commands.is_empty() {
                 return;
             }
-            for command in &turn.commands {
-                self.apply(command, &turn.found);
+            for command in &output.commands {
+                self.apply(command, &output.found);
             }
         }
-        panic!("the loop goes on proposing:\n{}", self.transcript);
+        panic!("the loop never stops proposing:\n{}", self.transcript);
     }
 
     fn deliver(&mut self, node: NodeId, frame: MasterFrame) {
@@ -544,7 +545,7 @@ impl World {
             MasterFrame::Push(delta) => {
                 self.pushed.insert(node, delta.to);
                 if self.sent.insert(node, delta.to) == Some(delta.to) {
-                    self.say(&format!("push again to node {node}"));
+                    self.log(&format!("push again to node {node}"));
                 }
             }
             MasterFrame::Delete(allowed) => {
@@ -564,7 +565,7 @@ impl World {
         );
         let (node, shard) = (self.node(id), deletion.shard);
         if !node.stopped && node.stored.remove(&shard) {
-            self.say(&format!("node {id} deletes its replica of shard {shard}"));
+            self.log(&format!("node {id} deletes its replica of shard {shard}"));
         }
     }
 
@@ -579,20 +580,20 @@ impl World {
     }
 
     fn print_events(&mut self) {
-        let news: Vec<_> = self
+        let new_events: Vec<_> = self
             .state
             .events()
             .filter(|e| e.no > self.printed)
             .cloned()
             .collect();
-        for event in news {
+        for event in new_events {
             self.printed = event.no;
             let (action, subject, cause) = (event.action, event.subject, event.cause);
-            self.say(&format!("{action} {subject}: {cause}"));
+            self.log(&format!("{action} {subject}: {cause}"));
         }
     }
 
-    fn say(&mut self, what: &str) {
+    fn log(&mut self, what: &str) {
         let (s, ms) = (self.now / 1_000, self.now % 1_000 / 100);
         let _ = writeln!(self.transcript, "  {s:>3}.{ms}s {what}");
     }

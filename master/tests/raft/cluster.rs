@@ -1,4 +1,4 @@
-//! Masters that talk over loopback.
+//! Replication and failover between masters on loopback.
 
 use std::time::Duration;
 
@@ -6,10 +6,10 @@ use catena_master::raft::{COMMAND_BYTES_MAX, ProposeError};
 use futures::future::join_all;
 use tokio::time::Instant;
 
-use crate::kit::{Masters, PATIENCE, create, master, note, subjects, wait};
+use crate::harness::{Masters, TIMEOUT, create, master, note, subjects, wait};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lost_leader_is_replaced_and_everybody_agrees_in_the_end() {
+async fn a_lost_leader_is_replaced_and_all_masters_converge() {
     let mut masters = Masters::start(3).await;
     let first = masters.leader().await;
     masters.propose(&create()).await;
@@ -23,9 +23,9 @@ async fn a_lost_leader_is_replaced_and_everybody_agrees_in_the_end() {
     assert_ne!(first, second);
     let after = *masters.raft(second).leadership().borrow();
     assert!(after > before, "a later leader has a later term");
-    // It is below a second on an idle machine; here the bound only catches what hangs.
-    assert!(replaced < PATIENCE / 2, "{replaced:?}");
-    // A caught-up leader knows what the lost one had confirmed.
+    // Failover takes under a second on an idle machine; this bound only catches hangs.
+    assert!(replaced < TIMEOUT / 2, "{replaced:?}");
+    // A new leader has applied everything that the old one committed.
     assert!(subjects(&masters.raft(second).states().borrow()).contains(&"one".to_owned()));
 
     masters.propose(&note("two")).await;
@@ -45,7 +45,7 @@ async fn a_lost_leader_is_replaced_and_everybody_agrees_in_the_end() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_follower_says_who_leads() {
+async fn a_follower_redirects_to_the_leader() {
     let mut masters = Masters::start(3).await;
     masters.propose(&create()).await;
     masters.propose(&note("one")).await;
@@ -64,7 +64,7 @@ async fn a_follower_says_who_leads() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_without_a_majority_leads_nobody() {
+async fn a_leader_without_a_majority_steps_down() {
     let mut masters = Masters::start(3).await;
     masters.propose(&create()).await;
     let leader = masters.leader().await;
@@ -79,8 +79,8 @@ async fn a_leader_without_a_majority_leads_nobody() {
     let raft = masters.raft(leader);
     let mut leadership = raft.leadership();
     let gone = leadership.wait_for(Option::is_none);
-    wait("it stops to lead", gone).await.expect("it runs");
-    let refused = wait("an answer", raft.propose(note("one"))).await;
+    wait("it steps down", gone).await.expect("it runs");
+    let refused = wait("a response", raft.propose(note("one"))).await;
     assert!(
         matches!(
             refused,
@@ -104,20 +104,21 @@ async fn a_master_that_is_far_behind_gets_a_snapshot() {
     let late = [1, 2, 3].map(master).into_iter().find(|id| *id != leader);
     let late = late.expect("a follower");
     masters.stop(late).await;
-    // More entries than Raft keeps once it has a snapshot: one after the other, since those that wait share one.
+    // More entries than Raft keeps after a snapshot. They are proposed one at a time, since
+    // concurrent ones share an entry.
     for i in 0..2_600 {
         let done = masters.raft(leader).propose(note(i)).await;
-        done.expect("it is taken");
+        done.expect("it commits");
     }
-    let snapshot = masters.folder(late).join("state").join("snapshot.json");
+    let snapshot = masters.dir(late).join("state").join("snapshot.json");
     assert!(!snapshot.exists());
     masters.restart(late).await.expect("it starts");
     masters.propose(&note("last")).await;
     let state = masters.agree_on("last").await;
     assert!(state.config().is_some());
-    assert!(snapshot.exists(), "it did not come entry by entry");
+    assert!(snapshot.exists(), "it caught up from a snapshot");
 
-    // What was installed is what a start takes up.
+    // A restart loads the installed snapshot.
     masters.stop(late).await;
     masters.restart(late).await.expect("it starts");
     assert_eq!(masters.agree_on("last").await, state);
@@ -125,16 +126,16 @@ async fn a_master_that_is_far_behind_gets_a_snapshot() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn commands_that_wait_share_an_entry() {
+async fn concurrent_commands_share_an_entry() {
     let mut masters = Masters::start(1).await;
     masters.propose(&create()).await;
     let raft = masters.raft(masters.leader().await);
     let before = raft.metrics().applied;
     let names: Vec<String> = (0..300).map(|i| i.to_string()).collect();
-    // As many at once as may wait.
+    // Propose them all concurrently.
     let proposed = names.iter().map(|name| raft.propose(note(name)));
     for done in join_all(proposed).await {
-        done.expect("it is taken");
+        done.expect("it commits");
     }
     assert_eq!(subjects(&raft.states().borrow()).len(), names.len());
     let entries = raft.metrics().applied - before;
@@ -143,7 +144,7 @@ async fn commands_that_wait_share_an_entry() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_master_alone_leads_and_remembers() {
+async fn a_single_master_leads_and_survives_a_restart() {
     let mut masters = Masters::start(1).await;
     masters.propose(&create()).await;
     masters.propose(&note("one")).await;

@@ -10,7 +10,7 @@ use catena_master::state::MasterState;
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt, RaftStateMachine};
 use openraft::{CommittedLeaderId, EntryPayload, RaftLogReader, RaftSnapshotBuilder};
 
-use crate::kit::{CLUSTER, Masters, create, master, note, subjects, wait};
+use crate::harness::{CLUSTER, Masters, create, master, note, subjects, wait};
 
 /// The last entry of the snapshot that is installed.
 const SNAPSHOT_INDEX: u64 = 40;
@@ -54,7 +54,7 @@ async fn crashed(shape: Log, file: File) -> Masters {
     masters.propose(&note("before")).await;
     let disk = masters.raft(master(1)).disk_id();
     masters.stop_all().await;
-    let dir = masters.folder(master(1));
+    let dir = masters.dir(master(1));
     let mut log =
         LogStore::open(&dir.join("log"), disk, &FatalSignal::default()).expect("it opens");
     let held = log.try_get_log_entries(0..).await.expect("readable");
@@ -95,7 +95,7 @@ async fn crashed(shape: Log, file: File) -> Masters {
 }
 
 fn temporary(masters: &Masters) -> PathBuf {
-    masters.folder(master(1)).join("state/snapshot.json.new")
+    masters.dir(master(1)).join("state/snapshot.json.new")
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,15 +1,18 @@
-//! Raft for the masters: its store, its folder, and three masters that talk over loopback.
+//! Tests of the masters' Raft: storage, the data directory, and groups of masters on loopback.
 #![allow(
     clippy::disallowed_methods,
     reason = "tests of a runtime: they use real files, sockets and time-outs"
 )]
-#![allow(clippy::expect_used, reason = "a test that cannot go on says why")]
+#![allow(
+    clippy::expect_used,
+    reason = "a failed expectation explains the test failure"
+)]
 
 mod cluster;
 mod crashes;
-mod folder;
-mod kit;
-mod members;
+mod data_dir;
+mod harness;
+mod membership;
 mod network;
 mod relay;
 mod service;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use catena_master::raft::{MembershipChange, Timing};
 
-use crate::kit::{Masters, create, master, note, wait};
+use crate::harness::{Masters, create, master, note, wait};
 
 async fn until(what: &str, condition: impl Fn() -> bool) {
     let polling = async {
@@ -39,7 +39,7 @@ async fn a_longer_election_timeout_works_at_a_round_trip_above_the_default_one()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_of_five_masters_hands_over_at_a_round_trip_of_200_ms() {
+async fn leadership_transfers_among_five_masters_at_a_round_trip_of_200_ms() {
     let rtt = Duration::from_millis(200);
     let masters = Masters::start_behind_relays(5, rtt, Timing::default()).await;
     masters.propose(&create()).await;

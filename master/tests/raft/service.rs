@@ -1,4 +1,4 @@
-//! What a master answers to one that is not a fellow of its own.
+//! A master's responses to foreign, misrouted and malformed requests.
 
 use bytes::Bytes;
 use catena_proto::errors::{Reason, Refusal};
@@ -9,7 +9,7 @@ use catena_proto::wire::raft_client::RaftClient;
 use tonic::Code;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::kit::{CLUSTER, Masters, master};
+use crate::harness::{CLUSTER, Masters, master};
 
 fn client_of(addr: &str) -> RaftClient<Channel> {
     let endpoint = Endpoint::from_shared(format!("http://{addr}")).expect("an address");
@@ -17,22 +17,22 @@ fn client_of(addr: &str) -> RaftClient<Channel> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_foreign_a_mislead_and_a_garbled_message_change_nothing() {
+async fn foreign_misrouted_and_malformed_requests_change_nothing() {
     let mut masters = Masters::start(1).await;
     masters.leader().await;
     let addr = masters.config(master(1), None).addr;
-    let folder = Bytes::copy_from_slice(&masters.raft(master(1)).disk_id().to_bytes());
+    let dir = Bytes::copy_from_slice(&masters.raft(master(1)).disk_id().to_bytes());
     let mut client = client_of(&addr);
     let message = |cluster: ClusterId, to: u64, payload: &'static [u8]| RaftRequest {
         cluster_id: Bytes::copy_from_slice(&cluster.to_bytes()),
         from_master_id: 2,
         to_master_id: to,
         payload: Bytes::from_static(payload),
-        to_folder_id: folder.clone(),
+        to_folder_id: dir.clone(),
         ..RaftRequest::default()
     };
     let term = masters.raft(master(1)).metrics().term;
-    // A vote that would be granted, if it came from a fellow.
+    // A vote request that would be granted if it came from a peer.
     let vote = br#"{"vote":{"leader_id":{"term":99,"node_id":2},"committed":false},"last_log_id":{"leader_id":{"term":98,"node_id":2},"index":1000}}"#;
 
     let foreign = client.vote(message(ClusterId::new(1), 1, vote)).await;
@@ -58,23 +58,26 @@ async fn a_foreign_a_mislead_and_a_garbled_message_change_nothing() {
         Refusal::from_status(&foreign).reason,
         Reason::ForeignCluster
     );
-    // The same for a folder that this master had before: it has forgotten what it voted with that.
+    // A request for this master's former data directory is refused too, since those votes are lost.
     let mut former = message(CLUSTER, 1, vote);
     former.to_folder_id = Bytes::from_static(&[7; 16]);
     let former = client.vote(former).await.expect_err("refused");
-    assert!(former.message().contains("another folder"), "{former}");
+    assert!(
+        former.message().contains("another data directory"),
+        "{former}"
+    );
     assert_eq!(masters.raft(master(1)).metrics().term, term);
     masters.stop_all().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_snapshot_that_is_not_whole_is_refused_and_raft_goes_on() {
+async fn a_corrupt_snapshot_is_refused_and_raft_continues() {
     let mut masters = Masters::start(1).await;
     masters.leader().await;
     let addr = masters.config(master(1), None).addr;
-    let folder = Bytes::copy_from_slice(&masters.raft(master(1)).disk_id().to_bytes());
+    let dir = Bytes::copy_from_slice(&masters.raft(master(1)).disk_id().to_bytes());
     let mut client = client_of(&addr);
-    let piece = |offset: u64, data: &[u8], done: bool| {
+    let chunk = |offset: u64, data: &[u8], done: bool| {
         let json = serde_json::json!({
             "vote": {"leader_id": {"term": 99, "node_id": 2}, "committed": true},
             "meta": {
@@ -89,53 +92,53 @@ async fn a_snapshot_that_is_not_whole_is_refused_and_raft_goes_on() {
             from_master_id: 2,
             to_master_id: 1,
             payload: Bytes::from(json.to_string()),
-            to_folder_id: folder.clone(),
+            to_folder_id: dir.clone(),
             ..RaftRequest::default()
         }
     };
-    // A piece of nothing that began, with an offset that nobody should make room for.
-    let gap = client.install_snapshot(piece(1 << 60, b"x", false)).await;
+    // A chunk without a start, at an offset that must not cause an allocation.
+    let gap = client.install_snapshot(chunk(1 << 60, b"x", false)).await;
     let gap = gap.expect("answered").into_inner();
     let text = String::from_utf8_lossy(&gap.payload).into_owned();
     assert!(text.contains("SnapshotMismatch"), "{text}");
 
     client
-        .install_snapshot(piece(0, b"{\"format\":1", false))
+        .install_snapshot(chunk(0, b"{\"format\":1", false))
         .await
         .expect("taken");
-    let torn = client.install_snapshot(piece(11, b"\n{}", true)).await;
+    let torn = client.install_snapshot(chunk(11, b"\n{}", true)).await;
     let torn = torn.expect_err("refused");
     assert_eq!(
         Refusal::from_status(&torn).reason,
         Reason::Invalid,
         "{torn}"
     );
-    masters.propose(&crate::kit::note("one")).await;
+    masters.propose(&crate::harness::note("one")).await;
     masters.stop_all().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_master_of_the_release_before_has_no_say_once_the_level_has_risen() {
+async fn a_master_of_an_older_release_is_rejected_once_the_level_has_risen() {
     let mut masters = Masters::start(1).await;
-    masters.propose(&crate::kit::create()).await;
+    masters.propose(&crate::harness::create()).await;
     let addr = masters.config(master(1), None).addr;
-    let folder = Bytes::copy_from_slice(&masters.raft(master(1)).disk_id().to_bytes());
+    let dir = Bytes::copy_from_slice(&masters.raft(master(1)).disk_id().to_bytes());
     let mut client = client_of(&addr);
-    let introduction = || RaftRequest {
+    let request = || RaftRequest {
         cluster_id: Bytes::copy_from_slice(&CLUSTER.to_bytes()),
         from_master_id: 2,
         to_master_id: 1,
         payload: Bytes::from_static(b"{}"),
-        to_folder_id: folder.clone(),
-        // The first release says nothing of what it speaks.
+        to_folder_id: dir.clone(),
+        // The first release sends no protocol range.
         speaks: None,
     };
-    let before = client.vote(introduction()).await.expect_err("no vote");
-    assert!(before.message().contains("cannot be read"), "{before}");
+    let before = client.vote(request()).await.expect_err("no vote");
+    assert!(before.message().contains("cannot parse"), "{before}");
     masters
-        .propose(&crate::kit::raise(Level::RELEASE_0_2))
+        .propose(&crate::harness::raise(Level::RELEASE_0_2))
         .await;
-    let after = client.vote(introduction()).await.expect_err("refused");
+    let after = client.vote(request()).await.expect_err("refused");
     assert!(after.message().contains("upgrade master 2"), "{after}");
     masters.stop_all().await;
 }

@@ -1,4 +1,4 @@
-//! The store by itself: what it keeps over a restart, and what it refuses.
+//! The log store and state machine alone: what survives a restart, and what is refused.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use openraft::testing::{StoreBuilder, Suite};
 use openraft::{CommittedLeaderId, EntryPayload, RaftLogId, RaftLogReader, RaftSnapshotBuilder};
 use tempfile::TempDir;
 
-use crate::kit::{CLUSTER, create, master, note, subjects};
+use crate::harness::{CLUSTER, create, master, note, subjects};
 
 const OPTIONS: LogOptions = LogOptions {
     log_id: 7,
@@ -23,7 +23,7 @@ const OPTIONS: LogOptions = LogOptions {
 };
 
 fn open_log(dir: &Path) -> Result<LogStore, StartError> {
-    let disk = RealDisk::open(dir).expect("a folder");
+    let disk = RealDisk::open(dir).expect("a directory");
     LogStore::with_disk(disk, dir, OPTIONS, &FatalSignal::default())
 }
 
@@ -57,7 +57,7 @@ struct Builder;
 
 impl StoreBuilder<MasterRaft, LogStore, StateMachine, TempDir> for Builder {
     async fn build(&self) -> Result<(TempDir, LogStore, StateMachine), StorageError> {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a directory");
         let log = open_log(&dir.path().join("log")).expect("it opens");
         let machine = open_machine(&dir.path().join("state")).expect("it opens");
         Ok((dir, log, machine))
@@ -71,7 +71,7 @@ fn the_store_passes_the_suite_of_openraft() {
 
 #[tokio::test]
 async fn a_restart_keeps_vote_entries_committed_and_purged() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let mut log = open_log(dir.path()).expect("it opens");
     assert!(!log.is_used());
     let vote = Vote::new(3, master(2));
@@ -96,13 +96,13 @@ async fn a_restart_keeps_vote_entries_committed_and_purged() {
     assert_eq!(kept, entries[121..]);
     log.blocking_append([entry(2, 200)])
         .await
-        .expect("it goes on");
+        .expect("appending continues");
     close(log).await;
 }
 
 #[tokio::test]
-async fn what_a_conflict_replaced_stays_replaced_over_a_restart() {
-    let dir = tempfile::tempdir().expect("a folder");
+async fn a_truncation_survives_a_restart() {
+    let dir = tempfile::tempdir().expect("a directory");
     let mut log = open_log(dir.path()).expect("it opens");
     log.blocking_append((0..6).map(|i| entry(1, i)))
         .await
@@ -123,8 +123,8 @@ async fn what_a_conflict_replaced_stays_replaced_over_a_restart() {
 }
 
 #[tokio::test]
-async fn entries_behind_a_snapshot_need_not_follow_the_log() {
-    let dir = tempfile::tempdir().expect("a folder");
+async fn entries_after_a_snapshot_may_leave_a_gap() {
+    let dir = tempfile::tempdir().expect("a directory");
     let mut log = open_log(dir.path()).expect("it opens");
     log.blocking_append((0..4).map(|i| entry(1, i)))
         .await
@@ -139,7 +139,7 @@ async fn entries_behind_a_snapshot_need_not_follow_the_log() {
         .await
         .expect("appended");
     let hole = log.blocking_append([entry(5, 50)]).await;
-    assert!(hole.is_err(), "entries follow each other");
+    assert!(hole.is_err(), "a gap between entries is refused");
     close(log).await;
 
     let mut log = open_log(dir.path()).expect("it opens");
@@ -147,7 +147,7 @@ async fn entries_behind_a_snapshot_need_not_follow_the_log() {
     close(log).await;
 }
 
-/// Where the only segment holds a text.
+/// Returns the path and contents of the only segment, and the offset of `text` in it.
 fn find(dir: &Path, text: &str) -> (PathBuf, Vec<u8>, usize) {
     let listed = std::fs::read_dir(dir).expect("listed");
     let mut paths: Vec<_> = listed.map(|e| e.expect("an entry").path()).collect();
@@ -162,28 +162,28 @@ fn find(dir: &Path, text: &str) -> (PathBuf, Vec<u8>, usize) {
 }
 
 #[tokio::test]
-async fn a_torn_end_is_cut_and_damage_before_it_is_refused() {
-    let dir = tempfile::tempdir().expect("a folder");
+async fn a_torn_tail_is_truncated_and_earlier_corruption_is_refused() {
+    let dir = tempfile::tempdir().expect("a directory");
     let mut log = open_log(dir.path()).expect("it opens");
     for i in 0..4 {
         log.blocking_append([entry(1, i)]).await.expect("appended");
     }
     close(log).await;
-    let (path, whole, last) = find(dir.path(), "note-1-3");
-    // The last write reached the disk in part.
-    let mut torn = whole.clone();
+    let (path, intact, last) = find(dir.path(), "note-1-3");
+    // The last write reached the disk only partly.
+    let mut torn = intact.clone();
     torn[last..].fill(0);
     std::fs::write(&path, &torn).expect("written");
     let mut log = open_log(dir.path()).expect("it opens");
     assert_eq!(ids(&mut log).await, [id(1, 0), id(1, 1), id(1, 2)]);
     log.blocking_append([entry(2, 3)])
         .await
-        .expect("it goes on");
+        .expect("appending continues");
     close(log).await;
 
-    let (path, mut damaged, early) = find(dir.path(), "note-1-1");
-    damaged[early] ^= 1;
-    std::fs::write(&path, &damaged).expect("written");
+    let (path, mut corrupt, early) = find(dir.path(), "note-1-1");
+    corrupt[early] ^= 1;
+    std::fs::write(&path, &corrupt).expect("written");
     for _ in 0..2 {
         let refused = open_log(dir.path()).expect_err("refused, at every start");
         assert!(matches!(refused, StartError::Damaged { .. }), "{refused}");
@@ -192,8 +192,8 @@ async fn a_torn_end_is_cut_and_damage_before_it_is_refused() {
 }
 
 #[tokio::test]
-async fn a_snapshot_is_taken_up_again_and_a_damaged_one_is_refused() {
-    let dir = tempfile::tempdir().expect("a folder");
+async fn a_snapshot_is_reloaded_and_a_corrupt_one_is_refused() {
+    let dir = tempfile::tempdir().expect("a directory");
     let mut machine = open_machine(dir.path()).expect("it opens");
     let mut created = entry(1, 0);
     created.payload = EntryPayload::Normal(create().into());
@@ -205,7 +205,7 @@ async fn a_snapshot_is_taken_up_again_and_a_damaged_one_is_refused() {
     machine.apply([entry(1, 3)]).await.expect("applied");
     let late = machine.get_snapshot_builder().await.build_snapshot().await;
     assert_eq!(late.expect("built").meta.last_log_id, Some(id(1, 3)));
-    // An older one that is ready only now does not replace it.
+    // An older snapshot that finishes later does not replace it.
     builder.build_snapshot().await.expect("the newer one");
     let state = Arc::clone(&machine.states().borrow());
     assert_eq!(subjects(&state).len(), 3);
@@ -226,11 +226,11 @@ async fn a_snapshot_is_taken_up_again_and_a_damaged_one_is_refused() {
     assert!(matches!(foreign, Err(StartError::Damaged { .. })));
 
     let path = dir.path().join("snapshot.json");
-    let whole = std::fs::read(&path).expect("read");
-    let mut flipped = whole.clone();
-    let middle = whole.len() - 20;
+    let intact = std::fs::read(&path).expect("read");
+    let mut flipped = intact.clone();
+    let middle = intact.len() - 20;
     flipped[middle] ^= 1;
-    for bad in [&flipped[..], &whole[..whole.len() - 1], b"", b"{}\n{}"] {
+    for bad in [&flipped[..], &intact[..intact.len() - 1], b"", b"{}\n{}"] {
         std::fs::write(&path, bad).expect("written");
         let refused = open_machine(dir.path()).expect_err("refused");
         assert!(matches!(refused, StartError::Damaged { .. }), "{refused}");
@@ -278,11 +278,11 @@ impl Disk for Failing {
 }
 
 #[tokio::test]
-async fn a_failed_sync_ends_the_master_and_is_never_tried_again() {
-    let dir = tempfile::tempdir().expect("a folder");
+async fn a_failed_fsync_is_fatal_and_never_retried() {
+    let dir = tempfile::tempdir().expect("a directory");
     let fails = Arc::new(AtomicBool::new(false));
     let disk = Failing {
-        disk: RealDisk::open(dir.path()).expect("a folder"),
+        disk: RealDisk::open(dir.path()).expect("a directory"),
         fails: Arc::clone(&fails),
     };
     let fatal_signal = FatalSignal::default();
@@ -300,8 +300,8 @@ async fn a_failed_sync_ends_the_master_and_is_never_tried_again() {
 }
 
 #[test]
-fn the_log_in_a_folder_is_that_of_its_disk() {
-    let dir = tempfile::tempdir().expect("a folder");
+fn a_log_with_another_disk_id_is_refused() {
+    let dir = tempfile::tempdir().expect("a directory");
     let fatal_signal = FatalSignal::default();
     drop(LogStore::open(dir.path(), DiskId::new(1), &fatal_signal).expect("it opens"));
     let other = LogStore::open(dir.path(), DiskId::new(2), &fatal_signal);

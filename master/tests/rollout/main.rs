@@ -1,7 +1,7 @@
-//! Roll-outs in a small world: golden transcripts of what becomes of good and of harmful settings, and properties.
+//! Tests of rollouts against simulated nodes: golden transcripts for good and bad settings, and
+//! properties.
 //!
-//! `UPDATE=1 cargo test --workspace --test rollout` rewrites the transcripts; whoever does so can explain the
-//! difference.
+//! `UPDATE=1 cargo test --workspace --test rollout` rewrites the transcripts. Review the diff.
 #![allow(
     clippy::disallowed_methods,
     missing_docs,
@@ -9,7 +9,7 @@
 )]
 
 mod properties;
-mod stage;
+mod script;
 mod world;
 
 use std::path::Path;
@@ -18,7 +18,7 @@ use std::path::Path;
 mod transcripts;
 
 #[test]
-fn every_scenario_gives_its_transcript() {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/rollout/scenarios");
-    transcripts::check(&folder, stage::play);
+fn every_scenario_matches_its_transcript() {
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/rollout/scenarios");
+    transcripts::check(&dir, script::play);
 }

@@ -1,15 +1,16 @@
-//! Whatever happens to nodes, settings go on only where they have done well, and versions only rise.
+//! Properties of rollouts under random faults: bad settings never spread, good ones survive noise,
+//! and versions only rise.
 
 use catena_master::state::rollout::RolloutPlan;
 use catena_proto::ids::NodeId;
 use proptest::prelude::*;
 
-use crate::world::{Harm, World};
+use crate::world::{Regression, World};
 
-/// What happens next, and to whom.
+/// A random fault: its kind, and a number that selects the node and duration.
 type Draw = (u8, u64);
 
-fn happen(world: &mut World, (kind, n): Draw) {
+fn inject(world: &mut World, (kind, n): Draw) {
     let id = NodeId::new(1 + n % 5);
     match kind {
         0 => world.kill(id),
@@ -27,19 +28,20 @@ fn happen(world: &mut World, (kind, n): Draw) {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 64, ..ProptestConfig::default() })]
 
-    /// Faults and noise may end a roll-out or hold it up; what harms each node that has it never reaches all.
+    /// Faults and noise may stall or end a rollout, but settings that break every node never get
+    /// past the first.
     #[test]
-    fn harmful_settings_never_count_as_good(
+    fn bad_settings_never_pass_the_first_wave(
         draws in prop::collection::vec((0..16_u8, any::<u64>()), 0..30),
-        harm in prop::sample::select(vec![Harm::Slow(2_000), Harm::Fail(60), Harm::Crash(5)]),
+        regression in prop::sample::select(vec![Regression::Slow(2_000), Regression::Fail(60), Regression::Crash(5)]),
     ) {
         let mut world = World::new(&[1, 2, 3, 4, 5], 3);
-        world.harm = harm;
+        world.regression = regression;
         world.begin(RolloutPlan::default());
         let good = world.state.config().expect("created").settings.clone();
         let mut newest = good.version;
         for draw in draws {
-            happen(&mut world, draw);
+            inject(&mut world, draw);
             let config = world.state.config().expect("created");
             prop_assert!(config.settings.same_values(&good), "{}", world.transcript);
             prop_assert!(config.settings.version >= newest);
@@ -49,9 +51,9 @@ proptest! {
         }
     }
 
-    /// Good settings get everywhere on a crowded machine, where each node is slow now and then, for seconds.
+    /// Good settings finish on a busy machine where each node is occasionally slow for seconds.
     #[test]
-    fn noise_does_not_condemn_good_settings(noise in prop::collection::vec((0..5_u64, 0..6_000_u64), 20)) {
+    fn noise_does_not_roll_back_good_settings(noise in prop::collection::vec((0..5_u64, 0..6_000_u64), 20)) {
         let mut world = World::new(&[1, 2, 3, 4, 5], 3);
         world.begin(RolloutPlan {
             soak: std::time::Duration::from_secs(12),

@@ -1,5 +1,5 @@
-//! Nodes that serve well or badly, depending on their settings, and a leader that rolls settings out to them.
-//! Steps of 100 ms; no randomness of its own. The membership loop is left out: its own tests are beside these.
+//! A simulated cluster for rollouts: nodes whose health depends on their settings, and the rollout
+//! controller. Deterministic, in steps of 100 ms. The membership controller is left out.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -16,21 +16,21 @@ use catena_proto::stats::{LATENCY_BUCKETS, Latencies, RequestStats};
 use catena_proto::time::Mono;
 
 const STEP_MS: u64 = 100;
-/// Requests that each node is asked in a step, besides what a scenario says.
-const ASKED_IN_A_STEP: u64 = 2;
+/// The number of requests that each node serves per step.
+const REQUESTS_PER_STEP: u64 = 2;
 const WALL_START_MS: u64 = 1_000_000_000;
-/// A node that crashed is started again after so long.
+/// The delay before a crashed node restarts.
 const RESTART_MS: u64 = 1_000;
 
-/// What settings do to a node.
+/// The effect of settings on a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Harm {
+pub(crate) enum Regression {
     None,
-    /// Each request takes so many milliseconds.
+    /// Each request takes this many milliseconds.
     Slow(u64),
-    /// So many requests of a hundred fail.
+    /// This percentage of requests fails.
     Fail(u64),
-    /// The node ends so many seconds after it took them.
+    /// The node crashes this many seconds after it applies the settings.
     Crash(u64),
 }
 
@@ -59,8 +59,8 @@ pub(crate) struct World {
     progress: RolloutController,
     nodes: BTreeMap<NodeId, Node>,
     cut: bool,
-    pub(crate) harm: Harm,
-    pub(crate) harm_all: Harm,
+    pub(crate) regression: Regression,
+    pub(crate) regression_all: Regression,
     printed: u64,
     pub(crate) transcript: String,
 }
@@ -74,8 +74,8 @@ impl World {
             progress: RolloutController::default(),
             nodes: BTreeMap::new(),
             cut: false,
-            harm: Harm::None,
-            harm_all: Harm::None,
+            regression: Regression::None,
+            regression_all: Regression::None,
             printed: 0,
             transcript: String::new(),
         };
@@ -151,7 +151,7 @@ impl World {
         }
     }
 
-    /// Another master leads, and has seen nothing.
+    /// Starts a new leader without observations.
     pub(crate) fn new_leader(&mut self) {
         self.observed = Observed::new(Mono::from_millis(self.now));
         self.progress = RolloutController::default();
@@ -175,7 +175,7 @@ impl World {
         let applied = self.apply(Command {
             at: self.wall(),
             by: Controller::Operator,
-            cause: "asked for".into(),
+            cause: "requested".into(),
             change,
         });
         if let Applied::Refused(reason) = applied {
@@ -185,8 +185,8 @@ impl World {
 
     fn apply(&mut self, command: Command) -> Applied {
         let applied = self.state.apply(&command);
-        let news = self.state.events().filter(|event| event.no > self.printed);
-        for event in news {
+        let new_events = self.state.events().filter(|event| event.no > self.printed);
+        for event in new_events {
             let (s, ms) = (self.now / 1_000, self.now % 1_000 / 100);
             let (action, subject, cause) = (&event.action, &event.subject, &event.cause);
             let _ = writeln!(
@@ -206,22 +206,22 @@ impl World {
         for _ in 0..millis / STEP_MS {
             self.now += STEP_MS;
             for id in self.nodes.keys().copied().collect::<Vec<_>>() {
-                self.live(id);
+                self.step_node(id);
             }
             let (now, wall) = (Mono::from_millis(self.now), self.wall());
             if let Some(command) = self.progress.step(&self.state, &self.observed, now, wall) {
                 let applied = self.apply(command);
                 assert!(
                     !matches!(applied, Applied::Refused(_)),
-                    "it proposes what its own state refuses: {applied:?}\n{}",
+                    "the controller proposed a command that the state refuses: {applied:?}\n{}",
                     self.transcript
                 );
             }
         }
     }
 
-    /// One step of a node: it serves, suffers, takes what is pushed, and reports.
-    fn live(&mut self, id: NodeId) {
+    /// Runs one step of a node: it serves requests or crashes, accepts pushes, and reports.
+    fn step_node(&mut self, id: NodeId) {
         let now = self.now;
         let mono = Mono::from_millis(now);
         if self.nodes[&id].starts_at.is_some_and(|at| at <= now) {
@@ -229,15 +229,15 @@ impl World {
         }
         let config = self.state.config().expect("created").clone();
         let is_cut = self.cut;
-        let (harm, harm_all) = (self.harm, self.harm_all);
+        let (regression, regression_all) = (self.regression, self.regression_all);
         let node = self.nodes.get_mut(&id).expect("a node");
         if !node.up {
             return;
         }
         let serves = config.chains.values().any(|c| c.position(id).is_some());
         let has_new = node.settings > config.settings.version;
-        for harm in [Some(harm).filter(|_| has_new), Some(harm_all)] {
-            if let Some(Harm::Crash(after)) = harm
+        for regression in [Some(regression).filter(|_| has_new), Some(regression_all)] {
+            if let Some(Regression::Crash(after)) = regression
                 && now >= node.took_at + after * 1_000
             {
                 self.kill(id);
@@ -246,10 +246,10 @@ impl World {
             }
         }
         if serves && !node.quiet {
-            node.serve(if has_new && harm != Harm::None {
-                harm
+            node.serve(if has_new && regression != Regression::None {
+                regression
             } else {
-                harm_all
+                regression_all
             });
         }
         if is_cut {
@@ -260,17 +260,17 @@ impl World {
             node.reported_at = 0;
             self.observed.on_open(mono, &node.open(id));
         }
-        let told = config.settings_of(id).version;
+        let assigned = config.settings_of(id).version;
         if node.held < config.position {
             let refused = node.refuses && config.candidate.is_some();
             let refused = refused.then(|| ItemRefused {
                 index: 0,
-                reason: "it is told to".into(),
+                reason: "test refusal".into(),
             });
             if refused.is_none() {
                 node.held = config.position;
-                if node.settings != told {
-                    (node.settings, node.took_at, node.crashes) = (told, now, 0);
+                if node.settings != assigned {
+                    (node.settings, node.took_at, node.crashes) = (assigned, now, 0);
                     node.reported_at = 0;
                 }
             }
@@ -292,7 +292,7 @@ impl World {
         let line = match self.state.rollout() {
             None => format!("settings {} for all", config.settings.version),
             Some((rollout, candidate)) => format!(
-                "settings {} for {:?}, {} for the others; wave {}, did well for {:?}; waits for {}",
+                "settings {} for {:?}, {} for the others; wave {}, healthy for {:?}; waits for {}",
                 candidate.settings.version,
                 candidate.nodes.iter().map(|n| n.get()).collect::<Vec<_>>(),
                 config.settings.version,
@@ -306,22 +306,22 @@ impl World {
 }
 
 impl Node {
-    fn serve(&mut self, harm: Harm) {
+    fn serve(&mut self, regression: Regression) {
         let mut counts = [0; LATENCY_BUCKETS];
         let mut slow = self.noise_ms;
-        match harm {
-            Harm::Slow(ms) => slow = ms,
+        match regression {
+            Regression::Slow(ms) => slow = ms,
             // Spread evenly over a second's requests.
-            Harm::Fail(percent) => {
+            Regression::Fail(percent) => {
                 let before = self.figures.requests() * percent / 100;
-                let after = (self.figures.requests() + ASKED_IN_A_STEP) * percent / 100;
+                let after = (self.figures.requests() + REQUESTS_PER_STEP) * percent / 100;
                 self.figures.failed += after - before;
-                counts[0] = ASKED_IN_A_STEP - (after - before);
+                counts[0] = REQUESTS_PER_STEP - (after - before);
             }
-            Harm::None | Harm::Crash(_) => {}
+            Regression::None | Regression::Crash(_) => {}
         }
-        if counts == [0; LATENCY_BUCKETS] && !matches!(harm, Harm::Fail(_)) {
-            counts[Latencies::bucket(Duration::from_millis(slow))] = ASKED_IN_A_STEP;
+        if counts == [0; LATENCY_BUCKETS] && !matches!(regression, Regression::Fail(_)) {
+            counts[Latencies::bucket(Duration::from_millis(slow))] = REQUESTS_PER_STEP;
         }
         self.figures.reads = self.figures.reads.plus(&Latencies::new(counts));
     }

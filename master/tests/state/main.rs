@@ -1,17 +1,18 @@
-//! The master's state machine: golden scenarios, the table of chain shapes, and properties over random commands.
+//! Tests of the master's state machine: golden scenarios, the reconfiguration table, the stored
+//! format, and properties over random commands.
 #![allow(
     clippy::disallowed_methods,
     missing_docs,
     reason = "a test reads its files"
 )]
 
+mod checker;
 mod properties;
 mod replays;
 mod scenarios;
 mod script;
+mod size;
 mod stored_format;
 mod table;
 #[path = "../../../tests/harness/transcripts.rs"]
 mod transcripts;
-mod weight;
-mod witness;

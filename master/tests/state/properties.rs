@@ -1,4 +1,5 @@
-//! Random commands, many of them sensible and many not; what must hold of each is in `witness.rs`.
+//! Sequences of random valid and invalid commands. `checker.rs` has the properties that each must
+//! keep.
 
 use std::collections::BTreeSet;
 
@@ -8,35 +9,35 @@ use proptest::prelude::*;
 use proptest::strategy::ValueTree;
 use proptest::test_runner::TestRunner;
 
-use crate::script::Play;
-use crate::witness::chain;
+use crate::checker::chain;
+use crate::script::Script;
 
-/// What is drawn for one command: which, and two choices.
+/// The random input for one command: its kind and two parameters.
 type Draw = (u8, u8, u8);
 
 fn draws() -> impl Strategy<Value = Vec<Draw>> {
     proptest::collection::vec((0..70_u8, any::<u8>(), any::<u8>()), 0..120)
 }
 
-/// A line of the script for a draw, in a state: mostly something that fits.
-fn command(play: &Play, (kind, a, b): Draw) -> String {
+/// Returns a script line for `draw`, which is usually valid in the current state.
+fn command(script: &Script, (kind, a, b): Draw) -> String {
     let shard = 1 + u64::from(a) % 2;
     let node = 1 + u64::from(b) % 5;
     let other = 1 + u64::from(a / 2) % 5;
     let at = format!("{shard}.{node}");
     let disk = |node: u64| {
-        let config = play.witness.state.config();
+        let config = script.checker.state.config();
         let info = config.and_then(|c| c.nodes.get(&NodeId::new(node)));
         info.map_or(u128::from(node) * 100, |i| i.disk.get())
     };
-    let members: Vec<u64> = chain(&play.witness.state, ShardId::new(shard))
+    let members: Vec<u64> = chain(&script.checker.state, ShardId::new(shard))
         .map(|c| c.members.iter().map(|m| m.node.get()).collect())
         .unwrap_or_default();
     let member = |choice: u8| {
         let at = usize::from(choice) % members.len().max(1);
         members.get(at).copied().unwrap_or(node)
     };
-    let record = play.witness.state.shard(ShardId::new(shard));
+    let record = script.checker.state.shard(ShardId::new(shard));
     let has_order = record.is_some_and(|record| !record.order().is_empty());
     match kind {
         0..=3 => format!("register {node} disk {}", disk(node)),
@@ -80,7 +81,10 @@ fn command(play: &Play, (kind, a, b): Draw) -> String {
         42 => format!("pause membership because {a}"),
         43 => "resume membership".to_owned(),
         44 => format!("note hold node {node}"),
-        45 => format!("stored {}", play.witness.state.position().version.get() / 2),
+        45 => format!(
+            "stored {}",
+            script.checker.state.position().version.get() / 2
+        ),
         46 => "by operator".to_owned(),
         47 => "by placement".to_owned(),
         48 => format!("drain {node}"),
@@ -107,27 +111,28 @@ fn command(play: &Play, (kind, a, b): Draw) -> String {
     }
 }
 
-fn play(replicas: usize, draws: &[Draw]) -> Play {
-    let mut play = Play::new();
-    let mut run = |line: &str| play.line(line).map(drop).expect("a command");
+fn run_draws(replicas: usize, draws: &[Draw]) -> Script {
+    let mut script = Script::new();
+    let mut run = |line: &str| script.line(line).map(drop).expect("a command");
     run(&format!("create {replicas} split m"));
     for draw in draws {
-        let line = command(&play, *draw);
-        play.line(&line).unwrap_or_else(|e| panic!("{line}: {e}"));
+        let line = command(&script, *draw);
+        script.line(&line).unwrap_or_else(|e| panic!("{line}: {e}"));
     }
-    play
+    script
 }
 
 proptest! {
     #[test]
     fn every_command_keeps_every_rule(replicas in 1..4_usize, draws in draws()) {
-        let play = play(replicas, &draws);
-        play.witness.every_version_reaches_the_newest();
-        play.witness.replays_alike();
+        let script = run_draws(replicas, &draws);
+        script.checker.assert_every_version_catches_up();
+        script.checker.assert_replay_is_deterministic();
     }
 }
 
-/// The property above means something only if the random commands get anywhere.
+/// Checks that the random commands reach enough of the state machine for the property to be
+/// meaningful.
 #[test]
 fn random_commands_reach_every_action_and_every_rule() {
     let mut runner = TestRunner::deterministic();
@@ -135,16 +140,16 @@ fn random_commands_reach_every_action_and_every_rule() {
     let mut rules = BTreeSet::new();
     for replicas in (1..4).cycle().take(600) {
         let tree = draws().new_tree(&mut runner).expect("draws");
-        let mut play = play(replicas, &tree.current());
-        actions.extend(play.witness.state.events().map(|e| e.action.clone()));
-        // Applied once more, each command of the log may be refused: with which rule?
-        play.by = Controller::Membership;
+        let mut script = run_draws(replicas, &tree.current());
+        actions.extend(script.checker.state.events().map(|e| e.action.clone()));
+        // Replay the commands to collect the rules that refuse them.
+        script.by = Controller::Membership;
         for draw in tree.current() {
-            let line = command(&play, draw);
-            let Some(reason) = play.line(&line).ok().and_then(|l| l.into_iter().next()) else {
+            let line = command(&script, draw);
+            let Some(reason) = script.line(&line).ok().and_then(|l| l.into_iter().next()) else {
                 continue;
             };
-            for rule in ["M1", "M2", "M3", "M4", "C4", "look again"] {
+            for rule in ["M1", "M2", "M3", "M4", "C4", "check the chain"] {
                 if reason.starts_with("refused") && reason.contains(rule) {
                     rules.insert(rule);
                 }

@@ -1,15 +1,17 @@
-//! Commands that come twice, late, or before their time.
+//! Commands that are duplicated, late or premature.
 
 use catena_master::state::{Applied, MasterState};
 
-use crate::script::Play;
+use crate::script::Script;
 
 fn outcomes(lines: &[&str]) -> Vec<String> {
-    let mut play = Play::new();
-    let told = lines.iter().flat_map(|l| play.line(l).expect("a command"));
-    let told = told.collect();
-    play.witness.replays_alike();
-    told
+    let mut script = Script::new();
+    let output = lines
+        .iter()
+        .flat_map(|l| script.line(l).expect("a command"));
+    let output = output.collect();
+    script.checker.assert_replay_is_deterministic();
+    output
 }
 
 #[test]
@@ -21,42 +23,42 @@ fn nothing_but_creation_is_possible_without_a_cluster() {
         "set lease_ms=300",
         "stored 1",
     ] {
-        let told = outcomes(&[line]);
+        let output = outcomes(&[line]);
         assert!(
-            told[0].starts_with("refused: there is no cluster yet"),
-            "{told:?}"
+            output[0].starts_with("refused: there is no cluster yet"),
+            "{output:?}"
         );
     }
     assert_eq!(MasterState::new().delta_since(Default::default()), None);
 }
 
 #[test]
-fn a_second_cluster_is_refused_and_the_same_one_is_kept() {
-    let told = outcomes(&["create 2", "create 2", "create 2 cluster 8"]);
-    assert_eq!(told[1], "kept");
-    assert!(told[2].starts_with("refused: the masters have cluster"));
+fn a_second_cluster_is_refused_and_creation_is_idempotent() {
+    let output = outcomes(&["create 2", "create 2", "create 2 cluster 8"]);
+    assert_eq!(output[1], "kept");
+    assert!(output[2].starts_with("refused: the masters already have cluster"));
 }
 
 #[test]
-fn limits_are_refused_before_anything_is_done() {
+fn commands_that_exceed_limits_are_refused() {
     for line in ["create 0", "create 8", "create 2 split b a"] {
         assert!(outcomes(&[line])[0].starts_with("refused"), "{line}");
     }
-    let told = outcomes(&[
+    let output = outcomes(&[
         "create 2",
         "register 0",
         "register 1 port 0",
         "set lease_ms=5",
     ]);
     assert!(
-        told[1..].iter().all(|t| t.starts_with("refused")),
-        "{told:?}"
+        output[1..].iter().all(|t| t.starts_with("refused")),
+        "{output:?}"
     );
 }
 
 #[test]
 fn every_command_that_is_applied_again_changes_nothing() {
-    let mut play = Play::new();
+    let mut script = Script::new();
     for line in [
         "create 2",
         "register 1",
@@ -74,15 +76,15 @@ fn every_command_that_is_applied_again_changes_nothing() {
         "pause membership",
         "stored 5",
     ] {
-        let told = play.line(line).expect("a command");
-        assert!(!told[0].starts_with("refused"), "{line}: {told:?}");
+        let output = script.line(line).expect("a command");
+        assert!(!output[0].starts_with("refused"), "{line}: {output:?}");
     }
-    // The whole log once more, at the end: what an old leader may have left behind.
-    let log = play.witness.log.clone();
-    let before = play.witness.state.config().cloned();
+    // Replay the whole log, as if an old leader's proposals arrived late.
+    let log = script.checker.log.clone();
+    let before = script.checker.state.config().cloned();
     for command in log {
-        let applied = play.witness.apply(command);
+        let applied = script.checker.apply(command);
         assert!(!matches!(applied, Applied::Changed(_)), "{applied:?}");
     }
-    assert_eq!(play.witness.state.config().cloned(), before);
+    assert_eq!(script.checker.state.config().cloned(), before);
 }

@@ -1,27 +1,27 @@
-//! Golden transcripts: each file in `scenarios/` is a story of the master's state with its complete output.
+//! Golden transcripts: each file in `scenarios/` lists commands with their complete output.
 //!
-//! `UPDATE=1 cargo test -p catena-master --test state` rewrites them; whoever does so can explain the difference.
+//! `UPDATE=1 cargo test --workspace --test state` rewrites them. Review the diff.
 
 use std::path::Path;
 
-use crate::script::Play;
+use crate::script::Script;
 use crate::transcripts;
 
 #[test]
-fn every_scenario_gives_its_transcript() {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/state/scenarios");
-    transcripts::check(&folder, play);
+fn every_scenario_matches_its_transcript() {
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/state/scenarios");
+    transcripts::check(&dir, run);
 }
 
-fn play(text: &str) -> Result<String, String> {
-    let mut play = Play::new();
+fn run(text: &str) -> Result<String, String> {
+    let mut script = Script::new();
     let mut out = String::new();
     for (at, line) in text.lines().enumerate() {
         if line.starts_with('#') || line.is_empty() {
             out += &format!("{line}\n");
         } else if let Some(command) = line.strip_prefix("> ") {
             out += &format!("{line}\n");
-            let lines = play
+            let lines = script
                 .line(command)
                 .map_err(|e| format!("line {}: {e}", at + 1))?;
             for line in lines {
@@ -29,7 +29,7 @@ fn play(text: &str) -> Result<String, String> {
             }
         }
     }
-    play.witness.every_version_reaches_the_newest();
-    play.witness.replays_alike();
+    script.checker.assert_every_version_catches_up();
+    script.checker.assert_replay_is_deterministic();
     Ok(out)
 }

@@ -1,4 +1,5 @@
-//! The small language of the scenarios and of the table: one command a line, and what comes of it in words.
+//! The script language of the scenarios and the table: one command per line, with its result as
+//! text.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,30 +19,30 @@ use catena_proto::ids::{
 
 use catena_proto::level::Level;
 
-use crate::witness::{Witness, chain};
+use crate::checker::{CheckedState, chain};
 
-/// Plays a script and shows what came of each line.
-pub(crate) struct Play {
-    pub(crate) witness: Witness,
+/// A script interpreter over a checked state.
+pub(crate) struct Script {
+    pub(crate) checker: CheckedState,
     pub(crate) by: Controller,
     events_shown: u64,
 }
 
-/// The disk that a node of these scripts has unless the script says otherwise: node 3 has disk 300.
+/// Returns the default disk of a node in scripts: node 3 has disk 300.
 pub(crate) fn disk_of(node: NodeId) -> DiskId {
     DiskId::new(u128::from(node.get()) * 100)
 }
 
-impl Play {
+impl Script {
     pub(crate) fn new() -> Self {
         Self {
-            witness: Witness::default(),
+            checker: CheckedState::default(),
             by: Controller::Membership,
             events_shown: 0,
         }
     }
 
-    /// One line; the lines that it gives.
+    /// Runs one line, and returns its output.
     pub(crate) fn line(&mut self, line: &str) -> Result<Vec<String>, String> {
         let (line, cause) = line.split_once(" because ").unwrap_or((line, "a test"));
         let words: Vec<&str> = line.split_whitespace().collect();
@@ -59,24 +60,24 @@ impl Play {
                 return Ok(Vec::new());
             }
             "restore" => {
-                self.witness.restore();
+                self.checker.restore();
                 return Ok(Vec::new());
             }
             "show" => return Ok(self.show()),
             "events" => return Ok(self.events()),
             "since" => {
                 let position = position(rest.first().ok_or("since VERSION")?)?;
-                return Ok(vec![match self.witness.state.delta_since(position) {
-                    Some(delta) => shown_delta(&delta),
-                    None => "no way is known from there".into(),
+                return Ok(vec![match self.checker.state.delta_since(position) {
+                    Some(delta) => format_delta(&delta),
+                    None => "no delta from that version".into(),
                 }]);
             }
             _ => {}
         }
         let change = self.change(verb, rest)?;
         Ok(vec![
-            match self.witness.run(self.by.clone(), cause, change) {
-                Applied::Changed(delta) => shown_delta(&delta),
+            match self.checker.run(self.by.clone(), cause, change) {
+                Applied::Changed(delta) => format_delta(&delta),
                 Applied::Kept => "kept".into(),
                 Applied::Refused(reason) => format!("refused: {reason}"),
             },
@@ -119,23 +120,23 @@ impl Play {
             }
             "confirm" => {
                 let (shard, node) = pair(first)?;
-                let stint = self.stint(shard, node);
+                let period = self.period(shard, node);
                 Change::ConfirmInSync {
                     shard,
                     node,
                     epoch: self.epoch(shard, words)?,
-                    joined_epoch: option(words, "joined")?.map_or(stint.1, Epoch::new),
-                    disk: option(words, "disk")?.map_or(stint.0, |d| DiskId::new(d.into())),
+                    joined_epoch: option(words, "joined")?.map_or(period.1, Epoch::new),
+                    disk: option(words, "disk")?.map_or(period.0, |d| DiskId::new(d.into())),
                 }
             }
             "lose" => {
                 let (shard, node) = pair(first)?;
-                let stint = self.stint(shard, node);
+                let period = self.period(shard, node);
                 Change::LoseSync {
                     shard,
                     node,
-                    joined_epoch: option(words, "joined")?.map_or(stint.1, Epoch::new),
-                    disk: stint.0,
+                    joined_epoch: option(words, "joined")?.map_or(period.1, Epoch::new),
+                    disk: period.0,
                 }
             }
             "remove" | "append" | "reissue" | "recover" => {
@@ -186,7 +187,7 @@ impl Play {
             },
             "adopt" => {
                 let shard = ShardId::new(number(first)?);
-                let held = chain(&self.witness.state, shard).ok_or("no such shard")?;
+                let held = chain(&self.checker.state, shard).ok_or("no such shard")?;
                 let epoch = self.epoch(shard, words)?;
                 let nodes = words.iter().skip_while(|w| **w != "members").skip(1);
                 let member = |word: &&str| {
@@ -253,9 +254,10 @@ impl Play {
         })
     }
 
-    /// `rollout begin lease_ms=300`, and `widen 1 3`, `finish`, `back`, `pause`, `resume` of the newest settings.
+    /// Parses a rollout step: `begin lease_ms=300`, or `widen 1 3`, `finish`, `back`, `pause` or
+    /// `resume` for the newest settings.
     fn rollout(&self, verb: &str, words: &[&str]) -> Result<RolloutStep, String> {
-        let newest = self.witness.state.settings_versions().next_back();
+        let newest = self.checker.state.settings_versions().next_back();
         let newest = newest.map_or(SettingsVersion::ZERO, |entry| entry.settings.version);
         let version = option(words, "version")?.map_or(newest, SettingsVersion::new);
         Ok(match verb {
@@ -283,7 +285,8 @@ impl Play {
         })
     }
 
-    /// A chain's step: `remove 3 dead by 1 witness 2, 2 unsynced`, `append 4`, `reissue`, `recover 2`.
+    /// Parses a chain step: `remove 3 dead by 1 witness 2, 2 unsynced`, `append 4`, `reissue` or
+    /// `recover 2`.
     pub(crate) fn step(&self, shard: ShardId, text: &str) -> Result<ChainStep, String> {
         let (verb, rest) = text.split_once(' ').unwrap_or((text, ""));
         let words: Vec<&str> = rest.split_whitespace().collect();
@@ -312,7 +315,7 @@ impl Play {
         let words: Vec<&str> = text.split_whitespace().collect();
         let node = NodeId::new(number(words.first().ok_or("a removal names a node")?)?);
         let by = option(&words, "by")?.map(NodeId::new);
-        let named = || by.ok_or("by whom?");
+        let named = || by.ok_or("expected `by NODE`");
         let (early, late) = (Duration::from_secs(1), Duration::from_secs(2));
         let evidence = match words.get(1) {
             Some(&"dead") => Evidence::SeemsDead {
@@ -339,25 +342,25 @@ impl Play {
         Ok(Removal { node, evidence })
     }
 
-    /// The chain's present epoch, or the one after the word `epoch`.
+    /// Returns the number after the word `epoch`, or else the chain's current epoch.
     fn epoch(&self, shard: ShardId, words: &[&str]) -> Result<Epoch, String> {
-        let held = chain(&self.witness.state, shard).map(|c| c.epoch);
+        let held = chain(&self.checker.state, shard).map(|c| c.epoch);
         Ok(option(words, "epoch")?.map_or(held.unwrap_or_default(), Epoch::new))
     }
 
-    /// The registered disk, or the one after the word `disk`.
+    /// Returns the number after the word `disk`, or else the node's default disk.
     fn disk(&self, node: NodeId, words: &[&str]) -> Result<DiskId, String> {
         Ok(option(words, "disk")?.map_or(disk_of(node), |d| DiskId::new(d.into())))
     }
 
-    fn stint(&self, shard: ShardId, node: NodeId) -> (DiskId, Epoch) {
-        let entry = chain(&self.witness.state, shard)
+    fn period(&self, shard: ShardId, node: NodeId) -> (DiskId, Epoch) {
+        let entry = chain(&self.checker.state, shard)
             .and_then(|c| c.members.iter().find(|m| m.node == node));
         entry.map_or((disk_of(node), Epoch::ZERO), |m| (m.disk, m.joined_epoch))
     }
 
     fn show(&self) -> Vec<String> {
-        let state = &self.witness.state;
+        let state = &self.checker.state;
         let Some(config) = state.config() else {
             return vec!["no cluster".into()];
         };
@@ -379,7 +382,7 @@ impl Play {
             lines.push(format!("frozen: {frozen:?}"));
         }
         for (shard, record) in state.shards() {
-            let mut line = format!("shard {shard}: {}", self.shown_chain(*shard));
+            let mut line = format!("shard {shard}: {}", self.format_chain(*shard));
             let learners = config.learners.iter().filter(|l| l.shard == *shard);
             if !record.order().is_empty() {
                 line += &format!(", to be {}", list(record.order()));
@@ -401,17 +404,18 @@ impl Play {
         lines
     }
 
-    /// Epoch and members; `*` in sync, `+` the stint began in this epoch.
-    pub(crate) fn shown_chain(&self, shard: ShardId) -> String {
-        let state = &self.witness.state;
+    /// Formats the epoch and members. `*` marks a member in sync, and `+` one that joined in this
+    /// epoch.
+    pub(crate) fn format_chain(&self, shard: ShardId) -> String {
+        let state = &self.checker.state;
         let Some(chain) = chain(state, shard) else {
             return "no chain".into();
         };
-        format!("epoch {}, {}", chain.epoch, self.shown_members(shard))
+        format!("epoch {}, {}", chain.epoch, self.format_members(shard))
     }
 
-    pub(crate) fn shown_members(&self, shard: ShardId) -> String {
-        let state = &self.witness.state;
+    pub(crate) fn format_members(&self, shard: ShardId) -> String {
+        let state = &self.checker.state;
         let (Some(chain), Some(record)) = (chain(state, shard), state.shard(shard)) else {
             return "no chain".into();
         };
@@ -438,7 +442,7 @@ impl Play {
 
     fn events(&mut self) -> Vec<String> {
         let fresh: Vec<&Event> = self
-            .witness
+            .checker
             .state
             .events()
             .filter(|e| e.no > self.events_shown)
@@ -464,8 +468,8 @@ impl Play {
     }
 }
 
-/// The rule that a refusal names; `–` for what makes no sense.
-pub(crate) fn shown_refusal(reason: &Refused) -> String {
+/// Returns the rule that a refusal names, or `–` for an invalid command.
+pub(crate) fn format_refusal(reason: &Refused) -> String {
     match reason {
         Refused::Rule { rule, .. } => rule.clone(),
         Refused::EpochMoved { .. } => "epoch".into(),
@@ -473,8 +477,8 @@ pub(crate) fn shown_refusal(reason: &Refused) -> String {
     }
 }
 
-fn shown_delta(delta: &Delta) -> String {
-    let items: Vec<String> = delta.items.iter().map(shown_item).collect();
+fn format_delta(delta: &Delta) -> String {
+    let items: Vec<String> = delta.items.iter().map(format_item).collect();
     format!(
         "version {} to {}: {}",
         delta.base.version,
@@ -487,7 +491,7 @@ fn shown_delta(delta: &Delta) -> String {
     )
 }
 
-fn shown_item(item: &DeltaItem) -> String {
+fn format_item(item: &DeltaItem) -> String {
     match item {
         DeltaItem::Chain(ChainConfig {
             shard,
@@ -551,7 +555,7 @@ fn list(nodes: &[NodeId]) -> String {
 }
 
 fn pair(text: &str) -> Result<(ShardId, NodeId), String> {
-    let (shard, node) = text.split_once('.').ok_or("SHARD.NODE is wanted")?;
+    let (shard, node) = text.split_once('.').ok_or("expected SHARD.NODE")?;
     Ok((ShardId::new(number(shard)?), NodeId::new(number(node)?)))
 }
 
@@ -570,5 +574,6 @@ fn option(words: &[&str], name: &str) -> Result<Option<u64>, String> {
 }
 
 fn number(text: &str) -> Result<u64, String> {
-    text.parse().map_err(|_| format!("`{text}` is no number"))
+    text.parse()
+        .map_err(|_| format!("`{text}` is not a number"))
 }

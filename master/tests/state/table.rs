@@ -1,4 +1,5 @@
-//! The table in `docs/internals/protocol.md`, "The next shape of a chain": every cell of it is what the state machine does.
+//! Checks every cell of the reconfiguration tables in `docs/internals/protocol.md` against the
+//! state machine.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -7,13 +8,13 @@ use catena_master::state::{Applied, Change, Controller, StepContext, next_chain_
 use catena_proto::config::ChainPhase;
 use catena_proto::ids::{NodeId, ShardId};
 
-use crate::script::{Play, shown_refusal};
-use crate::witness::chain;
+use crate::checker::chain;
+use crate::script::{Script, format_refusal};
 
 const SHARD: ShardId = ShardId::new(1);
 /// The longest chain in the table; longer ones show nothing new.
 const MEMBERS: u64 = 3;
-/// Outside of every chain of the table; it follows as a learner.
+/// A learner that is outside every chain of the table.
 const JOINER: u64 = 9;
 const STEPS: [&str; 11] = [
     "remove 1",
@@ -30,17 +31,17 @@ const STEPS: [&str; 11] = [
 ];
 
 #[test]
-fn the_table_of_shapes_is_complete_and_true() {
+fn the_reconfiguration_table_matches_the_code() {
     let mut expected = vec![row("chain", STEPS.map(|s| format!("`{s}`")).into_iter())];
     for phase in [ChainPhase::Serving, ChainPhase::Creating] {
         for members in 1..=MEMBERS {
             for mask in (0..1_u64 << members).rev() {
                 let in_sync: BTreeSet<u64> =
                     (1..=members).filter(|n| mask >> (n - 1) & 1 == 1).collect();
-                let label = situation(phase, members, &in_sync).shown_members(SHARD);
+                let label = setup(phase, members, &in_sync).format_members(SHARD);
                 let cells = STEPS.map(|step| {
-                    let mut play = situation(phase, members, &in_sync);
-                    format!("`{}`", cell(&mut play, step, members, &in_sync))
+                    let mut script = setup(phase, members, &in_sync);
+                    format!("`{}`", cell(&mut script, step, members, &in_sync))
                 });
                 expected.push(row(&format!("`{label}`"), cells.into_iter()));
             }
@@ -49,9 +50,9 @@ fn the_table_of_shapes_is_complete_and_true() {
     compare("| chain |", expected.iter().map(String::as_str));
 }
 
-/// The second table: conditions that the first one takes as met. Each row is played as it stands.
+/// Runs each row of the second table, which covers the conditions that the first one assumes.
 #[test]
-fn the_table_of_conditions_is_true() {
+fn the_conditions_table_matches_the_code() {
     let page = page();
     let rows: Vec<&str> = table(&page, "| before |").into_iter().skip(1).collect();
     assert!(rows.len() > 20, "the table has its rows: {}", rows.len());
@@ -59,7 +60,7 @@ fn the_table_of_conditions_is_true() {
     for line in rows {
         let cells: Vec<&str> = line.trim_matches('|').split('|').map(str::trim).collect();
         let [before, step, outcome, _why] = cells[..] else {
-            panic!("four cells are wanted: {line}");
+            panic!("expected four cells: {line}");
         };
         let found = condition(before, step);
         if outcome.trim_matches('`') != found {
@@ -69,7 +70,8 @@ fn the_table_of_conditions_is_true() {
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
-/// `before` is a chain, and commands of the script behind semicolons.
+/// Returns the outcome of `step`. `before` is a chain, followed by script commands after
+/// semicolons.
 fn condition(before: &str, step: &str) -> String {
     let mut parts = before.split(';').map(|part| part.trim().trim_matches('`'));
     let label = parts.next().expect("a chain");
@@ -80,10 +82,10 @@ fn condition(before: &str, step: &str) -> String {
     let members: Vec<&str> = members.split(' ').collect();
     let in_sync = members.iter().filter_map(|m| m.strip_suffix('*'));
     let in_sync = in_sync.map(|m| m.parse().expect("a node")).collect();
-    let mut play = situation(phase, members.len() as u64, &in_sync);
-    play.by = Controller::Operator;
+    let mut script = setup(phase, members.len() as u64, &in_sync);
+    script.by = Controller::Operator;
     for command in parts {
-        let lines = play
+        let lines = script
             .line(command)
             .unwrap_or_else(|e| panic!("{command}: {e}"));
         assert!(
@@ -92,21 +94,21 @@ fn condition(before: &str, step: &str) -> String {
         );
     }
     let step = step.trim_matches('`');
-    play.by = if step.ends_with(" by operator") {
+    script.by = if step.ends_with(" by operator") {
         Controller::Operator
     } else {
         Controller::Membership
     };
-    apply(&mut play, step.trim_end_matches(" by operator"))
+    apply(&mut script, step.trim_end_matches(" by operator"))
 }
 
-/// What becomes of a step of the first table. Removals have the evidence that their members call for.
-fn cell(play: &mut Play, step: &str, members: u64, in_sync: &BTreeSet<u64>) -> String {
+/// Returns the outcome of a step of the first table, with suitable evidence for each removal.
+fn cell(script: &mut Script, step: &str, members: u64, in_sync: &BTreeSet<u64>) -> String {
     let Some(gone) = step.strip_prefix("remove ") else {
         if step == "recover 1" {
-            play.by = Controller::Operator;
+            script.by = Controller::Operator;
         }
-        return apply(play, step);
+        return apply(script, step);
     };
     let gone: Vec<u64> = gone
         .split(' ')
@@ -117,47 +119,49 @@ fn cell(play: &mut Play, step: &str, members: u64, in_sync: &BTreeSet<u64>) -> S
         .iter()
         .map(|n| match (in_sync.contains(n), peer) {
             (true, Some(peer)) => format!("{n} lives by {peer}"),
-            // Nobody could say that it lives or is dead.
+            // No in-sync member stays to provide evidence.
             (true, None) => format!("{n} dead by {n}"),
             (false, _) => format!("{n} unsynced"),
         })
         .collect();
-    apply(play, &format!("remove {}", removals.join(", ")))
+    apply(script, &format!("remove {}", removals.join(", ")))
 }
 
-fn apply(play: &mut Play, step: &str) -> String {
-    let held = chain(&play.witness.state, SHARD).expect("a chain").clone();
+fn apply(script: &mut Script, step: &str) -> String {
+    let held = chain(&script.checker.state, SHARD)
+        .expect("a chain")
+        .clone();
     let change = if step == "begin serving" {
         Change::BeginServing {
             shard: SHARD,
             expected_epoch: held.epoch,
         }
     } else {
-        let step = play.step(SHARD, step).expect("a step");
+        let step = script.step(SHARD, step).expect("a step");
         Change::ReconfigureChain {
             shard: SHARD,
             expected_epoch: held.epoch,
             step,
         }
     };
-    let before = play.witness.state.clone();
-    let applied = play
-        .witness
-        .run(play.by.clone(), "the table", change.clone());
+    let before = script.checker.state.clone();
+    let applied = script
+        .checker
+        .run(script.by.clone(), "the table", change.clone());
     if let Change::ReconfigureChain { step, .. } = &change {
-        // The function by itself says the same as the state that it drives.
+        // The pure function must agree with the state machine.
         let config = before.config().expect("a cluster");
         let facts = StepContext {
             in_sync: before.shard(SHARD).expect("a record").in_sync(),
-            by: &play.by,
+            by: &script.by,
             nodes: &config.nodes,
             learners: &config.learners,
         };
-        let next = chain(&play.witness.state, SHARD).expect("a chain");
+        let next = chain(&script.checker.state, SHARD).expect("a chain");
         match (&applied, next_chain_config(&held, step, &facts)) {
-            (Applied::Refused(reason), Err(said)) => assert_eq!(*reason, said),
+            (Applied::Refused(reason), Err(expected)) => assert_eq!(*reason, expected),
             (Applied::Changed(_), Ok(shape)) => assert_eq!(*next, shape),
-            // What an operator wants is looked at before the shape is.
+            // Operator requests are checked before the reconfiguration rules.
             (Applied::Refused(reason), Ok(_)) => {
                 let record = before.shard(SHARD).expect("a record");
                 assert!(!record.unwanted().is_empty(), "{reason}");
@@ -166,16 +170,16 @@ fn apply(play: &mut Play, step: &str) -> String {
         }
     }
     match applied {
-        Applied::Refused(reason) => shown_refusal(&reason),
-        _ => play.shown_members(SHARD),
+        Applied::Refused(reason) => format_refusal(&reason),
+        _ => script.format_members(SHARD),
     }
 }
 
-/// A chain of `members` members, of which these are in sync, and a learner outside.
-fn situation(phase: ChainPhase, members: u64, in_sync: &BTreeSet<u64>) -> Play {
-    let mut play = Play::new();
+/// Builds a chain of `members` members with the given ones in sync, and one learner.
+fn setup(phase: ChainPhase, members: u64, in_sync: &BTreeSet<u64>) -> Script {
+    let mut script = Script::new();
     let mut run = |line: &str| {
-        let lines = play.line(line).expect("a command");
+        let lines = script.line(line).expect("a command");
         assert!(!lines[0].starts_with("refused"), "{line}: {lines:?}");
     };
     run(&format!("create {members}"));
@@ -199,10 +203,10 @@ fn situation(phase: ChainPhase, members: u64, in_sync: &BTreeSet<u64>) -> Play {
             run(&format!("lose 1.{node}"));
         }
     }
-    let record = play.witness.state.shard(SHARD).expect("a record");
-    let as_asked: BTreeSet<u64> = record.in_sync().iter().map(|n: &NodeId| n.get()).collect();
-    assert_eq!(as_asked, *in_sync);
-    play
+    let record = script.checker.state.shard(SHARD).expect("a record");
+    let actual: BTreeSet<u64> = record.in_sync().iter().map(|n: &NodeId| n.get()).collect();
+    assert_eq!(actual, *in_sync);
+    script
 }
 
 fn row(label: &str, cells: impl Iterator<Item = String>) -> String {
@@ -215,7 +219,7 @@ fn page() -> String {
     std::fs::read_to_string(path).expect("the page")
 }
 
-/// The lines of the table that begins with `head`, without the rule below its heading.
+/// Returns the lines of the table that starts with `head`, without the separator line.
 fn table<'a>(page: &'a str, head: &str) -> Vec<&'a str> {
     page.lines()
         .skip_while(|line| !line.starts_with(head))
@@ -241,7 +245,7 @@ fn compare<'a>(head: &str, expected: impl Iterator<Item = &'a str>) {
     }
     for (label, line) in &written {
         if !expected.contains_key(label) {
-            wrong.push(format!("a row too much: {line}"));
+            wrong.push(format!("unexpected row: {line}"));
         }
     }
     assert!(

@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn masters_change_one_at_a_time_and_a_change_can_be_taken_back() {
+    fn masters_change_one_at_a_time_and_an_addition_can_be_canceled() {
         let id = MasterId::new;
         let mut membership = membership(&[1, 2, 3], &[1, 2, 3]);
         let added = membership.add(id(4)).expect("the limit is not reached");
@@ -293,7 +293,7 @@ mod tests {
             membership
                 .add(id(3))
                 .expect_err("it votes")
-                .contains("votes already")
+                .contains("already a voter")
         );
     }
 }

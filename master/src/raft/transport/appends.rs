@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn each_message_gets_its_own_answer_from_either_release_after_one_was_given_up() {
+    async fn responses_match_requests_after_a_canceled_call_with_or_without_streams() {
         for has_streams in [true, false] {
             let incoming = TcpIncoming::bind(([127, 0, 0, 1], 0).into()).expect("a port");
             let addr = format!("http://{}", incoming.local_addr().expect("an address"));

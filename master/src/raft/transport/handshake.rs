@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn an_emptied_folder_is_told_that_its_number_votes_elsewhere() {
+    fn a_wiped_directory_is_detected_by_its_id() {
         let others = [knows(1, 10, (1, 4), &[(1, 10), (2, 20), (3, 30)])];
         let emptied = knows(2, 21, (0, 0), &[]);
         assert_eq!(
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn only_newer_members_say_that_a_master_was_removed() {
+    fn only_a_newer_membership_shows_a_removal() {
         let without = [knows(1, 10, (1, 9), &[(1, 10), (3, 30)])];
         let removed = knows(2, 20, (1, 4), &[(1, 10), (2, 20), (3, 30)]);
         assert_eq!(
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn a_moved_master_is_found_and_a_stranger_with_its_number_is_not_followed() {
+    fn a_new_address_counts_only_with_the_same_directory_id() {
         let book = AddressBook::default();
         let member = node(20);
         let mut moved = knows(2, 20, (1, 1), &[]);

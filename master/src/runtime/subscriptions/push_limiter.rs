@@ -116,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_message_of_any_size_leaves_and_then_nothing_for_a_while() {
+    fn an_oversized_message_passes_and_uses_up_the_budget() {
         let budget = ByteBudget::new();
         assert!(budget.allows(1 << 30));
         assert!(!budget.allows(1 << 20));
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn pushes_leave_slower_with_each_second_of_pressure_and_faster_with_each_one_without() {
+    fn backoff_doubles_under_overload_and_halves_afterward() {
         let at = Mono::from_millis;
         let mut limiter = PushLimiter::new(at(0));
         let (calm, slow) = (Duration::ZERO, STEP_DURATION_MAX * 2);

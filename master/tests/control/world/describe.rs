@@ -8,13 +8,13 @@ use catena_proto::ids::NodeId;
 use super::World;
 
 impl World {
-    /// Appends the answer of `catena why` to the transcript.
-    pub(crate) fn why(&mut self, thing: Target) {
+    /// Appends the output of `catena why` to the transcript.
+    pub(crate) fn why(&mut self, target: Target) {
         let (now, wall) = (self.mono(), self.wall());
         let (state, observed) = (&self.state, self.leader.observed());
         let found = compare(state, observed, now);
         let Some(why) = explain(
-            thing,
+            target,
             state,
             observed,
             &found,
@@ -22,7 +22,7 @@ impl World {
             now,
             wall,
         ) else {
-            let _ = writeln!(self.transcript, "  there is no {thing}");
+            let _ = writeln!(self.transcript, "  there is no {target}");
             return;
         };
         let _ = writeln!(self.transcript, "  {}", why.state);

@@ -1,4 +1,4 @@
-//! Masters that come, go, move and forget.
+//! Membership changes: masters that are added, removed, moved, wiped or restored.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -7,9 +7,9 @@ use catena_master::raft::{Fatal, InitMode, MembershipChange, MembershipError, Pr
 use catena_proto::ids::MasterId;
 use tokio::net::TcpListener;
 
-use crate::kit::{Masters, create, master, note, subjects, wait};
+use crate::harness::{Masters, create, master, note, subjects, wait};
 
-/// Changes the masters by whoever leads, until it is done.
+/// Submits a change to the current leader until it succeeds.
 async fn change(masters: &Masters, change: MembershipChange) {
     let until_done = async {
         loop {
@@ -44,7 +44,7 @@ async fn wait_voters(masters: &Masters, ids: &[u64]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_dead_master_is_replaced_and_learns_of_it_when_it_comes_back() {
+async fn a_replaced_master_exits_when_it_comes_back() {
     let mut masters = Masters::start(3).await;
     masters.propose(&create()).await;
     masters.propose(&note("one")).await;
@@ -60,17 +60,21 @@ async fn a_dead_master_is_replaced_and_learns_of_it_when_it_comes_back() {
     assert_eq!(subjects(&state), ["one", "two"]);
 
     masters.restart(dead).await.expect("it starts");
-    let told = wait("it is told", masters.raft(dead).failed()).await;
+    let fatal = wait(
+        "it detects that it is no member",
+        masters.raft(dead).failed(),
+    )
+    .await;
     assert!(
-        matches!(&told, Fatal::Outside(reason) if reason.contains("removed")),
-        "{told}"
+        matches!(&fatal, Fatal::Outside(reason) if reason.contains("removed")),
+        "{fatal}"
     );
-    assert_eq!(told.exit_status(), 3);
+    assert_eq!(fatal.exit_status(), 3);
     masters.stop_all().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_emptied_folder_gives_no_vote_and_no_majority() {
+async fn a_wiped_master_does_not_count_toward_a_majority() {
     let mut masters = Masters::start(3).await;
     masters.propose(&create()).await;
     let leader = masters.leader().await;
@@ -81,12 +85,16 @@ async fn an_emptied_folder_gives_no_vote_and_no_majority() {
         let listener = masters.prepare(emptied).await;
         let config = masters.config(emptied, Some(beginning));
         masters.run(config, listener).await.expect("it starts");
-        let told = wait("it is told", masters.raft(emptied).failed()).await;
+        let fatal = wait(
+            "it detects that it is no member",
+            masters.raft(emptied).failed(),
+        )
+        .await;
         assert!(
-            matches!(&told, Fatal::Outside(reason) if reason.contains("another folder")),
-            "{told}"
+            matches!(&fatal, Fatal::Outside(reason) if reason.contains("another data directory")),
+            "{fatal}"
         );
-        // Its server goes on in this test. It must not help the leader to a majority.
+        // Its server keeps running in this test, and must not count toward the majority.
         if masters.running.contains_key(&stopped) {
             masters.stop(stopped).await;
         }
@@ -104,7 +112,7 @@ async fn an_emptied_folder_gives_no_vote_and_no_majority() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_leader_hands_over_and_may_then_be_removed() {
+async fn the_leader_transfers_leadership_and_can_be_removed() {
     let mut masters = Masters::start(3).await;
     masters.propose(&create()).await;
     for _ in 0..2 {
@@ -125,7 +133,7 @@ async fn the_leader_hands_over_and_may_then_be_removed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn masters_that_have_all_moved_find_each_other_by_their_lists() {
+async fn masters_that_have_all_moved_reconnect_through_their_configs() {
     let mut masters = Masters::start(3).await;
     masters.propose(&create()).await;
     masters.propose(&note("one")).await;
@@ -155,7 +163,7 @@ async fn masters_that_have_all_moved_find_each_other_by_their_lists() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    wait("everybody knows where they are", moved).await;
+    wait("the membership has the new addresses", moved).await;
     masters.stop_all().await;
 }
 

@@ -1,4 +1,4 @@
-//! Applies commands and holds each outcome to what must be true of every one, whatever the command.
+//! Applies commands and checks the properties that must hold after every command.
 
 use std::collections::BTreeSet;
 
@@ -6,20 +6,20 @@ use catena_master::state::{Applied, ChainStep, Change, Command, Controller, Mast
 use catena_proto::config::{Acceptance, ChainConfig, ChainPhase, ClusterConfig, Member};
 use catena_proto::ids::{NodeId, ShardId};
 
-/// A state that is watched. Panics when a promise is broken.
+/// A state that panics when a command violates a property.
 #[derive(Default)]
-pub(crate) struct Witness {
+pub(crate) struct CheckedState {
     pub(crate) state: MasterState,
-    /// What the commands began with: nothing, or a restored state.
+    /// The initial state: empty or restored.
     first: MasterState,
-    /// Every command so far.
+    /// All commands applied.
     pub(crate) log: Vec<Command>,
-    /// What a node saw at each version, brought along by deltas alone.
+    /// The config of a node at each version, built from deltas alone.
     pub(crate) seen: Vec<ClusterConfig>,
 }
 
-impl Witness {
-    /// The masters are lost, and this state is what their backup held.
+impl CheckedState {
+    /// Replaces the state with a restored copy of itself.
     pub(crate) fn restore(&mut self) {
         let at = WallMs(1_000 * (self.log.len() as u64 + 1));
         self.state = self.state.restored(at).expect("it has chains");
@@ -49,12 +49,12 @@ impl Witness {
             Applied::Kept => assert_eq!(before.config(), self.state.config()),
             Applied::Refused(_) => assert_eq!(before, self.state, "a refusal leaves no trace"),
         }
-        events_are_dense_and_told(&before, &self.state, &command);
+        assert_events_are_logged(&before, &self.state, &command);
         for (shard, record) in self.state.shards() {
             let after = chain(&self.state, *shard).expect("a record has a chain");
             if let Some(held) = chain(&before, *shard) {
                 let was = before.shard(*shard).expect("it was there").in_sync();
-                chain_moves_by_the_rules(held, after, was, record.in_sync(), &command);
+                assert_chain_rules(held, after, was, record.in_sync(), &command);
             }
         }
         let mut twice = self.state.clone();
@@ -67,7 +67,7 @@ impl Witness {
         applied
     }
 
-    /// A node at the version before takes the delta, item by item, and sees what the master sees.
+    /// Applies the delta to a node's previous config, and checks that it equals the master's.
     fn follow(&mut self, delta: &catena_proto::config::Delta) {
         let config = self.state.config().expect("it changed");
         let empty = ClusterConfig::empty(config.cluster);
@@ -85,13 +85,13 @@ impl Witness {
         assert_eq!(
             version(&node),
             self.seen.last().map(version).unwrap_or_default().next(),
-            "one version on"
+            "the version rises by one"
         );
         self.seen.push(node);
     }
 
-    /// Whoever saw any version of the history comes to the newest state in one delta.
-    pub(crate) fn every_version_reaches_the_newest(&self) {
+    /// Checks that one delta leads from every past version to the newest.
+    pub(crate) fn assert_every_version_catches_up(&self) {
         let Some(newest) = self.state.config() else {
             return;
         };
@@ -104,14 +104,15 @@ impl Witness {
         }
     }
 
-    /// The same commands give the same state, also from a snapshot taken anywhere on the way.
-    pub(crate) fn replays_alike(&self) {
+    /// Checks that replaying the log gives the same state, even through a snapshot after each
+    /// command.
+    pub(crate) fn assert_replay_is_deterministic(&self) {
         let mut replica = self.first.clone();
         for command in &self.log {
             let text = serde_json::to_string(command).expect("a command is JSON");
-            replica.apply(&serde_json::from_str(&text).expect("as it was"));
+            replica.apply(&serde_json::from_str(&text).expect("it deserializes"));
             let snapshot = serde_json::to_vec(&replica).expect("a state is JSON");
-            let read: MasterState = serde_json::from_slice(&snapshot).expect("as it was");
+            let read: MasterState = serde_json::from_slice(&snapshot).expect("it deserializes");
             assert_eq!(read, replica, "a snapshot is the state");
             replica = read;
         }
@@ -123,7 +124,7 @@ pub(crate) fn chain(state: &MasterState, shard: ShardId) -> Option<&ChainConfig>
     state.config()?.chains.get(&shard)
 }
 
-fn events_are_dense_and_told(before: &MasterState, after: &MasterState, command: &Command) {
+fn assert_events_are_logged(before: &MasterState, after: &MasterState, command: &Command) {
     let newest = |state: &MasterState| state.events().next_back().map_or(0, |e| e.no);
     let fresh: Vec<u64> = after
         .events()
@@ -135,12 +136,12 @@ fn events_are_dense_and_told(before: &MasterState, after: &MasterState, command:
     let quiet = matches!(command.change, Change::SnapshotStored(_));
     assert!(
         quiet || (before == after) == fresh.is_empty(),
-        "what does something is told, and nothing else: {command:?}"
+        "a command logs an event exactly if it changes the state: {command:?}"
     );
 }
 
-/// C1, M1, M2, M3 and C4, in other words than the state's own.
-fn chain_moves_by_the_rules(
+/// Checks C1, M1, M2, M3 and C4, independently of the state machine's implementation.
+fn assert_chain_rules(
     held: &ChainConfig,
     after: &ChainConfig,
     was: &BTreeSet<NodeId>,
@@ -166,7 +167,11 @@ fn chain_moves_by_the_rules(
     match &command.change {
         Change::BeginServing { .. } => {
             assert_eq!(held.members, after.members);
-            assert_eq!(was.len(), held.members.len(), "C4: everybody is confirmed");
+            assert_eq!(
+                was.len(),
+                held.members.len(),
+                "C4: every member is confirmed"
+            );
         }
         Change::ReconfigureChain { step, .. } => match step {
             ChainStep::Recover { node } => {
@@ -176,12 +181,12 @@ fn chain_moves_by_the_rules(
             ChainStep::Append { .. } => {
                 assert_eq!(after.members[..held.members.len()], held.members, "M1");
                 assert_eq!(after.members.len(), held.members.len() + 1, "M1");
-                assert_eq!(was.len(), held.members.len(), "M1: everybody is in sync");
+                assert_eq!(was.len(), held.members.len(), "M1: every member is in sync");
                 assert_eq!(is, was, "M1: the joiner is not in sync yet");
                 assert_eq!(new[0].joined_epoch, after.epoch, "C4");
             }
             ChainStep::Remove(_) | ChainStep::Reissue => {
-                assert!(new.is_empty(), "M1: nobody comes");
+                assert!(new.is_empty(), "M1: no member is added");
                 let order: Vec<&Member> = held
                     .members
                     .iter()
@@ -189,12 +194,16 @@ fn chain_moves_by_the_rules(
                     .collect();
                 assert_eq!(order, after.members.iter().collect::<Vec<_>>(), "M1");
                 let left = was.iter().filter(|n| after.position(**n).is_some());
-                assert_eq!(*is, left.copied().collect(), "stints go on");
+                assert_eq!(
+                    *is,
+                    left.copied().collect(),
+                    "remaining members stay in sync"
+                );
                 assert!(
                     held.phase == ChainPhase::Creating
                         || held.members == after.members
                         || !is.is_empty(),
-                    "M2: somebody in sync stays"
+                    "M2: an in-sync member stays"
                 );
             }
         },

@@ -1,11 +1,20 @@
-//! The scenarios' language. A line that begins with `>` is a command, `#` a remark; everything else is output and is
-//! made anew.
+//! The scenario language. A line that starts with `>` is a command, and one with `#` a comment. All
+//! other lines are output, and are regenerated.
 //!
-//! `cluster NODES replicas=R`; `begin soak=SECONDS last=SECONDS` (other settings, in waves); `run SECONDS`;
-//! `harm slow MS|fail PERCENT|crash SECONDS|none` (what the new settings do to whoever acts by them);
-//! `harm-all slow MS|…` (to everybody from now on); `noise N MS` (a node is slow of itself); `quiet N`, `loud N`
-//! (nobody asks it); `kill N`, `start N`; `refuse N`; `cut all`, `heal all` (nodes and master); `leader` (another one);
-//! `pause`, `resume`, `abort`; `switch off|on` (the controller); `node N` (a new one); `status`.
+//! | commands | effect |
+//! |---|---|
+//! | `cluster NODES replicas=R`, `node N` | add nodes |
+//! | `begin soak=SECONDS last=SECONDS` | start a rollout |
+//! | `run SECONDS` | advance time |
+//! | `harm EFFECT` | set the effect of the new settings: `slow MS`, `fail PERCENT`, `crash SECONDS` or `none` |
+//! | `harm-all EFFECT` | apply an effect to every node |
+//! | `noise N MS` | make a node slow for unrelated reasons |
+//! | `quiet N`, `loud N` | stop and resume requests to a node |
+//! | `kill N`, `start N`, `refuse N` | crash, restart, refuse the candidate |
+//! | `cut all`, `heal all`, `leader` | partition the nodes from the master; change the leader |
+//! | `pause`, `resume`, `abort` | control the rollout |
+//! | `switch off`, `switch on` | pause and resume the controller |
+//! | `status` | print |
 
 use std::time::Duration;
 
@@ -13,7 +22,7 @@ use catena_master::state::Change;
 use catena_master::state::rollout::{RolloutPlan, RolloutStep};
 use catena_proto::ids::NodeId;
 
-use crate::world::{Harm, World};
+use crate::world::{Regression, World};
 
 pub(crate) fn play(text: &str) -> Result<String, String> {
     let mut out = String::new();
@@ -46,19 +55,20 @@ pub(crate) fn play(text: &str) -> Result<String, String> {
 }
 
 fn number(word: &str) -> Result<u64, String> {
-    word.parse().map_err(|_| format!("`{word}` is no number"))
+    word.parse()
+        .map_err(|_| format!("`{word}` is not a number"))
 }
 
 fn node(word: &str) -> Result<NodeId, String> {
     number(word).map(NodeId::new)
 }
 
-fn harm(words: &[&str]) -> Result<Harm, String> {
+fn regression(words: &[&str]) -> Result<Regression, String> {
     Ok(match words {
-        ["slow", ms] => Harm::Slow(number(ms)?),
-        ["fail", percent] => Harm::Fail(number(percent)?),
-        ["crash", seconds] => Harm::Crash(number(seconds)?),
-        ["none"] => Harm::None,
+        ["slow", ms] => Regression::Slow(number(ms)?),
+        ["fail", percent] => Regression::Fail(number(percent)?),
+        ["crash", seconds] => Regression::Crash(number(seconds)?),
+        ["none"] => Regression::None,
         _ => return Err("slow MS, fail PERCENT, crash SECONDS or none".into()),
     })
 }
@@ -79,8 +89,8 @@ fn perform(world: &mut World, words: &[&str]) -> Result<(), String> {
             world.begin(plan);
         }
         ["run", count] => world.run(number(count)? * 1_000),
-        ["harm", rest @ ..] => world.harm = harm(rest)?,
-        ["harm-all", rest @ ..] => world.harm_all = harm(rest)?,
+        ["harm", rest @ ..] => world.regression = regression(rest)?,
+        ["harm-all", rest @ ..] => world.regression_all = regression(rest)?,
         ["noise", n, ms] => world.node(node(n)?).noise_ms = number(ms)?,
         [verb @ ("quiet" | "loud"), n] => world.node(node(n)?).quiet = *verb == "quiet",
         ["kill", n] => world.kill(node(n)?),

@@ -1,4 +1,5 @@
-//! One change costs the same in a small cluster and in one a hundred times as large: counted, not timed.
+//! One change costs the same in a small cluster and in one a hundred times as large. Costs are
+//! counted, not timed.
 
 use catena_master::size::{StateSize, measure};
 use catena_master::state::MasterState;
@@ -26,9 +27,9 @@ fn cluster(nodes: u64, chains: usize) -> StateSize {
 }
 
 #[test]
-fn one_change_and_one_chain_weigh_the_same_in_a_cluster_a_hundred_times_as_large() {
+fn the_cost_of_a_change_is_independent_of_cluster_size() {
     let (small, large) = (cluster(10, 100), cluster(1_000, 10_000));
-    // Longer numbers and names, and no more.
+    // Only longer numbers and names may add to the size.
     let same = |of: fn(&StateSize) -> usize| {
         let (before, after) = (of(&small), of(&large));
         assert!(
@@ -36,10 +37,10 @@ fn one_change_and_one_chain_weigh_the_same_in_a_cluster_a_hundred_times_as_large
             "{before}, then {after}: {large:#?}"
         );
     };
-    same(|weight| weight.chain_bytes);
-    same(|weight| weight.node_bytes);
-    same(|weight| weight.change_log_bytes);
-    same(|weight| weight.change_push_bytes);
+    same(|size| size.chain_bytes);
+    same(|size| size.node_bytes);
+    same(|size| size.change_log_bytes);
+    same(|size| size.change_push_bytes);
     // A change copies only the entries that it touches, not the whole state.
     assert!(
         large.change_entries <= 2 * small.change_entries,
@@ -51,7 +52,7 @@ fn one_change_and_one_chain_weigh_the_same_in_a_cluster_a_hundred_times_as_large
 }
 
 #[test]
-fn what_grows_with_the_cluster_grows_no_faster_than_it() {
+fn the_state_grows_at_most_linearly_with_the_cluster() {
     let (small, large) = (cluster(100, 1_000), cluster(1_000, 10_000));
     for (before, after) in [
         (small.held_bytes, large.held_bytes),

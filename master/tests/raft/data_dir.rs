@@ -1,9 +1,9 @@
-//! What a master's folder must be before it votes.
+//! The checks on a master's data directory before it may vote.
 
 use catena_master::raft::{InitMode, RaftHandle, StartError};
 use catena_proto::ids::ClusterId;
 
-use crate::kit::{Masters, master, note};
+use crate::harness::{Masters, master, note};
 
 async fn refused(
     masters: &Masters,
@@ -18,7 +18,7 @@ async fn refused(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_folder_that_is_empty_foreign_or_in_use_is_refused() {
+async fn an_empty_foreign_or_locked_directory_is_refused() {
     let mut masters = Masters::start(1).await;
     masters.propose(&note("one")).await;
 
@@ -42,7 +42,7 @@ async fn a_folder_that_is_empty_foreign_or_in_use_is_refused() {
         "{unlisted}"
     );
 
-    let empty = tempfile::tempdir().expect("a folder");
+    let empty = tempfile::tempdir().expect("a directory");
     let dir = empty.path().to_owned();
     let forgot = refused(&masters, |config| config.dir = dir).await;
     assert!(matches!(forgot, StartError::EmptyFolder { .. }), "{forgot}");
@@ -51,11 +51,11 @@ async fn a_folder_that_is_empty_foreign_or_in_use_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lost_log_is_not_an_empty_one() {
+async fn a_lost_log_is_not_treated_as_empty() {
     let mut masters = Masters::start(1).await;
     masters.propose(&note("one")).await;
     masters.stop_all().await;
-    let log = masters.folder(master(1)).join("log");
+    let log = masters.dir(master(1)).join("log");
     std::fs::remove_dir_all(&log).expect("removed");
     let lost = refused(&masters, |config| config.beginning = Some(InitMode::New)).await;
     assert!(matches!(lost, StartError::Damaged { .. }), "{lost}");
@@ -63,14 +63,14 @@ async fn a_lost_log_is_not_an_empty_one() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_damaged_identity_is_refused() {
+async fn a_corrupt_identity_is_refused() {
     let mut masters = Masters::start(1).await;
     masters.stop_all().await;
-    let path = masters.folder(master(1)).join("identity.json");
+    let path = masters.dir(master(1)).join("identity.json");
     let text = std::fs::read_to_string(&path).expect("text");
     let forged = text.replace("\"log_used\": true", "\"log_used\": false");
     assert_ne!(text, forged);
     std::fs::write(&path, forged).expect("written");
-    let damaged = refused(&masters, |_| {}).await;
-    assert!(matches!(damaged, StartError::Damaged { .. }), "{damaged}");
+    let corrupt = refused(&masters, |_| {}).await;
+    assert!(matches!(corrupt, StartError::Damaged { .. }), "{corrupt}");
 }

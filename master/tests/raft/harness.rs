@@ -1,4 +1,4 @@
-//! Masters in this process, each with a folder and a server of its own.
+//! The test harness: masters in this process, each with its own data directory and server.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -20,8 +20,8 @@ use tonic::transport::server::TcpIncoming;
 use crate::relay::Relay;
 
 pub(crate) const CLUSTER: ClusterId = ClusterId::new(0xca7e);
-/// For what takes a second at most; the machine may be busy.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
+/// The timeout for operations that take at most a second; the machine may be busy.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(crate) fn master(id: u64) -> MasterId {
     MasterId::new(id)
@@ -36,7 +36,7 @@ fn command(change: Change) -> Command {
     }
 }
 
-/// A command that leaves one line in the event log.
+/// Returns a command that adds one event to the log.
 pub(crate) fn note(subject: impl ToString) -> Command {
     command(Change::Note {
         subject: subject.to_string(),
@@ -44,7 +44,7 @@ pub(crate) fn note(subject: impl ToString) -> Command {
     })
 }
 
-/// The first command of a cluster.
+/// Returns the command that creates the cluster.
 pub(crate) fn create() -> Command {
     command(Change::CreateCluster {
         cluster: CLUSTER,
@@ -55,50 +55,50 @@ pub(crate) fn create() -> Command {
     })
 }
 
-/// Every process speaks this level.
+/// Returns the command that raises the protocol level.
 pub(crate) fn raise(level: Level) -> Command {
     command(Change::RaiseLevel { level })
 }
 
-/// The subjects of all notes, oldest first.
+/// Returns the subjects of all notes, oldest first.
 pub(crate) fn subjects(state: &MasterState) -> Vec<String> {
     let notes = state.events().filter(|event| event.action == "hold");
     notes.map(|event| event.subject.clone()).collect()
 }
 
-/// Waits for a condition, and says which one never came.
+/// Waits for a condition, and panics with its description on a timeout.
 pub(crate) async fn wait<T>(what: &str, condition: impl Future<Output = T>) -> T {
-    match tokio::time::timeout(PATIENCE, condition).await {
+    match tokio::time::timeout(TIMEOUT, condition).await {
         Ok(met) => met,
-        Err(_) => panic!("never: {what}"),
+        Err(_) => panic!("timed out waiting until: {what}"),
     }
 }
 
-/// A master that runs, with its server.
+/// A running master and its server.
 pub(crate) struct Running {
     pub(crate) raft: RaftHandle,
     stop: oneshot::Sender<()>,
     server: JoinHandle<()>,
 }
 
-/// Some masters and their folders.
+/// A group of masters and their data directories.
 #[derive(Default)]
 pub(crate) struct Masters {
     timing: Timing,
     /// The relays through which the others reach each master, if there are any.
     pub(crate) relays: BTreeMap<MasterId, Relay>,
-    folders: BTreeMap<MasterId, TempDir>,
+    dirs: BTreeMap<MasterId, TempDir>,
     addresses: BTreeMap<MasterId, SocketAddr>,
     pub(crate) running: BTreeMap<MasterId, Running>,
 }
 
 impl Masters {
-    /// A new cluster, all of them running.
+    /// Starts a new cluster of `count` masters.
     pub(crate) async fn start(count: u64) -> Self {
         Self::start_from(count, &InitMode::New).await
     }
 
-    /// The same from another beginning.
+    /// Like `start`, with another `InitMode`.
     pub(crate) async fn start_from(count: u64, beginning: &InitMode) -> Self {
         let mut masters = Self::default();
         let listeners = masters.prepare_all(count).await;
@@ -106,7 +106,7 @@ impl Masters {
         masters
     }
 
-    /// A new cluster whose masters reach each other through relays with this round-trip time.
+    /// Starts a new cluster whose masters connect through relays with this round-trip time.
     pub(crate) async fn start_behind_relays(count: u64, rtt: Duration, timing: Timing) -> Self {
         let mut masters = Self {
             timing,
@@ -144,8 +144,8 @@ impl Masters {
             .to_string()
     }
 
-    pub(crate) fn folder(&self, id: MasterId) -> &Path {
-        self.folders[&id].path()
+    pub(crate) fn dir(&self, id: MasterId) -> &Path {
+        self.dirs[&id].path()
     }
 
     pub(crate) fn config(&self, id: MasterId, beginning: Option<InitMode>) -> RaftConfig {
@@ -156,28 +156,28 @@ impl Masters {
             addr: self.advertised(id),
             http: String::new(),
             listed: listed.map(|id| (*id, self.advertised(*id))).collect(),
-            dir: self.folder(id).to_owned(),
+            dir: self.dir(id).to_owned(),
             beginning,
             speaks: catena_proto::level::ProtocolRange::of_this_build("test"),
         }
     }
 
-    /// A stopped master has another address from here on.
+    /// Changes the address of a stopped master.
     pub(crate) fn moved(&mut self, id: MasterId, address: SocketAddr) {
         self.addresses.insert(id, address);
     }
 
-    /// A master that is not there yet, with an empty folder and an address of its own.
+    /// Creates an empty data directory and a listener for a new master.
     pub(crate) async fn prepare(&mut self, id: MasterId) -> TcpListener {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("an address");
         self.addresses.insert(id, address);
-        let folder = tempfile::tempdir().expect("a folder");
-        self.folders.insert(id, folder);
+        let dir = tempfile::tempdir().expect("a directory");
+        self.dirs.insert(id, dir);
         listener
     }
 
-    /// Starts a master that waits to be added; its address.
+    /// Starts a master that waits to be added, and returns its address.
     pub(crate) async fn join(&mut self, id: MasterId) -> String {
         let listener = self.prepare(id).await;
         let config = self.config(id, Some(InitMode::Join));
@@ -207,7 +207,7 @@ impl Masters {
         Ok(())
     }
 
-    /// Starts a master again, on its folder and address.
+    /// Restarts a master with its data directory and address.
     pub(crate) async fn restart(&mut self, id: MasterId) -> Result<(), StartError> {
         let listener = TcpListener::bind(self.addresses[&id]).await.expect("free");
         self.run(self.config(id, None), listener).await
@@ -219,7 +219,7 @@ impl Masters {
         let _ = running.stop.send(());
         wait("its server ends", running.server)
             .await
-            .expect("it ends in order");
+            .expect("it stops cleanly");
     }
 
     pub(crate) async fn stop_all(&mut self) {
@@ -233,7 +233,7 @@ impl Masters {
         &self.running[&id].raft
     }
 
-    /// The master that leads with a state that is caught up.
+    /// Waits for a leader whose state is up to date, and returns it.
     pub(crate) async fn leader(&self) -> MasterId {
         let leads = self.running.iter().map(|(id, running)| {
             let mut leadership = running.raft.leadership();
@@ -246,7 +246,7 @@ impl Masters {
         leader
     }
 
-    /// Proposes to whoever leads, until it is taken. Never use it for what must not happen twice.
+    /// Proposes to the current leader until the command commits. It may be applied twice.
     pub(crate) async fn propose(&self, command: &Command) -> Applied {
         let until_taken = async {
             loop {
@@ -256,10 +256,11 @@ impl Masters {
                 }
             }
         };
-        wait("a command is taken", until_taken).await
+        wait("the command commits", until_taken).await
     }
 
-    /// Waits until every running master has this note, and that they agree; the state.
+    /// Waits until every running master has this note, asserts that their states are equal, and
+    /// returns the state.
     pub(crate) async fn agree_on(&self, subject: &str) -> Arc<MasterState> {
         let mut agreed: Option<Arc<MasterState>> = None;
         for (id, running) in &self.running {
@@ -272,6 +273,6 @@ impl Masters {
             }
             agreed = Some(state);
         }
-        agreed.expect("somebody runs")
+        agreed.expect("a master is running")
     }
 }

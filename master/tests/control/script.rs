@@ -1,18 +1,29 @@
-//! The scenarios' language. A line that begins with `>` is a command, `#` a remark; everything else is output and is
-//! made anew.
+//! The scenario language. A line that starts with `>` is a command, and one with `#` a comment. All
+//! other lines are output, and are regenerated.
 //!
-//! `cluster NODES replicas=R [shards=S]`, `spare N`, `run SECONDS`, `kill N`, `leave N` (it was asked to stop), `start N [new-disk]`, `damage N`, `stop N`, `cont N`,
-//! `cut A->B`, `heal A->B` (one direction of a link), `cut master N|all`, `heal master N|all`, `ignore N`, `refuse N`,
-//! `ack-only N`, `behave N`, `lag N RECORDS`, `copying N on|off`, `slow log|link N MS`, `writes PER_SECOND`, `leader` (another one), `wall SECONDS` (the clock
-//! jumps), `pause [LOOP]`, `resume [LOOP]`, `want S N`, `unwant S N`, `touch` (a change that has to reach every node),
-//! `drain N`, `decommission N`, `undrain N`, `forget N`, `move S FROM TO`, `order S N…`, `why THING`, `status`. A node of `cluster`
-//! may name its zone: `1:a`. `disk N ok|low|full` sets the free space of a node.
+//! | commands | effect |
+//! |---|---|
+//! | `cluster NODES replicas=R [shards=S]`, `spare N` | add nodes; `1:a` is node 1 in zone `a` |
+//! | `run SECONDS`, `wall SECONDS` | advance time; shift the wall clock |
+//! | `kill N`, `leave N`, `start N [new-disk]` | crash, shut down gracefully, restart |
+//! | `damage N`, `stop N`, `cont N` | corrupt the logs; SIGSTOP; SIGCONT |
+//! | `cut A->B`, `heal A->B` | partition one direction of a link |
+//! | `cut master N`, `heal master N` | partition a node, or `all`, from the master |
+//! | `ignore N`, `refuse N`, `ack-only N`, `behave N` | set a node's response to pushes |
+//! | `lag N RECORDS`, `copying N on`, `writes PER_SECOND` | set replication progress and load |
+//! | `slow log N MS`, `slow link N MS` | add latency |
+//! | `disk N STATE` | set free space: `ok`, `low` or `full` |
+//! | `leader`, `touch` | change the leader; change a setting |
+//! | `pause [CONTROLLER]`, `resume [CONTROLLER]` | operator commands, as are the next two rows |
+//! | `want S N`, `unwant S N`, `move S FROM TO`, `order S N…` | change a chain |
+//! | `drain N`, `decommission N`, `undrain N`, `forget N` | change a node |
+//! | `why TARGET`, `status` | print |
 
 use catena_master::control::ParseTargetError;
 use catena_master::state::{Change, DesiredNodeState};
 use catena_proto::ids::{NodeId, ShardId};
 
-use crate::world::{Manners, Space, World};
+use crate::world::{PushBehavior, Space, World};
 
 pub(crate) fn play(text: &str) -> Result<String, String> {
     let mut out = String::new();
@@ -31,10 +42,10 @@ pub(crate) fn play(text: &str) -> Result<String, String> {
         let done = match (words.as_slice(), &mut world) {
             (["cluster", rest @ ..], world) => cluster(rest).map(|made| *world = Some(made)),
             (_, None) => Err("begin with `cluster`".to_owned()),
-            (["why", thing], Some(world)) => thing
+            (["why", target], Some(world)) => target
                 .parse()
                 .map_err(|why: ParseTargetError| why.to_string())
-                .map(|thing| world.why(thing)),
+                .map(|target| world.why(target)),
             (["status"], Some(world)) => {
                 let status = world.status();
                 world.transcript.push_str(&status);
@@ -52,7 +63,7 @@ pub(crate) fn play(text: &str) -> Result<String, String> {
 
 fn cluster(words: &[&str]) -> Result<World, String> {
     let [nodes, rest @ ..] = words else {
-        return Err("which nodes?".into());
+        return Err("`cluster` needs a list of nodes".into());
     };
     let nodes: Result<Vec<(u64, &str)>, String> = nodes
         .split(',')
@@ -71,7 +82,8 @@ fn cluster(words: &[&str]) -> Result<World, String> {
 }
 
 fn number(word: &str) -> Result<u64, String> {
-    word.parse().map_err(|_| format!("`{word}` is no number"))
+    word.parse()
+        .map_err(|_| format!("`{word}` is not a number"))
 }
 
 fn node(word: &str) -> Result<NodeId, String> {
@@ -86,7 +98,9 @@ fn link(word: &str) -> Result<(NodeId, NodeId), String> {
 fn perform(world: &mut World, words: &[&str]) -> Result<(), String> {
     match words {
         ["run", seconds] => {
-            let seconds: f64 = seconds.parse().map_err(|_| "how many seconds?")?;
+            let seconds: f64 = seconds
+                .parse()
+                .map_err(|_| "expected a number of seconds")?;
             world.run((seconds * 1_000.0) as u64);
         }
         ["spare", n] => world.add(number(n)?, ""),
@@ -111,10 +125,10 @@ fn perform(world: &mut World, words: &[&str]) -> Result<(), String> {
             let (from, to) = link(l)?;
             world.cut(from, to, *verb == "cut");
         }
-        ["ignore", n] => world.manners(node(n)?, Manners::Ignores),
-        ["refuse", n] => world.manners(node(n)?, Manners::Refuses("it is told to".into())),
-        ["ack-only", n] => world.manners(node(n)?, Manners::AcksOnly),
-        ["behave", n] => world.manners(node(n)?, Manners::Good),
+        ["ignore", n] => world.behavior(node(n)?, PushBehavior::Ignores),
+        ["refuse", n] => world.behavior(node(n)?, PushBehavior::Refuses("test refusal".into())),
+        ["ack-only", n] => world.behavior(node(n)?, PushBehavior::AcksOnly),
+        ["behave", n] => world.behavior(node(n)?, PushBehavior::Good),
         ["copying", n, on @ ("on" | "off")] => world.copying(node(n)?, *on == "on"),
         ["lag", n, records] => world.lag(node(n)?, number(records)?),
         ["slow", "log", n, ms] => world.slow_log(node(n)?, number(ms)?),
@@ -122,7 +136,9 @@ fn perform(world: &mut World, words: &[&str]) -> Result<(), String> {
         ["writes", per_second] => world.write_rate(number(per_second)?),
         ["leader"] => world.new_leader(),
         ["wall", seconds] => {
-            let seconds: i64 = seconds.parse().map_err(|_| "how many seconds?")?;
+            let seconds: i64 = seconds
+                .parse()
+                .map_err(|_| "expected a number of seconds")?;
             world.shift_wall(seconds * 1_000);
         }
         [verb @ ("pause" | "resume"), rest @ ..] => world.propose(Change::SwitchController {
