@@ -555,7 +555,7 @@ fn a_second_process_with_a_nodes_id_is_turned_away_and_changes_nothing() {
     let log = cluster.node(2).dir.with_extension("log");
     wait_until_or("it is turned away", &cluster, || {
         let said = std::fs::read_to_string(&log).unwrap_or_default();
-        said.contains("give this process a node id of its own")
+        said.contains("give this process its own node id")
     });
     let status = cluster.json(&["status"]);
     let _ = impostor.kill();

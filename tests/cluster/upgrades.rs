@@ -58,7 +58,7 @@ fn a_rolling_restart_is_planned_from_end_to_end_and_every_write_is_answered() {
     // Nobody was missed: each node asked, was taken out of both chains, and came back.
     let removals = events(&cluster, "remove-member");
     for id in &nodes {
-        let asked = format!("node {id} was asked to stop");
+        let asked = format!("node {id} is shutting down");
         let own = removals.iter().filter(|(_, why)| why.starts_with(&asked));
         assert_eq!(own.count(), 2, "{removals:#?}");
     }

@@ -26,7 +26,7 @@ fn a_member_whose_disk_is_slow_is_named_by_status_until_it_is_well() {
         let status = cluster.status().unwrap_or_default();
         status["alarms"].to_string()
     };
-    let slower = "is slower than its fellows";
+    let slower = "is slower than its peers";
     disk.set(DiskFault::Slow(SLOW));
     let began = Instant::now();
     let words = format!("node {id} {slower}");

@@ -31,7 +31,7 @@ use crate::state::{Change, Command, Controller, MasterState, WallMs};
 /// depends on, the link silence.
 pub const TICK: Duration = Duration::from_millis(40);
 /// The longest interval between steps: less than half of the silence after which nodes unsubscribe.
-const HEARTBEAT_WITHIN: Duration = Duration::from_millis(1_400);
+const IDLE_INTERVAL_MAX: Duration = Duration::from_millis(1_400);
 
 /// The leader's connections to the nodes.
 pub trait Transport {
@@ -272,10 +272,10 @@ impl Leader {
         let moments = self.subscribers.iter().flat_map(|subscriber| {
             let seen = self.observed.node(subscriber.open.node);
             let silent = seen.and_then(control::ObservedNode::silent_at);
-            [silent, Some(subscriber.sent_at.plus(HEARTBEAT_WITHIN))]
+            [silent, Some(subscriber.sent_at.plus(IDLE_INTERVAL_MAX))]
         });
         let moments = moments.flatten().filter(|at| *at > now);
-        moments.fold(now.plus(HEARTBEAT_WITHIN), Mono::min)
+        moments.fold(now.plus(IDLE_INTERVAL_MAX), Mono::min)
     }
 
     fn commands(&mut self, input: &StepInput<'_>, found: &[Discrepancy]) -> Vec<Command> {
@@ -299,7 +299,8 @@ impl Leader {
         commands
     }
 
-    /// Returns the commands that create the cluster, register nodes and masters, and raise the level.
+    /// Returns the commands that create the cluster, register nodes and masters, and raise the
+    /// level.
     fn system_commands(&self, input: &StepInput<'_>) -> Vec<Command> {
         let StepInput {
             state, now, wall, ..

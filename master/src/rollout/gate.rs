@@ -51,8 +51,8 @@ pub fn evaluate(comparison: &Comparison) -> Verdict {
         ("with the new settings", Some(having)),
         ("with the old settings", rest.as_ref()),
     ];
-    for (who, figures) in all {
-        let requests = figures.map(RequestStats::requests);
+    for (who, stats) in all {
+        let requests = stats.map(RequestStats::requests);
         if let Some(requests) = requests.filter(|requests| *requests < REQUESTS_MIN) {
             return Verdict::Unknown(format!(
                 "the nodes {who} served only {requests} requests within {WINDOW:?}: too few to evaluate"
@@ -100,9 +100,9 @@ fn fails_more(
     those: &RequestStats,
     by: &RegressionThreshold,
 ) -> Option<String> {
-    let share = |figures: &RequestStats| {
-        let all = u128::from(figures.requests().max(1));
-        u128::from(figures.failed) * 10_000 / all
+    let share = |stats: &RequestStats| {
+        let all = u128::from(stats.requests().max(1));
+        u128::from(stats.failed) * 10_000 / all
     };
     let (bad, usual) = (share(these), share(those));
     let beyond = bad >= usual + u128::from(by.failed_percent) * 100;
@@ -139,7 +139,7 @@ mod tests {
 
     use super::*;
 
-    fn figures(reads: u64, millis: u64, failed: u64) -> RequestStats {
+    fn stats(reads: u64, millis: u64, failed: u64) -> RequestStats {
         let mut counts = [0; LATENCY_BUCKETS];
         counts[Latencies::bucket(Duration::from_millis(millis))] = reads;
         RequestStats {
@@ -160,45 +160,45 @@ mod tests {
 
     #[test]
     fn a_latency_regression_must_exceed_both_thresholds() {
-        let usual = figures(60, 1, 0);
+        let usual = stats(60, 1, 0);
         assert!(matches!(
-            versus_control(figures(60, 100, 0), usual),
+            versus_control(stats(60, 100, 0), usual),
             Verdict::Bad(_)
         ));
         // Sixteen times slower, but below the absolute threshold.
-        assert_eq!(versus_control(figures(60, 16, 0), usual), Verdict::Good);
+        assert_eq!(versus_control(stats(60, 16, 0), usual), Verdict::Good);
         // All nodes are slow: the machine is overloaded.
         assert_eq!(
-            versus_control(figures(60, 400, 0), figures(60, 200, 0)),
+            versus_control(stats(60, 400, 0), stats(60, 200, 0)),
             Verdict::Good
         );
     }
 
     #[test]
     fn an_error_regression_needs_both_count_and_rate() {
-        let usual = figures(60, 1, 0);
+        let usual = stats(60, 1, 0);
         assert!(matches!(
-            versus_control(figures(50, 1, 10), usual),
+            versus_control(stats(50, 1, 10), usual),
             Verdict::Bad(_)
         ));
         assert_eq!(
-            versus_control(figures(60, 1, 4), usual),
+            versus_control(stats(60, 1, 4), usual),
             Verdict::Good,
             "four failures are too few"
         );
         assert_eq!(
-            versus_control(figures(1_000, 1, 20), usual),
+            versus_control(stats(1_000, 1, 20), usual),
             Verdict::Good,
             "2 %"
         );
         // All nodes fail, so the settings are not the cause.
-        let down = figures(60, 1, 30);
-        assert_eq!(versus_control(figures(50, 1, 30), down), Verdict::Good);
+        let down = stats(60, 1, 30);
+        assert_eq!(versus_control(stats(50, 1, 30), down), Verdict::Good);
     }
 
     #[test]
     fn too_little_data_is_neither_good_nor_bad() {
-        let (few, enough) = (figures(19, 1, 0), figures(60, 500, 0));
+        let (few, enough) = (stats(19, 1, 0), stats(60, 500, 0));
         assert!(matches!(versus_control(few, enough), Verdict::Unknown(_)));
         assert!(matches!(versus_control(enough, few), Verdict::Unknown(_)));
         // No control group is left, and the baseline is no better.
@@ -214,18 +214,18 @@ mod tests {
     #[test]
     fn a_regression_of_whole_chains_shows_against_the_baseline() {
         let comparison = Comparison {
-            having: figures(60, 1, 30),
-            near: figures(120, 1, 60),
-            rest: Some(figures(60, 1, 30)),
-            before: figures(180, 1, 0),
+            having: stats(60, 1, 30),
+            near: stats(120, 1, 60),
+            rest: Some(stats(60, 1, 30)),
+            before: stats(180, 1, 0),
         };
         assert!(matches!(evaluate(&comparison), Verdict::Bad(_)));
         // An overloaded machine is three times slower than the baseline, which is no regression.
         let comparison = Comparison {
-            having: figures(60, 300, 1),
-            near: figures(120, 300, 3),
-            rest: Some(figures(60, 300, 2)),
-            before: figures(180, 100, 0),
+            having: stats(60, 300, 1),
+            near: stats(120, 300, 3),
+            rest: Some(stats(60, 300, 2)),
+            before: stats(180, 100, 0),
         };
         assert_eq!(evaluate(&comparison), Verdict::Good);
     }

@@ -21,7 +21,7 @@ pub(super) struct Window {
 struct Sample {
     incarnation: Incarnation,
     settings: SettingsVersion,
-    figures: RequestStats,
+    stats: RequestStats,
 }
 
 /// The statistics of a closed window, for the nodes that reported at both ends with the same
@@ -45,7 +45,7 @@ impl Window {
         let seen = samples(observed, now).filter_map(|(node, last)| {
             let first = self.samples.get(&node)?;
             let same = (first.incarnation, first.settings) == (last.incarnation, last.settings);
-            same.then(|| (node, last.figures.since(&first.figures)))
+            same.then(|| (node, last.stats.since(&first.stats)))
         });
         WindowStats(seen.collect())
     }
@@ -60,7 +60,7 @@ fn samples(observed: &Observed, now: Mono) -> impl Iterator<Item = (NodeId, Samp
         let sample = Sample {
             incarnation: seen.incarnation,
             settings: report.settings.version,
-            figures: report.figures,
+            stats: report.figures,
         };
         Some((node, sample))
     })
@@ -73,8 +73,8 @@ impl WindowStats {
 
     /// Returns the combined statistics of `nodes`.
     pub(super) fn of<'a>(&self, nodes: impl IntoIterator<Item = &'a NodeId>) -> RequestStats {
-        let figures = nodes.into_iter().filter_map(|node| self.0.get(node));
-        figures.fold(RequestStats::default(), |sum, figures| sum.plus(figures))
+        let stats = nodes.into_iter().filter_map(|node| self.0.get(node));
+        stats.fold(RequestStats::default(), |sum, stats| sum.plus(stats))
     }
 
     /// Returns the combined statistics of all nodes.

@@ -129,7 +129,7 @@ fn metrics(context: &MasterContext, view: &LeaderView) -> String {
     let nodes = state.config().map_or(0, |c| c.nodes.len());
     let chains = state.config().map_or(0, |c| c.chains.len());
     gauge("nodes", "Number of registered nodes", nodes as u64);
-    gauge("chains", "Chains", chains as u64);
+    gauge("chains", "Number of chains", chains as u64);
     let alarms = super::view::alarms(&state).len();
     gauge("alarms", "Number of open alarms and holds", alarms as u64);
     if context.is_leading() {

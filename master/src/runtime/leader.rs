@@ -25,10 +25,10 @@ use crate::state::{Applied, Change, Command, MasterState};
 
 /// The maximum number of additional inbox events handled before the next step.
 const EVENTS_PER_STEP_MAX: usize = 512;
-/// The ratio of the pause after a step to the step's duration, capped by `REST_MAX`. However large
+/// The ratio of the pause after a step to the step's duration, capped by `PAUSE_MAX`. However large
 /// the cluster, most of a core remains for Raft and the connections.
-const REST_FACTOR: u32 = 3;
-const REST_MAX: Duration = Duration::from_millis(250);
+const PAUSE_FACTOR: u32 = 3;
+const PAUSE_MAX: Duration = Duration::from_millis(250);
 /// The number of a step's commands that are proposed concurrently. Raft keeps their order and
 /// batches them.
 const PROPOSALS_IN_FLIGHT_MAX: usize = 64;
@@ -108,7 +108,7 @@ impl LeaderTask {
                 snapshots::write(Arc::clone(&self.context), store),
             ))
         });
-        let mut rest_until = now;
+        let mut pause_until = now;
         let mut step_at = now.next(TICK);
         while *leading.borrow() == term {
             tokio::select! {
@@ -127,8 +127,8 @@ impl LeaderTask {
                 active.handle(event);
             }
             let began = clock::now();
-            if began < rest_until {
-                step_at = rest_until;
+            if began < pause_until {
+                step_at = pause_until;
                 continue;
             }
             let state = Arc::clone(&states.borrow_and_update());
@@ -138,7 +138,7 @@ impl LeaderTask {
                 .streams
                 .limiter
                 .adjust(active.leader.observed(), ended.since(began), ended);
-            rest_until = ended.plus(REST_MAX.min(ended.since(began) * REST_FACTOR));
+            pause_until = ended.plus(PAUSE_MAX.min(ended.since(began) * PAUSE_FACTOR));
         }
         drop(snapshots);
         tracing::info!(?term, "lost leadership");
@@ -331,8 +331,8 @@ async fn propose(context: &MasterContext, command: Command) -> bool {
         Ok(Applied::Refused(error)) => {
             tracing::debug!(%error, cause, change, "command refused");
         }
-        Ok(Applied::Changed(_)) => tracing::info!(cause, change, "done"),
-        Ok(Applied::Kept) => tracing::debug!(cause, change, "kept"),
+        Ok(Applied::Changed(_)) => tracing::info!(cause, change, "command applied"),
+        Ok(Applied::Kept) => tracing::debug!(cause, change, "command applied; config unchanged"),
         Err(error) => {
             tracing::warn!(%error, cause, change, "proposal failed");
             return false;

@@ -64,7 +64,7 @@ impl MasterState {
     pub fn desired_states(&self) -> impl Iterator<Item = (NodeId, DesiredNodeState)> {
         self.desired_states
             .iter()
-            .map(|(node, wish)| (*node, *wish))
+            .map(|(node, state)| (*node, *state))
     }
 
     /// Returns true if the node is drained or decommissioned, whether or not it has left its chains
@@ -121,14 +121,14 @@ impl MasterState {
         &mut self,
         command: &Command,
         node: NodeId,
-        wish: Option<DesiredNodeState>,
+        state: Option<DesiredNodeState>,
     ) -> Result<Applied, Refused> {
         self.registered(node)?;
         let held = self.desired_state(node);
-        if held == wish {
+        if held == state {
             return Ok(Applied::Kept);
         }
-        let action = match wish {
+        let action = match state {
             Some(DesiredNodeState::Drain) => "drain",
             Some(DesiredNodeState::Decommission) => "decommission",
             Some(DesiredNodeState::Return) if !self.is_draining(node) => {
@@ -139,8 +139,8 @@ impl MasterState {
             Some(DesiredNodeState::Return) => "undrain",
             None => "settle",
         };
-        match wish {
-            Some(wish) => self.desired_states.insert(node, wish),
+        match state {
+            Some(state) => self.desired_states.insert(node, state),
             None => self.desired_states.remove(&node),
         };
         if self.is_draining(node) {
@@ -177,11 +177,11 @@ impl MasterState {
     ) -> Result<(), Refused> {
         // Masters of the first release do not check this, and all masters must reach the same
         // state.
-        let asks = self.created_config().level >= Level::RELEASE_0_2;
+        let is_checked = self.created_config().level >= Level::RELEASE_0_2;
         let is_spare = chain.members.len() > self.replicas_wanted();
         let in_order = !self.record(chain.shard)?.order.is_empty();
         let may_go = is_spare || in_order || self.has_mutant(Mutant::DrainRemovesFirst);
-        if command.by != Controller::Placement || !asks || may_go {
+        if command.by != Controller::Placement || !is_checked || may_go {
             return Ok(());
         }
         Err(Refused::Invalid(format!(

@@ -145,8 +145,8 @@ fn assert_transfer_budget(state: &MasterState, shard: ShardId, node: NodeId, cop
     let config = state.config().expect("created");
     let nodes = config.nodes.len();
     let is_healed = config.chains[&shard].members.len() >= state.replicas_wanted();
-    let asked = state.shard(shard).expect("a record").wanted();
-    let most = match is_healed && !asked.contains(&node) {
+    let requested = state.shard(shard).expect("a record").wanted();
+    let most = match is_healed && !requested.contains(&node) {
         true => limits::moves_max(nodes),
         false => limits::transfers_max(nodes),
     };

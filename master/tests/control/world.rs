@@ -578,23 +578,4 @@ impl World {
         );
         self.print_events();
     }
-
-    fn print_events(&mut self) {
-        let new_events: Vec<_> = self
-            .state
-            .events()
-            .filter(|e| e.no > self.printed)
-            .cloned()
-            .collect();
-        for event in new_events {
-            self.printed = event.no;
-            let (action, subject, cause) = (event.action, event.subject, event.cause);
-            self.log(&format!("{action} {subject}: {cause}"));
-        }
-    }
-
-    fn log(&mut self, what: &str) {
-        let (s, ms) = (self.now / 1_000, self.now % 1_000 / 100);
-        let _ = writeln!(self.transcript, "  {s:>3}.{ms}s {what}");
-    }
 }

@@ -64,7 +64,7 @@ fn the_conditions_table_matches_the_code() {
         };
         let found = condition(before, step);
         if outcome.trim_matches('`') != found {
-            wrong.push(format!("{line}\n  the code says: {found}"));
+            wrong.push(format!("{line}\n  in the code: {found}"));
         }
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
@@ -240,7 +240,7 @@ fn compare<'a>(head: &str, expected: impl Iterator<Item = &'a str>) {
     for (label, line) in &expected {
         if written.get(label) != Some(line) {
             let page = written.get(label).unwrap_or(&"(nothing)");
-            wrong.push(format!("the page says: {page}\nthe code says: {line}"));
+            wrong.push(format!("in the document: {page}\nin the code:     {line}"));
         }
     }
     for (label, line) in &written {

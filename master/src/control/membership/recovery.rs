@@ -1,7 +1,7 @@
 //! Rule M3: the nodes on which a chain can be recovered, and the data that each would keep.
 //!
-//! `why` and the plan of `chain recover` both ask here, so the command that `why` prints is one
-//! that the plan accepts.
+//! `catena why` and `catena chain recover` both use this module, so the command that the former
+//! suggests is one that the latter accepts.
 
 use std::cmp::Reverse;
 

@@ -89,8 +89,8 @@ impl DiscrepancyAges {
         self.update(found, now, |_| false);
     }
 
-    /// Like [`DiscrepancyAges::record`], but a stale node keeps its age until a report shows that it has caught
-    /// up. Disconnecting or restarting does not reset its deadline.
+    /// Like [`DiscrepancyAges::record`], but a stale node keeps its age until a report shows that
+    /// it has caught up. Disconnecting or restarting does not reset its deadline.
     pub fn record_observed(&mut self, found: &[Discrepancy], observed: &Observed, now: Mono) {
         self.update(found, now, |node| {
             let seen = observed.node(node);

@@ -92,10 +92,10 @@ pub struct ObservedNode {
     /// The time since which a push has been unacknowledged; `None` if the node has accepted
     /// everything.
     pub unanswered_since: Option<Mono>,
-    /// The position that it must accept to end `unanswered_since`.
+    /// The position that the node must accept to clear `unanswered_since`.
     unanswered: ConfigPosition,
-    /// Its first resubscription with a push unanswered. The node may have been down when the push
-    /// left, so it gets time to answer, but only this once.
+    /// The time of the first resubscription with a push unacknowledged. The node may have been down
+    /// when the push was sent, so it gets time to respond, but only once.
     resubscribed: Option<Mono>,
     /// The newest config position that the node has accepted and persisted.
     pub acked: ConfigPosition,
@@ -127,13 +127,13 @@ impl ObservedNode {
         self.last.as_ref().is_some_and(|seen| seen.report.leaving)
     }
 
-    /// Returns whether the newest report says that the disk is full.
+    /// Returns true if the node reports a full disk.
     #[must_use]
     pub fn is_full(&self) -> bool {
         self.last.as_ref().is_some_and(|seen| seen.report.read_only)
     }
 
-    /// Returns whether the newest report says that the disk is full or almost full.
+    /// Returns true if the node reports a full or almost full disk.
     #[must_use]
     pub fn is_short_of_space(&self) -> bool {
         let mut alarms = self.last.iter().flat_map(|seen| &seen.report.alarms);
@@ -154,17 +154,19 @@ impl ObservedNode {
         let Subscription::Connected { since } = self.subscription else {
             return None;
         };
-        let heard = self.last.as_ref().map_or(since, |seen| seen.at.max(since));
-        Some(heard.plus(SILENT_AFTER))
+        let last_report = self.last.as_ref().map_or(since, |seen| seen.at.max(since));
+        Some(last_report.plus(SILENT_AFTER))
     }
 
-    /// Returns whether it has just come back, and has had no time to answer the push that it missed.
+    /// Returns true if the node has just resubscribed, and has had no time to accept the push that
+    /// it missed.
     pub(crate) fn is_catching_up(&self, now: Mono) -> bool {
         self.resubscribed
             .is_some_and(|at| now.since(at) < PUSH_RETRY_AFTER)
     }
 
-    /// Records the accepted position. The deadline moves only when the oldest unanswered push is in.
+    /// Records the accepted position. The deadline moves only when the oldest unacknowledged push
+    /// is accepted.
     fn accepted(&mut self, now: Mono, acked: ConfigPosition) {
         if self.unanswered_since.is_some() && acked >= self.unanswered {
             self.unanswered_since = (acked < self.sent).then_some(now);
@@ -361,7 +363,7 @@ impl Observed {
         &self.held_configs
     }
 
-    /// Discards the collected configs, so that a later freeze asks every node again.
+    /// Discards the collected configs, so that a later freeze requests them again.
     pub(crate) fn clear_held_configs(&mut self) {
         self.held_configs = HeldConfigs::default();
     }

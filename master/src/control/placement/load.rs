@@ -201,8 +201,8 @@ impl<'a> LoadModel<'a> {
     pub(super) fn returning(&self) -> Vec<Discrepancy> {
         let nodes = returning_nodes(self.desired).filter(|node| self.available.contains(node));
         let next = nodes.filter_map(|node| match self.balancing_move(&[node]) {
-            Some(better) => Some(Discrepancy::Uneven {
-                better,
+            Some(step) => Some(Discrepancy::Uneven {
+                better: step,
                 at_once: true,
             }),
             None if self.is_coming(node) || self.is_surplus(node) => None,

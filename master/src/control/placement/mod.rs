@@ -42,11 +42,11 @@ pub(super) fn compare(desired: &MasterState, observed: &Observed, now: Mono) -> 
     found.extend(model.shared_zones());
     if model.is_stable() {
         found.extend(model.returning());
-        let better = model.next_step().map(|better| Discrepancy::Uneven {
-            better,
+        let step = model.next_step().map(|step| Discrepancy::Uneven {
+            better: step,
             at_once: false,
         });
-        found.extend(better);
+        found.extend(step);
     }
     found
 }
@@ -176,15 +176,15 @@ fn begin(round: &mut Round<'_>) {
     let mut in_flight = busy.count();
     let mut begun = BTreeSet::new();
     let capacity = moves_max(round.config.nodes.len()).saturating_sub(in_flight);
-    for (cause, better) in full_disk::moves(round, capacity) {
-        begun.insert(better.shard());
+    for (cause, step) in full_disk::moves(round, capacity) {
+        begun.insert(step.shard());
         in_flight += 1;
-        round.propose(cause, better.change());
+        round.propose(cause, step.change());
     }
     let slow = slow_nodes(round);
     let mut rebalanced = false;
     for discrepancy in round.found {
-        let (better, at_once) = match discrepancy {
+        let (step, at_once) = match discrepancy {
             Discrepancy::SharedZone {
                 shard, from, to, ..
             } => {
@@ -198,14 +198,17 @@ fn begin(round: &mut Round<'_>) {
             // One step per round, so that the next one accounts for it.
             Discrepancy::Uneven { .. } if rebalanced => continue,
             // A slow node gets no additional load.
-            Discrepancy::Uneven { better, .. }
-                if better.gaining_node().is_some_and(|n| slow.contains(&n)) =>
+            Discrepancy::Uneven { better: step, .. }
+                if step.gaining_node().is_some_and(|n| slow.contains(&n)) =>
             {
                 continue;
             }
-            Discrepancy::Uneven { better, at_once } => (better.clone(), *at_once),
+            Discrepancy::Uneven {
+                better: step,
+                at_once,
+            } => (step.clone(), *at_once),
             Discrepancy::Slow { node, .. } => match demote_slow_head(round, discrepancy, *node) {
-                Some(better) => (better, true),
+                Some(step) => (step, true),
                 None => continue,
             },
             Discrepancy::Returned { node } => {
@@ -216,7 +219,7 @@ fn begin(round: &mut Round<'_>) {
             _ => continue,
         };
         // A node that was full has space again because it lost its chains: it would fill again.
-        if let RebalanceStep::Move { to, .. } = better
+        if let RebalanceStep::Move { to, .. } = step
             && !at_once
             && round.history.times_full(to, round.wall) > 0
         {
@@ -225,11 +228,11 @@ fn begin(round: &mut Round<'_>) {
         let is_due = at_once || round.age(discrepancy) >= REBALANCE_AFTER;
         let has_capacity = in_flight < moves_max(round.config.nodes.len());
         // A chain that is reconfigured in this round may no longer have the member in question.
-        let settled = !round.is_changed(better.shard());
-        if is_due && has_capacity && settled && begun.insert(better.shard()) {
+        let settled = !round.is_changed(step.shard());
+        if is_due && has_capacity && settled && begun.insert(step.shard()) {
             rebalanced |= matches!(discrepancy, Discrepancy::Uneven { .. });
             in_flight += 1;
-            let change = better.change();
+            let change = step.change();
             round.propose(discrepancy.to_string(), change);
         }
     }
@@ -278,6 +281,6 @@ fn slow_nodes(round: &Round<'_>) -> BTreeSet<NodeId> {
 
 /// Returns the undrained nodes that are still waiting for their share of the chains.
 fn returning_nodes(desired: &MasterState) -> impl Iterator<Item = NodeId> {
-    let wishes = desired.desired_states();
-    wishes.filter_map(|(node, wish)| (wish == DesiredNodeState::Return).then_some(node))
+    let states = desired.desired_states();
+    states.filter_map(|(node, state)| (state == DesiredNodeState::Return).then_some(node))
 }

@@ -61,7 +61,7 @@ impl BootstrapTask {
                 HANDSHAKE_INTERVAL
             };
             if !self.is_known(&me) {
-                let handshakes = self.ask(&me).await;
+                let handshakes = self.exchange_handshakes(&me).await;
                 let others: Vec<Handshake> = handshakes.values().flatten().cloned().collect();
                 let waits_for = match membership_status(&me, &others) {
                     MembershipStatus::Member => String::new(),
@@ -94,7 +94,10 @@ impl BootstrapTask {
     }
 
     /// Sends a handshake to every known address, and returns the results by address.
-    async fn ask(&self, me: &Handshake) -> BTreeMap<String, Result<Handshake, String>> {
+    async fn exchange_handshakes(
+        &self,
+        me: &Handshake,
+    ) -> BTreeMap<String, Result<Handshake, String>> {
         let members = me.members.nodes();
         let members = members.map(|(id, node)| self.book.resolve(*id, node).addr);
         let mut addrs: Vec<String> = members.chain(self.listed.values().cloned()).collect();
@@ -126,8 +129,8 @@ impl BootstrapTask {
         handshakes: &BTreeMap<String, Result<Handshake, String>>,
     ) -> Result<(), String> {
         let Some(beginning) = self.mode_to_initialize(me) else {
-            let there = handshakes.values().flatten().any(|other| !other.is_new());
-            return Err(match there {
+            let cluster_exists = handshakes.values().flatten().any(|other| !other.is_new());
+            return Err(match cluster_exists {
                 true => format!(
                     "waiting to be added: run `catena master add {} {}`",
                     me.master, me.node.addr

@@ -122,9 +122,9 @@ impl RaftMembership {
         voters.insert(master);
         let effect = format!("master {master} joins as a learner, and votes once it has caught up");
         // A master is added only if it responds.
-        let mut there = self.clone();
-        there.responsive.insert(master);
-        Ok(there.preview(voters, effect))
+        let mut with_joiner = self.clone();
+        with_joiner.responsive.insert(master);
+        Ok(with_joiner.preview(voters, effect))
     }
 
     /// Previews removing `master`. An error explains the obstacle and its remedy.

@@ -66,7 +66,7 @@ async fn status(
     let mut client =
         wire::admin_client::AdminClient::new(catena_transport::lazy_channel(&endpoint))
             .max_decoding_message_size(2 * limits::CONFIG_BYTES_MAX);
-    let asking = client.master_status(wire::MasterStatusRequest::default());
-    let status = timeout(limit, asking).await.ok()?.ok()?.into_inner();
+    let request = client.master_status(wire::MasterStatusRequest::default());
+    let status = timeout(limit, request).await.ok()?.ok()?.into_inner();
     (status.cluster_id[..] == cluster.to_bytes()).then_some(status)
 }

@@ -147,8 +147,8 @@ impl LogStore {
         })
     }
 
-    /// Makes every purge wait until `machine` has a durable snapshot of the purged entries. openraft
-    /// requests the purge as soon as it has queued a received snapshot for installation.
+    /// Makes every purge wait until `machine` has a durable snapshot of the purged entries.
+    /// openraft requests the purge as soon as it has queued a received snapshot for installation.
     pub(crate) fn purge_only_after(&mut self, machine: &StateMachine) {
         self.snapshots = Some(machine.durable());
     }

@@ -154,7 +154,7 @@ mod tests {
                 let call = appends.call(&mut client, request);
                 match no {
                     3 => assert!(call.now_or_never().is_none()),
-                    _ => assert_eq!(call.await.expect("an answer").payload, vec![no]),
+                    _ => assert_eq!(call.await.expect("a response").payload, vec![no]),
                 }
             }
             assert_eq!(other.streams_opened.load(Ordering::Relaxed), 2);

@@ -113,7 +113,7 @@ mod tests {
 
     /// Returns the handshake of a master that knows `members`, committed at `index` of a
     /// generation.
-    fn knows(
+    fn handshake(
         master: u64,
         folder: u128,
         (generation, index): (u64, u64),
@@ -135,13 +135,13 @@ mod tests {
 
     #[test]
     fn a_wiped_directory_is_detected_by_its_id() {
-        let others = [knows(1, 10, (1, 4), &[(1, 10), (2, 20), (3, 30)])];
-        let emptied = knows(2, 21, (0, 0), &[]);
+        let others = [handshake(1, 10, (1, 4), &[(1, 10), (2, 20), (3, 30)])];
+        let emptied = handshake(2, 21, (0, 0), &[]);
         assert_eq!(
             membership_status(&emptied, &others),
             MembershipStatus::VotesLost
         );
-        let fourth = knows(4, 40, (0, 0), &[]);
+        let fourth = handshake(4, 40, (0, 0), &[]);
         assert_eq!(
             membership_status(&fourth, &others),
             MembershipStatus::NotYetAdded
@@ -150,25 +150,25 @@ mod tests {
             membership_status(&fourth, &[]),
             MembershipStatus::NotYetAdded
         );
-        let back = knows(2, 20, (1, 1), &[(1, 10), (2, 20), (3, 30)]);
+        let back = handshake(2, 20, (1, 1), &[(1, 10), (2, 20), (3, 30)]);
         assert_eq!(membership_status(&back, &others), MembershipStatus::Member);
     }
 
     #[test]
     fn only_a_newer_membership_shows_a_removal() {
-        let without = [knows(1, 10, (1, 9), &[(1, 10), (3, 30)])];
-        let removed = knows(2, 20, (1, 4), &[(1, 10), (2, 20), (3, 30)]);
+        let without = [handshake(1, 10, (1, 9), &[(1, 10), (3, 30)])];
+        let removed = handshake(2, 20, (1, 4), &[(1, 10), (2, 20), (3, 30)]);
         assert_eq!(
             membership_status(&removed, &without),
             MembershipStatus::Removed
         );
-        let added_since = knows(2, 20, (1, 12), &[(1, 10), (2, 20), (3, 30)]);
+        let added_since = handshake(2, 20, (1, 12), &[(1, 10), (2, 20), (3, 30)]);
         assert_eq!(
             membership_status(&added_since, &without),
             MembershipStatus::Member
         );
         // A restored cluster restarts its log indexes, but its generation is newer.
-        let restored = [knows(1, 11, (2, 0), &[(1, 11)])];
+        let restored = [handshake(1, 11, (2, 0), &[(1, 11)])];
         assert_eq!(
             membership_status(&added_since, &restored),
             MembershipStatus::Removed
@@ -179,7 +179,7 @@ mod tests {
     fn a_new_address_counts_only_with_the_same_directory_id() {
         let book = AddressBook::default();
         let member = node(20);
-        let mut moved = knows(2, 20, (1, 1), &[]);
+        let mut moved = handshake(2, 20, (1, 1), &[]);
         moved.node.addr = "new:1".to_owned();
         book.record(&moved);
         assert_eq!(book.resolve(MasterId::new(2), &member).addr, "new:1");

@@ -208,19 +208,19 @@ impl PeerClient {
     /// # Errors
     /// A description of the failure.
     pub(crate) async fn take_over(&self, to: MasterId, node: &MasterNode) -> Result<(), String> {
-        let folder = Bytes::copy_from_slice(&node.folder.to_bytes());
-        let request = self.request(to, folder, Bytes::new());
+        let disk_id = Bytes::copy_from_slice(&node.folder.to_bytes());
+        let request = self.request(to, disk_id, Bytes::new());
         let mut client = self.peers.client(&node.addr)?;
         self.wait(client.take_over(request)).await.map(drop)
     }
 
-    fn request(&self, to: MasterId, folder: Bytes, payload: Bytes) -> Request<wire::RaftRequest> {
+    fn request(&self, to: MasterId, disk_id: Bytes, payload: Bytes) -> Request<wire::RaftRequest> {
         Request::new(wire::RaftRequest {
             cluster_id: Bytes::copy_from_slice(&self.cluster.to_bytes()),
             from_master_id: self.me.get(),
             to_master_id: to.get(),
             payload,
-            to_folder_id: folder,
+            to_folder_id: disk_id,
             speaks: Some((&self.speaks).into()),
         })
     }

@@ -1,7 +1,7 @@
-//! The connections to other masters, and what their traffic shows about them.
+//! The pool of connections to other masters, and the reachability that their traffic shows.
 //!
-//! openraft asks for a new client for every vote and barrier. They share one connection per
-//! address, so that a request takes one round trip and a timeout does not undo the handshake.
+//! openraft creates a new client for every vote and barrier. The clients share one connection per
+//! address, so that a request takes one round trip and a timeout does not undo the TCP handshake.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

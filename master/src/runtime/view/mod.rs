@@ -72,9 +72,9 @@ impl LeaderView {
             };
             let mut view = node_view(*node, status, seen, now);
             let about = match state.desired_state(*node) {
-                Some(wish) => {
-                    view.wish = desired_state_name(wish).to_owned();
-                    Some(explain_target(wish, *node))
+                Some(desired) => {
+                    view.wish = desired_state_name(desired).to_owned();
+                    Some(explain_target(desired, *node))
                 }
                 None => (status == "excluded").then_some(Target::Node(*node)),
             };
@@ -117,16 +117,16 @@ impl LeaderView {
     }
 }
 
-const fn desired_state_name(wish: DesiredNodeState) -> &'static str {
-    match wish {
+const fn desired_state_name(desired: DesiredNodeState) -> &'static str {
+    match desired {
         DesiredNodeState::Drain => "drain",
         DesiredNodeState::Decommission => "decommission",
         DesiredNodeState::Return => "return",
     }
 }
 
-const fn explain_target(wish: DesiredNodeState, node: NodeId) -> Target {
-    match wish.is_draining() {
+const fn explain_target(desired: DesiredNodeState, node: NodeId) -> Target {
+    match desired.is_draining() {
         true => Target::Drain(node),
         false => Target::Node(node),
     }

@@ -1,4 +1,4 @@
-//! The output of a scenario's `why` and `status` commands.
+//! The transcript of a scenario: events, and the output of its `why` and `status` commands.
 
 use std::fmt::Write as _;
 
@@ -63,5 +63,24 @@ impl World {
             );
         }
         out
+    }
+
+    pub(super) fn print_events(&mut self) {
+        let new_events: Vec<_> = self
+            .state
+            .events()
+            .filter(|e| e.no > self.printed)
+            .cloned()
+            .collect();
+        for event in new_events {
+            self.printed = event.no;
+            let (action, subject, cause) = (event.action, event.subject, event.cause);
+            self.log(&format!("{action} {subject}: {cause}"));
+        }
+    }
+
+    pub(super) fn log(&mut self, what: &str) {
+        let (s, ms) = (self.now / 1_000, self.now % 1_000 / 100);
+        let _ = writeln!(self.transcript, "  {s:>3}.{ms}s {what}");
     }
 }
