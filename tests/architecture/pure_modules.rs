@@ -50,6 +50,11 @@ pub(crate) const BOUNDARIES: &[Boundary] = &[
         because: "modules re-export the released names of their own items",
     },
     Boundary {
+        prefix: "master/src/",
+        may_use: &["crate::compat"],
+        because: "modules re-export the released names of their own items",
+    },
+    Boundary {
         prefix: "proto/src/lib.rs",
         may_use: &["tonic::include_proto"],
         because: "it declares the module of generated wire types",
