@@ -1,69 +1,75 @@
-//! How a change is made: only looked at, waited for, asked about first.
+//! The flags of commands that change the cluster: dry run, confirmation and waiting.
 
 use std::io::IsTerminal;
 use std::time::Duration;
 
-use crate::cli::exit::{Exit, Failure};
+use super::exit::{Exit, Failure};
+use super::{arguments, output};
 
-/// What every changing command understands.
+/// Flags shared by the commands that change chains, nodes or masters.
 #[derive(Clone, Debug, clap::Args)]
-pub(crate) struct How {
-    /// Say what would change, and change nothing
+pub(crate) struct ChangeFlags {
+    /// Show what would change, without changing anything
     #[arg(long)]
     pub(crate) dry_run: bool,
-    /// Return when the masters have decided, without waiting until it is done
+    /// Return once the masters have accepted the change, without waiting for it to complete
     #[arg(long)]
     pub(crate) no_wait: bool,
-    /// Give up waiting after this time, such as 60s; the change goes on [default: no limit]
-    #[arg(long, value_name = "TIME", value_parser = crate::cli::arguments::duration)]
-    wait_timeout: Option<Duration>,
-    /// Do not ask, even where data could be lost
+    /// Stop waiting after this time, such as 60s, and exit with status 6; the change continues [default: no limit]
+    #[arg(long, value_name = "DURATION", value_parser = arguments::duration)]
+    pub(crate) wait_timeout: Option<Duration>,
+    /// Do not ask for confirmation, even if the change can lose data or fault tolerance
     #[arg(long, overrides_with = "yes")]
     yes: bool,
 }
 
-impl How {
-    /// Whether somebody has to say that it shall be, when data could be lost by it.
-    pub(crate) const fn asks(&self) -> bool {
+impl ChangeFlags {
+    /// Returns true if a risky change needs interactive confirmation.
+    pub(crate) const fn needs_confirmation(&self) -> bool {
         !self.yes && !self.dry_run
     }
 
-    /// Refuses what has to be confirmed where nobody can.
+    /// Returns true if the command waits for the change to complete.
+    pub(crate) const fn waits(&self) -> bool {
+        !self.dry_run && !self.no_wait
+    }
+
+    /// Fails if confirmation is needed but stdin is not a terminal.
     pub(crate) fn check_terminal(&self, what: &str) -> Result<(), Failure> {
-        if !self.asks() || std::io::stdin().is_terminal() {
+        if !self.needs_confirmation() || std::io::stdin().is_terminal() {
             return Ok(());
         }
         Err(Failure::usage(
             what,
-            "it can lose data, and there is no terminal to ask at",
-            "look with --dry-run first; then pass --yes",
+            "this can lose data and needs confirmation, but stdin is not a terminal",
+            output::CONFIRM_HELP,
         ))
     }
+}
 
-    /// Shows what could be lost and lets the operator say that it shall be.
-    pub(crate) fn confirm(&self, what: &str, lines: &[String]) -> Result<(), Failure> {
-        let lines: String = lines.iter().map(|line| format!("  {line}\n")).collect();
-        crate::cli::output::confirm(what, &format!("this can lose data.\n{lines}"))
-    }
+/// Lists what could be lost, and asks for confirmation.
+pub(crate) fn confirm_data_loss(what: &str, risks: &[String]) -> Result<(), Failure> {
+    let risks: String = risks.iter().map(|risk| format!("  {risk}\n")).collect();
+    output::confirm(what, &format!("this can lose data.\n{risks}"))
+}
 
-    /// Waits for the change to be done, as long as the operator wants to.
-    pub(crate) async fn wait<T>(
-        &self,
-        what: &str,
-        look: &str,
-        done: impl Future<Output = Result<T, Failure>>,
-    ) -> Result<T, Failure> {
-        let Some(limit) = self.wait_timeout else {
-            return done.await;
-        };
-        tokio::time::timeout(limit, done).await.map_err(|_| {
-            Failure::new(
-                Exit::Unknown,
-                "not_in_force",
-                what,
-                format!("it is decided, and not yet done after {limit:?}"),
-                format!("it goes on by itself: `{look}`"),
-            )
-        })?
-    }
+/// Awaits `done` for at most `timeout`. The error suggests `status_command` to follow the change.
+pub(crate) async fn wait_with_timeout<T>(
+    what: &str,
+    timeout: Option<Duration>,
+    status_command: &str,
+    done: impl Future<Output = T>,
+) -> Result<T, Failure> {
+    let Some(timeout) = timeout else {
+        return Ok(done.await);
+    };
+    tokio::time::timeout(timeout, done).await.map_err(|_| {
+        Failure::new(
+            Exit::Unknown,
+            "not_in_force",
+            what,
+            format!("the change was accepted, but has not completed after {timeout:?}"),
+            format!("it continues in the background; follow it with `{status_command}`"),
+        )
+    })
 }

@@ -13,6 +13,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::cli::exit::{Exit, Failure};
 
+/// The `help:` line of a command that needs confirmation but cannot prompt for it.
+pub(crate) const CONFIRM_HELP: &str = "review the change with --dry-run, then pass --yes";
+
 /// How results and errors are written.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Format {
@@ -221,7 +224,7 @@ pub(crate) fn confirm(what: &str, stake: &str) -> Result<(), Failure> {
         return Err(Failure::usage(
             what,
             format!("{} There is no terminal to ask at", stake.trim_end()),
-            "look with --dry-run first; then pass --yes",
+            CONFIRM_HELP,
         ));
     }
     note(&format!("{what}: {stake}Type yes to go on: "));

@@ -7,11 +7,11 @@ use catena_master::backup::Backup;
 use clap::Subcommand;
 use serde::Serialize;
 
+use super::cluster;
 use crate::cli::Global;
 use crate::cli::atomic_file::Replacement;
 use crate::cli::exit::{Exit, Failure};
 use crate::cli::output::Output;
-use crate::commands::admin::status::gather;
 
 /// What can be done with backups.
 #[derive(Debug, Subcommand)]
@@ -59,8 +59,8 @@ pub(crate) async fn run(
     let (file, line) = match command {
         Command::Create { file } => {
             let what = format!("backup create {}", file.display());
-            let seen = gather(global).await?;
-            let bytes = seen.to_masters().backup(global.timeout).await;
+            let view = cluster::poll(global).await?;
+            let bytes = view.masters_client().backup(global.timeout).await;
             let bytes = bytes.map_err(|error| Failure::read(what.clone(), &error))?;
             // What would not be read again is no backup, and replaces none.
             let line = judge(&what, &file, &bytes)?;

@@ -1,12 +1,14 @@
 //! `catena config`: which config each node was sent, has accepted, and acts by.
 
+use catena_client::admin::NodeSummary;
 use clap::Subcommand;
 use serde::Serialize;
 
+use super::cluster;
+use super::status::table::number_or_dash;
 use crate::cli::Global;
 use crate::cli::exit::Failure;
 use crate::cli::output::Output;
-use crate::commands::admin::status::{NodeLine, gather, number, picture};
 
 /// What can be asked about configs.
 #[derive(Debug, Subcommand)]
@@ -31,12 +33,12 @@ struct VersionLine<'a> {
     effective_version: Option<u64>,
     config_source: Option<&'a str>,
     settings_version: Option<u64>,
-    report_age_ms: Option<u64>,
+    report_age_ms: Option<u128>,
     refusal: &'a str,
 }
 
 impl<'a> VersionLine<'a> {
-    const HEADS: [&'static str; 8] = [
+    const HEADERS: [&'static str; 8] = [
         "node",
         "sent",
         "acked",
@@ -47,15 +49,15 @@ impl<'a> VersionLine<'a> {
         "refused",
     ];
 
-    fn of(node: &'a NodeLine) -> Self {
+    fn of(node: &'a NodeSummary) -> Self {
         Self {
             node: node.id,
-            sent_version: node.sent_version,
+            sent_version: node.sent_version.unwrap_or(0),
             acked_version: node.acked_version,
             effective_version: node.effective_version,
             config_source: node.config_source.as_deref(),
             settings_version: node.settings_version,
-            report_age_ms: node.report_age_ms,
+            report_age_ms: node.report_age.map(|age| age.as_millis()),
             refusal: &node.refusal,
         }
     }
@@ -64,11 +66,11 @@ impl<'a> VersionLine<'a> {
         let age = self.report_age_ms;
         vec![
             self.node.to_string(),
-            number(Some(self.sent_version).filter(|sent| *sent > 0)),
-            number(self.acked_version),
-            number(self.effective_version),
+            number_or_dash(Some(self.sent_version).filter(|sent| *sent > 0)),
+            number_or_dash(self.acked_version),
+            number_or_dash(self.effective_version),
             self.config_source.unwrap_or("-").to_owned(),
-            number(self.settings_version),
+            number_or_dash(self.settings_version),
             age.map_or_else(|| "-".into(), |ms| format!("{ms} ms")),
             self.refusal.to_owned(),
         ]
@@ -82,11 +84,11 @@ pub(crate) async fn run(
     output: &mut Output,
 ) -> Result<(), Failure> {
     let Command::Versions = command;
-    let status = picture(&gather(global).await?);
+    let status = cluster::poll(global).await?.status();
     let mut lines = status.nodes.iter().map(VersionLine::of);
     if output.is_json() {
         return lines.try_for_each(|line| output.json(&line));
     }
     let rows = lines.map(|line| line.row());
-    output.table(&VersionLine::HEADS, rows.collect())
+    output.table(&VersionLine::HEADERS, rows.collect())
 }

@@ -3,10 +3,10 @@
 use clap::Subcommand;
 use serde::Serialize;
 
+use super::cluster;
 use crate::cli::Global;
 use crate::cli::exit::Failure;
 use crate::cli::output::Output;
-use crate::commands::admin::status::gather;
 
 /// Every loop that runs by itself.
 const CONTROLLERS: &[&str] = catena_master::state::CONTROLLERS;
@@ -55,7 +55,7 @@ pub(crate) async fn run(
         Command::Pause(Name { name }) => ("pause", true, name),
         Command::Resume(Name { name }) => ("resume", false, name),
     };
-    let masters = gather(global).await?.to_masters();
+    let masters = cluster::masters(global).await?;
     let names = CONTROLLERS.iter().filter(|it| match &name {
         Some(name) => name == *it,
         None => true,

@@ -6,13 +6,14 @@ use catena_client::{Cause, Error};
 use catena_proto::wire;
 use serde::Serialize;
 
+use super::cluster;
+use super::timestamp::rfc3339;
 use crate::cli::Global;
 use crate::cli::exit::Failure;
 use crate::cli::output::{Output, note};
-use crate::commands::admin::status::{gather, rfc3339};
 
 /// Pause before the masters are looked for again, when the one that told has gone.
-const LOOK_AGAIN: Duration = Duration::from_millis(300);
+const RECONNECT_DELAY: Duration = Duration::from_millis(300);
 
 /// Arguments of `catena events`.
 #[derive(Debug, clap::Args)]
@@ -57,7 +58,8 @@ impl EventLine {
         }
     }
 
-    const HEADS: [&'static str; 6] = ["at", "version", "controller", "action", "subject", "cause"];
+    const HEADERS: [&'static str; 6] =
+        ["at", "version", "controller", "action", "subject", "cause"];
 
     fn at(&self) -> &str {
         self.at.as_deref().unwrap_or("-")
@@ -93,8 +95,8 @@ pub(crate) async fn run(args: Args, global: &Global, output: &mut Output) -> Res
     if args.follow {
         return follow(args.limit.unwrap_or(0), global, output).await;
     }
-    let asked = async {
-        let masters = gather(global).await?.to_masters();
+    let fetch = async {
+        let masters = cluster::masters(global).await?;
         let failed = |error: Error| Failure::read("events", &error);
         let limit = args.limit.unwrap_or(0);
         let events = masters.events(false, 0, limit, global.timeout).await;
@@ -112,7 +114,7 @@ pub(crate) async fn run(args: Args, global: &Global, output: &mut Output) -> Res
     };
     // A master that is stopped in the middle of its answer must not hold us for ever.
     let limit = global.timeout * 2;
-    let rows = tokio::time::timeout(limit, asked).await.map_err(|_| {
+    let rows = tokio::time::timeout(limit, fetch).await.map_err(|_| {
         let after = limit;
         let cause = Cause::TimedOut { after, last: None };
         Failure::read("events", &Error::Failed(cause))
@@ -120,38 +122,39 @@ pub(crate) async fn run(args: Args, global: &Global, output: &mut Output) -> Res
     if output.is_json() {
         return Ok(());
     }
-    output.table(&EventLine::HEADS, rows)
+    output.table(&EventLine::HEADERS, rows)
 }
 
 async fn follow(limit: u32, global: &Global, output: &mut Output) -> Result<(), Failure> {
     let mut last = 0;
-    let mut began = false;
+    let mut connected = false;
     loop {
-        let broke = match one_stream(&mut last, limit, &mut began, global, output).await {
-            Err(failure) if !began || !failure.retryable => return Err(failure),
+        let reason = match follow_one_stream(&mut last, limit, &mut connected, global, output).await
+        {
+            Err(failure) if !connected || !failure.retryable => return Err(failure),
             Err(failure) => failure.why,
             Ok(()) => "the master ended the stream".into(),
         };
-        note(&format!("{broke}; looking for the leader\n"));
-        tokio::time::sleep(LOOK_AGAIN).await;
+        note(&format!("{reason}; looking for the leader\n"));
+        tokio::time::sleep(RECONNECT_DELAY).await;
     }
 }
 
 /// Shows what one master tells, until it tells no more; `last` is the number of the last event shown.
-async fn one_stream(
+async fn follow_one_stream(
     last: &mut u64,
     limit: u32,
-    began: &mut bool,
+    connected: &mut bool,
     global: &Global,
     output: &mut Output,
 ) -> Result<(), Failure> {
     let failed = |error: Error| Failure::read("events", &error);
-    let masters = gather(global).await?.to_masters();
-    // Only the first stream begins in the past; the next ones go on where it broke.
-    let limit = if *began { 0 } else { limit };
+    let masters = cluster::masters(global).await?;
+    // Only the first stream begins in the past; the next ones go on where it reason.
+    let limit = if *connected { 0 } else { limit };
     let events = masters.events(true, *last, limit, global.timeout).await;
     let mut events = events.map_err(failed)?;
-    *began = true;
+    *connected = true;
     while let Some(event) = events.next().await.map_err(failed)? {
         if event.no <= *last {
             continue;

@@ -4,15 +4,17 @@
 
 mod backup;
 mod chain;
+mod cluster;
 mod config;
 mod controller;
 mod events;
 mod master;
 mod node;
+mod progress;
 mod rollout;
 mod settings;
-mod sizes;
 mod status;
+mod timestamp;
 mod why;
 
 use crate::cli::Global;

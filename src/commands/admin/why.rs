@@ -3,10 +3,10 @@
 use catena_proto::wire;
 use serde::Serialize;
 
+use super::cluster;
 use crate::cli::Global;
 use crate::cli::exit::Failure;
 use crate::cli::output::Output;
-use crate::commands::admin::status::gather;
 
 /// Arguments of `catena why`.
 #[derive(Debug, clap::Args)]
@@ -50,7 +50,7 @@ impl From<wire::WhyResponse> for WhyLine {
 /// Asks the leader.
 pub(crate) async fn run(args: Args, global: &Global, output: &mut Output) -> Result<(), Failure> {
     let what = format!("why {}", args.thing);
-    let masters = gather(global).await?.to_masters();
+    let masters = cluster::masters(global).await?;
     let answer = masters.why(&args.thing, global.timeout).await;
     let answer = answer.map_err(|error| Failure::read(what, &error))?;
     let why = WhyLine::from(answer);

@@ -1,22 +1,22 @@
 //! One change of one chain: what would happen, whether the operator means it, and that it is done.
 
+use catena_client::admin::{ChainGoal, ChainSummary, ClusterView, Progress};
 use catena_proto::wire;
 use serde::Serialize;
 
-use super::no_chain;
-use super::wait::{Goal, until};
+use super::no_such_chain;
 use crate::cli::Global;
-use crate::cli::change_flags::How;
+use crate::cli::change_flags::{ChangeFlags, confirm_data_loss, wait_with_timeout};
 use crate::cli::exit::{Exit, Failure};
 use crate::cli::output::Output;
-use crate::commands::admin::sizes::Sizes;
-use crate::commands::admin::status::{Seen, gather, picture};
+use crate::commands::admin::cluster;
+use crate::commands::admin::progress::{Spinner, format_copy_size};
 
 /// What every change of a chain understands.
 #[derive(Clone, Debug, clap::Args)]
-struct ChainHow {
+struct ChainFlags {
     #[command(flatten)]
-    how: How,
+    common: ChangeFlags,
     /// Only if the chain is in this epoch [default: whichever it is in]
     #[arg(long, value_name = "N", default_value_t = 0, hide_default_value = true)]
     expect_epoch: u64,
@@ -30,7 +30,7 @@ pub(crate) struct Args {
     /// The node's id
     node: u64,
     #[command(flatten)]
-    how: ChainHow,
+    flags: ChainFlags,
 }
 
 /// Arguments of `catena chain move`.
@@ -43,7 +43,7 @@ pub(crate) struct MoveArgs {
     /// The node that takes its place
     to: u64,
     #[command(flatten)]
-    how: ChainHow,
+    flags: ChainFlags,
 }
 
 /// Arguments of `catena chain reorder`.
@@ -55,7 +55,7 @@ pub(crate) struct ReorderArgs {
     #[arg(required = true, value_name = "NODE")]
     nodes: Vec<u64>,
     #[command(flatten)]
-    how: ChainHow,
+    flags: ChainFlags,
 }
 
 impl Args {
@@ -66,7 +66,7 @@ impl Args {
         global: &Global,
         output: &mut Output,
     ) -> Result<(), Failure> {
-        run(self.shard, kind(self.node), self.how, global, output).await
+        run(self.shard, kind(self.node), self.flags, global, output).await
     }
 }
 
@@ -74,7 +74,7 @@ impl MoveArgs {
     /// Runs `catena chain move`.
     pub(crate) async fn run(self, global: &Global, output: &mut Output) -> Result<(), Failure> {
         let kind = Kind::Move(self.from, self.to);
-        run(self.shard, kind, self.how, global, output).await
+        run(self.shard, kind, self.flags, global, output).await
     }
 }
 
@@ -84,7 +84,7 @@ impl ReorderArgs {
         run(
             self.shard,
             Kind::Reorder(self.nodes),
-            self.how,
+            self.flags,
             global,
             output,
         )
@@ -108,7 +108,7 @@ pub(crate) enum Kind {
 }
 
 impl Kind {
-    const fn word(&self) -> &'static str {
+    const fn name(&self) -> &'static str {
         match self {
             Self::Remove(_) => "remove-member",
             Self::Add(_) => "add-member",
@@ -148,13 +148,18 @@ impl Kind {
     }
 
     /// When it is done; `epoch` is the one that the masters have decided.
-    fn goal(&self, epoch: u64) -> Goal {
+    fn goal(&self, epoch: u64) -> ChainGoal {
         match self {
-            Self::Remove(node) => Goal::Gone(*node, epoch),
-            Self::Add(node) => Goal::Member(*node),
-            Self::Recover(_) => Goal::InSync(epoch),
-            Self::Move(from, to) => Goal::Moved(*from, *to),
-            Self::Reorder(order) => Goal::Ordered(order.clone()),
+            Self::Remove(node) => ChainGoal::Removed { node: *node, epoch },
+            Self::Add(node) => ChainGoal::Added { node: *node },
+            Self::Recover(_) => ChainGoal::InSync { epoch },
+            Self::Move(from, to) => ChainGoal::Moved {
+                from: *from,
+                to: *to,
+            },
+            Self::Reorder(order) => ChainGoal::Reordered {
+                order: order.clone(),
+            },
         }
     }
 }
@@ -167,8 +172,8 @@ struct ChangeLine {
     node: u64,
     change: &'static str,
     dry_run: bool,
-    before: Option<Shape>,
-    after: Option<Shape>,
+    before: Option<Membership>,
+    after: Option<Membership>,
     /// What a new member copies; at least.
     #[serde(skip_serializing_if = "Option::is_none")]
     bytes: Option<u64>,
@@ -180,12 +185,12 @@ struct ChangeLine {
 
 /// A chain's members in an epoch.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-struct Shape {
+struct Membership {
     epoch: u64,
     members: Vec<u64>,
 }
 
-impl Shape {
+impl Membership {
     fn of(chain: Option<&wire::ChainConfig>) -> Option<Self> {
         chain.map(|chain| Self {
             epoch: chain.epoch,
@@ -202,20 +207,23 @@ impl Shape {
 async fn run(
     shard: u64,
     kind: Kind,
-    how: ChainHow,
+    flags: ChainFlags,
     global: &Global,
     output: &mut Output,
 ) -> Result<(), Failure> {
     let nodes = kind.nodes();
-    let words: Vec<String> = nodes.iter().map(u64::to_string).collect();
-    let what = format!("chain {} {shard} {}", kind.word(), words.join(" "));
-    let ChainHow { how, expect_epoch } = how;
-    let recovers = matches!(kind, Kind::Recover(_));
-    if recovers {
-        how.check_terminal(&what)?;
+    let ids: Vec<String> = nodes.iter().map(u64::to_string).collect();
+    let what = format!("chain {} {shard} {}", kind.name(), ids.join(" "));
+    let ChainFlags {
+        common: flags,
+        expect_epoch,
+    } = flags;
+    let is_recovery = matches!(kind, Kind::Recover(_));
+    if is_recovery {
+        flags.check_terminal(&what)?;
     }
-    let seen = gather(global).await?;
-    check_names(&what, shard, &nodes, &seen)?;
+    let view = cluster::poll(global).await?;
+    check_ids_exist(&what, shard, &nodes, &view)?;
     let send = async |dry_run| {
         let request = wire::ChangeChainRequest {
             shard_id: shard,
@@ -224,49 +232,53 @@ async fn run(
             dry_run,
             ..Default::default()
         };
-        let masters = seen.to_masters();
-        let answer = masters.change_chain(request, global.timeout).await;
-        answer.map_err(|error| Failure::write(what.clone(), &error))
+        let masters = view.masters_client();
+        let response = masters.change_chain(request, global.timeout).await;
+        response.map_err(|error| Failure::write(what.clone(), &error))
     };
-    if how.asks() && (recovers || matches!(kind, Kind::Reorder(_))) {
+    if flags.needs_confirmation() && (is_recovery || matches!(kind, Kind::Reorder(_))) {
         let plan = send(true).await?;
-        if recovers {
-            how.confirm(&what, &plan.effects)?;
+        if is_recovery {
+            confirm_data_loss(&what, &plan.effects)?;
         } else if !plan.risks.is_empty() {
-            how.confirm(&what, &plan.risks)?;
+            confirm_data_loss(&what, &plan.risks)?;
         }
     }
-    let answer = send(how.dry_run).await?;
+    let response = send(flags.dry_run).await?;
     let mut line = ChangeLine {
         shard,
         node: *nodes.last().unwrap_or(&0),
-        change: kind.word(),
-        dry_run: how.dry_run,
-        before: Shape::of(answer.before.as_ref()),
-        after: Shape::of(answer.after.as_ref()),
+        change: kind.name(),
+        dry_run: flags.dry_run,
+        before: Membership::of(response.before.as_ref()),
+        after: Membership::of(response.after.as_ref()),
         bytes: None,
-        effects: answer.effects,
-        config_version: answer.position.map(|p| p.version),
+        effects: response.effects,
+        config_version: response.position.map(|p| p.version),
         in_force: false,
     };
-    line.effects.extend(answer.risks);
-    if how.dry_run && matches!(kind, Kind::Add(_) | Kind::Move(..)) {
-        let source = line.before.as_ref().and_then(|shape| shape.members.first());
-        let sizes = Sizes::ask(&seen, &[(shard, source.copied().unwrap_or(0))]).await;
-        line.bytes = sizes.of(shard);
+    line.effects.extend(response.risks);
+    if flags.dry_run && matches!(kind, Kind::Add(_) | Kind::Move(..)) {
+        let source = line
+            .before
+            .as_ref()
+            .and_then(|membership| membership.members.first());
+        let sizes = view
+            .measure_shards(&[(shard, source.copied().unwrap_or(0))])
+            .await;
+        line.bytes = sizes.get(shard);
         line.effects.push(format!(
             "{} are copied, or less: what its own log still has is not",
-            sizes.text()
+            format_copy_size(&sizes)
         ));
     }
-    if !how.dry_run && !how.no_wait {
-        let epoch = line.after.as_ref().map_or(0, |shape| shape.epoch);
+    if flags.waits() {
+        let epoch = line.after.as_ref().map_or(0, |membership| membership.epoch);
         let goal = kind.goal(epoch);
-        let look = format!("catena why chain/{shard}");
-        let chain = how
-            .wait(&what, &look, until(&what, shard, &goal, global))
-            .await?;
-        line.after = Some(Shape {
+        let status_command = format!("catena why chain/{shard}");
+        let done = wait(&what, shard, &goal, global);
+        let chain = wait_with_timeout(&what, flags.wait_timeout, &status_command, done).await??;
+        line.after = Some(Membership {
             epoch: chain.epoch,
             members: chain.members.iter().map(|member| member.node).collect(),
         });
@@ -275,12 +287,42 @@ async fn run(
     show(&line, output)
 }
 
-fn check_names(what: &str, shard: u64, nodes: &[u64], seen: &Seen) -> Result<(), Failure> {
-    let drawn = picture(seen);
-    if !drawn.chains.iter().any(|chain| chain.shard == shard) {
-        return Err(no_chain(what));
+async fn wait(
+    what: &str,
+    shard: u64,
+    goal: &ChainGoal,
+    global: &Global,
+) -> Result<ChainSummary, Failure> {
+    let (monitor, spinner) = (cluster::monitor(global)?, Spinner::new());
+    let on_progress = |progress: &Progress| {
+        let percent = progress
+            .fraction
+            .map(|it| format!(" ({:.0} %)", it * 100.0));
+        let percent = percent.unwrap_or_default();
+        spinner.update(format!("shard {shard}: {}{percent}", progress.message));
+    };
+    let chain = monitor.wait_for_chain(shard, goal, on_progress).await;
+    chain.map_err(|error| {
+        let help = "`catena events` shows the reason";
+        Failure::new(Exit::Failed, "given_up", what, error.to_string(), help)
+    })
+}
+
+fn check_ids_exist(
+    what: &str,
+    shard: u64,
+    nodes: &[u64],
+    view: &ClusterView,
+) -> Result<(), Failure> {
+    if !view
+        .status()
+        .chains
+        .iter()
+        .any(|chain| chain.shard == shard)
+    {
+        return Err(no_such_chain(what));
     }
-    if let Some(node) = nodes.iter().find(|node| !seen.nodes.contains_key(*node)) {
+    if let Some(node) = nodes.iter().find(|node| !view.nodes.contains_key(*node)) {
         return Err(Failure::new(
             Exit::NotFound,
             "not_found",
@@ -296,7 +338,11 @@ fn show(line: &ChangeLine, output: &mut Output) -> Result<(), Failure> {
     if output.is_json() {
         return output.json(line);
     }
-    let shape = |shape: &Option<Shape>| shape.as_ref().map_or_else(|| "-".into(), Shape::text);
+    let membership = |membership: &Option<Membership>| {
+        membership
+            .as_ref()
+            .map_or_else(|| "-".into(), Membership::text)
+    };
     let verb = match (line.dry_run, line.in_force) {
         (true, _) => "would change",
         (false, true) => "changed",
@@ -305,8 +351,8 @@ fn show(line: &ChangeLine, output: &mut Output) -> Result<(), Failure> {
     let text = format!(
         "shard {} {verb}: {}  ->  {}",
         line.shard,
-        shape(&line.before),
-        shape(&line.after)
+        membership(&line.before),
+        membership(&line.after)
     );
     output.line(text.as_bytes())?;
     for effect in &line.effects {

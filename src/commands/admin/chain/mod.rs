@@ -1,14 +1,15 @@
 //! `catena chain`: looking at chains, and changing them by hand.
 
 mod change;
-mod wait;
 
+use catena_client::admin::{LearnerSummary, MemberSummary};
 use clap::Subcommand;
 
+use super::cluster;
+use super::status::{json, table};
 use crate::cli::Global;
 use crate::cli::exit::{Exit, Failure};
 use crate::cli::output::Output;
-use crate::commands::admin::status::{ChainLine, LearnerLine, MemberLine, gather, picture};
 
 /// What can be done with chains.
 #[derive(Debug, Subcommand)]
@@ -84,33 +85,34 @@ pub(crate) async fn run(
 }
 
 async fn list(global: &Global, output: &mut Output) -> Result<(), Failure> {
-    let chains = picture(&gather(global).await?).chains;
+    let chains = cluster::poll(global).await?.status().chains;
     if output.is_json() {
-        return chains.iter().try_for_each(|chain| output.json(chain));
+        return chains
+            .iter()
+            .try_for_each(|chain| output.json(&json::ChainLine::from(chain)));
     }
-    let rows = chains.iter().map(ChainLine::row);
-    output.table(&ChainLine::HEADS, rows.collect())
+    table::print_chains(&chains, output)
 }
 
 async fn show(shard: u64, global: &Global, output: &mut Output) -> Result<(), Failure> {
-    let chains = picture(&gather(global).await?).chains;
+    let chains = cluster::poll(global).await?.status().chains;
     let Some(chain) = chains.iter().find(|chain| chain.shard == shard) else {
-        return Err(no_chain(&format!("chain show {shard}")));
+        return Err(no_such_chain(&format!("chain show {shard}")));
     };
     if output.is_json() {
-        return output.json(chain);
+        return output.json(&json::ChainLine::from(chain));
     }
-    output.table(&ChainLine::HEADS, vec![chain.row()])?;
+    table::print_chains(std::slice::from_ref(chain), output)?;
     output.line(b"")?;
-    let heads = [
+    let headers = [
         "node", "role", "in sync", "last", "durable", "commit", "applied", "reads", "why",
     ];
     let members = chain.members.iter().map(member_row);
     let learners = chain.learners.iter().map(learner_row);
-    output.table(&heads, members.chain(learners).collect())
+    output.table(&headers, members.chain(learners).collect())
 }
 
-fn no_chain(what: &str) -> Failure {
+fn no_such_chain(what: &str) -> Failure {
     Failure::new(
         Exit::NotFound,
         "not_found",
@@ -120,10 +122,10 @@ fn no_chain(what: &str) -> Failure {
     )
 }
 
-fn member_row(member: &MemberLine) -> Vec<String> {
-    let mut row = vec![member.node.to_string(), member.role.into()];
+fn member_row(member: &MemberSummary) -> Vec<String> {
+    let mut row = vec![member.node.to_string(), member.role.to_string()];
     let yes = |yes: bool| if yes { "yes" } else { "no" }.to_owned();
-    match &member.details {
+    match &member.replica {
         None => row.extend(["?", "-", "-", "-", "-", "?", "it does not answer"].map(String::from)),
         Some(replica) => row.extend([
             yes(replica.in_sync),
@@ -138,9 +140,9 @@ fn member_row(member: &MemberLine) -> Vec<String> {
     row
 }
 
-fn learner_row(learner: &LearnerLine) -> Vec<String> {
-    let done = learner.progress.map_or_else(String::new, |part| {
-        format!("it has {:.0} % of the data", part * 100.0)
+fn learner_row(learner: &LearnerSummary) -> Vec<String> {
+    let done = learner.progress.map_or_else(String::new, |fraction| {
+        format!("it has {:.0} % of the data", fraction * 100.0)
     });
     let mut row = vec![learner.node.to_string(), "learner".into()];
     row.extend(["no", "-", "-", "-", "-", "no"].map(String::from));

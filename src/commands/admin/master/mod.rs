@@ -5,11 +5,13 @@ mod thaw;
 
 use clap::Subcommand;
 
+use super::cluster;
+use super::status::{json, table};
 use crate::cli::Global;
+use crate::cli::change_flags::ChangeFlags;
 use crate::cli::exit::Failure;
 use crate::cli::output::Output;
-use crate::commands::admin::status::{MasterLine, gather, picture};
-use change::Wanted;
+use change::Kind;
 
 /// What can be done with masters.
 #[derive(Debug, Subcommand)]
@@ -32,7 +34,7 @@ Example, with the new master's own machine first:
         #[arg(value_parser = crate::cli::arguments::address)]
         addr: String,
         #[command(flatten)]
-        args: change::Args,
+        flags: ChangeFlags,
     },
     /// Take a master out for good; a dead one too
     #[command(after_help = "\
@@ -43,14 +45,14 @@ Examples:
         /// The master's number
         master: u64,
         #[command(flatten)]
-        args: change::Args,
+        flags: ChangeFlags,
     },
     /// Let another master lead
     Transfer {
         /// The master's number [default: any other one]
         master: Option<u64>,
         #[command(flatten)]
-        args: change::Args,
+        flags: ChangeFlags,
     },
     /// Let masters that were restored from a backup go on without the nodes that they wait for
     Thaw(thaw::Args),
@@ -64,28 +66,29 @@ pub(crate) async fn run(
 ) -> Result<(), Failure> {
     match command {
         Command::List => list(global, output).await,
-        Command::Add { master, addr, args } => {
-            change::run(Wanted::Add(master, addr), args, global, output).await
+        Command::Add {
+            master,
+            addr,
+            flags,
+        } => change::run(Kind::Add(master, addr), flags, global, output).await,
+        Command::Remove { master, flags } => {
+            change::run(Kind::Remove(master), flags, global, output).await
         }
-        Command::Remove { master, args } => {
-            change::run(Wanted::Remove(master), args, global, output).await
-        }
-        Command::Transfer { master, args } => {
-            change::run(Wanted::Transfer(master), args, global, output).await
+        Command::Transfer { master, flags } => {
+            change::run(Kind::Transfer(master), flags, global, output).await
         }
         Command::Thaw(args) => thaw::run(args, global, output).await,
     }
 }
 
 async fn list(global: &Global, output: &mut Output) -> Result<(), Failure> {
-    let status = picture(&gather(global).await?);
+    let status = cluster::poll(global).await?.status();
     if output.is_json() {
         let mut masters = status.masters.iter();
-        return masters.try_for_each(|master| output.json(master));
+        return masters.try_for_each(|master| output.json(&json::MasterLine::from(master)));
     }
     if status.masters.is_empty() {
         return output.line(b"this cluster has no masters");
     }
-    let rows = status.masters.iter().map(MasterLine::row);
-    output.table(&MasterLine::HEADS, rows.collect())
+    table::print_masters(&status.masters, output)
 }

@@ -5,7 +5,7 @@ use serde::Serialize;
 use crate::cli::Global;
 use crate::cli::exit::Failure;
 use crate::cli::output::{Output, confirm};
-use crate::commands::admin::status::gather;
+use crate::commands::admin::cluster;
 
 /// Arguments of `catena master thaw`.
 #[derive(Clone, Debug, clap::Args)]
@@ -37,7 +37,7 @@ struct ThawLine {
 /// Runs the command.
 pub(crate) async fn run(args: Args, global: &Global, output: &mut Output) -> Result<(), Failure> {
     let what = "master thaw";
-    let masters = gather(global).await?.to_masters();
+    let masters = cluster::masters(global).await?;
     let ask = async |dry_run| {
         let asked = masters.thaw(dry_run, global.timeout).await;
         asked.map_err(|error| Failure::write(what, &error))

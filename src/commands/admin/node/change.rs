@@ -1,15 +1,17 @@
 //! Emptying a node, taking that back, and forgetting it.
 
+use std::io::IsTerminal;
+
+use catena_client::admin::{ClusterView, Progress, ShardSizes};
 use catena_proto::wire::{self, NodeChange};
 use serde::Serialize;
 
-use super::wait;
 use crate::cli::Global;
-use crate::cli::change_flags::How;
+use crate::cli::change_flags::{ChangeFlags, wait_with_timeout};
 use crate::cli::exit::{Exit, Failure};
-use crate::cli::output::Output;
-use crate::commands::admin::sizes::Sizes;
-use crate::commands::admin::status::{Seen, gather};
+use crate::cli::output::{Output, note};
+use crate::commands::admin::cluster;
+use crate::commands::admin::progress::{Spinner, format_copy_size};
 
 /// Arguments of the changing commands.
 #[derive(Clone, Debug, clap::Args)]
@@ -17,7 +19,7 @@ pub(crate) struct Args {
     /// The node's id
     node: u64,
     #[command(flatten)]
-    how: How,
+    flags: ChangeFlags,
 }
 
 /// What scripts get.
@@ -46,7 +48,7 @@ struct ChainChange {
     bytes: Option<u64>,
 }
 
-const fn word(change: NodeChange) -> &'static str {
+const fn command_name(change: NodeChange) -> &'static str {
     match change {
         NodeChange::Drain => "drain",
         NodeChange::Undrain => "undrain",
@@ -63,9 +65,9 @@ pub(crate) async fn run(
     global: &Global,
     output: &mut Output,
 ) -> Result<(), Failure> {
-    let (node, how) = (args.node, &args.how);
-    let what = format!("node {} {node}", word(change));
-    let seen = gather(global).await?;
+    let (node, flags) = (args.node, &args.flags);
+    let what = format!("node {} {node}", command_name(change));
+    let view = cluster::poll(global).await?;
     let send = async |dry_run| {
         let request = wire::ChangeNodeRequest {
             node_id: node,
@@ -73,35 +75,68 @@ pub(crate) async fn run(
             dry_run,
             ..Default::default()
         };
-        let answer = seen.to_masters().change_node(request, global.timeout).await;
-        answer.map_err(|error| Failure::write(what.clone(), &error))
+        let response = view
+            .masters_client()
+            .change_node(request, global.timeout)
+            .await;
+        response.map_err(|error| Failure::write(what.clone(), &error))
     };
     let mut plan = send(true).await?;
-    if !how.dry_run {
-        if !plan.blockers.is_empty() && !how.no_wait {
+    if !flags.dry_run {
+        if !plan.blockers.is_empty() && !flags.no_wait {
             return Err(cannot_finish(&what, &plan.blockers));
         }
         plan = send(false).await?;
     }
-    let mut line = line(node, change, how.dry_run, plan, &seen).await;
-    if !how.dry_run && !how.no_wait && change != NodeChange::Forget {
-        let look = match change {
+    let mut line = describe(node, change, flags.dry_run, plan, &view).await;
+    if flags.waits() && change != NodeChange::Forget {
+        let status_command = match change {
             NodeChange::Undrain => format!("catena why node/{node}"),
             _ => format!("catena why drain/{node}"),
         };
-        let chains = line.chains.len();
-        how.wait(
-            &what,
-            &look,
-            wait::until(&what, node, change, chains, global),
-        )
-        .await?;
+        let done = wait(&what, node, change, line.chains.len(), global);
+        wait_with_timeout(&what, flags.wait_timeout, &status_command, done).await??;
     }
-    line.done = !how.dry_run && !how.no_wait;
+    line.done = flags.waits();
     show(&line, output)
 }
 
-/// Nothing is begun that would wait for ever without a word.
+async fn wait(
+    what: &str,
+    node: u64,
+    change: NodeChange,
+    chains: usize,
+    global: &Global,
+) -> Result<(), Failure> {
+    let (monitor, spinner) = (cluster::monitor(global)?, Spinner::new());
+    let mut last_message = String::new();
+    let on_progress = |progress: &Progress| {
+        let message = format!("node {node}: {}", progress.message);
+        spinner.update(format!("{message}{}", spinner.time_left(progress.fraction)));
+        // The spinner is hidden without a terminal, so print each new message as a line.
+        if message != last_message && !std::io::stderr().is_terminal() {
+            note(&format!("{message}\n"));
+        }
+        last_message = message;
+    };
+    if change == NodeChange::Undrain {
+        monitor.wait_for_undrain(node, on_progress).await;
+        return Ok(());
+    }
+    let drained = monitor.wait_for_drain(node, chains, on_progress).await;
+    drained.map_err(|_| {
+        let why = "an operator canceled the drain";
+        Failure::new(
+            Exit::Failed,
+            "taken_back",
+            what,
+            why,
+            "`catena events` shows when",
+        )
+    })
+}
+
+/// Nothing is begun that would wait for ever without a command_name.
 fn cannot_finish(what: &str, blockers: &[String]) -> Failure {
     Failure::new(
         Exit::Failed,
@@ -115,12 +150,12 @@ fn cannot_finish(what: &str, blockers: &[String]) -> Failure {
     )
 }
 
-async fn line(
+async fn describe(
     node: u64,
     change: NodeChange,
     dry_run: bool,
     plan: wire::ChangeNodeResponse,
-    seen: &Seen,
+    view: &ClusterView,
 ) -> ChangeLine {
     // Whoever stays has all that is to be copied.
     let copied = plan.chains.iter().filter(|chain| {
@@ -134,25 +169,25 @@ async fn line(
         })
         .collect();
     let sizes = match dry_run {
-        true => Sizes::ask(seen, &sources).await,
-        false => Sizes::default(),
+        true => view.measure_shards(&sources).await,
+        false => ShardSizes::default(),
     };
     let mut effects = plan.effects;
     if dry_run && !sources.is_empty() {
-        effects.push(format!("{} are copied", sizes.text()));
+        effects.push(format!("{} are copied", format_copy_size(&sizes)));
     }
     let chains = plan.chains.into_iter().map(|chain| ChainChange {
         shard: chain.shard_id,
-        bytes: sizes.of(chain.shard_id),
+        bytes: sizes.get(chain.shard_id),
         before: chain.before_node_ids,
         after: chain.after_node_ids,
     });
     ChangeLine {
         node,
-        change: word(change),
+        change: command_name(change),
         dry_run,
         chains: chains.collect(),
-        bytes: sizes.all(),
+        bytes: sizes.total_bytes(),
         effects,
         blockers: plan.blockers,
         config_version: plan.position.map(|p| p.version),

@@ -12,7 +12,7 @@ use crate::cli::Global;
 use crate::cli::exit::Failure;
 use crate::cli::output::format_bytes;
 use crate::cli::output::{Output, note};
-use crate::commands::admin::status::gather;
+use crate::commands::admin::cluster;
 
 /// Redraw interval of the progress bar, so that its clock runs during a long step.
 const REDRAW_EVERY: Duration = Duration::from_millis(250);
@@ -29,14 +29,14 @@ struct CompactLine {
 /// Runs the command.
 pub(super) async fn run(node: u64, global: &Global, output: &mut Output) -> Result<(), Failure> {
     let what = format!("node compact {node}");
-    let seen = gather(global).await?;
-    let Some(found) = seen.nodes.get(&node) else {
+    let view = cluster::poll(global).await?;
+    let Some(found) = view.nodes.get(&node) else {
         return Err(no_such_node(what));
     };
     let began = Instant::now();
     let (addr, id) = (&found.info.addr, NodeId::new(node));
     let compacted = async {
-        let compaction = catena_client::compact_at(addr, seen.cluster, id, global.timeout).await?;
+        let compaction = catena_client::compact_at(addr, view.cluster, id, global.timeout).await?;
         follow(node, compaction).await
     };
     let last = compacted.await.map_err(|error| failure(what, &error))?;

@@ -2,15 +2,16 @@
 
 mod change;
 mod compact;
-mod wait;
 
+use catena_client::admin::ClusterView;
 use catena_proto::wire::NodeChange;
 use clap::Subcommand;
 
+use super::cluster;
+use super::status::{json, table};
 use crate::cli::Global;
 use crate::cli::exit::{Exit, Failure};
 use crate::cli::output::Output;
-use crate::commands::admin::status::{NodeLine, Seen, gather, picture};
 
 /// What can be done with nodes.
 #[derive(Debug, Subcommand)]
@@ -79,28 +80,30 @@ pub(crate) async fn run(
 }
 
 async fn list(global: &Global, output: &mut Output) -> Result<(), Failure> {
-    let nodes = picture(&gather(global).await?).nodes;
+    let nodes = cluster::poll(global).await?.status().nodes;
     if output.is_json() {
-        return nodes.iter().try_for_each(|node| output.json(node));
+        return nodes
+            .iter()
+            .try_for_each(|node| output.json(&json::NodeLine::from(node)));
     }
-    output.table(&NodeLine::HEADS, nodes.iter().map(NodeLine::row).collect())
+    table::print_nodes(&nodes, output)
 }
 
 async fn show(node: u64, global: &Global, output: &mut Output) -> Result<(), Failure> {
-    let seen = gather(global).await?;
-    let nodes = picture(&seen).nodes;
-    let Some(line) = nodes.iter().find(|n| n.id == node) else {
+    let view = cluster::poll(global).await?;
+    let nodes = view.status().nodes;
+    let Some(summary) = nodes.iter().find(|n| n.id == node) else {
         return Err(no_such_node(format!("node show {node}")));
     };
     if output.is_json() {
-        return output.json(line);
+        return output.json(&json::NodeLine::from(summary));
     }
-    output.table(&NodeLine::HEADS, vec![line.row()])?;
+    table::print_nodes(std::slice::from_ref(summary), output)?;
     output.line(b"")?;
-    let heads = [
+    let headers = [
         "shard", "epoch", "role", "in sync", "last", "durable", "commit", "applied", "why",
     ];
-    output.table(&heads, replica_rows(&seen, node))
+    output.table(&headers, replica_rows(&view, node))
 }
 
 fn no_such_node(what: String) -> Failure {
@@ -108,8 +111,8 @@ fn no_such_node(what: String) -> Failure {
     Failure::new(Exit::NotFound, "not_found", what, "no such node", help)
 }
 
-fn replica_rows(seen: &Seen, node: u64) -> Vec<Vec<String>> {
-    let status = seen.nodes.get(&node).and_then(|n| n.status.as_ref().ok());
+fn replica_rows(view: &ClusterView, node: u64) -> Vec<Vec<String>> {
+    let status = view.nodes.get(&node).and_then(|n| n.status.as_ref().ok());
     let replicas = status.map(|s| s.replicas.as_slice()).unwrap_or_default();
     let row = |replica: &catena_proto::wire::ReplicaStatus| {
         let chain = replica.chain.as_ref();

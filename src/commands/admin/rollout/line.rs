@@ -1,46 +1,49 @@
 //! A roll-out as people and scripts see it.
 
-use std::time::Duration;
-
+use catena_client::admin::Progress;
 use catena_proto::settings::Settings;
 use catena_proto::wire;
 use serde::Serialize;
 
 use crate::cli::exit::{Exit, Failure};
 use crate::cli::output::Output;
-use crate::commands::admin::settings::{ChangedLine, parsed};
-use crate::commands::admin::status::rfc3339;
+use crate::commands::admin::settings::{SettingChange, decode_settings};
+use crate::commands::admin::timestamp::rfc3339;
 
 /// One roll-out.
 #[derive(Debug, Serialize)]
 pub(crate) struct RolloutLine {
     /// `planned`, `running`, `holding`, `paused`, `done`, `rolled-back`, `aborted`; `none` if there never was one.
-    pub(crate) state: String,
-    pub(crate) version: u64,
-    changes: Vec<ChangedLine>,
+    state: String,
+    version: u64,
+    changes: Vec<SettingChange>,
     /// Waves that have begun, and all of them.
-    pub(crate) wave: u32,
-    pub(crate) waves: u32,
+    wave: u32,
+    waves: u32,
     /// Who acts by the new settings; after the end, who did so before it.
-    pub(crate) nodes: Vec<u64>,
-    pub(crate) soaked_ms: u64,
-    pub(crate) soak_ms: u64,
-    pub(crate) why: String,
+    nodes: Vec<u64>,
+    soaked_ms: u64,
+    soak_ms: u64,
+    why: String,
     cause: String,
     began_at: Option<String>,
     ended_at: Option<String>,
     pub(crate) dry_run: bool,
+    /// The description of the current wave, for the table format.
+    #[serde(skip)]
+    progress: String,
 }
 
 impl RolloutLine {
     /// As the masters have it.
     pub(crate) fn of(what: &str, rollout: wire::Rollout) -> Result<Self, Failure> {
-        let before = parsed(what, rollout.before)?;
-        let after = parsed(what, rollout.after)?;
+        let progress = Progress::from(&rollout).message;
+        let before = decode_settings(what, rollout.before)?;
+        let after = decode_settings(what, rollout.after)?;
         Ok(Self {
             state: rollout.state,
             version: rollout.version,
-            changes: ChangedLine::between(&before, &after),
+            changes: SettingChange::between(&before, &after),
             wave: rollout.wave,
             waves: rollout.waves,
             nodes: rollout.node_ids,
@@ -51,6 +54,7 @@ impl RolloutLine {
             began_at: rfc3339(rollout.began_at_ms),
             ended_at: rfc3339(rollout.ended_at_ms),
             dry_run: false,
+            progress,
         })
     }
 
@@ -68,7 +72,7 @@ impl RolloutLine {
         Self {
             state: "planned".to_owned(),
             version: after.version.get(),
-            changes: ChangedLine::between(before, after),
+            changes: SettingChange::between(before, after),
             wave: 0,
             waves: 0,
             nodes: Vec::new(),
@@ -79,10 +83,11 @@ impl RolloutLine {
             began_at: None,
             ended_at: None,
             dry_run: true,
+            progress: String::new(),
         }
     }
 
-    pub(crate) const fn has_ended(&self) -> bool {
+    const fn has_ended(&self) -> bool {
         self.ended_at.is_some()
     }
 
@@ -102,21 +107,6 @@ impl RolloutLine {
         ))
     }
 
-    /// What it is at, in a few words.
-    pub(crate) fn progress(&self) -> String {
-        let well = Duration::from_millis(self.soaked_ms);
-        let of = Duration::from_millis(self.soak_ms);
-        let nodes = self.nodes.len();
-        let why = match self.why.as_str() {
-            "" => String::new(),
-            why => format!("; {why}"),
-        };
-        format!(
-            "settings {}: {}, wave {} of {}, on {nodes} nodes; did well for {well:?} of {of:?}{why}",
-            self.version, self.state, self.wave, self.waves
-        )
-    }
-
     pub(crate) fn show(&self, output: &mut Output) -> Result<(), Failure> {
         if output.is_json() {
             return output.json(self);
@@ -131,7 +121,7 @@ impl RolloutLine {
             }
             ("planned", _) => "nothing was changed".to_owned(),
             (state, true) => format!("settings {}: {state}: {}", self.version, self.why),
-            (_, false) => self.progress(),
+            (_, false) => self.progress.clone(),
         };
         output.line(text.as_bytes())?;
         if self.dry_run && self.state != "planned" {

@@ -1,5 +1,6 @@
 //! `catena settings`: what the cluster's settings are, were, and shall be.
 
+mod plan;
 mod value;
 
 use catena_client::{Cause, Error};
@@ -8,11 +9,12 @@ use catena_proto::wire;
 use clap::Subcommand;
 use serde::Serialize;
 
+use super::cluster;
+use super::timestamp::rfc3339;
 use crate::cli::Global;
 use crate::cli::exit::Failure;
 use crate::cli::output::Output;
-use crate::commands::admin::rollout::Plan;
-use crate::commands::admin::status::{gather, rfc3339};
+pub(crate) use plan::RolloutPlan;
 
 /// What can be done with settings.
 #[derive(Debug, Subcommand)]
@@ -39,7 +41,7 @@ Examples:
   catena settings set lease_ms 500 --at-once --because 'reads fail'
   catena settings set lease_ms=1s link_silence_ms=600 --because 'the new switches drop frames'
   catena settings set log_retained_bytes=4GiB --dry-run")]
-    Set(Set),
+    Set(SetArgs),
     /// Every version of the settings that is kept, newest first
     #[command(after_help = "Example:\n  catena settings history")]
     History,
@@ -47,19 +49,19 @@ Examples:
 
 /// Arguments of `catena settings set`.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Set {
+pub(crate) struct SetArgs {
     #[command(flatten)]
-    change: Change,
+    change: ChangeArgs,
     /// On every node now, unproven: for emergencies. Ends a roll-out that is under way
     #[arg(long, conflicts_with_all = ["soak", "waves"])]
     at_once: bool,
     #[command(flatten)]
-    plan: Plan,
+    plan: RolloutPlan,
 }
 
 /// Which settings get which values, and why.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Change {
+pub(crate) struct ChangeArgs {
     /// NAME VALUE, or any number of NAME=VALUE
     #[arg(required = true, value_name = "NAME=VALUE")]
     values: Vec<String>,
@@ -85,7 +87,7 @@ struct SettingLine {
 }
 
 impl SettingLine {
-    const HEADS: [&'static str; 6] = ["name", "value", "unit", "default", "bounds", "about"];
+    const HEADERS: [&'static str; 6] = ["name", "value", "unit", "default", "bounds", "about"];
 
     fn of(setting: &Setting, settings: &Settings) -> Self {
         let (min, max) = setting.bounds(settings);
@@ -115,13 +117,13 @@ impl SettingLine {
 
 /// A setting that got another value.
 #[derive(Debug, Serialize)]
-pub(crate) struct ChangedLine {
+pub(crate) struct SettingChange {
     name: &'static str,
     from: u64,
     to: u64,
 }
 
-impl ChangedLine {
+impl SettingChange {
     pub(crate) fn between(before: &Settings, after: &Settings) -> Vec<Self> {
         let changes = before.changes_to(after);
         changes
@@ -144,7 +146,7 @@ struct SetLine {
     dry_run: bool,
     at_once: bool,
     version: u64,
-    changes: Vec<ChangedLine>,
+    changes: Vec<SettingChange>,
 }
 
 /// One version.
@@ -153,7 +155,7 @@ struct VersionLine {
     version: u64,
     at: Option<String>,
     by: String,
-    changes: Vec<ChangedLine>,
+    changes: Vec<SettingChange>,
     cause: String,
 }
 
@@ -173,11 +175,11 @@ pub(crate) async fn run(
 async fn get(name: Option<&str>, global: &Global, output: &mut Output) -> Result<(), Failure> {
     let what = "settings get";
     let only = name.map(|name| value::named(what, name)).transpose()?;
-    let seen = gather(global).await?;
+    let view = cluster::poll(global).await?;
     // A leader knows the newest; without one the nodes go on with what they have.
-    let known = seen.leader().and_then(|leader| leader.config.as_ref());
-    let config = known.unwrap_or(&seen.config);
-    let settings = parsed(what, config.settings)?;
+    let known = view.leader().and_then(|leader| leader.config.as_ref());
+    let config = known.unwrap_or(&view.config);
+    let settings = decode_settings(what, config.settings)?;
     if let Some(setting) = only {
         return match output.is_json() {
             true => output.json(&SettingLine::of(setting, &settings)),
@@ -190,10 +192,13 @@ async fn get(name: Option<&str>, global: &Global, output: &mut Output) -> Result
     if output.is_json() {
         return lines.into_iter().try_for_each(|line| output.json(&line));
     }
-    output.table(&SettingLine::HEADS, lines.map(|line| line.row()).collect())
+    output.table(
+        &SettingLine::HEADERS,
+        lines.map(|line| line.row()).collect(),
+    )
 }
 
-impl Change {
+impl ChangeArgs {
     /// As people name it.
     pub(crate) fn what(&self, command: &str) -> String {
         format!("{command} {}", self.values.join(" "))
@@ -208,7 +213,7 @@ impl Change {
         &self,
         what: &str,
         at_once: bool,
-        plan: &Plan,
+        plan: &RolloutPlan,
         global: &Global,
     ) -> Result<(Settings, Settings), Failure> {
         let values = value::assignments(what, &self.values)?;
@@ -226,14 +231,17 @@ impl Change {
             plan: Some(plan.to_wire()),
             ..Default::default()
         };
-        let masters = gather(global).await?.to_masters();
+        let masters = cluster::masters(global).await?;
         let changed = masters.change_settings(request, global.timeout).await;
         let changed = changed.map_err(|error| Failure::write(what, &error))?;
-        Ok((parsed(what, changed.before)?, parsed(what, changed.after)?))
+        Ok((
+            decode_settings(what, changed.before)?,
+            decode_settings(what, changed.after)?,
+        ))
     }
 }
 
-async fn set(args: Set, global: &Global, output: &mut Output) -> Result<(), Failure> {
+async fn set(args: SetArgs, global: &Global, output: &mut Output) -> Result<(), Failure> {
     let what = args.change.what("settings set");
     let sent = args.change.send(&what, args.at_once, &args.plan, global);
     let (before, after) = sent.await?;
@@ -241,7 +249,7 @@ async fn set(args: Set, global: &Global, output: &mut Output) -> Result<(), Fail
         dry_run: args.change.dry_run,
         at_once: args.at_once,
         version: after.version.get(),
-        changes: ChangedLine::between(&before, &after),
+        changes: SettingChange::between(&before, &after),
     };
     if output.is_json() {
         return output.json(&line);
@@ -268,22 +276,22 @@ async fn set(args: Set, global: &Global, output: &mut Output) -> Result<(), Fail
 
 async fn history(global: &Global, output: &mut Output) -> Result<(), Failure> {
     let what = "settings history";
-    let masters = gather(global).await?.to_masters();
+    let masters = cluster::masters(global).await?;
     let versions = masters.settings(global.timeout).await;
     let versions = versions.map_err(|error| Failure::read(what, &error))?;
     let mut lines = Vec::with_capacity(versions.len());
     for (at, entry) in versions.iter().enumerate() {
-        let settings = parsed(what, entry.settings)?;
+        let settings = decode_settings(what, entry.settings)?;
         // The first version is told by how it differs from the defaults.
         let before = match versions.get(at + 1) {
-            Some(older) => parsed(what, older.settings)?,
+            Some(older) => decode_settings(what, older.settings)?,
             None => Settings::default(),
         };
         lines.push(VersionLine {
             version: settings.version.get(),
             at: rfc3339(entry.at_ms),
             by: entry.by.clone(),
-            changes: ChangedLine::between(&before, &settings),
+            changes: SettingChange::between(&before, &settings),
             cause: entry.cause.clone(),
         });
     }
@@ -291,17 +299,20 @@ async fn history(global: &Global, output: &mut Output) -> Result<(), Failure> {
         return lines.iter().try_for_each(|line| output.json(line));
     }
     let rows = lines.into_iter().map(|line| {
-        let changes: Vec<String> = line.changes.iter().map(ChangedLine::text).collect();
+        let changes: Vec<String> = line.changes.iter().map(SettingChange::text).collect();
         let version = line.version.to_string();
         let at = line.at.unwrap_or_else(|| "-".to_owned());
         vec![version, at, line.by, changes.join(", "), line.cause]
     });
-    let heads = ["version", "at", "by", "changes", "cause"];
-    output.table(&heads, rows.collect())
+    let headers = ["version", "at", "by", "changes", "cause"];
+    output.table(&headers, rows.collect())
 }
 
 /// Settings as an answer has them.
-pub(crate) fn parsed(what: &str, settings: Option<wire::Settings>) -> Result<Settings, Failure> {
+pub(crate) fn decode_settings(
+    what: &str,
+    settings: Option<wire::Settings>,
+) -> Result<Settings, Failure> {
     let settings = settings.map(Settings::try_from).transpose();
     settings
         .map_err(|why| why.to_string())

@@ -1,59 +1,60 @@
-//! `catena status`: the whole cluster on one screen, also when parts of it are down.
+//! `catena status`: prints the health of the whole cluster.
 
-mod gather;
-mod lines;
-mod picture;
-mod when;
+pub(super) mod json;
+pub(super) mod table;
+#[cfg(test)]
+mod tests;
 
+use super::cluster;
+use super::timestamp::rfc3339;
 use crate::cli::Global;
 use crate::cli::exit::Failure;
 use crate::cli::output::Output;
 
-pub(crate) use gather::{Seen, gather};
-pub(crate) use lines::{ChainLine, LearnerLine, MasterLine, MemberLine, NodeLine, number};
-pub(crate) use picture::picture;
-pub(crate) use when::rfc3339;
-
 /// Arguments of `catena status`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-The control plane is healthy (a leader, and every master answers), degraded (a leader, some master
-away) or unreachable (no leader with a majority answers; reads and writes go on all the same).
+Queries every node and master. One responding endpoint is enough.
+
+Control plane states (reads and writes continue in all three):
+  healthy      there is a leader, and it reaches every master
+  degraded     there is a leader, but a master is down or partitioned
+  unreachable  no leader with a majority responds; there is no failover
+
+Chain members are shown as NODE@COMMIT_SEQ, head first; `!` marks a member that is not in sync.
 
 Examples:
   catena status
   catena status --output json | jq '.chains[] | select(.state != \"healthy\")'")]
 pub(crate) struct Args {}
 
-/// Asks every node and master that anybody knows, and draws what they say.
+/// Runs `catena status`.
 pub(crate) async fn run(_args: Args, global: &Global, output: &mut Output) -> Result<(), Failure> {
-    let status = picture(&gather(global).await?);
+    let status = cluster::poll(global).await?.status();
     if output.is_json() {
-        return output.json(&status);
+        return output.json(&json::StatusLine::from(&status));
     }
-    output.line(status.headline().as_bytes())?;
-    let note = status.control_plane_note();
-    if !note.is_empty() {
-        output.line(note.as_bytes())?;
+    output.line(table::headline(&status).as_bytes())?;
+    if let Some(warning) = table::control_plane_warning(&status) {
+        output.line(warning.as_bytes())?;
     }
     for name in &status.paused_controllers {
-        let line = format!("controller {name} is paused: `catena controller resume {name}`");
+        let line = format!(
+            "controller {name} is paused; resume it with `catena controller resume {name}`"
+        );
         output.line(line.as_bytes())?;
     }
     if !status.masters.is_empty() {
         output.line(b"")?;
-        let rows = status.masters.iter().map(MasterLine::row);
-        output.table(&MasterLine::HEADS, rows.collect())?;
+        table::print_masters(&status.masters, output)?;
     }
     output.line(b"")?;
-    let rows = status.nodes.iter().map(NodeLine::row);
-    output.table(&NodeLine::HEADS, rows.collect())?;
+    table::print_nodes(&status.nodes, output)?;
     output.line(b"")?;
-    let rows = status.chains.iter().map(ChainLine::row);
-    output.table(&ChainLine::HEADS, rows.collect())?;
+    table::print_chains(&status.chains, output)?;
     for alarm in &status.alarms {
-        let since = alarm.since.as_ref().map(|at| format!(" since {at}"));
-        let since = since.unwrap_or_default();
+        let since = alarm.since_ms.and_then(rfc3339);
+        let since = since.map_or_else(String::new, |at| format!(" since {at}"));
         let line = format!("\nalarm {}{since}: {}", alarm.name, alarm.detail);
         output.line(line.as_bytes())?;
     }

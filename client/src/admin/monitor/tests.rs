@@ -1,4 +1,7 @@
-//! Who belongs in the picture, whoever of them answers.
+//! Tests of how status responses are matched to nodes and masters.
+
+use catena_proto::ids::ClusterId;
+use catena_proto::wire;
 
 use super::*;
 
@@ -18,8 +21,8 @@ fn config(version: u64) -> wire::ClusterConfig {
     }
 }
 
-fn node(cluster: u128, node_id: u64, version: u64) -> Result<Told, String> {
-    Ok(Told::Node(Box::new(wire::NodeStatusResponse {
+fn node(cluster: u128, node_id: u64, version: u64) -> Result<ProcessStatus, String> {
+    Ok(ProcessStatus::Node(Box::new(wire::NodeStatusResponse {
         cluster_id: ClusterId::new(cluster).to_bytes().to_vec().into(),
         node_id,
         config: Some(config(version)),
@@ -28,13 +31,13 @@ fn node(cluster: u128, node_id: u64, version: u64) -> Result<Told, String> {
     })))
 }
 
-fn master(id: u64, role: &str, term: u64) -> Result<Told, String> {
+fn master(id: u64, role: &str, term: u64) -> Result<ProcessStatus, String> {
     let info = |id: u64| wire::MasterInfo {
         master_id: id,
         addr: format!("m:{id}"),
         ..Default::default()
     };
-    Ok(Told::Master(Box::new(wire::MasterStatusResponse {
+    Ok(ProcessStatus::Master(Box::new(wire::MasterStatusResponse {
         cluster_id: ClusterId::new(7).to_bytes().to_vec().into(),
         master_id: id,
         role: role.into(),
@@ -45,20 +48,20 @@ fn master(id: u64, role: &str, term: u64) -> Result<Told, String> {
     })))
 }
 
-fn away() -> Result<Told, String> {
+fn down() -> Result<ProcessStatus, String> {
     Err("refused".into())
 }
 
 #[test]
-fn the_newest_config_counts_and_a_silent_node_stays_in_the_picture() {
-    let answers = Answers::from([
+fn newest_config_wins_and_unresponsive_nodes_are_listed() {
+    let responses = Responses::from([
         ("h:1".into(), node(7, 1, 3)),
-        ("h:2".into(), away()),
+        ("h:2".into(), down()),
         ("h:9".into(), node(7, 9, 2)),
     ]);
-    let seen = assemble(answers).expect("one cluster");
-    assert_eq!(seen.config.position.expect("a position").version, 3);
-    let up: Vec<(u64, bool)> = seen
+    let view = ClusterView::from_responses(responses).expect("one cluster");
+    assert_eq!(view.config.position.expect("a position").version, 3);
+    let up: Vec<(u64, bool)> = view
         .nodes
         .iter()
         .map(|(id, n)| (*id, n.status.is_ok()))
@@ -67,50 +70,50 @@ fn the_newest_config_counts_and_a_silent_node_stays_in_the_picture() {
 }
 
 #[test]
-fn a_master_alone_names_every_node_and_a_node_alone_every_master() {
-    let by_master = assemble(Answers::from([("m:2".into(), master(2, "follower", 1))]));
-    let seen = by_master.expect("one cluster");
-    assert_eq!((seen.nodes.len(), seen.masters.len()), (2, 3));
+fn one_response_is_enough_to_list_all_nodes_and_masters() {
+    let by_master = ClusterView::from_responses(Responses::from([("m:2".into(), master(2, "follower", 1))]));
+    let view = by_master.expect("one cluster");
+    assert_eq!((view.nodes.len(), view.masters.len()), (2, 3));
 
-    let by_node = assemble(Answers::from([("h:1".into(), node(7, 1, 3))]));
-    let seen = by_node.expect("one cluster");
-    let masters: Vec<(u64, &str)> = seen
+    let by_node = ClusterView::from_responses(Responses::from([("h:1".into(), node(7, 1, 3))]));
+    let view = by_node.expect("one cluster");
+    let masters: Vec<(u64, &str)> = view
         .masters
         .iter()
         .map(|(id, master)| (*id, master.addr.as_str()))
         .collect();
     assert_eq!(masters, [(1, "m:1"), (2, "m:2"), (3, "m:3")]);
-    assert!(seen.leader().is_none());
+    assert!(view.leader().is_none());
 
-    let told = master(1, "leader", 1).expect("it answers");
-    assert_eq!(named_by(&told), ["h:1", "h:2", "m:1", "m:2", "m:3"]);
+    let status = master(1, "leader", 1).expect("a status");
+    assert_eq!(addresses_in(&status), ["h:1", "h:2", "m:1", "m:2", "m:3"]);
 }
 
 #[test]
-fn a_leader_counts_only_with_a_majority_and_in_the_newest_term() {
-    let leader = |answers: [(&str, Result<Told, String>); 3]| {
-        let answers = answers.map(|(addr, answer)| (addr.to_owned(), answer));
-        let seen = assemble(Answers::from(answers)).expect("one cluster");
-        seen.leader().map(|leader| leader.master_id)
+fn leader_needs_a_majority_and_the_newest_term() {
+    let leader = |responses: [(&str, Result<ProcessStatus, String>); 3]| {
+        let responses = responses.map(|(addr, response)| (addr.to_owned(), response));
+        let view = ClusterView::from_responses(Responses::from(responses)).expect("one cluster");
+        view.leader().map(|leader| leader.master_id)
     };
     let follower = || master(2, "follower", 3);
     assert_eq!(
         leader([
             ("m:1", master(1, "leader", 3)),
             ("m:2", follower()),
-            ("m:3", away())
+            ("m:3", down())
         ]),
         Some(1)
     );
     assert_eq!(
         leader([
             ("m:1", master(1, "leader", 3)),
-            ("m:2", away()),
-            ("m:3", away())
+            ("m:2", down()),
+            ("m:3", down())
         ]),
         None
     );
-    // The one that leads in an older term has been replaced and does not know it yet.
+    // A deposed leader still reports itself as leader, in an older term.
     assert_eq!(
         leader([
             ("m:1", master(1, "leader", 2)),
@@ -119,7 +122,7 @@ fn a_leader_counts_only_with_a_majority_and_in_the_newest_term() {
         ]),
         Some(3)
     );
-    // Everybody else has moved on to a newer term: nobody follows it.
+    // The other masters are in a newer term, so the old leader has no majority.
     assert_eq!(
         leader([
             ("m:1", master(1, "leader", 2)),
@@ -131,21 +134,21 @@ fn a_leader_counts_only_with_a_majority_and_in_the_newest_term() {
 }
 
 #[test]
-fn an_address_that_somebody_else_took_over_is_not_believed() {
-    let seen = assemble(Answers::from([
+fn response_from_another_process_at_the_same_address_is_ignored() {
+    let view = ClusterView::from_responses(Responses::from([
         ("h:1".into(), node(7, 1, 3)),
         ("h:2".into(), master(1, "leader", 1)),
         ("m:1".into(), node(7, 2, 3)),
     ]))
     .expect("one cluster");
     assert!(
-        seen.nodes[&2]
+        view.nodes[&2]
             .status
             .as_ref()
             .is_err_and(|why| why.contains("master 1"))
     );
     assert!(
-        seen.masters[&1]
+        view.masters[&1]
             .status
             .as_ref()
             .is_err_and(|why| why.contains("node 2"))
@@ -153,16 +156,17 @@ fn an_address_that_somebody_else_took_over_is_not_believed() {
 }
 
 #[test]
-fn two_clusters_are_never_mixed() {
-    let answers = Answers::from([("h:1".into(), node(7, 1, 3)), ("h:2".into(), node(8, 2, 3))]);
+fn responses_from_two_clusters_are_an_error() {
+    let responses = Responses::from([("h:1".into(), node(7, 1, 3)), ("h:2".into(), node(8, 2, 3))]);
     assert_eq!(
-        assemble(answers).expect_err("two clusters").code,
+        ClusterView::from_responses(responses).expect_err("two clusters").code(),
         "foreign_cluster"
     );
 }
 
 #[test]
-fn nobody_at_all_is_unavailable() {
-    let answers = Answers::from([("h:1".into(), away())]);
-    assert_eq!(assemble(answers).expect_err("nobody").status, 5);
+fn no_response_at_all_is_unavailable() {
+    let responses = Responses::from([("h:1".into(), down())]);
+    let error = ClusterView::from_responses(responses).expect_err("no response");
+    assert!(error.is_unavailable(), "{error}");
 }

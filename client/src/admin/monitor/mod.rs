@@ -1,0 +1,143 @@
+//! Cluster discovery for status: queries the given endpoints, then every process that they name.
+//!
+//! No response depends on another process being up, and each request has a short timeout, so a
+//! cluster can be inspected while most of it is down. This module never changes the cluster.
+
+#![allow(clippy::disallowed_methods, reason = "runtime: concurrent requests")]
+
+#[cfg(test)]
+mod tests;
+mod view;
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use tokio::task::JoinSet;
+
+pub use self::view::{ClusterView, MasterResponse, NodeResponse};
+use self::view::{MASTERS_LISTED_MAX, NOT_QUERIED, Responses};
+use super::{ClusterStatus, ProcessStatus, status_at};
+use crate::{Cause, Error};
+
+/// Upper bound on the timeout of one status request. A process in the same data center responds
+/// within a millisecond; an unreachable host delays a poll by this much.
+const STATUS_TIMEOUT_MAX: Duration = Duration::from_secs(1);
+/// Concurrent status requests. Bounds the sockets that a poll of a large cluster uses.
+const REQUESTS_IN_FLIGHT_MAX: usize = 64;
+
+/// Reads the status of a whole cluster, and waits for changes to take effect.
+///
+/// A monitor keeps no connection open and caches nothing: each poll starts from the endpoints.
+///
+/// ```no_run
+/// use std::time::Duration;
+/// use catena_client::admin::{ChainState, ClusterMonitor};
+///
+/// # async fn example() -> Result<(), catena_client::Error> {
+/// let monitor = ClusterMonitor::new(["127.0.0.1:7401"], Duration::from_secs(5));
+/// for chain in monitor.status().await?.chains {
+///     if chain.state != ChainState::Healthy {
+///         println!("shard {} is {}: {}", chain.shard, chain.state, chain.reason);
+///     }
+/// }
+/// # Ok(()) }
+/// ```
+#[derive(Clone, Debug)]
+pub struct ClusterMonitor {
+    endpoints: BTreeSet<String>,
+    pub(super) timeout: Duration,
+}
+
+impl ClusterMonitor {
+    /// Creates a monitor from the `host:port` addresses of any nodes or masters.
+    ///
+    /// `timeout` applies to each request. Status requests use at most one second of it.
+    #[must_use]
+    pub fn new(endpoints: impl IntoIterator<Item = impl Into<String>>, timeout: Duration) -> Self {
+        Self {
+            endpoints: endpoints.into_iter().map(Into::into).collect(),
+            timeout,
+        }
+    }
+
+    /// Polls the cluster and returns a summary of its health.
+    ///
+    /// # Errors
+    /// The same as [`Self::poll`].
+    pub async fn status(&self) -> Result<ClusterStatus, Error> {
+        Ok(self.poll().await?.status())
+    }
+
+    /// Requests the status of every node and master that can be discovered from the endpoints.
+    ///
+    /// # Errors
+    /// The same as [`ClusterView::from_responses`]. A single response is enough to succeed.
+    pub async fn poll(&self) -> Result<ClusterView, Error> {
+        let timeout = self.timeout.min(STATUS_TIMEOUT_MAX);
+        let mut responses = Responses::new();
+        let mut next = self.endpoints.clone();
+        // A process may name others that the first ones do not, so repeat until none is new.
+        while !next.is_empty() {
+            query_all(next, timeout, &mut responses).await;
+            let known = responses.values().flatten().flat_map(addresses_in);
+            next = known.filter(|addr| !responses.contains_key(addr)).collect();
+        }
+        ClusterView::from_responses(responses)
+    }
+}
+
+/// Returns the addresses of all nodes and masters that a response names.
+fn addresses_in(status: &ProcessStatus) -> Vec<String> {
+    let (config, masters): (_, Vec<String>) = match status {
+        ProcessStatus::Node(node) => {
+            let current = node.config.iter().flat_map(|c| &c.masters);
+            let current = current.map(|info| info.addr.clone());
+            (&node.config, current.chain(node.masters.clone()).collect())
+        }
+        ProcessStatus::Master(master) => {
+            let masters = master.masters.iter().map(|info| info.addr.clone());
+            (&master.config, masters.collect())
+        }
+    };
+    let nodes = config.iter().flat_map(|c| &c.nodes).map(|n| n.addr.clone());
+    nodes
+        .chain(masters.into_iter().take(MASTERS_LISTED_MAX))
+        .filter(|addr| !addr.is_empty())
+        .collect()
+}
+
+async fn query_all(addresses: BTreeSet<String>, timeout: Duration, responses: &mut Responses) {
+    let mut in_flight = JoinSet::new();
+    let mut queued = addresses.into_iter();
+    loop {
+        while in_flight.len() < REQUESTS_IN_FLIGHT_MAX
+            && let Some(addr) = queued.next()
+        {
+            // If the task panics, this entry stays and the process is reported as down.
+            responses.insert(addr.clone(), Err(NOT_QUERIED.into()));
+            in_flight.spawn(async move {
+                let response = status_at(&addr, timeout).await;
+                let response = response.map_err(|error| failure_reason(&addr, &error));
+                (addr, response)
+            });
+        }
+        match in_flight.join_next().await {
+            None => return,
+            Some(Ok((addr, response))) => {
+                responses.insert(addr, response);
+            }
+            Some(Err(_)) => {}
+        }
+    }
+}
+
+/// Returns the error's text without the address, which the view already has.
+fn failure_reason(addr: &str, error: &Error) -> String {
+    match error.cause() {
+        Cause::Unreachable(text) => {
+            let bare = text.strip_prefix(addr).and_then(|t| t.strip_prefix(": "));
+            bare.unwrap_or(text).to_owned()
+        }
+        _ => error.to_string(),
+    }
+}

@@ -1,0 +1,213 @@
+//! Summaries of chains: members, learners, and the rules that classify a chain's health.
+
+use std::collections::BTreeMap;
+
+use catena_proto::report::DISK_FULL;
+use catena_proto::wire;
+
+use super::{ChainState, ChainSummary, LearnerSummary, MemberRole, MemberSummary};
+use crate::admin::ClusterView;
+
+/// Summarizes every chain in its newest known epoch, ordered by shard.
+///
+/// A chain's config also spreads along the chain, so a replica can know a newer epoch than the
+/// newest cluster config does (rule C3).
+pub(super) fn summarize_all(view: &ClusterView) -> Vec<ChainSummary> {
+    let statuses = view.nodes.values().filter_map(|n| n.status.as_ref().ok());
+    let on_replicas = statuses
+        .flat_map(|status| &status.replicas)
+        .filter_map(|replica| replica.chain.as_ref());
+    let mut newest: BTreeMap<u64, &wire::ChainConfig> = BTreeMap::new();
+    for chain in view.config.chains.iter().chain(on_replicas) {
+        let known = newest.entry(chain.shard_id).or_insert(chain);
+        if chain.epoch > known.epoch {
+            *known = chain;
+        }
+    }
+    newest.values().map(|it| summarize(it, view)).collect()
+}
+
+fn summarize(chain: &wire::ChainConfig, view: &ClusterView) -> ChainSummary {
+    let members: Vec<MemberSummary> = (0..chain.members.len())
+        .map(|index| member(chain, index, view))
+        .collect();
+    let leader_view = view.leader().and_then(|leader| {
+        let mut chains = leader.chains.iter();
+        chains.find(|it| it.shard_id == chain.shard_id)
+    });
+    let learners = learners(chain, view, leader_view, &members);
+    let (state, reason) = match (classify(chain, &members), full_disks(chain, view)) {
+        (health, None) => health,
+        ((ChainState::Healthy, _), Some(full)) => (ChainState::Degraded, full),
+        ((state, reason), Some(full)) => (state, format!("{reason}; {full}")),
+    };
+    let (state, reason) = match leader_view {
+        Some(leader_view) if state == ChainState::Healthy => {
+            check_replication(leader_view, members.len(), &learners)
+        }
+        _ => (state, reason),
+    };
+    ChainSummary {
+        shard: chain.shard_id,
+        start: chain.start_key.clone(),
+        end: chain.end_key.clone(),
+        epoch: chain.epoch,
+        state,
+        members,
+        learners,
+        reason,
+    }
+}
+
+/// Describes the members whose disks are full. Nodes report this themselves, so it needs no master.
+fn full_disks(chain: &wire::ChainConfig, view: &ClusterView) -> Option<String> {
+    let is_full = |node: &u64| {
+        let mut alarms = view.node_status(*node).into_iter().flat_map(|s| &s.alarms);
+        alarms.any(|alarm| alarm.name == DISK_FULL)
+    };
+    let members = chain.members.iter().map(|member| member.node_id);
+    let full = members.filter(is_full).map(|node| format!("node {node}"));
+    let full = full.collect::<Vec<_>>().join(", ");
+    (!full.is_empty()).then(|| format!("writes are refused: the disk is full on {full}"))
+}
+
+/// Classifies a chain whose members are all healthy: it is degraded while it is under-replicated.
+/// Only the leader knows the desired number of members.
+fn check_replication(
+    leader_view: &wire::ChainView,
+    members: usize,
+    learners: &[LearnerSummary],
+) -> (ChainState, String) {
+    let desired = usize::try_from(leader_view.replicas_wanted).unwrap_or(usize::MAX);
+    if members >= desired {
+        return (ChainState::Healthy, leader_view.why.clone());
+    }
+    if !leader_view.why.is_empty() {
+        return (ChainState::Degraded, leader_view.why.clone());
+    }
+    let mut reason = format!("under-replicated: {members} of {desired} members");
+    for learner in learners {
+        reason += &format!("; node {} is catching up as a learner", learner.node);
+    }
+    (ChainState::Degraded, reason)
+}
+
+fn learners(
+    chain: &wire::ChainConfig,
+    view: &ClusterView,
+    leader_view: Option<&wire::ChainView>,
+    members: &[MemberSummary],
+) -> Vec<LearnerSummary> {
+    let catching_up = |node: u64| replica(view, node, chain.shard_id)?.catching_up;
+    if let Some(leader_view) = leader_view {
+        let summarize = |learner: &wire::LearnerView| {
+            let catching_up = catching_up(learner.node_id);
+            // During a state transfer the learner reports the newest position from the first chunk
+            // on, so bytes are the better measure.
+            let copied = catching_up.and_then(|it| fraction(it.bytes, it.all_bytes?));
+            LearnerSummary {
+                node: learner.node_id,
+                progress: Some(copied.unwrap_or(learner.progress).clamp(0.0, 1.0)),
+                catching_up,
+            }
+        };
+        return leader_view.learners.iter().map(summarize).collect();
+    }
+    let replicas = members.iter().filter_map(|member| member.replica.as_ref());
+    let committed = replicas.map(|replica| replica.commit_seq).max();
+    let summarize = |learner: &wire::Learner| LearnerSummary {
+        node: learner.node_id,
+        progress: replica(view, learner.node_id, chain.shard_id)
+            .and_then(|replica| fraction(replica.applied_seq, committed?)),
+        catching_up: catching_up(learner.node_id),
+    };
+    let all = view.config.learners.iter();
+    all.filter(|learner| learner.shard_id == chain.shard_id)
+        .map(summarize)
+        .collect()
+}
+
+/// Returns `done / total`, at most 1, or `None` if `total` is zero.
+#[allow(clippy::cast_precision_loss, reason = "only three digits are shown")]
+fn fraction(done: u64, total: u64) -> Option<f64> {
+    (total > 0).then(|| (done.min(total) as f64) / (total as f64))
+}
+
+fn replica(view: &ClusterView, node: u64, shard: u64) -> Option<&wire::ReplicaStatus> {
+    let mut replicas = view.node_status(node)?.replicas.iter();
+    replicas.find(|r| r.chain.as_ref().is_some_and(|c| c.shard_id == shard))
+}
+
+fn member(chain: &wire::ChainConfig, index: usize, view: &ClusterView) -> MemberSummary {
+    let node = chain.members[index].node_id;
+    MemberSummary {
+        node,
+        role: match (index, chain.members.len()) {
+            (_, 1) => MemberRole::Solo,
+            (0, _) => MemberRole::Head,
+            (index, len) if index + 1 == len => MemberRole::Tail,
+            _ => MemberRole::Middle,
+        },
+        replica: replica(view, node, chain.shard_id).cloned(),
+    }
+}
+
+/// A problem of a chain, most severe first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Problem {
+    Blocked,
+    Reconfiguring,
+    OutOfSync,
+    NoReads,
+}
+
+/// Returns the chain's state and the first of its most severe problems.
+fn classify(chain: &wire::ChainConfig, members: &[MemberSummary]) -> (ChainState, String) {
+    let problems = members.iter().filter_map(|it| member_problem(chain, it));
+    let mut problems: Vec<(Problem, String)> = problems.collect();
+    let has_data = |m: &MemberSummary| m.replica.as_ref().is_some_and(|r| r.synced || r.in_sync);
+    if chain.phase() == wire::ChainPhase::Serving && !members.iter().any(has_data) {
+        let shard = chain.shard_id;
+        let reason = format!("no member has the shard's data: see `catena why chain/{shard}`");
+        problems.push((Problem::Blocked, reason));
+    }
+    if chain.phase() == wire::ChainPhase::Creating {
+        let reason = "the chain is being created and does not serve requests yet";
+        problems.push((Problem::Reconfiguring, reason.into()));
+    }
+    match problems.into_iter().min_by_key(|(problem, _)| *problem) {
+        None => (ChainState::Healthy, String::new()),
+        Some((Problem::Blocked, reason)) => (ChainState::Blocked, reason),
+        Some((Problem::Reconfiguring, reason)) => (ChainState::Reconfiguring, reason),
+        Some((Problem::OutOfSync | Problem::NoReads, reason)) => (ChainState::Degraded, reason),
+    }
+}
+
+fn member_problem(chain: &wire::ChainConfig, member: &MemberSummary) -> Option<(Problem, String)> {
+    let node = member.node;
+    let Some(replica) = &member.replica else {
+        // A write needs every member, so the chain is blocked until this one returns or is removed.
+        let role = member.role;
+        let reason = format!("the replica on node {node} ({role}) does not respond");
+        return Some((Problem::Blocked, reason));
+    };
+    let why = match replica.why.as_str() {
+        "" => "no reason reported",
+        why => why,
+    };
+    let (epoch, newest) = (member.epoch().unwrap_or(0), chain.epoch);
+    if replica.fenced {
+        Some((Problem::Blocked, format!("node {node} is fenced: {why}")))
+    } else if epoch != newest {
+        let reason = format!("node {node} is in epoch {epoch}, the chain in {newest}");
+        Some((Problem::Reconfiguring, reason))
+    } else if !replica.in_sync {
+        let reason = format!("node {node} is not in sync: {why}");
+        Some((Problem::OutOfSync, reason))
+    } else if !replica.serving_reads && chain.phase() == wire::ChainPhase::Serving {
+        let reason = format!("node {node} is not serving reads: {why}");
+        Some((Problem::NoReads, reason))
+    } else {
+        None
+    }
+}

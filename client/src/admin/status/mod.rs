@@ -1,0 +1,244 @@
+//! The health summary of a cluster, as `catena status` shows it.
+//!
+//! The summary is a pure function of a [`ClusterView`](super::ClusterView). It prefers the leader's
+//! view, and falls back to each node's own report while the masters have no leader.
+
+mod chain;
+mod summarize;
+#[cfg(test)]
+mod tests;
+
+use std::fmt;
+use std::time::Duration;
+
+use bytes::Bytes;
+use catena_proto::ids::ClusterId;
+use catena_proto::wire;
+
+/// The health of a whole cluster.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct ClusterStatus {
+    /// The cluster's ID.
+    pub cluster: ClusterId,
+    /// The version of the newest config that any process holds.
+    pub config_version: u64,
+    /// The protocol level that every process supports. It rises at the end of an upgrade.
+    pub level: u32,
+    /// The health of the masters as a group.
+    pub control_plane: ControlPlaneState,
+    /// The masters, ordered by ID.
+    pub masters: Vec<MasterSummary>,
+    /// The nodes, ordered by ID.
+    pub nodes: Vec<NodeSummary>,
+    /// The chains, ordered by shard ID.
+    pub chains: Vec<ChainSummary>,
+    /// The active alarms of the leader and of the nodes.
+    pub alarms: Vec<Alarm>,
+    /// The names of the controllers that an operator has paused.
+    pub paused_controllers: Vec<String>,
+}
+
+/// The health of one master.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct MasterSummary {
+    /// The master's ID.
+    pub id: u64,
+    /// The master's gRPC address.
+    pub addr: String,
+    /// The Raft role (`leader`, `follower`, `candidate` or `learner`); `None` if it is down.
+    pub role: Option<String>,
+    /// The Raft term; `None` if the master is down.
+    pub term: Option<u64>,
+    /// The index of the last applied Raft entry; `None` if the master is down.
+    pub applied: Option<u64>,
+    /// The reason why the master takes no part in the quorum. Empty if it is healthy.
+    pub reason: String,
+}
+
+/// The health of one node, and the state of config propagation to it.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct NodeSummary {
+    /// The node's ID.
+    pub id: u64,
+    /// The node's gRPC address.
+    pub addr: String,
+    /// The node's incarnation, which identifies one run of its process.
+    pub incarnation: Option<u64>,
+    /// The state according to the leader. Without a leader, `up` if the node responded, else `down`.
+    pub state: String,
+    /// The node's failure domain. Empty if it has none.
+    pub zone: String,
+    /// The version of the node's binary; `None` if the node is down.
+    pub version: Option<String>,
+    /// The newest config version that the leader has sent to the node; `None` if unknown.
+    pub sent_version: Option<u64>,
+    /// The newest config version that the node has accepted and persisted.
+    pub acked_version: Option<u64>,
+    /// The config version in effect; `None` while one of its replicas has not entered its epoch.
+    pub effective_version: Option<u64>,
+    /// The source of the node's config, such as `disk`.
+    pub config_source: Option<String>,
+    /// The disk space alarm; `None` if the node has enough space or is down.
+    pub disk: Option<DiskState>,
+    /// The reason for the state, or another problem of the node. Empty if there is none.
+    pub reason: String,
+    /// The version of the cluster settings that the node uses.
+    pub settings_version: Option<u64>,
+    /// The time since the leader last received a report from the node.
+    pub report_age: Option<Duration>,
+    /// The last config item that the node refused, with the reason. Empty if there is none.
+    pub refusal: String,
+}
+
+/// The health of one shard's chain.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct ChainSummary {
+    /// The shard's ID.
+    pub shard: u64,
+    /// The first key of the shard's range.
+    pub start: Bytes,
+    /// The exclusive end of the range; `None` for the last shard.
+    pub end: Option<Bytes>,
+    /// The newest epoch that any process knows.
+    pub epoch: u64,
+    /// The chain's health.
+    pub state: ChainState,
+    /// The members, head first.
+    pub members: Vec<MemberSummary>,
+    /// The learners, which are catching up in order to join.
+    pub learners: Vec<LearnerSummary>,
+    /// The most severe reason for the state. Usually empty for a healthy chain.
+    pub reason: String,
+}
+
+/// One member of a chain.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct MemberSummary {
+    /// The node's ID.
+    pub node: u64,
+    /// The member's position in the chain.
+    pub role: MemberRole,
+    /// The replica's own status; `None` if the node is down or has no replica of the shard.
+    pub replica: Option<wire::ReplicaStatus>,
+}
+
+impl MemberSummary {
+    /// Returns true if the replica responded and is in sync.
+    #[must_use]
+    pub fn is_in_sync(&self) -> bool {
+        self.replica.as_ref().is_some_and(|it| it.in_sync)
+    }
+
+    /// Returns the epoch that the replica is in, if it responded.
+    #[must_use]
+    pub fn epoch(&self) -> Option<u64> {
+        Some(self.replica.as_ref()?.chain.as_ref()?.epoch)
+    }
+}
+
+/// One learner of a chain.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct LearnerSummary {
+    /// The node's ID.
+    pub node: u64,
+    /// The fraction of the shard that the learner has, from 0 to 1; `None` if unknown.
+    pub progress: Option<f64>,
+    /// The transfer rate and remaining time, while the learner is behind.
+    pub catching_up: Option<wire::CatchingUp>,
+}
+
+/// A condition that needs an operator's attention.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Alarm {
+    /// The stable name, such as `DISK_FULL`.
+    pub name: String,
+    /// The Unix time in milliseconds at which the alarm was raised, if the process reports it.
+    pub since_ms: Option<u64>,
+    /// A human-readable description.
+    pub detail: String,
+}
+
+/// Defines an enum whose variants have stable names, with `as_str` and `Display`.
+macro_rules! named_enum {
+    ($(#[$doc:meta])* $name:ident { $($(#[$variant_doc:meta])* $variant:ident = $text:literal,)* }) => {
+        $(#[$doc])*
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        #[non_exhaustive]
+        pub enum $name {
+            $($(#[$variant_doc])* $variant,)*
+        }
+
+        impl $name {
+            /// Returns the stable lowercase name that `catena status --output json` prints.
+            #[must_use]
+            pub const fn as_str(self) -> &'static str {
+                match self {
+                    $(Self::$variant => $text,)*
+                }
+            }
+        }
+
+        impl fmt::Display for $name {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.pad(self.as_str())
+            }
+        }
+    };
+}
+
+named_enum! {
+    /// The health of the masters as a group. Reads and writes do not depend on it.
+    ControlPlaneState {
+        /// There is a leader, and it reaches every master.
+        Healthy = "healthy",
+        /// There is a leader, but a master is down or partitioned from it.
+        Degraded = "degraded",
+        /// No leader with a majority responded, so no failover or other change is possible.
+        Unreachable = "unreachable",
+    }
+}
+
+named_enum! {
+    /// The health of a chain.
+    ChainState {
+        /// Every member is in sync and serves requests.
+        Healthy = "healthy",
+        /// The chain has too few members, or one is out of sync, serves no reads or has a full disk.
+        Degraded = "degraded",
+        /// The chain is being created, or a member has not entered the newest epoch.
+        Reconfiguring = "reconfiguring",
+        /// Writes cannot commit: a member is down or fenced, or no member has the data.
+        Blocked = "blocked",
+    }
+}
+
+named_enum! {
+    /// The position of a member in its chain.
+    MemberRole {
+        /// The only member, which is both head and tail.
+        Solo = "solo",
+        /// The first member, which orders writes.
+        Head = "head",
+        /// A member between head and tail.
+        Middle = "middle",
+        /// The last member.
+        Tail = "tail",
+    }
+}
+
+named_enum! {
+    /// The severity of a node's disk space alarm.
+    DiskState {
+        /// Free space is below the warning threshold.
+        Low = "low",
+        /// The node refuses writes for lack of space.
+        Full = "full",
+    }
+}

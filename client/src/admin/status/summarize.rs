@@ -1,0 +1,179 @@
+//! Summaries of the cluster, its masters and its nodes. Chains are in [`super::chain`].
+
+use std::time::Duration;
+
+use catena_proto::ids::MasterId;
+use catena_proto::report::{
+    DISK_FULL, MASTER_UNREACHABLE, is_disk_alarm, master_unreachable_detail,
+};
+use catena_proto::wire;
+
+use super::{
+    Alarm, ClusterStatus, ControlPlaneState, DiskState, MasterSummary, NodeSummary, chain,
+};
+use crate::admin::{ClusterView, MasterResponse, NodeResponse};
+
+/// The `report_age_ms` of a node that has never reported to the leader.
+const NEVER_REPORTED: u64 = u64::MAX;
+
+impl ClusterView {
+    /// Summarizes the health of the masters, nodes and chains.
+    #[must_use]
+    pub fn status(&self) -> ClusterStatus {
+        let leader = self.leader();
+        let masters = self.masters.iter();
+        let nodes = self.nodes.iter();
+        ClusterStatus {
+            cluster: self.cluster,
+            config_version: self.config.position.map_or(0, |p| p.version),
+            level: self.config.level.max(1),
+            control_plane: control_plane(self),
+            masters: masters.map(|(id, it)| master(self, *id, it)).collect(),
+            nodes: nodes.map(|(id, it)| node(*id, it, leader)).collect(),
+            chains: chain::summarize_all(self),
+            alarms: alarms(self),
+            paused_controllers: leader.map_or_else(Vec::new, |l| l.paused_controllers.clone()),
+        }
+    }
+}
+
+fn control_plane(view: &ClusterView) -> ControlPlaneState {
+    let mut masters = view.masters.iter();
+    let all_healthy = masters.all(|(id, master)| master_fault(view, *id, master).is_none());
+    match view.leader() {
+        None => ControlPlaneState::Unreachable,
+        Some(_) if all_healthy => ControlPlaneState::Healthy,
+        Some(_) => ControlPlaneState::Degraded,
+    }
+}
+
+fn alarms(view: &ClusterView) -> Vec<Alarm> {
+    let convert = |alarm: &wire::Alarm, detail: String| Alarm {
+        name: alarm.name.clone(),
+        since_ms: Some(alarm.since_ms).filter(|ms| *ms > 0),
+        detail,
+    };
+    let of_leader = view.leader().into_iter().flat_map(|leader| &leader.alarms);
+    let mut alarms: Vec<Alarm> = of_leader
+        // Reported as that master's `reason` instead.
+        .filter(|alarm| alarm.name != MASTER_UNREACHABLE)
+        .map(|alarm| convert(alarm, alarm.detail.clone()))
+        .collect();
+    for (id, node) in &view.nodes {
+        let of_node = node.status.iter().flat_map(|status| &status.alarms);
+        alarms.extend(of_node.map(|alarm| convert(alarm, format!("node {id}: {}", alarm.detail))));
+    }
+    alarms
+}
+
+/// Returns the reason why a master takes no part in the quorum, if there is one.
+fn master_fault(view: &ClusterView, id: u64, master: &MasterResponse) -> Option<String> {
+    let status = match &master.status {
+        Ok(status) => status,
+        Err(reason) => return Some(reason.clone()),
+    };
+    let leader = view.leader().filter(|leader| leader.master_id != id)?;
+    let detail = master_unreachable_detail(MasterId::new(id));
+    let reported = leader.alarms.iter().any(|alarm| alarm.detail == detail);
+    // A leader of release 0.2 raises no alarm, but a master that it cannot reach starts elections.
+    (reported || status.role == "candidate").then_some(detail)
+}
+
+fn master(view: &ClusterView, id: u64, master: &MasterResponse) -> MasterSummary {
+    let status = master.status.as_ref().ok();
+    MasterSummary {
+        id,
+        addr: master.addr.clone(),
+        role: status.map(|status| status.role.clone()),
+        term: status.map(|status| status.term),
+        applied: status.map(|status| status.applied),
+        reason: master_fault(view, id, master).unwrap_or_default(),
+    }
+}
+
+/// Summarizes a node from its own response and, if there is one, the leader's view of it.
+fn node(id: u64, node: &NodeResponse, leader: Option<&wire::MasterStatusResponse>) -> NodeSummary {
+    let mut summary = self_reported(id, node);
+    let mut views = leader.into_iter().flat_map(|leader| &leader.nodes);
+    let Some(view) = views.find(|view| view.node_id == id) else {
+        return summary;
+    };
+    let version = |position: Option<wire::ConfigPosition>| position.map(|p| p.version);
+    summary.state.clone_from(&view.state);
+    summary.sent_version = version(view.sent).filter(|sent| *sent > 0);
+    summary.acked_version = version(view.acked).or(summary.acked_version);
+    summary.effective_version = version(view.effective).or(summary.effective_version);
+    if summary.incarnation.is_none() && view.incarnation > 0 {
+        summary.incarnation = Some(view.incarnation);
+    }
+    if summary.config_source.is_none() && !view.config_source.is_empty() {
+        summary.config_source = Some(view.config_source.clone());
+    }
+    summary.settings_version = summary.settings_version.or(Some(view.settings_version));
+    summary.report_age =
+        (view.report_age_ms != NEVER_REPORTED).then(|| Duration::from_millis(view.report_age_ms));
+    summary.refusal.clone_from(&view.refusal);
+    if summary.reason.is_empty() {
+        summary.reason.clone_from(&view.why);
+    }
+    if summary.reason.is_empty() && !view.refusal.is_empty() {
+        summary.reason = format!("refused a config: {}", view.refusal);
+    }
+    summary
+}
+
+/// Summarizes a node from its own response only.
+fn self_reported(id: u64, node: &NodeResponse) -> NodeSummary {
+    let identity = NodeSummary {
+        id,
+        addr: node.info.addr.clone(),
+        zone: node.info.zone.clone(),
+        ..NodeSummary::default()
+    };
+    let status = match &node.status {
+        Ok(status) => status,
+        Err(reason) => {
+            return NodeSummary {
+                state: "down".into(),
+                reason: reason.clone(),
+                ..identity
+            };
+        }
+    };
+    let position = status.config.as_ref().and_then(|c| c.position);
+    let config_version = position.map(|p| p.version);
+    let alarm = disk_alarm(status);
+    NodeSummary {
+        state: "up".into(),
+        incarnation: Some(status.incarnation),
+        version: Some(status.version.clone()),
+        acked_version: config_version,
+        effective_version: config_version.filter(|_| is_config_effective(status)),
+        config_source: Some(status.config_source.clone()),
+        settings_version: Some(status.settings_version),
+        disk: alarm.map(|alarm| match alarm.name == DISK_FULL {
+            true => DiskState::Full,
+            false => DiskState::Low,
+        }),
+        reason: alarm.map(|alarm| alarm.detail.clone()).unwrap_or_default(),
+        ..identity
+    }
+}
+
+fn disk_alarm(status: &wire::NodeStatusResponse) -> Option<&wire::Alarm> {
+    let mut alarms = status.alarms.iter();
+    alarms.find(|alarm| is_disk_alarm(&alarm.name))
+}
+
+/// Returns true if each replica that the node's config assigns to it has reached its epoch.
+fn is_config_effective(status: &wire::NodeStatusResponse) -> bool {
+    let chains = status.config.iter().flat_map(|c| &c.chains);
+    let mut assigned = chains.filter(|chain| {
+        let mut members = chain.members.iter();
+        members.any(|m| m.node_id == status.node_id && m.disk_id == status.disk_id)
+    });
+    assigned.all(|chain| {
+        let mut current = status.replicas.iter().filter_map(|r| r.chain.as_ref());
+        current.any(|c| c.shard_id == chain.shard_id && c.epoch >= chain.epoch)
+    })
+}

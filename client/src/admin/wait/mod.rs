@@ -1,0 +1,78 @@
+//! Waiting for a change that the masters have committed to take effect.
+//!
+//! Each wait polls the cluster, reports [`Progress`] to a callback after every poll, and retries
+//! polls that fail, as they do during restarts and elections. No wait has a time limit: wrap it in
+//! `tokio::time::timeout`. Dropping a wait does not cancel the change.
+
+#![allow(clippy::disallowed_methods, reason = "runtime: sleeps between polls")]
+
+mod chain;
+mod masters;
+mod node;
+mod rollout;
+
+use std::ops::ControlFlow;
+use std::time::Duration;
+
+pub use self::chain::ChainGoal;
+pub use self::masters::MastersGoal;
+use super::{ClusterMonitor, ClusterView};
+
+/// Pause between two polls of the cluster.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The state of a change that has not taken effect yet.
+#[derive(Clone, Debug, PartialEq)]
+#[non_exhaustive]
+pub struct Progress {
+    /// A human-readable description of the step that is pending.
+    pub message: String,
+    /// The completed fraction, from 0 to 1, if it is known.
+    pub fraction: Option<f64>,
+}
+
+impl Progress {
+    fn new(message: impl Into<String>) -> Self {
+        Self {
+            message: message.into(),
+            fraction: None,
+        }
+    }
+
+    fn no_leader() -> Self {
+        Self::new("waiting for the masters to elect a leader")
+    }
+}
+
+/// The error of a wait whose change will not complete: the masters abandoned the change, or an
+/// operator canceled it. [`Masters::events`](super::Masters::events) has the reason.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the change was canceled by an operator or abandoned by the masters")]
+#[non_exhaustive]
+pub struct ChangeCanceled;
+
+/// The verdict on one poll: the result of the wait, or the reason to continue.
+type Check<T> = ControlFlow<T, Progress>;
+
+/// Returns the verdict to continue, with a message.
+fn pending<T>(message: String) -> Check<T> {
+    ControlFlow::Continue(Progress::new(message))
+}
+
+impl ClusterMonitor {
+    /// Polls the cluster until `check` breaks.
+    async fn poll_until<T>(
+        &self,
+        mut on_progress: impl FnMut(&Progress),
+        mut check: impl FnMut(&ClusterView) -> Check<T>,
+    ) -> T {
+        loop {
+            match self.poll().await.map(|view| check(&view)) {
+                Ok(ControlFlow::Break(result)) => return result,
+                Ok(ControlFlow::Continue(progress)) => on_progress(&progress),
+                Err(error) => on_progress(&Progress::new(error.to_string())),
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+}

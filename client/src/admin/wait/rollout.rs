@@ -1,0 +1,61 @@
+//! Waiting for a settings rollout to end.
+
+use std::time::Duration;
+
+use catena_proto::wire;
+
+use super::Progress;
+use crate::Error;
+use crate::admin::ClusterMonitor;
+
+/// Pause between two polls. Longer than for other changes, since a wave soaks for minutes.
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
+
+impl ClusterMonitor {
+    /// Waits, without a time limit, until the rollout of settings `version` or a later one has ended.
+    ///
+    /// The `state` of the result is `done`, `rolled-back` or `aborted`. Calls `on_progress` after
+    /// each poll that does not end the wait.
+    pub async fn wait_for_rollout(
+        &self,
+        version: u64,
+        mut on_progress: impl FnMut(&Progress),
+    ) -> wire::Rollout {
+        loop {
+            let progress = match self.latest_rollout().await {
+                Ok(Some(it)) if it.version >= version && it.ended_at_ms != 0 => return it,
+                Ok(Some(rollout)) => Progress::from(&rollout),
+                Ok(None) => Progress::new("waiting for the rollout to start"),
+                Err(error) => Progress::new(error.to_string()),
+            };
+            on_progress(&progress);
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Discovers the leader on every call, since it may change during a rollout.
+    async fn latest_rollout(&self) -> Result<Option<wire::Rollout>, Error> {
+        let masters = self.poll().await?.masters_client();
+        masters.rollout(self.timeout).await
+    }
+}
+
+/// Describes the current wave of a running rollout.
+impl From<&wire::Rollout> for Progress {
+    fn from(rollout: &wire::Rollout) -> Self {
+        let soaked = Duration::from_millis(rollout.soaked_ms);
+        let soak = Duration::from_millis(rollout.soak_ms);
+        let mut message = format!(
+            "settings {}: {}, wave {} of {}, on {} nodes; soaked for {soaked:?} of {soak:?}",
+            rollout.version,
+            rollout.state,
+            rollout.wave,
+            rollout.waves,
+            rollout.node_ids.len()
+        );
+        if !rollout.why.is_empty() {
+            message += &format!("; {}", rollout.why);
+        }
+        Self::new(message)
+    }
+}

@@ -1,0 +1,24 @@
+//! Access to the cluster through the SDK, with errors converted for the command line.
+
+use catena_client::Masters;
+use catena_client::admin::{ClusterMonitor, ClusterView};
+
+use crate::cli::Global;
+use crate::cli::exit::Failure;
+
+/// Returns a monitor for the cluster that `--endpoints` names.
+pub(super) fn monitor(global: &Global) -> Result<ClusterMonitor, Failure> {
+    Ok(ClusterMonitor::new(global.endpoints()?, global.timeout))
+}
+
+/// Requests the status of every node and master.
+pub(super) async fn poll(global: &Global) -> Result<ClusterView, Failure> {
+    let view = monitor(global)?.poll().await;
+    // Not `Failure::read`, which would report a malformed response as status 5 instead of 1.
+    view.map_err(|error| Failure::write("querying the cluster", &error))
+}
+
+/// Discovers the masters and returns a client for them.
+pub(super) async fn masters(global: &Global) -> Result<Masters, Failure> {
+    Ok(poll(global).await?.masters_client())
+}

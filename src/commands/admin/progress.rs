@@ -1,0 +1,64 @@
+//! Progress output of commands that wait for a change.
+
+use std::time::Duration;
+
+use catena_client::admin::ShardSizes;
+use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
+
+use crate::cli::output::format_bytes;
+
+/// A spinner with a message, shown only if stderr is a terminal. Dropping it clears the line.
+pub(super) struct Spinner(ProgressBar);
+
+impl Spinner {
+    pub(super) fn new() -> Self {
+        let bar = ProgressBar::new_spinner().with_finish(ProgressFinish::AndClear);
+        if let Ok(style) = ProgressStyle::with_template("{spinner} {elapsed} {wide_msg}") {
+            bar.set_style(style);
+        }
+        Self(bar)
+    }
+
+    /// Replaces the message and advances the spinner.
+    pub(super) fn update(&self, message: String) {
+        self.0.set_message(message);
+        self.0.tick();
+    }
+
+    /// Formats the estimated remaining time, given the completed fraction.
+    pub(super) fn time_left(&self, fraction: Option<f64>) -> String {
+        format_time_left(self.0.elapsed(), fraction.unwrap_or(0.0))
+    }
+}
+
+/// Extrapolates linearly. Returns an empty string unless `fraction` is strictly between 0 and 1.
+fn format_time_left(elapsed: Duration, fraction: f64) -> String {
+    if fraction <= 0.0 || fraction >= 1.0 {
+        return String::new();
+    }
+    let left = elapsed.as_secs_f64() * (1.0 - fraction) / fraction;
+    format!(" (about {left:.0} s left)")
+}
+
+/// Formats the amount of data that a change would copy.
+pub(super) fn format_copy_size(sizes: &ShardSizes) -> String {
+    let bound = if sizes.is_lower_bound() {
+        "at least "
+    } else {
+        ""
+    };
+    format!("{bound}{}", format_bytes(sizes.total_bytes()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn remaining_time_is_extrapolated_from_progress() {
+        let elapsed = Duration::from_secs(10);
+        assert_eq!(format_time_left(elapsed, 0.0), "");
+        assert_eq!(format_time_left(elapsed, 0.25), " (about 30 s left)");
+        assert_eq!(format_time_left(elapsed, 1.0), "");
+    }
+}

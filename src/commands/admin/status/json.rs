@@ -1,0 +1,207 @@
+//! The JSON form of the cluster status. Field names and values are a stable interface.
+//!
+//! The SDK types that these are built from document the fields.
+
+use catena_client::admin::{
+    ChainSummary, ClusterStatus, DiskState, MasterSummary, MemberSummary, NodeSummary,
+};
+use catena_proto::wire;
+use serde::Serialize;
+
+use crate::cli::output::JsonBytes;
+use crate::commands::admin::timestamp::rfc3339;
+
+/// The output of `catena status`.
+#[derive(Debug, Serialize)]
+pub(crate) struct StatusLine<'a> {
+    cluster_id: String,
+    config_version: u64,
+    level: u32,
+    control_plane: &'static str,
+    masters: Vec<MasterLine<'a>>,
+    nodes: Vec<NodeLine<'a>>,
+    chains: Vec<ChainLine<'a>>,
+    alarms: Vec<AlarmLine<'a>>,
+    paused_controllers: &'a [String],
+}
+
+/// One master, also printed by `catena master list`.
+#[derive(Debug, Serialize)]
+pub(crate) struct MasterLine<'a> {
+    id: u64,
+    addr: &'a str,
+    /// The Raft role, or `down`.
+    role: &'a str,
+    term: Option<u64>,
+    applied: Option<u64>,
+    why: &'a str,
+}
+
+/// One node, also printed by `catena node list` and `show`.
+#[derive(Debug, Serialize)]
+pub(crate) struct NodeLine<'a> {
+    id: u64,
+    addr: &'a str,
+    incarnation: Option<u64>,
+    state: &'a str,
+    zone: &'a str,
+    /// The version of the node's binary.
+    program: Option<&'a str>,
+    /// 0 if unknown.
+    sent_version: u64,
+    acked_version: Option<u64>,
+    effective_version: Option<u64>,
+    config_source: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    disk: Option<&'static str>,
+    why: &'a str,
+}
+
+/// One chain, also printed by `catena chain list` and `show`.
+#[derive(Debug, Serialize)]
+pub(crate) struct ChainLine<'a> {
+    shard: u64,
+    start: JsonBytes,
+    end: Option<JsonBytes>,
+    epoch: u64,
+    state: &'static str,
+    members: Vec<MemberLine>,
+    learners: Vec<LearnerLine>,
+    why: &'a str,
+}
+
+#[derive(Debug, Serialize)]
+struct MemberLine {
+    node: u64,
+    role: &'static str,
+    in_sync: bool,
+    last_seq: Option<u64>,
+    commit_seq: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    catching_up: Option<CatchingUpLine>,
+}
+
+#[derive(Debug, Serialize)]
+struct LearnerLine {
+    node: u64,
+    progress: Option<f64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    catching_up: Option<CatchingUpLine>,
+}
+
+/// The progress of a replica that is behind.
+#[derive(Debug, Serialize)]
+struct CatchingUpLine {
+    /// Bytes copied so far.
+    bytes: u64,
+    /// Total bytes to copy; null if unknown.
+    all_bytes: Option<u64>,
+    bytes_per_s: u64,
+    /// Estimated remaining time; null if unknown.
+    left_ms: Option<u64>,
+}
+
+#[derive(Debug, Serialize)]
+struct AlarmLine<'a> {
+    name: &'a str,
+    since: Option<String>,
+    detail: &'a str,
+}
+
+impl<'a> From<&'a ClusterStatus> for StatusLine<'a> {
+    fn from(status: &'a ClusterStatus) -> Self {
+        let alarms = status.alarms.iter().map(|alarm| AlarmLine {
+            name: &alarm.name,
+            since: alarm.since_ms.and_then(rfc3339),
+            detail: &alarm.detail,
+        });
+        Self {
+            cluster_id: status.cluster.to_string(),
+            config_version: status.config_version,
+            level: status.level,
+            control_plane: status.control_plane.as_str(),
+            masters: status.masters.iter().map(Into::into).collect(),
+            nodes: status.nodes.iter().map(Into::into).collect(),
+            chains: status.chains.iter().map(Into::into).collect(),
+            alarms: alarms.collect(),
+            paused_controllers: &status.paused_controllers,
+        }
+    }
+}
+
+impl<'a> From<&'a MasterSummary> for MasterLine<'a> {
+    fn from(master: &'a MasterSummary) -> Self {
+        Self {
+            id: master.id,
+            addr: &master.addr,
+            role: master.role.as_deref().unwrap_or("down"),
+            term: master.term,
+            applied: master.applied,
+            why: &master.reason,
+        }
+    }
+}
+
+impl<'a> From<&'a NodeSummary> for NodeLine<'a> {
+    fn from(node: &'a NodeSummary) -> Self {
+        Self {
+            id: node.id,
+            addr: &node.addr,
+            incarnation: node.incarnation,
+            state: &node.state,
+            zone: &node.zone,
+            program: node.version.as_deref(),
+            sent_version: node.sent_version.unwrap_or(0),
+            acked_version: node.acked_version,
+            effective_version: node.effective_version,
+            config_source: node.config_source.as_deref(),
+            disk: node.disk.map(DiskState::as_str),
+            why: &node.reason,
+        }
+    }
+}
+
+impl<'a> From<&'a ChainSummary> for ChainLine<'a> {
+    fn from(chain: &'a ChainSummary) -> Self {
+        let learners = chain.learners.iter().map(|learner| LearnerLine {
+            node: learner.node,
+            progress: learner.progress,
+            catching_up: learner.catching_up.map(Into::into),
+        });
+        Self {
+            shard: chain.shard,
+            start: JsonBytes::from(&chain.start[..]),
+            end: chain.end.as_deref().map(JsonBytes::from),
+            epoch: chain.epoch,
+            state: chain.state.as_str(),
+            members: chain.members.iter().map(Into::into).collect(),
+            learners: learners.collect(),
+            why: &chain.reason,
+        }
+    }
+}
+
+impl From<&MemberSummary> for MemberLine {
+    fn from(member: &MemberSummary) -> Self {
+        let replica = member.replica.as_ref();
+        Self {
+            node: member.node,
+            role: member.role.as_str(),
+            in_sync: member.is_in_sync(),
+            last_seq: replica.map(|it| it.last_seq),
+            commit_seq: replica.map(|it| it.commit_seq),
+            catching_up: replica.and_then(|it| it.catching_up).map(Into::into),
+        }
+    }
+}
+
+impl From<wire::CatchingUp> for CatchingUpLine {
+    fn from(progress: wire::CatchingUp) -> Self {
+        Self {
+            bytes: progress.bytes,
+            all_bytes: progress.all_bytes,
+            bytes_per_s: progress.bytes_per_s,
+            left_ms: progress.left_ms,
+        }
+    }
+}

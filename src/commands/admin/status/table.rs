@@ -1,0 +1,153 @@
+//! The human-readable form of the cluster status.
+
+use catena_client::admin::{
+    ChainState, ChainSummary, ClusterStatus, ControlPlaneState, LearnerSummary, MasterSummary,
+    NodeSummary,
+};
+use catena_proto::wire;
+
+use crate::cli::exit::Failure;
+use crate::cli::output::{Output, format_bytes, printable};
+
+/// Formats a number, or `-` if it is unknown.
+pub(crate) fn number_or_dash(number: Option<u64>) -> String {
+    number.map_or_else(|| "-".into(), |number| number.to_string())
+}
+
+/// Returns the one-line summary at the top of the output.
+pub(super) fn headline(status: &ClusterStatus) -> String {
+    let up = status.nodes.iter().filter(|it| it.state == "up").count();
+    let chains = status.chains.iter();
+    let healthy = chains.filter(|it| it.state == ChainState::Healthy).count();
+    let responding = || status.masters.iter().filter(|it| it.role.is_some());
+    let in_quorum = responding().filter(|it| it.reason.is_empty()).count();
+    let masters = match (status.masters.len(), responding().count()) {
+        (0, _) => "no masters".into(),
+        (all, up) if in_quorum < up => format!("the leader reaches {in_quorum} of {all} masters"),
+        (all, up) => format!("{up} of {all} masters respond"),
+    };
+    format!(
+        "cluster {}   config version {}   control plane: {} ({masters})   nodes {up}/{} up   chains {healthy}/{} healthy",
+        status.cluster,
+        status.config_version,
+        status.control_plane,
+        status.nodes.len(),
+        status.chains.len(),
+    )
+}
+
+/// Returns the consequences of an unhealthy control plane, or `None` if it is healthy.
+pub(super) fn control_plane_warning(status: &ClusterStatus) -> Option<&'static str> {
+    Some(match status.control_plane {
+        ControlPlaneState::Healthy => return None,
+        ControlPlaneState::Degraded => {
+            "a master is down or partitioned: changes still work, with less fault tolerance"
+        }
+        _ if status.masters.is_empty() => {
+            "this cluster has no masters: reads and writes continue, but a failed node is not replaced"
+        }
+        _ => {
+            "the control plane is unreachable: reads and writes continue, but there is no failover \
+             until a majority of the masters is back, and under-replicated chains are not detected"
+        }
+    })
+}
+
+/// Prints a table with one row per master.
+pub(crate) fn print_masters(masters: &[MasterSummary], output: &mut Output) -> Result<(), Failure> {
+    let rows = masters.iter().map(|master| {
+        vec![
+            master.id.to_string(),
+            master.addr.clone(),
+            master.role.as_deref().unwrap_or("down").into(),
+            number_or_dash(master.term),
+            number_or_dash(master.applied),
+            master.reason.clone(),
+        ]
+    });
+    let headers = ["master", "address", "role", "term", "applied", "why"];
+    output.table(&headers, rows.collect())
+}
+
+/// Prints a table with one row per node.
+pub(crate) fn print_nodes(nodes: &[NodeSummary], output: &mut Output) -> Result<(), Failure> {
+    let rows = nodes.iter().map(|node| {
+        vec![
+            node.id.to_string(),
+            node.addr.clone(),
+            node.state.clone(),
+            number_or_dash(node.sent_version),
+            number_or_dash(node.acked_version),
+            number_or_dash(node.effective_version),
+            node.config_source.as_deref().unwrap_or("-").into(),
+            node.reason.clone(),
+        ]
+    });
+    let headers = [
+        "node",
+        "address",
+        "state",
+        "sent",
+        "acked",
+        "effective",
+        "source",
+        "why",
+    ];
+    output.table(&headers, rows.collect())
+}
+
+/// Prints a table with one row per chain.
+pub(crate) fn print_chains(chains: &[ChainSummary], output: &mut Output) -> Result<(), Failure> {
+    let headers = [
+        "shard",
+        "keys",
+        "epoch",
+        "state",
+        "members, head first",
+        "learners",
+        "why",
+    ];
+    output.table(&headers, chains.iter().map(chain_row).collect())
+}
+
+/// Returns the cells of a chain's row. `!` marks a member that is not in sync.
+pub(super) fn chain_row(chain: &ChainSummary) -> Vec<String> {
+    let members = chain.members.iter().map(|member| {
+        let mark = if member.is_in_sync() { "" } else { "!" };
+        let replica = member.replica.as_ref();
+        let commit = number_or_dash(replica.map(|it| it.commit_seq));
+        let rate = replica.and_then(|it| it.catching_up);
+        let rate = rate.map_or_else(String::new, |it| format!(" ({})", format_rate(it)));
+        format!("{}{mark}@{commit}{rate}", member.node)
+    });
+    let learners = chain.learners.iter().map(format_learner);
+    let end = chain.end.as_deref().map_or_else(|| "end".into(), printable);
+    vec![
+        chain.shard.to_string(),
+        format!("[{}, {end})", printable(&chain.start)),
+        chain.epoch.to_string(),
+        chain.state.to_string(),
+        members.collect::<Vec<_>>().join(" > "),
+        learners.collect::<Vec<_>>().join(" "),
+        chain.reason.clone(),
+    ]
+}
+
+fn format_learner(learner: &LearnerSummary) -> String {
+    let percent = learner.progress.map(|it| format!("{:.0} %", it * 100.0));
+    let rate = learner.catching_up.map(format_rate);
+    let details: Vec<String> = percent.into_iter().chain(rate).collect();
+    match details.is_empty() {
+        true => learner.node.to_string(),
+        false => format!("{} ({})", learner.node, details.join(", ")),
+    }
+}
+
+/// Formats the transfer rate and the remaining time of a replica that is catching up.
+fn format_rate(progress: wire::CatchingUp) -> String {
+    let rate = format!("{}/s", format_bytes(progress.bytes_per_s));
+    match progress.left_ms {
+        Some(left) => format!("{rate}, {} s left", left.div_ceil(1000)),
+        None => rate,
+    }
+}

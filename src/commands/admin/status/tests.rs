@@ -1,0 +1,132 @@
+//! Tests of the JSON fields and table cells of `catena status`.
+
+use catena_client::admin::{ClusterStatus, ClusterView};
+use catena_client::{ClusterId, ProcessStatus};
+use catena_proto::wire;
+use serde_json::{Value, json};
+
+use super::json::StatusLine;
+use super::table::chain_row;
+
+type Response = Result<wire::NodeStatusResponse, String>;
+
+/// Returns the status of three nodes with one healthy chain, after `edit` changed node 2's response.
+fn status(edit: impl Fn(wire::NodeStatusResponse) -> Response) -> ClusterStatus {
+    let member = |node_id| wire::Member {
+        node_id,
+        disk_id: vec![0; 16].into(),
+        joined_epoch: 1,
+    };
+    let chain = wire::ChainConfig {
+        shard_id: 1,
+        epoch: 2,
+        phase: wire::ChainPhase::Serving.into(),
+        members: (1..=3).map(member).collect(),
+        ..Default::default()
+    };
+    let info = |node_id| wire::NodeInfo {
+        node_id,
+        addr: format!("h:{node_id}"),
+        ..Default::default()
+    };
+    let node = |node_id| wire::NodeStatusResponse {
+        cluster_id: ClusterId::new(7).to_bytes().to_vec().into(),
+        node_id,
+        disk_id: vec![0; 16].into(),
+        incarnation: 9,
+        config_source: "disk".into(),
+        config: Some(wire::ClusterConfig {
+            position: Some(wire::ConfigPosition {
+                generation: 1,
+                version: 2,
+            }),
+            nodes: (1..=3).map(info).collect(),
+            chains: vec![chain.clone()],
+            ..Default::default()
+        }),
+        replicas: vec![wire::ReplicaStatus {
+            chain: Some(chain.clone()),
+            in_sync: true,
+            synced: true,
+            serving_reads: true,
+            last_seq: 5,
+            commit_seq: 5,
+            ..Default::default()
+        }],
+        ..Default::default()
+    };
+    let responses =
+        [(1, Ok(node(1))), (2, edit(node(2))), (3, Ok(node(3)))].map(|(id, response)| {
+            let response = response.map(|it| ProcessStatus::Node(Box::new(it)));
+            (format!("h:{id}"), response)
+        });
+    let view = ClusterView::from_responses(responses.into());
+    view.expect("one cluster").status()
+}
+
+fn to_json(status: &ClusterStatus) -> Value {
+    serde_json::to_value(StatusLine::from(status)).expect("json")
+}
+
+#[test]
+fn json_fields_are_stable() {
+    let json = to_json(&status(Ok));
+    assert_eq!(json["cluster_id"], "00000000000000000000000000000007");
+    assert_eq!(json["config_version"], 2);
+    assert_eq!(json["control_plane"], "unreachable");
+    assert_eq!(json["masters"], json!([]));
+    assert_eq!(
+        json["nodes"][0],
+        json!({
+            "id": 1, "addr": "h:1", "incarnation": 9, "state": "up", "zone": "",
+            "sent_version": 0, "acked_version": 2, "effective_version": 2,
+            "config_source": "disk", "why": "", "program": "",
+        })
+    );
+    assert_eq!(
+        json["chains"][0],
+        json!({
+            "shard": 1, "start": "", "end": null, "epoch": 2, "state": "healthy",
+            "members": [
+                {"node": 1, "role": "head", "in_sync": true, "last_seq": 5, "commit_seq": 5},
+                {"node": 2, "role": "middle", "in_sync": true, "last_seq": 5, "commit_seq": 5},
+                {"node": 3, "role": "tail", "in_sync": true, "last_seq": 5, "commit_seq": 5},
+            ],
+            "learners": [], "why": "",
+        })
+    );
+    assert_eq!(json["alarms"], json!([]));
+}
+
+#[test]
+fn unknown_values_of_a_down_node_are_null() {
+    let json = to_json(&status(|_| Err("connection refused".into())));
+    assert_eq!(json["nodes"][1]["state"], "down");
+    assert_eq!(json["nodes"][1]["why"], "connection refused");
+    assert_eq!(
+        json["nodes"][1].get("effective_version"),
+        Some(&Value::Null)
+    );
+    assert_eq!(json["chains"][0]["state"], "blocked");
+    let member = &json["chains"][0]["members"][1];
+    assert_eq!(member.get("last_seq"), Some(&Value::Null));
+}
+
+#[test]
+fn member_that_is_catching_up_shows_rate_and_remaining_time() {
+    let status = status(|mut node| {
+        node.replicas[0].catching_up = Some(wire::CatchingUp {
+            bytes: 3 << 20,
+            all_bytes: Some(6 << 20),
+            bytes_per_s: 1 << 20,
+            left_ms: Some(2500),
+        });
+        Ok(node)
+    });
+    let row = chain_row(&status.chains[0]).join("|");
+    assert!(row.contains("2@5 (1.0 MiB/s, 3 s left)"), "{row}");
+    assert_eq!(
+        to_json(&status)["chains"][0]["members"][1]["catching_up"],
+        json!({"bytes": 3 << 20, "all_bytes": 6 << 20, "bytes_per_s": 1 << 20, "left_ms": 2500})
+    );
+}
