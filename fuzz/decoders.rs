@@ -361,8 +361,8 @@ pub fn files(data: &[u8]) {
         return;
     };
     let text = text.as_str();
-    let _ = files::start_config::<files::NodeFile>(text);
-    let _ = files::start_config::<files::MasterFile>(text);
+    let _ = files::parse_toml::<files::NodeFile>(text);
+    let _ = files::parse_toml::<files::MasterFile>(text);
     if let Ok(settings) = files::settings(text) {
         let lines = SETTINGS
             .iter()

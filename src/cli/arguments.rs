@@ -1,4 +1,4 @@
-//! How words of the command line become values: durations, hex, endpoints, consistency.
+//! Parsers of command-line values: durations, TTLs, paths, hex and consistency levels.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -9,16 +9,16 @@ pub(crate) use catena_input::address::parse as address;
 pub(crate) use catena_input::quantity::duration;
 use clap::builder::{PathBufValueParser, TypedValueParser};
 
-/// How long a key lives from now on; `None` is for ever.
+/// A key's time to live; `None` means that it never expires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Life(pub(crate) Option<Duration>);
+pub(crate) struct Ttl(pub(crate) Option<Duration>);
 
 /// Parses a duration or `never`.
-pub(crate) fn life(text: &str) -> Result<Life, String> {
+pub(crate) fn ttl(text: &str) -> Result<Ttl, String> {
     if text.trim().eq_ignore_ascii_case("never") {
-        return Ok(Life(None));
+        return Ok(Ttl(None));
     }
-    duration(text).map(|ttl| Life(Some(ttl)))
+    duration(text).map(|ttl| Ttl(Some(ttl)))
 }
 
 /// Parses a path, and expands `~` and variables in it.
@@ -46,9 +46,10 @@ pub(crate) fn consistency(text: &str) -> Result<Consistency, String> {
             .parse()
             .map(|version| Consistency::AtLeast(Seq::new(version)))
             .map_err(|_| {
-                "the version is that of a write or read in the key's shard, as in seen=17".into()
+                "expected a version returned by a write or read in the key's shard, such as seen=17"
+                    .into()
             }),
-        _ => Err("it is linearizable, stale, stale=MAX_LAG_MS or seen=VERSION".into()),
+        _ => Err("expected linearizable, stale, stale=MAX_LAG_MS or seen=VERSION".into()),
     }
 }
 
@@ -56,17 +57,17 @@ pub(crate) fn consistency(text: &str) -> Result<Consistency, String> {
 pub(crate) fn hex(text: &str) -> Result<Bytes, String> {
     let digits = text.as_bytes();
     if !digits.len().is_multiple_of(2) || !digits.iter().all(u8::is_ascii_hexdigit) {
-        return Err("hex is pairs of the digits 0-9 and a-f, such as 00ff".into());
+        return Err("expected pairs of hex digits, such as 00ff".into());
     }
     let digit = |d: u8| (d as char).to_digit(16).and_then(|d| u8::try_from(d).ok());
     let pairs = digits.chunks_exact(2);
     let bytes: Option<Vec<u8>> = pairs
         .map(|pair| Some(digit(pair[0])? << 4 | digit(pair[1])?))
         .collect();
-    bytes.map(Bytes::from).ok_or_else(|| "not hex".into())
+    bytes.map(Bytes::from).ok_or_else(|| "invalid hex".into())
 }
 
-/// Writes bytes as pairs of hex digits.
+/// Formats bytes as pairs of hex digits.
 pub(crate) fn to_hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
@@ -76,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hex_round_trips_and_refuses_the_rest() {
+    fn hex_round_trips_and_rejects_invalid_input() {
         assert_eq!(hex("00fF").map(|b| to_hex(&b)), Ok("00ff".into()));
         for bad in ["0", "0g", "+1", "é"] {
             assert!(hex(bad).is_err(), "{bad}");

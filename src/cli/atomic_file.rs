@@ -1,67 +1,67 @@
-//! A file that takes another one's place once it is whole and durable; until then what was there stays.
+//! Atomic file replacement: write a temporary file, fsync it, and rename it over the target.
 
 use std::fs::{File, Permissions};
 use std::io::{Error, ErrorKind, Result};
 use std::path::{Path, PathBuf};
 
-/// A file under way. It goes away with whoever does not finish it.
+/// A replacement in progress. Dropping it before [`Self::commit`] deletes the temporary file.
 #[derive(Debug)]
-pub(crate) struct Replacement {
-    beside: PathBuf,
+pub(crate) struct AtomicFile {
+    temporary: PathBuf,
     target: PathBuf,
-    /// Who may use the file that is there now.
+    /// The permissions of the existing target, which the new file inherits.
     permissions: Option<Permissions>,
 }
 
-impl Replacement {
-    /// Begins a file beside the one that `name` leads to, over links.
+impl AtomicFile {
+    /// Creates a temporary file next to `name`, following symbolic links.
     ///
     /// # Errors
-    /// Those of the system; and a device or a pipe cannot be replaced.
+    /// I/O errors, and `InvalidInput` if `name` is not a regular file, such as a device or a pipe.
     pub(crate) fn begin(name: &Path) -> Result<(Self, File)> {
         let (target, permissions) = match std::fs::metadata(name) {
             Err(why) if why.kind() == ErrorKind::NotFound => (name.to_owned(), None),
-            held => {
-                let held = held?;
-                if !held.is_file() {
-                    let why = "it is no ordinary file: choose another name";
+            existing => {
+                let existing = existing?;
+                if !existing.is_file() {
+                    let why = "not a regular file; choose another path";
                     return Err(Error::new(ErrorKind::InvalidInput, why));
                 }
-                (name.canonicalize()?, Some(held.permissions()))
+                (name.canonicalize()?, Some(existing.permissions()))
             }
         };
-        let mut beside = target.as_os_str().to_owned();
-        beside.push(format!(".{}", std::process::id()));
-        let beside = PathBuf::from(beside);
-        let file = File::create(&beside)?;
+        let mut temporary = target.as_os_str().to_owned();
+        temporary.push(format!(".{}", std::process::id()));
+        let temporary = PathBuf::from(temporary);
+        let file = File::create(&temporary)?;
         let new = Self {
-            beside,
+            temporary,
             target,
             permissions,
         };
-        if let Some(held) = &new.permissions {
-            file.set_permissions(held.clone())?;
+        if let Some(existing) = &new.permissions {
+            file.set_permissions(existing.clone())?;
         }
         Ok((new, file))
     }
 
-    /// Everything is written: the file gets its name.
+    /// Fsyncs `file`, renames it over the target, and fsyncs the directory.
     ///
     /// # Errors
-    /// Those of the system; what was there before stays then.
-    pub(crate) fn finish(self, file: &File) -> Result<()> {
+    /// I/O errors. The target is unchanged unless the rename succeeded.
+    pub(crate) fn commit(self, file: &File) -> Result<()> {
         file.sync_all()?;
-        std::fs::rename(&self.beside, &self.target)?;
-        let folder = self.target.parent();
-        let folder = folder.filter(|dir| !dir.as_os_str().is_empty());
-        File::open(folder.unwrap_or(Path::new(".")))?.sync_all()
+        std::fs::rename(&self.temporary, &self.target)?;
+        let parent = self.target.parent();
+        let parent = parent.filter(|dir| !dir.as_os_str().is_empty());
+        File::open(parent.unwrap_or(Path::new(".")))?.sync_all()
     }
 }
 
-impl Drop for Replacement {
+impl Drop for AtomicFile {
     fn drop(&mut self) {
-        // One that was finished has another name by now.
-        let _ = std::fs::remove_file(&self.beside);
+        // After a commit, the temporary file no longer exists.
+        let _ = std::fs::remove_file(&self.temporary);
     }
 }
 
@@ -73,25 +73,28 @@ mod tests {
     use super::*;
 
     fn write(name: &Path, text: &str) -> Result<()> {
-        let (new, mut file) = Replacement::begin(name)?;
+        let (new, mut file) = AtomicFile::begin(name)?;
         file.write_all(text.as_bytes())?;
-        new.finish(&file)
+        new.commit(&file)
     }
 
     #[test]
-    fn a_file_keeps_its_place_and_who_may_read_it() {
-        let dir = tempfile::tempdir().expect("a folder");
-        let (held, link) = (dir.path().join("held"), dir.path().join("link"));
-        write(&held, "old").expect("a new file");
-        std::fs::set_permissions(&held, Permissions::from_mode(0o600)).expect("it is ours");
-        symlink(&held, &link).expect("a link");
-        write(&link, "new").expect("over the link");
+    fn replacement_follows_links_and_keeps_permissions() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let (existing, link) = (dir.path().join("held"), dir.path().join("link"));
+        write(&existing, "old").expect("a new file");
+        std::fs::set_permissions(&existing, Permissions::from_mode(0o600)).expect("chmod");
+        symlink(&existing, &link).expect("a link");
+        write(&link, "new").expect("a write through the link");
         assert!(std::fs::symlink_metadata(&link).is_ok_and(|link| link.is_symlink()));
-        assert_eq!(std::fs::read_to_string(&held).ok().as_deref(), Some("new"));
-        let mode = std::fs::metadata(&held).map(|held| held.permissions().mode());
+        assert_eq!(
+            std::fs::read_to_string(&existing).ok().as_deref(),
+            Some("new")
+        );
+        let mode = std::fs::metadata(&existing).map(|existing| existing.permissions().mode());
         assert_eq!(mode.ok().map(|mode| mode & 0o777), Some(0o600));
-        // One that is given up leaves nothing.
-        drop(Replacement::begin(&held).expect("begun"));
+        // An abandoned replacement leaves no temporary file.
+        drop(AtomicFile::begin(&existing).expect("begun"));
         assert_eq!(
             std::fs::read_dir(dir.path()).map(Iterator::count).ok(),
             Some(2)
@@ -99,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_file_is_not_replaced() {
+    fn device_is_not_replaced() {
         let refused = write(Path::new("/dev/null"), "x").expect_err("a device");
         assert_eq!(refused.kind(), ErrorKind::InvalidInput);
     }

@@ -1,7 +1,7 @@
-//! How a command ends: the exit status that scripts rely on, and the words that go with it.
+//! Exit statuses, and the error type of all commands.
 //!
-//! The numbers are a public contract. An outcome is done, failed or unknown, and
-//! nothing here turns one into another.
+//! The statuses are a stable interface. An operation succeeds, fails or has an unknown outcome, and
+//! this module must never report one of these as another.
 
 use std::process::ExitCode;
 
@@ -10,52 +10,52 @@ use std::process::ExitCode;
 pub(crate) enum Exit {
     /// Failed; nothing was changed.
     Failed = 1,
-    /// Wrong usage.
+    /// The command line is invalid.
     Usage = 2,
     /// No such key, chain or node.
     NotFound = 3,
-    /// The condition of a `cas` did not hold.
+    /// The condition of a conditional write was not met.
     ConditionFailed = 4,
-    /// Unavailable: definitely not done; also every read that got no answer.
+    /// The cluster is unavailable and the write was not applied, or a read got no response.
     Unavailable = 5,
-    /// A write that may or may not have happened.
+    /// The write may or may not have been applied.
     Unknown = 6,
 }
 
-/// Exit status of a daemon; 0 is "asked to stop".
+/// Exit status of `catena serve`. A requested shutdown exits with 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum DaemonExit {
-    /// Something that has no status of its own.
+    /// Any failure that has no status of its own.
     Failed = 1,
-    /// Bad config.
+    /// The configuration is invalid.
     BadConfig = 2,
-    /// Wrong cluster, id or disk.
+    /// The cluster ID, process ID or data directory does not match.
     WrongIdentity = 3,
     /// The disk failed; an `fsync` error is never retried.
     DiskFailed = 4,
-    /// A copy of this node is running.
+    /// Another process with this identity is running.
     AlreadyRunning = 5,
 }
 
-/// Why a command did not end with status 0.
+/// The error of a command, printed as `error: {what}: {why}` and `help: {help}`.
 #[derive(Clone, Debug)]
 pub(crate) struct Failure {
     /// Exit status of the process.
     pub(crate) status: u8,
-    /// A stable word for scripts.
+    /// The stable `error.code` of the JSON output.
     pub(crate) code: &'static str,
-    /// What was tried.
+    /// The operation that failed, such as `put greeting`.
     pub(crate) what: String,
-    /// Why it did not happen.
+    /// The cause.
     pub(crate) why: String,
-    /// What to do about it.
+    /// The suggested next step. May be empty.
     pub(crate) help: String,
-    /// Whether asking again later can succeed and cannot do the work twice.
+    /// True if a later retry can succeed and cannot apply the operation twice.
     pub(crate) retryable: bool,
 }
 
 impl Failure {
-    /// A failure that a retry does not mend.
+    /// Creates a failure that is not retryable.
     pub(crate) fn new(
         exit: Exit,
         code: &'static str,
@@ -73,7 +73,7 @@ impl Failure {
         }
     }
 
-    /// Wrong usage: status 2.
+    /// Creates a usage error (status 2).
     pub(crate) fn usage(
         what: impl Into<String>,
         why: impl Into<String>,
@@ -82,7 +82,7 @@ impl Failure {
         Self::new(Exit::Usage, "usage", what, why, help)
     }
 
-    /// Something outside the cluster failed (a file, a pipe, a child process): status 1.
+    /// Creates a failure of something local, such as a file, a pipe or a child process (status 1).
     pub(crate) fn local(
         what: impl Into<String>,
         why: impl std::fmt::Display,
@@ -91,8 +91,8 @@ impl Failure {
         Self::new(Exit::Failed, "local", what, why.to_string(), help)
     }
 
-    /// Whoever read our result has seen enough (`catena scan | head`): the command ends early, and well.
-    pub(crate) fn reader_left() -> Self {
+    /// Ends the command early with status 0 because stdout was closed, as in `catena scan | head`.
+    pub(crate) fn stdout_closed() -> Self {
         Self {
             status: 0,
             ..Self::new(
@@ -105,7 +105,7 @@ impl Failure {
         }
     }
 
-    /// A daemon cannot start, or had to stop.
+    /// Creates the failure of a server that cannot start or has to stop.
     pub(crate) fn daemon(
         exit: DaemonExit,
         code: &'static str,
@@ -119,7 +119,7 @@ impl Failure {
         }
     }
 
-    /// An operation of the SDK that read and changed nothing: no answer is always status 5.
+    /// Converts the error of an SDK read. An internal error counts as unavailable (status 5).
     pub(crate) fn read(what: impl Into<String>, error: &catena_client::Error) -> Self {
         let mut failure = Self::write(what, error);
         if matches!(error.cause(), catena_client::Cause::Internal(_)) {
@@ -128,7 +128,7 @@ impl Failure {
         failure
     }
 
-    /// An operation of the SDK that writes.
+    /// Converts the error of an SDK write.
     pub(crate) fn write(what: impl Into<String>, error: &catena_client::Error) -> Self {
         let exit = if error.is_unknown() {
             Exit::Unknown
@@ -145,25 +145,25 @@ impl Failure {
         }
     }
 
-    /// Corrects the failure of an idempotent command that had changed `count` keys by then. Every
-    /// status but 6 promises that nothing was changed.
+    /// Adjusts the failure of an idempotent command that had already changed `count` keys. The
+    /// status becomes 6, because every other status promises that nothing was changed.
     pub(crate) fn after_changes(self, count: u64, verb: &str) -> Self {
         let done = match count {
             0 if self.status != Exit::Unknown as u8 => return self,
-            0 => format!("a part may have been {verb}"),
-            _ => format!("only a part was done: at least {count} keys were {verb}"),
+            0 => format!("some keys may have been {verb}"),
+            _ => format!("partially applied: at least {count} keys were {verb}"),
         };
         Self {
             status: Exit::Unknown as u8,
             why: format!("{done}; {}", self.why),
-            help: "fix the cause (see `catena status`), then run the command again: that is safe"
+            help: "fix the cause (see `catena status`), then run the command again; repeating it is safe"
                 .into(),
             retryable: false,
             ..self
         }
     }
 
-    /// The status as the process returns it.
+    /// Returns the status for `main`.
     pub(crate) fn exit_code(&self) -> ExitCode {
         ExitCode::from(self.status)
     }
@@ -176,7 +176,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_outcome_has_its_status_and_none_becomes_another() {
+    fn sdk_errors_map_to_their_exit_statuses() {
         let cases = [
             (Error::Unknown(Cause::Interrupted("x".into())), 6, false),
             (Error::Failed(Cause::Unreachable("x".into())), 5, true),

@@ -1,4 +1,4 @@
-//! What goes to stdout and stderr: JSON lines or aligned tables, and errors in one form.
+//! Command output: JSON lines or aligned tables on stdout; errors and prompts on stderr.
 
 #![allow(
     clippy::disallowed_methods,
@@ -16,17 +16,17 @@ use crate::cli::exit::{Exit, Failure};
 /// The `help:` line of a command that needs confirmation but cannot prompt for it.
 pub(crate) const CONFIRM_HELP: &str = "review the change with --dry-run, then pass --yes";
 
-/// How results and errors are written.
+/// The output format of results and errors.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Format {
-    /// For people.
+    /// Human-readable text and tables
     #[default]
     Table,
-    /// For programs: JSON lines.
+    /// One JSON object per line
     Json,
 }
 
-/// The process's stdout in the chosen format.
+/// Buffered stdout, with the selected format.
 #[derive(Debug)]
 pub(crate) struct Output {
     format: Format,
@@ -34,7 +34,7 @@ pub(crate) struct Output {
 }
 
 impl Output {
-    /// Writes in `format`.
+    /// Creates an output in `format`.
     pub(crate) fn new(format: Format) -> Self {
         Self {
             format,
@@ -42,66 +42,70 @@ impl Output {
         }
     }
 
-    /// Whether results are JSON.
+    /// Returns true if the format is JSON.
     pub(crate) fn is_json(&self) -> bool {
         self.format == Format::Json
     }
 
     /// Writes one JSON line.
     pub(crate) fn json(&mut self, value: &impl Serialize) -> Result<(), Failure> {
-        let line = serde_json::to_vec(value).map_err(|why| Self::broken(&why))?;
+        let line = serde_json::to_vec(value).map_err(|why| Self::write_failed(&why))?;
         self.line(&line)
     }
 
-    /// Writes bytes as they are, without a line end.
+    /// Writes raw bytes without a newline.
     pub(crate) fn bytes(&mut self, bytes: &[u8]) -> Result<(), Failure> {
-        Self::settle(self.out.write_all(bytes))
+        Self::check_write(self.out.write_all(bytes))
     }
 
-    /// Writes one line as it is.
+    /// Writes raw bytes and a newline.
     pub(crate) fn line(&mut self, bytes: &[u8]) -> Result<(), Failure> {
         let written = self
             .out
             .write_all(bytes)
             .and_then(|()| self.out.write_all(b"\n"));
-        Self::settle(written)
+        Self::check_write(written)
     }
 
-    /// Writes rows under their headings, aligned.
-    pub(crate) fn table(&mut self, heads: &[&str], rows: Vec<Vec<String>>) -> Result<(), Failure> {
-        let text = table(heads, rows);
+    /// Writes an aligned table.
+    pub(crate) fn table(
+        &mut self,
+        headers: &[&str],
+        rows: Vec<Vec<String>>,
+    ) -> Result<(), Failure> {
+        let text = table(headers, rows);
         self.line(text.as_bytes())
     }
 
-    /// Hands everything written so far to whoever reads.
+    /// Flushes the buffer.
     pub(crate) fn flush(&mut self) -> Result<(), Failure> {
         let flushed = self.out.flush();
-        Self::settle(flushed)
+        Self::check_write(flushed)
     }
 
-    fn settle(written: io::Result<()>) -> Result<(), Failure> {
+    fn check_write(written: io::Result<()>) -> Result<(), Failure> {
         written.map_err(|why| match why.kind() {
-            io::ErrorKind::BrokenPipe => Failure::reader_left(),
-            _ => Self::broken(&why),
+            io::ErrorKind::BrokenPipe => Failure::stdout_closed(),
+            _ => Self::write_failed(&why),
         })
     }
 
-    fn broken(why: &dyn std::fmt::Display) -> Failure {
+    fn write_failed(why: &dyn std::fmt::Display) -> Failure {
         Failure::local(
             "writing the result",
             why,
-            "check where stdout leads, and whether that disk is full",
+            "check where stdout is redirected to, and whether that disk is full",
         )
     }
 }
 
-/// Rows under their headings, aligned, without borders: easy on the eye and for `awk`.
-pub(crate) fn table(heads: &[&str], rows: Vec<Vec<String>>) -> String {
+/// Formats an aligned table. It has no borders, so that `awk` can split it.
+pub(crate) fn table(headers: &[&str], rows: Vec<Vec<String>>) -> String {
     let mut table = Table::new();
     table
         .load_preset(presets::NOTHING)
-        .set_header(heads.iter().map(|head| head.to_uppercase()));
-    // Only a terminal has a width worth fitting; a file or a pipe keeps whole lines.
+        .set_header(headers.iter().map(|header| header.to_uppercase()));
+    // Wrap cells only on a terminal; a file or a pipe gets one line per row.
     if io::stdout().is_terminal() {
         table.set_content_arrangement(ContentArrangement::Dynamic);
     }
@@ -120,12 +124,12 @@ pub(crate) fn table(heads: &[&str], rows: Vec<Vec<String>>) -> String {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(
     untagged,
-    expecting = "a key or value is a text, or {\"base64\":\"…\"}"
+    expecting = "expected a key or value as a string or as {\"base64\":\"…\"}"
 )]
 pub(crate) enum JsonBytes {
-    /// UTF-8.
+    /// Valid UTF-8.
     Text(String),
-    /// Anything else.
+    /// Any other bytes.
     Binary {
         /// Standard alphabet, padded.
         base64: String,
@@ -144,7 +148,7 @@ impl From<&[u8]> for JsonBytes {
 }
 
 impl JsonBytes {
-    /// The bytes that are meant.
+    /// Decodes the bytes.
     pub(crate) fn bytes(self) -> Result<Vec<u8>, base64::DecodeError> {
         match self {
             Self::Text(text) => Ok(text.into_bytes()),
@@ -153,7 +157,8 @@ impl JsonBytes {
     }
 }
 
-/// A key or a bound of a range for a table or a message: UTF-8 as it is, other bytes, control characters and backslashes escaped.
+/// Formats a key for a table or a message. Escapes invalid UTF-8, control characters and
+/// backslashes.
 pub(crate) fn printable(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
@@ -184,7 +189,7 @@ struct ErrorBody<'a> {
     retryable: bool,
 }
 
-/// Tells stderr why the command did not end with status 0.
+/// Prints a failure to stderr, unless its status is 0.
 pub(crate) fn report(format: Format, failure: &Failure) {
     if failure.status == 0 {
         return;
@@ -213,21 +218,24 @@ pub(crate) fn report(format: Format, failure: &Failure) {
     note(&text);
 }
 
-/// Writes to stderr. A closed stderr leaves nobody to tell; the exit status still speaks.
+/// Writes to stderr, and ignores errors: the exit status still reports the outcome.
 pub(crate) fn note(text: &str) {
     catena_daemon::stderr::write(text.as_bytes());
 }
 
-/// Says what is at stake, and lets the operator decide: only the whole word yes goes on.
-pub(crate) fn confirm(what: &str, stake: &str) -> Result<(), Failure> {
+/// Prints `risk` and asks for confirmation. Only the exact answer `yes` confirms.
+pub(crate) fn confirm(what: &str, risk: &str) -> Result<(), Failure> {
     if !io::stdin().is_terminal() {
         return Err(Failure::usage(
             what,
-            format!("{} There is no terminal to ask at", stake.trim_end()),
+            format!(
+                "{} This needs confirmation, but stdin is not a terminal",
+                risk.trim_end()
+            ),
             CONFIRM_HELP,
         ));
     }
-    note(&format!("{what}: {stake}Type yes to go on: "));
+    note(&format!("{what}: {risk}Type yes to continue: "));
     let mut answer = String::new();
     let read = io::stdin().lock().read_line(&mut answer);
     if read.is_ok() && answer.trim() == "yes" {
@@ -237,8 +245,8 @@ pub(crate) fn confirm(what: &str, stake: &str) -> Result<(), Failure> {
         Exit::Failed,
         "not_confirmed",
         what,
-        "it was not confirmed; nothing was changed",
-        "type yes, the whole word, or pass --yes",
+        "not confirmed; nothing was changed",
+        "type `yes` in full, or pass --yes",
     ))
 }
 
@@ -269,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_that_are_no_text_become_base64() {
+    fn invalid_utf8_is_encoded_as_base64() {
         let json = |bytes: &[u8]| serde_json::to_string(&JsonBytes::from(bytes)).expect("json");
         assert_eq!(json("käse".as_bytes()), "\"käse\"");
         assert_eq!(json(&[0xff, 0x00]), r#"{"base64":"/wA="}"#);
@@ -282,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn tables_and_messages_never_carry_control_characters() {
+    fn control_characters_are_escaped() {
         assert_eq!(printable(b"a\n\x1b\xffb"), "a\\n\\u{1b}\\xffb");
         assert_eq!(printable(br"a\nb"), r"a\\nb");
     }

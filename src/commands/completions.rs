@@ -1,4 +1,4 @@
-//! `catena completions SHELL`: a script that completes commands, flags and their values.
+//! `catena completions SHELL`: prints a shell completion script.
 
 use clap_complete::Shell;
 
@@ -7,9 +7,11 @@ use crate::cli::output::Output;
 
 /// Arguments of `catena completions`.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Example:\n  source <(catena completions bash)")]
+#[command(
+    after_help = "Examples:\n  source <(catena completions bash)\n  catena completions fish > ~/.config/fish/completions/catena.fish"
+)]
 pub(crate) struct Args {
-    /// The shell
+    /// Shell to generate the script for
     shell: Shell,
 }
 

@@ -63,7 +63,10 @@ enum Command {
     /// Run a local cluster in the foreground
     Dev(dev::Args),
     /// Run a storage node or a master
-    #[command(subcommand)]
+    #[command(
+        subcommand,
+        after_help = "Examples:\n  catena serve node --config node.toml\n  catena serve master --config master.toml"
+    )]
     Serve(serve::Command),
     #[command(flatten)]
     Data(data::Command),
@@ -108,5 +111,29 @@ mod tests {
     #[test]
     fn command_tree_is_consistent() {
         Cli::command().debug_assert();
+    }
+
+    #[test]
+    #[cfg(feature = "harness")]
+    fn every_command_has_examples_and_every_argument_has_help() {
+        let mut commands = vec![Cli::command()];
+        while let Some(command) = commands.pop() {
+            let name = command.get_name();
+            let text = command.get_after_help().map(ToString::to_string);
+            assert!(text.is_some_and(|it| it.contains("Examples:")), "{name}");
+            for argument in command.get_arguments().filter(|it| !it.is_hide_set()) {
+                assert!(
+                    argument.get_help().is_some(),
+                    "{name} {}",
+                    argument.get_id()
+                );
+            }
+            commands.extend(
+                command
+                    .get_subcommands()
+                    .filter(|it| !it.is_hide_set())
+                    .cloned(),
+            );
+        }
     }
 }

@@ -1,4 +1,4 @@
-//! Every `catena` command that a message recommends is one that the command line accepts.
+//! Checks that every `catena` command that a message suggests is accepted by the parser.
 #![allow(clippy::disallowed_methods, reason = "the test reads source files")]
 
 use std::path::{Path, PathBuf};
@@ -51,7 +51,7 @@ fn every_recommended_command_parses() {
         for command in quoted.filter(|quoted| quoted.starts_with("catena ")) {
             checked += 1;
             let parsed = Cli::command().try_get_matches_from(words(command));
-            // A number is no valid value for every argument.
+            // The placeholder `1` is not a valid value for every argument.
             let accepted = [
                 ErrorKind::DisplayHelp,
                 ErrorKind::InvalidValue,

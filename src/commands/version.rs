@@ -1,4 +1,4 @@
-//! `catena version`: which build this is, and what it can do that others cannot.
+//! `catena version`: prints the version and build options.
 
 use catena_chainnode::engine::EngineKind;
 use serde::Serialize;
@@ -14,7 +14,7 @@ struct Version {
     engines: [&'static str; 3],
 }
 
-/// Cargo features that change what the binary may do; fault switches exist only with `testing`.
+/// Returns the enabled Cargo features that make the binary unfit for production.
 fn features() -> Vec<&'static str> {
     let all = [
         ("testing", cfg!(feature = "testing")),

@@ -1,6 +1,6 @@
-//! The files that people write for Catena: start-up configs of nodes and masters, and settings. Text in, values out.
+//! The schemas and parsers of the node, master and settings files. No I/O.
 //!
-//! Nothing here knows the rest of the program, so that `fuzz/decoders.rs` can read this very file.
+//! This file must not import the rest of the crate, because `fuzz/decoders.rs` includes it by path.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -11,50 +11,75 @@ use catena_proto::settings::{Setting, Settings, Unit};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
-/// The keys of `catena serve node --config`.
-#[derive(Debug, Default, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct NodeFile {
-    pub(crate) cluster_id: Option<Scalar>,
-    pub(crate) node_id: Option<Scalar>,
-    pub(crate) dir: Option<PathBuf>,
-    pub(crate) listen: Option<Scalar>,
-    pub(crate) advertise: Option<Scalar>,
-    pub(crate) http: Option<Scalar>,
-    pub(crate) zone: Option<Scalar>,
-    pub(crate) masters: Option<List>,
-    pub(crate) snapshot_store: Option<String>,
-    pub(crate) engine: Option<Scalar>,
-    pub(crate) memory_budget: Option<Scalar>,
-    pub(crate) disk_warn: Option<Scalar>,
-    pub(crate) log: Option<String>,
-    pub(crate) log_format: Option<Scalar>,
+/// Defines [`CommonKeys`], and a struct per file with the common keys and its own.
+///
+/// `#[serde(flatten)]` would not work with `deny_unknown_fields`.
+macro_rules! server_files {
+    (common $common:tt $($(#[$doc:meta])* $name:ident $own:tt)*) => {
+        server_files!(@common $common);
+        $(server_files!(@file $(#[$doc])* $name $common $own);)*
+    };
+    (@common { $($key:ident: $kind:ty,)* }) => {
+        /// The keys that the files of nodes and masters share.
+        #[derive(Debug)]
+        pub(crate) struct CommonKeys {
+            $(pub(crate) $key: Option<$kind>,)*
+        }
+    };
+    (@file $(#[$doc:meta])* $name:ident
+        { $($key:ident: $kind:ty,)* } { $($own_key:ident: $own_kind:ty,)* }) => {
+        $(#[$doc])*
+        #[derive(Debug, Default, Deserialize)]
+        #[serde(deny_unknown_fields)]
+        pub(crate) struct $name {
+            $($key: Option<$kind>,)*
+            $(pub(crate) $own_key: Option<$own_kind>,)*
+        }
+
+        impl $name {
+            /// Moves the common keys out of the file.
+            pub(crate) fn take_common(&mut self) -> CommonKeys {
+                CommonKeys { $($key: self.$key.take(),)* }
+            }
+        }
+    };
 }
 
-/// The keys of `catena serve master --config`.
-#[derive(Debug, Default, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct MasterFile {
-    pub(crate) cluster_id: Option<Scalar>,
-    pub(crate) master_id: Option<Scalar>,
-    pub(crate) dir: Option<PathBuf>,
-    pub(crate) listen: Option<Scalar>,
-    pub(crate) advertise: Option<Scalar>,
-    pub(crate) http: Option<Scalar>,
-    pub(crate) masters: Option<List>,
-    pub(crate) snapshot_store: Option<String>,
-    pub(crate) election_timeout: Option<Scalar>,
-    pub(crate) heartbeat_interval: Option<Scalar>,
-    pub(crate) log: Option<String>,
-    pub(crate) log_format: Option<Scalar>,
-    pub(crate) bootstrap: Option<Scalar>,
-    pub(crate) join: Option<Scalar>,
-    pub(crate) restore: Option<PathBuf>,
-    pub(crate) replicas: Option<Scalar>,
-    pub(crate) nodes: Option<Scalar>,
-    pub(crate) shards: Option<Scalar>,
-    pub(crate) split_keys: Option<List>,
-    pub(crate) settings: Option<PathBuf>,
+// The flags of the same names document the keys.
+server_files! {
+    common {
+        cluster_id: Scalar,
+        dir: PathBuf,
+        listen: Scalar,
+        advertise: Scalar,
+        http: Scalar,
+        masters: List,
+        snapshot_store: String,
+        log: String,
+        log_format: Scalar,
+    }
+    /// The file of `catena serve node --config`.
+    NodeFile {
+        node_id: Scalar,
+        zone: Scalar,
+        engine: Scalar,
+        memory_budget: Scalar,
+        disk_warn: Scalar,
+    }
+    /// The file of `catena serve master --config`.
+    MasterFile {
+        master_id: Scalar,
+        election_timeout: Scalar,
+        heartbeat_interval: Scalar,
+        bootstrap: Scalar,
+        join: Scalar,
+        restore: PathBuf,
+        replicas: Scalar,
+        nodes: Scalar,
+        shards: Scalar,
+        split_keys: List,
+        settings: PathBuf,
+    }
 }
 
 /// A single value, with or without quotes. Its text goes to the parser of the matching flag.
@@ -115,18 +140,17 @@ pub(crate) fn setting_value(unit: Unit, text: &str) -> Result<u64, String> {
     }
 }
 
-/// Reads a [`NodeFile`] or a [`MasterFile`]. What is wrong is said as a sentence for people, with its line.
-pub(crate) fn start_config<T: DeserializeOwned>(text: &str) -> Result<T, String> {
+/// Parses a [`NodeFile`] or a [`MasterFile`]. The error message includes the line number.
+pub(crate) fn parse_toml<T: DeserializeOwned>(text: &str) -> Result<T, String> {
     toml::from_str(text).map_err(|why| why.to_string().trim_end().to_owned())
 }
 
-/// Settings by name; what the file does not name keeps its default.
+/// Parses a settings file. Settings that it omits keep their defaults.
 pub(crate) fn settings(text: &str) -> Result<Settings, String> {
-    let file: BTreeMap<String, Scalar> = start_config(text)?;
+    let file: BTreeMap<String, Scalar> = parse_toml(text)?;
     let mut values = Vec::new();
     for (name, value) in &file {
-        let setting =
-            Setting::named(name).ok_or_else(|| format!("there is no setting `{name}`"))?;
+        let setting = Setting::named(name).ok_or_else(|| format!("unknown setting `{name}`"))?;
         let value = setting_value(setting.unit, &value.to_string());
         values.push((
             name.as_str(),
@@ -142,16 +166,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_not_named_keeps_its_default() {
-        let wanted = Settings {
+    fn omitted_settings_keep_their_defaults() {
+        let expected = Settings {
             lease_ms: 800,
             ..Settings::default()
         };
-        assert_eq!(settings("lease_ms = 800"), Ok(wanted));
+        assert_eq!(settings("lease_ms = 800"), Ok(expected));
     }
 
     #[test]
-    fn a_setting_may_have_quotes_and_a_unit() {
+    fn setting_may_have_quotes_and_a_unit() {
         let clean = settings("lease_ms = 1000\nlog_retained_bytes = 1610612736").expect("valid");
         for lease in ["'1s'", "'1000'", "1000.0"] {
             let text = format!("lease_ms = {lease}\nlog_retained_bytes = '1.5GiB'");
@@ -160,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_name_and_a_value_out_of_bounds_are_named() {
+    fn errors_name_the_unknown_or_out_of_bounds_setting() {
         let refused = |text| settings(text).expect_err("refused");
         assert!(refused("leese_ms = 1").contains("leese_ms"));
         assert!(refused("lease_ms = 1").contains("lease_ms"));

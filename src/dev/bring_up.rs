@@ -1,9 +1,9 @@
-//! Brings a cluster up: waits until it can serve, and plays the master's part where there is none.
+//! Waits until a local cluster is ready to serve.
 //!
-//! A new shard begins in a `creating` epoch (rule C4). Once every member has
-//! reported in sync there, the next config says `serving`: the masters see to
-//! that; without them it is written here, to the snapshot store, where every node
-//! looks for news. A cluster that was there before serves without its masters.
+//! A new shard starts in a `creating` epoch (rule C4), and the next config marks it `serving` once
+//! every member reports that it is in sync. Normally the masters do that. In a cluster without
+//! masters, this module writes that config to the snapshot store, which the nodes poll. An existing
+//! cluster serves even without its masters.
 
 use std::time::Duration;
 
@@ -17,16 +17,17 @@ use super::store;
 use crate::cli::exit::Failure;
 use crate::cli::output::note;
 
-/// Pause between two looks at the nodes.
-const LOOK_EVERY: Duration = Duration::from_millis(20);
-/// How long one node's answer is waited for.
-const ASK_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long the masters of a cluster that serves already may take to elect a leader before it is announced without.
+/// Pause between two polls of the nodes.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Timeout of one status request.
+const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
+/// Time that the masters of an existing cluster get to elect a leader before it is announced
+/// anyway.
 const LEADER_GRACE: Duration = Duration::from_secs(3);
-/// After this long, and again each time, the user is told what is waited for.
-const TELL_EVERY: Duration = Duration::from_secs(5);
+/// Interval between "still waiting" messages.
+const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Returns when every member of every chain serves.
+/// Waits until every member of every chain serves, in a cluster without masters.
 pub(crate) async fn until_serving(layout: &Layout, config: ClusterConfig) -> Result<(), Failure> {
     let mut config = config;
     if config
@@ -44,130 +45,132 @@ pub(crate) async fn until_serving(layout: &Layout, config: ClusterConfig) -> Res
     Ok(())
 }
 
-/// Returns when every chain that there is serves, and a new cluster has all its processes.
+/// Waits until every chain serves and, in a new cluster, until all processes respond.
 ///
-/// A cluster that was there before does not need its masters for that; they are
-/// given [`LEADER_GRACE`], so that whoever looks next finds them at work.
+/// An existing cluster does not need its masters for that. They get [`LEADER_GRACE`] to elect a
+/// leader, so that an admin command that follows finds one.
 pub(crate) async fn under_masters(cluster: &ClusterFile) {
     let new = cluster.to_bootstrap.is_some();
     wait(async || {
-        if new && let Some(obstacle) = no_leader(cluster).await {
+        if new && let Some(obstacle) = masters_obstacle(cluster).await {
             return Some(obstacle);
         }
-        let answers = ask(cluster.nodes.iter().map(|node| node.addr.to_string())).await;
-        if new && answers.len() < cluster.nodes.len() {
+        let responses = node_statuses(cluster.nodes.iter().map(|node| node.addr.to_string())).await;
+        if new && responses.len() < cluster.nodes.len() {
             return Some(format!(
-                "{} of {} nodes answer",
-                answers.len(),
+                "{} of {} nodes respond",
+                responses.len(),
                 cluster.nodes.len()
             ));
         }
-        obstacle_in_newest(&answers)
+        obstacle_in_newest(&responses)
     })
     .await;
-    let leader = wait(async || no_leader(cluster).await);
-    // Without one, the cluster serves all the same.
+    let leader = wait(async || masters_obstacle(cluster).await);
+    // The cluster also serves without a leader.
     let _ = tokio::time::timeout(LEADER_GRACE, leader).await;
 }
 
-/// Why the masters cannot change anything yet.
-async fn no_leader(cluster: &ClusterFile) -> Option<String> {
-    let mut asked = tokio::task::JoinSet::new();
+/// Returns the reason why the masters are not ready, if there is one.
+async fn masters_obstacle(cluster: &ClusterFile) -> Option<String> {
+    let mut requests = tokio::task::JoinSet::new();
     for master in &cluster.masters {
         let addr = master.addr.to_string();
-        asked.spawn(async move { catena_client::status_at(&addr, ASK_TIMEOUT).await });
+        requests.spawn(async move { catena_client::status_at(&addr, STATUS_TIMEOUT).await });
     }
-    let (mut answered, mut leads) = (0, false);
-    while let Some(answer) = asked.join_next().await {
-        if let Ok(Ok(ProcessStatus::Master(status))) = answer {
-            answered += 1;
-            leads |= status.role == "leader";
+    let (mut responding, mut has_leader) = (0, false);
+    while let Some(response) = requests.join_next().await {
+        if let Ok(Ok(ProcessStatus::Master(status))) = response {
+            responding += 1;
+            has_leader |= status.role == "leader";
         }
     }
-    if answered < cluster.masters.len() {
+    if responding < cluster.masters.len() {
         let all = cluster.masters.len();
-        return Some(format!("{answered} of {all} masters answer"));
+        return Some(format!("{responding} of {all} masters respond"));
     }
-    (!leads).then(|| "the masters have no leader".into())
+    (!has_leader).then(|| "the masters have no leader".into())
 }
 
-/// What keeps a chain of the newest config that any node holds from serving.
-fn obstacle_in_newest(answers: &[wire::NodeStatusResponse]) -> Option<String> {
+/// Returns the reason why a chain does not serve, according to the newest config of any node.
+fn obstacle_in_newest(responses: &[wire::NodeStatusResponse]) -> Option<String> {
     let position =
         |c: &wire::ClusterConfig| c.position.map_or((0, 0), |p| (p.generation, p.version));
-    let held = answers.iter().filter_map(|answer| answer.config.as_ref());
-    let newest = held.max_by_key(|c| position(c)).cloned();
+    let configs = responses
+        .iter()
+        .filter_map(|response| response.config.as_ref());
+    let newest = configs.max_by_key(|c| position(c)).cloned();
     let config = newest.and_then(|config| ClusterConfig::try_from(config).ok());
     let Some(config) = config.filter(|config| !config.chains.is_empty()) else {
-        return Some("no node knows of any chain yet".into());
+        return Some("no node has a chain yet".into());
     };
     let creating = |chain: &&ChainConfig| chain.phase == ChainPhase::Creating;
     if let Some(chain) = config.chains.values().find(creating) {
         return Some(format!("shard {} is being created", chain.shard));
     }
-    first_obstacle(&config, answers, not_serving)
+    first_obstacle(&config, responses, not_serving)
 }
 
-/// What keeps one member of a chain from being where it should be; `None` if nothing does.
+/// A check of one member: returns the reason why it is not ready, or `None`.
 type Obstacle = fn(&ChainConfig, &wire::ReplicaStatus) -> Option<String>;
 
-/// Looks again and again until no member of any chain has an obstacle.
+/// Polls until every member of every chain passes the check.
 async fn until(config: &ClusterConfig, obstacle: Obstacle) {
     wait(async || {
-        let answers = ask(config.nodes.values().map(|node| node.addr.clone())).await;
-        first_obstacle(config, &answers, obstacle)
+        let responses = node_statuses(config.nodes.values().map(|node| node.addr.clone())).await;
+        first_obstacle(config, &responses, obstacle)
     })
     .await;
 }
 
-/// Looks again and again until there is no obstacle, and tells the user of one that stays.
-async fn wait(look: impl AsyncFn() -> Option<String>) {
-    let mut told = tokio::time::Instant::now();
+/// Polls until `check` returns `None`, and periodically prints the reason that it returns.
+async fn wait(check: impl AsyncFn() -> Option<String>) {
+    let mut reported_at = tokio::time::Instant::now();
     loop {
-        let Some(found) = look().await else {
+        let Some(found) = check().await else {
             return;
         };
-        if told.elapsed() >= TELL_EVERY {
-            told = tokio::time::Instant::now();
+        if reported_at.elapsed() >= REPORT_INTERVAL {
+            reported_at = tokio::time::Instant::now();
             note(&format!("still waiting: {found}\n"));
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-async fn ask(nodes: impl Iterator<Item = String>) -> Vec<wire::NodeStatusResponse> {
-    let mut asked = tokio::task::JoinSet::new();
+async fn node_statuses(nodes: impl Iterator<Item = String>) -> Vec<wire::NodeStatusResponse> {
+    let mut requests = tokio::task::JoinSet::new();
     for addr in nodes {
-        asked.spawn(async move { catena_client::node_status_at(&addr, ASK_TIMEOUT).await });
+        requests.spawn(async move { catena_client::node_status_at(&addr, STATUS_TIMEOUT).await });
     }
-    let mut answers = Vec::new();
-    while let Some(asked) = asked.join_next().await {
-        answers.extend(asked.ok().and_then(Result::ok));
+    let mut responses = Vec::new();
+    while let Some(requests) = requests.join_next().await {
+        responses.extend(requests.ok().and_then(Result::ok));
     }
-    answers
+    responses
 }
 
 fn first_obstacle(
     config: &ClusterConfig,
-    answers: &[wire::NodeStatusResponse],
+    responses: &[wire::NodeStatusResponse],
     obstacle: Obstacle,
 ) -> Option<String> {
     for chain in config.chains.values() {
         for member in &chain.members {
-            let answer = answers
+            let response = responses
                 .iter()
-                .find(|answer| answer.node_id == member.node.get());
-            let Some(answer) = answer else {
-                return Some(format!("node {} does not answer", member.node));
+                .find(|response| response.node_id == member.node.get());
+            let Some(response) = response else {
+                return Some(format!("node {} does not respond", member.node));
             };
-            let replica = answer.replicas.iter().find(|replica| {
+            let replica = response.replicas.iter().find(|replica| {
                 replica
                     .chain
                     .as_ref()
                     .is_some_and(|c| c.shard_id == chain.shard.get())
             });
             let found = match replica {
-                None => Some("it does not hold the shard yet".into()),
+                None => Some("no replica yet".into()),
                 Some(replica) => obstacle(chain, replica),
             };
             if let Some(found) = found {
@@ -185,17 +188,16 @@ fn unsynced(chain: &ChainConfig, replica: &wire::ReplicaStatus) -> Option<String
     let epoch = replica.chain.as_ref().map_or(0, |c| c.epoch);
     if epoch < chain.epoch.get() {
         return Some(format!(
-            "it is in epoch {epoch}, the chain in {}",
+            "replica is in epoch {epoch}, the chain in {}",
             chain.epoch
         ));
     }
-    (!replica.in_sync).then(|| format!("it is not in sync: {}", replica.why))
+    (!replica.in_sync).then(|| format!("not in sync: {}", replica.why))
 }
 
 fn not_serving(chain: &ChainConfig, replica: &wire::ReplicaStatus) -> Option<String> {
-    unsynced(chain, replica).or_else(|| {
-        (!replica.serving_reads).then(|| format!("it serves no reads: {}", replica.why))
-    })
+    unsynced(chain, replica)
+        .or_else(|| (!replica.serving_reads).then(|| format!("not serving reads: {}", replica.why)))
 }
 
 #[cfg(test)]
@@ -224,8 +226,8 @@ mod tests {
         .expect("a valid plan")
     }
 
-    /// Both nodes, in sync in `epoch` of both shards.
-    fn answers(epoch: u64) -> Vec<wire::NodeStatusResponse> {
+    /// Returns the statuses of both nodes, in sync in `epoch` on both shards.
+    fn responses(epoch: u64) -> Vec<wire::NodeStatusResponse> {
         let replica = |shard_id| wire::ReplicaStatus {
             chain: Some(wire::ChainConfig {
                 shard_id,
@@ -244,37 +246,37 @@ mod tests {
     }
 
     #[test]
-    fn every_member_of_every_chain_has_to_be_in_sync_in_the_right_epoch() {
+    fn every_member_must_be_in_sync_in_the_current_epoch() {
         let config = config();
         let obstacle =
-            |answers: &[wire::NodeStatusResponse]| first_obstacle(&config, answers, unsynced);
-        assert_eq!(obstacle(&answers(1)), None);
-        assert!(obstacle(&answers(0)).is_some_and(|why| why.contains("epoch 0")));
+            |responses: &[wire::NodeStatusResponse]| first_obstacle(&config, responses, unsynced);
+        assert_eq!(obstacle(&responses(1)), None);
+        assert!(obstacle(&responses(0)).is_some_and(|why| why.contains("epoch 0")));
 
-        let mut one_missing = answers(1);
+        let mut one_missing = responses(1);
         one_missing.pop();
         assert_eq!(
             obstacle(&one_missing),
-            Some("node 2 does not answer".into())
+            Some("node 2 does not respond".into())
         );
 
-        let mut one_behind = answers(1);
+        let mut one_behind = responses(1);
         one_behind[1].replicas[1].in_sync = false;
         assert!(obstacle(&one_behind).is_some_and(|why| why.starts_with("node 2, shard 2")));
 
-        let mut one_without = answers(1);
+        let mut one_without = responses(1);
         one_without[0].replicas.pop();
-        assert!(obstacle(&one_without).is_some_and(|why| why.contains("does not hold")));
+        assert!(obstacle(&one_without).is_some_and(|why| why.contains("no replica")));
     }
 
     #[test]
-    fn in_sync_is_not_yet_serving() {
+    fn in_sync_replica_is_not_ready_until_it_serves_reads() {
         let config = config();
-        let mut answers = answers(1);
-        assert!(first_obstacle(&config, &answers, not_serving).is_some());
-        for replica in answers.iter_mut().flat_map(|a| &mut a.replicas) {
+        let mut responses = responses(1);
+        assert!(first_obstacle(&config, &responses, not_serving).is_some());
+        for replica in responses.iter_mut().flat_map(|a| &mut a.replicas) {
             replica.serving_reads = true;
         }
-        assert_eq!(first_obstacle(&config, &answers, not_serving), None);
+        assert_eq!(first_obstacle(&config, &responses, not_serving), None);
     }
 }

@@ -1,4 +1,4 @@
-//! The command lines of a local cluster's daemons: the very ones that a real cluster is started with.
+//! The `catena serve` command lines of a local cluster's processes.
 
 use catena_chainnode::runtime::{MEMORY_BUDGET_BYTES_MIN, default_memory_budget};
 
@@ -7,10 +7,11 @@ use super::process::Process;
 use super::store;
 use crate::cli::exit::Failure;
 
-/// A process for each master, then for each node, not started yet. The commands name nothing inside the daemons'
-/// own folders, so that a process also starts, and says what is wrong, when its folder was emptied.
+/// Returns an unstarted process for each master, then for each node.
 ///
-/// The nodes share `memory_budget` equally, but each gets at least the minimum.
+/// No command line refers to a file inside a data directory, so a process whose directory was wiped
+/// still starts and reports the problem. The nodes share `memory_budget` equally, but each gets at
+/// least the minimum.
 pub(crate) fn processes(
     layout: &Layout,
     cluster: &ClusterFile,
@@ -34,18 +35,18 @@ pub(crate) fn processes(
     Ok(masters.chain(nodes).collect())
 }
 
-/// Gives running processes the commands that they shall be started again with.
-pub(crate) fn name_again(
+/// Updates the command lines with which running processes will be restarted.
+pub(crate) fn update_command_lines(
     layout: &Layout,
     cluster: &ClusterFile,
     memory_budget: Option<u64>,
     running: &mut [Process],
 ) -> Result<(), Failure> {
-    for (running, named) in running
+    for (running, updated) in running
         .iter_mut()
         .zip(processes(layout, cluster, memory_budget)?)
     {
-        running.cmd = named.cmd;
+        running.cmd = updated.cmd;
     }
     Ok(())
 }
@@ -53,9 +54,9 @@ pub(crate) fn name_again(
 fn program() -> Result<String, Failure> {
     let program = std::env::current_exe().map_err(|why| {
         Failure::local(
-            "finding this program's own file",
+            "locating the catena executable",
             why,
-            "start it by its whole path",
+            "start it by its absolute path",
         )
     })?;
     Ok(program.display().to_string())
@@ -133,8 +134,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cluster_is_made_once_and_only_by_masters() {
-        let dir = tempfile::tempdir().expect("a folder");
+    fn only_masters_bootstrap_and_only_once() {
+        let dir = tempfile::tempdir().expect("a directory");
         let layout = Layout::open(Some(dir.path())).expect("opened");
         let entry = |id: u64, port: u16| NodeEntry {
             id,
@@ -155,9 +156,9 @@ mod tests {
             }),
         };
         let mut all = processes(&layout, &cluster, Some(1 << 30)).expect("named");
-        let makes = |process: &Process| process.cmd.iter().any(|word| word == "--bootstrap");
+        let bootstraps = |process: &Process| process.cmd.iter().any(|word| word == "--bootstrap");
         assert_eq!(
-            all.iter().map(makes).collect::<Vec<_>>(),
+            all.iter().map(bootstraps).collect::<Vec<_>>(),
             [true, true, false, false]
         );
         assert!(
@@ -170,7 +171,7 @@ mod tests {
         assert!(all.iter().all(|process| process.cmd.contains(&masters)));
 
         cluster.to_bootstrap = None;
-        name_again(&layout, &cluster, Some(1 << 30), &mut all).expect("named again");
-        assert!(!all.iter().any(makes));
+        update_command_lines(&layout, &cluster, Some(1 << 30), &mut all).expect("updated");
+        assert!(!all.iter().any(bootstraps));
     }
 }

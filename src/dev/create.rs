@@ -1,7 +1,7 @@
-//! Makes a new local cluster, or takes the one that a folder holds.
+//! Creates a local cluster, or reopens the one in an existing directory.
 //!
-//! With masters, the masters make the cluster out of the nodes that register. A
-//! cluster of nodes alone gets its first state written straight into the store.
+//! With masters, the masters bootstrap the cluster from the nodes that register. Without masters,
+//! the initial config is written directly to the snapshot store.
 
 use bytes::Bytes;
 use catena_chainnode::runtime::data_dir;
@@ -10,31 +10,31 @@ use catena_proto::config::{ClusterConfig, NodeInfo, Settings};
 use catena_proto::ids::{ClusterId, DiskId, NodeId};
 use catena_proto::level::Level;
 
-use super::layout::{BootstrapEntry, ClusterFile, Layout, NodeEntry, write_whole};
+use super::layout::{BootstrapEntry, ClusterFile, Layout, NodeEntry, write_json_atomically};
 use super::{Args, ports, randomness, store};
 use crate::cli::exit::Failure;
 use crate::config::settings_file;
 
-/// Masters of a new cluster, unless told otherwise.
+/// Default number of masters.
 const MASTERS_DEFAULT: u32 = 3;
-/// Nodes of a new cluster, unless told otherwise.
+/// Default number of nodes.
 const NODES_DEFAULT: u32 = 3;
-/// Copies of each shard, unless told otherwise or there are fewer nodes.
+/// Default number of replicas per shard, if there are enough nodes.
 const REPLICAS_DEFAULT: u32 = 3;
 /// Time that the start of an existing cluster waits for its snapshot store.
 const STORE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(3);
 
-/// A cluster whose processes can be started.
+/// A local cluster whose processes are ready to be started.
 #[derive(Debug)]
-pub(crate) struct Made {
-    /// Its ids and addresses.
+pub(crate) struct LocalCluster {
+    /// The IDs and addresses.
     pub(crate) cluster: ClusterFile,
-    /// The state that the store holds, for a cluster that has nobody else to change it; `None` with masters.
+    /// The config in the snapshot store, for a cluster without masters; otherwise `None`.
     pub(crate) config: Option<ClusterConfig>,
 }
 
-/// Makes a new cluster: ids, ports, and what its first processes need.
-pub(crate) async fn create(args: &Args, layout: &Layout) -> Result<Made, Failure> {
+/// Creates a cluster: picks its ID and ports, and writes the files that its processes need.
+pub(crate) async fn create(args: &Args, layout: &Layout) -> Result<LocalCluster, Failure> {
     let settings = settings_file::read(args.settings.as_deref())?;
     let masters = args.masters.unwrap_or(MASTERS_DEFAULT);
     let nodes = args.nodes.unwrap_or(NODES_DEFAULT);
@@ -66,26 +66,26 @@ pub(crate) async fn create(args: &Args, layout: &Layout) -> Result<Made, Failure
         node.zone.clone_from(zone);
     }
     let plan = plan(cluster_id, &cluster.nodes, &split_keys, replicas, settings);
-    // Checked before anything is written.
-    bootstrap::initial_config(plan.clone()).map_err(|why| no_plan(&why))?;
+    // Validate the plan before anything is written.
+    bootstrap::initial_config(plan.clone()).map_err(|why| invalid_plan(&why))?;
     layout.begin_creation()?;
-    write_whole(&layout.flags_file(), &shaping_flags(args)?)?;
+    write_json_atomically(&layout.flags_file(), &creation_flags(args)?)?;
     if masters == 0 {
-        let config = write_first_state(layout, plan).await?;
+        let config = write_initial_config(layout, plan).await?;
         layout.finish_creation(&cluster)?;
-        return Ok(Made {
+        return Ok(LocalCluster {
             cluster,
             config: Some(config),
         });
     }
-    store::make(layout)?;
+    store::create(layout)?;
     if let Some(path) = &args.settings {
-        // The command that starts a master again must not depend on a file that the user may move.
+        // A master's restart must not depend on a file that the user may move.
         std::fs::copy(path, layout.settings_file()).map_err(|why| {
             Failure::local(
                 format!("copying {}", path.display()),
                 why,
-                "check that the cluster's folder can be written to",
+                "check that the cluster directory is writable",
             )
         })?;
     }
@@ -96,7 +96,7 @@ pub(crate) async fn create(args: &Args, layout: &Layout) -> Result<Made, Failure
         settings: args.settings.is_some(),
     });
     layout.finish_creation(&cluster)?;
-    Ok(Made {
+    Ok(LocalCluster {
         cluster,
         config: None,
     })
@@ -121,8 +121,9 @@ fn plan(
     }
 }
 
-/// The part of masters that are not there: names the disks, and writes the state that nodes begin with.
-async fn write_first_state(
+/// Bootstraps a cluster without masters: formats the data directories and writes the initial
+/// config.
+async fn write_initial_config(
     layout: &Layout,
     mut plan: bootstrap::Plan,
 ) -> Result<ClusterConfig, Failure> {
@@ -131,14 +132,14 @@ async fn write_first_state(
         let disk = data_dir::format(&dir, plan.cluster, info.node);
         info.disk = disk.map_err(|why| {
             Failure::local(
-                format!("making the folder of node {}", info.node),
+                format!("creating the data directory of node {}", info.node),
                 why,
-                "name another folder with --dir",
+                "choose another directory with --dir",
             )
         })?;
     }
-    let mut config = bootstrap::initial_config(plan).map_err(|why| no_plan(&why))?;
-    // Every process is of this build, and no master will ever say so.
+    let mut config = bootstrap::initial_config(plan).map_err(|why| invalid_plan(&why))?;
+    // All processes run this build, and there is no master to raise the level later.
     config.level = Level::NEWEST;
     store::write(layout, &config).await?;
     Ok(config)
@@ -147,7 +148,7 @@ async fn write_first_state(
 fn node_info(entry: &NodeEntry) -> NodeInfo {
     NodeInfo {
         node: NodeId::new(entry.id),
-        // Known once its folder is made.
+        // Assigned when the data directory is formatted.
         disk: DiskId::new(0),
         addr: entry.addr.to_string(),
         http: entry.http.to_string(),
@@ -160,13 +161,13 @@ fn split_keys(args: &Args) -> Result<Vec<String>, Failure> {
         return Ok(keys.clone());
     }
     let shards = usize::try_from(args.shards.unwrap_or(1)).unwrap_or(usize::MAX);
-    let keys = bootstrap::even_split_keys(shards).map_err(|why| no_plan(&why))?;
-    // Hex digits, all of them.
+    let keys = bootstrap::even_split_keys(shards).map_err(|why| invalid_plan(&why))?;
+    // The keys are hex digits, so the conversion is lossless.
     let text = |key: &Bytes| String::from_utf8_lossy(key).into_owned();
     Ok(keys.iter().map(text).collect())
 }
 
-fn no_plan(why: &bootstrap::BootstrapError) -> Failure {
+fn invalid_plan(why: &bootstrap::BootstrapError) -> Failure {
     Failure::usage(
         "planning the cluster",
         why.to_string(),
@@ -174,8 +175,9 @@ fn no_plan(why: &bootstrap::BootstrapError) -> Failure {
     )
 }
 
-/// Returns the flags that shape a cluster and that `cluster.json` does not keep; null if not given.
-fn shaping_flags(args: &Args) -> Result<serde_json::Value, Failure> {
+/// Returns the creation flags that `cluster.json` does not record; null for a flag that was not
+/// given.
+fn creation_flags(args: &Args) -> Result<serde_json::Value, Failure> {
     let settings = args
         .settings
         .as_deref()
@@ -189,23 +191,24 @@ fn shaping_flags(args: &Args) -> Result<serde_json::Value, Failure> {
     }))
 }
 
-/// The cluster that the folder holds, unless the flags ask for another one.
-pub(crate) async fn keep(
+/// Reopens the cluster in the directory. Fails if a flag differs from the one it was created with.
+pub(crate) async fn reopen(
     args: &Args,
     layout: &Layout,
     cluster: ClusterFile,
-) -> Result<Made, Failure> {
-    let differs = |asked: Option<u32>, held: usize| {
-        asked.is_some_and(|asked| usize::try_from(asked) != Ok(held))
+) -> Result<LocalCluster, Failure> {
+    let differs = |given: Option<u32>, stored: usize| {
+        given.is_some_and(|given| usize::try_from(given) != Ok(stored))
     };
     let engine_differs = args
         .engine
         .is_some_and(|engine| engine.as_str() != cluster.engine);
     // The command that created the cluster also starts it again, so it can be repeated after a kill.
-    let given = shaping_flags(args)?;
-    let held = std::fs::read(layout.flags_file()).unwrap_or_default();
-    let held: serde_json::Value = serde_json::from_slice(&held).unwrap_or_default();
-    let changed = |flag: &'static str| (flag, !given[flag].is_null() && given[flag] != held[flag]);
+    let given = creation_flags(args)?;
+    let stored = std::fs::read(layout.flags_file()).unwrap_or_default();
+    let stored: serde_json::Value = serde_json::from_slice(&stored).unwrap_or_default();
+    let changed =
+        |flag: &'static str| (flag, !given[flag].is_null() && given[flag] != stored[flag]);
     let flag = [
         ("--nodes", differs(args.nodes, cluster.nodes.len())),
         ("--masters", differs(args.masters, cluster.masters.len())),
@@ -219,8 +222,8 @@ pub(crate) async fn keep(
     if let Some((flag, _)) = flag.iter().find(|(_, given)| *given) {
         return Err(Failure::usage(
             format!("{flag} with --dir {}", layout.dir().display()),
-            "the folder holds a cluster already, and that is decided when a cluster is made",
-            format!("leave {flag} away, or name a new folder"),
+            "the directory already holds a cluster that was created with a different value",
+            format!("omit {flag}, or choose a new directory"),
         ));
     }
     let config = if cluster.masters.is_empty() {
@@ -233,8 +236,8 @@ pub(crate) async fn keep(
         newest
     } else {
         // Nodes start from their own disks; nothing here may depend on the store.
-        store::make(layout)?;
+        store::create(layout)?;
         None
     };
-    Ok(Made { cluster, config })
+    Ok(LocalCluster { cluster, config })
 }

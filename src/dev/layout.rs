@@ -1,15 +1,15 @@
-//! The folder of a local cluster: what lies where, and whether it is ours to use.
+//! The directory of a local cluster: its files, its lock, and recovery from an interrupted
+//! creation.
 //!
 //! ```text
-//! DIR/cluster.json   ids, addresses and engine; written last, so that it marks a folder that is whole
-//! DIR/cluster.json.new  the same while the cluster is created; written first, so that it marks leftovers as ours
-//! DIR/flags.json     the flags that shaped the cluster
-//! DIR/lock           held while a `catena dev` runs on the folder
-//! DIR/settings.toml  the settings that the cluster was made with, if any were named
-//! DIR/store/         the snapshot store
-//! DIR/master-N/      the data folder of master N, and DIR/master-N.log what it says
-//! DIR/node-N/        the data folder of node N
-//! DIR/node-N.log     what node N says
+//! DIR/cluster.json      IDs, addresses and engine; written last, so it marks a complete directory
+//! DIR/cluster.json.new  written first during creation, so it marks leftovers as safe to delete
+//! DIR/flags.json        the flags that the cluster was created with
+//! DIR/lock              held while `catena dev` runs on the directory
+//! DIR/settings.toml     a copy of the --settings file, if there was one
+//! DIR/store/            the snapshot store
+//! DIR/master-N/         the data directory of master N; its log is DIR/master-N.log
+//! DIR/node-N/           the data directory of node N; its log is DIR/node-N.log
 //! ```
 
 use std::fs::File;
@@ -29,87 +29,83 @@ const UNFINISHED: &str = "cluster.json.new";
 const LOCK_TIMEOUT: Duration = Duration::from_millis(500);
 const LOCK_RETRY: Duration = Duration::from_millis(10);
 
-/// What has to stay the same from one start of a local cluster to the next.
+/// The contents of `cluster.json`: everything that must stay the same across restarts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ClusterFile {
-    /// The cluster's name.
+    /// The cluster's ID.
     pub(crate) cluster_id: ClusterId,
-    /// What keeps the nodes' states on disk.
+    /// The nodes' storage engine.
     pub(crate) engine: String,
-    /// Its masters, in the order of their ids; none in a cluster that was made without.
+    /// The masters, ordered by ID. May be empty.
     #[serde(default)]
     pub(crate) masters: Vec<NodeEntry>,
-    /// Its nodes, in the order of their ids.
+    /// The nodes, ordered by ID.
     pub(crate) nodes: Vec<NodeEntry>,
-    /// What the masters make the cluster from, until it is made. From then on a master whose folder was emptied
-    /// does not start: it would vote again on what it has voted on before.
+    /// The bootstrap parameters, until the cluster has been created. Without them, a master whose
+    /// data directory was wiped refuses to start, as it must: it has lost its Raft votes.
     #[serde(default)]
     pub(crate) to_bootstrap: Option<BootstrapEntry>,
 }
 
-/// How the masters shall make the cluster.
+/// The parameters from which the masters bootstrap the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct BootstrapEntry {
-    /// Members of each chain.
+    /// Replicas per shard.
     pub(crate) replicas: u32,
-    /// Nodes that the chains are spread over from the start.
+    /// The number of nodes that the initial chains are spread over.
     #[serde(default)]
     pub(crate) nodes: u32,
-    /// Where one shard ends and the next begins.
+    /// The shard boundaries.
     pub(crate) split_keys: Vec<String>,
-    /// Whether `settings.toml` is there.
+    /// True if `settings.toml` exists.
     pub(crate) settings: bool,
 }
 
 /// A node or master and its addresses.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct NodeEntry {
-    /// Its id.
+    /// The node or master ID.
     pub(crate) id: u64,
-    /// Its gRPC address.
+    /// The gRPC address.
     pub(crate) addr: SocketAddr,
-    /// Its HTTP address.
+    /// The HTTP address.
     pub(crate) http: SocketAddr,
     /// A node's failure domain; empty when it has none.
     #[serde(default)]
     pub(crate) zone: String,
 }
 
-/// The folder of a local cluster, locked.
+/// The locked directory of a local cluster.
 #[derive(Debug)]
 pub(crate) struct Layout {
     dir: PathBuf,
-    /// Closed when the process ends, however it ends; that is what gives the lock back.
+    /// The kernel releases the lock when the process ends, even if it is killed.
     _lock: DirLock,
-    /// A temporary folder is removed when this is dropped.
+    /// Deletes a temporary directory when dropped.
     temporary: Option<tempfile::TempDir>,
 }
 
 impl Layout {
-    /// Takes the folder `dir`, or a temporary one.
+    /// Creates and locks `dir`, or a temporary directory.
     pub(crate) fn open(dir: Option<&Path>) -> Result<Self, Failure> {
-        let what = |dir: &Path| format!("using the folder {}", dir.display());
+        let what = |dir: &Path| format!("opening directory {}", dir.display());
         let failed = |dir: &Path, why: &dyn std::fmt::Display| {
-            Failure::local(
-                what(dir),
-                why,
-                "name a folder that can be written to with --dir",
-            )
+            Failure::local(what(dir), why, "choose a writable directory with --dir")
         };
         let (dir, temporary) = match dir {
             Some(dir) => (dir.to_owned(), None),
             None => {
-                let made = tempfile::Builder::new().prefix("catena-dev-").tempdir();
-                let made = made.map_err(|why| failed(&std::env::temp_dir(), &why))?;
-                (made.path().to_owned(), Some(made))
+                let created = tempfile::Builder::new().prefix("catena-dev-").tempdir();
+                let created = created.map_err(|why| failed(&std::env::temp_dir(), &why))?;
+                (created.path().to_owned(), Some(created))
             }
         };
         std::fs::create_dir_all(&dir).map_err(|why| failed(&dir, &why))?;
-        // The daemons get absolute paths, so that their command lines work from anywhere.
+        // Absolute paths make the servers' command lines work from any working directory.
         let dir = dir.canonicalize().map_err(|why| failed(&dir, &why))?;
-        let began = Instant::now();
+        let started = Instant::now();
         let mut locked = try_lock(&dir);
-        while matches!(locked, Ok(None)) && began.elapsed() < LOCK_TIMEOUT {
+        while matches!(locked, Ok(None)) && started.elapsed() < LOCK_TIMEOUT {
             std::thread::sleep(LOCK_RETRY);
             locked = try_lock(&dir);
         }
@@ -122,65 +118,65 @@ impl Layout {
             Err(why) => Err(failed(&dir, &why)),
             Ok(None) => Err(Failure::local(
                 what(&dir),
-                "another `catena dev` runs on it",
-                "stop that one, or name another folder",
+                "another `catena dev` is using it",
+                "stop that process, or choose another directory",
             )),
         }
     }
 
-    /// Whether the folder goes away at exit.
+    /// Returns true if the directory is deleted at exit.
     pub(crate) fn is_temporary(&self) -> bool {
         self.temporary.is_some()
     }
 
-    /// The folder.
+    /// Returns the directory.
     pub(crate) fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// The data folder of a node.
+    /// Returns a node's data directory.
     pub(crate) fn node_dir(&self, id: u64) -> PathBuf {
         self.dir.join(format!("node-{id}"))
     }
 
-    /// Where a node's words go.
+    /// Returns a node's log file.
     pub(crate) fn node_log(&self, id: u64) -> PathBuf {
         self.dir.join(format!("node-{id}.log"))
     }
 
-    /// The data folder of a master.
+    /// Returns a master's data directory.
     pub(crate) fn master_dir(&self, id: u64) -> PathBuf {
         self.dir.join(format!("master-{id}"))
     }
 
-    /// Where a master's words go.
+    /// Returns a master's log file.
     pub(crate) fn master_log(&self, id: u64) -> PathBuf {
         self.dir.join(format!("master-{id}.log"))
     }
 
-    /// The settings that the cluster was made with.
+    /// Returns the copy of the settings file that the cluster was created with.
     pub(crate) fn settings_file(&self) -> PathBuf {
         self.dir.join("settings.toml")
     }
 
-    /// The file with the flags that the cluster was created with.
+    /// Returns the file with the flags that the cluster was created with.
     pub(crate) fn flags_file(&self) -> PathBuf {
         self.dir.join("flags.json")
     }
 
-    /// The snapshot store's folder.
+    /// Returns the directory of the snapshot store.
     pub(crate) fn store_dir(&self) -> PathBuf {
         self.dir.join("store")
     }
 
-    /// The cluster that the folder holds, if one was made here.
+    /// Reads `cluster.json`. Returns `None` if no cluster has been created here yet.
     pub(crate) fn cluster(&self) -> Result<Option<ClusterFile>, Failure> {
         let path = self.dir.join("cluster.json");
         let failed = |why: &dyn std::fmt::Display| {
             Failure::local(
                 format!("reading {}", path.display()),
                 why,
-                "name the folder of a local cluster, or a new one, with --dir",
+                "pass --dir with the directory of a local cluster, or with a new one",
             )
         };
         match std::fs::read(&path) {
@@ -191,7 +187,7 @@ impl Layout {
             Err(_) => match self.leftovers().map_err(|why| failed(&why))? {
                 Some(_) => Ok(None),
                 None => Err(failed(
-                    &"the directory has other things in it, and no cluster",
+                    &"the directory contains other files, and no cluster",
                 )),
             },
         }
@@ -236,29 +232,33 @@ impl Layout {
             }
             File::open(&self.dir)?.sync_all()
         };
-        begin().map_err(|why| not_written(&self.dir.join(UNFINISHED), &why))
+        begin().map_err(|why| write_failed(&self.dir.join(UNFINISHED), &why))
     }
 
     /// Turns the mark of [`Layout::begin_creation`] into `cluster.json`, in one step.
     pub(crate) fn finish_creation(&self, cluster: &ClusterFile) -> Result<(), Failure> {
         let path = self.dir.join("cluster.json");
-        write_through(&self.dir.join(UNFINISHED), &path, cluster)
+        write_and_rename(&self.dir.join(UNFINISHED), &path, cluster)
     }
 
     /// Replaces `cluster.json`.
     pub(crate) fn write_cluster(&self, cluster: &ClusterFile) -> Result<(), Failure> {
-        write_whole(&self.dir.join("cluster.json"), cluster)
+        write_json_atomically(&self.dir.join("cluster.json"), cluster)
     }
 }
 
-/// Writes JSON to a file that is whole whenever it is there: written beside it, synced, then renamed.
-pub(crate) fn write_whole(path: &Path, content: &impl Serialize) -> Result<(), Failure> {
+/// Writes JSON atomically: to a temporary file that is fsynced and then renamed.
+pub(crate) fn write_json_atomically(path: &Path, content: &impl Serialize) -> Result<(), Failure> {
     let mut temporary = path.as_os_str().to_owned();
     temporary.push(format!(".{}", std::process::id()));
-    write_through(Path::new(&temporary), path, content)
+    write_and_rename(Path::new(&temporary), path, content)
 }
 
-fn write_through(temporary: &Path, path: &Path, content: &impl Serialize) -> Result<(), Failure> {
+fn write_and_rename(
+    temporary: &Path,
+    path: &Path,
+    content: &impl Serialize,
+) -> Result<(), Failure> {
     let write = || -> std::io::Result<()> {
         let mut text = serde_json::to_vec_pretty(content)?;
         text.push(b'\n');
@@ -267,14 +267,14 @@ fn write_through(temporary: &Path, path: &Path, content: &impl Serialize) -> Res
         file.sync_all()?;
         std::fs::rename(temporary, path)
     };
-    write().map_err(|why| not_written(path, &why))
+    write().map_err(|why| write_failed(path, &why))
 }
 
-fn not_written(path: &Path, why: &std::io::Error) -> Failure {
+fn write_failed(path: &Path, why: &std::io::Error) -> Failure {
     Failure::local(
         format!("writing {}", path.display()),
         why,
-        "check that its folder exists and can be written to",
+        "check that the directory exists and is writable",
     )
 }
 
@@ -298,8 +298,8 @@ mod tests {
     }
 
     #[test]
-    fn a_new_folder_remembers_its_cluster() {
-        let dir = tempfile::tempdir().expect("a folder");
+    fn cluster_file_round_trips() {
+        let dir = tempfile::tempdir().expect("a directory");
         let layout = Layout::open(Some(&dir.path().join("new"))).expect("made");
         assert_eq!(layout.cluster().expect("readable"), None);
         layout.write_cluster(&file()).expect("written");
@@ -307,12 +307,12 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_with_other_things_in_it_is_left_alone() {
-        let dir = tempfile::tempdir().expect("a folder");
+    fn directory_with_unrelated_files_is_rejected() {
+        let dir = tempfile::tempdir().expect("a directory");
         std::fs::write(dir.path().join("thesis.tex"), "x").expect("written");
         let layout = Layout::open(Some(dir.path())).expect("opened");
         let failure = layout.cluster().expect_err("refused");
-        assert!(failure.why.contains("other things"), "{}", failure.why);
+        assert!(failure.why.contains("other files"), "{}", failure.why);
     }
 
     #[test]
@@ -336,8 +336,8 @@ mod tests {
     }
 
     #[test]
-    fn two_clusters_never_run_on_one_folder() {
-        let dir = tempfile::tempdir().expect("a folder");
+    fn directory_is_locked_against_a_second_cluster() {
+        let dir = tempfile::tempdir().expect("a directory");
         let first = Layout::open(Some(dir.path())).expect("opened");
         let second = Layout::open(Some(dir.path())).expect_err("locked");
         assert!(
@@ -350,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn a_temporary_folder_goes_away() {
+    fn temporary_directory_is_deleted_on_drop() {
         let layout = Layout::open(None).expect("made");
         let dir = layout.dir().to_owned();
         assert!(layout.is_temporary() && dir.is_dir());

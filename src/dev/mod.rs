@@ -1,7 +1,7 @@
-//! `catena dev`: a whole cluster on this machine, each member a process of its own.
+//! `catena dev`: runs a local cluster, with one child process per node and master.
 //!
-//! What it starts are the very daemons of a real cluster with the very files of a
-//! real cluster; only the ids, ports and folders are chosen for you.
+//! The processes and their files are the same as in production; only the IDs, ports and directories
+//! are chosen automatically.
 
 pub(crate) mod bring_up;
 pub(crate) mod commands;
@@ -21,107 +21,109 @@ use catena_proto::config::ClusterConfig;
 
 use crate::cli::exit::Failure;
 use crate::cli::output::{Format, Output, note};
-use crate::serve::{StopSignals, end_with_parent, engine_parser, memory_budget, start_stderr};
-use create::Made;
+use crate::serve::{StopSignals, engine_parser, memory_budget, prepare_process};
+use create::LocalCluster;
 use layout::{ClusterFile, Layout};
-use process::{Death, Event, Process};
+use process::{ChildExit, Event, Process};
 use ready::Ready;
 
-/// How long a start waits for the last run's processes to let go of folders and ports: when that
-/// `dev` was killed a moment ago, the kernel may still be ending its children.
+/// Time during which a child that fails to start is retried. If the previous `dev` was just killed,
+/// its children may still hold the directories and ports.
 const LEFTOVERS_GRACE: Duration = Duration::from_secs(5);
 
 /// Arguments of `catena dev`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Examples:
-  catena dev                          three masters, three nodes, one shard, in a temporary folder
-  catena dev --dir /srv/catena        the same, and the data is kept
-  catena dev --shards 3 --supervise   three shards; processes that die are started again
-  catena dev --nodes 5 --masters 1    two spare nodes, and a control plane without a spare
-  catena dev --nodes 6 --zones a,b,c  two nodes in each of three failure domains
-  catena dev --masters 0              nodes alone: they serve, and nobody replaces one that stays away
+Starts each node and master as a child process on 127.0.0.1, and prints the endpoints once the cluster
+serves. Ctrl-C stops it. An existing --dir keeps its masters, nodes, shards and settings; flags that
+contradict them are an error.
 
-An existing --dir keeps its masters, nodes, shards and settings; flags that differ are refused.")]
+Examples:
+  catena dev                          # 3 masters, 3 nodes, 1 shard, in a temporary directory
+  catena dev --dir /srv/catena        # the same, but the data is kept
+  catena dev --shards 3 --supervise   # 3 shards; restart processes that exit
+  catena dev --nodes 5 --masters 1    # 2 spare nodes, and a single master
+  catena dev --nodes 6 --zones a,b,c  # 2 nodes in each of 3 failure domains
+  catena dev --masters 0              # no masters, and therefore no failover")]
 pub(crate) struct Args {
-    /// Storage nodes [default: 3]
+    /// Number of storage nodes, 1 to 100 [default: 3]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=100))]
     nodes: Option<u32>,
-    /// Masters; 0 makes a cluster of nodes alone [default: 3]
+    /// Number of masters, 0 to 7; without masters there is no failover [default: 3]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(0..=7))]
     masters: Option<u32>,
-    /// Shards, cut at evenly spaced hex prefixes, as `bench --spread` writes them [default: 1]
+    /// Number of shards, 1 to 4096, split at evenly spaced hex prefixes to match `bench --spread`
+    /// [default: 1]
     #[arg(long, value_name = "N", conflicts_with = "split_keys", value_parser = clap::value_parser!(u32).range(1..=4096))]
     shards: Option<u32>,
-    /// Where one shard ends and the next begins
-    #[arg(long, value_name = "A,B,C", value_delimiter = ',')]
+    /// Comma-separated shard boundaries, in ascending order
+    #[arg(long, value_name = "KEYS", value_delimiter = ',')]
     split_keys: Option<Vec<String>>,
-    /// Members of each chain [default: 3, or as many as there are nodes]
+    /// Replicas per shard, 1 to 7 [default: 3, or the number of nodes if that is lower]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=7))]
     replicas: Option<u32>,
-    /// Failure domains, given to the nodes in turn; members of a chain are in different ones when there are enough
-    #[arg(long, value_name = "A,B,C", value_delimiter = ',')]
+    /// Failure domains, assigned to the nodes round-robin; a chain's members are spread over them
+    #[arg(long, value_name = "LIST", value_delimiter = ',')]
     zones: Option<Vec<String>>,
-    /// The cluster's folder; made when it is not there [default: a temporary one, removed at exit]
+    /// Cluster directory, created if missing [default: a temporary directory that is deleted at
+    /// exit]
     #[arg(long, value_name = "DIR", value_parser = crate::cli::arguments::path())]
     dir: Option<PathBuf>,
-    /// Cluster settings, a TOML file
+    /// TOML file with the initial cluster settings
     #[arg(long, value_name = "FILE", value_parser = crate::cli::arguments::path())]
     settings: Option<PathBuf>,
-    /// What keeps the nodes' states on disk [default: fjall]
+    /// Storage engine of the nodes [default: fjall]
     #[arg(long, value_parser = engine_parser(), value_name = "NAME")]
     engine: Option<EngineKind>,
-    /// Memory budget of all nodes together, such as 4GiB [default: a quarter of the machine's or the cgroup's]
+    /// Total memory budget of all nodes, such as 4GiB [default: a quarter of the machine's or
+    /// cgroup's memory]
     #[arg(long, env = "CATENA_MEMORY_BUDGET", value_parser = memory_budget, value_name = "SIZE")]
     memory_budget: Option<u64>,
-    /// Write ids, addresses, pids and commands to this file once the cluster serves
+    /// Write the IDs, addresses, PIDs and command lines to this JSON file once the cluster serves
     #[arg(long, value_name = "FILE", value_parser = crate::cli::arguments::path())]
     ready_file: Option<PathBuf>,
-    /// Start children again that die
+    /// Restart nodes and masters that exit
     #[arg(long)]
     supervise: bool,
-    /// End when this process, the parent, ends
+    /// Exit when this parent process exits
     #[arg(long, hide = true, value_name = "PID")]
     parent_pid: Option<u32>,
 }
 
-/// Runs a cluster until it is told to stop.
+/// Runs a cluster until a signal stops it.
 pub(crate) fn run(args: Args, format: Format) -> Result<(), Failure> {
-    start_stderr()?;
-    if let Some(parent) = args.parent_pid {
-        end_with_parent(parent)?;
-    }
+    prepare_process(args.parent_pid)?;
     let layout = Layout::open(args.dir.as_deref())?;
-    // On this thread: children are tied to the thread that starts them.
+    // Children must be started on this thread: their parent-death signal is tied to it.
     crate::cli::runtime::run_multi_threaded(serve(args, &layout, format))
 }
 
 async fn serve(args: Args, layout: &Layout, format: Format) -> Result<(), Failure> {
     let mut stop = StopSignals::of_dev()?;
-    let Made {
+    let LocalCluster {
         mut cluster,
         config,
     } = match layout.cluster()? {
-        Some(cluster) => create::keep(&args, layout, cluster).await?,
+        Some(cluster) => create::reopen(&args, layout, cluster).await?,
         None => create::create(&args, layout).await?,
     };
     if layout.is_temporary() {
         note(&format!(
-            "the data lies in {} and goes away at exit; --dir DIR keeps it\n",
+            "data is stored in {} and deleted at exit; use --dir DIR to keep it\n",
             layout.dir().display()
         ));
     }
     let mut processes = commands::processes(layout, &cluster, args.memory_budget)?;
     let result = tokio::select! {
-        result = attend(&args, layout, &mut cluster, config, &mut processes, format) => result,
+        result = supervise(&args, layout, &mut cluster, config, &mut processes, format) => result,
         () = stop.next() => Ok(()),
     };
     process::stop(&mut processes, stop.next()).await;
     result
 }
 
-/// Starts the processes and looks after them, for ever.
-async fn attend(
+/// Starts the processes and supervises them. Returns only on an error.
+async fn supervise(
     args: &Args,
     layout: &Layout,
     cluster: &mut ClusterFile,
@@ -132,7 +134,7 @@ async fn attend(
     start(layout, cluster, config, processes).await?;
     if cluster.to_bootstrap.take().is_some() {
         layout.write_cluster(cluster)?;
-        commands::name_again(layout, cluster, args.memory_budget, processes)?;
+        commands::update_command_lines(layout, cluster, args.memory_budget, processes)?;
     }
     let cluster = &*cluster;
     let announce = |processes: &[Process]| {
@@ -145,7 +147,7 @@ async fn attend(
     show(announce(processes)?, layout.is_temporary(), format);
     loop {
         match process::next_event(processes).await {
-            Event::Death(death) => tell(args, processes, &death),
+            Event::Exited(exit) => on_exit(args, processes, &exit),
             Event::RestartDue(at) => {
                 processes[at].start()?;
                 announce(processes)?;
@@ -154,7 +156,7 @@ async fn attend(
     }
 }
 
-/// Prints the cluster from a thread of its own: no state of stdout may stop or stall the cluster.
+/// Prints the cluster from a separate thread, so that a blocked or closed stdout cannot stall it.
 fn show(ready: Ready, is_temporary: bool, format: Format) {
     let print = move || {
         if let Err(failure) = ready.show(is_temporary, &mut Output::new(format)) {
@@ -163,7 +165,7 @@ fn show(ready: Ready, is_temporary: bool, format: Format) {
     };
     if let Err(why) = std::thread::Builder::new().spawn(print) {
         note(&format!(
-            "the cluster is ready, but cannot be shown: {why}\n"
+            "the cluster is ready, but printing its addresses failed: {why}\n"
         ));
     }
 }
@@ -175,7 +177,7 @@ async fn start(
     config: Option<ClusterConfig>,
     processes: &mut [Process],
 ) -> Result<(), Failure> {
-    let began = tokio::time::Instant::now();
+    let started = tokio::time::Instant::now();
     for process in processes.iter_mut() {
         process.start()?;
     }
@@ -195,38 +197,40 @@ async fn start(
         };
         match event {
             Event::RestartDue(at) => processes[at].start()?,
-            Event::Death(death) if death.may_pass() && began.elapsed() < LEFTOVERS_GRACE => {
-                process::plan_restart(processes, death.at);
+            Event::Exited(exit) if exit.is_transient() && started.elapsed() < LEFTOVERS_GRACE => {
+                process::schedule_restart(processes, exit.index);
             }
-            Event::Death(death) => return Err(died_early(&processes[death.at], &death)),
+            Event::Exited(exit) => {
+                return Err(exited_during_startup(&processes[exit.index], &exit));
+            }
         }
     }
 }
 
-/// Says that a child died, and what happens next.
-fn tell(args: &Args, processes: &mut [Process], death: &Death) {
-    let name = processes[death.at].name.clone();
+/// Reports a child's exit, and schedules its restart under `--supervise`.
+fn on_exit(args: &Args, processes: &mut [Process], exit: &ChildExit) {
+    let name = processes[exit.index].name.clone();
     let next = if args.supervise {
-        let pause = process::plan_restart(processes, death.at);
-        format!("it is started again in {} ms", pause.as_millis())
+        let pause = process::schedule_restart(processes, exit.index);
+        format!("restarting in {} ms", pause.as_millis())
     } else {
-        format!("start it again with: {}", processes[death.at].cmd.join(" "))
+        format!("restart it with: {}", processes[exit.index].cmd.join(" "))
     };
     note(&format!(
-        "{name} (pid {}) ended: {}; {next}\n",
-        death.pid, death.status
+        "{name} (pid {}) exited: {}; {next}\n",
+        exit.pid, exit.status
     ));
 }
 
-fn died_early(process: &Process, death: &Death) -> Failure {
+fn exited_during_startup(process: &Process, exit: &ChildExit) -> Failure {
     Failure::local(
-        "bringing the cluster up",
+        "starting the cluster",
         format!(
-            "{} ended: {}\n{}",
+            "{} exited: {}\n{}",
             process.name,
-            death.status,
-            process.last_words()
+            exit.status,
+            process.log_tail()
         ),
-        "mend what its last words name, and start again",
+        "fix the error in the log above, and start again",
     )
 }

@@ -1,38 +1,38 @@
-//! Ports for the processes of a local cluster, chosen once and kept for its life.
+//! Port allocation for a local cluster. Ports are chosen once and kept across restarts.
 //!
-//! They lie *below* the range that the kernel takes ports for outgoing
-//! connections from: else a node that is down could not come back because some
-//! client's connection sits on its port, or a client that knocks at the dead
-//! node's port could be given that very port and connect to itself.
+//! They are below the kernel's ephemeral range. Otherwise an outgoing connection could take the
+//! port of a stopped node and prevent its restart, or a client dialing that port could be assigned
+//! it as its source port and connect to itself.
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 
 use super::randomness;
 use crate::cli::exit::Failure;
 
-/// Lowest port chosen: below are the well-known ones.
+/// The lowest port to choose, above those of well-known services.
 const PORT_MIN: u16 = 10_000;
-/// Where Linux begins its ephemeral range by default, for when it does not say.
+/// The default start of Linux's ephemeral range, used if the actual one is unknown.
 const EPHEMERAL_MIN: u16 = 32_768;
-/// Tries for each port before the machine counts as full.
+/// Attempts to bind each port before giving up.
 const TRIES_MAX: u32 = 1_000;
 
-/// `count` different loopback addresses that nobody listens on.
+/// Returns `count` distinct, unused loopback addresses.
 pub(crate) fn free(count: usize) -> Result<Vec<SocketAddr>, Failure> {
     let end = range_end(
         &std::fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range").unwrap_or_default(),
     );
-    // Held until all are chosen, so that no port is chosen twice.
-    let mut held = Vec::with_capacity(count);
+    // Keep every port bound until all are chosen, so that none is chosen twice.
+    let mut listeners = Vec::with_capacity(count);
     for _ in 0..count {
-        held.push(one(end)?);
+        listeners.push(bind_random(end)?);
     }
-    held.iter()
-        .map(|listener| listener.local_addr().map_err(|why| none_free(&why)))
+    listeners
+        .iter()
+        .map(|listener| listener.local_addr().map_err(|why| no_free_port(&why)))
         .collect()
 }
 
-fn one(end: u16) -> Result<TcpListener, Failure> {
+fn bind_random(end: u16) -> Result<TcpListener, Failure> {
     let mut last = None;
     for _ in 0..TRIES_MAX {
         let draw = randomness::number()? % u64::from(end - PORT_MIN);
@@ -42,28 +42,28 @@ fn one(end: u16) -> Result<TcpListener, Failure> {
             Err(why) => last = Some(why),
         }
     }
-    Err(none_free(
+    Err(no_free_port(
         &last.unwrap_or_else(|| std::io::ErrorKind::AddrInUse.into()),
     ))
 }
 
-/// The end of the range to choose from: where the ephemeral ports begin.
+/// Returns the start of the ephemeral range, given the contents of `ip_local_port_range`.
 fn range_end(kernel: &str) -> u16 {
     let first = kernel
         .split_whitespace()
         .next()
         .and_then(|word| word.parse().ok());
-    // A kernel whose ephemeral range leaves no room below has no safe ports; any will have to do.
+    // If there is no room below the ephemeral range, no port is safe; use the default range.
     first
         .filter(|first| *first > PORT_MIN + 1_000)
         .unwrap_or(EPHEMERAL_MIN)
 }
 
-fn none_free(why: &std::io::Error) -> Failure {
+fn no_free_port(why: &std::io::Error) -> Failure {
     Failure::local(
         "choosing ports on 127.0.0.1",
         why,
-        "end processes that hold many ports, and try again",
+        "stop processes that hold many ports, and try again",
     )
 }
 
@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn the_kernel_says_where_its_own_range_begins() {
+    fn range_ends_where_the_ephemeral_ports_start() {
         assert_eq!(range_end("32768\t60999\n"), 32_768);
         assert_eq!(range_end("20000 60999"), 20_000);
         assert_eq!(range_end("1024 65535"), EPHEMERAL_MIN);

@@ -1,8 +1,9 @@
-//! The cluster's processes: started, watched, started again, stopped.
+//! The child processes of a local cluster: starting, watching, restarting with backoff, and
+//! stopping.
 //!
-//! Children end with their parent, even when it is killed: each asks the kernel
-//! for a signal on its parent's death, which is tied to the *thread* that started
-//! it. So everything here is called from the main thread and spawns no task.
+//! Children exit with their parent, even if it is killed, because each requests a parent-death
+//! signal. Linux ties that signal to the *thread* that started the child, so this module must be
+//! called from the main thread and must not spawn tasks.
 
 use std::fs::File;
 use std::io::{Read, Seek, SeekFrom};
@@ -17,45 +18,46 @@ use tokio::time::Instant;
 
 use crate::cli::exit::{DaemonExit, Failure};
 
-/// How long children may take to leave by themselves, all together.
+/// Time that all children together get for a graceful shutdown.
 const STOP_TIMEOUT: Duration = Duration::from_secs(8);
-/// First pause before a child is started again; doubled with each death that follows soon.
-const RESTART_PAUSE_MIN: Duration = Duration::from_millis(100);
-/// Longest such pause.
-const RESTART_PAUSE_MAX: Duration = Duration::from_secs(5);
-/// A child that lived for this long is healthy: its next death starts with the shortest pause again.
+/// Initial restart backoff. It doubles each time that a child exits soon after its start.
+const BACKOFF_MIN: Duration = Duration::from_millis(100);
+/// Maximum restart backoff.
+const BACKOFF_MAX: Duration = Duration::from_secs(5);
+/// Uptime after which a child's backoff is reset.
 const HEALTHY_AFTER: Duration = Duration::from_secs(10);
-/// How much of a dead child's last words is shown, in bytes.
-const LAST_WORDS_BYTES_MAX: u64 = 2_000;
+/// Bytes read from the end of a child's log for an error message.
+const LOG_TAIL_BYTES_MAX: u64 = 2_000;
 
 /// One process of the cluster.
 #[derive(Debug)]
 pub(crate) struct Process {
-    /// `node 1`.
+    /// The display name, such as `node 1`.
     pub(crate) name: String,
-    /// The command line that starts it again on its own folder.
+    /// The command line that starts or restarts the process.
     pub(crate) cmd: Vec<String>,
     log: PathBuf,
     child: Option<Child>,
     started: Instant,
-    pause: Duration,
+    backoff: Duration,
     restart_at: Option<Instant>,
 }
 
-/// A child that ended without having been asked to.
+/// An unexpected exit of a child.
 #[derive(Debug)]
-pub(crate) struct Death {
-    /// Which one.
-    pub(crate) at: usize,
-    /// Its process id.
+pub(crate) struct ChildExit {
+    /// The child's index in the list of processes.
+    pub(crate) index: usize,
+    /// The child's PID.
     pub(crate) pid: u32,
-    /// How it ended.
+    /// The exit status.
     pub(crate) status: ExitStatus,
 }
 
-impl Death {
-    /// Whether the same start could succeed a moment later: a copy still runs, or an address is still taken.
-    pub(crate) fn may_pass(&self) -> bool {
+impl ChildExit {
+    /// Returns true if a retry may succeed: the old process may still be running or holding its
+    /// address.
+    pub(crate) fn is_transient(&self) -> bool {
         let statuses = [DaemonExit::AlreadyRunning, DaemonExit::BadConfig];
         let status = self.status.code();
         statuses
@@ -65,7 +67,7 @@ impl Death {
 }
 
 impl Process {
-    /// A process that is not started yet; what it says goes to the end of the file `log`.
+    /// Creates an unstarted process whose stdout and stderr are appended to `log`.
     pub(crate) fn new(name: String, cmd: Vec<String>, log: PathBuf) -> Self {
         Self {
             name,
@@ -73,23 +75,23 @@ impl Process {
             log,
             child: None,
             started: Instant::now(),
-            pause: RESTART_PAUSE_MIN,
+            backoff: BACKOFF_MIN,
             restart_at: None,
         }
     }
 
-    /// Its process id, while it runs.
+    /// Returns the PID while the process is running.
     pub(crate) fn pid(&self) -> Option<u32> {
         self.child.as_ref().and_then(Child::id)
     }
 
-    /// Starts it.
+    /// Starts the process.
     pub(crate) fn start(&mut self) -> Result<(), Failure> {
         let failed = |why: std::io::Error| {
             Failure::local(
                 format!("starting {}", self.name),
                 why,
-                "check the folder, and the limit of processes",
+                "check the cluster directory and the process limit",
             )
         };
         let log = File::options()
@@ -97,20 +99,20 @@ impl Process {
             .append(true)
             .open(&self.log)
             .map_err(failed)?;
-        let second = log.try_clone().map_err(failed)?;
-        let (program, words) = self
+        let stderr = log.try_clone().map_err(failed)?;
+        let (program, args) = self
             .cmd
             .split_first()
             .ok_or_else(|| failed(std::io::ErrorKind::InvalidInput.into()))?;
         let child = Command::new(program)
-            .args(words)
-            // Not part of `cmd`: whoever runs that by hand is another parent.
+            .args(args)
+            // Not part of `cmd`, which the user may run by hand under another parent.
             .arg("--parent-pid")
             .arg(std::process::id().to_string())
             .stdin(Stdio::null())
             .stdout(log)
-            .stderr(second)
-            // Ctrl-C goes to us alone; we tell the children in our own order.
+            .stderr(stderr)
+            // Keep Ctrl-C from reaching the children, which `stop` shuts down in order.
             .process_group(0)
             .kill_on_drop(true)
             .spawn()
@@ -121,12 +123,12 @@ impl Process {
         Ok(())
     }
 
-    /// The last lines that it wrote.
-    pub(crate) fn last_words(&self) -> String {
+    /// Returns the last lines of the process's log.
+    pub(crate) fn log_tail(&self) -> String {
         let read = || -> std::io::Result<String> {
             let mut file = File::open(&self.log)?;
             let length = file.metadata()?.len();
-            file.seek(SeekFrom::Start(length.saturating_sub(LAST_WORDS_BYTES_MAX)))?;
+            file.seek(SeekFrom::Start(length.saturating_sub(LOG_TAIL_BYTES_MAX)))?;
             let mut tail = Vec::new();
             file.read_to_end(&mut tail)?;
             Ok(String::from_utf8_lossy(&tail).into_owned())
@@ -141,61 +143,61 @@ impl Process {
             .pid()
             .and_then(|pid| Pid::from_raw(pid.try_into().ok()?))
         {
-            // It may have ended meanwhile; then there is nobody left to tell.
+            // The process may have exited already.
             let _ = kill_process(pid, signal);
         }
     }
 
-    /// Plans its next start; each death that follows soon after a start doubles the pause.
-    fn plan_restart(&mut self, now: Instant) -> Duration {
+    /// Schedules a restart with exponential backoff, and returns the delay.
+    fn schedule_restart(&mut self, now: Instant) -> Duration {
         if now.duration_since(self.started) >= HEALTHY_AFTER {
-            self.pause = RESTART_PAUSE_MIN;
+            self.backoff = BACKOFF_MIN;
         }
-        let pause = self.pause;
-        self.pause = (self.pause * 2).min(RESTART_PAUSE_MAX);
-        self.restart_at = Some(now + pause);
-        pause
+        let backoff = self.backoff;
+        self.backoff = (self.backoff * 2).min(BACKOFF_MAX);
+        self.restart_at = Some(now + backoff);
+        backoff
     }
 }
 
-/// What happens to processes that nobody asked for.
+/// An event that the supervisor has to handle.
 #[derive(Debug)]
 pub(crate) enum Event {
-    /// One ended.
-    Death(Death),
-    /// One that died before shall be started again now.
+    /// A child exited.
+    Exited(ChildExit),
+    /// The restart of the child with this index is due.
     RestartDue(usize),
 }
 
-/// Waits for the next event; never returns while all children live.
+/// Waits for the next event. Never returns while all children are running.
 pub(crate) async fn next_event(processes: &mut [Process]) -> Event {
     let planned = processes
         .iter()
         .enumerate()
-        .filter_map(|(at, p)| Some((p.restart_at?, at)));
+        .filter_map(|(index, p)| Some((p.restart_at?, index)));
     match planned.min() {
-        None => Event::Death(next_death(processes).await),
-        Some((due, at)) => tokio::select! {
-            death = next_death(processes) => Event::Death(death),
-            () = tokio::time::sleep_until(due) => Event::RestartDue(at),
+        None => Event::Exited(next_exit(processes).await),
+        Some((due, index)) => tokio::select! {
+            exit = next_exit(processes) => Event::Exited(exit),
+            () = tokio::time::sleep_until(due) => Event::RestartDue(index),
         },
     }
 }
 
-/// Waits until a child ends.
-async fn next_death(processes: &mut [Process]) -> Death {
+/// Waits until a child exits.
+async fn next_exit(processes: &mut [Process]) -> ChildExit {
     std::future::poll_fn(|context| {
-        for (at, process) in processes.iter_mut().enumerate() {
+        for (index, process) in processes.iter_mut().enumerate() {
             let Some(child) = &mut process.child else {
                 continue;
             };
             let Some(pid) = child.id() else { continue };
             let polled = std::pin::pin!(child.wait()).poll(context);
             if let Poll::Ready(status) = polled {
-                // A child that cannot be waited for is as good as dead.
+                // Treat a child that cannot be waited for as exited.
                 let status = status.unwrap_or_default();
                 process.child = None;
-                return Poll::Ready(Death { at, pid, status });
+                return Poll::Ready(ChildExit { index, pid, status });
             }
         }
         Poll::Pending
@@ -203,15 +205,16 @@ async fn next_death(processes: &mut [Process]) -> Death {
     .await
 }
 
-/// Plans the next start of a child that died; says after which pause.
-pub(crate) fn plan_restart(processes: &mut [Process], at: usize) -> Duration {
-    processes[at].plan_restart(Instant::now())
+/// Schedules the restart of a child that exited, and returns the delay.
+pub(crate) fn schedule_restart(processes: &mut [Process], index: usize) -> Duration {
+    processes[index].schedule_restart(Instant::now())
 }
 
-/// Asks every child to leave, then makes those that do not. None is left when this returns.
-pub(crate) async fn stop(processes: &mut [Process], hurry: impl Future<Output = ()>) {
-    let everybody = async {
-        // Masters first: nodes hand nothing over when all of them go, and find their chains as they left them.
+/// Sends SIGTERM to all children, and kills those that remain after a timeout or once `force`
+/// completes.
+pub(crate) async fn stop(processes: &mut [Process], force: impl Future<Output = ()>) {
+    let graceful = async {
+        // Stop the masters first, so that the nodes' shutdown reconfigures no chain.
         let is_master = |process: &Process| process.name.starts_with("master ");
         for masters in [true, false] {
             for process in processes.iter().filter(|p| is_master(p) == masters) {
@@ -219,16 +222,16 @@ pub(crate) async fn stop(processes: &mut [Process], hurry: impl Future<Output = 
             }
             for process in processes.iter_mut().filter(|p| is_master(p) == masters) {
                 if let Some(child) = &mut process.child {
-                    // Either it ended, or there is nothing to wait for.
+                    // An error means that there is nothing to wait for.
                     let _ = child.wait().await;
                 }
             }
         }
     };
     tokio::select! {
-        () = everybody => {}
+        () = graceful => {}
         () = tokio::time::sleep(STOP_TIMEOUT) => {}
-        () = hurry => {}
+        () = force => {}
     }
     for process in processes.iter_mut() {
         if let Some(mut child) = process.child.take() {
@@ -242,43 +245,40 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn each_early_death_doubles_the_pause_up_to_a_bound() {
+    async fn backoff_doubles_up_to_a_maximum() {
         let mut process = Process::new("x".into(), Vec::new(), PathBuf::new());
         let start = process.started;
-        let pauses: Vec<u128> = (0..8)
-            .map(|_| process.plan_restart(start).as_millis())
+        let backoffs: Vec<u128> = (0..8)
+            .map(|_| process.schedule_restart(start).as_millis())
             .collect();
-        assert_eq!(pauses, [100, 200, 400, 800, 1_600, 3_200, 5_000, 5_000]);
-        assert_eq!(
-            process.plan_restart(start + HEALTHY_AFTER),
-            RESTART_PAUSE_MIN
-        );
+        assert_eq!(backoffs, [100, 200, 400, 800, 1_600, 3_200, 5_000, 5_000]);
+        assert_eq!(process.schedule_restart(start + HEALTHY_AFTER), BACKOFF_MIN);
     }
 
     #[tokio::test]
-    async fn a_death_is_told_with_its_status_and_last_words() {
-        let dir = tempfile::tempdir().expect("a folder");
+    async fn exit_is_reported_with_status_and_log_tail() {
+        let dir = tempfile::tempdir().expect("a directory");
         let script = "echo one; echo two >&2; exit 7";
         let cmd = ["sh", "-c", script].map(String::from).to_vec();
         let mut processes = [Process::new("x".into(), cmd, dir.path().join("log"))];
         processes[0].start().expect("started");
-        let death = next_death(&mut processes).await;
-        assert_eq!((death.at, death.status.code()), (0, Some(7)));
-        assert_eq!(processes[0].last_words(), "one\ntwo");
+        let exit = next_exit(&mut processes).await;
+        assert_eq!((exit.index, exit.status.code()), (0, Some(7)));
+        assert_eq!(processes[0].log_tail(), "one\ntwo");
         assert_eq!(processes[0].pid(), None);
     }
 
     #[tokio::test]
-    async fn a_child_that_does_not_leave_is_made_to() {
-        let dir = tempfile::tempdir().expect("a folder");
+    async fn child_that_ignores_sigterm_is_killed() {
+        let dir = tempfile::tempdir().expect("a directory");
         let script = "trap '' TERM; echo ready; while :; do sleep 0.05; done";
         let cmd = ["sh", "-c", script].map(String::from).to_vec();
         let mut processes = [Process::new("x".into(), cmd, dir.path().join("log"))];
         processes[0].start().expect("started");
-        while processes[0].last_words() != "ready" {
+        while processes[0].log_tail() != "ready" {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        let pid = processes[0].pid().expect("it runs");
+        let pid = processes[0].pid().expect("running");
         stop(&mut processes, std::future::ready(())).await;
         assert!(!std::path::Path::new(&format!("/proc/{pid}")).exists());
     }

@@ -1,20 +1,20 @@
-//! Draws the names of a new cluster from the operating system.
+//! Random cluster IDs, ports and seeds from the operating system.
 
 #![allow(
     clippy::disallowed_methods,
-    reason = "runtime: names are drawn once, when a cluster is made"
+    reason = "runtime: IDs must differ between clusters"
 )]
 
 use catena_proto::ids::ClusterId;
 
 use crate::cli::exit::Failure;
 
-/// A random number.
+/// Returns a random number.
 pub(crate) fn number() -> Result<u64, Failure> {
     getrandom::u64().map_err(|why| unavailable(&why))
 }
 
-/// A cluster id that no other cluster has.
+/// Returns a random 128-bit cluster ID.
 pub(crate) fn cluster_id() -> Result<ClusterId, Failure> {
     let mut bytes = [0; 16];
     getrandom::fill(&mut bytes).map_err(|why| unavailable(&why))?;
@@ -23,8 +23,8 @@ pub(crate) fn cluster_id() -> Result<ClusterId, Failure> {
 
 fn unavailable(why: &dyn std::fmt::Display) -> Failure {
     Failure::local(
-        "drawing random numbers",
+        "generating random numbers",
         why,
-        "check that the kernel offers getrandom",
+        "check that the kernel supports getrandom",
     )
 }

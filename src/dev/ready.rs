@@ -1,15 +1,15 @@
-//! What a local cluster tells the world once it serves: the table, and the ready file.
+//! The output of `catena dev` once the cluster serves: a table of processes, and the ready file.
 
 use std::path::{Path, PathBuf};
 
 use serde::Serialize;
 
-use super::layout::{ClusterFile, Layout, NodeEntry, write_whole};
+use super::layout::{ClusterFile, Layout, NodeEntry, write_json_atomically};
 use super::process::Process;
 use crate::cli::exit::Failure;
 use crate::cli::output::Output;
 
-/// The ready file, whole.
+/// The contents of the ready file.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Ready {
     cluster_id: String,
@@ -25,14 +25,14 @@ struct Entry {
     id: u64,
     addr: String,
     http: String,
-    /// Absent while the process does not run.
+    /// Null while the process is not running.
     pid: Option<u32>,
     dir: String,
     cmd: Vec<String>,
 }
 
 impl Ready {
-    /// The cluster as it runs now; `processes` are its masters, then its nodes.
+    /// Describes the running cluster. `processes` lists the masters, then the nodes.
     pub(crate) fn new(layout: &Layout, cluster: &ClusterFile, processes: &[Process]) -> Self {
         let (masters, nodes) = processes.split_at(cluster.masters.len().min(processes.len()));
         let entry = |entry: &NodeEntry, process: &Process, dir: PathBuf| Entry {
@@ -62,12 +62,12 @@ impl Ready {
         }
     }
 
-    /// Writes the ready file: whole, then renamed.
+    /// Writes the ready file atomically.
     pub(crate) fn write(&self, path: &Path) -> Result<(), Failure> {
-        write_whole(path, self)
+        write_json_atomically(path, self)
     }
 
-    /// Shows the cluster: the ready file's content, or a table with what to do next.
+    /// Prints the cluster as JSON, or as a table followed by the `export` line for the endpoints.
     pub(crate) fn show(&self, temporary: bool, output: &mut Output) -> Result<(), Failure> {
         if output.is_json() {
             output.json(self)?;
@@ -86,18 +86,18 @@ impl Ready {
         let masters = self.masters.iter().map(|entry| row("master", entry));
         let nodes = self.nodes.iter().map(|entry| row("node", entry));
         output.table(
-            &["role", "id", "address", "pid", "folder"],
+            &["role", "id", "address", "pid", "directory"],
             masters.chain(nodes).collect(),
         )?;
         let masters = if self.masters.is_empty() {
-            "no masters: nothing replaces a node that stays away; the cluster serves without them\n"
+            "no masters: the cluster serves requests, but a failed node is not replaced\n"
         } else {
             ""
         };
         let kept = if temporary {
-            "the data goes away with this command"
+            "the data is deleted at exit"
         } else {
-            "the data is kept; the same --dir brings it back"
+            "the data is kept; start again with the same --dir to reuse it"
         };
         let endpoints = self.endpoints.join(",");
         let text = format!(

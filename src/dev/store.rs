@@ -1,4 +1,4 @@
-//! The snapshot store of a local cluster: the folder where its nodes look for the cluster's state.
+//! The snapshot store of a local cluster: a directory from which nodes read the cluster config.
 
 use catena_proto::config::{ClusterConfig, ConfigPosition};
 use catena_proto::ids::ClusterId;
@@ -7,7 +7,7 @@ use catena_snapshots::SnapshotStore;
 use super::layout::Layout;
 use crate::cli::exit::Failure;
 
-/// The store as nodes are told of it.
+/// Returns the store's `file://` URL.
 pub(crate) fn url(layout: &Layout) -> String {
     let path = layout.store_dir();
     let mut url = "file://".to_owned();
@@ -21,37 +21,38 @@ pub(crate) fn url(layout: &Layout) -> String {
     url
 }
 
-/// Makes the store's folder, where it is not there.
-pub(crate) fn make(layout: &Layout) -> Result<(), Failure> {
+/// Creates the store's directory if it is missing.
+pub(crate) fn create(layout: &Layout) -> Result<(), Failure> {
     open(layout).map(drop)
 }
 
-/// Adds a state. One that an earlier start wrote and that never was in force stays: a state is decided by the one
-/// before it.
+/// Writes a config snapshot. If an earlier start already wrote this version, that one is kept,
+/// because each version is determined by its predecessor.
 pub(crate) async fn write(layout: &Layout, config: &ClusterConfig) -> Result<(), Failure> {
     let written = open(layout)?.write(config).await;
-    written.map_err(|why| failed("writing the cluster's state", layout, &why))
+    written.map_err(|why| failed("writing the cluster config", layout, &why))
 }
 
-/// The newest state that is whole and of this cluster.
+/// Returns the newest intact snapshot of this cluster.
 pub(crate) async fn newest(layout: &Layout, cluster: ClusterId) -> Result<ClusterConfig, Failure> {
-    let what = "reading the cluster's state";
+    let what = "reading the cluster config";
     let store = open(layout)?;
     let found = store.newest(cluster, ConfigPosition::default()).await;
     let found = found.map_err(|why| failed(what, layout, &why))?;
-    let none = "no state in it is whole and of this cluster";
+    let none = "found no intact snapshot of this cluster";
     found.ok_or_else(|| failed(what, layout, &none))
 }
 
 fn open(layout: &Layout) -> Result<SnapshotStore, Failure> {
-    SnapshotStore::open(&url(layout)).map_err(|why| failed("opening the store", layout, &why))
+    SnapshotStore::open(&url(layout))
+        .map_err(|why| failed("opening the snapshot store", layout, &why))
 }
 
 fn failed(what: &str, layout: &Layout, why: &dyn std::fmt::Display) -> Failure {
     Failure::local(
         format!("{what} in {}", layout.store_dir().display()),
         why,
-        "bring the folder back as it was, or name another one with --dir",
+        "restore the directory, or choose another one with --dir",
     )
 }
 
@@ -69,8 +70,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_newest_state_that_is_whole_and_ours_counts() {
-        let dir = tempfile::tempdir().expect("a folder");
+    async fn newest_intact_snapshot_of_this_cluster_is_used() {
+        let dir = tempfile::tempdir().expect("a directory");
         let layout = Layout::open(Some(&dir.path().join("a b%"))).expect("opened");
         assert!(newest(&layout, ClusterId::new(7)).await.is_err());
         for version in [1, 2, 10] {
@@ -87,8 +88,8 @@ mod tests {
     }
 
     #[test]
-    fn an_odd_path_survives_as_a_url() {
-        let dir = tempfile::tempdir().expect("a folder");
+    fn special_characters_are_percent_encoded() {
+        let dir = tempfile::tempdir().expect("a directory");
         let layout = Layout::open(Some(&dir.path().join("a b%"))).expect("opened");
         assert!(
             url(&layout).ends_with("/a%20b%25/store"),

@@ -1,50 +1,46 @@
-//! A master as a process: started, watched, and ended with the status that its supervisor counts on.
+//! The master process: startup, shutdown, and the exit status of each fatal error.
 
 use catena_master::raft::Fatal;
-use catena_master::runtime::{Master, MasterConfig, StartError};
+use catena_master::runtime::{Master, MasterConfig};
 
-use super::master_config::MasterStart;
-use super::node::refused;
+use super::config::master::MasterStartup;
 use super::signals::StopSignals;
+use super::start_failure::start_failure;
 use crate::cli::exit::{DaemonExit, Failure};
 
-/// Runs the master until it is asked to stop, or cannot go on.
-pub(crate) async fn run(start: MasterStart) -> Result<(), Failure> {
-    // Before the master starts, so that it can be stopped at any time.
+/// Runs the master until a signal stops it or it fails.
+pub(crate) async fn run(start: MasterStartup) -> Result<(), Failure> {
+    // Install the handlers first, so that a signal can also interrupt startup.
     let mut stop = StopSignals::of_daemon()?;
     let what = format!("master {}", start.master);
-    tracing::info!(advertise = start.advertise, dir = %start.dir.display(), "{what}");
+    tracing::info!(advertise = start.advertise, dir = %start.common.dir.display(), "starting {what}");
     let config = MasterConfig {
-        cluster: start.cluster,
+        cluster: start.common.cluster,
         master: start.master,
-        dir: start.dir,
-        listen: start.listen,
-        http: start.http,
+        dir: start.common.dir,
+        listen: start.common.listen,
+        http: start.common.http,
         advertise: start.advertise,
-        masters: start.masters,
-        snapshot_store: start.snapshot_store,
+        masters: start.common.masters,
+        snapshot_store: start.common.snapshot_store,
         beginning: start.beginning,
         speaks: super::speaks(),
     };
     let starting = Master::start_with_timing(config, start.timing);
     let master = tokio::select! {
-        started = starting => started.map_err(|why| not_started(&what, &why))?,
+        started = starting => started.map_err(|why| start_failure(&what, why.exit_status(), &why))?,
         () = stop.next() => return Ok(()),
     };
-    tracing::info!(addr = %master.addr, http = %master.http, "{what} listens");
+    tracing::info!(addr = %master.addr, http = %master.http, "{what} is listening");
     tokio::select! {
         biased;
         task = catena_daemon::essential::panicked() => return Err(panicked(&what, task)),
-        why = master.failed() => return Err(ended(&what, why)),
+        why = master.failed() => return Err(fatal_failure(&what, why)),
         () = stop.next() => {}
     }
-    tracing::info!("{what} stops");
+    tracing::info!("{what} is shutting down");
     master.shutdown().await;
     Ok(())
-}
-
-fn not_started(what: &str, why: &StartError) -> Failure {
-    refused(what, why.exit_status(), why)
 }
 
 fn panicked(what: &str, task: &str) -> Failure {
@@ -53,26 +49,28 @@ fn panicked(what: &str, task: &str) -> Failure {
         "bug",
         what,
         format!("the essential task `{task}` panicked"),
-        "keep the master's log and its data directory, report both, and start it again",
+        "this is a bug: report it with the master's log, keep a copy of its data directory, \
+         and restart it",
     )
 }
 
-fn ended(what: &str, why: Fatal) -> Failure {
+fn fatal_failure(what: &str, why: Fatal) -> Failure {
     let (exit, code, help) = match &why {
         Fatal::Disk { .. } => (
             DaemonExit::DiskFailed,
             "disk_failed",
-            "look at the disk and at the master's log; a failed sync is never tried again, only a new start reads what is there",
+            "check the disk and the master's log, then restart it; a failed fsync is never retried",
         ),
         Fatal::Raft { .. } => (
             DaemonExit::Failed,
             "bug",
-            "keep the master's log and its folder, report both, and start it again",
+            "this is a bug: report it with the master's log, keep a copy of its data \
+             directory, and restart it",
         ),
         Fatal::Outside(_) => (
             DaemonExit::WrongIdentity,
             "wrong_identity",
-            "`catena master list` shows who votes",
+            "`catena master list` shows the current masters",
         ),
     };
     Failure::daemon(exit, code, what, why.to_string(), help)

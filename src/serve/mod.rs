@@ -1,13 +1,12 @@
-//! `catena serve`: the daemons.
+//! `catena serve`: configuration, startup and shutdown of a node or master process.
 
 mod config;
-mod keys;
 mod logging;
 mod master;
-mod master_config;
 mod node;
 mod parent;
 mod signals;
+mod start_failure;
 
 use std::os::unix::process::CommandExt;
 
@@ -16,66 +15,58 @@ use clap::Subcommand;
 use rustix::process::{Resource, getrlimit, setrlimit};
 
 use crate::cli::exit::Failure;
+use crate::cli::runtime::run_multi_threaded;
+use config::common::CommonConfig;
+use config::master::MasterFlags;
+use config::node::NodeFlags;
 
-pub(crate) use config::{engine_parser, memory_budget};
-pub(crate) use logging::start_stderr;
-pub(crate) use parent::end_with as end_with_parent;
+pub(crate) use config::node::{engine_parser, memory_budget};
 pub(crate) use signals::StopSignals;
 
-/// The daemons.
+/// Subcommands of `catena serve`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// Run a storage node
     #[command(after_help = "\
-Every key is also a CATENA_* variable and a key of the --config file; a flag wins over a variable,
-a variable over the file.
+Each option can also be set as a CATENA_* variable or as a key in the --config file (--node-id is
+node_id). A flag overrides a variable, and a variable overrides the file. --cluster-id, --node-id and
+--dir are required.
 
-Exit status: 0 asked to stop, 2 bad config, 3 wrong cluster, id or disk, 4 the disk failed,
-5 a copy of this node is running.
+Exit status:
+  0  stopped by SIGTERM or SIGINT
+  1  other failure
+  2  invalid configuration
+  3  the data directory belongs to another cluster or node
+  4  disk failure
+  5  another process is running as this node
 
-Example:
+Examples:
   catena serve node --config /etc/catena/node.toml --log-format json")]
-    Node(Box<NodeArgs>),
+    Node(Box<NodeFlags>),
     /// Run a master
     #[command(after_help = "\
-Every key is also a CATENA_* variable and a key of the --config file; a flag wins over a variable,
-a variable over the file. A master with an empty folder starts only with --bootstrap, --join or --restore.
+Each option can also be set as a key in the --config file (--master-id is master_id), and some as a
+CATENA_* variable. A flag overrides a variable, and a variable overrides the file. --cluster-id,
+--master-id, --dir and --masters are required. With an empty data directory, a master also needs
+--bootstrap, --join or --restore.
 
-Exit status: 0 asked to stop, 2 bad config, 3 wrong cluster, id or disk, 4 the disk failed,
-5 a copy of this master is running.
+Exit status:
+  0  stopped by SIGTERM or SIGINT
+  1  other failure
+  2  invalid configuration
+  3  the data directory belongs to another cluster or master, or the other masters reject this one
+  4  disk failure
+  5  another process is running as this master
 
 Examples:
   catena serve master --config /etc/catena/master.toml --log-format json
-  catena serve master --config /etc/catena/master.toml --bootstrap --shards 16   once, for a new cluster
-  catena serve master --config /etc/catena/master.toml --join                    once, then `catena master add`")]
-    Master(Box<MasterArgs>),
+  catena serve master --config /etc/catena/master.toml --bootstrap --shards 16   # new cluster
+  catena serve master --config /etc/catena/master.toml --join    # then run `catena master add`")]
+    Master(Box<MasterFlags>),
 }
 
-/// Arguments of `catena serve master`.
-#[derive(Debug, clap::Args)]
-pub(crate) struct MasterArgs {
-    #[command(flatten)]
-    keys: master_config::MasterFlags,
-    #[command(flatten)]
-    log: logging::LogArgs,
-    /// End when this process, the parent, ends
-    #[arg(long, hide = true, value_name = "PID")]
-    parent_pid: Option<u32>,
-}
-
-/// Arguments of `catena serve node`.
-#[derive(Debug, clap::Args)]
-pub(crate) struct NodeArgs {
-    #[command(flatten)]
-    keys: config::NodeFlags,
-    #[command(flatten)]
-    log: logging::LogArgs,
-    /// End when this process, the parent, ends
-    #[arg(long, hide = true, value_name = "PID")]
-    parent_pid: Option<u32>,
-}
-
-/// What this program can speak. In builds for tests it may hide what came after a level, as the release before would.
+/// Returns the protocol levels that this binary supports. A `testing` build can lower the newest
+/// one to imitate an older release.
 fn speaks() -> ProtocolRange {
     let mut speaks = ProtocolRange::of_this_build(env!("CARGO_PKG_VERSION"));
     if catena_chainnode::runtime::TESTING
@@ -87,39 +78,39 @@ fn speaks() -> ProtocolRange {
     speaks
 }
 
-/// Runs a daemon until it is asked to stop.
+/// Runs a server until it is stopped.
 pub(crate) fn run(command: Command) -> Result<(), Failure> {
     match command {
-        Command::Node(args) => {
+        Command::Node(flags) => {
             tune_allocator();
-            let NodeArgs {
-                keys,
-                log,
-                parent_pid,
-            } = *args;
-            let start = prepare(
-                parent_pid,
-                log,
-                || config::resolve(keys),
-                |start| &start.startup,
-            )?;
-            crate::cli::runtime::run_multi_threaded(node::run(start))
+            prepare_process(flags.common.parent_pid)?;
+            let startup = config::node::resolve(*flags)?;
+            apply(&startup.common)?;
+            run_multi_threaded(node::run(startup))
         }
-        Command::Master(args) => {
-            let MasterArgs {
-                keys,
-                log,
-                parent_pid,
-            } = *args;
-            let start = prepare(
-                parent_pid,
-                log,
-                || master_config::resolve(keys),
-                |start| &start.startup,
-            )?;
-            crate::cli::runtime::run_multi_threaded(master::run(start))
+        Command::Master(flags) => {
+            prepare_process(flags.common.parent_pid)?;
+            let startup = config::master::resolve(*flags)?;
+            apply(&startup.common)?;
+            run_multi_threaded(master::run(startup))
         }
     }
+}
+
+/// Makes stderr non-blocking and, if `parent` is set, ties this process's lifetime to it.
+pub(crate) fn prepare_process(parent: Option<u32>) -> Result<(), Failure> {
+    logging::start_stderr()?;
+    parent.map_or(Ok(()), parent::exit_with)
+}
+
+/// Starts logging and raises the open file limit. Does not touch the data directory.
+fn apply(config: &CommonConfig) -> Result<(), Failure> {
+    logging::start(config.log_filter.as_deref(), config.log_format)?;
+    for warning in &config.warnings {
+        tracing::warn!("{warning}");
+    }
+    raise_open_file_limit();
+    Ok(())
 }
 
 /// Configures the C library's allocator. It reads its tunables only when a program starts, so the
@@ -142,14 +133,14 @@ fn tune_allocator() {
         ("glibc.malloc.mmap_threshold", 512 << 10),
         ("glibc.malloc.trim_threshold", 8 << 20),
     ];
-    let held = std::env::var(VARIABLE).unwrap_or_default();
-    let missing = tunables.iter().filter(|(name, _)| !held.contains(name));
+    let current = std::env::var(VARIABLE).unwrap_or_default();
+    let missing = tunables.iter().filter(|(name, _)| !current.contains(name));
     let added: String = missing
         .map(|(name, value)| format!(":{name}={value}"))
         .collect();
     if !added.is_empty() {
         // It returns only on failure, and then the defaults stay.
-        let tuned = held + &added;
+        let tuned = current + &added;
         exec_self(&[(VARIABLE, tuned.trim_start_matches(':')), (MARKER, "1")]);
     }
 }
@@ -162,36 +153,18 @@ fn exec_self(variables: &[(&str, &str)]) -> std::io::Error {
         Err(why) => return why,
     };
     catena_daemon::stderr::flush();
-    let mut words = std::env::args_os();
-    let mut again = std::process::Command::new(program);
-    again.arg0(words.next().unwrap_or_default());
-    again.args(words).envs(variables.iter().copied()).exec()
+    let mut args = std::env::args_os();
+    let mut command = std::process::Command::new(program);
+    command.arg0(args.next().unwrap_or_default());
+    command.args(args).envs(variables.iter().copied()).exec()
 }
 
-/// Raises the number of files that this process may open as far as it is let: each connection is one, and the usual
-/// 1024 are for programs that cannot handle more.
+/// Raises the soft limit on open files to the hard limit. Each connection needs a file descriptor,
+/// and the usual 1024 are too few.
 pub(crate) fn raise_open_file_limit() {
     let mut files = getrlimit(Resource::Nofile);
     files.current = files.maximum;
     if let Err(why) = setrlimit(Resource::Nofile, files) {
-        tracing::warn!(%why, "the number of open files stays as it is");
+        tracing::warn!(%why, "cannot raise the open file limit");
     }
-}
-
-/// What comes before a daemon's start: nothing of it touches a folder.
-fn prepare<T>(
-    parent: Option<u32>,
-    log: logging::LogArgs,
-    resolve: impl FnOnce() -> Result<T, Failure>,
-    startup: fn(&T) -> &keys::Startup,
-) -> Result<T, Failure> {
-    start_stderr()?;
-    if let Some(parent) = parent {
-        end_with_parent(parent)?;
-    }
-    let start = resolve()?;
-    logging::start(&log.or_file(startup(&start)))?;
-    startup(&start).log_warnings();
-    raise_open_file_limit();
-    Ok(start)
 }

@@ -7,7 +7,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::cli::exit::Failure;
 
-/// The signals that ask this process to stop.
+/// The signals that stop this process.
 #[derive(Debug)]
 pub(crate) struct StopSignals(Vec<Signal>);
 
@@ -57,7 +57,7 @@ fn listen(number: Number) -> Result<Signal, Failure> {
         .map_err(|why| Failure::local("listening for signals", why, "try again"))
 }
 
-/// Returns whether this process inherited the disposition "ignore" for a signal.
+/// Returns true if this process inherited the disposition "ignore" for a signal.
 fn is_ignored(number: Number) -> bool {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));

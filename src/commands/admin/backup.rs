@@ -1,4 +1,4 @@
-//! `catena backup`: the masters' whole state as a file.
+//! `catena backup`: creates and verifies backups of the masters' state.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -9,34 +9,36 @@ use serde::Serialize;
 
 use super::cluster;
 use crate::cli::Global;
-use crate::cli::atomic_file::Replacement;
+use crate::cli::atomic_file::AtomicFile;
 use crate::cli::exit::{Exit, Failure};
 use crate::cli::output::Output;
 
-/// What can be done with backups.
+/// Subcommands of `catena backup`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Write everything that the masters have agreed on to a file; an older one is replaced
+    /// Write the masters' state to a file
     #[command(after_help = "\
-It holds chains, nodes, settings and the event log, and no user data: that is on the nodes.
+The backup contains chains, nodes, settings and the event log. It contains no keys or values; use
+`catena export` for those.
 
 Examples:
   catena backup create /srv/backup/catena.json
   catena serve master --config /etc/catena/master.toml --restore /srv/backup/catena.json")]
     Create {
-        /// The file
+        /// Output file; an existing file is replaced atomically
         #[arg(value_parser = crate::cli::arguments::path())]
         file: PathBuf,
     },
-    /// Check that a backup is whole, and say what is in it; no cluster is asked
+    /// Check a backup's integrity and summarize its contents; needs no cluster
+    #[command(after_help = "Examples:\n  catena backup verify /srv/backup/catena.json")]
     Verify {
-        /// The file, or an object of the snapshot store
+        /// Backup file, or a copy of an object from the snapshot store
         #[arg(value_parser = crate::cli::arguments::path())]
         file: PathBuf,
     },
 }
 
-/// What scripts get.
+/// The JSON result.
 #[derive(Clone, Debug, Serialize)]
 struct BackupLine {
     file: String,
@@ -44,13 +46,13 @@ struct BackupLine {
     cluster_id: String,
     generation: u64,
     config_version: u64,
-    /// Unix time, milliseconds; 0 for an object of the snapshot store.
+    /// Unix time in milliseconds; 0 for an object from the snapshot store.
     taken_at_ms: u64,
     nodes: usize,
     chains: usize,
 }
 
-/// Runs one command.
+/// Runs a `catena backup` command.
 pub(crate) async fn run(
     command: Command,
     global: &Global,
@@ -62,10 +64,14 @@ pub(crate) async fn run(
             let view = cluster::poll(global).await?;
             let bytes = view.masters_client().backup(global.timeout).await;
             let bytes = bytes.map_err(|error| Failure::read(what.clone(), &error))?;
-            // What would not be read again is no backup, and replaces none.
-            let line = judge(&what, &file, &bytes)?;
+            // Verify first, so that an unreadable backup never replaces a good one.
+            let line = verify(&what, &file, &bytes)?;
             write(&file, &bytes).map_err(|why| {
-                Failure::local(what, why, "check that the folder exists and has room")
+                Failure::local(
+                    what,
+                    why,
+                    "check that the directory exists and has free space",
+                )
             })?;
             (file, line)
         }
@@ -76,10 +82,10 @@ pub(crate) async fn run(
                     Failure::local(
                         what.clone(),
                         why,
-                        "name a file that `catena backup create` wrote",
+                        "pass a file that `catena backup create` wrote",
                     )
                 })?;
-            let line = judge(&what, &file, &bytes)?;
+            let line = verify(&what, &file, &bytes)?;
             (file, line)
         }
     };
@@ -87,7 +93,7 @@ pub(crate) async fn run(
         return output.json(&line);
     }
     let text = format!(
-        "{}: whole, {} bytes\ncluster {}, generation {}, config version {}: {} nodes, {} chains",
+        "{}: intact, {} bytes\ncluster {}, generation {}, config version {}: {} nodes, {} chains",
         file.display(),
         line.bytes,
         line.cluster_id,
@@ -99,14 +105,14 @@ pub(crate) async fn run(
     output.line(text.as_bytes())
 }
 
-fn judge(what: &str, file: &Path, bytes: &[u8]) -> Result<BackupLine, Failure> {
-    let bad = |why: String| {
-        let help = "use another backup; the snapshot store has the newest states too";
+fn verify(what: &str, file: &Path, bytes: &[u8]) -> Result<BackupLine, Failure> {
+    let corrupt = |why: String| {
+        let help = "use another backup, or the newest object in the snapshot store";
         Failure::new(Exit::Failed, "damaged", what, why, help)
     };
-    let backup = Backup::read(bytes).map_err(|why| bad(why.to_string()))?;
+    let backup = Backup::read(bytes).map_err(|why| corrupt(why.to_string()))?;
     let config = backup.state.config();
-    let config = config.ok_or_else(|| bad("it holds no cluster".to_owned()))?;
+    let config = config.ok_or_else(|| corrupt("the backup contains no cluster".to_owned()))?;
     Ok(BackupLine {
         file: file.display().to_string(),
         bytes: bytes.len(),
@@ -119,9 +125,9 @@ fn judge(what: &str, file: &Path, bytes: &[u8]) -> Result<BackupLine, Failure> {
     })
 }
 
-/// Writes the file whole and durable, or leaves what was there.
+/// Replaces the file atomically and durably.
 fn write(name: &Path, bytes: &[u8]) -> std::io::Result<()> {
-    let (new, mut file) = Replacement::begin(name)?;
+    let (new, mut file) = AtomicFile::begin(name)?;
     file.write_all(bytes)?;
-    new.finish(&file)
+    new.commit(&file)
 }

@@ -1,4 +1,4 @@
-//! `catena config`: which config each node was sent, has accepted, and acts by.
+//! `catena config`: shows how far the cluster config has propagated to each node.
 
 use catena_client::admin::NodeSummary;
 use clap::Subcommand;
@@ -10,13 +10,19 @@ use crate::cli::Global;
 use crate::cli::exit::Failure;
 use crate::cli::output::Output;
 
-/// What can be asked about configs.
+/// Subcommands of `catena config`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Per node: the version sent, acked and effective, where its config came from, and what it refused
+    /// Show the config version of each node
     #[command(after_help = "\
-Sent: pushed by the leader of the masters. Acked: accepted and persisted. Effective: in force on every
-replica that it names. Without a leader, each node speaks for itself and nobody knows what was sent.
+Columns:
+  SENT        newest version that the masters' leader pushed; unknown without a leader
+  ACKED       newest version that the node accepted and persisted
+  EFFECTIVE   version that is in effect on all of the node's replicas
+  SOURCE      where the node got its config
+  SETTINGS    version of the cluster settings that the node uses
+  REPORT AGE  time since the node's last report to the leader
+  REFUSED     last config item that the node refused, and why
 
 Examples:
   catena config versions
@@ -77,7 +83,7 @@ impl<'a> VersionLine<'a> {
     }
 }
 
-/// Runs one command.
+/// Runs a `catena config` command.
 pub(crate) async fn run(
     command: Command,
     global: &Global,

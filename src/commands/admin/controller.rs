@@ -1,4 +1,4 @@
-//! `catena controller`: each automatic loop has a switch.
+//! `catena controller`: pauses and resumes the masters' control loops.
 
 use clap::Subcommand;
 use serde::Serialize;
@@ -8,33 +8,36 @@ use crate::cli::Global;
 use crate::cli::exit::Failure;
 use crate::cli::output::Output;
 
-/// Every loop that runs by itself.
+/// The names of all controllers.
 const CONTROLLERS: &[&str] = catena_master::state::CONTROLLERS;
 
-/// What can be done with the loops.
+/// Subcommands of `catena controller`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Switch a loop off until it is on again
+    /// Pause a controller until it is resumed
     #[command(after_help = "\
-membership  excludes what is dead or stale, brings members in, also those that operators ask for
-placement   moves members for zones, load and drains, and takes out who is to leave
-rollout     gives new settings to further nodes; harmful ones go back also without it
+Controllers:
+  membership  removes failed or stale members, and adds members, also those that operators request
+  placement   moves members for zones, load and drains, and removes members that are due to leave
+  rollout     advances rollouts; automatic rollback works even while it is paused
 
-Removals by hand go on. The switch outlives a change of the leader.
+Manual removals still work. A pause survives a change of leader.
 
 Examples:
   catena controller pause membership
-  catena controller pause             all of them")]
-    Pause(Name),
-    /// Switch a loop on again
-    #[command(after_help = "Example:\n  catena controller resume membership")]
-    Resume(Name),
+  catena controller pause                   # all controllers")]
+    Pause(NameArgs),
+    /// Resume a paused controller
+    #[command(
+        after_help = "Examples:\n  catena controller resume membership\n  catena controller resume"
+    )]
+    Resume(NameArgs),
 }
 
-/// Which loop.
+/// Arguments of `pause` and `resume`.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Name {
-    /// The loop [default: all]
+pub(crate) struct NameArgs {
+    /// Controller name [default: all controllers]
     #[arg(value_parser = clap::builder::PossibleValuesParser::new(CONTROLLERS))]
     name: Option<String>,
 }
@@ -45,15 +48,15 @@ struct SwitchLine<'a> {
     paused: bool,
 }
 
-/// Runs one command.
+/// Runs a `catena controller` command.
 pub(crate) async fn run(
     command: Command,
     global: &Global,
     output: &mut Output,
 ) -> Result<(), Failure> {
-    let (word, paused, name) = match command {
-        Command::Pause(Name { name }) => ("pause", true, name),
-        Command::Resume(Name { name }) => ("resume", false, name),
+    let (verb, paused, name) = match command {
+        Command::Pause(NameArgs { name }) => ("pause", true, name),
+        Command::Resume(NameArgs { name }) => ("resume", false, name),
     };
     let masters = cluster::masters(global).await?;
     let names = CONTROLLERS.iter().filter(|it| match &name {
@@ -64,11 +67,11 @@ pub(crate) async fn run(
         let switched = masters.switch_controller(controller, paused, global.timeout);
         switched
             .await
-            .map_err(|error| Failure::write(format!("controller {word} {controller}"), &error))?;
+            .map_err(|error| Failure::write(format!("controller {verb} {controller}"), &error))?;
         if output.is_json() {
             output.json(&SwitchLine { controller, paused })?;
         } else {
-            let state = if paused { "paused" } else { "at work" };
+            let state = if paused { "paused" } else { "running" };
             output.line(format!("{controller} is {state}").as_bytes())?;
         }
     }

@@ -1,4 +1,4 @@
-//! `catena events`: what the control plane saw and did, and why.
+//! `catena events`: prints and follows the control plane's event log.
 
 use std::time::Duration;
 
@@ -12,23 +12,23 @@ use crate::cli::Global;
 use crate::cli::exit::Failure;
 use crate::cli::output::{Output, note};
 
-/// Pause before the masters are looked for again, when the one that told has gone.
+/// Delay before reconnecting after the event stream breaks.
 const RECONNECT_DELAY: Duration = Duration::from_millis(300);
 
 /// Arguments of `catena events`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-With --follow, the events there are and then each one as it happens, until Ctrl-C; a change of the
-leader is bridged without a gap.
+Each event is one decision of the masters, with its cause. With --follow, no event is lost or repeated
+when the leader changes.
 
 Examples:
   catena events --limit 20
   catena events --follow --output json | jq -r .cause")]
 pub(crate) struct Args {
-    /// Go on with each event as it happens
+    /// After the past events, stream new ones until interrupted
     #[arg(long)]
     follow: bool,
-    /// The newest N only [default: all that are kept]
+    /// Show only the N most recent past events [default: all retained events]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     limit: Option<u32>,
 }
@@ -76,7 +76,7 @@ impl EventLine {
         ]
     }
 
-    /// The same columns where the rest is not known yet and a table cannot be aligned.
+    /// Formats the row with fixed column widths, for streaming.
     fn line(&self) -> String {
         format!(
             "{}  {:>6}  {:<10}  {:<14}  {:<16}  {}",
@@ -90,7 +90,7 @@ impl EventLine {
     }
 }
 
-/// Shows the events, and with `--follow` goes on.
+/// Runs `catena events`.
 pub(crate) async fn run(args: Args, global: &Global, output: &mut Output) -> Result<(), Failure> {
     if args.follow {
         return follow(args.limit.unwrap_or(0), global, output).await;
@@ -112,7 +112,7 @@ pub(crate) async fn run(args: Args, global: &Global, output: &mut Output) -> Res
         }
         Ok(rows)
     };
-    // A master that is stopped in the middle of its answer must not hold us for ever.
+    // A master that freezes in the middle of the stream must not block the command forever.
     let limit = global.timeout * 2;
     let rows = tokio::time::timeout(limit, fetch).await.map_err(|_| {
         let after = limit;
@@ -135,12 +135,13 @@ async fn follow(limit: u32, global: &Global, output: &mut Output) -> Result<(), 
             Err(failure) => failure.why,
             Ok(()) => "the master ended the stream".into(),
         };
-        note(&format!("{reason}; looking for the leader\n"));
+        note(&format!("{reason}; reconnecting to the leader\n"));
         tokio::time::sleep(RECONNECT_DELAY).await;
     }
 }
 
-/// Shows what one master tells, until it tells no more; `last` is the number of the last event shown.
+/// Prints one master's events until its stream ends. `last` is the number of the last event
+/// printed.
 async fn follow_one_stream(
     last: &mut u64,
     limit: u32,
@@ -150,7 +151,7 @@ async fn follow_one_stream(
 ) -> Result<(), Failure> {
     let failed = |error: Error| Failure::read("events", &error);
     let masters = cluster::masters(global).await?;
-    // Only the first stream begins in the past; the next ones go on where it reason.
+    // The limit applies only to the first stream; later ones resume after `last`.
     let limit = if *connected { 0 } else { limit };
     let events = masters.events(true, *last, limit, global.timeout).await;
     let mut events = events.map_err(failed)?;

@@ -28,32 +28,53 @@ pub(crate) enum Command {
     /// Show the health of the cluster; works while parts of it are down
     Status(status::Args),
     /// Inspect chains and change their members
-    #[command(subcommand)]
+    #[command(
+        subcommand,
+        after_help = "Examples:\n  catena chain list\n  catena chain add-member 1 4"
+    )]
     Chain(chain::Command),
     /// Inspect, drain, compact and forget nodes
-    #[command(subcommand)]
+    #[command(
+        subcommand,
+        after_help = "Examples:\n  catena node list\n  catena node drain 3"
+    )]
     Node(node::Command),
     /// Inspect, add and remove masters
-    #[command(subcommand)]
+    #[command(
+        subcommand,
+        after_help = "Examples:\n  catena master list\n  catena master transfer"
+    )]
     Master(master::Command),
     /// Create and verify backups of the masters' state
-    #[command(subcommand)]
+    #[command(
+        subcommand,
+        after_help = "Examples:\n  catena backup create catena.json\n  catena backup verify catena.json"
+    )]
     Backup(backup::Command),
     /// Inspect the propagation of the cluster config to the nodes
-    #[command(subcommand)]
+    #[command(subcommand, after_help = "Examples:\n  catena config versions")]
     Config(config::Command),
     /// Show the control plane's event log
     Events(events::Args),
     /// Explain what blocks a chain, a node or a drain, and how to fix it
     Why(why::Args),
     /// Pause and resume automatic failover, repair and rebalancing
-    #[command(subcommand)]
+    #[command(
+        subcommand,
+        after_help = "Examples:\n  catena controller pause placement\n  catena controller resume"
+    )]
     Controller(controller::Command),
     /// Show and change cluster settings
-    #[command(subcommand)]
+    #[command(
+        subcommand,
+        after_help = "Examples:\n  catena settings get\n  catena settings set lease_ms=800"
+    )]
     Settings(settings::Command),
     /// Roll out setting changes in waves
-    #[command(subcommand)]
+    #[command(
+        subcommand,
+        after_help = "Examples:\n  catena rollout start lease_ms=800\n  catena rollout status"
+    )]
     Rollout(rollout::Command),
 }
 

@@ -1,4 +1,4 @@
-//! `catena why`: what a thing waits for, what blocks it, which budget is spent, and what to do.
+//! `catena why`: explains what blocks a chain, node, drain or rollout, and suggests a fix.
 
 use catena_proto::wire;
 use serde::Serialize;
@@ -11,19 +11,19 @@ use crate::cli::output::Output;
 /// Arguments of `catena why`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-The answer is the leader's own: it looks at what the automatic loops look at.
+The masters' leader answers from the same state that its controllers use.
 
 Examples:
-  catena why chain/1      a shard's chain
-  catena why node/3       a node
-  catena why drain/3      what the emptying of a node waits for
-  catena why rollout      how far new settings are, and what holds them up")]
+  catena why chain/1      # the chain of shard 1
+  catena why node/3       # node 3
+  catena why drain/3      # the drain of node 3
+  catena why rollout      # the current settings rollout")]
 pub(crate) struct Args {
-    /// What to ask about: chain/SHARD, node/NODE, drain/NODE, rollout
-    thing: String,
+    /// Subject to explain: chain/SHARD, node/NODE, drain/NODE or rollout
+    target: String,
 }
 
-/// What scripts get.
+/// The JSON result.
 #[derive(Debug, Serialize)]
 struct WhyLine {
     thing: String,
@@ -47,25 +47,25 @@ impl From<wire::WhyResponse> for WhyLine {
     }
 }
 
-/// Asks the leader.
+/// Runs `catena why`.
 pub(crate) async fn run(args: Args, global: &Global, output: &mut Output) -> Result<(), Failure> {
-    let what = format!("why {}", args.thing);
+    let what = format!("why {}", args.target);
     let masters = cluster::masters(global).await?;
-    let answer = masters.why(&args.thing, global.timeout).await;
-    let answer = answer.map_err(|error| Failure::read(what, &error))?;
-    let why = WhyLine::from(answer);
+    let response = masters.why(&args.target, global.timeout).await;
+    let response = response.map_err(|error| Failure::read(what, &error))?;
+    let why = WhyLine::from(response);
     if output.is_json() {
         return output.json(&why);
     }
     output.line(format!("{}: {}", why.thing, why.state).as_bytes())?;
-    for (head, lines) in [
+    for (label, lines) in [
         ("waits for", &why.waits_for),
         ("blocked by", &why.blocked_by),
-        ("budget spent", &why.budgets),
-        ("to do", &why.to_do),
+        ("limit reached", &why.budgets),
+        ("next step", &why.to_do),
     ] {
         for line in lines {
-            output.line(format!("  {head}: {line}").as_bytes())?;
+            output.line(format!("  {label}: {line}").as_bytes())?;
         }
     }
     Ok(())

@@ -1,4 +1,5 @@
-//! `catena batch`: conditions and changes as JSON lines on stdin, done together or not at all.
+//! `catena batch`: reads conditions and changes as JSON lines from stdin, and applies them
+//! atomically.
 
 use std::io::Read;
 use std::time::Duration;
@@ -9,46 +10,47 @@ use catena_proto::limits::BATCH_OPS_MAX;
 use serde::Serialize;
 
 use super::object::{Object, describe};
-use super::{Binary, PreviousLine, condition_failed, connect, wanted};
+use super::{Encoding, PreviousLine, condition_failed, connect, describe_condition};
 use crate::cli::Global;
-use crate::cli::arguments::Life;
+use crate::cli::arguments::Ttl;
 use crate::cli::exit::{Exit, Failure};
 use crate::cli::output::{Output, printable};
 
 /// Arguments of `catena batch`.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Each line of stdin is one condition or change:
-  {\"op\":\"expect\",\"key\":\"a\",\"version\":7}     or \"value\":\"x\", \"absent\":true, \"present\":true
-  {\"op\":\"put\",\"key\":\"a\",\"value\":\"1\"}        and, if it is not to stay, \"ttl\":\"30s\" or \"ttl_ms\":30000
+#[command(after_help = "\
+Each line of stdin is one operation:
+  {\"op\":\"expect\",\"key\":\"a\",\"version\":7}   condition; or \"value\":\"x\", \"absent\":true, \"present\":true
+  {\"op\":\"put\",\"key\":\"a\",\"value\":\"1\"}      optionally with \"ttl\":\"30s\" or \"ttl_ms\":30000
   {\"op\":\"del\",\"key\":\"b\"}
   {\"op\":\"incr\",\"key\":\"n\",\"by\":-5}
   {\"op\":\"append\",\"key\":\"log\",\"value\":\"x\"}
-  {\"op\":\"ttl\",\"key\":\"c\",\"ttl\":\"30s\"}         or \"never\"
-  {\"op\":\"get\",\"key\":\"a\"}                    tells what the key held before
-  {\"op\":\"else\"}                               the changes after it are made if a condition does not hold
-A key or value that is no text is {\"base64\":\"…\"}. All keys lie in one shard; each is changed once at most.
-`ttl` passes over a key that does not exist: expect it to be present if that matters.
-The input may have 48 MiB, and 1024 conditions, changes and reads.
+  {\"op\":\"ttl\",\"key\":\"c\",\"ttl\":\"30s\"}      or \"never\"; skipped if the key does not exist
+  {\"op\":\"get\",\"key\":\"a\"}                  returns the value from before the batch
+  {\"op\":\"else\"}                           the changes after it apply if a condition fails
 
-Example:
+Write a binary key or value as {\"base64\":\"…\"}. All keys must be in one shard, and each key may be
+changed only once. The input is limited to 48 MiB and 1024 operations.
+
+Examples:
   printf '%s\\n' '{\"op\":\"expect\",\"key\":\"a\",\"present\":true}' '{\"op\":\"incr\",\"key\":\"b\"}' | catena batch")]
 pub(crate) struct Args {}
 
 #[derive(Serialize)]
-struct DoneLine {
-    /// Of what was written; none if a condition did not hold and nothing was done.
+struct ResultLine {
+    /// The version of the write; absent if a condition failed and nothing was written.
     #[serde(skip_serializing_if = "Option::is_none")]
     version: Option<u64>,
     shard: u64,
-    /// The first condition that did not hold.
+    /// The index of the first condition that failed.
     #[serde(skip_serializing_if = "Option::is_none")]
     failed_condition: Option<usize>,
-    /// What was read, in order; `null` for a key that did not exist.
+    /// The results of the `get` operations, in order; `null` for a missing key.
     #[serde(skip_serializing_if = "Option::is_none")]
     rows: Option<Vec<PreviousLine>>,
 }
 
-/// Adds one object to the batch; `is_else`: an `else` came before.
+/// Adds one object to the batch. `is_else` is true once an `else` has been read.
 fn add(batch: Batch, mut line: Object, is_else: &mut bool) -> Result<Batch, String> {
     if let Some(name) = line.unknown() {
         return Err(format!("unknown field `{name}`"));
@@ -57,9 +59,9 @@ fn add(batch: Batch, mut line: Object, is_else: &mut bool) -> Result<Batch, Stri
     let op = op.trim().to_lowercase();
     let batch = match op.as_str() {
         "expect" if *is_else => {
-            return Err("conditions come before `else`: there is one choice in a batch".into());
+            return Err("conditions must come before `else`".into());
         }
-        "else" if *is_else => return Err("there was an `else` before".into()),
+        "else" if *is_else => return Err("a batch can have only one `else`".into()),
         "else" => {
             *is_else = true;
             batch.otherwise()
@@ -68,7 +70,7 @@ fn add(batch: Batch, mut line: Object, is_else: &mut bool) -> Result<Batch, Stri
         "put" => {
             let (key, value) = (line.required_bytes("key")?, line.required_bytes("value")?);
             match ttl(&mut line)? {
-                Some(Life(Some(ttl))) => batch.put_with_ttl(key, value, ttl),
+                Some(Ttl(Some(ttl))) => batch.put_with_ttl(key, value, ttl),
                 _ => batch.put(key, value),
             }
         }
@@ -83,8 +85,8 @@ fn add(batch: Batch, mut line: Object, is_else: &mut bool) -> Result<Batch, Stri
         }
         "append" => batch.append(line.required_bytes("key")?, line.required_bytes("value")?),
         "ttl" => {
-            let life = ttl(&mut line)?.ok_or("`ttl` is missing")?;
-            batch.set_ttl(line.required_bytes("key")?, life.0)
+            let expiry = ttl(&mut line)?.ok_or("`ttl` is missing")?;
+            batch.set_ttl(line.required_bytes("key")?, expiry.0)
         }
         "get" => batch.read(line.required_bytes("key")?),
         _ => {
@@ -99,9 +101,9 @@ fn add(batch: Batch, mut line: Object, is_else: &mut bool) -> Result<Batch, Stri
     }
 }
 
-fn ttl(line: &mut Object) -> Result<Option<Life>, String> {
+fn ttl(line: &mut Object) -> Result<Option<Ttl>, String> {
     match line.ttl()? {
-        Some(Life(Some(Duration::ZERO))) => Err("`ttl_ms` must be positive".into()),
+        Some(Ttl(Some(Duration::ZERO))) => Err("`ttl_ms` must be positive".into()),
         life => Ok(life),
     }
 }
@@ -135,7 +137,7 @@ fn read(input: impl Read) -> Result<(Batch, Vec<String>), Failure> {
     for count in 0.. {
         let end_of_previous = objects.byte_offset();
         let Some(object) = objects.next() else { break };
-        let refuse = |why: String| {
+        let invalid_line = |why: String| {
             let start = text.len() - text[end_of_previous..].trim_start().len();
             let line = text[..start].matches('\n').count() + 1;
             Failure::usage(format!("line {line} of the batch"), why, HELP)
@@ -151,11 +153,11 @@ fn read(input: impl Read) -> Result<(Batch, Vec<String>), Failure> {
                 "split it into several batches",
             ));
         }
-        let object = object.map_err(|why| refuse(describe(&why)))?;
-        batch = add(batch, object, &mut is_else).map_err(refuse)?;
+        let object = object.map_err(|why| invalid_line(describe(&why)))?;
+        batch = add(batch, object, &mut is_else).map_err(invalid_line)?;
         if let Some((key, expect)) = batch.conditions().nth(conditions.len()) {
-            let wanted = wanted(expect, Binary { hex: false });
-            conditions.push(format!("{wanted} for {}", printable(key)));
+            let expected = describe_condition(expect, Encoding { hex: false });
+            conditions.push(format!("{expected} for {}", printable(key)));
         }
     }
     Ok((batch, conditions))
@@ -170,14 +172,14 @@ pub(super) async fn run(_: &Args, global: &Global, output: &mut Output) -> Resul
         true => "read",
         false => "written",
     };
-    let answer = client.batch(batch).await;
-    let answer = answer.map_err(|error| match error.cause() {
+    let response = client.batch(batch).await;
+    let response = response.map_err(|error| match error.cause() {
         Cause::NotANumber | Cause::Overflow => {
             Failure::write(format!("batch: incr {counters}"), &error)
         }
         _ => Failure::write("batch", &error),
     })?;
-    let (version, shard, failed) = match answer.done {
+    let (version, shard, failed) = match response.done {
         BatchOutcome::Written(done) => (Some(done.version), done.shard, None),
         BatchOutcome::Otherwise {
             written, condition, ..
@@ -186,38 +188,38 @@ pub(super) async fn run(_: &Args, global: &Global, output: &mut Output) -> Resul
             condition, shard, ..
         } => (None, shard, Some(condition)),
     };
-    let rows = answer.rows.map(|rows| {
+    let rows = response.rows.map(|rows| {
         let rows = rows.into_iter().map(Previous::Known);
         rows.map(|row| PreviousLine::of(&row)).collect()
     });
-    let line = DoneLine {
+    let line = ResultLine {
         version: version.map(Seq::get),
         shard: shard.get(),
         failed_condition: failed,
         rows,
     };
     if line.version.is_some() || line.rows.is_some() {
-        tell(&line, done, output)?;
+        print_result(&line, done, output)?;
     }
-    match answer.done {
+    match response.done {
         BatchOutcome::Mismatch {
             condition, actual, ..
         } => {
-            let wanted = conditions.get(condition).map_or("", String::as_str);
-            Err(condition_failed("batch".into(), wanted, actual))
+            let expected = conditions.get(condition).map_or("", String::as_str);
+            Err(condition_failed("batch".into(), expected, actual))
         }
         BatchOutcome::Written(_) | BatchOutcome::Otherwise { .. } => Ok(()),
     }
 }
 
-/// The keys to which the batch adds: one of them is what is wrong with an `incr`.
+/// Lists the keys that the batch increments, for an error that does not say which one failed.
 fn counters(batch: &Batch) -> String {
     let keys = batch.counters().map(|key| printable(key));
     let keys: Vec<String> = keys.collect();
     keys.join(" or ")
 }
 
-fn tell(line: &DoneLine, done: &str, output: &mut Output) -> Result<(), Failure> {
+fn print_result(line: &ResultLine, done: &str, output: &mut Output) -> Result<(), Failure> {
     if output.is_json() {
         return output.json(line);
     }
@@ -233,11 +235,11 @@ fn tell(line: &DoneLine, done: &str, output: &mut Output) -> Result<(), Failure>
     let Some(version) = line.version else {
         return Ok(());
     };
-    let which = match line.failed_condition {
-        Some(_) => "a condition did not hold; written instead",
+    let outcome = match line.failed_condition {
+        Some(_) => "a condition failed; else branch written",
         None => done,
     };
-    output.line(format!("{which}: version {version}, shard {}", line.shard).as_bytes())
+    output.line(format!("{outcome}: version {version}, shard {}", line.shard).as_bytes())
 }
 
 #[cfg(test)]
@@ -249,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn each_kind_of_line_says_what_its_command_would() {
+    fn each_operation_is_parsed() {
         let text = r#"
             {"op":"expect","key":"a","version":7}
             {"op":"expect","key":{"base64":"/wA="},"absent":true}
@@ -273,11 +275,11 @@ mod tests {
             .read("a")
             .otherwise()
             .delete("a");
-        assert_eq!(parsed(text).expect("it is well formed"), expected);
+        assert_eq!(parsed(text).expect("valid input"), expected);
     }
 
     #[test]
-    fn ordinary_forms_give_the_same_batch() {
+    fn equivalent_spellings_give_the_same_batch() {
         let put = Batch::new().put_with_ttl("a", "100", Duration::from_secs(5400));
         let clean = put.delete("b").increment("n", 5);
         for first in [
@@ -295,11 +297,11 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_says_what_to_write() {
+    fn errors_show_the_expected_form() {
         for (bad, advice) in [
             (
                 r#"[{"op":"get","key":"a"}]"#,
-                "one object a line, not an array",
+                "one object per line, not an array",
             ),
             (
                 r#"{"op":"put","key":"a","value":[0,"#,
@@ -328,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_chosen_behind_an_else() {
+    fn condition_or_second_else_after_else_is_rejected() {
         for bad in [
             r#"{"op":"else"}"#,
             r#"{"op":"expect","key":"a","absent":true}"#,
@@ -339,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_that_makes_no_sense_is_named() {
+    fn error_names_the_invalid_line() {
         for bad in [
             "x",
             r#"{"op":"put","key":"a"}"#,

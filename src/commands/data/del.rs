@@ -1,10 +1,10 @@
-//! `catena del`: one key, or all keys of a range.
+//! `catena del`: deletes one key or a range of keys.
 
 use indicatif::ProgressBar;
 use serde::Serialize;
 
 use super::range::KeyRangeArgs;
-use super::{Binary, PreviousLine, WriteLine, connect, tell, write_line};
+use super::{Encoding, PreviousLine, WriteLine, connect, print_write, write_line};
 use crate::cli::Global;
 use crate::cli::exit::Failure;
 use crate::cli::output::Output;
@@ -16,19 +16,19 @@ use crate::cli::output::Output;
                   catena del --prefix session/\n  catena del --from a --to b"
 )]
 pub(crate) struct Args {
-    /// The key
+    /// Key to delete
     #[arg(required_unless_present_any = ["prefix", "from", "to", "all"], conflicts_with_all = ["prefix", "from", "to"])]
     key: Option<String>,
     #[command(flatten)]
     range: KeyRangeArgs,
-    /// Every key there is
+    /// Delete every key in the cluster
     #[arg(long, conflicts_with_all = ["key", "prefix", "from", "to", "previous"])]
     all: bool,
-    /// Tell what the key held
+    /// Also print the value that was deleted
     #[arg(long, conflicts_with_all = ["prefix", "from", "to"])]
     previous: bool,
     #[command(flatten)]
-    binary: Binary,
+    encoding: Encoding,
 }
 
 #[derive(Serialize)]
@@ -39,13 +39,13 @@ struct RangeLine {
 /// Runs the command.
 pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Result<(), Failure> {
     let Some(key) = &args.key else {
-        let range = args.range.range(args.binary)?;
+        let range = args.range.range(args.encoding)?;
         if range.is_everything() && !args.all {
-            // An empty variable of a script, as a rule.
+            // Usually an unset variable in a script.
             return Err(Failure::usage(
                 "del",
-                "the prefix or bounds are empty: that is every key there is",
-                "name some; `catena del --all` removes everything",
+                "the prefix or bounds are empty, which would delete every key",
+                "pass a non-empty prefix or bound, or use `catena del --all`",
             ));
         }
         let client = connect(global).await?;
@@ -63,8 +63,8 @@ pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Res
         }
         return output.line(format!("deleted: {deleted} keys").as_bytes());
     };
-    let key = args.binary.bytes("key", key)?;
-    let what = format!("del {}", args.binary.show(&key));
+    let key = args.encoding.bytes("key", key)?;
+    let what = format!("del {}", args.encoding.show(&key));
     let failed = |error| Failure::write(what.as_str(), &error);
     let client = connect(global).await?;
     let (version, shard, existed, previous) = if args.previous {
@@ -80,9 +80,9 @@ pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Res
         previous,
         ..write_line(&key, version, shard.get())
     };
-    let said = match existed {
+    let verb = match existed {
         true => "deleted",
-        false => "there was no such key",
+        false => "key did not exist",
     };
-    tell(&line, said, args.binary, output)
+    print_write(&line, verb, args.encoding, output)
 }

@@ -1,6 +1,6 @@
-//! The file of `catena export`: JSON lines, those of `catena scan` between a first and a last one.
+//! The export file format: a header line, one JSON line per key as in `catena scan`, and a trailer.
 //!
-//! The last line counts the rows and has a checksum over them, so a file that was cut or changed is found out.
+//! The trailer has a row count and a checksum, so that a truncated or modified file is detected.
 
 use serde::{Deserialize, Serialize};
 
@@ -9,12 +9,12 @@ use crate::cli::output::JsonBytes;
 /// The version of the format.
 pub(super) const FORMAT: u32 = 1;
 
-/// The first line.
+/// The first line of an export.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct FirstLine {
-    /// [`FORMAT`].
+pub(super) struct Header {
+    /// The format version, [`FORMAT`].
     pub(super) catena_export: u32,
-    /// Where the rows come from.
+    /// The cluster that the rows were exported from.
     pub(super) cluster_id: String,
 }
 
@@ -28,38 +28,38 @@ pub(super) struct RowLine {
     pub(super) ttl_ms: Option<u64>,
 }
 
-/// The last line.
+/// The last line of an export.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct LastLine {
-    /// How many lines there are between the first and this one.
+pub(super) struct Trailer {
+    /// The number of lines between header and trailer.
     pub(super) rows: u64,
-    /// Over all of them, their ends of line included.
+    /// The CRC-32 of those lines, including their newlines.
     pub(super) crc32: u32,
 }
 
-/// Counts lines and draws their checksum.
+/// A running count and checksum of rows.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Tally {
+pub(super) struct RowChecksum {
     rows: u64,
     crc: crc32fast::Hasher,
 }
 
-impl Tally {
-    /// Takes in a row's line, without its end.
+impl RowChecksum {
+    /// Adds a row's line, given without its newline.
     pub(super) fn add(&mut self, line: &[u8]) {
         self.rows += 1;
         self.crc.update(line);
         self.crc.update(b"\n");
     }
 
-    /// How many there were.
+    /// Returns the number of rows added.
     pub(super) const fn rows(&self) -> u64 {
         self.rows
     }
 
-    /// The last line that fits them.
-    pub(super) fn last_line(&self) -> LastLine {
-        LastLine {
+    /// Returns the trailer for the rows added.
+    pub(super) fn trailer(&self) -> Trailer {
+        Trailer {
             rows: self.rows,
             crc32: self.crc.clone().finalize(),
         }

@@ -1,4 +1,4 @@
-//! `catena export`: user data as a file, each shard as it was at one moment.
+//! `catena export`: writes keys to a file or stdout, with a point-in-time snapshot of each shard.
 
 use std::fs::File;
 use std::io::{BufWriter, Read, Seek, SeekFrom, Write};
@@ -8,52 +8,54 @@ use catena_client::{Cause, ScanRow, ShardId};
 use indicatif::ProgressBar;
 use serde::Serialize;
 
-use super::dump::{FORMAT, FirstLine, RowLine, Tally};
+use super::dump::{FORMAT, Header, RowChecksum, RowLine};
 use super::range::KeyRangeArgs;
-use super::{Binary, connect, millis};
+use super::{Encoding, connect, millis};
 use crate::cli::Global;
 use crate::cli::arguments;
-use crate::cli::atomic_file::Replacement;
+use crate::cli::atomic_file::AtomicFile;
 use crate::cli::exit::Failure;
 use crate::cli::output::{JsonBytes, Output, note};
 
 /// Arguments of `catena export`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Each shard's keys are as they were at one moment; writes go on meanwhile. An older file is replaced once the new one is whole.
-The file has JSON lines, as `catena scan --output json` has them. `catena import` brings it into any cluster.
-On its way to stdout, each shard is kept in $TMPDIR until it is complete.
+Each shard is exported from a point-in-time snapshot while writes continue; different shards are read
+at different times. The format is JSON lines, as in `catena scan --output json`, with a header and a
+checksum. `catena import` loads it into any cluster. When writing to stdout, each shard is buffered in
+$TMPDIR until it is complete.
 
 Examples:
   catena export /srv/backup/users.jsonl --prefix user/
   catena export /srv/backup/all.jsonl
   catena export - | gzip > all.jsonl.gz")]
 pub(crate) struct Args {
-    /// The file; `-` is stdout
+    /// Output file, or `-` for stdout; an existing file is replaced once the export is complete
     #[arg(value_parser = arguments::path())]
     file: PathBuf,
     #[command(flatten)]
     range: KeyRangeArgs,
     #[command(flatten)]
-    binary: Binary,
+    encoding: Encoding,
 }
 
 #[derive(Serialize)]
-struct DoneLine {
+struct ResultLine {
     file: String,
     rows: u64,
     bytes: u64,
 }
 
-/// The file under way, and where the present shard begins in it.
-struct Dump {
+/// The export being written. `shard` holds the current shard, with the offset and checksum at its
+/// start.
+struct ExportWriter {
     file: BufWriter<File>,
-    tally: Tally,
+    checksum: RowChecksum,
     bytes: u64,
-    shard: Option<(ShardId, u64, Tally)>,
+    shard: Option<(ShardId, u64, RowChecksum)>,
 }
 
-impl Dump {
+impl ExportWriter {
     fn line(&mut self, line: &[u8]) -> std::io::Result<()> {
         self.file.write_all(line)?;
         self.file.write_all(b"\n")?;
@@ -63,7 +65,7 @@ impl Dump {
 
     fn row(&mut self, row: &ScanRow) -> std::io::Result<()> {
         if self.starts_shard(row) {
-            self.shard = Some((row.shard, self.bytes, self.tally.clone()));
+            self.shard = Some((row.shard, self.bytes, self.checksum.clone()));
         }
         let line = serde_json::to_vec(&RowLine {
             key: JsonBytes::from(&row.key[..]),
@@ -71,7 +73,7 @@ impl Dump {
             version: row.version.get(),
             ttl_ms: millis(row.ttl),
         })?;
-        self.tally.add(&line);
+        self.checksum.add(&line);
         self.line(&line)
     }
 
@@ -101,14 +103,14 @@ impl Dump {
         output.flush()
     }
 
-    /// The present shard's rows come anew.
-    fn back(&mut self) -> std::io::Result<()> {
-        if let Some((_, bytes, tally)) = self.shard.take() {
+    /// Discards the rows of the current shard, which the scan is about to return again.
+    fn rewind_shard(&mut self) -> std::io::Result<()> {
+        if let Some((_, bytes, checksum)) = self.shard.take() {
             self.file.flush()?;
             let file = self.file.get_mut();
             file.set_len(bytes)?;
             file.seek(SeekFrom::Start(bytes))?;
-            (self.bytes, self.tally) = (bytes, tally);
+            (self.bytes, self.checksum) = (bytes, checksum);
         }
         Ok(())
     }
@@ -116,13 +118,13 @@ impl Dump {
 
 /// Runs the command.
 pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Result<(), Failure> {
-    let range = args.range.range(args.binary)?.snapshot();
+    let range = args.range.range(args.encoding)?.snapshot();
     let what = format!("export {}", args.file.display());
     let to_stdout = args.file.as_os_str() == "-";
     let local = |why: std::io::Error| {
         let help = match to_stdout {
-            true => "check that $TMPDIR exists and has room for one shard",
-            false => "check that the directory exists and has room",
+            true => "check that $TMPDIR exists and has space for one shard",
+            false => "check that the directory exists and has free space",
         };
         Failure::local(what.as_str(), why, help)
     };
@@ -130,17 +132,17 @@ pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Res
     let (new, file) = if to_stdout {
         (None, tempfile::tempfile().map_err(local)?)
     } else {
-        let (new, file) = Replacement::begin(&args.file).map_err(local)?;
+        let (new, file) = AtomicFile::begin(&args.file).map_err(local)?;
         (Some(new), file)
     };
     let client = connect(global).await?;
-    let mut dump = Dump {
+    let mut dump = ExportWriter {
         file: BufWriter::new(file),
-        tally: Tally::default(),
+        checksum: RowChecksum::default(),
         bytes: 0,
         shard: None,
     };
-    let first = FirstLine {
+    let first = Header {
         catena_export: FORMAT,
         cluster_id: client.cluster().to_string(),
     };
@@ -152,25 +154,25 @@ pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Res
         match scan.next_page().await {
             Ok(None) => break,
             Ok(Some(rows)) => {
-                // A page is of one shard.
+                // A page never spans shards.
                 if to_stdout && rows.first().is_some_and(|row| dump.starts_shard(row)) {
                     dump.drain(output, local)?;
                 }
                 let written: std::io::Result<()> = rows.iter().try_for_each(|row| dump.row(row));
                 written.map_err(local)?;
-                bar.set_message(format!("{} keys", dump.tally.rows()));
+                bar.set_message(format!("{} keys", dump.checksum.rows()));
                 bar.tick();
             }
             Err(error) if matches!(error.cause(), Cause::Interrupted(_)) => {
-                dump.back().map_err(local)?;
+                dump.rewind_shard().map_err(local)?;
             }
             Err(error) => return Err(Failure::read(what, &error)),
         }
     }
     bar.finish_and_clear();
-    let last = serde_json::to_vec(&dump.tally.last_line()).map_err(|why| local(why.into()))?;
+    let last = serde_json::to_vec(&dump.checksum.trailer()).map_err(|why| local(why.into()))?;
     dump.line(&last).map_err(local)?;
-    let (rows, bytes) = (dump.tally.rows(), dump.bytes);
+    let (rows, bytes) = (dump.checksum.rows(), dump.bytes);
     let Some(new) = new else {
         dump.drain(output, local)?;
         if !output.is_json() {
@@ -182,10 +184,10 @@ pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Res
         .file
         .into_inner()
         .map_err(|why| local(why.into_error()))?;
-    new.finish(&file).map_err(local)?;
+    new.commit(&file).map_err(local)?;
     let file = args.file.display().to_string();
     if output.is_json() {
-        return output.json(&DoneLine { file, rows, bytes });
+        return output.json(&ResultLine { file, rows, bytes });
     }
     output.line(format!("{file}: {rows} keys, {bytes} bytes").as_bytes())
 }

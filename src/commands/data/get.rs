@@ -1,10 +1,10 @@
-//! `catena get`: one key's value as it is, or several keys line by line.
+//! `catena get`: prints the value of one key, or a line for each of several keys.
 
 use bytes::Bytes;
 use catena_client::Value;
 use serde::Serialize;
 
-use super::{AgeLine, Binary, Reading, connect, millis, no_such_key};
+use super::{Encoding, ReadArgs, StalenessLine, connect, millis, no_such_key};
 use crate::cli::Global;
 use crate::cli::arguments;
 use crate::cli::exit::Failure;
@@ -18,22 +18,23 @@ use crate::cli::output::{JsonBytes, Output};
                   catena get --hex 00ff"
 )]
 pub(crate) struct Args {
-    /// The key; of several each is read by itself, and a missing one has no line (in JSON: the value null)
+    /// Keys to read; several keys are read independently, and a missing one is omitted (null in
+    /// JSON)
     #[arg(required = true, value_name = "KEY")]
     keys: Vec<String>,
-    /// Write the value's bytes and nothing else: no line end after them
+    /// Print the value's exact bytes, without a trailing newline
     #[arg(long, conflicts_with = "hex")]
     raw: bool,
     #[command(flatten)]
-    reading: Reading,
+    reading: ReadArgs,
     #[command(flatten)]
-    binary: Binary,
+    encoding: Encoding,
 }
 
 #[derive(Serialize)]
 struct ReadLine {
     key: JsonBytes,
-    /// `null` if there is no such key; only one of several can be missing without an error before.
+    /// `null` for a missing key among several; a single missing key prints only the error.
     value: Option<JsonBytes>,
     #[serde(skip_serializing_if = "Option::is_none")]
     version: Option<u64>,
@@ -42,7 +43,7 @@ struct ReadLine {
     #[serde(skip_serializing_if = "Option::is_none")]
     ttl_ms: Option<u64>,
     #[serde(flatten)]
-    age: Option<AgeLine>,
+    age: Option<StalenessLine>,
 }
 
 fn line(key: &[u8], row: Option<&Value>) -> ReadLine {
@@ -52,15 +53,15 @@ fn line(key: &[u8], row: Option<&Value>) -> ReadLine {
         version: row.map(|row| row.version.get()),
         shard: row.map(|row| row.shard.get()),
         ttl_ms: row.and_then(|row| millis(row.ttl)),
-        age: row.and_then(|row| row.freshness).map(AgeLine::from),
+        age: row.and_then(|row| row.freshness).map(StalenessLine::from),
     }
 }
 
 /// Runs the command.
 pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Result<(), Failure> {
-    let keys = args.keys.iter().map(|key| args.binary.bytes("key", key));
+    let keys = args.keys.iter().map(|key| args.encoding.bytes("key", key));
     let keys: Vec<Bytes> = keys.collect::<Result<_, _>>()?;
-    let shown: Vec<String> = keys.iter().map(|key| args.binary.show(key)).collect();
+    let shown: Vec<String> = keys.iter().map(|key| args.encoding.show(key)).collect();
     let what = format!("get {}", shown.join(" "));
     let client = connect(global).await?;
     let found = client.get_many(keys.clone(), args.reading.consistency);
@@ -70,8 +71,8 @@ pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Res
     if let ([_], [Some(row)]) = (&keys[..], &found[..])
         && !output.is_json()
     {
-        // The value as it is: a script that wants bytes gets bytes.
-        return match (args.binary.hex, args.raw) {
+        // Print the value unescaped, so that a script gets the exact bytes.
+        return match (args.encoding.hex, args.raw) {
             (true, _) => output.line(arguments::to_hex(&row.value).as_bytes()),
             (false, true) => output.bytes(&row.value),
             (false, false) => output.line(&row.value),
@@ -83,12 +84,12 @@ pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Res
             missing.push(shown.clone());
         }
         match row {
-            // The error says it all.
+            // The error below is the only output.
             None if keys.len() == 1 => {}
             row if output.is_json() => output.json(&line(key, row.as_ref()))?,
             None => {}
             Some(row) => {
-                let value = args.binary.show(&row.value);
+                let value = args.encoding.show(&row.value);
                 output.line(format!("{shown}\t{value}\t{}", row.version).as_bytes())?;
             }
         }

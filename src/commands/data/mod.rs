@@ -1,7 +1,7 @@
-//! The data commands: one operation each, without a session.
+//! The commands that read and write keys.
 //!
-//! A single command sends its write at most once, and so can say for certain
-//! when nothing happened; a lost answer is *unknown*, exit status 6.
+//! Except for `import`, they use no session and send each write at most once. A failure therefore
+//! means that nothing was written, and a lost response is an unknown outcome (exit status 6).
 
 mod batch;
 mod del;
@@ -28,153 +28,149 @@ use crate::cli::arguments;
 use crate::cli::exit::{Exit, Failure};
 use crate::cli::output::{JsonBytes, Output, printable};
 
-/// Reading and writing data.
+/// The data commands.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Read a key, or several
+    /// Read one or more keys
     Get(get::Args),
     /// Set a key's value
     #[command(
         after_help = "Examples:\n  catena put greeting hello\n  catena put photo - < photo.jpg\n  catena put session/7 alice --ttl 30s"
     )]
     Put {
-        /// The key
+        /// Key to write
         key: String,
-        /// The value; `-` reads it from stdin
+        /// Value, or `-` to read it from stdin
         #[arg(allow_hyphen_values = true)]
         value: String,
         #[command(flatten)]
-        life: Life,
-        /// Tell what the key held before
+        expiry: TtlArgs,
+        /// Also print the previous value
         #[arg(long)]
         previous: bool,
         #[command(flatten)]
-        binary: Binary,
+        encoding: Encoding,
     },
-    /// Remove a key, or all keys of a range; a missing key is no error
+    /// Delete a key or a range of keys; a missing key is not an error
     Del(del::Args),
-    /// Set a key's value if a condition holds; exit status 4 if it does not
+    /// Compare-and-swap: set a key only if a condition holds, else exit with status 4
     #[command(
         after_help = "Examples:\n  catena cas leader --expect-absent alice\n  catena cas leader --expect-value alice bob\n  catena cas leader --expect-version 17 carol\n  catena cas lock --expect-absent me --ttl 10s"
     )]
     Cas {
-        /// The key
+        /// Key to write
         key: String,
         #[command(flatten)]
         expect: ExpectArgs,
-        /// The new value; `-` reads it from stdin
+        /// New value, or `-` to read it from stdin
         #[arg(allow_hyphen_values = true)]
         value: String,
         #[command(flatten)]
-        life: Life,
+        expiry: TtlArgs,
         #[command(flatten)]
-        binary: Binary,
+        encoding: Encoding,
     },
-    /// Add to a decimal 64-bit integer; a missing key counts as 0
+    /// Increment a decimal 64-bit integer; a missing key counts as 0
     #[command(after_help = "Examples:\n  catena incr visits\n  catena incr stock -5")]
     Incr {
-        /// The key
+        /// Key to write
         key: String,
-        /// What is added; may be negative
+        /// Amount to add; may be negative
         #[arg(default_value_t = 1, allow_negative_numbers = true)]
         by: i64,
         #[command(flatten)]
-        binary: Binary,
+        encoding: Encoding,
     },
     /// Append to a key's value; a missing key counts as empty
-    #[command(after_help = "Example:\n  catena append log 'one more line'")]
+    #[command(after_help = "Examples:\n  catena append log 'one more line'")]
     Append {
-        /// The key
+        /// Key to write
         key: String,
-        /// What is appended; `-` reads it from stdin
+        /// Bytes to append, or `-` to read them from stdin
         #[arg(allow_hyphen_values = true)]
         value: String,
         #[command(flatten)]
-        binary: Binary,
+        encoding: Encoding,
     },
-    /// Leave a key's value and change how long it lives
+    /// Change a key's time to live, keeping its value
     #[command(after_help = "Examples:\n  catena ttl session/7 30s\n  catena ttl session/7 never")]
     Ttl {
-        /// The key
+        /// Key to write
         key: String,
-        /// From now on, such as 30s; or `never`, and the key stays until somebody removes it
-        #[arg(value_parser = arguments::life, value_name = "TIME")]
-        ttl: arguments::Life,
+        /// Time to live from now, such as 30s, or `never` to remove the expiry
+        #[arg(value_parser = arguments::ttl, value_name = "DURATION")]
+        ttl: arguments::Ttl,
         #[command(flatten)]
-        binary: Binary,
+        encoding: Encoding,
     },
-    /// Change several keys of one shard, all or none; exit status 4 if a condition does not hold
+    /// Apply several operations to one shard atomically; exits with status 4 if a condition fails
     Batch(batch::Args),
-    /// List keys in order, with their values
+    /// List keys and values in key order
     #[command(
-        after_help = "Examples:\n  catena scan --prefix user/ --limit 10\n  catena scan --from a --to b --reverse --output json\n  catena scan --prefix user/ --limit 10 --after user/17       the next page"
+        after_help = "Examples:\n  catena scan --prefix user/ --limit 10\n  catena scan --prefix user/ --limit 10 --after user/17    # the next page\n  catena scan --from a --to b --reverse --output json"
     )]
     Scan(scan::Args),
-    /// Tell what becomes of a key, or of all keys with a prefix, as it happens
+    /// Stream changes to a key or prefix
     Watch(watch::Args),
-    /// Write user data to a file or stdout, each shard as it is at one moment
+    /// Export keys to a file or stdout
     Export(export::Args),
-    /// Load keys from an export, JSON lines or CSV
+    /// Import keys from an export, JSON lines or CSV
     Import(import::Args),
 }
 
-/// How a read is done.
+/// The `--consistency` flag of reads.
 #[derive(Debug, Args)]
-pub(crate) struct Reading {
-    /// linearizable; or stale[=MAX_LAG_MS], which needs no lease; or seen=VERSION: the same, with everything up to that
-    /// version of a write in the key's shard
-    #[arg(long, default_value = "linearizable", value_parser = arguments::consistency, value_name = "KIND")]
+pub(crate) struct ReadArgs {
+    /// Read consistency: `linearizable`; `stale` or `stale=MAX_LAG_MS`, which need no lease; or
+    /// `seen=VERSION`, a stale read that includes all writes up to that version in the key's shard
+    #[arg(long, default_value = "linearizable", value_parser = arguments::consistency, value_name = "LEVEL")]
     consistency: Consistency,
 }
 
-/// How long a key lives.
+/// The `--ttl` flag of writes.
 #[derive(Clone, Copy, Debug, Args)]
-pub(crate) struct Life {
-    /// The key is removed after this time, such as 30s
-    #[arg(long, value_name = "TIME", value_parser = arguments::duration, allow_hyphen_values = true)]
+pub(crate) struct TtlArgs {
+    /// Expire the key after this time, such as 30s [default: never]
+    #[arg(long, value_name = "DURATION", value_parser = arguments::duration, allow_hyphen_values = true)]
     ttl: Option<Duration>,
 }
 
-/// How keys and values are written.
+/// The `--hex` flag, and the conversions that depend on it.
 #[derive(Clone, Copy, Debug, Args)]
-pub(crate) struct Binary {
-    /// Keys and values of the command line and of tables are hex; stdin is always raw bytes
+pub(crate) struct Encoding {
+    /// Use hex for keys and values in arguments and text output; stdin is always raw bytes
     #[arg(long)]
     hex: bool,
 }
 
-/// Exactly one condition.
+/// The condition of `cas`. Exactly one flag is required.
 #[derive(Debug, Args)]
 #[group(required = true, multiple = false)]
 pub(crate) struct ExpectArgs {
-    /// The key's version is N
+    /// Write only if the key's version is N
     #[arg(long, value_name = "N")]
     expect_version: Option<u64>,
-    /// The key's value is V
-    #[arg(long, value_name = "V", allow_hyphen_values = true)]
+    /// Write only if the key's value is VALUE
+    #[arg(long, value_name = "VALUE", allow_hyphen_values = true)]
     expect_value: Option<String>,
-    /// The key does not exist
+    /// Write only if the key does not exist
     #[arg(long)]
     expect_absent: bool,
 }
 
-impl Binary {
-    /// A word of the command line as bytes.
+impl Encoding {
+    /// Decodes an argument. `what` names it in the error.
     fn bytes(self, what: &str, word: &str) -> Result<Bytes, Failure> {
         if self.hex {
             arguments::hex(word).map_err(|why| {
-                Failure::usage(
-                    format!("{what} {word:?}"),
-                    why,
-                    "leave --hex away for plain text",
-                )
+                Failure::usage(format!("{what} {word:?}"), why, "omit --hex for plain text")
             })
         } else {
             Ok(Bytes::copy_from_slice(word.as_bytes()))
         }
     }
 
-    /// The value that a word names: itself, or stdin.
+    /// Decodes a value argument, or reads stdin if it is `-`.
     fn value(self, word: &str) -> Result<Bytes, Failure> {
         if word == "-" {
             stdin()
@@ -183,7 +179,7 @@ impl Binary {
         }
     }
 
-    /// A key or value as a table shows it.
+    /// Formats a key or value for text output.
     fn show(self, bytes: &[u8]) -> String {
         if self.hex {
             arguments::to_hex(bytes)
@@ -194,20 +190,20 @@ impl Binary {
 }
 
 impl ExpectArgs {
-    fn expect(&self, binary: Binary) -> Result<Expect, Failure> {
+    fn expect(&self, encoding: Encoding) -> Result<Expect, Failure> {
         Ok(match (self.expect_version, &self.expect_value) {
             (Some(version), _) => Expect::Version(Seq::new(version)),
-            (None, Some(value)) => Expect::Value(binary.bytes("expected value", value)?),
+            (None, Some(value)) => Expect::Value(encoding.bytes("expected value", value)?),
             (None, None) => Expect::Absent,
         })
     }
 }
 
-/// A value from stdin, byte for byte; one beyond the limit is refused before it is read whole.
+/// Reads a value from stdin, and stops as soon as it exceeds the size limit.
 fn stdin() -> Result<Bytes, Failure> {
-    let most = limits::VALUE_BYTES_MAX;
+    let limit = limits::VALUE_BYTES_MAX;
     let mut value = Vec::new();
-    let bound = u64::try_from(most).unwrap_or(u64::MAX).saturating_add(1);
+    let bound = u64::try_from(limit).unwrap_or(u64::MAX).saturating_add(1);
     std::io::stdin()
         .lock()
         .take(bound)
@@ -216,13 +212,13 @@ fn stdin() -> Result<Bytes, Failure> {
             Failure::local(
                 "reading the value from stdin",
                 why,
-                "check where stdin comes from",
+                "check where stdin is redirected from",
             )
         })?;
-    if value.len() > most {
+    if value.len() > limit {
         return Err(Failure::usage(
-            "the value from stdin",
-            format!("it is longer than {most} bytes"),
+            "reading the value from stdin",
+            format!("the value is longer than {limit} bytes"),
             "split it over several keys",
         ));
     }
@@ -243,15 +239,15 @@ struct WriteLine {
     previous: Option<PreviousLine>,
 }
 
-/// How old the answer to a stale read is.
+/// The staleness of a stale read.
 #[derive(Serialize)]
-struct AgeLine {
+struct StalenessLine {
     seq: u64,
-    /// `null` if the node cannot know it.
+    /// `null` if the node cannot determine its lag.
     lag_ms: Option<u64>,
 }
 
-impl From<Freshness> for AgeLine {
+impl From<Freshness> for StalenessLine {
     fn from(freshness: Freshness) -> Self {
         Self {
             seq: freshness.applied.get(),
@@ -260,13 +256,13 @@ impl From<Freshness> for AgeLine {
     }
 }
 
-/// What a key held before a write.
+/// The state of a key before a write.
 #[derive(Serialize)]
 #[serde(untagged)]
 enum PreviousLine {
-    /// There was none.
+    /// The key did not exist. Serialized as `null`.
     Absent,
-    /// This.
+    /// The key existed.
     Row {
         value: JsonBytes,
         version: u64,
@@ -276,7 +272,8 @@ enum PreviousLine {
 }
 
 impl PreviousLine {
-    /// A command without a session sends its write once: the answer to that one try is never lost.
+    /// Converts the SDK's type. `Lost` needs a retried write, which a client without a session
+    /// never sends.
     fn of(previous: &Previous) -> Self {
         match previous {
             Previous::Known(Some(row)) => Self::Row {
@@ -299,7 +296,7 @@ pub(crate) async fn run(
     global: &Global,
     output: &mut Output,
 ) -> Result<(), Failure> {
-    // Everything that can be wrong with the words is found before anything is sent.
+    // Each arm validates all arguments before it connects.
     match command {
         Command::Get(args) => get::run(args, global, output).await,
         Command::Del(args) => del::run(args, global, output).await,
@@ -308,69 +305,75 @@ pub(crate) async fn run(
         Command::Scan(args) => scan::run(args, global, output).await,
         Command::Watch(args) => watch::run(args, global, output).await,
         Command::Batch(args) => batch::run(&args, global, output).await,
-        Command::Ttl { key, ttl, binary } => {
-            let key = binary.bytes("key", &key)?;
-            let what = format!("ttl {}", binary.show(&key));
+        Command::Ttl { key, ttl, encoding } => {
+            let key = encoding.bytes("key", &key)?;
+            let what = format!("ttl {}", encoding.show(&key));
             let client = connect(global).await?;
             let done = client.set_ttl(key.clone(), ttl.0).await;
             match done.map_err(|error| Failure::write(what.as_str(), &error))? {
-                Some(done) => written(&key, done.version, done.shard.get(), "changed", output),
+                Some(done) => {
+                    print_version(&key, done.version, done.shard.get(), "changed", output)
+                }
                 None => Err(no_such_key(what)),
             }
         }
         Command::Put {
             key,
             value,
-            life,
+            expiry,
             previous,
-            binary,
+            encoding,
         } => {
-            let (key, value) = (binary.bytes("key", &key)?, binary.value(&value)?);
-            let what = format!("put {}", binary.show(&key));
+            let (key, value) = (encoding.bytes("key", &key)?, encoding.value(&value)?);
+            let what = format!("put {}", encoding.show(&key));
             let client = connect(global).await?;
             if previous {
-                let done = client.replace(key.clone(), value, life.ttl).await;
+                let done = client.replace(key.clone(), value, expiry.ttl).await;
                 let (done, before) = done.map_err(|error| Failure::write(what, &error))?;
                 let line = WriteLine {
                     previous: Some(PreviousLine::of(&before)),
                     ..write_line(&key, done.version, done.shard.get())
                 };
-                return tell(&line, "written", binary, output);
+                return print_write(&line, "written", encoding, output);
             }
-            let done = match life.ttl {
+            let done = match expiry.ttl {
                 Some(ttl) => client.put_with_ttl(key.clone(), value, ttl).await,
                 None => client.put(key.clone(), value).await,
             };
             let done = done.map_err(|error| Failure::write(what, &error))?;
-            written(&key, done.version, done.shard.get(), "written", output)
+            print_version(&key, done.version, done.shard.get(), "written", output)
         }
-        Command::Append { key, value, binary } => {
-            let (key, value) = (binary.bytes("key", &key)?, binary.value(&value)?);
-            let what = format!("append {}", binary.show(&key));
+        Command::Append {
+            key,
+            value,
+            encoding,
+        } => {
+            let (key, value) = (encoding.bytes("key", &key)?, encoding.value(&value)?);
+            let what = format!("append {}", encoding.show(&key));
             let client = connect(global).await?;
             let done = client.append(key.clone(), value).await;
             let done = done.map_err(|error| Failure::write(what, &error))?;
-            written(&key, done.version, done.shard.get(), "appended", output)
+            print_version(&key, done.version, done.shard.get(), "appended", output)
         }
         Command::Cas {
             key,
             expect,
             value,
-            life,
-            binary,
+            expiry,
+            encoding,
         } => {
-            let (key, expect) = (binary.bytes("key", &key)?, expect.expect(binary)?);
-            let value = binary.value(&value)?;
-            let swap = Wish {
+            let (key, expect) = (encoding.bytes("key", &key)?, expect.expect(encoding)?);
+            let value = encoding.value(&value)?;
+            let swap = CasRequest {
                 expect,
                 value,
-                life,
+                expiry,
             };
-            cas(connect(global).await?, key, swap, binary, output).await
+            cas(connect(global).await?, key, swap, encoding, output).await
         }
-        Command::Incr { key, by, binary } => {
-            let key = binary.bytes("key", &key)?;
-            let what = format!("incr {}", binary.show(&key));
+        Command::Incr { key, by, encoding } => {
+            let key = encoding.bytes("key", &key)?;
+            let what = format!("incr {}", encoding.show(&key));
             let client = connect(global).await?;
             let done = client.increment(key.clone(), by).await;
             let done = done.map_err(|error| Failure::write(what, &error))?;
@@ -387,7 +390,7 @@ pub(crate) async fn run(
     }
 }
 
-/// A client for one command: no session, so its write is sent at most once.
+/// Connects a client without a session, which sends each write at most once.
 async fn connect(global: &Global) -> Result<Client, Failure> {
     let options = Options {
         timeout: global.timeout,
@@ -399,7 +402,7 @@ async fn connect(global: &Global) -> Result<Client, Failure> {
         .map_err(|error| Failure::read("finding the cluster", &error))
 }
 
-/// What is left of a time to live, for JSON.
+/// Converts a remaining TTL to milliseconds.
 fn millis(ttl: Option<Duration>) -> Option<u64> {
     ttl.map(|ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX))
 }
@@ -410,53 +413,53 @@ fn no_such_key(what: String) -> Failure {
         "not_found",
         what,
         "no such key",
-        "`catena scan --prefix …` lists the keys there are",
+        "`catena scan --prefix …` lists the existing keys",
     )
 }
 
-/// What a `cas` is to do.
-struct Wish {
+/// The arguments of a compare-and-swap.
+struct CasRequest {
     expect: Expect,
     value: Bytes,
-    life: Life,
+    expiry: TtlArgs,
 }
 
-/// A condition in words.
-fn wanted(expect: &Expect, binary: Binary) -> String {
+/// Describes a condition for an error message.
+fn describe_condition(expect: &Expect, encoding: Encoding) -> String {
     match expect {
         Expect::Version(version) => format!("version {version}"),
-        Expect::Value(value) => format!("the value {:?}", binary.show(value)),
+        Expect::Value(value) => format!("the value {:?}", encoding.show(value)),
         Expect::Absent => "no such key".into(),
         Expect::Present => "the key to exist".into(),
     }
 }
 
-/// The end of a command whose condition did not hold.
-fn condition_failed(what: String, wanted: &str, actual: Option<Seq>) -> Failure {
+/// Returns the failure for a condition that was not met (status 4).
+fn condition_failed(what: String, expected: &str, actual: Option<Seq>) -> Failure {
     let found = actual.map_or_else(|| "no such key".into(), |v| format!("version {v}"));
     Failure::new(
         Exit::ConditionFailed,
         "condition_failed",
         what,
-        format!("expected {wanted}, found {found}; nothing was changed"),
-        "read the key and decide again",
+        format!("expected {expected}, found {found}; nothing was changed"),
+        "read the key again, then retry with the current value or version",
     )
 }
 
 async fn cas(
     client: Client,
     key: Bytes,
-    Wish {
+    CasRequest {
         expect,
         value,
-        life,
-    }: Wish,
-    binary: Binary,
+        expiry,
+    }: CasRequest,
+    encoding: Encoding,
     output: &mut Output,
 ) -> Result<(), Failure> {
-    let what = format!("cas {}", binary.show(&key));
-    let wanted = wanted(&expect, binary);
-    let done = match life.ttl {
+    let what = format!("cas {}", encoding.show(&key));
+    let expected = describe_condition(&expect, encoding);
+    let done = match expiry.ttl {
         Some(ttl) => {
             let swap = client.compare_and_swap_with_ttl(key.clone(), expect, value, ttl);
             swap.await
@@ -465,8 +468,10 @@ async fn cas(
     };
     match done {
         Err(error) => Err(Failure::write(what, &error)),
-        Ok(Swap::Swapped(done)) => written(&key, done.version, done.shard.get(), "written", output),
-        Ok(Swap::Mismatch { actual, .. }) => Err(condition_failed(what, &wanted, actual)),
+        Ok(Swap::Swapped(done)) => {
+            print_version(&key, done.version, done.shard.get(), "written", output)
+        }
+        Ok(Swap::Mismatch { actual, .. }) => Err(condition_failed(what, &expected, actual)),
     }
 }
 
@@ -481,28 +486,33 @@ fn write_line(key: &[u8], version: Seq, shard: u64) -> WriteLine {
     }
 }
 
-fn written(
+fn print_version(
     key: &[u8],
     version: Seq,
     shard: u64,
-    said: &str,
+    verb: &str,
     output: &mut Output,
 ) -> Result<(), Failure> {
-    let binary = Binary { hex: false };
-    tell(&write_line(key, version, shard), said, binary, output)
+    let encoding = Encoding { hex: false };
+    print_write(&write_line(key, version, shard), verb, encoding, output)
 }
 
-fn tell(line: &WriteLine, said: &str, binary: Binary, output: &mut Output) -> Result<(), Failure> {
+fn print_write(
+    line: &WriteLine,
+    verb: &str,
+    encoding: Encoding,
+    output: &mut Output,
+) -> Result<(), Failure> {
     if output.is_json() {
         return output.json(line);
     }
-    let mut text = format!("{said}: version {}, shard {}", line.version, line.shard);
+    let mut text = format!("{verb}: version {}, shard {}", line.version, line.shard);
     match &line.previous {
         None => {}
-        Some(PreviousLine::Absent) => text += "\nthere was no such key before",
+        Some(PreviousLine::Absent) => text += "\nprevious: none",
         Some(PreviousLine::Row { value, version, .. }) => {
             let value = value.clone().bytes().unwrap_or_default();
-            text += &format!("\nbefore: {}, version {version}", binary.show(&value));
+            text += &format!("\nprevious: {}, version {version}", encoding.show(&value));
         }
     }
     output.line(text.as_bytes())

@@ -13,7 +13,7 @@ use catena_input::quantity;
 use serde::de::{self, DeserializeSeed, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 
-use crate::cli::arguments::{self, Life};
+use crate::cli::arguments::{self, Ttl};
 
 /// The fields that any line may have. The values of others are skipped.
 const NAMES: [&str; 16] = [
@@ -67,7 +67,7 @@ impl Object {
         matches!(self.fields.get(name), Some(Field::Null))
     }
 
-    /// Returns the first name that no line may have.
+    /// Returns the first field name that is not in [`NAMES`].
     pub(super) fn unknown(&self) -> Option<&str> {
         self.unknown.as_deref()
     }
@@ -142,7 +142,7 @@ impl Object {
     }
 
     /// Takes `ttl` or `ttl_ms`.
-    pub(super) fn ttl(&mut self) -> Result<Option<Life>, String> {
+    pub(super) fn ttl(&mut self) -> Result<Option<Ttl>, String> {
         ttl(
             self.text("ttl")?.as_deref(),
             self.text("ttl_ms")?.as_deref(),
@@ -151,17 +151,17 @@ impl Object {
 }
 
 /// Parses a TTL that is given as a duration or as milliseconds, which may be zero.
-pub(super) fn ttl(ttl: Option<&str>, ttl_ms: Option<&str>) -> Result<Option<Life>, String> {
-    let life = match (ttl, ttl_ms) {
+pub(super) fn ttl(ttl: Option<&str>, ttl_ms: Option<&str>) -> Result<Option<Ttl>, String> {
+    let parsed = match (ttl, ttl_ms) {
         (None, None) => return Ok(None),
-        (Some(text), None) => arguments::life(text).map_err(|why| format!("`ttl`: {why}"))?,
+        (Some(text), None) => arguments::ttl(text).map_err(|why| format!("`ttl`: {why}"))?,
         (None, Some(text)) => {
             let ms = quantity::milliseconds(text).map_err(|why| format!("`ttl_ms`: {why}"))?;
-            Life(Some(Duration::from_millis(ms)))
+            Ttl(Some(Duration::from_millis(ms)))
         }
         (Some(_), Some(_)) => return Err("`ttl` and `ttl_ms` are both set: keep one".into()),
     };
-    Ok(Some(life))
+    Ok(Some(parsed))
 }
 
 /// Returns the message of a JSON error without its line, which the caller counts in the whole input.
@@ -173,7 +173,7 @@ pub(super) fn describe(error: &serde_json::Error) -> String {
     match error.is_data() {
         true => cause.to_owned(),
         false => format!(
-            "{cause} at column {}: write one JSON object a line",
+            "{cause} at column {}: write one JSON object per line",
             error.column()
         ),
     }
@@ -191,12 +191,12 @@ impl<'de> Visitor<'de> for ObjectVisitor {
     type Value = Object;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("one JSON object a line")
+        f.write_str("one JSON object per line")
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, _: A) -> Result<Object, A::Error> {
         Err(de::Error::custom(
-            "write one object a line, not an array; `jq -c '.[]'` converts it",
+            "write one object per line, not an array; `jq -c '.[]'` converts it",
         ))
     }
 

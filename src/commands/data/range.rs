@@ -1,30 +1,30 @@
-//! A range of keys on the command line: those with a prefix, or those from one key to another.
+//! The flags that select a range of keys, shared by `scan`, `del` and `export`.
 
 use bytes::Bytes;
 use catena_client::ScanRange;
 
-use super::Binary;
+use super::Encoding;
 use crate::cli::exit::Failure;
 
-/// Which keys.
+/// A key range: a prefix, or two bounds.
 #[derive(Debug, clap::Args)]
 pub(super) struct KeyRangeArgs {
-    /// Keys that begin with P
-    #[arg(long, value_name = "P", conflicts_with_all = ["from", "to"], allow_hyphen_values = true)]
+    /// Select the keys that start with PREFIX
+    #[arg(long, value_name = "PREFIX", conflicts_with_all = ["from", "to"], allow_hyphen_values = true)]
     prefix: Option<String>,
-    /// Keys from A on, A included
-    #[arg(long, value_name = "A", allow_hyphen_values = true)]
+    /// Start of the range, inclusive [default: the first key]
+    #[arg(long, value_name = "KEY", allow_hyphen_values = true)]
     from: Option<String>,
-    /// Keys below B
-    #[arg(long, value_name = "B", allow_hyphen_values = true)]
+    /// End of the range, exclusive [default: after the last key]
+    #[arg(long, value_name = "KEY", allow_hyphen_values = true)]
     to: Option<String>,
 }
 
 impl KeyRangeArgs {
-    /// The range; every key if nothing was given.
-    pub(super) fn range(&self, binary: Binary) -> Result<ScanRange, Failure> {
+    /// Returns the range, which covers all keys if no flag was given.
+    pub(super) fn range(&self, encoding: Encoding) -> Result<ScanRange, Failure> {
         let bytes = |what, word: &Option<String>| -> Result<Option<Bytes>, Failure> {
-            let word = word.as_deref().map(|word| binary.bytes(what, word));
+            let word = word.as_deref().map(|word| encoding.bytes(what, word));
             word.transpose()
         };
         Ok(match bytes("prefix", &self.prefix)? {

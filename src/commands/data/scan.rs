@@ -1,10 +1,10 @@
-//! `catena scan`: rows in order, written as their pages arrive, so that a scan of any size needs little memory.
+//! `catena scan`: prints rows in key order, page by page, so that memory use is bounded.
 
 use catena_client::ScanRange;
 use serde::Serialize;
 
 use super::range::KeyRangeArgs;
-use super::{AgeLine, Binary, Reading, connect, millis};
+use super::{Encoding, ReadArgs, StalenessLine, connect, millis};
 use crate::cli::Global;
 use crate::cli::exit::Failure;
 use crate::cli::output::{JsonBytes, Output};
@@ -14,22 +14,22 @@ use crate::cli::output::{JsonBytes, Output};
 pub(crate) struct Args {
     #[command(flatten)]
     range: KeyRangeArgs,
-    /// Go on behind this key, the last one of an earlier page
+    /// Start after KEY (for pagination)
     #[arg(long, value_name = "KEY", allow_hyphen_values = true)]
     after: Option<String>,
-    /// At most N rows
+    /// Return at most N keys [default: no limit]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     limit: Option<u64>,
-    /// From the last key to the first
+    /// Scan in descending key order
     #[arg(long)]
     reverse: bool,
-    /// Leave the values out
+    /// Omit the values
     #[arg(long)]
     keys_only: bool,
     #[command(flatten)]
-    reading: Reading,
+    reading: ReadArgs,
     #[command(flatten)]
-    binary: Binary,
+    encoding: Encoding,
 }
 
 #[derive(Serialize)]
@@ -41,23 +41,23 @@ struct RowLine {
     #[serde(skip_serializing_if = "Option::is_none")]
     ttl_ms: Option<u64>,
     #[serde(flatten)]
-    age: Option<AgeLine>,
+    age: Option<StalenessLine>,
 }
 
 impl Args {
     fn range(&self) -> Result<ScanRange, Failure> {
-        let mut range = self.range.range(self.binary)?;
+        let mut range = self.range.range(self.encoding)?;
         range.limit = self.limit;
         range.reverse = self.reverse;
         if let Some(after) = &self.after {
-            range = range.after(&self.binary.bytes("--after", after)?);
+            range = range.after(&self.encoding.bytes("--after", after)?);
         }
         range.keys_only = self.keys_only;
         Ok(range.consistency(self.reading.consistency))
     }
 }
 
-/// Writes every row of the range: JSON lines, or key, value and version apart by tabs.
+/// Prints the rows as JSON lines, or as tab-separated key, value and version.
 pub(crate) async fn run(args: Args, global: &Global, output: &mut Output) -> Result<(), Failure> {
     let range = args.range()?;
     let mut scan = connect(global).await?.scan(range);
@@ -72,16 +72,16 @@ pub(crate) async fn run(args: Args, global: &Global, output: &mut Output) -> Res
                     value: (!args.keys_only).then(|| JsonBytes::from(&row.value[..])),
                     version: row.version.get(),
                     ttl_ms: millis(row.ttl),
-                    age: row.freshness.map(AgeLine::from),
+                    age: row.freshness.map(StalenessLine::from),
                 })?;
             } else if args.keys_only {
-                output.line(args.binary.show(&row.key).as_bytes())?;
+                output.line(args.encoding.show(&row.key).as_bytes())?;
             } else {
-                let (key, value) = (args.binary.show(&row.key), args.binary.show(&row.value));
+                let (key, value) = (args.encoding.show(&row.key), args.encoding.show(&row.value));
                 output.line(format!("{key}\t{value}\t{}", row.version).as_bytes())?;
             }
         }
-        // Whoever reads sees each page when it is there.
+        // Let the consumer see each page as soon as it arrives.
         output.flush()?;
     }
     Ok(())

@@ -1,43 +1,48 @@
-//! `catena watch`: a line for each thing that becomes of a key, until somebody stops it.
+//! `catena watch`: prints a line for each change of a key or prefix, until it is interrupted.
 //!
-//! It outlives whatever happens to nodes; only a position that cannot be had ends it.
+//! A watch survives node failures. It fails only if its position is no longer available.
 
 use catena_client::{KeyChange, Previous, Seq, WatchEvent, WatchRange};
 use serde::Serialize;
 
-use super::{Binary, PreviousLine, connect};
+use super::{Encoding, PreviousLine, connect};
 use crate::cli::Global;
 use crate::cli::exit::Failure;
 use crate::cli::output::{JsonBytes, Output, note};
 
 /// Arguments of `catena watch`.
 #[derive(Debug, clap::Args)]
-#[command(
-    after_help = "Examples:\n  catena watch greeting\n  catena watch --prefix user/ --output json\n  \
-                  catena watch greeting --from-seq 17            what came after seq 17\n  \
-                  catena watch --prefix user/ --from TOKEN       what came after that `progress` line"
-)]
+#[command(after_help = "\
+Prints the event type, key, value and sequence number of each committed change, separated by tabs.
+
+Examples:
+  catena watch greeting
+  catena watch --prefix user/ --output json
+  catena watch greeting --from-seq 17         # changes after sequence number 17
+  catena watch --prefix user/ --from TOKEN    # resume after a `progress` line")]
 pub(crate) struct Args {
-    /// The key
+    /// Key to watch
     #[arg(required_unless_present = "prefix", conflicts_with = "prefix")]
     key: Option<String>,
-    /// Keys that begin with P
-    #[arg(long, value_name = "P", allow_hyphen_values = true)]
+    /// Watch all keys that start with PREFIX
+    #[arg(long, value_name = "PREFIX", allow_hyphen_values = true)]
     prefix: Option<String>,
-    /// Begin with what came after seq N: that of the last line seen, or the version of a value that was read
+    /// Start after sequence number N: that of the last event seen, or the version of a value that
+    /// was read
     #[arg(long, value_name = "N")]
     from_seq: Option<u64>,
-    /// Begin with what came after the `progress` line (of --output json) that has this token
+    /// Resume from the token of a `progress` line in the JSON output
     #[arg(long, value_name = "TOKEN", conflicts_with = "from_seq")]
     from: Option<String>,
-    /// End after N changes, and whatever else was changed together with the last one
+    /// Exit after N changes, plus any others of the same atomic write [default: no limit]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     limit: Option<u64>,
-    /// Tell what keys held before, in --output json: `previous`, which is missing where the node does not know it
+    /// Add each key's `previous` value to the JSON output; it is omitted if the node does not have
+    /// it
     #[arg(long)]
     previous: bool,
     #[command(flatten)]
-    binary: Binary,
+    encoding: Encoding,
 }
 
 #[derive(Serialize)]
@@ -46,10 +51,10 @@ struct EventLine {
     seq: u64,
     r#type: &'static str,
     key: JsonBytes,
-    /// `null` when the key is gone.
+    /// `null` for a delete or an expiry.
     value: Option<JsonBytes>,
     version: u64,
-    /// Of an append: the version of the value that this one begins with.
+    /// For an append, the version of the value that was appended to.
     #[serde(skip_serializing_if = "Option::is_none")]
     base: Option<u64>,
     /// `null` if there was no such key.
@@ -66,13 +71,13 @@ struct ProgressLine {
 impl Args {
     fn range(&self) -> Result<WatchRange, Failure> {
         let range = match (&self.prefix, &self.key) {
-            (Some(prefix), _) => WatchRange::prefix(self.binary.bytes("prefix", prefix)?),
+            (Some(prefix), _) => WatchRange::prefix(self.encoding.bytes("prefix", prefix)?),
             (None, key) => {
                 let key = self
-                    .binary
+                    .encoding
                     .bytes("key", key.as_deref().unwrap_or_default())?;
                 if key.is_empty() {
-                    let help = "`--prefix \"\"` watches every key";
+                    let help = "use `--prefix \"\"` to watch every key";
                     return Err(Failure::usage("watch", "the key is empty", help));
                 }
                 WatchRange::key(key)
@@ -85,14 +90,14 @@ impl Args {
         match (self.from_seq, &self.from) {
             (Some(seq), _) => Ok(range.after(Seq::new(seq))),
             (None, Some(token)) => range.resume(token).map_err(|error| {
-                let help = "pass on the `token` of a `progress` line, all of it";
+                let help = "pass the complete `token` of a `progress` line";
                 Failure::usage("--from", error.to_string(), help)
             }),
             (None, None) => Ok(range),
         }
     }
 
-    fn tell(&self, event: &WatchEvent, output: &mut Output) -> Result<(), Failure> {
+    fn print_event(&self, event: &WatchEvent, output: &mut Output) -> Result<(), Failure> {
         let (what, value) = match &event.now {
             KeyChange::Put(value) => ("put", Some(&value[..])),
             KeyChange::Longer { suffix, .. } => ("append", Some(&suffix[..])),
@@ -118,41 +123,42 @@ impl Args {
             });
         }
         let (key, value) = (&event.key, value.unwrap_or_default());
-        let (key, value) = (self.binary.show(key), self.binary.show(value));
+        let (key, value) = (self.encoding.show(key), self.encoding.show(value));
         output.line(format!("{what}\t{key}\t{value}\t{}", event.seq).as_bytes())
     }
 }
 
-/// Writes changes as they are committed: JSON lines, or what happened, key, value and seq apart by tabs.
+/// Prints changes as they commit: as JSON lines, or as tab-separated type, key, value and seq.
 pub(crate) async fn run(args: Args, global: &Global, output: &mut Output) -> Result<(), Failure> {
     let range = args.range()?;
     let failed = |error| Failure::read("watch", &error);
     let client = connect(global).await?;
     let mut watch = client.watch(range).await.map_err(failed)?;
-    // Whoever waits for this line misses nothing that comes after it.
+    // A consumer that has seen this line is guaranteed to get every later change.
     progress(watch.token(), output)?;
     let mut left = args.limit.unwrap_or(u64::MAX);
-    let mut waits = false;
+    let mut is_retrying = false;
     loop {
         match watch.next().await {
             Ok(events) => {
-                waits = false;
+                is_retrying = false;
                 for (at, event) in events.iter().enumerate() {
-                    args.tell(event, output)?;
+                    args.print_event(event, output)?;
                     left = left.saturating_sub(1);
-                    // A position lies between two records: nobody could go on in the middle of one.
-                    let goes_on = events.get(at + 1).is_some_and(|next| next.seq == event.seq);
-                    if left == 0 && !goes_on {
+                    // A token points between two records, so the output must not stop inside one.
+                    let record_continues =
+                        events.get(at + 1).is_some_and(|next| next.seq == event.seq);
+                    if left == 0 && !record_continues {
                         return progress(watch.token_after(event), output);
                     }
                 }
                 progress(watch.token(), output)?;
             }
             Err(error) if error.is_unavailable() => {
-                if !waits && !output.is_json() {
-                    note(&format!("watch: nobody can go on yet: {error}\n"));
+                if !is_retrying && !output.is_json() {
+                    note(&format!("watch: cluster unavailable, retrying: {error}\n"));
                 }
-                waits = true;
+                is_retrying = true;
             }
             Err(error) => return Err(failed(error)),
         }

@@ -1,4 +1,4 @@
-//! One change of one chain: what would happen, whether the operator means it, and that it is done.
+//! The `catena chain` commands that change membership: plan, confirm, apply and wait.
 
 use catena_client::admin::{ChainGoal, ChainSummary, ClusterView, Progress};
 use catena_proto::wire;
@@ -12,22 +12,22 @@ use crate::cli::output::Output;
 use crate::commands::admin::cluster;
 use crate::commands::admin::progress::{Spinner, format_copy_size};
 
-/// What every change of a chain understands.
+/// Flags of every command that changes a chain.
 #[derive(Clone, Debug, clap::Args)]
 struct ChainFlags {
     #[command(flatten)]
     common: ChangeFlags,
-    /// Only if the chain is in this epoch [default: whichever it is in]
+    /// Fail unless the chain is in this epoch [default: any epoch]
     #[arg(long, value_name = "N", default_value_t = 0, hide_default_value = true)]
     expect_epoch: u64,
 }
 
-/// Arguments of the changes that are about one node.
+/// Arguments of `add-member`, `remove-member` and `recover`.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct Args {
-    /// The shard that the chain replicates
+    /// ID of the chain's shard
     shard: u64,
-    /// The node's id
+    /// Node ID
     node: u64,
     #[command(flatten)]
     flags: ChainFlags,
@@ -36,11 +36,11 @@ pub(crate) struct Args {
 /// Arguments of `catena chain move`.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct MoveArgs {
-    /// The shard that the chain replicates
+    /// ID of the chain's shard
     shard: u64,
-    /// The member that leaves
+    /// ID of the member to replace
     from: u64,
-    /// The node that takes its place
+    /// ID of the node that replaces it
     to: u64,
     #[command(flatten)]
     flags: ChainFlags,
@@ -49,9 +49,9 @@ pub(crate) struct MoveArgs {
 /// Arguments of `catena chain reorder`.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct ReorderArgs {
-    /// The shard that the chain replicates
+    /// ID of the chain's shard
     shard: u64,
-    /// Every member, head first
+    /// IDs of all members in the new order, head first
     #[arg(required = true, value_name = "NODE")]
     nodes: Vec<u64>,
     #[command(flatten)]
@@ -59,7 +59,7 @@ pub(crate) struct ReorderArgs {
 }
 
 impl Args {
-    /// Runs a change that is about one node.
+    /// Runs the change that `kind` builds from the node ID.
     pub(crate) async fn run(
         self,
         kind: fn(u64) -> Kind,
@@ -92,18 +92,18 @@ impl ReorderArgs {
     }
 }
 
-/// Which change.
+/// A change of a chain's membership.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
-    /// The node leaves.
+    /// Removes a member.
     Remove(u64),
-    /// It joins.
+    /// Adds a member.
     Add(u64),
-    /// The chain becomes it alone.
+    /// Makes this node the only member.
     Recover(u64),
-    /// The first gives its place to the second.
+    /// Replaces the first node with the second.
     Move(u64, u64),
-    /// The members stand in this order.
+    /// Puts the members in this order.
     Reorder(Vec<u64>),
 }
 
@@ -118,7 +118,7 @@ impl Kind {
         }
     }
 
-    /// The nodes that it names.
+    /// Returns the nodes on the command line.
     fn nodes(&self) -> Vec<u64> {
         match self {
             Self::Remove(node) | Self::Add(node) | Self::Recover(node) => vec![*node],
@@ -132,7 +132,7 @@ impl Kind {
         match self {
             Self::Remove(node) => Change::RemoveNodeId(*node),
             Self::Add(node) => Change::AddNodeId(*node),
-            // The operator said so, or only asks what would happen.
+            // The operator has confirmed, or this is a dry run.
             Self::Recover(node) => Change::Recover(wire::Recover {
                 node_id: *node,
                 accept_data_loss: true,
@@ -147,7 +147,7 @@ impl Kind {
         }
     }
 
-    /// When it is done; `epoch` is the one that the masters have decided.
+    /// Returns the state in which the change is complete. `epoch` is from the masters' response.
     fn goal(&self, epoch: u64) -> ChainGoal {
         match self {
             Self::Remove(node) => ChainGoal::Removed { node: *node, epoch },
@@ -164,22 +164,22 @@ impl Kind {
     }
 }
 
-/// What scripts get.
+/// The JSON result.
 #[derive(Clone, Debug, Serialize)]
 struct ChangeLine {
     shard: u64,
-    /// The node that joins, leaves or stays; of an order, the tail.
+    /// The last node on the command line.
     node: u64,
     change: &'static str,
     dry_run: bool,
     before: Option<Membership>,
     after: Option<Membership>,
-    /// What a new member copies; at least.
+    /// A lower bound on the size of the shard that a new member copies. Only in a dry run.
     #[serde(skip_serializing_if = "Option::is_none")]
     bytes: Option<u64>,
     effects: Vec<String>,
     config_version: Option<u64>,
-    /// Whether it was waited for.
+    /// True if the command waited until the change was complete.
     in_force: bool,
 }
 
@@ -268,7 +268,7 @@ async fn run(
             .await;
         line.bytes = sizes.get(shard);
         line.effects.push(format!(
-            "{} are copied, or less: what its own log still has is not",
+            "{} to copy, less whatever the node's own log still has",
             format_copy_size(&sizes)
         ));
     }
@@ -327,8 +327,8 @@ fn check_ids_exist(
             Exit::NotFound,
             "not_found",
             what,
-            format!("there is no node {node}"),
-            "`catena node list` names those there are",
+            format!("node {node} does not exist"),
+            "`catena node list` shows the nodes",
         ));
     }
     Ok(())

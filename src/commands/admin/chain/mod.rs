@@ -1,4 +1,4 @@
-//! `catena chain`: looking at chains, and changing them by hand.
+//! `catena chain`: shows chains and changes their membership manually.
 
 mod change;
 
@@ -11,63 +11,66 @@ use crate::cli::Global;
 use crate::cli::exit::{Exit, Failure};
 use crate::cli::output::Output;
 
-/// What can be done with chains.
+/// Subcommands of `catena chain`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// One line a chain
-    #[command(after_help = "Example:\n  catena chain list --output json")]
+    /// List all chains
+    #[command(after_help = "Examples:\n  catena chain list\n  catena chain list --output json")]
     List,
-    /// One chain, member by member
-    #[command(after_help = "Example:\n  catena chain show 1")]
+    /// Show a chain and the log positions of its members
+    #[command(after_help = "Examples:\n  catena chain show 1")]
     Show {
-        /// The shard that the chain replicates
+        /// ID of the chain's shard
         shard: u64,
     },
-    /// Take a node out of a chain; it stays out until it is added again
+    /// Remove a node from a chain; it is not added back automatically
     #[command(after_help = "\
-Refused (status 1) when no member that is in sync would be left. Writes go on; nothing is waited
-out when the node lives.
+Fails with status 1 if no in-sync member would remain. Writes continue, and if the node is up there
+is no wait for its lease to expire.
 
 Examples:
   catena chain remove-member 1 3 --dry-run
-  catena chain remove-member 1 3")]
+  catena chain remove-member 1 3            # remove node 3 from shard 1")]
     RemoveMember(change::Args),
-    /// Bring a node into a chain: it follows as a learner and becomes the tail once it has caught up
+    /// Add a node to a chain
     #[command(after_help = "\
+The node catches up as a learner, then joins as the tail.
+
 Examples:
   catena chain add-member 1 4 --dry-run
-  catena chain add-member 1 4
+  catena chain add-member 1 4               # add node 4 to shard 1
   catena chain add-member 1 4 --no-wait && catena chain show 1")]
     AddMember(change::Args),
-    /// Give a member's place to a node outside, which joins first
+    /// Replace a member of a chain with another node
     #[command(after_help = "\
-The chain is never shorter than before. The move is given up when the new node cannot come for 10 s.
+The new node joins before the old one leaves, so the chain never gets shorter. The move is abandoned
+if the new node is unable to join for 10 s.
 
 Examples:
   catena chain move 1 3 4 --dry-run
-  catena chain move 1 3 4               node 4 for node 3")]
+  catena chain move 1 3 4                   # in shard 1, replace node 3 with node 4")]
     Move(change::MoveArgs),
-    /// Put a chain's members into another order, head first
+    /// Change the order of a chain's members
     #[command(after_help = "\
-One member after the other leaves and comes back as tail, from its own log.
+One at a time, members leave the chain and rejoin as the tail, catching up from their own logs.
 
-Example:
-  catena chain reorder 1 2 3 1")]
+Examples:
+  catena chain reorder 1 2 3 1              # shard 1: node 2 is head, node 1 is tail")]
     Reorder(change::ReorderArgs),
-    /// Give up what only the other members had: the chain becomes this node alone (data loss)
+    /// Force a chain to restart from a single node (can lose data)
     #[command(after_help = "\
-The way out when every member that was in sync is gone for good, or when a replica is fenced. The
-chain goes on with what this node has; writes that only the others had are lost. If no running node has
-any data of the shard, it starts empty on this node. `catena why chain/SHARD` names the best node.
-Asks first; a script has to pass --yes.
+Use this when every in-sync member is permanently lost, or when a replica is fenced. The chain
+continues with this node's data; writes that only other members had are lost. If no running node has
+any of the shard's data, the shard restarts empty. `catena why chain/SHARD` suggests the best node.
+The command asks for confirmation; scripts must pass --yes.
 
 Examples:
   catena chain recover 1 2 --dry-run
-  catena chain recover 1 2 --yes")]
+  catena chain recover 1 2 --yes            # restart shard 1 from node 2")]
     Recover(change::Args),
 }
 
-/// Runs one command.
+/// Runs a `catena chain` command.
 pub(crate) async fn run(
     command: Command,
     global: &Global,
@@ -118,7 +121,7 @@ fn no_such_chain(what: &str) -> Failure {
         "not_found",
         what,
         "no such chain",
-        "`catena chain list` names those there are",
+        "`catena chain list` shows the chains",
     )
 }
 
@@ -126,7 +129,7 @@ fn member_row(member: &MemberSummary) -> Vec<String> {
     let mut row = vec![member.node.to_string(), member.role.to_string()];
     let yes = |yes: bool| if yes { "yes" } else { "no" }.to_owned();
     match &member.replica {
-        None => row.extend(["?", "-", "-", "-", "-", "?", "it does not answer"].map(String::from)),
+        None => row.extend(["?", "-", "-", "-", "-", "?", "no response"].map(String::from)),
         Some(replica) => row.extend([
             yes(replica.in_sync),
             replica.last_seq.to_string(),
@@ -142,7 +145,7 @@ fn member_row(member: &MemberSummary) -> Vec<String> {
 
 fn learner_row(learner: &LearnerSummary) -> Vec<String> {
     let done = learner.progress.map_or_else(String::new, |fraction| {
-        format!("it has {:.0} % of the data", fraction * 100.0)
+        format!("has {:.0} % of the data", fraction * 100.0)
     });
     let mut row = vec![learner.node.to_string(), "learner".into()];
     row.extend(["no", "-", "-", "-", "-", "no"].map(String::from));

@@ -1,4 +1,4 @@
-//! One change of the masters: what it would mean, whether the operator wants it, and that it is done.
+//! `catena master add`, `remove` and `transfer`: plan, confirm, apply and wait.
 
 use catena_client::admin::MastersGoal;
 use catena_proto::wire;
@@ -11,14 +11,14 @@ use crate::cli::output::{Output, confirm};
 use crate::commands::admin::cluster;
 use crate::commands::admin::progress::Spinner;
 
-/// Which change.
+/// A change of the masters.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
-    /// This master, at this address.
+    /// Adds the master with this ID and address.
     Add(u64, String),
-    /// This one no more.
+    /// Removes this master.
     Remove(u64),
-    /// This one leads, or any other one.
+    /// Transfers leadership to this master, or to any other one.
     Transfer(Option<u64>),
 }
 
@@ -62,7 +62,7 @@ impl Kind {
     }
 }
 
-/// What scripts get.
+/// The JSON result.
 #[derive(Clone, Debug, Serialize)]
 struct ChangeLine {
     change: &'static str,
@@ -71,13 +71,13 @@ struct ChangeLine {
     before: Vec<u64>,
     after: Vec<u64>,
     effects: Vec<String>,
-    /// What was, or would have to be, accepted.
+    /// The risk that the operator accepted, or would have to accept.
     risk: Option<String>,
-    /// Whether it was waited for.
+    /// True if the command waited until the change was complete.
     in_force: bool,
 }
 
-/// Runs one changing command.
+/// Runs one change.
 pub(crate) async fn run(
     kind: Kind,
     flags: ChangeFlags,
@@ -137,7 +137,7 @@ fn show(line: &ChangeLine, output: &mut Output) -> Result<(), Failure> {
     let verb = match (line.dry_run, line.in_force) {
         (true, _) => "would be",
         (false, true) => "are",
-        (false, false) => "are about to be",
+        (false, false) => "will be",
     };
     let (before, after) = (ids(&line.before), ids(&line.after));
     output.line(format!("the masters {verb} {after} (before: {before})").as_bytes())?;

@@ -1,4 +1,4 @@
-//! `catena master`: looking at the masters, and changing them.
+//! `catena master`: shows the masters and changes their Raft membership.
 
 mod change;
 mod thaw;
@@ -13,52 +13,57 @@ use crate::cli::exit::Failure;
 use crate::cli::output::Output;
 use change::Kind;
 
-/// What can be done with masters.
+/// Subcommands of `catena master`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// One line a master: who leads, in which term, and how far each one's state has come
+    /// List the masters with their Raft role, term and applied index
     #[command(after_help = "\
 Examples:
   catena master list
   catena master list --output json | jq 'select(.role == \"leader\").addr'")]
     List,
-    /// Add a master that was started with --join; it follows first, and votes once it has caught up
+    /// Add a master that was started with --join
     #[command(after_help = "\
-Example, with the new master's own machine first:
-  catena serve master --config /etc/catena/master.toml --master-id 4 --join
+The new master catches up as a learner, then becomes a voter.
+
+Examples:
+  catena serve master --config /etc/catena/master.toml --master-id 4 --join   # on the new machine
   catena master add 4 10.0.0.4:7501")]
     Add {
-        /// The number that it was started with
+        /// The --master-id of the new master
         master: u64,
-        /// Where it is reached, HOST:PORT
+        /// HOST:PORT at which the other masters reach it
         #[arg(value_parser = crate::cli::arguments::address)]
         addr: String,
         #[command(flatten)]
         flags: ChangeFlags,
     },
-    /// Take a master out for good; a dead one too
+    /// Permanently remove a master, whether it is up or down
     #[command(after_help = "\
+Afterwards, stop the master and delete its data directory.
+
 Examples:
   catena master remove 2 --dry-run
-  catena master remove 2            then stop it, and delete its folder")]
+  catena master remove 2")]
     Remove {
-        /// The master's number
+        /// Master ID
         master: u64,
         #[command(flatten)]
         flags: ChangeFlags,
     },
-    /// Let another master lead
+    /// Transfer Raft leadership to another master
+    #[command(after_help = "Examples:\n  catena master transfer\n  catena master transfer 2")]
     Transfer {
-        /// The master's number [default: any other one]
+        /// ID of the new leader [default: any other master]
         master: Option<u64>,
         #[command(flatten)]
         flags: ChangeFlags,
     },
-    /// Let masters that were restored from a backup go on without the nodes that they wait for
+    /// Let restored masters proceed without the nodes that have not reported (can lose data)
     Thaw(thaw::Args),
 }
 
-/// Runs one command.
+/// Runs a `catena master` command.
 pub(crate) async fn run(
     command: Command,
     global: &Global,

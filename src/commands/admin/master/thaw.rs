@@ -1,4 +1,4 @@
-//! `catena master thaw`: restored masters go on without the nodes that stay away.
+//! `catena master thaw`: lets restored masters proceed without reports from all nodes.
 
 use serde::Serialize;
 
@@ -10,27 +10,27 @@ use crate::commands::admin::cluster;
 /// Arguments of `catena master thaw`.
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "\
-Masters that were restored from a backup change nothing before every member of every chain has told
-what it holds. Start all nodes first. Whoever never comes back may have been the only one that had
-the newest writes of its chains: what only it held is lost with it.
+After a restore from a backup, the masters make no changes until every member of every chain has
+reported its state. Start all nodes first, and thaw only if some will never return. Writes that only a
+missing node had are lost.
 
 Examples:
-  catena master thaw --dry-run     who is waited for
+  catena master thaw --dry-run              # list the missing nodes
   catena master thaw")]
 pub(crate) struct Args {
-    /// Say who is waited for, and change nothing
+    /// Show which nodes have not reported, without changing anything
     #[arg(long)]
     dry_run: bool,
-    /// Do not ask
+    /// Do not ask for confirmation
     #[arg(long)]
     yes: bool,
 }
 
-/// What scripts get.
+/// The JSON result.
 #[derive(Clone, Debug, Serialize)]
 struct ThawLine {
     dry_run: bool,
-    /// One sentence a chain that is waited for.
+    /// One message per chain that has a missing report.
     waits_for: Vec<String>,
 }
 
@@ -38,23 +38,25 @@ struct ThawLine {
 pub(crate) async fn run(args: Args, global: &Global, output: &mut Output) -> Result<(), Failure> {
     let what = "master thaw";
     let masters = cluster::masters(global).await?;
-    let ask = async |dry_run| {
-        let asked = masters.thaw(dry_run, global.timeout).await;
-        asked.map_err(|error| Failure::write(what, &error))
+    let send = async |dry_run| {
+        let response = masters.thaw(dry_run, global.timeout).await;
+        response.map_err(|error| Failure::write(what, &error))
     };
     let line = ThawLine {
         dry_run: args.dry_run,
-        waits_for: ask(true).await?,
+        waits_for: send(true).await?,
     };
     if !args.dry_run {
         if !args.yes {
-            let mut text = "writes that only a missing node has are lost if it is.\n".to_owned();
+            let mut text =
+                "writes that only a missing node has will be lost if it does not return.\n"
+                    .to_owned();
             for why in &line.waits_for {
                 text += &format!("  {why}\n");
             }
             confirm(what, &text)?;
         }
-        ask(false).await?;
+        send(false).await?;
     }
     if output.is_json() {
         return output.json(&line);
@@ -64,7 +66,7 @@ pub(crate) async fn run(args: Args, global: &Global, output: &mut Output) -> Res
     }
     let done: &[u8] = match args.dry_run {
         true => b"nothing was changed",
-        false => b"the masters go on with what they know",
+        false => b"the masters are proceeding without the missing reports",
     };
     output.line(done)?;
     Ok(())

@@ -1,4 +1,4 @@
-//! Emptying a node, taking that back, and forgetting it.
+//! `catena node drain`, `undrain`, `decommission` and `forget`: plan, apply and wait.
 
 use std::io::IsTerminal;
 
@@ -13,33 +13,33 @@ use crate::cli::output::{Output, note};
 use crate::commands::admin::cluster;
 use crate::commands::admin::progress::{Spinner, format_copy_size};
 
-/// Arguments of the changing commands.
+/// Arguments of the commands that change a node.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct Args {
-    /// The node's id
+    /// Node ID
     node: u64,
     #[command(flatten)]
     flags: ChangeFlags,
 }
 
-/// What scripts get.
+/// The JSON result.
 #[derive(Clone, Debug, Serialize)]
 struct ChangeLine {
     node: u64,
     change: &'static str,
     dry_run: bool,
     chains: Vec<ChainChange>,
-    /// Of all chains that another node copies; at least.
+    /// A lower bound on the total size of the shards that are copied. Measured only in a dry run.
     bytes: u64,
     effects: Vec<String>,
-    /// Why it cannot finish as things are.
+    /// The reasons why the change cannot complete in the current cluster.
     blockers: Vec<String>,
     config_version: Option<u64>,
-    /// Whether it was waited for.
+    /// True if the command waited until the change was complete.
     done: bool,
 }
 
-/// What becomes of one chain.
+/// The planned change of one chain.
 #[derive(Clone, Debug, Serialize)]
 struct ChainChange {
     shard: u64,
@@ -58,7 +58,7 @@ const fn command_name(change: NodeChange) -> &'static str {
     }
 }
 
-/// Runs one changing command.
+/// Runs one change.
 pub(crate) async fn run(
     change: NodeChange,
     args: Args,
@@ -136,17 +136,17 @@ async fn wait(
     })
 }
 
-/// Nothing is begun that would wait for ever without a command_name.
+/// Returns the error for a change that is not started because the wait would never end.
 fn cannot_finish(what: &str, blockers: &[String]) -> Failure {
     Failure::new(
         Exit::Failed,
         "cannot_finish",
         what,
         format!(
-            "it cannot finish, and nothing was changed: {}",
+            "the change cannot complete, so nothing was changed: {}",
             blockers.join("; ")
         ),
-        "start another node first; --no-wait leaves the wish standing until it can be",
+        "start another node first, or pass --no-wait to leave the change pending until it can complete",
     )
 }
 
@@ -157,7 +157,7 @@ async fn describe(
     plan: wire::ChangeNodeResponse,
     view: &ClusterView,
 ) -> ChangeLine {
-    // Whoever stays has all that is to be copied.
+    // Measure each shard on a member that stays, which has all the data to copy.
     let copied = plan.chains.iter().filter(|chain| {
         let mut after = chain.after_node_ids.iter();
         after.any(|member| !chain.before_node_ids.contains(member))
@@ -174,7 +174,7 @@ async fn describe(
     };
     let mut effects = plan.effects;
     if dry_run && !sources.is_empty() {
-        effects.push(format!("{} are copied", format_copy_size(&sizes)));
+        effects.push(format!("{} to copy", format_copy_size(&sizes)));
     }
     let chains = plan.chains.into_iter().map(|chain| ChainChange {
         shard: chain.shard_id,
@@ -200,9 +200,9 @@ fn show(line: &ChangeLine, output: &mut Output) -> Result<(), Failure> {
         return output.json(line);
     }
     let state = match (line.dry_run, line.done) {
-        (true, _) => "would happen",
+        (true, _) => "dry run",
         (false, true) => "done",
-        (false, false) => "decided; it goes on by itself",
+        (false, false) => "accepted; continues in the background",
     };
     output.line(format!("node {} {}: {state}", line.change, line.node).as_bytes())?;
     let members = |nodes: &[u64]| {
@@ -217,7 +217,7 @@ fn show(line: &ChangeLine, output: &mut Output) -> Result<(), Failure> {
         output.line(format!("  {effect}").as_bytes())?;
     }
     for blocker in &line.blockers {
-        output.line(format!("  it cannot finish: {blocker}").as_bytes())?;
+        output.line(format!("  cannot complete: {blocker}").as_bytes())?;
     }
     if line.dry_run {
         output.line(b"nothing was changed")?;

@@ -33,14 +33,14 @@ pub(super) async fn run(node: u64, global: &Global, output: &mut Output) -> Resu
     let Some(found) = view.nodes.get(&node) else {
         return Err(no_such_node(what));
     };
-    let began = Instant::now();
+    let started = Instant::now();
     let (addr, id) = (&found.info.addr, NodeId::new(node));
     let compacted = async {
         let compaction = catena_client::compact_at(addr, view.cluster, id, global.timeout).await?;
         follow(node, compaction).await
     };
     let last = compacted.await.map_err(|error| failure(what, &error))?;
-    let elapsed = began.elapsed();
+    let elapsed = started.elapsed();
     if output.is_json() {
         return output.json(&CompactLine {
             node,
@@ -58,7 +58,7 @@ pub(super) async fn run(node: u64, global: &Global, output: &mut Output) -> Resu
     output.line(line.as_bytes())
 }
 
-/// Shows a bar on a terminal, and a line for each tenth elsewhere. Returns the last status.
+/// Shows a progress bar on a terminal, or else a line per 10 %. Returns the last status.
 async fn follow(node: u64, mut compaction: Compaction) -> Result<CompactionStatus, Error> {
     let bar = ProgressBar::new(100).with_finish(indicatif::ProgressFinish::AndClear);
     if let Ok(style) = ProgressStyle::with_template("{elapsed} {bar:30} {wide_msg}") {
@@ -88,7 +88,7 @@ fn failure(what: String, error: &Error) -> Failure {
         Cause::Interrupted(_) => {
             "finished steps are kept; run the command again when the node is up"
         }
-        Cause::Overloaded(_) => "wait until that compaction has ended",
+        Cause::Overloaded(_) => "wait for the running compaction to finish",
         Cause::ReadOnly(_) => {
             "free space on the node's disk or delete keys, then run the command again"
         }

@@ -13,55 +13,59 @@ use crate::cli::Global;
 use crate::cli::exit::{Exit, Failure};
 use crate::cli::output::Output;
 
-/// What can be done with nodes.
+/// Subcommands of `catena node`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// One line a node
-    #[command(after_help = "Example:\n  catena node list --output json")]
+    /// List all nodes
+    #[command(after_help = "Examples:\n  catena node list\n  catena node list --output json")]
     List,
-    /// One node, replica by replica
-    #[command(after_help = "Example:\n  catena node show 1")]
+    /// Show a node and the log positions of its replicas
+    #[command(after_help = "Examples:\n  catena node show 1")]
     Show {
-        /// The node's id
+        /// Node ID
         node: u64,
     },
-    /// Empty a node: others take its places, one after the other, and it joins no chain until it is undrained
+    /// Move all replicas off a node, and keep it empty until it is undrained
     #[command(after_help = "\
-No chain is shorter than wanted meanwhile. Refused (status 1) when nobody can take its place; with
---no-wait the wish stands all the same, and goes on when somebody can.
+Replicas move one at a time, and no chain falls below its desired length. Fails with status 1 if no
+other node can take a replica; with --no-wait, the drain stays pending until one can.
 
 Examples:
   catena node drain 3 --dry-run
   catena node drain 3
-  catena why drain/3")]
+  catena why drain/3                        # explain a drain that does not finish")]
     Drain(change::Args),
-    /// Take a drain or a decommission back: the node gets its share of the chains again
-    #[command(after_help = "Example:\n  catena node undrain 3")]
+    /// Cancel a drain or decommission, and move the node's share of replicas back
+    #[command(after_help = "Examples:\n  catena node undrain 3")]
     Undrain(change::Args),
-    /// Empty a node for good; stop its process after that, and forget it
+    /// Move all replicas off a node that is being retired
     #[command(after_help = "\
-Example:
+Afterwards, stop the node and forget it.
+
+Examples:
   catena node decommission 3 && systemctl stop catena-node && catena node forget 3")]
     Decommission(change::Args),
-    /// Remove the name of a node that is gone and in no chain; if it comes back, it registers anew
-    #[command(after_help = "Example:\n  catena node forget 3")]
+    /// Remove a stopped node that is in no chain from the cluster
+    #[command(
+        after_help = "If the node starts again, it registers again.\n\nExamples:\n  catena node forget 3"
+    )]
     Forget(change::Args),
-    /// Compact a node's state now, to free the space of deleted and overwritten keys
+    /// Compact a node's storage now, to reclaim the space of deleted and overwritten keys
     #[command(after_help = "\
-Nodes also compact by themselves. Reads and writes go on meanwhile, and no master is needed.
---timeout limits only the wait for the start. Ctrl-C stops the compaction; finished steps are kept.
+Nodes also compact automatically. Reads and writes continue during a compaction, and it needs no
+master. --timeout limits only the wait for it to start. Ctrl-C stops it and keeps the finished steps.
 
 Examples:
   catena node compact 3
   catena node compact 3 --output json
   for node in 1 2 3; do catena node compact $node; done")]
     Compact {
-        /// The node's id
+        /// Node ID
         node: u64,
     },
 }
 
-/// Runs one command.
+/// Runs a `catena node` command.
 pub(crate) async fn run(
     command: Command,
     global: &Global,
@@ -107,7 +111,7 @@ async fn show(node: u64, global: &Global, output: &mut Output) -> Result<(), Fai
 }
 
 fn no_such_node(what: String) -> Failure {
-    let help = "`catena node list` names those there are";
+    let help = "`catena node list` shows the nodes";
     Failure::new(Exit::NotFound, "not_found", what, "no such node", help)
 }
 

@@ -1,4 +1,4 @@
-//! A roll-out as people and scripts see it.
+//! The output of the `catena rollout` commands, as JSON or text.
 
 use catena_client::admin::Progress;
 use catena_proto::settings::Settings;
@@ -10,17 +10,18 @@ use crate::cli::output::Output;
 use crate::commands::admin::settings::{SettingChange, decode_settings};
 use crate::commands::admin::timestamp::rfc3339;
 
-/// One roll-out.
+/// The state of one rollout.
 #[derive(Debug, Serialize)]
 pub(crate) struct RolloutLine {
-    /// `planned`, `running`, `holding`, `paused`, `done`, `rolled-back`, `aborted`; `none` if there never was one.
+    /// `planned`, `running`, `holding`, `paused`, `done`, `rolled-back` or `aborted`; `none` if
+    /// there has been no rollout.
     state: String,
     version: u64,
     changes: Vec<SettingChange>,
-    /// Waves that have begun, and all of them.
+    /// The number of waves that have started.
     wave: u32,
     waves: u32,
-    /// Who acts by the new settings; after the end, who did so before it.
+    /// The nodes that use the new settings, or used them when the rollout ended.
     nodes: Vec<u64>,
     soaked_ms: u64,
     soak_ms: u64,
@@ -35,7 +36,7 @@ pub(crate) struct RolloutLine {
 }
 
 impl RolloutLine {
-    /// As the masters have it.
+    /// Converts the masters' response.
     pub(crate) fn of(what: &str, rollout: wire::Rollout) -> Result<Self, Failure> {
         let progress = Progress::from(&rollout).message;
         let before = decode_settings(what, rollout.before)?;
@@ -58,7 +59,7 @@ impl RolloutLine {
         })
     }
 
-    /// There never was one.
+    /// Returns the output for a cluster that has had no rollout.
     pub(crate) fn none() -> Self {
         let settings = Settings::default();
         Self {
@@ -67,7 +68,7 @@ impl RolloutLine {
         }
     }
 
-    /// One that is only asked about, or would change nothing.
+    /// Returns the output for a dry run, or for a change that has no effect.
     pub(crate) fn planned(before: &Settings, after: &Settings) -> Self {
         Self {
             state: "planned".to_owned(),
@@ -91,7 +92,7 @@ impl RolloutLine {
         self.ended_at.is_some()
     }
 
-    /// Settings that went back are no success.
+    /// Fails if the rollout was rolled back or aborted.
     pub(crate) fn check(&self, what: &str) -> Result<(), Failure> {
         let code = match self.state.as_str() {
             "rolled-back" => "rolled_back",
@@ -102,8 +103,8 @@ impl RolloutLine {
             Exit::Failed,
             code,
             what,
-            format!("every node has the old values again: {}", self.why),
-            "`catena events` has the whole story",
+            format!("all nodes are back on the previous settings: {}", self.why),
+            "`catena events` shows the details",
         ))
     }
 
@@ -115,9 +116,9 @@ impl RolloutLine {
             output.line(change.text().as_bytes())?;
         }
         let text = match (self.state.as_str(), self.has_ended()) {
-            ("none", _) => "no settings were rolled out yet".to_owned(),
+            ("none", _) => "there has been no rollout".to_owned(),
             ("planned", _) if self.changes.is_empty() => {
-                "nothing to change: these are the values in force".to_owned()
+                "nothing to change: the settings already have these values".to_owned()
             }
             ("planned", _) => "nothing was changed".to_owned(),
             (state, true) => format!("settings {}: {state}: {}", self.version, self.why),

@@ -1,4 +1,4 @@
-//! `catena rollout`: settings on their way through the cluster, wave after wave.
+//! `catena rollout`: starts, shows and controls staged rollouts of settings.
 
 mod line;
 
@@ -16,31 +16,35 @@ use crate::cli::change_flags::wait_with_timeout;
 use crate::cli::exit::Failure;
 use crate::cli::output::Output;
 
-/// What can be done with roll-outs.
+/// Subcommands of `catena rollout`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Give settings other values, wave after wave, and stay until all nodes have them
+    /// Roll out new settings in waves, and wait until the rollout ends
     #[command(after_help = "\
-One node gets them first, then more, at last all; each wave has to do well for a while. Nodes that have them are
-compared with those that have not: failed requests, p99 latency, crashes, refusals. If they are worse off, everything
-goes back by itself, and this command ends with status 1. Without enough figures nothing goes on.
+The settings reach one node first, then more, then all; each wave must stay healthy for the soak time.
+Updated nodes are compared with the others on error rate, p99 latency, crashes and refused configs. On
+a regression, the settings are rolled back automatically and the command exits with status 1. The
+rollout does not advance until there are enough measurements.
 
 Examples:
   catena rollout start lease_ms=800 --because 'the new switches drop frames'
   catena rollout start lease_ms=800 --waves 1,10%,50% --soak 30s
   catena rollout start lease_ms=800 --dry-run")]
     Start(StartArgs),
-    /// How far the roll-out is that is under way, or how the last one ended
+    /// Show the current or most recent rollout
     #[command(after_help = "\
 Examples:
   catena rollout status
   catena rollout status --output json | jq -r .why")]
     Status,
-    /// No further node gets the new settings until it is resumed; harmful ones still go back
+    /// Pause the rollout; automatic rollback stays active
+    #[command(after_help = "Examples:\n  catena rollout pause --because 'investigating latency'")]
     Pause(ControlArgs),
-    /// Let it go on
+    /// Resume a paused rollout
+    #[command(after_help = "Examples:\n  catena rollout resume")]
     Resume(ControlArgs),
-    /// Back to the settings that are known to be good, on every node
+    /// Abort the rollout and restore the previous settings on all nodes
+    #[command(after_help = "Examples:\n  catena rollout abort --dry-run\n  catena rollout abort")]
     Abort(ControlArgs),
 }
 
@@ -51,26 +55,27 @@ pub(crate) struct StartArgs {
     change: settings::ChangeArgs,
     #[command(flatten)]
     plan: RolloutPlan,
-    /// Return when it has begun
+    /// Return once the rollout has started
     #[arg(long)]
     no_wait: bool,
-    /// Give up waiting after this time, such as 60s; the roll-out goes on [default: no limit]
-    #[arg(long, value_name = "TIME", value_parser = crate::cli::arguments::duration)]
+    /// Stop waiting after this time, such as 60s, and exit with status 6; the rollout continues
+    /// [default: no limit]
+    #[arg(long, value_name = "DURATION", value_parser = crate::cli::arguments::duration)]
     wait_timeout: Option<Duration>,
 }
 
-/// Arguments of the commands that control a roll-out.
+/// Arguments of `pause`, `resume` and `abort`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct ControlArgs {
-    /// Only say what would be
+    /// Show what would change, without changing anything
     #[arg(long)]
     dry_run: bool,
-    /// Why, for `catena events`
+    /// Reason to record in the event log
     #[arg(long, value_name = "TEXT")]
     because: Option<String>,
 }
 
-/// Runs one command.
+/// Runs a `catena rollout` command.
 pub(crate) async fn run(
     command: Command,
     global: &Global,

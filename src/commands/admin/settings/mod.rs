@@ -1,4 +1,4 @@
-//! `catena settings`: what the cluster's settings are, were, and shall be.
+//! `catena settings`: shows and changes the cluster-wide settings.
 
 mod plan;
 mod value;
@@ -16,24 +16,24 @@ use crate::cli::exit::Failure;
 use crate::cli::output::Output;
 pub(crate) use plan::RolloutPlan;
 
-/// What can be done with settings.
+/// Subcommands of `catena settings`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// The settings in force, with units, bounds and what speaks for less or more
+    /// Show the current settings with their units, defaults and bounds
     #[command(after_help = "\
-Also while every master is dead: then as the nodes have them.
+If no master is reachable, shows the settings that the nodes have.
 
 Examples:
   catena settings get
   catena settings get lease_ms")]
     Get {
-        /// One setting only: its bare value
+        /// Print only the value of this setting [default: all settings]
         name: Option<String>,
     },
-    /// Give settings other values: on one node first, then in waves
+    /// Change settings through a staged rollout
     #[command(after_help = "\
-All values are judged together; one out of its bounds is refused with them (status 1), and nothing changes.
-It returns when the roll-out has begun; `catena rollout start` does the same and stays to show it.
+The values are validated together: if one is out of bounds, the command fails with status 1 and nothing
+changes. The command returns once the rollout has started; `catena rollout start` also waits for it.
 
 Examples:
   catena settings set lease_ms 800
@@ -42,8 +42,8 @@ Examples:
   catena settings set lease_ms=1s link_silence_ms=600 --because 'the new switches drop frames'
   catena settings set log_retained_bytes=4GiB --dry-run")]
     Set(SetArgs),
-    /// Every version of the settings that is kept, newest first
-    #[command(after_help = "Example:\n  catena settings history")]
+    /// List the retained versions of the settings, newest first
+    #[command(after_help = "Examples:\n  catena settings history")]
     History,
 }
 
@@ -52,28 +52,30 @@ Examples:
 pub(crate) struct SetArgs {
     #[command(flatten)]
     change: ChangeArgs,
-    /// On every node now, unproven: for emergencies. Ends a roll-out that is under way
+    /// Apply to all nodes immediately, without waves or rollback, and end any running rollout; for
+    /// emergencies
     #[arg(long, conflicts_with_all = ["soak", "waves"])]
     at_once: bool,
     #[command(flatten)]
     plan: RolloutPlan,
 }
 
-/// Which settings get which values, and why.
+/// Arguments that describe a change of settings.
 #[derive(Debug, clap::Args)]
 pub(crate) struct ChangeArgs {
-    /// NAME VALUE, or any number of NAME=VALUE
+    /// One or more NAME=VALUE pairs, or a single NAME VALUE; a value may have a unit, such as 2s or
+    /// 4GiB
     #[arg(required = true, value_name = "NAME=VALUE")]
     values: Vec<String>,
-    /// Only say what would change
+    /// Show what would change, without changing anything
     #[arg(long)]
     dry_run: bool,
-    /// Why, for `catena events` and `catena settings history`
+    /// Reason to record in the event log and the settings history
     #[arg(long, value_name = "TEXT")]
     because: Option<String>,
 }
 
-/// One setting.
+/// The output for one setting.
 #[derive(Debug, Serialize)]
 struct SettingLine {
     name: &'static str,
@@ -115,7 +117,7 @@ impl SettingLine {
     }
 }
 
-/// A setting that got another value.
+/// The old and new value of a setting.
 #[derive(Debug, Serialize)]
 pub(crate) struct SettingChange {
     name: &'static str,
@@ -140,7 +142,7 @@ impl SettingChange {
     }
 }
 
-/// What a change did, or would do.
+/// The JSON result of `settings set`.
 #[derive(Debug, Serialize)]
 struct SetLine {
     dry_run: bool,
@@ -149,7 +151,7 @@ struct SetLine {
     changes: Vec<SettingChange>,
 }
 
-/// One version.
+/// One entry of `settings history`.
 #[derive(Debug, Serialize)]
 struct VersionLine {
     version: u64,
@@ -159,7 +161,7 @@ struct VersionLine {
     cause: String,
 }
 
-/// Runs one command.
+/// Runs a `catena settings` command.
 pub(crate) async fn run(
     command: Command,
     global: &Global,
@@ -176,7 +178,7 @@ async fn get(name: Option<&str>, global: &Global, output: &mut Output) -> Result
     let what = "settings get";
     let only = name.map(|name| value::named(what, name)).transpose()?;
     let view = cluster::poll(global).await?;
-    // A leader knows the newest; without one the nodes go on with what they have.
+    // The leader has the newest settings; without one, show those of the newest config.
     let known = view.leader().and_then(|leader| leader.config.as_ref());
     let config = known.unwrap_or(&view.config);
     let settings = decode_settings(what, config.settings)?;
@@ -199,7 +201,7 @@ async fn get(name: Option<&str>, global: &Global, output: &mut Output) -> Result
 }
 
 impl ChangeArgs {
-    /// As people name it.
+    /// Returns the command and its values, for error messages.
     pub(crate) fn what(&self, command: &str) -> String {
         format!("{command} {}", self.values.join(" "))
     }
@@ -208,7 +210,7 @@ impl ChangeArgs {
         self.dry_run
     }
 
-    /// Asks the masters for it; gives the settings that are known to be good, and the new ones.
+    /// Sends the change to the masters. Returns the last known good settings and the new ones.
     pub(crate) async fn send(
         &self,
         what: &str,
@@ -255,7 +257,7 @@ async fn set(args: SetArgs, global: &Global, output: &mut Output) -> Result<(), 
         return output.json(&line);
     }
     if line.changes.is_empty() {
-        return output.line(b"nothing to change: these are the values in force");
+        return output.line(b"nothing to change: the settings already have these values");
     }
     for change in &line.changes {
         output.line(change.text().as_bytes())?;
@@ -263,11 +265,11 @@ async fn set(args: SetArgs, global: &Global, output: &mut Output) -> Result<(), 
     let last = match (line.dry_run, line.at_once) {
         (true, _) => "nothing was changed".to_owned(),
         (false, true) => format!(
-            "settings {} are sent to every node, and apply on arrival",
+            "settings {} were sent to all nodes and take effect on arrival",
             line.version
         ),
         (false, false) => format!(
-            "settings {} are being rolled out; `catena rollout status` says how far",
+            "settings {} are being rolled out; follow the progress with `catena rollout status`",
             line.version
         ),
     };
@@ -282,7 +284,7 @@ async fn history(global: &Global, output: &mut Output) -> Result<(), Failure> {
     let mut lines = Vec::with_capacity(versions.len());
     for (at, entry) in versions.iter().enumerate() {
         let settings = decode_settings(what, entry.settings)?;
-        // The first version is told by how it differs from the defaults.
+        // The oldest version is compared with the defaults.
         let before = match versions.get(at + 1) {
             Some(older) => decode_settings(what, older.settings)?,
             None => Settings::default(),
@@ -308,7 +310,7 @@ async fn history(global: &Global, output: &mut Output) -> Result<(), Failure> {
     output.table(&headers, rows.collect())
 }
 
-/// Settings as an answer has them.
+/// Decodes the settings in a response.
 pub(crate) fn decode_settings(
     what: &str,
     settings: Option<wire::Settings>,
@@ -316,6 +318,6 @@ pub(crate) fn decode_settings(
     let settings = settings.map(Settings::try_from).transpose();
     settings
         .map_err(|why| why.to_string())
-        .and_then(|settings| settings.ok_or_else(|| "the answer holds no settings".to_owned()))
+        .and_then(|settings| settings.ok_or_else(|| "the response contains no settings".to_owned()))
         .map_err(|why| Failure::read(what, &Error::Failed(Cause::Internal(why))))
 }

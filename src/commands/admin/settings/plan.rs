@@ -4,14 +4,16 @@ use std::time::Duration;
 
 use catena_proto::wire;
 
-/// In which steps settings reach the nodes.
+/// The waves and soak time of a rollout.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct RolloutPlan {
-    /// How many nodes have them after each wave; at last all [default: 1,10%,50%]
+    /// Total nodes updated after each wave, as counts or percentages; a final wave updates the rest
+    /// [default: 1,10%,50%]
     #[arg(long, value_name = "LIST", value_delimiter = ',', value_parser = wave)]
     waves: Vec<wire::RolloutWave>,
-    /// How long each wave has to do well, the last one too [default: 2m, and 10m for the last one]
-    #[arg(long, value_name = "TIME", value_parser = crate::cli::arguments::duration)]
+    /// Time that each wave must stay healthy, including the final one [default: 2m, and 10m for the
+    /// final wave]
+    #[arg(long, value_name = "DURATION", value_parser = crate::cli::arguments::duration)]
     soak: Option<Duration>,
 }
 
@@ -28,7 +30,7 @@ impl RolloutPlan {
     }
 }
 
-/// `3` nodes, or `10%` of them.
+/// Parses a node count such as `3`, or a percentage such as `10%`.
 fn wave(text: &str) -> Result<wire::RolloutWave, String> {
     use wire::rollout_wave::Size;
     let (number, size): (_, fn(u32) -> Size) = match text.strip_suffix('%') {
@@ -39,7 +41,7 @@ fn wave(text: &str) -> Result<wire::RolloutWave, String> {
         Ok(number @ 1..) if !text.ends_with('%') || number <= 100 => Ok(wire::RolloutWave {
             size: Some(size(number)),
         }),
-        _ => Err("a wave is a number of nodes, or a part of them such as 10%".to_owned()),
+        _ => Err("expected a number of nodes, or a percentage such as 10%".to_owned()),
     }
 }
 

@@ -1,33 +1,33 @@
-//! How words of the command line become values of settings.
+//! Parsing of `NAME=VALUE` arguments into settings.
 
 use catena_proto::settings::{SETTINGS, Setting, names};
 
 use crate::cli::exit::{Exit, Failure};
 
-/// A setting and the value that was asked for.
+/// A setting and its requested value.
 pub(crate) type Assignment = (&'static Setting, u64);
 
 const HELP: &str = "write NAME VALUE or NAME=VALUE, such as lease_ms=800, lease_ms=2s or \
                     log_retained_bytes=2GiB";
 
-/// The setting of this name.
+/// Looks up a setting, or fails with status 3.
 pub(crate) fn named(what: &str, name: &str) -> Result<&'static Setting, Failure> {
     Setting::named(name).ok_or_else(|| {
-        let why = format!("there is no setting `{name}`");
+        let why = format!("unknown setting `{name}`");
         let help = format!("the settings are {}", names());
         Failure::new(Exit::NotFound, "not_found", what, why, help)
     })
 }
 
-/// `NAME VALUE`, or any number of `NAME=VALUE`.
+/// Parses a single `NAME VALUE`, or any number of `NAME=VALUE`.
 pub(crate) fn assignments(what: &str, words: &[String]) -> Result<Vec<Assignment>, Failure> {
-    let wrong = |why: String| Failure::usage(what, why, HELP);
+    let usage = |why: String| Failure::usage(what, why, HELP);
     let pairs: Vec<(&str, &str)> = match words {
         [name, value] if !name.contains('=') && !value.contains('=') => vec![(name, value)],
         words => {
-            let pair = |word: &'_ String| word.split_once('=').is_none();
-            if let Some(word) = words.iter().find(|word| pair(word)) {
-                return Err(wrong(format!("`{word}` gives no value to a setting")));
+            let lacks_value = |word: &'_ String| word.split_once('=').is_none();
+            if let Some(word) = words.iter().find(|word| lacks_value(word)) {
+                return Err(usage(format!("`{word}` is not NAME=VALUE")));
             }
             words.iter().filter_map(|w| w.split_once('=')).collect()
         }
@@ -36,10 +36,10 @@ pub(crate) fn assignments(what: &str, words: &[String]) -> Result<Vec<Assignment
     for (name, text) in pairs {
         let setting = named(what, name)?;
         if found.iter().any(|(other, _)| other.name == name) {
-            return Err(wrong(format!("{name} is given two values")));
+            return Err(usage(format!("{name} is given twice")));
         }
         let value = crate::config::schema::setting_value(setting.unit, text)
-            .map_err(|why| wrong(format!("{name}: {why}")))?;
+            .map_err(|why| usage(format!("{name}: {why}")))?;
         found.push((setting, value));
     }
     Ok(found)
@@ -67,7 +67,7 @@ mod tests {
     }
 
     #[test]
-    fn what_makes_no_sense_is_wrong_usage_and_an_unknown_name_is_not_found() {
+    fn malformed_value_is_a_usage_error_and_unknown_name_is_not_found() {
         for line in [
             "lease_ms",
             "lease_ms=",

@@ -156,17 +156,17 @@ impl<R: Read> CsvRows<R> {
             if self.record.as_slice().trim_ascii().is_empty() {
                 continue;
             }
-            let place = || format!("row {} after the header", self.number);
+            let location = || format!("row {} after the header", self.number);
             if self.record == self.header && !self.header_repeats {
                 summary.warnings.push(format!(
                     "{} repeats the header, and is imported as data",
-                    place()
+                    location()
                 ));
                 self.header_repeats = true;
             }
             let row = self
                 .row()
-                .map_err(|why| invalid(format!("{}: {why}", place())));
+                .map_err(|why| invalid(format!("{}: {why}", location())));
             return row.map(Some);
         }
         Ok(None)
@@ -193,7 +193,7 @@ impl<R: Read> CsvRows<R> {
             field.map(|text| Bytes::copy_from_slice(text.as_bytes()))
         };
         let is_set = |text: &&str| !text.trim().is_empty();
-        let ttl = object::ttl(ttl?.filter(is_set), ttl_ms?.filter(is_set))?.and_then(|life| life.0);
+        let ttl = object::ttl(ttl?.filter(is_set), ttl_ms?.filter(is_set))?.and_then(|ttl| ttl.0);
         if ttl == Some(Duration::ZERO) {
             return Err(
                 "`ttl_ms` is 0: leave the field empty for a key that does not expire".into(),

@@ -8,7 +8,7 @@ use catena_input::text::{Lines, invalid};
 
 use super::rows::{Row, Summary};
 use crate::cli::output::JsonBytes;
-use crate::commands::data::dump::{FORMAT, LastLine, RowLine, Tally};
+use crate::commands::data::dump::{FORMAT, RowChecksum, RowLine, Trailer};
 use crate::commands::data::object::{Object, describe};
 
 #[derive(Debug)]
@@ -18,8 +18,8 @@ enum State {
     /// A tool such as `jq` may have reformatted the rows, so they are also summed as `export`
     /// writes them.
     Export {
-        as_written: Tally,
-        canonical: Tally,
+        as_written: RowChecksum,
+        canonical: RowChecksum,
     },
     ExportEnded,
 }
@@ -66,7 +66,9 @@ impl State {
             _ => describe(&why),
         })?;
         match self {
-            Self::ExportEnded => return Err("it follows the last line of the export".into()),
+            Self::ExportEnded => {
+                return Err("unexpected data after the export's checksum line".into());
+            }
             Self::Start if object.has("catena_export") => {
                 let format = object.integer::<u32>("catena_export")?.unwrap_or_default();
                 if format != FORMAT {
@@ -80,8 +82,8 @@ impl State {
                         .ok_or("`cluster_id` is missing")?,
                 );
                 *self = Self::Export {
-                    as_written: Tally::default(),
-                    canonical: Tally::default(),
+                    as_written: RowChecksum::default(),
+                    canonical: RowChecksum::default(),
                 };
                 return Ok(None);
             }
@@ -89,8 +91,8 @@ impl State {
                 as_written,
                 canonical,
             } if object.has("crc32") && !object.has("key") => {
-                let last: LastLine = serde_json::from_str(line).map_err(|why| describe(&why))?;
-                if last != as_written.last_line() && last != canonical.last_line() {
+                let last: Trailer = serde_json::from_str(line).map_err(|why| describe(&why))?;
+                if last != as_written.trailer() && last != canonical.trailer() {
                     return Err(
                         "the checksum does not match: the export was changed or is corrupt; \
                                 to import edited rows, remove its first and last line"
@@ -122,7 +124,9 @@ impl State {
                 .map(Some);
             }
             Self::Start | Self::Plain if object.has("crc32") && !object.has("key") => {
-                return Err("it ends an export whose first line is missing".into());
+                return Err(
+                    "found an export's checksum line, but its header line is missing".into(),
+                );
             }
             Self::Start | Self::Plain => *self = Self::Plain,
         }
@@ -140,13 +144,15 @@ fn row(mut object: Object) -> Result<Row, String> {
         .text("op")?
         .is_some_and(|op| !op.eq_ignore_ascii_case("put"))
     {
-        return Err("an import only puts; `catena batch` takes other values of `op`".into());
+        return Err(
+            "import supports only puts; use `catena batch` for other values of `op`".into(),
+        );
     }
     let (key, value) = (
         object.required_bytes("key")?,
         object.required_bytes("value")?,
     );
-    let ttl = object.ttl()?.and_then(|life| life.0);
+    let ttl = object.ttl()?.and_then(|ttl| ttl.0);
     Row::new(key, value, ttl.map(at_least_1_ms))
 }
 

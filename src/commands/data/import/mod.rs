@@ -36,32 +36,33 @@ const FORMATS_HELP: &str = "nothing was written; use a complete `catena export`,
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 The format is detected from the content:
-  a file of `catena export`   its checksum is verified
-  JSON lines                  {\"key\":\"a\",\"value\":\"1\"}, as `catena scan --output json` prints them
-  CSV                         a header with `key` and `value`, separated by commas, semicolons or tabs
-A row may have `ttl` (30s) or `ttl_ms`, which counts from the import. The last row of a key wins.
+  export       a file from `catena export`; its checksum is verified
+  JSON lines   {\"key\":\"a\",\"value\":\"1\"}, as printed by `catena scan --output json`
+  CSV          a header with `key` and `value`, separated by commas, semicolons or tabs
 
-The whole input is checked before anything is written; input from a pipe is kept in $TMPDIR for that.
-Existing keys are overwritten and other keys stay. Exit status 6 means that a part may have been
-written: run the import again.
+A row may have a `ttl` (such as 30s) or `ttl_ms`, counted from the time of the import. If a key occurs
+twice, the last row wins. Existing keys are overwritten, and other keys are kept.
+
+The whole input is validated before anything is written; piped input is buffered in $TMPDIR. Exit
+status 6 means that some rows may have been written: run the import again.
 
 Examples:
   catena import /srv/backup/users.jsonl --dry-run
   catena import users.csv
   catena export - --endpoints old:7401 | catena import - --endpoints new:7401")]
 pub(crate) struct Args {
-    /// The file; `-` is stdin
+    /// Input file, or `-` for stdin
     #[arg(value_parser = arguments::path(), default_value = "-")]
     file: PathBuf,
-    /// Only check the input and count its rows
+    /// Validate the input and count its rows, without writing
     #[arg(long)]
     dry_run: bool,
 }
 
 #[derive(Serialize)]
-struct DoneLine {
+struct ResultLine {
     rows: u64,
-    /// Only an export has one.
+    /// Present only if the input is an export.
     #[serde(skip_serializing_if = "Option::is_none")]
     from_cluster_id: Option<String>,
     dry_run: bool,
@@ -118,7 +119,7 @@ fn unreadable(what: &str, why: &io::Error) -> Failure {
         io::ErrorKind::InvalidData => {
             Failure::new(Exit::Failed, "damaged", what, why.to_string(), FORMATS_HELP)
         }
-        _ => Failure::local(what, why, "name a readable file, or - for stdin"),
+        _ => Failure::local(what, why, "pass a readable file, or - for stdin"),
     }
 }
 
@@ -138,18 +139,18 @@ pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Res
         write_all(file, rows, &what, global).await?;
     }
     if output.is_json() {
-        return output.json(&DoneLine {
+        return output.json(&ResultLine {
             rows,
             from_cluster_id: summary.cluster_id,
             dry_run: args.dry_run,
         });
     }
-    let said = match args.dry_run {
-        true => "whole; it would bring",
-        false => "brought",
+    let verb = match args.dry_run {
+        true => "input is valid; would import",
+        false => "imported",
     };
-    let origin = summary.cluster_id.map(|id| format!(" of cluster {id}"));
-    output.line(format!("{said} {rows} keys{}", origin.unwrap_or_default()).as_bytes())
+    let origin = summary.cluster_id.map(|id| format!(" from cluster {id}"));
+    output.line(format!("{verb} {rows} keys{}", origin.unwrap_or_default()).as_bytes())
 }
 
 /// Writes input that has been checked.

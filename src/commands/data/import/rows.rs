@@ -11,7 +11,7 @@ use catena_proto::limits::{KEY_BYTES_MAX, TTL_MAX, VALUE_BYTES_MAX};
 use super::csv_rows::CsvRows;
 use super::json_rows::JsonRows;
 
-/// The start of the input, in which the format and the CSV header are looked for.
+/// The length of the input's prefix that is searched for the format and the CSV header.
 const START_BYTES_MAX: u64 = 64 << 10;
 
 /// A row that is within the cluster's limits.
@@ -50,7 +50,7 @@ pub(super) struct Summary {
     pub(super) rows: u64,
     /// The cluster that an export was taken from.
     pub(super) cluster_id: Option<String>,
-    /// The parts of the input that are not imported as they are written; one of each kind.
+    /// Warnings about input that is ignored or altered, at most one of each kind.
     pub(super) warnings: Vec<String>,
 }
 
@@ -119,15 +119,15 @@ mod tests {
     use catena_input::limits::IMPORT;
 
     use super::*;
-    use crate::commands::data::dump::{FORMAT, Tally};
+    use crate::commands::data::dump::{FORMAT, RowChecksum};
 
     const JSON: &str = "{\"key\":\"a\",\"value\":\"1\",\"version\":3}\n\
                         {\"key\":\"b\",\"value\":\"x,\\\"ä\\\"\\r\\n\",\"version\":4,\"ttl_ms\":5000}\n";
 
     fn export() -> String {
-        let mut tally = Tally::default();
-        JSON.lines().for_each(|line| tally.add(line.as_bytes()));
-        let last = serde_json::to_string(&tally.last_line()).expect("JSON");
+        let mut checksum = RowChecksum::default();
+        JSON.lines().for_each(|line| checksum.add(line.as_bytes()));
+        let last = serde_json::to_string(&checksum.trailer()).expect("JSON");
         format!("{{\"catena_export\":{FORMAT},\"cluster_id\":\"c\"}}\n{JSON}{last}\n")
     }
 
@@ -173,23 +173,23 @@ mod tests {
 
     #[test]
     fn a_truncated_or_changed_export_is_refused() {
-        let whole = export().into_bytes();
-        let checksummed = whole
+        let intact = export().into_bytes();
+        let checksummed = intact
             .iter()
             .position(|byte| *byte == b'\n')
             .expect("a header");
-        for at in 0..whole.len() - 1 {
-            assert!(read(&whole[..at]).is_err(), "ends at {at}");
-            assert!(read(&whole[at + 1..]).is_err(), "starts at {at}");
-            let mut changed = whole.clone();
+        for at in 0..intact.len() - 1 {
+            assert!(read(&intact[..at]).is_err(), "ends at {at}");
+            assert!(read(&intact[at + 1..]).is_err(), "starts at {at}");
+            let mut changed = intact.clone();
             changed[at] ^= 1;
             assert!(at < checksummed || read(&changed[..]).is_err(), "byte {at}");
         }
-        assert!(read(&whole.repeat(2)[..]).is_err());
+        assert!(read(&intact.repeat(2)[..]).is_err());
     }
 
     #[test]
-    fn a_refusal_names_the_place_and_the_cause() {
+    fn errors_name_the_location_and_the_cause() {
         for (text, cause) in [
             ("", "empty"),
             ("a,1\n", "header"),

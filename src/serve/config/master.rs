@@ -1,187 +1,123 @@
-//! The start-up config of a master: flag over `CATENA_*` variable over file, as a node's.
+//! Startup configuration of a master.
 //!
-//! What `--bootstrap` brings is no start-up config: it says how a *new* cluster
-//! shall look, and a master whose folder holds a cluster does not look at it.
+//! The options that go with `--bootstrap` describe a *new* cluster. A master whose data directory
+//! already holds a cluster ignores them.
 
-use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use bytes::Bytes;
-use catena_input::{address, quantity};
+use catena_input::quantity;
 use catena_master::raft::Timing;
 use catena_master::runtime::{Bootstrap, StartMode};
 use catena_master::state::bootstrap::even_split_keys;
-use catena_proto::ids::{ClusterId, MasterId};
+use catena_proto::ids::MasterId;
 use catena_proto::limits::MASTERS_MAX;
 
-use super::config::{bad, masters, needed};
-use super::keys::{self, Startup, key, read};
+use super::common::{CommonConfig, CommonFlags, bad_config, expand_path, key, process_id};
 use crate::cli::exit::Failure;
-use crate::config::schema::{self, List, MasterFile};
+use crate::config::schema::{List, MasterFile};
 use crate::config::settings_file;
 
-/// Copies of each shard of a new cluster, unless told otherwise.
+/// The default gRPC port of a master.
+const DEFAULT_PORT: u16 = 7501;
+/// The default number of replicas per shard in a new cluster.
 const REPLICAS_DEFAULT: u32 = 3;
 
-/// Where the daemon's keys come from; each is a flag, a variable and a key of the file.
+/// Arguments of `catena serve master`.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub(crate) struct MasterFlags {
-    /// Read keys from this TOML file; flags and variables win over it
-    #[arg(long, env = "CATENA_CONFIG", value_name = "FILE", value_parser = crate::cli::arguments::path())]
-    pub(crate) config: Option<PathBuf>,
-    /// The cluster that the master belongs to (32 hex digits or a UUID; `uuidgen` makes one for a new cluster)
-    #[arg(long, env = "CATENA_CLUSTER_ID", value_name = "ID", value_parser = schema::cluster_id)]
-    pub(crate) cluster_id: Option<ClusterId>,
-    /// The master's number; in a new cluster its place in --masters, from 1
+    /// Master ID, from 1; in a new cluster, this master's position in --masters (required)
     #[arg(long, env = "CATENA_MASTER_ID", value_name = "N")]
-    pub(crate) master_id: Option<u64>,
-    /// The master's folder
-    #[arg(long, env = "CATENA_DIR", value_name = "DIR")]
-    pub(crate) dir: Option<PathBuf>,
-    /// The gRPC address to listen on [default: 127.0.0.1:7501]
-    #[arg(long, env = "CATENA_LISTEN", value_name = "ADDR", value_parser = address::listen)]
-    pub(crate) listen: Option<SocketAddr>,
-    /// The gRPC address that others reach the master at, HOST:PORT [default: its place in --masters, or --listen]
-    #[arg(long, env = "CATENA_ADVERTISE", value_name = "ADDR", value_parser = address::parse)]
-    pub(crate) advertise: Option<String>,
-    /// The HTTP address for /livez, /readyz and /metrics [default: 127.0.0.1:7502]
-    #[arg(long, env = "CATENA_HTTP", value_name = "ADDR", value_parser = address::listen)]
-    pub(crate) http: Option<SocketAddr>,
-    /// Every master of a new cluster, HOST:PORT,HOST:PORT, in the order of their ids; later only places to look at
-    #[arg(
-        long,
-        env = "CATENA_MASTERS",
-        value_name = "LIST",
-        value_delimiter = ','
-    )]
-    pub(crate) masters: Option<Vec<String>>,
-    /// Where the snapshots of the cluster's state go, such as file:///srv/catena
-    #[arg(long, env = "CATENA_SNAPSHOT_STORE", value_name = "URL")]
-    pub(crate) snapshot_store: Option<String>,
-    /// Raft's election timeout, at least 2.5 round trips between masters; replacing a lost leader takes about 1.5 times as long [default: 500ms]
+    master_id: Option<u64>,
+    #[command(flatten)]
+    pub(crate) common: CommonFlags,
+    /// Raft election timeout, at least 2.5 round trips between masters; replacing a failed leader takes
+    /// about 1.5 times as long [default: 500ms]
     #[arg(long, env = "CATENA_ELECTION_TIMEOUT", value_name = "DURATION", value_parser = quantity::duration)]
-    pub(crate) election_timeout: Option<Duration>,
-    /// Time between the leader's heartbeats, at most a third of the election timeout [default: 30 % of it]
+    election_timeout: Option<Duration>,
+    /// Raft heartbeat interval, at most a third of the election timeout [default: 30 % of the election
+    /// timeout]
     #[arg(long, env = "CATENA_HEARTBEAT_INTERVAL", value_name = "DURATION", value_parser = quantity::duration)]
-    pub(crate) heartbeat_interval: Option<Duration>,
-    /// Make a new cluster when the folder is empty; ignored when it is not
+    heartbeat_interval: Option<Duration>,
+    /// Create a new cluster; ignored unless the data directory is empty
     #[arg(long, conflicts_with_all = ["join", "restore"])]
-    pub(crate) bootstrap: bool,
-    /// Wait to be added to a cluster (`catena master add`) when the folder is empty; ignored when it is not
+    bootstrap: bool,
+    /// Wait to be added with `catena master add`; ignored unless the data directory is empty
     #[arg(long, conflicts_with = "restore")]
-    pub(crate) join: bool,
-    /// Go on from a backup when the folder is empty and every master is lost; ignored when it is not
+    join: bool,
+    /// Restore from this backup after all masters were lost; ignored unless the data directory is empty
     #[arg(long, value_name = "FILE")]
-    pub(crate) restore: Option<PathBuf>,
-    /// Members of each chain of the new cluster [default: 3]
+    restore: Option<PathBuf>,
+    /// With --bootstrap: replicas per shard, 1 to 7 [default: 3]
     #[arg(long, value_name = "N", value_parser = count::<7>)]
-    pub(crate) replicas: Option<u32>,
-    /// Wait for so many nodes before the new cluster's chains are made, and spread them over all [default: as many as a chain has members]
+    replicas: Option<u32>,
+    /// With --bootstrap: wait for this many nodes, 1 to 10000, and spread the chains over them [default:
+    /// the number of replicas]
     #[arg(long, value_name = "N", value_parser = count::<10_000>)]
-    pub(crate) nodes: Option<u32>,
-    /// Shards of the new cluster, cut at evenly spaced hex prefixes [default: 1]
+    nodes: Option<u32>,
+    /// With --bootstrap: number of shards, 1 to 4096, split at evenly spaced hex prefixes [default: 1]
     #[arg(long, value_name = "N", conflicts_with = "split_keys", value_parser = count::<4096>)]
-    pub(crate) shards: Option<u32>,
-    /// Where one shard of the new cluster ends and the next begins
-    #[arg(long, value_name = "A,B,C", value_delimiter = ',')]
-    pub(crate) split_keys: Option<Vec<String>>,
-    /// The new cluster's settings, a TOML file
+    shards: Option<u32>,
+    /// With --bootstrap: comma-separated shard boundaries in ascending order, instead of --shards
+    #[arg(long, value_name = "KEYS", value_delimiter = ',')]
+    split_keys: Option<Vec<String>>,
+    /// With --bootstrap: TOML file with the initial cluster settings
     #[arg(long, value_name = "FILE")]
-    pub(crate) settings: Option<PathBuf>,
+    settings: Option<PathBuf>,
 }
 
-/// The keys in force.
+/// The resolved configuration of a master.
 #[derive(Clone, Debug)]
-pub(crate) struct MasterStart {
-    /// The cluster that the master belongs to.
-    pub(crate) cluster: ClusterId,
-    /// The master.
+pub(crate) struct MasterStartup {
+    pub(crate) common: CommonConfig,
     pub(crate) master: MasterId,
-    /// Its folder.
-    pub(crate) dir: PathBuf,
-    /// Its gRPC address.
-    pub(crate) listen: SocketAddr,
-    /// Where others reach it.
+    /// The address that nodes and other masters dial.
     pub(crate) advertise: String,
-    /// Its HTTP address.
-    pub(crate) http: SocketAddr,
-    /// Every master of a new cluster, in the order of their ids; later only places to look at.
-    pub(crate) masters: Vec<String>,
-    /// Where snapshots go, if anywhere.
-    pub(crate) snapshot_store: Option<String>,
-    /// What an empty folder is for.
+    /// The way to initialize an empty data directory.
     pub(crate) beginning: Option<StartMode>,
-    /// The logging keys, and warnings about the other keys.
-    pub(crate) startup: Startup,
     /// Raft's heartbeat interval and election timeout.
     pub(crate) timing: Timing,
 }
 
-/// Reads the file, if one is named, and puts flags and variables over it.
-pub(crate) fn resolve(flags: MasterFlags) -> Result<MasterStart, Failure> {
-    let text = read(flags.config.as_deref())?;
+/// Reads the `--config` file, if there is one, and merges the flags and variables over it.
+pub(crate) fn resolve(flags: MasterFlags) -> Result<MasterStartup, Failure> {
+    let text = flags.common.read_file()?;
     merge(flags, &text)
 }
 
-fn merge(flags: MasterFlags, file: &str) -> Result<MasterStart, Failure> {
-    let name = flags
-        .config
-        .as_ref()
-        .map_or_else(|| "the config".into(), |p| p.display().to_string());
-    let mut file: MasterFile = schema::start_config(file).map_err(|why| {
-        bad(
-            name,
-            why,
-            "`catena serve master --help` lists the keys; everything else is a cluster setting",
-        )
-    })?;
+fn merge(flags: MasterFlags, file: &str) -> Result<MasterStartup, Failure> {
+    let mut file: MasterFile = flags.common.parse_file(file, "master")?;
     let timing = timing(&flags, &mut file)?;
-    let mut startup = Startup::new(file.log.take(), file.log_format.take())?;
-    let beginning = beginning(flags.clone(), &mut file, &mut startup)?;
-    let id = keys::id("master_id", flags.master_id, file.master_id)?;
-    let masters = list(masters(
-        flags.masters.or(file.masters.map(List::into_items)),
-    )?)?;
-    let listen = keys::listen("listen", flags.listen, file.listen, 7501)?;
-    let file_advertise = file.advertise.filter(|_| flags.advertise.is_none());
-    let advertise = key("advertise", flags.advertise, file_advertise, address::parse)?;
-    let cluster = key(
-        "cluster_id",
-        flags.cluster_id,
-        file.cluster_id,
-        schema::cluster_id,
-    )?;
-    let dir = startup.dir(flags.dir.or(file.dir))?;
+    let mut warnings = Vec::new();
+    let beginning = beginning(flags.clone(), &mut file, &mut warnings)?;
+    let id = process_id("master_id", flags.master_id, file.master_id.take())?;
+    let mut common = CommonConfig::resolve(flags.common, file.take_common(), DEFAULT_PORT)?;
+    common.warnings.append(&mut warnings);
+    check_masters(&common.masters)?;
     // A shared file keeps `bootstrap`, also for a master that has joined or moved since.
-    let begins = matches!(beginning, Some(StartMode::New(_) | StartMode::Restore(_)))
-        && !catena_master::raft::is_used(&dir);
-    let place = place(id, &masters, begins)?;
-    let advertise = match (advertise, place) {
-        (Some(advertise), Some(place)) if begins && advertise != place => {
-            return Err(bad(
+    let is_founding = matches!(beginning, Some(StartMode::New(_) | StartMode::Restore(_)))
+        && !catena_master::raft::is_used(&common.dir);
+    let listed = listed_address(id, &common.masters, is_founding)?;
+    let advertise = match (&common.explicit_advertise, listed) {
+        (Some(advertise), Some(listed)) if is_founding && *advertise != listed => {
+            return Err(bad_config(
                 "advertise",
-                format!("it is {advertise}, and the list of masters has {place} at place {id}"),
-                "make both say the same, or leave advertise away",
+                format!("{advertise} differs from entry {id} of `masters`, which is {listed}"),
+                "make them equal, or omit `advertise`",
             ));
         }
-        // The masters of a new cluster know each other by the list as it is written.
-        (_, Some(place)) if begins => place,
-        (None, Some(place)) => place,
-        (advertise, _) => startup.advertise(advertise, listen, &masters)?,
+        // The masters of a new cluster identify each other by the list exactly as it is written.
+        (_, Some(listed)) if is_founding => listed,
+        (None, Some(listed)) => listed,
+        _ => common.dialable_address()?,
     };
-    Ok(MasterStart {
-        cluster: needed(cluster, "cluster_id")?,
+    Ok(MasterStartup {
+        common,
         master: MasterId::new(id),
-        dir,
-        listen,
         advertise,
-        http: keys::listen("http", flags.http, file.http, 7502)?,
-        masters,
-        snapshot_store: keys::snapshot_store(flags.snapshot_store.or(file.snapshot_store))?,
         beginning,
         timing,
-        startup,
     })
 }
 
@@ -198,7 +134,7 @@ fn count<const MAX: u32>(text: &str) -> Result<u32, String> {
 fn beginning(
     mut flags: MasterFlags,
     file: &mut MasterFile,
-    startup: &mut Startup,
+    warnings: &mut Vec<String>,
 ) -> Result<Option<StartMode>, Failure> {
     if !flags.bootstrap && !flags.join && flags.restore.is_none() {
         let switch = |text: &str| {
@@ -216,7 +152,11 @@ fn beginning(
     if has_layout_flag && !flags.bootstrap {
         let why =
             "--replicas, --nodes, --shards, --split-keys and --settings describe a new cluster";
-        return Err(bad("bootstrap", why, "add --bootstrap, or remove them"));
+        return Err(bad_config(
+            "bootstrap",
+            why,
+            "add --bootstrap, or remove them",
+        ));
     }
     flags.replicas = key("replicas", flags.replicas, file.replicas.take(), count::<7>)?;
     flags.nodes = key("nodes", flags.nodes, file.nodes.take(), count::<10_000>)?;
@@ -224,20 +164,30 @@ fn beginning(
         flags.shards = key("shards", None, file.shards.take(), count::<4096>)?;
         flags.split_keys = file.split_keys.take().map(List::into_items);
         if flags.shards.is_some() && flags.split_keys.is_some() {
-            return Err(bad("shards", "`split_keys` is set too", "keep one of them"));
+            return Err(bad_config(
+                "shards",
+                "`split_keys` is set too",
+                "keep one of them",
+            ));
         }
     }
     match (flags.bootstrap, flags.join, flags.restore.take()) {
         (false, false, None) => Ok(None),
         (true, false, None) => {
-            flags.settings = startup.path("settings", flags.settings.or(file.settings.take()))?;
+            flags.settings = expand_path(
+                "settings",
+                flags.settings.or(file.settings.take()),
+                warnings,
+            )?;
             Ok(Some(StartMode::New(new_cluster(&flags)?)))
         }
         (false, true, None) => Ok(Some(StartMode::Join)),
-        (false, false, backup) => Ok(startup.path("restore", backup)?.map(StartMode::Restore)),
-        _ => Err(bad(
+        (false, false, backup) => {
+            Ok(expand_path("restore", backup, warnings)?.map(StartMode::Restore))
+        }
+        _ => Err(bad_config(
             "bootstrap",
-            "`bootstrap`, `join` and `restore` exclude each other",
+            "`bootstrap`, `join` and `restore` are mutually exclusive",
             "keep one of them",
         )),
     }
@@ -251,41 +201,55 @@ fn timing(flags: &MasterFlags, file: &mut MasterFile) -> Result<Timing, Failure>
         duration("election_timeout", flags.election_timeout, timeout)?,
         duration("heartbeat_interval", flags.heartbeat_interval, interval)?,
     )
-    .map_err(|why| bad(why.key, why.to_string(), HELP))
+    .map_err(|why| bad_config(why.key, why.to_string(), HELP))
 }
 
 const LIST_HELP: &str =
-    "name the masters as HOST:PORT; for a new cluster every one, in the order of their ids";
+    "list the masters as HOST:PORT; a new cluster needs all of them, in order of ID";
 
-fn list(masters: Vec<String>) -> Result<Vec<String>, Failure> {
+fn check_masters(masters: &[String]) -> Result<(), Failure> {
     if masters.is_empty() {
-        return Err(bad("masters", "it is not set", LIST_HELP));
+        return Err(bad_config("masters", "required, but not set", LIST_HELP));
     }
     if masters.len() > MASTERS_MAX {
-        let why = format!("{} are named, {MASTERS_MAX} may be", masters.len());
-        return Err(bad("masters", why, "3 or 5 are usual"));
+        let why = format!(
+            "{} are listed, but the limit is {MASTERS_MAX}",
+            masters.len()
+        );
+        return Err(bad_config("masters", why, "use 3 or 5 masters"));
     }
     for (at, addr) in masters.iter().enumerate() {
         if masters[..at].contains(addr) {
-            return Err(bad("masters", format!("{addr} is named twice"), LIST_HELP));
+            return Err(bad_config(
+                "masters",
+                format!("{addr} is listed twice"),
+                LIST_HELP,
+            ));
         }
     }
-    Ok(masters)
+    Ok(())
 }
 
-/// This master's address in the list. A cluster that begins counts its masters by it; a master that was added later
-/// has no place there, or another one's.
-fn place(id: u64, masters: &[String], begins: bool) -> Result<Option<String>, Failure> {
-    let place = usize::try_from(id).ok().and_then(|id| id.checked_sub(1));
-    let place = place.and_then(|at| masters.get(at)).cloned();
-    if id == 0 || begins && place.is_none() {
-        let why = format!("{id} has no place in a list of {}", masters.len());
-        return Err(bad("master_id", why, LIST_HELP));
+/// Returns entry `id` of the list, counted from 1. A founding master must have one; for a master
+/// that joined later, the entry may be missing or belong to another master.
+fn listed_address(
+    id: u64,
+    masters: &[String],
+    is_founding: bool,
+) -> Result<Option<String>, Failure> {
+    let index = usize::try_from(id).ok().and_then(|id| id.checked_sub(1));
+    let listed = index.and_then(|at| masters.get(at)).cloned();
+    if is_founding && listed.is_none() {
+        let why = format!(
+            "the ID is {id}, but `masters` has only {} entries",
+            masters.len()
+        );
+        return Err(bad_config("master_id", why, LIST_HELP));
     }
-    Ok(place)
+    Ok(listed)
 }
 
-/// How the new cluster shall look.
+/// Returns the bootstrap parameters of a new cluster.
 fn new_cluster(flags: &MasterFlags) -> Result<Bootstrap, Failure> {
     let split_keys = match &flags.split_keys {
         Some(keys) => keys
@@ -295,15 +259,15 @@ fn new_cluster(flags: &MasterFlags) -> Result<Bootstrap, Failure> {
         None => {
             let shards = usize::try_from(flags.shards.unwrap_or(1)).unwrap_or(usize::MAX);
             even_split_keys(shards)
-                .map_err(|why| bad("shards", why.to_string(), "ask for fewer shards"))?
+                .map_err(|why| bad_config("shards", why.to_string(), "use fewer shards"))?
         }
     };
-    let rising = split_keys.windows(2).all(|pair| pair[0] < pair[1]);
-    if !rising || split_keys.iter().any(Bytes::is_empty) {
-        return Err(bad(
+    let ascending = split_keys.windows(2).all(|pair| pair[0] < pair[1]);
+    if !ascending || split_keys.iter().any(Bytes::is_empty) {
+        return Err(bad_config(
             "split_keys",
-            "a key is empty or not above the one before it",
-            "give them in rising order, each once",
+            "a key is empty, repeated or out of order",
+            "list distinct keys in ascending order",
         ));
     }
     let replicas = flags.replicas.unwrap_or(REPLICAS_DEFAULT);
@@ -328,11 +292,11 @@ mod tests {
     "#;
 
     #[test]
-    fn a_master_is_known_by_its_place_in_the_list() {
+    fn advertised_address_defaults_to_the_entry_in_the_list() {
         let start = merge(MasterFlags::default(), FILE).expect("complete");
         assert_eq!(start.master, MasterId::new(2));
         assert_eq!(start.advertise, "m2:2");
-        assert_eq!(start.http.port(), 7502);
+        assert_eq!(start.common.http.port(), 7502);
         assert!(start.beginning.is_none());
         let third = MasterFlags {
             master_id: Some(3),
@@ -342,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn a_place_that_is_not_there_or_another_ones_is_refused() {
+    fn bootstrap_rejects_an_id_or_address_that_does_not_match_the_list() {
         let refused = |change: fn(&mut MasterFlags)| {
             let mut flags = MasterFlags {
                 bootstrap: true,
@@ -355,15 +319,18 @@ mod tests {
         };
         assert_eq!(refused(|f| f.master_id = Some(0)), "master_id");
         assert_eq!(refused(|f| f.master_id = Some(4)), "master_id");
-        assert_eq!(refused(|f| f.advertise = Some("m1:1".into())), "advertise");
         assert_eq!(
-            refused(|f| f.masters = Some(vec!["a:1".into(), "a:1".into()])),
+            refused(|f| f.common.advertise = Some("m1:1".into())),
+            "advertise"
+        );
+        assert_eq!(
+            refused(|f| f.common.masters = Some(vec!["a:1".into(), "a:1".into()])),
             "masters"
         );
     }
 
     #[test]
-    fn a_new_cluster_is_made_only_when_asked_for_and_only_from_a_plan_that_holds() {
+    fn bootstrap_needs_ascending_split_keys() {
         let flags = |split: &[&str]| MasterFlags {
             bootstrap: true,
             split_keys: Some(split.iter().map(ToString::to_string).collect()),
@@ -375,24 +342,29 @@ mod tests {
         };
         assert_eq!((new.split_keys.len(), new.replicas), (2, 3));
         assert_eq!(
-            merge(flags(&["m", "b"]), FILE).expect_err("falling").what,
+            merge(flags(&["m", "b"]), FILE)
+                .expect_err("descending")
+                .what,
             "split_keys"
         );
     }
 
     #[test]
-    fn a_master_that_was_added_later_needs_no_place_in_the_list() {
+    fn joining_master_need_not_be_in_the_list() {
         let flags = |advertise: Option<&str>| MasterFlags {
             join: true,
             master_id: Some(4),
-            advertise: advertise.map(str::to_owned),
+            common: CommonFlags {
+                advertise: advertise.map(str::to_owned),
+                ..CommonFlags::default()
+            },
             ..MasterFlags::default()
         };
         let start = merge(flags(Some("m4:4")), FILE).expect("complete");
         assert_eq!(start.advertise, "m4:4");
         assert!(matches!(start.beginning, Some(StartMode::Join)));
         let mut local = flags(None);
-        local.masters = Some(vec!["127.0.0.1:1".into()]);
+        local.common.masters = Some(vec!["127.0.0.1:1".into()]);
         let start = merge(local, FILE).expect("complete");
         assert_eq!(start.advertise, "127.0.0.1:7000");
     }
@@ -403,13 +375,16 @@ mod tests {
         let start = || {
             let flags = MasterFlags {
                 master_id: Some(4),
-                dir: Some(dir.path().to_owned()),
-                advertise: Some("m4:4".into()),
+                common: CommonFlags {
+                    dir: Some(dir.path().to_owned()),
+                    advertise: Some("m4:4".into()),
+                    ..CommonFlags::default()
+                },
                 ..MasterFlags::default()
             };
             merge(flags, &format!("{FILE}\nbootstrap = true"))
         };
-        assert_eq!(start().expect_err("no place").what, "master_id");
+        assert_eq!(start().expect_err("not listed").what, "master_id");
         std::fs::write(dir.path().join("identity.json"), "").expect("written");
         assert_eq!(start().expect("a used directory").advertise, "m4:4");
     }
@@ -461,7 +436,7 @@ mod tests {
     }
 
     #[test]
-    fn a_nodes_key_is_no_masters_key() {
+    fn node_only_key_is_rejected() {
         let failure = merge(MasterFlags::default(), "engine = 'fjall'").expect_err("unknown");
         assert!(failure.why.contains("engine"), "{}", failure.why);
     }

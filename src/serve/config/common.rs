@@ -1,0 +1,271 @@
+//! The flags and config keys that nodes and masters share, and the helpers that resolve a key.
+
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+
+use catena_input::{address, limits, path, quantity, text};
+use catena_proto::ids::ClusterId;
+use clap::ValueEnum;
+use serde::de::DeserializeOwned;
+
+use crate::cli::arguments;
+use crate::cli::exit::{DaemonExit, Failure};
+use crate::config::schema::{self, CommonKeys, List, Scalar};
+use crate::serve::logging::LogFormat;
+
+/// Flags of both `serve node` and `serve master`.
+#[derive(Clone, Debug, Default, clap::Args)]
+pub(crate) struct CommonFlags {
+    /// TOML file with defaults for the other options
+    #[arg(long, env = "CATENA_CONFIG", value_name = "FILE", value_parser = arguments::path())]
+    pub(crate) config: Option<PathBuf>,
+    /// Cluster ID, as 32 hex digits or a UUID; generate one with `uuidgen` for a new cluster (required)
+    #[arg(long, env = "CATENA_CLUSTER_ID", value_name = "ID", value_parser = schema::cluster_id)]
+    pub(crate) cluster_id: Option<ClusterId>,
+    /// Data directory, used by this process only (required)
+    #[arg(long, env = "CATENA_DIR", value_name = "DIR")]
+    pub(crate) dir: Option<PathBuf>,
+    /// Address to listen on for gRPC [default: 127.0.0.1:7401 for a node, 127.0.0.1:7501 for a master]
+    #[arg(long, env = "CATENA_LISTEN", value_name = "ADDR", value_parser = address::listen)]
+    pub(crate) listen: Option<SocketAddr>,
+    /// HOST:PORT at which clients and peers reach this process; 0.0.0.0 is replaced by the local address
+    /// on the route to the masters [default: a master's own entry in --masters, otherwise --listen]
+    #[arg(long, env = "CATENA_ADVERTISE", value_name = "ADDR", value_parser = address::parse)]
+    pub(crate) advertise: Option<String>,
+    /// Address to listen on for /livez, /readyz and /metrics [default: 127.0.0.1:7402 for a node,
+    /// 127.0.0.1:7502 for a master]
+    #[arg(long, env = "CATENA_HTTP", value_name = "ADDR", value_parser = address::listen)]
+    pub(crate) http: Option<SocketAddr>,
+    /// Comma-separated HOST:PORT addresses of the masters; optional for a node. A new cluster's masters
+    /// need the complete list, in order of ID; afterwards it is used only for discovery
+    #[arg(
+        long,
+        env = "CATENA_MASTERS",
+        value_name = "LIST",
+        value_delimiter = ','
+    )]
+    pub(crate) masters: Option<Vec<String>>,
+    /// Directory or bucket in which the masters publish the cluster config for the nodes: a file://,
+    /// s3://, az:// or gs:// URL [default: none]
+    #[arg(long, env = "CATENA_SNAPSHOT_STORE", value_name = "URL")]
+    pub(crate) snapshot_store: Option<String>,
+    /// Log level, or per-module levels such as info,catena_chainnode=debug [default: info]
+    #[arg(long, env = "CATENA_LOG", value_name = "FILTER")]
+    pub(crate) log: Option<String>,
+    /// Format of the log on stderr [default: text]
+    #[arg(
+        long,
+        env = "CATENA_LOG_FORMAT",
+        value_enum,
+        ignore_case = true,
+        value_name = "FORMAT"
+    )]
+    pub(crate) log_format: Option<LogFormat>,
+    /// Exit when this parent process exits
+    #[arg(long, hide = true, value_name = "PID")]
+    pub(crate) parent_pid: Option<u32>,
+}
+
+impl CommonFlags {
+    /// Reads the `--config` file. Returns an empty string if there is none.
+    pub(super) fn read_file(&self) -> Result<String, Failure> {
+        let Some(file) = &self.config else {
+            return Ok(String::new());
+        };
+        text::read_file(file, limits::CONFIG).map_err(|why| {
+            let help = "pass --config a TOML file in UTF-8";
+            bad_config(format!("reading {}", file.display()), why.to_string(), help)
+        })
+    }
+
+    /// Parses the text of the `--config` file. `role` is `node` or `master`.
+    pub(super) fn parse_file<T: DeserializeOwned>(
+        &self,
+        text: &str,
+        role: &str,
+    ) -> Result<T, Failure> {
+        schema::parse_toml(text).map_err(|why| {
+            let file = self.config.as_deref().unwrap_or(Path::new("the config"));
+            let help = format!(
+                "`catena serve {role} --help` lists the keys; everything else is a cluster setting"
+            );
+            bad_config(file.display().to_string(), why, &help)
+        })
+    }
+}
+
+/// The resolved values of [`CommonFlags`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct CommonConfig {
+    pub(crate) cluster: ClusterId,
+    pub(crate) dir: PathBuf,
+    pub(crate) listen: SocketAddr,
+    /// The `advertise` key, if it is set. The default depends on the role.
+    pub(super) explicit_advertise: Option<String>,
+    pub(crate) http: SocketAddr,
+    pub(crate) masters: Vec<String>,
+    pub(crate) snapshot_store: Option<String>,
+    pub(crate) log_filter: Option<String>,
+    pub(crate) log_format: LogFormat,
+    /// Warnings about the configuration, to be logged once logging has started.
+    pub(crate) warnings: Vec<String>,
+}
+
+impl CommonConfig {
+    /// Merges flags and file. By default gRPC listens on `port`, and HTTP on the next port.
+    pub(super) fn resolve(
+        flags: CommonFlags,
+        file: CommonKeys,
+        port: u16,
+    ) -> Result<Self, Failure> {
+        let parse_format = |text: &str| {
+            LogFormat::from_str(text, true).map_err(|_| format!("`{text}` is not text or json"))
+        };
+        let log_format = key(
+            "log_format",
+            flags.log_format,
+            file.log_format,
+            parse_format,
+        )?;
+        let cluster = key(
+            "cluster_id",
+            flags.cluster_id,
+            file.cluster_id,
+            schema::cluster_id,
+        )?;
+        let file_advertise = file.advertise.filter(|_| flags.advertise.is_none());
+        let mut warnings = Vec::new();
+        Ok(Self {
+            listen: listen("listen", flags.listen, file.listen, port)?,
+            masters: masters(flags.masters.or(file.masters.map(List::into_items)))?,
+            explicit_advertise: key("advertise", flags.advertise, file_advertise, address::parse)?,
+            cluster: required(cluster, "cluster_id")?,
+            dir: required(
+                expand_path("dir", flags.dir.or(file.dir), &mut warnings)?,
+                "dir",
+            )?,
+            http: listen("http", flags.http, file.http, port + 1)?,
+            snapshot_store: snapshot_store(flags.snapshot_store.or(file.snapshot_store))?,
+            log_filter: flags.log.or(file.log),
+            log_format: log_format.unwrap_or_default(),
+            warnings,
+        })
+    }
+
+    /// Returns the address that peers dial: `advertise`, or else `listen`.
+    ///
+    /// A wildcard such as `0.0.0.0` would lead each peer to itself, so it is replaced by the local
+    /// address on the route to the masters.
+    pub(super) fn dialable_address(&mut self) -> Result<String, Failure> {
+        let advertise = self.explicit_advertise.clone();
+        let advertise = advertise.unwrap_or_else(|| self.listen.to_string());
+        let parsed = advertise.parse::<SocketAddr>().ok();
+        let Some(wildcard) = parsed.filter(|address| address.ip().is_unspecified()) else {
+            return Ok(advertise);
+        };
+        let ip = address::local_ip_towards(&self.masters, wildcard.ip()).ok_or_else(|| {
+            bad_config(
+                "advertise",
+                format!(
+                    "peers cannot dial {wildcard}, and no route to a master shows a better address"
+                ),
+                "set `advertise` to the HOST:PORT at which other machines reach this process",
+            )
+        })?;
+        let found = SocketAddr::new(ip, wildcard.port());
+        self.warnings.push(format!(
+            "advertising {found}, the address on the route to the masters, in place of {wildcard}; \
+             set `advertise` to choose another"
+        ));
+        Ok(found.to_string())
+    }
+}
+
+/// Returns the value of a flag or variable, or else that of the file's key `name`. The file's
+/// value is validated in either case.
+pub(super) fn key<T>(
+    name: &str,
+    flag: Option<T>,
+    file: Option<Scalar>,
+    parse: impl FnOnce(&str) -> Result<T, String>,
+) -> Result<Option<T>, Failure> {
+    let file = file.map(|value| parse(&value.to_string())).transpose();
+    let help = format!("fix `{name}` in the --config file");
+    Ok(flag.or(file.map_err(|why| bad_config(name, why, &help))?))
+}
+
+/// Returns the ID of a node or master, which is required and not zero.
+pub(super) fn process_id(
+    name: &str,
+    flag: Option<u64>,
+    file: Option<Scalar>,
+) -> Result<u64, Failure> {
+    match required(key(name, flag, file, quantity::number)?, name)? {
+        0 => Err(bad_config(
+            name,
+            "IDs start at 1",
+            "number the processes 1, 2, 3 and so on",
+        )),
+        id => Ok(id),
+    }
+}
+
+/// Expands `~` and variables in the path of the key `name`.
+pub(super) fn expand_path(
+    name: &str,
+    path: Option<PathBuf>,
+    warnings: &mut Vec<String>,
+) -> Result<Option<PathBuf>, Failure> {
+    let Some(path) = path else { return Ok(None) };
+    let resolved = path::resolve(&path)
+        .map_err(|why| bad_config(name, why, "use a path such as /srv/catena"))?;
+    warnings.extend(resolved.warning.map(|warning| format!("{name}: {warning}")));
+    Ok(Some(resolved.path))
+}
+
+/// Returns the failure for an invalid configuration (status 2).
+pub(super) fn bad_config(what: impl Into<String>, why: impl Into<String>, help: &str) -> Failure {
+    Failure::daemon(DaemonExit::BadConfig, "bad_config", what, why, help)
+}
+
+/// Returns the value of a key that has no default.
+fn required<T>(value: Option<T>, key: &str) -> Result<T, Failure> {
+    value.ok_or_else(|| {
+        let (flag, variable) = (key.replace('_', "-"), key.to_uppercase());
+        let help = format!(
+            "pass --{flag}, set CATENA_{variable}, or add `{key} = …` to the --config file"
+        );
+        bad_config(key, "required, but not set", &help)
+    })
+}
+
+/// Returns an address to listen on; the default is `port` on loopback.
+fn listen(
+    name: &str,
+    flag: Option<SocketAddr>,
+    file: Option<Scalar>,
+    port: u16,
+) -> Result<SocketAddr, Failure> {
+    // An overridden host name need not resolve.
+    let file = file.filter(|_| flag.is_none());
+    let given = key(name, flag, file, address::listen)?;
+    Ok(given.unwrap_or_else(|| SocketAddr::from(([127, 0, 0, 1], port))))
+}
+
+/// Validates and normalizes each master address.
+fn masters(list: Option<Vec<String>>) -> Result<Vec<String>, Failure> {
+    let list = list.unwrap_or_default();
+    let addresses = list.iter().flat_map(|item| address::split_list(item));
+    let help = "write each master as HOST:PORT";
+    addresses
+        .map(|it| address::parse(it).map_err(|why| bad_config(format!("master {it:?}"), why, help)))
+        .collect()
+}
+
+/// Returns the URL of the snapshot store; an empty value means that there is none.
+fn snapshot_store(given: Option<String>) -> Result<Option<String>, Failure> {
+    let given = given.filter(|text| !text.trim().is_empty());
+    let url = given.map(|text| path::store_url(&text)).transpose();
+    let help = "use a directory or a bucket that all processes can reach";
+    url.map_err(|why| bad_config("snapshot_store", why, help))
+}

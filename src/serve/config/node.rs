@@ -1,0 +1,266 @@
+//! Startup configuration of a node.
+
+use catena_chainnode::engine::EngineKind;
+use catena_chainnode::runtime::MEMORY_BUDGET_BYTES_MIN;
+use catena_input::quantity::size;
+use catena_proto::ids::NodeId;
+use catena_proto::limits::ZONE_BYTES_MAX;
+use clap::builder::{PossibleValuesParser, TypedValueParser};
+
+use super::common::{CommonConfig, CommonFlags, bad_config, key, process_id};
+use crate::cli::exit::Failure;
+use crate::config::schema::NodeFile;
+
+/// The default gRPC port of a node.
+const DEFAULT_PORT: u16 = 7401;
+
+/// Parses an engine's name, and lists the names in help and completions.
+pub(crate) fn engine_parser() -> impl TypedValueParser<Value = EngineKind> {
+    PossibleValuesParser::new(EngineKind::ALL.map(EngineKind::as_str))
+        .try_map(|name| name.parse::<EngineKind>())
+}
+
+/// Parses a memory budget, and rejects one below a node's minimum.
+pub(crate) fn memory_budget(text: &str) -> Result<u64, String> {
+    let bytes = size(text)?;
+    if bytes < MEMORY_BUDGET_BYTES_MIN {
+        let min = crate::cli::output::format_bytes(MEMORY_BUDGET_BYTES_MIN);
+        return Err(format!("`{text}` is less than the {min} that a node needs"));
+    }
+    Ok(bytes)
+}
+
+/// Arguments of `catena serve node`.
+#[derive(Clone, Debug, Default, clap::Args)]
+pub(crate) struct NodeFlags {
+    /// Node ID, from 1; unique in the cluster and stable across restarts (required)
+    #[arg(long, env = "CATENA_NODE_ID", value_name = "N")]
+    node_id: Option<u64>,
+    #[command(flatten)]
+    pub(crate) common: CommonFlags,
+    /// Failure domain, such as a rack or availability zone; chains are spread over zones [default: none]
+    #[arg(long, env = "CATENA_ZONE", value_name = "NAME")]
+    zone: Option<String>,
+    /// Storage engine [default: fjall]
+    #[arg(long, env = "CATENA_ENGINE", value_parser = engine_parser(), value_name = "NAME")]
+    engine: Option<EngineKind>,
+    /// Memory for caches, buffers and requests, such as 4GiB [default: a quarter of the machine's or
+    /// cgroup's memory]
+    #[arg(long, env = "CATENA_MEMORY_BUDGET", value_parser = memory_budget, value_name = "SIZE")]
+    memory_budget: Option<u64>,
+    /// Raise the DISK_LOW alarm below this much free space, such as 20GiB; 0 disables it [default: a
+    /// fifth of the disk, at most 2GiB]
+    #[arg(long, env = "CATENA_DISK_WARN", value_parser = size, value_name = "SIZE")]
+    disk_warn: Option<u64>,
+}
+
+/// The resolved configuration of a node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct NodeStartup {
+    pub(crate) common: CommonConfig,
+    pub(crate) node: NodeId,
+    /// The address that clients and peers dial.
+    pub(crate) advertise: String,
+    /// The failure domain; empty if unset.
+    pub(crate) zone: String,
+    pub(crate) engine: EngineKind,
+    /// The memory budget in bytes; `None` for the default.
+    pub(crate) memory_budget: Option<u64>,
+    /// The warning threshold for free disk space in bytes; `None` for the default.
+    pub(crate) disk_warn: Option<u64>,
+}
+
+/// Reads the `--config` file, if there is one, and merges the flags and variables over it.
+pub(crate) fn resolve(flags: NodeFlags) -> Result<NodeStartup, Failure> {
+    let text = flags.common.read_file()?;
+    merge(flags, &text)
+}
+
+fn merge(flags: NodeFlags, file: &str) -> Result<NodeStartup, Failure> {
+    let mut file: NodeFile = flags.common.parse_file(file, "node")?;
+    let engine = key("engine", flags.engine, file.engine.take(), |name| {
+        let engine = name.to_lowercase().parse::<EngineKind>();
+        engine.map_err(|why| why.to_string())
+    })?;
+    let mut common = CommonConfig::resolve(flags.common, file.take_common(), DEFAULT_PORT)?;
+    let node = NodeId::new(process_id("node_id", flags.node_id, file.node_id)?);
+    let zone = flags.zone.or(file.zone.map(|zone| zone.to_string()));
+    let zone = zone.unwrap_or_default();
+    if zone.len() > ZONE_BYTES_MAX {
+        let why = format!("the name is longer than {ZONE_BYTES_MAX} bytes");
+        return Err(bad_config("zone", why, "choose a shorter name"));
+    }
+    if !zone.is_ascii() || zone.trim() != zone {
+        common.warnings.push(format!(
+            "zone {zone:?} has non-ASCII characters or outer spaces; zones are compared byte for byte"
+        ));
+    }
+    // The masters' names may not resolve while they are down, and a restart must work then.
+    let advertise = common.dialable_address().or_else(|no_route| {
+        let stored = catena_chainnode::runtime::stored_address(&common.dir, common.cluster, node);
+        let stored = stored.ok_or(no_route)?;
+        common.warnings.push(format!(
+            "no route to a master: advertising {stored}, as at the last start"
+        ));
+        Ok::<_, Failure>(stored)
+    })?;
+    Ok(NodeStartup {
+        common,
+        node,
+        advertise,
+        zone,
+        engine: engine.unwrap_or_default(),
+        memory_budget: key(
+            "memory_budget",
+            flags.memory_budget,
+            file.memory_budget,
+            memory_budget,
+        )?,
+        disk_warn: key("disk_warn", flags.disk_warn, file.disk_warn, size)?,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use catena_proto::ids::ClusterId;
+
+    use super::*;
+
+    const FILE: &str = r#"
+        cluster_id = "0000000000000000000000000000002a"
+        node_id = 3
+        dir = "/srv/catena"
+        listen = "0.0.0.0:7000"
+        advertise = "node-3:7000"
+        masters = ["m1:1", "m2:2"]
+        engine = "memory"
+    "#;
+
+    #[test]
+    fn flag_overrides_file_and_file_overrides_default() {
+        let flags = NodeFlags {
+            node_id: Some(4),
+            ..NodeFlags::default()
+        };
+        let start = merge(flags, FILE).expect("complete");
+        assert_eq!(start.node, NodeId::new(4));
+        assert_eq!(start.common.cluster, ClusterId::new(42));
+        assert_eq!(start.advertise, "node-3:7000");
+        assert_eq!(start.common.masters, ["m1:1", "m2:2"]);
+        assert_eq!(start.engine, EngineKind::Memory);
+        assert_eq!(start.common.http.port(), 7402);
+    }
+
+    fn with(line: &str) -> Result<NodeStartup, Failure> {
+        let name = line.split(' ').next().expect("a key");
+        let others = FILE.lines().filter(|l| !l.trim().starts_with(name));
+        let file: Vec<&str> = others.chain([line]).collect();
+        merge(NodeFlags::default(), &file.join("\n"))
+    }
+
+    #[test]
+    fn equivalent_spellings_give_the_same_config() {
+        let clean = merge(NodeFlags::default(), FILE).expect("complete");
+        for line in [
+            "cluster_id = '00000000-0000-0000-0000-00000000002A'",
+            "node_id = '3'",
+            "masters = 'm1:1, m2:2'",
+            "masters = ['http://m1:1', 'm2:2']",
+            "http = 'localhost:7402'",
+            "engine = 'Memory'",
+            "snapshot_store = ''",
+        ] {
+            assert_eq!(with(line).expect(line), clean, "{line}");
+        }
+        let store = with("snapshot_store = '/srv/s'").expect("a directory");
+        assert_eq!(
+            store.common.snapshot_store.as_deref(),
+            Some("file:///srv/s")
+        );
+    }
+
+    #[test]
+    fn error_names_the_key_with_an_invalid_value() {
+        let zone = format!("zone = '{}'", "z".repeat(ZONE_BYTES_MAX + 1));
+        for line in [
+            "node_id = 0",
+            "dir = ''",
+            "listen = 7000",
+            "log_format = 'xml'",
+            &zone,
+        ] {
+            let failure = with(line).expect_err(line);
+            assert_eq!(failure.status, 2);
+            assert!(line.starts_with(&failure.what), "{failure:?}");
+        }
+    }
+
+    #[test]
+    fn a_wildcard_is_never_advertised() {
+        let file = FILE.replace("advertise", "# advertise");
+        let with_masters = |masters: &[&str]| {
+            let mut flags = NodeFlags::default();
+            flags.common.masters = Some(masters.iter().map(ToString::to_string).collect());
+            merge(flags, &file)
+                .map(|start| start.advertise)
+                .map_err(|failure| failure.what)
+        };
+        assert_eq!(with_masters(&["127.0.0.1:1"]), Ok("127.0.0.1:7000".into()));
+        assert_eq!(with_masters(&[]), Err("advertise".into()));
+    }
+
+    #[test]
+    fn an_unknown_key_is_named_and_has_status_2() {
+        let failure = merge(NodeFlags::default(), "lease_ms = 5").expect_err("unknown key");
+        assert_eq!(failure.status, 2);
+        assert!(failure.why.contains("lease_ms"), "{}", failure.why);
+    }
+
+    #[test]
+    fn missing_key_error_shows_how_to_set_it() {
+        let failure = merge(NodeFlags::default(), "").expect_err("nothing is set");
+        assert_eq!(failure.status, 2);
+        assert!(
+            failure.help.contains("--cluster-id") && failure.help.contains("CATENA_CLUSTER_ID")
+        );
+    }
+
+    #[test]
+    fn a_memory_budget_is_a_size_or_a_number_of_bytes_and_has_a_minimum() {
+        let budget = |value: &str| {
+            let start = merge(
+                NodeFlags::default(),
+                &format!("{FILE}\nmemory_budget = {value}"),
+            );
+            start
+                .map(|start| start.memory_budget)
+                .map_err(|failure| failure.why)
+        };
+        for value in ["'2GiB'", "'2048 MiB'", "2147483648"] {
+            assert_eq!(budget(value), Ok(Some(2 << 30)));
+        }
+        for (value, cause) in [("512", "less than"), ("'2G'", "GiB"), ("1.5", "1.5GiB")] {
+            let why = budget(value).expect_err("refused");
+            assert!(why.contains(cause), "{why}");
+        }
+    }
+
+    #[test]
+    fn the_disk_warning_threshold_is_a_size() {
+        let with = |value| {
+            merge(
+                NodeFlags::default(),
+                &format!("{FILE}\ndisk_warn = {value}"),
+            )
+        };
+        assert_eq!(with("'20GiB'").expect("valid").disk_warn, Some(20 << 30));
+        assert_eq!(with("0").expect("valid").disk_warn, Some(0));
+        assert_eq!(with("'10%'").expect_err("no size").status, 2);
+    }
+
+    #[test]
+    fn unknown_engine_is_rejected() {
+        let failure = merge(NodeFlags::default(), "engine = 'papyrus'").expect_err("unknown");
+        assert!(failure.why.contains("papyrus"), "{}", failure.why);
+    }
+}
