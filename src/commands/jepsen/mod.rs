@@ -1,4 +1,4 @@
-//! `catena jepsen`: the simulation, live runs, and recorded histories held to their specification.
+//! `catena jepsen`: the commands of the test harness. Built only with the `harness` feature.
 
 mod live;
 mod model;
@@ -33,52 +33,64 @@ pub(crate) struct Args {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Decide whether a history is linearizable
+    /// Check whether a recorded history is linearizable
     #[command(after_help = "\
-Reads our own format (JSON lines), EDN maps, and the log lines that Jepsen prints; the first line tells which.
+Reads Catena's JSON lines, EDN maps, or Jepsen's log lines; the first line decides the format.
 
-Example:
-  catena jepsen check --model catena history.jsonl
+Exit status:
+  0  linearizable
+  1  not linearizable
+  2  usage error, or an empty or malformed history
+  6  undecided, which is not a pass
 
-Exit status: 0 linearizable, 1 not linearizable, 2 an empty or malformed history or wrong usage, 6 undecided, which is no pass.")]
+Examples:
+  catena jepsen check --model catena history.jsonl")]
     Check {
-        /// What the history is held to: register, kv-append, counter, catena, scan or bank
+        /// Model to check the history against: register, kv-append, counter, catena, scan or bank
         #[arg(long, value_name = "MODEL")]
         model: Specification,
-        /// Steps that the search may take before it says `undecided`
+        /// Maximum number of search steps before the result is `undecided`
         #[arg(long, value_name = "N")]
         steps_max: Option<u64>,
-        /// The history; `-` is stdin
+        /// History file, or `-` for stdin
         #[arg(value_parser = crate::cli::arguments::path())]
         file: PathBuf,
     },
-    /// Run the simulation: production replicas under faults, every choice drawn from a seed
+    /// Run the deterministic simulation of the production code under random faults
     #[command(after_help = "\
+Every random choice derives from the seed, so a failure can be replayed exactly.
+
+Exit status:
+  0  every seed passed
+  1  a seed failed
+  2  usage error
+
 Examples:
   catena jepsen sim --seeds 0..10000
   catena jepsen sim --hours 2 --faults crash,partition,empty-disk
   catena jepsen sim --trace 42
-  catena jepsen sim --list-faults
-
-Exit status: 0 only if every seed held, 1 if one did not, 2 wrong usage.")]
+  catena jepsen sim --list-faults")]
     Sim(sim::SimArgs),
-    /// Run a cluster of real processes under load and faults, and judge what its clients saw
+    /// Run real processes under load and faults, and check the clients' history
     Live(live::LiveArgs),
-    /// Measure what masters need for many nodes and chains: real masters, and nodes without data
+    /// Load-test real masters with many simulated nodes and chains
     #[command(alias = "crowd")]
-    Scale(scale::CrowdArgs),
-    /// Search the model of the protocol's rules exhaustively
+    Scale(scale::ScaleArgs),
+    /// Model-check the replication protocol exhaustively
     #[command(after_help = "\
-Examples:
-  catena jepsen model                       every scenario; the longest takes minutes and gigabytes
-  catena jepsen model --scenarios tiny,lease
-  catena jepsen model --mutation no-debt    leave a rule out, and see what breaks
+Exit status:
+  0  every property holds; with --mutation, every mutation was detected
+  1  a property is violated; with --mutation, a mutation went undetected
+  2  usage error
 
-Exit status: 0 if every property holds everywhere (with --mutation: if each was noticed), 1 if not, 2 wrong usage.")]
+Examples:
+  catena jepsen model                       # all scenarios; the largest needs minutes and gigabytes
+  catena jepsen model --scenarios tiny,lease
+  catena jepsen model --mutation no-debt    # disable one rule, and show the counterexample")]
     Model(model::ModelArgs),
 }
 
-/// Runs one command; the verdict is the exit status.
+/// Runs a `catena jepsen` command and returns its verdict as the exit status.
 pub(crate) fn run(args: Args, output: &mut Output) -> Result<ExitCode, Failure> {
     let (model, steps_max, file) = match args.command {
         Command::Sim(args) => return sim::run(args, output),
@@ -100,21 +112,21 @@ pub(crate) fn run(args: Args, output: &mut Output) -> Result<ExitCode, Failure> 
         Failure::usage(
             what.as_str(),
             why.to_string(),
-            "name a readable history of UTF-8 text, or - for stdin",
+            "pass a readable UTF-8 history, or - for stdin",
         )
     })?;
     let report = check::run_file(&text, model, &options).map_err(|why| {
         Failure::usage(
             what.as_str(),
             why.to_string(),
-            "`catena jepsen check --help` names the formats and models",
+            "`catena jepsen check --help` lists the formats and models",
         )
     })?;
     if matches!(&report, CheckResult::Keys(report) if report.keys == 0 && report.steps == 0) {
         return Err(Failure::usage(
             what,
             "the history has no operation that this model checks, so there is nothing to check",
-            "check that the run recorded its events, and that --model fits them",
+            "check that the run recorded its events, and that --model matches them",
         ));
     }
     if output.is_json() {

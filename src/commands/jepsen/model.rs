@@ -1,8 +1,8 @@
-//! `catena jepsen model`: the exhaustive search of the rules, also at the bounds that are too long for every build.
+//! `catena jepsen model`: runs the model checker, including the scenarios that are too slow for CI.
 
 #![allow(
     clippy::disallowed_methods,
-    reason = "it says how long each search took"
+    reason = "reports the duration of each search"
 )]
 
 use std::process::ExitCode;
@@ -16,70 +16,72 @@ use crate::cli::output::Output;
 /// Arguments of `catena jepsen model`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct ModelArgs {
-    /// Search only these scenarios, separated by commas
+    /// Comma-separated scenarios to check [default: all]
     #[arg(long, value_name = "LIST", value_delimiter = ',', value_parser = scenario)]
     scenarios: Vec<Scenario>,
-    /// Leave out this rule, in the scenario that is known to notice; or `all`, one after the other
+    /// Disable this protocol rule, and check the scenario that should detect it; `all` tries each
+    /// rule
     #[arg(long, value_name = "NAME", conflicts_with = "scenarios")]
     mutation: Option<String>,
 }
 
 fn scenario(name: &str) -> Result<Scenario, String> {
     let names = || Scenario::ALL.iter().map(|s| s.name).collect::<Vec<_>>();
-    Scenario::named(name).ok_or_else(|| format!("there are: {}", names().join(", ")))
+    Scenario::named(name).ok_or_else(|| format!("choose one of: {}", names().join(", ")))
 }
 
-/// Searches; the exit status is 0 only if the rules hold everywhere, or every weakened rule was noticed.
+/// Runs the model checker. Exits with 0 only if all properties hold, or all mutations were
+/// detected.
 pub(crate) fn run(args: ModelArgs, output: &mut Output) -> Result<ExitCode, Failure> {
-    let Some(wanted) = args.mutation else {
+    let Some(requested) = args.mutation else {
         let all = match args.scenarios.is_empty() {
             true => Scenario::ALL.to_vec(),
             false => args.scenarios,
         };
-        let mut held = true;
+        let mut all_hold = true;
         for scenario in all {
-            held &= search(scenario, None, output)?.complete;
+            all_hold &= search(scenario, None, output)?.complete;
         }
-        return Ok(status(held));
+        return Ok(status(all_hold));
     };
     let mutations: Vec<Mutation> = Mutation::ALL
         .iter()
         .copied()
-        .filter(|m| wanted == "all" || m.name() == wanted)
+        .filter(|m| requested == "all" || m.name() == requested)
         .collect();
     if mutations.is_empty() {
         let names: Vec<&str> = Mutation::ALL.iter().map(|m| m.name()).collect();
         return Err(Failure::usage(
-            format!("jepsen model --mutation {wanted}"),
-            "no rule is left out by that name",
-            format!("there are: {}", names.join(", ")),
+            format!("jepsen model --mutation {requested}"),
+            "unknown mutation",
+            format!("choose one of: {}", names.join(", ")),
         ));
     }
-    let mut caught = true;
+    let mut all_detected = true;
     for mutation in mutations {
         if let Some(scenario) = Scenario::named(mutation.scenario()) {
-            caught &= search(scenario, Some(mutation), output)?.broken.is_some();
+            all_detected &= search(scenario, Some(mutation), output)?.broken.is_some();
         }
     }
-    Ok(status(caught))
+    Ok(status(all_detected))
 }
 
-fn status(good: bool) -> ExitCode {
-    match good {
+fn status(passed: bool) -> ExitCode {
+    match passed {
         true => ExitCode::SUCCESS,
         false => ExitCode::from(1),
     }
 }
 
-/// One search and its line; below it, how a property broke.
+/// Checks one scenario, and prints a summary line and any counterexample.
 fn search(
     scenario: Scenario,
     mutation: Option<Mutation>,
     output: &mut Output,
 ) -> Result<Report, Failure> {
-    let began = Instant::now();
+    let started = Instant::now();
     let report = check(scenario.bounds, mutation, Limits::default());
-    let seconds = began.elapsed().as_secs_f64();
+    let seconds = started.elapsed().as_secs_f64();
     let (rule, steps) = match &report.broken {
         Some((rule, steps)) => (Some(*rule), format_steps(steps)),
         None => (None, String::new()),
@@ -96,13 +98,14 @@ fn search(
             "seconds": seconds,
         }))?;
     } else {
-        let left_out = mutation.map_or(String::new(), |m| format!(" without {}", m.name()));
+        let mutation_label =
+            mutation.map_or(String::new(), |m| format!(" with mutation {}", m.name()));
         let found = rule.map_or("every property holds".to_owned(), |rule| {
-            format!("broken: {rule}")
+            format!("violated: {rule}")
         });
         output.line(
             format!(
-                "{}{left_out}: {} states, depth {}, {seconds:.1} s: {found}",
+                "{}{mutation_label}: {} states, depth {}, {seconds:.1} s: {found}",
                 scenario.name, report.states, report.depth
             )
             .as_bytes(),

@@ -1,8 +1,8 @@
-//! `catena jepsen sim`: seeds of the simulation, on all cores.
+//! `catena jepsen sim`: runs a range of simulation seeds on all cores.
 
 #![allow(
     clippy::disallowed_methods,
-    reason = "it runs on every core, reads scripts, and may be bounded by time"
+    reason = "runtime: uses threads, reads scripts, and may run for a fixed time"
 )]
 
 use std::num::NonZero;
@@ -22,49 +22,51 @@ use indicatif::{ProgressBar, ProgressStyle};
 use crate::cli::exit::Failure;
 use crate::cli::output::Output;
 
-/// Failures that are shrunk and told in full; the others have their line only. One may take a minute.
-const TOLD_MAX: u64 = 10;
+/// Failures that are shrunk and printed in full, which can take a minute each. Later ones get one
+/// line.
+const DETAILED_FAILURES_MAX: u64 = 10;
 
 /// Arguments of `catena jepsen sim`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct SimArgs {
-    /// Seeds to run, A..B without B
+    /// Range of seeds to run; B is excluded
     #[arg(long, value_name = "A..B", default_value = "0..1000", value_parser = seeds)]
     seeds: Range<u64>,
-    /// Go on through the seeds from A for so many minutes, whatever B is
+    /// Run seeds from A upward for this many minutes, ignoring B
     #[arg(long, value_name = "N", conflicts_with = "hours")]
     minutes: Option<f64>,
-    /// The same in hours
+    /// Run for this many hours, instead of --minutes
     #[arg(long, value_name = "N")]
     hours: Option<f64>,
-    /// Steps of a run before everything is healed
+    /// Steps per run before all faults are healed
     #[arg(long, value_name = "N", default_value_t = 3_000)]
     steps: u64,
-    /// Kinds of faults that a run may have, separated by commas; or `all`, or `none`
+    /// Comma-separated fault kinds, or `all` or `none`
     #[arg(long, value_name = "LIST", default_value = "all")]
     faults: Faults,
-    /// Plant this bug, to see that it is found (builds with the `mutants` feature)
+    /// Enable this deliberate bug, to check that it is detected; needs a build with the `mutants`
+    /// feature
     #[arg(long, value_name = "NAME")]
     mutant: Option<AnyMutant>,
-    /// Let three masters decide about the chain in every run; else each seed decides whether they do
+    /// Use three simulated masters in every run [default: chosen by the seed]
     #[arg(long)]
     masters: bool,
-    /// Let a scripted source of configs, which likes bad moments, decide in every run
+    /// Use an adversarial scripted config source instead of masters in every run
     #[arg(long, conflicts_with = "masters")]
     no_masters: bool,
     /// Stop at the first seed that fails
     #[arg(long)]
     fail_fast: bool,
-    /// List the kinds of faults
+    /// List the fault kinds
     #[arg(long)]
     list_faults: bool,
-    /// List the bugs that can be planted, and the rule that each breaks
+    /// List the mutants
     #[arg(long)]
     list_mutants: bool,
-    /// Tell one seed's messages and events, up to the first broken rule
+    /// Print the messages and events of one seed, up to the first violation
     #[arg(long, value_name = "SEED")]
     trace: Option<u64>,
-    /// Play a script, as a failure prints it: lines that begin with `> `
+    /// Replay a script, as printed by a failure: the lines that start with `> `
     #[arg(long, value_name = "FILE", conflicts_with = "trace", value_parser = crate::cli::arguments::path())]
     script: Option<std::path::PathBuf>,
 }
@@ -84,7 +86,7 @@ impl SimArgs {
         }
     }
 
-    /// How long it goes on, if it is not the seeds that end it.
+    /// Returns the time limit, if there is one.
     fn time(&self) -> Option<Duration> {
         let hours = self.hours.map(|hours| hours * 60.0);
         let minutes = self.minutes.or(hours)?;
@@ -95,19 +97,19 @@ impl SimArgs {
 fn seeds(text: &str) -> Result<Range<u64>, String> {
     let (from, to) = text
         .split_once("..")
-        .ok_or("write a range of seeds as A..B")?;
+        .ok_or("expected a range of seeds, A..B")?;
     let number = |part: &str| {
         part.parse::<u64>()
             .map_err(|why| format!("{part:?}: {why}"))
     };
     let range = number(from)?..number(to)?;
     if range.is_empty() {
-        return Err(format!("{text} holds no seed"));
+        return Err(format!("the range {text} is empty"));
     }
     Ok(range)
 }
 
-/// Runs the seeds; the exit status is 0 only if every one held.
+/// Runs the seeds. Exits with 0 only if all of them pass.
 pub(crate) fn run(args: SimArgs, output: &mut Output) -> Result<ExitCode, Failure> {
     if args.list_mutants || args.list_faults {
         return list(&args, output);
@@ -115,11 +117,11 @@ pub(crate) fn run(args: SimArgs, output: &mut Output) -> Result<ExitCode, Failur
     if let Some(mutant) = args.mutant.filter(|_| !MUTANTS) {
         return Err(Failure::usage(
             format!("jepsen sim --mutant {mutant}"),
-            "this build cannot plant bugs",
+            "this binary was built without the `mutants` feature",
             "cargo run --release --features mutants -- jepsen sim --mutant …",
         ));
     }
-    // A replica's failed assertion is a finding, and told as one.
+    // A failed assertion in a replica is caught and reported as a finding, so silence the panic.
     std::panic::set_hook(Box::new(|_| {}));
     if let Some(file) = &args.script {
         let text = catena_input::text::read_file(file, catena_input::limits::SCRIPT);
@@ -129,25 +131,25 @@ pub(crate) fn run(args: SimArgs, output: &mut Output) -> Result<ExitCode, Failur
         });
         let text = text.map_err(|why| {
             let what = format!("jepsen sim --script {}", file.display());
-            Failure::usage(what, why.to_string(), "name a readable script")
+            Failure::usage(what, why.to_string(), "pass a readable script")
         })?;
-        // What a failure prints is indented.
+        // A failure prints its script indented.
         let text: String = text
             .lines()
             .map(|l| format!("{}\n", l.trim_start()))
             .collect();
-        let told = sim::Trace::from_script(&text).transcript(args.mutant);
-        output.line(told.trim_end().as_bytes())?;
+        let transcript = sim::Trace::from_script(&text).transcript(args.mutant);
+        output.line(transcript.trim_end().as_bytes())?;
         output.flush()?;
         return Ok(ExitCode::SUCCESS);
     }
     if let Some(seed) = args.trace {
-        let told = sim::trace(seed, &args.setup());
-        output.line(told.trim_end().as_bytes())?;
+        let transcript = sim::trace(seed, &args.setup());
+        output.line(transcript.trim_end().as_bytes())?;
         output.flush()?;
         return Ok(ExitCode::SUCCESS);
     }
-    let summary = on_all_cores(&args, output)?;
+    let summary = run_seeds(&args, output)?;
     if output.is_json() {
         output.json(&summary.to_json())?;
     } else {
@@ -187,18 +189,18 @@ fn list(args: &SimArgs, output: &mut Output) -> Result<ExitCode, Failure> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// What a worker says of a seed.
-type Done = Result<Outcome, Box<Finding>>;
+/// The result of one seed.
+type SeedResult = Result<Outcome, Box<Finding>>;
 
-/// Each core takes the next seed; a seed's run does not depend on which one does.
-fn on_all_cores(args: &SimArgs, output: &mut Output) -> Result<Summary, Failure> {
+/// Runs the seeds on one thread per core. A seed's result does not depend on the thread.
+fn run_seeds(args: &SimArgs, output: &mut Output) -> Result<Summary, Failure> {
     let cores = std::thread::available_parallelism().map_or(1, NonZero::get);
     let setup = args.setup();
     let until = args.time().map(|time| Instant::now() + time);
     let bar = bar(args);
-    let (next, told) = (AtomicU64::new(args.seeds.start), AtomicU64::new(0));
+    let (next, failures) = (AtomicU64::new(args.seeds.start), AtomicU64::new(0));
     let stop = AtomicBool::new(false);
-    let work = |done: mpsc::Sender<Done>| {
+    let work = |done: mpsc::Sender<SeedResult>| {
         while !stop.load(Ordering::Relaxed) {
             let seed = next.fetch_add(1, Ordering::Relaxed);
             let over = match until {
@@ -210,7 +212,7 @@ fn on_all_cores(args: &SimArgs, output: &mut Output) -> Result<Summary, Failure>
             }
             let run = sim::simulate(seed, &setup).map_err(|finding| {
                 stop.fetch_or(args.fail_fast, Ordering::Relaxed);
-                match told.fetch_add(1, Ordering::Relaxed) < TOLD_MAX {
+                match failures.fetch_add(1, Ordering::Relaxed) < DETAILED_FAILURES_MAX {
                     true => Box::new(finding.shrunk()),
                     false => finding,
                 }
@@ -237,10 +239,10 @@ fn on_all_cores(args: &SimArgs, output: &mut Output) -> Result<Summary, Failure>
                 Err(finding) => {
                     summary.record_failure();
                     bar.set_message(format!("{} failed", summary.failed));
-                    let in_full = summary.failed <= TOLD_MAX;
-                    printed = bar.suspend(|| tell(&finding, in_full, output));
+                    let in_full = summary.failed <= DETAILED_FAILURES_MAX;
+                    printed = bar.suspend(|| print_finding(&finding, in_full, output));
                     if printed.is_err() {
-                        // Nobody reads any more.
+                        // Stdout is closed.
                         stop.store(true, Ordering::Relaxed);
                         break;
                     }
@@ -270,8 +272,8 @@ fn bar(args: &SimArgs) -> ProgressBar {
     }
 }
 
-/// One line a seed that fails, with the command that repeats it; what was seen stands below it.
-fn tell(finding: &Finding, in_full: bool, output: &mut Output) -> Result<(), Failure> {
+/// Prints a line with the command that repeats a failure and, if `in_full`, its details.
+fn print_finding(finding: &Finding, in_full: bool, output: &mut Output) -> Result<(), Failure> {
     if output.is_json() {
         output.json(&finding.to_json())?;
     } else {

@@ -1,4 +1,4 @@
-//! `catena jepsen live --workload ageing`: sets up a cluster on small disks and ages it.
+//! `catena jepsen live --workload ageing`: runs the ageing workload on a cluster with small disks.
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -25,16 +25,17 @@ const DISK_BYTES_MAX: u64 = 64 << 30;
 const MEMORY_BUDGET_BYTES_DEFAULT: u64 = 512 << 20;
 /// The longest lease and a long link timeout: the load saturates a small machine, and failovers
 /// are not what this workload tests.
-const PATIENT_SETTINGS: &str = "lease_ms = 2000\nlink_silence_ms = 4000\n";
+const LONG_TIMEOUT_SETTINGS: &str = "lease_ms = 2000\nlink_silence_ms = 4000\n";
 
 /// The flags of the ageing workload.
 #[derive(Debug, clap::Args)]
-#[command(next_help_heading = "Options of --workload ageing")]
+#[command(next_help_heading = "Options for --workload ageing")]
 pub(super) struct AgeingArgs {
-    /// Phases to repeat, separated by commas; each runs at least once [default: all]
+    /// Comma-separated phases to repeat; each runs at least once [default: all]
     #[arg(long, value_name = "LIST", value_delimiter = ',', value_parser = phase_parser())]
     phases: Option<Vec<Phase>>,
-    /// Size of each node's disk, which is in memory; the work in a phase grows with it [default: 1GiB]
+    /// Size of each node's in-memory disk, 320MiB to 64GiB; the work per phase grows with it
+    /// [default: 1GiB]
     #[arg(long, value_name = "SIZE", value_parser = disk_size)]
     disk_size: Option<u64>,
     /// Memory budget of each node [default: 512MiB]
@@ -54,7 +55,7 @@ fn disk_size(text: &str) -> Result<u64, String> {
         return Ok(size);
     }
     let (min, max) = (format_bytes(DISK_BYTES_MIN), format_bytes(DISK_BYTES_MAX));
-    Err(format!("a disk has from {min} to {max}"))
+    Err(format!("the disk size must be between {min} and {max}"))
 }
 
 /// Refuses flags that do not apply to the chosen workload.
@@ -85,13 +86,13 @@ pub(super) fn check_flags(args: &LiveArgs) -> Result<(), Failure> {
         Some((flag, _)) => Err(Failure::usage(
             "jepsen live",
             format!("{flag} {why}"),
-            "leave it out, or choose another workload",
+            "omit it, or choose another workload",
         )),
         None => Ok(()),
     }
 }
 
-/// Runs the workload; the verdict is the exit status.
+/// Runs the workload and returns its verdict as the exit status.
 pub(super) async fn run(
     args: &LiveArgs,
     sandbox: &Sandbox,
@@ -120,9 +121,9 @@ pub(super) async fn run(
     };
     mount_disks(&mut cluster, &mut plan)?;
 
-    let settings = format!("log_retained_bytes = {LOG_RETAINED_BYTES}\n{PATIENT_SETTINGS}");
+    let settings = format!("log_retained_bytes = {LOG_RETAINED_BYTES}\n{LONG_TIMEOUT_SETTINGS}");
     let path = layout.settings_file();
-    std::fs::write(&path, settings).map_err(|why| super::cannot_write(&path, &why))?;
+    std::fs::write(&path, settings).map_err(|why| super::write_failed(&path, &why))?;
     let mut description = super::cluster(args, &lab)?;
     if let Some(bootstrap) = &mut description.to_bootstrap {
         bootstrap.settings = true;
@@ -164,6 +165,6 @@ fn mount_disks(cluster: &mut Cluster<'_>, plan: &mut Plan) -> Result<(), Failure
         let help = "run as root, or choose among queue, churn and fill-delete";
         return Err(Failure::usage("--phases", why, help));
     }
-    note(&format!("left out: the phases that fill a disk: {why}\n"));
+    note(&format!("skipping the phases that fill a disk: {why}\n"));
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! `catena jepsen live`: a cluster of real processes under load and faults, then its verdict.
+//! `catena jepsen live`: runs real processes under load and faults, and checks the recorded
+//! history.
 
 mod ageing;
 
@@ -24,76 +25,81 @@ use crate::dev::layout::{BootstrapEntry, ClusterFile, Layout, NodeEntry};
 use crate::dev::{bring_up, commands, randomness, store};
 use crate::serve::engine_parser;
 
-/// Copies of each shard, if there are so many nodes.
+/// Replicas per shard, if there are enough nodes.
 const REPLICAS: u32 = 3;
-/// Two shards, so that chains share nodes: `append`, `bank` and `counter` lie in one, the rest in the other.
+/// Two shards, so that chains share nodes. `append`, `bank` and `counter` use one, the other
+/// workloads the other.
 const SPLIT_KEYS: [&str; 1] = ["m"];
 /// The default of `--history`.
 const HISTORY: &str = "live-history.jsonl";
-/// How long a new cluster may take until it serves.
+/// Time that a new cluster may take to start serving.
 const BRING_UP_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Arguments of `catena jepsen live`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Each process gets a network namespace of its own where the machine allows it (root, and the tools ip, nft, tc);
-else all of them run on loopback, and the faults that this rules out are named and left out.
+Each process gets its own network namespace if the machine allows it (root, and the tools ip, nft and
+tc). Otherwise all run on loopback, and the faults that need namespaces are listed and skipped. Long
+runs check their history incrementally and delete the checked parts.
+
+Exit status:
+  0  every history is linearizable and every other check passed
+  1  a check failed
+  2  usage error
+  6  a check was inconclusive, which is not a pass
 
 Examples:
-  catena jepsen live --seconds 60                           every fault, every workload
-  catena jepsen live --seconds 30 --faults kill,partition --workload register,counter --history h.jsonl
-  catena jepsen live --hours 10 --report night.html         histories are checked as it goes, and old ones removed
-  catena jepsen live --seconds 60 --seed 7 --dir run7       the faults of seed 7; data and logs are kept
-  catena jepsen live --seconds 600 --without masters,store --faults kill,power-cut,rolling-restart
-                                                            static stability: nobody may miss them
-  catena jepsen live --workload ageing --seconds 1200       deletes, expiry and full disks: right contents, and
-                                                            bounded disk use, memory and latency
-  catena jepsen check --model catena h.jsonl                the verdict once more
-
-Exit status: 0 only if every history is linearizable and every promise was kept, 1 if not, 2 wrong usage,
-6 if something could not be decided, which is no pass.")]
+  catena jepsen live --seconds 60                        # all faults, all workloads
+  catena jepsen live --faults kill,partition --workload register,counter --history h.jsonl
+  catena jepsen check --model catena h.jsonl             # check that history again
+  catena jepsen live --hours 10 --report night.html
+  catena jepsen live --seed 7 --dir run7                 # repeat seed 7; keep data and logs
+  catena jepsen live --without masters,store --faults kill,power-cut,rolling-restart   # static stability
+  catena jepsen live --workload ageing --seconds 1200    # deletes, expiry and full disks")]
 pub(crate) struct LiveArgs {
-    /// How long there are faults; healing, reading back and checking come after it [default: 60]
+    /// Length of the fault phase in seconds; healing, final reads and checking follow it [default:
+    /// 60]
     #[arg(long, value_name = "S", value_parser = clap::value_parser!(u64).range(1..=2_592_000))]
     seconds: Option<u64>,
-    /// The same in hours
+    /// Length of the fault phase in hours, instead of --seconds
     #[arg(long, value_name = "H", conflicts_with = "seconds", value_parser = clap::value_parser!(u64).range(1..=720))]
     hours: Option<u64>,
-    /// Kinds of faults, separated by commas; or all, or none [default: all]
+    /// Comma-separated fault kinds, or `all` or `none` [default: all]
     #[arg(long, value_name = "LIST", value_parser = kinds)]
-    faults: Option<Kinds>,
-    /// Parts of the control plane that are gone for the whole run: masters, store, or both
+    faults: Option<FaultKinds>,
+    /// Control plane components to remove for the whole run: `masters`, `store`, or both
     #[arg(long, value_name = "LIST", value_delimiter = ',')]
     without: Vec<Outage>,
-    /// List the faults, what each does, and whether this machine can do it
+    /// List the faults, and whether this machine supports each
     #[arg(long)]
     list_faults: bool,
-    /// What clients do, separated by commas; or ageing, which runs alone [default: all of register, counter, append,
-    /// scan, bank, ttl, watch]
+    /// Comma-separated client workloads, or `ageing`, which runs alone [default: register, counter,
+    /// append, scan, bank, ttl, watch]
     #[arg(long, value_name = "LIST", value_delimiter = ',', value_parser = workload)]
     workload: Option<Vec<WorkloadArg>>,
-    /// Clients for each workload, each with one operation in flight
+    /// Clients per workload, each with one operation in flight
     #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..=200))]
     clients: u64,
-    /// Where the history goes, as JSON lines; docs/reference/history-format.md describes it [default: live-history.jsonl]
+    /// Output file for the history, as JSON lines; see docs/reference/history-format.md [default:
+    /// live-history.jsonl]
     #[arg(long, value_name = "FILE", value_parser = crate::cli::arguments::path())]
     history: Option<PathBuf>,
-    /// Draw the run as an HTML page
+    /// Write an HTML report of the run to this file
     #[arg(long, value_name = "FILE", value_parser = crate::cli::arguments::path())]
     report: Option<PathBuf>,
-    /// The same seed chooses the same faults [default: drawn, and told]
+    /// Seed for the choice of faults [default: random, and printed]
     #[arg(long, value_name = "SEED")]
     seed: Option<u64>,
-    /// Storage nodes; chains have three members, and the rest are spares
+    /// Number of storage nodes; chains have three members, and other nodes are spares
     #[arg(long, value_name = "N", default_value_t = 4, value_parser = clap::value_parser!(u32).range(1..=50))]
     nodes: u32,
-    /// Masters
+    /// Number of masters
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=7))]
     masters: u32,
-    /// What keeps the nodes' states on disk
+    /// Storage engine of the nodes
     #[arg(long, value_parser = engine_parser(), value_name = "NAME", default_value_t)]
     engine: EngineKind,
-    /// Keep the cluster's data and logs in this new folder [default: a temporary one, removed at exit]
+    /// Keep the cluster's data and logs in this new directory [default: a temporary directory]
     #[arg(long, value_name = "DIR", value_parser = crate::cli::arguments::path())]
     dir: Option<PathBuf>,
     #[command(flatten)]
@@ -106,7 +112,7 @@ impl LiveArgs {
         workloads.any(|workload| *workload == WorkloadArg::Ageing)
     }
 
-    /// The workloads whose history is recorded.
+    /// Returns the selected workloads that record a history.
     fn recorded_workloads(&self) -> Vec<Workload> {
         let Some(chosen) = &self.workload else {
             return Workload::ALL.to_vec();
@@ -138,26 +144,26 @@ fn workload(name: &str) -> Result<WorkloadArg, String> {
     recorded.map_err(|why| format!("{why}; or ageing"))
 }
 
-/// The faults asked for.
+/// The value of `--faults`.
 #[derive(Clone, Debug)]
-struct Kinds(Vec<Kind>);
+struct FaultKinds(Vec<Kind>);
 
-fn kinds(list: &str) -> Result<Kinds, String> {
+fn kinds(list: &str) -> Result<FaultKinds, String> {
     match list {
-        "all" => Ok(Kinds(Kind::ALL.to_vec())),
-        "none" => Ok(Kinds(Vec::new())),
+        "all" => Ok(FaultKinds(Kind::ALL.to_vec())),
+        "none" => Ok(FaultKinds(Vec::new())),
         list => list
             .split(',')
             .map(|name| name.trim().parse())
             .collect::<Result<_, _>>()
-            .map(Kinds),
+            .map(FaultKinds),
     }
 }
 
-/// Runs it; the verdict is the exit status.
+/// Runs the test and returns its verdict as the exit status.
 pub(crate) fn run(args: LiveArgs, output: &mut Output) -> Result<ExitCode, Failure> {
     ageing::check_flags(&args)?;
-    // From here on this process may be the second one, inside namespaces that end with it.
+    // This may re-execute the program inside new namespaces, which end when that child exits.
     match testbed::enter().map_err(|why| in_lab(&why))? {
         testbed::Entered::Outside(status) => Ok(ExitCode::from(status)),
         testbed::Entered::Inside(sandbox) if args.list_faults => list_faults(&sandbox, output),
@@ -178,7 +184,7 @@ fn list_faults(sandbox: &Sandbox, output: &mut Output) -> Result<ExitCode, Failu
             let line = serde_json::json!({ "fault": name, "does": does, "missing": missing });
             output.json(&line)?;
         } else {
-            let missing = missing.map_or_else(String::new, |why| format!(" (not here: {why})"));
+            let missing = missing.map_or_else(String::new, |why| format!(" (unavailable: {why})"));
             output.line(format!("{name:<17}{does}{missing}").as_bytes())?;
         }
     }
@@ -189,13 +195,13 @@ fn list_faults(sandbox: &Sandbox, output: &mut Output) -> Result<ExitCode, Failu
 async fn live(args: LiveArgs, sandbox: Sandbox, output: &mut Output) -> Result<ExitCode, Failure> {
     if !sandbox.is_isolated() {
         note(&format!(
-            "everything runs on loopback: {}\n",
+            "running all processes on loopback: {}\n",
             sandbox.fallback_reason()
         ));
     }
     let seed = match args.seed {
         Some(seed) => seed,
-        // Short enough to be typed.
+        // Short enough to retype.
         None => randomness::number()? % 1_000_000,
     };
     if args.is_ageing() {
@@ -203,7 +209,7 @@ async fn live(args: LiveArgs, sandbox: Sandbox, output: &mut Output) -> Result<E
     }
     let layout = Layout::open(args.dir.as_deref())?;
     let members = members(&args);
-    let kinds = possible(&args, &sandbox)?;
+    let kinds = available_faults(&args, &sandbox)?;
     let lab = Testbed::new(&sandbox, &members).await;
     let mut lab = lab.map_err(|why| in_lab(&why))?;
     if kinds.contains(&Kind::Clock) {
@@ -231,12 +237,12 @@ async fn live(args: LiveArgs, sandbox: Sandbox, output: &mut Output) -> Result<E
         replicas: args.replicas(),
         history: args.history.clone().unwrap_or_else(|| HISTORY.into()),
     };
-    let summary = run::run(&tools, &plan, sandbox.stop_requested(), &tell).await;
+    let summary = run::run(&tools, &plan, sandbox.stop_requested(), &print_progress).await;
     let summary = summary.map_err(|why| {
         Failure::local(
-            "the live run",
+            "jepsen live",
             why,
-            "the harness failed, not the cluster: check its files and try again",
+            "the harness failed, not the cluster: check its output files and try again",
         )
     })?;
     for member in members {
@@ -274,7 +280,8 @@ fn dir(layout: &Layout, member: Member) -> PathBuf {
     }
 }
 
-/// A disk that can fail for each node, if any fault asks for it: it lies in memory, and is slower than a real one.
+/// Mounts a faulty disk for each node, but only if a disk fault is selected: these disks use memory
+/// and are slower than real ones.
 fn disks(
     args: &LiveArgs,
     kinds: &[Kind],
@@ -291,7 +298,7 @@ fn disks(
             Failure::local(
                 format!("mounting a disk for node {id}"),
                 why,
-                "leave the faults out whose names begin with disk-",
+                "omit the faults whose names start with disk-",
             )
         })?;
         Ok((Member::Node(id), mounted))
@@ -299,7 +306,7 @@ fn disks(
     nodes.map(mount).collect()
 }
 
-/// The cluster as `catena dev` would describe it, at the lab's addresses.
+/// Describes the cluster in the format of `catena dev`, with the testbed's addresses.
 fn cluster(args: &LiveArgs, lab: &Testbed) -> Result<ClusterFile, Failure> {
     let entry = |member: Member, id: u64| {
         let addresses = lab.address(member);
@@ -321,7 +328,7 @@ fn cluster(args: &LiveArgs, lab: &Testbed) -> Result<ClusterFile, Failure> {
             .collect(),
         to_bootstrap: Some(BootstrapEntry {
             replicas: REPLICAS.min(args.nodes),
-            // The first three: the last one is a spare.
+            // Use only the first three nodes, and leave the others as spares.
             nodes: 0,
             split_keys: SPLIT_KEYS.map(String::from).to_vec(),
             settings: false,
@@ -349,8 +356,8 @@ async fn start(
     }
     for absent in &args.without {
         let gone = absent.apply(lab, &layout.store_dir()).await;
-        gone.map_err(|why| cannot_write(&layout.store_dir(), &why))?;
-        note(&format!("gone for the whole run: {absent}\n"));
+        gone.map_err(|why| write_failed(&layout.store_dir(), &why))?;
+        note(&format!("removed for the whole run: {absent}\n"));
     }
     Ok(())
 }
@@ -371,28 +378,30 @@ async fn bring_up(
         let unexpected_exits = lab.unexpected_exits();
         let death = unexpected_exits.first().map(|death| {
             format!(
-                "{} ended: {}\n{}",
+                "{} exited: {}\n{}",
                 death.member, death.status, death.last_words
             )
         });
         return Err(Failure::local(
-            "bringing the cluster up",
-            death.unwrap_or_else(|| format!("it does not serve after {BRING_UP_TIMEOUT:?}")),
-            "--dir DIR keeps the logs of its processes",
+            "starting the cluster",
+            death.unwrap_or_else(|| {
+                format!("the cluster is not serving after {BRING_UP_TIMEOUT:?}")
+            }),
+            "pass --dir DIR to keep the logs of its processes",
         ));
     }
-    // A master that is started again must never make a cluster anew.
-    let made = ClusterFile {
+    // A restarted master must never bootstrap a new cluster.
+    let restarted = ClusterFile {
         to_bootstrap: None,
         ..cluster.clone()
     };
-    for (member, launch) in launches(layout, &made, memory_budget)? {
+    for (member, launch) in launches(layout, &restarted, memory_budget)? {
         lab.set_launch(member, launch);
     }
     Ok(())
 }
 
-/// The processes of a cluster, as they are to be started on their hosts.
+/// Returns the command line and log file of each process of the cluster.
 pub(super) fn launches(
     layout: &Layout,
     cluster: &ClusterFile,
@@ -413,9 +422,9 @@ pub(super) fn launches(
     Ok(launches.collect())
 }
 
-/// The faults that can be had on this machine, with this cluster; the others are named.
-fn possible(args: &LiveArgs, sandbox: &Sandbox) -> Result<Vec<Kind>, Failure> {
-    let mut possible = Vec::new();
+/// Returns the selected faults that this machine and cluster support, and prints the others.
+fn available_faults(args: &LiveArgs, sandbox: &Sandbox) -> Result<Vec<Kind>, Failure> {
+    let mut available_faults = Vec::new();
     let mut last = None;
     for kind in args.faults.as_ref().map_or(Kind::ALL, |kinds| &kinds.0) {
         let ruled_out = args.without.iter().find_map(|it| it.conflict_with(*kind));
@@ -423,32 +432,32 @@ fn possible(args: &LiveArgs, sandbox: &Sandbox) -> Result<Vec<Kind>, Failure> {
             .map(String::from)
             .or_else(|| kind.unsupported_reason(sandbox))
         {
-            None => possible.push(*kind),
+            None => available_faults.push(*kind),
             Some(why) => {
-                note(&format!("left out: {kind}: {why}\n"));
+                note(&format!("skipping {kind}: {why}\n"));
                 last = Some((kind, why));
             }
         }
     }
     match last {
-        Some((kind, why)) if possible.is_empty() => Err(Failure::usage(
+        Some((kind, why)) if available_faults.is_empty() => Err(Failure::usage(
             format!("--faults {kind}"),
-            format!("none of the faults asked for can be had: {why}"),
-            "run as root, or ask for kill and stop, which need nothing",
+            format!("none of the selected faults is available: {why}"),
+            "run as root, or select kill and stop, which need no privileges",
         )),
-        _ => Ok(possible),
+        _ => Ok(available_faults),
     }
 }
 
-/// Progress, on stderr.
-fn tell(news: Progress) {
+/// Prints a progress event to stderr.
+fn print_progress(news: Progress) {
     match news {
         Progress::Part(words) => note(&format!("{words}\n")),
-        Progress::Fault(told) => match told.phase {
-            Phase::Begins => note(&format!("  {}\n", told.text)),
+        Progress::Fault(fault) => match fault.phase {
+            Phase::Begins => note(&format!("  {}\n", fault.text)),
             Phase::Ends => {}
-            Phase::LeftOut(why) => note(&format!("  left out: {}: {why}\n", told.text)),
-            Phase::Finding(what) => note(&format!("  FINDING after {}: {what}\n", told.text)),
+            Phase::LeftOut(why) => note(&format!("  skipped {}: {why}\n", fault.text)),
+            Phase::Finding(what) => note(&format!("  FINDING after {}: {what}\n", fault.text)),
         },
     }
 }
@@ -458,12 +467,12 @@ fn write_report(args: &LiveArgs, summary: &Summary) -> Result<(), Failure> {
         return Ok(());
     };
     let page = report::page(summary, &command(summary.seed));
-    std::fs::write(path, page).map_err(|why| cannot_write(path, &why))?;
-    note(&format!("the report is in {}\n", path.display()));
+    std::fs::write(path, page).map_err(|why| write_failed(path, &why))?;
+    note(&format!("wrote the report to {}\n", path.display()));
     Ok(())
 }
 
-/// The command line that repeats the run.
+/// Returns the command line that repeats the run.
 fn command(seed: u64) -> String {
     let mut words: Vec<String> = std::env::args().skip(1).collect();
     words.insert(0, "catena".into());
@@ -473,26 +482,26 @@ fn command(seed: u64) -> String {
     words.join(" ")
 }
 
-fn cannot_write(path: &Path, why: &std::io::Error) -> Failure {
+fn write_failed(path: &Path, why: &std::io::Error) -> Failure {
     Failure::local(
         format!("writing {}", path.display()),
         why,
-        "name a file in a folder that can be written to",
+        "choose a file in a writable directory",
     )
 }
 
 pub(super) fn in_lab(why: &testbed::TestbedError) -> Failure {
     Failure::local(
-        "making hosts for the cluster's processes",
+        "setting up the testbed",
         why,
-        "run as root, or as somebody who may do nothing special: then everything runs on loopback",
+        "run as root, or as an unprivileged user, for whom everything runs on loopback",
     )
 }
 
 fn stopped() -> Failure {
     Failure::local(
-        "the live run",
-        "it was stopped before the cluster served",
+        "jepsen live",
+        "interrupted before the cluster was serving",
         "",
     )
 }

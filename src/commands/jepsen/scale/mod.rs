@@ -1,4 +1,4 @@
-//! `catena jepsen crowd`: what the masters need for a thousand nodes and ten thousand chains.
+//! `catena jepsen scale`: measures real masters under thousands of simulated nodes and chains.
 
 mod phase;
 
@@ -14,55 +14,64 @@ use catena_master::state::bootstrap::even_split_keys;
 use catena_proto::wire;
 use futures::StreamExt;
 
-use self::phase::{Part, Watch};
+use self::phase::{PhaseReport, PhaseTimer};
 use super::live::{in_lab, launches};
 use crate::cli::exit::Failure;
 use crate::cli::output::{Output, note};
 use crate::dev::layout::{BootstrapEntry, ClusterFile, Layout, NodeEntry};
 use crate::dev::{randomness, store};
 
-/// Members of each chain.
+/// Replicas per shard.
 const REPLICAS: u32 = 3;
-/// One part of the run may take so long.
-const PART_WITHIN: Duration = Duration::from_secs(15 * 60);
-/// How often the crowd is looked at.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
-/// How often the progress is told.
-const TELL_EVERY: Duration = Duration::from_secs(10);
-/// Changes that are asked for at once.
-const CHANGES_AT_ONCE: usize = 32;
-/// The pause before a change is asked for again, while the masters have no leader.
-const ASK_AGAIN: Duration = Duration::from_millis(200);
+/// Timeout of each phase.
+const PHASE_TIMEOUT: Duration = Duration::from_secs(15 * 60);
+/// Pause between two polls of the nodes or masters.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Interval between progress messages.
+const REPORT_INTERVAL: Duration = Duration::from_secs(10);
+/// Concurrent chain changes.
+const CHANGES_IN_FLIGHT_MAX: usize = 32;
+/// Pause before a chain change is retried, as it is while the masters have no leader.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// Arguments of `catena jepsen crowd`.
+/// Arguments of `catena jepsen scale`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Parts: all nodes start at once; nothing happens; all lose their connections at once; every chain changes, and the
-leader is killed half way through. For each: the time until every node has the newest config, messages and bytes,
-the masters' processor time, memory and connections. Then what the masters' state weighs, and one change of it.
+The masters are real processes; the nodes are simulated and store no data. The phases are:
+  start      all nodes start at once
+  quiet      nothing changes
+  reconnect  all nodes lose their connections at once
+  change     every chain changes, and the leader is killed halfway through
+
+For each phase, reports the time until every node has the newest config, the messages and bytes sent,
+and the masters' CPU time, memory and connections. Then reports the size of the masters' state and the
+cost of one change. `catena jepsen crowd` is an alias.
+
+Exit status:
+  0  every node received every change
+  1  a phase did not finish
+  2  usage error
 
 Examples:
-  catena jepsen crowd                              1,000 nodes, 10,000 chains; in a release build
-  catena jepsen crowd --nodes 100 --shards 1000 --output json
-
-Exit status: 0 if every node had every change in the end, 1 if not, 2 wrong usage.")]
-pub(crate) struct CrowdArgs {
-    /// Nodes, each with a connection and a subscription of its own
+  catena jepsen scale                       # 1,000 nodes, 10,000 chains; use an optimized build
+  catena jepsen scale --nodes 100 --shards 1000 --output json")]
+pub(crate) struct ScaleArgs {
+    /// Number of simulated nodes, each with its own connection and subscription
     #[arg(long, value_name = "N", default_value_t = 1_000, value_parser = clap::value_parser!(u32).range(3..=8_000))]
     nodes: u32,
-    /// Chains of three members
+    /// Number of shards, each with a chain of three members
     #[arg(long, value_name = "N", default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..=20_000))]
     shards: u32,
-    /// Masters
+    /// Number of masters
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=7))]
     masters: u32,
-    /// How long the quiet part is
+    /// Length of the quiet phase in seconds
     #[arg(long, value_name = "S", default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=3_600))]
     seconds: u64,
 }
 
-/// Runs it; the exit status says whether everybody had everything in the end.
-pub(crate) fn run(args: &CrowdArgs, output: &mut Output) -> Result<ExitCode, Failure> {
+/// Runs the scale test. Exits with 0 only if every node received every change.
+pub(crate) fn run(args: &ScaleArgs, output: &mut Output) -> Result<ExitCode, Failure> {
     match testbed::enter().map_err(|why| in_lab(&why))? {
         testbed::Entered::Outside(status) => Ok(ExitCode::from(status)),
         testbed::Entered::Inside(sandbox) => {
@@ -72,7 +81,7 @@ pub(crate) fn run(args: &CrowdArgs, output: &mut Output) -> Result<ExitCode, Fai
 }
 
 async fn crowd(
-    args: &CrowdArgs,
+    args: &ScaleArgs,
     sandbox: &Sandbox,
     output: &mut Output,
 ) -> Result<ExitCode, Failure> {
@@ -94,19 +103,19 @@ async fn crowd(
         addrs: addrs.clone(),
     };
     let ended = tokio::select! {
-        parts = run.parts(|| FakeFleet::start(cluster.cluster_id, u64::from(args.nodes), addrs, layout.store_dir())) => parts,
-        () = sandbox.stop_requested() => Err(failed("it was stopped")),
+        phases = run.phases(|| FakeFleet::start(cluster.cluster_id, u64::from(args.nodes), addrs, layout.store_dir())) => phases,
+        () = sandbox.stop_requested() => Err(failed("interrupted")),
     };
     for member in members {
         lab.kill(member).await;
     }
-    let (parts, weight) = ended?;
-    phase::write(output, &parts, &weight)?;
+    let (phases, state_size) = ended?;
+    phase::write(output, &phases, &state_size)?;
     output.flush()?;
     Ok(ExitCode::SUCCESS)
 }
 
-fn cluster(args: &CrowdArgs, lab: &Testbed) -> Result<ClusterFile, Failure> {
+fn cluster(args: &ScaleArgs, lab: &Testbed) -> Result<ClusterFile, Failure> {
     let master = |id: u64| {
         let addresses = lab.address(Member::Master(id));
         NodeEntry {
@@ -134,59 +143,59 @@ fn cluster(args: &CrowdArgs, lab: &Testbed) -> Result<ClusterFile, Failure> {
 }
 
 struct Run<'a> {
-    args: &'a CrowdArgs,
+    args: &'a ScaleArgs,
     lab: &'a Testbed,
     masters: Masters,
     addrs: Vec<String>,
 }
 
 impl Run<'_> {
-    async fn parts(
+    async fn phases(
         &self,
         start: impl FnOnce() -> FakeFleet,
-    ) -> Result<(Vec<Part>, StateSize), Failure> {
+    ) -> Result<(Vec<PhaseReport>, StateSize), Failure> {
         self.leader().await?;
-        let mut parts = Vec::new();
-        note(&format!("{} nodes start at once\n", self.args.nodes));
-        let watch = Watch::start(self.lab);
+        let mut phases = Vec::new();
+        note(&format!("starting {} nodes at once\n", self.args.nodes));
+        let timer = PhaseTimer::start(self.lab);
         let crowd = start();
-        self.settled(&crowd).await?;
-        parts.push(watch.stop("start", self.lab, &crowd));
+        self.wait_until_converged(&crowd).await?;
+        phases.push(timer.stop("start", self.lab, &crowd));
 
-        let watch = Watch::start(self.lab);
+        let timer = PhaseTimer::start(self.lab);
         tokio::time::sleep(Duration::from_secs(self.args.seconds)).await;
-        parts.push(watch.stop("quiet", self.lab, &crowd));
+        phases.push(timer.stop("quiet", self.lab, &crowd));
 
-        note("every node loses its connection\n");
-        let watch = Watch::start(self.lab);
+        note("disconnecting every node\n");
+        let timer = PhaseTimer::start(self.lab);
         crowd.disconnect_all();
         tokio::time::sleep(Duration::from_secs(self.args.seconds)).await;
-        self.settled(&crowd).await?;
-        parts.push(watch.stop("reconnect", self.lab, &crowd));
+        self.wait_until_converged(&crowd).await?;
+        phases.push(timer.stop("reconnect", self.lab, &crowd));
 
-        note("every chain changes, and the leader is killed half way through\n");
+        note("changing every chain, and killing the leader halfway through\n");
         for controller in catena_master::state::CONTROLLERS {
             let paused = self
                 .masters
-                .switch_controller(controller, true, PART_WITHIN);
+                .switch_controller(controller, true, PHASE_TIMEOUT);
             paused.await.map_err(|why| failed(&why.to_string()))?;
         }
-        let watch = Watch::start(self.lab);
+        let timer = PhaseTimer::start(self.lab);
         self.change_all().await?;
-        self.settled(&crowd).await?;
-        parts.push(watch.stop("change", self.lab, &crowd));
-        Ok((parts, self.weight().await?))
+        self.wait_until_converged(&crowd).await?;
+        phases.push(timer.stop("change", self.lab, &crowd));
+        Ok((phases, self.state_size().await?))
     }
 
-    /// What the masters' state weighs in the end.
-    async fn weight(&self) -> Result<StateSize, Failure> {
-        let bytes = self.masters.backup(PART_WITHIN).await;
+    /// Measures the size of the masters' state.
+    async fn state_size(&self) -> Result<StateSize, Failure> {
+        let bytes = self.masters.backup(PHASE_TIMEOUT).await;
         let bytes = bytes.map_err(|why| failed(&why.to_string()))?;
         let backup = Backup::read(&bytes).map_err(|why| failed(&why.to_string()))?;
         measure(&backup.state).ok_or_else(|| failed("the masters' state has no chains"))
     }
 
-    /// Takes the tail out of every chain.
+    /// Removes the tail of every chain, and kills the leader halfway through.
     async fn change_all(&self) -> Result<(), Failure> {
         let (leader, status) = self.leader().await?;
         let chains = status.config.unwrap_or_default().chains;
@@ -195,17 +204,17 @@ impl Run<'_> {
             if at == half {
                 self.lab.kill(leader).await;
             }
-            self.shorten(chain).await
+            self.remove_tail(chain).await
         });
-        let mut changes = futures::stream::iter(changes).buffer_unordered(CHANGES_AT_ONCE);
-        let began = Instant::now();
-        let mut told = began;
+        let mut changes = futures::stream::iter(changes).buffer_unordered(CHANGES_IN_FLIGHT_MAX);
+        let started_at = Instant::now();
+        let mut reported_at = started_at;
         let mut done = 0_usize;
         while let Some(changed) = changes.next().await {
             changed?;
             done += 1;
-            if told.elapsed() > TELL_EVERY {
-                told = Instant::now();
+            if reported_at.elapsed() > REPORT_INTERVAL {
+                reported_at = Instant::now();
                 note(&format!("  {done} of {} chains changed\n", chains.len()));
             }
         }
@@ -213,7 +222,7 @@ impl Run<'_> {
         restarted.map_err(|why| in_lab(&why))
     }
 
-    async fn shorten(&self, chain: &wire::ChainConfig) -> Result<(), Failure> {
+    async fn remove_tail(&self, chain: &wire::ChainConfig) -> Result<(), Failure> {
         let Some(tail) = chain.members.last() else {
             return Ok(());
         };
@@ -224,31 +233,32 @@ impl Run<'_> {
             )),
             ..wire::ChangeChainRequest::default()
         };
-        let began = Instant::now();
+        let started_at = Instant::now();
         loop {
             let why = match self
                 .masters
-                .change_chain(request.clone(), PART_WITHIN)
+                .change_chain(request.clone(), PHASE_TIMEOUT)
                 .await
             {
-                // Gone already: an answer was lost with the leader.
+                // `NoSuch` means that an earlier attempt succeeded, but its response was lost with
+                // the leader.
                 Ok(_) | Err(Error::Failed(catena_client::Cause::NoSuch(_))) => return Ok(()),
                 Err(why) => why,
             };
-            if began.elapsed() > PART_WITHIN {
+            if started_at.elapsed() > PHASE_TIMEOUT {
                 return Err(failed(&format!(
-                    "shard {} does not change: {why}",
+                    "cannot change shard {}: {why}",
                     chain.shard_id
                 )));
             }
-            tokio::time::sleep(ASK_AGAIN).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 
-    /// The leader, and what it says of itself.
+    /// Waits for a leader, and returns it with its status.
     async fn leader(&self) -> Result<(Member, wire::MasterStatusResponse), Failure> {
-        let began = Instant::now();
-        while began.elapsed() < PART_WITHIN {
+        let started_at = Instant::now();
+        while started_at.elapsed() < PHASE_TIMEOUT {
             for (id, addr) in (1..).zip(&self.addrs) {
                 if let Ok(ProcessStatus::Master(status)) =
                     status_at(addr, Duration::from_secs(10)).await
@@ -257,19 +267,19 @@ impl Run<'_> {
                     return Ok((Member::Master(id), *status));
                 }
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Err(failed("the masters have no leader"))
     }
 
     /// Waits until every chain serves, and every node has the leader's newest config.
-    async fn settled(&self, crowd: &FakeFleet) -> Result<(), Failure> {
-        let began = Instant::now();
-        let mut told = began;
+    async fn wait_until_converged(&self, crowd: &FakeFleet) -> Result<(), Failure> {
+        let started_at = Instant::now();
+        let mut reported_at = started_at;
         loop {
-            let (least, most) = crowd.versions();
+            let (oldest, latest) = crowd.versions();
             let serving = crowd.serving();
-            if serving == u64::from(self.args.shards) && least == most {
+            if serving == u64::from(self.args.shards) && oldest == latest {
                 let (_, status) = self.leader().await?;
                 let position = status.config.and_then(|config| config.position);
                 let newest = position.map_or(0, |position| position.version);
@@ -277,27 +287,28 @@ impl Run<'_> {
                     return Ok(());
                 }
             }
-            if began.elapsed() > PART_WITHIN {
+            if started_at.elapsed() > PHASE_TIMEOUT {
                 return Err(failed(&format!(
-                    "after {PART_WITHIN:?} {serving} of {} chains serve, and nodes hold versions {least} to {most}",
+                    "after {PHASE_TIMEOUT:?}, {serving} of {} chains are serving, and nodes \
+                     have config versions {oldest} to {latest}",
                     self.args.shards
                 )));
             }
-            if told.elapsed() > TELL_EVERY {
-                told = Instant::now();
+            if reported_at.elapsed() > REPORT_INTERVAL {
+                reported_at = Instant::now();
                 note(&format!(
-                    "  {serving} chains serve, nodes hold versions {least} to {most}\n"
+                    "  {serving} chains are serving; nodes have config versions {oldest} to {latest}\n"
                 ));
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }
 
 fn failed(why: &str) -> Failure {
     Failure::local(
-        "measuring the masters",
+        "jepsen scale",
         why,
-        "ask for fewer nodes or shards, or look at what else runs on this machine",
+        "use fewer nodes or shards, or check for other load on this machine",
     )
 }

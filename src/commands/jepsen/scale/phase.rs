@@ -1,4 +1,4 @@
-//! What is measured of each part of a run, and how it is told.
+//! The measurements of each phase of the scale test, and their output.
 
 use std::time::{Duration, Instant};
 
@@ -7,15 +7,15 @@ use catena_jepsen::scale::{FakeFleet, Traffic};
 use catena_master::size::StateSize;
 use serde::Serialize;
 
-use crate::bench::cpu::{Reading, connections, memory_bytes};
+use crate::bench::process_stats::{CpuSample, open_sockets, peak_memory_bytes};
 use crate::cli::exit::Failure;
 use crate::cli::output::Output;
 
-/// What one part of the run took.
+/// The measurements of one phase. "Down" is from masters to nodes.
 #[derive(Debug, Serialize)]
-pub(super) struct Part {
+pub(super) struct PhaseReport {
     part: &'static str,
-    /// Until every node had the newest config in force.
+    /// The time until the newest config was in effect on every node.
     seconds: f64,
     messages_down: u64,
     messages_down_peak_per_s: u64,
@@ -25,33 +25,33 @@ pub(super) struct Part {
     bytes_up: u64,
     bytes_from_store: u64,
     subscriptions_opened: u64,
-    /// Of all masters together that lived through it.
+    /// The total CPU time of the masters that ran throughout the phase.
     masters_cpu_s: f64,
-    /// Of the one that worked most, which is the leader.
+    /// The CPU time of the busiest master, which is the leader.
     master_cpu_s: f64,
-    /// The most that any master ever had, in bytes.
+    /// The largest peak memory of any master since its start, in bytes.
     master_memory_bytes: Option<u64>,
-    /// Sockets of the master that has most of them, in the end.
+    /// The largest number of open sockets of any master at the end of the phase.
     master_connections: Option<usize>,
 }
 
-/// One part under way.
-pub(super) struct Watch {
-    began: Instant,
-    masters: Vec<(u32, Reading)>,
+/// The measurement of a running phase.
+pub(super) struct PhaseTimer {
+    started: Instant,
+    masters: Vec<(u32, CpuSample)>,
 }
 
-impl Watch {
+impl PhaseTimer {
     pub(super) fn start(lab: &Testbed) -> Self {
         let masters = pids(lab).into_iter();
         Self {
-            began: Instant::now(),
-            masters: masters.map(|pid| (pid, Reading::now(&[pid]))).collect(),
+            started: Instant::now(),
+            masters: masters.map(|pid| (pid, CpuSample::now(&[pid]))).collect(),
         }
     }
 
-    pub(super) fn stop(self, part: &'static str, lab: &Testbed, crowd: &FakeFleet) -> Part {
-        let used = |(pid, before): &(u32, Reading)| Reading::now(&[*pid]).since(before).servers;
+    pub(super) fn stop(self, part: &'static str, lab: &Testbed, crowd: &FakeFleet) -> PhaseReport {
+        let used = |(pid, before): &(u32, CpuSample)| CpuSample::now(&[*pid]).since(before).servers;
         let used: Vec<Duration> = self.masters.iter().filter_map(used).collect();
         let pids = pids(lab);
         let Traffic {
@@ -64,9 +64,9 @@ impl Watch {
             opened,
             store_bytes,
         } = crowd.traffic();
-        Part {
+        PhaseReport {
             part,
-            seconds: self.began.elapsed().as_secs_f64(),
+            seconds: self.started.elapsed().as_secs_f64(),
             messages_down: down,
             messages_down_peak_per_s: down_peak,
             bytes_down: down_bytes,
@@ -77,8 +77,8 @@ impl Watch {
             subscriptions_opened: opened,
             masters_cpu_s: used.iter().sum::<Duration>().as_secs_f64(),
             master_cpu_s: used.iter().max().map_or(0.0, Duration::as_secs_f64),
-            master_memory_bytes: pids.iter().copied().filter_map(memory_bytes).max(),
-            master_connections: pids.into_iter().filter_map(connections).max(),
+            master_memory_bytes: pids.iter().copied().filter_map(peak_memory_bytes).max(),
+            master_connections: pids.into_iter().filter_map(open_sockets).max(),
         }
     }
 }
@@ -87,70 +87,71 @@ fn pids(lab: &Testbed) -> Vec<u32> {
     lab.members().filter_map(|member| lab.pid(member)).collect()
 }
 
-/// The last line, for scripts.
+/// The last JSON line: the size of the masters' state.
 #[derive(Serialize)]
-struct State<'a> {
+struct StateLine<'a> {
     part: &'static str,
     #[serde(flatten)]
-    weight: &'a StateSize,
+    state_size: &'a StateSize,
 }
 
-/// Tells all of it.
+/// Prints the results.
 pub(super) fn write(
     output: &mut Output,
-    parts: &[Part],
-    weight: &StateSize,
+    phases: &[PhaseReport],
+    state_size: &StateSize,
 ) -> Result<(), Failure> {
     if output.is_json() {
-        for part in parts {
+        for part in phases {
             output.json(part)?;
         }
         let part = "state";
-        return output.json(&State { part, weight });
+        return output.json(&StateLine { part, state_size });
     }
-    output.table(&HEADS, parts.iter().map(row).collect())?;
+    output.table(&HEADERS, phases.iter().map(row).collect())?;
     let text = format!(
-        "\nThe masters keep {:.1} MB: {} bytes a chain, {} a node, the rest is history. Each node holds {:.1} MB of it.\n\
-         One change of a chain: {} bytes in each master's log, {} bytes to each node, {} entries copied in memory.",
-        mb(weight.state_bytes),
-        weight.chain_bytes,
-        weight.node_bytes,
-        mb(weight.held_bytes),
-        weight.change_log_bytes,
-        weight.change_push_bytes,
-        weight.change_entries,
+        "\nMasters' state: {:.1} MB ({} bytes per chain, {} per node, the rest is history); \
+         each node holds {:.1} MB of it.\nOne chain change: {} bytes in each master's log, {} \
+         bytes to each node, {} entries copied in memory.",
+        mb(state_size.state_bytes),
+        state_size.chain_bytes,
+        state_size.node_bytes,
+        mb(state_size.held_bytes),
+        state_size.change_log_bytes,
+        state_size.change_push_bytes,
+        state_size.change_entries,
     );
     output.line(text.as_bytes())
 }
 
-const HEADS: [&str; 11] = [
-    "part",
+const HEADERS: [&str; 11] = [
+    "phase",
     "seconds",
     "messages",
-    "most/s",
+    "peak/s",
     "MB to nodes",
     "MB from nodes",
-    "MB of the store",
+    "MB from store",
     "masters' CPU s",
-    "the leader's",
+    "leader's CPU s",
     "memory MB",
     "connections",
 ];
 
-fn row(part: &Part) -> Vec<String> {
-    let counted = |bytes: u64| format!("{:.1}", bytes as f64 / 1e6);
+fn row(part: &PhaseReport) -> Vec<String> {
+    let megabytes = |bytes: u64| format!("{:.1}", bytes as f64 / 1e6);
     let or_dash = |text: Option<String>| text.unwrap_or_else(|| "-".to_owned());
     vec![
         part.part.to_owned(),
         format!("{:.1}", part.seconds),
         part.messages_down.to_string(),
         part.messages_down_peak_per_s.to_string(),
-        counted(part.bytes_down),
-        counted(part.bytes_up),
-        counted(part.bytes_from_store),
+        megabytes(part.bytes_down),
+        megabytes(part.bytes_up),
+        megabytes(part.bytes_from_store),
         format!("{:.1}", part.masters_cpu_s),
         format!("{:.1}", part.master_cpu_s),
-        or_dash(part.master_memory_bytes.map(counted)),
+        or_dash(part.master_memory_bytes.map(megabytes)),
         or_dash(part.master_connections.map(|count| count.to_string())),
     ]
 }
