@@ -1,63 +1,57 @@
-//! What a cluster takes while nobody asks anything of it.
+//! `catena bench --idle`: the CPU and memory use of a cluster without load.
 
 use std::time::{Duration, Instant};
 
 use serde::Serialize;
 
-use super::meter::Meter;
+use super::generator::show_progress;
+use super::process_stats::{CpuSample, largest_peak_memory_mib};
 use super::report::{hundredths, memory_row};
-use super::{Args, connect, cpu, watch};
-use crate::cli::Global;
 use crate::cli::exit::Failure;
 use crate::cli::output::Output;
 
-/// One line of JSON, or a small table.
+/// The result, printed as one JSON line or as a table.
 #[derive(Debug, Serialize)]
-pub(super) struct Idle {
+pub(super) struct IdleReport {
     workload: &'static str,
-    /// Of one core, all processes together.
+    /// The total over all processes; 100 is one core.
     server_cpu_percent: f64,
     server_memory_peak_mib: Option<u64>,
     processes: usize,
     seconds: u64,
 }
 
-/// Watches the servers, without a connection to any of them.
-pub(super) async fn measure(args: &Args, global: &Global) -> Result<Idle, Failure> {
-    let pids = args.servers(&connect(args, global).await?)?;
-    let (before, began) = (cpu::Reading::now(&pids), Instant::now());
+/// Measures the processes `pids` for `seconds`.
+pub(super) async fn measure(pids: &[u32], seconds: u64) -> Result<IdleReport, Failure> {
+    let (before, started) = (CpuSample::now(pids), Instant::now());
     let used = || {
-        cpu::Reading::now(&pids)
-            .since(&before)
-            .servers
-            .ok_or_else(|| {
-                let help = "run it on the servers' machine, and name them with --server-pids";
-                Failure::local(
-                    "bench --idle",
-                    "the servers' processes are not here, or one has ended",
-                    help,
-                )
-            })
+        CpuSample::now(pids).since(&before).servers.ok_or_else(|| {
+            Failure::local(
+                "bench --idle",
+                "the server processes are not on this machine, or one has exited",
+                "run the command on the servers' machine, and pass --server-pids",
+            )
+        })
     };
     used()?;
-    watch(&Meter::new(began), began, Duration::from_secs(args.seconds)).await;
-    Ok(Idle {
+    show_progress(started, Duration::from_secs(seconds), || 0).await;
+    Ok(IdleReport {
         workload: "idle",
-        server_cpu_percent: hundredths(100.0 * used()?.div_duration_f64(began.elapsed())),
-        server_memory_peak_mib: cpu::memory_mib_max(&pids),
+        server_cpu_percent: hundredths(100.0 * used()?.div_duration_f64(started.elapsed())),
+        server_memory_peak_mib: largest_peak_memory_mib(pids),
         processes: pids.len(),
-        seconds: args.seconds,
+        seconds,
     })
 }
 
-impl Idle {
-    /// Writes it to stdout.
-    pub(super) fn write(&self, output: &mut Output) -> Result<(), Failure> {
+impl IdleReport {
+    /// Prints the report.
+    pub(super) fn print(&self, output: &mut Output) -> Result<(), Failure> {
         if output.is_json() {
             return output.json(self);
         }
         let cpu = format!(
-            "{} % of a core, {} processes together",
+            "{} % of one core, in total over {} processes",
             self.server_cpu_percent, self.processes
         );
         let rows = vec![
@@ -65,6 +59,6 @@ impl Idle {
             vec!["server CPU".into(), cpu],
             memory_row(self.server_memory_peak_mib),
         ];
-        output.table(&["measure", "value"], rows)
+        output.table(&["metric", "value"], rows)
     }
 }

@@ -1,132 +1,170 @@
-//! Counts what the clients report while the measured stretch lasts, and nothing before or after.
+//! Records the outcome and latency of each operation in the measurement window.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use catena_client::Error;
 use hdrhistogram::Histogram;
 
-/// Longest latency told apart, in nanoseconds; a longer one counts as this.
+/// The largest latency that the histograms distinguish, in nanoseconds. Longer ones are clamped.
 const LATENCY_NS_MAX: u64 = 3_600_000_000_000;
-/// Significant digits of latencies: 0.1 %.
+/// Significant digits of latencies, which gives a precision of 0.1 %.
 const DIGITS: u8 = 3;
-/// Histograms side by side, so that clients on different cores seldom wait for each other.
-const LANES: usize = 16;
+/// Number of separately locked histograms, so that workers on different cores rarely contend.
+const STRIPES: usize = 16;
+/// The value of a window bound that has not been reached yet.
+const NOT_YET: u64 = u64::MAX;
 
 static THREADS: AtomicUsize = AtomicUsize::new(0);
 thread_local! {
-    /// A thread keeps to one histogram, which its core has at hand: counting is a part of the client's CPU time.
-    static LANE: usize = THREADS.fetch_add(1, Ordering::Relaxed) % LANES;
+    /// Each thread uses one stripe, which stays in its cache: recording counts as client CPU time.
+    static STRIPE: usize = THREADS.fetch_add(1, Ordering::Relaxed) % STRIPES;
 }
 
-/// Everything that is measured.
+/// The rule that decides whether an operation belongs to the measurement.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Window {
+    /// Count the operations that complete during it, and abandon those in flight at its end.
+    Completed,
+    /// Count the operations that start during it, and wait for all of them to complete.
+    Started,
+}
+
+/// A failed operation.
 #[derive(Debug)]
-pub(crate) struct Meter {
-    /// All moments are counted from here, so that one number is enough for each.
+pub(super) struct OperationError {
+    pub(super) message: String,
+    /// True if the write may have been applied.
+    pub(super) is_unknown: bool,
+}
+
+/// The counters of one measurement, shared by all workers.
+#[derive(Debug)]
+pub(super) struct Meter {
+    /// The zero point of the `_ns` times, which lets each fit into one atomic.
     origin: Instant,
-    measuring: AtomicBool,
-    ended: AtomicBool,
-    lanes: Vec<Mutex<Lane>>,
-    last_done_ns: AtomicU64,
+    window: Window,
+    begin_ns: AtomicU64,
+    end_ns: AtomicU64,
+    stripes: Vec<Mutex<Stripe>>,
+    last_success_ns: AtomicU64,
     gap_ns_max: AtomicU64,
     first_error: Mutex<Option<String>>,
 }
 
 #[derive(Debug)]
-struct Lane {
+struct Stripe {
     latencies: Histogram<u64>,
     errors: u64,
     unknown: u64,
 }
 
-/// What was counted.
+/// The counts and latencies of a measurement.
 #[derive(Clone, Debug)]
-pub(crate) struct Totals {
-    /// Operations that were answered well.
-    pub(crate) done: u64,
-    /// Operations that failed: nothing was done.
-    pub(crate) errors: u64,
-    /// Writes that may or may not have happened.
-    pub(crate) unknown: u64,
-    /// Of the operations that were answered well.
-    pub(crate) latencies: Histogram<u64>,
-    /// The longest stretch without such an answer, the one before the end included.
-    pub(crate) gap: Duration,
-    /// Why the first operation that failed did so.
-    pub(crate) first_error: Option<String>,
+pub struct Totals {
+    /// Operations that succeeded.
+    pub succeeded: u64,
+    /// Operations that failed and were not applied.
+    pub errors: u64,
+    /// Writes that may or may not have been applied.
+    pub unknown: u64,
+    /// The latencies of the successful operations, in nanoseconds.
+    pub latencies: Histogram<u64>,
+    /// The longest period without a success, including the one at the end of the measurement.
+    pub longest_gap: Duration,
+    /// The message of the first error, which may be from the warm-up.
+    pub first_error: Option<String>,
+}
+
+impl Totals {
+    /// Returns the latency at `quantile` (0 to 1) in microseconds.
+    #[must_use]
+    pub fn latency_us(&self, quantile: f64) -> f64 {
+        self.latencies.value_at_quantile(quantile) as f64 / 1e3
+    }
 }
 
 impl Meter {
-    /// A meter that does not measure yet.
-    pub(crate) fn new(now: Instant) -> Self {
+    /// Creates a meter whose window has not begun.
+    pub(super) fn new(now: Instant, window: Window) -> Self {
         Self {
             origin: now,
-            measuring: AtomicBool::new(false),
-            ended: AtomicBool::new(false),
-            lanes: (0..LANES).map(|_| Mutex::new(Lane::new())).collect(),
-            last_done_ns: AtomicU64::new(0),
+            window,
+            begin_ns: AtomicU64::new(NOT_YET),
+            end_ns: AtomicU64::new(NOT_YET),
+            stripes: (0..STRIPES).map(|_| Mutex::new(Stripe::new())).collect(),
+            last_success_ns: AtomicU64::new(0),
             gap_ns_max: AtomicU64::new(0),
             first_error: Mutex::new(None),
         }
     }
 
-    /// From now on reports count.
-    pub(crate) fn begin(&self, now: Instant) {
-        self.last_done_ns.store(self.nanos(now), Ordering::Relaxed);
-        self.measuring.store(true, Ordering::Release);
+    /// Begins the measurement window.
+    pub(super) fn begin(&self, now: Instant) {
+        self.last_success_ns
+            .store(self.nanos(now), Ordering::Relaxed);
+        self.begin_ns.store(self.nanos(now), Ordering::Release);
     }
 
-    /// From now on they do not, and the clients stop.
-    pub(crate) fn end(&self, now: Instant) {
-        self.measuring.store(false, Ordering::Release);
-        self.ended.store(true, Ordering::Release);
-        self.note_gap(now);
+    /// Ends the window, which also stops the workers.
+    pub(super) fn end(&self, now: Instant) {
+        self.end_ns.store(self.nanos(now), Ordering::Release);
+        self.record_gap(self.nanos(now));
     }
 
-    /// Whether the clients shall stop.
-    pub(crate) fn has_ended(&self) -> bool {
-        self.ended.load(Ordering::Acquire)
+    /// Returns true once the window has ended.
+    pub(super) fn has_ended(&self) -> bool {
+        self.end_ns.load(Ordering::Acquire) != NOT_YET
     }
 
-    /// Operations answered well so far.
-    pub(crate) fn done(&self) -> u64 {
-        let lanes = self.lanes.iter().filter_map(|lane| lane.lock().ok());
-        lanes.map(|lane| lane.latencies.len()).sum()
+    /// Returns the current number of successful operations.
+    pub(super) fn succeeded(&self) -> u64 {
+        let stripes = self.stripes.iter().filter_map(|stripe| stripe.lock().ok());
+        stripes.map(|stripe| stripe.latencies.len()).sum()
     }
 
-    /// A client got its answer `now`, to an operation that started at `started`.
-    pub(crate) fn report(&self, started: Instant, now: Instant, answer: &Result<(), Error>) {
-        if let Err(error) = answer {
+    /// Records an operation that ran from `started` to `now`.
+    pub(super) fn record(
+        &self,
+        started: Instant,
+        now: Instant,
+        result: &Result<(), OperationError>,
+    ) {
+        if let Err(error) = result {
             let mut first = self
                 .first_error
                 .lock()
                 .unwrap_or_else(PoisonError::into_inner);
-            first.get_or_insert_with(|| error.to_string());
+            first.get_or_insert_with(|| error.message.clone());
         }
-        if !self.measuring.load(Ordering::Acquire) {
+        let now_ns = self.nanos(now);
+        let time_ns = match self.window {
+            Window::Completed => now_ns,
+            Window::Started => self.nanos(started),
+        };
+        let window = self.begin_ns.load(Ordering::Acquire)..self.end_ns.load(Ordering::Acquire);
+        if !window.contains(&time_ns) {
             return;
         }
-        let lane = LANE.with(|lane| *lane);
-        let mut lane = self.lanes[lane]
+        let stripe = STRIPE.with(|stripe| *stripe);
+        let mut stripe = self.stripes[stripe]
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
-        match answer {
+        match result {
             Ok(()) => {
                 let nanos = u64::try_from((now - started).as_nanos()).unwrap_or(u64::MAX);
-                lane.latencies.saturating_record(nanos);
-                drop(lane);
-                self.note_gap(now);
+                stripe.latencies.saturating_record(nanos);
+                drop(stripe);
+                self.record_gap(now_ns);
             }
-            Err(error) if error.is_unknown() => lane.unknown += 1,
-            Err(_) => lane.errors += 1,
+            Err(error) if error.is_unknown => stripe.unknown += 1,
+            Err(_) => stripe.errors += 1,
         }
     }
 
-    fn note_gap(&self, now: Instant) {
-        let now = self.nanos(now);
-        let last = self.last_done_ns.fetch_max(now, Ordering::Relaxed);
-        let gap = now.saturating_sub(last);
+    fn record_gap(&self, now_ns: u64) {
+        let last = self.last_success_ns.fetch_max(now_ns, Ordering::Relaxed);
+        let gap = now_ns.saturating_sub(last);
         if gap > self.gap_ns_max.load(Ordering::Relaxed) {
             self.gap_ns_max.fetch_max(gap, Ordering::Relaxed);
         }
@@ -137,33 +175,33 @@ impl Meter {
         u64::try_from(since.as_nanos()).unwrap_or(u64::MAX)
     }
 
-    /// Adds everything up.
-    pub(crate) fn totals(&self) -> Totals {
+    /// Merges the stripes.
+    pub(super) fn totals(&self) -> Totals {
         let mut totals = Totals {
-            done: 0,
+            succeeded: 0,
             errors: 0,
             unknown: 0,
             latencies: histogram(),
-            gap: Duration::from_nanos(self.gap_ns_max.load(Ordering::Relaxed)),
+            longest_gap: Duration::from_nanos(self.gap_ns_max.load(Ordering::Relaxed)),
             first_error: self
                 .first_error
                 .lock()
                 .unwrap_or_else(PoisonError::into_inner)
                 .clone(),
         };
-        for lane in &self.lanes {
-            let lane = lane.lock().unwrap_or_else(PoisonError::into_inner);
-            totals.errors += lane.errors;
-            totals.unknown += lane.unknown;
-            // Same bounds everywhere: adding cannot fail.
-            let _ = totals.latencies.add(&lane.latencies);
+        for stripe in &self.stripes {
+            let stripe = stripe.lock().unwrap_or_else(PoisonError::into_inner);
+            totals.errors += stripe.errors;
+            totals.unknown += stripe.unknown;
+            // All histograms have the same bounds, so this cannot fail.
+            let _ = totals.latencies.add(&stripe.latencies);
         }
-        totals.done = totals.latencies.len();
+        totals.succeeded = totals.latencies.len();
         totals
     }
 }
 
-impl Lane {
+impl Stripe {
     fn new() -> Self {
         Self {
             latencies: histogram(),
@@ -180,34 +218,53 @@ fn histogram() -> Histogram<u64> {
 
 #[cfg(test)]
 mod tests {
-    use catena_client::Cause;
-
     use super::*;
 
+    fn error(message: &str, is_unknown: bool) -> Result<(), OperationError> {
+        let message = message.to_owned();
+        Err(OperationError {
+            message,
+            is_unknown,
+        })
+    }
+
     #[test]
-    fn only_the_measured_stretch_counts() {
+    fn started_window_counts_late_completions_but_not_early_starts() {
         let origin = Instant::now();
         let at = |ms| origin + Duration::from_millis(ms);
-        let meter = Meter::new(origin);
-        meter.report(at(0), at(5), &Ok(()));
+        let meter = Meter::new(origin, Window::Started);
         meter.begin(at(1_000));
-        meter.report(at(1_000), at(1_010), &Ok(()));
-        meter.report(at(1_000), at(1_310), &Ok(()));
-        meter.report(at(1_000), at(1_500), &Err(Error::Failed(Cause::Overflow)));
-        meter.report(at(1_000), at(1_500), &Err(Error::Unknown(Cause::Overflow)));
+        meter.record(at(900), at(1_010), &Ok(()));
         meter.end(at(2_000));
-        meter.report(at(1_900), at(2_100), &Ok(()));
+        meter.record(at(1_900), at(2_400), &Ok(()));
+        meter.record(at(2_000), at(2_001), &Ok(()));
 
         let totals = meter.totals();
-        assert_eq!((totals.done, totals.errors, totals.unknown), (2, 1, 1));
-        // The stretch before the end is one like any other.
-        assert_eq!(totals.gap, Duration::from_millis(690));
+        assert_eq!(totals.succeeded, 1);
+        assert!((totals.latency_us(0.5) - 500e3).abs() < 1e3);
+    }
+
+    #[test]
+    fn completed_window_counts_only_completions_inside_it() {
+        let origin = Instant::now();
+        let at = |ms| origin + Duration::from_millis(ms);
+        let meter = Meter::new(origin, Window::Completed);
+        meter.record(at(0), at(5), &Ok(()));
+        meter.begin(at(1_000));
+        meter.record(at(1_000), at(1_010), &Ok(()));
+        meter.record(at(1_000), at(1_310), &Ok(()));
+        meter.record(at(1_000), at(1_500), &error("first", false));
+        meter.record(at(1_000), at(1_500), &error("second", true));
+        meter.end(at(2_000));
+        meter.record(at(1_900), at(2_100), &Ok(()));
+
+        let totals = meter.totals();
+        assert_eq!((totals.succeeded, totals.errors, totals.unknown), (2, 1, 1));
+        // The period between the last success and the end also counts as a gap.
+        assert_eq!(totals.longest_gap, Duration::from_millis(690));
         assert!(meter.has_ended());
         let longest = totals.latencies.max() as f64 / 1e6;
         assert!((longest - 310.0).abs() < 1.0, "{longest}");
-        assert_eq!(
-            totals.first_error,
-            Some(Error::Failed(Cause::Overflow).to_string())
-        );
+        assert_eq!(totals.first_error, Some("first".to_owned()));
     }
 }

@@ -1,17 +1,15 @@
-//! The result of a bench, in the fields that scripts count on.
+//! The result of `catena bench`. The JSON field names are a stable interface.
 
 use std::time::Duration;
 
 use serde::Serialize;
 
 use super::Args;
-use super::cpu::Used;
-use super::load::Workload;
-use super::meter::Totals;
+use super::generator::Measurement;
 use crate::cli::exit::Failure;
 use crate::cli::output::Output;
 
-/// One line of JSON, or a small table.
+/// The result, printed as one JSON line or as a table.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Report {
     workload: &'static str,
@@ -40,36 +38,34 @@ pub(crate) struct Report {
 }
 
 impl Report {
-    /// Puts the figures together.
+    /// Builds the report from the flags and the measurement.
     pub(crate) fn new(
         args: &Args,
-        totals: &Totals,
-        length: Duration,
-        used: &Used,
+        measurement: &Measurement,
         server_memory_peak_mib: Option<u64>,
     ) -> Self {
-        let us = |quantile: f64| tenths(totals.latencies.value_at_quantile(quantile) as f64 / 1e3);
+        let Measurement {
+            totals,
+            elapsed,
+            cpu,
+        } = measurement;
+        let us = |quantile: f64| tenths(totals.latency_us(quantile));
         let per_op = |used: Option<Duration>| {
-            used.map(|used| hundredths(used.as_secs_f64() * 1e6 / totals.done as f64))
+            used.map(|used| hundredths(used.as_secs_f64() * 1e6 / totals.succeeded as f64))
         };
         Self {
-            workload: if args.gap {
-                Workload::Put
-            } else {
-                args.workload
-            }
-            .name(),
-            ops_per_s: tenths(totals.done as f64 / length.as_secs_f64()),
+            workload: args.workload().name(),
+            ops_per_s: tenths(totals.succeeded as f64 / elapsed.as_secs_f64()),
             p50_us: us(0.5),
             p99_us: us(0.99),
             p999_us: us(0.999),
             max_us: tenths(totals.latencies.max() as f64 / 1e3),
             errors: totals.errors,
             unknown: totals.unknown,
-            server_cpu_us_per_op: per_op(used.servers),
-            client_cpu_us_per_op: per_op(used.client),
+            server_cpu_us_per_op: per_op(cpu.servers),
+            client_cpu_us_per_op: per_op(cpu.client),
             server_memory_peak_mib,
-            longest_gap_ms: hundredths(totals.gap.as_secs_f64() * 1e3),
+            longest_gap_ms: hundredths(totals.longest_gap.as_secs_f64() * 1e3),
             clients: if args.gap { 1 } else { args.clients },
             pipeline: args.pipeline,
             connections_per_node: if args.own_connections {
@@ -79,15 +75,15 @@ impl Report {
             },
             value_size: args.value_size,
             keys: args.keys,
-            seconds: hundredths(length.as_secs_f64()),
-            ops: totals.done,
+            seconds: hundredths(elapsed.as_secs_f64()),
+            ops: totals.succeeded,
             rate: args.rate,
             first_error: totals.first_error.clone(),
         }
     }
 
-    /// Writes it to stdout.
-    pub(crate) fn write(&self, output: &mut Output) -> Result<(), Failure> {
+    /// Prints the report.
+    pub(crate) fn print(&self, output: &mut Output) -> Result<(), Failure> {
         if output.is_json() {
             return output.json(self);
         }
@@ -101,7 +97,7 @@ impl Report {
             row(
                 "clients",
                 format!(
-                    "{} x {} in flight, {} connection(s) to each node",
+                    "{} x {} in flight, {} connection(s) per node",
                     self.clients, self.pipeline, self.connections_per_node
                 ),
             ),
@@ -120,14 +116,14 @@ impl Report {
         if let Some(first) = &self.first_error {
             rows.push(row("first error", first.clone()));
         }
-        output.table(&["measure", "value"], rows)
+        output.table(&["metric", "value"], rows)
     }
 }
 
-/// The line of a table that tells of the largest server process.
+/// Returns the table row for the peak memory of the largest server process.
 pub(super) fn memory_row(peak_mib: Option<u64>) -> Vec<String> {
-    let told = peak_mib.map(|mib| format!("{mib} MiB at its peak, in the largest server"));
-    vec!["memory".into(), told.unwrap_or_else(|| "-".into())]
+    let text = peak_mib.map(|mib| format!("{mib} MiB peak, in the largest server process"));
+    vec!["memory".into(), text.unwrap_or_else(|| "-".into())]
 }
 
 fn tenths(number: f64) -> f64 {

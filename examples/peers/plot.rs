@@ -1,17 +1,19 @@
-//! Latency against throughput, as an SVG that needs nothing else.
+//! Plots latency against throughput as a self-contained SVG.
 
 use std::fmt::Write;
 
-use crate::load::{Figures, Work};
+use catena::bench::Workload;
+
+use crate::load::Sample;
 use crate::results::Point;
 use crate::servers::System;
 
 const WIDTH: f64 = 790.0;
 const HEIGHT: f64 = 420.0;
-/// Left, right, top and bottom of the area that is drawn in.
+/// Left, right, top and bottom of the plot area.
 const AREA: [f64; 4] = [70.0, 740.0, 40.0, 370.0];
 
-const fn colour(system: System) -> &'static str {
+const fn color(system: System) -> &'static str {
     match system {
         System::Catena => "#c2410c",
         System::Etcd => "#1d4ed8",
@@ -19,7 +21,7 @@ const fn colour(system: System) -> &'static str {
     }
 }
 
-/// Both axes are logarithmic, from one power of ten to another.
+/// A logarithmic axis between two powers of ten.
 struct Axis {
     from: f64,
     to: f64,
@@ -28,15 +30,15 @@ struct Axis {
 
 impl Axis {
     fn over(values: impl Iterator<Item = f64> + Clone, at: [f64; 2]) -> Self {
-        let least = values.clone().fold(f64::MAX, f64::min).max(1.0);
-        let most = values.fold(0.0, f64::max).max(10.0);
-        let (from, to) = (least.log10().floor(), most.log10().ceil());
+        let min = values.clone().fold(f64::MAX, f64::min).max(1.0);
+        let max = values.fold(0.0, f64::max).max(10.0);
+        let (from, to) = (min.log10().floor(), max.log10().ceil());
         Self { from, to, at }
     }
 
-    fn place(&self, value: f64) -> f64 {
-        let part = (value.max(1.0).log10() - self.from) / (self.to - self.from);
-        self.at[0] + part * (self.at[1] - self.at[0])
+    fn position(&self, value: f64) -> f64 {
+        let fraction = (value.max(1.0).log10() - self.from) / (self.to - self.from);
+        self.at[0] + fraction * (self.at[1] - self.at[0])
     }
 
     fn powers(&self) -> impl Iterator<Item = f64> {
@@ -44,30 +46,31 @@ impl Axis {
     }
 }
 
-/// Draws p50 as a line and p99 as a broken one, for each system.
-pub(crate) fn svg(points: &[Point], work: Work) -> String {
+/// Draws each system's p50 as a solid line and its p99 as a dashed one.
+pub(crate) fn svg(points: &[Point], workload: Workload) -> String {
     let [left, right, top, bottom] = AREA;
-    let points: Vec<&Point> = points.iter().filter(|p| p.work == work).collect();
+    let points: Vec<&Point> = points.iter().filter(|p| p.workload == workload).collect();
     let latencies = points
         .iter()
-        .flat_map(|p| [p.figures.p50_us, p.figures.p99_us]);
-    let x = Axis::over(points.iter().map(|p| p.figures.per_second), [left, right]);
+        .flat_map(|p| [p.sample.p50_us, p.sample.p99_us]);
+    let x = Axis::over(points.iter().map(|p| p.sample.per_second), [left, right]);
     let y = Axis::over(latencies, [bottom, top]);
-    let what = match work {
-        Work::Put => "puts",
-        Work::Get => "gets",
+    let what = match workload {
+        Workload::Put => "puts",
+        Workload::Get => "gets",
+        Workload::Mix | Workload::Scan => "operations",
     };
     let mut out = format!(
         "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {WIDTH} {HEIGHT}\" font-family=\"sans-serif\" font-size=\"12\">\n\
          <rect width=\"{WIDTH}\" height=\"{HEIGHT}\" fill=\"white\"/>\n\
-         <text x=\"{left}\" y=\"20\" font-size=\"14\">Latency of {what} in µs (line: p50, broken: p99) against {what} a second</text>\n"
+         <text x=\"{left}\" y=\"20\" font-size=\"14\">Latency of {what} in µs (solid: p50, dashed: p99) against {what} per second</text>\n"
     );
     let mut add = |line: String| {
         // Writing into a string does not fail.
         let _ = writeln!(out, "{line}");
     };
     for power in x.powers() {
-        let at = x.place(power);
+        let at = x.position(power);
         add(format!(
             "<line x1=\"{at:.0}\" y1=\"{top}\" x2=\"{at:.0}\" y2=\"{bottom}\" stroke=\"#ddd\"/>"
         ));
@@ -77,7 +80,7 @@ pub(crate) fn svg(points: &[Point], work: Work) -> String {
         ));
     }
     for power in y.powers() {
-        let at = y.place(power);
+        let at = y.position(power);
         add(format!(
             "<line x1=\"{left}\" y1=\"{at:.0}\" x2=\"{right}\" y2=\"{at:.0}\" stroke=\"#ddd\"/>"
         ));
@@ -91,30 +94,30 @@ pub(crate) fn svg(points: &[Point], work: Work) -> String {
         .into_iter()
         .enumerate()
     {
-        let mine: Vec<&&Point> = points.iter().filter(|p| p.system == system).collect();
-        if mine.is_empty() {
+        let series: Vec<&&Point> = points.iter().filter(|p| p.system == system).collect();
+        if series.is_empty() {
             continue;
         }
-        let colour = colour(system);
-        let line = |of: fn(&Figures) -> f64, dashes: &str| {
-            let place = |p: &&&Point| {
+        let color = color(system);
+        let line = |of: fn(&Sample) -> f64, dashes: &str| {
+            let position = |p: &&&Point| {
                 format!(
                     "{:.1},{:.1}",
-                    x.place(p.figures.per_second),
-                    y.place(of(&p.figures))
+                    x.position(p.sample.per_second),
+                    y.position(of(&p.sample))
                 )
             };
-            let places: Vec<String> = mine.iter().map(place).collect();
-            let places = places.join(" ");
+            let positions: Vec<String> = series.iter().map(position).collect();
+            let positions = positions.join(" ");
             format!(
-                "<polyline points=\"{places}\" fill=\"none\" stroke=\"{colour}\" stroke-width=\"2\" {dashes}/>"
+                "<polyline points=\"{positions}\" fill=\"none\" stroke=\"{color}\" stroke-width=\"2\" {dashes}/>"
             )
         };
         add(line(|f| f.p50_us, ""));
         add(line(|f| f.p99_us, "stroke-dasharray=\"6 4\""));
         let (key, name) = (left + 12.0 + 90.0 * at as f64, system.name());
         add(format!(
-            "<text x=\"{key}\" y=\"{}\" fill=\"{colour}\">{name}</text>",
+            "<text x=\"{key}\" y=\"{}\" fill=\"{color}\">{name}</text>",
             top + 16.0
         ));
     }

@@ -1,4 +1,4 @@
-//! Starts the systems that are compared, three replicas each, on loopback and in folders that go away.
+//! Starts three replicas of each system, on loopback and in temporary directories.
 
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -7,13 +7,13 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::Failed;
+use crate::BoxError;
 
-/// How long a system may take until it serves.
-const START_WITHIN: Duration = Duration::from_secs(30);
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+/// Time that a system may take to start.
+const START_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Who is compared.
+/// A system under test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum System {
     /// This project.
@@ -25,7 +25,7 @@ pub(crate) enum System {
 }
 
 impl System {
-    /// Its name in tables.
+    /// Returns the name for tables.
     pub(crate) const fn name(self) -> &'static str {
         match self {
             Self::Catena => "Catena",
@@ -35,12 +35,12 @@ impl System {
     }
 }
 
-/// A system that runs; it ends with this.
+/// A running system. Dropping it kills its processes.
 pub(crate) struct Servers {
     pub(crate) system: System,
-    /// Where clients connect; the first is Redis' primary.
+    /// The client addresses. For Redis, the first is the primary.
     pub(crate) endpoints: Vec<String>,
-    /// The processes whose CPU time is the system's.
+    /// The server processes, whose CPU time is measured.
     pub(crate) pids: Vec<u32>,
     children: Vec<Child>,
     _dir: TempDir,
@@ -49,7 +49,7 @@ pub(crate) struct Servers {
 impl Drop for Servers {
     fn drop(&mut self) {
         for child in &mut self.children {
-            // One that has ended already is as good.
+            // An error means that the process has already exited.
             let _ = child.kill();
             let _ = child.wait();
         }
@@ -57,8 +57,8 @@ impl Drop for Servers {
 }
 
 impl Servers {
-    /// Starts a system from its binary; `port` and some above it are free.
-    pub(crate) fn start(system: System, binary: &Path, port: u16) -> Result<Self, Failed> {
+    /// Starts a system from its binary; `port` and the 19 after it must be free.
+    pub(crate) fn start(system: System, binary: &Path, port: u16) -> Result<Self, BoxError> {
         let dir = tempfile::tempdir()?;
         let (children, endpoints) = match system {
             System::Catena => return catena(binary, dir),
@@ -76,7 +76,7 @@ impl Servers {
     }
 }
 
-fn spawn(command: &mut Command, log: PathBuf) -> Result<Child, Failed> {
+fn spawn(command: &mut Command, log: PathBuf) -> Result<Child, BoxError> {
     let log = std::fs::File::create(log)?;
     command
         .stdin(Stdio::null())
@@ -85,17 +85,17 @@ fn spawn(command: &mut Command, log: PathBuf) -> Result<Child, Failed> {
     let name = command.get_program().to_string_lossy().into_owned();
     command
         .spawn()
-        .map_err(|why| format!("{name} does not start: {why}").into())
+        .map_err(|why| format!("cannot start {name}: {why}").into())
 }
 
-fn catena(binary: &Path, dir: TempDir) -> Result<Servers, Failed> {
+fn catena(binary: &Path, dir: TempDir) -> Result<Servers, BoxError> {
     let ready = dir.path().join("ready.json");
     let mut command = Command::new(binary);
     command.args(["dev", "--nodes", "3", "--masters", "3", "--dir"]);
     command.arg(dir.path().join("data"));
     command.arg("--ready-file").arg(&ready);
     let child = spawn(&mut command, dir.path().join("log"))?;
-    // Held from here on, so that it ends whatever happens.
+    // Wrap the child now, so that every early return kills it.
     let mut servers = Servers {
         system: System::Catena,
         endpoints: Vec::new(),
@@ -103,12 +103,12 @@ fn catena(binary: &Path, dir: TempDir) -> Result<Servers, Failed> {
         children: vec![child],
         _dir: dir,
     };
-    let began = Instant::now();
+    let started = Instant::now();
     while !ready.exists() {
-        if began.elapsed() > START_WITHIN {
-            return Err("`catena dev` is not ready in time".into());
+        if started.elapsed() > START_TIMEOUT {
+            return Err("`catena dev` did not become ready in time".into());
         }
-        std::thread::sleep(LOOK_EVERY);
+        std::thread::sleep(POLL_INTERVAL);
     }
     let ready: Value = serde_json::from_slice(&std::fs::read(ready)?)?;
     let list = |name: &str| ready[name].as_array().cloned().unwrap_or_default();
@@ -122,7 +122,7 @@ fn catena(binary: &Path, dir: TempDir) -> Result<Servers, Failed> {
 
 type Started = (Vec<Child>, Vec<String>);
 
-fn etcd(binary: &Path, dir: &Path, port: u16) -> Result<Started, Failed> {
+fn etcd(binary: &Path, dir: &Path, port: u16) -> Result<Started, BoxError> {
     let url = |port: u16| format!("http://127.0.0.1:{port}");
     let peers: Vec<String> = (0..3)
         .map(|i| format!("m{i}={}", url(port + 10 + i)))
@@ -149,16 +149,16 @@ fn etcd(binary: &Path, dir: &Path, port: u16) -> Result<Started, Failed> {
     Ok((children, (0..3).map(|i| url(port + i)).collect()))
 }
 
-fn redis(binary: &Path, dir: &Path, port: u16) -> Result<Started, Failed> {
+fn redis(binary: &Path, dir: &Path, port: u16) -> Result<Started, BoxError> {
     let mut children = Vec::new();
     for i in 0..3 {
-        let folder = dir.join(format!("r{i}"));
-        std::fs::create_dir(&folder)?;
+        let data_dir = dir.join(format!("r{i}"));
+        std::fs::create_dir(&data_dir)?;
         let mut command = Command::new(binary);
         command.arg("--port").arg((port + i).to_string());
         command.args(["--bind", "127.0.0.1", "--save", ""]);
         command.args(["--appendonly", "yes", "--appendfsync", "always", "--dir"]);
-        command.arg(&folder);
+        command.arg(&data_dir);
         if i > 0 {
             command.args(["--replicaof", "127.0.0.1"]);
             command.arg(port.to_string());

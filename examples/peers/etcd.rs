@@ -1,5 +1,5 @@
-//! As much of etcd's gRPC API as a comparison needs. The crate `etcd-client` does the same over tonic, but would make
-//! every build of the tests need `protoc`.
+//! A minimal etcd gRPC client. The `etcd-client` crate is equivalent, but would make every build of
+//! the tests depend on `protoc`.
 
 use bytes::Bytes;
 use prost::Message;
@@ -8,14 +8,14 @@ use tonic::codegen::http::uri::PathAndQuery;
 use tonic::transport::{Channel, Endpoint};
 use tonic_prost::ProstCodec;
 
-use crate::Failed;
+use crate::BoxError;
 
-/// A connection to each of some members; requests are spread over them.
+/// A client that balances its requests over one connection per member.
 #[derive(Clone)]
 pub(crate) struct Etcd(Grpc<Channel>);
 
 impl Etcd {
-    pub(crate) fn new(urls: &[String]) -> Result<Self, Failed> {
+    pub(crate) fn new(urls: &[String]) -> Result<Self, BoxError> {
         let endpoints = urls.iter().cloned().map(Endpoint::from_shared);
         let endpoints = endpoints.collect::<Result<Vec<_>, _>>()?;
         Ok(Self(Grpc::new(Channel::balance_list(
@@ -23,21 +23,21 @@ impl Etcd {
         ))))
     }
 
-    pub(crate) async fn put(&mut self, key: Bytes, value: Bytes) -> Result<(), Failed> {
+    pub(crate) async fn put(&mut self, key: Bytes, value: Bytes) -> Result<(), BoxError> {
         self.call("/etcdserverpb.KV/Put", PutRequest { key, value })
             .await
     }
 
-    /// A linearizable read; whether the key was there.
-    pub(crate) async fn get(&mut self, key: Bytes) -> Result<bool, Failed> {
+    /// Reads a key linearizably, and returns true if it exists.
+    pub(crate) async fn get(&mut self, key: Bytes) -> Result<bool, BoxError> {
         let found: RangeResponse = self
             .call("/etcdserverpb.KV/Range", RangeRequest { key })
             .await?;
         Ok(!found.kvs.is_empty())
     }
 
-    /// Whether the member that answers is the leader.
-    pub(crate) async fn leads(&mut self) -> Result<bool, Failed> {
+    /// Returns true if the member that responds is the leader.
+    pub(crate) async fn is_leader(&mut self) -> Result<bool, BoxError> {
         let status: StatusResponse = self.call("/etcdserverpb.Maintenance/Status", ()).await?;
         Ok(status
             .header
@@ -48,15 +48,15 @@ impl Etcd {
         &mut self,
         path: &'static str,
         request: impl Message + 'static,
-    ) -> Result<A, Failed> {
+    ) -> Result<A, BoxError> {
         self.0.ready().await?;
         let (request, path) = (
             tonic::Request::new(request),
             PathAndQuery::from_static(path),
         );
         // Boxed, or the futures of the other systems' clients would be as large.
-        let answer = Box::pin(self.0.unary(request, path, ProstCodec::default()));
-        Ok(answer.await?.into_inner())
+        let response = Box::pin(self.0.unary(request, path, ProstCodec::default()));
+        Ok(response.await?.into_inner())
     }
 }
 

@@ -1,34 +1,35 @@
-//! What was measured, as a table for people and as JSON.
+//! The collected samples, formatted as Markdown tables and as JSON.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::process::Command;
 
+use catena::bench::Workload;
 use serde_json::{Value, json};
 
-use crate::Failed;
-use crate::load::{Figures, Work};
+use crate::BoxError;
+use crate::load::Sample;
 use crate::servers::System;
 
 /// One point of a plot.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Point {
-    pub(crate) work: Work,
+    pub(crate) workload: Workload,
     pub(crate) system: System,
-    pub(crate) figures: Figures,
+    pub(crate) sample: Sample,
 }
 
-/// Every run of every load.
+/// The samples of all runs of all scenarios.
 #[derive(Debug, Default)]
 pub(crate) struct Results {
     /// Names in the order in which they were measured.
     names: Vec<&'static str>,
-    runs: BTreeMap<(&'static str, System), Vec<Figures>>,
+    runs: BTreeMap<(&'static str, System), Vec<Sample>>,
     pub(crate) points: Vec<Point>,
 }
 
-/// Minimum, median and maximum.
-fn spread(runs: &[Figures], of: impl Fn(&Figures) -> f64) -> [f64; 3] {
+/// Returns the minimum, median and maximum of one metric.
+fn spread(runs: &[Sample], of: impl Fn(&Sample) -> f64) -> [f64; 3] {
     sorted(runs.iter().map(of).collect())
 }
 
@@ -42,37 +43,37 @@ fn sorted(mut all: Vec<f64>) -> [f64; 3] {
 
 impl Results {
     /// Adds one run.
-    pub(crate) fn add(&mut self, name: &'static str, system: System, figures: Figures) {
+    pub(crate) fn add(&mut self, name: &'static str, system: System, sample: Sample) {
         if !self.names.contains(&name) {
             self.names.push(name);
         }
-        self.runs.entry((name, system)).or_default().push(figures);
+        self.runs.entry((name, system)).or_default().push(sample);
     }
 
-    /// The median of one figure; 0 where nothing was measured.
+    /// Returns the median of one metric, or 0 if the scenario was not run.
     pub(crate) fn median(
         &self,
         name: &'static str,
         system: System,
-        of: impl Fn(&Figures) -> f64,
+        of: impl Fn(&Sample) -> f64,
     ) -> f64 {
         let runs = self.runs.get(&(name, system));
         spread(runs.map_or(&[], Vec::as_slice), of)[1]
     }
 
-    /// A table in Markdown: each figure as its median, rates also with minimum and maximum.
+    /// Formats a Markdown table of medians, with the minimum and maximum of the throughput.
     pub(crate) fn table(&self) -> String {
         let mut out = String::from(
-            "| load | system | a second: median (min–max) | p50 µs | p99 µs | server CPU µs | client CPU µs | errors |\n|---|---|--:|--:|--:|--:|--:|--:|\n",
+            "| load | system | ops/s: median (min–max) | p50 µs | p99 µs | server CPU µs | client CPU µs | errors |\n|---|---|--:|--:|--:|--:|--:|--:|\n",
         );
         for name in &self.names {
             for ((_, system), runs) in self.runs.iter().filter(|((of, _), _)| of == name) {
-                let [least, median, most] = spread(runs, |f| f.per_second);
-                let of = |figure: fn(&Figures) -> f64| spread(runs, figure)[1];
+                let [min, median, max] = spread(runs, |f| f.per_second);
+                let of = |metric: fn(&Sample) -> f64| spread(runs, metric)[1];
                 // Writing into a string does not fail.
                 let _ = writeln!(
                     out,
-                    "| {name} | {} | {median:.0} ({least:.0}–{most:.0}) | {:.0} | {:.0} | {:.1} | {:.1} | {} |",
+                    "| {name} | {} | {median:.0} ({min:.0}–{max:.0}) | {:.0} | {:.0} | {:.1} | {:.1} | {} |",
                     system.name(),
                     of(|f| f.p50_us),
                     of(|f| f.p99_us),
@@ -85,7 +86,7 @@ impl Results {
         out
     }
 
-    /// Catena's figures divided by the others' of the same run: what disturbed one has disturbed both.
+    /// Formats the ratios of Catena's metrics to the others' from the same run, which cancels noise.
     pub(crate) fn ratios(&self) -> String {
         let mut out = String::from(
             "| load | against | rate: median (min–max) | p50: median (min–max) | p99: median (min–max) |\n|---|---|--:|--:|--:|\n",
@@ -98,17 +99,19 @@ impl Results {
                 let Some(theirs) = self.runs.get(&(*name, peer)) else {
                     continue;
                 };
-                // A round in which nobody answered says nothing about rates, and one in which one did not, nothing about latencies.
-                let cell = |of: fn(&Figures) -> f64, least: usize| {
+                // A throughput ratio needs successful operations from one system, a latency
+                // ratio from both.
+                let cell = |of: fn(&Sample) -> f64, nonzero_min: usize| {
                     let pairs = ours.iter().zip(theirs).map(|(a, b)| (of(a), of(b)));
-                    let told = pairs
-                        .filter(|(a, b)| usize::from(*a > 0.0) + usize::from(*b > 0.0) >= least);
-                    let told: Vec<f64> = told.map(|(a, b)| a / b).collect();
-                    if told.is_empty() {
+                    let ratios = pairs.filter(|(a, b)| {
+                        usize::from(*a > 0.0) + usize::from(*b > 0.0) >= nonzero_min
+                    });
+                    let ratios: Vec<f64> = ratios.map(|(a, b)| a / b).collect();
+                    if ratios.is_empty() {
                         return "–".to_owned();
                     }
-                    let [least, median, most] = sorted(told);
-                    format!("{median:.2} × ({least:.2}–{most:.2})")
+                    let [min, median, max] = sorted(ratios);
+                    format!("{median:.2} × ({min:.2}–{max:.2})")
                 };
                 let cells = [
                     cell(|f| f.per_second, 1),
@@ -122,9 +125,9 @@ impl Results {
         out
     }
 
-    /// Everything, with the machine and the commit.
-    pub(crate) fn json(&self, count: usize) -> Result<String, Failed> {
-        let one = |f: &Figures| {
+    /// Formats all samples as JSON, with a description of the machine and the commit.
+    pub(crate) fn json(&self, count: usize) -> Result<String, BoxError> {
+        let one = |f: &Sample| {
             json!({
                 "per_second": f.per_second, "p50_us": f.p50_us, "p99_us": f.p99_us,
                 "server_cpu_us": f.server_cpu_us, "client_cpu_us": f.client_cpu_us, "errors": f.errors,
@@ -142,11 +145,11 @@ impl Results {
         let points: Vec<Value> = self
             .points
             .iter()
-            .map(|p| json!({"work": format!("{:?}", p.work), "system": p.system.name(), "figures": one(&p.figures)}))
+            .map(|p| json!({"work": format!("{:?}", p.workload), "system": p.system.name(), "figures": one(&p.sample)}))
             .collect();
         let all = json!({
-            "commit": said("git", &["rev-parse", "--short", "HEAD"]),
-            "kernel": said("uname", &["-sr"]),
+            "commit": command_output("git", &["rev-parse", "--short", "HEAD"]),
+            "kernel": command_output("uname", &["-sr"]),
             "processor": processor(),
             "cores": std::thread::available_parallelism().map_or(0, usize::from),
             "runs": count, "loads": loads, "points": points,
@@ -155,7 +158,7 @@ impl Results {
     }
 }
 
-fn said(program: &str, arguments: &[&str]) -> Option<String> {
+fn command_output(program: &str, arguments: &[&str]) -> Option<String> {
     let output = Command::new(program).args(arguments).output().ok()?;
     Some(String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }

@@ -1,4 +1,4 @@
-//! CPU time of this process and of the servers, and their memory, from `/proc`.
+//! CPU time, memory and sockets of local processes, read from `/proc`.
 
 use std::path::Path;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use serde::Deserialize;
 
 use crate::cli::exit::Failure;
 
-/// What `catena dev` writes, as far as it is needed here.
+/// The part of the ready file of `catena dev` that lists the processes.
 #[derive(Deserialize)]
 struct ReadyFile {
     masters: Vec<Process>,
@@ -20,24 +20,24 @@ struct Process {
     pid: u32,
 }
 
-/// The processes whose CPU time is the servers': those named, those of the ready file, or those
-/// on this machine that serve the cluster.
-pub(crate) fn pids(
-    named: Option<&[u32]>,
+/// Returns the PIDs of the servers: the given ones, else those in the ready file, else all local
+/// processes that serve the cluster.
+pub(crate) fn server_pids(
+    given: Option<&[u32]>,
     ready_file: Option<&Path>,
     cluster: ClusterId,
 ) -> Result<Vec<u32>, Failure> {
-    if let Some(pids) = named {
+    if let Some(pids) = given {
         return Ok(pids.to_vec());
     }
     let Some(path) = ready_file else {
-        return Ok(serving(cluster));
+        return Ok(find_servers(cluster));
     };
     let unreadable = |why: String| {
         Failure::usage(
             format!("--ready-file {}", path.display()),
             why,
-            "name the file that `catena dev --ready-file` wrote",
+            "pass the file that `catena dev --ready-file` wrote",
         )
     };
     let text = catena_input::text::read_file(path, catena_input::limits::CONFIG);
@@ -52,8 +52,8 @@ pub(crate) fn pids(
         .collect())
 }
 
-/// Daemons of the cluster on this machine, by their command lines.
-fn serving(cluster: ClusterId) -> Vec<u32> {
+/// Finds the cluster's local servers by their command lines.
+fn find_servers(cluster: ClusterId) -> Vec<u32> {
     let Ok(entries) = std::fs::read_dir("/proc") else {
         return Vec::new();
     };
@@ -64,39 +64,39 @@ fn serving(cluster: ClusterId) -> Vec<u32> {
         let Ok(line) = std::fs::read(format!("/proc/{pid}/cmdline")) else {
             return false;
         };
-        is_daemon_of(&line, cluster)
+        is_server_of(&line, cluster)
     };
     pids.filter(serves).collect()
 }
 
-/// Whether a command line (words ending in NUL) is that of a daemon of `cluster`.
-fn is_daemon_of(line: &[u8], cluster: ClusterId) -> bool {
+/// Returns true if a NUL-separated command line is that of a server of `cluster`.
+fn is_server_of(line: &[u8], cluster: ClusterId) -> bool {
     let words: Vec<&[u8]> = line.split(|byte| *byte == 0).collect();
     let cluster = cluster.to_string();
     words.contains(&&b"serve"[..]) && words.iter().any(|word| word.ends_with(cluster.as_bytes()))
 }
 
-/// CPU time used until some moment.
+/// The cumulative CPU time of this process and of the servers at one instant.
 #[derive(Clone, Debug)]
-pub(crate) struct Reading {
+pub(crate) struct CpuSample {
     client: Option<Duration>,
     servers: Vec<Option<Duration>>,
 }
 
-/// CPU time used between two readings.
+/// CPU time used between two samples.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Used {
-    /// By this process.
-    pub(crate) client: Option<Duration>,
-    /// By all servers together; `None` where none is known, or one of them came or went meanwhile.
-    pub(crate) servers: Option<Duration>,
+pub struct CpuUsage {
+    /// CPU time of this process.
+    pub client: Option<Duration>,
+    /// Total CPU time of the servers; `None` if there are none, or one started or exited in between.
+    pub servers: Option<Duration>,
 }
 
-impl Reading {
-    /// Reads now.
+impl CpuSample {
+    /// Samples this process and `pids`.
     pub(crate) fn now(pids: &[u32]) -> Self {
-        let of = |who: &str| {
-            let line = std::fs::read_to_string(format!("/proc/{who}/stat")).ok()?;
+        let of = |process: &str| {
+            let line = std::fs::read_to_string(format!("/proc/{process}/stat")).ok()?;
             let per_second = rustix::param::clock_ticks_per_second();
             Some(Duration::from_nanos(
                 ticks(&line)? * 1_000_000_000 / per_second,
@@ -108,13 +108,13 @@ impl Reading {
         }
     }
 
-    /// What was used since `earlier`.
-    pub(crate) fn since(&self, earlier: &Self) -> Used {
+    /// Returns the CPU time used since `earlier`.
+    pub(crate) fn since(&self, earlier: &Self) -> CpuUsage {
         let servers = self.servers.iter().zip(&earlier.servers);
         let servers: Option<Vec<Duration>> = servers
             .map(|(now, then)| now.as_ref()?.checked_sub((*then)?))
             .collect();
-        Used {
+        CpuUsage {
             client: self.client.and_then(|now| now.checked_sub(earlier.client?)),
             servers: servers
                 .filter(|used| !used.is_empty())
@@ -123,8 +123,8 @@ impl Reading {
     }
 }
 
-/// The most memory that a process ever had resident.
-pub(crate) fn memory_bytes(pid: u32) -> Option<u64> {
+/// Returns a process's peak resident memory in bytes.
+pub(crate) fn peak_memory_bytes(pid: u32) -> Option<u64> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
     let line = status
         .lines()
@@ -133,14 +133,15 @@ pub(crate) fn memory_bytes(pid: u32) -> Option<u64> {
     Some(kib * 1024)
 }
 
-/// The same of the largest one among some processes, in MiB.
-pub(crate) fn memory_mib_max(pids: &[u32]) -> Option<u64> {
-    let largest = pids.iter().copied().filter_map(memory_bytes).max();
+/// Returns the largest peak resident memory among `pids`, in MiB.
+pub(crate) fn largest_peak_memory_mib(pids: &[u32]) -> Option<u64> {
+    let largest = pids.iter().copied().filter_map(peak_memory_bytes).max();
     largest.map(|bytes| bytes.div_ceil(1 << 20))
 }
 
-/// Sockets that a process has open: its connections, and the few that it listens on.
-pub(crate) fn connections(pid: u32) -> Option<usize> {
+/// Returns the number of sockets that a process has open, including listeners.
+#[cfg(feature = "harness")]
+pub(crate) fn open_sockets(pid: u32) -> Option<usize> {
     let files = std::fs::read_dir(format!("/proc/{pid}/fd")).ok()?;
     let targets = files
         .flatten()
@@ -149,9 +150,9 @@ pub(crate) fn connections(pid: u32) -> Option<usize> {
     Some(targets.filter(is_socket).count())
 }
 
-/// User and system time in a line of `/proc/PID/stat`, in clock ticks.
+/// Parses the user plus system time, in clock ticks, from `/proc/PID/stat`.
 fn ticks(line: &str) -> Option<u64> {
-    // The second field is the program's name in parentheses and may hold anything, blanks and parentheses too.
+    // The second field is the program name in parentheses, and may contain spaces and parentheses.
     let mut fields = line.get(line.rfind(')')? + 1..)?.split_ascii_whitespace();
     let user: u64 = fields.nth(11)?.parse().ok()?;
     let system: u64 = fields.next()?.parse().ok()?;
@@ -163,7 +164,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_times_are_fields_14_and_15_whatever_the_name() {
+    fn cpu_times_are_parsed_whatever_the_program_name() {
         let line = "42 (a) b (c) S 1 1 1 0 -1 4194560 10 0 0 0 700 55 0 0 20 0 9 0 100";
         assert_eq!(ticks(line), Some(755));
         assert_eq!(ticks("42 (x) S 1"), None);
@@ -171,14 +172,14 @@ mod tests {
     }
 
     #[test]
-    fn a_server_that_came_or_went_makes_the_sum_unknown_instead_of_wrong() {
-        let reading = |servers: &[Option<u64>]| Reading {
+    fn total_is_unknown_if_a_server_started_or_exited() {
+        let sample = |servers: &[Option<u64>]| CpuSample {
             client: Some(Duration::from_secs(1)),
             servers: servers.iter().map(|s| s.map(Duration::from_secs)).collect(),
         };
         let used = |now: &[Option<u64>], then: &[Option<u64>]| {
-            reading(now)
-                .since(&reading(then))
+            sample(now)
+                .since(&sample(then))
                 .servers
                 .map(|d| d.as_secs())
         };
@@ -188,12 +189,12 @@ mod tests {
     }
 
     #[test]
-    fn daemons_are_known_by_their_cluster() {
+    fn servers_are_recognized_by_their_cluster_id() {
         let ours = ClusterId::new(1);
         let line = |id: ClusterId| format!("catena\0serve\0node\0--cluster-id={id}\0").into_bytes();
-        assert!(is_daemon_of(&line(ours), ours));
-        assert!(!is_daemon_of(&line(ClusterId::new(2)), ours));
-        assert!(!is_daemon_of(
+        assert!(is_server_of(&line(ours), ours));
+        assert!(!is_server_of(&line(ClusterId::new(2)), ours));
+        assert!(!is_server_of(
             format!("catena\0bench\0{ours}\0").as_bytes(),
             ours
         ));

@@ -1,0 +1,224 @@
+//! `catena bench`: the flags, and the setup of clients and load from them.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use catena_client::{Client, Options, ReadFrom};
+use catena_proto::limits;
+use tokio::task::JoinError;
+
+use super::generator::{Load, PRELOAD_WORKERS, Workload, measure, preload};
+use super::keys::{Distribution, Keys, random_value};
+use super::meter::Window;
+use super::report::Report;
+use super::{idle, process_stats};
+use crate::cli::Global;
+use crate::cli::exit::{Exit, Failure};
+use crate::cli::output::Output;
+use crate::cli::runtime::{run_multi_threaded, run_single_threaded};
+
+/// Minimum timeout of a write under `--gap`, which has to outlast the outage that it measures.
+const GAP_TIMEOUT_MIN: Duration = Duration::from_secs(60);
+/// See [`Load::warm_up`].
+const WARM_UP: Duration = Duration::from_secs(1);
+/// See [`Load::error_backoff`]. Short compared with any gap that is worth reporting.
+const ERROR_BACKOFF: Duration = Duration::from_millis(1);
+
+/// Arguments of `catena bench`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+The benchmark overwrites keys in the cluster: bench/NNNNNNNNNN, or 16 hex digits with --spread. It
+starts with one second of warm-up that is not counted. Progress goes to stderr, the result to stdout.
+
+Server CPU and memory are measured for the cluster's processes on this machine, or for those given by
+--server-pids or --ready-file. They are null if there are none.
+
+Examples:
+  catena bench --workload put --clients 64
+  catena bench --workload get --clients 256 --spread --distribution zipf
+  catena bench --workload put --rate 5000 --seconds 30 --output json
+  catena bench --clients 256 --own-connections
+  catena bench --idle --seconds 30
+  catena bench --gap --seconds 20           # kill a node meanwhile to measure failover")]
+pub(crate) struct Args {
+    /// Kind of operations
+    #[arg(long, value_enum, default_value_t = Workload::Put)]
+    workload: Workload,
+    /// Number of concurrent clients
+    #[arg(long, default_value_t = 64, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=100_000))]
+    pub(super) clients: u32,
+    /// Operations in flight per client
+    #[arg(long, default_value_t = 1, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1_000))]
+    pub(super) pipeline: u32,
+    /// Connections per node, shared by all clients
+    #[arg(long, default_value_t = 1, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=64))]
+    pub(super) connections: u32,
+    /// Give each client its own connections and sessions, as separate programs would have
+    #[arg(long, conflicts_with_all = ["connections", "gap"])]
+    pub(super) own_connections: bool,
+    /// Size of each value in bytes
+    #[arg(long, default_value_t = 100, value_name = "BYTES")]
+    pub(super) value_size: usize,
+    /// Number of distinct keys
+    #[arg(long, default_value_t = 100_000, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=100_000_000))]
+    pub(super) keys: u64,
+    /// Length of the measurement in seconds
+    #[arg(long, default_value_t = 10, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=86_400))]
+    pub(super) seconds: u64,
+    /// Open loop: start N operations per second in total, and count latency from the intended start
+    /// [default: closed loop]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=10_000_000))]
+    pub(super) rate: Option<u64>,
+    /// Use keys with evenly distributed hex prefixes, to spread the load over all shards
+    #[arg(long)]
+    spread: bool,
+    /// Popularity distribution of the keys
+    #[arg(long, value_enum, default_value_t = Distribution::Uniform)]
+    distribution: Distribution,
+    /// Run a single writer, and report the longest time without an acknowledged write
+    #[arg(long, conflicts_with_all = ["rate", "pipeline", "workload", "clients"])]
+    pub(super) gap: bool,
+    /// Generate no load, and report the servers' idle CPU and memory use
+    #[arg(long, conflicts_with_all = ["gap", "rate", "pipeline", "workload", "clients", "own_connections"])]
+    idle: bool,
+    /// Chain members to send reads to
+    #[arg(long, value_enum, default_value_t = ReadTarget::Any, value_name = "MEMBER")]
+    read_from: ReadTarget,
+    /// Do not write all keys before a get, mix or scan workload
+    #[arg(long)]
+    no_preload: bool,
+    /// Seed for the choice of keys and the value
+    #[arg(long, default_value_t = 1, value_name = "SEED")]
+    seed: u64,
+    /// Comma-separated PIDs of the server processes to measure [default: found by cluster ID]
+    #[arg(
+        long,
+        value_delimiter = ',',
+        value_name = "PIDS",
+        conflicts_with = "ready_file"
+    )]
+    server_pids: Option<Vec<u32>>,
+    /// Read the server PIDs from the ready file of `catena dev`
+    #[arg(long, value_name = "FILE", value_parser = crate::cli::arguments::path())]
+    ready_file: Option<PathBuf>,
+}
+
+/// The values of `--read-from`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+enum ReadTarget {
+    /// All members, round-robin
+    Any,
+    /// Only the tail
+    Tail,
+}
+
+impl Args {
+    /// Returns the workload, which is always `put` under `--gap`.
+    pub(super) const fn workload(&self) -> Workload {
+        if self.gap {
+            Workload::Put
+        } else {
+            self.workload
+        }
+    }
+
+    /// Returns the PIDs of the servers whose CPU time and memory are measured.
+    fn server_pids(&self, client: &Client) -> Result<Vec<u32>, Failure> {
+        let (pids, ready_file) = (self.server_pids.as_deref(), self.ready_file.as_deref());
+        process_stats::server_pids(pids, ready_file, client.cluster())
+    }
+
+    fn in_flight(&self) -> usize {
+        usize::try_from(self.clients.saturating_mul(self.pipeline)).unwrap_or(usize::MAX)
+    }
+
+    fn load(&self) -> Load {
+        Load {
+            workload: self.workload(),
+            keys: Keys::new(self.keys, self.spread, self.distribution),
+            value: random_value(self.value_size, self.seed),
+            workers: if self.gap { 1 } else { self.in_flight() },
+            rate: self.rate,
+            seed: self.seed,
+            warm_up: WARM_UP,
+            duration: Duration::from_secs(self.seconds),
+            window: Window::Completed,
+            error_backoff: ERROR_BACKOFF,
+        }
+    }
+}
+
+/// Runs `catena bench`.
+pub(crate) fn run(args: Args, global: &Global, output: &mut Output) -> Result<(), Failure> {
+    if args.value_size > limits::VALUE_BYTES_MAX {
+        return Err(Failure::usage(
+            format!("--value-size {}", args.value_size),
+            format!("values are limited to {} bytes", limits::VALUE_BYTES_MAX),
+            "choose a smaller size",
+        ));
+    }
+    if args.idle {
+        let report = run_single_threaded(async {
+            // The client is dropped here, so that the servers have no connection to keep alive.
+            let pids = args.server_pids(&connect(&args, global).await?)?;
+            idle::measure(&pids, args.seconds).await
+        });
+        return report?.print(output);
+    }
+    run_multi_threaded(run_load(&args, global))?.print(output)
+}
+
+async fn run_load(args: &Args, global: &Global) -> Result<Report, Failure> {
+    let panicked = |why: JoinError| Failure::local("bench", why, "report this as a bug");
+    let mut clients = vec![connect(args, global).await?];
+    let pids = args.server_pids(&clients[0])?;
+    let load = args.load();
+    if load.workload != Workload::Put && !args.no_preload {
+        let result = preload(&clients, &load.keys, &load.value).await;
+        let result = result.map_err(panicked)?;
+        result.map_err(|error| Failure::write("preloading the keys", &error))?;
+    }
+    if args.own_connections {
+        crate::serve::raise_open_file_limit();
+        for _ in 1..args.clients {
+            clients.push(connect(args, global).await?);
+        }
+    }
+    let measurement = measure(&clients, &load, &pids).await.map_err(panicked)?;
+    futures::future::join_all(clients.into_iter().map(Client::close)).await;
+    if measurement.totals.succeeded == 0 {
+        let why = measurement.totals.first_error;
+        let why = why.unwrap_or_else(|| "no operation completed".into());
+        let help = "check the cluster with `catena status`";
+        return Err(Failure {
+            retryable: true,
+            ..Failure::new(Exit::Unavailable, "unreachable", "bench", why, help)
+        });
+    }
+    let memory = process_stats::largest_peak_memory_mib(&pids);
+    Ok(Report::new(args, &measurement, memory))
+}
+
+async fn connect(args: &Args, global: &Global) -> Result<Client, Failure> {
+    let options = Options {
+        timeout: if args.gap {
+            global.timeout.max(GAP_TIMEOUT_MIN)
+        } else {
+            global.timeout
+        },
+        connect_timeout: global.timeout,
+        read_from: match args.read_from {
+            ReadTarget::Any => ReadFrom::Any,
+            ReadTarget::Tail => ReadFrom::Tail,
+        },
+        connections_per_node: usize::try_from(args.connections).unwrap_or(1),
+        in_flight_max: args.in_flight().max(PRELOAD_WORKERS),
+        ..Options::default()
+    };
+    let client = Client::connect(global.endpoints()?, options).await;
+    let client = client.map_err(|error| Failure::read("finding the cluster", &error))?;
+    // Fetch all routes now, so that no measured operation includes a lookup.
+    let routes = client.learn_all_routes().await;
+    routes.map_err(|error| Failure::read("fetching the routes", &error))?;
+    Ok(client)
+}

@@ -1,0 +1,254 @@
+//! The load generator: workers in a closed or an open loop, against any [`Connection`].
+//!
+//! In a closed loop, each worker starts an operation when its previous one completes. In an open
+//! loop, operations start at a fixed rate and latency counts from the *intended* start, so that a
+//! stall is not hidden by coordinated omission.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use catena_proto::rng::{Rng, mix};
+use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
+use tokio::task::{JoinError, JoinSet};
+
+use super::connection::Connection;
+use super::keys::Keys;
+use super::meter::{Meter, OperationError, Totals, Window};
+use super::process_stats::{CpuSample, CpuUsage};
+use super::schedule::Schedule;
+
+/// Concurrent writes of [`preload`].
+pub const PRELOAD_WORKERS: usize = 256;
+/// Rows that one operation of [`Workload::Scan`] reads.
+const SCAN_ROWS: u64 = 100;
+/// Redraw interval of the progress bar.
+const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The kind of operations to generate.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
+pub enum Workload {
+    /// Write a random key
+    Put,
+    /// Read a random key, linearizably
+    Get,
+    /// Half reads, half writes
+    Mix,
+    /// Read 100 rows, starting at a random key
+    Scan,
+}
+
+impl Workload {
+    /// Returns the name on the command line and in the result.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Put => "put",
+            Self::Get => "get",
+            Self::Mix => "mix",
+            Self::Scan => "scan",
+        }
+    }
+}
+
+/// The parameters of one measurement.
+#[derive(Clone, Debug)]
+pub struct Load {
+    /// The kind of operations.
+    pub workload: Workload,
+    /// The key space.
+    pub keys: Keys,
+    /// The value of every write.
+    pub value: Bytes,
+    /// The number of workers, each with at most one operation in flight.
+    pub workers: usize,
+    /// Operations per second, at least 1, for an open loop; `None` for a closed loop.
+    pub rate: Option<u64>,
+    /// The seed from which each worker's sequence of keys is derived.
+    pub seed: u64,
+    /// Time under load before the measurement, in which connections, sessions and caches are set up.
+    pub warm_up: Duration,
+    /// The length of the measurement.
+    pub duration: Duration,
+    /// The rule for operations that straddle the start or end of the measurement.
+    pub window: Window,
+    /// A closed-loop worker's pause after an error, so that it does not spin on a failing cluster.
+    pub error_backoff: Duration,
+}
+
+/// The result of [`measure`].
+#[derive(Clone, Debug)]
+pub struct Measurement {
+    /// The counts and latencies.
+    pub totals: Totals,
+    /// The actual length of the measurement.
+    pub elapsed: Duration,
+    /// The CPU time used during the measurement.
+    pub cpu: CpuUsage,
+}
+
+/// Runs `load`, with its workers spread round-robin over `connections`.
+///
+/// `server_pids` are the local processes whose CPU time is measured. Shows a progress bar if stderr
+/// is a terminal.
+///
+/// # Errors
+/// A worker panicked.
+pub async fn measure<C: Connection>(
+    connections: &[C],
+    load: &Load,
+    server_pids: &[u32],
+) -> Result<Measurement, JoinError> {
+    let meter = Arc::new(Meter::new(Instant::now(), load.window));
+    let schedule = load.rate.map(|rate| Schedule::start(rate, meter.clone()));
+    let shared = Arc::new(load.clone());
+    let mut workers = JoinSet::new();
+    for (index, connection) in (0..load.workers as u64).zip(connections.iter().cycle()) {
+        let worker = Worker {
+            connection: connection.clone(),
+            load: shared.clone(),
+            meter: meter.clone(),
+            rng: Rng::new(mix(mix(load.seed).wrapping_add(index))),
+        };
+        match &schedule {
+            None => workers.spawn(worker.closed_loop()),
+            Some(schedule) => workers.spawn(worker.open_loop(schedule.clone())),
+        };
+    }
+    tokio::time::sleep(load.warm_up).await;
+
+    let cpu_before = CpuSample::now(server_pids);
+    let started = Instant::now();
+    meter.begin(started);
+    show_progress(started, load.duration, || meter.succeeded()).await;
+    let ended = Instant::now();
+    meter.end(ended);
+    let cpu = CpuSample::now(server_pids).since(&cpu_before);
+
+    if load.window == Window::Completed {
+        // Operations in flight no longer count, and may take long.
+        workers.abort_all();
+    }
+    while let Some(result) = workers.join_next().await {
+        if let Err(error) = result
+            && error.is_panic()
+        {
+            return Err(error);
+        }
+    }
+    Ok(Measurement {
+        totals: meter.totals(),
+        elapsed: ended - started,
+        cpu,
+    })
+}
+
+struct Worker<C> {
+    connection: C,
+    load: Arc<Load>,
+    meter: Arc<Meter>,
+    rng: Rng,
+}
+
+impl<C: Connection> Worker<C> {
+    async fn closed_loop(mut self) {
+        let mut started = Instant::now();
+        while !self.meter.has_ended() {
+            let result = self.operation().await;
+            let completed = Instant::now();
+            self.meter.record(started, completed, &result);
+            started = completed;
+            if result.is_err() {
+                tokio::time::sleep(self.load.error_backoff).await;
+                started = Instant::now();
+            }
+        }
+    }
+
+    async fn open_loop(mut self, schedule: Arc<Schedule>) {
+        while let Some(intended) = schedule.next().await {
+            let result = self.operation().await;
+            self.meter.record(intended, Instant::now(), &result);
+            // A cluster that cannot keep up leaves a backlog of starts, which is dropped.
+            if self.meter.has_ended() {
+                return;
+            }
+        }
+    }
+
+    async fn operation(&mut self) -> Result<(), OperationError> {
+        let keys = &self.load.keys;
+        let key = keys.key(keys.sample(&mut self.rng));
+        let result = match self.load.workload {
+            Workload::Get => self.connection.get(key).await,
+            Workload::Mix if self.rng.one_in(2) => self.connection.get(key).await,
+            Workload::Put | Workload::Mix => {
+                self.connection.put(key, self.load.value.clone()).await
+            }
+            // Boxed, or every other operation's future would be as large as this one.
+            Workload::Scan => Box::pin(self.connection.scan(key, SCAN_ROWS)).await,
+        };
+        result.map_err(|error| OperationError {
+            is_unknown: C::is_unknown(&error),
+            message: error.to_string(),
+        })
+    }
+}
+
+/// Writes every key once, so that reads find a value.
+///
+/// # Errors
+/// The outer error if a worker panicked; the inner one for the first write that failed.
+pub async fn preload<C: Connection>(
+    connections: &[C],
+    keys: &Keys,
+    value: &Bytes,
+) -> Result<Result<(), C::Error>, JoinError> {
+    let bar = progress_bar(keys.count(), "{bar:30} {pos}/{len} keys preloaded");
+    let next = Arc::new(AtomicU64::new(0));
+    let mut workers = JoinSet::new();
+    for mut connection in connections.iter().cycle().take(PRELOAD_WORKERS).cloned() {
+        let (keys, value, next, bar) = (keys.clone(), value.clone(), next.clone(), bar.clone());
+        workers.spawn(async move {
+            loop {
+                let index = next.fetch_add(1, Ordering::Relaxed);
+                if index >= keys.count() {
+                    return Ok::<(), C::Error>(());
+                }
+                connection.put(keys.key(index), value.clone()).await?;
+                bar.inc(1);
+            }
+        });
+    }
+    while let Some(result) = workers.join_next().await {
+        if let Err(error) = result? {
+            return Ok(Err(error));
+        }
+    }
+    Ok(Ok(()))
+}
+
+/// Shows the elapsed time and the throughput until `duration` has passed since `started`.
+pub(super) async fn show_progress(started: Instant, duration: Duration, count: impl Fn() -> u64) {
+    let bar = progress_bar(duration.as_secs(), "{bar:30} {pos}/{len} s  {msg}");
+    loop {
+        let elapsed = started.elapsed();
+        let Some(left) = duration.checked_sub(elapsed) else {
+            break;
+        };
+        let rate = count() as f64 / elapsed.as_secs_f64().max(0.001);
+        bar.set_position(elapsed.as_secs());
+        bar.set_message(format!("{rate:.0} ops/s"));
+        tokio::time::sleep(left.min(REDRAW_INTERVAL)).await;
+    }
+}
+
+/// Returns a progress bar that is drawn only if stderr is a terminal, and cleared when dropped.
+fn progress_bar(length: u64, template: &str) -> ProgressBar {
+    let bar = ProgressBar::new(length).with_finish(ProgressFinish::AndClear);
+    if let Ok(style) = ProgressStyle::with_template(template) {
+        bar.set_style(style);
+    }
+    bar
+}
