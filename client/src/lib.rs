@@ -64,7 +64,7 @@
 //! | Change streams | [`Client::watch`] |
 //! | Administration | [`Masters`], [`status_at`], [`compact_at`] |
 
-mod admin;
+pub mod admin;
 mod batch;
 mod client;
 mod compat;

@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use crate::config::{ClusterConfig, ConfigPosition, Role};
 use crate::ids::{
-    ClusterId, DiskId, Epoch, Generation, Incarnation, NodeId, Seq, SettingsVersion, ShardId,
+    ClusterId, DiskId, Epoch, Generation, Incarnation, MasterId, NodeId, Seq, SettingsVersion,
+    ShardId,
 };
 use crate::level::ProtocolRange;
 use crate::stats::RequestStats;
@@ -20,10 +21,19 @@ pub use crate::compat::report::*;
 pub const DISK_FULL: &str = "DISK_FULL";
 /// Name of the alarm of a node whose free disk space is below the warning threshold.
 pub const DISK_LOW: &str = "DISK_LOW";
+/// Name of the alarm that the leader raises for a master that does not respond to it.
+pub const MASTER_UNREACHABLE: &str = "MASTER_UNREACHABLE";
 /// [`ReplicaReport::why`] of a replica whose positions describe no usable data: its state transfer
 /// or its deletion is unfinished. A recovery that chooses it starts the shard empty (M3). Masters
 /// compare this text, so it must not change.
 pub const STATE_INCOMPLETE: &str = "its copy of the state is incomplete";
+
+/// Returns the detail of a [`MASTER_UNREACHABLE`] alarm. The SDK identifies the master by comparing
+/// this text, so it must not change.
+#[must_use]
+pub fn master_unreachable_detail(master: MasterId) -> String {
+    format!("the leader does not reach master {master}")
+}
 
 /// Returns true if an alarm is about disk space. A node has at most one such alarm.
 #[must_use]

@@ -1,8 +1,19 @@
-//! The administrative API: process status, cluster changes through the masters, and compaction.
+//! The administrative API: cluster status, membership and settings changes, and compaction.
+//!
+//! | Task | Start with |
+//! |---|---|
+//! | Check the health of masters, nodes and chains | [`ClusterMonitor::status`] |
+//! | Change chains, nodes, masters or settings | [`ClusterView::masters_client`], then [`Masters`] |
+//! | Wait until a change has taken effect | [`ClusterMonitor::wait_for_chain`] and its siblings |
+//! | Query or compact a single process | [`status_at`], [`compact_at`] |
 
 mod compaction;
 mod masters;
+mod monitor;
 mod process;
+mod sizes;
+mod status;
+mod wait;
 
 use catena_proto::limits::CONFIG_BYTES_MAX;
 use catena_proto::wire::admin_client::AdminClient;
@@ -11,7 +22,14 @@ use tonic::transport::Channel;
 
 pub use self::compaction::{Compaction, CompactionStatus, compact_at};
 pub use self::masters::{Events, Masters};
+pub use self::monitor::{ClusterMonitor, ClusterView, MasterResponse, NodeResponse};
 pub use self::process::{ProcessStatus, node_status_at, replica_sizes_at, status_at};
+pub use self::sizes::ShardSizes;
+pub use self::status::{
+    Alarm, ChainState, ChainSummary, ClusterStatus, ControlPlaneState, DiskState, LearnerSummary,
+    MasterSummary, MemberRole, MemberSummary, NodeSummary,
+};
+pub use self::wait::{ChainGoal, ChangeCanceled, MastersGoal, Progress};
 use crate::{Cause, Error};
 
 fn admin(channel: Channel) -> AdminClient<Channel> {

@@ -63,7 +63,6 @@ pub use self::tasks::SupervisedTokio;
 pub use self::timing::{Timing, TimingError};
 pub use self::transport::address_book::AddressBook;
 pub use self::transport::network::{Network, Peer};
-pub use self::transport::peers::{UNREACHABLE_ALARM, unreachable_detail};
 pub use self::transport::service::RaftService;
 pub use self::types::{
     COMMAND_BYTES_MAX, Entry, LogId, MasterNode, MasterRaft, Membership, RAFT_MESSAGE_BYTES_MAX,

@@ -37,15 +37,17 @@ fn master(id: u64, role: &str, term: u64) -> Result<ProcessStatus, String> {
         addr: format!("m:{id}"),
         ..Default::default()
     };
-    Ok(ProcessStatus::Master(Box::new(wire::MasterStatusResponse {
-        cluster_id: ClusterId::new(7).to_bytes().to_vec().into(),
-        master_id: id,
-        role: role.into(),
-        term,
-        masters: (1..=3).map(info).collect(),
-        config: Some(config(4)),
-        ..Default::default()
-    })))
+    Ok(ProcessStatus::Master(Box::new(
+        wire::MasterStatusResponse {
+            cluster_id: ClusterId::new(7).to_bytes().to_vec().into(),
+            master_id: id,
+            role: role.into(),
+            term,
+            masters: (1..=3).map(info).collect(),
+            config: Some(config(4)),
+            ..Default::default()
+        },
+    )))
 }
 
 fn down() -> Result<ProcessStatus, String> {
@@ -71,7 +73,8 @@ fn newest_config_wins_and_unresponsive_nodes_are_listed() {
 
 #[test]
 fn one_response_is_enough_to_list_all_nodes_and_masters() {
-    let by_master = ClusterView::from_responses(Responses::from([("m:2".into(), master(2, "follower", 1))]));
+    let by_master =
+        ClusterView::from_responses(Responses::from([("m:2".into(), master(2, "follower", 1))]));
     let view = by_master.expect("one cluster");
     assert_eq!((view.nodes.len(), view.masters.len()), (2, 3));
 
@@ -159,7 +162,9 @@ fn response_from_another_process_at_the_same_address_is_ignored() {
 fn responses_from_two_clusters_are_an_error() {
     let responses = Responses::from([("h:1".into(), node(7, 1, 3)), ("h:2".into(), node(8, 2, 3))]);
     assert_eq!(
-        ClusterView::from_responses(responses).expect_err("two clusters").code(),
+        ClusterView::from_responses(responses)
+            .expect_err("two clusters")
+            .code(),
         "foreign_cluster"
     );
 }

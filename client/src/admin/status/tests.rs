@@ -155,9 +155,16 @@ fn full_disk_on_any_member_degrades_the_chain() {
         let why = format!("writes are refused: the disk is full on node {node}");
         assert_eq!(state_and_reason(&view), (Degraded, why));
         let summary = view.status();
-        let full = summary.nodes.iter().filter(|it| it.disk == Some(DiskState::Full));
+        let full = summary
+            .nodes
+            .iter()
+            .filter(|it| it.disk == Some(DiskState::Full));
         assert_eq!(full.map(|it| it.id).collect::<Vec<_>>(), [node]);
-        assert!(summary.alarms[0].detail.starts_with(&format!("node {node}:")));
+        assert!(
+            summary.alarms[0]
+                .detail
+                .starts_with(&format!("node {node}:"))
+        );
     }
 }
 
@@ -192,7 +199,10 @@ fn master_partitioned_from_the_leader_degrades_the_control_plane() {
         ]);
         view.status()
     };
-    assert_eq!(summary(Vec::new(), "follower").control_plane, ControlPlaneState::Healthy);
+    assert_eq!(
+        summary(Vec::new(), "follower").control_plane,
+        ControlPlaneState::Healthy
+    );
     let alarm = wire::Alarm {
         name: MASTER_UNREACHABLE.to_owned(),
         since_ms: 1,

@@ -222,7 +222,11 @@ mod tests {
         assert_eq!(progress.and_then(|it| it.fraction), Some(0.5));
         let mut joined = chain(5, &[(1, 5), (3, 5)]);
         assert_eq!(check(&joined, &goal), DONE);
-        joined.members[1].replica.as_mut().expect("a replica").in_sync = false;
+        joined.members[1]
+            .replica
+            .as_mut()
+            .expect("a replica")
+            .in_sync = false;
         assert_ne!(check(&joined, &goal), DONE);
     }
 

@@ -17,16 +17,8 @@ use tonic::transport::Channel;
 use crate::raft::timing::Timing;
 use crate::raft::types::RAFT_MESSAGE_BYTES_MAX;
 
-/// Name of the alarm in the leader's status for a master that does not respond to it.
-pub const UNREACHABLE_ALARM: &str = "MASTER_UNREACHABLE";
 /// Connections that are kept: to the members, and to the addresses in the start-up config.
 const CHANNELS_MAX: usize = 2 * MASTERS_MAX;
-
-/// Returns the detail of [`UNREACHABLE_ALARM`]. `catena status` recognises the master by it.
-#[must_use]
-pub fn unreachable_detail(master: MasterId) -> String {
-    format!("the leader does not reach master {master}")
-}
 
 /// State that all clients of one master share.
 #[derive(Clone, Debug, Default)]

@@ -3,11 +3,12 @@
 use bytes::Bytes;
 use catena_proto::ids::MasterId;
 use catena_proto::redirect::{change_refused, no_such};
+use catena_proto::report::{MASTER_UNREACHABLE, master_unreachable_detail};
 use catena_proto::wire;
 use tonic::Status;
 
 use crate::backup::Backup;
-use crate::raft::{MembershipChange, MembershipError, UNREACHABLE_ALARM, unreachable_detail};
+use crate::raft::{MembershipChange, MembershipError};
 use crate::runtime::clock;
 use crate::runtime::context::MasterContext;
 use crate::runtime::plan::OPERATOR_CAUSE;
@@ -21,9 +22,9 @@ pub(crate) fn unreachable_alarms(context: &MasterContext) -> Vec<wire::Alarm> {
     let alarm = |(master, silence): (MasterId, std::time::Duration)| {
         let silence_ms = u64::try_from(silence.as_millis()).unwrap_or(u64::MAX);
         wire::Alarm {
-            name: UNREACHABLE_ALARM.to_owned(),
+            name: MASTER_UNREACHABLE.to_owned(),
             since_ms: clock::wall().0.saturating_sub(silence_ms),
-            detail: unreachable_detail(master),
+            detail: master_unreachable_detail(master),
         }
     };
     context.raft.unreachable().into_iter().map(alarm).collect()
