@@ -80,7 +80,7 @@ fn a_run_through_kills_and_partitions_is_linearizable_and_a_doubled_write_would_
         "--report",
         &report,
     ]);
-    if let Some(why) = stderr.lines().find(|line| line.starts_with("left out:")) {
+    if let Some(why) = stderr.lines().find(|line| line.starts_with("skipping ")) {
         require::skip("namespaces", why);
     }
     assert!(summary["faults"]["kill"].as_u64().is_some(), "{summary:#}");
@@ -118,7 +118,7 @@ fn without_masters_and_without_a_store_nodes_restart_and_everything_stays_linear
         &history,
     ]);
     assert!(
-        stderr.contains("left out: churn: there are no masters"),
+        stderr.contains("skipping churn: there are no masters"),
         "{stderr}"
     );
     let faults = summary["faults"].as_object().expect("by kind");
@@ -165,7 +165,7 @@ fn ageing_keeps_the_contents_right_and_resources_bounded() {
     assert!(last["rows_compared"].as_u64() > Some(1_000), "{last}");
     assert!(summary["peak"]["resident_bytes"].as_u64() > Some(0));
     assert!(summary["peak"]["state_bytes"].as_u64() > Some(16 << 20));
-    if let Some(why) = stderr.lines().find(|line| line.starts_with("left out:")) {
+    if let Some(why) = stderr.lines().find(|line| line.starts_with("skipping ")) {
         return require::skip("namespaces", why);
     }
     assert!(summary["writes"]["refused"].as_u64() > Some(0), "{stdout}");

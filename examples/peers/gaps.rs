@@ -28,7 +28,8 @@ pub(crate) enum Victim {
     Leader,
 }
 
-/// Starts `runs` clusters one after the other, kills one process in each, and returns the sorted gaps.
+/// Starts `runs` clusters one after the other, kills one process in each, and returns the sorted
+/// gaps.
 pub(crate) async fn measure(
     system: System,
     binary: &Path,

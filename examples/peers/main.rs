@@ -1,6 +1,6 @@
 //! Benchmarks Catena against etcd, and against Redis with every write fsynced on three replicas.
 //!
-//! Starts three replicas of each system locally and measures them in alternating runs with the scenario
+//! Starts three replicas of each system locally and measures them in alternating runs with the load
 //! generator of `catena bench`, so that noise on the machine affects all alike. Compare the ratios,
 //! not the absolute numbers.
 //!
@@ -70,7 +70,8 @@ struct Args {
     /// Skip the plots, which double the running time
     #[arg(long)]
     no_plots: bool,
-    /// Measure failover instead: the longest gap in writes after killing a process, N times per case
+    /// Measure failover instead: the longest gap in writes after killing a process, N times per
+    /// case
     #[arg(long, value_name = "N")]
     gaps: Option<usize>,
     /// Write `results.json` and the plots to this directory

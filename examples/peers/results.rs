@@ -86,7 +86,8 @@ impl Results {
         out
     }
 
-    /// Formats the ratios of Catena's metrics to the others' from the same run, which cancels noise.
+    /// Formats the ratios of Catena's metrics to the others' from the same run, which cancels
+    /// noise.
     pub(crate) fn ratios(&self) -> String {
         let mut out = String::from(
             "| load | against | rate: median (min–max) | p50: median (min–max) | p99: median (min–max) |\n|---|---|--:|--:|--:|\n",

@@ -20,7 +20,8 @@ pub(crate) enum System {
     Catena,
     /// etcd: Raft, linearizable reads.
     Etcd,
-    /// Redis: every write synced on all three (`appendfsync always`, `WAIT 2`), reads from the primary alone.
+    /// Redis: every write synced on all three (`appendfsync always`, `WAIT 2`), reads from the
+    /// primary alone.
     Redis,
 }
 

@@ -67,7 +67,8 @@ pub struct Load {
     pub rate: Option<u64>,
     /// The seed from which each worker's sequence of keys is derived.
     pub seed: u64,
-    /// Time under load before the measurement, in which connections, sessions and caches are set up.
+    /// Time under load before the measurement, in which connections, sessions and caches are set
+    /// up.
     pub warm_up: Duration,
     /// The length of the measurement.
     pub duration: Duration,

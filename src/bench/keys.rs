@@ -73,7 +73,8 @@ impl Keys {
     }
 }
 
-/// Fills `out` with the low digits of `number`. `format!` would inflate the measured client CPU time.
+/// Fills `out` with the low digits of `number`. `format!` would inflate the measured client CPU
+/// time.
 fn digits(mut number: u64, base: u64, out: &mut [u8]) {
     for digit in out.iter_mut().rev() {
         *digit = b"0123456789abcdef"[usize::try_from(number % base).unwrap_or(0)];

@@ -88,7 +88,8 @@ pub(crate) struct CpuSample {
 pub struct CpuUsage {
     /// CPU time of this process.
     pub client: Option<Duration>,
-    /// Total CPU time of the servers; `None` if there are none, or one started or exited in between.
+    /// Total CPU time of the servers; `None` if there are none, or one started or exited in
+    /// between.
     pub servers: Option<Duration>,
 }
 

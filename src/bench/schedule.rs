@@ -51,7 +51,8 @@ impl Schedule {
         self.due.close();
     }
 
-    /// Waits for the next operation and returns its intended start, or `None` once the meter has ended.
+    /// Waits for the next operation and returns its intended start, or `None` once the meter has
+    /// ended.
     pub(super) async fn next(&self) -> Option<Instant> {
         self.due.acquire().await.ok()?.forget();
         let number = self.next.fetch_add(1, Ordering::Relaxed);

@@ -15,7 +15,8 @@ pub(crate) struct ChangeFlags {
     /// Return once the masters have accepted the change, without waiting for it to complete
     #[arg(long)]
     pub(crate) no_wait: bool,
-    /// Stop waiting after this time, such as 60s, and exit with status 6; the change continues [default: no limit]
+    /// Stop waiting after this time, such as 60s, and exit with status 6; the change continues
+    /// [default: no limit]
     #[arg(long, value_name = "DURATION", value_parser = arguments::duration)]
     pub(crate) wait_timeout: Option<Duration>,
     /// Do not ask for confirmation, even if the change can lose data or fault tolerance

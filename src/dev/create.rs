@@ -203,7 +203,8 @@ pub(crate) async fn reopen(
     let engine_differs = args
         .engine
         .is_some_and(|engine| engine.as_str() != cluster.engine);
-    // The command that created the cluster also starts it again, so it can be repeated after a kill.
+    // The command that created the cluster also starts it again, so it can be repeated after a
+    // kill.
     let given = creation_flags(args)?;
     let stored = std::fs::read(layout.flags_file()).unwrap_or_default();
     let stored: serde_json::Value = serde_json::from_slice(&stored).unwrap_or_default();

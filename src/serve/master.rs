@@ -24,7 +24,7 @@ pub(crate) async fn run(start: MasterStartup) -> Result<(), Failure> {
         masters: start.common.masters,
         snapshot_store: start.common.snapshot_store,
         beginning: start.beginning,
-        speaks: super::speaks(),
+        speaks: super::supported_levels(),
     };
     let starting = Master::start_with_timing(config, start.timing);
     let master = tokio::select! {

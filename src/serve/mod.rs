@@ -67,15 +67,15 @@ Examples:
 
 /// Returns the protocol levels that this binary supports. A `testing` build can lower the newest
 /// one to imitate an older release.
-fn speaks() -> ProtocolRange {
-    let mut speaks = ProtocolRange::of_this_build(env!("CARGO_PKG_VERSION"));
+fn supported_levels() -> ProtocolRange {
+    let mut levels = ProtocolRange::of_this_build(env!("CARGO_PKG_VERSION"));
     if catena_chainnode::runtime::TESTING
         && let Ok(level) = std::env::var("CATENA_TESTING_LEVEL")
         && let Ok(level) = level.parse()
     {
-        speaks.newest = Level::new(level);
+        levels.newest = Level::new(level);
     }
-    speaks
+    levels
 }
 
 /// Runs a server until it is stopped.

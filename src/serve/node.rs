@@ -28,7 +28,7 @@ pub(crate) async fn run(start: NodeStartup) -> Result<(), Failure> {
         masters: start.common.masters,
         snapshot_store: start.common.snapshot_store,
         engine: start.engine,
-        speaks: super::speaks(),
+        speaks: super::supported_levels(),
     };
     let starting = Node::start_with(config, options);
     let node = tokio::select! {

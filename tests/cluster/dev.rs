@@ -30,7 +30,7 @@ fn a_cluster_is_ready_in_seconds_and_says_what_it_is() {
         cluster.started_in
     );
     let said = cluster.said();
-    assert!(said.contains("goes away"), "{said}");
+    assert!(said.contains("deleted at exit"), "{said}");
     let endpoints = format!("export CATENA_ENDPOINTS={}", cluster.endpoints());
     assert!(said.contains(&endpoints), "{said}");
     assert!(said.contains("no masters"), "{said}");
@@ -227,7 +227,7 @@ fn interrupted(masters: &str) {
     wait_until("every node listens", || {
         (1..=3).all(|node| {
             let log = std::fs::read_to_string(dir.join(format!("node-{node}.log")));
-            log.is_ok_and(|log| log.contains(" listens "))
+            log.is_ok_and(|log| log.contains(" is listening "))
         })
     });
     dev.kill().expect("killed");

@@ -76,7 +76,7 @@ impl Duplicate {
         assert_eq!(self.child.wait().expect("ended").code(), Some(5), "{log}");
         let evidence = format!("is already running at {}", original.addr);
         assert!(log.contains(&evidence), "{log}");
-        assert!(!log.contains("listens"), "it served: {log}");
+        assert!(!log.contains("is listening"), "it served: {log}");
     }
 
     #[track_caller]

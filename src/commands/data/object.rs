@@ -164,7 +164,8 @@ pub(super) fn ttl(ttl: Option<&str>, ttl_ms: Option<&str>) -> Result<Option<Ttl>
     Ok(Some(parsed))
 }
 
-/// Returns the message of a JSON error without its line, which the caller counts in the whole input.
+/// Returns the message of a JSON error without its line, which the caller counts in the whole
+/// input.
 pub(super) fn describe(error: &serde_json::Error) -> String {
     let text = error.to_string();
     let cause = text

@@ -19,25 +19,28 @@ pub(crate) struct CommonFlags {
     /// TOML file with defaults for the other options
     #[arg(long, env = "CATENA_CONFIG", value_name = "FILE", value_parser = arguments::path())]
     pub(crate) config: Option<PathBuf>,
-    /// Cluster ID, as 32 hex digits or a UUID; generate one with `uuidgen` for a new cluster (required)
+    /// Cluster ID, as 32 hex digits or a UUID; generate one with `uuidgen` for a new cluster
+    /// (required)
     #[arg(long, env = "CATENA_CLUSTER_ID", value_name = "ID", value_parser = schema::cluster_id)]
     pub(crate) cluster_id: Option<ClusterId>,
     /// Data directory, used by this process only (required)
     #[arg(long, env = "CATENA_DIR", value_name = "DIR")]
     pub(crate) dir: Option<PathBuf>,
-    /// Address to listen on for gRPC [default: 127.0.0.1:7401 for a node, 127.0.0.1:7501 for a master]
+    /// Address to listen on for gRPC [default: 127.0.0.1:7401 for a node, 127.0.0.1:7501 for a
+    /// master]
     #[arg(long, env = "CATENA_LISTEN", value_name = "ADDR", value_parser = address::listen)]
     pub(crate) listen: Option<SocketAddr>,
-    /// HOST:PORT at which clients and peers reach this process; 0.0.0.0 is replaced by the local address
-    /// on the route to the masters [default: a master's own entry in --masters, otherwise --listen]
+    /// HOST:PORT at which clients and peers reach this process; 0.0.0.0 is replaced by the local
+    /// address on the route to the masters [default: a master's own entry in --masters, otherwise
+    /// --listen]
     #[arg(long, env = "CATENA_ADVERTISE", value_name = "ADDR", value_parser = address::parse)]
     pub(crate) advertise: Option<String>,
     /// Address to listen on for /livez, /readyz and /metrics [default: 127.0.0.1:7402 for a node,
     /// 127.0.0.1:7502 for a master]
     #[arg(long, env = "CATENA_HTTP", value_name = "ADDR", value_parser = address::listen)]
     pub(crate) http: Option<SocketAddr>,
-    /// Comma-separated HOST:PORT addresses of the masters; optional for a node. A new cluster's masters
-    /// need the complete list, in order of ID; afterwards it is used only for discovery
+    /// Comma-separated HOST:PORT addresses of the masters; optional for a node. A new cluster's
+    /// masters need the complete list, in order of ID; afterwards it is used only for discovery
     #[arg(
         long,
         env = "CATENA_MASTERS",
@@ -45,8 +48,8 @@ pub(crate) struct CommonFlags {
         value_delimiter = ','
     )]
     pub(crate) masters: Option<Vec<String>>,
-    /// Directory or bucket in which the masters publish the cluster config for the nodes: a file://,
-    /// s3://, az:// or gs:// URL [default: none]
+    /// Directory or bucket in which the masters publish the cluster config for the nodes: a
+    /// file://, s3://, az:// or gs:// URL [default: none]
     #[arg(long, env = "CATENA_SNAPSHOT_STORE", value_name = "URL")]
     pub(crate) snapshot_store: Option<String>,
     /// Log level, or per-module levels such as info,catena_chainnode=debug [default: info]

@@ -32,12 +32,12 @@ pub(crate) struct MasterFlags {
     master_id: Option<u64>,
     #[command(flatten)]
     pub(crate) common: CommonFlags,
-    /// Raft election timeout, at least 2.5 round trips between masters; replacing a failed leader takes
-    /// about 1.5 times as long [default: 500ms]
+    /// Raft election timeout, at least 2.5 round trips between masters; replacing a failed leader
+    /// takes about 1.5 times as long [default: 500ms]
     #[arg(long, env = "CATENA_ELECTION_TIMEOUT", value_name = "DURATION", value_parser = quantity::duration)]
     election_timeout: Option<Duration>,
-    /// Raft heartbeat interval, at most a third of the election timeout [default: 30 % of the election
-    /// timeout]
+    /// Raft heartbeat interval, at most a third of the election timeout [default: 30 % of the
+    /// election timeout]
     #[arg(long, env = "CATENA_HEARTBEAT_INTERVAL", value_name = "DURATION", value_parser = quantity::duration)]
     heartbeat_interval: Option<Duration>,
     /// Create a new cluster; ignored unless the data directory is empty
@@ -46,17 +46,19 @@ pub(crate) struct MasterFlags {
     /// Wait to be added with `catena master add`; ignored unless the data directory is empty
     #[arg(long, conflicts_with = "restore")]
     join: bool,
-    /// Restore from this backup after all masters were lost; ignored unless the data directory is empty
+    /// Restore from this backup after all masters were lost; ignored unless the data directory is
+    /// empty
     #[arg(long, value_name = "FILE")]
     restore: Option<PathBuf>,
     /// With --bootstrap: replicas per shard, 1 to 7 [default: 3]
     #[arg(long, value_name = "N", value_parser = count::<7>)]
     replicas: Option<u32>,
-    /// With --bootstrap: wait for this many nodes, 1 to 10000, and spread the chains over them [default:
-    /// the number of replicas]
+    /// With --bootstrap: wait for this many nodes, 1 to 10000, and spread the chains over them
+    /// [default: the number of replicas]
     #[arg(long, value_name = "N", value_parser = count::<10_000>)]
     nodes: Option<u32>,
-    /// With --bootstrap: number of shards, 1 to 4096, split at evenly spaced hex prefixes [default: 1]
+    /// With --bootstrap: number of shards, 1 to 4096, split at evenly spaced hex prefixes [default:
+    /// 1]
     #[arg(long, value_name = "N", conflicts_with = "split_keys", value_parser = count::<4096>)]
     shards: Option<u32>,
     /// With --bootstrap: comma-separated shard boundaries in ascending order, instead of --shards

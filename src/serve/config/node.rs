@@ -38,18 +38,19 @@ pub(crate) struct NodeFlags {
     node_id: Option<u64>,
     #[command(flatten)]
     pub(crate) common: CommonFlags,
-    /// Failure domain, such as a rack or availability zone; chains are spread over zones [default: none]
+    /// Failure domain, such as a rack or availability zone; chains are spread over zones [default:
+    /// none]
     #[arg(long, env = "CATENA_ZONE", value_name = "NAME")]
     zone: Option<String>,
     /// Storage engine [default: fjall]
     #[arg(long, env = "CATENA_ENGINE", value_parser = engine_parser(), value_name = "NAME")]
     engine: Option<EngineKind>,
-    /// Memory for caches, buffers and requests, such as 4GiB [default: a quarter of the machine's or
-    /// cgroup's memory]
+    /// Memory for caches, buffers and requests, such as 4GiB [default: a quarter of the machine's
+    /// or cgroup's memory]
     #[arg(long, env = "CATENA_MEMORY_BUDGET", value_parser = memory_budget, value_name = "SIZE")]
     memory_budget: Option<u64>,
-    /// Raise the DISK_LOW alarm below this much free space, such as 20GiB; 0 disables it [default: a
-    /// fifth of the disk, at most 2GiB]
+    /// Raise the DISK_LOW alarm below this much free space, such as 20GiB; 0 disables it [default:
+    /// a fifth of the disk, at most 2GiB]
     #[arg(long, env = "CATENA_DISK_WARN", value_parser = size, value_name = "SIZE")]
     disk_warn: Option<u64>,
 }

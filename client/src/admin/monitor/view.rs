@@ -79,7 +79,8 @@ impl ClusterView {
         })
     }
 
-    /// Returns the Raft leader's status, if a majority of the masters responded without a newer term.
+    /// Returns the Raft leader's status, if a majority of the masters responded without a newer
+    /// term.
     ///
     /// A leader without a majority cannot commit changes, and its view of the nodes may be stale.
     #[must_use]

@@ -67,7 +67,8 @@ pub struct NodeSummary {
     pub addr: String,
     /// The node's incarnation, which identifies one run of its process.
     pub incarnation: Option<u64>,
-    /// The state according to the leader. Without a leader, `up` if the node responded, else `down`.
+    /// The state according to the leader. Without a leader, `up` if the node responded, else
+    /// `down`.
     pub state: String,
     /// The node's failure domain. Empty if it has none.
     pub zone: String,
@@ -210,7 +211,8 @@ named_enum! {
     ChainState {
         /// Every member is in sync and serves requests.
         Healthy = "healthy",
-        /// The chain has too few members, or one is out of sync, serves no reads or has a full disk.
+        /// The chain has too few members, or one is out of sync, serves no reads or has a full
+        /// disk.
         Degraded = "degraded",
         /// The chain is being created, or a member has not entered the newest epoch.
         Reconfiguring = "reconfiguring",

@@ -43,7 +43,8 @@ pub enum ChainGoal {
 }
 
 impl ClusterMonitor {
-    /// Waits, without a time limit, until the chain of `shard` reaches `goal`, and returns the chain.
+    /// Waits, without a time limit, until the chain of `shard` reaches `goal`, and returns the
+    /// chain.
     ///
     /// Calls `on_progress` after each poll that does not end the wait.
     ///

@@ -12,7 +12,8 @@ use crate::admin::ClusterMonitor;
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 
 impl ClusterMonitor {
-    /// Waits, without a time limit, until the rollout of settings `version` or a later one has ended.
+    /// Waits, without a time limit, until the rollout of settings `version` or a later one has
+    /// ended.
     ///
     /// The `state` of the result is `done`, `rolled-back` or `aborted`. Calls `on_progress` after
     /// each poll that does not end the wait.

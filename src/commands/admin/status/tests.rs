@@ -10,7 +10,8 @@ use super::table::chain_row;
 
 type Response = Result<wire::NodeStatusResponse, String>;
 
-/// Returns the status of three nodes with one healthy chain, after `edit` changed node 2's response.
+/// Returns the status of three nodes with one healthy chain, after `edit` changed node 2's
+/// response.
 fn status(edit: impl Fn(wire::NodeStatusResponse) -> Response) -> ClusterStatus {
     let member = |node_id| wire::Member {
         node_id,
