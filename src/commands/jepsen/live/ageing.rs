@@ -112,10 +112,10 @@ pub(super) async fn run(
     let layout = Layout::open(args.dir.as_deref())?;
     let nodes = 1..=u64::from(args.nodes);
     let directories = nodes.map(|id| (Member::Node(id), layout.node_dir(id)));
-    let lab = Testbed::new(sandbox, &super::members(args)).await;
-    let lab = lab.map_err(|why| super::in_lab(&why))?;
+    let testbed = Testbed::new(sandbox, &super::members(args)).await;
+    let testbed = testbed.map_err(|why| super::testbed_failed(&why))?;
     let mut cluster = Cluster {
-        testbed: &lab,
+        testbed: &testbed,
         directories: directories.collect(),
         disks: BTreeMap::new(),
     };
@@ -124,16 +124,16 @@ pub(super) async fn run(
     let settings = format!("log_retained_bytes = {LOG_RETAINED_BYTES}\n{LONG_TIMEOUT_SETTINGS}");
     let path = layout.settings_file();
     std::fs::write(&path, settings).map_err(|why| super::write_failed(&path, &why))?;
-    let mut description = super::cluster(args, &lab)?;
+    let mut description = super::cluster(args, &testbed)?;
     if let Some(bootstrap) = &mut description.to_bootstrap {
         bootstrap.settings = true;
     }
     let budget = Some(plan.memory_budget_bytes.saturating_mul(args.nodes.into()));
-    super::start(args, seed, &layout, &description, &lab, budget).await?;
+    super::start(args, seed, &layout, &description, &testbed, budget).await?;
 
     let progress = |line: &str| note(&format!("{line}\n"));
     let summary = ageing::run(&cluster, &plan, sandbox.stop_requested(), &progress).await;
-    lab.kill_all(&super::members(args)).await;
+    testbed.kill_all(&super::members(args)).await;
     if output.is_json() {
         output.json(&summary)?;
     } else {

@@ -59,10 +59,10 @@ Examples:
 pub(crate) struct LiveArgs {
     /// Length of the fault phase in seconds; healing, final reads and checking follow it [default:
     /// 60]
-    #[arg(long, value_name = "S", value_parser = clap::value_parser!(u64).range(1..=2_592_000))]
+    #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=2_592_000))]
     seconds: Option<u64>,
     /// Length of the fault phase in hours, instead of --seconds
-    #[arg(long, value_name = "H", conflicts_with = "seconds", value_parser = clap::value_parser!(u64).range(1..=720))]
+    #[arg(long, value_name = "HOURS", conflicts_with = "seconds", value_parser = clap::value_parser!(u64).range(1..=720))]
     hours: Option<u64>,
     /// Comma-separated fault kinds, or `all` or `none` [default: all]
     #[arg(long, value_name = "LIST", value_parser = kinds)]
@@ -164,7 +164,7 @@ fn kinds(list: &str) -> Result<FaultKinds, String> {
 pub(crate) fn run(args: LiveArgs, output: &mut Output) -> Result<ExitCode, Failure> {
     ageing::check_flags(&args)?;
     // This may re-execute the program inside new namespaces, which end when that child exits.
-    match testbed::enter().map_err(|why| in_lab(&why))? {
+    match testbed::enter().map_err(|why| testbed_failed(&why))? {
         testbed::Entered::Outside(status) => Ok(ExitCode::from(status)),
         testbed::Entered::Inside(sandbox) if args.list_faults => list_faults(&sandbox, output),
         testbed::Entered::Inside(sandbox) => {
@@ -210,16 +210,16 @@ async fn live(args: LiveArgs, sandbox: Sandbox, output: &mut Output) -> Result<E
     let layout = Layout::open(args.dir.as_deref())?;
     let members = members(&args);
     let kinds = available_faults(&args, &sandbox)?;
-    let lab = Testbed::new(&sandbox, &members).await;
-    let mut lab = lab.map_err(|why| in_lab(&why))?;
+    let testbed = Testbed::new(&sandbox, &members).await;
+    let mut testbed = testbed.map_err(|why| testbed_failed(&why))?;
     if kinds.contains(&Kind::Clock) {
-        lab = lab.with_clocks().map_err(|why| in_lab(&why))?;
+        testbed = testbed.with_clocks().map_err(|why| testbed_failed(&why))?;
     }
     let disks = disks(&args, &kinds, &layout, seed)?;
-    let cluster = cluster(&args, &lab)?;
-    start(&args, seed, &layout, &cluster, &lab, None).await?;
+    let cluster = cluster(&args, &testbed)?;
+    start(&args, seed, &layout, &cluster, &testbed, None).await?;
     let tools = FaultContext {
-        lab: &lab,
+        testbed: &testbed,
         cluster: cluster.cluster_id,
         store: (!args.without.contains(&Outage::Store)).then(|| layout.store_dir()),
         disks,
@@ -246,7 +246,7 @@ async fn live(args: LiveArgs, sandbox: Sandbox, output: &mut Output) -> Result<E
         )
     })?;
     for member in members {
-        lab.kill(member).await;
+        testbed.kill(member).await;
     }
     write_report(&args, &summary)?;
     if output.is_json() {
@@ -307,9 +307,9 @@ fn disks(
 }
 
 /// Describes the cluster in the format of `catena dev`, with the testbed's addresses.
-fn cluster(args: &LiveArgs, lab: &Testbed) -> Result<ClusterFile, Failure> {
+fn cluster(args: &LiveArgs, testbed: &Testbed) -> Result<ClusterFile, Failure> {
     let entry = |member: Member, id: u64| {
-        let addresses = lab.address(member);
+        let addresses = testbed.address(member);
         NodeEntry {
             id,
             addr: addresses.grpc,
@@ -342,7 +342,7 @@ async fn start(
     seed: u64,
     layout: &Layout,
     cluster: &ClusterFile,
-    lab: &Testbed,
+    testbed: &Testbed,
     memory_budget: Option<u64>,
 ) -> Result<(), Failure> {
     store::make(layout)?;
@@ -351,13 +351,13 @@ async fn start(
         args.nodes, args.masters
     ));
     tokio::select! {
-        served = bring_up(layout, cluster, lab, memory_budget) => served?,
-        () = lab.sandbox().stop_requested() => return Err(stopped()),
+        served = bring_up(layout, cluster, testbed, memory_budget) => served?,
+        () = testbed.sandbox().stop_requested() => return Err(stopped()),
     }
-    for absent in &args.without {
-        let gone = absent.apply(lab, &layout.store_dir()).await;
-        gone.map_err(|why| write_failed(&layout.store_dir(), &why))?;
-        note(&format!("removed for the whole run: {absent}\n"));
+    for outage in &args.without {
+        let applied = outage.apply(testbed, &layout.store_dir()).await;
+        applied.map_err(|why| write_failed(&layout.store_dir(), &why))?;
+        note(&format!("removed for the whole run: {outage}\n"));
     }
     Ok(())
 }
@@ -366,25 +366,25 @@ async fn start(
 async fn bring_up(
     layout: &Layout,
     cluster: &ClusterFile,
-    lab: &Testbed,
+    testbed: &Testbed,
     memory_budget: Option<u64>,
 ) -> Result<(), Failure> {
     for (member, launch) in launches(layout, cluster, memory_budget)? {
-        let started = lab.start(member, launch).await;
-        started.map_err(|why| in_lab(&why))?;
+        let started = testbed.start(member, launch).await;
+        started.map_err(|why| testbed_failed(&why))?;
     }
     let serving = tokio::time::timeout(BRING_UP_TIMEOUT, bring_up::under_masters(cluster));
     if serving.await.is_err() {
-        let unexpected_exits = lab.unexpected_exits();
-        let death = unexpected_exits.first().map(|death| {
+        let unexpected_exits = testbed.unexpected_exits();
+        let exit = unexpected_exits.first().map(|exit| {
             format!(
                 "{} exited: {}\n{}",
-                death.member, death.status, death.last_words
+                exit.member, exit.status, exit.last_words
             )
         });
         return Err(Failure::local(
             "starting the cluster",
-            death.unwrap_or_else(|| {
+            exit.unwrap_or_else(|| {
                 format!("the cluster is not serving after {BRING_UP_TIMEOUT:?}")
             }),
             "pass --dir DIR to keep the logs of its processes",
@@ -396,7 +396,7 @@ async fn bring_up(
         ..cluster.clone()
     };
     for (member, launch) in launches(layout, &restarted, memory_budget)? {
-        lab.set_launch(member, launch);
+        testbed.set_launch(member, launch);
     }
     Ok(())
 }
@@ -450,8 +450,8 @@ fn available_faults(args: &LiveArgs, sandbox: &Sandbox) -> Result<Vec<Kind>, Fai
 }
 
 /// Prints a progress event to stderr.
-fn print_progress(news: Progress) {
-    match news {
+fn print_progress(progress: Progress) {
+    match progress {
         Progress::Part(words) => note(&format!("{words}\n")),
         Progress::Fault(fault) => match fault.phase {
             Phase::Begins => note(&format!("  {}\n", fault.text)),
@@ -490,7 +490,7 @@ fn write_failed(path: &Path, why: &std::io::Error) -> Failure {
     )
 }
 
-pub(super) fn in_lab(why: &testbed::TestbedError) -> Failure {
+pub(super) fn testbed_failed(why: &testbed::TestbedError) -> Failure {
     Failure::local(
         "setting up the testbed",
         why,

@@ -15,7 +15,7 @@ use catena_proto::wire;
 use futures::StreamExt;
 
 use self::phase::{PhaseReport, PhaseTimer};
-use super::live::{in_lab, launches};
+use super::live::{launches, testbed_failed};
 use crate::cli::exit::Failure;
 use crate::cli::output::{Output, note};
 use crate::dev::layout::{BootstrapEntry, ClusterFile, Layout, NodeEntry};
@@ -66,13 +66,13 @@ pub(crate) struct ScaleArgs {
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=7))]
     masters: u32,
     /// Length of the quiet phase in seconds
-    #[arg(long, value_name = "S", default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=3_600))]
+    #[arg(long, value_name = "SECONDS", default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=3_600))]
     seconds: u64,
 }
 
 /// Runs the scale test. Exits with 0 only if every node received every change.
 pub(crate) fn run(args: &ScaleArgs, output: &mut Output) -> Result<ExitCode, Failure> {
-    match testbed::enter().map_err(|why| in_lab(&why))? {
+    match testbed::enter().map_err(|why| testbed_failed(&why))? {
         testbed::Entered::Outside(status) => Ok(ExitCode::from(status)),
         testbed::Entered::Inside(sandbox) => {
             crate::cli::runtime::run_multi_threaded(crowd(args, &sandbox, output))
@@ -87,18 +87,18 @@ async fn crowd(
 ) -> Result<ExitCode, Failure> {
     let layout = Layout::open(None)?;
     let members: Vec<Member> = (1..=u64::from(args.masters)).map(Member::Master).collect();
-    let lab = Testbed::new(sandbox, &members).await;
-    let lab = lab.map_err(|why| in_lab(&why))?;
-    let cluster = cluster(args, &lab)?;
+    let testbed = Testbed::new(sandbox, &members).await;
+    let testbed = testbed.map_err(|why| testbed_failed(&why))?;
+    let cluster = cluster(args, &testbed)?;
     store::make(&layout)?;
     for (member, launch) in launches(&layout, &cluster, None)? {
-        let started = lab.start(member, launch).await;
-        started.map_err(|why| in_lab(&why))?;
+        let started = testbed.start(member, launch).await;
+        started.map_err(|why| testbed_failed(&why))?;
     }
     let addrs: Vec<String> = cluster.masters.iter().map(|m| m.addr.to_string()).collect();
     let run = Run {
         args,
-        lab: &lab,
+        testbed: &testbed,
         masters: Masters::new(addrs.clone(), cluster.cluster_id),
         addrs: addrs.clone(),
     };
@@ -107,7 +107,7 @@ async fn crowd(
         () = sandbox.stop_requested() => Err(failed("interrupted")),
     };
     for member in members {
-        lab.kill(member).await;
+        testbed.kill(member).await;
     }
     let (phases, state_size) = ended?;
     phase::write(output, &phases, &state_size)?;
@@ -115,9 +115,9 @@ async fn crowd(
     Ok(ExitCode::SUCCESS)
 }
 
-fn cluster(args: &ScaleArgs, lab: &Testbed) -> Result<ClusterFile, Failure> {
+fn cluster(args: &ScaleArgs, testbed: &Testbed) -> Result<ClusterFile, Failure> {
     let master = |id: u64| {
-        let addresses = lab.address(Member::Master(id));
+        let addresses = testbed.address(Member::Master(id));
         NodeEntry {
             id,
             addr: addresses.grpc,
@@ -144,7 +144,7 @@ fn cluster(args: &ScaleArgs, lab: &Testbed) -> Result<ClusterFile, Failure> {
 
 struct Run<'a> {
     args: &'a ScaleArgs,
-    lab: &'a Testbed,
+    testbed: &'a Testbed,
     masters: Masters,
     addrs: Vec<String>,
 }
@@ -157,21 +157,21 @@ impl Run<'_> {
         self.leader().await?;
         let mut phases = Vec::new();
         note(&format!("starting {} nodes at once\n", self.args.nodes));
-        let timer = PhaseTimer::start(self.lab);
+        let timer = PhaseTimer::start(self.testbed);
         let crowd = start();
         self.wait_until_converged(&crowd).await?;
-        phases.push(timer.stop("start", self.lab, &crowd));
+        phases.push(timer.stop("start", self.testbed, &crowd));
 
-        let timer = PhaseTimer::start(self.lab);
+        let timer = PhaseTimer::start(self.testbed);
         tokio::time::sleep(Duration::from_secs(self.args.seconds)).await;
-        phases.push(timer.stop("quiet", self.lab, &crowd));
+        phases.push(timer.stop("quiet", self.testbed, &crowd));
 
         note("disconnecting every node\n");
-        let timer = PhaseTimer::start(self.lab);
+        let timer = PhaseTimer::start(self.testbed);
         crowd.disconnect_all();
         tokio::time::sleep(Duration::from_secs(self.args.seconds)).await;
         self.wait_until_converged(&crowd).await?;
-        phases.push(timer.stop("reconnect", self.lab, &crowd));
+        phases.push(timer.stop("reconnect", self.testbed, &crowd));
 
         note("changing every chain, and killing the leader halfway through\n");
         for controller in catena_master::state::CONTROLLERS {
@@ -180,10 +180,10 @@ impl Run<'_> {
                 .switch_controller(controller, true, PHASE_TIMEOUT);
             paused.await.map_err(|why| failed(&why.to_string()))?;
         }
-        let timer = PhaseTimer::start(self.lab);
+        let timer = PhaseTimer::start(self.testbed);
         self.change_all().await?;
         self.wait_until_converged(&crowd).await?;
-        phases.push(timer.stop("change", self.lab, &crowd));
+        phases.push(timer.stop("change", self.testbed, &crowd));
         Ok((phases, self.state_size().await?))
     }
 
@@ -202,7 +202,7 @@ impl Run<'_> {
         let half = chains.len() / 2;
         let changes = chains.iter().enumerate().map(|(at, chain)| async move {
             if at == half {
-                self.lab.kill(leader).await;
+                self.testbed.kill(leader).await;
             }
             self.remove_tail(chain).await
         });
@@ -218,8 +218,8 @@ impl Run<'_> {
                 note(&format!("  {done} of {} chains changed\n", chains.len()));
             }
         }
-        let restarted = self.lab.ensure_running(leader).await;
-        restarted.map_err(|why| in_lab(&why))
+        let restarted = self.testbed.ensure_running(leader).await;
+        restarted.map_err(|why| testbed_failed(&why))
     }
 
     async fn remove_tail(&self, chain: &wire::ChainConfig) -> Result<(), Failure> {

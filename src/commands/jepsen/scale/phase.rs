@@ -42,18 +42,23 @@ pub(super) struct PhaseTimer {
 }
 
 impl PhaseTimer {
-    pub(super) fn start(lab: &Testbed) -> Self {
-        let masters = pids(lab).into_iter();
+    pub(super) fn start(testbed: &Testbed) -> Self {
+        let masters = pids(testbed).into_iter();
         Self {
             started: Instant::now(),
             masters: masters.map(|pid| (pid, CpuSample::now(&[pid]))).collect(),
         }
     }
 
-    pub(super) fn stop(self, part: &'static str, lab: &Testbed, crowd: &FakeFleet) -> PhaseReport {
+    pub(super) fn stop(
+        self,
+        part: &'static str,
+        testbed: &Testbed,
+        crowd: &FakeFleet,
+    ) -> PhaseReport {
         let used = |(pid, before): &(u32, CpuSample)| CpuSample::now(&[*pid]).since(before).servers;
         let used: Vec<Duration> = self.masters.iter().filter_map(used).collect();
-        let pids = pids(lab);
+        let pids = pids(testbed);
         let Traffic {
             down,
             down_bytes,
@@ -83,8 +88,11 @@ impl PhaseTimer {
     }
 }
 
-fn pids(lab: &Testbed) -> Vec<u32> {
-    lab.members().filter_map(|member| lab.pid(member)).collect()
+fn pids(testbed: &Testbed) -> Vec<u32> {
+    testbed
+        .members()
+        .filter_map(|member| testbed.pid(member))
+        .collect()
 }
 
 /// The last JSON line: the size of the masters' state.
