@@ -219,7 +219,7 @@ async fn live(args: LiveArgs, sandbox: Sandbox, output: &mut Output) -> Result<E
     let cluster = cluster(&args, &testbed)?;
     start(&args, seed, &layout, &cluster, &testbed, None).await?;
     let tools = FaultContext {
-        testbed: &testbed,
+        lab: &testbed,
         cluster: cluster.cluster_id,
         store: (!args.without.contains(&Outage::Store)).then(|| layout.store_dir()),
         disks,
@@ -345,7 +345,7 @@ async fn start(
     testbed: &Testbed,
     memory_budget: Option<u64>,
 ) -> Result<(), Failure> {
-    store::make(layout)?;
+    store::create(layout)?;
     note(&format!(
         "seed {seed}: {} nodes, {} masters\n",
         args.nodes, args.masters

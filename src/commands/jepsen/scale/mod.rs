@@ -90,7 +90,7 @@ async fn crowd(
     let testbed = Testbed::new(sandbox, &members).await;
     let testbed = testbed.map_err(|why| testbed_failed(&why))?;
     let cluster = cluster(args, &testbed)?;
-    store::make(&layout)?;
+    store::create(&layout)?;
     for (member, launch) in launches(&layout, &cluster, None)? {
         let started = testbed.start(member, launch).await;
         started.map_err(|why| testbed_failed(&why))?;
