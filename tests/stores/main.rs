@@ -1,4 +1,4 @@
-//! The snapshot store, wherever an address may lead (decision 022).
+//! The snapshot store on directories and buckets.
 //!
 //! - `contract`: what masters and nodes count on, for any kind of store;
 //! - `folder`, `s3`, `azure`: the contract on a folder, on an S3 server inside this process, and on Azure's emulator
