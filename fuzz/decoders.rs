@@ -1,9 +1,9 @@
 //! Fuzz targets for every decoder of external input. Each accepts arbitrary bytes, which it may
 //! reject, but must not panic.
 //!
-//! `cargo fuzz` runs them open-ended, and `tests/decoders.rs` runs them briefly in every test run,
-//! on the corpus and on mutations of it. Accepted values must also survive an encode and decode
-//! round trip, which finds decoders that merge distinct values or split equal ones.
+//! `cargo fuzz` runs them open-ended, and `tests/compat/decoders.rs` runs them briefly in every
+//! test run, on the corpus and on mutations of it. Accepted values must also survive an encode and
+//! decode round trip, which finds decoders that merge distinct values or split equal ones.
 
 use bytes::Bytes;
 use catena_chainnode::replica::Meta;

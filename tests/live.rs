@@ -1,8 +1,8 @@
-//! `catena jepsen live`: a short run through real faults, and the proof that such a run can fail.
+//! Short runs of `catena jepsen live` with real faults, and a check that such a run can fail.
 
 #![allow(
     clippy::disallowed_methods,
-    reason = "runtime: these tests drive processes and read what they wrote"
+    reason = "runtime: these tests drive processes and read their output"
 )]
 
 mod harness;
@@ -12,9 +12,12 @@ use std::path::Path;
 use harness::require;
 use serde_json::Value;
 
-/// Runs the binary to its end.
+/// Runs the binary to completion. Returns its exit code, stdout and stderr.
 fn catena(arguments: &[&str]) -> (i32, String, String) {
-    let ended = harness::catena().args(arguments).output().expect("it runs");
+    let ended = harness::catena()
+        .args(arguments)
+        .output()
+        .expect("the process is running");
     let text = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).into_owned();
     (
         ended.status.code().unwrap_or(-1),
@@ -23,11 +26,11 @@ fn catena(arguments: &[&str]) -> (i32, String, String) {
     )
 }
 
-/// A run of 20 seconds on a small cluster, which must be good: what it said, and its summary.
+/// Runs for 20 seconds on a small cluster and asserts success. Returns stderr and the summary.
 fn live(more: &[&str]) -> (String, Value) {
     let small = "jepsen live --seconds 20 --nodes 3 --masters 1 --clients 3 --output json";
-    let words: Vec<&str> = small.split(' ').chain(more.iter().copied()).collect();
-    let (status, stdout, stderr) = catena(&words);
+    let args: Vec<&str> = small.split(' ').chain(more.iter().copied()).collect();
+    let (status, stdout, stderr) = catena(&args);
     assert_eq!(status, 0, "{stdout}\n{stderr}");
     let summary: Value = serde_json::from_str(stdout.trim()).expect("one object");
     assert_eq!(summary["result"], "good", "{summary:#}");
@@ -37,10 +40,10 @@ fn live(more: &[&str]) -> (String, Value) {
     (stderr, summary)
 }
 
-/// The last line of a history that ends an `incr` well, taken out together with its call: the store
-/// counted something that nobody asked for. It is what a retry that was executed twice looks like.
+/// Returns the history without one successful `incr` and its invocation. The counter then has an
+/// increment that no client requested, as if a retry had been applied twice.
 fn with_one_increment_too_many(history: &Path) -> String {
-    let text = std::fs::read_to_string(history).expect("the history is there");
+    let text = std::fs::read_to_string(history).expect("the history file exists");
     let lines: Vec<&str> = text.lines().collect();
     let events: Vec<Value> = lines
         .iter()
@@ -51,12 +54,12 @@ fn with_one_increment_too_many(history: &Path) -> String {
         let same = |at: &usize| events[*at]["process"] == events[call]["process"];
         (call + 1..events.len()).find(same)
     };
-    // An early one, so that later sums show it.
+    // Take the first one, so that later results expose it.
     let (call, end) = (0..events.len())
         .filter(|at| is_call(*at))
         .filter_map(|call| Some((call, end_of(call)?)))
         .find(|(_, end)| events[*end]["type"] == "ok")
-        .expect("something was counted");
+        .expect("a successful increment");
     let kept = lines.iter().enumerate();
     kept.filter(|(at, _)| ![call, end].contains(at))
         .map(|(_, line)| format!("{line}\n"))
@@ -65,7 +68,7 @@ fn with_one_increment_too_many(history: &Path) -> String {
 
 #[test]
 fn a_run_through_kills_and_partitions_is_linearizable_and_a_doubled_write_would_not_be() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let path = |name: &str| dir.path().join(name).display().to_string();
     let (history, report) = (path("history.jsonl"), path("report.html"));
     let (stderr, summary) = live(&[
@@ -84,7 +87,7 @@ fn a_run_through_kills_and_partitions_is_linearizable_and_a_doubled_write_would_
         require::skip("namespaces", why);
     }
     assert!(summary["faults"]["kill"].as_u64().is_some(), "{summary:#}");
-    let page = std::fs::read_to_string(&report).expect("the report is there");
+    let page = std::fs::read_to_string(&report).expect("the report file exists");
     assert!(page.contains("All checks passed") && page.ends_with("</html>\n"));
 
     let check = |history: &str| catena(&["jepsen", "check", "--model", "catena", history]);
@@ -100,10 +103,10 @@ fn a_run_through_kills_and_partitions_is_linearizable_and_a_doubled_write_would_
     );
 }
 
-/// A slice of the long runs that `docs/OPERATIONS.md` names.
+/// A short version of the long runs without masters and without a snapshot store.
 #[test]
 fn without_masters_and_without_a_store_nodes_restart_and_everything_stays_linearizable() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let history = dir.path().join("history.jsonl").display().to_string();
     let (stderr, summary) = live(&[
         "--seed",
@@ -128,11 +131,11 @@ fn without_masters_and_without_a_store_nodes_restart_and_everything_stays_linear
     );
 }
 
-/// The default engine is what all the other runs have.
+/// All other runs use the default engine.
 #[test]
-fn the_other_engines_keep_every_promise_through_kills_as_well() {
+fn the_other_engines_stay_linearizable_through_kills() {
     for engine in ["sled", "memory"] {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a directory");
         let history = dir.path().join("history.jsonl").display().to_string();
         let (_, summary) = live(&[
             "--engine",

@@ -1,8 +1,8 @@
 //! Nothing outside the data path may stall a daemon: async code does not block, nothing writes to
 //! stdout or stderr directly, and long-lived tasks are supervised.
 //!
-//! clippy's `disallowed-methods` cannot tell async code from a thread, so this check follows calls
-//! by name, within each crate.
+//! clippy's `disallowed-methods` cannot distinguish async code from a thread, so this check
+//! follows calls by name, within each crate.
 
 use crate::call_graph::{Call, Function, functions};
 use crate::source::Source;
@@ -18,7 +18,7 @@ const CHECKED: &[&str] = &[
     "transport/src",
 ];
 
-/// Beginnings of paths that block.
+/// Path prefixes of blocking functions.
 const BLOCKING_PATHS: &[&str] = &[
     "std::fs::",
     "rustix::fs::",
@@ -44,14 +44,14 @@ const COMMON_METHODS: &str = "close flush get insert push read remove take write
 
 /// Async functions that may block, each with its reason.
 const MAY_BLOCK: &[(&str, &str)] = &[
-    // A start runs on the main thread, before anything is served.
+    // Startup runs on the main thread, before anything is served.
     ("chainnode/src/runtime/node/mod.rs", "start_with"),
     ("chainnode/src/runtime/node/startup.rs", "first_config"),
     ("chainnode/src/runtime/node/startup.rs", "lock_data_dir"),
     ("master/src/runtime/mod.rs", "start_with_timing"),
     // This block runs on a thread of `isolation`.
     ("snapshots/src/address.rs", "run"),
-    // Faults on purpose, in testing builds.
+    // Fault injection in testing builds.
     ("chainnode/src/runtime/config/settings.rs", "watch"),
     ("daemon/src/failpoints.rs", "routes"),
 ];
@@ -66,7 +66,7 @@ const MAY_SPAWN: &[&str] = &[
     "master/src/runtime/subscriptions/mod.rs",
 ];
 
-/// A function with the file that it is in. Paths of calls have their imports resolved.
+/// A function and its file. Imports are resolved in the paths of its calls.
 struct Located {
     file: String,
     function: Function,
@@ -105,7 +105,7 @@ fn blocks_itself(call: &Call) -> bool {
     }
 }
 
-/// Returns whether `call`, made in `from`, may lead to `to`.
+/// Returns true if `call`, made in `from`, may resolve to `to`.
 fn may_reach(from: &Located, call: &Call, to: &Located) -> bool {
     let (target, path) = (&to.function, &call.path);
     if path.last() != Some(&target.name) {
@@ -187,17 +187,17 @@ fn calls_of(all: &[Located], paths: &[&str], allowed: &[&str]) -> Vec<String> {
 
 #[test]
 fn async_code_does_not_block() {
-    let mut breaches = Vec::new();
+    let mut violations = Vec::new();
     for directory in CHECKED {
         let all = read_crate(directory);
         assert!(!all.is_empty(), "{directory} has no code");
-        for (from, breach) in blocking_calls(&all) {
+        for (from, violation) in blocking_calls(&all) {
             if !MAY_BLOCK.contains(&(&from.file, &from.function.name)) {
-                breaches.push(breach);
+                violations.push(violation);
             }
         }
     }
-    assert_none("Async code blocks; use `spawn_blocking`:", &breaches);
+    assert_none("Async code blocks; use `spawn_blocking`:", &violations);
 }
 
 #[test]
@@ -208,17 +208,17 @@ fn daemons_do_not_print() {
         .iter()
         .chain(&["chainnode/src/engine", "wal/src", "src/serve"]);
     let all: Vec<_> = directories.flat_map(|it| read_crate(it)).collect();
-    let breaches = calls_of(&all, &printing, &["daemon/src/stderr.rs"]);
-    assert_none("This can block or panic; use `tracing`:", &breaches);
+    let violations = calls_of(&all, &printing, &["daemon/src/stderr.rs"]);
+    assert_none("This can block or panic; use `tracing`:", &violations);
 }
 
 #[test]
 fn long_lived_tasks_are_supervised() {
     let all: Vec<_> = CHECKED.iter().flat_map(|it| read_crate(it)).collect();
-    let breaches = calls_of(&all, &["tokio::spawn", "tokio::task::spawn"], MAY_SPAWN);
+    let violations = calls_of(&all, &["tokio::spawn", "tokio::task::spawn"], MAY_SPAWN);
     assert_none(
         "A panic here goes unnoticed; use `essential::spawn`:",
-        &breaches,
+        &violations,
     );
 }
 
@@ -232,8 +232,8 @@ fn daemons_resolve_names_outside_the_blocking_pool() {
         "tokio::net::TcpStream::connect",
         "tokio::net::lookup_host",
     ];
-    let breaches = calls_of(&all.collect::<Vec<_>>(), &paths, &[]);
-    assert_none("Connect through `catena_transport`:", &breaches);
+    let violations = calls_of(&all.collect::<Vec<_>>(), &paths, &[]);
+    assert_none("Connect through `catena_transport`:", &violations);
 }
 
 #[test]
@@ -255,7 +255,7 @@ fn each_way_to_block_is_found() {
 }
 
 #[test]
-fn blocking_on_another_thread_is_left_alone() {
+fn blocking_on_another_thread_is_accepted() {
     for text in [
         "fn f() { std::fs::read(p); }",
         "async fn f() { spawn_blocking(move || std::fs::read(p)).await; }",

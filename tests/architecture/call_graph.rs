@@ -1,7 +1,7 @@
-//! The calls that each function of a source makes, read from its tokens.
+//! Extracts the calls of each function from the tokens of a source file.
 //!
-//! Test code is skipped, and so are the closures `move || …` and `let name = move |…| …`: in these
-//! forms, work is handed to another thread.
+//! Test code is skipped, and so are the closures `move || …` and `let name = move |…| …`: these
+//! forms pass work to another thread.
 
 use proc_macro2::{Delimiter, TokenStream, TokenTree};
 
@@ -22,7 +22,7 @@ pub(crate) struct Function {
 pub(crate) struct Call {
     /// The path as written. A macro's name ends with `!`.
     pub(crate) path: Vec<String>,
-    /// For a method, the word before its dot; empty if that is no word.
+    /// For a method call, the identifier before the dot; empty if the receiver is an expression.
     pub(crate) receiver: Option<String>,
     pub(crate) has_arguments: bool,
     pub(crate) is_awaited: bool,
@@ -127,7 +127,7 @@ fn impl_type(tokens: &[TokenTree]) -> Option<String> {
     last
 }
 
-/// Reads the path at the start of `rest`, notes it if it is called, and returns its length.
+/// Reads the path at the start of `rest`, records it if it is called, and returns its length.
 fn read_call(before: &[TokenTree], rest: &[TokenTree], function: &mut Function) -> usize {
     let (mut path, mut length) = (vec![rest[0].to_string()], 1);
     while is_punct(rest.get(length), ':')

@@ -1,14 +1,13 @@
-//! Arrows between crates point one way (DESIGN, "Rooms"):
-//! `catena → jepsen → {master, chainnode, client} → {wal, snapshots, transport, proto}`. The two
-//! planes never import each other, also not in their tests: the bytes between them are all
-//! that one may know of the other.
+//! Dependencies between crates point in one direction: `catena → jepsen → {master, chainnode,
+//! client} → {wal, snapshots, transport, proto}`. The control plane and the data plane never import
+//! each other, even in tests: they share only the wire protocol.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{assert_none, repository};
 
-/// Each package's folder and the packages it may depend on.
-const ARROWS: &[(&str, &str, &[&str])] = &[
+/// Each package, its directory, and the workspace packages that it may depend on.
+const ALLOWED_DEPENDENCIES: &[(&str, &str, &[&str])] = &[
     ("catena-input", "input", &[]),
     ("catena-proto", "proto", &[]),
     ("catena-wal", "wal", &["catena-proto"]),
@@ -70,24 +69,24 @@ const ARROWS: &[(&str, &str, &[&str])] = &[
 
 #[test]
 fn crates_depend_in_one_direction_only() {
-    let manifests: BTreeMap<&str, toml::Table> = ARROWS
+    let manifests: BTreeMap<&str, toml::Table> = ALLOWED_DEPENDENCIES
         .iter()
-        .map(|(name, folder, _)| (*name, repository::manifest(&format!("{folder}/Cargo.toml"))))
+        .map(|(name, dir, _)| (*name, repository::manifest(&format!("{dir}/Cargo.toml"))))
         .collect();
-    let mut breaches = Vec::new();
+    let mut violations = Vec::new();
     for (name, manifest) in &manifests {
         assert_eq!(
             manifest["package"]["name"].as_str(),
             Some(*name),
-            "the package in this folder has another name"
+            "the package in this directory has an unexpected name"
         );
-        breaches.extend(wrong_arrows(name, manifest));
+        violations.extend(forbidden_dependencies(name, manifest));
     }
-    assert_none("A crate depends on one that it must not know:", &breaches);
+    assert_none("Forbidden dependency between crates:", &violations);
 }
 
 #[test]
-fn every_member_of_the_workspace_has_its_arrows() {
+fn every_workspace_member_has_a_dependency_rule() {
     let root = repository::manifest("Cargo.toml");
     let members: BTreeSet<&str> = root["workspace"]["members"]
         .as_array()
@@ -95,10 +94,10 @@ fn every_member_of_the_workspace_has_its_arrows() {
         .iter()
         .filter_map(toml::Value::as_str)
         .collect();
-    let known: BTreeSet<&str> = ARROWS
+    let known: BTreeSet<&str> = ALLOWED_DEPENDENCIES
         .iter()
-        .map(|(_, folder, _)| *folder)
-        .filter(|folder| *folder != ".")
+        .map(|(_, dir, _)| *dir)
+        .filter(|dir| *dir != ".")
         .collect();
     assert_eq!(
         members, known,
@@ -107,67 +106,66 @@ fn every_member_of_the_workspace_has_its_arrows() {
 }
 
 #[test]
-fn versions_and_lints_are_those_of_the_workspace() {
-    let mut breaches = Vec::new();
-    for (name, folder, _) in ARROWS {
-        let manifest = repository::manifest(&format!("{folder}/Cargo.toml"));
-        breaches.extend(own_ways(name, &manifest));
+fn versions_and_lints_are_inherited_from_the_workspace() {
+    let mut violations = Vec::new();
+    for (name, dir, _) in ALLOWED_DEPENDENCIES {
+        let manifest = repository::manifest(&format!("{dir}/Cargo.toml"));
+        violations.extend(workspace_overrides(name, &manifest));
     }
-    assert_none("A crate goes its own way:", &breaches);
+    assert_none("A crate does not inherit from the workspace:", &violations);
 }
 
-fn wrong_arrows(name: &str, manifest: &toml::Table) -> Vec<String> {
-    let allowed = ARROWS
+fn forbidden_dependencies(name: &str, manifest: &toml::Table) -> Vec<String> {
+    let allowed = ALLOWED_DEPENDENCIES
         .iter()
         .find(|(package, _, _)| *package == name)
         .map_or(&[][..], |(_, _, allowed)| *allowed);
-    let mut breaches = Vec::new();
+    let mut violations = Vec::new();
     for (kind, dependency, value) in dependencies(manifest) {
-        // A renamed dependency is judged by what it really is.
+        // Check a renamed dependency by its real package name.
         let dependency = value
             .get("package")
             .and_then(toml::Value::as_str)
             .unwrap_or(dependency);
         let ours = dependency == "catena" || dependency.starts_with("catena-");
-        // A crate's tests may ask for more of its own features.
+        // A crate's tests may enable more of its own features.
         let own_tests = dependency == name && kind == "dev-dependencies";
         if ours && !own_tests && !allowed.contains(&dependency) {
-            breaches.push(format!(
-                "{name}, [{kind}]: {dependency}; it may know {allowed:?}"
+            violations.push(format!(
+                "{name}, [{kind}]: {dependency}; allowed: {allowed:?}"
             ));
         }
     }
-    breaches
+    violations
 }
 
-fn own_ways(name: &str, manifest: &toml::Table) -> Vec<String> {
+fn workspace_overrides(name: &str, manifest: &toml::Table) -> Vec<String> {
     let inherits = |value: Option<&toml::Value>| {
         value
             .and_then(|value| value.get("workspace"))
             .and_then(toml::Value::as_bool)
             == Some(true)
     };
-    let mut breaches = Vec::new();
+    let mut violations = Vec::new();
     if !inherits(manifest.get("lints")) {
-        breaches.push(format!("{name}: no `[lints] workspace = true`"));
+        violations.push(format!("{name}: no `[lints] workspace = true`"));
     }
     for field in ["edition", "license", "publish", "rust-version", "version"] {
         if !inherits(manifest["package"].get(field)) {
-            breaches.push(format!("{name}: no `{field}.workspace = true`"));
+            violations.push(format!("{name}: no `{field}.workspace = true`"));
         }
     }
     for (kind, dependency, value) in dependencies(manifest) {
         if !inherits(Some(value)) && dependency != name {
-            breaches.push(format!(
-                "{name}, [{kind}]: {dependency} has a version of its own; move it to \
-                 [workspace.dependencies]"
+            violations.push(format!(
+                "{name}, [{kind}]: {dependency} sets its own version; move it to [workspace.dependencies]"
             ));
         }
     }
-    breaches
+    violations
 }
 
-/// All dependencies as (table, name, value), those of single targets too.
+/// Returns all dependencies as (table, name, value), including target-specific ones.
 fn dependencies(manifest: &toml::Table) -> Vec<(&'static str, &str, &toml::Value)> {
     let mut found = Vec::new();
     let targets = manifest.get("target").and_then(toml::Value::as_table);
@@ -192,7 +190,7 @@ fn parsed(text: &str) -> toml::Table {
 }
 
 #[test]
-fn a_wrong_arrow_is_found_wherever_it_hides() {
+fn a_forbidden_dependency_is_detected_in_every_table() {
     for text in [
         "[dependencies]\ncatena-master.workspace = true",
         "[dev-dependencies]\ncatena-master.workspace = true",
@@ -201,16 +199,16 @@ fn a_wrong_arrow_is_found_wherever_it_hides() {
         "[target.'cfg(unix)'.dependencies]\ncatena-client.workspace = true",
     ] {
         assert_eq!(
-            wrong_arrows("catena-chainnode", &parsed(text)).len(),
+            forbidden_dependencies("catena-chainnode", &parsed(text)).len(),
             1,
             "{text}"
         );
     }
     let good = "[dependencies]\ncatena-wal.workspace = true\ntokio.workspace = true\n\
                 [dev-dependencies]\ncatena-chainnode = { path = \".\", features = [\"testing\"] }";
-    assert!(wrong_arrows("catena-chainnode", &parsed(good)).is_empty());
+    assert!(forbidden_dependencies("catena-chainnode", &parsed(good)).is_empty());
     assert_eq!(
-        wrong_arrows(
+        forbidden_dependencies(
             "catena-master",
             &parsed("[dependencies]\ncatena-chainnode.workspace = true")
         )
@@ -220,12 +218,12 @@ fn a_wrong_arrow_is_found_wherever_it_hides() {
 }
 
 #[test]
-fn a_version_of_its_own_is_found() {
+fn a_workspace_override_is_detected() {
     let head = "[package]\nname = \"x\"\nedition.workspace = true\nlicense.workspace = true\n\
                 publish.workspace = true\nrust-version.workspace = true\nversion.workspace = true\n";
     let good = format!("{head}[lints]\nworkspace = true\n[dependencies]\nbytes.workspace = true");
-    assert!(own_ways("x", &parsed(&good)).is_empty());
+    assert!(workspace_overrides("x", &parsed(&good)).is_empty());
     let version = good.replace("bytes.workspace = true", "bytes = \"1\"");
-    assert_eq!(own_ways("x", &parsed(&version)).len(), 1);
-    assert_eq!(own_ways("x", &parsed(head)).len(), 1);
+    assert_eq!(workspace_overrides("x", &parsed(&version)).len(), 1);
+    assert_eq!(workspace_overrides("x", &parsed(head)).len(), 1);
 }

@@ -1,5 +1,4 @@
-//! Pages that the code leans on: the protocol's rule table, and a stated reason for
-//! each dependency.
+//! Checks of the documentation: the protocol's rule table, and a stated reason for each dependency.
 
 use std::collections::BTreeMap;
 
@@ -7,8 +6,8 @@ use crate::{assert_none, repository};
 
 const PROTOCOL: &str = "docs/internals/protocol.md";
 
-/// The rules that the chain's safety rests on. Their numbers are in the code, in the
-/// checkers and in the alarms, so the table has to know them all.
+/// The protocol's safety rules. Code, checkers and alarms cite these numbers, so the table must
+/// list all of them.
 const RULES: &[&str] = &[
     "C1", "C2", "C3", "C4", "C5", "C6", "L1", "L2", "L3", "L4", "L5", "S1", "S2", "R1", "R2", "R3",
     "R4", "M1", "M2", "M3", "M4", "M5",
@@ -18,13 +17,13 @@ const RULES: &[&str] = &[
 fn the_protocol_page_has_a_row_for_every_rule() {
     let Some(page) = repository::text(PROTOCOL) else {
         panic!(
-            "{PROTOCOL} does not exist. It has to hold the table of the rules {RULES:?}: a row \
-             each, the number in the first cell and where it is asserted in the last"
+            "{PROTOCOL} does not exist. It must have a table with a row for each of the rules \
+             {RULES:?}: the number in the first cell, and where it is asserted in the last"
         );
     };
     assert_none(
-        &format!("{PROTOCOL}, the table of rules:"),
-        &rule_breaches(&page),
+        &format!("The rule table in {PROTOCOL} is incomplete:"),
+        &rule_table_defects(&page),
     );
 }
 
@@ -34,9 +33,9 @@ fn the_protocol_page_names_only_files_that_exist() {
     let missing: Vec<String> = sources_named_in(&page)
         .into_iter()
         .filter(|path| repository::text(path).is_none())
-        .map(|path| format!("{path}: no such file (paths count from the repository's root)"))
+        .map(|path| format!("{path}: no such file (paths are relative to the repository root)"))
         .collect();
-    assert_none(&format!("{PROTOCOL} has fallen behind the code:"), &missing);
+    assert_none(&format!("{PROTOCOL} is out of date:"), &missing);
 }
 
 #[test]
@@ -54,12 +53,12 @@ fn every_dependency_has_a_stated_reason() {
         .filter(|name| !name.starts_with("catena-") && !has_a_reason(name, &reasons))
         .map(|name| format!("{name}: no row in docs/decisions/001-dependencies.md"))
         .collect();
-    assert_none("A dependency came in without a reason:", &missing);
+    assert_none("A dependency has no stated reason:", &missing);
 }
 
-/// What is wrong with the rule table: rules without a row, and rows whose last cell
-/// does not say where the rule is asserted.
-fn rule_breaches(page: &str) -> Vec<String> {
+/// Returns the defects of the rule table: rules without a row, and rows whose last cell does not
+/// name where the rule is asserted.
+fn rule_table_defects(page: &str) -> Vec<String> {
     let mut rows: BTreeMap<&str, Vec<Vec<String>>> = BTreeMap::new();
     for cells in page.lines().filter_map(cells) {
         if let Some(rule) = RULES
@@ -69,26 +68,26 @@ fn rule_breaches(page: &str) -> Vec<String> {
             rows.entry(rule).or_default().push(cells);
         }
     }
-    let mut breaches = Vec::new();
+    let mut violations = Vec::new();
     for rule in RULES {
         match rows.get(rule) {
-            None => breaches.push(format!("{rule}: no row has this number in its first cell")),
+            None => violations.push(format!("{rule}: no row has this number in its first cell")),
             Some(rows)
                 if rows
                     .iter()
                     .all(|row| row.len() < 2 || row.last().is_some_and(String::is_empty)) =>
             {
-                breaches.push(format!(
+                violations.push(format!(
                     "{rule}: the last cell does not say where it is asserted"
                 ));
             }
             Some(_) => {}
         }
     }
-    breaches
+    violations
 }
 
-/// A table row's cells without their mark-up, or `None` for any other line.
+/// Returns a table row's cells without markup, or `None` for any other line.
 fn cells(line: &str) -> Option<Vec<String>> {
     let row = line.trim().strip_prefix('|')?.strip_suffix('|')?;
     let bare = |cell: &str| {
@@ -99,7 +98,7 @@ fn cells(line: &str) -> Option<Vec<String>> {
     Some(row.split('|').map(bare).collect())
 }
 
-/// The sources that a page names in backticks, without `::item` or `:line`.
+/// Returns the source files that a document names in backticks, without `::item` or `:line`.
 fn sources_named_in(page: &str) -> Vec<String> {
     page.split('`')
         .skip(1)
@@ -122,16 +121,22 @@ fn has_a_reason(dependency: &str, reasons: &str) -> bool {
 }
 
 #[test]
-fn a_missing_rule_and_an_empty_place_are_found() {
+fn a_missing_rule_and_an_empty_cell_are_detected() {
     let row = |rule: &str| format!("| **{rule}** | text | `chainnode/src/replica/x.rs` |\n");
-    let whole: String = RULES.iter().map(|rule| row(rule)).collect();
-    assert!(rule_breaches(&whole).is_empty());
-    assert_eq!(rule_breaches(&whole.replace(&row("L2"), "")).len(), 1);
+    let complete: String = RULES.iter().map(|rule| row(rule)).collect();
+    assert!(rule_table_defects(&complete).is_empty());
     assert_eq!(
-        rule_breaches(&whole.replace(&row("R3"), "| R3 | text | |\n")).len(),
+        rule_table_defects(&complete.replace(&row("L2"), "")).len(),
         1
     );
-    assert_eq!(rule_breaches("L2 is only mentioned").len(), RULES.len());
+    assert_eq!(
+        rule_table_defects(&complete.replace(&row("R3"), "| R3 | text | |\n")).len(),
+        1
+    );
+    assert_eq!(
+        rule_table_defects("L2 is only mentioned").len(),
+        RULES.len()
+    );
 }
 
 #[test]

@@ -1,9 +1,9 @@
-//! The architecture's rules as tests: who may import whom, what the pure rooms
-//! may touch, and which pages have to keep up with the code.
+//! Architecture rules as tests: allowed dependencies, what pure modules may use, and documents that
+//! must match the code.
 //!
-//! clippy (`clippy.toml`) sees calls; these tests see imports, manifests and
-//! documents. Each check is a pure function from text to a list of breaches, which
-//! is tried on bad input first, because a check that cannot fail proves nothing.
+//! clippy (`clippy.toml`) checks calls; these tests check imports, manifests and documents. Each
+//! check is a pure function from text to a list of violations, and is also tested on bad input to
+//! show that it can fail.
 
 #![allow(
     clippy::disallowed_methods,
@@ -19,12 +19,12 @@ mod purity;
 mod repository;
 mod source;
 
-/// Fails with every breach at once, since they are mended one by one.
+/// Fails the test with the complete list of violations, if there are any.
 #[track_caller]
-fn assert_none(rule: &str, breaches: &[String]) {
+fn assert_none(rule: &str, violations: &[String]) {
     assert!(
-        breaches.is_empty(),
+        violations.is_empty(),
         "{rule}\n\n  {}\n",
-        breaches.join("\n  ")
+        violations.join("\n  ")
     );
 }

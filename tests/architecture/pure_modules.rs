@@ -1,8 +1,8 @@
-//! The pure rooms and their rights: what `purity.rs` holds the code to. A new
-//! module or dependency that is pure is added here, where a reviewer sees it.
+//! The pure modules and their exemptions, as enforced by `purity.rs`. Add new pure modules and
+//! dependencies here, where a reviewer sees them.
 
-/// The pure rooms, as prefixes of paths: `master/src/state` covers `state.rs`,
-/// `state/` and `state_machine.rs`.
+/// Path prefixes of the pure modules: `master/src/state` covers `state.rs`, `state/` and
+/// `state_machine.rs`.
 pub(crate) const PURE: &[&str] = &[
     "proto/src/",
     "wal/src/",
@@ -29,61 +29,57 @@ pub(crate) const PURE: &[&str] = &[
     "jepsen/src/sim",
 ];
 
-/// Pure rooms of the design that nobody has begun to build. A test says when to
-/// take one out of this list.
-pub(crate) const PLANNED: &[&str] = &[];
-
-/// What inside those prefixes may touch what others may not, and why.
-pub(crate) struct Boundary {
+/// An exemption that lets the files under a prefix use otherwise banned paths, with its reason.
+pub(crate) struct Exemption {
     pub(crate) prefix: &'static str,
-    /// Prefixes of paths; `*` is everything, and makes the module impure: no pure
-    /// module may import it.
+    /// Allowed path prefixes. `*` allows everything and makes the module impure, so no pure module
+    /// may import it.
     pub(crate) may_use: &'static [&'static str],
-    pub(crate) because: &'static str,
+    pub(crate) reason: &'static str,
 }
 
-/// Every right that a pure room has beyond the rule.
-pub(crate) const BOUNDARIES: &[Boundary] = &[
-    Boundary {
+/// All exemptions from the purity rules.
+pub(crate) const EXEMPTIONS: &[Exemption] = &[
+    Exemption {
         prefix: "chainnode/src/",
         may_use: &["crate::compat"],
-        because: "modules re-export the released names of their own items",
+        reason: "modules re-export the released names of their own items",
     },
-    Boundary {
+    Exemption {
         prefix: "master/src/",
         may_use: &["crate::compat"],
-        because: "modules re-export the released names of their own items",
+        reason: "modules re-export the released names of their own items",
     },
-    Boundary {
+    Exemption {
         prefix: "proto/src/lib.rs",
         may_use: &["tonic::include_proto"],
-        because: "it declares the module of generated wire types",
+        reason: "it declares the module of generated wire types",
     },
-    Boundary {
+    Exemption {
         prefix: "proto/src/conversion",
         may_use: &["crate::wire", "crate::conversion", "tonic", "prost"],
-        because: "the one place that knows the wire and the domain",
+        reason: "it converts between wire types and domain types",
     },
-    Boundary {
+    Exemption {
         prefix: "proto/src/compat",
         may_use: &["crate::conversion"],
-        because: "it re-exports renamed conversion items under their released names",
+        reason: "it re-exports renamed conversion items under their released names",
     },
-    Boundary {
+    Exemption {
         prefix: "client/src/plan",
         may_use: &[
             "crate::compat::retry",
             "crate::compat::session",
             "crate::compat::watch",
         ],
-        because: "these modules contain only aliases of types in `plan`",
+        reason: "these modules contain only aliases of types in `plan`",
     },
-    Boundary {
+    Exemption {
         prefix: "proto/src/codec",
         may_use: &["crate::wire", "tonic", "prost", "prost_types"],
-        because: "it stands between gRPC and the wire types",
+        reason: "it is the gRPC codec for the wire types",
     },
-    Boundary {
+    Exemption {
         prefix: "proto/src/error",
         may_use: &[
             "crate::wire",
@@ -94,52 +90,51 @@ pub(crate) const BOUNDARIES: &[Boundary] = &[
             "prost_types",
             "std::collections::HashMap",
         ],
-        because: "errors become gRPC statuses with details, which tonic keeps in a `HashMap`",
+        reason: "errors become gRPC statuses with details, which tonic keeps in a `HashMap`",
     },
-    Boundary {
+    Exemption {
         prefix: "proto/src/redirect",
         may_use: &["tonic", "tonic_types", "std::collections::HashMap"],
-        because: "a master's refusals are gRPC statuses with details, which tonic keeps in a `HashMap`",
+        reason: "a master's refusals are gRPC statuses with details, which tonic keeps in a `HashMap`",
     },
-    Boundary {
+    Exemption {
         prefix: "proto/src/snapshot",
         may_use: &["crate::wire", "crate::conversion", "prost"],
-        because: "a snapshot is a wire message in an envelope with a checksum",
+        reason: "a snapshot is a wire message in an envelope with a checksum",
     },
-    Boundary {
+    Exemption {
         prefix: "wal/src/disk/mod.rs",
         may_use: &["crate::disk::real"],
-        because: "it names the real disk for whoever opens a folder, and uses nothing of it",
+        reason: "it re-exports the real disk and does not use it",
     },
-    Boundary {
+    Exemption {
         prefix: "wal/src/compat.rs",
         may_use: &["crate::RealDisk"],
-        because: "it keeps a released method name of the real disk",
+        reason: "it keeps a released method name of the real disk",
     },
-    Boundary {
+    Exemption {
         prefix: "wal/src/lib.rs",
         may_use: &["self::disk::RealDisk"],
-        because: "it names the real disk for whoever opens a folder, and uses nothing of it",
+        reason: "it re-exports the real disk and does not use it",
     },
-    Boundary {
+    Exemption {
         prefix: "jepsen/src/",
         may_use: &["crate::compat"],
-        because: "modules re-export the released names of their own items",
+        reason: "modules re-export the released names of their own items",
     },
-    Boundary {
+    Exemption {
         prefix: "jepsen/src/sim",
         may_use: &["catena_client::plan"],
-        because: "simulated clients decide as real ones do, by the pure part of the SDK",
+        reason: "simulated clients use the SDK's pure retry and routing logic",
     },
-    Boundary {
+    Exemption {
         prefix: "wal/src/disk/real",
         may_use: &["*"],
-        because: "the disk itself; everything else in the log runs on the faulty one too",
+        reason: "it is the real disk; the rest of the log also runs on the simulated one",
     },
 ];
 
-/// Crates that compute and do nothing else. Every other dependency of the workspace
-/// is impure until it is listed here.
+/// Crates without side effects. Every other workspace dependency counts as impure.
 pub(crate) const PURE_CRATES: &[&str] = &[
     "base64",
     "bytes",
@@ -157,7 +152,7 @@ pub(crate) const PURE_CRATES: &[&str] = &[
     "thiserror",
 ];
 
-/// Paths that no pure room may name, each with what to do instead.
+/// Paths that pure modules must not use, each with the alternative.
 pub(crate) const BANNED: &[(&str, &str)] = &[
     (
         "std::fs",
@@ -169,17 +164,14 @@ pub(crate) const BANNED: &[(&str, &str)] = &[
         "output a `Send`; use the address type of the domain",
     ),
     ("std::thread", "return an output that the runtime acts on"),
-    (
-        "std::process",
-        "return an error that says `stop the process`",
-    ),
+    ("std::process", "return an error, and let the runtime exit"),
     ("std::env", "take the setting as an argument"),
     ("std::io::stdin", "take the text as an argument"),
     ("std::io::stdout", "return the text"),
     ("std::io::stderr", "return the text"),
     (
         "std::sync::mpsc",
-        "return outputs; a pure room has no channel",
+        "return outputs; a pure module has no channels",
     ),
     ("std::time::Instant", "take `now` as an argument"),
     ("std::time::SystemTime", "take `now` as an argument"),
@@ -207,22 +199,22 @@ pub(crate) const BANNED: &[(&str, &str)] = &[
     ),
     (
         "clippy::disallowed_methods",
-        "a pure room does not opt out of the determinism bans",
+        "a pure module must not opt out of the determinism lints",
     ),
     (
         "clippy::disallowed_types",
-        "a pure room does not opt out of the determinism bans",
+        "a pure module must not opt out of the determinism lints",
     ),
 ];
 
-/// The same inside `proto`, where the wire types are at home.
+/// Additional banned paths inside `proto`, which defines the wire types.
 pub(crate) const BANNED_IN_PROTO: &[(&str, &str)] = &[
     (
         "crate::wire",
         "use the domain types; `conversion` parses and bounds",
     ),
-    ("crate::conversion", "only boundaries convert"),
+    ("crate::conversion", "only exempt modules may convert"),
 ];
 
-/// Keywords that no pure room needs: nothing in it waits.
+/// Keywords that pure modules must not use, because they never wait.
 pub(crate) const BANNED_IDENTS: &[&str] = &["async", "await"];

@@ -1,24 +1,21 @@
-//! Pure rooms stay pure (STYLE, "The pure core"): no clock, randomness, file,
-//! socket, thread, task or `async`, no crate that brings those, and no import of a
-//! room that has them. Then one seed replays everything that happens in them.
+//! Checks that pure modules use no clock, randomness, file, socket, thread, task or `async`, and
+//! import no crate or module that does. This lets one seed replay their behavior exactly.
 //!
-//! Which rooms and what they may use is in `rooms.rs`; here is how it is checked.
+//! `pure_modules.rs` lists the modules and their exemptions.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::pure_modules::{
-    BANNED, BANNED_IDENTS, BANNED_IN_PROTO, BOUNDARIES, PLANNED, PURE, PURE_CRATES,
-};
+use crate::pure_modules::{BANNED, BANNED_IDENTS, BANNED_IN_PROTO, EXEMPTIONS, PURE, PURE_CRATES};
 use crate::source::Source;
 use crate::{assert_none, repository};
 
-/// Short names of a crate's root, each with the path behind it.
+/// The names that a crate root imports or re-exports, each with its full path.
 type Exports = BTreeMap<String, Vec<String>>;
 
 #[test]
 fn pure_modules_import_no_impure_one() {
     let impure_crates = impure_crates();
-    let mut breaches = Vec::new();
+    let mut violations = Vec::new();
     let mut test_only = BTreeSet::new();
     for file in files_of_the_pure_crates() {
         if !is_pure(&file) {
@@ -28,44 +25,42 @@ fn pure_modules_import_no_impure_one() {
         let source = match Source::read(&text, &module_of(&file)) {
             Ok(source) => source,
             Err(error) => {
-                breaches.push(format!("{file} is not Rust: {error}"));
+                violations.push(format!("{file} is not Rust: {error}"));
                 continue;
             }
         };
-        let folder = file
+        let dir = file
             .strip_suffix("/mod.rs")
             .or_else(|| file.strip_suffix("/lib.rs"))
             .or_else(|| file.strip_suffix(".rs"))
             .unwrap_or(&file);
         for module in &source.test_modules {
-            test_only.insert(format!("{folder}/{module}"));
+            test_only.insert(format!("{dir}/{module}"));
         }
         let exports = exports_of(crate_of(&file));
-        breaches.extend(breaches_in(&file, &source, &impure_crates, &exports));
+        violations.extend(violations_in(&file, &source, &impure_crates, &exports));
     }
-    breaches.retain(|breach| !test_only.iter().any(|module| is_in(breach, module)));
-    assert_none("A pure room names something impure:", &breaches);
+    violations.retain(|violation| !test_only.iter().any(|module| is_in(violation, module)));
+    assert_none("A pure module uses something impure:", &violations);
 }
 
 #[test]
-fn every_room_and_boundary_that_is_watched_exists() {
+fn every_listed_module_and_exemption_exists() {
     let files = files_of_the_pure_crates();
     let has = |prefix: &str| files.iter().any(|file| file.starts_with(prefix));
     let mut wrong = Vec::new();
     for prefix in PURE {
-        match (PLANNED.contains(prefix), has(prefix)) {
-            (false, false) => wrong.push(format!(
-                "{prefix}*: no such file. Put that crate's pure part there, or say where it is"
-            )),
-            (true, true) => wrong.push(format!("{prefix}* has come: take it out of PLANNED")),
-            _ => {}
+        if !has(prefix) {
+            wrong.push(format!(
+                "{prefix}*: no such file; update or remove the prefix"
+            ));
         }
     }
-    for boundary in BOUNDARIES {
-        if !has(boundary.prefix) {
+    for exemption in EXEMPTIONS {
+        if !has(exemption.prefix) {
             wrong.push(format!(
-                "{}*: no such file, though it has rights ({})",
-                boundary.prefix, boundary.because
+                "{}*: no such file, but it has an exemption ({})",
+                exemption.prefix, exemption.reason
             ));
         }
     }
@@ -83,7 +78,7 @@ fn files_of_the_pure_crates() -> Vec<String> {
         .collect()
 }
 
-/// What a crate's root exports under a short name: `crate::Error` may be `error::Error`.
+/// Returns the names that a crate root re-exports: `crate::Error` may be `error::Error`.
 fn exports_of(krate: &str) -> Exports {
     let root = format!("{krate}/src/lib.rs");
     let text = repository::text(&root).unwrap_or_else(|| panic!("there is no {root}"));
@@ -98,19 +93,19 @@ fn crate_of(path: &str) -> &str {
 
 fn is_pure(path: &str) -> bool {
     PURE.iter().any(|prefix| path.starts_with(prefix))
-        && !BOUNDARIES
+        && !EXEMPTIONS
             .iter()
             .any(|it| it.may_use == ["*"] && path.starts_with(it.prefix))
 }
 
-/// Whether a breach's file is the module at `path` or below it.
-fn is_in(breach: &str, path: &str) -> bool {
-    breach
+/// Returns true if the violation is in the module at `path` or below it.
+fn is_in(violation: &str, path: &str) -> bool {
+    violation
         .strip_prefix(path)
         .is_some_and(|rest| rest.starts_with('/') || rest.starts_with(".rs"))
 }
 
-/// `chainnode/src/replica/io.rs` is the module `replica::io`.
+/// Returns the module path of a file: `replica::io` for `chainnode/src/replica/io.rs`.
 fn module_of(file: &str) -> Vec<&str> {
     let inside = file.split_once("/src/").map_or(file, |(_, inside)| inside);
     let inside = inside.strip_suffix(".rs").unwrap_or(inside);
@@ -121,8 +116,7 @@ fn module_of(file: &str) -> Vec<&str> {
     module
 }
 
-/// The crates that the workspace depends on and that are not known to be pure, as
-/// Rust writes their names.
+/// Returns the workspace dependencies that are not listed as pure, as Rust identifiers.
 fn impure_crates() -> BTreeSet<String> {
     let manifest = repository::manifest("Cargo.toml");
     manifest["workspace"]["dependencies"]
@@ -134,25 +128,29 @@ fn impure_crates() -> BTreeSet<String> {
         .collect()
 }
 
-fn breaches_in(
+fn violations_in(
     file: &str,
     source: &Source,
     impure_crates: &BTreeSet<String>,
     exports: &Exports,
 ) -> Vec<String> {
     let krate = crate_of(file);
-    let may_use: Vec<&str> = BOUNDARIES
+    let may_use: Vec<&str> = EXEMPTIONS
         .iter()
         .filter(|it| file.starts_with(it.prefix))
         .flat_map(|it| it.may_use.iter().copied())
         .collect();
-    let mut breaches = BTreeSet::new();
+    let mut violations = BTreeSet::new();
     let mut add = |line: usize, what: &str, instead: &str| {
-        breaches.insert((line, format!("{file}:{line}: `{what}`: {instead}")));
+        violations.insert((line, format!("{file}:{line}: `{what}`: {instead}")));
     };
     for ident in BANNED_IDENTS {
         if let Some(line) = source.idents.get(*ident) {
-            add(*line, ident, "a pure room takes inputs and returns outputs");
+            add(
+                *line,
+                ident,
+                "a pure module takes inputs and returns outputs",
+            );
         }
     }
     for named in &source.paths {
@@ -165,10 +163,10 @@ fn breaches_in(
             add(named.line, &path, reason);
         }
     }
-    breaches.into_iter().map(|(_, text)| text).collect()
+    violations.into_iter().map(|(_, text)| text).collect()
 }
 
-/// Why a pure module may not name this path; nothing if it may.
+/// Returns the reasons why a pure module must not use this path; empty if it may.
 fn reasons_against(
     krate: &str,
     named: &[String],
@@ -203,10 +201,10 @@ fn reasons_against(
         );
     }
     if impure_crates.contains(&named[0]) {
-        reasons.push("no crate that tests/architecture/pure_modules.rs lists as pure: leave it to the runtime");
+        reasons.push("this crate is not listed as pure in tests/architecture/pure_modules.rs: use it from the runtime");
     }
     if named[0] == "crate" && !is_pure_inside(krate, &named[1..], exports) {
-        reasons.push("a pure room imports pure rooms only");
+        reasons.push("a pure module may import only pure modules");
     }
     reasons
 }
@@ -216,7 +214,7 @@ fn starts_with(path: &str, prefix: &str) -> bool {
         .is_some_and(|rest| rest.is_empty() || rest.starts_with("::"))
 }
 
-/// `Instant::now`, however `Instant` came into scope.
+/// Returns true for `Instant::now` and `SystemTime::now`, however the type was imported.
 fn is_clock_read(path: &[String]) -> bool {
     path.windows(2)
         .any(|pair| ["Instant", "SystemTime"].contains(&pair[0].as_str()) && pair[1] == "now")
@@ -232,16 +230,16 @@ fn is_map_with_a_random_hasher(path: &str, source: &Source) -> bool {
     is_map && !has_fixed_hasher
 }
 
-/// Whether `crate::` and this path is in a pure room of the same crate.
+/// Returns true if `crate::<path>` is in a pure module of the same crate.
 fn is_pure_inside(krate: &str, path: &[String], exports: &Exports) -> bool {
     let full = path.first().and_then(|first| exports.get(first));
     let path = full.map_or(path, Vec::as_slice);
-    // What the root only passes on from another crate was judged under that crate's name.
+    // A re-export from another crate is checked under that crate's name.
     let foreign = full.is_some_and(|full| PURE_CRATES.contains(&full[0].as_str()));
     foreign || is_pure(&format!("{krate}/src/{}", path.join("/")))
 }
 
-fn breaches_of(file: &str, text: &str) -> Vec<String> {
+fn violations_of(file: &str, text: &str) -> Vec<String> {
     let source = Source::read(text, &module_of(file)).expect("the text is Rust");
     let impure = BTreeSet::from(["tokio".to_owned(), "tonic".to_owned(), "fjall".to_owned()]);
     let exports = Exports::from([
@@ -254,7 +252,7 @@ fn breaches_of(file: &str, text: &str) -> Vec<String> {
             vec!["runtime".to_owned(), "Impure".to_owned()],
         ),
     ]);
-    breaches_in(file, &source, &impure, &exports)
+    violations_in(file, &source, &impure, &exports)
 }
 
 #[test]
@@ -284,13 +282,13 @@ fn each_kind_of_impurity_is_found() {
         "#![allow(clippy::disallowed_methods, reason = \"no\")]",
         "#[cfg(any(test, feature = \"testing\"))] fn f() { std::env::var(\"X\") }",
     ] {
-        let found = breaches_of("chainnode/src/replica/log.rs", impure);
+        let found = violations_of("chainnode/src/replica/log.rs", impure);
         assert!(!found.is_empty(), "not found: {impure}");
     }
 }
 
 #[test]
-fn what_is_pure_is_left_alone() {
+fn pure_code_is_accepted() {
     for pure in [
         "use std::time::Duration;",
         "use std::collections::BTreeMap;",
@@ -304,18 +302,18 @@ fn what_is_pure_is_left_alone() {
         "#[cfg(test)] mod tests { use std::fs; use tokio::time; async fn f() {} }",
         "// std::fs::read",
     ] {
-        let found = breaches_of("chainnode/src/replica/log.rs", pure);
+        let found = violations_of("chainnode/src/replica/log.rs", pure);
         assert!(found.is_empty(), "{pure}: {found:?}");
     }
 }
 
 #[test]
-fn boundaries_have_their_rights_and_no_others() {
+fn exemptions_allow_only_the_listed_paths() {
     let conversion = "proto/src/conversion/chain.rs";
-    assert!(breaches_of(conversion, "use crate::wire; use tonic::Status;").is_empty());
-    assert!(!breaches_of(conversion, "use std::fs;").is_empty());
-    assert!(!breaches_of("proto/src/config.rs", "use crate::wire;").is_empty());
-    assert!(!breaches_of("proto/src/config.rs", "use tonic::Status;").is_empty());
-    assert!(!breaches_of("wal/src/segment.rs", "use crate::disk::real::Folder;").is_empty());
+    assert!(violations_of(conversion, "use crate::wire; use tonic::Status;").is_empty());
+    assert!(!violations_of(conversion, "use std::fs;").is_empty());
+    assert!(!violations_of("proto/src/config.rs", "use crate::wire;").is_empty());
+    assert!(!violations_of("proto/src/config.rs", "use tonic::Status;").is_empty());
+    assert!(!violations_of("wal/src/segment.rs", "use crate::disk::real::Folder;").is_empty());
     assert!(!is_pure("wal/src/disk/real/mod.rs"));
 }

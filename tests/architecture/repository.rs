@@ -1,14 +1,14 @@
-//! Where the repository's files are, and how to read them.
+//! Locates and reads the repository's files.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// The repository's root: the folder of the `catena` package.
+/// Returns the repository root, which is the directory of the `catena` package.
 pub(crate) fn root() -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR"))
 }
 
-/// A file's text, or `None` when there is no such file. `path` counts from the root.
+/// Returns a file's text, or `None` if it does not exist. `path` is relative to the root.
 pub(crate) fn text(path: &str) -> Option<String> {
     let path = root().join(path);
     match fs::read_to_string(&path) {
@@ -18,21 +18,21 @@ pub(crate) fn text(path: &str) -> Option<String> {
     }
 }
 
-/// Every file below `folder` with this extension, from the root, sorted. A folder
-/// that does not exist has none.
-pub(crate) fn files(folder: &str, extension: &str) -> Vec<String> {
+/// Returns the sorted, root-relative paths of all files below `dir` with this extension. Empty if
+/// the directory does not exist.
+pub(crate) fn files(dir: &str, extension: &str) -> Vec<String> {
     let mut found = Vec::new();
-    collect(&root().join(folder), extension, &mut found);
+    collect(&root().join(dir), extension, &mut found);
     found.sort();
     found
 }
 
-fn collect(folder: &Path, extension: &str, found: &mut Vec<String>) {
-    let Ok(entries) = fs::read_dir(folder) else {
+fn collect(dir: &Path, extension: &str, found: &mut Vec<String>) {
+    let Ok(entries) = fs::read_dir(dir) else {
         return;
     };
     for entry in entries {
-        let path = entry.expect("a folder's entry can be read").path();
+        let path = entry.expect("a directory entry can be read").path();
         if path.is_dir() {
             collect(&path, extension, found);
         } else if path.extension().is_some_and(|it| it == extension) {
@@ -44,7 +44,7 @@ fn collect(folder: &Path, extension: &str, found: &mut Vec<String>) {
     }
 }
 
-/// A manifest, parsed. `path` counts from the root.
+/// Parses a manifest. `path` is relative to the root.
 pub(crate) fn manifest(path: &str) -> toml::Table {
     let text = text(path).unwrap_or_else(|| panic!("there is no {path}"));
     text.parse()

@@ -1,34 +1,33 @@
-//! What a Rust source names: every path, in `use` trees and in code, with aliases
-//! resolved. It works on tokens, so comments and strings are no hits, and it skips
-//! what only tests see.
+//! Extracts every path that a Rust source file uses, in `use` trees and in code, with aliases
+//! resolved. Works on tokens, so comments and strings never match. Test-only code is skipped.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use proc_macro2::{Delimiter, Ident, TokenStream, TokenTree};
 
-/// One path that a source names, e.g. `["std", "fs", "read"]`. A glob import ends
-/// with `*`; `crate`, `self` and `super` are resolved to `crate` and what follows.
+/// A path used in a source file, such as `["std", "fs", "read"]`. A glob import ends with `*`;
+/// paths that start with `self` or `super` are resolved to start with `crate`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Named {
     pub(crate) path: Vec<String>,
     pub(crate) line: usize,
 }
 
-/// Everything that the non-test part of a source names.
+/// The paths and identifiers in the non-test code of a source file.
 #[derive(Debug, Default)]
 pub(crate) struct Source {
     pub(crate) paths: Vec<Named>,
-    /// Single identifiers, keywords among them (`async`, `await`, `BuildHasher`).
+    /// The first line of each identifier, including keywords (`async`, `await`, `BuildHasher`).
     pub(crate) idents: BTreeMap<String, usize>,
     /// Modules that the source declares for tests only (`#[cfg(test)] mod name;`).
     pub(crate) test_modules: BTreeSet<String>,
-    /// What `use` made available under a short name. Scopes are not told apart:
-    /// two meanings of one name in one file would be a finding of its own.
+    /// The names imported by `use`, each with its full path. Scopes are ignored: a name is assumed
+    /// to have one meaning per file.
     pub(crate) aliases: BTreeMap<String, Vec<String>>,
 }
 
 impl Source {
-    /// Reads a source whose module is `crate::` and then `module`.
+    /// Parses the source of the module `crate::<module>`.
     pub(crate) fn read(text: &str, module: &[&str]) -> Result<Self, String> {
         let tokens: TokenStream = text.parse().map_err(|error| format!("{error}"))?;
         let mut reader = Reader::default();
@@ -65,7 +64,7 @@ impl Reader {
         }
     }
 
-    /// Reads what starts at `at` and says where the next thing starts.
+    /// Reads the construct that starts at `at`, and returns the index after it.
     fn step(&mut self, tokens: &[TokenTree], at: usize, module: &Module) -> usize {
         match &tokens[at] {
             TokenTree::Punct(punct) if punct.as_char() == '#' => {
@@ -186,7 +185,7 @@ impl Reader {
         self.source.paths.push(Named { path, line });
     }
 
-    /// Skips an item that only tests see, with its further attributes.
+    /// Skips a test-only item and its remaining attributes.
     fn skip_item(&mut self, tokens: &[TokenTree], mut at: usize) -> usize {
         while is_punct(tokens.get(at), '#') {
             at += 2;
@@ -241,7 +240,8 @@ fn is_path_separator(tokens: &[TokenTree], at: usize) -> bool {
     is_punct(tokens.get(at), ':') && is_punct(tokens.get(at + 1), ':')
 }
 
-/// `[cfg(test)]` or `[cfg(all(test, …))]`. `any(test, …)` is code that also runs elsewhere.
+/// Returns true for `[cfg(test)]` and `[cfg(all(test, …))]`. Code under `any(test, …)` also runs
+/// outside tests.
 pub(crate) fn is_cfg_test(token: Option<&TokenTree>) -> bool {
     let Some(TokenTree::Group(group)) = token else {
         return false;
@@ -267,28 +267,28 @@ fn every_way_to_name_a_path_is_read() {
         }
         mod inner { use super::below; use super::super::outside; }
     "#;
-    let source = Source::read(text, &["room", "file"]).expect("the text is Rust");
+    let source = Source::read(text, &["parent", "file"]).expect("the text is Rust");
     let paths: BTreeSet<String> = source.paths.iter().map(|it| it.path.join("::")).collect();
     for expected in [
         "std::fs",
         "std::fs::File",
         "std::io",
         "std::time::*",
-        "crate::room::sibling",
+        "crate::parent::sibling",
         "tokio::select",
         "rand::random",
         "std::io::stdin",
-        "crate::room::sibling::is",
+        "crate::parent::sibling::is",
         "std::env::var",
-        "crate::room::file::below",
-        "crate::room::outside",
+        "crate::parent::file::below",
+        "crate::parent::outside",
     ] {
         assert!(paths.contains(expected), "{expected} not in {paths:#?}");
     }
 }
 
 #[test]
-fn comments_strings_and_test_code_name_nothing() {
+fn comments_strings_and_test_code_are_ignored() {
     let text = r#"
         //! Not std::fs::read here.
         /* nor std::net::TcpStream */

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use catena_client::{Client, NodeId, Options, ScanRange};
 
-use crate::harness::{Cluster, PATIENCE};
+use crate::harness::{Cluster, WAIT_TIMEOUT};
 
 const MIB: u64 = 1 << 20;
 const VALUE_BYTES: usize = 32 << 10;
@@ -18,7 +18,7 @@ fn with_client<T>(cluster: &Cluster, work: impl AsyncFnOnce(&Client) -> T) -> T 
         .expect("a runtime");
     runtime.block_on(async {
         let options = Options {
-            timeout: PATIENCE,
+            timeout: WAIT_TIMEOUT,
             ..Options::default()
         };
         let client = Client::connect(cluster.ready().endpoints.clone(), options).await;
@@ -58,8 +58,8 @@ fn directory_bytes(path: &Path) -> u64 {
 }
 
 fn metric(cluster: &Cluster, node: u64, name: &str) -> u64 {
-    let page = cluster.page(node, "/metrics");
-    let mut samples = page.lines().filter_map(|line| line.split_once(' '));
+    let response = cluster.http_get(node, "/metrics");
+    let mut samples = response.lines().filter_map(|line| line.split_once(' '));
     let (_, value) = samples.find(|(found, _)| *found == name).expect(name);
     value.parse().expect("a number")
 }
@@ -111,8 +111,8 @@ fn compaction_of_an_unknown_dead_or_wrong_process_fails_with_its_own_error() {
     let (node, master) = (&cluster.node(1).addr, &cluster.master(1).addr);
     let codes = with_client(&cluster, async |client| {
         let code = async |addr, cluster, node| {
-            let started = catena_client::compact_at(addr, cluster, NodeId::new(node), PATIENCE);
-            started.await.expect_err("it is refused").code()
+            let started = catena_client::compact_at(addr, cluster, NodeId::new(node), WAIT_TIMEOUT);
+            started.await.expect_err("the compaction is refused").code()
         };
         [
             code(node, client.cluster(), 2).await,

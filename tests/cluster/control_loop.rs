@@ -11,7 +11,7 @@ fn chain(cluster: &Cluster) -> Value {
     cluster.status().unwrap_or(Value::Null)["chains"][0].clone()
 }
 
-/// Returns whether the chain has the node; `None` without an answer.
+/// Returns true if the node is a member of the chain, or `None` if `status` fails.
 fn is_member(cluster: &Cluster, node: u64) -> Option<bool> {
     let chain = chain(cluster);
     let mut members = chain["members"].as_array()?.iter();
@@ -42,12 +42,16 @@ fn a_member_that_cannot_persist_configs_is_removed_and_returns_when_it_can() {
             "a test",
         ])
         .ended(0);
-    wait_until("it is removed", || is_member(&cluster, tail) == Some(false));
+    wait_until("the tail is removed", || {
+        is_member(&cluster, tail) == Some(false)
+    });
     cluster.run(&["put", "k", "v"]).ended(0);
 
     std::fs::remove_file(&configs).expect("removed");
     std::fs::rename(&aside, &configs).expect("renamed back");
-    wait_until("it returns", || is_member(&cluster, tail) == Some(true));
+    wait_until("the node is a member again", || {
+        is_member(&cluster, tail) == Some(true)
+    });
 }
 
 #[test]

@@ -1,43 +1,45 @@
-//! What a thousand puts cost a node is counted, not timed: syncs, and writes to files and sockets. Many clients have to
-//! share them, in one shard and over several.
+//! Per-node cost of a thousand puts, counted rather than timed: fsyncs, and writes to files and
+//! sockets. Batching must amortize both across clients, within a shard and across shards.
 
 use std::collections::BTreeMap;
 
 use crate::harness::{Cluster, Process};
 
-/// So many times what was measured: a slow machine makes other groups, not other costs.
+/// The allowed multiple of the measured cost, because batch sizes vary with the machine's speed.
 const MARGIN: f64 = 4.0;
 
-/// What a node has done since its start.
+/// A node's I/O counters since it started.
 #[derive(Clone, Copy, Debug)]
-struct Done {
+struct IoCounts {
     syncs: f64,
     writes: f64,
 }
 
-fn done(cluster: &Cluster, node: &Process) -> Done {
-    let metrics = cluster.page(node.id, "/metrics");
+fn io_counts(cluster: &Cluster, node: &Process) -> IoCounts {
+    let metrics = cluster.http_get(node.id, "/metrics");
     let syncs = metrics
         .lines()
         .find_map(|line| line.strip_prefix("catena_log_sync_seconds_count "));
-    let io = std::fs::read_to_string(format!("/proc/{}/io", node.pid)).expect("it runs");
+    let io =
+        std::fs::read_to_string(format!("/proc/{}/io", node.pid)).expect("the process is running");
     let io: BTreeMap<&str, &str> = io
         .lines()
         .filter_map(|line| line.split_once(": "))
         .collect();
     let number = |text: &str| text.parse::<f64>().expect("a number");
-    Done {
-        syncs: number(syncs.expect("it counts syncs")),
+    IoCounts {
+        syncs: number(syncs.expect("the fsync count is exported")),
         writes: number(io["syscw"]),
     }
 }
 
-/// Puts of 64 clients; no node may have done more for a thousand of them than `most`.
+/// Runs puts from 64 clients, and asserts that no node's cost per thousand reaches `MARGIN` times
+/// `baseline`.
 #[track_caller]
-fn costs_at_most(shards: &str, most: Done) {
+fn assert_cost(shards: &str, baseline: IoCounts) {
     let cluster = Cluster::start(&["--shards", shards]);
     let nodes = &cluster.ready().nodes;
-    let before: Vec<Done> = nodes.iter().map(|node| done(&cluster, node)).collect();
+    let before: Vec<IoCounts> = nodes.iter().map(|node| io_counts(&cluster, node)).collect();
     let load = [
         "--workload",
         "put",
@@ -48,21 +50,21 @@ fn costs_at_most(shards: &str, most: Done) {
         "1",
     ];
     let length = ["--keys", "10000", "--seconds", "2"];
-    let told = cluster.json(&[&["bench"], &load[..], &length].concat());
-    // A first second is not counted, so each comes out a little dearer than it was.
-    let thousands = told["ops"].as_f64().expect("a number") / 1000.0;
-    assert!(thousands > 0.5, "{told}");
+    let report = cluster.json(&[&["bench"], &load[..], &length].concat());
+    // `bench` does not count the puts of its first second, so the cost is slightly overestimated.
+    let thousands = report["ops"].as_f64().expect("a number") / 1000.0;
+    assert!(thousands > 0.5, "{report}");
     for (node, before) in nodes.iter().zip(before) {
-        let after = done(&cluster, node);
-        for (what, used, most) in [
-            ("syncs", after.syncs - before.syncs, most.syncs),
-            ("writes", after.writes - before.writes, most.writes),
+        let after = io_counts(&cluster, node);
+        for (what, used, baseline) in [
+            ("syncs", after.syncs - before.syncs, baseline.syncs),
+            ("writes", after.writes - before.writes, baseline.writes),
         ] {
             let each = used / thousands;
             assert!(
-                each < MARGIN * most,
-                "{each} {what}, {} at most",
-                MARGIN * most
+                each < MARGIN * baseline,
+                "{each} {what} per thousand puts; the limit is {}",
+                MARGIN * baseline
             );
         }
     }
@@ -70,9 +72,9 @@ fn costs_at_most(shards: &str, most: Done) {
 
 #[test]
 fn clients_of_one_shard_share_syncs_and_writes() {
-    costs_at_most(
+    assert_cost(
         "1",
-        Done {
+        IoCounts {
             syncs: 20.0,
             writes: 120.0,
         },
@@ -80,10 +82,10 @@ fn clients_of_one_shard_share_syncs_and_writes() {
 }
 
 #[test]
-fn clients_of_many_shards_share_them_too() {
-    costs_at_most(
+fn clients_of_many_shards_share_syncs_and_writes() {
+    assert_cost(
         "16",
-        Done {
+        IoCounts {
             syncs: 105.0,
             writes: 520.0,
         },
@@ -91,7 +93,7 @@ fn clients_of_many_shards_share_them_too() {
 }
 
 #[test]
-fn bench_tells_what_separate_clients_and_an_idle_cluster_take() {
+fn bench_measures_an_idle_cluster_and_separate_connections() {
     let cluster = Cluster::start(&[]);
     let idle = cluster.json(&["bench", "--idle", "--seconds", "1"]);
     assert!(idle["server_cpu_percent"].is_number(), "{idle}");

@@ -1,38 +1,38 @@
-//! Nodes killed under load, one by one and all at once: the chain comes back by
-//! itself, nothing acknowledged is lost, nothing is done twice.
+//! Nodes are killed under load, one at a time and all at once. The chain recovers automatically, no
+//! acknowledged write is lost, and no write is applied twice.
 
 use crate::harness::load::Load;
 use crate::harness::{Cluster, wait_until};
 
-/// Acknowledgements of every writer before and after each crash.
-const SOME: u64 = 30;
+/// Acknowledged writes to wait for, per writer, before and after each crash.
+const PROGRESS_WRITES: u64 = 30;
 
-/// Waits until the chain is whole and every writer gets on.
+/// Waits until the chain is healthy and every writer makes progress.
 #[track_caller]
-fn serves_again(cluster: &Cluster, load: &Load) {
+fn wait_recovered(cluster: &Cluster, load: &Load) {
     cluster.wait_healthy();
-    load.wait_progress(SOME);
+    load.wait_progress(PROGRESS_WRITES);
 }
 
 #[test]
-fn head_middle_and_tail_die_in_turn_under_load_and_nothing_is_lost_or_done_twice() {
+fn killing_each_role_under_load_loses_and_duplicates_no_write() {
     let mut cluster = Cluster::start(&[]);
     let load = Load::start(&cluster.ready().endpoints);
-    load.wait_progress(SOME);
+    load.wait_progress(PROGRESS_WRITES);
     for role in ["head", "middle", "tail"] {
         let id = cluster.with_role(1, role);
         cluster.kill(id);
         cluster.restart(id);
-        serves_again(&cluster, &load);
+        wait_recovered(&cluster, &load);
     }
     assert!(load.finish() > 0);
 }
 
 #[test]
-fn all_die_at_once_under_load_and_come_back_in_every_order() {
+fn all_nodes_crash_under_load_and_restart_in_every_order() {
     let mut cluster = Cluster::start(&[]);
     let load = Load::start(&cluster.ready().endpoints);
-    load.wait_progress(SOME);
+    load.wait_progress(PROGRESS_WRITES);
     cluster.json(&["put", "life/short", "v", "--ttl", "2s"]);
     cluster.json(&["put", "life/long", "v", "--ttl", "1h"]);
     let orders = [
@@ -49,11 +49,11 @@ fn all_die_at_once_under_load_and_come_back_in_every_order() {
             cluster.restart(id);
             cluster.wait_listening(id);
         }
-        serves_again(&cluster, &load);
+        wait_recovered(&cluster, &load);
     }
     assert!(load.finish() > 0);
-    // Time goes on from what the log says, whoever died; and a time that is not up outlives them all.
-    wait_until("a key ends whose time is up", || {
+    // Log time resumes after the crashes: the short TTL expires, and the long one survives.
+    wait_until("the short TTL expires", || {
         cluster.run(&["get", "life/short"]).status == 3
     });
     cluster.run(&["get", "life/long"]).ended(0);

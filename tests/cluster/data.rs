@@ -1,4 +1,5 @@
-//! What the data commands promise beyond single keys, on a real cluster with two shards.
+//! Multi-key reads, ranges, batches, previous values, export and import, on a cluster with two
+//! shards.
 
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -12,7 +13,7 @@ use tokio::runtime::Runtime;
 use crate::harness::segments::Segment;
 use crate::harness::{self, Cluster};
 
-/// Keys from here on are in the second shard.
+/// The first key of the second shard.
 const SPLIT: &str = "m";
 
 fn cluster() -> Cluster {
@@ -23,20 +24,20 @@ fn put(cluster: &Cluster, key: &str, value: &str) -> Value {
     cluster.json(&["put", key, value])
 }
 
-/// `catena batch` with these lines.
+/// Runs `catena batch` with these JSON lines on stdin.
 fn batch(cluster: &Cluster, lines: &[Value]) -> harness::Finished {
     let text: String = lines.iter().map(|line| format!("{line}\n")).collect();
     let mut command = cluster.command(&["batch", "--output", "json"]);
     harness::finish(&mut command, text.as_bytes())
 }
 
-/// Where the log of a node ends, in its newest segment.
+/// Returns the end offset of node 1's log in its newest segment.
 fn log_end(cluster: &Cluster) -> usize {
     Segment::newest(&cluster.node(1).dir).last().end()
 }
 
 #[test]
-fn several_keys_are_read_and_ranges_removed_over_shards() {
+fn multi_key_reads_and_range_deletes_span_shards() {
     let cluster = cluster();
     for key in ["a/1", "a/2", "n/1", "z"] {
         put(&cluster, key, "v");
@@ -62,12 +63,12 @@ fn several_keys_are_read_and_ranges_removed_over_shards() {
         .collect();
     assert_eq!(left, ["a/1", "z"]);
 
-    // An empty variable of a script is not every key.
+    // An empty prefix, as from an unset shell variable, must not delete every key.
     cluster.run(&["del", "--prefix", ""]).ended(2);
     let raw = cluster.run(&["get", "z", "--raw"]).ended(0);
     assert_eq!(raw.stdout, b"v");
 
-    // Pages, each behind the last key of the one before.
+    // Paginate: each page starts after the last key of the previous one.
     for (order, expected) in [
         (None, ["a/1", "b", "z"]),
         (Some("--reverse"), ["z", "b", "a/1"]),
@@ -82,33 +83,33 @@ fn several_keys_are_read_and_ranges_removed_over_shards() {
                 page.extend(["--after", &after]);
             }
             match cluster.run(&page).ended(0).lines().first() {
-                Some(row) => pages.push(row["key"].as_str().expect("a text").to_owned()),
+                Some(row) => pages.push(row["key"].as_str().expect("a string").to_owned()),
                 None => break,
             }
         }
         assert_eq!(pages, expected);
     }
 
-    // Your own writes are in what needs no lease.
+    // `seen` reads, which need no lease, return the client's own writes.
     let version = put(&cluster, "a/1", "new")["version"].to_string();
     let seen = format!("seen={version}");
     for _ in 0..20 {
         let read = cluster.json(&["get", "a/1", "--consistency", &seen]);
         assert_eq!(read["value"], "new");
     }
-    // A version counts in one shard.
-    for words in [&["get", "a/1", "z"][..], &["scan"]] {
-        let refused = cluster.run(&[words, &["--output", "json", "--consistency", &seen]].concat());
+    // A version is meaningful only within one shard.
+    for args in [&["get", "a/1", "z"][..], &["scan"]] {
+        let refused = cluster.run(&[args, &["--output", "json", "--consistency", &seen]].concat());
         assert_eq!(refused.ended(1).error()["code"], "invalid");
     }
-    // Each row of a stale scan says how old it may be.
+    // Each row of a stale scan reports its staleness bound.
     let stale = cluster.json(&["scan", "--to", "b", "--consistency", "stale"]);
     assert!(stale["seq"].as_u64() >= stale["version"].as_u64());
     assert!(stale["lag_ms"].is_u64(), "{stale}");
 }
 
 #[test]
-fn writes_and_batches_tell_what_was_there_before() {
+fn writes_and_batches_return_previous_values() {
     let cluster = cluster();
     let first = cluster.json(&["put", "k", "1", "--previous"]);
     assert_eq!(first["previous"], Value::Null);
@@ -138,10 +139,10 @@ fn writes_and_batches_tell_what_was_there_before() {
 }
 
 #[test]
-fn a_watch_tells_what_was_there_before() {
+fn a_watch_returns_previous_values() {
     let cluster = cluster();
     put(&cluster, "k", "1");
-    let words = [
+    let args = [
         "watch",
         "k",
         "--previous",
@@ -150,28 +151,28 @@ fn a_watch_tells_what_was_there_before() {
         "--output",
         "json",
     ];
-    let watch = cluster.command(&words).stdout(Stdio::piped()).spawn();
+    let watch = cluster.command(&args).stdout(Stdio::piped()).spawn();
     let mut watch = watch.expect("the binary starts");
     let lines = BufReader::new(watch.stdout.take().expect("stdout is piped")).lines();
     let mut lines = lines.map(|line| {
-        let line = line.expect("it is text");
+        let line = line.expect("the line is UTF-8");
         serde_json::from_str::<Value>(&line).expect("a line of JSON")
     });
-    // Whoever waits for this line misses nothing.
+    // The first progress line shows that the watch is established, so no later change is missed.
     assert_eq!(lines.next().expect("a first line")["type"], "progress");
     put(&cluster, "k", "2");
     cluster.json(&["del", "k"]);
     let events: Vec<Value> = lines.filter(|line| line["type"] != "progress").collect();
-    let told: Vec<&Value> = events
+    let previous_values: Vec<&Value> = events
         .iter()
         .map(|event| &event["previous"]["value"])
         .collect();
-    assert_eq!(told, ["1", "2"]);
-    assert!(watch.wait().expect("it ends by itself").success());
+    assert_eq!(previous_values, ["1", "2"]);
+    assert!(watch.wait().expect("the watch exits").success());
 }
 
 #[test]
-fn an_append_to_a_long_value_costs_what_it_adds() {
+fn an_append_to_a_large_value_logs_only_the_delta() {
     let cluster = cluster();
     let long = "x".repeat(1 << 20);
     let mut command = cluster.command(&["put", "long", "-"]);
@@ -193,9 +194,9 @@ fn an_append_to_a_long_value_costs_what_it_adds() {
 }
 
 #[test]
-fn what_is_exported_comes_back_in_another_cluster_and_a_damaged_file_does_not() {
+fn an_export_imports_into_another_cluster_unless_it_is_corrupt() {
     let from = cluster();
-    let dir = tempfile::tempdir().expect("a temporary folder");
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let file = dir.path().join("all.jsonl");
     let file = file.to_str().expect("a plain name");
     let count = 3 * limits::BATCH_OPS_MAX;
@@ -216,46 +217,46 @@ fn what_is_exported_comes_back_in_another_cluster_and_a_damaged_file_does_not() 
     assert_eq!(to.json(&["get", "a/00007"])["value"], "7");
     assert!(to.json(&["get", "z"])["ttl_ms"].as_u64() > Some(3_000_000));
 
-    let text = fs::read_to_string(file).expect("it was exported");
-    fs::write(file, text.replacen("\"7\"", "\"8\"", 1)).expect("it can be written");
+    let text = fs::read_to_string(file).expect("the export file exists");
+    fs::write(file, text.replacen("\"7\"", "\"8\"", 1)).expect("the file is writable");
     to.json(&["del", "--all"]);
     let refused = to.run(&["import", file, "--output", "json"]).ended(1);
     assert_eq!(refused.error()["code"], "damaged");
     assert!(to.run(&["scan"]).ended(0).text().is_empty());
 }
 
-/// sled has no snapshots: the export reads the engine's durable store.
+/// sled has no snapshots, so the export reads the engine's durable store.
 #[test]
-fn an_export_from_sled_is_of_one_moment_while_writes_go_on() {
+fn an_export_from_sled_is_a_consistent_snapshot_under_writes() {
     const ROWS: usize = 16;
     let cluster = Cluster::start(&["--nodes", "2", "--engine", "sled"]);
-    let dir = tempfile::tempdir().expect("a temporary folder");
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let file = dir.path().join("all.jsonl");
     let file = file.to_str().expect("a plain name");
     let runtime = Runtime::new().expect("a runtime");
     let endpoints = cluster.ready().endpoints.clone();
     let client = runtime.block_on(Client::connect(endpoints, Options::default()));
     let client = client.expect("a cluster");
-    // Each of them fills a page, so that the two accounts are read one long after the other.
+    // Each row fills a scan page, so that the two counters are read far apart in time.
     runtime.block_on(async {
         for no in 0..ROWS {
             let page = vec![b'x'; limits::SCAN_PAGE_BYTES_MAX];
             let put = client.put(format!("between/{no:02}"), page).await;
-            put.expect("it is written");
+            put.expect("the write succeeds");
         }
     });
     let step = || Batch::new().increment("a", 1).increment("z", 1);
     let first = runtime.block_on(client.batch(step()));
-    first.expect("it is written");
+    first.expect("the write succeeds");
     let writer = runtime.spawn(async move {
         loop {
-            client.batch(step()).await.expect("it is written");
+            client.batch(step()).await.expect("the write succeeds");
         }
     });
     let count = || cluster.json(&["get", "a"])["value"].to_string();
     let before = count();
     assert_eq!(cluster.json(&["export", file])["rows"], ROWS + 2);
-    assert_ne!(before, count(), "the writes went on");
+    assert_ne!(before, count(), "writes continued during the export");
     writer.abort();
     cluster.json(&["del", "--all"]);
     assert_eq!(cluster.json(&["import", file])["rows"], ROWS + 2);

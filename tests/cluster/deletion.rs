@@ -1,4 +1,5 @@
-//! Rule M5 with real processes: a removed replica's data and metrics go, and the node can rejoin.
+//! Rule M5 with real processes: a removed replica's data and metrics are deleted, and the node can
+//! rejoin.
 
 use std::path::Path;
 
@@ -30,7 +31,7 @@ fn wait_deleted(cluster: &Cluster, node: u64) {
             .node_status(node)
             .is_some_and(|status| status.replicas.is_empty())
     });
-    let metrics = cluster.page(node, "/metrics");
+    let metrics = cluster.http_get(node, "/metrics");
     assert!(metrics.contains("catena_config_version"), "{metrics}");
     assert!(!metrics.contains(SERIES), "{metrics}");
 }
@@ -43,7 +44,7 @@ fn a_drained_node_deletes_its_replica_and_rejoins_with_the_right_contents() {
     cluster.run(&["put", "gone", "1"]).ended(0);
     let node = cluster.with_role(1, "head");
     let name = node.to_string();
-    assert!(cluster.page(node, "/metrics").contains(SERIES));
+    assert!(cluster.http_get(node, "/metrics").contains(SERIES));
 
     cluster.run(&["node", "drain", &name]).ended(0);
     wait_deleted(&cluster, node);
@@ -51,7 +52,7 @@ fn a_drained_node_deletes_its_replica_and_rejoins_with_the_right_contents() {
         .run(&["chain", "recover", "1", &name, "--yes"])
         .ended(1);
     assert!(refused.stderr.contains("has no replica"), "{refused:?}");
-    cluster.leave(node);
+    cluster.stop_node(node);
     assert_eq!(stored(&cluster.node(node).dir), (0, 0));
     cluster.restart(node);
     wait_deleted(&cluster, node);
@@ -59,15 +60,15 @@ fn a_drained_node_deletes_its_replica_and_rejoins_with_the_right_contents() {
     let new = Contents::write(&cluster, "new/", KEYS);
     cluster.run(&["del", "gone"]).ended(0);
     cluster.run(&["node", "undrain", &name]).ended(0);
-    // The node takes the place of a member that is down when it is removed.
+    // The node replaces a member that is down when it is removed.
     let absent = cluster.with_role(1, "middle");
-    cluster.leave(absent);
+    cluster.stop_node(absent);
     wait_until("the node is a member again", || {
         let status = cluster.status().unwrap_or_default();
         let tail = &status["chains"][0]["members"][2];
         tail["node"] == node && tail["in_sync"] == true
     });
-    assert!(cluster.page(node, "/metrics").contains(SERIES));
+    assert!(cluster.http_get(node, "/metrics").contains(SERIES));
     old.check(&cluster);
     new.check(&cluster);
     assert_eq!(stored(&cluster.node(absent).dir).0, KEYS);

@@ -1,4 +1,4 @@
-//! `catena dev` as a user meets it: what it says, what it leaves behind, what it keeps.
+//! `catena dev`: its output, its cleanup of child processes, and its persistent directory.
 
 use std::time::Duration;
 
@@ -6,8 +6,8 @@ use rustix::process::Signal;
 
 use crate::harness::{self, Cluster, Ready, finish, is_alive, signal, wait_until};
 
-/// The promise is 5 s; a test machine with every core busy gets three times that.
-const READY_IN_MAX: Duration = Duration::from_secs(15);
+/// Three times the documented 5 s, to allow for a test machine whose cores are all busy.
+const STARTUP_TIME_MAX: Duration = Duration::from_secs(15);
 
 fn pids(ready: &Ready) -> Vec<u32> {
     let all = ready.masters.iter().chain(&ready.nodes);
@@ -22,18 +22,18 @@ fn wait_gone(pids: &[u32]) {
 }
 
 #[test]
-fn a_cluster_is_ready_in_seconds_and_says_what_it_is() {
+fn a_cluster_is_ready_in_seconds_and_prints_its_topology() {
     let cluster = Cluster::start(&[]);
     assert!(
-        cluster.started_in < READY_IN_MAX,
+        cluster.started_in < STARTUP_TIME_MAX,
         "{:?}",
         cluster.started_in
     );
-    let said = cluster.said();
-    assert!(said.contains("deleted at exit"), "{said}");
+    let output = cluster.dev_output();
+    assert!(output.contains("deleted at exit"), "{output}");
     let endpoints = format!("export CATENA_ENDPOINTS={}", cluster.endpoints());
-    assert!(said.contains(&endpoints), "{said}");
-    assert!(said.contains("no masters"), "{said}");
+    assert!(output.contains(&endpoints), "{output}");
+    assert!(output.contains("no masters"), "{output}");
     let ready = cluster.ready();
     assert_eq!((ready.nodes.len(), ready.masters.len()), (3, 0));
     assert!(
@@ -44,45 +44,45 @@ fn a_cluster_is_ready_in_seconds_and_says_what_it_is() {
     for node in &ready.nodes {
         assert!(is_alive(node.pid) && node.dir.is_dir(), "{node:?}");
         assert!(
-            said.contains(&node.pid.to_string()) && said.contains(&node.addr),
-            "{said}"
+            output.contains(&node.pid.to_string()) && output.contains(&node.addr),
+            "{output}"
         );
-        // The command names nothing inside the node's folder.
+        // The command refers to no file inside the node's directory.
         let dir = node.dir.display().to_string();
         assert!(
             node.cmd
                 .iter()
-                .all(|word| *word == dir || !word.starts_with(&dir)),
+                .all(|arg| *arg == dir || !arg.starts_with(&dir)),
             "{node:?}"
         );
     }
 }
 
 #[test]
-fn three_masters_make_a_cluster_in_seconds_and_are_shown_with_its_nodes() {
+fn a_cluster_with_three_masters_is_ready_in_seconds_and_lists_them() {
     let cluster = Cluster::start_with_masters(&["--shards", "3"]);
     assert!(
-        cluster.started_in < READY_IN_MAX,
+        cluster.started_in < STARTUP_TIME_MAX,
         "{:?}",
         cluster.started_in
     );
-    let (ready, said) = (cluster.ready(), cluster.said());
+    let (ready, output) = (cluster.ready(), cluster.dev_output());
     assert_eq!((ready.nodes.len(), ready.masters.len()), (3, 3));
     for process in ready.masters.iter().chain(&ready.nodes) {
         assert!(is_alive(process.pid) && process.dir.is_dir(), "{process:?}");
         assert!(
-            said.contains(&process.pid.to_string()) && said.contains(&process.addr),
-            "{said}"
+            output.contains(&process.pid.to_string()) && output.contains(&process.addr),
+            "{output}"
         );
-        // Once the cluster is made, no command makes one: a master that lost its folder must not vote anew.
+        // No recorded command bootstraps: a master that has lost its directory must not vote again.
         assert!(
-            !process.cmd.iter().any(|word| word == "--bootstrap"),
+            !process.cmd.iter().any(|arg| arg == "--bootstrap"),
             "{process:?}"
         );
     }
-    // It serves, and the masters are at work, from the first moment on.
+    // Both the data plane and the control plane work as soon as the cluster is reported ready.
     cluster.json(&["put", "k", "v"]);
-    let status = cluster.status().expect("it answers");
+    let status = cluster.status().expect("the status request succeeds");
     assert_eq!(status["control_plane"], "healthy", "{status}");
     let chains = status["chains"].as_array().expect("chains");
     assert!(
@@ -92,21 +92,21 @@ fn three_masters_make_a_cluster_in_seconds_and_are_shown_with_its_nodes() {
 }
 
 #[test]
-fn a_folder_keeps_its_masters_too() {
-    let scratch = tempfile::tempdir().expect("a folder");
+fn masters_persist_in_the_directory() {
+    let scratch = tempfile::tempdir().expect("a directory");
     let settings = harness::write(scratch.path(), "settings.toml", "lease_ms = 800\n");
     let dir = scratch.path().join("cluster").display().to_string();
     let mut first = Cluster::start_with_masters(&["--dir", &dir, "--settings", &settings]);
     first.json(&["put", "a", "1"]);
-    let version = first.status().expect("it answers")["config_version"].as_u64();
+    let version = first.status().expect("the status request succeeds")["config_version"].as_u64();
     first.stop(Signal::KILL);
     wait_gone(&pids(first.ready()));
-    std::fs::remove_file(settings).expect("it is not needed any more");
+    std::fs::remove_file(settings).expect("the settings file is removed");
 
     let mut second = Cluster::start_with_masters(&["--dir", &dir]);
     assert_eq!(second.ready().cluster_id, first.ready().cluster_id);
     assert_eq!(second.json(&["get", "a"])["value"], "1");
-    wait_until("the masters are back, and know what they knew", || {
+    wait_until("the masters have recovered their state", || {
         second.status().is_some_and(|status| {
             status["control_plane"] == "healthy" && status["config_version"].as_u64() >= version
         })
@@ -127,27 +127,31 @@ fn with_supervise_a_master_that_dies_is_started_again() {
     let old = cluster.ready().masters[0].pid;
     signal(old, Signal::KILL);
     wait_until("master 1 is gone", || !is_alive(old));
-    wait_until("every master answers", || {
+    wait_until("the control plane is healthy", || {
         let status = cluster.status();
         status.is_some_and(|status| status["control_plane"] == "healthy")
     });
 }
 
 #[test]
-fn however_dev_ends_no_child_is_left() {
+fn no_child_outlives_dev_after_any_signal() {
     for with in [Signal::INT, Signal::TERM, Signal::KILL] {
         let flags = &["--nodes", "2", "--engine", "memory"];
         let mut cluster = Cluster::start_with_masters(flags);
         let children = pids(cluster.ready());
-        let folder = cluster.node(1).dir.clone();
+        let node_dir = cluster.node(1).dir.clone();
         let ended = cluster.stop(with);
         if with == Signal::KILL {
             assert!(!ended.success());
         } else {
-            assert!(ended.success(), "{with:?}: {ended}, {}", cluster.evidence());
             assert!(
-                !folder.exists(),
-                "{with:?}: the temporary folder is still there"
+                ended.success(),
+                "{with:?}: {ended}, {}",
+                cluster.diagnostics()
+            );
+            assert!(
+                !node_dir.exists(),
+                "{with:?}: the temporary directory was not removed"
             );
         }
         wait_gone(&children);
@@ -155,14 +159,14 @@ fn however_dev_ends_no_child_is_left() {
 }
 
 #[test]
-fn a_folder_keeps_its_cluster_through_a_stop_and_a_kill() {
-    let scratch = tempfile::tempdir().expect("a folder");
+fn a_cluster_persists_in_its_directory_across_a_stop_and_a_kill() {
+    let scratch = tempfile::tempdir().expect("a directory");
     let dir = scratch.path().join("cluster").display().to_string();
     let mut first = Cluster::start(&["--dir", &dir, "--shards", "2"]);
     assert!(
-        first.said().contains("the data is kept"),
+        first.dev_output().contains("the data is kept"),
         "{}",
-        first.said()
+        first.dev_output()
     );
     first.json(&["put", "a", "1"]);
     assert!(first.stop(Signal::TERM).success());
@@ -179,17 +183,17 @@ fn a_folder_keeps_its_cluster_through_a_stop_and_a_kill() {
     let third = Cluster::start(&["--dir", &dir]);
     assert_eq!(third.json(&["get", "a"])["value"], "1");
     assert_eq!(third.json(&["get", "b"])["value"], "2");
-    let chains = third.status().expect("it answers")["chains"]
+    let chains = third.status().expect("the status request succeeds")["chains"]
         .as_array()
         .expect("chains")
         .len();
     assert_eq!(chains, 2);
 
     let refused = |flags: &[&str]| {
-        let words = [&["dev", "--dir", &dir], flags].concat();
-        finish(harness::catena().args(&words), b"")
+        let args = [&["dev", "--dir", &dir], flags].concat();
+        finish(harness::catena().args(&args), b"")
     };
-    // The folder is in use, and what it holds is decided.
+    // The directory is locked while it is in use, and its topology cannot be changed.
     assert!(
         refused(&[])
             .ended(1)
@@ -206,7 +210,7 @@ fn a_folder_keeps_its_cluster_through_a_stop_and_a_kill() {
 }
 
 #[test]
-fn a_cluster_whose_making_was_interrupted_is_finished_by_the_next_start() {
+fn interrupted_cluster_creation_is_completed_by_the_next_start() {
     for masters in ["0", "3"] {
         interrupted(masters);
     }
@@ -214,16 +218,16 @@ fn a_cluster_whose_making_was_interrupted_is_finished_by_the_next_start() {
 
 #[track_caller]
 fn interrupted(masters: &str) {
-    let scratch = tempfile::tempdir().expect("a folder");
+    let scratch = tempfile::tempdir().expect("a directory");
     let dir = scratch.path().join("cluster");
-    let dir_word = dir.display().to_string();
+    let dir_arg = dir.display().to_string();
     let mut dev = harness::catena()
-        .args(["dev", "--masters", masters, "--dir", &dir_word])
+        .args(["dev", "--masters", masters, "--dir", &dir_arg])
         .stdout(std::process::Stdio::null())
         .stderr(std::process::Stdio::null())
         .spawn()
         .expect("the binary starts");
-    // By now the nodes are made and the cluster is not: nobody serves yet, or only just.
+    // Kill `dev` once the nodes exist, before or just after the cluster starts to serve.
     wait_until("every node listens", || {
         (1..=3).all(|node| {
             let log = std::fs::read_to_string(dir.join(format!("node-{node}.log")));
@@ -231,23 +235,23 @@ fn interrupted(masters: &str) {
         })
     });
     dev.kill().expect("killed");
-    dev.wait().expect("waited for");
+    dev.wait().expect("reaped");
 
-    let cluster = Cluster::start(&["--masters", masters, "--dir", &dir_word]);
+    let cluster = Cluster::start(&["--masters", masters, "--dir", &dir_arg]);
     cluster.json(&["put", "k", "v"]);
     assert_eq!(cluster.json(&["get", "k"])["value"], "v");
 }
 
 #[test]
-fn a_node_that_dies_is_told_and_its_command_brings_it_back() {
+fn a_dead_node_is_reported_and_its_recorded_command_restarts_it() {
     let mut cluster = Cluster::start(&[]);
     cluster.json(&["put", "k", "1"]);
     let tail = cluster.with_role(1, "tail");
     cluster.kill(tail);
-    wait_until("dev tells of the death", || {
-        cluster.said().contains(&format!("node {tail} (pid"))
+    wait_until("dev reports the node's exit", || {
+        cluster.dev_output().contains(&format!("node {tail} (pid"))
     });
-    let status = cluster.status().expect("two nodes answer");
+    let status = cluster.status().expect("two nodes respond");
     assert_eq!(status["chains"][0]["state"], "blocked", "{status}");
     cluster.restart(tail);
     cluster.wait_healthy();

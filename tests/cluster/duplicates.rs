@@ -1,5 +1,5 @@
-//! Copies of a data directory beside their original: one process keeps the identity, and the other
-//! exits with status 5 (rule C6).
+//! A copy of a data directory runs alongside the original: one process keeps the identity, and the
+//! other exits with status 5 (rule C6).
 
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
@@ -33,7 +33,7 @@ impl Duplicate {
     fn start_on_copy(original: &Process) -> Self {
         let moved = |addr: &str| addr.replace("127.0.0.1", "127.0.0.8");
         let dir = original.dir.with_extension("copy");
-        let mut words = original.cmd[1..].to_vec();
+        let mut args = original.cmd[1..].to_vec();
         for (flag, value) in [
             ("--dir", dir.display().to_string()),
             ("--listen", moved(&original.addr)),
@@ -41,14 +41,14 @@ impl Duplicate {
             ("--http", moved(&original.http)),
             ("--parent-pid", std::process::id().to_string()),
         ] {
-            match words.iter().position(|word| word == flag) {
-                Some(at) => words[at + 1] = value,
-                None => words.extend([flag.to_owned(), value]),
+            match args.iter().position(|arg| arg == flag) {
+                Some(at) => args[at + 1] = value,
+                None => args.extend([flag.to_owned(), value]),
             }
         }
         let log = dir.with_extension("copy-log");
         let mut command = catena();
-        command.args(words).stdin(Stdio::null());
+        command.args(args).stdin(Stdio::null());
         command.stderr(std::fs::File::create(&log).expect("a log"));
         Self {
             child: command.spawn().expect("the copy starts"),
@@ -57,8 +57,8 @@ impl Duplicate {
         }
     }
 
-    /// Starts a copy of a process that goes on running.
-    fn start_beside(original: &Process) -> Self {
+    /// Starts a copy of a process that keeps running.
+    fn start_alongside(original: &Process) -> Self {
         signal(original.pid, Signal::STOP);
         Self::copy(original);
         signal(original.pid, Signal::CONT);
@@ -74,16 +74,19 @@ impl Duplicate {
         wait_until("the copy exits", || !self.is_running());
         let log = std::fs::read_to_string(&self.log).expect("a log");
         assert_eq!(self.child.wait().expect("ended").code(), Some(5), "{log}");
-        let evidence = format!("is already running at {}", original.addr);
-        assert!(log.contains(&evidence), "{log}");
-        assert!(!log.contains("is listening"), "it served: {log}");
+        let diagnostics = format!("is already running at {}", original.addr);
+        assert!(log.contains(&diagnostics), "{log}");
+        assert!(
+            !log.contains("is listening"),
+            "the copy started to serve: {log}"
+        );
     }
 
     #[track_caller]
     fn put(&self, value: &str) {
-        let words = ["put", "k", value, "--endpoints", &self.addr];
-        wait_until("a write through the copy is done", || {
-            run(&words).status == 0
+        let args = ["put", "k", value, "--endpoints", &self.addr];
+        wait_until("a write through the copy succeeds", || {
+            run(&args).status == 0
         });
     }
 }
@@ -96,13 +99,13 @@ impl Drop for Duplicate {
 }
 
 #[test]
-fn copies_of_running_members_exit_and_writes_go_on_with_and_without_masters() {
+fn copies_of_running_members_exit_and_writes_continue_with_and_without_masters() {
     for masters in ["0", "1"] {
         let cluster = Cluster::start(&["--masters", masters]);
-        let load = Load::start_patient(&cluster.ready().endpoints);
+        let load = Load::start_with_long_timeout(&cluster.ready().endpoints);
         for id in cluster.node_ids() {
             load.wait_progress(10);
-            Duplicate::start_beside(cluster.node(id)).expect_refused(cluster.node(id));
+            Duplicate::start_alongside(cluster.node(id)).expect_refused(cluster.node(id));
         }
         load.wait_progress(10);
         cluster.wait_healthy();
@@ -116,8 +119,8 @@ fn a_copy_of_a_solo_member_waits_for_its_paused_original_and_exits() {
     let original = cluster.node(1);
     signal(original.pid, Signal::STOP);
     let copy = Duplicate::start(original);
-    // Longer than a dead host is waited for.
-    let words = [
+    // The timeout is longer than the copy would wait for a dead host.
+    let args = [
         "put",
         "k",
         "v",
@@ -126,7 +129,7 @@ fn a_copy_of_a_solo_member_waits_for_its_paused_original_and_exits() {
         "--endpoints",
         &copy.addr,
     ];
-    assert_ne!(run(&words).status, 0);
+    assert_ne!(run(&args).status, 0);
     signal(original.pid, Signal::CONT);
     copy.expect_refused(original);
     cluster.json(&["put", "k", "v"]);
@@ -136,7 +139,7 @@ fn a_copy_of_a_solo_member_waits_for_its_paused_original_and_exits() {
 fn a_paused_tail_that_its_copy_has_replaced_serves_nothing_stale_and_exits() {
     let mut cluster = Cluster::start(&[]);
     let id = cluster.with_role(1, "tail");
-    // Only a child of this test shows its exit status.
+    // Restart the node as a child of this test, so that its exit status can be read.
     cluster.kill(id);
     cluster.restart(id);
     cluster.wait_healthy();
@@ -148,13 +151,13 @@ fn a_paused_tail_that_its_copy_has_replaced_serves_nothing_stale_and_exits() {
     let addr = &cluster.node(id).addr;
     let read = run(&["get", "k", "--timeout", "1s", "--endpoints", addr]);
     assert!(!read.text().contains("old"), "{read:?}");
-    assert_eq!(cluster.wait_ended(id), Some(5));
+    assert_eq!(cluster.wait_exit(id), Some(5));
     copy.put("newer");
     assert!(copy.is_running());
 }
 
 #[test]
-fn an_original_that_restarts_after_a_move_exits_and_fences_nobody() {
+fn an_original_that_restarts_after_a_move_exits_without_fencing_the_copy() {
     let solo = ["--nodes", "1", "--replicas", "1"];
     let solo_with_master = [&solo[..], &["--masters", "1"]].concat();
     for (flags, role) in [
@@ -168,13 +171,13 @@ fn an_original_that_restarts_after_a_move_exits_and_fences_nobody() {
         let mut moved = Duplicate::start(cluster.node(id));
         moved.put("moved");
         if let Some(master) = cluster.ready().masters.first() {
-            let words = ["status", "--output", "json", "--endpoints", &master.addr];
+            let args = ["status", "--output", "json", "--endpoints", &master.addr];
             wait_until("the master knows the new address", || {
-                run(&words).text().contains(&moved.addr)
+                run(&args).text().contains(&moved.addr)
             });
         }
         cluster.restart(id);
-        assert_eq!(cluster.wait_ended(id), Some(5), "{flags:?}");
+        assert_eq!(cluster.wait_exit(id), Some(5), "{flags:?}");
         assert!(cluster.log(id).contains(&moved.addr));
         moved.put("again");
         assert!(moved.is_running());
@@ -186,7 +189,7 @@ fn a_copy_of_a_running_master_exits_and_a_stopped_master_can_move() {
     let mut cluster = Cluster::start_with_masters(&["--engine", "memory"]);
     let leader = cluster.leader();
     let original = cluster.master(leader).clone();
-    Duplicate::start_beside(&original).expect_refused(&original);
+    Duplicate::start_alongside(&original).expect_refused(&original);
     cluster.wait_control_plane();
 
     let follower = leader % 3 + 1;
@@ -197,7 +200,7 @@ fn a_copy_of_a_running_master_exits_and_a_stopped_master_can_move() {
         listed.text().contains(&moved.addr)
     });
     cluster.restart_master(follower);
-    assert_eq!(cluster.wait_master_ended(follower), Some(5));
+    assert_eq!(cluster.wait_master_exit(follower), Some(5));
     cluster.wait_control_plane();
     assert!(moved.is_running());
 }

@@ -16,7 +16,8 @@ fn with_few_files(dir: &std::path::Path) -> std::path::PathBuf {
     let binary = env!("CARGO_BIN_EXE_catena");
     let script = format!("#!/bin/sh\nulimit -n {FILES} && exec '{binary}' \"$@\"\n");
     let path = dir.join("few-files");
-    // Written by another process: a descriptor that a fork of this one inherits makes it busy.
+    // Write it from another process: if a fork of this one inherited the descriptor, running the
+    // script would fail with `ETXTBSY`.
     let mut writer = std::process::Command::new("sh");
     writer
         .args(["-c", "cat > \"$0\" && chmod +x \"$0\""])
@@ -28,7 +29,7 @@ fn with_few_files(dir: &std::path::Path) -> std::path::PathBuf {
 /// Opens `count` connections that send nothing, a part of `opening`, or all of it.
 fn idle(addr: &str, opening: &[u8], count: usize) -> Vec<TcpStream> {
     let open = |at: usize| {
-        let mut stream = TcpStream::connect(addr).expect("it listens");
+        let mut stream = TcpStream::connect(addr).expect("the port accepts connections");
         // The daemon may have closed it already.
         let _ = stream.write_all(&opening[..opening.len() * (at % 3) / 2]);
         stream
@@ -40,7 +41,7 @@ fn idle(addr: &str, opening: &[u8], count: usize) -> Vec<TcpStream> {
 fn idle_clients_on_both_ports_stop_neither_failover_nor_probes() {
     let mut files = getrlimit(Resource::Nofile);
     files.current = files.maximum;
-    setrlimit(Resource::Nofile, files).expect("up to the maximum is allowed");
+    setrlimit(Resource::Nofile, files).expect("the soft limit can be raised to the hard limit");
     let dir = tempfile::tempdir().expect("a directory");
     let program = with_few_files(dir.path());
     let mut cluster = Cluster::start_with_masters(&[]);
@@ -55,16 +56,16 @@ fn idle_clients_on_both_ports_stop_neither_failover_nor_probes() {
     cluster.wait_control_plane();
     cluster.wait_healthy();
 
-    let mut crowded: Vec<_> = (1..=3).map(|id| cluster.master(id).clone()).collect();
-    crowded.push(cluster.node(head).clone());
+    let mut daemons: Vec<_> = (1..=3).map(|id| cluster.master(id).clone()).collect();
+    daemons.push(cluster.node(head).clone());
     let mut held = Vec::new();
-    for daemon in &crowded {
+    for daemon in &daemons {
         held.push(idle(&daemon.addr, PREFACE, FILES + 50));
         held.push(idle(&daemon.http, b"GET /livez HTTP/1.1\r\n", FILES / 2));
     }
-    for daemon in &crowded {
+    for daemon in &daemons {
         harness::wait_until("a probe is served", || {
-            harness::nodes::page_at(&daemon.http, "/livez").contains("200 OK")
+            harness::nodes::http_get(&daemon.http, "/livez").contains("200 OK")
         });
     }
     cluster.wait_control_plane();
@@ -78,7 +79,7 @@ fn idle_clients_on_both_ports_stop_neither_failover_nor_probes() {
         let members = status["chains"][0]["members"].as_array();
         members.is_some_and(|members| members.len() == 2)
     });
-    for daemon in &crowded {
+    for daemon in &daemons {
         let log = std::fs::read_to_string(daemon.dir.with_extension("log")).expect("a log");
         assert!(!log.contains("Too many open files"), "{log}");
     }
@@ -95,5 +96,5 @@ fn idle_clients_on_both_ports_stop_neither_failover_nor_probes() {
 fn is_closed(mut stream: &TcpStream) -> bool {
     stream.set_nonblocking(true).expect("a socket");
     let drained = std::io::copy(&mut stream, &mut std::io::sink());
-    !drained.is_err_and(|why| why.kind() == std::io::ErrorKind::WouldBlock)
+    !drained.is_err_and(|error| error.kind() == std::io::ErrorKind::WouldBlock)
 }

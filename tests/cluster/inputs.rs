@@ -1,4 +1,4 @@
-//! Files as people write them, through the real binary: pipes, partial changes, paths and limits.
+//! Handwritten input files through the real binary: pipes, partial changes, paths and limits.
 
 use std::fs;
 use std::path::Path;
@@ -10,8 +10,8 @@ use tokio::runtime::Runtime;
 
 use crate::harness::{self, Cluster, Finished};
 
-fn feed(cluster: &Cluster, words: &[&str], stdin: &[u8]) -> Finished {
-    harness::finish(&mut cluster.command(words), stdin)
+fn feed(cluster: &Cluster, args: &[&str], stdin: &[u8]) -> Finished {
+    harness::finish(&mut cluster.command(args), stdin)
 }
 
 /// Returns the keys and values that `scan` finds with these flags.
@@ -68,7 +68,7 @@ fn rows_pass_through_pipes_and_a_partial_change_has_status_6() {
 
 #[test]
 fn endless_input_is_refused_under_a_memory_cap() {
-    for (start, words, status) in [
+    for (start, args, status) in [
         (r#"{"key":""#, "import -", 1),
         (r"key,value\na,", "import -", 1),
         (r#"{"op":""#, "batch", 2),
@@ -78,14 +78,14 @@ fn endless_input_is_refused_under_a_memory_cap() {
         ("{", "backup verify /dev/stdin", 1),
     ] {
         let script = format!(
-            r#"ulimit -v 900000; {{ printf '{start}'; cat /dev/zero; }} | "$0" {words} --output json"#
+            r#"ulimit -v 900000; {{ printf '{start}'; cat /dev/zero; }} | "$0" {args} --output json"#
         );
         let mut shell = Command::new("sh");
         shell
             .args(["-c", &script])
             .arg(harness::catena().get_program());
         let refused = harness::finish(&mut shell, b"").ended(status);
-        assert!(message(&refused).contains("the limit is"), "{words}");
+        assert!(message(&refused).contains("the limit is"), "{args}");
     }
 }
 

@@ -1,4 +1,5 @@
-//! No state of stderr or stdout stalls or ends a daemon or `dev`, and a panic ends a daemon.
+//! A blocked, closed or full stderr or stdout never stalls or stops a daemon or `dev`. A panic does
+//! stop a daemon.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader, PipeReader, PipeWriter, Write};
@@ -7,7 +8,7 @@ use std::process::Stdio;
 use rustix::fs::{OFlags, fcntl_setfl};
 use rustix::process::Signal;
 
-use crate::harness::nodes::page_at;
+use crate::harness::nodes::http_get;
 use crate::harness::{self, Cluster, Ready, is_alive, post, signal, wait_until};
 
 /// Returns a pipe on which the next write blocks.
@@ -20,8 +21,8 @@ fn full_pipe() -> (PipeReader, PipeWriter) {
 }
 
 fn dropped_lines(http: &str) -> u64 {
-    let page = page_at(http, "/metrics");
-    let mut values = page.lines().filter_map(|line| {
+    let response = http_get(http, "/metrics");
+    let mut values = response.lines().filter_map(|line| {
         let (_, value) = line.split_once("_log_lines_dropped_total ")?;
         value.parse().ok()
     });
@@ -30,7 +31,7 @@ fn dropped_lines(http: &str) -> u64 {
 
 fn wait_live(http: &str) {
     wait_until("the daemon is live", || {
-        page_at(http, "/livez").starts_with("HTTP/1.1 200")
+        http_get(http, "/livez").starts_with("HTTP/1.1 200")
     });
 }
 
@@ -53,7 +54,7 @@ fn daemons_serve_count_lost_lines_and_stop_whatever_state_stderr_is_in() {
         let commands = [cluster.master_command(1, &[]), cluster.restart_command(1)];
         let daemons = commands.map(|mut command| {
             let stderr = stderr.try_clone().expect("a descriptor");
-            command.stderr(stderr).spawn().expect("it starts")
+            command.stderr(stderr).spawn().expect("the process starts")
         });
         for http in [&cluster.master(1).http, &cluster.node(1).http] {
             wait_live(http);
@@ -67,13 +68,13 @@ fn daemons_serve_count_lost_lines_and_stop_whatever_state_stderr_is_in() {
         }
         for mut daemon in daemons {
             wait_until("the daemon stops", || !is_alive(daemon.id()));
-            assert!(daemon.wait().expect("its status").success());
+            assert!(daemon.wait().expect("an exit status").success());
         }
     }
 }
 
 #[test]
-fn a_panic_of_an_essential_task_ends_a_daemon_and_its_last_lines_come_out() {
+fn a_panic_in_an_essential_task_stops_the_daemon_and_flushes_its_log() {
     let mut cluster = Cluster::start(&["--masters", "1", "--nodes", "1"]);
     cluster.kill(1);
     cluster.kill_master(1);
@@ -82,7 +83,7 @@ fn a_panic_of_an_essential_task_ends_a_daemon_and_its_last_lines_come_out() {
         (cluster.restart_command(1), &cluster.node(1).http),
     ] {
         let (reader, writer) = full_pipe();
-        let mut daemon = command.stderr(writer).spawn().expect("it starts");
+        let mut daemon = command.stderr(writer).spawn().expect("the process starts");
         drop(command);
         wait_live(http);
         post(http, "/debug/testing/flood-log");
@@ -94,7 +95,7 @@ fn a_panic_of_an_essential_task_ends_a_daemon_and_its_last_lines_come_out() {
         let request = b"POST /debug/testing/panic HTTP/1.1\r\nhost: daemon\r\n\r\n";
         stream.write_all(request).expect("sent");
         wait_until("the daemon ends", || !is_alive(daemon.id()));
-        assert_eq!(daemon.wait().expect("its status").code(), Some(1));
+        assert_eq!(daemon.wait().expect("an exit status").code(), Some(1));
         let last = lines.collect::<Vec<_>>().join("\n");
         assert!(last.contains("panicked at"), "{last}");
         assert!(last.contains("\nhelp: "), "{last}");
@@ -115,7 +116,7 @@ fn dev_supervises_and_stops_while_its_output_is_not_read() {
         .stdout(full.try_clone().expect("a descriptor"))
         .stderr(full)
         .spawn()
-        .expect("it starts");
+        .expect("the process starts");
     let node_pid = || {
         let ready: Ready = serde_json::from_slice(&std::fs::read(&ready_file).ok()?).ok()?;
         Some(ready.nodes[0].pid)
@@ -126,5 +127,5 @@ fn dev_supervises_and_stops_while_its_output_is_not_read() {
     wait_until("the node is started again", || node_pid() != first);
     signal(dev.id(), Signal::TERM);
     wait_until("dev stops", || !is_alive(dev.id()));
-    assert!(dev.wait().expect("its status").success());
+    assert!(dev.wait().expect("an exit status").success());
 }

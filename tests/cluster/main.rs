@@ -1,33 +1,35 @@
-//! Whole clusters of real processes, as their users and operators meet them. One binary for all of it: each would link
-//! the whole client and the harness again.
+//! End-to-end tests on clusters of real processes. They share one test binary to save link time.
 //!
-//! `cargo test --workspace --test cluster watch::` runs one file of it.
+//! `cargo test --workspace --test cluster watch::` runs one module.
 
 #![allow(
     clippy::disallowed_methods,
-    reason = "runtime: these tests drive processes, look at their files, and put load beside them"
+    reason = "runtime: these tests drive processes, read their files, and generate load"
 )]
 
 #[path = "../harness/mod.rs"]
 mod harness;
 
-mod catching_up;
+mod admin_cli;
+mod blocked_reads;
+mod catch_up;
 mod cli;
+mod cli_data;
 mod compaction;
 mod control_loop;
+mod corruption;
 mod costs;
-mod council;
 mod crashes;
-mod damage;
 mod data;
 mod deletion;
 mod dev;
 mod duplicates;
-mod held_reads;
-mod hostile;
+mod identity;
 mod idle_clients;
 mod inputs;
 mod logging;
+mod malformed_input;
+mod master_membership;
 mod masters;
 mod placement;
 mod probes;
@@ -36,9 +38,9 @@ mod recovery;
 mod restore;
 mod retention;
 mod rollouts;
+mod scale;
 mod sessions;
+mod snapshot_store;
 mod startup;
-mod steering;
-mod strangers;
 mod upgrades;
 mod watch;

@@ -1,21 +1,18 @@
-//! Both planes from outside: the masters exclude what is dead, take it back in,
-//! and the data plane does not miss them when they are gone (DESIGN §4).
+//! The control plane with real processes: the masters exclude dead members and add them back, and
+//! the data plane keeps serving without masters.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use catena_proto::config::{ClusterConfig, ConfigPosition};
-use catena_proto::ids::{ClusterId, ConfigVersion, Generation};
-use catena_proto::snapshot;
 use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::harness::load::Load;
 use crate::harness::{self, Cluster, signal, wait_until};
 
-/// Acknowledgements of every writer before and after each fault.
-const SOME: u64 = 30;
+/// Acknowledged writes to wait for, per writer, before and after each fault.
+pub(crate) const PROGRESS_WRITES: u64 = 30;
 
-/// The members of a shard's chain, head first.
+/// Returns the members of a shard's chain, head first.
 fn members(cluster: &Cluster, shard: u64) -> Vec<u64> {
     let Some(status) = cluster.status() else {
         return Vec::new();
@@ -33,9 +30,9 @@ fn chain(status: &Value, shard: u64) -> Value {
 
 /// Waits until the chain has `count` members, all in sync.
 #[track_caller]
-fn wait_whole(cluster: &Cluster, shard: u64, count: usize) {
+pub(crate) fn wait_in_sync(cluster: &Cluster, shard: u64, count: usize) {
     let mut last = None;
-    wait_until_or("the chain is whole", cluster, || {
+    wait_until_or_dump("all members are present and in sync", cluster, || {
         last = cluster.status();
         let Some(status) = &last else {
             return false;
@@ -46,22 +43,26 @@ fn wait_whole(cluster: &Cluster, shard: u64, count: usize) {
     });
 }
 
-/// The same as `wait_until`, with the cluster's last words when it fails.
+/// Like `wait_until`, but prints the cluster's status and logs on failure.
 #[track_caller]
-fn wait_until_or(what: &str, cluster: &Cluster, mut condition: impl FnMut() -> bool) {
+pub(crate) fn wait_until_or_dump(
+    what: &str,
+    cluster: &Cluster,
+    mut condition: impl FnMut() -> bool,
+) {
     let started = std::time::Instant::now();
     while !condition() {
         assert!(
-            started.elapsed() < harness::PATIENCE,
-            "not in time: {what}\n{}\n{}",
+            started.elapsed() < harness::WAIT_TIMEOUT,
+            "timed out waiting until {what}\n{}\n{}",
             cluster.run(&["status"]).text(),
-            cluster.evidence()
+            cluster.diagnostics()
         );
         std::thread::sleep(std::time::Duration::from_millis(20));
     }
 }
 
-/// The event log, oldest first.
+/// Returns the event log, oldest first.
 fn events(cluster: &Cluster) -> Vec<Value> {
     cluster
         .run(&["events", "--output", "json"])
@@ -69,8 +70,8 @@ fn events(cluster: &Cluster) -> Vec<Value> {
         .lines()
 }
 
-/// Whether some event of this kind is about the node.
-fn told(events: &[Value], action: &str, node: u64) -> bool {
+/// Returns true if an event with this action is about the node.
+fn has_event(events: &[Value], action: &str, node: u64) -> bool {
     let node = format!("node {node}");
     events.iter().any(|event| {
         let subject = event["subject"].as_str().unwrap_or("");
@@ -80,33 +81,33 @@ fn told(events: &[Value], action: &str, node: u64) -> bool {
 }
 
 #[test]
-fn a_dead_member_is_excluded_and_taken_back_in_wherever_it_stands() {
+fn a_dead_member_in_any_role_is_excluded_and_rejoins() {
     let mut cluster = Cluster::start(&["--masters", "3"]);
-    wait_whole(&cluster, 1, 3);
+    wait_in_sync(&cluster, 1, 3);
     let load = Load::start(&cluster.ready().endpoints);
-    load.wait_progress(SOME);
+    load.wait_progress(PROGRESS_WRITES);
     for role in ["head", "middle", "tail"] {
         let id = cluster.with_role(1, role);
         cluster.kill(id);
-        wait_until_or("the dead node is excluded", &cluster, || {
+        wait_until_or_dump("the dead node is excluded", &cluster, || {
             !members(&cluster, 1).contains(&id)
         });
-        load.wait_progress(SOME);
+        load.wait_progress(PROGRESS_WRITES);
         cluster.restart(id);
-        wait_until_or("it is a member again", &cluster, || {
+        wait_until_or_dump("the node is a member again", &cluster, || {
             members(&cluster, 1).contains(&id)
         });
-        wait_whole(&cluster, 1, 3);
+        wait_in_sync(&cluster, 1, 3);
         assert_eq!(
             members(&cluster, 1).last(),
             Some(&id),
-            "it came back as the tail"
+            "the node must rejoin as the tail"
         );
-        load.wait_progress(SOME);
+        load.wait_progress(PROGRESS_WRITES);
         let events = events(&cluster);
         for action in ["remove-member", "add-learner", "append-member"] {
             assert!(
-                told(&events, action, id),
+                has_event(&events, action, id),
                 "no {action} of node {id}: {events:#?}"
             );
         }
@@ -115,19 +116,19 @@ fn a_dead_member_is_excluded_and_taken_back_in_wherever_it_stands() {
 }
 
 #[test]
-fn a_stopped_tail_is_replaced_and_never_answers_an_old_value_when_it_wakes() {
+fn a_paused_tail_is_replaced_and_serves_no_stale_read_when_it_resumes() {
     let cluster = Cluster::start(&["--masters", "3"]);
-    wait_whole(&cluster, 1, 3);
+    wait_in_sync(&cluster, 1, 3);
     let tail = cluster.with_role(1, "tail");
     let direct = cluster.node(tail).addr.clone();
     cluster.run(&["put", "x", "0"]).ended(0);
     let stop = AtomicBool::new(false);
     let floor = std::sync::atomic::AtomicU64::new(0);
     std::thread::scope(|scope| {
-        // A reader that asks that very node only; whatever it answers must not be older than what was
-        // acknowledged before it was asked.
+        // A reader with only that node as its endpoint. No value that it reads may be older than
+        // the last write acknowledged before the read began.
         let reader = scope.spawn(|| {
-            let mut answers = 0_u64;
+            let mut responses = 0_u64;
             while !stop.load(Ordering::SeqCst) {
                 let least = floor.load(Ordering::SeqCst);
                 let mut command = harness::catena();
@@ -141,10 +142,10 @@ fn a_stopped_tail_is_replaced_and_never_answers_an_old_value_when_it_wakes() {
                         value >= least,
                         "{value} was read after {least} was acknowledged"
                     );
-                    answers += 1;
+                    responses += 1;
                 }
             }
-            answers
+            responses
         });
         let mut next = 1;
         let mut write_some = |count: u64| {
@@ -159,64 +160,68 @@ fn a_stopped_tail_is_replaced_and_never_answers_an_old_value_when_it_wakes() {
         };
         write_some(5);
         signal(cluster.pid(tail), Signal::STOP);
-        wait_until_or("the stopped tail is replaced", &cluster, || {
+        wait_until_or_dump("the stopped tail is replaced", &cluster, || {
             !members(&cluster, 1).contains(&tail)
         });
         write_some(20);
         signal(cluster.pid(tail), Signal::CONT);
         write_some(20);
-        wait_until_or("it is taken back in", &cluster, || {
+        wait_until_or_dump("the node is a member again", &cluster, || {
             members(&cluster, 1).contains(&tail)
         });
-        wait_whole(&cluster, 1, 3);
+        wait_in_sync(&cluster, 1, 3);
         write_some(5);
         stop.store(true, Ordering::SeqCst);
         assert!(
-            reader.join().expect("no old value") > 0,
-            "the reader read something"
+            reader.join().expect("no stale read") > 0,
+            "no read succeeded"
         );
     });
 }
 
 #[test]
-fn without_masters_everything_goes_on_also_when_all_nodes_restart() {
+fn the_cluster_serves_without_masters_even_after_all_nodes_restart() {
     let mut cluster = Cluster::start(&["--masters", "3"]);
-    wait_whole(&cluster, 1, 3);
+    wait_in_sync(&cluster, 1, 3);
     let load = Load::start(&cluster.ready().endpoints);
-    load.wait_progress(SOME);
+    load.wait_progress(PROGRESS_WRITES);
     for id in [1, 2, 3] {
         cluster.kill_master(id);
     }
-    load.wait_progress(SOME);
+    load.wait_progress(PROGRESS_WRITES);
     cluster.kill_all();
     for id in [2, 3, 1] {
         cluster.restart(id);
     }
-    load.wait_progress(SOME);
-    // A client that starts now finds its way.
+    load.wait_progress(PROGRESS_WRITES);
+    // A new client can still discover the chain.
     cluster.run(&["put", "new-client", "1"]).ended(0);
-    let status = cluster.status().expect("nodes answer");
+    let status = cluster.status().expect("the nodes respond");
     assert_eq!(status["control_plane"], "unreachable");
     let before = members(&cluster, 1);
     for id in [1, 2, 3] {
         cluster.restart_master(id);
     }
-    wait_until_or("the control plane is back", &cluster, || {
+    wait_until_or_dump("the control plane is back", &cluster, || {
         cluster
             .status()
             .is_some_and(|s| s["control_plane"] == "healthy")
     });
-    load.wait_progress(SOME);
-    assert_eq!(members(&cluster, 1), before, "nothing jumps");
+    load.wait_progress(PROGRESS_WRITES);
+    assert_eq!(
+        members(&cluster, 1),
+        before,
+        "restarted masters must not change the chain"
+    );
     assert!(load.finish() > 0);
 }
 
 #[test]
 fn planned_removal_and_addition_under_load() {
     let cluster = Cluster::start(&["--masters", "3"]);
-    wait_whole(&cluster, 1, 3);
+    wait_in_sync(&cluster, 1, 3);
     let load = Load::start(&cluster.ready().endpoints);
-    load.wait_progress(SOME);
+    load.wait_progress(PROGRESS_WRITES);
     for role in ["tail", "head", "middle"] {
         let id = cluster.with_role(1, role);
         let node = id.to_string();
@@ -229,113 +234,36 @@ fn planned_removal_and_addition_under_load() {
             .run(&["chain", "remove-member", "1", &node, "--yes"])
             .ended(0);
         assert!(!members(&cluster, 1).contains(&id));
-        load.wait_progress(SOME);
+        load.wait_progress(PROGRESS_WRITES);
         cluster
             .run(&["chain", "add-member", "1", &node, "--timeout", "60s"])
             .ended(0);
-        wait_whole(&cluster, 1, 3);
-        load.wait_progress(SOME);
+        wait_in_sync(&cluster, 1, 3);
+        load.wait_progress(PROGRESS_WRITES);
     }
-    assert!(load.finish() > 0);
-}
-
-#[test]
-fn a_spoilt_snapshot_store_touches_nothing_and_a_node_boots_from_a_good_one() {
-    let mut cluster = Cluster::start(&["--masters", "3"]);
-    wait_whole(&cluster, 1, 3);
-    let load = Load::start(&cluster.ready().endpoints);
-    load.wait_progress(SOME);
-    let store = cluster
-        .ready()
-        .snapshot_store
-        .trim_start_matches("file://")
-        .to_owned();
-    let store = std::path::Path::new(&store);
-    let objects = || {
-        let found = std::fs::read_dir(store).into_iter().flatten().flatten();
-        let mut names: Vec<_> = found.map(|e| e.path()).filter(|p| p.is_file()).collect();
-        names.sort();
-        names
-    };
-    let older: Vec<(std::path::PathBuf, Vec<u8>)> = objects()
-        .into_iter()
-        .filter_map(|path| std::fs::read(&path).ok().map(|bytes| (path, bytes)))
-        .collect();
-    // Garbage in every object, one that claims to be newest, and another cluster's that is newer than ours.
-    for object in objects() {
-        std::fs::write(object, b"garbage").expect("written");
-    }
-    let name = format!("snapshot-{:020}-{:020}", 9, 9);
-    std::fs::write(store.join(name), b"garbage").expect("written");
-    let mut foreign = ClusterConfig::empty(ClusterId::new(1));
-    foreign.position = ConfigPosition {
-        generation: Generation::new(8),
-        version: ConfigVersion::new(8),
-    };
-    let name = snapshot::name(foreign.position);
-    std::fs::write(store.join(name), snapshot::encode(&foreign)).expect("written");
-    let id = cluster.with_role(1, "middle");
-    cluster.kill(id);
-    cluster.restart(id);
-    wait_whole(&cluster, 1, 3);
-    load.wait_progress(SOME);
-    // An older copy: nobody goes back to it.
-    let version = cluster.status().map(|s| s["config_version"].clone());
-    for object in objects() {
-        std::fs::remove_file(object).expect("removed");
-    }
-    for (path, bytes) in older {
-        std::fs::write(path, bytes).expect("written");
-    }
-    let id = cluster.with_role(1, "head");
-    cluster.kill(id);
-    cluster.restart(id);
-    wait_whole(&cluster, 1, 3);
-    load.wait_progress(SOME);
-    let now = cluster.status().map(|s| s["config_version"].clone());
-    assert!(now.as_ref().and_then(Value::as_u64) >= version.as_ref().and_then(Value::as_u64));
-    // Gone altogether: the leader makes it again at its pace.
-    std::fs::remove_dir_all(store).expect("removed");
-    let whole = |path: &std::path::PathBuf| {
-        std::fs::read(path).is_ok_and(|bytes| bytes.starts_with(b"CATSNAP"))
-    };
-    wait_until_or("the leader writes the store again", &cluster, || {
-        objects().iter().any(whole)
-    });
-    // A node without a config boots from the store with every master dead.
-    for id in [1, 2, 3] {
-        cluster.kill_master(id);
-    }
-    let id = cluster.with_role(1, "tail");
-    cluster.kill(id);
-    let configs = cluster.node(id).dir.join("config");
-    std::fs::remove_dir_all(&configs).expect("the node's configs");
-    cluster.restart(id);
-    wait_whole(&cluster, 1, 3);
-    load.wait_progress(SOME);
     assert!(load.finish() > 0);
 }
 
 #[test]
 fn a_reconfiguration_survives_its_leader_and_needs_a_majority() {
     let mut cluster = Cluster::start(&["--masters", "3"]);
-    wait_whole(&cluster, 1, 3);
+    wait_in_sync(&cluster, 1, 3);
     let load = Load::start(&cluster.ready().endpoints);
-    load.wait_progress(SOME);
-    // The leader dies right after a member has: one outcome, by whoever leads then.
+    load.wait_progress(PROGRESS_WRITES);
+    // The leader dies right after a member does. The next leader completes the exclusion.
     let leader = cluster.leader();
     let id = cluster.with_role(1, "tail");
     cluster.kill(id);
     cluster.kill_master(leader);
-    wait_until_or(
+    wait_until_or_dump(
         "the dead node is excluded by the next leader",
         &cluster,
         || !members(&cluster, 1).contains(&id),
     );
-    load.wait_progress(SOME);
+    load.wait_progress(PROGRESS_WRITES);
     cluster.restart(id);
-    wait_whole(&cluster, 1, 3);
-    // Two of three masters dead: nothing changes, serving goes on.
+    wait_in_sync(&cluster, 1, 3);
+    // With two of three masters dead, reconfiguration fails but the chain keeps serving.
     let leader = cluster.leader();
     cluster.kill_master(leader);
     let node = id.to_string();
@@ -350,9 +278,9 @@ fn a_reconfiguration_survives_its_leader_and_needs_a_majority() {
     ]);
     assert_eq!(refused.status, 5, "{refused:?}");
     assert_eq!(members(&cluster, 1).len(), 3);
-    load.wait_progress(SOME);
+    load.wait_progress(PROGRESS_WRITES);
     cluster.restart_master(leader);
-    wait_until_or("a leader is there again", &cluster, || {
+    wait_until_or_dump("a leader is elected", &cluster, || {
         cluster
             .status()
             .is_some_and(|s| s["control_plane"] != "unreachable")
@@ -365,20 +293,20 @@ fn a_reconfiguration_survives_its_leader_and_needs_a_majority() {
 }
 
 #[test]
-fn the_leader_dies_in_the_middle_of_an_operators_change_and_there_is_one_outcome() {
+fn an_operator_change_is_atomic_when_the_leader_dies() {
     let mut cluster = Cluster::start(&["--masters", "3"]);
-    wait_whole(&cluster, 1, 3);
+    wait_in_sync(&cluster, 1, 3);
     let load = Load::start(&cluster.ready().endpoints);
-    load.wait_progress(SOME);
-    for word in ["remove-member", "add-member", "remove-member", "add-member"] {
-        let id = match word {
-            // The addition before may have had the other outcome.
+    load.wait_progress(PROGRESS_WRITES);
+    for arg in ["remove-member", "add-member", "remove-member", "add-member"] {
+        let id = match arg {
+            // The previous addition may not have been committed.
             "remove-member" if members(&cluster, 1).len() < 3 => continue,
             "remove-member" => cluster.with_role(1, "middle"),
             _ => {
                 let present = members(&cluster, 1);
                 let absent = cluster.node_ids().into_iter();
-                // The removal before may have had the other outcome.
+                // The previous removal may not have been committed.
                 let Some(id) = absent.into_iter().find(|id| !present.contains(id)) else {
                     continue;
                 };
@@ -387,28 +315,28 @@ fn the_leader_dies_in_the_middle_of_an_operators_change_and_there_is_one_outcome
         };
         let leader = cluster.leader();
         let node = id.to_string();
-        let words = ["chain", word, "1", &node, "--yes", "--no-wait"];
-        let words: Vec<&str> = words
+        let args = ["chain", arg, "1", &node, "--yes", "--no-wait"];
+        let args: Vec<&str> = args
             .into_iter()
-            .filter(|w| word == "remove-member" || *w != "--yes")
+            .filter(|w| arg == "remove-member" || *w != "--yes")
             .collect();
-        let mut asking = cluster
-            .command(&words)
+        let mut command = cluster
+            .command(&args)
             .stdout(std::process::Stdio::null())
             .stderr(std::process::Stdio::null())
             .spawn()
             .expect("the binary starts");
         cluster.kill_master(leader);
-        let _ = asking.wait();
-        load.wait_progress(SOME);
+        let _ = command.wait();
+        load.wait_progress(PROGRESS_WRITES);
         cluster.restart_master(leader);
-        wait_until_or("the masters are whole", &cluster, || {
+        wait_until_or_dump("the control plane is healthy", &cluster, || {
             cluster
                 .status()
                 .is_some_and(|s| s["control_plane"] == "healthy")
         });
-        // Whichever it is, it is the same for everybody, and the chain is in sync as it stands.
-        wait_until_or("there is one outcome", &cluster, || {
+        // Committed or not, all nodes end up with the same config, and all members are in sync.
+        wait_until_or_dump("all nodes agree on the config", &cluster, || {
             let status = cluster.status().unwrap_or(Value::Null);
             let chain = chain(&status, 1);
             let members = chain["members"].as_array().cloned().unwrap_or_default();
@@ -418,29 +346,29 @@ fn the_leader_dies_in_the_middle_of_an_operators_change_and_there_is_one_outcome
                 && members.iter().all(|m| m["in_sync"] == true)
                 && nodes.iter().all(|n| n["effective_version"] == *version)
         });
-        load.wait_progress(SOME);
+        load.wait_progress(PROGRESS_WRITES);
     }
     assert!(load.finish() > 0);
 }
 
 #[test]
-fn a_leader_that_no_node_reaches_excludes_nobody_and_says_so() {
+fn a_leader_partitioned_from_all_nodes_excludes_none_and_raises_an_alarm() {
     let cluster = Cluster::start(&["--masters", "3"]);
-    wait_whole(&cluster, 1, 3);
+    wait_in_sync(&cluster, 1, 3);
     let leader = cluster.leader();
     let http = cluster.master(leader).http.clone();
     let before = members(&cluster, 1);
     harness::post(&http, "/debug/testing/cut-nodes?on=true");
-    wait_until_or("the hold shows", &cluster, || {
+    wait_until_or_dump("SUSPICION_HOLD is raised", &cluster, || {
         cluster.status().is_some_and(|s| {
             let alarms = s["alarms"].as_array().cloned().unwrap_or_default();
             alarms.iter().any(|a| a["name"] == "SUSPICION_HOLD")
         })
     });
-    assert_eq!(members(&cluster, 1), before, "nobody was excluded");
+    assert_eq!(members(&cluster, 1), before, "no member may be excluded");
     cluster.run(&["put", "k", "v"]).ended(0);
     harness::post(&http, "/debug/testing/cut-nodes?on=false");
-    wait_until_or("the hold is over", &cluster, || {
+    wait_until_or_dump("the alarm clears", &cluster, || {
         cluster
             .status()
             .is_some_and(|s| s["alarms"].as_array().is_some_and(Vec::is_empty))
@@ -449,9 +377,9 @@ fn a_leader_that_no_node_reaches_excludes_nobody_and_says_so() {
 }
 
 #[test]
-fn a_node_that_takes_no_newer_config_is_excluded_with_its_versions_and_comes_back() {
+fn a_node_that_refuses_configs_is_excluded_and_rejoins() {
     let cluster = Cluster::start(&["--masters", "3", "--nodes", "4"]);
-    wait_whole(&cluster, 1, 3);
+    wait_in_sync(&cluster, 1, 3);
     let head = cluster.with_role(1, "head");
     let others: Vec<u64> = members(&cluster, 1)
         .into_iter()
@@ -459,12 +387,12 @@ fn a_node_that_takes_no_newer_config_is_excluded_with_its_versions_and_comes_bac
         .collect();
     let http = cluster.node(head).http.clone();
     harness::post(&http, "/debug/testing/refuse-configs?on=true&mode=nack");
-    // Something changes, and this node does not take it.
+    // Make a config change, which the head refuses.
     let node = others[1].to_string();
     cluster
         .run(&["chain", "remove-member", "1", &node, "--yes", "--no-wait"])
         .ended(0);
-    wait_until_or("the stale node is excluded", &cluster, || {
+    wait_until_or_dump("the stale node is excluded", &cluster, || {
         !members(&cluster, 1).contains(&head)
     });
     let events = events(&cluster);
@@ -482,7 +410,7 @@ fn a_node_that_takes_no_newer_config_is_excluded_with_its_versions_and_comes_bac
             .any(|cause| cause.contains("version") || cause.contains("epoch")),
         "{events:#?}"
     );
-    // Whoever asks the stale node is told nothing: what it takes in its old epoch never commits.
+    // Avoid the stale node: writes that it accepts in its old epoch never commit.
     let others: Vec<&str> = cluster
         .ready()
         .nodes
@@ -494,7 +422,7 @@ fn a_node_that_takes_no_newer_config_is_excluded_with_its_versions_and_comes_bac
         .run(&["put", "k", "v", "--endpoints", &others.join(",")])
         .ended(0);
     harness::post(&http, "/debug/testing/refuse-configs?on=false");
-    wait_until_or("it is taken back in", &cluster, || {
+    wait_until_or_dump("the node is a member again", &cluster, || {
         members(&cluster, 1).contains(&head)
     });
     wait_until("every member is in sync", || {
@@ -506,9 +434,9 @@ fn a_node_that_takes_no_newer_config_is_excluded_with_its_versions_and_comes_bac
 }
 
 #[test]
-fn a_stale_last_member_in_sync_is_not_touched_but_told_of() {
+fn a_stale_last_in_sync_member_is_kept_and_raises_an_alarm() {
     let cluster = Cluster::start(&["--masters", "3", "--nodes", "2", "--replicas", "1"]);
-    wait_whole(&cluster, 1, 1);
+    wait_in_sync(&cluster, 1, 1);
     let solo = cluster.with_role(1, "solo");
     let other = if solo == 1 { "2" } else { "1" };
     let http = cluster.node(solo).http.clone();
@@ -516,30 +444,31 @@ fn a_stale_last_member_in_sync_is_not_touched_but_told_of() {
     cluster
         .run(&["chain", "add-member", "1", other, "--no-wait"])
         .ended(0);
-    wait_until_or("an alarm tells of it", &cluster, || {
+    wait_until_or_dump("CONTROL_ALARM is raised", &cluster, || {
         cluster.status().is_some_and(|s| {
             let alarms = s["alarms"].as_array().cloned().unwrap_or_default();
             let of_control = |a: &Value| a["name"] == "CONTROL_ALARM";
             alarms.iter().any(of_control)
         })
     });
-    // The other one may be appended meanwhile, and waits: it follows a source that takes no newer config.
+    // The other node may have been appended by now. It waits, because its source refuses newer
+    // configs.
     let head = members(&cluster, 1).first().copied();
-    assert_eq!(head, Some(solo), "the last in sync stays");
+    assert_eq!(head, Some(solo), "the last in-sync member must stay");
     let direct = cluster.node(solo).addr.clone();
     cluster
         .run(&["put", "k", "v", "--endpoints", &direct])
         .ended(0);
     harness::post(&http, "/debug/testing/refuse-configs?on=false");
-    wait_whole(&cluster, 1, 2);
+    wait_in_sync(&cluster, 1, 2);
 }
 
 #[test]
-fn a_second_process_with_a_nodes_id_is_turned_away_and_changes_nothing() {
+fn a_second_process_with_the_same_node_id_is_refused_and_changes_nothing() {
     let cluster = Cluster::start(&["--masters", "3"]);
-    wait_whole(&cluster, 1, 3);
+    wait_in_sync(&cluster, 1, 3);
     let version = cluster.json(&["status"])["config_version"].clone();
-    let scratch = tempfile::tempdir().expect("a temporary folder");
+    let scratch = tempfile::tempdir().expect("a temporary directory");
     let dir = scratch.path().join("impostor").display().to_string();
     let mut impostor = cluster
         .changed_command(
@@ -551,23 +480,23 @@ fn a_second_process_with_a_nodes_id_is_turned_away_and_changes_nothing() {
             ],
         )
         .spawn()
-        .expect("it starts");
+        .expect("the process starts");
     let log = cluster.node(2).dir.with_extension("log");
-    wait_until_or("it is turned away", &cluster, || {
-        let said = std::fs::read_to_string(&log).unwrap_or_default();
-        said.contains("give this process its own node id")
+    wait_until_or_dump("the second process is refused", &cluster, || {
+        let logged = std::fs::read_to_string(&log).unwrap_or_default();
+        logged.contains("give this process its own node id")
     });
     let status = cluster.json(&["status"]);
     let _ = impostor.kill();
     let _ = impostor.wait();
     assert_eq!(status["config_version"], version, "{status:#}");
-    wait_whole(&cluster, 1, 3);
+    wait_in_sync(&cluster, 1, 3);
 }
 
 #[test]
 fn an_operator_recovers_a_chain_from_the_one_member_that_is_left() {
     let mut cluster = Cluster::start(&["--masters", "3"]);
-    wait_whole(&cluster, 1, 3);
+    wait_in_sync(&cluster, 1, 3);
     cluster.run(&["put", "before", "1"]).ended(0);
     let chosen = cluster.with_role(1, "middle");
     let gone: Vec<u64> = members(&cluster, 1)
@@ -578,19 +507,22 @@ fn an_operator_recovers_a_chain_from_the_one_member_that_is_left() {
         cluster.kill(*id);
     }
     let node = chosen.to_string();
-    let asked = cluster.run(&["chain", "recover", "1", &node]);
-    assert_eq!(asked.status, 2, "nobody confirmed the data loss: {asked:?}");
+    let unconfirmed = cluster.run(&["chain", "recover", "1", &node]);
+    assert_eq!(
+        unconfirmed.status, 2,
+        "the data loss was not confirmed: {unconfirmed:?}"
+    );
     cluster
         .run(&["chain", "recover", "1", &node, "--yes"])
         .ended(0);
     assert_eq!(members(&cluster, 1), [chosen]);
     cluster.run(&["put", "after", "2"]).ended(0);
     assert_eq!(cluster.json(&["get", "before"])["value"], "1");
-    assert!(told(&events(&cluster), "recover", chosen));
+    assert!(has_event(&events(&cluster), "recover", chosen));
     for id in &gone {
         cluster.restart(*id);
     }
-    wait_whole(&cluster, 1, 3);
+    wait_in_sync(&cluster, 1, 3);
     for id in gone {
         let addr = cluster.node(id).addr.clone();
         let value = cluster.json(&["get", "after", "--endpoints", &addr]);

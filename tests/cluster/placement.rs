@@ -1,5 +1,5 @@
-//! Where chains' members are, from outside: a node is emptied under load and gets its share back, members move, a
-//! drain that cannot finish says why, zones are kept apart (DESIGN §4.4).
+//! Replica placement: draining and undraining a node under load, moving members, blocked drains,
+//! and spreading across zones.
 
 use std::collections::BTreeSet;
 
@@ -8,10 +8,10 @@ use serde_json::{Value, json};
 use crate::harness::load::Load;
 use crate::harness::{Cluster, wait_until};
 
-/// Acknowledgements of every writer before and after each change.
-const SOME: u64 = 30;
+/// Acknowledged writes to wait for, per writer, before and after each change.
+const PROGRESS_WRITES: u64 = 30;
 
-/// The members of every chain, head first.
+/// Returns the members of every chain, head first.
 fn chains(cluster: &Cluster) -> Vec<Vec<u64>> {
     let status = cluster.status().unwrap_or(Value::Null);
     let chains = status["chains"].as_array().cloned().unwrap_or_default();
@@ -22,8 +22,8 @@ fn chains(cluster: &Cluster) -> Vec<Vec<u64>> {
     chains.iter().map(members).collect()
 }
 
-/// How many chains a node is in.
-fn carried(cluster: &Cluster, node: u64) -> usize {
+/// Returns the number of chains that a node is a member of.
+fn replica_count(cluster: &Cluster, node: u64) -> usize {
     let chains = chains(cluster);
     chains.iter().filter(|chain| chain.contains(&node)).count()
 }
@@ -33,26 +33,27 @@ fn state_of(cluster: &Cluster, node: u64) -> String {
     shown["state"].as_str().unwrap_or_default().to_owned()
 }
 
-/// A plan, once the first writes have reached the state that it would copy.
-fn with_bytes(cluster: &Cluster, words: &[&str]) -> Value {
+/// Repeats a dry run until its plan has bytes to copy, and returns the plan. The first writes take
+/// a moment to reach the engine.
+fn wait_for_plan(cluster: &Cluster, args: &[&str]) -> Value {
     let mut plan = Value::Null;
     wait_until("there is something to copy", || {
-        plan = cluster.json(words);
+        plan = cluster.json(args);
         plan["bytes"].as_u64() > Some(0)
     });
     plan
 }
 
 #[test]
-fn a_node_is_emptied_under_load_and_gets_its_share_back() {
+fn a_node_is_drained_under_load_and_gets_replicas_after_undrain() {
     let mut cluster = Cluster::start(&["--masters", "3", "--nodes", "4", "--shards", "4"]);
     cluster.wait_healthy();
     let load = Load::start(&cluster.ready().endpoints);
-    load.wait_progress(SOME);
+    load.wait_progress(PROGRESS_WRITES);
     let node = chains(&cluster)[0][0];
     let name = node.to_string();
 
-    let plan = with_bytes(&cluster, &["node", "drain", &name, "--dry-run"]);
+    let plan = wait_for_plan(&cluster, &["node", "drain", &name, "--dry-run"]);
     let chains_changed = plan["chains"].as_array().map_or(0, Vec::len);
     assert!(chains_changed > 0, "{plan}");
     assert_eq!(
@@ -63,27 +64,27 @@ fn a_node_is_emptied_under_load_and_gets_its_share_back() {
 
     let drained = cluster.json(&["node", "drain", &name]);
     assert_eq!(drained["done"], true, "{drained}");
-    assert_eq!(carried(&cluster, node), 0);
+    assert_eq!(replica_count(&cluster, node), 0);
     assert_eq!(state_of(&cluster, node), "drained");
-    wait_until("every chain has its length", || {
+    wait_until("every chain has three members", || {
         chains(&cluster).iter().all(|chain| chain.len() == 3)
     });
-    load.wait_progress(SOME);
+    load.wait_progress(PROGRESS_WRITES);
 
     cluster.run(&["node", "undrain", &name]).ended(0);
     assert!(
-        carried(&cluster, node) > 0,
+        replica_count(&cluster, node) > 0,
         "{}",
         cluster.run(&["status"]).text()
     );
     assert_eq!(state_of(&cluster, node), "up");
-    load.wait_progress(SOME);
+    load.wait_progress(PROGRESS_WRITES);
     assert!(load.finish() > 0);
-    a_node_leaves_for_good(&mut cluster);
+    decommission_and_forget(&mut cluster);
 }
 
-/// Decommissioned, stopped, forgotten; and back under the same id as a new node.
-fn a_node_leaves_for_good(cluster: &mut Cluster) {
+/// Decommissions, stops and forgets a node, then starts it as a new node with the same id.
+fn decommission_and_forget(cluster: &mut Cluster) {
     let node = chains(cluster)[1][0];
     let name = node.to_string();
     cluster.run(&["node", "forget", &name]).ended(1);
@@ -96,7 +97,7 @@ fn a_node_leaves_for_good(cluster: &mut Cluster) {
     });
     cluster.run(&["node", "forget", &name]).ended(3);
     cluster.restart(node);
-    wait_until("it registers anew", || {
+    wait_until("the node registers again", || {
         let shown = cluster.run(&["node", "show", &name, "--output", "json"]);
         shown.status == 0 && shown.json()["state"] == "up"
     });
@@ -107,7 +108,7 @@ fn members_move_and_change_their_order_under_load() {
     let cluster = Cluster::start(&["--masters", "3", "--nodes", "4"]);
     cluster.wait_healthy();
     let load = Load::start(&cluster.ready().endpoints);
-    load.wait_progress(SOME);
+    load.wait_progress(PROGRESS_WRITES);
     let members = chains(&cluster)[0].clone();
     let spare = cluster
         .node_ids()
@@ -115,30 +116,30 @@ fn members_move_and_change_their_order_under_load() {
         .find(|id| !members.contains(id));
     let (from, to) = (members[0].to_string(), spare.expect("a spare").to_string());
 
-    with_bytes(&cluster, &["chain", "move", "1", &from, &to, "--dry-run"]);
+    wait_for_plan(&cluster, &["chain", "move", "1", &from, &to, "--dry-run"]);
     let moved = cluster.json(&["chain", "move", "1", &from, &to]);
     let then = json!([members[1], members[2], spare]);
     assert_eq!(
         (&moved["in_force"], &moved["after"]["members"]),
         (&json!(true), &then)
     );
-    load.wait_progress(SOME);
+    load.wait_progress(PROGRESS_WRITES);
 
-    let words = [&to, &members[2].to_string(), &members[1].to_string()];
-    let order = [&["chain", "reorder", "1"][..], &words.map(String::as_str)].concat();
+    let args = [&to, &members[2].to_string(), &members[1].to_string()];
+    let order = [&["chain", "reorder", "1"][..], &args.map(String::as_str)].concat();
     let ordered = cluster.json(&order);
     assert_eq!(
         ordered["after"]["members"],
         json!([spare, members[2], members[1]])
     );
-    load.wait_progress(SOME);
+    load.wait_progress(PROGRESS_WRITES);
     let wrong = cluster.run(&["chain", "reorder", "1", &to, &to, &to]);
     assert_eq!(wrong.status, 1, "{wrong:?}");
     assert!(load.finish() > 0);
 }
 
 #[test]
-fn a_drain_that_cannot_finish_says_why() {
+fn a_blocked_drain_reports_the_reason() {
     let cluster = Cluster::start(&["--masters", "3"]);
     cluster.wait_healthy();
     let refused = cluster
@@ -149,7 +150,7 @@ fn a_drain_that_cannot_finish_says_why() {
     assert!(error["message"].to_string().contains("shard 1"), "{error}");
     assert_eq!(state_of(&cluster, 3), "up", "nothing was changed");
 
-    // The wish may stand until somebody can take its place.
+    // With `--no-wait`, the drain stays pending until a replacement node is available.
     cluster.run(&["node", "drain", "3", "--no-wait"]).ended(0);
     assert_eq!(state_of(&cluster, 3), "draining");
     let why = cluster.json(&["why", "drain/3"]);
@@ -160,7 +161,7 @@ fn a_drain_that_cannot_finish_says_why() {
     );
     let shown = cluster.json(&["node", "show", "3"]);
     assert!(shown["why"].to_string().contains("shard 1"), "{shown}");
-    assert_eq!(carried(&cluster, 3), 1);
+    assert_eq!(replica_count(&cluster, 3), 1);
     cluster.run(&["node", "undrain", "3"]).ended(0);
     assert_eq!(state_of(&cluster, 3), "up");
     cluster.run(&["why", "drain/9"]).ended(3);

@@ -8,13 +8,13 @@ use tonic_health::pb::health_check_response::ServingStatus::{self, NotServing, S
 use tonic_health::pb::health_client::HealthClient;
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 
-use crate::harness::nodes::page_at;
-use crate::harness::{Cluster, PATIENCE, Process, post, signal, wait_until};
+use crate::harness::nodes::http_get;
+use crate::harness::{Cluster, Process, WAIT_TIMEOUT, post, signal, wait_until};
 
 #[track_caller]
-fn wait_page(process: &Process, path: &str, status: u16) {
+fn wait_http_status(process: &Process, path: &str, status: u16) {
     wait_until(&format!("{path} of {process:?} is {status}"), || {
-        page_at(&process.http, path).starts_with(&format!("HTTP/1.1 {status}"))
+        http_get(&process.http, path).starts_with(&format!("HTTP/1.1 {status}"))
     });
 }
 
@@ -54,7 +54,7 @@ impl Prober {
             while statuses.message().await.ok()??.status() != wanted {}
             Some(())
         };
-        let seen = async { tokio::time::timeout(PATIENCE, seen).await };
+        let seen = async { tokio::time::timeout(WAIT_TIMEOUT, seen).await };
         assert_eq!(self.runtime.block_on(seen), Ok(Some(())), "{wanted:?}");
     }
 }
@@ -63,11 +63,11 @@ impl Prober {
 fn a_spare_is_ready_with_and_without_masters_until_it_stops() {
     let mut cluster = Cluster::start(&["--masters", "1", "--nodes", "2", "--replicas", "1"]);
     let spare = 3 - cluster.with_role(1, "solo");
-    wait_page(cluster.node(spare), "/readyz", 200);
+    wait_http_status(cluster.node(spare), "/readyz", 200);
     cluster.kill_master(1);
     cluster.kill(spare);
     cluster.restart(spare);
-    wait_page(cluster.node(spare), "/readyz", 200);
+    wait_http_status(cluster.node(spare), "/readyz", 200);
 
     let mut prober = Prober::new(cluster.node(spare));
     prober.watch_until(Serving);
@@ -90,8 +90,8 @@ fn a_member_without_its_chain_and_a_leader_without_a_quorum_are_live_but_not_rea
         prober.watch_until(NotServing);
         assert_eq!(prober.check(""), NotServing);
         assert_eq!(prober.check("liveness"), Serving);
-        wait_page(process, "/readyz", 503);
-        wait_page(process, "/livez", 200);
+        wait_http_status(process, "/readyz", 503);
+        wait_http_status(process, "/livez", 200);
     }
 
     cluster.restart(3 - tail);
@@ -99,20 +99,20 @@ fn a_member_without_its_chain_and_a_leader_without_a_quorum_are_live_but_not_rea
     probers.iter_mut().for_each(|it| it.watch_until(Serving));
 
     let follower = 3 - cluster.leader();
-    wait_page(cluster.master(follower), "/readyz", 200);
+    wait_http_status(cluster.master(follower), "/readyz", 200);
     cluster.kill_master(3 - follower);
-    wait_page(cluster.master(follower), "/readyz", 503);
+    wait_http_status(cluster.master(follower), "/readyz", 503);
 }
 
 #[test]
 fn a_stuck_task_fails_both_probes() {
     let cluster = Cluster::start(&["--masters", "1", "--nodes", "1"]);
     for process in [cluster.node(1), cluster.master(1)] {
-        wait_page(process, "/readyz", 200);
+        wait_http_status(process, "/readyz", 200);
         post(&process.http, "/debug/testing/stall");
-        wait_page(process, "/livez", 503);
-        let page = page_at(&process.http, "/readyz");
-        assert!(page.contains("`failpoint` is stuck"), "{page}");
+        wait_http_status(process, "/livez", 503);
+        let response = http_get(&process.http, "/readyz");
+        assert!(response.contains("`failpoint` is stuck"), "{response}");
         signal(process.pid, Signal::KILL);
     }
 }

@@ -1,5 +1,5 @@
-//! A real file of 100,000 lines and more: loaded through the SDK over two
-//! chains, read back whole by one scan, byte for byte, also after every node died.
+//! Loads a real file of at least 100,000 lines into two chains through the SDK, and reads it back
+//! byte for byte with one scan, before and after killing every node.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -8,17 +8,17 @@ use std::sync::Arc;
 use catena_client::{Client, Error, Options, ScanRange};
 use tokio::runtime::Runtime;
 
-use crate::harness::{Cluster, PATIENCE, require};
+use crate::harness::{Cluster, WAIT_TIMEOUT, require};
 
 const LINES_MIN: usize = 100_000;
-/// A longer file is cut here: more lines take time and show nothing new.
+/// Longer files are truncated: more lines take time and test nothing new.
 const LINES_MAX: usize = 120_000;
-/// Writers at once.
+/// The number of concurrent writers.
 const WRITERS: usize = 64;
-/// The longest line that is loaded; longer ones are some binary's.
+/// Longer lines are skipped, because they come from binary files.
 const LINE_BYTES_MAX: usize = 64 << 10;
 
-/// Where a machine with Debian and Rust keeps many lines, the most file-like first.
+/// Sources of many lines on a machine with Debian and Rust, in order of preference.
 const SOURCES: &[fn() -> Vec<u8>] = &[word_list, package_indexes, installed_files, crate_sources];
 
 fn word_list() -> Vec<u8> {
@@ -30,7 +30,7 @@ fn word_list() -> Vec<u8> {
     files.next().unwrap_or_default()
 }
 
-/// Debian's package indexes, which apt keeps packed or plain; its helper reads both.
+/// Reads Debian's package indexes through apt's helper, because they may be compressed.
 fn package_indexes() -> Vec<u8> {
     let mut files = files_below(Path::new("/var/lib/apt/lists"), 0);
     files.retain(|path| path.to_string_lossy().contains("_Packages"));
@@ -48,14 +48,14 @@ fn package_indexes() -> Vec<u8> {
     })
 }
 
-/// The lists of what Debian's packages have installed.
+/// Reads dpkg's lists of installed files.
 fn installed_files() -> Vec<u8> {
     let mut files = files_below(Path::new("/var/lib/dpkg/info"), 0);
     files.retain(|path| path.extension().is_some_and(|end| end == "list"));
     gather(&files, |path| std::fs::read(path).unwrap_or_default())
 }
 
-/// The sources of the crates that this very test was compiled from.
+/// Reads the crate sources in Cargo's registry cache.
 fn crate_sources() -> Vec<u8> {
     let home = std::env::var_os("CARGO_HOME").map(PathBuf::from);
     let home = home.or_else(|| Some(PathBuf::from(std::env::var_os("HOME")?).join(".cargo")));
@@ -67,7 +67,7 @@ fn crate_sources() -> Vec<u8> {
     gather(&files, |path| std::fs::read(path).unwrap_or_default())
 }
 
-/// The files in a folder, and in folders below it down to `depth`.
+/// Returns the files in `dir` and in up to `depth` levels of subdirectories.
 fn files_below(dir: &Path, depth: usize) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
@@ -83,7 +83,7 @@ fn files_below(dir: &Path, depth: usize) -> Vec<PathBuf> {
     found
 }
 
-/// Reads one file after the other until there are lines enough.
+/// Concatenates files until there are more than `LINES_MAX` lines.
 fn gather(files: &[PathBuf], read: impl Fn(&Path) -> Vec<u8>) -> Vec<u8> {
     let (mut bytes, mut lines) = (Vec::new(), 0);
     for path in files {
@@ -97,7 +97,7 @@ fn gather(files: &[PathBuf], read: impl Fn(&Path) -> Vec<u8>) -> Vec<u8> {
     bytes
 }
 
-/// The lines of the first source that has enough of them, each with its line end.
+/// Returns the lines, with their line endings, of the first source that has enough.
 fn real_lines() -> Option<Vec<Vec<u8>>> {
     SOURCES.iter().find_map(|source| {
         let bytes = source();
@@ -122,17 +122,17 @@ async fn load(client: &Client, lines: &Arc<Vec<Vec<u8>>>) {
             tokio::spawn(async move {
                 for line in (writer..lines.len()).step_by(WRITERS) {
                     let put = client.put(key(line), lines[line].clone()).await;
-                    put.unwrap_or_else(|why| panic!("line {line}: {why}"));
+                    put.unwrap_or_else(|error| panic!("line {line}: {error}"));
                 }
             })
         })
         .collect();
     for writer in writers {
-        writer.await.expect("a writer that ends");
+        writer.await.expect("the writer completes");
     }
 }
 
-/// The whole file, as one scan finds it, and the number of its lines.
+/// Reads the file back with one scan. Returns its bytes and its number of lines.
 async fn read_back(client: &Client) -> Result<(Vec<u8>, usize), Error> {
     let (mut bytes, mut lines) = (Vec::new(), 0);
     let mut scan = client.scan(ScanRange::prefix("line/"));
@@ -148,12 +148,12 @@ async fn read_back(client: &Client) -> Result<(Vec<u8>, usize), Error> {
 fn assert_equal(found: Result<(Vec<u8>, usize), Error>, lines: &[Vec<u8>]) {
     let (bytes, count) = found.expect("the file is read back");
     assert_eq!(count, lines.len());
-    // Not `assert_eq`: nobody wants to read two files in a failure.
+    // `assert_eq` would print both files on failure.
     assert!(bytes == lines.concat(), "the file came back changed");
 }
 
 #[test]
-fn a_real_file_comes_back_byte_for_byte_also_after_every_node_died() {
+fn a_real_file_round_trips_and_survives_killing_every_node() {
     let Some(lines) = real_lines() else {
         require::skip(
             "real-file",
@@ -165,7 +165,7 @@ fn a_real_file_comes_back_byte_for_byte_also_after_every_node_died() {
     let mut cluster = Cluster::start(&["--split-keys", "line/00050000"]);
     let runtime = Runtime::new().expect("a runtime");
     let options = Options {
-        timeout: PATIENCE,
+        timeout: WAIT_TIMEOUT,
         ..Options::default()
     };
     let connect = Client::connect(cluster.ready().endpoints.clone(), options);

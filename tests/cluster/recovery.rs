@@ -1,4 +1,5 @@
-//! A shard that has lost all its disks: `status` says so, and the command that `why` prints works.
+//! Recovery of a shard that has lost all its disks: `status` reports it, and the command that `why`
+//! prints works.
 
 use catena_client::{Client, Options};
 use serde_json::Value;
@@ -21,7 +22,7 @@ fn without_members(nodes: &str) -> (Cluster, Vec<u64>) {
     cluster.wait_healthy();
     cluster.run(&["put", "old", "1"]).ended(0);
     let members = members(&cluster);
-    // Paused, so that the loop does not shorten the chain between the two kills.
+    // Pause the controller, so that it does not shorten the chain between the two kills.
     cluster.run(&["controller", "pause", "membership"]).ended(0);
     members.iter().for_each(|id| cluster.kill(*id));
     (cluster, members)
@@ -45,8 +46,8 @@ fn recover_as_printed(cluster: &Cluster) {
         panic!("one command was expected: {commands:?}");
     };
     assert_eq!(chain(cluster)["state"], "blocked");
-    let words = command.split(' ').skip(1).chain(["--wait-timeout", "30s"]);
-    let done = cluster.run(&words.collect::<Vec<_>>()).ended(0);
+    let args = command.split(' ').skip(1).chain(["--wait-timeout", "30s"]);
+    let done = cluster.run(&args.collect::<Vec<_>>()).ended(0);
     assert!(done.text().contains("starts EMPTY"), "{done:?}");
     cluster.run(&["put", "new", "2"]).ended(0);
     cluster.run(&["get", "old"]).ended(3);
@@ -109,7 +110,7 @@ fn clients_that_get_the_same_session_id_across_a_recovery_lose_no_write() {
     let endpoints = cluster.ready().endpoints.clone();
     let connect = || runtime.block_on(Client::connect(endpoints.clone(), Options::default()));
     let increment = |client: &Client| runtime.block_on(client.increment("n", 1)).expect("done");
-    let early = connect().expect("it connects");
+    let early = connect().expect("the client connects");
     increment(&early);
     cluster.kill(1);
     restart_empty(&mut cluster, 1);
@@ -118,7 +119,7 @@ fn clients_that_get_the_same_session_id_across_a_recovery_lose_no_write() {
             && cluster.run(&["chain", "recover", "1", "1", "--yes"]).status == 0
     });
     // Each session was opened by the first record of its log.
-    let late = connect().expect("it connects");
+    let late = connect().expect("the client connects");
     for client in [&late, &early, &late, &early] {
         increment(client);
     }

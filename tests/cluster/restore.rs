@@ -1,14 +1,15 @@
-//! Every master is lost, folders and all, and a backup of before brings the control plane back (DESIGN §4.1).
+//! Restoring the control plane from an older backup after all masters and their directories are
+//! lost.
 
 use serde_json::Value;
 
 use crate::harness::load::Load;
 use crate::harness::{self, Cluster};
 
-/// Acknowledgements of every writer before and after each step.
-const SOME: u64 = 30;
+/// Acknowledged writes to wait for, per writer, before and after each step.
+const PROGRESS_WRITES: u64 = 30;
 
-/// Takes a backup and says where it is.
+/// Creates and verifies a backup, and returns its path.
 fn backup(cluster: &Cluster, dir: &std::path::Path) -> String {
     let file = dir.join("backup.json").display().to_string();
     let made = cluster.json(&["backup", "create", &file]);
@@ -16,17 +17,17 @@ fn backup(cluster: &Cluster, dir: &std::path::Path) -> String {
     assert_eq!(
         read.ended(0).json(),
         made,
-        "a backup is read without a cluster"
+        "`backup verify` needs no cluster and must match `backup create`"
     );
     assert_eq!(made["cluster_id"], *cluster.ready().cluster_id);
     file
 }
 
-/// Loses every master with all that they remember, and starts new ones from the backup.
+/// Kills and wipes every master, and starts new ones from the backup.
 fn restore(cluster: &mut Cluster, file: &str) {
     for id in [1, 2, 3] {
         cluster.kill_master(id);
-        cluster.empty_master(id);
+        cluster.wipe_master(id);
     }
     for id in [1, 2, 3] {
         cluster.restart_master_with(id, &["--restore", file]);
@@ -39,15 +40,15 @@ fn epoch(cluster: &Cluster) -> u64 {
 }
 
 #[test]
-fn masters_restored_from_an_old_backup_go_on_where_the_nodes_are() {
+fn masters_restored_from_an_old_backup_adopt_the_configs_of_the_nodes() {
     let mut cluster = Cluster::start_with_masters(&["--nodes", "4"]);
     cluster.wait_healthy();
-    let scratch = tempfile::tempdir().expect("a temporary folder");
+    let scratch = tempfile::tempdir().expect("a temporary directory");
     let file = backup(&cluster, scratch.path());
     let load = Load::start(&cluster.ready().endpoints);
-    load.wait_progress(SOME);
+    load.wait_progress(PROGRESS_WRITES);
 
-    // What the backup has never seen: other members, other epochs, other settings.
+    // Make changes that the backup does not contain: members, epochs and settings.
     let head = cluster.with_role(1, "head").to_string();
     cluster
         .run(&["chain", "remove-member", "1", &head, "--yes"])
@@ -55,24 +56,24 @@ fn masters_restored_from_an_old_backup_go_on_where_the_nodes_are() {
     cluster.wait_healthy();
     cluster.run(&["settings", "set", "lease_ms=400"]).ended(0);
     let before = epoch(&cluster);
-    load.wait_progress(SOME);
+    load.wait_progress(PROGRESS_WRITES);
 
     restore(&mut cluster, &file);
-    load.wait_progress(SOME);
+    load.wait_progress(PROGRESS_WRITES);
     cluster.wait_control_plane();
-    harness::wait_until("the masters go on beyond the newest epoch", || {
+    harness::wait_until("the masters advance past the newest epoch", || {
         epoch(&cluster) > before + 1
     });
     cluster.wait_healthy();
-    let status = cluster.status().expect("it answers");
+    let status = cluster.status().expect("the status request succeeds");
     let members = status["chains"][0]["members"].to_string();
     assert!(
         !members.contains(&format!("\"node\":{head},")),
-        "who left before stays out: {members}"
+        "a member removed before the restore must stay out: {members}"
     );
-    load.wait_progress(SOME);
+    load.wait_progress(PROGRESS_WRITES);
 
-    // They steer, and they can be restored from the same backup again.
+    // The restored masters can reconfigure chains, and the same backup can be restored again.
     let tail = cluster.with_role(1, "tail").to_string();
     cluster
         .run(&["chain", "remove-member", "1", &tail, "--yes"])
@@ -85,15 +86,15 @@ fn masters_restored_from_an_old_backup_go_on_where_the_nodes_are() {
     cluster.kill(id);
     cluster.restart(id);
     cluster.wait_healthy();
-    load.wait_progress(SOME);
+    load.wait_progress(PROGRESS_WRITES);
     assert!(load.finish() > 0);
 }
 
 #[test]
-fn restored_masters_touch_nothing_while_a_member_is_away_until_an_operator_says_so() {
+fn restored_masters_stay_frozen_while_a_member_is_missing_until_thawed() {
     let mut cluster = Cluster::start_with_masters(&[]);
     cluster.wait_healthy();
-    let scratch = tempfile::tempdir().expect("a temporary folder");
+    let scratch = tempfile::tempdir().expect("a temporary directory");
     let file = backup(&cluster, scratch.path());
     let before = epoch(&cluster);
     let tail = cluster.with_role(1, "tail");
@@ -102,20 +103,23 @@ fn restored_masters_touch_nothing_while_a_member_is_away_until_an_operator_says_
     }
     cluster.kill(tail);
     for id in [1, 2, 3] {
-        cluster.empty_master(id);
+        cluster.wipe_master(id);
         cluster.restart_master_with(id, &["--restore", &file]);
     }
-    harness::wait_until("the masters say whom they wait for", || {
+    harness::wait_until("an alarm names the missing node", || {
         let status = cluster.status().unwrap_or(Value::Null);
         let alarms = status["alarms"].to_string();
         alarms.contains("master thaw") && alarms.contains(&format!("node {tail}"))
     });
-    assert_eq!(epoch(&cluster), before, "nothing was touched");
+    assert_eq!(epoch(&cluster), before, "the epoch must not change");
     let node = cluster.with_role(1, "head").to_string();
     let refused = cluster.run(&["chain", "remove-member", "1", &node, "--yes"]);
     assert_eq!(refused.status, 1, "{refused:?}");
-    let asked = cluster.run(&["master", "thaw"]);
-    assert_eq!(asked.status, 2, "nobody confirmed it: {asked:?}");
+    let unconfirmed = cluster.run(&["master", "thaw"]);
+    assert_eq!(
+        unconfirmed.status, 2,
+        "the thaw was not confirmed: {unconfirmed:?}"
+    );
     cluster.run(&["master", "thaw", "--yes"]).ended(0);
     harness::wait_until("the missing member is excluded", || {
         let done = cluster.run(&["put", "k", "v", "--timeout", "2s"]);

@@ -5,7 +5,7 @@ use crate::harness::{self, Cluster, wait_until};
 const MIB: u64 = 1 << 20;
 
 fn log_bytes(cluster: &Cluster) -> u64 {
-    let metrics = cluster.page(1, "/metrics");
+    let metrics = cluster.http_get(1, "/metrics");
     let mut values = metrics
         .lines()
         .filter_map(|line| line.strip_prefix("catena_log_bytes ")?.parse().ok());

@@ -1,17 +1,17 @@
-//! Settings that reach a running cluster in waves: good ones get to every node, and harmful ones come no further than
-//! the first, go back by themselves, and nobody who reads or writes suffers much.
+//! Settings rollouts in waves: good settings reach every node, and settings that cause a regression
+//! stop at the first node and roll back automatically while traffic continues.
 
 use serde_json::{Value, json};
 
 use crate::harness::load::Load;
 use crate::harness::{self, Cluster};
 
-/// Acknowledgements of every writer that show that traffic goes on.
-const SOME: u64 = 20;
+/// Acknowledged writes to wait for, per writer, to show that traffic continues.
+const PROGRESS_WRITES: u64 = 20;
 
-/// Each node's start, by node.
-fn starts(cluster: &Cluster) -> Vec<(u64, Value)> {
-    let status = cluster.status().expect("somebody answers");
+/// Returns each node's id and incarnation.
+fn incarnations(cluster: &Cluster) -> Vec<(u64, Value)> {
+    let status = cluster.status().expect("status succeeds");
     let nodes = status["nodes"].as_array().cloned().unwrap_or_default();
     let start = |node: &Value| {
         (
@@ -22,10 +22,10 @@ fn starts(cluster: &Cluster) -> Vec<(u64, Value)> {
     nodes.iter().map(start).collect()
 }
 
-/// By which settings each node acts.
-fn acts_by(cluster: &Cluster) -> Vec<Value> {
-    let words = ["config", "versions", "--output", "json"];
-    let lines = cluster.run(&words).ended(0).lines();
+/// Returns the settings version in effect on each node.
+fn settings_versions(cluster: &Cluster) -> Vec<Value> {
+    let args = ["config", "versions", "--output", "json"];
+    let lines = cluster.run(&args).ended(0).lines();
     lines
         .into_iter()
         .map(|line| line["settings_version"].clone())
@@ -33,7 +33,7 @@ fn acts_by(cluster: &Cluster) -> Vec<Value> {
 }
 
 #[test]
-fn good_settings_get_to_every_node_in_waves() {
+fn good_settings_reach_every_node_in_waves() {
     let cluster = Cluster::start_with_masters(&[]);
     cluster.wait_healthy();
     let plan = cluster.json(&["rollout", "start", "lease_ms=600", "--dry-run"]);
@@ -44,7 +44,7 @@ fn good_settings_get_to_every_node_in_waves() {
     assert_eq!(cluster.json(&["rollout", "status"])["state"], "none");
     cluster.run(&["rollout", "pause"]).ended(3);
 
-    // Nobody but this cluster's own questions to itself: an idle cluster has figures too.
+    // There is no client load: the cluster's own probes supply the statistics.
     let begun = cluster.json(&[
         "rollout",
         "start",
@@ -62,14 +62,16 @@ fn good_settings_get_to_every_node_in_waves() {
     let message = error["message"].as_str().unwrap_or("");
     assert!(message.contains("are being rolled out"), "{message}");
     let mut last = Value::Null;
-    harness::wait_until("every node has them", || {
+    harness::wait_until("the rollout ends", || {
         last = cluster.json(&["rollout", "status"]);
         last["state"] == "done" || last["state"] == "rolled-back"
     });
-    assert_eq!(last["state"], "done", "{last:#}\n{}", cluster.evidence());
+    assert_eq!(last["state"], "done", "{last:#}\n{}", cluster.diagnostics());
     assert_eq!(last["nodes"], json!([1, 2, 3]));
-    harness::wait_until("every node acts by them", || {
-        acts_by(&cluster).iter().all(|version| *version == 2)
+    harness::wait_until("every node uses the new settings", || {
+        settings_versions(&cluster)
+            .iter()
+            .all(|version| *version == 2)
     });
     assert_eq!(cluster.json(&["settings", "get", "lease_ms"])["value"], 600);
     let events = cluster
@@ -82,45 +84,53 @@ fn good_settings_get_to_every_node_in_waves() {
     assert_eq!(
         waves.count(),
         3,
-        "one node, one more, and the last: {events:#?}"
+        "expected three waves of one node each: {events:#?}"
     );
 }
 
 #[test]
-fn harmful_settings_go_back_from_the_first_node_while_traffic_goes_on() {
+fn bad_settings_roll_back_after_the_first_node_while_traffic_continues() {
     let cluster = Cluster::start_with_masters(&["--supervise"]);
     cluster.wait_healthy();
     let load = Load::start(&cluster.ready().endpoints);
-    load.wait_progress(SOME);
+    load.wait_progress(PROGRESS_WRITES);
     let mut version = 1;
-    // Slow; a crash at once, so that the node never gets as far as a master with them; a crash after a while.
-    for harm in [
+    // Three regressions: high latency, a crash before the node can reach a master with the new
+    // settings, and a delayed crash.
+    for setting in [
         "testing_slow_ms=1500",
         "testing_crash_ms=1",
         "testing_crash_ms=3000",
     ] {
-        let before = starts(&cluster);
-        let words = [
-            "rollout", "start", harm, "--soak", "60s", "--output", "json",
+        let before = incarnations(&cluster);
+        let args = [
+            "rollout", "start", setting, "--soak", "60s", "--output", "json",
         ];
-        let error = cluster.run(&words).ended(1).error();
-        assert_eq!(error["code"], "rolled_back", "{harm}: {error}");
+        let error = cluster.run(&args).ended(1).error();
+        assert_eq!(error["code"], "rolled_back", "{setting}: {error}");
         let ended = cluster.json(&["rollout", "status"]);
         let nodes = ended["nodes"].as_array().cloned().unwrap_or_default();
-        assert_eq!(nodes.len(), 1, "{harm}: {ended:#}\n{}", cluster.evidence());
-        load.wait_progress(SOME);
-        for (node, start) in starts(&cluster) {
+        assert_eq!(
+            nodes.len(),
+            1,
+            "{setting}: {ended:#}\n{}",
+            cluster.diagnostics()
+        );
+        load.wait_progress(PROGRESS_WRITES);
+        for (node, start) in incarnations(&cluster) {
             let untouched = before.contains(&(node, start));
             let had_it = nodes.contains(&json!(node));
             assert!(
                 untouched || had_it,
-                "{harm}: node {node} started anew as well"
+                "{setting}: node {node} restarted although it was not in the wave"
             );
         }
-        // The old values are a newer version.
+        // A rollback publishes the old values as a newer version.
         version += 2;
-        harness::wait_until("every node acts by the old values", || {
-            acts_by(&cluster).iter().all(|held| *held == version)
+        harness::wait_until("every node uses the old values", || {
+            settings_versions(&cluster)
+                .iter()
+                .all(|held| *held == version)
         });
         let events = cluster
             .run(&["events", "--output", "json"])
@@ -130,7 +140,10 @@ fn harmful_settings_go_back_from_the_first_node_while_traffic_goes_on() {
             .iter()
             .rfind(|event| event["action"] == "rollout-back");
         let cause = back.and_then(|event| event["cause"].as_str()).unwrap_or("");
-        assert_eq!(ended["why"], cause, "the event log says why");
+        assert_eq!(
+            ended["why"], cause,
+            "the event log must give the same reason"
+        );
         cluster.wait_healthy();
     }
     assert!(load.finish() > 0);

@@ -19,7 +19,7 @@ async fn burst(client: &Client) {
 #[test]
 fn new_clients_evict_idle_sessions_and_their_owners_continue() {
     let cluster = Cluster::start(&["--nodes", "1", "--replicas", "1"]);
-    // One thread, so that all writes of a burst take their slots before any is answered.
+    // One thread, so that all writes of a burst take their slots before any gets a response.
     let mut builder = tokio::runtime::Builder::new_current_thread();
     let runtime = builder.enable_all().build().expect("a runtime");
     runtime.block_on(async {
@@ -27,7 +27,7 @@ fn new_clients_evict_idle_sessions_and_their_owners_continue() {
         for _ in 0..CLIENTS {
             let client =
                 Client::connect(cluster.ready().endpoints.clone(), Options::default()).await;
-            let client = client.expect("it connects");
+            let client = client.expect("the client connects");
             client.put("opened", "").await.expect("a session opens");
             burst(&client).await;
             clients.push(client);

@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 
 use rustix::process::Signal;
 
-use crate::harness::nodes::page_at;
+use crate::harness::nodes::http_get;
 use crate::harness::{self, Cluster, is_alive, require, signal, wait_until};
 
 const CATENA: &str = env!("CARGO_BIN_EXE_catena");
@@ -16,7 +16,7 @@ const CATENA: &str = env!("CARGO_BIN_EXE_catena");
 fn sighup_ends_no_daemon_and_no_dev_under_nohup() {
     let mut nohup = Command::new("nohup");
     nohup.arg(CATENA);
-    let cluster = Cluster::start_by(nohup, &["--nodes", "1"]);
+    let cluster = Cluster::start_with_program(nohup, &["--nodes", "1"]);
     signal(cluster.dev_pid(), Signal::HUP);
     for process in [cluster.node(1), cluster.master(1)] {
         signal(process.pid, Signal::HUP);
@@ -24,7 +24,7 @@ fn sighup_ends_no_daemon_and_no_dev_under_nohup() {
             let log = std::fs::read_to_string(process.dir.with_extension("log"));
             log.is_ok_and(|log| log.contains("SIGHUP is ignored"))
         });
-        assert!(page_at(&process.http, "/livez").starts_with("HTTP/1.1 200"));
+        assert!(http_get(&process.http, "/livez").starts_with("HTTP/1.1 200"));
     }
     cluster.json(&["put", "k", "v"]);
     cluster.wait_control_plane();
@@ -34,20 +34,25 @@ fn sighup_ends_no_daemon_and_no_dev_under_nohup() {
 fn a_node_whose_program_is_setgid_starts() {
     let scratch = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a directory");
     let program = scratch.path().join("catena");
-    // By another process: a descriptor open for writing here could leak into a forked child.
+    // Copy in another process: a descriptor open for writing here could leak into a forked child.
     let copied = Command::new("cp").arg(CATENA).arg(&program).status();
     assert!(copied.expect("cp runs").success());
     let other_group = rustix::process::getgid().as_raw() + 1;
-    if let Err(why) = std::os::unix::fs::chown(&program, None, Some(other_group)) {
-        return require::skip("root", &why.to_string());
+    if let Err(error) = std::os::unix::fs::chown(&program, None, Some(other_group)) {
+        return require::skip("root", &error.to_string());
     }
     std::fs::set_permissions(&program, Permissions::from_mode(0o2755)).expect("setgid");
     let mut node = Command::new(&program);
     node.args(["serve", "node", "--parent-pid"]);
     node.arg(std::process::id().to_string());
-    let mut node = node.stderr(Stdio::null()).spawn().expect("it starts");
-    wait_until("it finds its config incomplete", || !is_alive(node.id()));
-    assert_eq!(node.wait().expect("its status").code(), Some(2));
+    let mut node = node
+        .stderr(Stdio::null())
+        .spawn()
+        .expect("the process starts");
+    wait_until("the node exits because its config is incomplete", || {
+        !is_alive(node.id())
+    });
+    assert_eq!(node.wait().expect("an exit status").code(), Some(2));
 }
 
 fn entries(dir: &Path) -> usize {
@@ -55,7 +60,8 @@ fn entries(dir: &Path) -> usize {
     listed.map(|entry| 1 + entries(&entry.path())).sum()
 }
 
-/// Each run is killed when the directory has grown to a size, and the next one goes on from there.
+/// Kills each run when the directory reaches a number of entries. The next run continues from
+/// there.
 #[test]
 fn dev_killed_at_any_stage_of_its_first_start_starts_with_the_same_command() {
     for masters in ["0", "1"] {
@@ -68,15 +74,16 @@ fn dev_killed_at_any_stage_of_its_first_start_starts_with_the_same_command() {
             let mut dev = harness::catena();
             dev.arg("dev").args(&flags).arg("--ready-file").arg(&ready);
             let dev = dev.stdout(Stdio::null()).spawn();
-            let mut dev = dev.expect("it starts");
+            let mut dev = dev.expect("the process starts");
             let began = std::time::Instant::now();
             // No pause: the stages are less than a millisecond apart.
-            while entries(&dir) < size && !ready.exists() && began.elapsed() < harness::PATIENCE {
+            while entries(&dir) < size && !ready.exists() && began.elapsed() < harness::WAIT_TIMEOUT
+            {
                 assert_eq!(dev.try_wait().expect("a status"), None, "at {size} entries");
             }
             dev.kill().expect("killed");
-            dev.wait().expect("its status");
-            assert!(began.elapsed() < harness::PATIENCE, "at {size} entries");
+            dev.wait().expect("an exit status");
+            assert!(began.elapsed() < harness::WAIT_TIMEOUT, "at {size} entries");
             if ready.exists() {
                 break;
             }

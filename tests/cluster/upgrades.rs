@@ -1,4 +1,5 @@
-//! Nodes that are asked to stop leave their chains first; two releases work side by side; nodes move.
+//! Graceful shutdown, rolling upgrades and rollbacks between releases, and nodes that change their
+//! address.
 
 use std::process::Command;
 
@@ -7,11 +8,11 @@ use serde_json::Value;
 
 use crate::harness::contents::Contents;
 use crate::harness::load::Load;
-use crate::harness::{Cluster, catena, finish, release_before, wait_until};
+use crate::harness::{Cluster, catena, finish, previous_release, wait_until};
 
-/// Acknowledgements of every writer before and after each step.
-const SOME: u64 = 30;
-/// The variable by which a build for tests speaks like an older release.
+/// Acknowledged writes to wait for, per writer, before and after each step.
+const PROGRESS_WRITES: u64 = 30;
+/// The environment variable that limits a testing build to an older protocol level.
 const LEVEL: &str = "CATENA_TESTING_LEVEL";
 /// The error of catena 0.2 on a directory whose state has been migrated.
 const FORMAT_REFUSAL: &str = "identity.json has format 2, this build reads 1";
@@ -27,10 +28,10 @@ fn wait_level(cluster: &Cluster, wanted: Level) {
     });
 }
 
-/// Events of one kind, as (who wanted it, why).
+/// Returns the (controller, cause) of each event with this action.
 fn events(cluster: &Cluster, action: &str) -> Vec<(String, String)> {
-    let words = ["events", "--limit", "1000", "--output", "json"];
-    let lines = cluster.run(&words).ended(0).lines();
+    let args = ["events", "--limit", "1000", "--output", "json"];
+    let lines = cluster.run(&args).ended(0).lines();
     let of_kind = lines.iter().filter(|event| event["action"] == action);
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     of_kind
@@ -39,27 +40,27 @@ fn events(cluster: &Cluster, action: &str) -> Vec<(String, String)> {
 }
 
 #[test]
-fn a_rolling_restart_is_planned_from_end_to_end_and_every_write_is_answered() {
+fn a_rolling_restart_is_graceful_and_leaves_no_write_outcome_unknown() {
     let mut cluster = Cluster::start_with_masters(&["--shards", "2"]);
     cluster.wait_healthy();
     wait_level(&cluster, Level::NEWEST);
-    let load = Load::start_patient(&cluster.ready().endpoints);
-    load.wait_progress(SOME);
+    let load = Load::start_with_long_timeout(&cluster.ready().endpoints);
+    load.wait_progress(PROGRESS_WRITES);
     let nodes = cluster.node_ids();
     for id in &nodes {
-        cluster.leave(*id);
-        load.wait_progress(SOME);
+        cluster.stop_node(*id);
+        load.wait_progress(PROGRESS_WRITES);
         cluster.restart(*id);
         cluster.wait_healthy();
     }
-    load.wait_progress(SOME);
+    load.wait_progress(PROGRESS_WRITES);
     load.finish_without_unknown();
 
-    // Nobody was missed: each node asked, was taken out of both chains, and came back.
+    // Each node requested its own removal from both chains. The failure detector excluded none.
     let removals = events(&cluster, "remove-member");
     for id in &nodes {
-        let asked = format!("node {id} is shutting down");
-        let own = removals.iter().filter(|(_, why)| why.starts_with(&asked));
+        let cause = format!("node {id} is shutting down");
+        let own = removals.iter().filter(|(_, why)| why.starts_with(&cause));
         assert_eq!(own.count(), 2, "{removals:#?}");
     }
     let excluded = removals.iter().filter(|(by, _)| by == "membership");
@@ -67,18 +68,18 @@ fn a_rolling_restart_is_planned_from_end_to_end_and_every_write_is_answered() {
 }
 
 #[test]
-fn without_masters_a_node_that_is_asked_to_stop_loses_nothing_either() {
+fn a_graceful_restart_without_masters_leaves_no_write_outcome_unknown() {
     let mut cluster = Cluster::start(&[]);
     cluster.wait_healthy();
-    let load = Load::start_patient(&cluster.ready().endpoints);
+    let load = Load::start_with_long_timeout(&cluster.ready().endpoints);
     for role in ["head", "tail"] {
-        load.wait_progress(SOME);
+        load.wait_progress(PROGRESS_WRITES);
         let id = cluster.with_role(1, role);
-        cluster.leave(id);
+        cluster.stop_node(id);
         cluster.restart(id);
         cluster.wait_healthy();
     }
-    load.wait_progress(SOME);
+    load.wait_progress(PROGRESS_WRITES);
     load.finish_without_unknown();
 }
 
@@ -89,55 +90,55 @@ fn upgrade(cluster: &mut Cluster, from: Level) {
     wait_level(cluster, from);
     let contents = Contents::write(cluster, "before/", 50);
     let load = Load::start(&cluster.ready().endpoints);
-    load.wait_progress(SOME);
+    load.wait_progress(PROGRESS_WRITES);
     let masters: Vec<u64> = cluster.ready().masters.iter().map(|m| m.id).collect();
     for id in masters {
         cluster.kill_master(id);
         cluster.upgrade_master(id);
         cluster.wait_control_plane();
-        load.wait_progress(SOME);
+        load.wait_progress(PROGRESS_WRITES);
     }
     for id in cluster.node_ids() {
         assert_eq!(level(cluster), from, "node {id} is not upgraded yet");
-        cluster.leave(id);
+        cluster.stop_node(id);
         cluster.upgrade(id);
         cluster.wait_healthy();
-        load.wait_progress(SOME);
+        load.wait_progress(PROGRESS_WRITES);
         assert!(!cluster.log(id).contains("quarantined"), "node {id}");
     }
     wait_level(cluster, Level::NEWEST);
-    load.wait_progress(SOME);
+    load.wait_progress(PROGRESS_WRITES);
     assert!(load.finish() > 0);
     contents.check(cluster);
 }
 
-/// Starts an older program in place of node 3, and waits until it or its peers refuse with `words`.
-fn assert_refused(cluster: &mut Cluster, mut older: Command, words: &str) {
-    cluster.leave(3);
-    let mut child = older.spawn().expect("it starts");
-    wait_until(&format!("a log says {words:?}"), || {
-        let evidence = cluster.evidence().replace("up to level", "up to");
-        evidence.contains(words)
+/// Starts an older program as node 3, and waits until a log contains the refusal `message`.
+fn assert_refused(cluster: &mut Cluster, mut older: Command, message: &str) {
+    cluster.stop_node(3);
+    let mut child = older.spawn().expect("the process starts");
+    wait_until(&format!("a log contains {message:?}"), || {
+        cluster.diagnostics().contains(message)
     });
-    child.kill().expect("it can be ended");
-    child.wait().expect("it can be waited for");
+    child.kill().expect("the process is killed");
+    child.wait().expect("the exit status is available");
     cluster.restart(3);
     cluster.wait_healthy();
 }
 
-/// This binary, limited to an older level: CI has no time to build the release itself.
+/// Upgrades from this binary limited to an older level, because building the real release is too
+/// slow for every CI run.
 fn upgrade_from_own_binary_at(from: Level) {
     let mut program = catena();
     program.env(LEVEL, from.to_string());
-    let mut cluster = Cluster::start_by(program, &[]);
+    let mut cluster = Cluster::start_with_program(program, &[]);
     upgrade(&mut cluster, from);
     let mut older = cluster.restart_command(3);
     older.env(LEVEL, from.to_string());
-    assert_refused(&mut cluster, older, &format!("speaks up to {from}"));
+    assert_refused(&mut cluster, older, &format!("supports up to level {from}"));
 }
 
 #[test]
-fn a_cluster_is_upgraded_under_load_and_rises_when_the_last_process_is_new() {
+fn the_level_rises_when_the_last_process_is_upgraded_under_load() {
     upgrade_from_own_binary_at(Level::RELEASE_0_2);
 }
 
@@ -148,19 +149,19 @@ fn a_cluster_at_the_oldest_level_rises_to_the_newest() {
 
 /// `.ci/run upgrade` builds the release and runs the tests that need it.
 #[test]
-fn the_release_before_is_upgraded_to_this_one_under_load() {
-    let Some(older) = release_before::binary() else {
+fn the_previous_release_is_upgraded_under_load() {
+    let Some(older) = previous_release::binary() else {
         return;
     };
     for engine in ["fjall", "sled"] {
-        let mut cluster = Cluster::start_by(Command::new(&older), &["--engine", engine]);
+        let mut cluster = Cluster::start_with_program(Command::new(&older), &["--engine", engine]);
         upgrade(&mut cluster, Level::RELEASE_0_2);
         let is_migrated = |id| cluster.log(id).contains("the state is migrated");
         assert_eq!([1, 2, 3].map(is_migrated), [true; 3], "{engine}");
-        for words in [&["status"][..], &["events"], &["get", "before/000001"]] {
+        for args in [&["status"][..], &["events"], &["get", "before/000001"]] {
             let mut old_cli = Command::new(&older);
             old_cli
-                .args(words)
+                .args(args)
                 .args(["--endpoints", &cluster.endpoints()]);
             finish(&mut old_cli, b"").ended(0);
         }
@@ -169,14 +170,14 @@ fn the_release_before_is_upgraded_to_this_one_under_load() {
     }
 }
 
-/// The rollback of `docs/OPERATIONS.md`.
+/// Follows the rollback procedure in `docs/operations/upgrades.md`.
 #[test]
-fn the_release_before_can_return_until_the_level_rises() {
-    let Some(older) = release_before::binary() else {
+fn the_previous_release_can_be_restored_until_the_level_rises() {
+    let Some(older) = previous_release::binary() else {
         return;
     };
     for engine in ["fjall", "sled"] {
-        let mut cluster = Cluster::start_by(Command::new(&older), &["--engine", engine]);
+        let mut cluster = Cluster::start_with_program(Command::new(&older), &["--engine", engine]);
         cluster.wait_healthy();
         wait_level(&cluster, Level::RELEASE_0_2);
         cluster.run(&["controller", "pause", "rollout"]).ended(0);
@@ -185,19 +186,22 @@ fn the_release_before_can_return_until_the_level_rises() {
             cluster.kill_master(id);
             cluster.upgrade_master(id);
             cluster.wait_control_plane();
-            cluster.leave(id);
+            cluster.stop_node(id);
             cluster.upgrade(id);
             cluster.wait_healthy();
         }
         let during = Contents::write(&cluster, "during/", 50);
         for id in 1..=3 {
-            cluster.leave(id);
+            cluster.stop_node(id);
             cluster.restart_as(&older, id);
-            assert_eq!(cluster.wait_ended(id), Some(3));
+            assert_eq!(cluster.wait_exit(id), Some(3));
             assert!(cluster.log(id).contains(FORMAT_REFUSAL));
             let dir = &cluster.node(id).dir;
             let old_state = dir.join("state").join(engine);
-            assert!(!old_state.exists(), "an empty state was made");
+            assert!(
+                !old_state.exists(),
+                "the old release created an empty state"
+            );
             std::fs::remove_dir_all(dir).expect("the node's directory");
             cluster.restart(id);
             cluster.wait_healthy();
@@ -214,19 +218,19 @@ fn the_release_before_can_return_until_the_level_rises() {
 }
 
 #[test]
-fn a_node_that_moves_while_every_master_is_dead_is_found_by_its_fellows_and_by_clients() {
+fn a_node_that_moves_while_every_master_is_dead_is_found_by_peers_and_clients() {
     let mut cluster = Cluster::start_with_masters(&[]);
     cluster.wait_healthy();
-    let load = Load::start_patient(&cluster.ready().endpoints);
-    load.wait_progress(SOME);
+    let load = Load::start_with_long_timeout(&cluster.ready().endpoints);
+    load.wait_progress(PROGRESS_WRITES);
     for id in 1..=3 {
         cluster.kill_master(id);
     }
-    // Writes go through the head, so that clients have to find it as well.
+    // Move the head: writes go through it, so clients must find it too.
     let id = cluster.with_role(1, "head");
     let (addr, http) = (cluster.node(id).addr.clone(), cluster.node(id).http.clone());
     let moved = |addr: &str| addr.replace("127.0.0.1", "127.0.0.9");
-    cluster.leave(id);
+    cluster.stop_node(id);
     cluster.restart_changed(
         id,
         &[
@@ -235,24 +239,25 @@ fn a_node_that_moves_while_every_master_is_dead_is_found_by_its_fellows_and_by_c
             ("--http", &moved(&http)),
         ],
     );
-    load.wait_progress(SOME);
-    let told = |cluster: &Cluster| {
+    load.wait_progress(PROGRESS_WRITES);
+    let reported_addr = |cluster: &Cluster| {
         let status = cluster.status().unwrap_or(Value::Null);
         let nodes = status["nodes"].as_array().cloned().unwrap_or_default();
         let node = nodes.iter().find(|node| node["id"] == id).cloned();
         node.map_or(Value::Null, |node| node["addr"].clone())
     };
-    wait_until("everybody knows the new address", || {
-        told(&cluster) == moved(&addr)
+    wait_until("status shows the new address", || {
+        reported_addr(&cluster) == moved(&addr)
     });
-    // A fellow that starts again remembers it, and a client that knows only that fellow finds its way.
-    let fellow = cluster.with_role(1, "tail");
-    cluster.leave(fellow);
-    cluster.restart(fellow);
+    // A restarted peer remembers the new address, and a client that knows only that peer finds the
+    // head.
+    let peer = cluster.with_role(1, "tail");
+    cluster.stop_node(peer);
+    cluster.restart(peer);
     cluster.wait_healthy();
-    load.wait_progress(SOME);
-    let endpoint = cluster.node(fellow).addr.clone();
-    let words = ["put", "after", "the move", "--endpoints", &endpoint];
-    cluster.run(&words).ended(0);
+    load.wait_progress(PROGRESS_WRITES);
+    let endpoint = cluster.node(peer).addr.clone();
+    let args = ["put", "after", "the move", "--endpoints", &endpoint];
+    cluster.run(&args).ended(0);
     load.finish_without_unknown();
 }

@@ -1,5 +1,5 @@
-//! Watches of a real cluster, by the SDK, the command line and the unary API: through kills and a move everything once
-//! and in order; and what cannot be told is said outright.
+//! Watches through the SDK, the CLI and the plain gRPC API. Every change is delivered once and in
+//! order across kills and a move, and a watch that cannot continue ends with an explicit error.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader};
@@ -15,23 +15,24 @@ use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 use tonic::transport::Endpoint;
 
-use crate::harness::{self, Cluster, Finished, PATIENCE, wait_until};
+use crate::harness::{self, Cluster, Finished, WAIT_TIMEOUT, wait_until};
 
-/// What was acknowledged, or seen, by `seq`: the key, and its value unless it was deleted.
+/// Acknowledged or observed changes by `seq`: the key, and its value unless it was deleted.
 type Changes = BTreeMap<u64, (String, Option<String>)>;
 
-/// The last write; who has seen it has seen everything.
+/// The key of the final write, which marks the end of the changes.
 const LAST: &str = "w/last";
 const WRITERS: u64 = 4;
-/// After so many lines `catena watch` is killed. More than one message can have.
+/// Lines to read before killing `catena watch`; more than fit in one message.
 const LINES: usize = 3000;
-/// Acknowledged writes between two misfortunes.
-const SOME: u64 = 200;
+/// Acknowledged writes to wait for between two faults.
+const PROGRESS_WRITES: u64 = 200;
 
 fn options() -> Options {
     Options {
-        // A session carries each write over every failover: none ends unknown.
-        timeout: PATIENCE,
+        // With a long timeout, the session retries each write across failovers, so no outcome is
+        // unknown.
+        timeout: WAIT_TIMEOUT,
         ..Options::default()
     }
 }
@@ -40,7 +41,7 @@ fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-/// Puts and deletes keys until it is told to stop; what was acknowledged.
+/// Puts and deletes keys until `stop` is set. Returns the acknowledged changes.
 async fn write(
     client: Client,
     writer: u64,
@@ -54,7 +55,10 @@ async fn write(
         }
         let key = format!("w/{writer}/{}", n % 7);
         let (seq, value) = if n % 5 == 4 {
-            let deleted = client.delete(key.clone()).await.expect("it is deleted");
+            let deleted = client
+                .delete(key.clone())
+                .await
+                .expect("the delete succeeds");
             if !deleted.existed {
                 continue;
             }
@@ -64,7 +68,7 @@ async fn write(
             let written = client
                 .put(key.clone(), value.clone())
                 .await
-                .expect("it is written");
+                .expect("the write succeeds");
             (written.version, Some(value))
         };
         acknowledged.insert(seq.get(), (key, value));
@@ -73,17 +77,17 @@ async fn write(
     acknowledged
 }
 
-/// Everything that a watch tells until the last write; in order, or the test fails.
+/// Collects the changes of a watch up to the final write, and asserts that they are in order.
 async fn follow(mut watch: Watch) -> Changes {
     let mut seen = Changes::new();
     loop {
-        for WatchEvent { seq, key, now, .. } in watch.next().await.expect("it goes on") {
+        for WatchEvent { seq, key, now, .. } in watch.next().await.expect("the watch continues") {
             let value = match now {
                 KeyChange::Put(value) => Some(text(&value)),
-                KeyChange::Longer { .. } => panic!("short values are told whole"),
+                KeyChange::Longer { .. } => panic!("short values are never sent as deltas"),
                 KeyChange::Deleted | KeyChange::Expired => None,
             };
-            note(&mut seen, seq.get(), text(&key), value);
+            record(&mut seen, seq.get(), text(&key), value);
             if key == LAST {
                 return seen;
             }
@@ -92,46 +96,48 @@ async fn follow(mut watch: Watch) -> Changes {
 }
 
 #[track_caller]
-fn note(seen: &mut Changes, seq: u64, key: String, value: Option<String>) {
+fn record(seen: &mut Changes, seq: u64, key: String, value: Option<String>) {
     let last = seen.last_key_value().map_or(0, |(seq, _)| *seq);
     assert!(seq > last, "{seq} ({key}) came after {last}");
     seen.insert(seq, (key, value));
 }
 
-/// `catena watch`, which is killed when this is dropped.
-struct Command(Child);
+/// A `catena watch` process that is killed on drop.
+struct WatchProcess(Child);
 
-impl Drop for Command {
+impl Drop for WatchProcess {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
-/// What `catena watch` prints up to the last write, killed again and again and begun again from its last token.
+/// Collects the output of `catena watch` up to the final write, repeatedly killing it and resuming
+/// from its last token.
 fn follow_by_command(cluster_endpoints: &str, begun: &AtomicBool) -> Changes {
     let mut seen = Changes::new();
     let mut token: Option<String> = None;
     loop {
-        let mut words = vec!["watch", "--prefix", "w/", "--output", "json"];
+        let mut args = vec!["watch", "--prefix", "w/", "--output", "json"];
         if let Some(token) = &token {
-            words.extend(["--from", token.as_str()]);
+            args.extend(["--from", token.as_str()]);
         }
         let mut command = harness::catena();
         command
             .env("CATENA_ENDPOINTS", cluster_endpoints)
-            .args(words);
+            .args(args);
         let command = command.stdout(Stdio::piped()).spawn();
-        let mut command = Command(command.expect("the binary starts"));
+        let mut command = WatchProcess(command.expect("the binary starts"));
         let lines = BufReader::new(command.0.stdout.take().expect("stdout is piped")).lines();
         let mut waiting = Changes::new();
         for line in lines.take(LINES) {
             let line = line.expect("a line");
             let line: Value = serde_json::from_str(&line).expect("a line of JSON");
             if line["type"] == "progress" {
-                // What was printed since the last token is told again after a kill: it counts from here on.
+                // Changes printed after the last token are repeated after a kill, so they count
+                // only once a token follows them.
                 for (seq, (key, value)) in std::mem::take(&mut waiting) {
-                    note(&mut seen, seq, key, value);
+                    record(&mut seen, seq, key, value);
                 }
                 token = Some(line["token"].as_str().expect("a token").to_owned());
                 begun.store(true, Ordering::SeqCst);
@@ -146,7 +152,7 @@ fn follow_by_command(cluster_endpoints: &str, begun: &AtomicBool) -> Changes {
             let word = |name: &str| line[name].as_str().map(str::to_owned);
             let seq = line["seq"].as_u64().expect("a seq");
             assert_eq!(line["version"], line["seq"], "{line}");
-            note(
+            record(
                 &mut waiting,
                 seq,
                 word("key").expect("a key"),
@@ -157,7 +163,7 @@ fn follow_by_command(cluster_endpoints: &str, begun: &AtomicBool) -> Changes {
 }
 
 #[test]
-fn everything_acknowledged_is_told_once_and_in_order_through_kills_and_a_move() {
+fn every_acknowledged_change_is_delivered_once_and_in_order_across_kills_and_a_move() {
     let mut cluster = Cluster::start(&["--masters", "3", "--nodes", "4"]);
     cluster.wait_healthy();
     let runtime = Runtime::new().expect("a runtime");
@@ -176,24 +182,26 @@ fn everything_acknowledged_is_told_once_and_in_order_through_kills_and_a_move() 
     });
     let watcher = connect();
     let watch = runtime.block_on(watcher.watch(WatchRange::prefix("w/")));
-    let watching = runtime.spawn(follow(watch.expect("it begins")));
-    wait_until("the command watches", || begun.load(Ordering::SeqCst));
+    let watching = runtime.spawn(follow(watch.expect("the watch starts")));
+    wait_until("`catena watch` has started", || {
+        begun.load(Ordering::SeqCst)
+    });
     let writer = connect();
     let write = |n| write(writer.clone(), n, Arc::clone(&stop), Arc::clone(&done));
     let writers: Vec<_> = (0..WRITERS).map(|n| runtime.spawn(write(n))).collect();
-    let get_on = |cluster: &Cluster| {
+    let wait_progress = |cluster: &Cluster| {
         cluster.wait_healthy();
         let before = done.load(Ordering::SeqCst);
-        wait_until("writes go on", || {
-            done.load(Ordering::SeqCst) > before + SOME
+        wait_until("writes make progress", || {
+            done.load(Ordering::SeqCst) > before + PROGRESS_WRITES
         });
     };
-    get_on(&cluster);
+    wait_progress(&cluster);
     for role in ["head", "middle", "tail"] {
         let id = cluster.with_role(1, role);
         cluster.kill(id);
         cluster.restart(id);
-        get_on(&cluster);
+        wait_progress(&cluster);
     }
     let chain = cluster.json(&["chain", "show", "1"]);
     let members = chain["members"].as_array().expect("members").clone();
@@ -204,24 +212,24 @@ fn everything_acknowledged_is_told_once_and_in_order_through_kills_and_a_move() 
         .find(|id| !members.contains(id));
     let (from, to) = (members[1].to_string(), spare.expect("a spare").to_string());
     cluster.json(&["chain", "move", "1", &from, &to]);
-    get_on(&cluster);
+    wait_progress(&cluster);
     stop.store(true, Ordering::SeqCst);
     let mut acknowledged = Changes::new();
     for writer in writers {
-        acknowledged.extend(runtime.block_on(writer).expect("it wrote"));
+        acknowledged.extend(runtime.block_on(writer).expect("the writer completes"));
     }
     let last = runtime
         .block_on(writer.put(LAST, "x"))
         .expect("the last write");
     acknowledged.insert(last.version.get(), (LAST.into(), Some("x".into())));
-    let seen = runtime.block_on(watching).expect("it watched");
+    let seen = runtime.block_on(watching).expect("the SDK watch completes");
     assert_eq!(seen, acknowledged, "the SDK");
-    let printed = printed.join().expect("it printed");
+    let printed = printed.join().expect("the CLI watch completes");
     assert_eq!(printed, acknowledged, "the command");
 }
 
 #[test]
-fn positions_that_nobody_can_serve_are_named_and_a_stalled_reader_is_told_where_to_go_on() {
+fn unavailable_positions_are_errors_and_a_slow_reader_gets_a_resume_position() {
     let cluster = Cluster::start(&["--masters", "1", "--nodes", "1", "--replicas", "1"]);
     let first = cluster.json(&["put", "k", "1"])["version"].to_string();
     let later = cluster.json(&["put", "k", "2"])["version"].clone();
@@ -230,8 +238,11 @@ fn positions_that_nobody_can_serve_are_named_and_a_stalled_reader_is_told_where_
     assert!(lines.contains(&wanted), "{lines:?}");
     let beyond = watch(&cluster, "1000000").ended(1).error();
     assert_eq!(beyond["code"], "out_of_range", "{beyond}");
-    let said = "w2_00000000_1.1.0";
-    let foreign = format!("{said}_{:08x}", crc32fast::hash(said.as_bytes()));
+    let token_body = "w2_00000000_1.1.0";
+    let foreign = format!(
+        "{token_body}_{:08x}",
+        crc32fast::hash(token_body.as_bytes())
+    );
     let foreign = cluster.run(&[
         "watch", "k", "--from", &foreign, "--limit", "1", "--output", "json",
     ]);
@@ -241,22 +252,23 @@ fn positions_that_nobody_can_serve_are_named_and_a_stalled_reader_is_told_where_
     let runtime = Runtime::new().expect("a runtime");
     let (written, seen) = runtime.block_on(stall(&cluster));
     assert_eq!(seen, written);
-    // By now the log is longer than this.
+    // The log is longer than this by now.
     let set = ["settings", "set", "log_retained_bytes=64MiB", "--at-once"];
     cluster.run(&set).ended(0);
-    wait_until("the first changes are gone", || {
+    wait_until("the first changes are trimmed", || {
         let ended = watch(&cluster, &first);
         ended.status == 1 && ended.error()["code"] == "compacted"
     });
 }
 
-/// What `catena watch k` prints of the first change after `seq`.
+/// Runs `catena watch k` until the first change after `seq`.
 fn watch(cluster: &Cluster, seq: &str) -> Finished {
-    let words = ["watch", "k", "--limit", "1", "--from-seq", seq];
-    cluster.run(&[&words[..], &["--output", "json"]].concat())
+    let args = ["watch", "k", "--limit", "1", "--from-seq", seq];
+    cluster.run(&[&args[..], &["--output", "json"]].concat())
 }
 
-/// Writes a lot while a watch of the unary API is not read; what was written, and what it and its successor tell.
+/// Writes 160 MiB while a gRPC watch is not read, then resumes the watch. Returns the written and
+/// the delivered sequence numbers.
 async fn stall(cluster: &Cluster) -> (Vec<u64>, Vec<u64>) {
     let addr = cluster.ready().endpoints[0].clone();
     let node = Endpoint::from_shared(format!("http://{addr}")).expect("an address");
@@ -268,54 +280,67 @@ async fn stall(cluster: &Cluster) -> (Vec<u64>, Vec<u64>) {
         after,
         ..wire::WatchRequest::default()
     };
-    let messages = kv.watch(wanted(Vec::new())).await.expect("it begins");
+    let messages = kv
+        .watch(wanted(Vec::new()))
+        .await
+        .expect("the watch starts");
     let mut messages = messages.into_inner();
-    let mark = messages.message().await.expect("a mark").expect("a mark");
-    assert!(mark.changes.is_empty(), "it begins with its place");
+    let mark = messages
+        .message()
+        .await
+        .expect("a progress message")
+        .expect("a progress message");
+    assert!(
+        mark.changes.is_empty(),
+        "the first message has only a position"
+    );
     let client = Client::connect([addr], options()).await.expect("a cluster");
     let mut written = Vec::new();
     for n in 0..40 {
         let put = client.put(format!("big/{n}"), vec![b'x'; 4 << 20]).await;
-        written.push(put.expect("it is written").version.get());
+        written.push(put.expect("the write succeeds").version.get());
     }
-    wait_until("the watch is given up", || {
-        cluster.page(1, "/metrics").contains("catena_watches 0")
+    wait_until("the node cancels the watch", || {
+        cluster.http_get(1, "/metrics").contains("catena_watches 0")
     });
     let mut seen = Vec::new();
     let refusal = loop {
         match messages.message().await {
             Ok(message) => {
-                let message = message.expect("it ends with a status");
+                let message = message.expect("the stream ends with an error status");
                 seen.extend(message.changes.iter().map(|change| change.seq));
             }
             Err(status) => break Refusal::from_status(&status),
         }
     };
     assert_eq!(refusal.reason, Reason::TooSlow, "{refusal}");
-    let at = refusal.position.expect("a place to go on");
-    let messages = kv.watch(wanted(vec![at.into()])).await.expect("it goes on");
+    let at = refusal.position.expect("a position to resume from");
+    let messages = kv
+        .watch(wanted(vec![at.into()]))
+        .await
+        .expect("the watch continues");
     let mut messages = messages.into_inner();
     while seen.last() < written.last() {
-        let message = messages.message().await.expect("it goes on");
-        let message = message.expect("it goes on");
+        let message = messages.message().await.expect("the watch continues");
+        let message = message.expect("the watch continues");
         seen.extend(message.changes.iter().map(|change| change.seq));
     }
     (written, seen)
 }
 
-/// What a watch with these options tells until it ends, and the token that it ends with.
-fn told(cluster: &Cluster, words: &[&str]) -> (Vec<Value>, String) {
-    let watch = [&["watch", "--output", "json"], words].concat();
+/// Runs `catena watch` with these arguments until it exits. Returns the keys and the last token.
+fn run_watch(cluster: &Cluster, args: &[&str]) -> (Vec<Value>, String) {
+    let watch = [&["watch", "--output", "json"], args].concat();
     let mut lines = cluster.run(&watch).ended(0).lines();
     let last = lines.pop().expect("a last line");
     lines.retain(|line| line["type"] != "progress");
     let keys = lines.into_iter().map(|line| line["key"].clone());
-    let token = last["token"].as_str().expect("it ends with a token");
+    let token = last["token"].as_str().expect("the last line has a token");
     (keys.collect(), token.to_owned())
 }
 
 #[test]
-fn a_watch_that_ends_after_some_changes_says_where_to_go_on_and_records_stay_whole() {
+fn a_limited_watch_ends_with_a_token_and_never_splits_a_batch() {
     let cluster = Cluster::start(&["--nodes", "1", "--masters", "0", "--split-keys", "m"]);
     let first = cluster.json(&["put", "x/0", "1"])["version"].to_string();
     let puts = ["x/1", "x/2", "x/3"].map(|key| json!({"op":"put","key":key,"value":"1"}));
@@ -323,17 +348,17 @@ fn a_watch_that_ends_after_some_changes_says_where_to_go_on_and_records_stay_who
     harness::finish(&mut cluster.command(&["batch"]), lines.as_bytes()).ended(0);
     cluster.json(&["put", "x/4", "1"]);
 
-    let (keys, token) = told(
+    let (keys, token) = run_watch(
         &cluster,
         &["--prefix", "x/", "--from-seq", &first, "--limit", "1"],
     );
     assert_eq!(keys, ["x/1", "x/2", "x/3"]);
-    let (keys, _) = told(
+    let (keys, _) = run_watch(
         &cluster,
         &["--prefix", "x/", "--from", &token, "--limit", "1"],
     );
     assert_eq!(keys, ["x/4"]);
-    // The token says nothing of the other shard.
+    // The token has no position for the other shard.
     let refused = cluster.run(&[
         "watch", "--prefix", "", "--from", &token, "--output", "json",
     ]);
@@ -341,10 +366,10 @@ fn a_watch_that_ends_after_some_changes_says_where_to_go_on_and_records_stay_who
 }
 
 #[test]
-fn a_damaged_record_ends_a_watch_once_nobody_has_it_whole() {
+fn a_corrupt_record_ends_a_watch_when_no_member_has_an_intact_copy() {
     let cluster = Cluster::start(&["--nodes", "1", "--masters", "0"]);
     cluster.json(&["put", "small", "found in the log"]);
-    // More than what is applied stays in memory for.
+    // Write enough to evict the first record from memory.
     let large = vec![b'x'; limits::VALUE_BYTES_MAX];
     for _ in 0..5 {
         harness::finish(&mut cluster.command(&["put", "large", "-"]), &large).ended(0);
@@ -354,8 +379,8 @@ fn a_damaged_record_ends_a_watch_once_nobody_has_it_whole() {
     let value = b"found in the log";
     let at = held.windows(value.len()).position(|bytes| bytes == value);
     let file = std::fs::OpenOptions::new().write(true).open(&log);
-    file.and_then(|file| file.write_at(b"F", at.expect("it was logged") as u64))
-        .expect("it is changed");
+    file.and_then(|file| file.write_at(b"F", at.expect("the value is in the log") as u64))
+        .expect("the byte is overwritten");
     let ended = cluster.run(&["watch", "small", "--from-seq", "0", "--output", "json"]);
     assert_eq!(ended.ended(1).error()["code"], "compacted");
 }

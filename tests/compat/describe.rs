@@ -18,7 +18,7 @@ pub(crate) fn state(kind: EngineKind, state_dir: &Path) -> String {
     let engine = open::open(kind, state_dir, EngineOptions::default()).expect("the engine opens");
     let view = engine.view().expect("a view");
     let mut text = String::new();
-    let mut line = |line: String| writeln!(text, "{line}").expect("a string takes it");
+    let mut line = |line: String| writeln!(text, "{line}").expect("writing to a string succeeds");
     let (rows, bytes) = (1 << 20, 1 << 30);
     let page = view.page(&KeyRange::all(), PageLimit { rows, bytes }, false);
     for (key, stored) in page.expect("the rows").rows {

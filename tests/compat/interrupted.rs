@@ -12,7 +12,7 @@ use crate::harness::require;
 use crate::{describe, fixture};
 
 const KINDS: [EngineKind; 2] = [EngineKind::Sled, EngineKind::Fjall];
-/// Crashes for each engine.
+/// The number of crashes per engine.
 const SEEDS: u64 = 8;
 
 /// Returns a disk with the engine's state of catena 0.2, or `None` if this machine has no FUSE.
@@ -80,7 +80,7 @@ fn a_migration_is_repeated_after_the_disk_was_full() {
             let migrated = migrate(kind, dir.path());
             let is_full = matches!(migrated, Err(EngineError::Full { .. }));
             assert!(is_full, "{kind}, {free_blocks} blocks: {migrated:?}");
-            let bytes = filler.metadata().expect("its size").len();
+            let bytes = filler.metadata().expect("the file size").len();
             filler.set_len(bytes - 4096).expect("a shorter file");
         }
         disk.heal();

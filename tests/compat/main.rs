@@ -1,11 +1,14 @@
 //! Compatibility with catena 0.2 (commit 716050a): its files open with the same contents, and
 //! programs written against its crates compile. `fixtures/README.md` describes the files.
+//!
+//! `decoders` checks that corrupt files and messages never cause a panic.
 #![allow(
     clippy::disallowed_methods,
     reason = "runtime: these tests open real directories"
 )]
 
 mod api;
+mod decoders;
 mod describe;
 mod fixture;
 mod interrupted;

@@ -19,7 +19,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use crate::fixture;
-use crate::harness::{PATIENCE, run};
+use crate::harness::{WAIT_TIMEOUT, run};
 
 const CLUSTER: ClusterId = ClusterId::new(0xca7e);
 const DIRECTORIES: [&str; 2] = ["master", "master-restored"];
@@ -80,7 +80,7 @@ async fn replaying_a_raft_log_gives_the_state_that_the_release_had() {
         };
         let raft = RaftHandle::start(config).await.expect("the master starts");
         let mut leadership = raft.leadership();
-        let leads = tokio::time::timeout(PATIENCE, leadership.wait_for(Option::is_some));
+        let leads = tokio::time::timeout(WAIT_TIMEOUT, leadership.wait_for(Option::is_some));
         assert!(leads.await.is_ok_and(|term| term.is_ok()), "{name} leads");
         let state = raft.states().borrow().clone();
         raft.shutdown().await;
@@ -175,6 +175,6 @@ async fn a_snapshot_object_holds_the_config_that_the_release_had() {
     let store = SnapshotStore::open(&format!("file://{}", dir.path().display()));
     let store = store.expect("a store");
     let config = store.newest(CLUSTER, ConfigPosition::default()).await;
-    let config = config.expect("it reads").expect("a snapshot");
+    let config = config.expect("the store is readable").expect("a snapshot");
     assert_covers(&config, &recorded_state("master")["config"]);
 }

@@ -10,7 +10,7 @@ use catena_proto::ids::NodeId;
 use catena_proto::level::ProtocolRange;
 use serde_json::Value;
 
-use crate::harness::{Cluster, PATIENCE};
+use crate::harness::{Cluster, WAIT_TIMEOUT};
 use crate::{describe, fixture};
 
 fn lines_of<'a>(state: &'a str, kinds: &[&str]) -> Vec<&'a str> {
@@ -122,7 +122,7 @@ async fn serve_and_scan(kind: EngineKind, dir: &Path) -> Vec<(String, bool)> {
     let node = Node::start(node_config(kind, dir)).await;
     let node = node.expect("the node starts");
     let options = Options {
-        timeout: PATIENCE,
+        timeout: WAIT_TIMEOUT,
         ..Options::default()
     };
     let client = Client::connect([node.addr.to_string()], options).await;

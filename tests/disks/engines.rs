@@ -4,7 +4,7 @@ use catena_chainnode::engine::open::open;
 use catena_chainnode::engine::{EngineError, EngineKind, EngineOptions, Progress};
 use catena_proto::ids::ShardId;
 
-use crate::{a_cut_copy, a_disk, can_mount};
+use crate::{can_mount, mount_after_power_cut, mount_disk};
 
 const SMALL: EngineOptions = EngineOptions {
     cache_bytes: 1 << 20,
@@ -12,29 +12,31 @@ const SMALL: EngineOptions = EngineOptions {
     write_buffer_bytes: 32 << 10,
 };
 
-/// What a cut leaves of a state that is being made is opened, or known to be of no use: a node then makes another one.
+/// A partly created state either opens or is reported as unusable, in which case a node creates a
+/// new one.
 #[test]
-fn a_cut_while_an_engine_is_made_keeps_no_node_from_starting() {
+fn a_power_cut_during_engine_creation_does_not_prevent_a_restart() {
     if !can_mount() {
         return;
     }
     for kind in [EngineKind::Fjall, EngineKind::Sled] {
-        let (dir, disk) = a_disk(2);
+        let (dir, disk) = mount_disk(2);
         let state = dir.path().join("state");
-        let making = std::thread::spawn(move || drop(open(kind, &state, SMALL).expect("made")));
+        let creating =
+            std::thread::spawn(move || drop(open(kind, &state, SMALL).expect("created")));
         let mut seed = 0;
-        while seed < 5 || !making.is_finished() {
+        while seed < 5 || !creating.is_finished() {
             seed += 1;
-            let (copy_dir, _copy) = a_cut_copy(&disk, seed);
+            let (copy_dir, _copy) = mount_after_power_cut(&disk, seed);
             match open(kind, &copy_dir.path().join("state"), SMALL) {
                 Ok(engine) => {
                     let progress = engine.view().expect("a view").progress(ShardId::new(1));
                     assert_eq!(progress.expect("progress"), Progress::default());
                 }
                 Err(EngineError::Unusable { .. } | EngineError::Damaged { .. }) => {}
-                Err(why) => panic!("{kind}, seed {seed}: {why}"),
+                Err(error) => panic!("{kind}, seed {seed}: {error}"),
             }
         }
-        making.join().expect("it was made");
+        creating.join().expect("the engine is created");
     }
 }

@@ -51,18 +51,18 @@ fn fill_to_zero(dir: &Path) {
 /// Puts a value that does not compress.
 fn put_large(cluster: &Cluster, key: &str, flags: &[&str]) -> Finished {
     let mut state = u64::from(crc32fast::hash(key.as_bytes())) | 1;
-    let words = std::iter::repeat_with(|| {
+    let random = std::iter::repeat_with(|| {
         state ^= state << 13;
         state ^= state >> 7;
         state ^= state << 17;
         state.to_le_bytes()
     });
-    let value: Vec<u8> = words.take(VALUE_BYTES / 8).flatten().collect();
-    let words = [&["put", key, "-"], flags].concat();
-    finish(&mut cluster.command(&words), &value)
+    let value: Vec<u8> = random.take(VALUE_BYTES / 8).flatten().collect();
+    let args = [&["put", key, "-"], flags].concat();
+    finish(&mut cluster.command(&args), &value)
 }
 
-/// Waits until a put is refused in the name of `node`.
+/// Waits until a put is refused with an error that names `node`.
 #[track_caller]
 fn wait_refused(cluster: &Cluster, node: u64) {
     let cause = format!("the disk of node {node} is full: delete keys or free space");
@@ -108,7 +108,7 @@ fn own_data_fills_every_disk(engine: &str) {
     wait_accepted(&cluster);
     for id in &ids {
         let dir = &cluster.node(*id).dir;
-        wait_until("the space comes back", || {
+        wait_until("the space is reclaimed", || {
             free_bytes(dir) > count * VALUE_BYTES as u64 / 2
         });
     }
@@ -144,7 +144,7 @@ fn another_program_fills_the_tail(engine: &str) {
     contents.check(&cluster);
 
     for (stop, key) in [
-        (Cluster::leave as fn(&mut _, _), "single"),
+        (Cluster::stop_node as fn(&mut _, _), "single"),
         (Cluster::kill, "range/1"),
     ] {
         stop(&mut cluster, tail);
@@ -161,7 +161,7 @@ fn another_program_fills_the_tail(engine: &str) {
     assert_eq!(cluster.json(&["del", "--prefix", "range/"])["deleted"], 1);
     assert!(
         cluster
-            .page(tail, "/metrics")
+            .http_get(tail, "/metrics")
             .contains("catena_disk_space_level 2")
     );
 
@@ -196,8 +196,8 @@ fn expiry_frees_a_disk_with_no_free_byte() {
     for n in 0..VALUES {
         put_large(&cluster, &format!("k/{n}"), &["--ttl", "8s"]).ended(0);
     }
-    // Log time stands still while the node is down, and the stop flushes the rows.
-    cluster.leave(1);
+    // Log time does not advance while the node is down, and a graceful stop flushes the rows.
+    cluster.stop_node(1);
     fill_to_zero(&cluster.node(1).dir);
     cluster.restart(1);
     cluster.wait_logged(1, "the disk is full");
@@ -217,9 +217,9 @@ fn a_node_without_a_reserve_starts_on_a_full_disk_that_also_holds_its_stderr() {
     let contents = Contents::write(&cluster, "d/", 20);
     cluster.run(&["put", "old", "1"]).ended(0);
     cluster.kill(1);
-    // As catena 0.2 leaves a directory.
+    // Directories of catena 0.2 have no reserve file.
     std::fs::remove_file(dir.join("reserve")).expect("removed");
-    // The kill came while the spare segment was being made.
+    // Simulate a kill during the creation of the spare segment.
     std::fs::rename(dir.join("log/spare"), dir.join("log/spare.new")).expect("renamed");
     let log = dir.with_extension("log");
     std::fs::remove_file(&log).expect("removed");
@@ -229,9 +229,13 @@ fn a_node_without_a_reserve_starts_on_a_full_disk_that_also_holds_its_stderr() {
     wait_refused(&cluster, 1);
     contents.check(&cluster);
     assert_eq!(cluster.json(&["del", "old"])["deleted"], true);
-    assert_eq!(cluster.log(1), "", "no log line had room");
+    assert_eq!(
+        cluster.log(1),
+        "",
+        "the full disk must have no space for log lines"
+    );
 
-    // The delete is only in the log, because no flush has room.
+    // The delete is only in the log, because there is no space to flush it.
     cluster.kill(1);
     cluster.restart(1);
     wait_refused(&cluster, 1);
@@ -279,9 +283,9 @@ fn the_warning_threshold_is_configurable_and_refuses_nothing() {
     let mut cluster = Cluster::start(&["--nodes", "1", "--replicas", "1"]);
     cluster.kill(1);
     let threshold = ("CATENA_DISK_WARN".to_owned(), (1_u64 << 60).to_string());
-    cluster.restart_among(1, &[], &[threshold]);
+    cluster.restart_with_env(1, &[], &[threshold]);
     cluster.wait_logged(1, "disk space is low");
     wait_accepted(&cluster);
-    let metrics = cluster.page(1, "/metrics");
+    let metrics = cluster.http_get(1, "/metrics");
     assert!(metrics.contains("catena_disk_space_level 1"), "{metrics}");
 }

@@ -98,7 +98,7 @@ fn a_full_head_is_reported_without_masters_and_replaced_with_them() {
     contents.check(&cluster);
 
     std::fs::remove_file(foreign).expect("removed");
-    wait_until("the alarms end", || {
+    wait_until("the alarms clear", || {
         let status = cluster.status().unwrap_or_default();
         status["alarms"].as_array().is_some_and(Vec::is_empty)
     });

@@ -2,9 +2,9 @@
 
 use catena_jepsen::live::disks::DiskFault;
 
-use crate::harness::nodes::page_at;
+use crate::harness::nodes::http_get;
 use crate::harness::{Cluster, wait_until};
-use crate::{a_disk, can_mount};
+use crate::{can_mount, mount_disk};
 
 #[test]
 fn daemons_start_serve_and_stop_while_the_snapshot_store_hangs() {
@@ -12,7 +12,7 @@ fn daemons_start_serve_and_stop_while_the_snapshot_store_hangs() {
         return;
     }
     let mut cluster = Cluster::start(&["--masters", "1", "--nodes", "1"]);
-    let (dir, disk) = a_disk(11);
+    let (dir, disk) = mount_disk(11);
     disk.set(DiskFault::Hangs);
     let url = format!("file://{}/store", dir.path().display());
     let store = [("--snapshot-store", &*url)];
@@ -20,7 +20,7 @@ fn daemons_start_serve_and_stop_while_the_snapshot_store_hangs() {
     cluster.kill(1);
     // Without a config, the node tries the store before the master.
     std::fs::remove_dir_all(cluster.node(1).dir.join("config")).expect("the node's configs");
-    cluster.restart_master_among(1, &store, &[]);
+    cluster.restart_master_with_env(1, &store, &[]);
     cluster.restart_changed(1, &store);
     wait_until("calls hang", || disk.blocked_calls() > 0);
     cluster.wait_logged(1, "cannot read the first config from the snapshot store");
@@ -28,7 +28,7 @@ fn daemons_start_serve_and_stop_while_the_snapshot_store_hangs() {
     cluster.wait_control_plane();
     cluster.json(&["put", "k", "v"]);
     for http in [&cluster.node(1).http, &cluster.master(1).http] {
-        assert!(page_at(http, "/livez").starts_with("HTTP/1.1 200"));
+        assert!(http_get(http, "/livez").starts_with("HTTP/1.1 200"));
     }
 
     // The kernel keeps a process until its FUSE requests end, so only the main thread's exit shows.
@@ -36,5 +36,5 @@ fn daemons_start_serve_and_stop_while_the_snapshot_store_hangs() {
     crate::harness::signal(pid, rustix::process::Signal::TERM);
     wait_until("the node exits", || !crate::harness::is_alive(pid));
     disk.heal();
-    assert_eq!(cluster.wait_ended(1), Some(0));
+    assert_eq!(cluster.wait_exit(1), Some(0));
 }

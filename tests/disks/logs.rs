@@ -1,4 +1,4 @@
-//! What a power cut leaves of a node's log, which is what its promises rest on.
+//! Durability of a node's log across power cuts and failed fsyncs.
 
 use std::path::Path;
 
@@ -7,10 +7,10 @@ use catena_jepsen::live::disks::DiskFault;
 use catena_proto::ids::{Epoch, Incarnation, Origin, Seq, ShardId};
 use catena_wal::{Entry, Log, LogError, LogOptions, RealDisk};
 
-use crate::{a_cut_copy, a_disk, can_mount};
+use crate::{can_mount, mount_after_power_cut, mount_disk};
 
 const SHARD: ShardId = ShardId::new(1);
-/// So small that segments come and go.
+/// Small sizes, so that segments are created and trimmed during the test.
 const OPTIONS: LogOptions = LogOptions {
     log_id: 7,
     segment_bytes: 64 << 10,
@@ -19,8 +19,8 @@ const OPTIONS: LogOptions = LogOptions {
 const CUTS: u64 = 40;
 
 fn open(dir: &Path) -> Log<RealDisk> {
-    let disk = RealDisk::open(&dir.join("log")).expect("a folder");
-    let (log, recovered) = Log::open(disk, OPTIONS).expect("it opens");
+    let disk = RealDisk::open(&dir.join("log")).expect("a directory");
+    let (log, recovered) = Log::open(disk, OPTIONS).expect("the log opens");
     let damage = recovered.shards.get(&SHARD).and_then(|s| s.damage.clone());
     assert_eq!((damage, recovered.hole), (None, None));
     log
@@ -39,7 +39,7 @@ fn group(seq: u64) -> Entry {
     }
 }
 
-/// The last record, after all of them were read.
+/// Reads and verifies all records, and returns the last sequence number.
 fn end(log: &Log<RealDisk>) -> u64 {
     let Some((start, end)) = log.range(SHARD) else {
         return 0;
@@ -56,11 +56,11 @@ fn end(log: &Log<RealDisk>) -> u64 {
 }
 
 #[test]
-fn a_log_keeps_what_it_synced_through_power_cuts() {
+fn synced_records_survive_power_cuts() {
     if !can_mount() {
         return;
     }
-    let (dir, disk) = a_disk(1);
+    let (dir, disk) = mount_disk(1);
     let mut log = open(dir.path());
     let (mut seq, mut synced) = (0, 0);
     for cut in 0..CUTS {
@@ -74,21 +74,21 @@ fn a_log_keeps_what_it_synced_through_power_cuts() {
         if cut % 5 == 4 {
             log.trim(|_| Seq::new(synced)).expect("trimmed");
         }
-        let (copy_dir, copy) = a_cut_copy(&disk, cut);
+        let (copy_dir, copy) = mount_after_power_cut(&disk, cut);
         let found = end(&open(copy_dir.path()));
         assert!((synced..=seq).contains(&found), "cut {cut}: {found}");
-        // What a start has found is there after the next cut too (L5).
-        let (again_dir, _again) = a_cut_copy(&copy, cut);
+        // Records found by recovery also survive the next power cut (L5).
+        let (again_dir, _again) = mount_after_power_cut(&copy, cut);
         assert_eq!(end(&open(again_dir.path())), found, "cut {cut}");
     }
 }
 
 #[test]
-fn what_a_failed_sync_left_in_the_page_cache_is_durable_before_it_counts() {
+fn recovery_makes_records_left_in_the_page_cache_by_a_failed_sync_durable() {
     if !can_mount() {
         return;
     }
-    let (dir, disk) = a_disk(2);
+    let (dir, disk) = mount_disk(2);
     let mut log = open(dir.path());
     log.append(&[group(1)]).expect("appended");
     log.sync().expect("synced");
@@ -96,12 +96,12 @@ fn what_a_failed_sync_left_in_the_page_cache_is_durable_before_it_counts() {
     disk.set(DiskFault::SyncFails);
     assert!(matches!(log.sync(), Err(LogError::Broken(_))));
     disk.heal();
-    assert!(log.sync().is_err(), "it is never tried again");
+    assert!(log.sync().is_err(), "a failed fsync must never be retried");
     drop(log);
-    // The process is started again; the system, with its cache, goes on.
+    // The process restarts, but the kernel keeps its page cache.
     let found = end(&open(dir.path()));
     for seed in 0..10 {
-        let (copy_dir, _copy) = a_cut_copy(&disk, seed);
+        let (copy_dir, _copy) = mount_after_power_cut(&disk, seed);
         assert_eq!(end(&open(copy_dir.path())), found, "seed {seed}");
     }
 }

@@ -1,14 +1,16 @@
-//! Disks that fail, for real processes and for the very code that writes to them.
+//! Disk faults, injected under real processes and under the storage code itself.
 //!
-//! - `mounted`: the faulty disk itself, as programs see it;
+//! - `mounted`: the behavior of the faulty disk itself;
 //! - `engines`: a power cut while a storage engine creates its directory;
 //! - `full_member`: the control plane and a member whose disk fills up;
 //! - `hung_store`: a snapshot store on a mount that hangs;
-//! - `logs`: what a power cut leaves of the node's log;
+//! - `logs`: durability of the node's log across power cuts;
 //! - `full`: nodes on small file systems that fill up;
-//! - `nodes`: `catena serve node` on such a disk.
+//! - `nodes`: `catena serve node` on a faulty disk;
+//! - `slow`: detection of a member with a slow disk.
 //!
-//! Each test needs root and `/dev/fuse` (`CATENA_REQUIRE=fuse`). Seeds are fixed, and named in each failure.
+//! The tests need root and `/dev/fuse` (`CATENA_REQUIRE=fuse`). Seeds are fixed, and each failure
+//! names its seed.
 
 #![allow(
     clippy::disallowed_methods,
@@ -30,29 +32,30 @@ mod slow;
 use catena_jepsen::live::disks::FaultyDisk;
 use harness::require;
 
-/// Whether this machine can mount a faulty disk; says so if not.
+/// Returns true if this machine can mount a faulty disk, and reports a skipped test otherwise.
 fn can_mount() -> bool {
     match FaultyDisk::available() {
         Ok(()) => true,
-        Err(why) => {
-            require::skip("fuse", &why);
+        Err(error) => {
+            require::skip("fuse", &error);
             false
         }
     }
 }
 
-/// An empty disk, and the temporary folder that it is mounted on: named first, so that it is dropped last.
+/// Mounts an empty faulty disk on a temporary directory. The directory comes first in the tuple, so
+/// that its binding is dropped last.
 #[track_caller]
-fn a_disk(seed: u64) -> (tempfile::TempDir, FaultyDisk) {
-    let dir = tempfile::tempdir().expect("a temporary folder");
+fn mount_disk(seed: u64) -> (tempfile::TempDir, FaultyDisk) {
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let disk = FaultyDisk::mount(dir.path(), seed).expect("mounted");
     (dir, disk)
 }
 
-/// What is left of a disk after a power cut, on a folder of its own.
+/// Mounts a copy of `disk` as a power cut would leave it, on a new temporary directory.
 #[track_caller]
-fn a_cut_copy(disk: &FaultyDisk, seed: u64) -> (tempfile::TempDir, FaultyDisk) {
-    let dir = tempfile::tempdir().expect("a temporary folder");
+fn mount_after_power_cut(disk: &FaultyDisk, seed: u64) -> (tempfile::TempDir, FaultyDisk) {
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let copy = disk.copy_after_cut(dir.path(), seed).expect("mounted");
     (dir, copy)
 }

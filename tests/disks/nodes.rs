@@ -9,12 +9,13 @@ use crate::harness::{Cluster, wait_until};
 
 const KEYS: usize = 40;
 
-/// Puts a node's folder on a faulty disk. Let go of the disk before the cluster: `let cluster; let disk`.
+/// Moves a node's data directory to a faulty disk. Declare the disk after the cluster, so that it
+/// is dropped first.
 #[track_caller]
 pub(crate) fn on_a_faulty_disk(cluster: &mut Cluster, id: u64, seed: u64) -> FaultyDisk {
     cluster.kill(id);
     let dir = cluster.node(id).dir.clone();
-    let kept = tempfile::tempdir().expect("a temporary folder");
+    let kept = tempfile::tempdir().expect("a temporary directory");
     corruption::copy(&dir, kept.path()).expect("copied");
     let disk = FaultyDisk::mount(&dir, seed).expect("mounted");
     corruption::copy(kept.path(), &dir).expect("copied back");
@@ -25,7 +26,7 @@ pub(crate) fn on_a_faulty_disk(cluster: &mut Cluster, id: u64, seed: u64) -> Fau
 }
 
 #[test]
-fn a_node_alone_keeps_every_acknowledged_write_through_power_cuts() {
+fn a_single_node_keeps_every_acknowledged_write_through_power_cuts() {
     if !can_mount() {
         return;
     }
@@ -47,7 +48,7 @@ fn a_node_alone_keeps_every_acknowledged_write_through_power_cuts() {
 }
 
 #[test]
-fn a_state_whose_files_do_not_fit_together_is_put_aside_and_rebuilt_without_an_operator() {
+fn an_inconsistent_state_is_quarantined_and_rebuilt_automatically() {
     let mut cluster = Cluster::start(&["--nodes", "1", "--replicas", "1"]);
     let contents = Contents::write(&cluster, "d/", KEYS);
     let dir = cluster.node(1).dir.clone();
@@ -70,15 +71,17 @@ fn a_state_whose_files_do_not_fit_together_is_put_aside_and_rebuilt_without_an_o
     }
     let log = cluster.log(1);
     assert!(log.contains("quarantined it; rebuilding"), "{log}");
-    let kept = std::fs::read_dir(&dir).expect("a folder").filter(|entry| {
-        let name = entry.as_ref().expect("an entry").file_name();
-        name.to_string_lossy().contains("lost-")
-    });
-    assert_eq!(kept.count(), 1, "only the newest is kept");
+    let kept = std::fs::read_dir(&dir)
+        .expect("a directory")
+        .filter(|entry| {
+            let name = entry.as_ref().expect("an entry").file_name();
+            name.to_string_lossy().contains("lost-")
+        });
+    assert_eq!(kept.count(), 1, "only the newest quarantined state is kept");
 }
 
 #[test]
-fn a_failed_sync_ends_the_node_with_status_4_and_costs_nothing_that_was_acknowledged() {
+fn a_failed_sync_exits_with_status_4_and_loses_no_acknowledged_write() {
     if !can_mount() {
         return;
     }
@@ -88,7 +91,7 @@ fn a_failed_sync_ends_the_node_with_status_4_and_costs_nothing_that_was_acknowle
     let contents = Contents::write(&cluster, "d/", KEYS);
     disk.set(DiskFault::SyncFails);
     let write = cluster.run(&["put", "x", "y", "--timeout", "1s"]);
-    assert_eq!(cluster.wait_ended(tail), Some(4), "{write:?}");
+    assert_eq!(cluster.wait_exit(tail), Some(4), "{write:?}");
     disk.heal();
     disk.cut_power();
     disk.restore_power();
@@ -99,7 +102,7 @@ fn a_failed_sync_ends_the_node_with_status_4_and_costs_nothing_that_was_acknowle
 }
 
 #[test]
-fn a_full_disk_refuses_writes_and_the_node_goes_on_by_itself_when_there_is_room() {
+fn a_full_disk_refuses_writes_until_space_is_freed() {
     if !can_mount() {
         return;
     }
@@ -117,21 +120,24 @@ fn a_full_disk_refuses_writes_and_the_node_goes_on_by_itself_when_there_is_room(
         refused = Some(write);
         !done
     });
-    let refused = refused.expect("it was tried");
+    let refused = refused.expect("a put was attempted");
     assert!(
         refused.stderr.contains("free space on that node's disk"),
         "{refused:?}"
     );
     contents.check(&cluster);
     disk.heal();
-    wait_until("writes are taken", || cluster.run(&put).status == 0);
+    wait_until("writes are accepted", || cluster.run(&put).status == 0);
     assert_eq!(cluster.pid(1), pid);
-    assert!(cluster.node_status(1).is_some(), "it never ended");
+    assert!(
+        cluster.node_status(1).is_some(),
+        "the node must still be running"
+    );
     drop(disk);
 }
 
 #[test]
-fn a_node_whose_disk_hangs_is_excluded_and_comes_back_with_it() {
+fn a_node_with_a_hung_disk_is_excluded_and_rejoins_when_it_recovers() {
     if !can_mount() {
         return;
     }
@@ -145,12 +151,12 @@ fn a_node_whose_disk_hangs_is_excluded_and_comes_back_with_it() {
         members.is_none_or(|members| members.iter().any(|m| m["node"] == id))
     };
     disk.set(DiskFault::WritesHang);
-    // Nobody minds a disk that nobody needs.
+    // A hung disk is detected only when a write needs it.
     cluster.run(&["put", "x", "y", "--timeout", "1s"]);
-    wait_until("it is excluded", || !is_member(&cluster));
+    wait_until("the node is excluded", || !is_member(&cluster));
     cluster.run(&["put", "x", "z"]).ended(0);
     disk.heal();
-    wait_until("it is taken back in", || is_member(&cluster));
+    wait_until("the node is a member again", || is_member(&cluster));
     cluster.wait_healthy();
     contents.check(&cluster);
     drop(disk);

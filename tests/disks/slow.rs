@@ -1,4 +1,4 @@
-//! A disk that is slow, and a cluster that says whose it is.
+//! Detection of a member with a slow disk.
 
 use std::time::{Duration, Instant};
 
@@ -9,11 +9,11 @@ use crate::harness::load::Load;
 use crate::harness::{Cluster, wait_until};
 use crate::nodes::on_a_faulty_disk;
 
-/// What each operation of the disk takes longer.
-const SLOW: Duration = Duration::from_millis(100);
+/// The delay added to each disk operation.
+const DISK_DELAY: Duration = Duration::from_millis(100);
 
 #[test]
-fn a_member_whose_disk_is_slow_is_named_by_status_until_it_is_well() {
+fn status_reports_a_member_with_a_slow_disk_until_it_recovers() {
     if !can_mount() {
         return;
     }
@@ -27,26 +27,26 @@ fn a_member_whose_disk_is_slow_is_named_by_status_until_it_is_well() {
         status["alarms"].to_string()
     };
     let slower = "is slower than its peers";
-    disk.set(DiskFault::Slow(SLOW));
+    disk.set(DiskFault::Slow(DISK_DELAY));
     let began = Instant::now();
-    let words = format!("node {id} {slower}");
-    wait_until("`status` names it", || alarms(&cluster).contains(&words));
+    let message = format!("node {id} {slower}");
+    wait_until("`status` names the slow node", || {
+        alarms(&cluster).contains(&message)
+    });
     println!("named after {:?}", began.elapsed());
     let why = cluster.run(&["why", &format!("node/{id}")]).ended(0).text();
     assert!(
-        why.contains(&words) && why.contains("catena node drain"),
+        why.contains(&message) && why.contains("catena node drain"),
         "{why}"
     );
     let all = alarms(&cluster);
     assert_eq!(
         all.matches(slower).count(),
         1,
-        "nobody else is blamed: {all}"
+        "no other node may be reported as slow: {all}"
     );
     disk.heal();
-    wait_until("nobody is slow any more", || {
-        !alarms(&cluster).contains(slower)
-    });
+    wait_until("the alarm clears", || !alarms(&cluster).contains(slower));
     assert!(load.finish() > 0);
     drop(disk);
 }

@@ -1,13 +1,13 @@
-//! Some data of a test's own, and the check that a cluster holds exactly that.
+//! Writes test data, and checks that a cluster holds exactly that data.
 
 use std::collections::BTreeMap;
 
 use catena_client::{Client, Options, ReadFrom, ScanRange};
 use tokio::runtime::Runtime;
 
-use super::{Cluster, PATIENCE};
+use super::{Cluster, WAIT_TIMEOUT};
 
-/// Rounds of reads over all keys: reads go round the members, so that each has to answer for many.
+/// Passes over all keys. Reads are spread across the members, so each member serves many of them.
 const ROUNDS: usize = 6;
 
 /// Keys and values that were acknowledged.
@@ -20,7 +20,7 @@ pub(crate) struct Contents {
 fn connect(cluster: &Cluster) -> (Runtime, Client) {
     let runtime = Runtime::new().expect("a runtime");
     let options = Options {
-        timeout: PATIENCE,
+        timeout: WAIT_TIMEOUT,
         read_from: ReadFrom::Any,
         ..Options::default()
     };
@@ -30,7 +30,7 @@ fn connect(cluster: &Cluster) -> (Runtime, Client) {
 }
 
 impl Contents {
-    /// Writes `count` keys below `prefix`, one after the other, so that the log gets many frames.
+    /// Writes `count` keys under `prefix` sequentially, so that the log gets many frames.
     #[track_caller]
     pub(crate) fn write(cluster: &Cluster, prefix: &str, count: usize) -> Self {
         let (runtime, client) = connect(cluster);
@@ -42,14 +42,14 @@ impl Contents {
             for no in 0..count {
                 let (key, value) = (format!("{prefix}{no:06}"), format!("{prefix} value {no}"));
                 let put = client.put(key.clone(), value.clone()).await;
-                put.unwrap_or_else(|why| panic!("{key}: {why}"));
+                put.unwrap_or_else(|error| panic!("{key}: {error}"));
                 contents.rows.insert(key, value);
             }
         });
         contents
     }
 
-    /// Reads everything back, by a scan and key by key from every member.
+    /// Verifies the data with a scan, and with point reads from every member.
     #[track_caller]
     pub(crate) fn check(&self, cluster: &Cluster) {
         let (runtime, client) = connect(cluster);
@@ -64,13 +64,13 @@ impl Contents {
         });
         assert!(
             found == self.rows,
-            "{} keys of {}",
+            "the scan differs from the written data: {} keys found, {} written",
             found.len(),
             self.rows.len()
         );
         runtime.block_on(async {
             for (key, value) in (0..ROUNDS).flat_map(|_| &self.rows) {
-                let read = client.get(key.clone()).await.expect("an answer");
+                let read = client.get(key.clone()).await.expect("a response");
                 let read = read.map(|read| text(&read.value));
                 assert_eq!(read.as_ref(), Some(value), "{key}");
             }

@@ -1,8 +1,7 @@
-//! Load whose every answer is remembered, so that a test can say at the end what was lost or done twice.
+//! A background workload that records every outcome, to detect lost and duplicated writes.
 //!
-//! Each writer owns its keys, and leaves a key alone for good once the outcome
-//! of a write to it is unknown: then a key holds the last acknowledged write,
-//! or the one that nobody knows about, and nothing else.
+//! Each writer owns its keys, and stops using a key once the outcome of a put to it is unknown. A
+//! key must therefore hold either the last acknowledged value or the one with the unknown outcome.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -14,70 +13,71 @@ use catena_client::{Batch, Client, Error, Options, ScanRange};
 use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
 
-use super::{PATIENCE, wait_until};
+use super::{WAIT_TIMEOUT, wait_until};
 
-/// Keys that a writer of puts goes round.
+/// The number of keys that each put writer cycles through.
 const KEYS_PER_WRITER: usize = 40;
-/// Items in a list before the next one is begun: a list is one value, and it is read whole.
+/// The maximum items per list. A list is a single value and is read in full.
 const ITEMS_PER_LIST: usize = 200;
-/// Pause before the next operation after one without an answer: a chain that is down is not to be stormed.
-const PAUSE: Duration = Duration::from_millis(20);
-/// How long one operation may take: long enough for a session to carry most over a restart, short enough that some end unknown.
+/// The backoff after an error, to avoid flooding a chain that is down.
+const BACKOFF: Duration = Duration::from_millis(20);
+/// The timeout of one operation: long enough for most to survive a restart through session retries,
+/// and short enough that some outcomes are unknown.
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// What writers know about one key.
+/// The recorded outcomes of puts to one key.
 #[derive(Clone, Debug, Default)]
 struct Register {
     acknowledged: Option<String>,
     unknown: Option<String>,
 }
 
-/// What writers know about one counter.
+/// The recorded outcomes of increments of one counter.
 #[derive(Clone, Debug, Default)]
 struct Count {
     acknowledged: Vec<i64>,
     unknown: i64,
 }
 
-/// What a writer knows about one list of its own.
+/// The recorded outcomes of appends to one list.
 #[derive(Clone, Debug, Default)]
 struct List {
     acknowledged: Vec<String>,
     unknown: Vec<String>,
 }
 
-/// What a writer knows about the moves from one of its accounts to another.
+/// The recorded outcomes of transfers between a writer's two accounts.
 #[derive(Clone, Copy, Debug, Default)]
-struct Moves {
+struct Transfers {
     acknowledged: i64,
     unknown: i64,
 }
 
-/// What one writer knows.
+/// All outcomes recorded by one writer.
 #[derive(Clone, Debug, Default)]
 struct Ledger {
     registers: BTreeMap<String, Register>,
     counters: BTreeMap<String, Count>,
     lists: BTreeMap<String, List>,
-    /// By what the names of both accounts begin with.
-    moves: BTreeMap<String, Moves>,
-    /// Acknowledged writes that a read after the acknowledgement did not find.
-    broken_reads: Vec<String>,
+    /// Keyed by the common prefix of the two accounts.
+    transfers: BTreeMap<String, Transfers>,
+    /// Reads that did not return a write acknowledged before them.
+    stale_reads: Vec<String>,
 }
 
 impl Ledger {
-    /// Writes without a known outcome.
+    /// Returns the number of writes with an unknown outcome.
     fn unknown(&self) -> usize {
         let counted = |count: i64| usize::try_from(count).unwrap_or(usize::MAX);
         let registers = self.registers.values().filter(|r| r.unknown.is_some());
         let counters = self.counters.values().map(|c| counted(c.unknown));
         let lists = self.lists.values().map(|list| list.unknown.len());
-        let moves = self.moves.values().map(|m| counted(m.unknown));
-        registers.count() + counters.chain(lists).chain(moves).sum::<usize>()
+        let transfers = self.transfers.values().map(|m| counted(m.unknown));
+        registers.count() + counters.chain(lists).chain(transfers).sum::<usize>()
     }
 }
 
-/// Writers at work.
+/// A running workload.
 #[derive(Debug)]
 pub(crate) struct Load {
     runtime: Runtime,
@@ -88,7 +88,7 @@ pub(crate) struct Load {
     writers: Vec<JoinHandle<Ledger>>,
 }
 
-/// One writer's own.
+/// The state of one writer.
 #[derive(Debug)]
 struct Writer {
     id: usize,
@@ -99,17 +99,18 @@ struct Writer {
 }
 
 impl Load {
-    /// Two writers each of puts, of increments and of appends, and one of batches, with sessions.
+    /// Starts two writers each of puts, increments and appends, and one of batches. All use
+    /// sessions.
     #[track_caller]
     pub(crate) fn start(endpoints: &[String]) -> Self {
         Self::with_timeout(endpoints, OPERATION_TIMEOUT)
     }
 
-    /// The same, where every operation waits for its answer however long a restart takes on this machine:
-    /// for [`Self::finish_without_unknown`].
+    /// Like [`Self::start`], with a timeout that outlasts any restart. Use it with
+    /// [`Self::finish_without_unknown`].
     #[track_caller]
-    pub(crate) fn start_patient(endpoints: &[String]) -> Self {
-        Self::with_timeout(endpoints, PATIENCE)
+    pub(crate) fn start_with_long_timeout(endpoints: &[String]) -> Self {
+        Self::with_timeout(endpoints, WAIT_TIMEOUT)
     }
 
     #[track_caller]
@@ -155,11 +156,11 @@ impl Load {
         self.writers.push(self.runtime.spawn(work(writer)));
     }
 
-    /// Waits until every writer has had `more` acknowledgements from here on.
+    /// Waits until every writer has received `more` further acknowledgements.
     #[track_caller]
     pub(crate) fn wait_progress(&self, more: u64) {
         let now: Vec<u64> = self.counts();
-        wait_until("every writer gets on", || {
+        wait_until("every writer makes progress", || {
             let counts = self.counts();
             counts
                 .iter()
@@ -173,18 +174,21 @@ impl Load {
         all.map(|count| count.load(Ordering::Relaxed)).collect()
     }
 
-    /// Ends the load, reads everything back, and fails the test when an acknowledged write is
-    /// lost or a write was executed twice. Gives the number of acknowledged writes.
+    /// Stops the load, reads everything back, and fails the test if an acknowledged write was lost
+    /// or a write was applied twice. Returns the number of acknowledged writes.
     #[track_caller]
     pub(crate) fn finish(self) -> u64 {
         self.end().0
     }
 
-    /// The same, where every client has to know what became of each of its writes.
+    /// Like [`Self::finish`], but also fails if the outcome of any write is unknown.
     #[track_caller]
     pub(crate) fn finish_without_unknown(self) -> u64 {
         let (acknowledged, unknown) = self.end();
-        assert_eq!(unknown, 0, "of {acknowledged} writes nobody knows these");
+        assert_eq!(
+            unknown, 0,
+            "writes with an unknown outcome ({acknowledged} acknowledged)"
+        );
         acknowledged
     }
 
@@ -195,7 +199,7 @@ impl Load {
         let (wrong, unknown) = self.runtime.block_on(async {
             let mut ledgers = Vec::new();
             for writer in self.writers {
-                ledgers.push(writer.await.expect("a writer that ends"));
+                ledgers.push(writer.await.expect("the writer completes"));
             }
             let found = read_all(&self.client)
                 .await
@@ -205,7 +209,7 @@ impl Load {
         });
         assert!(
             wrong.is_empty(),
-            "{} of {acknowledged}: {wrong:#?}",
+            "{} violations in {acknowledged} acknowledged writes: {wrong:#?}",
             wrong.len()
         );
         (acknowledged, unknown)
@@ -222,12 +226,12 @@ async fn read_all(client: &Client) -> Result<BTreeMap<String, String>, Error> {
     Ok(found)
 }
 
-/// What is wrong with `found`, in words; nothing when every promise was kept.
+/// Returns a description of each way in which `found` contradicts the recorded outcomes.
 fn verdict(ledgers: &[Ledger], found: &BTreeMap<String, String>) -> Vec<String> {
     let mut wrong = Vec::new();
     let mut counters: BTreeMap<&String, Count> = BTreeMap::new();
     for ledger in ledgers {
-        wrong.extend(ledger.broken_reads.iter().cloned());
+        wrong.extend(ledger.stale_reads.iter().cloned());
         for (key, register) in &ledger.registers {
             let value = found.get(key);
             if value != register.acknowledged.as_ref() && value != register.unknown.as_ref() {
@@ -242,8 +246,8 @@ fn verdict(ledgers: &[Ledger], found: &BTreeMap<String, String>) -> Vec<String> 
         for (key, list) in &ledger.lists {
             wrong.extend(list_verdict(key, list, found.get(key)));
         }
-        for (accounts, moves) in &ledger.moves {
-            wrong.extend(moves_verdict(accounts, *moves, found));
+        for (accounts, transfers) in &ledger.transfers {
+            wrong.extend(transfers_verdict(accounts, *transfers, found));
         }
     }
     for (key, mut count) in counters {
@@ -257,21 +261,26 @@ fn verdict(ledgers: &[Ledger], found: &BTreeMap<String, String>) -> Vec<String> 
         }
         count.acknowledged.sort_unstable();
         let twice = count.acknowledged.windows(2).find(|two| two[0] == two[1]);
-        wrong.extend(twice.map(|two| format!("{key}: two increments were told {}", two[0])));
+        wrong.extend(twice.map(|two| format!("{key}: two increments returned {}", two[0])));
     }
     wrong
 }
 
-/// Nothing is in one account that did not leave the other: every batch was done whole, or not at all.
-fn moves_verdict(accounts: &str, moves: Moves, found: &BTreeMap<String, String>) -> Option<String> {
+/// Checks that every batch was atomic: the two balances sum to zero and match the recorded
+/// transfers.
+fn transfers_verdict(
+    accounts: &str,
+    transfers: Transfers,
+    found: &BTreeMap<String, String>,
+) -> Option<String> {
     let balance = |side: &str| -> i64 {
         let text = found.get(&format!("{accounts}/{side}"));
         text.map_or(0, |text| text.parse().unwrap_or(i64::MIN / 4))
     };
     let (from, to) = (balance("from"), balance("to"));
-    let moved = moves.acknowledged..=moves.acknowledged + moves.unknown;
+    let moved = transfers.acknowledged..=transfers.acknowledged + transfers.unknown;
     (from + to != 0 || !moved.contains(&to))
-        .then(|| format!("{accounts}: {from} and {to} after {moves:?}"))
+        .then(|| format!("{accounts}: {from} and {to} after {transfers:?}"))
 }
 
 fn list_verdict(key: &str, list: &List, value: Option<&String>) -> Vec<String> {
@@ -286,7 +295,7 @@ fn list_verdict(key: &str, list: &List, value: Option<&String>) -> Vec<String> {
             .filter(|item| !known.contains(&item.as_str()))
             .collect();
         wrong.push(format!(
-            "{key} holds {} acknowledged items of {}, or in another order, or others; lost: {lost:?}",
+            "{key} has missing, reordered or unexpected items: {} found, {} acknowledged; lost: {lost:?}",
             known.len(),
             list.acknowledged.len(),
         ));
@@ -303,26 +312,26 @@ fn list_verdict(key: &str, list: &List, value: Option<&String>) -> Vec<String> {
 }
 
 impl Writer {
-    fn goes_on(&self) -> bool {
+    fn is_running(&self) -> bool {
         !self.stop.load(Ordering::Relaxed)
     }
 
-    /// Counts an acknowledgement, or lets a moment pass.
-    async fn note<T>(&self, answer: &Result<T, Error>) {
-        match answer {
+    /// Counts an acknowledgement, or backs off after an error.
+    async fn record<T>(&self, result: &Result<T, Error>) {
+        match result {
             Ok(_) => {
                 self.acknowledged.fetch_add(1, Ordering::Relaxed);
             }
-            Err(_) => tokio::time::sleep(PAUSE).await,
+            Err(_) => tokio::time::sleep(BACKOFF).await,
         }
     }
 
-    /// Unique values on keys of its own, some read again at once.
+    /// Puts unique values to the writer's own keys, and reads some back immediately.
     async fn puts(mut self) -> Ledger {
         let mut no = 0_u64;
         let mut keys: Vec<String> = Vec::new();
         let mut made = 0;
-        while self.goes_on() {
+        while self.is_running() {
             while keys.len() < KEYS_PER_WRITER {
                 keys.push(format!("load/put/{}/{made:06}", self.id));
                 made += 1;
@@ -331,9 +340,9 @@ impl Writer {
             let at = usize::try_from(no).unwrap_or(0) % keys.len();
             let key = keys[at].clone();
             let value = format!("{}-{no}", self.id);
-            let answer = self.client.put(key.clone(), value.clone()).await;
+            let result = self.client.put(key.clone(), value.clone()).await;
             let register = self.ledger.registers.entry(key.clone()).or_default();
-            match &answer {
+            match &result {
                 Ok(_) => register.acknowledged = Some(value.clone()),
                 Err(Error::Failed(_)) => {}
                 Err(Error::Unknown(_)) => {
@@ -341,15 +350,15 @@ impl Writer {
                     keys.remove(at);
                 }
             }
-            self.note(&answer).await;
-            if answer.is_ok()
+            self.record(&result).await;
+            if result.is_ok()
                 && no.is_multiple_of(8)
                 && let Ok(read) = self.client.get(key.clone()).await
                 && read
                     .as_ref()
                     .is_none_or(|read| read.value != value.as_bytes())
             {
-                self.ledger.broken_reads.push(format!(
+                self.ledger.stale_reads.push(format!(
                     "{key}: {value} was acknowledged, then {read:?} was read"
                 ));
             }
@@ -357,60 +366,60 @@ impl Writer {
         self.ledger
     }
 
-    /// A counter that every writer of increments shares, and one of its own.
+    /// Increments a shared counter and the writer's own counter.
     async fn increments(mut self) -> Ledger {
         let keys = [
             "load/count/shared".to_owned(),
             format!("load/count/{}", self.id),
         ];
-        while self.goes_on() {
+        while self.is_running() {
             for key in &keys {
-                let answer = self.client.increment(key.clone(), 1).await;
+                let result = self.client.increment(key.clone(), 1).await;
                 let count = self.ledger.counters.entry(key.clone()).or_default();
-                match &answer {
+                match &result {
                     Ok(counter) => count.acknowledged.push(counter.value),
                     Err(Error::Failed(_)) => {}
                     Err(Error::Unknown(_)) => count.unknown += 1,
                 }
-                self.note(&answer).await;
+                self.record(&result).await;
             }
         }
         self.ledger
     }
 
-    /// One unit at a time from one account to another.
+    /// Transfers one unit at a time between two accounts.
     async fn batches(mut self) -> Ledger {
         let accounts = format!("load/move/{}", self.id);
-        while self.goes_on() {
+        while self.is_running() {
             let batch = Batch::new()
                 .increment(format!("{accounts}/from"), -1)
                 .increment(format!("{accounts}/to"), 1);
-            let answer = self.client.batch(batch).await;
-            let moves = self.ledger.moves.entry(accounts.clone()).or_default();
-            match &answer {
-                Ok(_) => moves.acknowledged += 1,
+            let result = self.client.batch(batch).await;
+            let transfers = self.ledger.transfers.entry(accounts.clone()).or_default();
+            match &result {
+                Ok(_) => transfers.acknowledged += 1,
                 Err(Error::Failed(_)) => {}
-                Err(Error::Unknown(_)) => moves.unknown += 1,
+                Err(Error::Unknown(_)) => transfers.unknown += 1,
             }
-            self.note(&answer).await;
+            self.record(&result).await;
         }
         self.ledger
     }
 
-    /// Unique items at the end of lists of its own.
+    /// Appends unique items to the writer's own lists.
     async fn appends(mut self) -> Ledger {
         let mut no = 0;
-        while self.goes_on() {
+        while self.is_running() {
             let key = format!("load/list/{}/{:06}", self.id, no / ITEMS_PER_LIST);
             let item = format!("{}.{no}", self.id);
-            let answer = self.client.append(key.clone(), format!("{item},")).await;
+            let result = self.client.append(key.clone(), format!("{item},")).await;
             let list = self.ledger.lists.entry(key).or_default();
-            match &answer {
+            match &result {
                 Ok(_) => list.acknowledged.push(item),
                 Err(Error::Failed(_)) => {}
                 Err(Error::Unknown(_)) => list.unknown.push(item),
             }
-            self.note(&answer).await;
+            self.record(&result).await;
             no += 1;
         }
         self.ledger
@@ -438,11 +447,11 @@ mod tests {
             unknown: vec!["u".into()],
         };
         ledger.lists.insert("l".into(), list);
-        let moves = Moves {
+        let transfers = Transfers {
             acknowledged: 2,
             unknown: 1,
         };
-        ledger.moves.insert("m".into(), moves);
+        ledger.transfers.insert("m".into(), transfers);
         let good = [
             ("r", "1"),
             ("c", "4"),
@@ -455,7 +464,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_promised_and_what_is_unknown_pass() {
+    fn acknowledged_and_unknown_outcomes_are_accepted() {
         let (ledger, mut found) = ledger();
         assert!(verdict(std::slice::from_ref(&ledger), &found).is_empty());
         found.insert("r".into(), "2".into());
@@ -465,7 +474,7 @@ mod tests {
     }
 
     #[test]
-    fn each_loss_and_each_double_is_found() {
+    fn every_lost_or_duplicated_write_is_detected() {
         let (ledger, good) = ledger();
         let bad = [
             ("r", "0"),

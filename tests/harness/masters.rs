@@ -1,15 +1,15 @@
-//! Masters that a test starts beside those of the ready file, or on an emptied folder.
+//! Adding, wiping, restarting and upgrading masters.
 
 use std::path::Path;
 use std::process::Command;
 
 use serde_json::Value;
 
-use super::{Cluster, Process, command_again, wait_until};
+use super::{Cluster, Process, recorded_command, wait_until};
 
 impl Cluster {
-    /// Starts another master with an empty folder, that waits to be added. It has the port of master 1, on an
-    /// address of its own.
+    /// Starts a new master with an empty directory and `--join`. It uses master 1's ports on its
+    /// own loopback address.
     #[track_caller]
     pub(crate) fn join_master(&mut self, id: u64) {
         let first = self.master(1);
@@ -28,7 +28,7 @@ impl Cluster {
             ("--http", new.http.clone()),
         ];
         for (flag, value) in changes {
-            let at = new.cmd.iter().position(|word| word == flag);
+            let at = new.cmd.iter().position(|arg| arg == flag);
             new.cmd[at.expect("a flag of every master") + 1] = value;
         }
         new.cmd.extend(["--advertise".to_owned(), new.addr.clone()]);
@@ -36,46 +36,46 @@ impl Cluster {
         self.restart_master_with(id, &["--join"]);
     }
 
-    /// A killed master's command, with more words at its end.
+    /// Returns a master's command with `args` appended.
     #[track_caller]
-    pub(crate) fn master_command(&self, id: u64, words: &[&str]) -> Command {
-        let mut command = command_again(self.master(id), &[]);
-        command.args(words);
+    pub(crate) fn master_command(&self, id: u64, args: &[&str]) -> Command {
+        let mut command = recorded_command(self.master(id), &[]);
+        command.args(args);
         command
     }
 
-    /// Runs it. Returns at once.
+    /// Restarts a killed master with `args` appended. Does not wait.
     #[track_caller]
-    pub(crate) fn restart_master_with(&mut self, id: u64, words: &[&str]) {
-        let child = self.master_command(id, words).spawn();
+    pub(crate) fn restart_master_with(&mut self, id: u64, args: &[&str]) {
+        let child = self.master_command(id, args).spawn();
         let child = child.expect("the master's command starts");
         let before = self.masters_restarted.insert(id, child);
         assert!(before.is_none(), "master {id} was started twice");
     }
 
-    /// Runs a killed master's command again with other values for some of its flags, and more variables around it.
-    /// Returns at once.
+    /// Restarts a killed master with changed flag values and extra environment variables. Does not
+    /// wait.
     #[track_caller]
-    pub(crate) fn restart_master_among(
+    pub(crate) fn restart_master_with_env(
         &mut self,
         id: u64,
         changes: &[(&str, &str)],
         variables: &[(String, String)],
     ) {
-        let mut command = command_again(self.master(id), changes);
+        let mut command = recorded_command(self.master(id), changes);
         let child = command.envs(variables.iter().cloned()).spawn();
         let child = child.expect("the master's command starts");
         let before = self.masters_restarted.insert(id, child);
         assert!(before.is_none(), "master {id} was started twice");
     }
 
-    /// Runs a killed master's command again, by the binary under test.
+    /// Restarts a killed master with the binary under test.
     #[track_caller]
     pub(crate) fn upgrade_master(&mut self, id: u64) {
         self.restart_master_as(Path::new(env!("CARGO_BIN_EXE_catena")), id);
     }
 
-    /// The same by another program.
+    /// Restarts a killed master with another binary.
     #[track_caller]
     pub(crate) fn restart_master_as(&mut self, program: &Path, id: u64) {
         let at = self.ready.masters.iter().position(|master| master.id == id);
@@ -83,38 +83,41 @@ impl Cluster {
         self.restart_master(id);
     }
 
-    /// Waits until a master that this test started has ended by itself, and gives its exit status.
+    /// Waits until a master that this test started exits, and returns its exit code.
     #[track_caller]
-    pub(crate) fn wait_master_ended(&mut self, id: u64) -> Option<i32> {
-        let mut child = self.masters_restarted.remove(&id).expect("it was started");
+    pub(crate) fn wait_master_exit(&mut self, id: u64) -> Option<i32> {
+        let mut child = self
+            .masters_restarted
+            .remove(&id)
+            .expect("the test started this master");
         let mut ended = None;
-        wait_until(&format!("master {id} ends by itself"), || {
-            ended = child.try_wait().expect("it can be waited for");
+        wait_until(&format!("master {id} exits"), || {
+            ended = child.try_wait().expect("the exit status is available");
             ended.is_some()
         });
         ended.and_then(|status| status.code())
     }
 
-    /// Removes everything that a killed master remembers.
+    /// Deletes the data directory of a killed master.
     #[track_caller]
-    pub(crate) fn empty_master(&self, id: u64) {
-        std::fs::remove_dir_all(&self.master(id).dir).expect("the master's folder");
+    pub(crate) fn wipe_master(&self, id: u64) {
+        std::fs::remove_dir_all(&self.master(id).dir).expect("the master's directory");
     }
 
-    /// The ids of the masters, as `catena master list` has them.
+    /// Returns the ids listed by `catena master list`.
     pub(crate) fn master_ids(&self) -> Vec<u64> {
         let listed = self.run(&["master", "list", "--output", "json"]).lines();
         listed.iter().filter_map(|m| m["id"].as_u64()).collect()
     }
 
-    /// Waits until a leader is there and every master answers.
+    /// Waits until there is a leader and every master responds.
     #[track_caller]
     pub(crate) fn wait_control_plane(&self) {
         let mut last = Value::Null;
-        let healthy = super::holds_in_time(|| {
+        let healthy = super::poll_until(|| {
             last = self.status().unwrap_or(Value::Null);
             last["control_plane"] == "healthy"
         });
-        assert!(healthy, "{last:#}\n{}", self.evidence());
+        assert!(healthy, "{last:#}\n{}", self.diagnostics());
     }
 }

@@ -1,22 +1,23 @@
-//! Real processes for tests from outside: a cluster made by `catena dev`, its
-//! nodes killed and started again by hand, the command line run as a user runs it.
+//! The harness for end-to-end tests: starts a cluster with `catena dev`, kills and restarts its
+//! processes, and runs the CLI against it.
 //!
-//! Nothing here outlives its test: `dev`, and every node that a test starts
-//! again, ends with the *thread* that started it. So call [`Cluster::start`] and
-//! [`Cluster::restart`] on the test's own thread, and drive load from others.
+//! No process outlives its test: `dev` and every restarted daemon exit with the *thread* that
+//! started them. Call [`Cluster::start`] and [`Cluster::restart`] on the test's own thread, and
+//! generate load from other threads.
 
 #![allow(
     dead_code,
     clippy::disallowed_methods,
-    reason = "runtime: each test binary uses its part of the harness, and all of it drives processes"
+    reason = "runtime: the harness drives processes, and each test binary uses only part of it"
 )]
 
+mod command;
 pub(crate) mod contents;
 pub(crate) mod load;
 mod masters;
 pub(crate) mod nodes;
+pub(crate) mod previous_release;
 mod processes;
-pub(crate) mod release_before;
 pub(crate) mod require;
 pub(crate) mod segments;
 mod waiting;
@@ -32,9 +33,14 @@ use rustix::process::Signal;
 use serde::Deserialize;
 use serde_json::Value;
 
+#[allow(
+    unused_imports,
+    reason = "not every test binary runs commands without a cluster"
+)]
+pub(crate) use self::command::{Finished, catena, finish, run};
 pub(crate) use self::processes::{is_alive, signal};
-use self::waiting::holds_in_time;
-pub(crate) use self::waiting::{PATIENCE, wait_until};
+use self::waiting::poll_until;
+pub(crate) use self::waiting::{WAIT_TIMEOUT, wait_until};
 
 /// The ready file of `catena dev`.
 #[derive(Clone, Debug, Deserialize)]
@@ -46,7 +52,7 @@ pub(crate) struct Ready {
     pub(crate) nodes: Vec<Process>,
 }
 
-/// One process in it.
+/// A process listed in the ready file.
 #[derive(Clone, Debug, Deserialize)]
 pub(crate) struct Process {
     pub(crate) id: u64,
@@ -57,108 +63,23 @@ pub(crate) struct Process {
     pub(crate) cmd: Vec<String>,
 }
 
-/// What a command left behind.
-#[derive(Clone, Debug)]
-pub(crate) struct Finished {
-    pub(crate) status: i32,
-    pub(crate) stdout: Vec<u8>,
-    pub(crate) stderr: String,
-}
-
-impl Finished {
-    /// Its stdout as text.
-    pub(crate) fn text(&self) -> String {
-        String::from_utf8_lossy(&self.stdout).into_owned()
-    }
-
-    /// Its stdout as JSON lines.
-    pub(crate) fn lines(&self) -> Vec<Value> {
-        self.text().lines().map(|line| parse(line)).collect()
-    }
-
-    /// Its only line of JSON.
-    #[track_caller]
-    pub(crate) fn json(&self) -> Value {
-        let lines = self.lines();
-        assert_eq!(lines.len(), 1, "one line was expected: {self:?}");
-        lines[0].clone()
-    }
-
-    /// The error on its stderr, as JSON.
-    #[track_caller]
-    pub(crate) fn error(&self) -> Value {
-        parse(self.stderr.trim())["error"].clone()
-    }
-
-    /// The same, checked to have ended with `status`.
-    #[track_caller]
-    pub(crate) fn ended(self, status: i32) -> Self {
-        assert_eq!(self.status, status, "{self:?}");
-        self
-    }
-}
-
-#[track_caller]
-fn parse(line: &str) -> Value {
-    serde_json::from_str(line).unwrap_or_else(|why| panic!("{why}: {line:?}"))
-}
-
-/// The binary under test, without the variables of whoever runs the tests.
-pub(crate) fn catena() -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_catena"));
-    for (name, _) in std::env::vars_os() {
-        if name.to_string_lossy().starts_with("CATENA_") {
-            command.env_remove(name);
-        }
-    }
-    command
-}
-
-/// Runs a command to its end.
-pub(crate) fn run(words: &[&str]) -> Finished {
-    finish(catena().args(words), b"")
-}
-
-/// Runs a command to its end, with `stdin`.
-pub(crate) fn finish(command: &mut Command, stdin: &[u8]) -> Finished {
-    let mut child = command
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .spawn()
-        .expect("the binary starts");
-    let mut pipe = child.stdin.take().expect("stdin is piped");
-    std::thread::scope(|scope| {
-        scope.spawn(move || {
-            // A command that does not read its stdin closes it; that is its right.
-            let _ = pipe.write_all(stdin);
-        });
-        let output = child.wait_with_output().expect("it ends");
-        Finished {
-            status: output.status.code().unwrap_or(-1),
-            stdout: output.stdout,
-            stderr: String::from_utf8_lossy(&output.stderr).into_owned(),
-        }
-    })
-}
-
 /// A running cluster.
 #[derive(Debug)]
 pub(crate) struct Cluster {
     dev: Child,
     ready: Ready,
-    /// How long `dev` took until it served.
+    /// The time that `dev` took to become ready.
     pub(crate) started_in: Duration,
-    /// Nodes that this test started again, by id.
+    /// Nodes that this test restarted, by id.
     restarted: BTreeMap<u64, Child>,
-    /// Masters that it started again.
+    /// Masters that this test restarted, by id.
     masters_restarted: BTreeMap<u64, Child>,
     scratch: tempfile::TempDir,
 }
 
 impl Cluster {
-    /// Starts `catena dev` with these flags, and waits until it serves: unless the flags name masters, nodes alone,
-    /// which nobody replaces when a test kills them.
+    /// Starts `catena dev` with these flags and waits until it is ready. Without `--masters` there
+    /// are no masters, so killed nodes are not replaced.
     #[track_caller]
     pub(crate) fn start(flags: &[&str]) -> Self {
         if flags.contains(&"--masters") {
@@ -167,15 +88,15 @@ impl Cluster {
         Self::start_dev(&[&["--masters", "0"], flags].concat())
     }
 
-    /// The same with three masters.
+    /// Like [`Self::start`], with three masters.
     #[track_caller]
     pub(crate) fn start_with_masters(flags: &[&str]) -> Self {
         Self::start_dev(&[&["--masters", "3"], flags].concat())
     }
 
-    /// The same by another release of the program, or with variables around all of it.
+    /// Like [`Self::start_with_masters`], with a custom binary, wrapper or environment.
     #[track_caller]
-    pub(crate) fn start_by(mut program: Command, flags: &[&str]) -> Self {
+    pub(crate) fn start_with_program(mut program: Command, flags: &[&str]) -> Self {
         program.args(["dev", "--masters", "3"]).args(flags);
         Self::start_command(program)
     }
@@ -189,7 +110,7 @@ impl Cluster {
 
     #[track_caller]
     fn start_command(mut command: Command) -> Self {
-        let scratch = tempfile::tempdir().expect("a temporary folder");
+        let scratch = tempfile::tempdir().expect("a temporary directory");
         let ready_file = scratch.path().join("ready.json");
         let file = |name| std::fs::File::create(scratch.path().join(name)).expect("a file");
         let began = Instant::now();
@@ -204,17 +125,17 @@ impl Cluster {
             .spawn()
             .expect("the binary starts");
         let mut ended = None;
-        let ready = holds_in_time(|| {
-            ended = dev.try_wait().expect("it can be waited for");
+        let ready = poll_until(|| {
+            ended = dev.try_wait().expect("the exit status is available");
             let shown = std::fs::metadata(scratch.path().join("dev.out"));
             ended.is_some() || (ready_file.exists() && shown.is_ok_and(|out| out.len() > 0))
         });
-        let said = |name| std::fs::read_to_string(scratch.path().join(name)).unwrap_or_default();
+        let read = |name| std::fs::read_to_string(scratch.path().join(name)).unwrap_or_default();
         if !ready || ended.is_some() {
-            let (out, err) = (said("dev.out"), said("dev.err"));
+            let (out, err) = (read("dev.out"), read("dev.err"));
             let _ = dev.kill();
             let _ = dev.wait();
-            panic!("{command:?} does not serve ({ended:?}):\n{out}{err}");
+            panic!("{command:?} did not become ready ({ended:?}):\n{out}{err}");
         }
         let text = std::fs::read_to_string(&ready_file).expect("a ready file");
         let ready = serde_json::from_str(&text).expect("a ready file as documented");
@@ -228,23 +149,23 @@ impl Cluster {
         }
     }
 
-    /// The ready file as it was when the cluster began to serve.
+    /// Returns the ready file as read at startup.
     pub(crate) fn ready(&self) -> &Ready {
         &self.ready
     }
 
-    /// `dev` itself.
+    /// Returns the pid of `dev`.
     pub(crate) fn dev_pid(&self) -> u32 {
         self.dev.id()
     }
 
-    /// What `dev` has written to stdout and stderr.
-    pub(crate) fn said(&self) -> String {
+    /// Returns the stdout and stderr of `dev` so far.
+    pub(crate) fn dev_output(&self) -> String {
         let read = |name| std::fs::read_to_string(self.scratch.path().join(name));
         read("dev.out").unwrap_or_default() + &read("dev.err").unwrap_or_default()
     }
 
-    /// The ready-file entry of a node.
+    /// Returns the ready-file entry of a node.
     #[track_caller]
     pub(crate) fn node(&self, id: u64) -> &Process {
         let mut nodes = self.ready.nodes.iter();
@@ -253,7 +174,7 @@ impl Cluster {
             .unwrap_or_else(|| panic!("there is no node {id}"))
     }
 
-    /// A node's process, also after [`Cluster::restart`].
+    /// Returns a node's current pid, also after [`Cluster::restart`].
     #[track_caller]
     pub(crate) fn pid(&self, id: u64) -> u32 {
         self.restarted
@@ -261,42 +182,40 @@ impl Cluster {
             .map_or_else(|| self.node(id).pid, Child::id)
     }
 
-    /// The value of `CATENA_ENDPOINTS`.
+    /// Returns the value for `CATENA_ENDPOINTS`.
     pub(crate) fn endpoints(&self) -> String {
         self.ready.endpoints.join(",")
     }
 
-    /// A command of the binary against this cluster.
-    pub(crate) fn command(&self, words: &[impl AsRef<OsStr>]) -> Command {
+    /// Returns a CLI command that targets this cluster.
+    pub(crate) fn command(&self, args: &[impl AsRef<OsStr>]) -> Command {
         let mut command = catena();
-        command
-            .env("CATENA_ENDPOINTS", self.endpoints())
-            .args(words);
+        command.env("CATENA_ENDPOINTS", self.endpoints()).args(args);
         command
     }
 
-    /// Runs a command against this cluster to its end.
-    pub(crate) fn run(&self, words: &[&str]) -> Finished {
-        finish(&mut self.command(words), b"")
+    /// Runs a CLI command against this cluster to completion.
+    pub(crate) fn run(&self, args: &[&str]) -> Finished {
+        finish(&mut self.command(args), b"")
     }
 
-    /// Runs a command that has to succeed, and gives its one line of JSON.
+    /// Runs a CLI command that must succeed, and returns its single line of JSON.
     #[track_caller]
-    pub(crate) fn json(&self, words: &[&str]) -> Value {
-        let words = [words, &["--output", "json"]].concat();
-        self.run(&words).ended(0).json()
+    pub(crate) fn json(&self, args: &[&str]) -> Value {
+        let args = [args, &["--output", "json"]].concat();
+        self.run(&args).ended(0).json()
     }
 
-    /// `catena status` as JSON, or `None` while no node answers.
+    /// Returns `catena status` as JSON, or `None` if the command fails.
     pub(crate) fn status(&self) -> Option<Value> {
         let finished = self.run(&["status", "--output", "json"]);
         (finished.status == 0).then(|| finished.json())
     }
 
-    /// The node with a role (`head`, `middle`, `tail`, `solo`) in the chain of a shard.
+    /// Returns the node that has a role (`head`, `middle`, `tail`, `solo`) in a shard's chain.
     #[track_caller]
     pub(crate) fn with_role(&self, shard: u64, role: &str) -> u64 {
-        let status = self.status().expect("some node answers");
+        let status = self.status().expect("status succeeds");
         let chains = status["chains"].as_array().expect("chains").clone();
         let chain = chains
             .iter()
@@ -304,7 +223,7 @@ impl Cluster {
             .expect("the shard's chain");
         let members = chain["members"].as_array().expect("members");
         let member = members.iter().find(|member| member["role"] == role);
-        let member = member.unwrap_or_else(|| panic!("nobody is {role} of shard {shard}: {chain}"));
+        let member = member.unwrap_or_else(|| panic!("shard {shard} has no {role}: {chain}"));
         member["node"].as_u64().expect("a node id")
     }
 
@@ -319,21 +238,21 @@ impl Cluster {
         wait_until(&format!("node {id} (pid {pid}) is gone"), || !is_alive(pid));
     }
 
-    /// Asks a node to stop (SIGTERM), and waits until it has.
+    /// Stops a node gracefully (SIGTERM), and waits until it has exited.
     #[track_caller]
-    pub(crate) fn leave(&mut self, id: u64) {
+    pub(crate) fn stop_node(&mut self, id: u64) {
         let pid = self.pid(id);
         signal(pid, Signal::TERM);
         if let Some(mut child) = self.restarted.remove(&id) {
-            let ended = child.wait().expect("it can be waited for");
-            assert!(ended.success(), "node {id} ended with {ended}");
+            let ended = child.wait().expect("the exit status is available");
+            assert!(ended.success(), "node {id} exited with {ended}");
         }
-        wait_until(&format!("node {id} (pid {pid}) has left"), || {
+        wait_until(&format!("node {id} (pid {pid}) has exited"), || {
             !is_alive(pid)
         });
     }
 
-    /// Kills every node (SIGKILL) as near to one moment as signals allow, and waits until all are gone.
+    /// Kills all nodes (SIGKILL) as simultaneously as possible, and waits until they have exited.
     #[track_caller]
     pub(crate) fn kill_all(&mut self) {
         let ids = self.node_ids();
@@ -345,7 +264,7 @@ impl Cluster {
         }
     }
 
-    /// The ready-file entry of a master.
+    /// Returns the ready-file entry of a master.
     #[track_caller]
     pub(crate) fn master(&self, id: u64) -> &Process {
         let mut masters = self.ready.masters.iter();
@@ -368,10 +287,10 @@ impl Cluster {
         });
     }
 
-    /// Runs a killed master's command again. Returns at once.
+    /// Restarts a killed master. Does not wait.
     #[track_caller]
     pub(crate) fn restart_master(&mut self, id: u64) {
-        let child = command_again(self.master(id), &[])
+        let child = recorded_command(self.master(id), &[])
             .spawn()
             .expect("the master's command starts");
         assert!(
@@ -380,7 +299,7 @@ impl Cluster {
         );
     }
 
-    /// The master that leads; waits until one does.
+    /// Waits until there is a leader, and returns its id.
     #[track_caller]
     pub(crate) fn leader(&self) -> u64 {
         let mut leader = None;
@@ -391,10 +310,10 @@ impl Cluster {
             leader = found.and_then(|m| m["id"].as_u64());
             leader.is_some()
         });
-        leader.expect("just found")
+        leader.expect("a leader was found")
     }
 
-    /// The nodes' ids.
+    /// Returns the ids of all nodes.
     pub(crate) fn node_ids(&self) -> Vec<u64> {
         self.ready.nodes.iter().map(|node| node.id).collect()
     }
@@ -408,21 +327,21 @@ impl Cluster {
         });
     }
 
-    /// Runs a killed node's command again. Returns at once: wait for what the test needs of it.
+    /// Restarts a killed node. Does not wait.
     #[track_caller]
     pub(crate) fn restart(&mut self, id: u64) {
         self.restart_changed(id, &[]);
     }
 
-    /// The same, with other values for some of the command's flags.
+    /// Like [`Self::restart`], with changed flag values.
     #[track_caller]
     pub(crate) fn restart_changed(&mut self, id: u64, changes: &[(&str, &str)]) {
-        self.restart_among(id, changes, &[]);
+        self.restart_with_env(id, changes, &[]);
     }
 
-    /// The same, with more variables around it.
+    /// Like [`Self::restart_changed`], with extra environment variables.
     #[track_caller]
-    pub(crate) fn restart_among(
+    pub(crate) fn restart_with_env(
         &mut self,
         id: u64,
         changes: &[(&str, &str)],
@@ -439,37 +358,40 @@ impl Cluster {
         );
     }
 
-    /// Waits until a node that was started again has ended by itself, and gives its exit status.
+    /// Waits until a restarted node exits, and returns its exit code.
     #[track_caller]
-    pub(crate) fn wait_ended(&mut self, id: u64) -> Option<i32> {
-        let mut child = self.restarted.remove(&id).expect("it was started again");
+    pub(crate) fn wait_exit(&mut self, id: u64) -> Option<i32> {
+        let mut child = self
+            .restarted
+            .remove(&id)
+            .expect("the test restarted this node");
         let mut ended = None;
-        wait_until(&format!("node {id} ends by itself"), || {
-            ended = child.try_wait().expect("it can be waited for");
+        wait_until(&format!("node {id} exits"), || {
+            ended = child.try_wait().expect("the exit status is available");
             ended.is_some()
         });
         ended.and_then(|status| status.code())
     }
 
-    /// The command that starts a node again, its words at the end of its log.
+    /// Returns the command that restarts a node. Its output is appended to the node's log.
     #[track_caller]
     pub(crate) fn restart_command(&self, id: u64) -> Command {
         self.changed_command(id, &[])
     }
 
-    /// The same, with other values for some of its flags.
+    /// Like [`Self::restart_command`], with changed flag values.
     #[track_caller]
     pub(crate) fn changed_command(&self, id: u64, changes: &[(&str, &str)]) -> Command {
-        command_again(self.node(id), changes)
+        recorded_command(self.node(id), changes)
     }
 
-    /// Runs the command of a node that has ended again, by the binary under test, whichever started it before.
+    /// Restarts a stopped node with the binary under test, whichever binary it ran before.
     #[track_caller]
     pub(crate) fn upgrade(&mut self, id: u64) {
         self.restart_as(Path::new(env!("CARGO_BIN_EXE_catena")), id);
     }
 
-    /// The same by another program.
+    /// Restarts a stopped node with another binary.
     #[track_caller]
     pub(crate) fn restart_as(&mut self, program: &Path, id: u64) {
         let at = self.ready.nodes.iter().position(|node| node.id == id);
@@ -477,31 +399,31 @@ impl Cluster {
         self.restart(id);
     }
 
-    /// The command of a node, by another program.
+    /// Returns a node's command with another binary.
     #[track_caller]
     pub(crate) fn command_of(&self, program: &Path, id: u64) -> Command {
         let mut node = self.node(id).clone();
         node.cmd[0] = program.display().to_string();
-        command_again(&node, &[])
+        recorded_command(&node, &[])
     }
 
     /// Waits until every chain is healthy.
     #[track_caller]
     pub(crate) fn wait_healthy(&self) {
         let mut last = None;
-        let healthy = holds_in_time(|| {
+        let healthy = poll_until(|| {
             last = self.status();
             let chains = last.as_ref().and_then(|status| status["chains"].as_array());
             chains.is_some_and(|all| {
                 !all.is_empty() && all.iter().all(|chain| chain["state"] == "healthy")
             })
         });
-        assert!(healthy, "not healthy: {last:#?}\n{}", self.evidence());
+        assert!(healthy, "not healthy: {last:#?}\n{}", self.diagnostics());
     }
 
-    /// The last words of `dev` and of every node, for messages of failed tests.
-    pub(crate) fn evidence(&self) -> String {
-        let mut text = self.said();
+    /// Returns the output of `dev` and the last log lines of every daemon, for failure messages.
+    pub(crate) fn diagnostics(&self) -> String {
+        let mut text = self.dev_output();
         for node in self.ready.nodes.iter().chain(&self.ready.masters) {
             let log = std::fs::read_to_string(node.dir.with_extension("log")).unwrap_or_default();
             let lines: Vec<&str> = log.lines().rev().take(15).collect();
@@ -514,16 +436,16 @@ impl Cluster {
         text
     }
 
-    /// Asks `dev` to stop with a signal, waits for it, and says how it ended.
+    /// Sends a signal to `dev`, waits until it exits, and returns its exit status.
     #[track_caller]
     pub(crate) fn stop(&mut self, with: Signal) -> ExitStatus {
         signal(self.dev.id(), with);
         let mut ended = None;
-        wait_until("dev ends", || {
-            ended = self.dev.try_wait().expect("it can be waited for");
+        wait_until("dev exits", || {
+            ended = self.dev.try_wait().expect("the exit status is available");
             ended.is_some()
         });
-        ended.expect("it has ended")
+        ended.expect("the process has exited")
     }
 }
 
@@ -535,7 +457,7 @@ impl Drop for Cluster {
             let _ = child.wait();
         }
         signal(self.dev.id(), Signal::TERM);
-        let ended = holds_in_time(|| !matches!(self.dev.try_wait(), Ok(None)));
+        let ended = poll_until(|| !matches!(self.dev.try_wait(), Ok(None)));
         if !ended {
             let _ = self.dev.kill();
             let _ = self.dev.wait();
@@ -543,14 +465,15 @@ impl Drop for Cluster {
     }
 }
 
-/// The command of a process of the ready file, with other values for some of its flags; its words go to the end of its log.
+/// Returns the command of a process from the ready file, with changed flag values. Its output is
+/// appended to the process's log.
 #[track_caller]
-fn command_again(process: &Process, changes: &[(&str, &str)]) -> Command {
-    let mut words = process.cmd[1..].to_vec();
+fn recorded_command(process: &Process, changes: &[(&str, &str)]) -> Command {
+    let mut args = process.cmd[1..].to_vec();
     for (flag, value) in changes {
-        let at = words.iter().position(|word| word == flag);
-        let at = at.unwrap_or_else(|| panic!("the command has no {flag}: {words:?}"));
-        words[at + 1] = (*value).to_owned();
+        let at = args.iter().position(|arg| arg == flag);
+        let at = at.unwrap_or_else(|| panic!("the command has no {flag}: {args:?}"));
+        args[at + 1] = (*value).to_owned();
     }
     let log = process.dir.with_extension("log");
     let log = std::fs::File::options()
@@ -560,7 +483,7 @@ fn command_again(process: &Process, changes: &[(&str, &str)]) -> Command {
         .expect("a log");
     let mut command = Command::new(&process.cmd[0]);
     command
-        .args(&words)
+        .args(&args)
         .arg("--parent-pid")
         .arg(std::process::id().to_string())
         .stdin(Stdio::null())
@@ -569,23 +492,23 @@ fn command_again(process: &Process, changes: &[(&str, &str)]) -> Command {
     command
 }
 
-/// Posts nothing to a page of a process, such as a fault switch; the page must take it.
+/// Sends an empty POST to an HTTP endpoint, such as a failpoint, and asserts status 200.
 #[track_caller]
-pub(crate) fn post(http: &str, page: &str) {
+pub(crate) fn post(http: &str, path: &str) {
     use std::io::Read;
-    let mut stream = std::net::TcpStream::connect(http).expect("the page's address");
+    let mut stream = std::net::TcpStream::connect(http).expect("the HTTP port accepts");
     let request = format!(
-        "POST {page} HTTP/1.1\r\nhost: {http}\r\ncontent-length: 0\r\nconnection: close\r\n\r\n"
+        "POST {path} HTTP/1.1\r\nhost: {http}\r\ncontent-length: 0\r\nconnection: close\r\n\r\n"
     );
     stream
         .write_all(request.as_bytes())
         .expect("the request is sent");
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).expect("an answer");
-    assert!(answer.starts_with("HTTP/1.1 200"), "{page}: {answer}");
+    let mut response = String::new();
+    stream.read_to_string(&mut response).expect("a response");
+    assert!(response.starts_with("HTTP/1.1 200"), "{path}: {response}");
 }
 
-/// Writes a file into a folder, and gives its path as text.
+/// Writes a file in `dir`, and returns its path as a string.
 #[track_caller]
 pub(crate) fn write(dir: &Path, name: &str, content: &str) -> String {
     let path = dir.join(name);

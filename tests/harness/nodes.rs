@@ -1,4 +1,4 @@
-//! What a single node says of itself: over the wire, on its pages and in its log lines.
+//! Inspecting a single node: its gRPC status, HTTP endpoints, log and memory use.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -7,64 +7,65 @@ use std::time::Duration;
 use catena_client::node_status_at;
 use catena_proto::wire::NodeStatusResponse;
 
-use super::{Cluster, PATIENCE, wait_until};
+use super::{Cluster, WAIT_TIMEOUT, wait_until};
 
-/// How long one answer is waited for.
-const ANSWER_WITHIN: Duration = Duration::from_secs(5);
+/// The timeout of one request.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Cluster {
-    /// A node's own words; `None` while it does not answer.
+    /// Returns the status that a node reports, or `None` if it does not respond.
     pub(crate) fn node_status(&self, id: u64) -> Option<NodeStatusResponse> {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()
             .expect("a runtime");
-        let asked = node_status_at(&self.node(id).addr, ANSWER_WITHIN);
-        runtime.block_on(asked).ok()
+        let request = node_status_at(&self.node(id).addr, REQUEST_TIMEOUT);
+        runtime.block_on(request).ok()
     }
 
-    /// The status line and the body of one of a node's HTTP pages; empty while it does not answer.
-    pub(crate) fn page(&self, id: u64, path: &str) -> String {
-        page_at(&self.node(id).http, path)
+    /// Returns the raw response to a GET on a node's HTTP port; empty if it does not respond.
+    pub(crate) fn http_get(&self, id: u64, path: &str) -> String {
+        http_get(&self.node(id).http, path)
     }
 
-    /// A node's log lines so far, of this start and of earlier ones.
+    /// Returns a node's log so far, across all its restarts.
     pub(crate) fn log(&self, id: u64) -> String {
         std::fs::read_to_string(self.node(id).dir.with_extension("log")).unwrap_or_default()
     }
 
-    /// Waits until a node has logged a line that says `words`.
+    /// Waits until a node's log contains `fragment`.
     #[track_caller]
-    pub(crate) fn wait_logged(&self, id: u64, words: &str) {
-        wait_until(&format!("node {id} logs {words:?}"), || {
-            self.log(id).contains(words)
+    pub(crate) fn wait_logged(&self, id: u64, fragment: &str) {
+        wait_until(&format!("node {id} logs {fragment:?}"), || {
+            self.log(id).contains(fragment)
         });
     }
 
-    /// Waits until `catena status` gives a reason for the chain's state that says `words`.
+    /// Waits until the reason that `catena status` gives for the first chain's state contains
+    /// `fragment`.
     #[track_caller]
-    pub(crate) fn wait_why(&self, words: &str) {
+    pub(crate) fn wait_chain_reason(&self, fragment: &str) {
         let mut last = None;
-        let says = super::holds_in_time(|| {
+        let found = super::poll_until(|| {
             last = self.status();
             let why = last
                 .as_ref()
                 .map(|status| status["chains"][0]["why"].to_string());
-            why.is_some_and(|why| why.contains(words))
+            why.is_some_and(|why| why.contains(fragment))
         });
         assert!(
-            says,
-            "`status` never says {words:?} in {PATIENCE:?}: {last:#?}\n{}",
-            self.evidence()
+            found,
+            "`status` did not report {fragment:?} within {WAIT_TIMEOUT:?}: {last:#?}\n{}",
+            self.diagnostics()
         );
     }
 }
 
-/// The status line and the body of a process's HTTP page; empty while it does not answer.
-pub(crate) fn page_at(http: &str, path: &str) -> String {
-    let asked = || -> std::io::Result<String> {
+/// Returns the raw response to a GET on the address `http`; empty if there is no response.
+pub(crate) fn http_get(http: &str, path: &str) -> String {
+    let request = || -> std::io::Result<String> {
         let mut stream = TcpStream::connect(http)?;
-        stream.set_read_timeout(Some(ANSWER_WITHIN))?;
+        stream.set_read_timeout(Some(REQUEST_TIMEOUT))?;
         write!(
             stream,
             "GET {path} HTTP/1.1\r\nHost: daemon\r\nConnection: close\r\n\r\n"
@@ -73,13 +74,14 @@ pub(crate) fn page_at(http: &str, path: &str) -> String {
         stream.read_to_string(&mut text)?;
         Ok(text)
     };
-    asked().unwrap_or_default()
+    request().unwrap_or_default()
 }
 
-/// KiB of memory that a process has (`VmRSS`), or had at most (`VmHWM`).
+/// Returns the current (`VmRSS`) or peak (`VmHWM`) resident memory of a process, in KiB.
 pub(crate) fn memory_kib(pid: u32, which: &str) -> u64 {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("it runs");
+    let status =
+        std::fs::read_to_string(format!("/proc/{pid}/status")).expect("the process is running");
     let line = status.lines().find(|line| line.starts_with(which));
-    let words = line.and_then(|line| line.split_whitespace().nth(1));
-    words.expect("a size").parse().expect("a number")
+    let kib = line.and_then(|line| line.split_whitespace().nth(1));
+    kib.expect("a size").parse().expect("a number")
 }

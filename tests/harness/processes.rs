@@ -1,34 +1,34 @@
-//! Processes that a test did not start itself: whether they run, and signals to them.
+//! Liveness checks and signals for processes that need not be children of the test.
 
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::wait_until;
 
-/// What `/proc` says of a process or a thread: running, asleep, stopped…
+/// Returns the state letter from the contents of a `/proc` `stat` file.
 fn state(stat: &str) -> Option<char> {
-    // It stands behind the name, which is in brackets.
+    // The state follows the name, which is in parentheses.
     stat.rsplit(')').next()?.trim_start().chars().next()
 }
 
-/// Whether a process runs; one that has ended and is not yet waited for does not.
+/// Returns true if the process exists and is not a zombie.
 pub(crate) fn is_alive(pid: u32) -> bool {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     !matches!(state(&stat), None | Some('Z' | 'X'))
 }
 
-/// Sends a signal; a process that is gone is none to mind.
+/// Sends a signal, ignoring a process that has exited. For SIGSTOP, waits until it takes effect.
 pub(crate) fn signal(pid: u32, signal: Signal) {
     if let Some(pid) = i32::try_from(pid).ok().and_then(Pid::from_raw) {
         let _ = kill_process(pid, signal);
     }
     if signal == Signal::STOP {
-        // A thread on another core goes on for a moment.
-        wait_until("the process stands still", || stands_still(pid));
+        // A thread on another core can keep running for a moment.
+        wait_until("the process is stopped", || is_stopped(pid));
     }
 }
 
-/// Whether every thread of a process is stopped; so is one that has ended.
-fn stands_still(pid: u32) -> bool {
+/// Returns true if every thread of the process is stopped, or the process no longer exists.
+fn is_stopped(pid: u32) -> bool {
     let threads = std::fs::read_dir(format!("/proc/{pid}/task"));
     let mut stats = { threads.into_iter().flatten().flatten() }
         .filter_map(|thread| std::fs::read_to_string(thread.path().join("stat")).ok());

@@ -1,23 +1,27 @@
-//! Tests that a machine may not be able to run: skipped with a word, or failed when `CATENA_REQUIRE` asks for them.
+//! Skips tests whose prerequisites are missing, or fails them if `CATENA_REQUIRE` lists the
+//! prerequisite.
 
-/// Says that the test which calls it is skipped for want of `thing`; return from the test after it.
+/// Reports that the calling test is skipped because `prerequisite` is missing. The test must then
+/// return.
 ///
 /// # Panics
-/// When `CATENA_REQUIRE` is `all`, or a list (`a,b`) that names `thing`.
+/// If `CATENA_REQUIRE` is `all`, or a comma-separated list that contains `prerequisite`.
 #[track_caller]
-pub(crate) fn skip(thing: &str, why: &str) {
+pub(crate) fn skip(prerequisite: &str, why: &str) {
     let required = std::env::var("CATENA_REQUIRE").unwrap_or_default();
     assert!(
-        !is_required(&required, thing),
-        "CATENA_REQUIRE={required} asks for {thing}, and there is none: {why}"
+        !is_required(&required, prerequisite),
+        "CATENA_REQUIRE={required} requires {prerequisite}, which is unavailable: {why}"
     );
-    eprintln!("skipped: no {thing}: {why} (CATENA_REQUIRE={thing} makes this a failure)");
+    eprintln!(
+        "skipped: no {prerequisite}: {why} (CATENA_REQUIRE={prerequisite} makes this a failure)"
+    );
 }
 
-fn is_required(list: &str, thing: &str) -> bool {
+fn is_required(list: &str, prerequisite: &str) -> bool {
     list.split(',')
         .map(str::trim)
-        .any(|word| word == "all" || word == thing)
+        .any(|word| word == "all" || word == prerequisite)
 }
 
 #[cfg(test)]
@@ -25,7 +29,7 @@ mod tests {
     use super::is_required;
 
     #[test]
-    fn a_list_asks_for_what_it_names_and_all_for_everything() {
+    fn a_list_requires_its_entries_and_all_requires_everything() {
         for list in ["all", "x", "a,x", "a, x ,b"] {
             assert!(is_required(list, "x"), "{list}");
         }

@@ -1,4 +1,4 @@
-//! A stopped node's newest log segment, to be damaged: just enough of the format to find frames in it.
+//! A minimal parser of log segments, which locates frames so that tests can corrupt them.
 
 use std::path::{Path, PathBuf};
 
@@ -8,29 +8,29 @@ const SEGMENT_HEADER_BYTES: usize = 64;
 const FRAME_HEADER_BYTES: usize = 88;
 const FRAME_ALIGN: usize = 8;
 const FRAME_MAGIC: u32 = 0x4341_5446;
-/// A frame of records.
+/// The kind byte of a frame that holds records.
 const GROUP: u8 = 1;
 
-/// One frame's place.
+/// The location of one frame.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Frame {
-    /// Where its header begins.
+    /// The offset of the header.
     pub(crate) at: usize,
-    /// Bytes of its payload.
+    /// The payload length in bytes.
     pub(crate) payload: usize,
     kind: u8,
 }
 
 impl Frame {
-    /// Where the payload begins.
+    /// Returns the offset of the payload.
     pub(crate) fn payload_at(self) -> usize {
         self.at + FRAME_HEADER_BYTES
     }
 
-    /// Where the next frame would begin.
+    /// Returns the offset of the next frame.
     pub(crate) fn end(self) -> usize {
-        let full_stop = usize::from(self.payload > 0);
-        (self.payload_at() + self.payload + full_stop).next_multiple_of(FRAME_ALIGN)
+        let terminator = usize::from(self.payload > 0);
+        (self.payload_at() + self.payload + terminator).next_multiple_of(FRAME_ALIGN)
     }
 }
 
@@ -43,7 +43,7 @@ pub(crate) struct Segment {
 }
 
 impl Segment {
-    /// The newest segment in a node's folder that has frames.
+    /// Reads the newest segment with frames from a node's data directory.
     #[track_caller]
     pub(crate) fn newest(node_dir: &Path) -> Self {
         let mut paths: Vec<PathBuf> = std::fs::read_dir(node_dir.join("log"))
@@ -69,12 +69,12 @@ impl Segment {
             .expect("a segment with frames")
     }
 
-    /// The last frame.
+    /// Returns the last frame.
     pub(crate) fn last(&self) -> Frame {
         *self.frames.last().expect("a frame")
     }
 
-    /// A frame of records with many before it and many behind it.
+    /// Returns the middle frame of those that hold records.
     #[track_caller]
     pub(crate) fn middle_group(&self) -> Frame {
         let groups: Vec<&Frame> = self
@@ -82,11 +82,15 @@ impl Segment {
             .iter()
             .filter(|frame| frame.kind == GROUP)
             .collect();
-        assert!(groups.len() > 20, "{} frames of records", groups.len());
+        assert!(
+            groups.len() > 20,
+            "only {} frames hold records",
+            groups.len()
+        );
         *groups[groups.len() / 2]
     }
 
-    /// Puts the bytes back into the file.
+    /// Writes `bytes` back to the file.
     #[track_caller]
     pub(crate) fn write(&self) {
         std::fs::write(&self.path, &self.bytes).expect("the segment can be written");
@@ -111,12 +115,12 @@ fn frames(bytes: &[u8]) -> Vec<Frame> {
         found.push(frame);
         at = frame.end();
     }
-    // A test that damages the wrong bytes proves nothing.
+    // Detect a format change, which would make tests corrupt the wrong bytes.
     let magic = FRAME_MAGIC.to_le_bytes();
-    let behind = bytes.get(at..).unwrap_or_default();
+    let rest = bytes.get(at..).unwrap_or_default();
     assert!(
-        !behind.windows(magic.len()).any(|four| four == magic),
-        "there are frames behind {at}: this file no longer knows the format of wal/src/frame.rs"
+        !rest.windows(magic.len()).any(|four| four == magic),
+        "there are frames after offset {at}: update this parser to match wal/src/frame.rs"
     );
     found
 }

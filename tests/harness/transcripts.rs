@@ -1,20 +1,21 @@
-//! Golden transcripts: files of commands with their complete output, played again and compared.
+//! Golden transcripts: files of commands and their complete output, which are replayed and
+//! compared.
 //!
-//! Each crate that has some includes this file by its path: what a scenario means is the crate's, how transcripts
-//! are kept is the same everywhere. `UPDATE=1` rewrites them; whoever does so can explain the difference.
+//! Crates include this file by path and supply their own scenario interpreter. `UPDATE=1` rewrites
+//! the transcripts; review the diff.
 
 use std::path::Path;
 
-/// Plays every file of `folder`, and fails the test with the first line in which each one differs.
+/// Replays every file in `dir`, and fails the test with the first differing line of each.
 #[track_caller]
-pub(crate) fn check(folder: &Path, play: impl Fn(&str) -> Result<String, String>) {
+pub(crate) fn check(dir: &Path, play: impl Fn(&str) -> Result<String, String>) {
     let update = std::env::var_os("UPDATE").is_some();
-    let mut files: Vec<_> = std::fs::read_dir(folder)
-        .expect("the folder")
+    let mut files: Vec<_> = std::fs::read_dir(dir)
+        .expect("the scenario directory")
         .map(|e| e.expect("an entry").path())
         .collect();
     files.sort();
-    assert!(!files.is_empty(), "there are scenarios");
+    assert!(!files.is_empty(), "no scenarios found");
     let mut wrong = Vec::new();
     for file in files {
         let text = std::fs::read_to_string(&file).expect("a scenario");

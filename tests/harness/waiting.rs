@@ -1,26 +1,30 @@
-//! Waiting for a condition, and never for a time.
+//! Polling for conditions, so that tests need no fixed sleeps.
 
 use std::time::{Duration, Instant};
 
-/// How long a test waits for what has to happen. Far longer than it takes: two busy cores must not fail a test.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
-/// Pause between two looks at a condition.
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+/// The timeout for anything that must eventually happen. It is generous, so that a busy two-core
+/// machine does not fail a test.
+pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+/// The interval between checks of a condition.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Looks until `condition` holds; fails the test, naming `what`, when it does not for [`PATIENCE`].
+/// Polls until `condition` holds. Fails the test with `what` after [`WAIT_TIMEOUT`].
 #[track_caller]
 pub(crate) fn wait_until(what: &str, condition: impl FnMut() -> bool) {
-    assert!(holds_in_time(condition), "not in {PATIENCE:?}: {what}");
+    assert!(
+        poll_until(condition),
+        "timed out after {WAIT_TIMEOUT:?} waiting until {what}"
+    );
 }
 
-/// Whether it does within [`PATIENCE`].
-pub(super) fn holds_in_time(mut condition: impl FnMut() -> bool) -> bool {
+/// Returns true if `condition` holds within [`WAIT_TIMEOUT`].
+pub(super) fn poll_until(mut condition: impl FnMut() -> bool) -> bool {
     let started = Instant::now();
     while !condition() {
-        if started.elapsed() > PATIENCE {
+        if started.elapsed() > WAIT_TIMEOUT {
             return false;
         }
-        std::thread::sleep(LOOK_EVERY);
+        std::thread::sleep(POLL_INTERVAL);
     }
     true
 }

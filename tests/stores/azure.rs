@@ -1,4 +1,4 @@
-//! The contract on Azurite, Microsoft's own emulator of Azure's storage. `.ci/run tools` installs it.
+//! The store contract on Azurite, Microsoft's Azure Storage emulator. `.ci/run tools` installs it.
 
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
@@ -9,53 +9,53 @@ use object_store::azure::{AzureAccessKey, AzureAuthorizer, AzureCredential};
 use object_store::client::{HttpConnector, HttpRequest, HttpRequestBody, ReqwestConnector};
 use tempfile::TempDir;
 
-use super::contract::{self, Place};
-use super::harness::{PATIENCE, require};
+use super::contract::{self, Location};
+use super::harness::{WAIT_TIMEOUT, require};
 
 const CONTAINER: &str = "snapshots";
 const ACCOUNT: &str = "catena";
-/// Base64, as Azure's keys are.
+/// The account key, in Base64 as Azure requires.
 const KEY: &str = "b25seSBmb3IgdGhpcyB0ZXN0";
-/// Runs the program that is its first argument, and ends with whoever holds the other end of stdin: also when a test
-/// is killed.
-const RUN_WHILE_WANTED: &str =
+/// A Node.js script that runs its first argument and exits when stdin closes, so that the emulator
+/// also exits if the test is killed.
+const RUN_UNTIL_STDIN_CLOSES: &str =
     "process.stdin.on('close', () => process.exit()).resume(); require(process.argv[1])";
 
-/// A running emulator with one empty container; it ends with this value.
+/// A running emulator with one empty container. Stopped on drop.
 struct Azurite {
     process: Child,
     /// `http://127.0.0.1:PORT`.
     url: String,
-    _folder: TempDir,
+    _dir: TempDir,
 }
 
 impl Azurite {
-    /// Where `.ci/run tools` puts it.
+    /// Returns the path at which `.ci/run tools` installs the emulator.
     fn program() -> PathBuf {
         let target = Path::new(env!("CARGO_TARGET_TMPDIR")).parent();
-        let tools = target.expect("the target folder").join("ci-tools");
+        let tools = target.expect("the target directory").join("ci-tools");
         tools.join("azurite/node_modules/azurite/dist/src/blob/main.js")
     }
 
     async fn start(program: &Path) -> Self {
-        let folder = tempfile::tempdir().expect("a temporary folder");
+        let dir = tempfile::tempdir().expect("a temporary directory");
         let mut process = Command::new("node")
-            .args(["-e", RUN_WHILE_WANTED])
+            .args(["-e", RUN_UNTIL_STDIN_CLOSES])
             .arg(program)
             .args(["--blobHost", "127.0.0.1", "--blobPort", "0"])
             .args(["--silent", "--disableTelemetry", "--skipApiVersionCheck"])
             .arg("--location")
-            .arg(folder.path())
+            .arg(dir.path())
             .env("AZURITE_ACCOUNTS", format!("{ACCOUNT}:{KEY}"))
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()
             .expect("node starts");
-        let said = BufReader::new(process.stdout.take().expect("stdout is piped"));
+        let stdout = BufReader::new(process.stdout.take().expect("stdout is piped"));
         let (listens, listening) = std::sync::mpsc::channel();
-        // It reads to the end, so that the emulator can always go on talking.
+        // Drain stdout, so that the emulator never blocks on a write.
         std::thread::spawn(move || {
-            for line in said.lines().map_while(Result::ok) {
+            for line in stdout.lines().map_while(Result::ok) {
                 if let Some((_, url)) = line.split_once("successfully listens on ") {
                     let _ = listens.send(url.trim().to_owned());
                 }
@@ -64,16 +64,16 @@ impl Azurite {
         let mut azurite = Self {
             process,
             url: String::new(),
-            _folder: folder,
+            _dir: dir,
         };
         azurite.url = listening
-            .recv_timeout(PATIENCE)
-            .expect("it listens, or says on stderr why not");
+            .recv_timeout(WAIT_TIMEOUT)
+            .expect("the emulator starts listening (see stderr)");
         azurite.make_container().await;
         azurite
     }
 
-    /// `object_store` makes no containers, but it signs.
+    /// Creates the container with a raw request: `object_store` cannot create one, but can sign it.
     async fn make_container(&self) {
         let mut request = HttpRequest::new(HttpRequestBody::empty());
         *request.method_mut() = "PUT".parse().expect("a method");
@@ -85,11 +85,11 @@ impl Azurite {
         let options = ClientOptions::new().with_allow_http(true);
         let client = ReqwestConnector::default().connect(&options);
         let made = client.expect("a client").execute(request).await;
-        let made = made.expect("an answer");
+        let made = made.expect("a response");
         assert!(made.status().is_success(), "{made:?}");
     }
 
-    fn place(&self) -> Place {
+    fn location(&self) -> Location {
         let variables = [
             ("AZURE_STORAGE_ACCOUNT_NAME", ACCOUNT.to_owned()),
             ("AZURE_STORAGE_ACCOUNT_KEY", KEY.to_owned()),
@@ -97,7 +97,7 @@ impl Azurite {
             ("AZURE_ALLOW_HTTP", "true".to_owned()),
         ];
         let variables = variables.map(|(name, value)| (name.to_owned(), value));
-        Place {
+        Location {
             address: format!("az://{CONTAINER}/catena"),
             variables: variables.into(),
         }
@@ -112,7 +112,7 @@ impl Drop for Azurite {
 }
 
 #[tokio::test]
-async fn azure_keeps_the_contract() {
+async fn azure_meets_the_contract() {
     let program = Azurite::program();
     if !program.exists() {
         return require::skip(
@@ -121,5 +121,5 @@ async fn azure_keeps_the_contract() {
         );
     }
     let azurite = Azurite::start(&program).await;
-    contract::whole(&azurite.place()).await;
+    contract::check_all(&azurite.location()).await;
 }

@@ -1,13 +1,13 @@
-//! The snapshot store on directories and buckets.
+//! The snapshot store on every supported backend.
 //!
-//! - `contract`: what masters and nodes count on, for any kind of store;
-//! - `folder`, `s3`, `azure`: the contract on a folder, on an S3 server inside this process, and on Azure's emulator
-//!   (`CATENA_REQUIRE=azurite`);
-//! - `cluster`: daemons that are told of a bucket, and of nothing else.
+//! - `contract`: the checks that every backend must pass;
+//! - `directory`, `s3`, `azure`: the contract on a local directory, an in-process S3 server, and
+//!   Azure's emulator (`CATENA_REQUIRE=azurite`);
+//! - `cluster`: daemons that use a bucket.
 
 #![allow(
     clippy::disallowed_methods,
-    reason = "runtime: these tests use folders, sockets and processes"
+    reason = "runtime: these tests use directories, sockets and processes"
 )]
 
 #[path = "../harness/mod.rs"]
@@ -16,5 +16,5 @@ mod harness;
 mod azure;
 mod cluster;
 mod contract;
-mod folder;
+mod directory;
 mod s3;

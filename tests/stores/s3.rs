@@ -1,5 +1,5 @@
-//! The contract on an S3 server, which runs in this process: `s3s` speaks the protocol and checks signatures,
-//! `s3s-fs` keeps objects in a folder.
+//! The store contract on an in-process S3 server: `s3s` implements the protocol and checks
+//! signatures, and `s3s-fs` stores objects in a directory.
 
 use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
@@ -15,32 +15,32 @@ use tempfile::TempDir;
 use tokio::runtime::Runtime;
 use tokio::sync::Mutex;
 
-use super::contract::{self, CLUSTER, Place, config};
+use super::contract::{self, CLUSTER, Location, config};
 
 const BUCKET: &str = "snapshots";
 const KEY_ID: &str = "catena";
 const SECRET: &str = "only for this test";
 
-/// An S3 server with one empty bucket; it ends with this value.
+/// An S3 server with one empty bucket. Stopped on drop.
 #[derive(Debug)]
 pub(crate) struct S3Server {
     addr: SocketAddr,
-    /// Apart from the test's own, which may be in the middle of a blocking wait.
+    /// A separate runtime, because the test's own may be blocked.
     runtime: Option<Runtime>,
-    _folder: TempDir,
+    _dir: TempDir,
 }
 
 impl S3Server {
     #[track_caller]
     pub(crate) fn start() -> Self {
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        std::fs::create_dir(folder.path().join(BUCKET)).expect("a bucket");
-        let files = s3s_fs::FileSystem::new(folder.path()).expect("a server's folder");
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        std::fs::create_dir(dir.path().join(BUCKET)).expect("a bucket");
+        let files = s3s_fs::FileSystem::new(dir.path()).expect("the server's directory");
         let mut builder = S3ServiceBuilder::new(files);
         builder.set_auth(SimpleAuth::from_single(KEY_ID, SECRET));
         let (service, puts) = (builder.build(), Arc::new(Mutex::new(())));
         let app = axum::Router::new()
-            .fallback(move |request| answer(service.clone(), Arc::clone(&puts), request));
+            .fallback(move |request| handle(service.clone(), Arc::clone(&puts), request));
         let listener = TcpListener::bind("127.0.0.1:0").expect("an address");
         listener.set_nonblocking(true).expect("a socket for tokio");
         let addr = listener.local_addr().expect("bound");
@@ -56,12 +56,12 @@ impl S3Server {
         Self {
             addr,
             runtime: Some(runtime),
-            _folder: folder,
+            _dir: dir,
         }
     }
 
-    /// The bucket, with all that a daemon needs to reach it.
-    pub(crate) fn place(&self) -> Place {
+    /// Returns the bucket's address and credentials.
+    pub(crate) fn location(&self) -> Location {
         at(self.addr)
     }
 }
@@ -74,21 +74,22 @@ impl Drop for S3Server {
     }
 }
 
-/// One PUT at a time: S3 decides `If-None-Match: *` and writes in one step, and `s3s-fs` in two.
-async fn answer(service: S3Service, puts: Arc<Mutex<()>>, request: Request) -> Response {
+/// Handles a request. PUTs are serialized, because `If-None-Match: *` is atomic in S3 but not in
+/// `s3s-fs`.
+async fn handle(service: S3Service, puts: Arc<Mutex<()>>, request: Request) -> Response {
     let _alone = match *request.method() {
         Method::PUT => Some(puts.lock().await),
         _ => None,
     };
-    let answered = service.call(request.map(s3s::Body::http_body_unsync)).await;
-    answered.map_or_else(
-        |why| (StatusCode::INTERNAL_SERVER_ERROR, format!("{why:?}")).into_response(),
+    let result = service.call(request.map(s3s::Body::http_body_unsync)).await;
+    result.map_or_else(
+        |error| (StatusCode::INTERNAL_SERVER_ERROR, format!("{error:?}")).into_response(),
         |response| response.map(axum::body::Body::new),
     )
 }
 
-/// The bucket of whoever listens there.
-fn at(addr: SocketAddr) -> Place {
+/// Returns the location of the bucket on the server at `addr`.
+fn at(addr: SocketAddr) -> Location {
     let variables = [
         ("AWS_ENDPOINT_URL", format!("http://{addr}")),
         ("AWS_ALLOW_HTTP", "true".to_owned()),
@@ -97,73 +98,73 @@ fn at(addr: SocketAddr) -> Place {
         ("AWS_SECRET_ACCESS_KEY", SECRET.to_owned()),
     ];
     let variables = variables.map(|(name, value)| (name.to_owned(), value));
-    Place {
+    Location {
         address: format!("s3://{BUCKET}/catena"),
         variables: variables.into(),
     }
 }
 
 #[tokio::test]
-async fn of_two_writers_to_s3_the_first_has_written_it() {
+async fn the_first_writer_wins_on_s3() {
     let server = S3Server::start();
-    contract::the_first_writer_of_a_position_has_written_it(&server.place()).await;
+    contract::the_first_writer_of_a_position_wins(&server.location()).await;
 }
 
 #[tokio::test]
-async fn the_newest_whole_state_is_found_on_s3() {
+async fn the_newest_valid_snapshot_is_found_on_s3() {
     let server = S3Server::start();
-    contract::the_newest_whole_state_of_this_cluster_is_found(&server.place()).await;
+    contract::the_newest_valid_snapshot_of_this_cluster_is_found(&server.location()).await;
 }
 
 #[tokio::test]
-async fn a_damaged_snapshot_on_s3_is_written_again() {
+async fn a_corrupt_snapshot_on_s3_is_rewritten() {
     let server = S3Server::start();
-    contract::a_damaged_snapshot_is_written_again(&server.place()).await;
+    contract::a_corrupt_snapshot_is_rewritten(&server.location()).await;
 }
 
 #[tokio::test]
-async fn old_snapshots_on_s3_go_and_nothing_else() {
+async fn only_old_snapshots_are_deleted_on_s3() {
     let server = S3Server::start();
-    contract::old_snapshots_go_and_nothing_else(&server.place()).await;
+    contract::only_old_snapshots_are_deleted(&server.location()).await;
 }
 
 #[tokio::test]
-async fn an_s3_store_that_refuses_is_an_error_in_its_own_words() {
+async fn s3_errors_include_the_underlying_cause() {
     let server = S3Server::start();
-    let mut stranger = server.place();
-    let mut variables = stranger.variables.iter_mut();
+    let mut wrong_secret = server.location();
+    let mut variables = wrong_secret.variables.iter_mut();
     let secret = variables.find(|(name, _)| name == "AWS_SECRET_ACCESS_KEY");
     secret.expect("a secret").1 = "a wrong one".to_owned();
-    // An address that was somebody's a moment ago.
+    // An address whose listener has just closed.
     let gone = TcpListener::bind("127.0.0.1:0").and_then(|listener| listener.local_addr());
     let gone = at(gone.expect("an address"));
-    for (place, words) in [
-        (&stranger, "SignatureDoesNotMatch"),
+    for (location, fragment) in [
+        (&wrong_secret, "SignatureDoesNotMatch"),
         (&gone, "Connection refused"),
     ] {
-        refuses(place.store().write(&config(1)).await, words);
-        refuses(read(place).await, words);
+        assert_unreachable(location.store().write(&config(1)).await, fragment);
+        assert_unreachable(read(location).await, fragment);
     }
-    let mut elsewhere = server.place();
+    let mut elsewhere = server.location();
     elsewhere.address = "s3://no-such-bucket/catena".to_owned();
-    refuses(read(&elsewhere).await, "NoSuchBucket");
+    assert_unreachable(read(&elsewhere).await, "NoSuchBucket");
 }
 
-async fn read(place: &Place) -> Result<(), StoreError> {
+async fn read(location: &Location) -> Result<(), StoreError> {
     let known = ConfigPosition::default();
-    place.store().newest(CLUSTER, known).await.map(drop)
+    location.store().newest(CLUSTER, known).await.map(drop)
 }
 
 #[track_caller]
-fn refuses(asked: Result<(), StoreError>, words: &str) {
-    let why = asked.expect_err("it refuses");
-    assert!(matches!(why, StoreError::Unreachable(_)), "{why:?}");
-    assert!(why.to_string().contains(words), "{words}: {why}");
+fn assert_unreachable(result: Result<(), StoreError>, fragment: &str) {
+    let error = result.expect_err("the request fails");
+    assert!(matches!(error, StoreError::Unreachable(_)), "{error:?}");
+    assert!(error.to_string().contains(fragment), "{fragment}: {error}");
 }
 
 #[tokio::test]
-async fn an_s3_store_that_never_answers_is_given_up() {
-    // The system takes connections for it, and nobody reads them.
+async fn an_unresponsive_s3_store_times_out() {
+    // The kernel accepts connections on this socket, but nothing reads from them.
     let silent = TcpListener::bind("127.0.0.1:0").expect("an address");
     let store = at(silent.local_addr().expect("bound")).store();
     let state = config(1);

@@ -1,17 +1,21 @@
-//! Damage on one member's disk. Logs, while their node was down: a torn end is cut, a flipped byte makes a replica
-//! unsynced, and a fellow repairs it, if it has one above it. Rows of the state, while it runs: they are never served,
-//! found by reads and by a search that goes on all the time, and repaired from a fellow.
+//! Corruption on one member's disk.
+//!
+//! Logs are corrupted while the node is down: a torn write is truncated, and a flipped byte makes
+//! the replica unsynced until its predecessor, if it has one, repairs it. Rows are corrupted while
+//! the node runs: they are never served, are detected by reads and by the continuous scrub, and are
+//! repaired from a peer.
 
 use crate::harness::contents::Contents;
 use crate::harness::segments::Segment;
 use crate::harness::{Cluster, post, wait_until};
 
-/// Keys in the tests' data, each in a frame of its own.
+/// The number of test keys. Each is written in its own log frame.
 const KEYS: usize = 200;
-const TORN: &str = "truncated a torn write at the end of the log";
-const DAMAGED: &str = "corrupt data: the replica is unsynced until it is repaired from a peer";
+const TORN_MESSAGE: &str = "truncated a torn write at the end of the log";
+const CORRUPT_MESSAGE: &str =
+    "corrupt data: the replica is unsynced until it is repaired from a peer";
 
-/// A cluster with data, and the same one's node of a role, killed.
+/// Starts a cluster, writes data, and kills the node that has `role`.
 fn with_killed(role: &str) -> (Cluster, Contents, u64) {
     let mut cluster = Cluster::start(&[]);
     let contents = Contents::write(&cluster, "d/", KEYS);
@@ -20,16 +24,18 @@ fn with_killed(role: &str) -> (Cluster, Contents, u64) {
     (cluster, contents, id)
 }
 
-/// Starts the node again, waits until all is well, and until all members hold the same.
+/// Restarts the node, waits until the chain is healthy, and checks that all members agree.
 #[track_caller]
-fn comes_back_whole(cluster: &mut Cluster, id: u64, contents: &Contents) {
+fn restart_and_verify(cluster: &mut Cluster, id: u64, contents: &Contents) {
     cluster.restart(id);
     cluster.wait_healthy();
     contents.check(cluster);
-    // A write passes every member, so what it is repaired to is also what it goes on from.
+    // New writes pass through every member, so they show that the repaired log can be continued.
     Contents::write(cluster, "after/", 10).check(cluster);
     let ends = cluster.node_ids().into_iter().map(|id| {
-        let status = cluster.node_status(id).expect("it answers");
+        let status = cluster
+            .node_status(id)
+            .expect("the status request succeeds");
         status.replicas[0].durable_seq
     });
     let ends: Vec<u64> = ends.collect();
@@ -37,7 +43,7 @@ fn comes_back_whole(cluster: &mut Cluster, id: u64, contents: &Contents) {
 }
 
 #[test]
-fn rubbish_behind_the_last_frame_is_cut_on_every_member() {
+fn garbage_after_the_last_frame_is_truncated_on_every_member() {
     let mut cluster = Cluster::start(&[]);
     let contents = Contents::write(&cluster, "d/", KEYS);
     for id in cluster.node_ids() {
@@ -46,48 +52,61 @@ fn rubbish_behind_the_last_frame_is_cut_on_every_member() {
         let end = segment.last().end();
         segment.bytes[end..end + 777].fill(0xa5);
         segment.write();
-        comes_back_whole(&mut cluster, id, &contents);
-        assert!(!cluster.log(id).contains(DAMAGED), "{}", cluster.log(id));
+        restart_and_verify(&mut cluster, id, &contents);
+        assert!(
+            !cluster.log(id).contains(CORRUPT_MESSAGE),
+            "{}",
+            cluster.log(id)
+        );
     }
 }
 
 #[test]
-fn a_half_written_last_frame_is_cut_and_written_again_by_the_predecessor() {
+fn a_torn_last_frame_is_truncated_and_resent_by_the_predecessor() {
     for role in ["middle", "tail"] {
         let (mut cluster, contents, id) = with_killed(role);
         let mut segment = Segment::newest(&cluster.node(id).dir);
         let last = segment.last();
         segment.bytes[last.payload_at() + last.payload / 2..last.end()].fill(0);
         segment.write();
-        comes_back_whole(&mut cluster, id, &contents);
+        restart_and_verify(&mut cluster, id, &contents);
         let log = cluster.log(id);
-        assert!(log.contains(TORN) && !log.contains(DAMAGED), "{log}");
+        assert!(
+            log.contains(TORN_MESSAGE) && !log.contains(CORRUPT_MESSAGE),
+            "{log}"
+        );
     }
 }
 
 #[test]
-fn a_flipped_byte_in_the_middle_of_a_log_is_told_and_repaired_by_the_predecessor() {
+fn a_flipped_byte_in_a_log_is_reported_and_repaired_by_the_predecessor() {
     for role in ["middle", "tail"] {
         let (mut cluster, contents, id) = with_killed(role);
-        flip(&cluster, id);
-        comes_back_whole(&mut cluster, id, &contents);
+        flip_log_byte(&cluster, id);
+        restart_and_verify(&mut cluster, id, &contents);
         let log = cluster.log(id);
-        assert!(log.contains(DAMAGED), "{log}");
-        // It is whole again on its own disk too.
+        assert!(log.contains(CORRUPT_MESSAGE), "{log}");
+        // The repair is durable: a second restart finds no corruption.
         cluster.kill(id);
-        comes_back_whole(&mut cluster, id, &contents);
-        assert_eq!(cluster.log(id).matches(DAMAGED).count(), 1, "{role}");
+        restart_and_verify(&mut cluster, id, &contents);
+        assert_eq!(
+            cluster.log(id).matches(CORRUPT_MESSAGE).count(),
+            1,
+            "{role}"
+        );
     }
 }
 
 #[test]
-fn a_head_with_a_flipped_byte_serves_nothing_and_status_says_why() {
+fn a_head_with_a_corrupt_log_serves_nothing_and_status_gives_the_reason() {
     let (mut cluster, _, head) = with_killed("head");
-    flip(&cluster, head);
+    flip_log_byte(&cluster, head);
     cluster.restart(head);
-    cluster.wait_logged(head, DAMAGED);
-    cluster.wait_why("rule M3");
-    let status = cluster.node_status(head).expect("it answers");
+    cluster.wait_logged(head, CORRUPT_MESSAGE);
+    cluster.wait_chain_reason("rule M3");
+    let status = cluster
+        .node_status(head)
+        .expect("the status request succeeds");
     let replica = &status.replicas[0];
     assert!(
         !replica.synced && !replica.in_sync && !replica.serving_reads,
@@ -95,41 +114,42 @@ fn a_head_with_a_flipped_byte_serves_nothing_and_status_says_why() {
     );
     let write = cluster.run(&["put", "d/000000", "x", "--timeout", "2s"]);
     assert!([5, 6].contains(&write.status), "{write:?}");
-    // A key that exists is never said to be missing.
+    // An existing key is never reported as missing.
     let read = cluster.run(&["get", "d/000150", "--timeout", "2s"]);
     assert!([0, 5].contains(&read.status), "{read:?}");
 }
 
 #[track_caller]
-fn flip(cluster: &Cluster, id: u64) {
+fn flip_log_byte(cluster: &Cluster, id: u64) {
     let mut segment = Segment::newest(&cluster.node(id).dir);
     let at = segment.middle_group().payload_at() + 1;
     segment.bytes[at] ^= 0x10;
     segment.write();
 }
 
-/// What a node has counted under this name.
+/// Returns the value of a node's metric.
 #[track_caller]
-fn counted(cluster: &Cluster, id: u64, name: &str) -> u64 {
-    let page = cluster.page(id, "/metrics");
-    let line = page
+fn metric(cluster: &Cluster, id: u64, name: &str) -> u64 {
+    let metrics = cluster.http_get(id, "/metrics");
+    let line = metrics
         .lines()
         .find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
     let count = line.and_then(|count| count.trim().parse().ok());
-    count.unwrap_or_else(|| panic!("no {name} in {page}"))
+    count.unwrap_or_else(|| panic!("no {name} in {metrics}"))
 }
 
-/// Harms a row in a node's state: a bit of it flips, or it becomes another one that is whole.
-fn harm(cluster: &Cluster, id: u64, key: &str, value: Option<&str>) {
+/// Corrupts a row in a node's state: flips a bit, or replaces the row with `value` under a valid
+/// checksum.
+fn corrupt_row(cluster: &Cluster, id: u64, key: &str, value: Option<&str>) {
     let value = value.map_or_else(String::new, |value| format!("&value={value}"));
-    let page = format!("/debug/testing/harm-row?key={key}{value}");
-    post(&cluster.node(id).http, &page);
+    let path = format!("/debug/testing/harm-row?key={key}{value}");
+    post(&cluster.node(id).http, &path);
 }
 
-/// Waits until each node's state has everything, and not only its log.
+/// Waits until every node has applied its entire log to its engine.
 #[track_caller]
 fn wait_applied(cluster: &Cluster) {
-    wait_until("everything is in the state", || {
+    wait_until("every node has applied its log", || {
         let statuses = cluster
             .node_ids()
             .into_iter()
@@ -142,28 +162,28 @@ fn wait_applied(cluster: &Cluster) {
 }
 
 #[test]
-fn a_row_that_is_damaged_on_one_member_is_never_served_and_is_repaired_from_a_fellow() {
+fn a_corrupt_row_is_never_served_and_is_repaired_from_a_peer() {
     const REPAIRED: &str = "catena_rows_repaired_total";
     let cluster = Cluster::start(&[]);
     let contents = Contents::write(&cluster, "d/", KEYS);
     wait_applied(&cluster);
     for role in ["head", "middle", "tail"] {
         let id = cluster.with_role(1, role);
-        // Some are read before the search comes by.
+        // Reads may reach these rows before the scrub does.
         for no in 0..20 {
-            harm(&cluster, id, &format!("d/{no:06}"), None);
+            corrupt_row(&cluster, id, &format!("d/{no:06}"), None);
         }
         contents.check(&cluster);
-        wait_until("all of them are repaired", || {
-            counted(&cluster, id, REPAIRED) == 20
+        wait_until("all corrupt rows are repaired", || {
+            metric(&cluster, id, REPAIRED) == 20
         });
-        // Nobody reads this one.
-        harm(&cluster, id, "d/000150", None);
-        wait_until("the search has found it", || {
-            counted(&cluster, id, REPAIRED) == 21
+        // No client reads this row, so only the scrub can find it.
+        corrupt_row(&cluster, id, "d/000150", None);
+        wait_until("the scrub has repaired the row", || {
+            metric(&cluster, id, REPAIRED) == 21
         });
-        assert_eq!(counted(&cluster, id, "catena_rows_damaged"), 0);
-        // The head decides on its own row.
+        assert_eq!(metric(&cluster, id, "catena_rows_damaged"), 0);
+        // The head evaluates an append against its own copy of the row.
         let appended = cluster.run(&["append", "d/000150", "!"]).ended(0);
         assert!(appended.stderr.is_empty(), "{appended:?}");
         let put = ["put", "d/000150", "d/ value 150"];
@@ -174,32 +194,36 @@ fn a_row_that_is_damaged_on_one_member_is_never_served_and_is_repaired_from_a_fe
 }
 
 #[test]
-fn a_copy_that_differs_from_two_fellows_gives_way() {
+fn a_row_that_differs_from_two_peers_is_overwritten() {
     let cluster = Cluster::start(&[]);
     let contents = Contents::write(&cluster, "d/", KEYS);
     wait_applied(&cluster);
     for (times, role) in ["head", "middle", "tail"].into_iter().enumerate() {
         let id = cluster.with_role(1, role);
-        harm(&cluster, id, "d/000007", Some("another"));
-        wait_until("it is repaired", || {
-            counted(&cluster, id, "catena_rows_repaired_total") == 1
+        corrupt_row(&cluster, id, "d/000007", Some("another"));
+        wait_until("the row is repaired", || {
+            metric(&cluster, id, "catena_rows_repaired_total") == 1
         });
         contents.check(&cluster);
         let all = cluster.node_ids().into_iter();
         let all: u64 = all
-            .map(|id| counted(&cluster, id, "catena_rows_repaired_total"))
+            .map(|id| metric(&cluster, id, "catena_rows_repaired_total"))
             .sum();
-        assert_eq!(all, times as u64 + 1, "the others kept theirs");
+        assert_eq!(
+            all,
+            times as u64 + 1,
+            "only the divergent replica is repaired"
+        );
     }
 }
 
 #[test]
-fn two_whole_copies_that_differ_raise_an_alarm_and_nothing_is_copied() {
+fn two_valid_rows_that_differ_raise_an_alarm_and_are_not_repaired() {
     let cluster = Cluster::start(&["--nodes", "2", "--replicas", "2"]);
     Contents::write(&cluster, "d/", 20);
     wait_applied(&cluster);
     let tail = cluster.with_role(1, "tail");
-    harm(&cluster, tail, "d/000007", Some("another"));
+    corrupt_row(&cluster, tail, "d/000007", Some("another"));
     wait_until("status has the alarm", || {
         let status = cluster.status().unwrap_or_default();
         let alarms = status["alarms"].as_array().cloned().unwrap_or_default();
@@ -209,11 +233,11 @@ fn two_whole_copies_that_differ_raise_an_alarm_and_nothing_is_copied() {
         })
     });
     for id in cluster.node_ids() {
-        assert_eq!(counted(&cluster, id, "catena_rows_repaired_total"), 0);
+        assert_eq!(metric(&cluster, id, "catena_rows_repaired_total"), 0);
     }
-    // A write settles it: it is one and the same on both.
+    // A write resolves the conflict, because both members store the same row.
     cluster.run(&["put", "d/000007", "new"]).ended(0);
-    wait_until("the alarm is over", || {
+    wait_until("the alarm clears", || {
         let status = cluster.status().unwrap_or_default();
         status["alarms"].as_array().is_some_and(Vec::is_empty)
     });
@@ -229,13 +253,13 @@ fn a_node_with_a_corrupt_table_rebuilds_its_state_without_a_supervisor() {
         let status = cluster.node_status(id);
         status.is_some_and(|status| status.replicas[0].applied_seq > 5 * KEYS as u64)
     });
-    cluster.leave(id);
+    cluster.stop_node(id);
     let tables = std::fs::read_dir(cluster.node(id).dir.join("state/lsm")).expect("a state");
     let mut corrupted = 0;
     for table in tables {
         let file = table.expect("an entry").path().join("tables/0");
         let mut bytes = std::fs::read(&file).unwrap_or_default();
-        // A block among the rows, which a start does not read.
+        // Corrupt a data block, which is not read at startup.
         let value = b"d/ value 500";
         if let Some(at) = bytes.windows(value.len()).position(|part| part == value) {
             bytes[at] ^= 1;

@@ -1,4 +1,4 @@
-//! A disk that does not return reads delays only the requests that need it.
+//! Blocked disk reads delay only the requests that need them.
 
 use std::time::Duration;
 
@@ -12,15 +12,15 @@ use crate::harness::{Cluster, post, wait_until};
 const COLD_KEYS: usize = 3000;
 
 fn gauge(cluster: &Cluster, id: u64, name: &str) -> u64 {
-    let page = cluster.page(id, "/metrics");
-    let mut lines = page.lines().filter(|line| line.starts_with(name));
+    let metrics = cluster.http_get(id, "/metrics");
+    let mut lines = metrics.lines().filter(|line| line.starts_with(name));
     let value = lines.find_map(|line| line.rsplit(' ').next()?.parse().ok());
-    value.unwrap_or_else(|| panic!("no {name} in {page}"))
+    value.unwrap_or_else(|| panic!("no {name} in {metrics}"))
 }
 
-fn post_to_all(cluster: &Cluster, page: &str) {
+fn post_to_all(cluster: &Cluster, path: &str) {
     for id in cluster.node_ids() {
-        post(&cluster.node(id).http, page);
+        post(&cluster.node(id).http, path);
     }
 }
 
@@ -39,7 +39,7 @@ fn wait_in_engine(cluster: &Cluster, runtime: &Runtime, client: &Client) {
 }
 
 #[test]
-fn leases_writes_and_cached_reads_go_on_while_engine_reads_are_held() {
+fn leases_writes_and_cached_reads_continue_while_engine_reads_are_blocked() {
     let cluster = Cluster::start(&["--engine", "fjall"]);
     let (head, tail) = (cluster.with_role(1, "head"), cluster.with_role(1, "tail"));
     let runtime = Runtime::new().expect("a runtime");
@@ -95,12 +95,15 @@ fn leases_writes_and_cached_reads_go_on_while_engine_reads_are_held() {
     assert!(!writes.is_finished() && !gets.is_finished() && !scan.is_finished());
 
     post_to_all(&cluster, "/debug/testing/release-reads");
-    let (counted, put) = runtime.block_on(writes).expect("the task ends");
-    assert_eq!(counted.value, 1, "the later put did not overtake");
+    let (counted, put) = runtime.block_on(writes).expect("the task completes");
+    assert_eq!(
+        counted.value, 1,
+        "the later put must not overtake the increment"
+    );
     assert!(counted.version < put.version);
-    let (gets, stale) = runtime.block_on(gets).expect("the task ends");
+    let (gets, stale) = runtime.block_on(gets).expect("the task completes");
     assert!(gets.iter().all(|got| matches!(got, Ok(None))));
     assert!(stale.expect("a stale read").is_none());
-    let row = runtime.block_on(scan).expect("the task ends");
+    let row = runtime.block_on(scan).expect("the task completes");
     assert_eq!(row.expect("a page").expect("a row").value, "yes");
 }

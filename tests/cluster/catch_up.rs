@@ -1,20 +1,21 @@
-//! Members that were away: they cost what they missed, and a copy of a whole state goes on after a crash of either side.
+//! Catch-up of returning members: they copy only what they missed, and a state transfer resumes
+//! after a crash of either side.
 
 use catena_client::{Client, Options};
 use serde_json::Value;
 use tokio::runtime::Runtime;
 
-use crate::harness::{self, Cluster, PATIENCE, wait_until};
+use crate::harness::{self, Cluster, WAIT_TIMEOUT, wait_until};
 
 const KIB: u64 = 1 << 10;
 const MIB: u64 = 1 << 20;
 
-/// Writes so many values of one size below a prefix.
+/// Writes `count` values of `bytes` bytes under `prefix`.
 #[track_caller]
 fn write(cluster: &Cluster, prefix: &str, count: u64, bytes: u64) {
     let runtime = Runtime::new().expect("a runtime");
     let options = Options {
-        timeout: PATIENCE,
+        timeout: WAIT_TIMEOUT,
         ..Options::default()
     };
     runtime.block_on(async {
@@ -23,19 +24,19 @@ fn write(cluster: &Cluster, prefix: &str, count: u64, bytes: u64) {
         for no in 0..count {
             let value = vec![b'a' + (no % 26) as u8; bytes as usize];
             let put = client.put(format!("{prefix}{no:04}"), value).await;
-            put.unwrap_or_else(|why| panic!("{prefix}{no}: {why}"));
+            put.unwrap_or_else(|error| panic!("{prefix}{no}: {error}"));
         }
     });
 }
 
-/// How many members the first chain has, as far as anybody knows.
+/// Returns the number of members of the first chain, or 0 if `status` fails.
 fn members(cluster: &Cluster) -> usize {
     let status = cluster.status().unwrap_or_default();
     let members = status["chains"][0]["members"].as_array();
     members.map_or(0, Vec::len)
 }
 
-/// What a node's replica has copied since its start: records that it missed, and state.
+/// Returns the bytes of log and of state that a node's replica has copied since it started.
 fn copied(cluster: &Cluster, id: u64) -> (u64, u64) {
     let status = cluster.node_status(id).unwrap_or_default();
     let replica = status.replicas.first();
@@ -43,63 +44,65 @@ fn copied(cluster: &Cluster, id: u64) -> (u64, u64) {
 }
 
 #[test]
-fn a_member_that_was_away_costs_only_what_it_missed() {
+fn a_returning_member_copies_only_what_it_missed() {
     let mut cluster = Cluster::start_with_masters(&[]);
     write(&cluster, "before/", 200, 20 * KIB);
     let tail = cluster.with_role(1, "tail");
     cluster.kill(tail);
-    wait_until("it is taken out", || members(&cluster) == 2);
+    wait_until("the killed node is removed", || members(&cluster) == 2);
     write(&cluster, "meanwhile/", 50, 20 * KIB);
     cluster.restart(tail);
-    wait_until("it is a member again", || members(&cluster) == 3);
+    wait_until("the node is a member again", || members(&cluster) == 3);
     cluster.wait_healthy();
     let (log, state) = copied(&cluster, tail);
     let missed = 50 * 20 * KIB;
     assert!(
         log >= missed && log < missed + missed / 4 && state == 0,
-        "{log} bytes of log and {state} of state for {missed} that were missed"
+        "copied {log} bytes of log and {state} of state, but missed {missed}"
     );
 }
 
 #[test]
-fn a_copy_of_a_state_is_paced_and_goes_on_after_a_crash_of_either_side() {
+fn a_state_transfer_is_rate_limited_and_resumes_after_a_crash_of_either_side() {
     const VALUES: u64 = 36;
-    const ALL: u64 = VALUES * 4 * MIB;
-    let scratch = tempfile::tempdir().expect("a folder");
+    const STATE_BYTES: u64 = VALUES * 4 * MIB;
+    let scratch = tempfile::tempdir().expect("a directory");
     let settings = "log_retained_bytes = 67108864\nrepair_bytes_per_s = 16777216\n";
     let settings = harness::write(scratch.path(), "settings.toml", settings);
     let mut cluster = Cluster::start_with_masters(&["--settings", &settings]);
-    let away = cluster.with_role(1, "tail");
-    cluster.kill(away);
-    wait_until("it is taken out", || members(&cluster) == 2);
+    let learner = cluster.with_role(1, "tail");
+    cluster.kill(learner);
+    wait_until("the killed node is removed", || members(&cluster) == 2);
     write(&cluster, "big/", VALUES, 4 * MIB);
     let source = cluster.with_role(1, "tail");
 
-    cluster.restart(away);
+    cluster.restart(learner);
     let mut seen = Value::Null;
-    wait_until("status shows how the copy gets on", || {
+    wait_until("status shows the transfer's progress", || {
         let status = cluster.status().unwrap_or_default();
         seen = status["chains"][0]["learners"][0]["catching_up"].clone();
         seen["bytes"].as_u64() >= Some(24 * MIB)
     });
-    let pace = seen["bytes_per_s"].as_u64().expect("a pace");
-    assert!(pace <= 24 * MIB, "{seen}");
-    // More than is counted for one page, and known all the same.
-    assert!(seen["all_bytes"].as_u64() >= Some(ALL), "{seen}");
+    let rate = seen["bytes_per_s"].as_u64().expect("a rate");
+    assert!(rate <= 24 * MIB, "{seen}");
+    // The total size is known, although it exceeds what is counted for one chunk.
+    assert!(seen["all_bytes"].as_u64() >= Some(STATE_BYTES), "{seen}");
     assert!(seen["left_ms"].is_u64(), "{seen}");
-    let before = copied(&cluster, away).1;
-    cluster.kill(away);
-    cluster.restart(away);
-    wait_until("it goes on", || copied(&cluster, away).1 >= 16 * MIB);
+    let before = copied(&cluster, learner).1;
+    cluster.kill(learner);
+    cluster.restart(learner);
+    wait_until("the transfer resumes", || {
+        copied(&cluster, learner).1 >= 16 * MIB
+    });
     cluster.kill(source);
     cluster.restart(source);
     wait_until("all are members again", || members(&cluster) == 3);
     cluster.wait_healthy();
-    let after = copied(&cluster, away).1;
-    // What the crash took from memory, and a page or two, are copied again.
+    let after = copied(&cluster, learner).1;
+    // Only data that the crash lost from memory, and a chunk or two, is copied again.
     assert!(
-        before + after < ALL + 32 * MIB,
-        "{before} and {after} bytes for {ALL}"
+        before + after < STATE_BYTES + 32 * MIB,
+        "copied {before} bytes before the crash and {after} after it, for a state of {STATE_BYTES}"
     );
     let value = cluster.run(&["get", "big/0003"]).ended(0);
     assert_eq!(value.stdout.len() as u64, 4 * MIB + 1);

@@ -1,25 +1,25 @@
-//! The control plane as operators see and steer it from the command line: masters, versions, changes of chains,
-//! events, switches, and what is left when every master is dead.
+//! The CLI's admin commands: masters, config versions, chain changes, settings, events, pausing
+//! controllers, and what still works when every master is dead.
 
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use crate::harness::nodes::page_at;
+use crate::harness::nodes::http_get;
 use crate::harness::{Cluster, Finished, is_alive, signal, wait_until};
 
-/// One cluster for all of it: starting one takes longer than every command here.
+/// The steps share one cluster, because starting one takes longer than all of these commands.
 #[test]
-fn the_control_plane_is_seen_and_steered_from_the_command_line() {
+fn admin_commands_inspect_and_change_the_control_plane() {
     let cluster = Cluster::start_with_masters(&["--nodes", "4", "--shards", "2"]);
     wait_control_plane(&cluster, "healthy");
     cluster.wait_healthy();
     masters_and_versions(&cluster);
     a_dry_run_changes_nothing(&cluster);
-    the_loop_has_a_switch(&cluster);
-    members_come_and_go(&cluster);
-    what_is_not_there_or_not_allowed(&cluster);
-    settings_change_and_are_remembered(&cluster);
-    events_tell_the_story(&cluster);
+    a_controller_pauses_and_resumes(&cluster);
+    a_member_is_removed_and_added(&cluster);
+    unknown_targets_and_wrong_epochs_are_refused(&cluster);
+    settings_change_and_have_a_history(&cluster);
+    events_record_the_changes(&cluster);
     every_master_dead(&cluster);
 }
 
@@ -44,9 +44,9 @@ fn members(chain: &Value) -> Vec<u64> {
 }
 
 fn masters_and_versions(cluster: &Cluster) {
-    let list = |words: &[&str]| {
-        let words = [words, &["--output", "json"]].concat();
-        cluster.run(&words).ended(0).lines()
+    let list = |args: &[&str]| {
+        let args = [args, &["--output", "json"]].concat();
+        cluster.run(&args).ended(0).lines()
     };
     let masters = list(&["master", "list"]);
     let leaders = masters.iter().filter(|master| master["role"] == "leader");
@@ -57,8 +57,8 @@ fn masters_and_versions(cluster: &Cluster) {
             "{master}"
         );
     }
-    // What was sent is accepted and in force on every node, sooner or later.
-    wait_until("every node acts by what it was sent", || {
+    // Every node eventually acknowledges and applies the config that it was sent.
+    wait_until("every node has applied the config it was sent", || {
         let versions = list(&["config", "versions"]);
         versions.len() == 4
             && versions.iter().all(|line| {
@@ -67,34 +67,34 @@ fn masters_and_versions(cluster: &Cluster) {
                     && line["sent_version"] == line["effective_version"]
             })
     });
-    // The leader has the same on its metrics page.
+    // The leader exports the same versions as metrics.
     let masters = &cluster.ready().masters;
-    let pages = masters.iter().map(|m| page_at(&m.http, "/metrics"));
-    let is_told = |page: &String| {
-        let versions = page.lines().filter(|line| {
+    let responses = masters.iter().map(|m| http_get(&m.http, "/metrics"));
+    let has_versions = |response: &String| {
+        let versions = response.lines().filter(|line| {
             line.starts_with("catena_master_node_config_version{") && !line.ends_with(" 0")
         });
-        versions.count() == 3 * 4 && page.contains("node=\"4\",kind=\"effective\"")
+        versions.count() == 3 * 4 && response.contains("node=\"4\",kind=\"effective\"")
     };
-    assert_eq!(pages.filter(is_told).count(), 1);
-    // A master's address is as good as a node's.
+    assert_eq!(responses.filter(has_versions).count(), 1);
+    // A master's address also works as an endpoint.
     let addr = cluster.ready().masters[1].addr.clone();
-    let words = ["status", "--output", "json", "--endpoints", &addr];
-    let status = cluster.run(&words).ended(0).json();
+    let args = ["status", "--output", "json", "--endpoints", &addr];
+    let status = cluster.run(&args).ended(0).json();
     assert_eq!(
         status["nodes"].as_array().map(Vec::len),
         Some(4),
         "{status}"
     );
-    let words = ["put", "0key", "0", "--output", "json", "--endpoints", &addr];
-    assert_eq!(cluster.run(&words).ended(0).json()["key"], "0key");
-    for words in [
+    let args = ["put", "0key", "0", "--output", "json", "--endpoints", &addr];
+    assert_eq!(cluster.run(&args).ended(0).json()["key"], "0key");
+    for args in [
         &["status"][..],
         &["master", "list"],
         &["config", "versions"],
         &["events"],
     ] {
-        assert!(!cluster.run(words).ended(0).stdout.is_empty(), "{words:?}");
+        assert!(!cluster.run(args).ended(0).stdout.is_empty(), "{args:?}");
     }
 }
 
@@ -127,30 +127,30 @@ fn a_dry_run_changes_nothing(cluster: &Cluster) {
     );
 }
 
-fn the_loop_has_a_switch(cluster: &Cluster) {
+fn a_controller_pauses_and_resumes(cluster: &Cluster) {
     let line = cluster.json(&["controller", "pause", "membership"]);
     assert_eq!(line, json!({"controller": "membership", "paused": true}));
     assert_eq!(
-        cluster.status().expect("it answers")["paused_controllers"],
+        cluster.status().expect("the status request succeeds")["paused_controllers"],
         json!(["membership"])
     );
     cluster.json(&["controller", "resume", "membership"]);
     assert_eq!(
-        cluster.status().expect("it answers")["paused_controllers"],
+        cluster.status().expect("the status request succeeds")["paused_controllers"],
         json!([])
     );
 }
 
-fn members_come_and_go(cluster: &Cluster) {
+fn a_member_is_removed_and_added(cluster: &Cluster) {
     cluster.json(&["put", "0key", "1"]);
     let tail = *members(&chain_of(cluster, 1)).last().expect("a tail");
-    let word = tail.to_string();
-    let gone = cluster.json(&["chain", "remove-member", "1", &word]);
+    let arg = tail.to_string();
+    let gone = cluster.json(&["chain", "remove-member", "1", &arg]);
     assert_eq!(gone["in_force"], true, "{gone}");
     assert!(!members(&chain_of(cluster, 1)).contains(&tail));
     cluster.json(&["put", "0key", "2"]);
 
-    let back = cluster.json(&["chain", "add-member", "1", &word]);
+    let back = cluster.json(&["chain", "add-member", "1", &arg]);
     assert_eq!(back["in_force"], true, "{back}");
     let chain = chain_of(cluster, 1);
     let all = chain["members"].as_array().expect("members");
@@ -162,12 +162,12 @@ fn members_come_and_go(cluster: &Cluster) {
     assert_eq!(cluster.json(&["get", "0key"])["value"], "2");
 }
 
-fn what_is_not_there_or_not_allowed(cluster: &Cluster) {
-    for words in [
+fn unknown_targets_and_wrong_epochs_are_refused(cluster: &Cluster) {
+    for args in [
         ["chain", "remove-member", "99", "1"],
         ["chain", "add-member", "1", "99"],
     ] {
-        cluster.run(&words).ended(3);
+        cluster.run(&args).ended(3);
     }
     let here = members(&chain_of(cluster, 1))[0].to_string();
     let moved = [
@@ -178,15 +178,15 @@ fn what_is_not_there_or_not_allowed(cluster: &Cluster) {
         "--expect-epoch",
         "999999",
     ];
-    let error = run_here(cluster, &moved).ended(1).error();
+    let error = run_json(cluster, &moved).ended(1).error();
     assert_eq!(error["code"], "refused", "{error}");
 }
 
-fn run_here(cluster: &Cluster, words: &[&str]) -> Finished {
-    cluster.run(&[words, &["--output", "json"]].concat())
+fn run_json(cluster: &Cluster, args: &[&str]) -> Finished {
+    cluster.run(&[args, &["--output", "json"]].concat())
 }
 
-fn settings_change_and_are_remembered(cluster: &Cluster) {
+fn settings_change_and_have_a_history(cluster: &Cluster) {
     let value = |name: &str| cluster.json(&["settings", "get", name])["value"].clone();
     assert_eq!(value("lease_ms"), 500);
     let would = cluster.json(&["settings", "set", "lease_ms", "600ms", "--dry-run"]);
@@ -195,7 +195,7 @@ fn settings_change_and_are_remembered(cluster: &Cluster) {
         json!([{"name": "lease_ms", "from": 500, "to": 600}])
     );
     assert_eq!(value("lease_ms"), 500, "a dry run changes nothing");
-    let words = [
+    let args = [
         "settings",
         "set",
         "lease_ms=600",
@@ -204,36 +204,36 @@ fn settings_change_and_are_remembered(cluster: &Cluster) {
         "a slow network",
         "--at-once",
     ];
-    assert_eq!(cluster.json(&words)["version"], 2);
+    assert_eq!(cluster.json(&args)["version"], 2);
     assert_eq!(value("lease_ms"), 600);
 
-    // The refusal names the bound, and nothing of the change is taken.
+    // The error names the allowed range, and no part of the change is applied.
     let wrong = ["settings", "set", "lease_ms=700", "lease_round_ms=351"];
-    let error = run_here(cluster, &wrong).ended(1).error();
+    let error = run_json(cluster, &wrong).ended(1).error();
     let message = error["message"].as_str().expect("a message");
     assert!(
         message.contains("lease_round_ms = 351 is outside 1..=350"),
         "{message}"
     );
     assert_eq!(value("lease_ms"), 600);
-    run_here(cluster, &["settings", "get", "leese_ms"]).ended(3);
-    run_here(cluster, &["settings", "set", "leese_ms=1"]).ended(3);
+    run_json(cluster, &["settings", "get", "leese_ms"]).ended(3);
+    run_json(cluster, &["settings", "set", "leese_ms=1"]).ended(3);
 
-    let history = run_here(cluster, &["settings", "history"]).ended(0).lines();
+    let history = run_json(cluster, &["settings", "history"]).ended(0).lines();
     let versions: Vec<_> = history.iter().map(|line| &line["version"]).collect();
     assert_eq!(versions, [2, 1], "{history:?}");
     assert_eq!(history[0]["cause"], "a slow network");
-    // It reaches every node, and is what counts when no master is there to be asked.
+    // The change reaches every node, which can then report it without a master.
     wait_until("every node has the settings", || {
-        let versions = run_here(cluster, &["config", "versions"]).ended(0).lines();
+        let versions = run_json(cluster, &["config", "versions"]).ended(0).lines();
         versions
             .iter()
             .all(|line| line["sent_version"] == line["acked_version"])
     });
 }
 
-fn events_tell_the_story(cluster: &Cluster) {
-    let events = run_here(cluster, &["events"]).ended(0).lines();
+fn events_record_the_changes(cluster: &Cluster) {
+    let events = run_json(cluster, &["events"]).ended(0).lines();
     for event in &events {
         for field in ["at", "controller", "cause", "action", "subject"] {
             assert!(event[field].is_string(), "{event}");
@@ -243,7 +243,7 @@ fn events_tell_the_story(cluster: &Cluster) {
     let operator =
         |event: &&Value| event["controller"] == "operator" && event["action"] == "remove-member";
     assert!(events.iter().any(|event| operator(&event)), "{events:#?}");
-    let last = run_here(cluster, &["events", "--limit", "2"])
+    let last = run_json(cluster, &["events", "--limit", "2"])
         .ended(0)
         .lines();
     assert_eq!(last.len(), 2, "{last:?}");
@@ -251,7 +251,7 @@ fn events_tell_the_story(cluster: &Cluster) {
 }
 
 fn every_master_dead(cluster: &Cluster) {
-    let before = cluster.status().expect("it answers");
+    let before = cluster.status().expect("the status request succeeds");
     for master in &cluster.ready().masters {
         signal(master.pid, Signal::KILL);
     }
@@ -262,7 +262,7 @@ fn every_master_dead(cluster: &Cluster) {
             .iter()
             .all(|master| !is_alive(master.pid))
     });
-    let status = cluster.status().expect("the nodes answer");
+    let status = cluster.status().expect("the nodes respond");
     assert_eq!(status["control_plane"], "unreachable", "{status}");
     let masters = status["masters"].as_array().expect("masters");
     assert!(
@@ -279,11 +279,11 @@ fn every_master_dead(cluster: &Cluster) {
     cluster.json(&["put", "0key", "3"]);
     assert_eq!(cluster.json(&["get", "0key"])["value"], "3");
     let lease = cluster.json(&["settings", "get", "lease_ms"]);
-    assert_eq!(lease["value"], 600, "as the nodes have it");
-    let words = ["chain", "remove-member", "1", "1", "--timeout", "1s"];
-    let error = run_here(cluster, &words).ended(5).error();
+    assert_eq!(lease["value"], 600, "the value must come from the nodes");
+    let args = ["chain", "remove-member", "1", "1", "--timeout", "1s"];
+    let error = run_json(cluster, &args).ended(5).error();
     assert_eq!(error["retryable"], true, "{error}");
-    run_here(cluster, &["events", "--timeout", "1s"]).ended(5);
+    run_json(cluster, &["events", "--timeout", "1s"]).ended(5);
 
     let mut again: Vec<_> = cluster
         .ready()
@@ -297,16 +297,20 @@ fn every_master_dead(cluster: &Cluster) {
                 .stdout(std::process::Stdio::null())
                 .stderr(std::process::Stdio::null())
                 .spawn()
-                .expect("its command starts it")
+                .expect("the master restarts")
         })
         .collect();
     wait_control_plane(cluster, "healthy");
-    let after = cluster.status().expect("it answers");
+    let after = cluster.status().expect("the status request succeeds");
     let epochs = |status: &Value| -> Vec<Value> {
         let chains = status["chains"].as_array().expect("chains");
         chains.iter().map(|chain| chain["epoch"].clone()).collect()
     };
-    assert_eq!(epochs(&after), epochs(&before), "nothing jumps");
+    assert_eq!(
+        epochs(&after),
+        epochs(&before),
+        "restarted masters must not change any epoch"
+    );
     for child in &mut again {
         let _ = child.kill();
         let _ = child.wait();

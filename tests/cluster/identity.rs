@@ -1,15 +1,15 @@
-//! What does not belong: a second process on a folder, another cluster's node on
-//! a folder or at an address, a folder that was emptied. Each is refused with its
-//! words and status, and no data is touched.
+//! Identity checks: a second process on a data directory, another cluster's node on a directory or
+//! at an address, and a wiped directory. Each is refused with a specific error, and no data
+//! changes.
 
 use crate::harness::contents::Contents;
 use crate::harness::{Cluster, finish, wait_until};
 
-/// Keys in the tests' data.
+/// The number of test keys.
 const KEYS: usize = 100;
 
 #[test]
-fn a_second_process_on_a_folder_ends_with_status_5_and_the_first_serves_on() {
+fn a_second_process_on_a_directory_exits_with_status_5_and_the_first_keeps_serving() {
     let cluster = Cluster::start(&["--engine", "memory"]);
     let second = finish(&mut cluster.restart_command(2), b"").ended(5);
     assert!(
@@ -23,7 +23,7 @@ fn a_second_process_on_a_folder_ends_with_status_5_and_the_first_serves_on() {
 }
 
 #[test]
-fn a_folder_of_another_cluster_or_node_is_refused_with_status_3_and_stays_as_it_was() {
+fn a_directory_of_another_cluster_or_node_is_refused_with_status_3_and_unchanged() {
     let mut cluster = Cluster::start(&[]);
     let contents = Contents::write(&cluster, "mine/", KEYS);
     cluster.kill(2);
@@ -48,19 +48,19 @@ fn a_node_of_another_cluster_that_connects_is_refused_and_both_keep_their_data()
         Contents::write(&ours, "same/", KEYS),
         Contents::write(&theirs, "same/", 2 * KEYS),
     );
-    // Our node 2 takes the place of their node 2, whose fellows go on calling it there.
+    // Our node 2 takes the address of their node 2, whose peers keep connecting to it.
     ours.kill(2);
     theirs.kill(2);
-    let place = theirs.node(2).addr.clone();
-    ours.restart_changed(2, &[("--listen", &place), ("--advertise", &place)]);
+    let addr = theirs.node(2).addr.clone();
+    ours.restart_changed(2, &[("--listen", &addr), ("--advertise", &addr)]);
     ours.wait_logged(2, "peer stream refused");
     ours.wait_logged(
         2,
         &format!("the request is for {}", theirs.ready().cluster_id),
     );
-    wait_until("a fellow of theirs is told so", || {
-        let told = format!("this is cluster {}", ours.ready().cluster_id);
-        [1, 3].iter().any(|id| theirs.log(*id).contains(&told))
+    wait_until("one of their nodes logs the refusal", || {
+        let message = format!("this is cluster {}", ours.ready().cluster_id);
+        [1, 3].iter().any(|id| theirs.log(*id).contains(&message))
     });
     ours.kill(2);
     for cluster in [&mut ours, &mut theirs] {
@@ -72,20 +72,25 @@ fn a_node_of_another_cluster_that_connects_is_refused_and_both_keep_their_data()
 }
 
 #[test]
-fn an_emptied_folder_is_another_disk_which_never_serves_and_says_why() {
+fn a_wiped_directory_counts_as_a_new_disk_and_never_serves() {
     let mut cluster = Cluster::start(&[]);
     let contents = Contents::write(&cluster, "kept/", KEYS);
-    // The tail: if it served, every key would be gone.
+    // Wipe the tail: if it served reads, every key would appear to be missing.
     let tail = cluster.with_role(1, "tail");
-    let disk = cluster.node_status(tail).expect("it answers").disk_id;
+    let disk = cluster
+        .node_status(tail)
+        .expect("the status request succeeds")
+        .disk_id;
     cluster.kill(tail);
     let dir = cluster.node(tail).dir.clone();
     let aside = dir.with_extension("aside");
-    std::fs::rename(&dir, &aside).expect("the folder is moved away");
+    std::fs::rename(&dir, &aside).expect("the directory is moved away");
     cluster.restart(tail);
-    cluster.wait_why("add the node to the chain again");
+    cluster.wait_chain_reason("add the node to the chain again");
 
-    let status = cluster.node_status(tail).expect("it answers");
+    let status = cluster
+        .node_status(tail)
+        .expect("the status request succeeds");
     assert_ne!(status.disk_id, disk);
     assert!(
         status
@@ -94,8 +99,12 @@ fn an_emptied_folder_is_another_disk_which_never_serves_and_says_why() {
             .all(|replica| !replica.serving_reads && !replica.in_sync),
         "{status:?}"
     );
-    assert!(cluster.page(tail, "/readyz").starts_with("HTTP/1.1 503"));
-    assert!(cluster.page(tail, "/livez").starts_with("HTTP/1.1 200"));
+    assert!(
+        cluster
+            .http_get(tail, "/readyz")
+            .starts_with("HTTP/1.1 503")
+    );
+    assert!(cluster.http_get(tail, "/livez").starts_with("HTTP/1.1 200"));
     for from in [cluster.node(tail).addr.clone(), cluster.endpoints()] {
         let read = cluster.run(&[
             "get",
@@ -110,10 +119,10 @@ fn an_emptied_folder_is_another_disk_which_never_serves_and_says_why() {
         assert!([5, 6].contains(&write.status), "{write:?}");
     }
 
-    // The right disk comes back, and with it everything.
+    // With the original directory back, all data is served again.
     cluster.kill(tail);
-    std::fs::remove_dir_all(&dir).expect("the new folder is removed");
-    std::fs::rename(&aside, &dir).expect("the folder is moved back");
+    std::fs::remove_dir_all(&dir).expect("the new directory is removed");
+    std::fs::rename(&aside, &dir).expect("the directory is moved back");
     cluster.restart(tail);
     cluster.wait_healthy();
     contents.check(&cluster);

@@ -1,5 +1,5 @@
-//! Bytes that nobody sane sends, at both ports of every node: an error at most,
-//! and the cluster serves on.
+//! Malformed input on both ports of every node causes at most an error, and the cluster keeps
+//! serving.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -20,17 +20,17 @@ const HEADERS: u8 = 1;
 const SETTINGS: u8 = 4;
 const END_STREAM: u8 = 1;
 const END_HEADERS: u8 = 4;
-/// Connections that say nothing more, held open while others are served.
+/// Stalled connections to hold open per node while other clients are served.
 const HALF_OPEN: usize = 200;
-/// How long an answer to rubbish is looked at; none has to come.
-const LOOK_FOR: Duration = Duration::from_millis(200);
-/// Bytes of an answer that are looked at.
-const LOOK_AT_BYTES: usize = 64 << 10;
+/// The time to wait for a response to malformed input; none is required.
+const RESPONSE_TIMEOUT: Duration = Duration::from_millis(200);
+/// The maximum bytes of a response to read.
+const RESPONSE_BYTES_MAX: usize = 64 << 10;
 
-/// How a fellow begins on plain TCP.
+/// The first bytes of a peer link on plain TCP.
 const LINK_GREETING: &[u8] = b"catena.v1.Chain/Link\r\n\r\n";
 
-/// Every method that takes a message from outside.
+/// The gRPC methods that receive malformed messages.
 const METHODS: &[&str] = &[
     "/catena.v1.Kv/Get",
     "/catena.v1.Kv/Put",
@@ -46,11 +46,11 @@ const METHODS: &[&str] = &[
     "/catena.v1.Nothing/Such",
 ];
 
-/// Repeatable rubbish (xorshift).
+/// Deterministic garbage bytes (xorshift).
 #[derive(Debug)]
-struct Rubbish(u64);
+struct Garbage(u64);
 
-impl Rubbish {
+impl Garbage {
     fn next(&mut self) -> u64 {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
@@ -63,7 +63,7 @@ impl Rubbish {
     }
 }
 
-/// An HTTP/2 frame that says it has `length` bytes.
+/// Builds an HTTP/2 frame whose header claims `length` bytes.
 fn frame_of(length: usize, kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     let length = u32::try_from(length).expect("a length").to_be_bytes();
     let mut out = length[1..].to_vec();
@@ -77,7 +77,7 @@ fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     frame_of(payload.len(), kind, flags, stream, payload)
 }
 
-/// The headers of a gRPC call, as HPACK literals without indexing.
+/// Builds the headers of a gRPC call, as HPACK literals without indexing.
 fn call_headers(path: &str) -> Vec<u8> {
     let fields = [
         (":method", "POST"),
@@ -98,7 +98,7 @@ fn call_headers(path: &str) -> Vec<u8> {
     out
 }
 
-/// A whole gRPC call whose body is `body`, in frames as large as HTTP/2 allows without asking.
+/// Builds a complete gRPC call with `body`, in frames of HTTP/2's default maximum size.
 fn call(path: &str, body: &[u8]) -> Vec<u8> {
     let mut out = [PREFACE, &frame(SETTINGS, 0, 0, b"")].concat();
     out.extend(frame(HEADERS, END_HEADERS, 1, &call_headers(path)));
@@ -109,7 +109,7 @@ fn call(path: &str, body: &[u8]) -> Vec<u8> {
     out
 }
 
-/// A gRPC message that says it has `length` bytes.
+/// Builds a gRPC message whose prefix claims `length` bytes.
 fn message(compressed: u8, length: u32, payload: &[u8]) -> Vec<u8> {
     let mut out = vec![compressed];
     out.extend(length.to_be_bytes());
@@ -117,22 +117,26 @@ fn message(compressed: u8, length: u32, payload: &[u8]) -> Vec<u8> {
     out
 }
 
-/// Sends, and gives what comes back in a moment. A node that closes early is in its right.
+/// Sends `bytes` and returns whatever arrives before the timeout. The node may close early.
 fn send(addr: &str, bytes: &[u8]) -> Vec<u8> {
     let mut stream = TcpStream::connect(addr).expect("the node accepts");
-    stream.set_read_timeout(Some(LOOK_FOR)).expect("a time-out");
     stream
-        .set_write_timeout(Some(LOOK_FOR))
-        .expect("a time-out");
-    let mut answer = Vec::new();
+        .set_read_timeout(Some(RESPONSE_TIMEOUT))
+        .expect("a timeout");
+    stream
+        .set_write_timeout(Some(RESPONSE_TIMEOUT))
+        .expect("a timeout");
+    let mut response = Vec::new();
     if stream.write_all(bytes).is_ok() {
-        let _ = stream.take(LOOK_AT_BYTES as u64).read_to_end(&mut answer);
+        let _ = stream
+            .take(RESPONSE_BYTES_MAX as u64)
+            .read_to_end(&mut response);
     }
-    answer
+    response
 }
 
-/// What is said to the gRPC port.
-fn hostile_calls(rubbish: &mut Rubbish) -> Vec<Vec<u8>> {
+/// Returns the malformed inputs for the gRPC port.
+fn malformed_calls(garbage: &mut Garbage) -> Vec<Vec<u8>> {
     let hello = [PREFACE, &frame(SETTINGS, 0, 0, b"")].concat();
     let after_hello = |bytes: Vec<u8>| [hello.clone(), bytes].concat();
     let mut all = vec![
@@ -143,21 +147,21 @@ fn hostile_calls(rubbish: &mut Rubbish) -> Vec<Vec<u8>> {
         LINK_GREETING[..10].to_vec(),
         [LINK_GREETING, &[0x7f; 99]].concat(),
         [LINK_GREETING, &[0xff; 99]].concat(),
-        [LINK_GREETING, &[0, 0, 0, 200], &rubbish.bytes(200)].concat(),
+        [LINK_GREETING, &[0, 0, 0, 200], &garbage.bytes(200)].concat(),
         // A TLS hello.
         b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03".to_vec(),
         after_hello(frame_of(100, HEADERS, END_HEADERS, 1, &[0; 10])),
         after_hello(frame_of((1 << 24) - 1, DATA, 0, 1, &[0; 99])),
-        after_hello(frame(HEADERS, END_HEADERS, 1, &rubbish.bytes(200))),
+        after_hello(frame(HEADERS, END_HEADERS, 1, &garbage.bytes(200))),
         after_hello(frame(HEADERS, END_HEADERS, 2, &call_headers(METHODS[0]))),
         after_hello(frame(9, END_HEADERS, 1, b"a continuation of nothing")),
         after_hello(frame(8, 0, 0, &[0; 4])),
         after_hello(frame(3, 0, 7, &[0; 4])),
         after_hello(frame(SETTINGS, 0, 0, &[0xff; 12])),
-        after_hello(frame(0xee, 0xff, 0x7fff_ffff, &rubbish.bytes(50))),
+        after_hello(frame(0xee, 0xff, 0x7fff_ffff, &garbage.bytes(50))),
     ];
     for path in METHODS {
-        let random = rubbish.bytes(300);
+        let random = garbage.bytes(300);
         all.push(call(path, &[]));
         all.push(call(path, &[0, 0]));
         all.push(call(path, &message(0, 300, &random)));
@@ -173,15 +177,15 @@ fn hostile_calls(rubbish: &mut Rubbish) -> Vec<Vec<u8>> {
         all.push(call(path, &message(0, 64, &[0x0b; 64])));
     }
     for _ in 0..40 {
-        let count = 1 + usize::try_from(rubbish.next() % 2000).expect("small");
-        all.push(rubbish.bytes(count));
-        all.push(after_hello(rubbish.bytes(count)));
+        let count = 1 + usize::try_from(garbage.next() % 2000).expect("small");
+        all.push(garbage.bytes(count));
+        all.push(after_hello(garbage.bytes(count)));
     }
     all
 }
 
-/// What is said to the HTTP port.
-fn hostile_requests(rubbish: &mut Rubbish) -> Vec<Vec<u8>> {
+/// Returns the malformed inputs for the HTTP port.
+fn malformed_requests(garbage: &mut Garbage) -> Vec<Vec<u8>> {
     let mut all = vec![
         b"GET".to_vec(),
         b"GET /metrics HTTP/9.9\r\n\r\n".to_vec(),
@@ -192,27 +196,35 @@ fn hostile_requests(rubbish: &mut Rubbish) -> Vec<Vec<u8>> {
         b"GET /../../etc/passwd HTTP/1.1\r\nHost: x\r\n\r\n".to_vec(),
         PREFACE.to_vec(),
     ];
-    all.extend((0..20).map(|_| rubbish.bytes(500)));
+    all.extend((0..20).map(|_| garbage.bytes(500)));
     all
 }
 
-/// Every node runs as before, said nothing of a panic, and serves.
+/// Asserts that every node is still running, has logged no panic, and serves the same data.
 #[track_caller]
-fn unharmed(cluster: &Cluster, contents: &Contents) {
+fn assert_serving(cluster: &Cluster, contents: &Contents) {
     for node in &cluster.ready().nodes {
         assert!(
             is_alive(node.pid),
             "node {} died\n{}",
             node.id,
-            cluster.evidence()
+            cluster.diagnostics()
         );
         assert!(
             !cluster.log(node.id).contains("panicked"),
             "{}",
             cluster.log(node.id)
         );
-        assert!(cluster.page(node.id, "/livez").starts_with("HTTP/1.1 200"));
-        assert!(cluster.page(node.id, "/readyz").starts_with("HTTP/1.1 200"));
+        assert!(
+            cluster
+                .http_get(node.id, "/livez")
+                .starts_with("HTTP/1.1 200")
+        );
+        assert!(
+            cluster
+                .http_get(node.id, "/readyz")
+                .starts_with("HTTP/1.1 200")
+        );
     }
     cluster.wait_healthy();
     contents.check(cluster);
@@ -220,11 +232,11 @@ fn unharmed(cluster: &Cluster, contents: &Contents) {
 }
 
 #[test]
-fn hostile_bytes_at_both_ports_are_an_error_at_most() {
+fn malformed_bytes_on_both_ports_cause_at_most_an_error() {
     const SEED: u64 = 0x0ca7_e4a5;
     let cluster = Cluster::start(&[]);
     let contents = Contents::write(&cluster, "h/", 100);
-    // What is written by hand here does reach the methods: this call makes sense, and is answered.
+    // Check that handwritten calls reach the methods: this valid one gets a response.
     let good = send(
         &cluster.node(1).addr,
         &call("/catena.v1.Admin/NodeStatus", &message(0, 0, b"")),
@@ -232,29 +244,29 @@ fn hostile_bytes_at_both_ports_are_an_error_at_most() {
     let version = env!("CARGO_PKG_VERSION").as_bytes();
     assert!(
         good.windows(version.len()).any(|part| part == version),
-        "no answer to a good call: {good:?}"
+        "no response to a valid call: {good:?}"
     );
     std::thread::scope(|scope| {
         for node in &cluster.ready().nodes {
             scope.spawn(move || {
-                let mut rubbish = Rubbish(SEED + node.id);
-                for bytes in hostile_calls(&mut rubbish) {
+                let mut garbage = Garbage(SEED + node.id);
+                for bytes in malformed_calls(&mut garbage) {
                     send(&node.addr, &bytes);
                 }
-                for bytes in hostile_requests(&mut rubbish) {
+                for bytes in malformed_requests(&mut garbage) {
                     send(&node.http, &bytes);
                 }
             });
         }
     });
-    unharmed(&cluster, &contents);
+    assert_serving(&cluster, &contents);
 }
 
-/// Sends the bytes of a request as they are.
+/// A codec that sends the bytes of a request unchanged.
 #[derive(Debug, Default)]
-struct AsTheyAre;
+struct RawCodec;
 
-impl Encoder for AsTheyAre {
+impl Encoder for RawCodec {
     type Item = Vec<u8>;
     type Error = tonic::Status;
 
@@ -264,7 +276,7 @@ impl Encoder for AsTheyAre {
     }
 }
 
-impl Codec for AsTheyAre {
+impl Codec for RawCodec {
     type Encode = Vec<u8>;
     type Decode = wire::WriteResponse;
     type Encoder = Self;
@@ -280,43 +292,45 @@ impl Codec for AsTheyAre {
 }
 
 #[test]
-fn a_request_of_empty_parts_takes_no_more_memory_than_it_has_bytes() {
+fn a_batch_of_empty_changes_is_refused_with_bounded_memory() {
     const CHANGES: u8 = 2 << 3 | 2;
     const BATCH: u8 = 3 << 3 | 2;
     let cluster = Cluster::start(&[]);
     let contents = Contents::write(&cluster, "h/", 100);
     let node = cluster.node(1);
     let before = memory_kib(node.pid, "VmHWM");
-    // As long as the longest request may be, and two bytes a change; and the same behind a group that means nothing.
+    // A request of the maximum size with two bytes per change, and the same after an unknown
+    // protobuf group.
     let mut request = vec![BATCH];
     let changes = [CHANGES, 0].repeat(limits::BATCH_BYTES_MAX / 2);
     prost::encoding::encode_varint(changes.len() as u64, &mut request);
     request.extend(changes);
-    let behind_a_group = [&[15 << 3 | 3, 15 << 3 | 4], &request[..]].concat();
+    let after_a_group = [&[15 << 3 | 3, 15 << 3 | 4], &request[..]].concat();
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-    for request in [request, behind_a_group] {
-        let answer = runtime.block_on(async {
+    for request in [request, after_a_group] {
+        let response = runtime.block_on(async {
             let endpoint = tonic::transport::Endpoint::from_shared(format!("http://{}", node.addr));
             let channel = endpoint.expect("an address").connect().await;
-            let mut client = tonic::client::Grpc::new(channel.expect("it listens"));
-            client.ready().await.expect("it is ready");
+            let mut client =
+                tonic::client::Grpc::new(channel.expect("the port accepts connections"));
+            client.ready().await.expect("the channel is ready");
             let path = PathAndQuery::from_static("/catena.v1.Kv/Batch");
             client
-                .unary(tonic::Request::new(request), path, AsTheyAre)
+                .unary(tonic::Request::new(request), path, RawCodec)
                 .await
         });
-        let refused = answer.expect_err("nobody wants so many changes");
+        let refused = response.expect_err("the batch has too many changes");
         assert_eq!(refused.code(), tonic::Code::InvalidArgument, "{refused}");
         assert!(refused.message().contains("parts"), "{refused}");
     }
     let taken = memory_kib(node.pid, "VmHWM") - before;
     let enough = 8 * (limits::BATCH_BYTES_MAX as u64 >> 10);
-    assert!(taken < enough, "it took {taken} KiB");
-    unharmed(&cluster, &contents);
+    assert!(taken < enough, "peak memory grew by {taken} KiB");
+    assert_serving(&cluster, &contents);
 }
 
 #[test]
-fn connections_that_say_nothing_more_keep_nobody_from_being_served() {
+fn stalled_connections_do_not_block_other_clients() {
     let cluster = Cluster::start(&[]);
     let contents = Contents::write(&cluster, "h/", 100);
     let half = call(METHODS[1], &message(0, 300, b"only a part of it"));
@@ -331,11 +345,13 @@ fn connections_that_say_nothing_more_keep_nobody_from_being_served() {
                 &node.addr
             };
             let mut stream = TcpStream::connect(addr).expect("the node accepts");
-            stream.write_all(bytes).expect("it listens");
+            stream
+                .write_all(bytes)
+                .expect("the port accepts connections");
             held.push(stream);
         }
     }
-    unharmed(&cluster, &contents);
+    assert_serving(&cluster, &contents);
     drop(held);
-    unharmed(&cluster, &contents);
+    assert_serving(&cluster, &contents);
 }

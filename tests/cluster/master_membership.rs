@@ -1,19 +1,19 @@
-//! The masters themselves are changed while the cluster runs: added, removed, replaced one by one, and told from
-//! those that forgot their votes.
+//! Membership changes of the masters in a running cluster: adding, removing and replacing masters,
+//! and refusing one that has lost its votes.
 
 use crate::harness::load::Load;
 use crate::harness::{self, Cluster};
 
-/// Acknowledgements of every writer before and after each step.
-const SOME: u64 = 30;
+/// Acknowledged writes to wait for, per writer, before and after each step.
+const PROGRESS_WRITES: u64 = 30;
 
 #[test]
-fn a_whole_new_set_of_masters_takes_over_under_load_and_nodes_find_it() {
+fn all_masters_are_replaced_under_load_and_nodes_find_the_new_ones() {
     let mut cluster = Cluster::start_with_masters(&[]);
     cluster.wait_healthy();
     let load = Load::start(&cluster.ready().endpoints);
-    load.wait_progress(SOME);
-    // The first one is dead when it is replaced, the others leave in order.
+    load.wait_progress(PROGRESS_WRITES);
+    // The first master is dead when it is replaced; the others are removed while they run.
     cluster.kill_master(1);
     for (old, new) in [(1, 4), (2, 5), (3, 6)] {
         cluster.join_master(new);
@@ -22,10 +22,10 @@ fn a_whole_new_set_of_masters_takes_over_under_load_and_nodes_find_it() {
         if planned.status == 0 {
             assert!(
                 !cluster.master_ids().contains(&new),
-                "a dry run adds nobody"
+                "a dry run must not add the master"
             );
         }
-        // The process may still be on its way.
+        // The process may still be starting.
         harness::wait_until("the new master is added", || {
             cluster.run(&["master", "add", &id, &addr]).status == 0
         });
@@ -36,12 +36,12 @@ fn a_whole_new_set_of_masters_takes_over_under_load_and_nodes_find_it() {
         if old != 1 {
             cluster.kill_master(old);
         }
-        load.wait_progress(SOME);
+        load.wait_progress(PROGRESS_WRITES);
     }
     cluster.wait_control_plane();
     assert_eq!(cluster.master_ids(), [4, 5, 6]);
 
-    // A node whose command line names only masters that are gone comes back under the new ones.
+    // A node whose command line names only removed masters still finds the new ones.
     let id = cluster.with_role(1, "middle");
     cluster.kill(id);
     cluster.restart(id);
@@ -51,7 +51,7 @@ fn a_whole_new_set_of_masters_takes_over_under_load_and_nodes_find_it() {
         .run(&["chain", "remove-member", "1", &node, "--yes"])
         .ended(0);
     cluster.run(&["chain", "add-member", "1", &node]).ended(0);
-    load.wait_progress(SOME);
+    load.wait_progress(PROGRESS_WRITES);
 
     let leader = cluster.leader();
     let next = if leader == 4 { 5 } else { 4 };
@@ -59,40 +59,43 @@ fn a_whole_new_set_of_masters_takes_over_under_load_and_nodes_find_it() {
         .run(&["master", "transfer", &next.to_string()])
         .ended(0);
     assert_eq!(cluster.leader(), next);
-    load.wait_progress(SOME);
+    load.wait_progress(PROGRESS_WRITES);
     assert!(load.finish() > 0);
 }
 
 #[test]
-fn a_master_with_an_emptied_folder_never_votes_again_until_it_is_added_anew() {
+fn a_master_with_a_wiped_directory_cannot_vote_until_it_is_added_again() {
     let mut cluster = Cluster::start_with_masters(&[]);
     cluster.wait_healthy();
-    // The first of the list: it is the one that would begin a new cluster.
+    // Master 1 is first in the list, so it is the one that would bootstrap a new cluster.
     cluster.kill_master(1);
-    cluster.empty_master(1);
-    for (word, status) in [(None, 2), (Some("--join"), 3), (Some("--bootstrap"), 3)] {
-        let words: Vec<&str> = word.into_iter().collect();
-        cluster.restart_master_with(1, &words);
-        assert_eq!(cluster.wait_master_ended(1), Some(status), "{words:?}");
+    cluster.wipe_master(1);
+    for (arg, status) in [(None, 2), (Some("--join"), 3), (Some("--bootstrap"), 3)] {
+        let args: Vec<&str> = arg.into_iter().collect();
+        cluster.restart_master_with(1, &args);
+        assert_eq!(cluster.wait_master_exit(1), Some(status), "{args:?}");
     }
     let log = std::fs::read_to_string(cluster.master(1).dir.with_extension("log"));
-    let log = log.expect("its words");
-    assert!(log.contains("catena master remove 1"), "the mend: {log}");
+    let log = log.expect("the master's log");
+    assert!(
+        log.contains("catena master remove 1"),
+        "the log must name the fix: {log}"
+    );
     cluster.run(&["put", "k", "v"]).ended(0);
 
-    // With it gone, one more may not be removed: the one that is left would be no majority.
+    // With master 1 lost and master 2 down, no majority is left to remove another master.
     cluster.kill_master(2);
     let refused = cluster.run(&["master", "remove", "3", "--yes", "--timeout", "3s"]);
     assert!(matches!(refused.status, 1 | 5), "{refused:?}");
     cluster.restart_master(2);
-    harness::wait_until("a majority is back, and lets the lost one go", || {
+    harness::wait_until("the restored majority removes the lost master", || {
         let removed = cluster.run(&["master", "remove", "1", "--yes"]);
-        // An earlier attempt may have timed out and been committed all the same.
+        // An earlier attempt may have been committed although it timed out.
         removed.status == 0 || cluster.master_ids() == [2, 3]
     });
     cluster.restart_master_with(1, &["--join"]);
     let addr = cluster.master(1).addr.clone();
-    harness::wait_until("it is added anew", || {
+    harness::wait_until("master 1 is added again", || {
         cluster.run(&["master", "add", "1", &addr]).status == 0
     });
     cluster.wait_control_plane();

@@ -1,18 +1,19 @@
-//! The release before this one, for tests in which both work side by side.
+//! Finds or builds the previous release, for mixed-version tests.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Mutex;
 
-/// The commit of catena 0.2, which it is built from.
+/// The commit of catena 0.2.
 const COMMIT: &str = "716050a40443faaa4f176a38f0b2b21910603f66";
-/// Its binary, if there is one already.
+/// The environment variable that names an existing binary of the release.
 const VARIABLE: &str = "CATENA_RELEASE_BEFORE";
-/// The name by which `CATENA_REQUIRE` asks for it.
+/// The release's name in `CATENA_REQUIRE`.
 const NAME: &str = "release-before";
 
-/// Its binary: the one that `CATENA_RELEASE_BEFORE` names, or the one that was built earlier; built now if
-/// `CATENA_REQUIRE` asks for it by name, which takes as long as a whole build. `None`: say so and skip the test.
+/// Returns the binary named by `CATENA_RELEASE_BEFORE`, or one built earlier. Otherwise builds it
+/// if `CATENA_REQUIRE` lists it by name, which takes a full build. Returns `None`, after printing a
+/// notice, if the test should be skipped.
 #[track_caller]
 pub(crate) fn binary() -> Option<PathBuf> {
     if let Some(named) = std::env::var_os(VARIABLE) {
@@ -24,16 +25,16 @@ pub(crate) fn binary() -> Option<PathBuf> {
         );
         return Some(named);
     }
-    // Several tests ask at once, and one of them builds it.
+    // Tests call this concurrently; only one of them builds.
     static BUILDING: Mutex<()> = Mutex::new(());
     let _building = BUILDING.lock();
     let here = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let folder = here.join("target/release-before").join(COMMIT);
-    let built = folder.join("target/debug/catena");
+    let dir = here.join("target/release-before").join(COMMIT);
+    let built = dir.join("target/debug/catena");
     if built.is_file() {
         return Some(built);
     }
-    // `all` does not mean it: CI has no time for a second build.
+    // `all` does not include the release, because a second build is too slow for every CI run.
     let required = std::env::var("CATENA_REQUIRE").unwrap_or_default();
     if !required.split(',').any(|word| word.trim() == NAME) {
         eprintln!(
@@ -41,27 +42,27 @@ pub(crate) fn binary() -> Option<PathBuf> {
         );
         return None;
     }
-    let source = folder.join("source");
-    let archive = folder.join("source.tar");
+    let source = dir.join("source");
+    let archive = dir.join("source.tar");
     std::fs::create_dir_all(&source).expect("a directory under target/");
     // A shallow clone lacks the commit; `git fetch --unshallow` gets it.
     let mut git = Command::new("git");
     git.current_dir(here).args(["archive", COMMIT, "--output"]);
-    must(git.arg(&archive));
+    run_checked(git.arg(&archive));
     let mut tar = Command::new("tar");
-    must(tar.current_dir(&source).arg("-xf").arg(&archive));
+    run_checked(tar.current_dir(&source).arg("-xf").arg(&archive));
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
-    must(
+    run_checked(
         Command::new(cargo)
             .current_dir(&source)
-            .env("CARGO_TARGET_DIR", folder.join("target"))
+            .env("CARGO_TARGET_DIR", dir.join("target"))
             .args(["build", "--quiet", "--locked", "--bin", "catena"]),
     );
     Some(built)
 }
 
 #[track_caller]
-fn must(command: &mut Command) {
+fn run_checked(command: &mut Command) {
     let status = command.status();
     assert!(
         status.as_ref().is_ok_and(std::process::ExitStatus::success),
