@@ -43,7 +43,7 @@ pub struct Batch {
 /// The result of [`Client::batch`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BatchResponse {
-    /// The branch that was taken.
+    /// The outcome: whether the conditions held, and which changes were applied.
     pub done: BatchOutcome,
     /// The rows requested with [`Batch::read`], in order, with `None` for a missing key.
     ///

@@ -53,7 +53,7 @@ pub(crate) struct Target<'a> {
 /// The next step of an operation after a failed attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Step {
-    /// Retry.
+    /// Retry the request unchanged.
     Again,
     /// Retry in a new session.
     NewSession,
@@ -72,8 +72,8 @@ impl Operation {
         }
     }
 
-    /// Returns the current time. The first attempt reuses the start time, because reading the clock
-    /// is a tenth of the cost of a read.
+    /// Returns the current time. The first attempt reuses the start time, because a clock call
+    /// would add a tenth to the cost of a `get`.
     pub(crate) fn now(&self) -> Instant {
         match self.attempts.count() {
             0 => self.began,
@@ -107,7 +107,7 @@ impl ClientContext {
         self.begin_within(kind, Instant::now(), self.topology.env().options.timeout)
     }
 
-    /// Starts an operation that shares the deadline of `of`.
+    /// Starts a sub-operation, such as opening a session, with the deadline of its parent `of`.
     pub(crate) fn begin_nested(&self, kind: Kind, of: &Operation) -> Operation {
         self.begin_within(kind, of.began, of.timeout)
     }

@@ -92,7 +92,7 @@ pub enum Cause {
     /// No member retains the changes from the watch's position.
     #[error("changes of shard {shard} up to seq {oldest} are no longer retained")]
     Compacted {
-        /// The shard.
+        /// The shard whose changes are no longer retained.
         shard: ShardId,
         /// The oldest position after which a watch can start.
         oldest: Seq,

@@ -350,7 +350,8 @@ impl ClientContext {
         })
     }
 
-    /// Sends one attempt of a write that is too large for the pipe.
+    /// Sends one attempt of a write as a unary call, because the write or the rows that it reads
+    /// may be too large for the pipe.
     async fn write_unary(
         &self,
         node: &Node,
@@ -444,7 +445,8 @@ fn parse_failure(error: catena_proto::conversion::ParseError) -> AttemptError {
     invalid_response(&error.to_string())
 }
 
-/// Returns the error for a stale read that missed `seen`. Nodes of catena 0.1 ignore that bound.
+/// Returns the error for a stale read whose response is older than the requested minimum position
+/// (`seen`). Nodes of catena 0.1 ignore that bound, so the client checks it.
 fn too_stale(applied: Seq) -> AttemptError {
     let why = format!("the node is at seq {applied}, behind what the client has already seen");
     AttemptError::Refused(Box::new(Refusal::new(Reason::TooStale, why)))
@@ -541,7 +543,8 @@ mod tests {
     use super::*;
     use crate::Client;
 
-    /// Each level of `await` copies the inner future, so rare paths must be boxed.
+    /// Maximum size of an operation's future, in bytes. Each level of `await` copies the inner
+    /// future, so rare paths must be boxed.
     const FUTURE_BYTES_MAX: usize = 1280;
 
     const fn size<A, F: Future>(_: &impl FnOnce(A) -> F) -> usize {

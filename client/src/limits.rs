@@ -9,19 +9,20 @@ pub(crate) const REQUEST_OVERHEAD_BYTES_MAX: usize = 128;
 /// Largest request that is sent on a pipe. A larger one would fill a frame alone, and uses a unary
 /// call.
 pub(crate) const PIPE_REQUEST_BYTES_MAX: usize = limits::PIPE_FRAME_BYTES_MAX / 2;
-/// Concurrent reads of one `get_many` call, a fraction of a connection's capacity.
+/// Maximum number of concurrent reads in one `get_many` call. It is a fraction of a connection's
+/// capacity.
 pub(crate) const CONCURRENT_READS_MAX: usize = 512;
-/// Requests sent to one member or connection before another may be chosen. Shorter turns would
-/// fragment frames.
+/// The length of a load-balancing turn: the number of consecutive requests sent to one member or
+/// connection before another may be chosen. Shorter turns would fragment frames.
 pub(crate) const TURN_REQUESTS: u32 = 128;
-/// The limit of a turn while its requests join an unsent frame. It lets a frame that started late
-/// in the turn fill up.
+/// Maximum number of requests in a load-balancing turn. A turn is extended up to this limit while
+/// an unsent frame still has room, so that the frame fills up.
 pub(crate) const TURN_REQUESTS_MAX: u32 = 384;
-/// Time for which reads stay with a member that keeps up, in milliseconds. A frame costs the member
-/// less while its CPU caches are warm.
+/// Time for which reads stay with one member unless another has a smaller backlog, in milliseconds.
+/// A frame costs the member less while its CPU caches are warm.
 pub(crate) const STAY_MS: u64 = 2;
-/// Granularity at which backlogs are compared, so that a few requests in flight, such as writes at
-/// the head, are ignored.
+/// Granularity, in requests, at which the load balancer compares the backlogs of members. A few
+/// requests in flight, such as writes at the head, are therefore ignored.
 pub(crate) const BACKLOG_STEP: usize = 32;
 /// Timeout of one read attempt, after which another member is tried. A frozen node may never
 /// respond.
@@ -48,8 +49,8 @@ pub(crate) const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 /// Time without a ping response after which a connection is closed. A busy machine can stall for a
 /// second.
 pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_millis(1500);
-/// The probe timeout of a compaction's connection. Closing it stops the compaction, so it outlasts
-/// the stalls of a busy disk.
+/// The keepalive ping timeout of a compaction's connection. Closing the connection stops the
+/// compaction, so the timeout must outlast the stalls of a busy disk.
 pub(crate) const COMPACTION_PROBE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time for which reads avoid a member that was not ready. One read then probes it.
 pub(crate) const AVOID_DURATION: Duration = Duration::from_millis(200);
@@ -62,7 +63,7 @@ pub(crate) const REFRESH_INTERVAL: Duration = Duration::from_millis(50);
 pub(crate) const REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum number of addresses used for discovery: the endpoints and the nodes that masters list.
 pub(crate) const SOURCES_MAX: usize = 64;
-/// Chains requested per page of routes.
+/// Number of chains requested per page of routes.
 pub(crate) const REFRESH_CHAINS: usize = 256;
 /// Maximum number of keys waiting for a route refresh. Further keys are dropped, and their requests
 /// ask again.

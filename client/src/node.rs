@@ -1,4 +1,5 @@
-//! The client's connections to one node: pipes, and separate channels for unary calls and watches.
+//! The client's connections to one node: pipes (streams that carry batched requests), and separate
+//! channels for unary calls and watches.
 
 #![allow(
     clippy::disallowed_methods,

@@ -8,14 +8,15 @@ use catena_proto::limits;
 /// The members of a chain that serve this client's reads.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ReadFrom {
-    /// Any member. Every member serves linearizable reads (CRAQ), so this spreads the load.
+    /// Reads go to any member. Every member serves linearizable reads (CRAQ), so this spreads the
+    /// load.
     ///
     /// The client sends runs of reads to one member to keep frames full. It prefers the member with
     /// the fewest outstanding requests, and temporarily avoids one that is not ready.
     #[default]
     Any,
-    /// The tail, which never has to wait for a commit. Other members are used when it is
-    /// unavailable.
+    /// Reads go to the tail, which never has to wait for a commit. Other members are used when the
+    /// tail is unavailable.
     Tail,
 }
 
@@ -81,7 +82,7 @@ impl Options {
         }
     }
 
-    /// Clamps every number to its valid range.
+    /// Clamps each numeric option to its valid range.
     pub(crate) fn bounded(mut self) -> Self {
         self.connections_per_node = self.connections_per_node.clamp(1, 64);
         self.in_flight_max = self.in_flight_max.clamp(1, 1 << 16);

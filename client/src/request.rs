@@ -43,11 +43,11 @@ pub struct ScanRange {
     pub end: Option<Bytes>,
     /// The maximum number of rows. `None` means no limit.
     pub limit: Option<u64>,
-    /// Descending key order.
+    /// True to scan in descending key order.
     pub reverse: bool,
     /// The consistency level of each page.
     pub consistency: Consistency,
-    /// True to return empty values.
+    /// True to return only keys, with empty values.
     pub keys_only: bool,
     /// True for a snapshot scan; see [`ScanRange::snapshot`].
     pub one_moment: bool,
@@ -94,7 +94,7 @@ impl ScanRange {
         Self::between(start, end)
     }
 
-    /// Descending key order.
+    /// Selects descending key order.
     #[must_use]
     pub fn reversed(mut self) -> Self {
         self.reverse = true;

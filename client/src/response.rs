@@ -18,7 +18,7 @@ pub struct Value {
     /// The remaining TTL, overstated by at most one second, or `None` if the key never expires.
     /// Zero means that the key is about to be removed.
     pub ttl: Option<Duration>,
-    /// The age of the result. `None` for a linearizable read.
+    /// The staleness of the replica that served the read. `None` for a linearizable read.
     pub freshness: Option<Freshness>,
 }
 
@@ -92,6 +92,6 @@ pub struct ScanRow {
     pub ttl: Option<Duration>,
     /// The shard that holds the key.
     pub shard: ShardId,
-    /// The age of the row's page when it was read. `None` for a linearizable scan.
+    /// The staleness of the replica that served the row's page. `None` for a linearizable scan.
     pub freshness: Option<Freshness>,
 }

@@ -112,7 +112,7 @@ pub struct WatchEvent {
     pub seq: Seq,
     /// The key.
     pub key: Bytes,
-    /// The change.
+    /// The kind of change, with the new value or the appended bytes.
     pub now: KeyChange,
     /// The value before the change, if [`WatchRange::with_previous`] was set. It is
     /// [`Previous::Lost`] for changes made before the watch reached its current node, such as after
@@ -337,7 +337,7 @@ struct ShardWatcher {
     range: KeyRange,
     previous: bool,
     to: mpsc::Sender<Message>,
-    /// Receives the start position, once.
+    /// The channel on which the task reports its start position or error; `None` once it is used.
     started_tx: Option<oneshot::Sender<Result<WatchPosition, Error>>>,
 }
 

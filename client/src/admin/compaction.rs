@@ -20,13 +20,13 @@ use crate::{Cause, Error};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct CompactionStatus {
-    /// Size of the state's files at the start.
+    /// The size of the node's storage engine files when the compaction started, in bytes.
     pub before_bytes: u64,
-    /// Size of the state's files now.
+    /// The current size of the node's storage engine files, in bytes.
     pub disk_bytes: u64,
-    /// Input that has been rewritten or dropped.
+    /// The bytes of the compaction's input that have been rewritten or dropped so far.
     pub done_bytes: u64,
-    /// All input; zero until it is known.
+    /// The total size of the compaction's input in bytes; zero until it is known.
     pub total_bytes: u64,
 }
 
@@ -113,11 +113,11 @@ impl Compaction {
     }
 }
 
-/// Maps a status to a cause; `disconnected` makes the one for a node that is not there.
+/// Maps a gRPC status to a cause. `disconnected` builds the cause for a transport failure.
 fn cause_of(addr: &str, status: &Status, disconnected: fn(String) -> Cause) -> Cause {
     let why = format!("{addr}: {}", status_message(status));
     match status.code() {
-        // Transport errors have a source, and codes that would pass for the node's own.
+        // Only transport errors have a source. Their codes can be mistaken for the node's own.
         _ if std::error::Error::source(status).is_some() => disconnected(why),
         Code::Unimplemented => Cause::Refused(format!(
             "{addr} does not support compaction on request, which needs a node of catena 0.3 or later"

@@ -114,7 +114,7 @@ impl Masters {
         .map(|(response, _)| response.into_inner())
     }
 
-    /// Explains what `target` (`chain/1`, `node/3` or `drain/3`) is waiting for, and what to do.
+    /// Explains what `thing` (`chain/1`, `node/3` or `drain/3`) is waiting for, and what to do.
     ///
     /// # Errors
     /// [`Cause::NoSuch`] if the target does not exist, and [`Cause::NoLeader`] if no leader

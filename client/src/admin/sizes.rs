@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::{ClusterView, replica_sizes_at};
 
-/// Time that one node may spend measuring its replicas.
+/// Maximum time that one node may spend measuring the size of its replicas.
 const MEASURE_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// The measured sizes of some shards. Returned by [`ClusterView::measure_shards`].

@@ -23,8 +23,8 @@ use crate::plan::retry::AttemptError;
 /// The bits of a request ID that hold the cell index. The rest hold the cell's use count.
 const CELL_BITS: u32 = 16;
 
-/// Beyond this many requests, a larger frame saves nothing and a stalled connection would delay
-/// them all.
+/// The number of requests at which a frame counts as full. A larger frame saves nothing, and a
+/// stalled connection would delay all of its requests.
 const FRAME_REQUESTS_TARGET: usize = 256;
 
 /// The state of the connection.
@@ -58,7 +58,7 @@ impl Ticket {
         CallId::new(((self.uses as u64) << CELL_BITS) | self.cell as u64)
     }
 
-    /// Returns the request's cell, unless it has been vacated since.
+    /// Returns the request's table entry, or `None` if the request has completed or was canceled.
     fn cell(self, cells: &mut [Cell]) -> Option<&mut Cell> {
         let cell = cells.get_mut(self.cell as usize);
         cell.filter(|cell| cell.uses == self.uses && !matches!(cell.state, State::Vacant))
@@ -94,8 +94,8 @@ enum State {
 #[derive(Debug)]
 pub(crate) struct InFlight {
     phase: Phase,
-    /// Counts broken connections, so that the sender of an old one cannot take requests meant for
-    /// the next.
+    /// The number of the current connection, incremented at each disconnect. It keeps the sender of
+    /// an old connection from taking requests meant for the next.
     connection: u64,
     cells: Vec<Cell>,
     vacant: Vec<u32>,

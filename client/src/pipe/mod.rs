@@ -30,7 +30,8 @@ use crate::plan::retry::AttemptError;
 #[derive(Debug)]
 pub(crate) struct Pipe {
     in_flight: Mutex<InFlight>,
-    /// A copy of the connection state that can be read without the lock.
+    /// True while the connection is broken. It mirrors the state in `in_flight`, and can be read
+    /// without the lock.
     down: AtomicBool,
     /// True if an unsent frame has capacity for more requests.
     batching: AtomicBool,

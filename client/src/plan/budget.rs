@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crate::limits;
 
-/// One token, in the thousandths that the bucket counts.
+/// The amount of one token. The bucket counts in thousandths of a token.
 const TOKEN: u64 = 1000;
 
 /// A token bucket that limits the rate of retries. It starts full.

@@ -14,7 +14,7 @@ use crate::{Cause, Error};
 #[doc(hidden)]
 pub use crate::compat::retry::*;
 
-/// The retry safety of an operation.
+/// The class of an operation, which determines whether it may be resent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// Safe to execute any number of times: a read, or opening a session.

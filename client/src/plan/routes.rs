@@ -26,12 +26,12 @@ pub enum Learned {
     Newer,
     /// The config is already known.
     Same,
-    /// A higher epoch is known.
+    /// The table has a higher epoch, so the config is ignored.
     Older,
     /// The same epoch is known with different content, and the offer is ignored. Nodes raise an
     /// alarm for this (rule C2).
     Conflict,
-    /// The table is full.
+    /// The shard is unknown and the table has reached its size limit, so the config is ignored.
     Full,
 }
 
@@ -126,7 +126,8 @@ impl RouteTable {
             })
     }
 
-    /// Returns the routes whose start key `passes`, in descending order.
+    /// Returns the routes whose start key satisfies the predicate `passes`, in descending key
+    /// order.
     fn starting_before(&self, passes: impl Fn(&[u8]) -> bool) -> impl Iterator<Item = &Route> {
         let end = self
             .by_start

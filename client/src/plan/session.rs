@@ -35,15 +35,16 @@ pub struct SessionPlan {
     base: RequestNo,
 }
 
-/// Bound on the random base of request numbers; they then take four bytes in a record.
+/// Upper bound on the random starting point of request numbers. It keeps a number within four bytes
+/// in a log record.
 const BASE_MAX: u64 = 1 << 27;
 
 impl SessionPlan {
     /// Returns a plan whose request numbers start at a point chosen by `random`.
     ///
-    /// A session's id is a log position, and `chain recover` can take the log back, so two clients
-    /// may hold the same id. Their numbers then differ, and neither gets the other's result: the
-    /// one with the lower numbers is superseded, and opens another session.
+    /// A session's ID is a log position, and `catena chain recover` can roll the log back, so two
+    /// clients may hold the same ID. Their request numbers then differ, and neither gets the
+    /// other's result: the one with the lower numbers is superseded, and opens another session.
     #[must_use]
     pub fn with_random_base(random: u64) -> Self {
         Self {

@@ -15,7 +15,8 @@ pub use crate::compat::watch::*;
 #[derive(Clone, Debug)]
 pub struct Cursor {
     shard: ShardId,
-    /// `None` until the first message of a watch that starts from now.
+    /// The position up to which all changes have been seen; `None` until the first message of a
+    /// watch that starts from now.
     at: Option<WatchPosition>,
     /// Members that no longer retain the next change, each with its oldest position.
     compacted_at: BTreeMap<NodeId, Seq>,
@@ -68,7 +69,7 @@ impl Cursor {
         self.at
     }
 
-    /// Returns the shard.
+    /// Returns the shard that this cursor follows.
     #[must_use]
     pub const fn shard(&self) -> ShardId {
         self.shard
@@ -132,7 +133,8 @@ impl Cursor {
         self.oldest().filter(|_| all)
     }
 
-    /// Returns the oldest position among the members that reported compaction, if any did.
+    /// Returns the oldest position that is still retained by the members that reported the next
+    /// change as compacted, or `None` if no member did.
     #[must_use]
     pub fn oldest(&self) -> Option<Seq> {
         self.compacted_at.values().min().copied()

@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
 use crate::limits::{BACKLOG_STEP, STAY_MS, TURN_REQUESTS, TURN_REQUESTS_MAX};
 
-/// The target's index and the request count of its turn share one atomic. The count is in these low
-/// bits.
+/// The number of low bits of a `Rotation` that count the requests of the current turn. The high
+/// bits hold the target's index.
 const TAKEN_BITS: u32 = 16;
 
 /// Rotates among targets after a number of requests, preferably between frames, because a half-full

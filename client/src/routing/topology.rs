@@ -26,7 +26,7 @@ pub(crate) struct ChainHandle {
     pub(crate) epoch: Epoch,
     pub(crate) range: KeyRange,
     head: NodeId,
-    /// Head first. Members with an unknown address are omitted.
+    /// The chain's members, head first. Those with an unknown address are omitted.
     members: Vec<MemberState>,
     pub(crate) sessions: Arc<Sessions>,
     rotation: Rotation,
@@ -130,8 +130,8 @@ impl MemberState {
         self.node.pipes().any(Pipe::is_batching)
     }
 
-    /// Returns this client's outstanding requests at the member, or `None` if it is down or
-    /// avoided.
+    /// Returns the number of this client's outstanding requests at the member, or `None` if the
+    /// member is down or avoided.
     fn backlog(&self, now_ms: u64) -> Option<usize> {
         if self.node.is_down() {
             self.node.want();
@@ -182,7 +182,7 @@ pub(crate) struct Topology {
 #[derive(Debug, Default)]
 struct State {
     table: RouteTable,
-    /// Indexed like the table's routes.
+    /// The handle of each chain, at the same index as its route in `table`.
     chains: Vec<Arc<ChainHandle>>,
     nodes: BTreeMap<NodeId, Arc<Node>>,
 }

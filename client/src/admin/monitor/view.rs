@@ -8,7 +8,8 @@ use catena_proto::wire;
 use crate::admin::{Masters, ProcessStatus};
 use crate::{Cause, Error};
 
-/// Master addresses accepted from one response. A cluster has 3 or 5, so a longer list is invalid.
+/// Maximum number of master addresses taken from one response. A cluster has at most seven voting
+/// masters, so a much longer list is invalid.
 pub(super) const MASTERS_LISTED_MAX: usize = 16;
 /// The failure reason of an address that has no entry in [`Responses`].
 pub(super) const NOT_QUERIED: &str = "not queried";

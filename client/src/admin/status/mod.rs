@@ -67,8 +67,8 @@ pub struct NodeSummary {
     pub addr: String,
     /// The node's incarnation, which identifies one run of its process.
     pub incarnation: Option<u64>,
-    /// The state according to the leader. Without a leader, `up` if the node responded, else
-    /// `down`.
+    /// The node's state according to the leader, such as `up`, `suspect` or `draining`. Without a
+    /// leader, it is `up` if the node responded, else `down`.
     pub state: String,
     /// The node's failure domain. Empty if it has none.
     pub zone: String,
@@ -78,7 +78,8 @@ pub struct NodeSummary {
     pub sent_version: Option<u64>,
     /// The newest config version that the node has accepted and persisted.
     pub acked_version: Option<u64>,
-    /// The config version in effect; `None` while one of its replicas has not entered its epoch.
+    /// The config version in effect on the node; `None` while one of its replicas has not entered
+    /// the epoch that this config assigns.
     pub effective_version: Option<u64>,
     /// The source of the node's config, such as `disk`.
     pub config_source: Option<String>,
@@ -104,7 +105,7 @@ pub struct ChainSummary {
     pub start: Bytes,
     /// The exclusive end of the range; `None` for the last shard.
     pub end: Option<Bytes>,
-    /// The newest epoch that any process knows.
+    /// The newest epoch of this chain that any node or master knows.
     pub epoch: u64,
     /// The chain's health.
     pub state: ChainState,

@@ -25,7 +25,7 @@ pub enum ChainGoal {
     },
     /// Every member is in sync.
     InSync {
-        /// The oldest epoch that counts.
+        /// The minimum epoch that the chain must have reached; 0 accepts any.
         epoch: u64,
     },
     /// One node has left, and its replacement is a member and in sync.

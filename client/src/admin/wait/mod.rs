@@ -51,16 +51,17 @@ impl Progress {
 #[non_exhaustive]
 pub struct ChangeCanceled;
 
-/// The verdict on one poll: the result of the wait, or the reason to continue.
+/// The result of checking one poll: `Break` with the wait's result, or `Continue` with its
+/// progress.
 type Check<T> = ControlFlow<T, Progress>;
 
-/// Returns the verdict to continue, with a message.
+/// Returns a check result that continues the wait and reports `message` as progress.
 fn pending<T>(message: String) -> Check<T> {
     ControlFlow::Continue(Progress::new(message))
 }
 
 impl ClusterMonitor {
-    /// Polls the cluster until `check` breaks.
+    /// Polls the cluster until `check` returns `Break`, and returns that value.
     async fn poll_until<T>(
         &self,
         mut on_progress: impl FnMut(&Progress),

@@ -8,7 +8,8 @@ use super::Progress;
 use crate::Error;
 use crate::admin::ClusterMonitor;
 
-/// Pause between two polls. Longer than for other changes, since a wave soaks for minutes.
+/// Pause between two polls of a rollout. It is longer than for other changes, since each wave is
+/// observed for minutes.
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 
 impl ClusterMonitor {
@@ -34,7 +35,8 @@ impl ClusterMonitor {
         }
     }
 
-    /// Discovers the leader on every call, since it may change during a rollout.
+    /// Returns the current or most recent rollout. It discovers the leader on every call, since the
+    /// leader may change during a rollout.
     async fn latest_rollout(&self) -> Result<Option<wire::Rollout>, Error> {
         let masters = self.poll().await?.masters_client();
         masters.rollout(self.timeout).await
