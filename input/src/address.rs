@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
 
-/// The longest DNS name, a colon and a port.
+/// Maximum length of an address in bytes: the longest DNS name (253), a colon and a port.
 const ADDRESS_BYTES_MAX: usize = 259;
 
 /// Parses `HOST:PORT`, also written as `http://HOST:PORT/`, and returns `HOST:PORT`.
@@ -55,8 +55,9 @@ pub fn listen(text: &str) -> Result<SocketAddr, String> {
         .ok_or_else(|| unresolved(&"no address"))
 }
 
-/// Returns the local address that the routing table selects for the first routable peer, among
-/// those that a socket bound to `wildcard` serves. No packet is sent, so the peers may be down.
+/// Returns the local IP address from which this machine reaches `peers`, preferring one that is not
+/// loopback. If `wildcard`, the listen address, is IPv4, only IPv4 peers count. No packet is sent,
+/// so the peers may be down.
 #[must_use]
 pub fn local_ip_towards(peers: &[String], wildcard: IpAddr) -> Option<IpAddr> {
     let route = |peer: SocketAddr| {

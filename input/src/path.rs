@@ -1,15 +1,16 @@
-//! Paths, with `~` and variables expanded where no shell has done it.
+//! Expansion of `~` and environment variables in paths that no shell has expanded.
 
 use std::path::{Path, PathBuf};
 
 use url::Url;
 
-/// A path that is ready to use.
+/// The result of [`resolve`]: a path, and possibly a warning for the user.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Resolved {
-    /// The path.
+    /// The path to use: expanded, or as written if there is a warning.
     pub path: PathBuf,
-    /// Set if a reference was taken literally. The caller must show it.
+    /// A warning that a `~` or a variable was left unexpanded because the literal path exists. The
+    /// caller must show it.
     pub warning: Option<String>,
 }
 
@@ -60,7 +61,8 @@ fn resolve_with(
     Ok(resolved(Path::new(&expanded?), None))
 }
 
-/// A `$` inside a name, as in `a$b`, and a `~` that starts a file name are ordinary characters.
+/// Returns true if the path contains a `~` or a variable to expand. A `$` inside a name, as in
+/// `a$b`, and a `~` that starts a file name are ordinary characters.
 fn has_reference(text: &str) -> bool {
     let has_home = text == "~" || text.starts_with('~') && text.contains('/');
     let has_variable = text.contains("${") || text.split('/').any(|name| name.starts_with('$'));

@@ -1,4 +1,4 @@
-//! Durations, sizes and whole numbers.
+//! Parsers for durations, sizes and whole numbers.
 
 use std::time::Duration;
 
@@ -37,8 +37,8 @@ pub fn duration(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// Parses a duration for a name that states its unit as milliseconds, where a bare number and zero
-/// are valid.
+/// Parses the value of an option that is in milliseconds, and returns milliseconds. Unlike
+/// [`duration`], it accepts a bare number and zero.
 ///
 /// # Errors
 /// The text is neither a number nor a duration.
@@ -49,8 +49,8 @@ pub fn milliseconds(text: &str) -> Result<u64, String> {
     }
 }
 
-/// Returns the milliseconds of terms such as `1h` and `30m`. Each is parsed alone, because
-/// `humantime` can panic when their sum overflows.
+/// Parses a duration such as `1h30m`, and returns milliseconds. Each term is parsed separately,
+/// because `humantime` can panic when their sum overflows.
 fn sum_of_terms(text: &str) -> Result<u64, String> {
     let refuse = |why: &str| format!("`{text}` {why}: {DURATION_FORM}");
     let mut total = Duration::ZERO;
@@ -89,10 +89,12 @@ fn sum_of_terms(text: &str) -> Result<u64, String> {
     Ok(ms)
 }
 
-/// Parses a size such as `4096`, `64MiB`, `1.5 GiB` or `2GB`. `GiB` is 2³⁰ bytes and `GB` is 10⁹.
+/// Parses a size such as `4096`, `64MiB`, `1.5 GiB` or `2GB`, and returns bytes. `GiB` is 2³⁰ bytes
+/// and `GB` is 10⁹.
 ///
 /// # Errors
-/// The text is not a size, or its unit is a single letter, which programs read in both ways.
+/// The text is not a size, or its unit is a single letter such as `G`, which could be either binary
+/// or decimal.
 pub fn size(text: &str) -> Result<u64, String> {
     if let Ok(bytes) = number(text) {
         return Ok(bytes);

@@ -112,8 +112,8 @@ impl Encoding {
     }
 }
 
-/// A bounded stream without its BOM, in which UTF-16 is transcoded to UTF-8. Line ends stay as
-/// they are, and the consumer validates UTF-8.
+/// A size-limited reader that strips the byte order mark and transcodes UTF-16 to UTF-8. Line ends
+/// are unchanged, and the consumer must validate the UTF-8.
 #[derive(Debug)]
 pub struct Decoder<R> {
     input: R,
@@ -192,14 +192,14 @@ impl<R: Read> Read for Decoder<R> {
     }
 }
 
-/// The lines of a [`Decoder`], each of bounded length.
+/// A reader that splits the output of a [`Decoder`] into lines of bounded length.
 #[derive(Debug)]
 pub struct Lines<R> {
     input: BufReader<R>,
     line: String,
     number: u64,
     bytes_max: u64,
-    /// The last line ended with CR, so an LF that follows belongs to that line.
+    /// True if the last line ended with CR, so that an LF that follows belongs to that line.
     after_cr: bool,
 }
 
@@ -215,7 +215,8 @@ impl<R: Read> Lines<R> {
         }
     }
 
-    /// Returns the next line without its end, and its number from 1.
+    /// Returns the next line's number, counted from 1, and its text without the line terminator.
+    /// Returns `None` at the end of the input.
     ///
     /// # Errors
     /// The input cannot be read, is not valid text, or exceeds a limit.
@@ -223,7 +224,8 @@ impl<R: Read> Lines<R> {
         Ok(self.advance()?.then(|| (self.number, self.content())))
     }
 
-    /// Returns the next line that is not blank. A run of blank lines has the limit of one line.
+    /// Returns the next line that is not blank. Consecutive blank lines may together have at most
+    /// the size limit of one line.
     ///
     /// # Errors
     /// Those of [`Self::next_line`].
@@ -241,7 +243,8 @@ impl<R: Read> Lines<R> {
         Ok(None)
     }
 
-    /// Returns the current line. Concatenated files have a BOM at the start of inner lines.
+    /// Returns the current line without a leading byte order mark, which concatenated files can
+    /// have on any line.
     fn content(&self) -> &str {
         self.line.trim_start_matches(BOM)
     }
