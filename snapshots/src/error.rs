@@ -3,13 +3,13 @@
 use std::error::Error;
 use std::time::Duration;
 
-/// A failure to use the snapshot store. None of them stops a node from serving.
+/// A failure to use the snapshot store. No such failure stops a node from serving.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
     /// The address or its environment variables are invalid. Fix them and restart.
     #[error("invalid snapshot_store {url:?}: {why}")]
     Url {
-        /// The address.
+        /// The configured address of the store.
         url: String,
         /// The problem and the expected form.
         why: String,

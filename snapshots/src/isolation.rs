@@ -10,10 +10,11 @@ use std::thread::{self, Thread};
 
 use tokio::sync::{Semaphore, oneshot};
 
-/// Threads of one store. With two, a single call that never returns does not disable the store.
+/// Maximum number of threads per store. With two, a single call that never returns does not disable
+/// the store.
 const THREADS_MAX: usize = 2;
 
-/// The threads of one store and its clones.
+/// The permits that limit the threads of one store, shared with its clones.
 #[derive(Clone)]
 pub(crate) struct Threads(Arc<Semaphore>);
 

@@ -47,8 +47,9 @@ const PRUNE_BATCH_MAX: usize = 100;
 /// Minimum polling interval for a bucket. Requests are billed, and all nodes that wait for their
 /// first config poll at once.
 const BUCKET_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// A working store responds well within these times. They are below the time after which the
-/// masters remove a node that stays behind.
+/// The time for which a node waits for a directory (or, below, a bucket) before it also asks a
+/// master. A working store responds much sooner, and the masters take longer to exclude a stale
+/// node.
 const HEAD_START_DIRECTORY: Duration = Duration::from_secs(1);
 const HEAD_START_BUCKET: Duration = Duration::from_secs(3);
 
@@ -109,7 +110,8 @@ impl SnapshotStore {
         }
     }
 
-    /// Returns how long a reader that can also ask a master waits for this store first.
+    /// Returns the time for which a node waits for this store before it also requests the config
+    /// from a master.
     #[must_use]
     pub const fn head_start(&self) -> Duration {
         match self.backend {
